@@ -91,7 +91,11 @@ fn a_password_ends_when_the_operator_says_so() {
 #[test]
 fn machines_are_away_since_they_left() {
     let Machine { mut node, cluster } = Machine::start();
-    assert_eq!(status(&cluster)["Away"], serde_json::json!([]));
+    // A node serves its mount before it has connected.
+    wait::until("the node to connect", || match status(&cluster)["Away"].get(0) {
+        Some(away) => Err(away.to_string()),
+        None => Ok(()),
+    });
     assert!(cluster.ok(["status"]).ends_with("\nNothing needs you\n"));
     node.stop(Signal::TERM);
     let away = wait::until("the node to be away", || {
