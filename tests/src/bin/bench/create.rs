@@ -22,8 +22,8 @@ use crate::figure::{Aim, Figure, quantile};
 use crate::swarm;
 
 /// Number of callers, secrets to create in one round, and the aim per second.
-const LEVELS: [(usize, usize, f64); 3] =
-    [(1, 2_000, 2_000.0), (16, 10_000, 15_000.0), (256, 20_000, 20_000.0)];
+const LEVELS: [(usize, usize, f64); 4] =
+    [(1, 2_000, 2_000.0), (16, 10_000, 15_000.0), (64, 15_000, 20_000.0), (256, 20_000, 20_000.0)];
 const ROUNDS: usize = 3;
 const VALUE: [u8; 1024] = [b'k'; 1024];
 /// A round ends after this time, even if some secrets are not created yet.
@@ -31,22 +31,32 @@ const ROUND: Duration = Duration::from_secs(2);
 const DISK: Duration = Duration::from_millis(500);
 
 pub(crate) fn measure() -> Vec<Figure> {
-    let cluster = Cluster::start();
+    let mut cluster = Cluster::start();
+    let pid = cluster.manager().pid();
     let runtime = Runtime::new().expect("a runtime");
     let disk = Disk::new(&cluster.ground().folder().join("disk"));
     let swarm = swarm::start(cluster.ground());
-    let figure = |level: &_| level_figure((&cluster, swarm.as_ref()), &runtime, &disk, *level);
+    let figure = |level: &_| level_figure((&cluster, swarm.as_ref()), pid, &runtime, &disk, *level);
     LEVELS.iter().map(figure).collect()
 }
 
 fn level_figure(
     (cluster, swarm): (&Cluster, Option<&Docker>),
+    pid: i32,
     runtime: &Runtime,
     disk: &Disk,
     (callers, creates, aim): (usize, usize, f64),
 ) -> Figure {
     let operators = runtime.block_on(connect(cluster.socket(), callers));
     let (mut rates, mut swarm_rates, mut disk_rates) = (Vec::new(), Vec::new(), vec![disk.rate()]);
+    let secrets = || {
+        cluster
+            .ok(["cluster", "status", "-f", "{{.Secrets}}"])
+            .trim()
+            .parse::<f64>()
+            .expect("a number")
+    };
+    let (secrets_before, written_before) = (secrets(), written(pid));
     for round in 0..ROUNDS {
         let names = (0..creates).map(|number| format!("c{callers}-{round}-{number}"));
         rates.push(runtime.block_on(create_all(&operators, names, ROUND)));
@@ -60,6 +70,10 @@ fn level_figure(
     let name = format!("creates, {callers} {}", if callers == 1 { "caller" } else { "callers" });
     let figure = Figure::new('c', name, best(&rates), "/s")
         .aim(Aim::AtLeast(aim))
+        .with(
+            "KB written for each",
+            (written(pid) - written_before) / (secrets() - secrets_before) / 1e3,
+        )
         .with("fdatasync /s", best(&disk_rates))
         .with("creates per fdatasync", best(&rates) / best(&disk_rates));
     match swarm {
@@ -68,6 +82,13 @@ fn level_figure(
             .with("times Docker Swarm", best(&rates) / best(&swarm_rates)),
         None => figure,
     }
+}
+
+/// The bytes that a process has made the kernel write to disks: log, snapshots, mark and audit.
+fn written(pid: i32) -> f64 {
+    let io = std::fs::read_to_string(format!("/proc/{pid}/io")).expect("the process lives");
+    let bytes = io.lines().find_map(|line| line.strip_prefix("write_bytes: ")?.parse().ok());
+    bytes.expect("the kernel says it")
 }
 
 /// Opens one connection for each caller, because each CLI process has its own connection.

@@ -13,6 +13,7 @@ mod cluster;
 mod create;
 mod cycle;
 mod figure;
+mod generation;
 mod load;
 mod read;
 mod rotate;

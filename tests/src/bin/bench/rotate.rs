@@ -12,6 +12,8 @@ use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use keyhole_tests::Machine;
+use keyhole_tests::disk::block_on;
+use keyhole_tests::operate::Operator;
 
 use crate::figure::{Aim, Figure, median, quantile};
 
@@ -19,6 +21,8 @@ const ROTATIONS: u32 = 200;
 const WARM_UP: u32 = 5;
 /// The pause between two reads by the task. It is part of the measured time.
 const POLL: Duration = Duration::from_micros(500);
+/// The pause between two rotations. A manager sends changes that follow each other faster together.
+const PAUSE: Duration = Duration::from_millis(7);
 const LIMIT: Duration = Duration::from_secs(20);
 
 pub(crate) fn measure() -> Vec<Figure> {
@@ -32,6 +36,7 @@ pub(crate) fn measure() -> Vec<Figure> {
         fs::write(&file, number.to_string()).expect("the folder is ours");
         let mut command = machine.cluster.command(["secret", "rotate", "turning"]);
         command.arg(&file).stdin(Stdio::null()).stdout(Stdio::null());
+        std::thread::sleep(PAUSE);
         let (start, at) = (Instant::now(), now());
         let status = command.spawn().and_then(|mut child| child.wait());
         let command_time = start.elapsed();
@@ -43,16 +48,55 @@ pub(crate) fn measure() -> Vec<Figure> {
         }
     }
     let command = median(&ended);
-    vec![
+    let mut figures = vec![
         Figure::new('b', "rotation, median", median(&seen), "ms")
-            .aim(Aim::AtMost(20.0))
+            .aim(Aim::AtMost(5.0))
             .with("rotations", f64::from(ROTATIONS))
             .with("best ms", quantile(&seen, 0.0))
             .with("the command itself, median ms", command),
         Figure::new('b', "rotation, p99", quantile(&seen, 0.99), "ms")
             .aim(Aim::AtMost(60.0))
             .with("worst ms", quantile(&seen, 1.0)),
+    ];
+    figures.push(program(&machine));
+    figures.extend(block_on(parts(&machine, &mut task)));
+    figures
+}
+
+/// The same command with one word too many, so that it ends before it connects.
+fn program(machine: &Machine) -> Figure {
+    let time = |mut command: std::process::Command| {
+        command.stdin(Stdio::null()).stderr(Stdio::null());
+        let mut once = || crate::scale::timed(|| drop(command.status())) * 1e3;
+        median(&Vec::from_iter((0..ROTATIONS).map(|_| once())))
+    };
+    let keyhole = time(machine.cluster.command(["secret", "rotate", "turning", "a", "b"]));
+    Figure::new('b', "part: `keyhole` starts and ends", keyhole, "ms")
+        .with("`true` ms", time(std::process::Command::new("true")))
+}
+
+/// The steps of the command, made by this process.
+async fn parts(machine: &Machine, task: &mut Poller) -> Vec<Figure> {
+    let mut parts = [
+        "connect, and get the manager's key",
+        "seal, commit and answer",
+        "from the answer until the task reads",
     ]
+    .map(|name| (name, Vec::new()));
+    for number in 1..=ROTATIONS {
+        tokio::time::sleep(PAUSE).await;
+        let start = now();
+        let operator = Operator::connect(machine.cluster.socket()).await.expect("it serves");
+        let connected = now();
+        operator.rotate("turning", number.to_string().as_bytes()).await.expect("a version");
+        let moments = [start, connected, now(), task.saw(number)];
+        for ((_, times), pair) in parts.iter_mut().zip(moments.windows(2)) {
+            times.push(pair[1].saturating_sub(pair[0]).as_secs_f64() * 1e3);
+        }
+    }
+    parts
+        .map(|(name, times)| Figure::new('b', format!("part: {name}"), median(&times), "ms"))
+        .into()
 }
 
 /// The time of day. The benchmark and the task are two processes, and need a common clock.

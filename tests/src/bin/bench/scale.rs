@@ -55,7 +55,8 @@ pub(crate) fn measure() -> Vec<Figure> {
     });
     let again = node_memory(&mut node);
     let mib = |figure: &str, value: f64| Figure::new('d', figure, value, "MiB").aim(MEMORY);
-    vec![
+    node.stop(Signal::TERM);
+    let mut figures = vec![
         mib("manager's memory (RSS)", manager.rss)
             .with("PSS", manager.pss)
             .with("peak", manager.peak)
@@ -79,7 +80,9 @@ pub(crate) fn measure() -> Vec<Figure> {
         Figure::new('d', "node's restart until it serves", node_start, "s").aim(START),
         Figure::new('d', "node's restart until the last file is there", node_back, "s")
             .with("adding 100 tasks s", added),
-    ]
+    ];
+    figures.extend(crate::generation::measure(&mut cluster, &runtime));
+    figures
 }
 
 pub(crate) fn timed(work: impl FnOnce()) -> f64 {
