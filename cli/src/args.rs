@@ -1,6 +1,6 @@
 //! The top level of the command line: the global options and all commands.
 
-use clap::{Parser, Subcommand};
+use clap::{Args, Parser, Subcommand};
 
 use crate::audit::AuditCommand;
 use crate::context::ContextCommand;
@@ -31,6 +31,23 @@ pub(crate) struct Cli {
     pub(crate) global: Global,
     #[command(subcommand)]
     pub(crate) command: Command,
+}
+
+impl Cli {
+    /// The command line with only one of the commands that scripts call most. To build all commands
+    /// takes longer than the rest of a rotation. clap's `defer` is no help, because it hides the options
+    /// that get defaults from the environment.
+    pub(crate) fn only(name: &str) -> Option<clap::Command> {
+        let command = clap::Command::new(name.to_owned());
+        let command = match name {
+            "secret" => SecretCommand::augment_subcommands(command),
+            "service" => ServiceCommand::augment_subcommands(command),
+            "task" => task::TaskCommand::augment_subcommands(command),
+            "run" => run::Run::augment_args(command),
+            _ => return None,
+        };
+        Some(Global::augment_args(clap::Command::new("keyhole")).subcommand(command))
+    }
 }
 
 /// The commands below `keyhole`.

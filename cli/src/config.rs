@@ -51,7 +51,7 @@ pub(crate) fn typed(argv: &[OsString], option: &str) -> Option<OsString> {
 }
 
 /// The options file that `--config` or `KEYHOLE_CONFIG` names.
-fn file_of(argv: &[OsString], environment: Option<OsString>) -> Option<PathBuf> {
+pub(crate) fn file_of(argv: &[OsString], environment: Option<OsString>) -> Option<PathBuf> {
     let named = typed(argv, "--config").map(PathBuf::from);
     named.or_else(|| environment.filter(|path| !path.is_empty()).map(PathBuf::from))
 }

@@ -141,8 +141,24 @@ enum Unparsed {
 }
 
 fn parse(argv: &[OsString]) -> Result<Cli, Unparsed> {
+    if let Some(cli) = parse_quickly(argv) {
+        return Ok(cli);
+    }
     let mut layered = layered(argv).map_err(Unparsed::Config)?;
     layered.command = global::listed_once(layered.command);
+    parse_with(layered, argv)
+}
+
+/// Parses with only the typed command. Help, errors and an options file need all commands.
+fn parse_quickly(argv: &[OsString]) -> Option<Cli> {
+    if config::file_of(argv, std::env::var_os("KEYHOLE_CONFIG")).is_some() {
+        return None;
+    }
+    let command = Cli::only(argv[command_at(argv)?].to_str()?)?;
+    parse_with(Layered::of(command, argv).ok()?, argv).ok()
+}
+
+fn parse_with(mut layered: Layered, argv: &[OsString]) -> Result<Cli, Unparsed> {
     let parsed = layered.command.try_get_matches_from_mut(argv).and_then(|matches| {
         let cli = Cli::from_arg_matches(&matches)?;
         Ok((cli, matches))

@@ -3,9 +3,10 @@
 //!
 //! The list is made from the command line itself, so it is always complete.
 
-use clap::{Arg, Command};
+use clap::{Arg, Args, Command};
 
 use super::{is_option, variable};
+use crate::global::Global;
 
 /// Finds mistyped variables, and returns each with the known name that is similar. A variable
 /// counts as mistyped if it differs from a known name in one or two letters. Only names that begin
@@ -13,10 +14,13 @@ use super::{is_option, variable};
 pub(crate) fn mistyped_variables(line: fn() -> Command) -> Vec<(String, String)> {
     let set = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
     let set: Vec<String> = set.filter(|name| name.starts_with("KEYHOLE_")).collect();
-    if set.is_empty() {
+    let mut known = Vec::new();
+    // Most people set only global options, and `line` takes long.
+    let global = Global::augment_args(Command::new("keyhole"));
+    each(&global, &[], &mut |path, arg, long| known.push(variable_of(path, arg, long)));
+    if set.iter().all(|name| known.contains(name)) {
         return Vec::new();
     }
-    let mut known = Vec::new();
     each(&line(), &[], &mut |path, arg, long| known.push(variable_of(path, arg, long)));
     beside(&set, &known)
 }
