@@ -20,12 +20,13 @@ ALLOWED = {
     "wire": {"domain", "proto", "secmem", "seal"},
     "state": {"domain"},
     "view": {"domain"},
-    "manager": {"domain", "proto", "secmem", "state", "wire"},
+    "manager": {"domain", "proto", "secmem", "state", "wire", "memdisk"},
     "node-fs": {"domain", "proto", "secmem", "view", "wire"},
     "rotator": {"domain", "proto", "secmem"},
     "cli": {"domain", "proto", "secmem", "wire", "manager", "node-fs", "rotator"},
-    "decoders": {"domain", "proto", "secmem", "wire", "state", "view", "manager", "node-fs"},
-    "sim": {"domain", "proto", "secmem", "wire", "state", "manager", "rotator"},
+    "decoders": {"domain", "proto", "secmem", "wire", "state", "view", "manager", "node-fs", "memdisk"},
+    "sim": {"domain", "proto", "secmem", "wire", "state", "manager", "rotator", "memdisk"},
+    "memdisk": {"manager"},
     "tests": {"domain", "proto", "secmem", "wire", "state", "view", "manager", "node-fs"},
 }
 # What pure crates may use of the world, outside tests.

@@ -60,12 +60,11 @@ impl KeyPlace {
 
     /// `left` is a complete new store that never replaced the present store. If the next key opens
     /// `left`, this destroys the next key. Somebody may have a copy of `left`, so a later store
-    /// must have another key.
-    pub fn give_up(&self, left: &SealedStore) -> Result<(), KeyError> {
-        match self.next.exists() && left.opens_with(&Kek::open(&self.next)?) {
-            true => destroy(&self.next),
-            false => Ok(()),
-        }
+    /// must have another key. But a key that `present` still needs is kept.
+    pub fn give_up(&self, left: &SealedStore, present: &SealedStore) -> Result<(), KeyError> {
+        let next = self.next.exists().then(|| Kek::open(&self.next)).transpose()?;
+        let used = next.is_some_and(|next| left.opens_with(&next) && !present.opens_with(&next));
+        if used { destroy(&self.next) } else { Ok(()) }
     }
 
     /// Replaces the present key by the next key, if the next key opens this store. A locked store

@@ -11,6 +11,7 @@ use std::io::{self, Write};
 use std::os::fd::AsFd;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::Path;
+use std::sync::Arc;
 use zeroize::Zeroizing;
 
 const PREFIX: &str = "KH-KEK-1-";
@@ -37,9 +38,9 @@ pub enum KeyError {
 }
 
 /// The key-encryption key, which wraps the key of a store.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct Kek {
-    key: Key32,
+    key: Arc<Key32>,
     name: String,
 }
 
@@ -54,7 +55,7 @@ impl Kek {
             file: name.clone(),
             source,
         })?;
-        Ok(Self { key, name })
+        Ok(Self { key: Arc::new(key), name })
     }
 
     /// Reads the key from `file`. Fails if other users have access to the file. Also fails if its
@@ -72,7 +73,7 @@ impl Kek {
         let text = SecretBytes::read_from(handle.as_fd(), 1024).map_err(|_| malformed())?;
         let mut bytes = parse_key(text.as_slice()).ok_or_else(malformed)?;
         let key = Key32::from_bytes(&mut bytes).map_err(locked)?;
-        Ok(Self { key, name })
+        Ok(Self { key: Arc::new(key), name })
     }
 
     /// [`Self::open`] if the file exists, else [`Self::create`].
@@ -83,7 +84,7 @@ impl Kek {
     /// Uses a key that is not in a file, such as the unlock key.
     #[must_use]
     pub fn from_key(key: Key32, name: &str) -> Self {
-        Self { key, name: name.to_owned() }
+        Self { key: Arc::new(key), name: name.to_owned() }
     }
 
     /// Where the key came from, for error messages.

@@ -475,7 +475,8 @@ impl Manager {
 
     /// The text that says what is being done to the store.
     pub(crate) fn store_work(&self) -> String {
-        self.store_work.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        let work = self.store_work.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        self.replica.store_trouble().filter(|_| work.is_empty()).unwrap_or(work)
     }
 
     /// The recipients of backups that the clients have not stored yet, by the time when each backup

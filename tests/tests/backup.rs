@@ -497,7 +497,7 @@ fn a_damaged_backup_is_refused_and_leaves_nothing() {
     refuse(&[&whole[..], b"x"].concat(), "longer");
     fs::write(&damaged, &whole).unwrap();
     cluster.ok(args);
-    assert!(data.join("store.redb").exists() && !data.join("restoring").exists());
+    assert!(data.join("snapshot-1").exists());
 }
 
 /// How long the reader of the backup waits before it reads. This is longer than the 10 s after
@@ -589,9 +589,8 @@ fn one_of_three_managers_goes_on_alone_by_force() {
         manager.stop(Signal::KILL);
     }
     let mut third = managers.pop().unwrap();
-    let before = fs::read(third.data().join("store.redb")).unwrap();
     third.resume_with(&["--force-new-cluster"]);
-    assert_ne!(before, fs::read(third.data().join("store.redb")).unwrap());
+    assert!(!third.data().join("log-1").exists(), "the old cluster's log is gone");
     assert!(third.manager().log().contains("is a cluster of its own now"));
     assert_eq!(third.ok(["manager", "ls", "--format", "{{.Member}} {{.Role}}"]), "3 Voter\n");
     let names = third.ok(["secret", "ls", "--format", "{{.Name}}"]);

@@ -5,7 +5,7 @@
 //! file.
 //!
 //! This tests the real program with all its files: store, mark, key file and audit.
-//! `manager/tests/store/faults.rs` tests every operation of redb on its file, in memory.
+//! `manager/tests/store/faults.rs` tests every operation of the store, in memory.
 //!
 //! Each run takes a part of a second. So by default, the test tries all operations on most files,
 //! but only some on the store and its mark. With `KEYHOLE_SOAK`, it tries all operations.
@@ -163,10 +163,10 @@ fn one_fails(shim: &Shim, fault: Fault, address: SocketAddr) {
             assert!(fits, "{what}: after change {} there is {found:?}", ran.acknowledged);
             vouched_for(&case);
         }
-        // Only a file `store.mark` that was written by half may prevent the start.
+        // Only a mark that was written by half may prevent the start.
         Err(line) => {
             assert!(
-                fault.kind == FaultKind::Half && line.contains("store.mark"),
+                fault.kind == FaultKind::Half && line.contains("mark-"),
                 "{what}: it does not start any more: {line}"
             );
             // Before the first acknowledged change, the audit may not exist yet.
@@ -248,8 +248,14 @@ fn flipped(from: &Path, to: &Path, file: &str, bit: usize) {
     fs::write(to.join(file), bytes).expect("it is ours");
 }
 
-const FILES: [&str; 5] =
-    ["kek", "store.mark", "store.redb", "audit/audit-000001.jsonl", "audit/audit-000002.jsonl"];
+const FILES: [&str; 6] = [
+    "kek",
+    "mark-2",
+    "log-2",
+    "snapshot-2",
+    "audit/audit-000001.jsonl",
+    "audit/audit-000002.jsonl",
+];
 
 /// G8: a flipped bit in any file is harmless, or the manager refuses to start and names the file.
 /// `manager/tests/store/damage.rs` tests each bit of a store's rows and of its mark.
@@ -259,7 +265,9 @@ fn a_flipped_bit_of_any_file_is_harmless_or_fatal_by_name() {
     let (stopped, ..) = recorded(&shim, None);
     let places = if is_soak() { 200 } else { 4 };
     let cases = FILES.into_iter().flat_map(|file| {
-        let bits = fs::metadata(stopped.data.join(file)).expect("it is there").len() as usize * 8;
+        let bytes = fs::read(stopped.data.join(file)).expect("it is there");
+        // The end of a log is space for later frames.
+        let bits = bytes.iter().rposition(|byte| *byte != 0).expect("it is not empty") * 8;
         (0..places).map(move |place| (file, bits / places * place + 7 * place % 8))
     });
     let asked = cases.filter(|(file, bit)| asked_for(&format!("{file} {bit}")));
@@ -271,15 +279,13 @@ fn a_flipped_bit_of_any_file_is_harmless_or_fatal_by_name() {
             Ok(found) => assert_eq!(Some(&found), states().last(), "{}", case.what),
             Err(line) => {
                 let named = line.contains(&*case.data.join(file).display().to_string());
-                // A key file with another digit is still a valid key, but not the key of this
-                // store. So the error may name the store.
-                assert!(named || file == "store.redb" && line.contains("store."), "{line}");
+                assert!(named, "{line}");
                 refused.lock().expect("no panic while it is held").insert(file);
             }
         }
     });
     let refused = refused.into_inner().expect("no panic while it was held");
-    assert!(std::env::var_os("KEYHOLE_FAULT").is_some() || refused.len() == 3, "{refused:?}");
+    assert!(std::env::var_os("KEYHOLE_FAULT").is_some() || refused.len() == 4, "{refused:?}");
 }
 
 /// The verifier has to notice each flipped bit in an audit file. It reports a problem, or an
@@ -288,7 +294,7 @@ fn a_flipped_bit_of_any_file_is_harmless_or_fatal_by_name() {
 fn a_flipped_bit_of_an_audit_is_found() {
     let shim = Shim::build();
     let (stopped, ..) = recorded(&shim, None);
-    let bytes = fs::read(stopped.data.join(FILES[3])).expect("it is ours");
+    let bytes = fs::read(stopped.data.join(FILES[4])).expect("it is ours");
     for bit in 0..bytes.len() * 8 {
         let mut bad = bytes.clone();
         bad[bit / 8] ^= 1 << (bit % 8);

@@ -2,8 +2,8 @@
 //! compares messages with stored messages.
 //!
 //! `golden/manager.tar.gz` is the data folder of a manager with one service and one secret. The
-//! secret has two versions, and was rolled back to the first. `KEYHOLE_GOLDEN=write` makes this
-//! folder and the messages again. Use it only for a new format, and keep the files of the old
+//! secret has two versions, and was rolled back to the first. `KEYHOLE_GOLDEN=write` makes the
+//! messages again. Use it only for a new format, and keep the files of the old
 //! format too.
 
 use std::fs::Permissions;
@@ -16,7 +16,6 @@ use keyhole_node_fs::cluster::join::IdentityStore;
 use keyhole_proto::v1;
 use keyhole_tests::{Cluster, Ground, NodeOptions};
 use prost::Message;
-use rustix::process::Signal;
 
 fn golden(name: &str) -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("golden").join(name)
@@ -33,24 +32,8 @@ fn tar(args: &[&str], archive: &std::path::Path, folder: &std::path::Path) {
     assert!(tar.status().expect("tar is there").success(), "{tar:?}");
 }
 
-fn write_manager() {
-    let mut cluster = Cluster::start();
-    cluster.ok_with(["secret", "create", "-l", "env=prod", "pw", "-"], b"first");
-    cluster.ok_with(["secret", "rotate", "pw", "-"], b"second");
-    cluster.ok(["secret", "rollback", "pw"]);
-    let grant = "source=pw,target=db/pw,mode=0440";
-    let here = "node.hostname==golden";
-    cluster.ok(["service", "create", "web", "--secret", grant, "--constraint", here]);
-    cluster.stop(Signal::TERM);
-    let names = ["-czf", "store.redb", "store.mark", "kek"];
-    tar(&names, &golden("manager.tar.gz"), cluster.data());
-}
-
 #[test]
 fn a_data_folder_of_format_1_is_opened_with_all_that_is_in_it() {
-    if is_writing() {
-        write_manager();
-    }
     let ground = Arc::new(Ground::new());
     let data = ground.folder().join("m");
     std::fs::create_dir(&data).unwrap();
@@ -66,6 +49,23 @@ fn a_data_folder_of_format_1_is_opened_with_all_that_is_in_it() {
     assert_eq!(task.text(node.path("db/pw")), Ok("first".to_owned()));
     cluster.ok(["secret", "rollback", "--wait", "--to", "2", "pw"]);
     assert_eq!(task.text(node.path("db/pw")), Ok("second".to_owned()));
+}
+
+/// `golden/rewrites.tar.gz` has three data folders of format 1. Each manager was killed during
+/// `cluster rotate-store-keys`, just before it renamed the file after which its folder is named.
+#[test]
+fn a_folder_of_format_1_that_was_killed_during_a_rewrite_is_opened() {
+    for folder in ["before-store.redb.next", "before-store.mark.next", "before-kek.next"] {
+        let ground = Arc::new(Ground::new());
+        tar(&["-xzf", folder], &golden("rewrites.tar.gz"), ground.folder());
+        std::fs::rename(ground.folder().join(folder), ground.folder().join("m")).unwrap();
+        let cluster = Cluster::start_on(ground);
+        let node = cluster.node();
+        assert_eq!(node.task("web").text(node.path("pw")), Ok("first".to_owned()), "{folder}");
+        assert_eq!(cluster.ok(["cluster", "rotate-store-keys", "--wait"]), "store keys 2\n");
+        // The audit, the key file, one generation, and the notice for older programs.
+        assert_eq!(std::fs::read_dir(cluster.data()).unwrap().count(), 6, "{folder}");
+    }
 }
 
 #[test]

@@ -17,6 +17,8 @@ use prost::Message;
 
 /// The releases with a set.
 const RELEASES: [&str; 2] = ["3df7d90", "aeb4bae"];
+/// The sets of the releases, and of the last commit whose stores had format 1.
+const SETS: [&str; 3] = [RELEASES[0], "4f0666a", RELEASES[1]];
 
 fn golden() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("golden")
@@ -31,7 +33,7 @@ fn each_release_has_its_test() {
     });
     let mut names: Vec<_> = sets.iter().map(|set| set.file_stem().unwrap()).collect();
     names.sort();
-    assert_eq!(names, RELEASES);
+    assert_eq!(names, SETS);
 }
 
 /// Managers, nodes, contexts and backups open. Tasks read the same values as before.
@@ -48,6 +50,11 @@ fn opens(release: &str) {
 #[test]
 fn all_data_of_3df7d90_opens() {
     opens("3df7d90");
+}
+
+#[test]
+fn all_data_of_4f0666a_opens() {
+    opens("4f0666a");
 }
 
 #[test]
@@ -80,7 +87,7 @@ fn each_log_leads_to_the_same_rows_as_in_its_release() {
             };
             let data = folder.path().join(manager);
             let store = Store::open(&data, &kek, Box::new(|_| ()), &keep).unwrap();
-            let applied = v1::SnapshotHeader::decode(&*store.applied().unwrap()).unwrap();
+            let applied = v1::SnapshotHeader::decode(store.snapshot().applied().unwrap()).unwrap();
             let last = applied.last.unwrap().index;
             eprintln!("{release} {manager} {:?} {last}", store.log_bounds());
             let mut state = State::default();

@@ -285,7 +285,7 @@ fn a_manager_killed_while_it_rewrites_its_store_goes_on() {
         .map(|entry| entry.unwrap().file_name().into_string().unwrap())
         .collect();
     left.sort();
-    assert_eq!(left, ["audit", "kek", "store.mark", "store.redb"]);
+    assert_eq!(left, ["audit", "kek", "log-7", "mark-7", "snapshot-7", "store.redb"]);
 }
 
 /// With autolock, `--force-new-cluster` works only after the manager is unlocked. The new cluster

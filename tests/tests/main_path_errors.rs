@@ -170,7 +170,7 @@ fn a_full_disk_under_the_store_loses_nothing_that_was_acknowledged() {
     assert_eq!(status.code(), Some(1));
     let log = cluster.manager().log();
     let line = log.lines().find(|line| line.starts_with("keyhole: ")).unwrap();
-    names(line, &["store.redb", "no space left", "free space"]);
+    names(line, &["log-1", "no space left", "free space"]);
     disk.resize(64);
     cluster.resume();
     let shown = cluster.ok(["secret", "ls", "--format", "{{.Name}}"]);
@@ -210,10 +210,10 @@ fn a_damaged_store_and_a_wrong_key() {
     cluster.stop(Signal::TERM);
     let ground = Arc::clone(cluster.ground());
     let (listen, data) = (cluster.address().to_string(), cluster.data().to_owned());
-    let store = data.join("store.redb");
+    let store = data.join("snapshot-1");
     let whole = std::fs::read(&store).unwrap();
     std::fs::write(&store, &whole[..whole.len() / 2]).unwrap();
-    names(&complaint(&ground, manager(&data, &listen, &ground)), &["store.redb"]);
+    names(&complaint(&ground, manager(&data, &listen, &ground)), &["snapshot-1"]);
     std::fs::write(&store, &whole).unwrap();
     let key = data.join("kek");
     let right = std::fs::read_to_string(&key).unwrap();
@@ -222,7 +222,7 @@ fn a_damaged_store_and_a_wrong_key() {
     std::fs::write(&key, format!("{}{wrong}\n", &right.trim_end()[..right.trim_end().len() - 1]))
         .unwrap();
     let line = complaint(&ground, manager(&data, &listen, &ground));
-    names(&line, &["store.redb", "key"]);
+    names(&line, &["snapshot-1", "key"]);
     std::fs::write(&key, right).unwrap();
     cluster.resume();
     assert_eq!(cluster.ok(["secret", "ls", "--format", "{{.Name}}"]), "pw\n");

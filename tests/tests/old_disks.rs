@@ -2,8 +2,6 @@
 
 use std::path::Path;
 use std::process::Command;
-use std::sync::Mutex;
-use std::sync::mpsc::channel;
 
 use keyhole_manager::keys::Kek;
 use keyhole_manager::store::Store;
@@ -139,21 +137,18 @@ fn a_manager_with_another_state_is_named() {
 
 /// Changes a label in the store of a stopped manager.
 fn relabel(data: &Path) {
-    let rows = Mutex::new(Vec::new());
-    let keep = |key: &[u8], value: &[u8]| {
-        let mut row = v1::Row::decode(value)?;
-        if let Some(v1::row::Row::Secret(secret)) = &mut row.row {
-            secret.labels.insert("team".to_owned(), "blue".to_owned());
-            rows.lock().unwrap().push((key.to_vec(), Some(row.encode_to_vec())));
-        }
-        Ok(())
-    };
     let kek = Kek::open(&data.join("kek")).unwrap();
-    let store = Store::open(data, &kek, Box::new(|_| ()), &keep).unwrap();
-    let changes = std::mem::take(&mut *rows.lock().unwrap());
-    assert_eq!(changes.len(), 1);
-    store.put_rows(changes, store.applied().unwrap());
-    let (done, written) = channel();
-    store.flush(Box::new(move |result| done.send(result).unwrap()));
-    written.recv().unwrap().unwrap();
+    let store = Store::open(data, &kek, Box::new(|_| ()), &|_, _| Ok(())).unwrap();
+    let mut log = store.read_log(0..u64::MAX, u64::MAX).unwrap();
+    for row in &mut log {
+        let mut entry = v1::LogEntry::decode(&*row.data).unwrap();
+        if let Some(v1::log_entry::Payload::Command(envelope)) = &mut entry.payload
+            && let Some(v1::envelope::Command::CreateSecret(secret)) = &mut envelope.command
+        {
+            secret.labels.insert("team".to_owned(), "blue".to_owned());
+            row.data = entry.encode_to_vec().into();
+        }
+    }
+    store.truncate_after(None, Box::new(Result::unwrap));
+    store.append(log, Box::new(Result::unwrap));
 }

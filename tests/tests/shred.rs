@@ -108,6 +108,11 @@ fn copies_of_the_old_folders_and_todays_keys_give_nothing() {
         manager.stop(Signal::TERM);
     }
     for (manager, kek) in managers.iter().zip(&now) {
+        // Opening the store would remove other files. So look for them first.
+        let files = fs::read_dir(manager.data()).unwrap().map(|file| file.unwrap().file_name());
+        let mut files = Vec::from_iter(files);
+        files.sort();
+        assert_eq!(files, ["audit", "kek", "log-2", "mark-2", "snapshot-2", "store.redb"]);
         let rows = opened(manager.data(), kek).unwrap();
         assert!(rows.len() > 3, "{} rows", rows.len());
         for row in &rows {
@@ -192,19 +197,22 @@ fn a_key_that_was_the_next_one_is_not_the_next_again() {
     for n in 0..40 {
         cluster.ok_with(["secret", "create", &format!("s{n}"), "-"], &[n; 500_000]);
     }
-    let [present, next, store] =
-        ["kek", "kek.next", "store.redb.next"].map(|name| cluster.data().join(name));
+    let [present, next] = ["kek", "kek.next"].map(|name| cluster.data().join(name));
+    let is_writing = || {
+        let mut files = fs::read_dir(cluster.data()).unwrap().map(|file| file.unwrap().path());
+        files.any(|file| file != next && file.extension() == next.extension())
+    };
     let mut second = Vec::new();
     while second.is_empty() {
         cluster.ok(["cluster", "rotate-store-keys"]);
-        wait::until("the store to be written", || match store.exists() {
+        wait::until("the store to be written", || match is_writing() {
             true => Ok(()),
             false => Err("not yet".to_owned()),
         });
         let key = fs::read(&next).unwrap_or_default();
         cluster.ok(["cluster", "rotate-store-keys"]);
         // If the store was finished before the second command, try again.
-        if store.exists() && fs::read(&next).is_ok_and(|now| now == key) {
+        if is_writing() && fs::read(&next).is_ok_and(|now| now == key) {
             second = key;
         }
     }
@@ -217,17 +225,15 @@ fn a_key_that_was_the_next_one_is_not_the_next_again() {
 #[test]
 fn a_rewritten_store_leaves_room_on_the_disk() {
     let ground = Arc::new(Ground::new());
-    let disk = ground.small_disk("m", 64);
+    let disk = ground.small_disk("m", 40);
     let cluster = Cluster::start_on(Arc::clone(&ground));
     let free = || {
         let disk = rustix::fs::statvfs(disk.at()).unwrap();
         disk.f_bavail * disk.f_frsize
     };
-    let mut made = 0;
-    while free() > 24 << 20 {
-        cluster.ok_with(["secret", "create", &format!("s{made}"), "-"], &[7; 500_000]);
-        made += 1;
-    }
+    // The log takes 16 MiB, and a snapshot would need 12 more. 5 are reserved for the log.
+    cluster.fill((0..24).map(|number| format!("s{number}")), &[7; 500_000]);
+    fs::write(disk.at().join("other"), vec![1; 10 << 20]).unwrap();
     cluster.ok(["cluster", "rotate-store-keys"]);
     let mut least = u64::MAX;
     wait::until("the manager to say what is missing", || {
@@ -235,10 +241,30 @@ fn a_rewritten_store_leaves_room_on_the_disk() {
         let status = cluster.ok(["cluster", "status"]);
         if status.contains("no space left") { Ok(()) } else { Err(status) }
     });
-    assert!(least > 4 << 20, "{least} bytes were left");
+    assert!(least > 3 << 20, "{least} bytes were left");
     cluster.ok_with(["secret", "create", "more", "-"], b"v");
     disk.resize(256);
     cluster.ok(["cluster", "rotate-store-keys", "--wait"]);
+}
+
+/// The log is due for a new generation, and has no room for its next step of 8 MiB either.
+#[test]
+fn secrets_can_be_removed_on_a_disk_without_room_for_a_snapshot() {
+    let ground = Arc::new(Ground::new());
+    let _disk = ground.small_disk("m", 18);
+    let mut cluster = Cluster::start_on(Arc::clone(&ground));
+    cluster.fill((0..34).map(|number| format!("s{number}")), &[7; 500_000]);
+    wait::until("the manager to say what is missing", || {
+        let status = cluster.ok(["cluster", "status"]);
+        if status.contains("its log grows, because there is no space") {
+            Ok(())
+        } else {
+            Err(status)
+        }
+    });
+    cluster.ok(["secret", "rm", "s0"]);
+    cluster.restart(Signal::KILL);
+    assert_eq!(cluster.ok(["secret", "ls", "-q"]).lines().count(), 33);
 }
 
 /// In containers, a key file is often mounted as a single file. A new key file next to it would not

@@ -105,7 +105,7 @@ fn a_slow_disk_is_named() {
     let first = Cluster::start_in(ground, &[], disk.environment(None));
     let others = [first.join(), first.join()];
     comes_to_health(&first, "ok");
-    disk.delay_syncs(Duration::from_millis(700));
+    disk.delay_syncs(Duration::from_millis(1400));
     // The others confirm the changes of a slow leader.
     comes_to_health(&first, "the disk of manager 1 is slow: a write takes");
     shows(&others[0], &["its disk is slow: a write takes "]);

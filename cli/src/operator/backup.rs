@@ -284,7 +284,7 @@ impl Restore {
             unlock,
             kek_file: self.kek_file,
         };
-        let restored = app::restore(options).await;
+        let restored = app::restore(options);
         let restored = restored.map_err(|error| Failure::new(error.to_string()))?;
         let app::Restored { cluster, incarnation, taken_at, secrets, services, nodes } = restored;
         console.line(&format!(

@@ -14,30 +14,23 @@ use keyhole_state::Actor;
 use super::{ManagerConfig, StartError};
 use crate::audit::AuditLog;
 use crate::raft::{Observed, Observer};
+use crate::store::Store;
 
-/// The name of the folder where a restore prepares the new store. This folder is in the data
-/// folder.
-pub(super) const RESTORING: &str = "restoring";
 /// The name of this manager's HPKE key in the manager's store.
 pub(super) const MEMBER_KEY: &str = "member hpke key";
 
 /// Fails if the data folder is not empty. Only the key file, `lost+found` and the remains of an
 /// interrupted initialisation are allowed in it.
 pub(super) fn refuse_strangers(folder: &Path, kek: &Path) -> Result<(), StartError> {
-    const OURS: [&str; 7] = [
-        "audit",
-        "kek.new",
-        "lost+found",
-        RESTORING,
-        "store.mark",
-        "store.mark.init",
-        "store.redb.init",
-    ];
+    const OURS: [&str; 3] = ["audit", "kek.new", "lost+found"];
+    let has_store = Store::exists(folder);
     let failed = |e| folder_error("read", folder, e);
     for entry in fs::read_dir(folder).map_err(failed)? {
         let entry = entry.map_err(failed)?;
         let name = entry.file_name();
-        let ours = OURS.iter().any(|known| name == *known) || entry.path() == kek;
+        let ours = OURS.iter().any(|known| name == *known)
+            || entry.path() == kek
+            || !has_store && name.to_str().is_some_and(Store::is_leftover);
         let inside = match name == "audit" {
             true => lines_in(&entry.path()).map_err(failed)?,
             false => None,

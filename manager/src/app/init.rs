@@ -140,9 +140,13 @@ fn prepare(config: &ManagerConfig, unlocked: Option<Kek>) -> Result<Kek, StartEr
         Err(error) => return Err(folder_error("read", folder, error)),
     }
     let place = KeyPlace::new(file.clone());
+    let present = Store::exists(folder).then(|| Store::sealed(folder)).transpose()?;
     // An interrupted change of keys may have left a new store that was never used. Then destroy the
     // key of that store. Do this now, because opening the present store removes the unused store.
-    if let Some(Err(error)) = Store::sealed_next(folder).map(|left| place.give_up(&left)) {
+    if let Some(present) = &present
+        && let Some(left) = Store::sealed_next(folder, present)
+        && let Err(error) = place.give_up(&left, present)
+    {
         tracing::warn!(%error, "the next key file was used for an abandoned store and cannot be erased; replace it");
     }
     if let Some(kek) = unlocked {
@@ -152,8 +156,8 @@ fn prepare(config: &ManagerConfig, unlocked: Option<Kek>) -> Result<Kek, StartEr
         tracing::warn!(file = %file.display(), "the key file lies beside the store: whoever copies both reads \
             everything; keep it elsewhere with --kek-file");
     }
-    if Store::exists(folder) {
-        return Ok(place.fitting(&Store::sealed(folder)?)?);
+    if let Some(present) = &present {
+        return Ok(place.fitting(present)?);
     }
     if !config.init && config.join.is_none() {
         let folder = folder.display().to_string();

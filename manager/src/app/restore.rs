@@ -23,8 +23,7 @@ use keyhole_wire::tls::claimed_cluster;
 
 use super::StartError;
 use super::folder::{
-    MEMBER_KEY, RESTORING, copied, folder_error, own_hostname, random, refuse_strangers,
-    this_process,
+    MEMBER_KEY, copied, folder_error, own_hostname, random, refuse_strangers, this_process,
 };
 use super::force::ANSWERING;
 use crate::audit::{AuditConfig, AuditLog, Head, Unwritten, Writer, files};
@@ -32,7 +31,7 @@ use crate::backup::{BackupError, BackupReader, Unlock};
 use crate::keys::Kek;
 use crate::raft::{RaftHandle, fill};
 use crate::seal::{Purpose, open_value, seal_key_for_members, seal_value};
-use crate::store::{Position, Store, StoreIdentity};
+use crate::store::{self, Folder, Position, Store, StoreIdentity};
 use crate::{ca, clock};
 
 /// The name of a list in a restored store. It has the addresses of the managers in the backup, one on
@@ -89,18 +88,17 @@ pub enum RestoreError {
 }
 
 /// Makes a store in the data folder from a backup. No manager may run on that folder.
-pub async fn restore(options: Restore) -> Result<Restored, RestoreError> {
+pub fn restore(options: Restore) -> Result<Restored, RestoreError> {
     let folder = &options.data_dir;
     let new = !folder.exists();
     let made = DirBuilder::new().recursive(true).mode(0o700).create(folder);
     made.map_err(|e| folder_error("make", folder, e))?;
     let kek = options.kek_file.clone().unwrap_or_else(|| folder.join("kek"));
     let had_kek = kek.exists();
-    let restored = restore_in(&options, &kek).await;
+    let restored = restore_in(&options, &kek);
     if restored.is_err() {
         // Errors do not matter here. If something is left, the next attempt removes it, or fails
         // and names it.
-        let _ = fs::remove_dir_all(folder.join(RESTORING));
         if !had_kek && !Store::exists(folder) {
             let _ = fs::remove_file(&kek);
         }
@@ -111,7 +109,7 @@ pub async fn restore(options: Restore) -> Result<Restored, RestoreError> {
     restored
 }
 
-async fn restore_in(options: &Restore, kek_file: &Path) -> Result<Restored, RestoreError> {
+fn restore_in(options: &Restore, kek_file: &Path) -> Result<Restored, RestoreError> {
     let folder = &options.data_dir;
     check_empty(folder, kek_file)?;
     let prepared = Prepared::from(&options.from, &options.unlock)?;
@@ -120,15 +118,14 @@ async fn restore_in(options: &Restore, kek_file: &Path) -> Result<Restored, Rest
         manager: prepared.member.node.to_string(),
         member: prepared.member.id,
     };
-    make(folder, kek_file, &identity, &prepared).await?;
+    let store = make(folder, kek_file, &identity, &prepared)?;
     let lines = folder.join("audit");
     let had_lines = lines.exists();
     let record = prepared.record.as_ref();
-    let placed = begin_audit(&lines, identity, record).and_then(|()| Ok(place(folder)?));
+    let placed = begin_audit(&lines, identity, record)
+        .and_then(|()| Ok(store.begin_store().map_err(StartError::Store)?));
     if placed.is_err() && !Store::exists(folder) {
-        // Before this restore, the folder had no `store.mark` and no lines of an audit. So remove
-        // what was made.
-        let _ = fs::remove_file(folder.join("store.mark"));
+        // Before this restore, the folder had no lines of an audit.
         for (_, file) in files(&lines).unwrap_or_default() {
             let _ = fs::remove_file(file);
         }
@@ -193,20 +190,10 @@ impl Prepared {
 }
 
 fn check_empty(folder: &Path, kek: &Path) -> Result<(), RestoreError> {
-    let leftover = folder.join(RESTORING);
-    if leftover.exists() {
-        fs::remove_dir_all(&leftover).map_err(|e| folder_error("clean", folder, e))?;
-    }
-    let not_empty = |found: String| {
-        let folder = folder.display().to_string();
-        RestoreError::NotEmpty { folder, found }
-    };
-    match refuse_strangers(folder, kek) {
-        Err(StartError::NotEmpty { found, .. }) => Err(not_empty(found)),
-        Err(error) => Err(error.into()),
-        Ok(()) if folder.join("store.mark").exists() => Err(not_empty("store.mark".to_owned())),
-        Ok(()) => Ok(()),
-    }
+    refuse_strangers(folder, kek).map_err(|error| match error {
+        StartError::NotEmpty { folder, found } => RestoreError::NotEmpty { folder, found },
+        other => other.into(),
+    })
 }
 
 /// What a backup has in addition to the replicated state. `value_key` is new, and all values are
@@ -296,28 +283,19 @@ fn restoration(
     Ok((member, restoration))
 }
 
-/// Makes the new store in the folder [`RESTORING`]. Later, [`place`] moves this store into the data
-/// folder.
-async fn make(
+/// Writes the files of the new store. The folder does not count as having a store yet.
+fn make(
     folder: &Path,
     kek_file: &Path,
     identity: &StoreIdentity,
     Prepared { state, at, member, pair, previous, .. }: &Prepared,
-) -> Result<(), StartError> {
+) -> Result<store::Prepared, StartError> {
     let kek = Kek::open_or_create(kek_file)?;
-    let work = folder.join(RESTORING);
-    let made = DirBuilder::new().mode(0o700).create(&work);
-    made.map_err(|e| folder_error("write", folder, e))?;
-    Store::create(&work, identity, &kek)?;
-    let store = Store::open(&work, &kek, Box::new(|_| ()), &|_, _| Ok(()))?;
+    let draft = Store::first_draft(Folder::lock(folder)?, identity, &kek)?;
     let key = copied(pair.secret()).map_err(|e| failed(&e))?;
-    store.local_put(MEMBER_KEY, Some(key), Box::new(|_| ()));
     let previous = SecretBytes::copy_from(&mut previous.clone().into_bytes());
-    let previous = previous.map_err(|e| failed(&e))?;
-    store.local_put(PREVIOUS_MANAGERS, Some(previous), Box::new(|_| ()));
-    fill(&store, state, *at, member).await.map_err(|e| StartError::system("write the store", e))?;
-    store.stop();
-    Ok(())
+    let own = vec![(MEMBER_KEY, key), (PREVIOUS_MANAGERS, previous.map_err(|e| failed(&e))?)];
+    fill(draft, state, *at, member, own).map_err(|e| StartError::system("write the store", e))
 }
 
 /// Starts a new audit with a line about the restore, and syncs the line to the disk.
@@ -334,19 +312,6 @@ fn begin_audit(
         lines.applied(record);
     }
     Ok(lines.close()?)
-}
-
-/// Moves the complete store into the data folder.
-fn place(folder: &Path) -> Result<(), StartError> {
-    let work = folder.join(RESTORING);
-    let moving = |e| folder_error("write", folder, e);
-    // Move `store.redb` last, as for every new store. The data folder counts as having a store as
-    // soon as this file is there.
-    for name in ["store.mark", "store.redb"] {
-        fs::rename(work.join(name), folder.join(name)).map_err(moving)?;
-    }
-    fs::remove_dir(&work).map_err(moving)?;
-    File::open(folder).and_then(|folder| folder.sync_all()).map_err(moving)
 }
 
 /// At the first start after a restore, fails if one of the managers in the backup still runs, or

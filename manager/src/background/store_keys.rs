@@ -18,7 +18,7 @@ use crate::key_place::KeyPlace;
 use crate::keys::Kek;
 use crate::manager::{Manager, Refused};
 use crate::seal::{Purpose, seal_key_for_members};
-use crate::store::{OnStep, SealedFor, SealedStore, Step};
+use crate::store::{SealedFor, SealedStore};
 
 /// The name of the unlock key in error messages.
 pub(crate) const UNLOCK_KEY: &str = "the unlock key";
@@ -110,7 +110,7 @@ async fn step(
         return Ok(Next::More);
     }
     let replica = manager.own_replica(by);
-    let SealedFor { number, locked } = replica.store_sealed_for();
+    let SealedFor { number, locked } = replica.store_sealed().sealed_for();
     let (member, has) = (manager.own.member, StoreUnder { number, locked });
     let due = || manager.view(by, |state| state.pending_rewrite(member, has));
     if let Some(wanted) = due() {
@@ -192,10 +192,6 @@ async fn write_anew(
     due: StoreDue,
 ) -> Result<(), String> {
     let replica = manager.own_replica(by);
-    if let Some(index) = due.purge {
-        manager.set_store_work(format!("forgetting the log up to {index}"));
-        replica.forget_log(index).await?;
-    }
     let StoreUnder { number, locked } = due.under;
     let present = replica.store_sealed();
     if !present.is_locked() {
@@ -211,24 +207,12 @@ async fn write_anew(
         })?,
     };
     tracing::info!(number, locked, "rewriting the store under new keys");
-    let rewritten = replica.rewrite_store(&kek, SealedFor { number, locked }, told(manager)).await;
+    let progress = |rows, all| {
+        manager.set_store_work(format!("rewriting the store, {rows} of {all} rows"));
+    };
+    let keys = Some((kek, SealedFor { number, locked }));
+    let rewritten = replica.renew_store(keys, due.purge.is_some(), progress).await;
     rewritten.map_err(|error| format!("the store is not under new keys yet: {error}"))
-}
-
-/// Turns the steps of a rewrite into the text that `cluster status` shows.
-fn told(manager: &Arc<Manager>) -> OnStep {
-    let manager = Arc::downgrade(manager);
-    Box::new(move |step| {
-        let text = match step {
-            Step::Copied(rows, of) => format!("rewriting the store, {rows} of {of} rows"),
-            Step::Written | Step::Marked | Step::Replaced | Step::Done => {
-                "putting the new store in its place".to_owned()
-            }
-        };
-        if let Some(manager) = manager.upgrade() {
-            manager.set_store_work(text);
-        }
-    })
 }
 
 fn unlock_key(manager: &Manager, by: &Authorized<OwnWork>, number: u64) -> Result<Kek, String> {

@@ -262,10 +262,10 @@ mod tests {
         };
         let largest = MAX_RECORD as usize;
         let mut out = Vec::new();
-        put_rows(&mut out, &SnapshotData::Received(vec![row(largest - 1000)])).unwrap();
+        put_rows(&mut out, &SnapshotData::Rows(vec![row(largest - 1000)])).unwrap();
         assert!(out.len() > largest - 1000);
         out.clear();
-        let refused = put_rows(&mut out, &SnapshotData::Received(vec![row(10), row(largest)]));
+        let refused = put_rows(&mut out, &SnapshotData::Rows(vec![row(10), row(largest)]));
         let refused = refused.unwrap_err().to_string();
         assert!(refused.contains(&format!("Version({id}, ")), "{refused}");
         assert_eq!(out, b"", "nothing of it");

@@ -5,7 +5,9 @@
 
 use std::collections::{HashMap, VecDeque};
 
-use keyhole_state::RowKey;
+use crate::codec::encode_row;
+use keyhole_state::{RowKey, State};
+use prost::Message;
 use sha2::{Digest, Sha256};
 
 /// For how many of the last log entries a manager knows the digest. Other managers may be this many
@@ -29,17 +31,24 @@ pub(super) struct RowDigests {
 }
 
 impl RowDigests {
-    /// Takes the new content of a row; `None` if the row was removed.
-    pub(super) fn put(&mut self, key: RowKey, content: Option<&[u8]>) {
-        let now = content.map(|bytes| {
-            let [a, b, c, d, e, f, g, h, ..]: [u8; 32] = Sha256::digest(bytes).into();
-            u64::from_le_bytes([a, b, c, d, e, f, g, h])
-        });
-        let before = match now {
-            Some(now) => self.rows.insert(key, now),
-            None => self.rows.remove(&key),
-        };
-        self.all ^= now.unwrap_or(0) ^ before.unwrap_or(0);
+    /// Takes the rows with these keys, which were added, changed or removed.
+    pub(super) fn update(&mut self, state: &State, keys: impl Iterator<Item = RowKey>) {
+        for key in keys {
+            let now = state.row(key).map(|row| {
+                let bytes = encode_row(&row).encode_to_vec();
+                let [a, b, c, d, e, f, g, h, ..]: [u8; 32] = Sha256::digest(bytes).into();
+                u64::from_le_bytes([a, b, c, d, e, f, g, h])
+            });
+            let before = match now {
+                Some(now) => self.rows.insert(key, now),
+                None => self.rows.remove(&key),
+            };
+            self.all ^= now.unwrap_or(0) ^ before.unwrap_or(0);
+        }
+    }
+
+    pub(super) fn rows(&self) -> usize {
+        self.rows.len()
     }
 
     pub(super) fn all(&self) -> u64 {

@@ -8,19 +8,18 @@ use super::digest::StateDigest;
 use super::line::Dial;
 use super::live::{Change, Live, Observer};
 use super::log::{LogStore, on_disk};
-use super::machine::{Loader, StateMachine};
+use super::machine::StateMachine;
 use super::outcomes::{Fate, Sent};
 use super::peers::Peers;
-use super::policy::{LogLimits, keep_log_short, raft_config};
-use super::snapshot::{SnapshotBuilder, SnapshotData};
+use super::policy::{StartOptions, raft_config};
+use super::scan::Scan;
+use super::snapshot::SnapshotData;
 use super::status::{OUT_OF_REACH, Progress, Status, status};
 use super::types::{Command, LogId, Peer, TypeConfig, Vote, position};
 use crate::keys::Kek;
-use crate::store::{
-    Load, OnFatal, OnStep, Position, SealedFor, SealedStore, Store, StoreError, StoreIdentity,
-};
+use crate::store::{Load, OnFatal, Position, SealedStore, Store, StoreError, StoreIdentity};
 use keyhole_domain::ClusterId;
-use keyhole_secmem::{SecretBytes, give_back_free_memory};
+use keyhole_secmem::SecretBytes;
 use keyhole_state::{Applied, Envelope, Rejected, State};
 use keyhole_wire::metrics::{Counter, Histogram};
 use openraft::alias::{CommittedLeaderIdOf, WatchReceiverOf};
@@ -31,7 +30,7 @@ use openraft::errors::{
 use openraft::impls::ProgressResponder;
 use openraft::metrics::RaftServerMetrics;
 use openraft::network::NetSnapshot;
-use openraft::{Raft, RaftMetrics, RaftNetworkFactory, RaftSnapshotBuilder, ReadPolicy};
+use openraft::{Raft, RaftMetrics, RaftNetworkFactory, ReadPolicy};
 use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
@@ -43,21 +42,6 @@ use tokio::time::{Instant, timeout};
 /// Gets the reason why this manager has to stop. Any thread may call this function, and more than
 /// once.
 pub type OnStop = Arc<dyn Fn(String) + Send + Sync>;
-
-/// Limits for the size of the log. Tests and small machines change them.
-#[derive(Debug, Clone, Copy)]
-pub struct StartOptions {
-    /// A snapshot is made when the entries since the last snapshot have more bytes than this.
-    pub snapshot_at_bytes: u64,
-    /// How many bytes of the log are kept after a snapshot, for followers that are a little behind.
-    pub keep_log_bytes: u64,
-}
-
-impl Default for StartOptions {
-    fn default() -> Self {
-        Self { snapshot_at_bytes: 16 << 20, keep_log_bytes: 4 << 20 }
-    }
-}
 
 /// Why Raft did not start.
 #[derive(Debug, thiserror::Error)]
@@ -121,8 +105,10 @@ pub struct Committed {
 #[derive(Clone)]
 pub struct RaftHandle {
     raft: Raft<TypeConfig, StateMachine>,
-    store: Arc<Store>,
-    live: Live,
+    pub(super) store: Arc<Store>,
+    pub(super) live: Live,
+    pub(super) options: StartOptions,
+    pub(super) trouble: watch::Sender<Option<String>>,
     /// The connections to the other managers.
     peers: Peers,
     leaders: Counter,
@@ -164,14 +150,10 @@ impl RaftHandle {
         N: RaftNetworkFactory<TypeConfig>,
         N::Network: NetSnapshot<TypeConfig, SnapshotData = SnapshotData>,
     {
-        let loader = Loader::default();
         let failed = on_stop.clone();
         let on_fatal: OnFatal = Box::new(move |error| failed(error.to_string()));
-        let store = open(on_fatal, &|key, value| loader.take(key, value))?;
-        let (state, meta) = loader.finish(&store)?;
-        give_back_free_memory();
-        let live = Live::new(state, observer);
-        let machine = StateMachine::new(store.clone(), live.clone(), meta);
+        let machine = StateMachine::load(|load| open(on_fatal, load), observer)?;
+        let (store, live) = (machine.store.clone(), machine.live.clone());
         let identity = store.identity().clone();
         let config = raft_config(&identity.cluster).map_err(|e| StartError::Raft(e.to_string()))?;
         let ahead = AheadCheck::new(live.clone(), on_stop.clone());
@@ -180,14 +162,11 @@ impl RaftHandle {
         let raft = Raft::new(identity.member, Arc::new(config), network, log, machine)
             .await
             .map_err(|e| StartError::Raft(e.to_string()))?;
-        let limits =
-            LogLimits { snapshot_at: options.snapshot_at_bytes, keep: options.keep_log_bytes };
         let failed = on_stop.clone();
-        let stopped = move |reason| failed(reason);
-        tokio::spawn(keep_log_short(raft.clone(), store.clone(), live.clone(), limits, stopped));
-        let peers = Peers::default();
-        let votes = Arc::default();
-        let handle = Self { raft, store, live, peers, leaders, on_stop, ahead, votes };
+        let (peers, votes, trouble) = Default::default();
+        let handle =
+            Self { raft, store, live, options, trouble, peers, leaders, on_stop, ahead, votes };
+        tokio::spawn(handle.clone().keep_log_short(move |reason| failed(reason)));
         handle.lead_if_alone().await;
         Ok(handle)
     }
@@ -511,9 +490,10 @@ impl RaftHandle {
     /// The current rows of the state, and the position of the last log entry that was applied to
     /// them.
     pub(crate) async fn rows(&self) -> std::io::Result<(Position, SnapshotData)> {
-        let built = SnapshotBuilder::new(&self.store).build_snapshot().await?;
-        let last = built.meta.last_log_id.as_ref().map(position);
-        Ok((last.unwrap_or_default(), built.snapshot))
+        let scan = Scan::begin(&self.live).await;
+        let (meta, rows) = self.store.blocking(|| Ok(scan.into_rows())).await?;
+        let last = meta.last_log_id.as_ref().map(position);
+        Ok((last.unwrap_or_default(), SnapshotData::Rows(rows)))
     }
 
     /// Transfers leadership from this manager to the member `wanted`, and returns the new leader's
@@ -668,49 +648,10 @@ impl RaftHandle {
         self.store.local_get(name)
     }
 
-    /// The cluster can demand new store keys, and numbers these demands. The result says for which
-    /// demand this store was last rewritten. It also says whether the operators' unlock key opens
-    /// the store.
-    #[must_use]
-    pub fn store_sealed_for(&self) -> SealedFor {
-        self.store.sealed_for()
-    }
-
     /// The part of the store that can be read without its key.
     #[must_use]
     pub fn store_sealed(&self) -> SealedStore {
         self.store.as_sealed()
-    }
-
-    /// Rewrites the whole store under a new key, while the store stays in use. `kek` encrypts the
-    /// new key.
-    pub async fn rewrite_store(
-        &self,
-        kek: &Kek,
-        sealed_for: SealedFor,
-        on_step: OnStep,
-    ) -> Result<(), StoreError> {
-        on_disk(|done| self.store.rewrite(kek, sealed_for, on_step, done)).await
-    }
-
-    /// Deletes the log entries up to `index`, inclusive. This manager must already have applied
-    /// them.
-    pub async fn forget_log(&self, index: u64) -> Result<(), String> {
-        let mut metrics = self.raft.metrics();
-        loop {
-            let covered = metrics.borrow_and_update().snapshot.map_or(0, |id| id.index);
-            if self.store.log_bounds().purged.is_some_and(|purged| purged.index >= index) {
-                return Ok(());
-            }
-            let asked = match covered < index {
-                true => self.raft.trigger().snapshot().await,
-                false => self.raft.trigger().purge_log(index).await,
-            };
-            asked.map_err(|error| error.to_string())?;
-            // Raft keeps these entries for a moment if it is still sending them to a follower. So
-            // wait, and try again.
-            let _ = timeout(RETRY_DELAY, metrics.changed()).await;
-        }
     }
 
     /// openraft's handle, for code that passes the calls of other managers to openraft.
@@ -729,6 +670,8 @@ impl RaftHandle {
         // `stop` waits for the store's writer thread. So it must not run on a thread that runs
         // async tasks.
         let _ = tokio::task::spawn_blocking(move || store.stop()).await;
+        // A generation that was under way has the lock on the folder until it has removed its files.
+        drop(self.live.whole().await);
         flushed
     }
 }

@@ -5,11 +5,12 @@
 
 use super::digest::{History, StateDigest};
 use super::outcomes::{Fate, Outcomes, Sent};
+use super::scan::Tip;
 use keyhole_domain::NodeId;
 use keyhole_state::{AuditRecord, State};
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
-use tokio::sync::{broadcast, watch};
+use tokio::sync::{OwnedMutexGuard, broadcast, watch};
 
 /// What has happened to entries of the Raft log on this manager. The audit gets these events.
 #[derive(Debug, Clone, Copy)]
@@ -63,6 +64,8 @@ struct LiveInner {
     /// command to the leader finds the result here.
     outcomes: Mutex<Outcomes>,
     digests: Mutex<History>,
+    tip: Mutex<Tip>,
+    whole: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl Live {
@@ -79,12 +82,23 @@ impl Live {
                 observer,
                 outcomes,
                 digests: Mutex::default(),
+                tip: Mutex::default(),
+                whole: Arc::default(),
             }),
         }
     }
 
     pub(crate) fn state(&self) -> RwLockReadGuard<'_, State> {
         self.inner.state.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn tip(&self) -> MutexGuard<'_, Tip> {
+        self.inner.tip.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Waits until nobody else scans or replaces the whole state.
+    pub(super) async fn whole(&self) -> OwnedMutexGuard<()> {
+        self.inner.whole.clone().lock_owned().await
     }
 
     pub(crate) fn changes(&self) -> broadcast::Receiver<Change> {

@@ -159,7 +159,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let done = Box::new(|result: Result<(), StoreError>| {
             callback.io_completed(result.map_err(io::Error::from));
         });
-        Ok(self.store.append(rows, done)?)
+        self.store.append(rows, done);
+        Ok(())
     }
 
     async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> io::Result<()> {

@@ -2,24 +2,25 @@
 //!
 //! Invariant: the new cluster's log begins with a higher term and a higher index than the old log
 //! ever had. So no old entry is used again, even if this process is killed halfway.
+use super::generation::{replace, stored};
 use super::handle::StartError;
-use super::live::{Live, Observer};
-use super::log::{LogStore, on_disk};
-use super::machine::{Loader, StateMachine};
-use super::types::{Command, Membership, Peer, SnapshotMeta, StoredMembership, Vote, log_id};
-use super::wire::{invalid, meta_bytes, row_key_bytes, vote_bytes, vote_from};
-use crate::codec::encode_row;
+use super::live::Observer;
+use super::log::on_disk;
+use super::machine::StateMachine;
+use super::scan::Scan;
+use super::types::{
+    Command, Entry, Membership, Peer, SnapshotMeta, StoredMembership, Vote, log_id, position,
+};
+use super::wire::{invalid, meta_bytes, vote_bytes, vote_from};
 use crate::keys::Kek;
-use crate::store::{Position, Store, StoreError};
+use crate::store::{Draft, Position, Prepared, Store};
+use keyhole_secmem::SecretBytes;
 use keyhole_state::{Envelope, Member, Rejected, State};
-use prost::Message;
+use openraft::EntryPayload;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
-
-/// Rows are written to disk in batches of about this many bytes.
-const FILL_BYTES: usize = 4 << 20;
 
 /// The snapshot metadata of a state at log position `at`, with `member` as the only member of Raft.
 fn alone(at: Position, member: &Member) -> io::Result<SnapshotMeta> {
@@ -31,41 +32,25 @@ fn alone(at: Position, member: &Member) -> io::Result<SnapshotMeta> {
     Ok(SnapshotMeta { last_log_id: last, last_membership: StoredMembership::new(last, membership) })
 }
 
-/// Deletes the log up to `at`, and makes sure that the next election has a later term than `at`.
-async fn forget_log(store: &Store, at: Position, member: u64) -> Result<(), StoreError> {
-    store.purge(at);
-    let vote = vote_bytes(&Vote::new(at.term, member));
-    on_disk(|done| store.save_vote(vote, done)).await
-}
-
-/// Fills an empty store with `state` at log position `at`. `member` becomes the only member of
-/// Raft.
-pub(crate) async fn fill(
-    store: &Store,
+/// Fills the first generation of a store with `state` at log position `at`. `member` becomes the
+/// only member of Raft, and has the secrets `own`.
+pub(crate) fn fill(
+    mut draft: Draft,
     state: &State,
     at: Position,
     member: &Member,
-) -> io::Result<()> {
-    let applied = meta_bytes(&alone(at, member)?);
-    let (mut rows, mut bytes) = (Vec::new(), 0);
-    for key in state.row_keys() {
-        let row = state.row(key).map(|row| encode_row(&row).encode_to_vec());
-        bytes += row.as_ref().map_or(0, Vec::len);
-        rows.push((row_key_bytes(&key), row));
-        if bytes >= FILL_BYTES {
-            bytes = 0;
-            store.put_rows(std::mem::take(&mut rows), applied.clone());
-            on_disk(|done| store.flush(done)).await?;
-        }
+    own: Vec<(&str, SecretBytes)>,
+) -> io::Result<Prepared> {
+    for key in state.row_keys_after(None) {
+        draft.put(stored(key, state.row(key).as_ref()))?;
     }
-    store.put_rows(rows, applied);
-    Ok(forget_log(store, at, member.id).await?)
+    let vote = vote_bytes(&Vote::new(at.term, member.id));
+    Ok(draft.restored(meta_bytes(&alone(at, member)?), at, vote, own)?)
 }
 
 /// An existing store and its state, without Raft.
 pub(crate) struct Offline {
     store: Arc<Store>,
-    live: Live,
     machine: StateMachine,
 }
 
@@ -73,17 +58,11 @@ impl Offline {
     /// Opens the store in `folder`, and applies the entries that are known to be committed. Raft
     /// does the same when it starts.
     pub(crate) fn open(folder: &Path, kek: &Kek, observer: Observer) -> Result<Self, StartError> {
-        let loader = Loader::default();
-        let store =
-            Store::open(folder, kek, Box::new(|_| ()), &|key, value| loader.take(key, value))?;
-        let store = Arc::new(store);
-        let (state, meta) = loader.finish(&store)?;
-        let live = Live::new(state, observer);
-        let mut machine = StateMachine::new(store.clone(), live.clone(), meta);
+        let (store, mut machine) = StateMachine::open(folder, kek, observer)?;
         if let Some(committed) = store.committed() {
-            machine.replay(&LogStore::new(store.clone()), committed.index)?;
+            machine.replay(committed.index)?;
         }
-        Ok(Self { store, live, machine })
+        Ok(Self { store, machine })
     }
 
     /// The Raft id of the manager that the store belongs to.
@@ -93,7 +72,7 @@ impl Offline {
 
     /// Reads the replicated state.
     pub(crate) fn read<R>(&self, look: impl FnOnce(&State) -> R) -> R {
-        look(&self.live.state())
+        look(&self.machine.live.state())
     }
 
     /// Begins a new cluster with `member` as its only member, and closes the store.
@@ -105,38 +84,39 @@ impl Offline {
         envelope: Envelope,
         member: &Member,
     ) -> Result<Result<(), Rejected>, StartError> {
-        let log = LogStore::new(self.store.clone());
         let vote = self.store.vote().as_deref().map(vote_from).transpose()?;
         let bounds = self.store.log_bounds();
-        let applied = self.machine.applied_position();
+        let applied = self.machine.live.tip().meta.last_log_id.as_ref().map(position);
         let last = bounds.last.max(applied).unwrap_or_default();
         let term = vote.map_or(0, |vote| vote.leader_id.term).max(last.term) + 1;
         let at = Position { term, index: last.index + 1 };
         let command = Command { envelope: Arc::new(envelope), proposal: 0 };
+        let entry = Entry { log_id: log_id(at), payload: EntryPayload::Normal(command) };
         // Check first whether the command would be refused. In that case, uncommitted entries must
         // not be applied, because other managers may still discard them.
-        if let Err(refused) = self.machine.judge(&log, at.index, &command)? {
+        if let Some(Err(refused)) = self.machine.judge(&entry)? {
             return Ok(Err(refused));
         }
-        self.machine.replay(&log, u64::MAX)?;
-        let begun = self.machine.begin(alone(at, member)?, &command);
-        if begun.is_ok() {
-            forget_log(&self.store, at, member.id).await?;
-        }
-        Ok(begun)
+        self.machine.replay(u64::MAX)?;
+        // The entry is in no log, because the new cluster's log begins after it.
+        self.machine.apply_entry(&entry, false);
+        // The next election needs a later term than `at`. By itself, this vote does no harm.
+        let vote = vote_bytes(&Vote::new(at.term, member.id));
+        on_disk(|done| self.store.save_vote(vote, done)).await?;
+        let (_, rows) = Scan::begin(&self.machine.live).await.into_rows();
+        replace(&self.store, rows, &alone(at, member)?).await?;
+        Ok(Ok(()))
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::types::Entry;
     use crate::raft::wire::entry_bytes;
-    use crate::store::{LogRow, StoreIdentity};
+    use crate::store::{Folder, LogRow, StoreIdentity};
     use keyhole_domain::{ClusterId, Labels, NodeId, SecretId, Timestamp};
     use keyhole_state::fixture::{init_cluster, member};
     use keyhole_state::{Actor, KeySeal, MemberKeys, SealedValue};
-    use openraft::EntryPayload;
 
     fn envelope(command: keyhole_state::Command) -> Envelope {
         Envelope { at: Timestamp(7), actor: Actor::Manager(1), via: 1, command }
@@ -162,17 +142,17 @@ mod tests {
             manager: member(1).node.to_string(),
             member: 1,
         };
-        Store::create(folder, &identity, kek).unwrap();
-        let store = Store::open(folder, kek, Box::new(|_| ()), &|_, _| Ok(())).unwrap();
+        let draft = Store::first_draft(Folder::lock(folder).unwrap(), &identity, kek).unwrap();
         let at = |index| Position { term: 1, index };
-        fill(&store, &two_managers(), at(2), &member(1)).await.unwrap();
+        fill(draft, &two_managers(), at(2), &member(1), Vec::new()).unwrap().begin_store().unwrap();
+        let store = Store::open(folder, kek, Box::new(|_| ()), &|_, _| Ok(())).unwrap();
         let row = |(index, command)| {
             let command = Command { envelope: Arc::new(envelope(command)), proposal: 0 };
             let entry = Entry { log_id: log_id(at(index)), payload: EntryPayload::Normal(command) };
             LogRow { position: at(index), data: entry_bytes(&entry).into() }
         };
         let rows = (3..).zip(tail).map(row).collect();
-        on_disk(|done| store.append(rows, done).unwrap()).await.unwrap();
+        on_disk(|done| store.append(rows, done)).await.unwrap();
     }
 
     fn open(folder: &Path, kek: &Kek) -> Offline {

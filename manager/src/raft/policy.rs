@@ -1,24 +1,37 @@
-//! Decides when a snapshot is made, and how much of the log is kept. Both depend on the size of the
-//! log in bytes. openraft's own policies count entries, but a single entry may have half a
-//! megabyte.
+//! Decides when the store gets a new generation. That depends on the size of the log in bytes.
+//! openraft's own policies count entries, but a single entry may have half a megabyte.
 //!
 //! Invariant: an entry is purged only if a snapshot covers it. openraft checks that too.
-use super::live::Live;
-use super::machine::StateMachine;
-use super::types::TypeConfig;
-use crate::store::Store;
+use super::generation::renew;
+use super::handle::RaftHandle;
+use super::machine::index_of;
+use super::snapshot::meta_of;
+use crate::keys::Kek;
+use crate::store::{SealedFor, StoreError};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::Fatal;
-use openraft::{Config, ConfigError, Raft, SnapshotPolicy};
-use std::sync::Arc;
+use openraft::{Config, ConfigError, SnapshotPolicy};
+use std::time::Duration;
+use tokio::time::{sleep, timeout};
 
-/// Limits for the size of the log, in bytes.
+/// The pause after a generation was given up. On a full disk, each attempt writes as much as fits.
+const RETRY_DELAY: Duration = Duration::from_secs(10);
+/// How often Raft is asked again to take a snapshot, or to purge.
+const POLL: Duration = Duration::from_millis(100);
+
+/// Limits for the size of the log. Tests change them.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct LogLimits {
-    /// A snapshot is made when the entries since the last snapshot have more bytes than this.
-    pub(crate) snapshot_at: u64,
-    /// This many bytes of the log are kept for followers that are a little behind.
-    pub(crate) keep: u64,
+pub struct StartOptions {
+    /// For the size of the snapshot, the size of the log at which a new generation begins, in bytes.
+    pub log_limit: fn(u64) -> u64,
+    /// How many bytes of old entries a new log keeps, for followers that are a little behind.
+    pub keep_log_bytes: u64,
+}
+
+impl Default for StartOptions {
+    fn default() -> Self {
+        Self { log_limit: |snapshot| snapshot.max(16 << 20), keep_log_bytes: 4 << 20 }
+    }
 }
 
 /// openraft's settings. Some defaults do not fit Keyhole. For example, elections would begin after
@@ -55,57 +68,84 @@ pub(crate) fn raft_config(cluster: &str) -> Result<Config, ConfigError> {
     .validate()
 }
 
-/// Makes snapshots and purges the log until Raft stops. If Raft fails, `stopped` gets the reason.
-pub(crate) async fn keep_log_short(
-    raft: Raft<TypeConfig, StateMachine>,
-    store: Arc<Store>,
-    live: Live,
-    limits: LogLimits,
-    stopped: impl FnOnce(String) + Send,
-) {
-    let mut applied = live.applied();
-    let mut metrics = raft.metrics();
-    let mut server = raft.server_metrics();
-    let mut pending = None;
-    let mut purged = 0;
-    loop {
-        let covered = {
-            let seen = metrics.borrow_and_update();
-            match &seen.running_state {
-                Ok(()) => {}
-                Err(Fatal::Stopped) => return,
-                Err(fatal) => return stopped(fatal.to_string()),
-            }
-            seen.snapshot.map(|id| id.index)
-        };
-        pending = pending.filter(|since| covered <= *since);
-        let keep_from = store.first_index_of_last(limits.keep);
-        let purgeable = covered.unwrap_or(0).min(keep_from.saturating_sub(1));
-        // `purge_log` fails only if Raft has stopped. The loop's next round sees that in `metrics`.
-        if purgeable > purged {
-            purged = purgeable;
-            let _ = raft.trigger().purge_log(purgeable).await;
-        }
-        // Do not make a snapshot if no new entry was applied. Such a snapshot would end at the same
-        // index as the last snapshot. Then this loop could not see that the new snapshot is done.
-        let moved = *applied.borrow_and_update() > covered.unwrap_or(0);
-        if pending.is_none() && moved && store.log_bytes_after(covered) > limits.snapshot_at {
-            pending = Some(covered);
-            let _ = raft.trigger().snapshot().await;
-        }
-        tokio::select! {
-            // `metrics` change with each tick of Raft's clock. So wait for these changes only while
-            // a snapshot is made.
-            changed = metrics.changed(), if pending.is_some() => if changed.is_err() { return },
-            // An error means that Raft has stopped. If Raft has failed, the loop's next round finds
-            // the reason in `metrics`.
-            changed = server.changed() => {
-                if changed.is_err() && metrics.borrow_and_update().running_state.is_ok() {
-                    return;
+impl RaftHandle {
+    /// Writes a new generation while the store stays in use. With `keys`, another key opens the store
+    /// afterwards. With `forget`, the new log has none of the entries that are applied by now.
+    /// `progress` gets the number of written rows, and the number of all rows.
+    pub async fn renew_store(
+        &self,
+        keys: Option<(Kek, SealedFor)>,
+        forget: bool,
+        progress: impl Fn(usize, usize),
+    ) -> Result<(), StoreError> {
+        let keep = if forget { 0 } else { self.options.keep_log_bytes };
+        renew(&self.store, &self.live, keys, keep, progress).await?;
+        let (written, dropped) = (self.snapshot_index(), self.store.log_bounds().dropped);
+        let (trigger, mut metrics) = (self.raft().trigger(), self.raft().metrics());
+        loop {
+            if metrics.borrow_and_update().snapshot.map_or(0, |id| id.index) < written {
+                trigger.snapshot().await.map_err(|_| StoreError::Stopped)?;
+            } else {
+                let Some(upto) = dropped else { return Ok(()) };
+                trigger.purge_log(upto.index).await.map_err(|_| StoreError::Stopped)?;
+                // Raft keeps entries while it sends them to a follower, and so the old log stays open.
+                if !forget || self.store.log_bounds().purged >= dropped {
+                    return Ok(());
                 }
             }
-            changed = applied.changed() => if changed.is_err() { return },
+            let _ = timeout(POLL, metrics.changed()).await;
         }
+    }
+
+    /// Why the last generation was given up, until another one succeeds.
+    #[must_use]
+    pub fn store_trouble(&self) -> Option<String> {
+        self.trouble.borrow().clone()
+    }
+
+    /// Writes new generations until Raft stops. If Raft fails, `stopped` gets the reason.
+    pub(super) async fn keep_log_short(self, stopped: impl FnOnce(String)) {
+        let mut server = self.raft().server_metrics();
+        tokio::select! {
+            () = self.renew_when_due() => {}
+            _ = server.wait_until(|_| false) => {}
+        }
+        match &self.raft().metrics().borrow_watched().running_state {
+            Ok(()) | Err(Fatal::Stopped) => {}
+            Err(fatal) => stopped(fatal.to_string()),
+        }
+    }
+
+    async fn renew_when_due(&self) {
+        let mut applied = self.live.applied();
+        loop {
+            let index = *applied.borrow_and_update();
+            let limit = (self.options.log_limit)(self.store.snapshot().size());
+            // Without a new entry, the next log would be as long as this one.
+            let due = self.store.log_bounds().bytes >= limit && index > self.snapshot_index();
+            let failed =
+                if due { self.renew_store(None, false, |_, _| ()).await.err() } else { None };
+            let trouble =
+                failed.filter(|_| self.store.running().is_ok()).map(|error| match error {
+                    StoreError::Full { file } => format!(
+                        "its log grows, because there is no space left to write {file}; free some"
+                    ),
+                    other => format!("its log grows, because a new snapshot failed: {other}"),
+                });
+            let is_new = self.trouble.send_replace(trouble.clone()) != trouble;
+            if let Some(why) = trouble {
+                if is_new {
+                    tracing::warn!(why, "the store has to wait for a new generation");
+                }
+                sleep(RETRY_DELAY).await;
+            } else if applied.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
+    fn snapshot_index(&self) -> u64 {
+        meta_of(&self.store.snapshot()).map_or(0, |meta| index_of(&meta))
     }
 }
 
@@ -113,7 +153,6 @@ pub(crate) async fn keep_log_short(
 mod tests {
     use super::*;
     use openraft::network::RPCOption;
-    use std::time::Duration;
 
     /// `docs/MANAGERS.md` promises these limits under "How far apart they may be".
     #[test]

@@ -3,10 +3,12 @@
 //!
 //! Invariant: a snapshot has one log position and all rows of the state at that position. An
 //! incomplete snapshot is never installed.
+use super::generation::renew;
+use super::live::Live;
 use super::types::{SnapshotMeta, TypeConfig};
-use super::wire::{header_in, header_out, invalid, meta_from, row_key_bytes};
+use super::wire::{header_in, header_out, invalid, meta_from};
 use crate::codec::{decode_row, encode_row};
-use crate::store::{Row as StoredRow, RowsView, Store, StoreError};
+use crate::store::{Snapshot, Store};
 use keyhole_proto::v1;
 use keyhole_state::{AuditHead, Row, RowKey, State};
 use openraft::RaftSnapshotBuilder;
@@ -14,7 +16,6 @@ use openraft::alias::SnapshotOf;
 use prost::Message;
 use std::io;
 use std::sync::Arc;
-use tokio::sync::oneshot;
 
 /// Approximate size of the rows in one chunk, in bytes.
 const CHUNK_BYTES: usize = 1 << 20;
@@ -22,9 +23,9 @@ const CHUNK_BYTES: usize = 1 << 20;
 /// The content of a snapshot.
 pub enum SnapshotData {
     /// The rows are in this manager's own store.
-    Own(RowsView),
-    /// All rows that another manager has sent, already decoded and checked.
-    Received(Vec<Row>),
+    Own(Arc<Snapshot>),
+    /// The rows are in memory, for example because another manager has sent them.
+    Rows(Vec<Row>),
 }
 
 impl SnapshotData {
@@ -66,28 +67,18 @@ impl SnapshotData {
     /// function blocks, so it must not run in an async task.
     pub(crate) fn rows(&self, visit: &mut dyn FnMut(v1::Row) -> bool) -> io::Result<()> {
         match self {
-            Self::Received(rows) => {
+            Self::Rows(rows) => {
                 let _ = rows.iter().map(encode_row).all(visit);
                 Ok(())
             }
-            Self::Own(view) => {
-                let mut broken = None;
-                view.for_each(&mut |(_, value)| match v1::Row::decode(&*value) {
-                    Ok(row) => visit(row),
-                    Err(error) => {
-                        broken = Some(invalid(format!("state row: {error}")));
-                        false
-                    }
-                })?;
-                broken.map_or(Ok(()), Err)
-            }
+            Self::Own(file) => Ok(file.for_each(|_, value| Ok(visit(v1::Row::decode(value)?)))?),
         }
     }
 
     /// Whether the state in this snapshot cannot follow from `state`. Each manager reports the end of
     /// its audit again and again, and the number of its last line only rises.
     pub(super) fn lacks_reports_of(&self, state: &State) -> bool {
-        let Self::Received(rows) = self else { return false };
+        let Self::Rows(rows) = self else { return false };
         let Some(Row::Cluster(now)) = rows.iter().find(|row| row.key() == RowKey::Cluster) else {
             return false;
         };
@@ -97,55 +88,20 @@ impl SnapshotData {
 
     /// All rows, decoded. It is an error if a row is not valid.
     pub(crate) fn into_rows(self) -> io::Result<Vec<Row>> {
-        if let Self::Received(rows) = self {
-            return Ok(rows);
+        let mut rows = Vec::new();
+        match self {
+            Self::Rows(all) => rows = all,
+            Self::Own(file) => file.for_each(|_, value| {
+                rows.push(checked(v1::Row::decode(value)?)?);
+                Ok(true)
+            })?,
         }
-        let (mut rows, mut broken) = (Vec::new(), None);
-        self.rows(&mut |record| match checked(record) {
-            Ok(row) => {
-                rows.push(row);
-                true
-            }
-            Err(error) => {
-                broken = Some(error);
-                false
-            }
-        })?;
-        broken.map_or(Ok(rows), Err)
+        Ok(rows)
     }
 }
 
 fn checked(record: v1::Row) -> io::Result<Row> {
     decode_row(record).map_err(|error| error.of("state row"))
-}
-
-/// Encodes the rows of a snapshot for the store, one at a time. So the snapshot is never in memory
-/// twice.
-pub(crate) struct StoredRows {
-    /// `None` after the last row. Then the caller has the only reference to the rows, and can move
-    /// the rows instead of copying them.
-    rows: Option<Arc<Vec<Row>>>,
-    next: usize,
-}
-
-impl StoredRows {
-    pub(crate) fn new(rows: Arc<Vec<Row>>) -> Self {
-        Self { rows: Some(rows), next: 0 }
-    }
-}
-
-impl Iterator for StoredRows {
-    type Item = StoredRow;
-
-    fn next(&mut self) -> Option<StoredRow> {
-        let row = self.rows.as_ref()?.get(self.next);
-        let stored = row.map(|row| (row_key_bytes(&row.key()), encode_row(row).encode_to_vec()));
-        self.next += 1;
-        if stored.is_none() {
-            self.rows = None;
-        }
-        stored
-    }
 }
 
 /// Builds a snapshot from the chunks that another manager sends.
@@ -178,33 +134,30 @@ impl SnapshotInput {
         if expected != found {
             return Err(invalid(format!("a snapshot has {found} of its {expected} rows")));
         }
-        Ok((header_in(header)?, SnapshotData::Received(self.rows)))
+        Ok((header_in(header)?, SnapshotData::Rows(self.rows)))
     }
 }
 
-/// Builds a snapshot of the state as it was when the builder was made.
+/// Gives openraft a snapshot that is on disk. openraft purges the entries that a snapshot covers.
 pub struct SnapshotBuilder {
-    view: Option<oneshot::Receiver<Result<RowsView, StoreError>>>,
-}
-
-impl SnapshotBuilder {
-    /// Asks the store for a view of the state rows. Changes that are queued after this call are not
-    /// in the snapshot.
-    pub(crate) fn new(store: &Arc<Store>) -> Self {
-        let (sender, receiver) = oneshot::channel();
-        store.view(Box::new(move |view| drop(sender.send(view))));
-        Self { view: Some(receiver) }
-    }
+    pub(super) file: Arc<Snapshot>,
+    /// Writes a new generation first. openraft insists on that only if there is no snapshot.
+    pub(super) forced: Option<(Arc<Store>, Live)>,
 }
 
 impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
     type SnapshotData = SnapshotData;
 
     async fn build_snapshot(&mut self) -> io::Result<SnapshotOf<TypeConfig, SnapshotData>> {
-        let view =
-            self.view.take().ok_or_else(|| invalid("a snapshot is built once".to_owned()))?;
-        let view = view.await.unwrap_or(Err(StoreError::Stopped))?;
-        let meta = view.applied().map(meta_from).transpose()?.unwrap_or_default();
-        Ok(SnapshotOf::<TypeConfig, _> { meta, snapshot: SnapshotData::Own(view) })
+        if let Some((store, live)) = &self.forced {
+            renew(store, live, None, u64::MAX, |_, _| ()).await?;
+            self.file = store.snapshot();
+        }
+        let (meta, snapshot) = (meta_of(&self.file)?, SnapshotData::Own(self.file.clone()));
+        Ok(SnapshotOf::<TypeConfig, _> { meta, snapshot })
     }
+}
+
+pub(super) fn meta_of(file: &Snapshot) -> io::Result<SnapshotMeta> {
+    Ok(file.applied().map(meta_from).transpose()?.unwrap_or_default())
 }

@@ -61,7 +61,8 @@ pub(crate) fn entry_bytes(entry: &Entry) -> Vec<u8> {
 /// Decodes the entry in `bytes`, and checks that it belongs to the position `at`.
 pub(crate) fn entry_from(at: Position, bytes: bytes::Bytes) -> io::Result<Entry> {
     let bad = |why: &dyn std::fmt::Display| invalid(format!("log entry {}: {why}", at.index));
-    let entry = v1::LogEntry::decode(bytes.clone()).map_err(|e| bad(&e))?;
+    // Decoding a slice copies the fields. Otherwise, the state could keep a whole frame of the log.
+    let entry = v1::LogEntry::decode(&*bytes).map_err(|e| bad(&e))?;
     if let Some(unknown) = unknown_in(&entry, &bytes) {
         return Err(unknown.of(format_args!("log entry {}", at.index)));
     }

@@ -27,6 +27,11 @@ pub enum StoreError {
     #[error("{file} is missing although {other} is there. If it was moved, put it back. {ADVICE}")]
     Missing { file: String, other: String },
     #[error(
+        "{old} and {new} belong to two different stores; move away either the files store.*, or the files snapshot-*, \
+         log-* and mark-*"
+    )]
+    TwoStores { old: String, new: String },
+    #[error(
         "{file} has format {found}, this keyhole knows formats up to {known}; start a newer keyhole"
     )]
     NewerFormat { file: String, found: u32, known: u32 },
@@ -82,20 +87,6 @@ impl StoreError {
     /// The content of `file` is not what was written.
     pub(crate) fn damaged(file: &str, what: impl Into<String>) -> Self {
         Self::Damaged { file: file.to_owned(), what: what.into() }
-    }
-
-    /// An error that redb reported while it worked on `file`.
-    pub(crate) fn redb(doing: &'static str, file: &str, error: impl Into<redb::Error>) -> Self {
-        match error.into() {
-            redb::Error::Io(error) => Self::io(doing, file, &error),
-            redb::Error::DatabaseAlreadyOpen => Self::InUse { folder: file.to_owned() },
-            redb::Error::PreviousIo => Self::Io {
-                doing,
-                file: file.to_owned(),
-                reason: "an earlier write failed".to_owned(),
-            },
-            other => Self::damaged(file, other.to_string()),
-        }
     }
 
     /// A key could not be made or used, or there were no random bytes.

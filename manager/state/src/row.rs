@@ -1,5 +1,5 @@
 //! A manager's store keeps the replicated state in rows. Each command reports the rows that it
-//! changed. The store writes only these rows.
+//! changed. A snapshot that is under way reads only these rows again.
 
 use keyhole_domain::{NodeId, SecretId, ServiceId, TaskId, Version};
 

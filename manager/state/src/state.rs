@@ -189,19 +189,43 @@ impl State {
 
     /// The keys of all rows, sorted.
     pub fn row_keys(&self) -> BTreeSet<RowKey> {
-        let versions = self.secrets.values().flat_map(|secret| {
-            secret.versions.numbers().map(|version| RowKey::Version(secret.id, version))
-        });
-        let mut keys: BTreeSet<RowKey> = versions.collect();
-        keys.extend(self.cluster.iter().map(|_| RowKey::Cluster));
-        keys.extend(self.members.keys().map(|id| RowKey::Member(*id)));
-        keys.extend(self.secrets.keys().map(|id| RowKey::Secret(*id)));
-        keys.extend(self.services.keys().map(|id| RowKey::Service(*id)));
-        keys.extend(self.tasks.keys().map(|id| RowKey::Task(*id)));
-        keys.extend(self.nodes.keys().map(|id| RowKey::Node(*id)));
-        keys.extend(self.operators.keys().map(|id| RowKey::Operator(*id)));
-        keys.extend((self.level > 0).then_some(RowKey::Level));
-        keys.extend(self.rotations.keys().map(|id| RowKey::Rotation(*id)));
-        keys
+        self.row_keys_after(None).collect()
+    }
+
+    /// The keys of all rows after the key `after`, sorted. The row `after` need not exist. Finding
+    /// the first key takes logarithmic time.
+    pub fn row_keys_after(&self, after: Option<RowKey>) -> impl Iterator<Item = RowKey> {
+        macro_rules! from {
+            ($table:expr, $kind:path) => {
+                match after {
+                    Some($kind(id, ..)) => $table.range(id..),
+                    _ => $table.range(..),
+                }
+            };
+        }
+        // If a table does not begin at `after` and has an earlier key, all its keys are earlier.
+        macro_rules! keys {
+            ($table:expr, $kind:path) => {
+                from!($table, $kind)
+                    .map(|(id, _)| $kind(*id))
+                    .take_while(move |key| Some(*key) >= after)
+            };
+        }
+        let versions = from!(self.secrets, RowKey::Version)
+            .flat_map(|(id, secret)| secret.versions.numbers().map(|n| RowKey::Version(*id, n)))
+            .take_while(move |key| {
+                Some(*key) >= after || matches!(after, Some(RowKey::Version(..)))
+            });
+        (self.cluster.iter().map(|_| RowKey::Cluster))
+            .chain(keys!(self.members, RowKey::Member))
+            .chain(keys!(self.secrets, RowKey::Secret))
+            .chain(versions)
+            .chain(keys!(self.services, RowKey::Service))
+            .chain(keys!(self.tasks, RowKey::Task))
+            .chain(keys!(self.nodes, RowKey::Node))
+            .chain(keys!(self.operators, RowKey::Operator))
+            .chain((self.level > 0).then_some(RowKey::Level))
+            .chain(keys!(self.rotations, RowKey::Rotation))
+            .filter(move |key| Some(*key) > after)
     }
 }

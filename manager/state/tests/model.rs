@@ -216,6 +216,7 @@ proptest! {
     #[test]
     fn assignments_are_exactly_the_grants(commands in prop::collection::vec(command(), 1..60)) {
         let (mut one, mut two) = (State::default(), State::default());
+        let mut ever = std::collections::BTreeSet::new();
         let mut rows = BTreeMap::new();
         let applied = one.apply(1, &init()).unwrap();
         two.apply(1, &init()).unwrap();
@@ -248,6 +249,12 @@ proptest! {
             }
             let loaded = State::from_rows(one.index(), rows.values().cloned());
             prop_assert_eq!(&loaded, &one, "the mirrored rows are not the state");
+            ever.extend(rows.keys().copied());
+        }
+        // A snapshot goes on after the last row that it has read, even if this row is gone.
+        for after in ever.into_iter().map(Some).chain([None]) {
+            let expected = rows.keys().copied().filter(|key| Some(*key) > after);
+            prop_assert!(one.row_keys_after(after).eq(expected), "after {:?}", after);
         }
     }
 }

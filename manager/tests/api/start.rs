@@ -74,9 +74,20 @@ async fn a_next_key_that_has_wrapped_a_store_is_not_used_for_another() {
     std::fs::create_dir(&left).unwrap();
     let identity = StoreIdentity { cluster: "c".into(), manager: "m".into(), member: 1 };
     Store::create(&left, &identity, &key).unwrap();
-    std::fs::rename(left.join("store.redb"), manager.path("data/store.redb.next")).unwrap();
+    std::fs::rename(left.join("snapshot-1"), manager.path("data/snapshot-2.next")).unwrap();
     manager.start(false).await;
-    assert!(!next.exists() && !manager.path("data/store.redb.next").exists());
+    assert!(!next.exists() && !manager.path("data/snapshot-2.next").exists());
+}
+
+/// The store is already under the next key, and the manager was killed during a later generation.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_next_key_that_the_store_needs_is_kept() {
+    let mut manager = TestManager::init().await;
+    manager.stop().await;
+    std::fs::rename(manager.path("data/kek"), manager.path("data/kek.next")).unwrap();
+    std::fs::copy(manager.path("data/snapshot-1"), manager.path("data/snapshot-2.next")).unwrap();
+    manager.start(false).await;
+    assert!(manager.path("data/kek").exists());
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -88,7 +99,7 @@ async fn a_wrong_key_file_and_options_out_of_range_are_refused_by_name() {
     let kept = std::fs::read_to_string(&kek).unwrap();
     let other: String = format!("KH-KEK-1-{}\n", "5".repeat(64));
     std::fs::write(&kek, other).unwrap();
-    says(&refusal(config.clone()).await, &["kek", "store.redb", "--kek-file"]);
+    says(&refusal(config.clone()).await, &["kek", "snapshot-1", "--kek-file"]);
     std::fs::remove_file(&kek).unwrap();
     says(&refusal(config.clone()).await, &["data/kek"]);
     std::fs::write(&kek, kept).unwrap();

@@ -1,157 +1,161 @@
-//! One test lets each disk operation of the store fail in turn. The other test cuts the power after
-//! each operation. Both run the same script of jobs.
-//!
-//! The first test runs the script again for each operation. The test is complete when the script
-//! ends before an operation fails.
+//! A script of random changes and new generations runs again and again, and each time another
+//! operation of the disk fails. Then the process is killed, or the power fails.
 //!
 //! The store must keep all acknowledged changes, and may have only changes that were really made.
-//! After a failure, no job may be acknowledged any more.
-//!
-//! A failed test prints how to run its case again. With KEYHOLE_SOAK, the script is longer.
-use crate::damage::Model;
-use crate::disk::*;
-use keyhole_manager::store::StoreError;
+//! With KEYHOLE_SOAK, there are more scripts.
+use crate::support::*;
+use keyhole_manager::store::{Store, StoreError};
 
-const KINDS: [FaultKind; 5] =
-    [FaultKind::Write, FaultKind::HalfWrite, FaultKind::Full, FaultKind::Resize, FaultKind::Sync];
-
-/// The result of one run of the script.
-struct Ran {
-    /// The content that the store must have after each job.
-    states: Vec<Content>,
-    /// The number of the last job that was acknowledged. The first job has number 1.
-    acknowledged: usize,
-    /// How many disk operations there had been when each job was acknowledged.
-    operations: Vec<usize>,
+/// What the store may have.
+#[derive(Default)]
+struct Model {
+    /// The content after the last change, even if this change has failed.
+    tried: Content,
+    acknowledged: Content,
+    generations: u32,
 }
 
-impl Ran {
-    /// Whether the store had this content after the job with the number `acknowledged`, or after a
-    /// later job.
-    fn fits(&self, found: &Content, acknowledged: usize) -> bool {
-        self.states[acknowledged..].contains(found)
+impl Model {
+    /// Makes a random change to the store and to the model.
+    fn step(&mut self, dice: &mut Dice, store: &Store) -> Result<(), StoreError> {
+        let content = &mut self.tried;
+        let last =
+            content.log.last().map(|row| row.position).or(content.purged).unwrap_or_default();
+        let some = dice.below(content.log.len() as u64 + 1) as usize;
+        let before = content.log[..some].last().map(|row| row.position).or(content.purged);
+        match dice.below(10) {
+            0..4 => {
+                let term = last.term + dice.below(2);
+                let rows = Vec::from_iter((1..=1 + dice.below(3)).map(|n| {
+                    let len = [10, 300, 2000][dice.below(3) as usize];
+                    row(term, last.index + n, &dice.bytes(len))
+                }));
+                content.log.extend(rows.clone());
+                append(store, rows)
+            }
+            4 => wait(|done| store.save_vote(content.vote.insert(dice.bytes(8)).clone(), done)),
+            5 => wait(|done| {
+                store.local_put(LOCAL, Some(secret(content.local.insert(dice.bytes(8)))), done)
+            }),
+            6 => {
+                content.log.truncate(some);
+                wait(|done| store.truncate_after(before.map(|last| last.index), done))
+            }
+            kind => {
+                // A snapshot of another manager is ahead of the log.
+                content.purged =
+                    if kind == 7 { Some(at(last.term, last.index + 5)) } else { before };
+                content.log.retain(|row| Some(row.position) > content.purged);
+                content.rows =
+                    (0..dice.below(5)).map(|n| (vec![n as u8], dice.bytes(300))).collect();
+                content.applied = Some(APPLIED.to_vec());
+                self.generations += 1;
+                renew(store, &content.rows, content.purged)?;
+                wait(|done| store.flush(done))
+            }
+        }
+    }
+
+    /// Runs the script, with a restart in the middle, until the store fails.
+    fn run(&mut self, disk: &MemDisk, seed: u64) -> Result<(), StoreError> {
+        let mut dice = Dice(seed);
+        for _ in 0..2 {
+            let store = open(disk)?;
+            for _ in 0..10 {
+                match self.step(&mut dice, &store) {
+                    Ok(()) => self.acknowledged = self.tried.clone(),
+                    // A generation was given up, and the store goes on.
+                    Err(_) if store.running().is_ok() => self.tried = self.acknowledged.clone(),
+                    Err(error) => {
+                        assert_eq!(wait(|done| store.flush(done)), Err(error.clone()));
+                        return Err(error);
+                    }
+                }
+                assert!(content(&store)? == self.acknowledged, "readers see something else");
+            }
+        }
+        Ok(())
     }
 }
 
-/// Runs the script, and restarts the store once in the middle. The run ends early if a job fails or
-/// the store does not open.
-fn run(disk: &MemDisk, what: &str) -> Ran {
-    let jobs = if std::env::var_os("KEYHOLE_SOAK").is_some() { 60 } else { 12 };
-    let (mut dice, mut failed) = (Dice(11), false);
-    let mut model = Model { next: 1, term: 1, ..Model::default() };
-    let mut ran =
-        Ran { states: vec![model.content.clone()], acknowledged: 0, operations: Vec::new() };
-    for _ in 0..2 {
-        let store = match open(disk) {
-            Ok((store, _)) => store,
-            Err(error) => {
-                named(&error, what);
-                break;
+/// The ends that a process can come to, with the disk after each.
+pub(crate) fn ends(disk: &MemDisk, seed: u64) -> Vec<(&'static str, MemDisk)> {
+    let mut dice = Dice(seed);
+    let mut ends = vec![("only flushed data", disk.after_power_loss(|| false))];
+    ends.extend((0..6).map(|_| ("some sectors", disk.after_power_loss(|| dice.below(3) > 0))));
+    // The page cache stays, so the next process may read what is not on the disk.
+    disk.state().fault = None;
+    ends.push(("killed", disk.clone()));
+    ends
+}
+
+/// Returns `false` if the script has too few operations.
+fn fail(disk: &MemDisk, seed: u64, after: u64, fault: Fault) -> bool {
+    disk.state().fault = Some((after, fault));
+    let mut model = Model::default();
+    if let Err(error) = model.run(disk, seed) {
+        assert!(disk.state().struck && error.to_string().contains("/data"), "{error}");
+    }
+    for (end, image) in ends(disk, after) {
+        let what = format!("script {seed}, {fault:?} after {after} operations, {end}");
+        let store = match open(&image) {
+            Ok(store) => store,
+            // A real disk does not write half a sector.
+            Err(error) if fault == Fault::Half && error.to_string().contains("/data/mark-") => {
+                continue;
             }
+            Err(error) => panic!("{what}: {error}"),
         };
-        for _ in 0..jobs {
-            let (done, answer) = done();
-            model.step(&mut dice, &store, done);
-            ran.states.push(model.content.clone());
-            match answer.recv().unwrap_or(Err(StoreError::Stopped)) {
-                Ok(()) => {
-                    assert!(!failed, "{what}: acknowledged after a failure");
-                    ran.acknowledged = ran.states.len() - 1;
-                    ran.operations.push(disk.operations());
-                }
-                Err(error) => {
-                    failed = true;
-                    // These errors need not name a file. They only say that the job came after the
-                    // failure.
-                    let follows = matches!(error, StoreError::Hole { .. } | StoreError::Stopped);
-                    if !follows {
-                        named(&error, what);
-                    }
-                }
+        let now = content(&store).unwrap();
+        assert!(now == model.acknowledged || now == model.tried, "{what}: something is lost");
+        assert_eq!(names(&image).len(), 4, "{what}: {:?}", names(&image));
+        // What the store has shown once must survive the next power failure.
+        wait(|done| store.flush(done)).unwrap();
+        assert!(found(&image.after_power_loss(|| false)) == Ok(now), "{what}: lost later");
+    }
+    let struck = disk.state().struck;
+    assert!(struck || seed > 1 || model.generations >= 3, "the script has few generations");
+    struck
+}
+
+fn each_operation(fault: Fault) {
+    let new = new_disk();
+    for seed in 1..=if std::env::var_os("KEYHOLE_SOAK").is_some() { 30 } else { 1 } {
+        let count = (0..).take_while(|after| fail(&new.after_kill(), seed, *after, fault)).count();
+        assert!(count > 60, "only {count} operations");
+    }
+}
+
+#[test]
+fn each_operation_that_fails_loses_nothing() {
+    each_operation(Fault::Io);
+}
+
+#[test]
+fn each_operation_that_is_done_by_half_loses_nothing() {
+    each_operation(Fault::Half);
+}
+
+#[test]
+fn a_kill_or_a_power_failure_after_any_operation_loses_nothing() {
+    each_operation(Fault::Dead);
+}
+
+#[test]
+fn a_creation_that_was_cut_short_is_whole_or_can_be_repeated() {
+    for after in 0.. {
+        let disk = MemDisk::default();
+        disk.state().fault = Some((after, Fault::Dead));
+        let created = Store::create_on(disk.shared(), &identity(), &kek());
+        for (end, image) in ends(&disk, after) {
+            if let Err(StoreError::NotInitialised { .. }) = open(&image) {
+                assert!(created.is_err());
+                Store::create_on(image.shared(), &identity(), &kek()).unwrap();
             }
+            assert_eq!(found(&image), Ok(Content::default()), "{after}, {end}");
         }
-        assert_eq!(store.failure().is_some(), failed, "{what}");
-        if failed {
+        if created.is_ok() {
             break;
         }
     }
-    ran
-}
-
-#[track_caller]
-fn named(error: &StoreError, what: &str) {
-    assert!(error.to_string().contains("/data/store."), "{what}: names no file: {error}");
-}
-
-/// The text that says how to run this case alone.
-fn replay(what: &str) -> String {
-    let soak = if std::env::var_os("KEYHOLE_SOAK").is_some() { "KEYHOLE_SOAK=1 " } else { "" };
-    format!(
-        "{what} (replay: {soak}KEYHOLE_FAULT='{what}' cargo nextest run --workspace --test store faults)"
-    )
-}
-
-/// Whether to run this case. All cases run, unless KEYHOLE_FAULT names one.
-fn asked_for(what: &str) -> bool {
-    std::env::var("KEYHOLE_FAULT").map_or(true, |one| one == what)
-}
-
-/// Lets one operation of this kind fail, after `after` operations of this kind have succeeded.
-/// Returns `false` if the script has too few operations of this kind.
-fn fail(kind: FaultKind, after: u64) -> bool {
-    let what = replay(&format!("{kind:?} {after}"));
-    let disk = new_disk();
-    disk.state().fault = Some(Fault { kind, after });
-    let ran = run(&disk, &what);
-    if disk.state().fault.is_some() {
-        return false;
-    }
-    let images = [("killed", disk.killed()), ("power lost", disk.power_lost(&mut Dice(0), false))];
-    for (end, image) in images {
-        match open(&image).and_then(|(store, _)| content(&store)) {
-            Ok(found) => {
-                assert!(ran.fits(&found, ran.acknowledged), "{what}, {end}: something is lost");
-            }
-            // A half-written mark is refused, and the error names the mark.
-            Err(error) => {
-                assert_eq!(kind, FaultKind::HalfWrite, "{what}, {end}: {error}");
-                assert!(error.to_string().contains("/data/store.mark"), "{what}, {end}: {error}");
-            }
-        }
-    }
-    true
-}
-
-#[test]
-fn each_operation_that_fails_loses_nothing_and_ends_the_store() {
-    for kind in KINDS {
-        let cases = 0..100_000;
-        let count =
-            cases.take_while(|n| !asked_for(&format!("{kind:?} {n}")) || fail(kind, *n)).count();
-        println!("{kind:?}: {count} operations failed in turn");
-        assert!(count >= 1, "{kind:?}: the script has none");
-    }
-}
-
-#[test]
-fn power_that_is_lost_after_any_operation_loses_nothing_acknowledged() {
-    let disk = new_disk();
-    disk.record();
-    let ran = run(&disk, "no fault");
-    assert_eq!(ran.acknowledged, ran.states.len() - 1, "the script comes to its end");
-    for count in 0..=disk.operations() {
-        let acknowledged = ran.operations.partition_point(|done| *done <= count);
-        for left in [Left::Nothing, Left::AllButATornEnd, Left::TheLast] {
-            let what = format!("{left:?} {count}");
-            if !asked_for(&what) {
-                continue;
-            }
-            let what = replay(&what);
-            let opened = open(&disk.power_lost_after(count, left));
-            let found = opened.and_then(|(store, _)| content(&store));
-            let found = found.unwrap_or_else(|error| panic!("{what}: {error}"));
-            assert!(ran.fits(&found, acknowledged), "{what}: something is lost");
-        }
-    }
-    println!("{} operations, power lost after each", disk.operations());
 }

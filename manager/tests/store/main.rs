@@ -7,10 +7,12 @@ mod bytes;
 #[cfg(test)]
 mod damage;
 #[cfg(test)]
-mod disk;
-#[cfg(test)]
 mod faults;
+#[cfg(test)]
+mod generations;
+#[cfg(test)]
+mod old;
 #[cfg(test)]
 mod raft;
 #[cfg(test)]
-mod rewrite;
+mod support;

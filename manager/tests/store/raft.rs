@@ -1,6 +1,6 @@
 //! Tests of Raft on the real store: openraft's own storage tests, and tests of restarts, snapshots
 //! and purges.
-use crate::disk::{FILE, identity, kek, new_disk};
+use crate::support::{MemDisk, identity, kek, names, new_disk, renew};
 use keyhole_domain::{Labels, NodeId, SecretId, Timestamp, Version};
 use keyhole_manager::raft::{
     LogStore, Observed, Observer, Peer, PeerCalls, Peers, ProposeError, RaftHandle, SnapshotData,
@@ -87,6 +87,20 @@ async fn start_with(folder: &Path, options: StartOptions, observer: Observer) ->
     raft
 }
 
+/// A manager that writes a new generation for each 200,000 bytes of its log.
+async fn start_on(disk: &MemDisk, observer: Observer) -> RaftHandle {
+    let open = |on_fatal: OnFatal, load: Load<'_>| {
+        Store::open_on(disk.shared(), &kek(), on_fatal, load).map(Arc::new)
+    };
+    let options = StartOptions { log_limit: |_| 200_000, keep_log_bytes: 50_000 };
+    let on_stop = Arc::new(|reason: String| panic!("stopped: {reason}"));
+    let raft = RaftHandle::start_on(open, Peers::default(), options, observer, on_stop).await;
+    let raft = raft.unwrap();
+    raft.bootstrap(peer()).await.unwrap();
+    assert!(raft.wait_leader(SOON).await, "no leader");
+    raft
+}
+
 async fn start(folder: &Path) -> RaftHandle {
     start_with(folder, StartOptions::default(), nobody()).await
 }
@@ -143,10 +157,10 @@ async fn a_killed_manager_replays_the_tail_over_its_rows() {
     let raft = start(folder.path()).await;
     fill(&raft, 30, 2000).await;
     let before = state(&raft);
-    // This copy is like the files after a kill. It has every acknowledged entry, but perhaps not
-    // every state row.
+    // This copy is like the files after a kill. It has every acknowledged entry, but does not
+    // say that the last one was applied.
     let copy = tempfile::tempdir().unwrap();
-    for name in ["store.redb", "store.mark"] {
+    for name in ["snapshot-1", "log-1", "mark-1"] {
         fs::copy(folder.path().join(name), copy.path().join(name)).unwrap();
     }
     raft.shutdown().await.unwrap();
@@ -204,13 +218,13 @@ async fn concurrent_proposals_are_all_applied_once() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_long_log_becomes_a_snapshot_and_is_purged() {
     let folder = new_folder();
-    let options = StartOptions { snapshot_at_bytes: 200_000, keep_log_bytes: 50_000 };
+    let options = StartOptions { log_limit: |_| 200_000, keep_log_bytes: 50_000 };
     let raft = start_with(folder.path(), options, nobody()).await;
     fill(&raft, 120, 10_000).await;
     let mut applied = raft.applied();
     let mut number = 121;
     while raft.status().snapshot.is_none_or(|index| index < 100) {
-        raft.propose(secret(number, 10)).await.unwrap().result.unwrap();
+        raft.propose(secret(number, 1000)).await.unwrap().result.unwrap();
         number += 1;
         applied.changed().await.unwrap();
     }
@@ -218,7 +232,7 @@ async fn a_long_log_becomes_a_snapshot_and_is_purged() {
     raft.shutdown().await.unwrap();
     let (store, machine) = StateMachine::open(folder.path(), &kek(), nobody()).unwrap();
     let bounds = store.log_bounds();
-    assert!(bounds.purged.is_some() && bounds.bytes < 600_000, "{bounds:?}");
+    assert!(bounds.purged.is_some_and(|purged| purged.index > 50), "{bounds:?}");
     drop((machine, store));
     let raft = start_with(folder.path(), options, nobody()).await;
     assert_same(&raft.read_latest(State::clone).await.unwrap(), &before);
@@ -233,18 +247,10 @@ async fn a_long_log_becomes_a_snapshot_and_is_purged() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn snapshots_go_on_after_more_than_the_limit_was_in_flight() {
     let disk = new_disk();
-    let open = |on_fatal: OnFatal, load: Load<'_>| {
-        Store::open_on(disk.clone(), disk.mark_file(), FILE, &kek(), on_fatal, load).map(Arc::new)
-    };
-    let options = StartOptions { snapshot_at_bytes: 200_000, keep_log_bytes: 50_000 };
-    let on_stop = Arc::new(|reason: String| panic!("stopped: {reason}"));
-    let raft = RaftHandle::start_on(open, Peers::default(), options, nobody(), on_stop).await;
-    let raft = raft.unwrap();
-    raft.bootstrap(peer()).await.unwrap();
-    assert!(raft.wait_leader(SOON).await, "no leader");
+    let raft = start_on(&disk, nobody()).await;
     fill(&raft, 5, 10_000).await;
     let applied = *raft.applied().borrow();
-    raft.raft().trigger().snapshot().await.unwrap();
+    raft.renew_store(None, false, |_, _| ()).await.unwrap();
     let wait = |within| raft.raft().wait(Some(within));
     let at = wait(SOON)
         .metrics(|now| now.snapshot.is_some_and(|id| id.index == applied), "all in a snapshot")
@@ -283,6 +289,73 @@ async fn snapshots_go_on_after_more_than_the_limit_was_in_flight() {
     raft.shutdown().await.unwrap();
 }
 
+/// After each piece, secrets are removed and added, before and behind the place of the scan. More
+/// rows change than the scan reads while changes wait.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn rows_that_change_during_a_generation_are_written_again() {
+    let folder = new_folder();
+    let raft = start(folder.path()).await;
+    fill(&raft, 400, 8000).await;
+    let rounds = Mutex::new(0..4);
+    let change = async |round: usize| {
+        for number in (1 + round..=400).step_by(8) {
+            let remove = Command::RemoveSecret { id: id(number) };
+            raft.propose(envelope(remove)).await.unwrap().result.unwrap();
+            raft.propose(secret(1000 + number, 10)).await.unwrap().result.unwrap();
+        }
+    };
+    let between_pieces = |_, _| {
+        let Some(round) = rounds.lock().unwrap().next() else { return };
+        tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(change(round)));
+    };
+    raft.renew_store(None, true, between_pieces).await.unwrap();
+    assert!(rounds.lock().unwrap().start >= 3, "there were too few pieces");
+    let before = state(&raft);
+    assert_eq!(raft.status().snapshot, Some(before.index()), "the log has nothing to add");
+    raft.shutdown().await.unwrap();
+    let raft = start(folder.path()).await;
+    assert_same(&state(&raft), &before);
+    raft.shutdown().await.unwrap();
+}
+
+/// The audit may have removed the lines of these entries long ago, and would write them again.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn entries_of_before_a_restart_are_not_observed_again() {
+    let disk = new_disk();
+    let raft = start_on(&disk, nobody()).await;
+    fill(&raft, 30, 10).await;
+    let (last, killed) = (state(&raft).index(), disk.after_kill());
+    raft.shutdown().await.unwrap();
+    for (disk, expected) in [(disk, vec![]), (killed, vec![last])] {
+        let (sender, observed) = std::sync::mpsc::channel();
+        let observer: Observer = Arc::new(move |event| {
+            if let Observed::Applied(record) = event {
+                sender.send(record.index).unwrap();
+            }
+        });
+        let raft = start_on(&disk, observer).await;
+        assert_eq!(raft.read_latest(|state| state.secrets().len()).await, Ok(30));
+        assert_eq!(Vec::from_iter(observed.try_iter()), expected);
+        raft.shutdown().await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_generation_without_room_is_given_up_and_the_log_goes_on() {
+    let disk = new_disk();
+    disk.state().nearly_full = true;
+    let raft = start_on(&disk, nobody()).await;
+    fill(&raft, 30, 10_000).await;
+    assert!(raft.wait_status(SOON, |_| raft.store_trouble().is_some()).await);
+    assert!(raft.store_trouble().unwrap().contains("no space left to write /data/snapshot-2"));
+    raft.propose(secret(99, 10)).await.unwrap().result.unwrap();
+    assert!(names(&disk).contains(&"log-1".to_owned()) && raft.status().snapshot.is_none());
+    disk.state().nearly_full = false;
+    assert!(raft.wait_status(SOON, |_| raft.store_trouble().is_none()).await);
+    assert_eq!(names(&disk), ["log-2", "mark-2", "snapshot-2", "store.redb"]);
+    raft.shutdown().await.unwrap();
+}
+
 /// A snapshot of a filled manager, in chunks.
 async fn snapshot_chunks(folder: &Path) -> (State, Vec<v1::SnapshotChunk>) {
     let raft = start(folder).await;
@@ -290,7 +363,8 @@ async fn snapshot_chunks(folder: &Path) -> (State, Vec<v1::SnapshotChunk>) {
     let before = state(&raft);
     raft.shutdown().await.unwrap();
     let (_store, mut machine) = StateMachine::open(folder, &kek(), nobody()).unwrap();
-    let snapshot = machine.get_snapshot_builder().await.build_snapshot().await.unwrap();
+    let snapshot =
+        machine.try_create_snapshot_builder(true).await.unwrap().build_snapshot().await.unwrap();
     let mut chunks = Vec::new();
     let mut keep = |chunk| {
         chunks.push(chunk);
@@ -355,7 +429,7 @@ async fn a_snapshot_travels_in_chunks_and_replaces_everything() {
 async fn the_members_own_secrets_are_kept_beside_the_state() {
     let folder = new_folder();
     let raft = start(folder.path()).await;
-    let key = crate::disk::secret(b"own private key");
+    let key = crate::support::secret(b"own private key");
     raft.local_put("hpke", Some(key)).await.unwrap();
     raft.shutdown().await.unwrap();
     let raft = start(folder.path()).await;
@@ -414,7 +488,7 @@ async fn a_manager_stops_at_a_level_that_it_does_not_know() {
 
     let (store, machine) = StateMachine::open(folder.path(), &key, nobody()).unwrap();
     let row = v1::Row { row: Some(v1::row::Row::Level(v1::LevelRow { level })) };
-    store.put_rows(vec![(b"level".to_vec(), Some(row.encode_to_vec()))], Vec::new());
+    renew(&store, &[(b"level".to_vec(), row.encode_to_vec())].into(), None).unwrap();
     drop((machine, store));
     let refused = start().await.err().unwrap().to_string();
     assert!(refused.contains("Nothing is lost") && refused.contains(&why), "{refused}");

@@ -71,7 +71,7 @@ pub(crate) fn snapshot(bytes: &[u8]) {
             return;
         }
     }
-    if let Ok((_, SnapshotData::Received(rows))) = input.finish() {
+    if let Ok((_, SnapshotData::Rows(rows))) = input.finish() {
         let state = State::from_rows(1, rows);
         // These rows may form a state that no cluster can reach. The code must still be able to
         // inspect such a state.

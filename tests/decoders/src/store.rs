@@ -2,23 +2,20 @@
 //!
 //! Invariant: the store opens with its whole content, or it does not open.
 
+use std::fs;
 use std::path::Path;
 use std::process::Command;
 use std::sync::{Arc, LazyLock, Mutex};
-use std::{fs, io};
 
 use keyhole_manager::keys::Kek;
-use keyhole_manager::store::{LogRow, MarkFile, Position, Store, StoreError};
-use redb::StorageBackend;
-use redb::backends::InMemoryBackend;
+use keyhole_manager::store::{LogRow, Position, Store, StoreError};
+use keyhole_memdisk::{Files, MemDisk};
 
 use crate::pieces;
 
-/// A valid store. `bytes` has the bytes of two files: first `store.redb`, and from `mark_at` on
-/// `store.mark`.
+/// A valid store, in format 1 and in format 2.
 struct Golden {
-    bytes: Vec<u8>,
-    mark_at: usize,
+    formats: [Files; 2],
     kek: Kek,
     content: Content,
 }
@@ -42,28 +39,14 @@ static GOLDEN: LazyLock<Golden> = LazyLock::new(|| {
     tar.arg("-xzf").arg(archive).arg("-C").arg(folder.path());
     assert!(tar.status().expect("tar is there").success(), "{tar:?}");
     let read = |name: &str| fs::read(folder.path().join(name)).expect("it is in the archive");
-    let mut bytes = read("store.redb");
-    let mark_at = bytes.len();
-    bytes.extend(read("store.mark"));
+    let old = Files::from(["store.redb", "store.mark"].map(|name| (name.to_owned(), read(name))));
     let kek = Kek::open(&folder.path().join("kek")).expect("it is in the archive");
-    let content = content(&bytes, mark_at, &kek).expect("it is whole");
-    Golden { bytes, mark_at, kek, content }
+    let disk = MemDisk::with(old.clone());
+    let content = content(&disk, &kek).expect("it is whole");
+    let mut new = disk.files();
+    new.remove("store.redb");
+    Golden { formats: [old, new], kek, content }
 });
-
-/// The content of `store.mark`, in memory.
-#[derive(Debug)]
-struct MemMark(Vec<u8>);
-
-impl MarkFile for MemMark {
-    fn read(&mut self) -> io::Result<Vec<u8>> {
-        Ok(self.0.clone())
-    }
-
-    fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
-        bytes.clone_into(&mut self.0);
-        Ok(())
-    }
-}
 
 /// Changes the valid store and opens it. Each piece of the input is one change:
 ///
@@ -71,17 +54,22 @@ impl MarkFile for MemMark {
 /// - an odd byte, the position to write to, the position to copy from, and the length of the copy.
 ///
 /// Positions have four bytes and lengths two, little-endian. A position beyond the end is taken
-/// modulo the length of the store.
+/// modulo the length of all files of the store together.
 pub(crate) fn store(changes: &[u8]) {
     let golden = &*GOLDEN;
-    let mut bytes = golden.bytes.clone();
-    for piece in pieces(changes) {
-        // A piece that is too short changes nothing.
-        let _ = change(&mut bytes, piece);
-    }
-    match content(&bytes, golden.mark_at, &golden.kek) {
-        Ok(found) => assert!(found == golden.content, "other content was served"),
-        Err(error) => assert!(error.to_string().contains("store."), "it has no name: {error}"),
+    for mut files in golden.formats.clone() {
+        let mut bytes = Vec::from_iter(files.values().rev().cloned()).concat();
+        for piece in pieces(changes) {
+            // A piece that is too short changes nothing.
+            let _ = change(&mut bytes, piece);
+        }
+        for file in files.values_mut() {
+            *file = bytes.split_off(bytes.len() - file.len());
+        }
+        match content(&MemDisk::with(files), &golden.kek) {
+            Ok(found) => assert!(found == golden.content, "other content was served"),
+            Err(error) => assert!(error.to_string().contains("/data/"), "it has no name: {error}"),
+        }
     }
 }
 
@@ -101,18 +89,13 @@ fn change(bytes: &mut [u8], piece: &[u8]) -> Option<()> {
     Some(())
 }
 
-fn content(bytes: &[u8], mark_at: usize, kek: &Kek) -> Result<Content, StoreError> {
-    let (file, mark) = bytes.split_at(mark_at);
-    let backend = InMemoryBackend::new();
-    backend.set_len(file.len() as u64).expect("there is memory");
-    backend.write(0, file).expect("it is as long");
+fn content(disk: &MemDisk, kek: &Kek) -> Result<Content, StoreError> {
     let rows: Arc<Mutex<Vec<_>>> = Arc::default();
     let load = |key: &[u8], value: &[u8]| {
         rows.lock().expect("nothing panics with it").push((key.to_vec(), value.to_vec()));
         Ok(())
     };
-    let mark = Box::new(MemMark(mark.to_vec()));
-    let store = Store::open_on(backend, mark, "store.redb", kek, Box::new(|_| ()), &load)?;
+    let store = Store::open_on(disk.shared(), kek, Box::new(|_| ()), &load)?;
     let log = store.read_log(0..u64::MAX, u64::MAX)?;
     let (purged, committed, vote) = (store.log_bounds().purged, store.committed(), store.vote());
     let mut rows = std::mem::take(&mut *rows.lock().expect("nothing panics with it"));

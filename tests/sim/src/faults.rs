@@ -121,7 +121,7 @@ impl Faults {
             world.counts.power_losses += u64::from(power_lost);
             world.counts.kills += u64::from(!power_lost);
             match power_lost {
-                true => world.disks[&member].after_power_loss(&mut self.dice),
+                true => world.disks[&member].after_power_loss(|| self.dice.once_in(2)),
                 false => world.disks[&member].after_kill(),
             }
         };

@@ -12,7 +12,6 @@
 mod cast;
 mod clients;
 mod dice;
-mod disk;
 mod faults;
 mod invariants;
 mod machine;

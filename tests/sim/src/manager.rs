@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use keyhole_manager::raft::{OUT_OF_REACH, Peers, RaftHandle, StartOptions, keep_membership};
-use keyhole_manager::store::{Load, OnFatal, Store, WriterTurns};
+use keyhole_manager::store::{Load, OnFatal, Store, Writer};
 use keyhole_state::{Command, State};
 use tokio::time::{sleep, timeout};
 use turmoil::Sim;
@@ -16,14 +16,18 @@ use turmoil::Sim;
 use crate::cast;
 use crate::clients;
 use crate::dice::Dice;
-use crate::disk::SimDisk;
 use crate::network::{self, SimDial, SimNetwork};
 use crate::nodes;
 use crate::world::{Order, Running, World};
+use keyhole_memdisk::MemDisk;
 
-/// These limits are so small that managers make and install snapshots all the time.
-const OPTIONS: StartOptions = StartOptions { snapshot_at_bytes: 12_000, keep_log_bytes: 4_000 };
-const STORE: &str = "/data/store.redb";
+/// These limits are so small that managers make and install snapshots all the time. With the last,
+/// there is a new generation every few changes.
+const OPTIONS: [StartOptions; 3] = [
+    StartOptions { log_limit: |snapshot| snapshot.max(16_000), keep_log_bytes: 4_000 },
+    StartOptions { log_limit: |_| 24_000, keep_log_bytes: 4_000 },
+    StartOptions { log_limit: |_| 3_000, keep_log_bytes: 1_000 },
+];
 const CLIENTS: u64 = 2;
 /// How long a manager waits between two questions to the leader, as a real manager does.
 const LOOK: Duration = Duration::from_secs(2);
@@ -32,19 +36,13 @@ const LOOK: Duration = Duration::from_secs(2);
 pub(crate) fn create_store(world: &World, member: u64) {
     let mut world = world.lock();
     let disk = world.disks.entry(member).or_default().clone();
-    let created = Store::create_on(
-        disk.clone(),
-        disk.mark(),
-        STORE,
-        &cast::identity(member),
-        &cast::kek(member),
-    );
+    let created = Store::create_on(disk.shared(), &cast::identity(member), &cast::kek(member));
     created.expect("a store can be made");
     world.slow.insert(member, false);
 }
 
 /// Ends a manager without warning. The next start uses the disk `left`.
-pub(crate) fn end(world: &World, sim: &mut Sim<'_>, member: u64, left: SimDisk) {
+pub(crate) fn end(world: &World, sim: &mut Sim<'_>, member: u64, left: MemDisk) {
     let ended = {
         let world = &mut *world.lock();
         world.disks.insert(member, left);
@@ -66,8 +64,7 @@ pub(crate) async fn live(world: World, member: u64) -> turmoil::Result {
     let mut opened = None;
     let open = |on_fatal: OnFatal, load: Load<'_>| {
         let kek = cast::kek(member);
-        let (store, turns) =
-            Store::open_by_turns(disk.clone(), disk.mark(), STORE, &kek, on_fatal, load)?;
+        let (store, turns) = Store::open_by_turns(disk.shared(), &kek, on_fatal, load)?;
         let store = Arc::new(store);
         opened = Some(store.clone());
         tokio::spawn(write(world.clone(), member, turns, writing));
@@ -76,7 +73,8 @@ pub(crate) async fn live(world: World, member: u64) -> turmoil::Result {
     let on_stop = Arc::new(move |why: String| failed.stopped(member, &why));
     let peers = Peers::default();
     let network = SimNetwork::new(peers.clone(), world.clone());
-    let replica = RaftHandle::start_on(open, network, OPTIONS, Arc::new(|_| ()), on_stop).await;
+    let options = OPTIONS[dice.below(OPTIONS.len() as u64) as usize];
+    let replica = RaftHandle::start_on(open, network, options, Arc::new(|_| ()), on_stop).await;
     let replica = match replica {
         Ok(replica) => replica.with_peers(peers, cast::cluster(), SimDial),
         Err(error) => {
@@ -102,7 +100,7 @@ pub(crate) async fn live(world: World, member: u64) -> turmoil::Result {
 
 /// Commits the changes in the store's queue, again and again. Before each commit, the function
 /// sleeps as long as a real disk might take.
-async fn write(world: World, member: u64, mut turns: WriterTurns, mut dice: Dice) {
+async fn write(world: World, member: u64, mut turns: Writer, mut dice: Dice) {
     loop {
         let slow = world.lock().slow[&member];
         let millis = if slow { dice.between(50, 400) } else { dice.between(1, 9) };

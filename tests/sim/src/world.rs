@@ -12,8 +12,8 @@ use keyhole_manager::raft::RaftHandle;
 use keyhole_manager::store::Store;
 
 use crate::dice::Dice;
-use crate::disk::SimDisk;
 use crate::invariants::Watch;
+use keyhole_memdisk::MemDisk;
 
 /// A running manager.
 #[derive(Clone)]
@@ -93,7 +93,7 @@ impl Trace {
 
 /// The data that all clones of a [`World`] share.
 pub(crate) struct Inner {
-    pub(crate) disks: BTreeMap<u64, SimDisk>,
+    pub(crate) disks: BTreeMap<u64, MemDisk>,
     pub(crate) running: BTreeMap<u64, Running>,
     /// How often each manager and each node has started.
     lives: BTreeMap<u64, u64>,

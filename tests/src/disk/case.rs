@@ -136,10 +136,10 @@ pub fn faults(kind: FaultKind, count: usize, some: usize) -> Vec<Fault> {
 }
 
 /// As [`faults`], for the operations of a recorded run. In addition, it selects every fault that
-/// does not hit the content of `store.redb` or `store.mark`.
+/// does not hit the content of the store's files.
 pub fn faults_of(kind: FaultKind, watched: &WatchedFolder, some: usize) -> Vec<Fault> {
     let mut all = spread(watched.operations_of_the_kind() as usize, some);
-    let others = kind.apart_from(&["store.redb", "store.mark"], &watched.trace());
+    let others = kind.apart_from(&["snapshot-", "log-", "mark-", "store."], &watched.trace());
     all.extend(others.into_iter().map(|at| at as usize));
     println!("{} of {} operations fail: {kind:?}", all.len(), watched.operations_of_the_kind());
     tried(kind, all)

@@ -24,6 +24,16 @@ impl Cipher {
         Self(Aes256Gcm::new(key.into()))
     }
 
+    /// Prepares a key that is derived from `key` with HKDF-SHA256.
+    #[must_use]
+    pub fn derived(key: &[u8; 32], salt: &[u8], info: &[u8]) -> Self {
+        let mut derived = zeroize::Zeroizing::new([0; 32]);
+        if hkdf::Hkdf::<sha2::Sha256>::new(Some(salt), key).expand(info, &mut *derived).is_err() {
+            unreachable!("HKDF-SHA256 gives up to 8160 bytes");
+        }
+        Self::new(&derived)
+    }
+
     /// Encrypts `text` in place and returns its tag. This fails only if `text` is longer than 64
     /// GiB.
     pub fn seal(

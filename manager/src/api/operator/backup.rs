@@ -24,8 +24,8 @@ use crate::status::{internal, invalid};
 
 /// How many parts may wait to be sent to the operator.
 const IN_FLIGHT: usize = 4;
-/// If the client reads nothing for this long, the backup is given up. Until then, the store has to
-/// keep every page that the backup may still read. So the store grows with each change.
+/// If the client reads nothing for this long, the backup is given up. Until then, its rows stay in
+/// memory, even those that were removed since.
 const READER_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 /// The largest number of recipients. Nobody is expected to have more.
 const MOST_RECIPIENTS: usize = 64;
@@ -52,11 +52,12 @@ pub(super) async fn start(
         let command = Command::NoteBackup { recipients: recipients.clone() };
         manager.propose_of(&by, at, command).await?;
     }
+    // Both deriving a key from the passphrase and the rows need much memory, so one follows the other.
+    let to = tokio::task::spawn_blocking(move || to.encryptor()).await;
+    let to = to.map_err(|error| internal("cannot make the backup", error))?;
     let rows = manager.rows(&by).await?;
     tokio::task::spawn_blocking(move || {
-        // Both deriving a key from the passphrase and reading the rows need much memory. So do the
-        // second step only after the first.
-        let written = to.encryptor().and_then(|to| {
+        let written = to.and_then(|to| {
             let backup = Backup::of(rows, manager.keyring.own(), at)?;
             let first = v1::BackupPart {
                 header: Some(backup.header().clone()),

@@ -9,10 +9,10 @@ use turmoil::Sim;
 
 use super::Faults;
 use crate::cast::MANAGERS;
-use crate::disk::SimDisk;
 use crate::machine;
 use crate::manager;
 use crate::world::{Order, World};
+use keyhole_memdisk::MemDisk;
 
 /// A turned clock shows a time at most this many seconds away from the right time. This is a year.
 const TURNED: u64 = 365 * 24 * 3600;
@@ -21,7 +21,7 @@ const TURNED: u64 = 365 * 24 * 3600;
 #[derive(Default)]
 pub(super) struct Mistakes {
     /// Copies of all disks. The disks of a backup were copied at the same moment.
-    backups: Vec<BTreeMap<u64, SimDisk>>,
+    backups: Vec<BTreeMap<u64, MemDisk>>,
     /// A manager whose data folder was emptied, until another manager takes its place.
     emptied: Option<u64>,
     /// All managers whose data folder was emptied.
@@ -114,7 +114,7 @@ impl Faults {
         }
         if let Some(member) = self.dice.pick(&members) {
             self.down.remove(&member);
-            manager::end(&self.world, sim, member, SimDisk::default());
+            manager::end(&self.world, sim, member, MemDisk::default());
             self.mistakes().emptied = Some(member);
             self.mistakes().gone.insert(member);
             let world = &mut *self.world.lock();
@@ -141,7 +141,7 @@ impl Faults {
         if next <= MANAGERS {
             // With old disks, the cluster may give a number again. The new manager has an empty
             // folder, and the previous manager with this number is gone.
-            manager::end(&self.world, sim, next, SimDisk::default());
+            manager::end(&self.world, sim, next, MemDisk::default());
             manager::create_store(&self.world, next);
             self.mistakes().gone.remove(&next);
             self.start(sim, next);

@@ -1,0 +1,85 @@
+//! Writes the state as a new generation of the store.
+//!
+//! Invariant: only one generation is written at a time, and Raft learns of its snapshot only when it
+//! is on disk.
+use super::live::Live;
+use super::log::on_disk;
+use super::scan::{Scan, Scanned};
+use super::types::{SnapshotMeta, position};
+use super::wire::{meta_bytes, row_key_bytes};
+use crate::codec::encode_row;
+use crate::keys::Kek;
+use crate::store::{self, Draft, SealedFor, Store, StoreError};
+use keyhole_state::{Row, RowKey};
+use prost::Message;
+use std::sync::Arc;
+
+/// Writes the current state while changes go on. The new log keeps `keep` bytes of applied entries.
+/// `progress` gets the number of written rows, and the number of all rows.
+pub(super) async fn renew(
+    store: &Arc<Store>,
+    live: &Live,
+    keys: Option<(Kek, SealedFor)>,
+    keep: u64,
+    progress: impl Fn(usize, usize),
+) -> Result<(), StoreError> {
+    let (mut scan, of) = (Scan::begin(live).await, store.clone());
+    let mut draft = store.blocking(move || of.draft(keys)).await?;
+    let (mut written, all) = (0, live.tip().rows);
+    loop {
+        store.running()?;
+        progress(written.min(all), all);
+        let rows;
+        (rows, draft, scan) =
+            store.blocking(|| Ok((piece(&mut draft, &mut scan)?, draft, scan))).await?;
+        match rows {
+            Some(rows) => written += rows,
+            None => return finish(store, draft, &scan.meta, keep).await,
+        }
+    }
+}
+
+/// Writes one piece, and returns the number of its rows. `None` at the end of the scan.
+fn piece(draft: &mut Draft, scan: &mut Scan) -> Result<Option<usize>, StoreError> {
+    draft.leave_room()?;
+    for (count, Scanned { key, row, again }) in (1..).zip(scan) {
+        if draft.put(store::Row { again, ..stored(key, row.as_ref()) })? {
+            return Ok(Some(count));
+        }
+    }
+    Ok(None)
+}
+
+/// Writes rows that replace the whole state, and returns them. Without these rows, the manager
+/// cannot go on, so they may use the space that is reserved for commits.
+pub(super) async fn replace(
+    store: &Arc<Store>,
+    rows: Vec<Row>,
+    meta: &SnapshotMeta,
+) -> Result<Vec<Row>, StoreError> {
+    let of = store.clone();
+    let written = store.blocking(move || {
+        let mut draft = of.draft(None)?;
+        rows.iter().try_for_each(|row| draft.put(stored(row.key(), Some(row))).map(drop))?;
+        Ok((draft, rows))
+    });
+    let (draft, rows) = written.await?;
+    finish(store, draft, meta, 0).await.map(|()| rows)
+}
+
+async fn finish(
+    store: &Arc<Store>,
+    draft: Draft,
+    meta: &SnapshotMeta,
+    keep: u64,
+) -> Result<(), StoreError> {
+    let (of, applied, at) =
+        (store.clone(), meta_bytes(meta), meta.last_log_id.as_ref().map(position));
+    let next = store.blocking(move || of.prepare(draft, applied, at, keep)).await?;
+    on_disk(|done| store.switch(next, done)).await
+}
+
+pub(super) fn stored(key: RowKey, row: Option<&Row>) -> store::Row {
+    let value = row.map(|row| encode_row(row).encode_to_vec().into());
+    store::Row { key: row_key_bytes(&key).into(), value, again: false }
+}

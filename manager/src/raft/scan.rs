@@ -1,0 +1,109 @@
+//! Reads all rows of the state while changes go on. A copy of a large state would stop all changes
+//! for a tenth of a second.
+//!
+//! Invariant: the last value that a scan returns for each row is its value at one and the same
+//! position of the log.
+use super::live::Live;
+use super::types::SnapshotMeta;
+use keyhole_state::{Row, RowKey};
+use std::collections::BTreeSet;
+use tokio::sync::OwnedMutexGuard;
+
+/// How many keys are listed at once, and how many changed rows are read while changes wait.
+const AT_ONCE: usize = 256;
+
+/// The position of the state. The state machine holds the lock of this while it applies entries.
+#[derive(Default)]
+pub(super) struct Tip {
+    pub(super) meta: SnapshotMeta,
+    /// The number of rows.
+    pub(super) rows: usize,
+    /// During a scan: the rows that it has to read again.
+    pub(super) changed: Option<BTreeSet<RowKey>>,
+}
+
+/// The content of a row, or `None` if it was removed.
+pub(super) struct Scanned {
+    pub(super) key: RowKey,
+    pub(super) row: Option<Row>,
+    /// Whether the scan may have returned this key before.
+    pub(super) again: bool,
+}
+
+/// An iterator over the rows. It blocks, so it must not run in an async task.
+pub(super) struct Scan {
+    live: Live,
+    keys: std::vec::IntoIter<RowKey>,
+    after: Option<RowKey>,
+    /// How many rows the last round had to read again. `None` in the first round.
+    again: Option<usize>,
+    last: Option<std::vec::IntoIter<Scanned>>,
+    /// At the end: the position of the rows.
+    pub(super) meta: SnapshotMeta,
+    _alone: OwnedMutexGuard<()>,
+}
+
+impl Scan {
+    /// Waits until no other scan runs.
+    pub(super) async fn begin(live: &Live) -> Self {
+        let _alone = live.whole().await;
+        live.tip().changed = Some(BTreeSet::new());
+        let (keys, meta) = Default::default();
+        Self { live: live.clone(), keys, after: None, again: None, last: None, meta, _alone }
+    }
+
+    /// All rows, each once. They share their values with the state.
+    pub(super) fn into_rows(mut self) -> (SnapshotMeta, Vec<Row>) {
+        let mut rows = Vec::with_capacity(self.live.tip().rows + AT_ONCE);
+        let mut changed = std::collections::BTreeMap::new();
+        for Scanned { key, row, again } in &mut self {
+            if again { drop(changed.insert(key, row)) } else { rows.extend(row) }
+        }
+        rows.retain(|row| !changed.contains_key(&row.key()));
+        rows.extend(changed.into_values().flatten());
+        (self.meta.clone(), rows)
+    }
+
+    fn read(&self, key: RowKey) -> Scanned {
+        Scanned { key, row: self.live.state().row(key), again: self.again.is_some() }
+    }
+
+    fn next_round(&mut self) {
+        let mut tip = self.live.tip();
+        let changed = Vec::from_iter(tip.changed.take().unwrap_or_default());
+        // If rows change faster than they are read, the changes have to wait once.
+        let gains = self.again.replace(changed.len()).is_none_or(|before| changed.len() < before);
+        if gains && changed.len() > AT_ONCE {
+            (tip.changed, self.keys) = (Some(BTreeSet::new()), changed.into_iter());
+        } else {
+            self.last = Some(Vec::from_iter(changed.iter().map(|key| self.read(*key))).into_iter());
+            self.meta = tip.meta.clone();
+        }
+    }
+}
+
+impl Iterator for Scan {
+    type Item = Scanned;
+
+    fn next(&mut self) -> Option<Scanned> {
+        while self.last.is_none() {
+            if self.again.is_none() && self.keys.len() == 0 {
+                let state = self.live.state();
+                self.keys =
+                    Vec::from_iter(state.row_keys_after(self.after).take(AT_ONCE)).into_iter();
+            }
+            self.after = self.keys.next();
+            match self.after {
+                Some(key) => return Some(self.read(key)),
+                None => self.next_round(),
+            }
+        }
+        self.last.as_mut()?.next()
+    }
+}
+
+impl Drop for Scan {
+    fn drop(&mut self) {
+        self.live.tip().changed = None;
+    }
+}

@@ -1,0 +1,178 @@
+//! The data folder, as the store uses it. Tests and the simulation put a disk in memory in its place.
+use super::StoreError;
+use rustix::fs::{FallocateFlags, fallocate};
+use std::fs::{self, File, OpenOptions, TryLockError};
+use std::io;
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+/// Free space on a store's disk that only the store's commits may use, in bytes. Without this
+/// reserve, a full disk could stop an operator from revoking access to a secret. On a disk of less
+/// than 512 MiB, an eighth of the disk is reserved.
+const LEFT_TO_COMMITS: u64 = 64 << 20;
+
+/// One folder. A power failure may undo any change of a name since the last [`Disk::sync`].
+pub trait Disk: Send + Sync {
+    /// The folder's path, for messages.
+    fn path(&self) -> &Path;
+    /// The names in the folder.
+    fn list(&self) -> io::Result<Vec<String>>;
+    /// Opens a file for reading and writing. With `create`, the file must not exist yet.
+    fn open(&self, name: &str, create: bool) -> io::Result<Box<dyn DiskFile>>;
+    /// Renames a file, and replaces the file `to`.
+    fn rename(&self, from: &str, to: &str) -> io::Result<()>;
+    /// Removes a name. A file that is open stays readable.
+    fn remove(&self, name: &str) -> io::Result<()>;
+    /// Flushes the names.
+    fn sync(&self) -> io::Result<()>;
+    /// Fails if only the space is left that is reserved for commits.
+    fn leave_room(&self) -> io::Result<()>;
+}
+
+/// One open file. A power failure may undo the write of any sector since the last [`DiskFile::sync`].
+pub trait DiskFile: Send + Sync {
+    /// The size in bytes.
+    fn size(&self) -> io::Result<u64>;
+    /// Fills all of `bytes` from the offset `at`.
+    fn read(&self, at: u64, bytes: &mut [u8]) -> io::Result<()>;
+    /// Writes all of `bytes` at the offset `at`.
+    fn write(&self, at: u64, bytes: &[u8]) -> io::Result<()>;
+    /// Flushes the content.
+    fn sync(&self) -> io::Result<()>;
+    /// Tries to extend the file with zeros to `size` bytes. This only makes later flushes faster.
+    fn reserve(&self, size: u64);
+}
+
+impl dyn Disk + '_ {
+    /// The path of a file, for messages.
+    pub(super) fn name(&self, file: &str) -> String {
+        self.path().join(file).display().to_string()
+    }
+
+    pub(super) fn folder(&self) -> String {
+        self.path().display().to_string()
+    }
+
+    pub(super) fn names(&self) -> Result<Vec<String>, StoreError> {
+        self.list().map_err(|e| StoreError::io("read", &self.folder(), &e))
+    }
+
+    pub(super) fn flush(&self) -> Result<(), StoreError> {
+        self.sync().map_err(|e| StoreError::io("sync", &self.folder(), &e))
+    }
+
+    pub(super) fn delete(&self, file: &str) -> Result<(), StoreError> {
+        self.remove(file).map_err(|e| StoreError::io("remove", &self.name(file), &e))
+    }
+
+    /// Renames a file so that a power failure cannot undo it.
+    pub(super) fn replace(&self, from: &str, to: &str) -> Result<(), StoreError> {
+        self.rename(from, to).map_err(|e| StoreError::io("rename", &self.name(from), &e))?;
+        self.flush()
+    }
+}
+
+/// A real folder.
+pub struct Folder {
+    path: PathBuf,
+    handle: File,
+}
+
+impl Folder {
+    /// Locks the folder for this process until the result is dropped.
+    pub fn lock(path: &Path) -> Result<Arc<dyn Disk>, StoreError> {
+        let folder = path.display().to_string();
+        let handle = File::open(path).map_err(|e| StoreError::io("open", &folder, &e))?;
+        match handle.try_lock() {
+            Ok(()) => Ok(Arc::new(Self { path: path.to_owned(), handle })),
+            Err(TryLockError::WouldBlock) => Err(StoreError::InUse { folder }),
+            Err(TryLockError::Error(e)) => Err(StoreError::io("lock", &folder, &e)),
+        }
+    }
+}
+
+impl Disk for Folder {
+    fn path(&self) -> &Path {
+        &self.path
+    }
+
+    fn list(&self) -> io::Result<Vec<String>> {
+        names_in(&self.path)
+    }
+
+    fn open(&self, name: &str, create: bool) -> io::Result<Box<dyn DiskFile>> {
+        let mut options = OpenOptions::new();
+        options.read(true).write(true).create_new(create).mode(0o600);
+        Ok(Box::new(RealFile(Arc::new(options.open(self.path.join(name))?))))
+    }
+
+    fn rename(&self, from: &str, to: &str) -> io::Result<()> {
+        fs::rename(self.path.join(from), self.path.join(to))
+    }
+
+    fn remove(&self, name: &str) -> io::Result<()> {
+        fs::remove_file(self.path.join(name))
+    }
+
+    fn sync(&self) -> io::Result<()> {
+        self.handle.sync_all()
+    }
+
+    fn leave_room(&self) -> io::Result<()> {
+        leave_room(&self.handle)
+    }
+}
+
+struct RealFile(Arc<File>);
+
+impl DiskFile for RealFile {
+    fn size(&self) -> io::Result<u64> {
+        Ok(self.0.metadata()?.len())
+    }
+
+    fn read(&self, at: u64, bytes: &mut [u8]) -> io::Result<()> {
+        self.0.read_exact_at(bytes, at)
+    }
+
+    fn write(&self, at: u64, bytes: &[u8]) -> io::Result<()> {
+        self.0.write_all_at(bytes, at)
+    }
+
+    fn sync(&self) -> io::Result<()> {
+        self.0.sync_data()
+    }
+
+    fn reserve(&self, size: u64) {
+        // Some file systems cannot do this. On a full disk, the next write may still fit.
+        let _ = fallocate(&self.0, FallocateFlags::empty(), 0, size);
+    }
+}
+
+impl Drop for RealFile {
+    /// Closing a removed file frees all its blocks at once, and both the caller and flushes of the
+    /// log would wait for that. So a thread frees them in steps.
+    fn drop(&mut self) {
+        const STEP: u64 = 2 << 20;
+        let removed = self.0.metadata().ok().filter(|file| file.nlink() == 0 && file.len() > STEP);
+        let Some(steps) = removed.map(|file| file.len() / STEP) else { return };
+        let file = self.0.clone();
+        let free = move || (0..steps).rev().try_for_each(|step| file.set_len(step * STEP));
+        let _ = std::thread::Builder::new().name("store-remover".to_owned()).spawn(free);
+    }
+}
+
+pub(super) fn names_in(folder: &Path) -> io::Result<Vec<String>> {
+    fs::read_dir(folder)?.map(|entry| Ok(entry?.file_name().to_string_lossy().into())).collect()
+}
+
+/// Fails with `StorageFull` if only the reserved space is left on the disk of the file `beside`.
+pub(crate) fn leave_room(beside: &File) -> io::Result<()> {
+    let disk = rustix::fs::fstatvfs(beside)?;
+    let [free, all] = [disk.f_bavail, disk.f_blocks].map(|n| n.saturating_mul(disk.f_frsize));
+    if free < LEFT_TO_COMMITS.min(all / 8) {
+        let why = format!("the last {free} bytes of its disk are reserved for the store");
+        return Err(io::Error::new(io::ErrorKind::StorageFull, why));
+    }
+    Ok(())
+}

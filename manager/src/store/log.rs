@@ -1,0 +1,205 @@
+//! `log-N` has all changes since the snapshot, with one frame for each batch.
+//!
+//! Invariant: a frame is flushed before the next one is written. So a power failure can harm only
+//! the last frame, which nobody has acknowledged.
+use super::StoreError;
+use super::frames::{End, FRAME_BYTES, FrameFile};
+use super::key::SealedSecrets;
+use super::log_index::LogIndex;
+use super::mark::Mark;
+use bytes::Bytes;
+use prost::{Message, Oneof};
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::Arc;
+
+/// The file grows in steps of this many bytes, because a flush takes twice as long if the size of
+/// the file has changed.
+const GROWTH: u64 = 8 << 20;
+
+/// The position of an entry in the Raft log.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Message)]
+pub struct Position {
+    /// The term of the leader that wrote the entry.
+    #[prost(uint64, tag = "1")]
+    pub term: u64,
+    /// The index in the log.
+    #[prost(uint64, tag = "2")]
+    pub index: u64,
+}
+
+/// A log entry: its position and its bytes.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct LogRow {
+    /// Term and index.
+    #[prost(message, required, tag = "1")]
+    pub position: Position,
+    /// The entry, as the caller encoded it.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub data: Bytes,
+}
+
+/// How far the log is committed and applied. This needs no frame of its own, because Raft finds it
+/// out again after a crash.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub(super) struct Reached {
+    #[prost(message, optional, tag = "1")]
+    pub(super) committed: Option<Position>,
+    #[prost(uint64, optional, tag = "2")]
+    pub(super) applied: Option<u64>,
+}
+
+#[derive(Oneof)]
+pub(super) enum Change {
+    #[prost(message, tag = "1")]
+    Entry(LogRow),
+    #[prost(bytes = "vec", tag = "2")]
+    Vote(Vec<u8>),
+    #[prost(message, tag = "3")]
+    Reached(Reached),
+    /// Removes the entry with this index, and all later ones.
+    #[prost(uint64, tag = "4")]
+    Truncate(u64),
+    /// Removes this entry, and all earlier ones.
+    #[prost(message, tag = "5")]
+    Purge(Position),
+    /// Replaces all of the manager's own secrets.
+    #[prost(message, tag = "6")]
+    Own(SealedSecrets),
+}
+
+#[derive(Message)]
+struct Record {
+    #[prost(oneof = "Change", tags = "1, 2, 3, 4, 5, 6")]
+    change: Option<Change>,
+}
+
+#[derive(Message)]
+struct Batch {
+    #[prost(message, repeated, tag = "1")]
+    records: Vec<Record>,
+}
+
+impl Batch {
+    fn entries(&self) -> impl Iterator<Item = &LogRow> {
+        self.records.iter().filter_map(|record| match &record.change {
+            Some(Change::Entry(row)) => Some(row),
+            _ => None,
+        })
+    }
+
+    fn frame(&self, file: &Arc<FrameFile>, place: Range<u64>) -> Option<Frame> {
+        let first = self.entries().map(|row| row.position.index).min()?;
+        Some(Frame { first, file: file.clone(), place })
+    }
+}
+
+/// A frame with entries, of which `first` is the lowest index.
+#[derive(Clone)]
+pub(super) struct Frame {
+    pub(super) first: u64,
+    file: Arc<FrameFile>,
+    place: Range<u64>,
+}
+
+/// Reads the entries of `range`. If `frames` have an index twice, the later entry counts.
+pub(super) fn read(frames: &[Frame], range: Range<u64>) -> Result<Vec<LogRow>, StoreError> {
+    let mut rows = BTreeMap::new();
+    for frame in frames {
+        let batch: Batch = frame.file.read(&frame.place)?;
+        let wanted = batch.entries().filter(|row| range.contains(&row.position.index));
+        rows.extend(wanted.map(|row| (row.position.index, row.clone())));
+    }
+    Ok(rows.into_values().collect())
+}
+
+/// The result of all changes in a log.
+#[derive(Default)]
+pub(super) struct Replayed {
+    pub(super) index: LogIndex,
+    pub(super) vote: Option<Vec<u8>>,
+    pub(super) reached: Reached,
+    pub(super) own: Option<SealedSecrets>,
+}
+
+/// The end of a log, where the next frame is written.
+pub(super) struct Log {
+    pub(super) file: Arc<FrameFile>,
+    pub(super) mark: Mark,
+    pub(super) end: End,
+    reserved: u64,
+}
+
+impl Log {
+    pub(super) fn new(file: Arc<FrameFile>, mark: Arc<FrameFile>) -> Self {
+        Self { end: file.start(), file, mark: Mark(mark), reserved: 0 }
+    }
+
+    /// Reads and checks all frames. A last frame that was cut short is left out.
+    pub(super) fn replay(&mut self) -> Result<Replayed, StoreError> {
+        let (file, size, acknowledged) = (&self.file, self.file.size()?, self.mark.read()?);
+        let (mut found, mut last) = (Replayed::default(), 0..0);
+        while let Some(place) = file.frame_at(self.end.at, size)?
+            && let Some((batch, end)) = file.try_read::<Batch>(&place)?
+        {
+            found.index.written(batch.frame(file, place.clone()));
+            for record in batch.records {
+                match record.change.ok_or_else(|| file.damaged("it has an unknown change"))? {
+                    Change::Entry(row) => {
+                        found.index.push(&row).map_err(|e| file.damaged(e.to_string()))?
+                    }
+                    Change::Vote(vote) => found.vote = Some(vote),
+                    Change::Reached(reached) => found.reached = reached,
+                    Change::Truncate(from) => found.index.truncate(from),
+                    Change::Purge(upto) => found.index.purge(upto),
+                    Change::Own(own) => found.own = Some(own),
+                }
+            }
+            (self.end, last) = (end, place);
+        }
+        let End { at, number, .. } = self.end;
+        let is_short = number < acknowledged;
+        if file.has_frame_in(at..size)? || is_short && file.frame_at(at, size)?.is_some() {
+            return Err(file.broken_at(at));
+        }
+        if is_short {
+            return Err(StoreError::RolledBack {
+                file: file.name.clone(),
+                found: number,
+                acknowledged,
+            });
+        }
+        if number > acknowledged {
+            // The last frame may be only in the page cache. If its flush has failed, the kernel even
+            // believes that the disk has it.
+            file.write(last.start, &file.bytes(last.clone())?)?;
+            file.sync()?;
+            self.mark.write(number)?;
+        }
+        Ok(found)
+    }
+
+    /// Writes and flushes the changes, and then writes the mark. Returns the frames with entries.
+    pub(super) fn commit(&mut self, changes: Vec<Change>) -> Result<Vec<Frame>, StoreError> {
+        let (mut changes, mut frames) = (changes.into_iter(), Vec::new());
+        while changes.len() > 0 {
+            let (mut batch, mut bytes) = (Batch::default(), 0);
+            while bytes < FRAME_BYTES
+                && let Some(change) = changes.next()
+            {
+                bytes += change.encoded_len();
+                batch.records.push(Record { change: Some(change) });
+            }
+            let at = self.end.at;
+            self.end = self.file.append(self.end, &batch)?;
+            if self.end.at > self.reserved {
+                self.reserved = self.end.at.next_multiple_of(GROWTH);
+                self.file.file.reserve(self.reserved);
+            }
+            self.file.sync()?;
+            frames.extend(batch.frame(&self.file, at..self.end.at));
+        }
+        self.mark.write(self.end.number)?;
+        Ok(frames)
+    }
+}

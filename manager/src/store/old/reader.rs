@@ -1,0 +1,129 @@
+//! Reads and authenticates a whole store of format 1, and writes it as generation 1.
+//!
+//! Invariant: a store that passes has exactly the rows of its last commit, and no acknowledged
+//! commit is missing. Every other store is refused, and stays as it is.
+use super::cipher::OldCipher;
+use super::database::{OldDatabase, Table, guard};
+use super::{MARK, NEXT_MARK, STORE};
+use crate::keys::Kek;
+use crate::store::key::{GenerationKey, OwnSecrets, locked_copy};
+use crate::store::log::{Change, Reached};
+use crate::store::{Disk, Draft, Load, LogRow, Position, Prepared, Row, SealedFor, StoreError};
+use bytes::Bytes;
+use prost::Message;
+use std::sync::Arc;
+
+const LOG: Table<u64> = Table::new("log");
+const ROWS: Table<[u8; 16]> = Table::new("rows");
+const LOCALS: Table<[u8; 16]> = Table::new("locals");
+
+/// The record of the last commit: its number, the vote, and how many rows each table has.
+#[derive(Message)]
+struct Tip {
+    #[prost(uint64, tag = "1")]
+    seq: u64,
+    #[prost(uint64, tag = "2")]
+    log_first: u64,
+    #[prost(uint64, tag = "3")]
+    log_len: u64,
+    #[prost(message, optional, tag = "4")]
+    purged: Option<Position>,
+    #[prost(uint64, tag = "5")]
+    rows: u64,
+    #[prost(uint64, tag = "6")]
+    locals: u64,
+    #[prost(bytes = "vec", optional, tag = "7")]
+    vote: Option<Vec<u8>>,
+    #[prost(message, optional, tag = "8")]
+    committed: Option<Position>,
+    #[prost(bytes = "vec", optional, tag = "9")]
+    applied: Option<Vec<u8>>,
+    #[prost(uint64, tag = "10")]
+    key_number: u64,
+}
+
+/// Replaces the old store by generation 1. `load` gets each row before that, and may refuse it.
+pub(in crate::store) fn take_over(
+    disk: &Arc<dyn Disk>,
+    kek: &Kek,
+    load: Load<'_>,
+) -> Result<(), StoreError> {
+    guard(&disk.name(STORE), || copy(disk, kek, load))?.begin_store()?;
+    tracing::info!(
+        folder = disk.folder(),
+        "the store has format 2 now, which older versions cannot open"
+    );
+    Ok(())
+}
+
+fn copy(disk: &Arc<dyn Disk>, kek: &Kek, load: Load<'_>) -> Result<Prepared, StoreError> {
+    let db = OldDatabase::open(&**disk, STORE, true)?;
+    let header = db.header()?;
+    let cipher =
+        OldCipher { dek: header.unwrap_key(kek, &db.name)?, identity: header.identity.bytes() };
+    let tip =
+        cipher.open("tip", b"", &mut db.meta("tip")?).and_then(|(_, tip)| Tip::decode(tip).ok());
+    let tip = tip.ok_or_else(|| db.damaged("its tip does not open"))?;
+    // A rewrite may have been cut short after it had replaced the store, but not yet the mark.
+    let mark = |file| read_mark(&**disk, file, &cipher);
+    let acknowledged = mark(MARK).or_else(|error| mark(NEXT_MARK).map_err(|_| error))?;
+    if tip.seq < acknowledged {
+        return Err(StoreError::RolledBack { file: db.name, found: tip.seq, acknowledged });
+    }
+    let (changes, own) = (read_log(&db, &cipher, &tip)?, read_own(&db, &cipher, &tip)?);
+    let sealed_for = SealedFor { number: tip.key_number, locked: header.locked };
+    let key = GenerationKey::new(header.identity, 1, kek, sealed_for)?;
+    let mut draft = Draft::new(disk.clone(), key, Arc::default())?;
+    db.each(ROWS, tip.rows, |hash, sealed| {
+        let mut sealed = sealed.to_vec();
+        let opened = cipher.open_named("row", &hash, &mut sealed);
+        let (key, value) = opened.ok_or_else(|| db.damaged("a state row does not open"))?;
+        load(key, value).map_err(|error| StoreError::io("read", &db.name, &error))?;
+        let [key, value] = [key, value].map(Bytes::copy_from_slice);
+        draft.put(Row { key, value: Some(value), again: false }).map(drop)
+    })?;
+    draft.complete(tip.applied, &own, changes)
+}
+
+fn read_mark(disk: &dyn Disk, file: &str, cipher: &OldCipher) -> Result<u64, StoreError> {
+    let name = disk.name(file);
+    let failed = |error| StoreError::io("read", &name, &error);
+    let file = disk.open(file, false).map_err(failed)?;
+    let mut bytes = vec![0; file.size().map_err(failed)?.min(512) as usize];
+    file.read(0, &mut bytes).map_err(failed)?;
+    cipher
+        .open_mark(&bytes)
+        .ok_or_else(|| StoreError::damaged(&name, "its number is not authentic"))
+}
+
+fn read_log(db: &OldDatabase, cipher: &OldCipher, tip: &Tip) -> Result<Vec<Change>, StoreError> {
+    let mut changes = Vec::from_iter(tip.purged.map(Change::Purge));
+    let mut expected = tip.log_first..;
+    db.each(LOG, tip.log_len, |index, sealed| {
+        let mut sealed = sealed.to_vec();
+        let opened = cipher.open("log", &index.to_le_bytes(), &mut sealed);
+        let (term, data) =
+            opened.ok_or_else(|| db.damaged(format!("log entry {index} does not open")))?;
+        if expected.next() != Some(index) {
+            return Err(db.damaged(format!("log entry {index} is out of place")));
+        }
+        let (position, data) = (Position { term, index }, Bytes::copy_from_slice(data));
+        changes.push(Change::Entry(LogRow { position, data }));
+        Ok(())
+    })?;
+    changes.extend(tip.vote.clone().map(Change::Vote));
+    changes.push(Change::Reached(Reached { committed: tip.committed, applied: None }));
+    Ok(changes)
+}
+
+fn read_own(db: &OldDatabase, cipher: &OldCipher, tip: &Tip) -> Result<OwnSecrets, StoreError> {
+    let mut own = OwnSecrets::new();
+    db.each(LOCALS, tip.locals, |hash, sealed| {
+        let mut sealed = locked_copy(&[sealed])?;
+        let opened = cipher.open_named("local", &hash, sealed.as_mut_slice());
+        let (name, secret) = opened.ok_or_else(|| db.damaged("a local row does not open"))?;
+        own.insert(String::from_utf8_lossy(name).into_owned(), Arc::new(locked_copy(&[secret])?));
+        Ok(())
+    })?;
+    Ok(own)
+}

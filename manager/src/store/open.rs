@@ -1,0 +1,174 @@
+//! Finds, creates and opens the store in a folder.
+//!
+//! Invariant: a store that opens has every acknowledged change. Every other store is refused with an
+//! error that names the file.
+use super::disk::{Disk, Folder, names_in};
+use super::frames::FrameFile;
+use super::key::{GenerationKey, OwnSecrets};
+use super::log::Log;
+use super::names::{self, Kind};
+use super::{Draft, Memory, OnFatal, SealedFor, SealedStore, Shared, Snapshot, Store};
+use super::{StoreError, StoreIdentity, Writer, old};
+use crate::keys::Kek;
+use std::path::Path;
+use std::sync::{Arc, Mutex};
+use std::{io, thread};
+
+/// Gets the key and the value of each row of the snapshot. If it fails, the store is refused.
+pub type Load<'l> = &'l (dyn Fn(&[u8], &[u8]) -> io::Result<()> + Sync);
+
+impl Store {
+    /// Whether `folder` holds a store, even a damaged one.
+    #[must_use]
+    pub fn exists(folder: &Path) -> bool {
+        names_in(folder).is_ok_and(|names| has_store(&names))
+    }
+
+    /// Whether a file with this name is left when the creation of a store was cut short.
+    pub(crate) fn is_leftover(name: &str) -> bool {
+        names::generation_of(name) == Some(1) || old::LEFTOVERS.contains(&name)
+    }
+
+    /// Creates an empty store in `folder`, with a new key. `kek` encrypts this key.
+    pub fn create(folder: &Path, identity: &StoreIdentity, kek: &Kek) -> Result<(), StoreError> {
+        Self::create_on(Folder::lock(folder)?, identity, kek)
+    }
+
+    /// Like [`Self::create`], on any disk.
+    pub fn create_on(
+        disk: Arc<dyn Disk>,
+        identity: &StoreIdentity,
+        kek: &Kek,
+    ) -> Result<(), StoreError> {
+        let draft = Self::first_draft(disk, identity, kek)?;
+        draft.complete(None, &OwnSecrets::new(), Vec::new())?.begin_store()
+    }
+
+    /// Begins the first generation in a folder without a store.
+    pub(crate) fn first_draft(
+        disk: Arc<dyn Disk>,
+        identity: &StoreIdentity,
+        kek: &Kek,
+    ) -> Result<Draft, StoreError> {
+        if has_store(&disk.names()?) {
+            return Err(StoreError::AlreadyInitialised { folder: disk.folder() });
+        }
+        let key = GenerationKey::new(identity.clone(), 1, kek, SealedFor::default())?;
+        Draft::new(disk, key, Arc::default())
+    }
+
+    /// Reads the header of the store in `folder`.
+    pub fn sealed(folder: &Path) -> Result<SealedStore, StoreError> {
+        let disk = Folder::lock(folder)?;
+        old::find(&*disk)?.map_or_else(|| current(&*disk), Ok)
+    }
+
+    /// Reads the header of a complete generation that never became the store, because the manager
+    /// was killed.
+    #[must_use]
+    pub fn sealed_next(folder: &Path, present: &SealedStore) -> Option<SealedStore> {
+        let disk = Folder::lock(folder).ok()?;
+        let name = names::unfinished(present.generation + 1);
+        old::rewritten(&*disk).or_else(|| header(&*disk, &name).ok())
+    }
+
+    /// Opens the store in `folder`, checks all of it, and gives every row of its snapshot to `load`.
+    /// If a later write fails, `on_fatal` is called once. Then the process has to stop.
+    pub fn open(
+        folder: &Path,
+        kek: &Kek,
+        on_fatal: OnFatal,
+        load: Load<'_>,
+    ) -> Result<Self, StoreError> {
+        Self::open_on(Folder::lock(folder)?, kek, on_fatal, load)
+    }
+
+    /// Like [`Self::open`], on any disk.
+    pub fn open_on(
+        disk: Arc<dyn Disk>,
+        kek: &Kek,
+        on_fatal: OnFatal,
+        load: Load<'_>,
+    ) -> Result<Self, StoreError> {
+        let (mut store, writer) = Self::open_by_turns(disk.clone(), kek, on_fatal, load)?;
+        let thread = thread::Builder::new().name("store-writer".to_owned()).spawn(|| writer.run());
+        let thread =
+            thread.map_err(|e| StoreError::io("start the writer of", &disk.folder(), &e))?;
+        store.writer = Some(Mutex::new(Some(thread)));
+        Ok(store)
+    }
+
+    /// Like [`Self::open_on`], but the caller runs the writer step by step. The result of a
+    /// simulation must not depend on how threads are scheduled.
+    pub fn open_by_turns(
+        disk: Arc<dyn Disk>,
+        kek: &Kek,
+        on_fatal: OnFatal,
+        mut load: Load<'_>,
+    ) -> Result<(Self, Writer), StoreError> {
+        if old::find(&*disk)?.is_some() {
+            old::take_over(&disk, kek, load)?;
+            load = &|_, _| Ok(());
+        }
+        let header = current(&*disk)?;
+        let (number, identity) = (header.generation, header.identity.clone());
+        let key =
+            Arc::new(GenerationKey::of(header, kek, &disk.name(&Kind::Snapshot.name(number)))?);
+        let open = |kind| FrameFile::open(&*disk, kind, &key);
+        let snapshot = Arc::new(Snapshot::open(open(Kind::Snapshot)?)?);
+        let mut log = Log::new(open(Kind::Log)?, open(Kind::Mark)?);
+        let found = thread::scope(|scope| {
+            let replay = thread::Builder::new().spawn_scoped(scope, || log.replay());
+            let replay =
+                replay.map_err(|e| StoreError::io("start a thread to read", &disk.folder(), &e))?;
+            snapshot.for_each(|key, value| load(key, value).map(|()| true))?;
+            replay.join().unwrap_or(Err(StoreError::Stopped))
+        })?;
+        // The last process may have been killed between its rename and its flush of the folder.
+        disk.flush()?;
+        names::remove_others(&*disk, number)?;
+        let shared = Arc::new(Shared::new(Memory {
+            disk: Some(disk),
+            own: Arc::new(key.open_secrets(found.own.as_ref().unwrap_or(&snapshot.summary.own))?),
+            snapshot,
+            dropped: found.index.purged,
+            log: found.index,
+            log_size: log.end.at,
+            vote: found.vote,
+            reached: found.reached,
+            queue: Default::default(),
+            failure: None,
+        }));
+        let store = Self { identity, shared: shared.clone(), writer: None };
+        let (on_fatal, reached) = (Some(on_fatal), found.reached);
+        Ok((store, Writer { shared, log, on_fatal, reached, marked: None }))
+    }
+}
+
+fn has_store(names: &[String]) -> bool {
+    names::current(names).is_some() || old::is_among(names)
+}
+
+/// The header of the generation that is the store.
+fn current(disk: &dyn Disk) -> Result<SealedStore, StoreError> {
+    let names = disk.names()?;
+    let Some((number, other)) = names::current(&names) else {
+        return Err(StoreError::NotInitialised { folder: disk.folder() });
+    };
+    let files = [Kind::Snapshot, Kind::Log, Kind::Mark].map(|kind| kind.name(number));
+    if let Some(file) = files.iter().find(|file| !names.contains(file)) {
+        return Err(StoreError::Missing { file: disk.name(file), other: disk.name(other) });
+    }
+    let header = header(disk, &files[0])?;
+    if header.generation != number {
+        let what = format!("it belongs to generation {}", header.generation);
+        return Err(StoreError::damaged(&disk.name(&files[0]), what));
+    }
+    Ok(header)
+}
+
+fn header(disk: &dyn Disk, snapshot: &str) -> Result<SealedStore, StoreError> {
+    let name = disk.name(snapshot);
+    let file = disk.open(snapshot, false).map_err(|e| StoreError::io("open", &name, &e))?;
+    SealedStore::read(&*file, Kind::Snapshot, &name)
+}

@@ -1,0 +1,110 @@
+//! `snapshot-N` has the rows of the state, in pieces. The state changes while the pieces are
+//! written, so the last pieces have some rows again.
+//!
+//! Invariant: the last value of each row is its value at the snapshot's position in the log.
+use super::StoreError;
+use super::frames::FrameFile;
+use super::key::SealedSecrets;
+use bytes::Bytes;
+use prost::Message;
+use std::collections::BTreeSet;
+use std::io;
+use std::ops::Range;
+use std::sync::Arc;
+
+/// A row of the state, as the caller encoded it.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Row {
+    /// The row's key.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: Bytes,
+    /// `None` if the row was removed.
+    #[prost(bytes = "bytes", optional, tag = "2")]
+    pub value: Option<Bytes>,
+    /// Whether an earlier row of the snapshot may have the same key.
+    #[prost(bool, tag = "3")]
+    pub again: bool,
+}
+
+/// One frame. Only the last one has a summary.
+#[derive(Message)]
+pub(super) struct Piece {
+    #[prost(message, repeated, tag = "1")]
+    pub(super) rows: Vec<Row>,
+    #[prost(message, optional, tag = "2")]
+    pub(super) summary: Option<Summary>,
+}
+
+#[derive(Message)]
+pub(super) struct Summary {
+    /// The number of rows in all pieces.
+    #[prost(uint64, tag = "1")]
+    pub(super) rows: u64,
+    #[prost(bytes = "vec", optional, tag = "2")]
+    pub(super) applied: Option<Vec<u8>>,
+    #[prost(message, required, tag = "3")]
+    pub(super) own: SealedSecrets,
+}
+
+/// A snapshot on disk. It stays readable after a new generation has replaced it.
+pub struct Snapshot {
+    pub(super) file: Arc<FrameFile>,
+    pub(super) summary: Summary,
+    pieces: Vec<Range<u64>>,
+    size: u64,
+}
+
+impl Snapshot {
+    /// Finds the pieces and reads the summary. Only [`Self::for_each`] checks the rest.
+    pub(super) fn open(file: Arc<FrameFile>) -> Result<Self, StoreError> {
+        let (mut at, size, mut pieces) = (file.start().at, file.size()?, Vec::new());
+        while at < size {
+            let place = file.frame_at(at, size)?.ok_or_else(|| file.broken_at(at))?;
+            at = place.end;
+            pieces.push(place);
+        }
+        let last = pieces.pop().map(|place| file.read::<Piece>(&place)).transpose()?;
+        let summary = last.and_then(|piece| piece.summary);
+        let summary = summary.ok_or_else(|| file.damaged("its end is missing"))?;
+        Ok(Self { file, summary, pieces, size })
+    }
+
+    /// The position in the log and the membership there, as the caller encoded them.
+    #[must_use]
+    pub fn applied(&self) -> Option<&[u8]> {
+        self.summary.applied.as_deref()
+    }
+
+    /// The size of the file in bytes.
+    #[must_use]
+    pub fn size(&self) -> u64 {
+        self.size
+    }
+
+    /// Calls `visit` once with the key and the value of each row, until `visit` returns `false`.
+    pub fn for_each(
+        &self,
+        mut visit: impl FnMut(&[u8], &[u8]) -> io::Result<bool>,
+    ) -> Result<(), StoreError> {
+        // Read from the end, so that only the keys of repeated rows have to be remembered.
+        let (mut replaced, mut count) = (BTreeSet::new(), 0);
+        for place in self.pieces.iter().rev() {
+            for row in self.file.read::<Piece>(place)?.rows.into_iter().rev() {
+                count += 1;
+                if let Some(value) = row.value.filter(|_| !replaced.contains(&*row.key))
+                    && !visit(&row.key, &value)
+                        .map_err(|e| StoreError::io("read", &self.file.name, &e))?
+                {
+                    return Ok(());
+                }
+                if row.again {
+                    replaced.insert(row.key.to_vec());
+                }
+            }
+        }
+        if count != self.summary.rows {
+            return Err(self.file.damaged(format!("it has {count} of {} rows", self.summary.rows)));
+        }
+        Ok(())
+    }
+}
