@@ -116,7 +116,7 @@ impl Server for Postgres {
             "{BEGIN}
 SELECT rolname, rolcanlogin AND coalesce(rolvaliduntil > now(), true),
     substring(shobj_description(oid, 'pg_authid') FROM 'keyhole run ([0-9A-Za-z-]+)$')
-FROM pg_roles WHERE rolname IN ('{roles}');"
+FROM pg_roles WHERE rolname IN ('{roles}') ORDER BY 1;"
         );
         let role = |row: &String| {
             let [name, is_living, run] = columns(row);
