@@ -22,7 +22,7 @@ use crate::{complete, dev, docker, man, manager, node, rotator, run, task};
     after_help = "Examples:\n  \
         openssl rand -base64 32 | keyhole secret create db_password -\n  \
         keyhole service create web --secret source=db_password,uid=33,mode=0400\n  \
-        keyhole run --service web -- ./app            (reads /run/secrets/db_password)\n\n\
+        keyhole run --service web -- ./app            # reads /run/secrets/db_password\n\n\
         Options can also be environment variables (KEYHOLE_MANAGER_RUN_LISTEN) or stand in --config FILE.\n\
         Exit codes: 0 done, 1 failed, 2 usage; 'run' has those of its command, and 125 to 127."
 )]
@@ -54,7 +54,7 @@ impl Cli {
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// Show what needs a person, the worst first
-    #[command(after_help = status::EXAMPLES)]
+    #[command(after_help = status::help())]
     Status(status::Status),
     /// Create, rotate and remove secrets
     #[command(subcommand)]

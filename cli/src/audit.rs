@@ -24,11 +24,11 @@ use verify::Verify;
 pub(crate) enum AuditCommand {
     /// Find lines that were changed, removed, added or cut off
     #[command(after_help = "Examples:\n  \
-        keyhole audit verify                                  (this machine's manager)\n  \
+        keyhole audit verify                                  # this machine's manager\n  \
         keyhole audit verify --data-dir /var/lib/keyhole/m2\n  \
-        keyhole audit verify --data-dir /var/lib/keyhole/node (this machine's node)\n  \
-        keyhole audit verify --allow-removed                  (if the manager has --audit-keep)\n  \
-        keyhole audit verify --offline old/audit-*            (copies of the files)")]
+        keyhole audit verify --data-dir /var/lib/keyhole/node # this machine's node\n  \
+        keyhole audit verify --allow-removed                  # if the manager has --audit-keep\n  \
+        keyhole audit verify --offline old/audit-*            # copies of the files")]
     Verify(Verify),
     /// Print the last lines, and follow new ones
     #[command(after_help = "Examples:\n  \

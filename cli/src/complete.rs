@@ -33,8 +33,8 @@ pub(crate) const VARIABLE: &str = "KEYHOLE_COMPLETE";
 
 /// Examples at the end of `keyhole completion --help`.
 pub(crate) const EXAMPLES: &str = "Examples:\n  \
-    source <(keyhole completion bash)                                     (in this shell)\n  \
-    keyhole completion bash > /etc/bash_completion.d/keyhole              (in every new shell)\n  \
+    source <(keyhole completion bash)                                     # in this shell\n  \
+    keyhole completion bash > /etc/bash_completion.d/keyhole              # in every new shell\n  \
     keyhole completion zsh > \"${fpath[1]}/_keyhole\"\n  \
     keyhole completion fish > ~/.config/fish/completions/keyhole.fish\n\n\
     Names come from the cluster of --host, KEYHOLE_HOST or the options file.";

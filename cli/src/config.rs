@@ -6,8 +6,7 @@
 //! `KEYHOLE_MANAGER_RUN_LISTEN`, and its key is `listen` in the table `[manager.run]`. An unknown
 //! key in the file is an error.
 //!
-//! All options are listed in docs/CONFIGURATION.md. A test in [`table`] compares that list with the
-//! command line.
+//! docs/COMMANDS.md lists all options.
 
 mod file;
 mod table;

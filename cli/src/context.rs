@@ -23,6 +23,12 @@ use crate::render::time;
 use bundle::Bundle;
 use store::{Contexts, DEFAULT};
 
+/// The fields depend on the kind of context, so a test compares this list with the output.
+const INSPECT_HELP: &str = "Examples:\n  \
+    keyhole context inspect\n  \
+    keyhole context inspect --format '{{.Managers}}' prod\n\n\
+    Fields: .Name .Current .Host .Description .Cluster .Managers .Operator .OperatorID .Role .Secrets .Services .ExpiresAt";
+
 static COLUMNS: Columns = Columns {
     headings: &[
         ("ID", "ID"),
@@ -45,15 +51,15 @@ pub(crate) enum ContextCommand {
     /// Add a cluster from the file of 'operator create'
     #[command(after_help = "Examples:\n  \
         keyhole context create prod --from ann.toml\n  \
-        keyhole context create prod --from ann.toml --managers 10.0.0.1:7070,10.0.0.2:7070 --description 'the shop'")]
+        keyhole context create prod --from ann.toml --managers 10.0.0.1:7070,10.0.0.2:7070 \\\n    \
+        --description 'the shop'")]
     Create(Create),
     /// List contexts; a star marks the current one
     #[command(
         visible_alias = "list",
-        after_help = "Examples:\n  \
+        after_help = crate::help::list("Examples:\n  \
         keyhole context ls\n  \
-        keyhole context ls --format '{{.Name}} {{.Expires}}'\n\n\
-        Fields: .ID .Name .Description .Endpoint .Operator .Role .Expires .Current .Error"
+        keyhole context ls --format '{{.Name}} {{.Expires}}'", &COLUMNS)
     )]
     Ls(ListOptions),
     /// Print the name of the current context
@@ -62,21 +68,19 @@ pub(crate) enum ContextCommand {
     /// Make a context the current one
     #[command(after_help = "Examples:\n  \
         keyhole context use prod\n  \
-        keyhole context use default          (the socket on this machine)\n  \
-        keyhole --context prod secret ls     (for one command)\n\n\
+        keyhole context use default          # the socket on this machine\n  \
+        keyhole --context prod secret ls     # for one command\n\n\
         --host and KEYHOLE_HOST replace the current context.")]
     Use(Use),
     /// Show everything about contexts except their keys
-    #[command(after_help = "Examples:\n  \
-        keyhole context inspect\n  \
-        keyhole context inspect --format '{{.Managers}}' prod")]
+    #[command(after_help = INSPECT_HELP)]
     Inspect(Inspect),
     /// Remove contexts from this machine; the operators stay
     #[command(
         visible_alias = "remove",
         after_help = "Examples:\n  \
         keyhole context rm prod\n  \
-        keyhole context rm --force prod     (even if it is the current one)"
+        keyhole context rm --force prod     # even if it is the current one"
     )]
     Rm(Rm),
 }
@@ -423,6 +427,10 @@ mod tests {
         );
         let all = keyhole(&home, &["context", "inspect"]).unwrap();
         assert!(!all.contains("PRIVATE") && !all.contains("BEGIN"), "no key: {all}");
+        let all: serde_json::Value = serde_json::from_str(&all).unwrap();
+        for field in all[0].as_object().unwrap().keys() {
+            assert!(super::INSPECT_HELP.contains(&format!(" .{field}")), "{field}");
+        }
         let used = keyhole(&home, &["context", "rm", "prod"]).unwrap_err();
         assert!(used.contains("in use"), "{used}");
         assert_eq!(keyhole(&home, &["context", "rm", "--force", "prod"]).unwrap(), "prod\n");

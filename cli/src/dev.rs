@@ -44,13 +44,13 @@ const HOSTNAME: &str = "dev";
 
 /// Examples at the end of `keyhole dev --help`.
 pub(crate) const EXAMPLES: &str = "Examples:\n  \
-    keyhole dev                                                (a shell that is a task)\n  \
-    keyhole dev --secret db_password=./pw -- ./app --port 80   (a command with a secret)\n  \
-    keyhole dev --mount /run/secrets < /dev/null               (until Ctrl-C, for other terminals)\n\n\
-    The shell or command is a task of the service 'dev'. KEYHOLE_SECRETS names the folder of its files; KEYHOLE_HOST\n\
-    and KEYHOLE_NODE_SOCKET point to its cluster. Everything is in memory and is gone at the end.\n\
-    The exit code is that of the command, 125 if keyhole failed, 126 if the command cannot be executed, or 127 if it\n\
-    is not found.";
+    keyhole dev                                                # a shell that is a task\n  \
+    keyhole dev --secret db_password=./pw -- ./app --port 80   # a command with a secret\n  \
+    keyhole dev --mount /run/secrets < /dev/null               # until Ctrl-C, for other terminals\n\n\
+    The shell or command is a task of the service 'dev'. KEYHOLE_SECRETS names the folder of its files; \
+    KEYHOLE_HOST and KEYHOLE_NODE_SOCKET point to its cluster. Everything is in memory and is gone at the end.\n\
+    The exit code is that of the command, 125 if keyhole failed, 126 if the command cannot be executed, or \
+    127 if it is not found.";
 
 /// Arguments of `keyhole dev`.
 #[derive(Debug, Args)]

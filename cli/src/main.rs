@@ -39,6 +39,7 @@ mod dev;
 mod docker;
 mod failure;
 mod global;
+mod help;
 mod host;
 mod logs;
 mod man;

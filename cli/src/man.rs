@@ -10,7 +10,7 @@ use crate::failure::Failure;
 
 /// Examples at the end of `keyhole man --help`.
 pub(crate) const EXAMPLES: &str = "Examples:\n  \
-    keyhole man /usr/local/share/man/man1     (then: man keyhole-secret-rotate)\n  \
+    keyhole man /usr/local/share/man/man1     # then: man keyhole-secret-rotate\n  \
     keyhole man . && man ./keyhole.1";
 
 /// Arguments of `keyhole man`.

@@ -16,7 +16,6 @@ use crate::global::Global;
 use crate::host::host_and_port;
 use crate::logs::LogOptions;
 use crate::metrics::MetricsOptions;
-use crate::render::listing::ListOptions;
 use managed::{Managers, TransferLeader};
 
 /// The commands below `keyhole manager`.
@@ -26,18 +25,18 @@ pub(crate) enum ManagerCommand {
     #[command(after_help = "Examples:\n  \
         keyhole manager run --init --data-dir /var/lib/keyhole/manager --listen 10.0.0.1:7070\n  \
         keyhole manager run --join 10.0.0.1:7070 --token-file /run/keyhole-token \\\n    \
-        --data-dir /var/lib/keyhole/manager --listen 10.0.0.2:7070     (on the next machine)\n  \
-        keyhole manager run --data-dir /var/lib/keyhole/manager --listen 10.0.0.1:7070     (at later starts)")]
+        --data-dir /var/lib/keyhole/manager --listen 10.0.0.2:7070     # on the next machine\n  \
+        keyhole manager run --data-dir /var/lib/keyhole/manager --listen 10.0.0.1:7070  # at later starts")]
     Run(Box<RunManager>),
     /// List the managers of the cluster
     #[command(
         visible_alias = "list",
-        after_help = "Examples:\n  \
+        after_help = crate::help::list("Examples:\n  \
         keyhole manager ls\n  \
-        keyhole manager ls -f status=unreachable --format '{{.Hostname}} {{.Trouble}}'\n\n\
-        Fields: .ID .Hostname .Status .Role .Address .Behind .Member .Trouble"
+        keyhole manager ls -f status=unreachable --format '{{.Hostname}} {{.Trouble}}'\n  \
+        keyhole manager ls --wait 3     # after a join or a restart", &managed::COLUMNS)
     )]
-    Ls(ListOptions),
+    Ls(managed::List),
     /// Let managers vote again
     #[command(after_help = "Examples:\n  keyhole manager promote manager-3")]
     Promote(Managers),

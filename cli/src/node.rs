@@ -32,7 +32,7 @@ pub(crate) enum NodeCommand {
     #[command(after_help = "Examples:\n  \
         keyhole node run --data-dir /var/lib/keyhole/node --mount /run/secrets \\\n    \
         --join 10.0.0.1:7070 --token-file /run/keyhole-token\n  \
-        keyhole node run --data-dir /var/lib/keyhole/node --mount /run/secrets     (at later starts)")]
+        keyhole node run --data-dir /var/lib/keyhole/node --mount /run/secrets     # at later starts")]
     Run(Box<RunNode>),
     /// The serving process of a node; started by 'node run' only
     #[command(hide = true)]
@@ -41,10 +41,10 @@ pub(crate) enum NodeCommand {
     #[command(hide = true)]
     Mounter(LogOptions),
     /// Show the state of this machine's node
-    #[command(after_help = "Examples:\n  \
+    #[command(after_help = crate::help::object("Examples:\n  \
         keyhole node status\n  \
-        keyhole node status --wait     (after 'node run ... &')\n  \
-        keyhole node status --format '{{.Manager}} {{.Trouble}}'")]
+        keyhole node status --wait     # after 'node run ... &'\n  \
+        keyhole node status --format '{{.Manager}} {{.Trouble}}'", datum))]
     Status(Status),
     /// Continue this machine's node with the program that is now installed
     #[command(after_help = "Examples:\n  \
@@ -54,17 +54,15 @@ pub(crate) enum NodeCommand {
     /// List the nodes of the cluster
     #[command(
         visible_alias = "list",
-        after_help = "Examples:\n  \
+        after_help = crate::help::list("Examples:\n  \
         keyhole node ls\n  \
-        keyhole node ls -f label=zone=eu -f status=down --format '{{.Hostname}} {{.Address}}'\n\n\
-        Fields: .ID .Hostname .Status .Availability .ManagerStatus .EngineVersion .Revision .Tasks \
-        .Address .JoinedAt .Labels .Label \"KEY\""
+        keyhole node ls -f label=zone=eu -f status=down --format '{{.Hostname}} {{.Address}}'", &managed::COLUMNS)
     )]
     Ls(ListOptions),
     /// Show everything about nodes
-    #[command(after_help = "Examples:\n  \
+    #[command(after_help = crate::help::object("Examples:\n  \
         keyhole node inspect --pretty alpha\n  \
-        keyhole node inspect --format '{{json .Spec.Labels}}' alpha")]
+        keyhole node inspect --format '{{json .Spec.Labels}}' alpha", managed::datum))]
     Inspect(managed::Inspect),
     /// Change the labels or the availability of a node
     #[command(after_help = "Examples:\n  \
@@ -72,17 +70,16 @@ pub(crate) enum NodeCommand {
         keyhole node update --availability pause alpha")]
     Update(managed::Update),
     /// List the tasks of nodes
-    #[command(after_help = "Examples:\n  \
+    #[command(after_help = crate::help::list("Examples:\n  \
         keyhole node ps alpha\n  \
-        keyhole node ps -f service=web --format '{{.ID}} {{.CurrentState}}' alpha beta\n\n\
-        Fields: .ID .Name .Service .Node .DesiredState .CurrentState .Error .Cgroup")]
+        keyhole node ps -f service=web --format '{{.ID}} {{.CurrentState}}' alpha beta", &crate::operator::ps::COLUMNS))]
     Ps(managed::Ps),
     /// Remove nodes from the cluster
     #[command(
         visible_alias = "remove",
         after_help = "Examples:\n  \
         keyhole node rm alpha\n  \
-        keyhole node rm --force alpha     (even if it is connected)"
+        keyhole node rm --force alpha     # even if it is connected"
     )]
     Rm(managed::Rm),
 }

@@ -40,7 +40,7 @@ pub(crate) enum RotatorCommand {
     Check(Check),
     /// List rotated secrets, with next time, old credentials and problems
     #[command(
-        after_help = "Examples:\n  keyhole rotator ls\n  keyhole rotator ls --format '{{.Name}} {{.Problem}}'"
+        after_help = crate::help::list("Examples:\n  keyhole rotator ls\n  keyhole rotator ls --format '{{.Name}} {{.Problem}}'", &list::COLUMNS)
     )]
     Ls(Ls),
     /// A source that comes with Keyhole; started by the rotator only

@@ -30,8 +30,8 @@ use crate::task::{DEFAULT_WAIT, millis};
 pub(crate) const EXAMPLES: &str = "Examples:\n  \
     keyhole run --service web -- ./app --port 80\n  \
     keyhole run --service web --uid 33 --gid 33 -- cat /run/secrets/db_password\n\n\
-    The exit code is that of the command, 125 if keyhole failed, 126 if the command cannot be executed, or 127 if it\n\
-    is not found.";
+    The exit code is that of the command, 125 if keyhole failed, 126 if the command cannot be executed, or \
+    127 if it is not found.";
 
 /// Arguments of `keyhole run`.
 #[derive(Debug, Args)]

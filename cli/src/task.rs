@@ -30,10 +30,9 @@ pub(crate) enum TaskCommand {
     /// List the tasks of this node
     #[command(
         visible_alias = "list",
-        after_help = "Examples:\n  \
+        after_help = crate::help::list("Examples:\n  \
         keyhole task ls\n  \
-        keyhole task ls -q -f service=web\n\n\
-        Fields: .ID .Service .State .Since .Files .Cgroup .Error .Mount .View"
+        keyhole task ls -q -f service=web", &COLUMNS)
     )]
     Ls(Ls),
     /// End tasks; their processes continue without their secrets

@@ -28,6 +28,7 @@ mod ground;
 pub mod labelled;
 pub mod linearizability;
 mod machine;
+pub mod manual;
 pub mod member;
 mod mounts;
 pub mod network;

@@ -46,7 +46,7 @@ pub struct Systemd {
     first: i32,
     folder: PathBuf,
     /// Removed with all cgroups of the machine, after its processes have ended.
-    _cgroup: TestCgroup,
+    cgroup: TestCgroup,
 }
 
 impl Systemd {
@@ -85,7 +85,7 @@ impl Systemd {
         command.args(["-c", &format!("{enter}; {unshare} $1 $2 \"$3\" $4"), BOOT]);
         command.arg(&folder).arg(keyhole_binary()).arg(disk).arg(root);
         let daemon = Daemon::start(ground, "systemd", command);
-        let mut systemd = Self { daemon, first: 0, folder, _cgroup: cgroup };
+        let mut systemd = Self { daemon, first: 0, folder, cgroup };
         systemd.first = wait::until("the first process", || {
             systemd.daemon.children().first().copied().ok_or_else(|| "none yet".to_owned())
         });
@@ -121,6 +121,30 @@ impl Systemd {
                 "ip addr add 10.0.0.{address}/24 dev eth0 && ip link set eth0 up && ip route add default dev eth0"
             ));
         }
+    }
+
+    /// Gives this machine the address 10.0.0.`number`, on a bridge in the network of `hub`.
+    pub fn plug_into(&self, hub: &Self, number: &str) {
+        let link = format!(
+            "ip link add eth0 netns {} type veth peer name line{number} netns {}",
+            self.first, hub.first
+        );
+        let mut command = Command::new("sh");
+        command.args(["-c", &link]);
+        assert_eq!(run(command, b"").code, 0, "{link}");
+        hub.ok(&format!("ip link add hub type bridge; ip link set hub arp off up && ip link set line{number} master hub up"));
+        self.ok(&format!("ip addr add 10.0.0.{number}/24 dev eth0 && ip link set eth0 up && ip route add default dev eth0"));
+    }
+
+    /// As [`Self::run`], but in a cgroup of the machine, like a login.
+    pub fn log_in(&self, words: &str) -> Ran {
+        let enter =
+            r#"mkdir -p "$0" && echo 0 > "$0/cgroup.procs" && exec nsenter -t "$1" -a sh -c "$2""#;
+        let mut command = Command::new("sh");
+        command.args(["-c", enter]).arg(self.cgroup.path().join("login"));
+        command.args([&self.first.to_string(), words]);
+        die_with_parent(&mut command, libc::SIGKILL);
+        run(command, b"")
     }
 
     /// Runs a shell command inside.

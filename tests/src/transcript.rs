@@ -1,10 +1,10 @@
 //! Reads the command blocks of a document. A block has the commands that a reader types, and the
 //! output of each command.
 //!
-//! A command block is fenced as `console`. A line that begins with `# ` is a command. If it ends
+//! A command block is fenced as `console`. A line that begins with `# ` or `HOST# ` is a command. If it ends
 //! with a backslash, the next line belongs to the command too. The lines after a command are its
-//! output. Ids, times and host names differ from run to run. So an id in the document matches every
-//! id, and the same is true for times and host names. A line `...` stands for any number of lines.
+//! output. Ids and times differ from run to run. So an id in the document matches every
+//! id, and the same is true for times. A line `...` stands for any number of lines.
 //!
 //! Invariant: every line of a block is either typed or compared.
 
@@ -15,6 +15,10 @@ use regex::Regex;
 /// One command, with the output that the document shows.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Step {
+    /// The line number of the command, from 1.
+    pub line: usize,
+    /// The machine that the prompt names.
+    pub host: String,
     /// The text to type, which may have several lines.
     pub command: String,
     /// The output that the document shows.
@@ -59,14 +63,21 @@ impl Block {
     pub fn steps(&self) -> Vec<Step> {
         let mut steps: Vec<Step> = Vec::new();
         let mut goes_on = false;
-        for line in self.text.lines() {
-            match (line.strip_prefix("# "), steps.last_mut()) {
+        for (number, line) in (self.line + 1..).zip(self.text.lines()) {
+            let prompt = line.split_once("# ").filter(|(host, _)| !host.contains(' '));
+            match (prompt, steps.last_mut()) {
                 (_, Some(step)) if goes_on => {
                     step.command.push('\n');
                     step.command.push_str(line);
                 }
-                (Some(command), _) => {
-                    steps.push(Step { command: command.to_owned(), output: Vec::new() });
+                (Some((host, command)), _) => {
+                    let host = if host.is_empty() { HOST_NAME } else { host }.to_owned();
+                    steps.push(Step {
+                        line: number,
+                        host,
+                        command: command.to_owned(),
+                        output: Vec::new(),
+                    });
                 }
                 (None, Some(step)) => step.output.push(line.to_owned()),
                 (None, None) => panic!("line {}: a block begins with a command", self.line),
@@ -96,7 +107,7 @@ impl Step {
     }
 }
 
-/// The host name that the documents show. Each reader's machine has another name.
+/// The machine of a prompt without a name.
 pub const HOST_NAME: &str = "node-1";
 
 /// The parts of an output that differ from run to run. The first pattern of a pair finds such a
@@ -123,7 +134,8 @@ const VARIES: &[(&str, &str)] = &[
     (r"\b1\.\d+\b", r"1\.\d+"),
     // The incarnation after a restore, which is a time in seconds.
     (r"incarnation \d{10}\b", r"incarnation \d{10}"),
-    (r"\bnode-1\b", r"\S+"),
+    (r"pid \d+", r"pid \d+"),
+    (r"ended after \d+s", r"ended after \d+s"),
     // The space between two columns, which depends on the widest cell.
     (r" {2,}", r" {2,}"),
 ];
@@ -184,7 +196,7 @@ a picture
 
     fn says(output: &[&str], actual: &str) -> bool {
         let output = output.iter().map(|line| (*line).to_owned()).collect();
-        Step { command: String::new(), output }.is_said_by(actual)
+        Step { line: 1, host: String::new(), command: String::new(), output }.is_said_by(actual)
     }
 
     #[test]
@@ -201,8 +213,6 @@ a picture
         assert!(!says(&[row], &row.replace("   ", " ")), "a column is not a word");
         assert!(!says(&[row], &format!("{row}\n{row}\n")));
         assert!(!says(&[row], ""));
-        assert!(says(&["node-1   Ready"], "ci.example.org  Ready\n"));
-        assert!(!says(&["node-1   Ready"], "ci.example.org  Down\n"));
         assert!(says(&["36xxjlu10gfu   web"], "abcdefghijkl  web"));
         assert!(!says(&["36xxjlu10gfu   web"], "abcdefghijk  web"));
         assert!(says(&["node1 up", "...", "end"], "node1 up\na\nb\nend\n"));

@@ -1,242 +1,213 @@
-//! Runs every command block of README and the docs as it is written, and compares the output with
-//! the document.
+//! Types every block of the manual on [`Machines`], and compares the output with the page.
 //!
-//! Each document gets a machine of its own, with private mounts, processes, cgroups and network. So
-//! the paths and ports of the documents can be used. For each document except README and INSTALL,
-//! the test first runs INSTALL's commands that start one manager and one node. It types nothing else,
-//! and does not wait between commands, because a reader has only what the document shows.
+//! A `console` block has commands. Any other block names a file after its language, and is added to
+//! this file on the machine of the last command.
 //!
-//! `KEYHOLE_DOCS=write` writes the actual output into the documents. Use it after you have changed
-//! the output of a command.
+//! What a page takes for granted, such as a running cluster or a lost machine, is in its *scene*,
+//! `tests/manual/PAGE.txt`. So are checks that the reader need not see. There, a line `@ TEXT` says that
+//! the next commands run when the reader comes to this text, and a bare `@` stands for the end.
 
-use std::fmt::Write;
+use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
 
+use keyhole_tests::manual::Machines;
 use keyhole_tests::transcript::{Block, HOST_NAME, Step, blocks};
-use keyhole_tests::{Ground, keyhole_binary};
 use regex::Regex;
 
-/// Separates the outputs of two commands.
-const MARK: &str = "\u{1e}";
-
-/// Makes a separate machine in the cgroup `$0`, and pastes the commands into an interactive shell
-/// there. The output goes to a file, because the terminal also shows the typed commands. When the
-/// shell ends, every other process of that machine is killed.
-const MACHINE: &str = r#"
-echo $$ >"$0/cgroup.procs"
-exec unshare --mount --pid --fork --mount-proc --kill-child --net --cgroup bash -ec '
-    cgroups=$(findmnt --first-only --noheadings --types cgroup2 --output TARGET)
-    umount "$cgroups"
-    mount -t cgroup2 none "$cgroups"
-    for place in /run /var/lib /var/log; do mount -t tmpfs none "$place"; done
-    ip link set lo up
-    script --quiet --command "PS1= PS2= bash --norc --noediting -i >../said 2>&1; kill -9 -1" /dev/null <../paste
-'
-"#;
-
-/// Shell blocks that this test does not run. CI runs the demo and the tests in another way,
-/// `scripts/soak package` types the lines that install a package, and `docker.rs` those for Docker.
-const ELSEWHERE: [&str; 3] = ["scripts/demo ", "apt install ./keyhole_", "alias docker="];
-
-fn runs_elsewhere(block: &Block) -> bool {
-    ELSEWHERE.iter().any(|start| block.text.starts_with(start))
-}
+/// Blocks that this test does not type. CI runs the demo and the tests, `packages.rs` types the lines
+/// that install the package, and `docker.rs` those for a Swarm.
+const ELSEWHERE: [&str; 3] = ["scripts/demo ", "apt update && apt install ", "alias docker="];
+/// Commands that only look. A person types them later than this test, so they are repeated for a while.
+const LOOKS: &str = r"^(\w+=\S+ )?(journalctl|tail|\S+( \w+)? (ls|status|tail))\b";
 
 fn root() -> PathBuf {
     let tests = Path::new(env!("CARGO_MANIFEST_DIR"));
     tests.parent().expect("it is a member of the workspace").to_owned()
 }
 
-/// The manual's commands that start one manager and one node.
-fn one_machine() -> Vec<Step> {
-    let manual = std::fs::read_to_string(root().join("docs/INSTALL.md")).expect("it is there");
-    let mut blocks = blocks(&manual).into_iter();
-    let start = blocks.find(|block| block.text.starts_with("# keyhole manager run --init"));
-    start.expect("INSTALL starts a manager").steps()
+fn runs_elsewhere(block: &Block) -> bool {
+    ELSEWHERE.iter().any(|start| block.text.starts_with(start))
 }
 
-/// All commands as one text to paste. The text also prints a mark before each output and after the
-/// last output.
-fn paste(steps: &[Step]) -> String {
-    let mark = "printf '\\n\\036\\n'\n";
-    let typed = steps.iter().map(|step| format!("{mark}{}\n", step.command));
-    typed.collect::<String>() + mark + "exit\n"
+enum Action {
+    Type(Step),
+    Save { file: String, text: String },
 }
 
-/// Runs the commands and returns the output of each.
-fn run(steps: &[Step]) -> Vec<String> {
-    let ground = Ground::new();
-    let folder = ground.folder();
-    let (bin, work) = (folder.join("bin"), folder.join("work"));
-    for new in [&bin, &work] {
-        std::fs::create_dir(new).expect("the ground is ours");
-    }
-    std::os::unix::fs::symlink(keyhole_binary(), bin.join("keyhole")).expect("the ground is ours");
-    std::fs::write(folder.join("paste"), paste(steps)).expect("the ground is ours");
-    let path = format!("{}:{}", bin.display(), std::env::var("PATH").unwrap_or_default());
-    let mut shell = Command::new("timeout");
-    shell.args(["--kill-after=5", "300", "bash", "-ec", MACHINE]);
-    shell.arg(ground.cgroup().child("docs")).current_dir(&work);
-    for (name, _) in std::env::vars_os().filter(|(n, _)| n.to_string_lossy().starts_with("KEYHOLE"))
-    {
-        shell.env_remove(name);
-    }
-    // The documents speak of a machine, and this one is a container.
-    shell.env("KEYHOLE_NODE_RUN_OWN_NAMESPACES", "true");
-    // After a change of the root CA, nodes renew their certificates within a tenth of this time.
-    shell.env("KEYHOLE_MANAGER_RUN_CERT_EXPIRY", "2m");
-    shell.env("PATH", path).env("TZ", "UTC").env("HOME", &work).env("SHELL", "/bin/sh");
-    let output = shell.stdin(Stdio::null()).output().expect("bash and unshare are there");
-    let said = std::fs::read(folder.join("said")).unwrap_or_default();
-    // Remove the shell's own messages about background jobs.
-    let jobs = Regex::new(r"(?m)^\[\d+\][ +-].*\n").expect("it is one");
-    let text = String::from_utf8_lossy(&said);
-    let text = jobs.replace_all(&text, "");
-    let mark = format!("\n{MARK}\n");
-    let mut parts = text.split(&mark).map(str::to_owned);
-    let before = parts.next().unwrap_or_default();
-    let mut parts: Vec<String> = parts.collect();
-    parts.pop();
-    assert_eq!(parts.len(), steps.len(), "the paste did not end: {before}{text}{output:?}");
-    parts
-}
-
-/// Runs the commands of one document and compares the outputs.
-fn check(name: &str) {
-    let path = root().join(name);
-    let document = std::fs::read_to_string(&path).expect("the document is there");
-    let all = blocks(&document);
-    // A block without a language is a picture, so it must not contain a command.
-    for block in all.iter().filter(|block| block.language.is_empty()) {
-        let command = block.text.lines().find(|line| line.starts_with("keyhole "));
-        assert_eq!(command, None, "{name}:{}: nobody types it; fence it as console", block.line);
-    }
-    let (typed, others): (Vec<Block>, Vec<Block>) =
-        all.into_iter().filter(|b| !b.language.is_empty()).partition(|b| b.language == "console");
-    for block in &others {
-        let known = runs_elsewhere(block) || block.language != "sh";
-        assert!(known, "{name}:{}: nobody runs this block; fence it as console", block.line);
-    }
-    let starts_itself = ["README.md", "docs/INSTALL.md"].contains(&name);
-    let before = if starts_itself { Vec::new() } else { one_machine() };
-    let own = before.len();
-    let steps: Vec<Step> = before.into_iter().chain(typed.iter().flat_map(Block::steps)).collect();
-    let said = run(&steps);
-    let mut wrong = String::new();
-    for (step, said) in steps.iter().zip(&said).filter(|(step, said)| !step.is_said_by(said)) {
-        let expected = step.output.join("\n");
-        let _ =
-            write!(wrong, "# {}\n{said}\n--- but the document says\n{expected}\n\n", step.command);
-    }
-    if !wrong.is_empty() && std::env::var("KEYHOLE_DOCS").is_ok_and(|word| word == "write") {
-        std::fs::write(&path, rewritten(&document, &steps[own..], &said[own..]))
-            .expect("the document is ours");
-    }
-    assert!(wrong.is_empty(), "{name}:\n{wrong}");
-}
-
-/// Returns the document with new outputs. An old output is replaced only if it does not match the
-/// actual output.
-fn rewritten(document: &str, steps: &[Step], said: &[String]) -> String {
-    let mut text = document.to_owned();
-    let host = std::fs::read_to_string("/proc/sys/kernel/hostname").expect("Linux has it");
-    let mut from = 0;
-    for (step, said) in steps.iter().zip(said) {
-        let typed = format!("# {}\n", step.command);
-        let at = from + text[from..].find(&typed).expect("it was read from there") + typed.len();
-        let old: String = step.output.iter().map(|line| format!("{line}\n")).collect();
-        let new = match said.trim() {
-            "" => String::new(),
-            _ if step.is_said_by(said) => old.clone(),
-            said => format!("{}\n", said.trim_end().replace(host.trim_end(), HOST_NAME)),
+/// The commands of a scene, each with the line of the page before which it runs.
+fn scene(name: &str, page: &str) -> Vec<(usize, Action)> {
+    let name = Path::new(name).with_extension("txt");
+    let path = root().join("tests/manual").join(name.file_name().unwrap());
+    let scene = format!("\n{}", fs::read_to_string(path).unwrap_or_default());
+    let (mut actions, mut at) = (Vec::new(), 0);
+    for part in scene.split("\n@").skip(1) {
+        let (mark, text) = part.split_once('\n').unwrap();
+        at = match mark.trim() {
+            "" => page.len(),
+            mark => at + page[at..].find(mark).unwrap_or_else(|| panic!("the page lacks '{mark}'")),
         };
-        text.replace_range(at..at + old.len(), &new);
-        from = at + new.len();
+        let line = page[..at].matches('\n').count() + 1;
+        for mut step in (Block { line, language: String::new(), text: text.to_owned() }).steps() {
+            if step.output.is_empty() {
+                step.output.push("...".to_owned());
+            }
+            actions.push((line, Action::Type(step)));
+        }
     }
-    text
+    actions
 }
 
-#[test]
-fn readme() {
-    check("README.md");
-}
-
-#[test]
-fn install() {
-    check("docs/INSTALL.md");
-}
-
-#[test]
-fn getting_started() {
-    check("docs/GETTING-STARTED.md");
-}
-
-#[test]
-fn rotate() {
-    check("docs/ROTATE.md");
-}
-
-#[test]
-fn cookbook() {
-    check("docs/COOKBOOK.md");
-}
-
-#[test]
-fn several_managers() {
-    check("docs/MANAGERS.md");
-}
-
-#[test]
-fn operators_and_contexts() {
-    check("docs/OPERATORS.md");
-}
-
-#[test]
-fn the_keys() {
-    check("docs/KEYS.md");
-}
-
-#[test]
-fn the_audit() {
-    check("docs/AUDIT.md");
-}
-
-#[test]
-fn metrics() {
-    check("docs/METRICS.md");
-}
-
-#[test]
-fn backup_and_restore() {
-    check("docs/BACKUP.md");
-}
-
-#[test]
-fn troubleshooting() {
-    check("docs/TROUBLESHOOTING.md");
-}
-
-#[test]
-fn coming_from_other_systems() {
-    check("docs/COMING-FROM.md");
-}
-
-#[test]
-fn no_document_with_commands_is_left_out() {
-    let mut documents: Vec<PathBuf> =
-        vec![root().join("README.md"), root().join("CONTRIBUTING.md")];
-    for folder in ["docs", "docs/adr"] {
-        let entries = std::fs::read_dir(root().join(folder)).expect("it is there");
-        documents.extend(entries.map(|entry| entry.expect("it is readable").path()));
+fn check(name: &str) {
+    let page = fs::read_to_string(root().join(name)).unwrap();
+    let mut actions = scene(name, &page);
+    for block in blocks(&page).into_iter().filter(|block| !runs_elsewhere(block)) {
+        if let Some((_, file)) = block.language.split_once(' ') {
+            actions.push((block.line, Action::Save { file: file.to_owned(), text: block.text }));
+        } else {
+            assert_eq!(block.language, "console", "{name}:{}: nobody types this block", block.line);
+            actions.extend(block.steps().into_iter().map(|step| (step.line, Action::Type(step))));
+        }
     }
-    let checked = include_str!("docs.rs");
-    for path in documents.iter().filter(|path| path.extension().is_some_and(|e| e == "md")) {
-        let text = std::fs::read_to_string(path).expect("it is there");
-        let is_typed =
-            |b: &Block| ["console", "sh"].contains(&b.language.as_str()) && !runs_elsewhere(b);
-        let has = blocks(&text).iter().any(is_typed);
-        let name = path.strip_prefix(root()).expect("it is below").display().to_string();
-        assert!(!has || checked.contains(&format!("check(\"{name}\"")), "{name} is not checked");
+    actions.sort_by_key(|(line, _)| *line);
+    let (mut machines, mut host) = (Machines::default(), HOST_NAME.to_owned());
+    for (line, action) in actions {
+        match action {
+            Action::Save { file, text } => machines.append(&host, &file, &text),
+            Action::Type(step) => {
+                type_step(&mut machines, &step, &format!("{name}:{line}"));
+                host = step.host;
+            }
+        }
+    }
+}
+
+fn type_step(machines: &mut Machines, step: &Step, place: &str) {
+    let Step { host, command, output, .. } = step;
+    let looks = Regex::new(LOOKS).unwrap().is_match(command) && !command.contains("--wait");
+    let is_error = |line: &String| {
+        line.starts_with("keyhole: ") || line.starts_with("cat: ") || line.contains("\"error\"")
+    };
+    let start = Instant::now();
+    loop {
+        let ran = machines.run(host, command);
+        if step.is_said_by(&ran.stdout) && (ran.code == 0 || output.iter().any(is_error)) {
+            return println!("{:5.1} s {host}# {command}", start.elapsed().as_secs_f32());
+        }
+        if !looks || start.elapsed() > Duration::from_secs(30) {
+            let (logs, expected) = (machines.logs(), output.join("\n"));
+            panic!(
+                "{place}: {host}# {command}\n{}{}--- exit code {}; expected:\n{expected}\n--- logs:\n{logs}",
+                ran.stdout, ran.stderr, ran.code
+            );
+        }
+        std::thread::sleep(Duration::from_millis(200));
+    }
+}
+
+macro_rules! pages {
+    ($($test:ident: $page:literal,)*) => {
+        const TYPED: &[&str] = &[$($page),*];
+        $(#[test]
+        fn $test() {
+            check($page);
+        })*
+    };
+}
+
+pages! {
+    readme: "README.md",
+    getting_started: "docs/GETTING-STARTED.md",
+    containers: "docs/CONTAINERS.md",
+    rotate: "docs/ROTATE.md",
+    rotator: "docs/ROTATOR.md",
+    install: "docs/INSTALL.md",
+    operation: "docs/OPERATION.md",
+    managers: "docs/MANAGERS.md",
+    operators: "docs/OPERATORS.md",
+    keys: "docs/KEYS.md",
+    backup: "docs/BACKUP.md",
+    audit: "docs/AUDIT.md",
+    troubleshooting: "docs/TROUBLESHOOTING.md",
+    metrics: "docs/METRICS.md",
+    commands: "docs/COMMANDS.md",
+}
+
+/// The path and the text of each document.
+fn documents() -> Vec<(PathBuf, String)> {
+    let files = ["", "docs", "docs/adr"]
+        .into_iter()
+        .flat_map(|folder| fs::read_dir(root().join(folder)).unwrap());
+    let pages = files
+        .map(|file| file.unwrap().path())
+        .filter(|path| path.extension() == Some("md".as_ref()));
+    pages.map(|path| (path.clone(), fs::read_to_string(path).unwrap())).collect()
+}
+
+#[test]
+fn no_block_is_left_out_and_none_deletes_a_cluster() {
+    for (path, page) in documents() {
+        let name = path.strip_prefix(root()).unwrap().to_str().unwrap();
+        let mut prose = page.clone();
+        for block in blocks(&page) {
+            let is_picture = name == "docs/ARCHITECTURE.md" && block.language.is_empty();
+            assert!(
+                TYPED.contains(&name) || is_picture || runs_elsewhere(&block),
+                "{name}:{}: nobody types it",
+                block.line
+            );
+            for words in ["rm -r", "kill %", "until "] {
+                assert!(
+                    !block.text.contains(words),
+                    "{name}:{}: '{words}' belongs into the scene",
+                    block.line
+                );
+            }
+            prose = prose.replace(&block.text, "");
+        }
+        assert!(!prose.contains("\n\n    "), "{name}: nobody types an indented block");
+    }
+}
+
+fn anchors(page: &str) -> Vec<String> {
+    let headings = page.lines().filter(|line| line.starts_with("##"));
+    let anchor = |heading: &str| {
+        let words = heading.trim_start_matches('#').trim().to_lowercase().replace(' ', "-");
+        words.replace(|letter: char| !letter.is_alphanumeric() && letter != '-', "")
+    };
+    headings.map(anchor).collect()
+}
+
+#[test]
+fn every_link_leads_somewhere() {
+    // Errors of released programs name these places.
+    let released = "](KEYS.md#when-a-root-ca-expires) ](KEYS.md#where-a-key-file-can-be) \
+                    ](MANAGERS.md#old-disks) ](MANAGERS.md#managers-differ)";
+    let link = Regex::new(r"\]\(([^):#]*)#?([^):]*)\)").unwrap();
+    let mut broken = Vec::new();
+    for (path, page) in
+        documents().into_iter().chain([(root().join("docs/errors"), released.into())])
+    {
+        for (whole, [file, anchor]) in link.captures_iter(&page).map(|found| found.extract()) {
+            let target = if file.is_empty() { path.clone() } else { path.with_file_name(file) };
+            let has_anchor =
+                || anchors(&fs::read_to_string(&target).unwrap()).contains(&anchor.into());
+            if !target.exists() || !anchor.is_empty() && !has_anchor() {
+                broken.push(format!("{}: {whole}", path.display()));
+            }
+        }
+    }
+    assert!(broken.is_empty(), "{broken:#?}");
+}
+
+#[test]
+fn every_action_of_the_audit_is_listed() {
+    let page = fs::read_to_string(root().join("docs/AUDIT-FORMAT.md")).unwrap();
+    let (changes, _) = page.split_once("## Other lines").unwrap();
+    let code = fs::read_to_string(root().join("manager/state/src/audit.rs")).unwrap();
+    let action = Regex::new(r#"=> "([a-z]+\.[a-z.-]+)""#).unwrap();
+    assert!(action.is_match(&code));
+    for found in action.captures_iter(&code) {
+        assert!(changes.contains(&format!("`{}`", &found[1])), "{}", &found[1]);
     }
 }

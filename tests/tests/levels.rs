@@ -1,5 +1,5 @@
 //! The cluster level, from the upgrade of a cluster of version 0.1 to the first use of something new
-//! (docs/MANAGERS.md).
+//! (docs/OPERATION.md).
 
 use std::process::Command;
 use std::sync::Arc;

@@ -53,22 +53,22 @@ fn boot(ground: &Ground, disk: &SmallDisk, distribution: &str) -> Systemd {
     machine
 }
 
-fn start_docker(machine: &Systemd) {
+fn prepare_docker(machine: &Systemd) {
     busybox(&machine.folder().join("image"), &[]);
     std::fs::write(machine.folder().join("daemon.json"), DAEMON).unwrap();
     std::fs::write(machine.folder().join("reader"), READER).unwrap();
-    machine.ok(
-        "mkdir -p /etc/docker && cp /tmp/test/daemon.json /etc/docker && systemctl restart docker",
-    );
-    machine.until("the engine", "docker version");
-    let command = r#"CMD ["cat", "/run/secrets/db_password"]"#;
-    machine.ok(&format!("docker import --change '{command}' /tmp/test/image.tar app"));
+    machine.ok("mkdir -p /etc/docker && cp /tmp/test/daemon.json /etc/docker");
+}
+
+/// The machine reaches no registry, so Debian's busybox stands for the image of that name.
+fn provide_image(machine: &Systemd) {
+    machine.until("the engine", "docker import /tmp/test/image.tar busybox");
 }
 
 /// Starts a container that reads the secret `pw` all the time.
 fn start_reader(machine: &Systemd) {
     machine.ok("docker run -d --name reader --mount type=volume,src=pw,dst=/run/secrets,volume-driver=keyhole,readonly \
-                -v /tmp/test/reader:/reader app sh /reader");
+                -v /tmp/test/reader:/reader busybox sh /reader");
 }
 
 #[track_caller]
@@ -81,27 +81,27 @@ fn first_use(distribution: &str) {
     let ground = Ground::new();
     let disk = ground.small_disk("disk", 2048);
     let machine = boot(&ground, &disk, distribution);
-    start_docker(&machine);
-    std::fs::copy(package(), machine.folder().join("keyhole.deb")).unwrap();
+    machine.ok("! test -e /usr/sbin/dockerd");
+    prepare_docker(&machine);
+    std::fs::copy(package(), machine.folder().join(package().file_name().unwrap())).unwrap();
     next_package(machine.folder());
 
     let readme = Path::new(env!("CARGO_MANIFEST_DIR")).join("../README.md");
     let readme = std::fs::read_to_string(readme).unwrap();
     let lines =
-        blocks(&readme).into_iter().find(|block| block.text.starts_with("apt install")).unwrap();
+        blocks(&readme).into_iter().find(|block| block.text.starts_with("apt update")).unwrap();
     let began = Instant::now();
     let mut said = String::new();
     for line in lines.text.lines() {
-        let line = line.replace("IMAGE", "app");
-        said = match line.strip_prefix("apt install ./") {
-            Some(_) => machine.ok("cd /tmp/test && apt install ./keyhole.deb"),
-            None => machine.ok(&line),
-        };
+        if line.starts_with("docker run") {
+            provide_image(&machine);
+        }
+        said = machine.ok(&format!("cd /tmp/test && {line}"));
     }
     let took = began.elapsed();
     println!("{distribution}: from the package to a secret in a container in {took:?}");
     assert_eq!(said, "correct horse");
-    assert!(took < Duration::from_secs(120));
+    assert!(took < Duration::from_secs(300));
 
     machine.ok(
         "printf 'one\\n' | keyhole secret create pw - && keyhole service create pw --secret pw",
@@ -120,8 +120,8 @@ fn first_use(distribution: &str) {
     let machine = boot(&ground, &disk, distribution);
     assert_eq!(machine.ok(FIND_ID), cluster);
     machine.until("the engine", "docker version");
-    let run = lines.text.lines().last().unwrap().replace("IMAGE", "app");
-    assert_eq!(machine.ok(&run), "correct horse");
+    let run = lines.text.lines().last().unwrap();
+    assert_eq!(machine.ok(run), "correct horse");
 
     machine.ok("apt-get remove -y keyhole");
     assert_eq!(
@@ -137,13 +137,13 @@ fn first_use(distribution: &str) {
 
 #[test]
 #[ignore = "scripts/soak package makes the packages"]
-fn five_lines_lead_from_the_package_to_a_secret_in_a_container_on_debian_12() {
+fn the_readme_leads_from_the_package_to_a_secret_in_a_container_on_debian_12() {
     first_use("bookworm");
 }
 
 #[test]
 #[ignore = "scripts/soak package makes the packages"]
-fn five_lines_lead_from_the_package_to_a_secret_in_a_container_on_debian_13() {
+fn the_readme_leads_from_the_package_to_a_secret_in_a_container_on_debian_13() {
     first_use("trixie");
 }
 
@@ -153,7 +153,9 @@ fn the_package_takes_over_what_was_set_up_by_hand() {
     let ground = Ground::new();
     let disk = ground.small_disk("disk", 2048);
     let machine = boot(&ground, &disk, "bookworm");
-    start_docker(&machine);
+    prepare_docker(&machine);
+    machine.ok("apt install -y docker.io");
+    provide_image(&machine);
     let copy = |from: &str| {
         let copied =
             Command::new("cp").arg("-r").arg(folder().join(from)).arg(machine.folder()).status();

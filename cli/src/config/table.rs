@@ -1,5 +1,4 @@
-//! Makes a list of all options, with their variables and their keys in the options file. The list
-//! is used for docs/CONFIGURATION.md, and to detect mistyped variables.
+//! Lists the variables of all options, to detect mistyped ones.
 //!
 //! The list is made from the command line itself, so it is always complete.
 
@@ -57,11 +56,7 @@ fn variable_of(path: &[String], arg: &Arg, long: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use clap::{ArgAction, CommandFactory};
-
     use super::*;
-    use crate::args::Cli;
-    use crate::config::in_file;
 
     #[test]
     fn mistyped_variables_are_noticed_and_others_left_alone() {
@@ -81,66 +76,5 @@ mod tests {
                 pair("KEYHOLE_SECRET_LS_QIET", "KEYHOLE_SECRET_LS_QUIET")
             ]
         );
-    }
-
-    /// The table that docs/CONFIGURATION.md must contain.
-    fn table() -> String {
-        let code = |text: &str| match text {
-            "" => String::new(),
-            text => format!("`{}`", text.replace('|', "\\|")),
-        };
-        let mut text = String::from(
-            "| command | option | environment | file | default | meaning |\n|---|---|---|---|---|---|\n",
-        );
-        each(&Cli::command(), &[], &mut |path, arg, long| {
-            let command = match path {
-                [] => "(every command)".to_owned(),
-                words => code(&words.join(" ")),
-            };
-            let option = match arg.get_short() {
-                Some(short) => format!("-{short}, --{long}"),
-                None => format!("--{long}"),
-            };
-            let file = match (in_file(arg, long), path) {
-                (false, _) => String::new(),
-                (true, []) => long.to_owned(),
-                (true, path) => format!("[{}] {long}", path.join(".")),
-            };
-            let defaults = arg.get_default_values().iter().map(|text| text.to_string_lossy());
-            let default = match arg.get_action() {
-                ArgAction::SetTrue => String::new(),
-                _ => defaults.collect::<Vec<_>>().join(" "),
-            };
-            let meaning = arg.get_help().map(ToString::to_string).unwrap_or_default();
-            let cells = [
-                command,
-                code(&option),
-                code(&variable_of(path, arg, long)),
-                code(&file),
-                code(&default),
-                meaning.replace('|', "\\|"),
-            ];
-            text.push_str(&format!("| {} |\n", cells.join(" | ").replace("  ", " ")));
-        });
-        text
-    }
-
-    #[test]
-    fn the_document_has_every_option_and_no_other() {
-        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/CONFIGURATION.md");
-        let text = std::fs::read_to_string(path).unwrap();
-        let (begin, end) = ("<!-- options: begin -->\n", "<!-- options: end -->\n");
-        let start = text.find(begin).unwrap() + begin.len();
-        let stop = text.find(end).unwrap();
-        let (found, right) = (&text[start..stop], table());
-        if std::env::var_os("KEYHOLE_WRITE_DOCS").is_some() {
-            let whole = format!("{}{right}{}", &text[..start], &text[stop..]);
-            std::fs::write(path, whole).unwrap();
-            return;
-        }
-        for (line, wanted) in found.lines().zip(right.lines()) {
-            assert_eq!(line, wanted, "write it again: set KEYHOLE_WRITE_DOCS=1 and run this test");
-        }
-        assert_eq!(found.lines().count(), right.lines().count());
     }
 }

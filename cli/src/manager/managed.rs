@@ -7,6 +7,7 @@ use keyhole_proto::v1;
 use crate::console::Console;
 use crate::failure::Failure;
 use crate::global::Global;
+use crate::host::WaitTimeout;
 use crate::operator::{
     ManagerClient, about, for_each, manager_role, manager_status, object, removed_name,
 };
@@ -15,7 +16,7 @@ use crate::render::filter::{Filter, Subject};
 use crate::render::listing::{Columns, ListOptions, Listing, cell};
 use crate::render::natural;
 
-static COLUMNS: Columns = Columns {
+pub(super) static COLUMNS: Columns = Columns {
     headings: &[
         ("ID", "ID"),
         ("Hostname", "HOSTNAME"),
@@ -31,15 +32,44 @@ static COLUMNS: Columns = Columns {
     filters: &["id", "name", "names", "status", "role"],
 };
 
+/// Arguments of `keyhole manager ls`.
+#[derive(Debug, Args)]
+pub(crate) struct List {
+    #[command(flatten)]
+    options: ListOptions,
+    /// Wait until this many managers vote and are in reach
+    #[arg(long, value_name = "N")]
+    wait: Option<usize>,
+    #[command(flatten)]
+    timeout: WaitTimeout,
+}
+
+/// All managers. Fails if fewer than `needed` vote and are in reach of a leader.
+async fn ask(global: &Global, needed: usize) -> Result<Vec<v1::ManagerInfo>, Failure> {
+    let mut manager = ManagerClient::connect(global).await?;
+    let managers = manager.api.list_managers(v1::ListRequest {}).await?.into_inner().managers;
+    let is_led = managers.iter().any(|manager| manager.leader);
+    let ready =
+        managers.iter().filter(|manager| is_led && manager.voter && manager.reached).count();
+    if ready < needed {
+        return Err(Failure::new(format!("{ready} of {needed} vote and are in reach")));
+    }
+    Ok(managers)
+}
+
 /// Runs `keyhole manager ls`.
 pub(crate) async fn list(
-    options: &ListOptions,
+    List { options, wait, timeout }: &List,
     global: &Global,
     console: &mut Console,
 ) -> Result<(), Failure> {
     let listing = Listing::new(&COLUMNS, options)?;
-    let mut manager = ManagerClient::connect(global).await?;
-    let mut managers = manager.api.list_managers(v1::ListRequest {}).await?.into_inner().managers;
+    let mut managers = match *wait {
+        Some(needed) => {
+            timeout.retry(console, "the managers", async || ask(global, needed).await).await?
+        }
+        None => ask(global, 0).await?,
+    };
     managers.retain(|manager| {
         let subject = Subject {
             id: &manager.id,

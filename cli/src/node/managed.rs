@@ -17,7 +17,7 @@ use crate::render::inspect::{InspectOptions, Inspection, pretty_lines, pretty_li
 use crate::render::listing::{Columns, ListOptions, Listing, cell};
 use crate::render::{natural, time};
 
-static COLUMNS: Columns = Columns {
+pub(super) static COLUMNS: Columns = Columns {
     headings: &[
         ("ID", "ID"),
         ("Hostname", "HOSTNAME"),
@@ -132,7 +132,7 @@ impl Inspect {
     }
 }
 
-fn datum(node: &v1::NodeInfo) -> Datum {
+pub(super) fn datum(node: &v1::NodeInfo) -> Datum {
     let state = if node.connected { "ready" } else { "down" };
     Datum::Record(vec![
         ("ID", (&node.id).into()),

@@ -26,40 +26,40 @@ pub(crate) enum ClusterCommand {
     /// Create a cluster with a manager and a node on this machine
     #[command(after_help = "Examples:\n  \
         keyhole cluster init\n  \
-        keyhole cluster init --advertise 10.0.0.1:7070     (if the machine has several addresses)")]
+        keyhole cluster init --advertise 10.0.0.1:7070     # if the machine has several addresses")]
     Init(Init),
     /// Add this machine to a cluster
     #[command(after_help = "Examples:\n  \
-        keyhole cluster join 10.0.0.1:7070                (asks for the token)\n  \
+        keyhole cluster join 10.0.0.1:7070                # asks for the token\n  \
         keyhole cluster join --manager 10.0.0.1:7070\n  \
         keyhole cluster join-token -q worker | ssh root@node-2 keyhole cluster join 10.0.0.1:7070")]
     Join(Join),
     /// Show the state and the settings of the cluster
-    #[command(after_help = "Examples:\n  \
+    #[command(after_help = crate::help::object("Examples:\n  \
         keyhole cluster status\n  \
-        keyhole cluster status --wait     (after 'manager run ... &')\n  \
-        keyhole cluster status --check || echo 'look after the cluster'     (in a cron job)\n  \
-        keyhole cluster status --format '{{.Secrets}} {{.ValueBytes}}'")]
+        keyhole cluster status --wait     # after 'manager run ... &'\n  \
+        keyhole cluster status --check || echo 'look after the cluster'     # in a cron job\n  \
+        keyhole cluster status --format '{{.Secrets}} {{.ValueBytes}}'", status::datum))]
     Status(Status),
     /// Print the token with which machines join
     #[command(after_help = "Examples:\n  \
-        keyhole cluster join-token worker                 (a command for the new machine)\n  \
-        (umask 077; keyhole cluster join-token -q worker > token)  (the token alone)\n  \
-        keyhole cluster join-token --rotate worker        (a new token; the old one stops working)")]
+        keyhole cluster join-token worker                 # a command for the new machine\n  \
+        (umask 077; keyhole cluster join-token -q worker > token)  # the token alone\n  \
+        keyhole cluster join-token --rotate worker        # a new token; the old one stops working")]
     JoinToken(JoinToken),
     /// Create a new key for values, and encrypt all of them again
     #[command(after_help = "Examples:\n  \
         keyhole cluster rotate-keys\n  \
-        keyhole cluster rotate-keys --wait     (until the old key is gone)\n\n\
+        keyhole cluster rotate-keys --wait     # until the old key is gone\n\n\
         Join tokens change too. The cluster does this itself when a manager is removed or demoted.")]
     RotateKeys(RotateKeys),
     /// Print or replace the root CA
     #[command(after_help = "Examples:\n  \
-        keyhole cluster ca                     (the certificate)\n  \
-        keyhole cluster ca --rotate --wait     (until all managers, nodes and operators have new ones)\n  \
-        keyhole cluster ca --rotate --ca-cert ca.pem --ca-key ca.key     (a root CA of your own)\n\n\
-        Tasks notice nothing. Join tokens change, because they name the CA. The cluster does this itself when a manager\n\
-        is removed or demoted.")]
+        keyhole cluster ca                     # the certificate\n  \
+        keyhole cluster ca --rotate --wait     # until all managers, nodes and operators have new ones\n  \
+        keyhole cluster ca --rotate --ca-cert ca.pem --ca-key ca.key     # a root CA of your own\n\n\
+        Tasks notice nothing. Join tokens change, because they name the CA. The cluster does this itself when \
+        a manager is removed or demoted.")]
     Ca(Ca),
     /// Rewrite every manager's store under new keys
     #[command(after_help = "Examples:\n  \
@@ -69,41 +69,43 @@ pub(crate) enum ClusterCommand {
     /// Make deleted secrets unreadable in old copies of managers' disks
     #[command(after_help = "Examples:\n  \
         keyhole secret rm db_password && keyhole cluster shred --wait\n\n\
-        This replaces the keys of values and stores, and drops older logs. Backups stay readable, and so do copies of a\n\
-        disk that include its key file.")]
+        This replaces the keys of values and stores, and drops older logs. Backups stay readable, and so do \
+        copies of a disk that include its key file.")]
     Shred(Shred),
     /// Unlock a manager that was started with autolock
     #[command(after_help = "Examples:\n  \
-        keyhole cluster unlock                 (asks for the key and does not show it)\n  \
+        keyhole cluster unlock                 # asks for the key and does not show it\n  \
         pass show keyhole | keyhole cluster unlock")]
     Unlock(Unlock),
     /// Print or replace the key that unlocks managers
     #[command(after_help = "Examples:\n  \
         keyhole cluster unlock-key\n  \
         keyhole cluster unlock-key -q | pass insert -e keyhole\n  \
-        keyhole cluster unlock-key --rotate    (a new key; every manager rewrites its store)")]
+        keyhole cluster unlock-key --rotate    # a new key; every manager rewrites its store")]
     UnlockKey(UnlockKey),
     /// Change settings of the cluster
     #[command(after_help = "Examples:\n  \
         keyhole cluster update --unconstrained deny\n  \
         keyhole cluster update --quota 2GiB --cert-expiry 12h\n  \
-        keyhole cluster update --autolock=true      (managers start locked)\n  \
-        keyhole cluster update --level 1            (after an upgrade of all managers)")]
+        keyhole cluster update --autolock=true      # managers start locked\n  \
+        keyhole cluster update --level 1            # after an upgrade of all managers")]
     Update(Update),
     /// Back up the running cluster to one encrypted file
     #[command(after_help = "Examples:\n  \
         keyhole cluster backup --passphrase-file ./phrase /backup/keyhole.age\n  \
-        keyhole cluster backup --recipient age1... - | ssh store 'cat > keyhole.age'\n\n\
-        Without either option, the command asks for a passphrase. The backup is an age file, so 'age -d' opens it too.\n\
+        keyhole cluster backup --recipient \"$(cat backup.pub)\" - | ssh store 'cat > keyhole.age'\n\n\
+        Without either option, the command asks for a passphrase. The backup is an age file, so 'age -d' \
+        opens it too.\n\
         Whoever can open it has every secret.")]
     Backup(Backup),
     /// Create a cluster with one manager from a backup
     #[command(after_help = "Examples:\n  \
         keyhole cluster restore --from /backup/keyhole.age --data-dir /var/lib/keyhole/manager\n  \
-        keyhole cluster restore --from keyhole.age --data-dir ./m --identity-file ./key.txt --kek-file /etc/keyhole/kek\n  \
-        keyhole cluster restore --check --from /backup/keyhole.age     (writes nothing)\n\n\
-        Then start it with 'keyhole manager run --data-dir DIR' at the address of a previous manager, so that nodes find\n\
-        it. Join tokens, the CA and the keys are new.")]
+        keyhole cluster restore --from keyhole.age --data-dir ./m --identity-file ./key.txt \\\n    \
+        --kek-file /etc/keyhole/kek\n  \
+        keyhole cluster restore --check --from /backup/keyhole.age     # writes nothing\n\n\
+        Then start it with 'keyhole manager run --data-dir DIR' at the address of a previous manager, so that \
+        nodes find it. Join tokens, the CA and the keys are new.")]
     Restore(Restore),
 }
 

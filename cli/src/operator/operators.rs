@@ -45,30 +45,30 @@ pub(crate) enum OperatorCommand {
     /// Create an operator and write its credentials file
     #[command(after_help = "Examples:\n  \
         keyhole operator create ann --role admin --out ann.toml\n  \
-        keyhole operator create ci --role writer --secrets 'web-*' --services web --expiry 30d --out ci.toml\n  \
+        keyhole operator create ci --role writer --secrets 'web-*' --services web --expiry 30d \\\n    \
+        --out ci.toml\n  \
         keyhole operator create watch --role auditor --out watch.toml\n\n\
-        Send the file to the operator over a private channel; the key in it is stored nowhere else. To import it:\n\
-        keyhole context create NAME --from FILE")]
+        Send the file to the operator over a private channel; the key in it is stored nowhere else. To import \
+        it: keyhole context create NAME --from FILE")]
     Create(Create),
     /// Renew the certificate of a context
     #[command(after_help = "Examples:\n  \
         keyhole operator renew\n  \
-        keyhole --context prod operator renew     (from a timer, once a month)\n\n\
+        keyhole --context prod operator renew     # from a timer, once a month\n\n\
         The context gets the cluster's current root CA too.")]
     Renew,
     /// List operators
     #[command(
         visible_alias = "list",
-        after_help = "Examples:\n  \
+        after_help = crate::help::list("Examples:\n  \
         keyhole operator ls\n  \
-        keyhole operator ls -f role=admin --format '{{.Name}} {{.Expires}}'\n\n\
-        Fields: .ID .Name .Role .Secrets .Services .Expires .CreatedAt"
+        keyhole operator ls -f role=admin --format '{{.Name}} {{.Expires}}'", &COLUMNS)
     )]
     Ls(ListOptions),
     /// Show everything about operators
-    #[command(after_help = "Examples:\n  \
+    #[command(after_help = crate::help::object("Examples:\n  \
         keyhole operator inspect ann\n  \
-        keyhole operator inspect --format '{{.ExpiresAt}}' ann")]
+        keyhole operator inspect --format '{{.ExpiresAt}}' ann", datum))]
     Inspect(Inspect),
     /// Remove operators; their connections end at once
     #[command(

@@ -18,7 +18,7 @@ pub(crate) struct PsOptions {
     no_trunc: bool,
 }
 
-static COLUMNS: Columns = Columns {
+pub(crate) static COLUMNS: Columns = Columns {
     headings: &[
         ("ID", "ID"),
         ("Name", "NAME"),

@@ -36,7 +36,7 @@ pub(crate) enum SecretCommand {
     #[command(after_help = "Examples:\n  \
         keyhole secret rotate db_password ./new_password\n  \
         openssl rand -base64 32 | keyhole secret rotate --wait db_password -\n  \
-        keyhole secret rotate tls_cert=cert.pem tls_key=key.pem     (both in one step)")]
+        keyhole secret rotate tls_cert=cert.pem tls_key=key.pem     # both in one step")]
     Rotate(rotate::Rotate),
     /// Create secrets, or rotate those with another value
     #[command(after_help = "Examples:\n  \
@@ -46,7 +46,7 @@ pub(crate) enum SecretCommand {
     Apply(apply::Apply),
     /// Make an earlier version current again
     #[command(after_help = "Examples:\n  \
-        keyhole secret rollback db_password            (the previous version)\n  \
+        keyhole secret rollback db_password            # the previous version\n  \
         keyhole secret rollback db_password --to 3")]
     Rollback(change::Rollback),
     /// Change the labels of a secret
@@ -57,18 +57,17 @@ pub(crate) enum SecretCommand {
     /// List secrets
     #[command(
         visible_alias = "list",
-        after_help = "Examples:\n  \
+        after_help = crate::help::list("Examples:\n  \
         keyhole secret ls -f label=env=prod\n  \
         keyhole secret ls -q -f name=db_\n  \
-        keyhole secret ls --format 'table {{.Name}}\\t{{.Version}}'\n\n\
-        Fields: .ID .Name .Version .CreatedAt .UpdatedAt .Services .Labels .Label \"KEY\""
+        keyhole secret ls --format 'table {{.Name}}\\t{{.Version}}'", &show::COLUMNS)
     )]
     Ls(crate::render::listing::ListOptions),
     /// Show everything about secrets except their values
-    #[command(after_help = "Examples:\n  \
+    #[command(after_help = crate::help::object("Examples:\n  \
         keyhole secret inspect db_password\n  \
         keyhole secret inspect --format '{{.CurrentVersion}}' db_password\n  \
-        keyhole secret inspect --format '{{json .Spec.Labels}}' db_password")]
+        keyhole secret inspect --format '{{json .Spec.Labels}}' db_password", show::datum))]
     Inspect(show::Inspect),
     /// Remove secrets that no service uses
     #[command(
@@ -79,16 +78,14 @@ pub(crate) enum SecretCommand {
     )]
     Rm(remove::Rm),
     /// List the versions of a secret
-    #[command(after_help = "Examples:\n  \
+    #[command(after_help = crate::help::list("Examples:\n  \
         keyhole secret history db_password\n  \
-        keyhole secret history -f pinned=yes --format '{{.Version}} {{.CreatedAt}}' db_password\n\n\
-        Fields: .Version .CreatedAt .Size .Current .Pinned")]
+        keyhole secret history -f pinned=yes --format '{{.Version}} {{.CreatedAt}}' db_password", &show::HISTORY))]
     History(show::History),
     /// Show which task has which version of a secret
-    #[command(after_help = "Examples:\n  \
+    #[command(after_help = crate::help::list("Examples:\n  \
         keyhole secret status db_password\n  \
-        keyhole secret status -q -f state=behind db_password     (ids of tasks with an old version)\n\n\
-        Fields: .ID .Service .Node .NodeID .Version .Entitled .State .LastRead")]
+        keyhole secret status -q -f state=behind db_password     # ids of tasks with an old version", &delivery::COLUMNS))]
     Status(delivery::Status),
 }
 

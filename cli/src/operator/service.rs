@@ -24,7 +24,7 @@ pub(crate) enum ServiceCommand {
         keyhole service create --name web --constraint node.labels.zone==eu \\\n    \
         --secret source=tls_key,target=tls/key.pem,uid=33,gid=33,mode=0400\n  \
         keyhole service create proxy --secret tls_key --on-rotate signal:HUP\n  \
-        keyhole service create old --secret source=db_password,version=3     (stays at version 3)")]
+        keyhole service create old --secret source=db_password,version=3     # stays at version 3")]
     Create(change::Create),
     /// Change a service; its running tasks see it at once
     #[command(after_help = "Examples:\n  \
@@ -35,28 +35,26 @@ pub(crate) enum ServiceCommand {
     Update(change::Update),
     /// Undo the last update of a service
     #[command(after_help = "Examples:\n  \
-        keyhole service rollback web     (a second rollback undoes the first)")]
+        keyhole service rollback web     # a second rollback undoes the first")]
     Rollback(change::Rollback),
     /// List services
     #[command(
         visible_alias = "list",
-        after_help = "Examples:\n  \
+        after_help = crate::help::list("Examples:\n  \
         keyhole service ls\n  \
-        keyhole service ls -f label=tier=front --format 'table {{.Name}}\\t{{.Tasks}}'\n\n\
-        Fields: .ID .Name .Tasks .Secrets .Constraints .CreatedAt \
-        .UpdatedAt .Labels .Label \"KEY\""
+        keyhole service ls -f label=tier=front --format 'table {{.Name}}\\t{{.Tasks}}'", &show::COLUMNS)
     )]
     Ls(crate::render::listing::ListOptions),
     /// Show everything about services
-    #[command(after_help = "Examples:\n  \
+    #[command(after_help = crate::help::object("Examples:\n  \
         keyhole service inspect --pretty web\n  \
-        keyhole service inspect --format '{{range .Spec.Secrets}}{{println .SecretName .File.Name}}{{end}}' web")]
+        keyhole service inspect \\\n    \
+        --format '{{range .Spec.Secrets}}{{println .SecretName .File.Name}}{{end}}' web", show::datum))]
     Inspect(show::Inspect),
     /// List the tasks of services
-    #[command(after_help = "Examples:\n  \
+    #[command(after_help = crate::help::list("Examples:\n  \
         keyhole service ps web\n  \
-        keyhole service ps --no-trunc -f desired-state=running web api\n\n\
-        Fields: .ID .Name .Service .Node .DesiredState .CurrentState .Error .Cgroup")]
+        keyhole service ps --no-trunc -f desired-state=running web api", &crate::operator::ps::COLUMNS))]
     Ps(Ps),
     /// Remove services; their tasks lose their files
     #[command(visible_alias = "remove", after_help = "Examples:\n  keyhole service rm web api")]

@@ -19,10 +19,13 @@ use crate::render::inspect::Inspection;
 use crate::render::moment::Moment;
 use crate::render::{natural, printable};
 
-/// The examples in the help text of `keyhole status`.
-pub(crate) const EXAMPLES: &str = "Examples:\n  \
-    keyhole status\n  \
-    keyhole status --format json";
+/// The end of the help of `keyhole status`.
+pub(crate) fn help() -> String {
+    crate::help::object(
+        "Examples:\n  keyhole status\n  keyhole status --format json",
+        Report::datum,
+    )
+}
 
 /// Arguments of `keyhole status`.
 #[derive(Debug, Args)]

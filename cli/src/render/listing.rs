@@ -13,7 +13,7 @@ pub(crate) struct ListOptions {
     /// Print ids only
     #[arg(short, long)]
     pub(crate) quiet: bool,
-    /// Show only matches: id=PREFIX, name=PREFIX, name=*-key, names=NAME, label=KEY[=VALUE], ...
+    /// Show only matches: name=PREFIX, name=*-key, or another of the filters below
     #[arg(short, long = "filter", value_name = "KEY=VALUE")]
     pub(crate) filters: Vec<Filter>,
     /// Format with fields: 'json', 'table {{.ID}}\t{{.Name}}' or any text with {{.Name}}

@@ -15,7 +15,7 @@ use crate::render::filter::{Filter, Subject};
 use crate::render::listing::{Columns, ListOptions, Listing, cell};
 use crate::render::time;
 
-static COLUMNS: Columns = Columns {
+pub(super) static COLUMNS: Columns = Columns {
     headings: &[
         ("ID", "ID"),
         ("Name", "NAME"),

@@ -27,29 +27,28 @@ pub(crate) fn request_name(method: &str) -> String {
     method.split('_').map(capital).collect()
 }
 
-/// The table of roles that docs/OPERATORS.md must have.
+/// The table of roles that docs/AUDIT-FORMAT.md must have.
 fn table() -> String {
-    let mut text = String::from(
-        "| request | if refused | admin | writer | auditor | rotator | admin with a scope | writer with a scope | \
-         auditor with a scope | rotator with a scope |\n|---|---|---|---|---|---|---|---|---|---|\n",
-    );
-    for (request, action, act) in act::ACTIONS {
+    let mut rows = std::collections::BTreeMap::<_, Vec<_>>::new();
+    for (_, action, act) in act::ACTIONS {
         let Some(act) = act else { continue };
-        let _ = write!(text, "| {request} | `{action}` |");
-        for limited in [false, true] {
-            for role in Role::ALL {
-                let may = if act.is_allowed(role, limited) { "yes" } else { "–" };
-                let _ = write!(text, " {may} |");
-            }
-        }
-        text.push('\n');
+        let roles = [false, true].map(|limited| {
+            let may = Role::ALL.into_iter().filter(|role| act.is_allowed(*role, limited));
+            Vec::from_iter(may.map(|role| format!("{role:?}").to_lowercase())).join(", ")
+        });
+        rows.entry(roles).or_default().push(format!("`{action}`"));
+    }
+    let mut text = String::from("| allowed for | with a scope | requests |\n|---|---|---|\n");
+    for ([all, scoped], actions) in rows {
+        let scoped = if scoped.is_empty() { "nobody" } else { &scoped };
+        let _ = writeln!(text, "| {all} | {scoped} | {} |", actions.join(", "));
     }
     text
 }
 
 #[test]
 fn the_document_has_every_request_and_what_each_role_may() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/OPERATORS.md");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/AUDIT-FORMAT.md");
     let text = std::fs::read_to_string(path).unwrap();
     let (begin, end) = ("<!-- roles: begin -->\n", "<!-- roles: end -->\n");
     let start = text.find(begin).unwrap() + begin.len();

@@ -118,7 +118,7 @@ fn audited(cluster: &v1::ClusterInfo, manager: &v1::ManagerInfo) -> Option<(u64,
     audit.heads.last().map(|head| (head.seq, head.at))
 }
 
-fn datum(cluster: &v1::ClusterInfo) -> Datum {
+pub(super) fn datum(cluster: &v1::ClusterInfo) -> Datum {
     let members = cluster.managers.iter().map(|manager| {
         let (line, at) =
             audited(cluster, manager).map_or((0, "".into()), |(line, at)| (line, Datum::time(at)));

@@ -219,7 +219,7 @@ pub(crate) struct Status {
     list: ListOptions,
 }
 
-static COLUMNS: Columns = Columns {
+pub(super) static COLUMNS: Columns = Columns {
     headings: &[
         ("ID", "TASK"),
         ("Service", "SERVICE"),

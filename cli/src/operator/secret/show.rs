@@ -13,7 +13,7 @@ use crate::render::inspect::{InspectOptions, Inspection, pretty_lines, pretty_li
 use crate::render::listing::{Columns, ListOptions, Listing, cell};
 use crate::render::{natural, size, time};
 
-static COLUMNS: Columns = Columns {
+pub(super) static COLUMNS: Columns = Columns {
     headings: &[
         ("ID", "ID"),
         ("Name", "NAME"),
@@ -91,7 +91,7 @@ impl Inspect {
     }
 }
 
-fn datum(secret: &v1::SecretInfo) -> Datum {
+pub(super) fn datum(secret: &v1::SecretInfo) -> Datum {
     let versions = secret.versions.iter().map(|version| {
         Datum::Record(vec![
             ("Version", version.version.into()),
@@ -155,7 +155,7 @@ pub(crate) struct History {
     secret: String,
 }
 
-static HISTORY: Columns = Columns {
+pub(super) static HISTORY: Columns = Columns {
     headings: &[
         ("ID", "VERSION"),
         ("Version", "VERSION"),

@@ -13,7 +13,7 @@ use crate::render::inspect::{InspectOptions, Inspection, pretty_lines, pretty_li
 use crate::render::listing::{Columns, ListOptions, Listing, cell, short};
 use crate::render::{natural, time};
 
-static COLUMNS: Columns = Columns {
+pub(super) static COLUMNS: Columns = Columns {
     headings: &[
         ("ID", "ID"),
         ("Name", "NAME"),
@@ -101,7 +101,7 @@ impl Inspect {
     }
 }
 
-fn datum(service: &v1::ServiceInfo) -> Datum {
+pub(super) fn datum(service: &v1::ServiceInfo) -> Datum {
     let spec = |spec: &Option<v1::SpecInfo>| match spec {
         Some(spec) => spec_datum(&service.name, spec),
         None => Datum::Null,

@@ -1,0 +1,84 @@
+//! The machines of the manual. Each prompt, such as `manager-1#`, is a machine with a real systemd and
+//! Keyhole's units, which boots when it is first named.
+//!
+//! Invariant: a command runs as it is written. Only `| ssh HOST` and `scp` go through the test, because
+//! the machines have no SSH.
+
+use std::collections::BTreeMap;
+use std::fs;
+
+use regex::Regex;
+
+use crate::cluster::Ran;
+use crate::ground::Ground;
+use crate::systemd::Systemd;
+
+/// Shell functions for the scenes in `tests/manual`.
+const FUNCTIONS: &str = include_str!("../manual/functions.sh");
+
+/// Machines on one network: `manager-N` has the address 10.0.0.N, and `node-N` 10.0.0.1N.
+#[derive(Debug, Default)]
+pub struct Machines {
+    running: BTreeMap<String, (Systemd, Ground)>,
+    /// The machine whose network has the bridge.
+    first: Option<String>,
+}
+
+impl Machines {
+    /// Runs a command in root's folder. Its standard error is a part of the standard output. If there
+    /// is a file `/tmp/typed`, that is what the reader types into this command.
+    pub fn run(&mut self, host: &str, command: &str) -> Ran {
+        let scp = Regex::new(r"^scp (.*) (\S+):(\S+)$").expect("it is one");
+        let command = scp.replace(command, "cat $1 | ssh $2 'umask 077; cat > $3'");
+        if let Some((here, there)) = command.split_once(" | ssh ") {
+            let (other, there) = there.split_once(' ').expect("a host and a command");
+            let sent = self.run(host, &format!("{here} > /tmp/test/sent"));
+            if sent.code != 0 {
+                return sent;
+            }
+            let [from, to] = [host, other].map(|name| self.machine(name).folder().join("sent"));
+            fs::rename(from, to).expect("the grounds are ours");
+            return self.run(other, &format!("eval {there} < /tmp/test/sent"));
+        }
+        let machine = self.machine(host);
+        let script = format!("{FUNCTIONS}\n{command}\n");
+        fs::write(machine.folder().join("command"), script).expect("the ground is ours");
+        machine.log_in("timeout 120 bash /tmp/test/command 2>&1")
+    }
+
+    /// Adds text to the end of a file.
+    pub fn append(&mut self, host: &str, file: &str, text: &str) {
+        let ran = self.run(host, &format!("cat >> {file} <<'END'\n{text}END"));
+        assert_eq!(ran.code, 0, "{file}: {}", ran.stdout);
+    }
+
+    /// The last lines that Keyhole has logged on each machine.
+    pub fn logs(&self) -> String {
+        let log =
+            |(machine, _): &(Systemd, _)| machine.run("journalctl -q -n 12 -u 'keyhole-*'").stdout;
+        self.running.values().map(log).collect()
+    }
+
+    fn machine(&mut self, name: &str) -> &Systemd {
+        if !self.running.contains_key(name) {
+            self.boot(name);
+        }
+        &self.running[name].0
+    }
+
+    fn boot(&mut self, name: &str) {
+        let address = match name.split_once('-') {
+            Some(("manager", number)) => number.to_owned(),
+            Some(("node", number)) => format!("1{number}"),
+            _ => "99".to_owned(),
+        };
+        let ground = Ground::new();
+        let machine = Systemd::boot(&ground, &[]);
+        // The package makes the group.
+        machine.ok(&format!("hostname {name}; groupadd -f --system keyhole; mkdir /home/reader"));
+        let hub = self.first.as_ref().map_or(&machine, |first| &self.running[first].0);
+        machine.plug_into(hub, &address);
+        self.first.get_or_insert_with(|| name.to_owned());
+        self.running.insert(name.to_owned(), (machine, ground));
+    }
+}
