@@ -229,7 +229,7 @@ fn a_leak_a_removal_and_a_restored_backup_leave_working_passwords() {
         let format = ["secret", "ls", "-f", &format!("name={name}"), "--format", "{{.Version}}"];
         shop.machine.cluster.ok(format).trim().parse().unwrap_or(0)
     };
-    wait::until("the interval to pass twice", || match version(&shop, "api") {
+    wait::until_within(MINUTE, "the interval to pass twice", || match version(&shop, "api") {
         3.. => Ok(()),
         early => Err(format!("version {early}: {}", shop.list("{{.Problem}}"))),
     });
