@@ -145,6 +145,27 @@ fn s60() {
 }
 
 #[test]
+fn stat_is_never_older_than_the_last_read() {
+    in_both_views(|| {
+        let machine = Machine::start();
+        let (task, pw) = (machine.web("x"), machine.at("pw"));
+        let file = machine.node.ground().folder().join("value");
+        for version in 2..60 {
+            // The size of each version is its number.
+            std::fs::write(&file, "x".repeat(version)).unwrap();
+            let mut rotate = machine.cluster.command(["secret", "rotate", "--wait", "pw"]);
+            let mut rotate = rotate.arg(&file).stdout(std::process::Stdio::null()).spawn().unwrap();
+            while rotate.try_wait().unwrap().is_none() {
+                let read = task.text(&pw).unwrap().len();
+                let size = usize::try_from(task.stat(&pw).unwrap().size).unwrap();
+                assert!(size >= read, "stat shows version {size} after version {read} was read");
+            }
+            assert!(rotate.wait().unwrap().success());
+        }
+    });
+}
+
+#[test]
 fn s61_rollback_gives_the_old_inode() {
     in_both_views(s61);
 }

@@ -310,16 +310,17 @@ impl Mounter {
         let batch = self.renaming.load();
         let text = std::str::from_utf8(name).ok();
         if let (Some(batch), Some(name)) = (&*batch, text) {
-            let known = |ino: Option<Ino>| -> Result<Entry, Denied> {
+            let known = |ino: Option<Ino>, name_ttl| -> Result<Entry, Denied> {
                 let attr: Attr = view.attr(ino.ok_or(Denied::NoEntry)?)?;
-                Ok(Entry { attr, name_ttl: FOREVER })
+                Ok(Entry { attr, name_ttl })
             };
             if let Some(it) = batch.hidden(directory, name) {
-                return known(it.new);
+                return known(it.new, FOREVER);
             }
             if let Some(it) = batch.named(directory, name) {
+                // Only the mounter may get this answer: a task may have read the new file already.
                 // If the kernel never looked up the old file, it may be gone already.
-                return known(it.old).map_err(|_gone| Denied::NoEntry);
+                return known(it.old, Duration::ZERO).map_err(|_gone| Denied::NoEntry);
             }
         }
         view.lookup_for_mounter(directory, name).map_err(|denied| match denied {
