@@ -61,6 +61,9 @@ macro_rules! ids {
         }
 
         impl $name {
+            /// The lowest id, at which a range of ids can begin.
+            pub const MIN: Self = Self([b'0'; ID_LEN]);
+
             /// Makes an id from 16 random bytes. The caller provides them, because this crate makes
             /// no random numbers.
             pub fn from_entropy(entropy: [u8; 16]) -> Self {

@@ -92,17 +92,23 @@ pub fn hex(bytes: &[u8; 32]) -> String {
 /// Decodes a hash from 64 lower-case hexadecimal digits.
 #[must_use]
 pub fn unhex(digits: &[u8]) -> Option<[u8; 32]> {
-    let digit = |byte: u8| match byte {
-        b'0'..=b'9' => Some(byte - b'0'),
-        b'a'..=b'f' => Some(byte - b'a' + 10),
-        _ => None,
+    // A starting manager decodes the hashes of 64 MiB of lines. With a branch for each digit, the
+    // processor would guess wrong half of the time.
+    const VALUES: [u8; 256] = {
+        let (mut values, mut value) = ([u8::MAX; 256], 0);
+        while value < 16 {
+            values[b"0123456789abcdef"[value] as usize] = value as u8;
+            value += 1;
+        }
+        values
     };
-    let (pairs, rest) = digits.as_chunks::<2>();
-    let bytes: Vec<u8> = pairs
-        .iter()
-        .map(|[high, low]| Some(digit(*high)? << 4 | digit(*low)?))
-        .collect::<Option<_>>()?;
-    rest.is_empty().then(|| bytes.try_into().ok())?
+    let digits: &[u8; HASH_DIGITS] = digits.try_into().ok()?;
+    let (mut bytes, mut all) = ([0; 32], 0);
+    for (byte, pair) in bytes.iter_mut().zip(digits.as_chunks::<2>().0) {
+        let [high, low] = pair.map(|digit| VALUES[usize::from(digit)]);
+        (*byte, all) = (high << 4 | low, all | high | low);
+    }
+    (all < 16).then_some(bytes)
 }
 
 #[cfg(test)]
@@ -122,6 +128,19 @@ mod tests {
         let line = Chained::parse(second.as_bytes()).unwrap();
         assert_eq!((line.head.seq, line.hash_after(&wanted)), (2, line.head.hash));
         assert_eq!(line.record(), b"{\"x\":\",\\\"seq\\\":9\"}");
+    }
+
+    #[test]
+    fn only_64_lower_case_digits_are_a_hash() {
+        let hash = std::array::from_fn(|at| (at * 37) as u8);
+        let digits = hex(&hash).into_bytes();
+        assert_eq!(unhex(&digits), Some(hash));
+        assert_eq!((unhex(&digits[2..]), unhex(&[&digits[..], b"00"].concat())), (None, None));
+        for (at, byte) in (0..HASH_DIGITS).flat_map(|at| (0..=255).map(move |byte| (at, byte))) {
+            let mut other = digits.clone();
+            other[at] = byte;
+            assert_eq!(unhex(&other).is_some(), matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
+        }
     }
 
     #[test]

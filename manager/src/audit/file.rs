@@ -114,18 +114,13 @@ impl AuditFile {
     /// Looks for line number `seq` in the files. `None` if they do not have it.
     pub(super) fn line(&self, seq: u64) -> io::Result<Option<Head>> {
         for (_, path) in files(&self.folder)?.iter().rev() {
-            let mut first = None;
-            let mut reader = read::open(path)?;
-            let mut line = Vec::new();
-            while read::next_line(&mut reader, &mut line)? {
-                let head = line.strip_suffix(b"\n").and_then(Chained::parse).map(|line| line.head);
-                if head.is_some_and(|head| head.seq == seq) {
-                    return Ok(head);
-                }
-                first = first.or(head);
-            }
-            if first.is_some_and(|first| first.seq < seq) {
-                return Ok(None);
+            let (mut first, mut found) = (None, None);
+            each_line(path, |Chained { head, .. }, _| {
+                first = first.or(Some(head));
+                found = found.or(Some(head).filter(|head| head.seq == seq));
+            })?;
+            if found.is_some() || first.is_some_and(|first| first.seq < seq) {
+                return Ok(found);
             }
         }
         Ok(None)
@@ -137,20 +132,14 @@ impl AuditFile {
         let mut changes = VecDeque::new();
         for (_, path) in files(&self.folder)?.iter().rev() {
             let (mut after, mut reached) = (VecDeque::new(), false);
-            let mut reader = read::open(path)?;
-            let mut line = Vec::new();
-            while read::next_line(&mut reader, &mut line)? {
-                if let Some(chained) = line.strip_suffix(b"\n").and_then(Chained::parse) {
-                    match line::index(chained.body) {
-                        Some(found) if found <= index => {
-                            after.clear();
-                            reached = true;
-                        }
-                        Some(_) if after.len() < most => after.push_back(chained.record()),
-                        _ => {}
-                    }
+            each_line(path, |line, _| match line::index(line.body) {
+                Some(found) if found <= index => {
+                    after.clear();
+                    reached = true;
                 }
-            }
+                Some(_) if after.len() < most => after.push_back(line.record()),
+                _ => {}
+            })?;
             after.append(&mut changes);
             after.truncate(most);
             changes = after;
@@ -308,22 +297,29 @@ struct Ends {
 
 impl Ends {
     fn of(path: &Path) -> io::Result<Self> {
-        let mut reader = read::open(path)?;
-        let (mut line, mut ends, mut length) = (Vec::new(), Self::default(), 0);
-        let mut next = |line: &mut Vec<u8>| match read::next_line(&mut reader, line) {
-            // `audit verify` reports that the rest of this compressed file cannot be read.
-            Err(error) if error.kind() == io::ErrorKind::InvalidData => Ok(false),
-            read => read,
-        };
-        while next(&mut line)? {
-            length += line.len() as u64;
-            if let Some(chained) = line.strip_suffix(b"\n").and_then(Chained::parse) {
-                (ends.head, ends.whole) = (Some(chained.head), length);
-                if let Some(OfItself::File(start)) = OfItself::read(chained.body) {
-                    ends.newer |= start.is_newer();
-                }
+        let mut ends = Self::default();
+        let read = each_line(path, |line, end| {
+            (ends.head, ends.whole) = (Some(line.head), end);
+            if let Some(OfItself::File(start)) = OfItself::read(line.body) {
+                ends.newer |= start.is_newer();
             }
+        });
+        match read {
+            // `audit verify` reports that the rest of this compressed file cannot be read.
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => Ok(ends),
+            read => read.map(|()| ends),
         }
-        Ok(ends)
     }
+}
+
+/// Calls `visit` with each line of the chain in a file, and with the offset of the line's end.
+fn each_line(path: &Path, mut visit: impl FnMut(Chained<'_>, u64)) -> io::Result<()> {
+    let (mut reader, mut line, mut end) = (read::open(path)?, Vec::new(), 0);
+    while read::next_line(&mut reader, &mut line)? {
+        end += line.len() as u64;
+        if let Some(chained) = line.strip_suffix(b"\n").and_then(Chained::parse) {
+            visit(chained, end);
+        }
+    }
+    Ok(())
 }

@@ -385,10 +385,8 @@ impl OfItself {
             return Self::of_node(event, &[body, b"}"].concat());
         }
         let known = ["file", "unchained", "missing", "rewritten", "unknown", "snapshot", "removed"];
-        let first = body.strip_prefix(b"{\"").unwrap_or_default();
-        if !known.iter().any(|word| first.starts_with(format!("{word}\":").as_bytes())) {
-            return None;
-        }
+        let first = body.strip_prefix(b"{\"")?.split(|byte| *byte == b'"').next()?;
+        known.iter().find(|word| word.as_bytes() == first)?;
         serde_json::from_slice::<Line>(&[body, b"}"].concat()).ok().map(|line| line.of)
     }
 }

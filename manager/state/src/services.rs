@@ -58,7 +58,7 @@ impl Services {
     }
 
     fn uses_of(&self, secret: SecretId) -> impl Iterator<Item = &Use> {
-        let first = (secret, ServiceId::from_entropy([0; 16]), None);
+        let first = (secret, ServiceId::MIN, None);
         self.uses.range(first..).take_while(move |(of, ..)| *of == secret)
     }
 

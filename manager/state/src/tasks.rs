@@ -82,7 +82,7 @@ impl Tasks {
     /// The tasks of a service in the order of their ids, including ended tasks that the state still
     /// remembers.
     pub(crate) fn of_service(&self, service: ServiceId) -> impl Iterator<Item = &Task> {
-        let first = (service, TaskId::from_entropy([0; 16]));
+        let first = (service, TaskId::MIN);
         let own = self.of_service.range(first..).take_while(move |(of, _)| *of == service);
         own.filter_map(|(_, id)| self.by_id.get(id))
     }
