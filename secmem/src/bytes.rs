@@ -61,6 +61,18 @@ impl SecretBytes {
         made
     }
 
+    /// Copies `parts` into locked memory, one after the other. The caller has to wipe parts that are
+    /// secret and not in locked memory.
+    pub fn joined(parts: &[&[u8]]) -> Result<Self, LockError> {
+        let mut joined = Self::zeroed(parts.iter().map(|part| part.len()).sum())?;
+        let mut at = 0;
+        for part in parts {
+            joined.as_mut_slice()[at..][..part.len()].copy_from_slice(part);
+            at += part.len();
+        }
+        Ok(joined)
+    }
+
     /// Reads `fd` to its end, directly into locked memory.
     ///
     /// More than `limit` bytes are an error, which reports the size of the input. To count the

@@ -6,6 +6,7 @@
 
 use std::fmt;
 
+use crate::bytes::SecretBytes;
 use crate::mapping::{Guards, LockError, LockedMapping};
 use crate::wipe::{ct_eq, memzero};
 
@@ -41,6 +42,17 @@ impl Key32 {
     /// Makes a second copy of the key, in its own locked memory.
     pub fn try_clone(&self) -> Result<Self, LockError> {
         Self::filled_by(|copy| copy.copy_from_slice(self.expose()))
+    }
+
+    /// Copies a key out of a value. `None` if the value is not 32 bytes long.
+    pub fn from_secret(value: &SecretBytes) -> Result<Option<Self>, LockError> {
+        let fill = |key: &mut [u8; 32]| key.copy_from_slice(value.as_slice());
+        (value.len() == 32).then(|| Self::filled_by(fill)).transpose()
+    }
+
+    /// Copies the key into a value, so that it can be stored or sealed.
+    pub fn to_secret(&self) -> Result<SecretBytes, LockError> {
+        SecretBytes::joined(&[self.expose()])
     }
 
     /// The key itself. A caller that copies the key has to wipe the copy.

@@ -8,7 +8,6 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
 
-use keyhole_secmem::{Key32, LockError, SecretBytes};
 use keyhole_state::Actor;
 
 use super::{ManagerConfig, StartError};
@@ -89,13 +88,6 @@ pub(super) fn observer(audit: Arc<AuditLog>) -> Observer {
         Observed::Applied(record) => audit.applied(record),
         Observed::Skipped { from, to } => audit.skipped(from, to),
     })
-}
-
-/// Copies a key's bytes into locked memory, so that the key can be stored or sealed.
-pub(super) fn copied(key: &Key32) -> Result<SecretBytes, LockError> {
-    let mut copy = SecretBytes::zeroed(32)?;
-    copy.as_mut_slice().copy_from_slice(key.expose());
-    Ok(copy)
 }
 
 pub(super) fn own_hostname() -> String {

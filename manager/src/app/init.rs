@@ -23,7 +23,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::folder::{
-    MEMBER_KEY, copied, folder_error, keep_audit, observer, own_hostname, random, refuse_strangers,
+    MEMBER_KEY, folder_error, keep_audit, observer, own_hostname, random, refuse_strangers,
 };
 use super::join::{self, Joined};
 use super::restore::refuse_beside_previous;
@@ -336,11 +336,8 @@ fn reachable(bound: SocketAddr) -> String {
 async fn member_key(replica: &RaftHandle) -> Result<EdgeKeyPair, StartError> {
     let lock = |e: keyhole_secmem::LockError| StartError::system("make this member's key", e);
     if let Some(kept) = replica.local_get(MEMBER_KEY)? {
-        let bytes: &[u8; 32] = kept
-            .as_slice()
-            .try_into()
-            .map_err(|_| StartError::system("use this member's key", "it is not 32 bytes long"))?;
-        let key = Key32::filled_by(|out| *out = *bytes).map_err(lock)?;
+        let short = || StartError::system("use this member's key", "it is not 32 bytes long");
+        let key = Key32::from_secret(&kept).map_err(lock)?.ok_or_else(short)?;
         return Ok(EdgeKeyPair::from_secret(key));
     }
     let pair = EdgeKeyPair::generate().map_err(lock)?;
@@ -349,8 +346,8 @@ async fn member_key(replica: &RaftHandle) -> Result<EdgeKeyPair, StartError> {
 }
 
 async fn keep_member_key(replica: &RaftHandle, pair: &EdgeKeyPair) -> Result<(), StartError> {
-    let copy = copied(pair.secret());
-    let copy = copy.map_err(|e| StartError::system("make this member's key", e))?;
+    let copy =
+        pair.secret().to_secret().map_err(|e| StartError::system("make this member's key", e))?;
     Ok(replica.local_put(MEMBER_KEY, Some(copy)).await?)
 }
 
@@ -379,7 +376,7 @@ fn first_command(
     let failed = |e: &dyn std::fmt::Display| StartError::system(DOING, e);
     let (root, ca_key) = ca::new_root(&own.cluster, None).map_err(|e| failed(&e))?;
     let value_key = Key32::generate().map_err(|e| failed(&e))?;
-    let copy = copied(&value_key).map_err(|e| failed(&e))?;
+    let copy = value_key.to_secret().map_err(|e| failed(&e))?;
     let value_key = Arc::new(value_key);
     let member = Member {
         id: own.member,

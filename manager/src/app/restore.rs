@@ -23,7 +23,7 @@ use keyhole_wire::tls::claimed_cluster;
 
 use super::StartError;
 use super::folder::{
-    MEMBER_KEY, copied, folder_error, own_hostname, random, refuse_strangers, this_process,
+    MEMBER_KEY, folder_error, own_hostname, random, refuse_strangers, this_process,
 };
 use super::force::ANSWERING;
 use crate::audit::{AuditConfig, AuditLog, Head, Unwritten, Writer, files};
@@ -219,8 +219,7 @@ fn read(mut reader: BackupReader<impl io::Read>) -> Result<(State, Keys), Backup
         }
         rows.append(&mut batch);
     }
-    let mut ca_key = SecretBytes::zeroed(reader.ca_key().len())?;
-    ca_key.as_mut_slice().copy_from_slice(reader.ca_key().as_slice());
+    let ca_key = SecretBytes::joined(&[reader.ca_key().as_slice()])?;
     let state = State::from_rows(header.index, rows);
     Ok((state, Keys { header, ca_key, epoch, value_key }))
 }
@@ -264,7 +263,7 @@ fn restoration(
     let former =
         ca::former_ca(cluster, ca::RootCa { certificate: &root, key: &ca_key }, &keys.ca_key)
             .map_err(|e| odd(&e))?;
-    let value_key = copied(&keys.value_key)?;
+    let value_key = keys.value_key.to_secret()?;
     let seal = |purpose, key: &SecretBytes| {
         seal_key_for_members(&cluster.id, purpose, key, [&member]).map_err(|e| odd(&e))
     };
@@ -292,7 +291,7 @@ fn make(
 ) -> Result<store::Prepared, StartError> {
     let kek = Kek::open_or_create(kek_file)?;
     let draft = Store::first_draft(Folder::lock(folder)?, identity, &kek)?;
-    let key = copied(pair.secret()).map_err(|e| failed(&e))?;
+    let key = pair.secret().to_secret().map_err(|e| failed(&e))?;
     let previous = SecretBytes::copy_from(&mut previous.clone().into_bytes());
     let own = vec![(MEMBER_KEY, key), (PREVIOUS_MANAGERS, previous.map_err(|e| failed(&e))?)];
     fill(draft, state, *at, member, own).map_err(|e| StartError::system("write the store", e))

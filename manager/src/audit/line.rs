@@ -31,65 +31,39 @@ struct Change<'a> {
     why: Option<&'a str>,
 }
 
+/// What has happened without a change of the replicated state.
 #[derive(Serialize)]
-struct Refusal<'a> {
-    refused: Refused<'a>,
-}
-
-#[derive(Serialize)]
-struct Refused<'a> {
-    at: String,
-    actor: Who,
-    /// The manager that forwarded the request.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    via: Option<NonZero<u64>>,
-    action: &'a str,
-    why: &'a str,
-    /// How many refusals before this one have no line of their own.
-    suppressed: u64,
-}
-
-#[derive(Serialize)]
-struct Unlocked {
-    unlocked: UnlockedBy,
-}
-
-#[derive(Serialize)]
-struct UnlockedBy {
-    at: String,
-    actor: Who,
-}
-
-#[derive(Serialize)]
-struct SameValues<'a> {
-    same_values: SameValuesBy<'a>,
-}
-
-#[derive(Serialize)]
-struct SameValuesBy<'a> {
-    at: String,
-    actor: Who,
-    action: &'a str,
-    /// Each secret with the version that has the value.
-    objects: &'a [String],
-}
-
-#[derive(Serialize)]
-struct Backup<'a> {
-    backup: BackupBy<'a>,
-}
-
-#[derive(Serialize)]
-struct BackupBy<'a> {
-    at: String,
-    actor: Who,
-    /// Empty if the backup is encrypted with a passphrase.
-    recipients: &'a [String],
-}
-
-#[derive(Serialize)]
-struct NodeAudit<'a> {
-    node_audit: NodeHead<'a>,
+#[serde(rename_all = "snake_case")]
+enum Event<'a> {
+    Refused {
+        at: String,
+        actor: Who,
+        /// The manager that forwarded the request.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        via: Option<NonZero<u64>>,
+        action: &'a str,
+        why: &'a str,
+        /// How many refusals before this one have no line of their own.
+        suppressed: u64,
+    },
+    Unlocked {
+        at: String,
+        actor: Who,
+    },
+    SameValues {
+        at: String,
+        actor: Who,
+        action: &'a str,
+        /// Each secret with the version that has the value.
+        objects: &'a [String],
+    },
+    Backup {
+        at: String,
+        actor: Who,
+        /// Empty if the backup is encrypted with a passphrase.
+        recipients: &'a [String],
+    },
+    NodeAudit(NodeHead<'a>),
 }
 
 /// The last line of a node's audit at a certain time.
@@ -272,27 +246,24 @@ pub(super) fn change(record: &AuditRecord) -> String {
 
 pub(super) fn refusal(actor: &Actor, via: u64, action: &str, why: &str, suppressed: u64) -> String {
     let (at, actor, why) = (time(clock::now()), actor.into(), &beginning(why));
-    json(&Refusal {
-        refused: Refused { at, actor, via: NonZero::new(via), action, why, suppressed },
-    })
+    json(&Event::Refused { at, actor, via: NonZero::new(via), action, why, suppressed })
 }
 
 pub(super) fn unlocked(actor: &Actor) -> String {
-    json(&Unlocked { unlocked: UnlockedBy { at: time(clock::now()), actor: actor.into() } })
+    json(&Event::Unlocked { at: time(clock::now()), actor: actor.into() })
 }
 
 pub(super) fn same_values(actor: &Actor, action: &str, objects: &[String]) -> String {
-    let (at, actor) = (time(clock::now()), actor.into());
-    json(&SameValues { same_values: SameValuesBy { at, actor, action, objects } })
+    json(&Event::SameValues { at: time(clock::now()), actor: actor.into(), action, objects })
 }
 
 pub(super) fn backup(actor: &Actor, recipients: &[String]) -> String {
-    json(&Backup { backup: BackupBy { at: time(clock::now()), actor: actor.into(), recipients } })
+    json(&Event::Backup { at: time(clock::now()), actor: actor.into(), recipients })
 }
 
 pub(super) fn node_audit(node: &str, head: &Head) -> String {
     let (at, hash) = (&time(clock::now()), &hex(&head.hash));
-    json(&NodeAudit { node_audit: NodeHead { at, node, line: head.seq, hash } })
+    json(&Event::NodeAudit(NodeHead { at, node, line: head.seq, hash }))
 }
 
 /// Reads a line that [`node_audit`] has written: the node's id, and the last line of its audit.

@@ -8,7 +8,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use keyhole_secmem::{Key32, SecretBytes};
+use keyhole_secmem::Key32;
 use keyhole_state::{
     Cluster, Command, Member, NewStoreKeys, Renewal, ShredStanding, State, StoreDue, StoreUnder,
 };
@@ -46,9 +46,7 @@ pub(crate) fn new_store_keys(
         }
     };
     let sealed = || {
-        let key = Key32::generate().map_err(|e| failed(&e))?;
-        let mut copy = SecretBytes::zeroed(32).map_err(|e| failed(&e))?;
-        copy.as_mut_slice().copy_from_slice(key.expose());
+        let copy = Key32::generate().and_then(|key| key.to_secret()).map_err(|e| failed(&e))?;
         let holders = state.members().values().filter(|member: &&Member| member.voter);
         seal_key_for_members(&cluster.id, Purpose::Unlock(number), &copy, holders)
             .map_err(|e| failed(&e))
@@ -230,7 +228,6 @@ pub(crate) fn open_unlock_key(manager: &Manager, cluster: &Cluster) -> Result<Ke
     let sealed = keys.unlock.as_ref().ok_or("there is no unlock key")?;
     let opened = manager.keyring.own().open(&cluster.id, Purpose::Unlock(keys.number), sealed);
     let opened = opened.map_err(|error| error.to_string())?;
-    let bytes = opened.as_slice().first_chunk().filter(|_| opened.len() == 32);
-    let bytes: &[u8; 32] = bytes.ok_or("the unlock key is not 32 bytes long")?;
-    Key32::filled_by(|out| *out = *bytes).map_err(|error| error.to_string())
+    let key = Key32::from_secret(&opened).map_err(|error| error.to_string())?;
+    Ok(key.ok_or("the unlock key is not 32 bytes long")?)
 }

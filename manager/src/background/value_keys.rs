@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use keyhole_domain::{ClusterId, SecretId, ValueKey};
-use keyhole_secmem::{Key32, SecretBytes};
+use keyhole_secmem::Key32;
 use keyhole_state::{Cluster, Command, Member, NewKey, PlacedValue, ResealItem, State, TokenRole};
 
 use crate::authz::{Authorized, OwnWork};
@@ -31,8 +31,7 @@ pub(crate) fn new_key(state: &State, cluster: &Cluster) -> Result<NewKey, String
     let failed = |e: &dyn std::fmt::Display| format!("cannot make a value key: {e}");
     let epoch = cluster.epoch + 1;
     let key = Key32::generate().map_err(|e| failed(&e))?;
-    let mut copy = SecretBytes::zeroed(32).map_err(|e| failed(&e))?;
-    copy.as_mut_slice().copy_from_slice(key.expose());
+    let copy = key.to_secret().map_err(|e| failed(&e))?;
     let holders = state.members().values().filter(|member: &&Member| member.voter);
     let sealed = seal_key_for_members(&cluster.id, Purpose::Keyring(epoch), &copy, holders);
     let key = Arc::new(key);

@@ -213,8 +213,7 @@ impl Keyring {
         let purpose = Purpose::Keyring(epoch);
         let opened = self.own.open(&cluster.id, purpose, sealed)?;
         let wrong = KeyringError::Length { key: word(purpose) };
-        let bytes: &[u8; 32] = opened.as_slice().try_into().map_err(|_| wrong)?;
-        let key = Arc::new(Key32::filled_by(|out| *out = *bytes)?);
+        let key = Arc::new(Key32::from_secret(&opened)?.ok_or(wrong)?);
         if kept.epochs.contains(&epoch) {
             kept.opened.insert(epoch, key.clone());
         }

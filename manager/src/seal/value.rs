@@ -80,8 +80,7 @@ pub fn open_value(
     let epoch = sealed.epoch;
     let broken = || ValueError::NotAuthentic { secret, version, epoch };
     let (body, tag) = sealed.ciphertext.split_last_chunk::<TAG_LEN>().ok_or_else(broken)?;
-    let mut value = SecretBytes::zeroed(body.len())?;
-    value.as_mut_slice().copy_from_slice(body);
+    let mut value = SecretBytes::joined(&[body])?;
     let aad = aad(cluster, secret, version, epoch);
     cipher(key, &sealed.salt)?
         .open(&[0; NONCE_LEN], aad.as_bytes(), value.as_mut_slice(), tag)

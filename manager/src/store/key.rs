@@ -98,9 +98,5 @@ impl GenerationKey {
 
 /// Joins `parts` in locked memory.
 pub(super) fn locked_copy(parts: &[&[u8]]) -> Result<SecretBytes, StoreError> {
-    let room = SecretBytes::zeroed(parts.iter().map(|part| part.len()).sum());
-    let mut room = room.map_err(|e| StoreError::keys("lock a secret in memory", e))?;
-    let bytes = parts.iter().copied().flatten();
-    room.as_mut_slice().iter_mut().zip(bytes).for_each(|(to, from)| *to = *from);
-    Ok(room)
+    SecretBytes::joined(parts).map_err(|e| StoreError::keys("lock a secret in memory", e))
 }
