@@ -77,8 +77,7 @@ pub(super) async fn open(
     let (stopping, failed) = watch::channel(None);
     let peers = Peers::default();
     let replica = RaftHandle::start(
-        &config.data_dir,
-        &kek,
+        |on_fatal, load| Store::open(&config.data_dir, &kek, on_fatal, load).map(Arc::new),
         peers.clone(),
         StartOptions::default(),
         observer(audit.clone()),

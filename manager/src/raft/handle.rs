@@ -16,7 +16,6 @@ use super::scan::Scan;
 use super::snapshot::SnapshotData;
 use super::status::{OUT_OF_REACH, Progress, Status, status};
 use super::types::{Command, LogId, Peer, TypeConfig, Vote, position};
-use crate::keys::Kek;
 use crate::store::{Load, OnFatal, Position, SealedStore, Store, StoreError, StoreIdentity};
 use keyhole_domain::ClusterId;
 use keyhole_secmem::SecretBytes;
@@ -33,7 +32,6 @@ use openraft::network::NetSnapshot;
 use openraft::{Raft, RaftMetrics, RaftNetworkFactory, ReadPolicy};
 use std::collections::BTreeMap;
 use std::io;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{broadcast, watch};
@@ -119,27 +117,9 @@ pub struct RaftHandle {
 }
 
 impl RaftHandle {
-    /// Opens the store in `folder`, loads the replicated state and starts Raft. Raft calls the
+    /// Loads the replicated state from the store that `open` returns, and starts Raft. Raft calls the
     /// other managers over `network`.
     pub async fn start<N>(
-        folder: &Path,
-        kek: &Kek,
-        network: N,
-        options: StartOptions,
-        observer: Observer,
-        on_stop: OnStop,
-    ) -> Result<Self, StartError>
-    where
-        N: RaftNetworkFactory<TypeConfig>,
-        N::Network: NetSnapshot<TypeConfig, SnapshotData = SnapshotData>,
-    {
-        let open =
-            |on_fatal, load: Load<'_>| Store::open(folder, kek, on_fatal, load).map(Arc::new);
-        Self::start_on(open, network, options, observer, on_stop).await
-    }
-
-    /// Like [`Self::start`], but with the store that `open` returns. Simulations use this function.
-    pub async fn start_on<N>(
         open: impl FnOnce(OnFatal, Load<'_>) -> Result<Arc<Store>, StoreError>,
         network: N,
         options: StartOptions,
@@ -690,13 +670,7 @@ impl LeaderRetry {
         if Instant::now() >= self.until {
             return false;
         }
-        let another = async {
-            while self.metrics.borrow_watched().current_leader == self.leader {
-                if self.metrics.changed().await.is_err() {
-                    return;
-                }
-            }
-        };
+        let another = self.metrics.wait_until(|now| now.current_leader != self.leader);
         // The caller tries again in both cases: when there is a new leader, and after the delay.
         let _ = timeout(RETRY_DELAY, another).await;
         self.leader = self.metrics.borrow_watched().current_leader;

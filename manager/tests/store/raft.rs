@@ -6,7 +6,7 @@ use keyhole_manager::raft::{
     LogStore, Observed, Observer, Peer, PeerCalls, Peers, ProposeError, RaftHandle, SnapshotData,
     SnapshotInput, StartOptions, StateMachine, TypeConfig,
 };
-use keyhole_manager::store::{Load, OnFatal, Store};
+use keyhole_manager::store::{Load, OnFatal, Store, StoreError};
 use keyhole_proto::v1;
 use keyhole_state::{Actor, Command, Envelope, InitCluster, Rejected, SealedValue, State, fixture};
 use openraft::alias::SnapshotMetaOf;
@@ -77,9 +77,13 @@ fn peer() -> Peer {
     Peer { address: "127.0.0.1:7000".into(), name: "manager".into() }
 }
 
+fn opener(folder: &Path) -> impl FnOnce(OnFatal, Load<'_>) -> Result<Arc<Store>, StoreError> {
+    |on_fatal, load| Store::open(folder, &kek(), on_fatal, load).map(Arc::new)
+}
+
 async fn start_with(folder: &Path, options: StartOptions, observer: Observer) -> RaftHandle {
     let on_stop = Arc::new(|reason: String| panic!("stopped: {reason}"));
-    let raft = RaftHandle::start(folder, &kek(), Peers::default(), options, observer, on_stop)
+    let raft = RaftHandle::start(opener(folder), Peers::default(), options, observer, on_stop)
         .await
         .unwrap();
     raft.bootstrap(peer()).await.unwrap();
@@ -94,7 +98,7 @@ async fn start_on(disk: &MemDisk, observer: Observer) -> RaftHandle {
     };
     let options = StartOptions { log_limit: |_| 200_000, keep_log_bytes: 50_000 };
     let on_stop = Arc::new(|reason: String| panic!("stopped: {reason}"));
-    let raft = RaftHandle::start_on(open, Peers::default(), options, observer, on_stop).await;
+    let raft = RaftHandle::start(open, Peers::default(), options, observer, on_stop).await;
     let raft = raft.unwrap();
     raft.bootstrap(peer()).await.unwrap();
     assert!(raft.wait_leader(SOON).await, "no leader");
@@ -460,7 +464,7 @@ async fn a_manager_stops_at_a_level_that_it_does_not_know() {
     let on_stop = Arc::new(move |reason: String| told.lock().unwrap().push(reason));
     let (options, peers, key) = (StartOptions::default(), Peers::default(), kek());
     let start = || {
-        RaftHandle::start(folder.path(), &key, peers.clone(), options, nobody(), on_stop.clone())
+        RaftHandle::start(opener(folder.path()), peers.clone(), options, nobody(), on_stop.clone())
     };
     let raft = start().await.unwrap();
     let raise = v1::envelope::RaiseLevel { level, members: vec![1] };

@@ -74,7 +74,7 @@ pub(crate) async fn live(world: World, member: u64) -> turmoil::Result {
     let peers = Peers::default();
     let network = SimNetwork::new(peers.clone(), world.clone());
     let options = OPTIONS[dice.below(OPTIONS.len() as u64) as usize];
-    let replica = RaftHandle::start_on(open, network, options, Arc::new(|_| ()), on_stop).await;
+    let replica = RaftHandle::start(open, network, options, Arc::new(|_| ()), on_stop).await;
     let replica = match replica {
         Ok(replica) => replica.with_peers(peers, cast::cluster(), SimDial),
         Err(error) => {
