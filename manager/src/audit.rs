@@ -189,30 +189,33 @@ impl AuditLog {
         }
     }
 
-    /// Writes a line for an applied command, unless the command has a line already.
-    pub fn applied(&self, record: &AuditRecord) {
-        let mut inner = self.lock();
-        if record.index <= inner.last {
-            return;
-        }
-        inner.last = record.index;
-        let line = line::change(record);
-        match inner.again.pop_front() {
-            None => self.shared.write(inner, line),
-            Some(known) if known == line.as_bytes() => {}
-            // The old lines must have the same changes in the same order. If one differs, it and all
-            // old lines after it are not trusted, and all changes from here on get new lines.
-            Some(other) => {
-                inner.again.clear();
-                let index = line::index(&other).unwrap_or_default();
-                inner.waiting.push_back(line::unknown(index).into());
-                self.shared.write(inner, line);
-                tracing::error!(
-                    index,
-                    "the audit has a line for a change that the store does not have"
-                );
+    /// Writes a line for each applied command that has no line yet, and waits for the disk only once.
+    pub fn applied<'r>(&self, records: impl IntoIterator<Item = &'r AuditRecord>) {
+        let (mut inner, mut lines) = (self.lock(), Vec::new());
+        for record in records {
+            if record.index <= inner.last {
+                continue;
             }
+            inner.last = record.index;
+            let line = line::change(record);
+            match inner.again.pop_front() {
+                None => {}
+                Some(known) if known == line.as_bytes() => continue,
+                // The old lines must have the same changes in the same order. If one differs, it and
+                // all old lines after it are not trusted, and all changes from here on get new lines.
+                Some(other) => {
+                    inner.again.clear();
+                    let index = line::index(&other).unwrap_or_default();
+                    lines.push(line::unknown(index));
+                    tracing::error!(
+                        index,
+                        "the audit has a line for a change that the store does not have"
+                    );
+                }
+            }
+            lines.push(line);
         }
+        self.shared.write(inner, lines);
     }
 
     /// Called when a snapshot has replaced the changes with the log indexes `from` to `to`. These
@@ -224,7 +227,7 @@ impl AuditLog {
         let from = from.max(inner.last.saturating_add(1));
         inner.again.clear();
         if from <= to {
-            self.shared.write(inner, line::snapshot(from, to));
+            self.shared.write(inner, [line::snapshot(from, to)]);
         }
     }
 
@@ -247,19 +250,19 @@ impl AuditLog {
             _ => &mut inner.known,
         };
         if let Some(suppressed) = bucket.take(Instant::now()) {
-            self.shared.write(inner, line::refusal(actor, via, action, why, suppressed));
+            self.shared.write(inner, [line::refusal(actor, via, action, why, suppressed)]);
         }
     }
 
     /// Writes a line about the operator who has unlocked this manager.
     pub(crate) fn unlocked(&self, by: &Actor) {
-        self.shared.write(self.lock(), line::unlocked(by));
+        self.shared.write(self.lock(), [line::unlocked(by)]);
     }
 
     /// Writes a line about an operator who sent the values that these secrets already have. So the
     /// operator now knows these values.
     pub(crate) fn same_values(&self, by: &Actor, action: &'static str, secrets: &[String]) {
-        self.shared.write(self.lock(), line::same_values(by, action, secrets));
+        self.shared.write(self.lock(), [line::same_values(by, action, secrets)]);
     }
 
     /// Writes the last line of a node's audit, so that nobody can later rewrite the node's file
@@ -269,14 +272,14 @@ impl AuditLog {
         let now = Instant::now();
         let bucket = inner.nodes.entry(node).or_insert_with(|| Bucket::new(now, NODES));
         if bucket.take(now).is_some() {
-            self.shared.write(inner, line::node_audit(node.as_str(), last));
+            self.shared.write(inner, [line::node_audit(node.as_str(), last)]);
         }
     }
 
     /// Writes a line about a backup before its first byte is sent. The audits of the other managers
     /// get a line only when the client has stored the backup.
     pub(crate) fn backup_begins(&self, by: &Actor, recipients: &[String]) {
-        self.shared.write(self.lock(), line::backup(by, recipients));
+        self.shared.write(self.lock(), [line::backup(by, recipients)]);
     }
 
     /// Why lines cannot be written now. `None` if they can.

@@ -71,6 +71,7 @@ pub struct Manager {
     pub(crate) connections: Connections,
     gate: Gate,
     replica: RaftHandle,
+    work_due: watch::Sender<()>,
     /// What is being done to the store, or why this work has to wait. Empty if there is nothing to
     /// do.
     store_work: Mutex<String>,
@@ -127,6 +128,7 @@ impl Manager {
             audit,
             tls,
             connections: Connections::new(),
+            work_due: watch::Sender::default(),
             store_work: Mutex::default(),
             cut_off: AtomicBool::new(false),
             differing: AtomicUsize::new(0),
@@ -185,6 +187,19 @@ impl Manager {
             revision: Revision { incarnation, index: committed.index },
             outcome: applied.outcome,
         })
+    }
+
+    /// Proposes a command of the background work. If the state refuses it, another manager was faster.
+    /// That is no error, and the caller checks again what is due.
+    pub(crate) async fn propose_if_due(
+        &self,
+        by: &Authorized<OwnWork>,
+        command: Command,
+    ) -> Result<(), String> {
+        match self.propose(by, command).await {
+            Ok(_) | Err(Refused::Rejected(_)) => Ok(()),
+            Err(Refused::Unavailable(error)) => Err(error.to_string()),
+        }
     }
 
     /// Proposes a command that `make` makes from the current state. Another command may change the
@@ -454,9 +469,9 @@ impl Manager {
         ended.unwrap_or_else(|_panicked| self.connections.close_all())
     }
 
-    /// A channel that always has the index of the last applied log entry.
-    pub(crate) fn applied<A: Action>(&self, _by: &Authorized<A>) -> watch::Receiver<u64> {
-        self.replica.applied()
+    /// A channel that signals each change after which background work may be due.
+    pub(crate) fn work_due(&self, _by: &Authorized<OwnWork>) -> watch::Receiver<()> {
+        self.work_due.subscribe()
     }
 
     /// This manager's Raft and store, for its own background work.
@@ -468,9 +483,7 @@ impl Manager {
     /// changed.
     pub(crate) fn set_store_work(&self, text: String) -> bool {
         let mut work = self.store_work.lock().unwrap_or_else(PoisonError::into_inner);
-        let new = *work != text;
-        *work = text;
-        new
+        std::mem::replace(&mut *work, text) != *work
     }
 
     /// The text that says what is being done to the store.
@@ -487,7 +500,7 @@ impl Manager {
 
     /// How slow this manager's disk is, in words. `None` if it is fast enough.
     pub(crate) fn slow_disk(&self) -> Option<String> {
-        let took = self.replica.slow_disk()?.as_secs_f32();
+        let took = self.replica.store().slow_disk()?.as_secs_f32();
         Some(format!("a write takes {took:.1} s"))
     }
 
@@ -581,7 +594,7 @@ impl Manager {
     }
 
     async fn pass_on(self: Arc<Self>, mut changes: Receiver<Change>) {
-        self.follow_keys();
+        self.follow_keys(false);
         loop {
             match changes.recv().await {
                 Ok(change) => self.changed(&change),
@@ -590,24 +603,26 @@ impl Manager {
                     let revision = self.replica.read(State::revision);
                     self.sessions.applied(revision, Which::All);
                     self.end_removed_callers();
-                    self.follow_keys();
+                    self.follow_keys(false);
                 }
                 Err(RecvError::Closed) => return,
             }
         }
     }
 
-    /// Removes the keys from memory that the replicated state no longer has.
-    fn follow_keys(&self) {
-        self.replica.read(|state| {
-            if let Some(cluster) = state.cluster() {
-                self.keyring.follow(cluster);
-            }
-        });
+    /// Removes the keys from memory that the replicated state no longer has, and wakes the background
+    /// work. A change of secrets matters to that work only if an old value key may be unused now.
+    fn follow_keys(&self, only_secrets: bool) {
+        let follow = |cluster: &Cluster| {
+            self.keyring.follow(cluster);
+            cluster.keyring.len()
+        };
+        let keys = self.replica.read(|state| state.cluster().map(follow));
+        self.work_due.send_if_modified(|()| !only_secrets || keys > Some(1));
     }
 
     fn changed(&self, change: &Change) {
-        self.follow_keys();
+        self.follow_keys(change.only_secrets);
         if change.callers {
             self.end_removed_callers();
         }

@@ -96,7 +96,7 @@ impl Report for Serving {
         let help = "How often this manager has got a new leader";
         page.counter("raft_leader_changes", help, replica.leader_changes());
         let help = "How long the store has taken to write changes to the disk";
-        page.add("store_commit_duration_seconds", help, replica.commit_durations());
+        page.add("store_commit_duration_seconds", help, replica.store().commit_durations());
         let help = "How long requests have taken until the answer began";
         page.add("request_duration_seconds", help, self.requests.clone());
         let help = "Lines of the audit that wait in memory, because they cannot be written";

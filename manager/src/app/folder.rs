@@ -85,7 +85,7 @@ pub(super) fn keep_audit(config: &ManagerConfig) -> Result<Arc<AuditLog>, StartE
 pub(super) fn observer(audit: Arc<AuditLog>) -> Observer {
     Arc::new(move |observed| match observed {
         Observed::Opened(index) => audit.resume_after(index),
-        Observed::Applied(record) => audit.applied(record),
+        Observed::Applied(records) => audit.applied(records),
         Observed::Skipped { from, to } => audit.skipped(from, to),
     })
 }

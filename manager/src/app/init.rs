@@ -215,7 +215,7 @@ async fn enter(
         keep_member_key(replica, &pair).await?;
         keep(replica, &proof.identity, &proof.roots).await?;
     }
-    let kept = replica.local_get(OWN_CERTIFICATE)?;
+    let kept = replica.store().local_get(OWN_CERTIFICATE)?;
     let proof = kept.map(|kept| certificate_record::from_secret(&kept)).transpose();
     let proof = proof.map_err(|why| StartError::system("use the stored certificate", why))?;
     let known = replica.raft().is_initialized().await;
@@ -334,7 +334,7 @@ fn reachable(bound: SocketAddr) -> String {
 /// first time.
 async fn member_key(replica: &RaftHandle) -> Result<EdgeKeyPair, StartError> {
     let lock = |e: keyhole_secmem::LockError| StartError::system("make this member's key", e);
-    if let Some(kept) = replica.local_get(MEMBER_KEY)? {
+    if let Some(kept) = replica.store().local_get(MEMBER_KEY)? {
         let short = || StartError::system("use this member's key", "it is not 32 bytes long");
         let key = Key32::from_secret(&kept).map_err(lock)?.ok_or_else(short)?;
         return Ok(EdgeKeyPair::from_secret(key));

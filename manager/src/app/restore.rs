@@ -307,9 +307,7 @@ fn begin_audit(
     let lines = opened.map_err(|e| folder_error("keep the audit in", folder, e))?;
     let StoreIdentity { cluster, manager, member } = identity;
     lines.begin(Writer { cluster, manager, member }, Head::default());
-    if let Some(record) = record {
-        lines.applied(record);
-    }
+    lines.applied(record);
     Ok(lines.close()?)
 }
 
@@ -321,7 +319,7 @@ pub(super) async fn refuse_beside_previous(
     cluster: &ClusterId,
     forced: bool,
 ) -> Result<(), StartError> {
-    let Some(previous) = replica.local_get(PREVIOUS_MANAGERS)? else { return Ok(()) };
+    let Some(previous) = replica.store().local_get(PREVIOUS_MANAGERS)? else { return Ok(()) };
     let previous = String::from_utf8_lossy(previous.as_slice());
     // This manager may have one of these addresses itself. It does not answer yet.
     let ask = |address| async move { (address, claimed_cluster(address, ANSWERING).await) };

@@ -181,20 +181,27 @@ impl Shared {
         inner
     }
 
-    /// Writes a line. It is in the file when this returns, so that a killed manager has a line for
-    /// each change in its store. Only if the disk fails or hangs, the line waits in memory.
-    pub(super) fn write(&self, mut inner: MutexGuard<'_, Inner>, line: String) {
-        if inner.waiting.len() >= WAITING {
-            inner.lost += 1;
-            inner.lost_in_all += 1;
-            drop(inner);
-            return self.copy(&[line]);
+    /// Writes lines. They are in the file when this returns, so that a killed manager has a line for
+    /// each change in its store. Only if the disk fails or hangs, the lines wait in memory.
+    pub(super) fn write<'a>(
+        &'a self,
+        mut inner: MutexGuard<'a, Inner>,
+        lines: impl Into<Vec<String>>,
+    ) {
+        let mut lines = lines.into();
+        let lost = lines.split_off(WAITING.saturating_sub(inner.waiting.len()).min(lines.len()));
+        inner.lost += lost.len() as u64;
+        inner.lost_in_all += lost.len() as u64;
+        if !lines.is_empty() {
+            inner.waiting.extend(lines.into_iter().map(Waiting::from));
+            inner = self.ask(inner);
         }
-        inner.waiting.push_back(line.into());
-        let inner = self.ask(inner);
-        if !inner.is_answered() {
-            self.copy_waiting(inner);
+        if inner.is_answered() {
+            drop(inner)
+        } else {
+            self.copy_waiting(inner)
         }
+        self.copy(&lost);
     }
 
     /// Sends lines to syslog.

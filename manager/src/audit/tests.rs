@@ -87,15 +87,15 @@ fn a_replayed_change_has_one_line() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("audit");
     let audit = opened(&path);
-    audit.applied(&record(5));
-    audit.applied(&record(5));
+    audit.applied([&record(5)]);
+    audit.applied([&record(5)]);
     audit.refused(&stranger(), "secret.rm", "no");
     drop(audit);
     let audit = opened(&path);
     audit.resume_after(4);
-    audit.applied(&record(4));
-    audit.applied(&record(5));
-    audit.applied(&record(7));
+    audit.applied([&record(4)]);
+    audit.applied([&record(5)]);
+    audit.applied([&record(7)]);
     let lines = lines(&path);
     assert_eq!(lines.len(), 3, "{lines:?}");
     assert_eq!(lines[0]["index"], 5);
@@ -116,16 +116,16 @@ fn a_replayed_change_has_one_line() {
 fn an_audit_whose_file_was_moved_away_goes_on_in_the_next() {
     let folder = tempfile::tempdir().unwrap();
     let audit = opened(folder.path());
-    audit.applied(&record(5));
+    audit.applied([&record(5)]);
     let [first, second, moved] =
         ["audit-000001.jsonl", "audit-000002.jsonl", "old"].map(|name| folder.path().join(name));
     fs::rename(first, &moved).unwrap();
     audit.tend();
-    audit.applied(&record(6));
-    audit.applied(&record(7));
+    audit.applied([&record(6)]);
+    audit.applied([&record(7)]);
     assert_eq!(fs::read_to_string(&second).unwrap().lines().count(), 3);
     fs::remove_file(&second).unwrap();
-    audit.applied(&record(8));
+    audit.applied([&record(8)]);
     let (problems, _) = verified(folder.path(), &[noted(&audit)]);
     assert!(problems.len() == 1 && problems[0].contains("audit-000002.jsonl are not there"));
 }
@@ -136,10 +136,10 @@ fn an_audit_whose_file_was_moved_away_goes_on_in_the_next() {
 fn named_files_that_end_before_what_was_noted_say_so() {
     let folder = tempfile::tempdir().unwrap();
     let audit = opened(folder.path());
-    audit.applied(&record(5));
+    audit.applied([&record(5)]);
     let file = folder.path().join(file::file_name(1));
     let before = fs::read(&file).unwrap();
-    audit.applied(&record(6));
+    audit.applied([&record(6)]);
     let noted = noted(&audit);
     let verify = |bytes: &[u8]| {
         let mut verifier = Verifier::new(Some([("m".to_owned(), vec![noted])].into()), false);
@@ -156,7 +156,7 @@ fn named_files_that_end_before_what_was_noted_say_so() {
 fn a_file_of_a_newer_format_is_not_judged_and_is_followed_by_one_of_its_own() {
     let folder = tempfile::tempdir().unwrap();
     let audit = opened(folder.path());
-    audit.applied(&record(5));
+    audit.applied([&record(5)]);
     drop(audit);
     let first = folder.path().join(file::file_name(1));
     let text = fs::read_to_string(&first).unwrap();
@@ -169,8 +169,8 @@ fn a_file_of_a_newer_format_is_not_judged_and_is_followed_by_one_of_its_own() {
     fs::write(&first, &newer).unwrap();
     let audit = opened(folder.path());
     audit.resume_after(4);
-    audit.applied(&record(5));
-    audit.applied(&record(6));
+    audit.applied([&record(5)]);
+    audit.applied([&record(6)]);
     drop(audit);
     assert_eq!(fs::read_to_string(&first).unwrap(), newer, "nothing is put to it");
     let second = fs::read_to_string(folder.path().join(file::file_name(2))).unwrap();
@@ -185,12 +185,12 @@ fn a_file_of_a_newer_format_is_not_judged_and_is_followed_by_one_of_its_own() {
 fn lines_that_a_snapshot_skipped_are_counted_and_verified() {
     let folder = tempfile::tempdir().unwrap();
     let audit = opened(folder.path());
-    audit.applied(&record(5));
+    audit.applied([&record(5)]);
     // The store lost the changes 4 and 5 in a crash, so the snapshot has them again. The audit has
     // already handled both, so its new line begins with change 6.
     audit.skipped(4, 9);
     audit.skipped(4, 5);
-    audit.applied(&record(12));
+    audit.applied([&record(12)]);
     let lines = lines(folder.path());
     assert_eq!(lines.len(), 3, "{lines:?}");
     assert_eq!(
@@ -207,14 +207,14 @@ fn lines_that_a_snapshot_skipped_are_counted_and_verified() {
 fn a_torn_last_line_does_not_swallow_the_next() {
     let folder = tempfile::tempdir().unwrap();
     let audit = opened(folder.path());
-    audit.applied(&record(5));
+    audit.applied([&record(5)]);
     drop(audit);
     let file = fs::read_dir(folder.path()).unwrap().next().unwrap().unwrap().path();
     let mut text = fs::read_to_string(&file).unwrap();
     text.push_str("{\"index\":6,\"at\":\"20");
     fs::write(&file, text).unwrap();
     let audit = opened(folder.path());
-    audit.applied(&record(6));
+    audit.applied([&record(6)]);
     let text = fs::read_to_string(&file).unwrap();
     assert_eq!(text.lines().count(), 5, "file, 5, piece, about the piece, 6: {text}");
     let last: serde_json::Value = serde_json::from_str(text.lines().last().unwrap()).unwrap();
@@ -306,14 +306,14 @@ fn syslog_has_each_line_once_and_does_not_wait_for_the_disk() {
         }
         lines
     };
-    audit.applied(&record(1));
+    audit.applied([&record(1)]);
     assert_eq!(sent(), [(0, true), (1, true)], "the file's own line, too");
     *audit.shared.refusing() = true;
-    audit.applied(&record(2));
-    audit.applied(&record(3));
+    audit.applied([&record(2)]);
+    audit.applied([&record(3)]);
     assert_eq!(sent(), [(2, false), (3, false)]);
     *audit.shared.refusing() = false;
-    audit.applied(&record(4));
+    audit.applied([&record(4)]);
     assert_eq!(sent(), [(4, true)]);
     assert_eq!(lines(folder.path()).len(), 4);
 }
@@ -333,8 +333,8 @@ fn a_disk_that_refuses_holds_nothing_up_and_gets_the_lines_later() {
     let folder = tempfile::tempdir().unwrap();
     let audit = opened(folder.path());
     *audit.shared.refusing() = true;
-    audit.applied(&record(1));
-    audit.applied(&record(2));
+    audit.applied([&record(1)]);
+    audit.applied([&record(2)]);
     assert_eq!(lines(folder.path()).len(), 0);
     *audit.shared.refusing() = false;
     audit.tend();
@@ -355,10 +355,10 @@ fn until(what: &str, mut is_so: impl FnMut() -> bool) {
 fn a_disk_that_hangs_delays_one_line_and_gets_all_lines_later() {
     let folder = tempfile::tempdir().unwrap();
     let audit = opened(folder.path());
-    audit.applied(&record(1));
+    audit.applied([&record(1)]);
     let hanging = audit.shared.refusing();
     let began = Instant::now();
-    (2..1000).for_each(|index| audit.applied(&record(index)));
+    (2..1000).for_each(|index| audit.applied([&record(index)]));
     audit.tend();
     audit.go_on_after(Head { seq: 1, hash: [0; 32] });
     assert!(began.elapsed() < DISK_TIMEOUT * 2, "only the first one waited");
@@ -381,7 +381,7 @@ fn a_disk_that_hangs_delays_one_line_and_gets_all_lines_later() {
 /// disk refuses them.
 fn refused(audit: &AuditLog, indexes: std::ops::RangeInclusive<u64>) {
     let mut refusing = audit.shared.refusing();
-    indexes.for_each(|index| audit.applied(&record(index)));
+    indexes.for_each(|index| audit.applied([&record(index)]));
     *refusing = true;
 }
 
@@ -389,7 +389,7 @@ fn refused(audit: &AuditLog, indexes: std::ops::RangeInclusive<u64>) {
 fn what_a_disk_refuses_to_the_end_is_counted_at_the_close() {
     let folder = tempfile::tempdir().unwrap();
     let audit = opened(folder.path());
-    audit.applied(&record(1));
+    audit.applied([&record(1)]);
     audit.close().unwrap();
     refused(&audit, 2..=WAITING as u64 + 6);
     let said = audit.close().unwrap_err().to_string();
@@ -413,13 +413,22 @@ fn lines_that_were_too_many_to_keep_are_counted_in_the_chain() {
     assert_eq!(verified(folder.path(), &[noted(&audit)]), WHOLE);
 }
 
+#[test]
+fn a_batch_is_split_where_the_queue_is_full() {
+    let folder = tempfile::tempdir().unwrap();
+    let audit = opened(folder.path());
+    refused(&audit, 1..=WAITING as u64 - 2);
+    audit.applied(&Vec::from_iter((WAITING as u64 - 3..WAITING as u64 + 4).map(record)));
+    assert_eq!((audit.waiting_lines(), audit.lost_lines()), (WAITING, 3));
+}
+
 /// Writes an audit of several files, and makes a checkpoint after every tenth change. Returns the
 /// checkpoints.
 fn history(folder: &Path) -> Vec<Noted> {
     let audit = opened(folder);
     let mut heads = Vec::new();
     for index in 1..=60 {
-        audit.applied(&record(index));
+        audit.applied([&record(index)]);
         if index % 10 == 0 {
             heads.push(noted(&audit));
         }
@@ -436,7 +445,7 @@ fn files_are_chained_and_go_on_after_a_restart() {
     let audit = opened(folder.path());
     audit.resume_after(30);
     for index in 31..=120 {
-        audit.applied(&record(index));
+        audit.applied([&record(index)]);
     }
     heads.push(noted(&audit));
     assert!(files(folder.path()).unwrap().len() > before);
@@ -543,7 +552,7 @@ fn rewrite(folder: &Path, from: &str, to: &str) {
 fn what_was_rewritten_before_a_start_is_said_once_and_stays_found() {
     let folder = tempfile::tempdir().unwrap();
     let audit = opened_with(folder.path(), &AuditConfig::default());
-    (1..9).for_each(|index| audit.applied(&record(index)));
+    (1..9).for_each(|index| audit.applied([&record(index)]));
     let head = noted(&audit).head;
     drop(audit);
     let said = || {
@@ -563,7 +572,7 @@ fn what_was_rewritten_before_a_start_is_said_once_and_stays_found() {
     assert_eq!(verified(folder.path(), &[]), WHOLE, "all hashes fit");
     let audit = start();
     assert_eq!(said(), [head.seq]);
-    audit.applied(&record(9));
+    audit.applied([&record(9)]);
     let (problems, _) = verified(folder.path(), &[noted(&audit)]);
     assert_eq!(problems.len(), 1, "{problems:?}");
     assert!(problems[0].contains("the files had been rewritten: line 9"), "{problems:?}");
@@ -577,8 +586,8 @@ fn a_forged_change_at_the_end_silences_no_later_one_and_is_found() {
     for (index, applied) in [(u64::MAX, 5), (6, 5), (6, 4)] {
         let folder = tempfile::tempdir().unwrap();
         let audit = opened(folder.path());
-        audit.applied(&record(4));
-        audit.applied(&record(5));
+        audit.applied([&record(4)]);
+        audit.applied([&record(5)]);
         let forged = AuditRecord { action: "secret.rm", ..record(index) };
         let line = noted(&audit).head.extend(&line::change(&forged)).0;
         drop(audit);
@@ -586,11 +595,11 @@ fn a_forged_change_at_the_end_silences_no_later_one_and_is_found() {
         assert_eq!(verified(folder.path(), &[]), WHOLE, "all hashes fit");
         let audit = opened(folder.path());
         audit.resume_after(applied);
-        (applied + 1..9).for_each(|index| audit.applied(&record(index)));
+        (applied + 1..9).for_each(|index| audit.applied([&record(index)]));
         drop(audit);
         let audit = opened(folder.path());
         audit.resume_after(8);
-        audit.applied(&record(9));
+        audit.applied([&record(9)]);
         let lines = lines(folder.path());
         let indexes: Vec<_> = lines.iter().filter_map(|line| line["index"].as_u64()).collect();
         assert_eq!(indexes, [4, 5, index, 6, 7, 8, 9]);
@@ -611,7 +620,7 @@ fn an_audit_that_a_kill_left_ahead_of_the_store_is_whole() {
     for seen in [20, 40, 60, 80] {
         let audit = opened(folder.path());
         audit.resume_after(20);
-        (21..=seen).for_each(|index| audit.applied(&record(index)));
+        (21..=seen).for_each(|index| audit.applied([&record(index)]));
     }
     assert!(files > 3 && lines(folder.path()).len() == 80);
     assert_eq!(verified(folder.path(), &[]), WHOLE);
@@ -625,11 +634,11 @@ fn what_was_cut_before_a_start_stays_missing_for_ever() {
     edit(folder.path(), last, |lines| drop(lines.pop()));
     let audit = opened(folder.path());
     *audit.shared.refusing() = true;
-    audit.applied(&record(100));
+    audit.applied([&record(100)]);
     audit.go_on_after(heads[5].head);
     audit.go_on_after(heads[5].head);
     *audit.shared.refusing() = false;
-    audit.applied(&record(101));
+    audit.applied([&record(101)]);
     for noted in [&heads[..], &[]] {
         let (problems, _) = verified(folder.path(), noted);
         assert!(!problems.is_empty(), "{problems:?}");

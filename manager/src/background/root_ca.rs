@@ -17,7 +17,7 @@ use crate::authz::{Action, Authorized, OwnWork};
 use crate::ca::expires_at;
 use crate::ca::successor::{new_ca, renewable_until, seconds};
 use crate::clock::{self, DOUBT, Overdue};
-use crate::manager::{Manager, Refused};
+use crate::manager::Manager;
 use crate::other_managers::ClusterSessions;
 
 /// How often to check for work that is due. Some work becomes due only because time has passed.
@@ -28,10 +28,10 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Makes new root CAs, and ends the trust in previous root CAs. This goes on for as long as the
 /// manager runs.
 pub(crate) async fn keep_ca(manager: Arc<Manager>, by: Authorized<OwnWork>) {
-    let mut applied = manager.applied(&by);
+    let mut changes = manager.work_due(&by);
     let mut dates = Dates::default();
     loop {
-        applied.borrow_and_update();
+        changes.mark_unchanged();
         match step(&manager, &by, &mut dates).await {
             Ok(true) => continue,
             Ok(false) => {}
@@ -43,7 +43,7 @@ pub(crate) async fn keep_ca(manager: Arc<Manager>, by: Authorized<OwnWork>) {
         }
         // Some work becomes due at a certain time, without a change of the state. So wait only for
         // a short time.
-        if let Ok(Err(_stops)) = tokio::time::timeout(CHECK_INTERVAL, applied.changed()).await {
+        if let Ok(Err(_stops)) = tokio::time::timeout(CHECK_INTERVAL, changes.changed()).await {
             return;
         }
     }
@@ -108,12 +108,7 @@ async fn step(
             Command::RotateCa(Box::new(new.map_err(|status| status.message().to_owned())??))
         }
     };
-    match manager.propose(by, command).await {
-        // If the replicated state refused the command, the state had changed in the meantime. So
-        // check again what is due now.
-        Ok(_) | Err(Refused::Rejected(_)) => Ok(true),
-        Err(Refused::Unavailable(error)) => Err(error.to_string()),
-    }
+    manager.propose_if_due(by, command).await.map(|()| true)
 }
 
 /// The reason why there cannot be a new root CA now. `None` if a new root CA is possible.
@@ -183,7 +178,7 @@ pub(crate) async fn succeeded<A: Action>(
 
 /// Waits until this manager needs a new certificate because the root CA has changed.
 pub(super) async fn until_succeeded(manager: &Manager, by: &Authorized<OwnWork>) {
-    let mut applied = manager.applied(by);
+    let mut changes = manager.work_due(by);
     let mut known = None;
     loop {
         let now = manager.view(by, |state| state.cluster().map(|cluster| cluster.ca_number));
@@ -193,7 +188,7 @@ pub(super) async fn until_succeeded(manager: &Manager, by: &Authorized<OwnWork>)
                 return;
             }
         }
-        if applied.changed().await.is_err() {
+        if changes.changed().await.is_err() {
             std::future::pending::<()>().await;
         }
     }

@@ -16,7 +16,7 @@ use keyhole_state::{
 use crate::authz::{Authorized, OwnWork};
 use crate::key_place::KeyPlace;
 use crate::keys::Kek;
-use crate::manager::{Manager, Refused};
+use crate::manager::Manager;
 use crate::seal::{Purpose, seal_key_for_members};
 use crate::store::{SealedFor, SealedStore};
 
@@ -62,11 +62,11 @@ pub(crate) async fn keep_store_keys(
     by: Authorized<OwnWork>,
     place: KeyPlace,
 ) {
-    let mut applied = manager.applied(&by);
+    let mut changes = manager.work_due(&by);
     let [first, longest] = RETRY_DELAYS;
     let mut again = first;
     loop {
-        applied.borrow_and_update();
+        changes.mark_unchanged();
         let done = step(&manager, &by, &place).await;
         if done.is_ok() {
             again = first;
@@ -83,7 +83,7 @@ pub(crate) async fn keep_store_keys(
                 continue;
             }
         }
-        if applied.changed().await.is_err() {
+        if changes.changed().await.is_err() {
             return;
         }
     }
@@ -104,11 +104,11 @@ async fn step(
     place: &KeyPlace,
 ) -> Result<Next, String> {
     if let Some(new) = next_request(manager, by)? {
-        propose(manager, by, Command::RenewStoreKeys(Box::new(new))).await?;
+        manager.propose_if_due(by, Command::RenewStoreKeys(Box::new(new))).await?;
         return Ok(Next::More);
     }
     let replica = manager.own_replica(by);
-    let SealedFor { number, locked } = replica.store_sealed().sealed_for();
+    let SealedFor { number, locked } = replica.store().as_sealed().sealed_for();
     let (member, has) = (manager.own.member, StoreUnder { number, locked });
     let due = || manager.view(by, |state| state.pending_rewrite(member, has));
     if let Some(wanted) = due() {
@@ -129,8 +129,8 @@ async fn step(
     if told {
         return Ok(Next::Rest(if waits { UNSEEN } else { "" }));
     }
-    settle(&replica.store_sealed(), place)?;
-    propose(manager, by, Command::NoteStore { member, under: has }).await?;
+    settle(&replica.store().as_sealed(), place)?;
+    manager.propose_if_due(by, Command::NoteStore { member, under: has }).await?;
     Ok(Next::More)
 }
 
@@ -170,19 +170,6 @@ fn next_request(
     Ok(demand?.filter(|_| manager.without_keys().is_none()))
 }
 
-async fn propose(
-    manager: &Manager,
-    by: &Authorized<OwnWork>,
-    command: Command,
-) -> Result<(), String> {
-    match manager.propose(by, command).await {
-        // If the replicated state refused the command, another manager was faster. So check again
-        // what is due now.
-        Ok(_) | Err(Refused::Rejected(_)) => Ok(()),
-        Err(Refused::Unavailable(error)) => Err(error.to_string()),
-    }
-}
-
 async fn write_anew(
     manager: &Arc<Manager>,
     by: &Authorized<OwnWork>,
@@ -191,7 +178,7 @@ async fn write_anew(
 ) -> Result<(), String> {
     let replica = manager.own_replica(by);
     let StoreUnder { number, locked } = due.under;
-    let present = replica.store_sealed();
+    let present = replica.store().as_sealed();
     if !present.is_locked() {
         // The store may have been rewritten for another request just now. Then its key is still in
         // the file for the next key. Move this key to the key file first. Otherwise, the new store

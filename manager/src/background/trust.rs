@@ -18,7 +18,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Updates the list of trusted root CAs for as long as this manager runs. After a change,
 /// connections with certificates of other root CAs are closed.
 pub(crate) async fn keep_roots(manager: Arc<Manager>, by: Authorized<OwnWork>) {
-    let mut applied = manager.applied(&by);
+    let mut changes = manager.work_due(&by);
     loop {
         let forgotten = manager.view(&by, |state| state.cluster().map(Cluster::forgotten_roots));
         let forgotten = forgotten.unwrap_or_default();
@@ -39,7 +39,7 @@ pub(crate) async fn keep_roots(manager: Arc<Manager>, by: Authorized<OwnWork>) {
                 Err(error) => tracing::error!(%error, "cannot trust the cluster's root CAs"),
             }
         }
-        if let Ok(Err(_stops)) = tokio::time::timeout(CHECK_INTERVAL, applied.changed()).await {
+        if let Ok(Err(_stops)) = tokio::time::timeout(CHECK_INTERVAL, changes.changed()).await {
             return;
         }
     }

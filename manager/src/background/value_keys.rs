@@ -14,7 +14,7 @@ use keyhole_state::{Cluster, Command, Member, NewKey, PlacedValue, ResealItem, S
 
 use crate::authz::{Authorized, OwnWork};
 use crate::ca::new_token;
-use crate::manager::{Manager, Refused};
+use crate::manager::Manager;
 use crate::seal::{Purpose, open_value, seal_key_for_members, seal_value};
 
 /// How many values one command seals again. The number is small, so that other commands need not
@@ -55,10 +55,10 @@ enum Due {
 /// Makes value keys and seals values again when that is due. Does nothing while another manager
 /// leads.
 pub(crate) async fn keep_keyring(manager: Arc<Manager>, by: Authorized<OwnWork>) {
-    let mut applied = manager.applied(&by);
+    let mut changes = manager.work_due(&by);
     let mut from = None;
     loop {
-        applied.borrow_and_update();
+        changes.mark_unchanged();
         match step(&manager, &by, &mut from).await {
             Ok(true) => continue,
             Ok(false) => {}
@@ -68,7 +68,7 @@ pub(crate) async fn keep_keyring(manager: Arc<Manager>, by: Authorized<OwnWork>)
                 continue;
             }
         }
-        if applied.changed().await.is_err() {
+        if changes.changed().await.is_err() {
             return;
         }
     }
@@ -99,12 +99,7 @@ async fn step(
         }
         Due::Values(items) => Command::Reseal { items },
     };
-    match manager.propose(by, command).await {
-        // If the replicated state refused the command, another manager was faster. So check again
-        // what is due now.
-        Ok(_) | Err(Refused::Rejected(_)) => Ok(true),
-        Err(Refused::Unavailable(error)) => Err(error.to_string()),
-    }
+    manager.propose_if_due(by, command).await.map(|()| true)
 }
 
 fn due(

@@ -61,6 +61,10 @@ impl RowDigests {
 pub(super) struct History(VecDeque<StateDigest>);
 
 impl History {
+    pub(super) fn beginning_with(digest: StateDigest) -> Self {
+        Self([digest].into())
+    }
+
     pub(super) fn push(&mut self, digest: StateDigest) {
         if self.0.len() == KEPT {
             self.0.pop_front();

@@ -16,11 +16,11 @@ use super::scan::Scan;
 use super::snapshot::SnapshotData;
 use super::status::{OUT_OF_REACH, Progress, Status, status};
 use super::types::{Command, LogId, Peer, TypeConfig, Vote, position};
-use crate::store::{Load, OnFatal, Position, SealedStore, Store, StoreError, StoreIdentity};
+use crate::store::{Load, OnFatal, Position, Store, StoreError, StoreIdentity};
 use keyhole_domain::ClusterId;
 use keyhole_secmem::SecretBytes;
 use keyhole_state::{Applied, Envelope, Rejected, State};
-use keyhole_wire::metrics::{Counter, Histogram};
+use keyhole_wire::metrics::Counter;
 use openraft::alias::{CommittedLeaderIdOf, WatchReceiverOf};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{
@@ -595,16 +595,10 @@ impl RaftHandle {
         self.leaders.get()
     }
 
-    /// How long each commit of the store has taken, in seconds.
+    /// The store, for reading. Only Raft may change its log.
     #[must_use]
-    pub fn commit_durations(&self) -> Histogram {
-        self.store.commit_durations()
-    }
-
-    /// How long a write to the store takes, if the disk is too slow.
-    #[must_use]
-    pub fn slow_disk(&self) -> Option<Duration> {
-        self.store.slow_disk()
+    pub fn store(&self) -> &Store {
+        &self.store
     }
 
     /// The cluster and the manager that the store belongs to.
@@ -621,17 +615,6 @@ impl RaftHandle {
         secret: Option<SecretBytes>,
     ) -> Result<(), StoreError> {
         on_disk(|done| self.store.local_put(name, secret, done)).await
-    }
-
-    /// A secret that was stored with [`Self::local_put`].
-    pub fn local_get(&self, name: &str) -> Result<Option<SecretBytes>, StoreError> {
-        self.store.local_get(name)
-    }
-
-    /// The part of the store that can be read without its key.
-    #[must_use]
-    pub fn store_sealed(&self) -> SealedStore {
-        self.store.as_sealed()
     }
 
     /// openraft's handle, for code that passes the calls of other managers to openraft.

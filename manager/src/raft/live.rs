@@ -3,7 +3,7 @@
 //!
 //! Invariant: subscribers learn of an entry only after the state has this entry.
 
-use super::digest::{History, StateDigest};
+use super::digest::History;
 use super::outcomes::{Fate, Outcomes, Sent};
 use super::scan::Tip;
 use keyhole_domain::NodeId;
@@ -18,8 +18,8 @@ pub enum Observed<'a> {
     /// The store was opened, and its state has all entries up to this index. The later entries are
     /// applied next. Some of them may already have been applied before the restart.
     Opened(u64),
-    /// The audit record of an applied command.
-    Applied(&'a AuditRecord),
+    /// The audit records of commands that were applied together.
+    Applied(&'a [AuditRecord]),
     /// A snapshot has replaced the entries in this range of indexes. So this manager does not apply
     /// these entries one by one.
     Skipped {
@@ -39,7 +39,7 @@ pub type Observer = Arc<dyn Fn(Observed<'_>) + Send + Sync>;
 const CHANGES: usize = 1024;
 
 /// Tells subscribers that entries were applied to the state.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub struct Change {
     /// Index of the last applied entry.
     pub index: u64,
@@ -47,6 +47,8 @@ pub struct Change {
     pub nodes: Arc<BTreeSet<NodeId>>,
     /// Whether an operator or a manager may have been added, changed or removed.
     pub callers: bool,
+    /// Whether each entry has changed secrets, and nothing else.
+    pub only_secrets: bool,
 }
 
 /// The replicated state and its subscribers. Clones share the same state.
@@ -132,11 +134,9 @@ impl Live {
         self.inner.digests.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn announce(&self, digest: StateDigest, nodes: BTreeSet<NodeId>, callers: bool) {
-        let index = digest.index;
-        self.digests().push(digest);
-        self.inner.applied.send_replace(index);
+    pub(super) fn announce(&self, change: Change) {
+        self.inner.applied.send_replace(change.index);
         // An error only means that there are no subscribers.
-        let _ = self.inner.changes.send(Change { index, nodes: Arc::new(nodes), callers });
+        let _ = self.inner.changes.send(change);
     }
 }

@@ -6,16 +6,18 @@
 use super::StartError;
 use super::digest::{History, RowDigests, StateDigest};
 use super::generation::replace;
-use super::live::{Live, Observed, Observer};
+use super::live::{Change, Live, Observed, Observer};
 use super::log::{LogStore, READ_BYTES};
 use super::outcomes::Outcomes;
 use super::snapshot::{SnapshotBuilder, SnapshotData, meta_of};
-use super::types::{Entry, LogId, Response, SnapshotMeta, StoredMembership, TypeConfig, position};
+use super::types::{
+    Command, Entry, LogId, Response, SnapshotMeta, StoredMembership, TypeConfig, position,
+};
 use crate::codec::row_from_bytes;
 use crate::store::{Load, Store, StoreError};
-use futures::{Stream, StreamExt};
+use futures::{Stream, TryStreamExt};
 use keyhole_secmem::give_back_free_memory;
-use keyhole_state::{RowKey, State, audit};
+use keyhole_state::{Applied, RowKey, State, audit};
 use openraft::alias::SnapshotOf;
 use openraft::entry::RaftEntry;
 use openraft::storage::{EntryResponder, RaftStateMachine};
@@ -28,6 +30,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 /// After this many entries at the latest, the store notes on disk that they were applied. After a
 /// crash, the audit can compare only a limited number of entries with its lines.
 const NOTED_EVERY: u64 = 4096;
+/// At most this many entries are applied together. The first one's caller waits for all of them.
+const AT_ONCE: usize = 32;
 
 /// The replicated state on this manager.
 pub struct StateMachine {
@@ -67,49 +71,54 @@ impl StateMachine {
         }
         let mut machine =
             Self { store, live: Live::new(state, observer), digests: RowDigests::default() };
-        let digest = machine.begin_at(meta);
-        machine.live.digests().push(digest);
+        machine.begin_at(meta);
         give_back_free_memory();
         Ok(machine)
     }
 
-    pub(super) fn apply_entry(&mut self, entry: &Entry, awaited: bool) -> Response {
-        let (id, mut tip) = (entry.log_id, self.live.tip());
-        let command = match &entry.payload {
-            EntryPayload::Normal(command) => Some(command),
-            EntryPayload::Blank | EntryPayload::Membership(_) => None,
-        };
-        let (names, response) = self.live.change(|state| {
-            let names = command.map(|command| state.audit_objects(&command.envelope.command));
-            (names, advance(state, &mut tip.meta, entry))
-        });
-        if let (Some(command), Some(names), Some(result)) = (command, names, &response)
-            && let Some(record) = audit(id.index, &command.envelope, names, result)
-        {
-            self.live.observe(Observed::Applied(&record));
+    /// Applies entries, each with whether a caller on this manager waits for its response. The audit
+    /// gets all records at once, before a subscriber or a snapshot learns of these entries.
+    pub(super) fn apply_all(&mut self, entries: &[(Entry, bool)]) -> Vec<Response> {
+        let (mut tip, mut records, mut responses) = (self.live.tip(), Vec::new(), Vec::new());
+        let mut change = Change { only_secrets: true, ..Change::default() };
+        for (entry, _) in entries {
+            let (index, envelope) = (entry.index(), command_in(entry).map(|it| &it.envelope));
+            let names = envelope.map(|it| self.live.state().audit_objects(&it.command));
+            let response = self.live.change(|state| advance(state, &mut tip.meta, entry));
+            if let (Some(envelope), Some(names), Some(result)) = (envelope, names, &response) {
+                records.extend(audit(index, envelope, names, result));
+            }
+            if let Some(Ok(Applied { rows, nodes, .. })) = &response {
+                self.digests.update(&self.live.state(), rows.iter().copied());
+                tip.changed.iter_mut().for_each(|changed| changed.extend(rows));
+                Arc::make_mut(&mut change.nodes).extend(nodes);
+                let is_caller = |key: &_| matches!(key, RowKey::Operator(_) | RowKey::Member(_));
+                let is_secret = |key: &_| matches!(key, RowKey::Secret(_) | RowKey::Version(..));
+                change.callers |= rows.iter().any(is_caller);
+                change.only_secrets &= !rows.is_empty() && rows.iter().all(is_secret);
+            } else {
+                change.only_secrets = false;
+            }
+            self.live.digests().push(StateDigest { index, digest: self.digests.all() });
+            responses.push(response);
         }
-        let (rows, nodes) = match &response {
-            Some(Ok(applied)) => (&applied.rows, applied.nodes.clone()),
-            _ => (&BTreeSet::new(), BTreeSet::new()),
-        };
-        self.digests.update(&self.live.state(), rows.iter().copied());
-        tip.rows = self.digests.rows();
-        tip.changed.iter_mut().for_each(|changed| changed.extend(rows));
+        self.live.observe(Observed::Applied(&records));
+        (tip.rows, change.index) = (self.digests.rows(), index_of(&tip.meta));
         drop(tip);
-        let proposal = command.map(|command| command.proposal).filter(|n| !awaited && *n != 0);
-        let outcome = proposal.and_then(|proposal| Some((proposal, response.clone()?)));
-        self.live.outcomes().applied(position(&id), outcome);
-        let calls = |key: &RowKey| matches!(key, RowKey::Operator(_) | RowKey::Member(_));
-        let digest = StateDigest { index: id.index, digest: self.digests.all() };
-        self.live.announce(digest, nodes, rows.iter().any(calls));
-        response
+        for ((entry, awaited), response) in entries.iter().zip(&responses) {
+            let proposal = command_in(entry).map(|it| it.proposal).filter(|n| !awaited && *n != 0);
+            let outcome = proposal.and_then(|proposal| Some((proposal, response.clone()?)));
+            self.live.outcomes().applied(position(&entry.log_id), outcome);
+        }
+        self.live.announce(change);
+        responses
     }
 
     /// Applies the entries of the log up to index `last`, except those that the state already has.
     /// The caller may include uncommitted entries only if no other manager can still discard them.
     pub(super) fn replay(&mut self, last: u64) -> io::Result<()> {
         let first = next(&self.live.tip().meta);
-        each(&self.store.clone(), first..=last, |entry| drop(self.apply_entry(&entry, false)))
+        each(&self.store.clone(), first..=last, |entry| drop(self.apply_all(&[(entry, false)])))
     }
 
     /// What `entry` would do after all entries of the log. It is tried on a copy of the state.
@@ -122,14 +131,19 @@ impl StateMachine {
         Ok(advance(&mut state, &mut meta, entry))
     }
 
-    /// Takes note of a state whose rows are all new, and returns its digest.
-    fn begin_at(&mut self, meta: SnapshotMeta) -> StateDigest {
+    /// Takes note of a state whose rows are all new.
+    fn begin_at(&mut self, meta: SnapshotMeta) {
         let (mut tip, state) = (self.live.tip(), self.live.state());
         self.digests = RowDigests::default();
         self.digests.update(&state, state.row_keys_after(None));
         (tip.meta, tip.rows) = (meta, self.digests.rows());
-        StateDigest { index: index_of(&tip.meta), digest: self.digests.all() }
+        let digest = StateDigest { index: index_of(&tip.meta), digest: self.digests.all() };
+        *self.live.digests() = History::beginning_with(digest);
     }
+}
+
+fn command_in(entry: &Entry) -> Option<&Command> {
+    if let EntryPayload::Normal(command) = &entry.payload { Some(command) } else { None }
 }
 
 fn advance(state: &mut State, meta: &mut SnapshotMeta, entry: &Entry) -> Response {
@@ -179,21 +193,22 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         Ok((meta.last_log_id, meta.last_membership))
     }
 
-    async fn apply<Strm>(&mut self, mut entries: Strm) -> io::Result<()>
+    async fn apply<Strm>(&mut self, entries: Strm) -> io::Result<()>
     where
         Strm: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + OptionalSend,
     {
-        while let Some(next) = entries.next().await {
-            let (entry, responder) = next?;
-            tracing::trace!(index = entry.index(), "apply");
-            let response = self.apply_entry(&entry, responder.is_some());
-            self.store.save_applied(entry.index());
-            if (entry.index() + 1).is_multiple_of(NOTED_EVERY) {
+        let mut batches = entries.try_ready_chunks(AT_ONCE);
+        while let Some(batch) = batches.try_next().await.map_err(|failed| failed.1)? {
+            let (entries, responders): (Vec<_>, Vec<_>) =
+                batch.into_iter().map(|(entry, to)| ((entry, to.is_some()), to)).unzip();
+            let responses = self.apply_all(&entries);
+            self.store.save_applied(*self.live.applied().borrow());
+            if entries.iter().any(|(entry, _)| (entry.index() + 1).is_multiple_of(NOTED_EVERY)) {
                 self.store.flush(Box::new(drop));
             }
-            if let Some(responder) = responder {
-                responder.send(response);
-            }
+            let awaited =
+                responders.into_iter().zip(responses).filter_map(|(to, it)| Some((to?, it)));
+            awaited.for_each(|(responder, response)| responder.send(response));
         }
         Ok(())
     }
@@ -228,9 +243,13 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             nodes
         });
         *self.live.outcomes() = Outcomes::since(index);
-        let digest = self.begin_at(meta.clone());
-        *self.live.digests() = History::default();
-        self.live.announce(digest, nodes, true);
+        self.begin_at(meta.clone());
+        self.live.announce(Change {
+            index,
+            nodes: nodes.into(),
+            callers: true,
+            only_secrets: false,
+        });
         Ok(())
     }
 

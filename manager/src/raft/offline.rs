@@ -99,7 +99,7 @@ impl Offline {
         }
         self.machine.replay(u64::MAX)?;
         // The entry is in no log, because the new cluster's log begins after it.
-        self.machine.apply_entry(&entry, false);
+        self.machine.apply_all(&[(entry, false)]);
         // The next election needs a later term than `at`. By itself, this vote does no harm.
         let vote = vote_bytes(&Vote::new(at.term, member.id));
         on_disk(|done| self.store.save_vote(vote, done)).await?;

@@ -19,9 +19,10 @@ use openraft::{RaftNetworkFactory, RaftNetworkV2, RaftSnapshotBuilder, StorageEr
 use prost::Message;
 use std::fs;
 use std::path::Path;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 use tempfile::TempDir;
+use tokio::sync::watch;
 
 const SOON: Duration = Duration::from_secs(20);
 
@@ -185,7 +186,9 @@ async fn concurrent_proposals_are_all_applied_once() {
     let seen = records.clone();
     let observer: Observer = Arc::new(move |observed| match observed {
         Observed::Opened(index) => assert_eq!(index, 0),
-        Observed::Applied(record) => seen.lock().unwrap().push(record.index),
+        Observed::Applied(records) => {
+            seen.lock().unwrap().extend(records.iter().map(|it| it.index))
+        }
         skipped @ Observed::Skipped { .. } => panic!("{skipped:?}"),
     });
     let raft = start_with(folder.path(), StartOptions::default(), observer).await;
@@ -215,7 +218,46 @@ async fn concurrent_proposals_are_all_applied_once() {
     while announced.last() != Some(&last) {
         announced.push(changes.recv().await.unwrap().index);
     }
-    assert!(announced.windows(2).all(|pair| pair[1] == pair[0] + 1), "{announced:?}");
+    assert!(announced.windows(2).all(|pair| pair[1] > pair[0]), "{announced:?}");
+    raft.shutdown().await.unwrap();
+}
+
+/// A follower answers its caller when it sees the entry applied. The audit must have the line by then.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_audit_gets_a_batch_at_once_and_before_subscribers() {
+    let announced = Arc::new(OnceLock::<watch::Receiver<u64>>::new());
+    let ((sender, batches), known) = (std::sync::mpsc::channel(), announced.clone());
+    let observer: Observer = Arc::new(move |event| {
+        if let (Observed::Applied([first, rest @ ..]), Some(known)) = (event, known.get()) {
+            sender.send((1 + rest.len(), *known.borrow() < first.index)).unwrap();
+        }
+    });
+    let raft = start_on(&new_disk(), observer).await;
+    fill(&raft, 0, 0).await;
+    announced.set(raft.applied()).unwrap();
+    futures::future::join_all((1..=100).map(|number| raft.propose(secret(number, 10)))).await;
+    let (sizes, early): (Vec<usize>, Vec<bool>) = batches.try_iter().unzip();
+    assert!(sizes.iter().sum::<usize>() == 100 && sizes.len() < 100, "{sizes:?}");
+    assert!(!early.contains(&false));
+    raft.shutdown().await.unwrap();
+}
+
+/// The background work sleeps during such changes, so it would miss one that is marked wrongly.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn subscribers_learn_whether_only_secrets_have_changed() {
+    let raft = start_on(&new_disk(), nobody()).await;
+    fill(&raft, 0, 0).await;
+    let mut changes = raft.subscribe();
+    let shred = || envelope(Command::Shred);
+    for (commands, expected) in [
+        (vec![secret(1, 10), secret(2, 10)], true),
+        (vec![secret(1, 10)], false),
+        (vec![secret(3, 10), shred(), secret(4, 10)], false),
+    ] {
+        futures::future::join_all(commands.into_iter().map(|it| raft.propose(it))).await;
+        let all = Vec::from_iter(std::iter::from_fn(|| changes.try_recv().ok()));
+        assert_eq!(all.iter().all(|change| change.only_secrets), expected, "{all:?}");
+    }
     raft.shutdown().await.unwrap();
 }
 
@@ -333,8 +375,8 @@ async fn entries_of_before_a_restart_are_not_observed_again() {
     for (disk, expected) in [(disk, vec![]), (killed, vec![last])] {
         let (sender, observed) = std::sync::mpsc::channel();
         let observer: Observer = Arc::new(move |event| {
-            if let Observed::Applied(record) = event {
-                sender.send(record.index).unwrap();
+            if let Observed::Applied(records) = event {
+                records.iter().for_each(|record| sender.send(record.index).unwrap());
             }
         });
         let raft = start_on(&disk, observer).await;
@@ -437,9 +479,9 @@ async fn the_members_own_secrets_are_kept_beside_the_state() {
     raft.local_put("hpke", Some(key)).await.unwrap();
     raft.shutdown().await.unwrap();
     let raft = start(folder.path()).await;
-    let key = raft.local_get("hpke").unwrap().unwrap();
+    let key = raft.store().local_get("hpke").unwrap().unwrap();
     assert_eq!(key.as_slice(), b"own private key");
-    assert!(raft.local_get("other").unwrap().is_none());
+    assert!(raft.store().local_get("other").unwrap().is_none());
     raft.shutdown().await.unwrap();
 }
 

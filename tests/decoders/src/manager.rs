@@ -143,7 +143,7 @@ fn verify_and_continue<'a>(files: impl IntoIterator<Item = (String, &'a [u8])>) 
     let writer = Writer { cluster: "c".into(), manager: "m".into(), member: 1 };
     audit.begin(writer, Head { seq: 3, hash: [7; 32] });
     audit.resume_after(7);
-    audit.applied(&AuditRecord {
+    audit.applied([&AuditRecord {
         index: LAST_INDEX,
         at: Timestamp(1),
         actor: Actor::Manager(1),
@@ -151,7 +151,7 @@ fn verify_and_continue<'a>(files: impl IntoIterator<Item = (String, &'a [u8])>) 
         action: "x",
         objects: Vec::new(),
         refused: None,
-    });
+    }]);
     verify(Verifier::new(None, false)).lines > found[0].lines
 }
 

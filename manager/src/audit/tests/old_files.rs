@@ -17,7 +17,7 @@ fn three_files(audit: &AuditLog, folder: &Path) -> Vec<Noted> {
     let (mut index, mut heads) = (0, Vec::new());
     while !folder.join(file::file_name(3)).exists() {
         index += 1;
-        audit.applied(&record(index));
+        audit.applied([&record(index)]);
         if index.is_multiple_of(100) {
             heads.push(noted(audit));
         }
@@ -64,7 +64,7 @@ fn old_files_are_compressed_and_stay_part_of_the_audit() {
     let before = lines(folder).len();
     let audit = opened_with(folder, &config(None));
     audit.resume_after(5);
-    (6..=before as u64 + 1).for_each(|index| audit.applied(&record(index)));
+    (6..=before as u64 + 1).for_each(|index| audit.applied([&record(index)]));
     assert_eq!(lines(folder).len(), before + 1);
     assert_eq!(verified(folder, &heads), WHOLE);
 }
@@ -80,7 +80,7 @@ fn a_crash_while_compressing_leaves_no_line_twice() {
     assert_eq!(verified(folder, &heads), WHOLE);
     fs::remove_file(folder.join("audit-000002.jsonl.gz.new")).unwrap();
     let audit = opened_with(folder, &config(None));
-    audit.applied(&record(10_000));
+    audit.applied([&record(10_000)]);
     until_packed(folder);
     assert_eq!(verified(folder, &heads), WHOLE);
 }
@@ -102,7 +102,7 @@ fn a_damaged_compressed_file_is_found_and_stops_no_start() {
     // Without the current file, the manager continues after the compressed ones.
     fs::remove_file(folder.join(PACKED[2])).unwrap();
     let audit = opened_with(folder, &config(None));
-    audit.applied(&record(10_000));
+    audit.applied([&record(10_000)]);
     assert_eq!(names(folder), PACKED);
 }
 
@@ -144,7 +144,7 @@ fn files_that_are_too_old_are_removed_and_the_audit_says_so() {
     aged(folder.join(PACKED[0]));
     let begun = Instant::now();
     let audit = opened_with(folder, &config(Some(keep)));
-    audit.applied(&record(10_000));
+    audit.applied([&record(10_000)]);
     until("the first file to be removed", || {
         audit.tend();
         names(folder) == PACKED[1..]
