@@ -36,11 +36,11 @@ pub(crate) struct Cli {
 impl Cli {
     /// The command line with only one of the commands that scripts call most. To build all commands
     /// takes longer than the rest of a rotation. clap's `defer` is no help, because it hides the options
-    /// that get defaults from the environment.
-    pub(crate) fn only(name: &str) -> Option<clap::Command> {
+    /// that get defaults from the environment. `next` is the word after `name`.
+    pub(crate) fn only(name: &str, next: Option<&str>) -> Option<clap::Command> {
         let command = clap::Command::new(name.to_owned());
         let command = match name {
-            "secret" => SecretCommand::augment_subcommands(command),
+            "secret" => SecretCommand::only(command, next),
             "service" => ServiceCommand::augment_subcommands(command),
             "task" => task::TaskCommand::augment_subcommands(command),
             "run" => run::Run::augment_args(command),

@@ -19,6 +19,7 @@ use std::process::ExitCode;
 
 use clap::{CommandFactory, FromArgMatches, ValueEnum};
 use keyhole_secmem::ZeroingAllocator;
+use tokio::runtime::Builder;
 
 use crate::args::{Cli, Command};
 use crate::config::{Layered, Options};
@@ -155,7 +156,8 @@ fn parse_quickly(argv: &[OsString]) -> Option<Cli> {
     if config::file_of(argv, std::env::var_os("KEYHOLE_CONFIG")).is_some() {
         return None;
     }
-    let command = Cli::only(argv[command_at(argv)?].to_str()?)?;
+    let mut words = argv[command_at(argv)?..].iter().map(|word| word.to_str());
+    let command = Cli::only(words.next()??, words.next().flatten())?;
     parse_with(Layered::of(command, argv).ok()?, argv).ok()
 }
 
@@ -243,11 +245,12 @@ fn dispatch(cli: Cli, console: &mut Console) -> Result<(), Failure> {
     // Serve the connection to the manager on a second thread. A prompt, or a slow reader of the
     // output, can block the main thread for a long time. Without the second thread, the manager
     // would get no answer to a keepalive, and would close the connection.
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(1)
-        .enable_all()
-        .build()
-        .map_err(|error| Failure::new(format!("cannot start: {error}")))?;
+    // Brief commands block only before and after their requests, and save that thread's time.
+    let is_brief = matches!(&command, Command::Secret(secret) if secret.is_brief());
+    let mut runtime =
+        if is_brief { Builder::new_current_thread() } else { Builder::new_multi_thread() };
+    let runtime = runtime.worker_threads(1).enable_all().build();
+    let runtime = runtime.map_err(|error| Failure::new(format!("cannot start: {error}")))?;
     runtime.block_on(ask(command, &global, console))
 }
 
@@ -289,6 +292,20 @@ mod tests {
             parse(&argv[..2].iter().cloned().chain(argv[3..5].iter().cloned()).collect::<Vec<_>>()),
             Err(Unparsed::Config(_))
         ));
+    }
+
+    #[test]
+    fn a_part_of_the_commands_parses_as_all_of_them() {
+        for line in [
+            "keyhole secret create -l a=b --trim-newline pw - --output json",
+            "keyhole -H unix:///x secret rotate pw file --wait=read --expires 2030-01-02",
+            "keyhole secret --output json rotate a=b c=d",
+            "keyhole secret rm create",
+        ] {
+            let argv = Vec::from_iter(line.split(' ').map(OsString::from));
+            let whole = parse_with(layered(&argv).unwrap(), &argv).ok().unwrap();
+            assert_eq!(format!("{:?}", parse_quickly(&argv).unwrap()), format!("{whole:?}"));
+        }
     }
 
     #[test]

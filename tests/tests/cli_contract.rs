@@ -282,3 +282,18 @@ fn options_about_starting_containers_change_nothing() {
     assert_eq!(cluster.ok(["service", "inspect", "-f", "{{.Spec.Labels}}", "web"]), "map[a:b]\n");
     cluster.ok(["service", "rollback", "--detach", "web"]);
 }
+
+/// The value may come from a pipe, as in `<(slow command)`. While these commands wait for it, they
+/// cannot answer the manager's keepalives.
+#[test]
+fn a_single_value_is_read_before_the_command_connects() {
+    let folder = tempfile::tempdir().unwrap();
+    let socket = folder.path().join("manager.sock");
+    for verb in ["create", "rotate"] {
+        let mut command = plain_command();
+        command.args(["--host", &format!("unix://{}", socket.display()), "secret", verb, "pw"]);
+        command.arg(folder.path().join("missing"));
+        let said = run(command, b"").stderr;
+        assert!(said.contains("cannot open the file with its value"), "{verb}: {said}");
+    }
+}

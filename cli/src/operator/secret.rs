@@ -106,6 +106,28 @@ pub(crate) struct Create {
 }
 
 impl SecretCommand {
+    /// Adds the verbs to `secret`. If `typed` is one of the two verbs that have to be fastest, only
+    /// this verb is added.
+    pub(crate) fn only(secret: clap::Command, typed: Option<&str>) -> clap::Command {
+        match typed {
+            Some("create") => secret.subcommand(Create::augment_args(clap::Command::new("create"))),
+            Some("rotate") => {
+                secret.subcommand(rotate::Rotate::augment_args(clap::Command::new("rotate")))
+            }
+            _ => Self::augment_subcommands(secret),
+        }
+    }
+
+    /// Whether the command reads all input before it connects, and prints only after its last
+    /// request.
+    pub(crate) fn is_brief(&self) -> bool {
+        match self {
+            Self::Create(_) => true,
+            Self::Rotate(rotate) => rotate.is_brief(),
+            _ => false,
+        }
+    }
+
     pub(crate) async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
         match self {
             Self::Create(create) => create.run(global, console).await,

@@ -65,6 +65,11 @@ impl Wait {
         self.wait == Some(WaitFor::Nothing)
     }
 
+    /// Whether there is something to wait for.
+    pub(super) fn is_on(&self) -> bool {
+        self.wait.is_some() && !self.is_off()
+    }
+
     /// How long to wait at most.
     pub(super) fn limit(&self) -> Option<Duration> {
         self.wait_timeout

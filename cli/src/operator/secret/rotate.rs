@@ -30,6 +30,13 @@ pub(crate) struct Rotate {
 }
 
 impl Rotate {
+    /// Whether this is `NAME FILE`, and nothing follows the request.
+    pub(super) fn is_brief(&self) -> bool {
+        matches!(self.what.as_slice(), [name, _] if !name.contains('='))
+            && !self.now
+            && !self.wait.is_on()
+    }
+
     pub(super) async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
         value::protect_process()?;
         let has_source = matches!(self.what.as_slice(), [name] if !name.contains('='));

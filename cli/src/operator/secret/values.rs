@@ -107,19 +107,21 @@ fn parse(words: &[String]) -> Result<Vec<Item>, String> {
 }
 
 /// Reads the values one after another, because an ordinary user has little locked memory. Typing a
-/// value takes long, so the value from standard input is read at once.
+/// value takes long, so the value from standard input is read at once. So is a single value, because
+/// its file may be a slow pipe.
 pub(super) fn read(
     items: Vec<Item>,
     options: ValueOptions,
     console: &mut Console,
 ) -> Result<impl Iterator<Item = Result<(String, SecretBytes), Failure>>, Failure> {
-    let is_typed = |item: &Item| item.source.as_os_str() == "-";
-    let mut typed = match items.iter().find(|item| is_typed(item)) {
+    let is_single = items.len() == 1;
+    let is_early = move |item: &Item| is_single || item.source.as_os_str() == "-";
+    let mut early = match items.iter().find(|item| is_early(item)) {
         Some(item) => Some(options.read(console, &item.name, &item.source)?),
         None => None,
     };
     Ok(items.into_iter().map(move |item| {
-        let value = match typed.take_if(|_| is_typed(&item)) {
+        let value = match early.take_if(|_| is_early(&item)) {
             Some(value) => value,
             None => options.read(console, &item.name, &item.source)?,
         };
