@@ -41,6 +41,7 @@ use queue::{Inner, Shared, locked};
 use syslog::Syslog;
 
 use crate::clock;
+use crate::store::StoreIdentity;
 
 pub use file::files;
 pub use keyhole_wire::chain::Head;
@@ -99,17 +100,6 @@ impl Default for AuditConfig {
     }
 }
 
-/// The manager that writes an audit.
-#[derive(Debug, Clone)]
-pub struct Writer {
-    /// The cluster's id.
-    pub cluster: String,
-    /// The id in the manager's certificate.
-    pub manager: String,
-    /// The manager's Raft id.
-    pub member: u64,
-}
-
 /// Why the last lines of an audit may be missing on the disk.
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages say what the fields are")]
@@ -164,7 +154,7 @@ impl AuditLog {
 
     /// Starts to write lines. Before this call, lines wait in memory, because the manager's
     /// identity is not known yet. `noted` is the last line that was reported to the cluster.
-    pub fn begin(&self, writer: Writer, noted: Head) {
+    pub fn begin(&self, writer: StoreIdentity, noted: Head) {
         let mut inner = self.lock();
         inner.writer = Some(writer);
         inner.compare(noted);

@@ -12,9 +12,8 @@ pub use socket::{OperatorSocket, SocketError};
 use timing::Timing;
 
 use std::convert::Infallible;
-use std::future::{Future, Ready, ready};
+use std::future::{Future, ready};
 use std::net::SocketAddr;
-use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures::FutureExt;
@@ -26,13 +25,11 @@ use keyhole_wire::format;
 use keyhole_wire::tls::{Limits, incoming};
 use tokio::net::TcpListener;
 use tonic::body::Body;
-use tonic::codegen::http;
-use tonic::server::NamedService;
 use tonic::service::interceptor::InterceptorLayer;
 use tonic::transport::{Error, Server};
 use tonic::{Request, Status};
-use tower::Service;
 use tower::layer::util::{Identity, Stack};
+use tower::service_fn;
 use tower::util::MapRequestLayer;
 
 use super::dispatch::DispatchApi;
@@ -164,30 +161,10 @@ pub(crate) async fn refuse_all(
     stop: impl Future<Output = ()> + Clone + Send + 'static,
 ) -> Result<(), Error> {
     let accepted = socket.accepted(OpenCount::default(), stop.clone());
-    let server = server(&requests()).add_service(RefuseAll(Status::unavailable(why)));
-    server.serve_with_incoming_shutdown(Box::pin(accepted), stop).await
-}
-
-/// The gRPC service `Operator` of a manager that can do nothing.
-#[derive(Clone)]
-struct RefuseAll(Status);
-
-impl NamedService for RefuseAll {
-    const NAME: &'static str = <OperatorServer<OperatorApi> as NamedService>::NAME;
-}
-
-impl<B> Service<http::Request<B>> for RefuseAll {
-    type Response = http::Response<Body>;
-    type Error = Infallible;
-    type Future = Ready<Result<Self::Response, Infallible>>;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, _: http::Request<B>) -> Self::Future {
-        ready(Ok(self.0.clone().into_http()))
-    }
+    let status = Status::unavailable(why);
+    let refuse =
+        service_fn(move |_| ready(Ok::<_, Infallible>(status.clone().into_http::<Body>())));
+    server(&requests()).serve_with_incoming_shutdown(refuse, Box::pin(accepted), stop).await
 }
 
 async fn serve_socket<T: Operator>(

@@ -28,7 +28,7 @@ use super::folder::{
 use super::join::{self, Joined};
 use super::restore::refuse_beside_previous;
 use super::{JoinManager, ManagerConfig, StartError, force};
-use crate::audit::{self, AuditLog, Writer};
+use crate::audit::{self, AuditLog};
 use crate::background::certificate::own_identity;
 use crate::ca::certificate_record::{self, OWN_CERTIFICATE, Proof};
 use crate::key_place::KeyPlace;
@@ -91,9 +91,8 @@ pub(super) async fn open(
         }),
     )
     .await?;
-    let StoreIdentity { cluster, manager, member } = replica.identity().clone();
-    let noted = replica.read(|state| audit::noted(state, member));
-    audit.begin(Writer { cluster, manager, member }, noted);
+    let noted = replica.read(|state| audit::noted(state, replica.identity().member));
+    audit.begin(replica.identity().clone(), noted);
     let mut reason = failed.clone();
     let entered = tokio::select! {
         why = super::word(&mut reason) => Err(StartError::Failed(why)),

@@ -12,9 +12,9 @@ use super::{ManagerConfig, StartError};
 use crate::api::listen::{OperatorSocket, serve_locked};
 use crate::api::metrics::Locked;
 use crate::api::operator::LockedApi;
-use crate::audit::{AuditLog, Head, Writer};
+use crate::audit::{AuditLog, Head};
 use crate::keys::Kek;
-use crate::store::{Store, StoreIdentity};
+use crate::store::Store;
 
 /// Waits for the unlock key. Returns the key and the open audit. The audit has a line about who
 /// gave the key. Returns `None` at once if there is no store, or if the store is not locked.
@@ -30,10 +30,9 @@ pub(super) async fn unlocked(
         return Ok(None);
     }
     let audit = keep_audit(config)?;
-    let StoreIdentity { cluster, manager, member } = sealed.identity().clone();
     // The audit has to be compared with the last line that was reported to the cluster. But this
     // line is in the store, which is still locked. So compare them later.
-    audit.begin(Writer { cluster, manager, member }, Head::default());
+    audit.begin(sealed.identity().clone(), Head::default());
     let socket = OperatorSocket::bind(&config.socket)?;
     let api = LockedApi::new(sealed, audit.clone());
     let api = api.map_err(|e| StartError::system("wait for a key", e))?;

@@ -26,7 +26,7 @@ use super::folder::{
     MEMBER_KEY, folder_error, own_hostname, random, refuse_strangers, this_process,
 };
 use super::force::ANSWERING;
-use crate::audit::{AuditConfig, AuditLog, Head, Unwritten, Writer, files};
+use crate::audit::{AuditConfig, AuditLog, Head, Unwritten, files};
 use crate::backup::{BackupError, BackupReader, Unlock};
 use crate::keys::Kek;
 use crate::raft::{RaftHandle, fill};
@@ -305,8 +305,7 @@ fn begin_audit(
 ) -> Result<(), RestoreError> {
     let opened = AuditLog::open(folder, &AuditConfig::default());
     let lines = opened.map_err(|e| folder_error("keep the audit in", folder, e))?;
-    let StoreIdentity { cluster, manager, member } = identity;
-    lines.begin(Writer { cluster, manager, member }, Head::default());
+    lines.begin(identity, Head::default());
     lines.applied(record);
     Ok(lines.close()?)
 }

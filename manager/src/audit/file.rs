@@ -13,10 +13,9 @@ use std::sync::Arc;
 
 use keyhole_wire::chain::{Chained, Head};
 
-use super::Writer;
 use super::line::{self, OfItself};
 use super::read;
-use crate::store::leave_room;
+use crate::store::{StoreIdentity, leave_room};
 
 #[derive(Debug)]
 pub(super) struct AuditFile {
@@ -157,7 +156,11 @@ impl AuditFile {
 
     /// Appends a record with a single write. Returns the written lines: first any lines about the
     /// file itself, and last the line of the record.
-    pub(super) fn append(&mut self, writer: &Writer, record: &str) -> io::Result<Vec<String>> {
+    pub(super) fn append(
+        &mut self,
+        writer: &StoreIdentity,
+        record: &str,
+    ) -> io::Result<Vec<String>> {
         self.leave_room()?;
         if self.file.metadata()?.nlink() == 0 {
             self.leave()?;

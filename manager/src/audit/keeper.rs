@@ -12,7 +12,8 @@ use keyhole_wire::chain::Head;
 use super::file::AuditFile;
 use super::old::{Expired, OldFiles};
 use super::queue::{Inner, Orders, Shared};
-use super::{WAITING, Writer, line};
+use super::{WAITING, line};
+use crate::store::StoreIdentity;
 
 #[derive(Debug)]
 pub(super) struct Keeper {
@@ -148,7 +149,7 @@ impl Keeper {
         }
     }
 
-    fn append(&mut self, writer: &Writer, record: &str) -> io::Result<Vec<String>> {
+    fn append(&mut self, writer: &StoreIdentity, record: &str) -> io::Result<Vec<String>> {
         #[cfg(test)]
         if *self.shared.refusing() {
             return Err(io::ErrorKind::StorageFull.into());

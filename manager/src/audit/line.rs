@@ -12,8 +12,9 @@ use keyhole_wire::chain::{Head, hex, unhex};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use super::{Noted, Writer};
+use super::Noted;
 use crate::clock;
+use crate::store::StoreIdentity;
 
 const CHANGE_START: &str = "{\"index\":";
 
@@ -292,7 +293,7 @@ pub(super) fn suppressed(refusals: u64) -> String {
     json(&Suppressed { suppressed: refusals, at: time(clock::now()) })
 }
 
-pub(super) fn file(number: u32, writer: &Writer, before: &Head) -> String {
+pub(super) fn file(number: u32, writer: &StoreIdentity, before: &Head) -> String {
     json(&OfItself::File(FileStart {
         number,
         format: FORMAT,

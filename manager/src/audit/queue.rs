@@ -11,7 +11,8 @@ use keyhole_domain::NodeId;
 use keyhole_wire::chain::Head;
 
 use super::syslog::Syslog;
-use super::{Bucket, DISK_TIMEOUT, KNOWN, STRANGERS, WAITING, Writer, line};
+use super::{Bucket, DISK_TIMEOUT, KNOWN, STRANGERS, WAITING, line};
+use crate::store::StoreIdentity;
 
 /// What the [`Keeper`](super::keeper::Keeper)'s thread shares with everybody who writes lines.
 #[derive(Debug)]
@@ -31,7 +32,7 @@ pub(super) struct Shared {
 #[derive(Debug)]
 pub(super) struct Inner {
     /// `None` until the manager's identity is known. Until then, lines wait in memory.
-    pub(super) writer: Option<Writer>,
+    pub(super) writer: Option<StoreIdentity>,
     /// The path of the file that is written now.
     pub(super) file: String,
     /// The last line that is known to be on the disk.

@@ -40,7 +40,7 @@ fn small() -> AuditConfig {
 }
 
 fn begin(audit: &AuditLog, noted: Head) {
-    audit.begin(Writer { cluster: "c".into(), manager: "m".into(), member: 1 }, noted);
+    audit.begin(StoreIdentity { cluster: "c".into(), manager: "m".into(), member: 1 }, noted);
 }
 
 /// All lines except those about the files themselves.

@@ -31,7 +31,6 @@ pub(crate) async fn keep_ca(manager: Arc<Manager>, by: Authorized<OwnWork>) {
     let mut changes = manager.work_due(&by);
     let mut dates = Dates::default();
     loop {
-        changes.mark_unchanged();
         match step(&manager, &by, &mut dates).await {
             Ok(true) => continue,
             Ok(false) => {}

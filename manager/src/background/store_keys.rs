@@ -66,7 +66,6 @@ pub(crate) async fn keep_store_keys(
     let [first, longest] = RETRY_DELAYS;
     let mut again = first;
     loop {
-        changes.mark_unchanged();
         let done = step(&manager, &by, &place).await;
         if done.is_ok() {
             again = first;

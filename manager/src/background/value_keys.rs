@@ -58,7 +58,6 @@ pub(crate) async fn keep_keyring(manager: Arc<Manager>, by: Authorized<OwnWork>)
     let mut changes = manager.work_due(&by);
     let mut from = None;
     loop {
-        changes.mark_unchanged();
         match step(&manager, &by, &mut from).await {
             Ok(true) => continue,
             Ok(false) => {}

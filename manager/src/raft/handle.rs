@@ -352,7 +352,7 @@ impl RaftHandle {
         let (mut applied, mut metrics) = (self.live.applied(), self.raft.server_metrics());
         loop {
             applied.mark_unchanged();
-            match self.live.fate(sent) {
+            match self.live.outcomes().fate(sent) {
                 Fate::Applied(index, result) => return Ok(Committed { index, result }),
                 Fate::Discarded => return Err(ProposeError::NotLeader { leader: None }),
                 Fate::Forgotten => return Err(changed()),

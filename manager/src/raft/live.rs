@@ -4,7 +4,7 @@
 //! Invariant: subscribers learn of an entry only after the state has this entry.
 
 use super::digest::History;
-use super::outcomes::{Fate, Outcomes, Sent};
+use super::outcomes::Outcomes;
 use super::scan::Tip;
 use keyhole_domain::NodeId;
 use keyhole_state::{AuditRecord, State};
@@ -109,12 +109,6 @@ impl Live {
 
     pub(crate) fn applied(&self) -> watch::Receiver<u64> {
         self.inner.applied.subscribe()
-    }
-
-    /// What became of a command that this manager forwarded. If this manager leads, the result goes
-    /// straight to the proposer instead.
-    pub(super) fn fate(&self, sent: Sent) -> Fate {
-        self.outcomes().fate(sent)
     }
 
     pub(super) fn outcomes(&self) -> MutexGuard<'_, Outcomes> {

@@ -10,8 +10,7 @@ use age::pq::Identity;
 use age::secrecy::ExposeSecret;
 use keyhole_domain::Timestamp;
 use keyhole_manager::audit::{
-    AuditConfig, AuditLog, Head, LEAST_FILE_BYTES, Report, Verifier, Writer, files,
-    node_checkpoints, open,
+    AuditConfig, AuditLog, Head, LEAST_FILE_BYTES, Report, Verifier, files, node_checkpoints, open,
 };
 use keyhole_manager::backup::{BackupReader, Unlock};
 use keyhole_manager::codec::{
@@ -19,6 +18,7 @@ use keyhole_manager::codec::{
 };
 use keyhole_manager::other_managers::read_sessions;
 use keyhole_manager::raft::{SnapshotData, SnapshotInput, decoders};
+use keyhole_manager::store::StoreIdentity;
 use keyhole_proto::v1;
 use keyhole_secmem::SecretBytes;
 use keyhole_state::{Actor, AuditRecord, State};
@@ -140,7 +140,7 @@ fn verify_and_continue<'a>(files: impl IntoIterator<Item = (String, &'a [u8])>) 
     assert!(found.iter().flat_map(|it| &it.problems).all(|problem| !problem.what.is_empty()));
     let config = AuditConfig { file_bytes: LEAST_FILE_BYTES, ..AuditConfig::default() };
     let audit = AuditLog::open(folder, &config).expect("any bytes are followed");
-    let writer = Writer { cluster: "c".into(), manager: "m".into(), member: 1 };
+    let writer = StoreIdentity { cluster: "c".into(), manager: "m".into(), member: 1 };
     audit.begin(writer, Head { seq: 3, hash: [7; 32] });
     audit.resume_after(7);
     audit.applied([&AuditRecord {
