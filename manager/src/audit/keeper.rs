@@ -6,6 +6,7 @@
 use std::fs::{self, File};
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use keyhole_wire::chain::Head;
 
@@ -67,6 +68,8 @@ impl Keeper {
         let mut inner = self.shared.lock();
         inner.file = self.file.name();
         inner.answered = orders.ticket;
+        drop(inner);
+        self.shared.last_answer.store(orders.ticket, Ordering::Relaxed);
         self.shared.answered.notify_all();
     }
 

@@ -4,6 +4,7 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::io;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -14,6 +15,9 @@ use super::syslog::Syslog;
 use super::{Bucket, DISK_TIMEOUT, KNOWN, STRANGERS, WAITING, line};
 use crate::store::StoreIdentity;
 
+/// A writer stays awake this long, because the thread usually answers in less time than a wake-up takes.
+const SPIN: Duration = Duration::from_micros(80);
+
 /// What the [`Keeper`](super::keeper::Keeper)'s thread shares with everybody who writes lines.
 #[derive(Debug)]
 pub(super) struct Shared {
@@ -23,6 +27,8 @@ pub(super) struct Shared {
     pub(super) asked: Condvar,
     /// Wakes those who wait for the thread.
     pub(super) answered: Condvar,
+    /// A copy of `Inner::answered` that can be read without the lock.
+    pub(super) last_answer: AtomicU64,
     pub(super) syslog: Option<Mutex<Syslog>>,
     /// Whether the disk refuses lines. While a test holds the lock, the disk hangs.
     #[cfg(test)]
@@ -129,6 +135,7 @@ impl Shared {
             }),
             asked: Condvar::new(),
             answered: Condvar::new(),
+            last_answer: AtomicU64::new(0),
             syslog: syslog.map(Mutex::new),
             #[cfg(test)]
             refusing: Mutex::new(false),
@@ -161,19 +168,25 @@ impl Shared {
 
     /// Asks the thread to write the waiting lines and to do `Inner::orders`, and waits for it. While
     /// the disk does not answer, nobody waits.
-    pub(super) fn ask<'a>(&self, inner: MutexGuard<'a, Inner>) -> MutexGuard<'a, Inner> {
+    pub(super) fn ask<'a>(&'a self, inner: MutexGuard<'a, Inner>) -> MutexGuard<'a, Inner> {
         self.ask_within(inner, DISK_TIMEOUT)
     }
 
     pub(super) fn ask_within<'a>(
-        &self,
+        &'a self,
         mut inner: MutexGuard<'a, Inner>,
         limit: Duration,
     ) -> MutexGuard<'a, Inner> {
         inner.asked += 1;
         let ticket = inner.asked;
         inner.busy_since.get_or_insert_with(Instant::now);
+        drop(inner);
         self.asked.notify_one();
+        let began = Instant::now();
+        while self.last_answer.load(Ordering::Relaxed) < ticket && began.elapsed() < SPIN {
+            std::hint::spin_loop();
+        }
+        let mut inner = self.lock();
         while inner.answered < ticket
             && let Some(left) = limit.checked_sub(inner.silent_for())
         {

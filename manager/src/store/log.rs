@@ -16,6 +16,12 @@ use std::sync::Arc;
 /// The file grows in steps of this many bytes, because a flush takes twice as long if the size of
 /// the file has changed.
 const GROWTH: u64 = 8 << 20;
+/// The first flush into a reserved block still takes twice as long. So for a caller who is alone, this
+/// many bytes get zeros at once. With several callers, writing each block twice would not pay.
+const ZEROS: u64 = 64 << 10;
+/// A caller counts as alone after this many frames in a row with one entry at most.
+const ALONE_AFTER: u64 = 16;
+const PAGE: usize = 4096;
 
 /// The position of an entry in the Raft log.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Message)]
@@ -128,11 +134,13 @@ pub(super) struct Log {
     pub(super) mark: Mark,
     pub(super) end: End,
     reserved: u64,
+    /// How many frames in a row have had one entry at most.
+    alone: u64,
 }
 
 impl Log {
     pub(super) fn new(file: Arc<FrameFile>, mark: Arc<FrameFile>) -> Self {
-        Self { end: file.start(), file, mark: Mark(mark), reserved: 0 }
+        Self { end: file.start(), file, mark: Mark(mark), reserved: 0, alone: 0 }
     }
 
     /// Reads and checks all frames. A last frame that was cut short is left out.
@@ -195,6 +203,13 @@ impl Log {
             if self.end.at > self.reserved {
                 self.reserved = self.end.at.next_multiple_of(GROWTH);
                 self.file.file.reserve(self.reserved);
+            }
+            self.alone = if batch.entries().nth(1).is_some() { 0 } else { self.alone + 1 };
+            if self.alone >= ALONE_AFTER && at / ZEROS < self.end.at / ZEROS {
+                // After one large write, the kernel would count all of it as written again for each frame.
+                let [from, to] =
+                    [PAGE as u64, ZEROS].map(|step| (self.end.at + 1).next_multiple_of(step));
+                (from..to).step_by(PAGE).try_for_each(|page| self.file.write(page, &[0; PAGE]))?;
             }
             self.file.sync()?;
             frames.extend(batch.frame(&self.file, at..self.end.at));

@@ -83,6 +83,27 @@ fn a_batch_is_one_write_and_one_flush_before_any_answer() {
     assert_eq!((seen.len(), seen.concat().len()), (32, 3));
 }
 
+/// Zeros ahead of the log make the next flushes faster. They must never reach a frame.
+#[test]
+fn only_a_caller_who_is_alone_gets_zeros_ahead() {
+    for (entries, expected) in [(1, true), (2, false)] {
+        let (disk, mut rows, mut zeros) = (new_disk(), Vec::new(), false);
+        let store = open(&disk).unwrap();
+        for frame in 0..40 {
+            let indexes = frame * entries + 1..=(frame + 1) * entries;
+            let new = Vec::from_iter(indexes.map(|n| row(1, n, &[7; 5000])));
+            traced(&disk);
+            append(&store, new.clone()).unwrap();
+            let operations = traced(&disk);
+            assert_eq!(operations.iter().filter(|it| *it == "sync log-1").count(), 1);
+            zeros |= operations.iter().filter(|it| *it == "write log-1").count() > 1;
+            rows.extend(new);
+        }
+        assert_eq!(zeros, expected);
+        assert!(found(&disk.after_power_loss(|| false)).unwrap().log == rows);
+    }
+}
+
 /// The queue is larger than the part of the log that stays in memory, and replaces written entries.
 #[test]
 fn entries_are_readable_before_they_are_written() {
