@@ -29,6 +29,11 @@ fn changes_until_the_switch_are_in_the_new_log() {
     let now = found(&disk.after_power_loss(|| false)).unwrap();
     assert_eq!(now, content(&store).unwrap());
     assert_eq!((indexes(&now), now.vote.unwrap()), (vec![5, 6], b"new vote".to_vec()));
+    // The old log had acknowledged these changes, so the new one must not lose them silently.
+    let mut files = disk.after_power_loss(|| false).files();
+    let log = files.get_mut("log-3").unwrap();
+    log.truncate(frames(log).pop().unwrap().start);
+    assert!(matches!(open(&MemDisk::with(files)), Err(StoreError::RolledBack { .. })));
 }
 
 #[test]

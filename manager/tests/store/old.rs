@@ -46,7 +46,12 @@ fn a_take_over_that_ends_at_any_step_loses_nothing() {
                     let whole = files.iter().all(|(name, bytes)| left.get(name) == Some(bytes));
                     assert!(whole, "{what}: the old program could not go on");
                 }
+                image.state().trace = Some(Vec::new());
                 let store = open_with(&image, &kek).unwrap_or_else(|e| panic!("{what}: {e}"));
+                // Another power failure could undo the notice, and the old store needs its mark.
+                let trace = image.state().trace.take().unwrap();
+                let mut unflushed = trace.iter().take_while(|operation| *operation != "sync .");
+                assert!(!unflushed.any(|operation| operation == "remove store.mark"), "{what}");
                 assert!(content(&store).unwrap() == expected, "{what}");
                 assert_eq!(
                     names(&image),

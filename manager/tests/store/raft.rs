@@ -1,6 +1,6 @@
 //! Tests of Raft on the real store: openraft's own storage tests, and tests of restarts, snapshots
 //! and purges.
-use crate::support::{MemDisk, identity, kek, names, new_disk, renew};
+use crate::support::{MemDisk, identity, kek, names, new_disk, open_folder, renew};
 use keyhole_domain::{Labels, NodeId, SecretId, Timestamp, Version};
 use keyhole_manager::raft::{
     LogStore, Observed, Observer, Peer, PeerCalls, Peers, ProposeError, RaftHandle, SnapshotData,
@@ -359,6 +359,8 @@ async fn rows_that_change_during_a_generation_are_written_again() {
     let before = state(&raft);
     assert_eq!(raft.status().snapshot, Some(before.index()), "the log has nothing to add");
     raft.shutdown().await.unwrap();
+    let kept = open_folder(folder.path(), &kek()).unwrap().read_log(0..u64::MAX, u64::MAX);
+    assert_eq!(kept.unwrap().len(), 0, "after a shred, no entry has a removed value");
     let raft = start(folder.path()).await;
     assert_same(&state(&raft), &before);
     raft.shutdown().await.unwrap();
