@@ -634,7 +634,7 @@ impl RaftHandle {
         // async tasks.
         let _ = tokio::task::spawn_blocking(move || store.stop()).await;
         // A generation that was under way has the lock on the folder until it has removed its files.
-        drop(self.live.whole().await);
+        self.store.idle().await;
         flushed
     }
 }

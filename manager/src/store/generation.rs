@@ -13,6 +13,7 @@ use super::{Position, StoreError, old};
 use keyhole_secmem::SecretBytes;
 use prost::Message;
 use std::sync::Arc;
+use tokio::sync::OwnedMutexGuard;
 
 /// A generation that is not the store yet. If it is dropped, its files are removed.
 pub struct Draft {
@@ -43,14 +44,14 @@ pub(super) struct Files {
     number: u64,
     keep: bool,
     /// Shows the store that this generation is under way.
-    _busy: Arc<()>,
+    _busy: Option<OwnedMutexGuard<()>>,
 }
 
 impl Draft {
     pub(super) fn new(
         disk: Arc<dyn Disk>,
         key: GenerationKey,
-        busy: Arc<()>,
+        busy: Option<OwnedMutexGuard<()>>,
     ) -> Result<Self, StoreError> {
         let number = key.header.generation;
         remove_others(&*disk, number - 1)?;
@@ -130,7 +131,7 @@ impl Prepared {
 impl Files {
     /// Makes these files the store, and removes the previous generation. After an error, nobody
     /// knows which of the two the next start will find.
-    pub(super) fn become_store(mut self) -> Result<(), StoreError> {
+    pub(super) fn become_store(&mut self) -> Result<(), StoreError> {
         self.keep = true;
         self.disk.replace(&unfinished(self.number), &Kind::Snapshot.name(self.number))?;
         remove_others(&*self.disk, self.number)

@@ -58,8 +58,8 @@ struct Shared {
     memory: Mutex<Memory>,
     /// Wakes the writer.
     work: Condvar,
-    /// A generation that is under way has a clone.
-    busy: Arc<()>,
+    /// Held by the generation that is under way, and with it the lock on the folder.
+    busy: Arc<tokio::sync::Mutex<()>>,
     commits: Histogram,
     speed: speed::DiskSpeed,
 }
@@ -242,10 +242,8 @@ impl Store {
     /// Begins the next generation, and blocks meanwhile. Without `keys`, the same key opens the
     /// store afterwards. Fails if another generation is under way.
     pub fn draft(&self, keys: Option<(Kek, SealedFor)>) -> Result<Draft, StoreError> {
-        let busy = self.shared.busy.clone();
-        if Arc::strong_count(&busy) > 2 {
-            return Err(StoreError::keys("rewrite the store", "a rewrite is already running"));
-        }
+        let running = |_| StoreError::keys("rewrite the store", "a rewrite is already running");
+        let busy = Some(self.shared.busy.clone().try_lock_owned().map_err(running)?);
         let disk = self.shared.lock().disk()?;
         let now = &self.snapshot().file.key;
         let (kek, sealed_for) = keys.unwrap_or_else(|| (now.kek.clone(), now.header.sealed_for()));
@@ -309,6 +307,11 @@ impl Store {
             // A panic of the writer has been reported already.
             let _ = thread.join();
         }
+    }
+
+    /// Waits until no generation is under way.
+    pub(crate) async fn idle(&self) {
+        drop(self.shared.busy.lock().await);
     }
 
     fn record(&self, change: Change, done: Done, in_memory: impl FnOnce(&mut Memory)) {

@@ -54,7 +54,7 @@ impl Store {
             return Err(StoreError::AlreadyInitialised { folder: disk.folder() });
         }
         let key = GenerationKey::new(identity.clone(), 1, kek, SealedFor::default())?;
-        Draft::new(disk, key, Arc::default())
+        Draft::new(disk, key, None)
     }
 
     /// Reads the header of the store in `folder`.

@@ -142,9 +142,8 @@ impl Writer {
         next.log.mark.0.sync()
     }
 
-    fn switch_to(&mut self, next: Prepared) -> Result<(), StoreError> {
-        // No other generation may begin before the memory knows this one.
-        let _busy = self.shared.busy.clone();
+    fn switch_to(&mut self, mut next: Prepared) -> Result<(), StoreError> {
+        // `next.files` keeps other generations from beginning until the memory knows this one.
         next.files.become_store()?;
         (self.log, self.marked) = (next.log, None);
         let mut memory = self.shared.lock();

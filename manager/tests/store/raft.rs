@@ -286,6 +286,18 @@ async fn a_long_log_becomes_a_snapshot_and_is_purged() {
     raft.shutdown().await.unwrap();
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stop_waits_until_a_generation_has_let_go_of_the_folder() {
+    let folder = new_folder();
+    let raft = start(folder.path()).await;
+    let draft = raft.store().draft(None).unwrap();
+    let mut stop = std::pin::pin!(raft.shutdown());
+    assert!(tokio::time::timeout(Duration::from_millis(500), &mut stop).await.is_err());
+    drop(draft);
+    stop.await.unwrap();
+    open_folder(folder.path(), &kek()).unwrap();
+}
+
 /// After a snapshot, the log may grow by more than the limit before a new entry is applied. A
 /// snapshot at that time would end at the same index as the last snapshot. The manager could not
 /// see that the new snapshot is done, and would never start another. So the manager has to wait for

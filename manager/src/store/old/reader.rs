@@ -73,7 +73,7 @@ fn copy(disk: &Arc<dyn Disk>, kek: &Kek, load: Load<'_>) -> Result<Prepared, Sto
     let (changes, own) = (read_log(&db, &cipher, &tip)?, read_own(&db, &cipher, &tip)?);
     let sealed_for = SealedFor { number: tip.key_number, locked: header.locked };
     let key = GenerationKey::new(header.identity, 1, kek, sealed_for)?;
-    let mut draft = Draft::new(disk.clone(), key, Arc::default())?;
+    let mut draft = Draft::new(disk.clone(), key, None)?;
     db.each(ROWS, tip.rows, |hash, sealed| {
         let mut sealed = sealed.to_vec();
         let opened = cipher.open_named("row", &hash, &mut sealed);
