@@ -179,10 +179,9 @@ impl Shared {
     ) -> MutexGuard<'a, Inner> {
         inner.asked += 1;
         let ticket = inner.asked;
-        inner.busy_since.get_or_insert_with(Instant::now);
+        let began = *inner.busy_since.get_or_insert_with(Instant::now);
         drop(inner);
         self.asked.notify_one();
-        let began = Instant::now();
         while self.last_answer.load(Ordering::Relaxed) < ticket && began.elapsed() < SPIN {
             std::hint::spin_loop();
         }

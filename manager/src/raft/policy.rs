@@ -12,12 +12,12 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::Fatal;
 use openraft::{Config, ConfigError, SnapshotPolicy};
 use std::time::Duration;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 /// The pause after a generation was given up. On a full disk, each attempt writes as much as fits.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
 /// How often Raft is asked again to take a snapshot, or to purge.
-const POLL: Duration = Duration::from_millis(100);
+const POLL: Duration = Duration::from_millis(5);
 
 /// Limits for the size of the log. Tests change them.
 #[derive(Debug, Clone, Copy)]
@@ -81,9 +81,9 @@ impl RaftHandle {
         let keep = if forget { 0 } else { self.options.keep_log_bytes };
         renew(&self.store, &self.live, keys, keep, progress).await?;
         let (written, dropped) = (self.snapshot_index(), self.store.log_bounds().dropped);
-        let (trigger, mut metrics) = (self.raft().trigger(), self.raft().metrics());
+        let (trigger, metrics) = (self.raft().trigger(), self.raft().metrics());
         loop {
-            if metrics.borrow_and_update().snapshot.map_or(0, |id| id.index) < written {
+            if metrics.borrow_watched().snapshot.map_or(0, |id| id.index) < written {
                 trigger.snapshot().await.map_err(|_| StoreError::Stopped)?;
             } else {
                 let Some(upto) = dropped else { return Ok(()) };
@@ -93,7 +93,8 @@ impl RaftHandle {
                     return Ok(());
                 }
             }
-            let _ = timeout(POLL, metrics.changed()).await;
+            // Waiting for new metrics would be a busy loop, because each request makes new ones.
+            sleep(POLL).await;
         }
     }
 
