@@ -12,7 +12,7 @@ mod holders;
 pub mod process;
 mod repair;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io::{self, BufRead, BufReader, Write};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
@@ -85,6 +85,8 @@ pub struct Mounter {
     /// The process id of the mounter, or 0.
     pid: AtomicU32,
     renaming: ArcSwapOption<Batch>,
+    /// The directories that the kernel has to forget, and has not asked for yet.
+    forgetting: Mutex<BTreeSet<String>>,
 }
 
 #[derive(Debug)]
@@ -149,6 +151,7 @@ impl Mounter {
             running: Mutex::default(),
             pid: AtomicU32::new(0),
             renaming: ArcSwapOption::empty(),
+            forgetting: Mutex::default(),
         })
     }
 
@@ -182,9 +185,16 @@ impl Mounter {
     /// Makes the kernel forget the names in the directory of an ended task. Otherwise the kernel and this
     /// worker would remember each file of each ended task until the machine is short of memory.
     pub(crate) fn forget(&self, task: TaskId) {
-        if let Err(error) = self.one(&Order::Forget { directory: directory_name(task) }) {
+        let directory = directory_name(task);
+        self.forgetting().insert(directory.clone());
+        if let Err(error) = self.one(&Order::Forget { directory: directory.clone() }) {
             tracing::warn!(%task, %error, "the files of an ended task stay in the kernel's memory");
         }
+        self.forgetting().remove(&directory);
+    }
+
+    fn forgetting(&self) -> MutexGuard<'_, BTreeSet<String>> {
+        self.forgetting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Sends a request to the filesystem, and waits for the answer.
@@ -323,9 +333,12 @@ impl Mounter {
                 return known(it.old, Duration::ZERO).map_err(|_gone| Denied::NoEntry);
             }
         }
+        // The kernel asks twice for the directory of an ended task. First it checks the name that it
+        // knows, and Linux 7.3 keeps this name after an error such as EACCES. Then it looks the name
+        // up again, and after ENOENT it would remember that the task has no directory.
+        let is_first = || text.is_some_and(|name| self.forgetting().remove(name));
         view.lookup_for_mounter(directory, name).map_err(|denied| match denied {
-            // After ENOENT, the kernel would remember that an ended task has no directory.
-            Denied::NoEntry if directory == Ino::ROOT => Denied::NotYours,
+            Denied::NoEntry if directory == Ino::ROOT && !is_first() => Denied::NotYours,
             denied => denied,
         })
     }

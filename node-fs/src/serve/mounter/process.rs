@@ -298,7 +298,7 @@ impl Process {
     /// it. Only this process waits for that, and no other lookup does.
     fn forget(&self, directory: &str) -> io::Result<()> {
         match rustix::fs::statat(&self.mount, directory, AtFlags::SYMLINK_NOFOLLOW) {
-            Err(Errno::ACCESS) => Ok(()),
+            Err(Errno::ACCESS | Errno::NOENT) => Ok(()),
             found => Ok(found.map(drop)?),
         }
     }
