@@ -187,7 +187,7 @@ async fn concurrent_proposals_are_all_applied_once() {
     let observer: Observer = Arc::new(move |observed| match observed {
         Observed::Opened(index) => assert_eq!(index, 0),
         Observed::Applied(records) => {
-            seen.lock().unwrap().extend(records.iter().map(|it| it.index))
+            seen.lock().unwrap().push(Vec::from_iter(records.iter().map(|it| it.index)))
         }
         skipped @ Observed::Skipped { .. } => panic!("{skipped:?}"),
     });
@@ -211,14 +211,19 @@ async fn concurrent_proposals_are_all_applied_once() {
     assert_eq!(indexes.len(), 200);
     assert!(raft.wait_applied(last, SOON).await);
     assert!(!raft.wait_applied(last + 1, Duration::from_millis(10)).await);
-    let records = records.lock().unwrap().clone();
+    let batches = records.lock().unwrap().clone();
+    let records = batches.concat();
     assert_eq!(records.len(), 201);
     assert!(records.is_sorted(), "audited in the log's order");
     let mut announced = vec![];
     while announced.last() != Some(&last) {
         announced.push(changes.recv().await.unwrap().index);
     }
-    assert!(announced.windows(2).all(|pair| pair[1] > pair[0]), "{announced:?}");
+    // The leader's blank entry has no record, and may be announced after the subscription.
+    announced.retain(|index| *index >= records[0]);
+    let ends = Vec::from_iter(batches.iter().filter_map(|batch| batch.last().copied()));
+    assert_eq!(announced, ends, "each batch is announced once, with its last index");
+    assert!(records.windows(2).all(|pair| pair[1] == pair[0] + 1), "{records:?}");
     raft.shutdown().await.unwrap();
 }
 
