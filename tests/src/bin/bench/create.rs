@@ -18,17 +18,19 @@ use keyhole_tests::engine::Docker;
 use keyhole_tests::operate::Operator;
 use tokio::runtime::Runtime;
 
-use crate::figure::{Aim, Figure, quantile};
+use crate::figure::{Aim, Figure, median};
 use crate::swarm;
 
 /// Number of callers, secrets to create in one round, and the aim per second.
 const LEVELS: [(usize, usize, f64); 4] =
-    [(1, 2_000, 2_000.0), (16, 10_000, 15_000.0), (64, 15_000, 20_000.0), (256, 20_000, 20_000.0)];
-const ROUNDS: usize = 3;
+    [(1, 250, 2_000.0), (16, 1_250, 15_000.0), (64, 1_875, 20_000.0), (256, 2_500, 20_000.0)];
+/// The speed of a virtual machine changes from second to second. So the rounds are many and short, and
+/// each of Keyhole's is compared with the round of Swarm that follows it.
+const ROUNDS: usize = 25;
 const VALUE: [u8; 1024] = [b'k'; 1024];
 /// A round ends after this time, even if some secrets are not created yet.
-const ROUND: Duration = Duration::from_secs(2);
-const DISK: Duration = Duration::from_millis(500);
+const ROUND: Duration = Duration::from_millis(250);
+const DISK: Duration = Duration::from_millis(60);
 
 pub(crate) fn measure() -> Vec<Figure> {
     let mut cluster = Cluster::start();
@@ -66,22 +68,20 @@ fn level_figure(
             swarm_rates.push(runtime.block_on(swarm::create(&socket, callers, &name, ROUND)));
         }
     }
-    let best = |rates: &[f64]| quantile(rates, 1.0);
     let name = format!("creates, {callers} {}", if callers == 1 { "caller" } else { "callers" });
-    let figure = Figure::new('c', name, best(&rates), "/s")
+    let figure = Figure::new('c', name, median(&rates), "/s")
         .aim(Aim::AtLeast(aim))
         .with(
             "KB written for each",
             (written(pid) - written_before) / (secrets() - secrets_before) / 1e3,
         )
-        .with("fdatasync /s", best(&disk_rates))
-        .with("creates per fdatasync", best(&rates) / best(&disk_rates));
-    match swarm {
-        Some(_) => figure
-            .with("Docker Swarm /s", best(&swarm_rates))
-            .with("times Docker Swarm", best(&rates) / best(&swarm_rates)),
-        None => figure,
+        .with("fdatasync /s", median(&disk_rates))
+        .with("creates per fdatasync", median(&rates) / median(&disk_rates));
+    if swarm.is_none() {
+        return figure;
     }
+    let ratios = Vec::from_iter(rates.iter().zip(&swarm_rates).map(|(own, swarm)| own / swarm));
+    figure.with("Docker Swarm /s", median(&swarm_rates)).with("times Docker Swarm", median(&ratios))
 }
 
 /// The bytes that a process has made the kernel write to disks: log, snapshots, mark and audit.
