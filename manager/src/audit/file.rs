@@ -6,12 +6,13 @@
 
 use std::collections::VecDeque;
 use std::fs::{self, DirBuilder, File, OpenOptions};
-use std::io::{self, Write};
+use std::io::{self, Seek, SeekFrom, Write};
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use keyhole_wire::chain::{Chained, Head};
+use rustix::fs::{AtFlags, StatxFlags, statx};
 
 use super::line::{self, OfItself};
 use super::read;
@@ -162,7 +163,10 @@ impl AuditFile {
         record: &str,
     ) -> io::Result<Vec<String>> {
         self.leave_room()?;
-        if self.file.metadata()?.nlink() == 0 {
+        // `metadata` would ask for the times, too. Since Linux 6.13, the next write then moves the clock of
+        // all files on, and ext4 without a journal writes the log's inode with every flush.
+        let links = statx(&self.file, "", AtFlags::EMPTY_PATH, StatxFlags::NLINK);
+        if links.is_ok_and(|file| file.stx_nlink == 0) {
             self.leave()?;
         }
         if self.whole >= self.limit && !self.torn && self.number < u32::MAX {
@@ -186,7 +190,7 @@ impl AuditFile {
             head = extended;
             lines.push(line);
         }
-        let before = self.file.metadata()?.len();
+        let before = (&*self.file).seek(SeekFrom::End(0))?;
         if let Err(error) = (&*self.file).write_all(text.as_bytes()) {
             // The failed write may have left a piece of a line. If the piece cannot be cut off, it
             // stays, and the next line records its length and hash.
