@@ -491,3 +491,14 @@ fn variables_that_are_set_to_nothing_do_not_count_and_wrong_ones_are_named() {
     assert_eq!(ran.code, USAGE);
     assert!(ran.stderr.starts_with("keyhole: KEYHOLE_SECRET_LS_QUIET: "), "{}", ran.stderr);
 }
+
+#[test]
+fn a_variable_gives_way_to_a_typed_option() {
+    let cluster = cluster();
+    let mut command = cluster.command(["secret", "inspect", "--pretty", "pw"]);
+    command.env("KEYHOLE_SECRET_INSPECT_FORMAT", "from the variable");
+    assert_eq!(run(command, b"").stdout, cluster.ok(["secret", "inspect", "--pretty", "pw"]));
+    let mut command = cluster.command(["secret", "ls", "-q"]);
+    command.env("KEYHOLE_SECRET_LS_FORMAT", "from the variable");
+    assert_eq!(run(command, b"").stdout, cluster.ok(["secret", "ls", "-q"]));
+}
