@@ -594,7 +594,7 @@ impl Manager {
     }
 
     async fn pass_on(self: Arc<Self>, mut changes: Receiver<Change>) {
-        self.follow_keys(false);
+        self.drop_keys_and_wake_work(false);
         loop {
             match changes.recv().await {
                 Ok(change) => self.changed(&change),
@@ -603,7 +603,7 @@ impl Manager {
                     let revision = self.replica.read(State::revision);
                     self.sessions.applied(revision, Which::All);
                     self.end_removed_callers();
-                    self.follow_keys(false);
+                    self.drop_keys_and_wake_work(false);
                 }
                 Err(RecvError::Closed) => return,
             }
@@ -612,7 +612,7 @@ impl Manager {
 
     /// Removes the keys from memory that the replicated state no longer has, and wakes the background
     /// work. A change of secrets matters to that work only if an old value key may be unused now.
-    fn follow_keys(&self, only_secrets: bool) {
+    fn drop_keys_and_wake_work(&self, only_secrets: bool) {
         let follow = |cluster: &Cluster| {
             self.keyring.follow(cluster);
             cluster.keyring.len()
@@ -622,7 +622,7 @@ impl Manager {
     }
 
     fn changed(&self, change: &Change) {
-        self.follow_keys(change.only_secrets);
+        self.drop_keys_and_wake_work(change.only_secrets);
         if change.callers {
             self.end_removed_callers();
         }

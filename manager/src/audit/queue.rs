@@ -15,7 +15,7 @@ use super::syslog::Syslog;
 use super::{Bucket, DISK_TIMEOUT, KNOWN, STRANGERS, WAITING, line};
 use crate::store::StoreIdentity;
 
-/// A writer stays awake this long, because the thread usually answers in less time than a wake-up takes.
+/// How long a writer spins before it sleeps. The audit's thread usually answers sooner than a sleeper wakes up.
 const SPIN: Duration = Duration::from_micros(80);
 
 /// What the [`Keeper`](super::keeper::Keeper)'s thread shares with everybody who writes lines.
