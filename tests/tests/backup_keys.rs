@@ -124,13 +124,15 @@ fn memory(process: i32, figure: &str) -> u64 {
 #[test]
 fn a_manager_grows_by_less_than_150_mb_during_a_backup() {
     let mut cluster = Cluster::start();
-    // This is more data than the store's cache can hold.
+    // A copy of these values, on top of the 128 MiB for scrypt, would be too much.
     block_on(async {
         let operator = Operator::connect(cluster.socket()).await.expect("it serves");
         for number in 0..70 {
             operator.create(&format!("s{number}"), &[b'x'; 500_000]).await.expect("it is new");
         }
     });
+    // This empties the log. Otherwise a new generation may be due, and its memory would count, too.
+    cluster.ok(["cluster", "shred", "--wait"]);
     cluster.restart(Signal::TERM);
     let process = cluster.manager().pid();
     // Writing 5 to this file resets the peak memory to the present memory.
