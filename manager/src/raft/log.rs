@@ -138,6 +138,13 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
+        // Raft would count the missing entries as applied, and skip them when they come.
+        if committed.map(|id| id.index) > self.store.log_bounds().last.map(|last| last.index) {
+            return Err(io::Error::other(
+                "committed changes are missing from the log, probably because most managers got old copies of their \
+                 disks; see 'Old disks' in docs/MANAGERS.md",
+            ));
+        }
         self.store.save_committed(committed.as_ref().map(position));
         Ok(())
     }

@@ -13,7 +13,7 @@ use openraft::alias::SnapshotMetaOf;
 use openraft::errors::RPCError;
 use openraft::network::RPCOption;
 use openraft::raft::VoteRequest;
-use openraft::storage::RaftStateMachine;
+use openraft::storage::{RaftLogStorage, RaftStateMachine};
 use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::{RaftNetworkFactory, RaftNetworkV2, RaftSnapshotBuilder, StorageError, Vote};
 use prost::Message;
@@ -39,6 +39,21 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachine, TempDir> for OnDisk {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn openrafts_storage_suite_passes() {
     Suite::test_all(OnDisk).await.unwrap();
+}
+
+/// Seed 410 of the simulation's `mistakes` gets here: after old disks, a leader announces a commit that
+/// it lacks itself.
+#[tokio::test]
+async fn a_commit_beyond_the_log_is_refused() {
+    let folder = new_folder();
+    let (store, _machine) = StateMachine::open(folder.path(), &kek(), nobody()).unwrap();
+    let mut log = LogStore::new(store);
+    let at = |index| openraft::testing::log_id::<TypeConfig>(5, 1, index);
+    log.purge(at(215)).await.unwrap();
+    log.save_committed(Some(at(215))).await.unwrap();
+    let error = log.save_committed(Some(at(216))).await.unwrap_err().to_string();
+    assert!(error.contains("Old disks"), "{error}");
+    assert_eq!(log.read_committed().await.unwrap(), Some(at(215)));
 }
 
 /// An observer that ignores all events.
