@@ -163,10 +163,9 @@ impl AuditFile {
         record: &str,
     ) -> io::Result<Vec<String>> {
         self.leave_room()?;
-        // `metadata` would ask for the times, too. Since Linux 6.13, the next write then moves the clock of
-        // all files on, and ext4 without a journal writes the log's inode with every flush.
-        let links = statx(&self.file, "", AtFlags::EMPTY_PATH, StatxFlags::NLINK);
-        if links.is_ok_and(|file| file.stx_nlink == 0) {
+        // Do not use `metadata`, which also reads the file's times. Since Linux 6.13, that makes the next write
+        // to every file change its time, and so a flush of the log may have to write its inode, too.
+        if statx(&self.file, "", AtFlags::EMPTY_PATH, StatxFlags::NLINK)?.stx_nlink == 0 {
             self.leave()?;
         }
         if self.whole >= self.limit && !self.torn && self.number < u32::MAX {
