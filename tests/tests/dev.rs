@@ -41,7 +41,9 @@ fn started_with(ground: &Ground, args: &[&str], script: &str) -> (Daemon, Traces
     let mut daemon = Daemon::start(ground, "dev", command);
     let line = daemon.wait_for_word("started");
     let traces = traces(&line);
-    assert_eq!(traces.left().len(), 3 + traces.alive().len(), "folder, cgroup, mount");
+    // The script's short-lived children come and go, so processes are not counted.
+    let others = traces.left().into_iter().filter(|left| !left.starts_with("process "));
+    assert_eq!(others.count(), 3, "folder, cgroup, mount");
     (daemon, traces)
 }
 
