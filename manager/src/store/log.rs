@@ -16,8 +16,8 @@ use std::sync::Arc;
 /// The file grows in steps of this many bytes, because a flush takes twice as long if the size of
 /// the file has changed.
 const GROWTH: u64 = 8 << 20;
-/// How many bytes get zeros ahead of a single caller, because the first flush into a reserved block takes
-/// twice as long. Several callers share a flush, so they get no zeros, which double the written bytes.
+/// How many bytes are filled with zeros ahead of a single caller, because the first flush into an unwritten
+/// block takes twice as long. Several callers share that cost, so their blocks are not written twice.
 const ZEROS: u64 = 64 << 10;
 /// A caller counts as alone after this many frames in a row with one entry at most.
 const ALONE_AFTER: u64 = 16;
