@@ -178,9 +178,21 @@ impl Systemd {
         self.daemon.wait();
     }
 
-    /// Kills all processes at once, and returns when they have ended.
+    /// Stops all processes at once, and returns when they have ended.
     pub fn cut_power(mut self) {
+        // The kernel kills one process after the other, and meanwhile refuses each fork. Only frozen
+        // processes notice neither. Don't wait until all count as frozen: one that waits for a frozen
+        // node never does, but it runs no code of its own any more.
+        let freeze = self.cgroup.path().join("cgroup.freeze");
+        std::fs::write(&freeze, "1").expect("the cgroup is ours");
         self.kill();
+        // The first process ends last. Its parent is frozen too, so it stays a zombie.
+        wait::until("the end of all processes", || {
+            let status = std::fs::read_to_string(format!("/proc/{}/status", self.first));
+            let status = status.expect("nobody has waited for the first process");
+            if status.contains("State:\tZ") { Ok(()) } else { Err(status) }
+        });
+        std::fs::write(&freeze, "0").expect("the cgroup is ours");
         self.daemon.wait();
     }
 

@@ -105,6 +105,22 @@ fn after_a_power_cut_every_application_has_its_secrets() {
     check(&logs);
 }
 
+/// The test above takes each complaint of an application for a fault of Keyhole. So the cut itself must cause none.
+#[test]
+fn no_process_notices_a_power_cut() {
+    // The kernel kills in the order of the pids, and the sleepers give the last process time to notice.
+    let unit = "[Service]\nStandardOutput=append:/tmp/test/log\nStandardError=inherit\n\
+        ExecStart=/bin/sh -c 'for n in $(seq 300); do sleep 600 & done; \
+        (echo ready; while :; do (:); done); :'\n";
+    let ground = Ground::new();
+    let systemd = Systemd::boot(&ground, &[("forks.service", unit)]);
+    let log = systemd.folder().join("log");
+    systemd.ok("systemctl start forks");
+    systemd.until("the forks", "grep ready /tmp/test/log");
+    systemd.cut_power();
+    assert_eq!(std::fs::read_to_string(log).unwrap(), "ready\n");
+}
+
 /// Starts everything for the first time.
 fn install(ground: &Ground, disk: &SmallDisk) -> Systemd {
     let mut units = vec![("dockerd.service".to_owned(), DOCKER.to_owned())];
