@@ -13,20 +13,20 @@ use keyhole_domain::{ClusterId, NodeId, Revision, Timestamp, Which};
 use keyhole_proto::v1;
 use keyhole_proto::v1::peer_client::PeerClient;
 use keyhole_secmem::Key32;
-use keyhole_state::{Cluster, Command, Envelope, Member, Outcome, Rejected, ScopedState, State};
+use keyhole_state::{Cluster, Command, Envelope, Outcome, Rejected, ScopedState, State};
 use keyhole_wire::seal::EdgeKeyPair;
 use keyhole_wire::tls::{Chosen, Connections, LiveTls, Role};
 use tokio::sync::broadcast::Receiver;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::watch;
 use tonic::transport::Channel;
-use tonic::{Request, Response, Status};
+use tonic::{Request, Status};
 
 use crate::audit::AuditLog;
 use crate::authz::{Action, Authorized, Gate, OperatorSubject, OwnWork, act};
 use crate::raft::{
-    self, Change, Failure, Peer, PeerCalls, PeerError, Progress, ProposeError, RaftHandle,
-    SnapshotData, StateDigest, Status as RaftStatus, unavailable,
+    self, Change, Peer, PeerCalls, Peers, Progress, ProposeError, RaftHandle, SnapshotData,
+    StateDigest, Status as RaftStatus, unavailable,
 };
 use crate::reads::Questions;
 use crate::seal::Keyring;
@@ -282,7 +282,7 @@ impl Manager {
         let question = |mut client: PeerClient<Channel>| async move {
             client.hand_over(v1::HandOverRequest { to }).await
         };
-        Ok(self.ask_peer(leader, &peer, question).await?.to)
+        Ok(self.peers().ask(leader, &peer, question).await?.to)
     }
 
     /// The index of the leader's last log entry, and how much of the log each other manager has.
@@ -298,7 +298,7 @@ impl Manager {
             };
             let another = |now: &RaftStatus| now.leader.is_some_and(|now| now != leader);
             tokio::select! {
-                reply = self.ask_peer(leader, &peer, question) => break reply?,
+                reply = self.peers().ask(leader, &peer, question) => break reply?,
                 // If another manager leads now, do not wait for the previous leader's answer.
                 () = self.replica.until_status(another) => {}
             }
@@ -332,29 +332,14 @@ impl Manager {
     pub(crate) fn other_managers(&self) -> Vec<(u64, Peer)> {
         let others = |state: &State| {
             let members = state.members().values().filter(|member| member.id != self.own.member);
-            let peer = |member: &Member| Peer {
-                address: member.address.clone(),
-                name: member.node.to_string(),
-            };
-            members.map(|member| (member.id, peer(member))).collect()
+            members.map(|member| (member.id, Peer::from(member))).collect()
         };
         self.replica.read(others)
     }
 
-    /// Calls another manager.
-    pub(crate) async fn ask_peer<R, F>(
-        &self,
-        member: u64,
-        peer: &Peer,
-        question: impl Fn(PeerClient<Channel>) -> F,
-    ) -> Result<R, Status>
-    where
-        F: Future<Output = Result<Response<R>, Status>>,
-    {
-        self.replica.peers().ask(member, peer, question).await.map_err(|error| match error {
-            PeerError::Status(status) => status,
-            other => Status::unavailable(other.to_string()),
-        })
+    /// The connections to the other managers.
+    pub(crate) fn peers(&self) -> &Peers {
+        self.replica.peers()
     }
 
     /// Reads the replicated state. No command can be applied until `look` returns.
@@ -502,11 +487,6 @@ impl Manager {
     pub(crate) fn slow_disk(&self) -> Option<String> {
         let took = self.replica.store().slow_disk()?.as_secs_f32();
         Some(format!("a write takes {took:.1} s"))
-    }
-
-    /// Why Raft's calls to other managers fail now, by the Raft ids of these managers.
-    pub(crate) fn failures(&self) -> BTreeMap<u64, Failure> {
-        self.replica.peers().failures()
     }
 
     /// Waits until this manager has every change that was committed before this call.

@@ -225,7 +225,7 @@ async fn ask(
         let request = request.clone();
         async move { client.sessions(request).await }
     };
-    let reply = manager.ask_peer(member, peer, question).await;
+    let reply = manager.peers().ask(member, peer, question).await;
     reply.map_err(|status| status.message().to_owned())
 }
 
@@ -390,7 +390,7 @@ async fn listen(
         let request = request.clone();
         async move { client.watch_sessions(request).await }
     };
-    let mut replies = manager.ask_peer(member, peer, question).await.map_err(said)?;
+    let mut replies = manager.peers().ask(member, peer, question).await.map_err(said)?;
     while let Some(reply) = replies.message().await.map_err(said)? {
         let parse = |ids: Vec<String>, has: bool| {
             ids.into_iter().filter_map(move |id| Some((id.parse().ok()?, has)))

@@ -36,7 +36,7 @@ pub(crate) async fn log_contact(manager: Arc<Manager>, by: Authorized<OwnWork>) 
     };
     loop {
         sleep(CHECK_INTERVAL).await;
-        let (status, failures) = (manager.replica_status(&by), manager.failures());
+        let (status, failures) = (manager.replica_status(&by), manager.peers().failures());
         if let Some(id) = status.leader.filter(|id| Some(*id) != leader) {
             tracing::info!("{} leads now", name(id));
             leader = Some(id);

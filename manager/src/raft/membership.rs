@@ -6,7 +6,7 @@
 use super::handle::RaftHandle;
 use super::status::{OUT_OF_REACH, Status};
 use super::types::Peer;
-use keyhole_state::{MembershipStep, RaftMembers, State};
+use keyhole_state::{MembershipStep, RaftMembers};
 use openraft::ChangeMembers;
 use openraft::async_runtime::watch::WatchReceiver;
 use std::time::Duration;
@@ -104,8 +104,8 @@ async fn take(replica: &RaftHandle, step: MembershipStep) -> Result<(), String> 
     let done = match step {
         MembershipStep::HandOver => return replica.hand_over(None).await.map(drop),
         MembershipStep::AddLearner(id) => {
-            let peer = replica.read(|state| peer(state, id)).ok_or("the member was removed")?;
-            raft.add_learner(id, peer, false).await
+            let peer = replica.read(|state| state.members().get(&id).map(Peer::from));
+            raft.add_learner(id, peer.ok_or("the member was removed")?, false).await
         }
         MembershipStep::SetVoters(voters) => {
             raft.change_membership(ChangeMembers::ReplaceAllVoters(voters), true).await
@@ -115,9 +115,4 @@ async fn take(replica: &RaftHandle, step: MembershipStep) -> Result<(), String> 
         }
     };
     done.map(drop).map_err(|error| error.to_string())
-}
-
-fn peer(state: &State, id: u64) -> Option<Peer> {
-    let member = state.members().get(&id)?;
-    Some(Peer { address: member.address.clone(), name: member.node.to_string() })
 }

@@ -24,9 +24,8 @@ use std::sync::Arc;
 
 /// The snapshot metadata of a state at log position `at`, with `member` as the only member of Raft.
 fn alone(at: Position, member: &Member) -> io::Result<SnapshotMeta> {
-    let peer = Peer { address: member.address.clone(), name: member.node.to_string() };
     let voters = vec![BTreeSet::from([member.id])];
-    let membership = Membership::new(voters, BTreeMap::from([(member.id, peer)]));
+    let membership = Membership::new(voters, BTreeMap::from([(member.id, Peer::from(member))]));
     let membership = membership.map_err(|e| invalid(format!("membership: {e}")))?;
     let last = Some(log_id(at));
     Ok(SnapshotMeta { last_log_id: last, last_membership: StoredMembership::new(last, membership) })

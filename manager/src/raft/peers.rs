@@ -162,7 +162,7 @@ impl Peers {
     }
 
     /// Asks the leader of `term` to propose a command.
-    pub(crate) async fn propose(
+    pub(super) async fn propose(
         &self,
         leader: u64,
         peer: &Peer,
@@ -178,7 +178,7 @@ impl Peers {
 
     /// Asks the leader for the read index. This manager must have applied all entries up to this
     /// index before it answers a read.
-    pub(crate) async fn read_index(&self, leader: u64, peer: &Peer) -> Result<u64, PeerError> {
+    pub(super) async fn read_index(&self, leader: u64, peer: &Peer) -> Result<u64, PeerError> {
         let call = |mut client: PeerClient<Channel>| async move {
             client.read_index(v1::ReadIndexRequest {}).await
         };
@@ -192,19 +192,21 @@ impl Peers {
         member: u64,
         peer: &Peer,
         question: impl Fn(PeerClient<Channel>) -> F,
-    ) -> Result<R, PeerError>
+    ) -> Result<R, Status>
     where
         F: Future<Output = Result<Response<R>, Status>>,
     {
+        let unavailable = |error: PeerError| Status::unavailable(error.to_string());
         let mut again = true;
         loop {
-            let line = self.line(member, peer, Lane::Heartbeat)?;
+            let line = self.line(member, peer, Lane::Heartbeat).map_err(unavailable)?;
             let answer = line.ask(after(QUESTION_TIMEOUT), &question).await;
             self.drop_if_dead(&line, &answer);
             match answer {
                 Err(PeerError::Status(status))
                     if http2::never_sent(&status) && std::mem::take(&mut again) => {}
-                answer => return answer,
+                Err(PeerError::Status(status)) => return Err(status),
+                answer => return answer.map_err(unavailable),
             }
         }
     }

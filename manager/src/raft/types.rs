@@ -3,7 +3,7 @@
 //! Invariant: a term has at most one leader, as in standard Raft. So term and index together
 //! identify a log entry.
 use crate::store::Position;
-use keyhole_state::{Applied, Envelope, Rejected};
+use keyhole_state::{Applied, Envelope, Member, Rejected};
 use openraft::alias::{
     CommittedLeaderIdOf, EntryOf, LogIdOf, SnapshotMetaOf, StoredMembershipOf, VoteOf,
 };
@@ -17,6 +17,12 @@ pub struct Peer {
     pub address: String,
     /// The id in the manager's certificate.
     pub name: String,
+}
+
+impl From<&Member> for Peer {
+    fn from(member: &Member) -> Self {
+        Self { address: member.address.clone(), name: member.node.to_string() }
+    }
 }
 
 /// A command in the log.

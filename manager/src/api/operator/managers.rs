@@ -207,7 +207,7 @@ pub(super) async fn seen<A: Action>(
     said: Option<&ClusterSessions>,
 ) -> Vec<v1::ManagerInfo> {
     let progress = manager.progress().await.ok();
-    let (raft, failures) = (manager.replica_status(by), manager.failures());
+    let (raft, failures) = (manager.replica_status(by), manager.peers().failures());
     let seen = Seen { raft, progress, failures, said };
     manager
         .view(by, |state| state.members().values().map(|member| seen.info(state, member)).collect())
