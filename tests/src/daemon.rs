@@ -201,7 +201,7 @@ impl Drop for Daemon {
 
 /// Makes the kernel send `signal` to the new process when the thread that started it ends. So no
 /// process is left when a test is killed.
-pub(crate) fn die_with_parent(command: &mut Command, signal: i32) {
+pub fn die_with_parent(command: &mut Command, signal: i32) {
     let set = move || {
         rustix::process::set_parent_process_death_signal(Signal::from_named_raw(signal))?;
         Ok(())

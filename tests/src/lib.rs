@@ -51,7 +51,7 @@ pub use binary::{
 pub use cgroup::{TestCgroup, cgroup_root};
 pub use clock::{Clock, move_clock};
 pub use cluster::{Cluster, Ran, command_on, free_address, plain_command, run};
-pub use daemon::Daemon;
+pub use daemon::{Daemon, die_with_parent};
 pub use disk::is_soak;
 pub use ground::{Ground, SmallDisk};
 pub use machine::Machine;

@@ -11,9 +11,9 @@ use std::process::{Child, ExitCode, Stdio};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use keyhole_tests::Machine;
 use keyhole_tests::disk::block_on;
 use keyhole_tests::operate::Operator;
+use keyhole_tests::{Machine, die_with_parent};
 
 use crate::figure::{Aim, Figure, median, quantile};
 
@@ -71,8 +71,11 @@ fn program(machine: &Machine) -> Figure {
         median(&Vec::from_iter((0..ROTATIONS).map(|_| once())))
     };
     let keyhole = time(machine.cluster.command(["secret", "rotate", "turning", "a", "b"]));
+    // Like `keyhole`, and as in a shell, it starts with a fork. Without this hook, Rust would skip that.
+    let mut nothing = std::process::Command::new("true");
+    die_with_parent(&mut nothing, libc::SIGKILL);
     Figure::new('b', "part: `keyhole` starts and ends", keyhole, "ms")
-        .with("`true` ms", time(std::process::Command::new("true")))
+        .with("`true` ms", time(nothing))
 }
 
 /// The steps of the command, made by this process.
