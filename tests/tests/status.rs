@@ -118,11 +118,14 @@ fn any_manager_says_which_others_are_away() {
     let away = wait::until("a new leader that misses the old one", || {
         let ran = one.keyhole(["status", "--format", "json"]);
         let status: Value = serde_json::from_str(&ran.stdout).map_err(|_| ran.stderr)?;
-        let away = status["Away"].get(0).filter(|away| away["Since"] != "");
+        // During the election, a candidate knows a time too.
+        let is_elected = status["Health"].as_str().is_some_and(|it| it.starts_with("voting"));
+        let away = status["Away"].get(0).filter(|away| is_elected && away["Since"] != "");
         away.cloned().ok_or_else(|| status.to_string())
     });
     assert_eq!(away["Manager"], true);
-    assert!(one.ok(["status"]).contains("\nCLUSTER        voting managers out of reach: "));
+    let text = one.ok(["status"]);
+    assert!(text.contains("\nCLUSTER        voting managers out of reach: "), "{text}");
 }
 
 #[test]
