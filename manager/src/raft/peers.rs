@@ -186,7 +186,7 @@ impl Peers {
     }
 
     /// Makes a call that is not one of Raft's own calls. If the kept connection turns out to be
-    /// dead, tries once more.
+    /// dead, tries once more. The error is the other manager's status, or `Unavailable` without an answer.
     pub(crate) async fn ask<R, F>(
         &self,
         member: u64,
