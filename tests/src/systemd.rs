@@ -180,9 +180,9 @@ impl Systemd {
 
     /// Stops all processes at once, and returns when they have ended.
     pub fn cut_power(mut self) {
-        // The kernel kills one process after the other, and meanwhile refuses each fork. Only frozen
-        // processes notice neither. Don't wait until all count as frozen: one that waits for a frozen
-        // node never does, but it runs no code of its own any more.
+        // The kernel kills the processes one by one, and refuses each fork meanwhile. Freeze them first, so
+        // that none of them notices this. Don't wait for the cgroup to report "frozen". That never happens
+        // while a process waits for an answer of the frozen node.
         let freeze = self.cgroup.path().join("cgroup.freeze");
         std::fs::write(&freeze, "1").expect("the cgroup is ours");
         self.kill();

@@ -118,7 +118,7 @@ fn any_manager_says_which_others_are_away() {
     let away = wait::until("a new leader that misses the old one", || {
         let ran = one.keyhole(["status", "--format", "json"]);
         let status: Value = serde_json::from_str(&ran.stdout).map_err(|_| ran.stderr)?;
-        // During the election, a candidate knows a time too.
+        // `Since` is also set during the election. So wait until the health shows that there is a leader.
         let is_elected = status["Health"].as_str().is_some_and(|it| it.starts_with("voting"));
         let away = status["Away"].get(0).filter(|away| is_elected && away["Since"] != "");
         away.cloned().ok_or_else(|| status.to_string())

@@ -71,7 +71,7 @@ fn program(machine: &Machine) -> Figure {
         median(&Vec::from_iter((0..ROTATIONS).map(|_| once())))
     };
     let keyhole = time(machine.cluster.command(["secret", "rotate", "turning", "a", "b"]));
-    // Like `keyhole`, and as in a shell, it starts with a fork. Without this hook, Rust would skip that.
+    // `die_with_parent` makes Rust fork, as it does for `keyhole`. Otherwise `true` would start faster.
     let mut nothing = std::process::Command::new("true");
     die_with_parent(&mut nothing, libc::SIGKILL);
     Figure::new('b', "part: `keyhole` starts and ends", keyhole, "ms")
