@@ -23,20 +23,24 @@ import time
 FOLDER = pathlib.Path(__file__).resolve().parent.parent / "docs" / "pictures"
 LOOP_SECONDS = 20
 # Each picture has its own background, because a page's colours need not be those of the system.
+# The colours are plain rules, because librsvg knows no CSS variables and would draw everything black.
 STYLE = """
-svg { --paper: #fff; --ink: #1f2328; --edge: #768390; --grey: #f3f5f7; --blue: #dcecff; --green: #d9f5e0; --amber: #fff0c2 }
+.paper { fill: #fff } text { fill: #1f2328 }
+.grey { fill: #f3f5f7 } .blue { fill: #dcecff } .green { fill: #d9f5e0 } .amber { fill: #fff0c2 }
 @media (prefers-color-scheme: dark) {
-  svg { --paper: #0d1117; --ink: #e6edf3; --grey: #1c222b; --blue: #14304f; --green: #143822; --amber: #45360f }
+  .paper { fill: #0d1117 } text { fill: #e6edf3 }
+  .grey { fill: #1c222b } .blue { fill: #14304f } .green { fill: #143822 } .amber { fill: #45360f }
 }
-text { fill: var(--ink); font: 14px system-ui, sans-serif; text-anchor: middle }
+text { font: 14px system-ui, sans-serif; text-anchor: middle }
 .title { font-weight: 600 }
 .code, .typed { font: 13px ui-monospace, "DejaVu Sans Mono", monospace; white-space: pre }
 .typed { text-anchor: start }
-.edge { stroke: var(--edge); stroke-width: 1.5 }
+.edge { stroke: #768390; stroke-width: 1.5 }
+.tip { fill: #768390 }
 @media (prefers-reduced-motion) { .typed { animation: none !important } }
 """
 ARROW = ('<marker id="tip" viewBox="0 0 8 8" refX="8" refY="4" markerWidth="6" markerHeight="6" orient="auto">'
-         '<path d="M0 0L8 4L0 8z" style="fill: var(--edge)"/></marker>')
+         '<path d="M0 0L8 4L0 8z" class="tip"/></marker>')
 
 
 def lines(x: float, y: float, words: str, first: str = "", others: str = "") -> str:
@@ -48,10 +52,10 @@ def shape(kind: str, rest: str) -> str:
     if kind == "size":
         width, height = rest.split()
         return (f'<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="{height}" viewBox="0 0 {width} {height}">'
-                f'<style>{STYLE}</style>{ARROW}<rect width="100%" height="100%" rx="8" style="fill: var(--paper)"/>')
+                f'<style>{STYLE}</style>{ARROW}<rect width="100%" height="100%" rx="8" class="paper"/>')
     if kind == "box":
         x, y, width, height, colour, words = rest.split(maxsplit=5)
-        return (f'<rect x="{x}" y="{y}" width="{width}" height="{height}" rx="6" class="edge" style="fill: var(--{colour})"/>'
+        return (f'<rect x="{x}" y="{y}" width="{width}" height="{height}" rx="6" class="edge {colour}"/>'
                 + lines(int(x) + int(width) / 2, int(y) + 23, words, "title", "code"))
     if kind == "text":
         x, y, words = rest.split(maxsplit=2)
