@@ -45,6 +45,11 @@ impl TestCgroup {
         &self.path
     }
 
+    /// The path from the root of the hierarchy.
+    pub fn below_root(&self) -> &Path {
+        self.path.strip_prefix(cgroup_root()).expect("it is in the cgroup v2 hierarchy")
+    }
+
     /// Makes a cgroup below this cgroup. The new cgroup is removed together with its parent.
     pub fn child(&self, name: &str) -> PathBuf {
         let child = self.path.join(name);
@@ -58,7 +63,12 @@ impl Drop for TestCgroup {
         // This also kills the processes in all child cgroups.
         let _ = fs::write(self.path.join("cgroup.kill"), "1");
         let removed = std::panic::catch_unwind(|| {
-            wait::until("the test's cgroups to be empty", || remove(&self.path))
+            // Container engines make the same path in each hierarchy of cgroup v1.
+            let older = mounts().into_iter().filter(|mount| mount.fs_type == "cgroup");
+            let twins = older.map(|mount| mount.at.join(self.below_root()));
+            for path in twins.chain([self.path.clone()]) {
+                wait::until("the test's cgroups to be empty", || remove(&path));
+            }
         });
         if removed.is_err() {
             eprintln!("left behind: {}", self.path.display());

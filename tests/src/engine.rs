@@ -1,4 +1,7 @@
 //! Docker and Podman for one test alone, with an image that has busybox only.
+//!
+//! Invariant: an engine neither reads nor changes the machine's settings. It has its own options, its
+//! cgroups are below the test's, and Docker has a network of its own.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -39,13 +42,14 @@ pub struct Docker {
 }
 
 impl Docker {
-    /// Hides the machine's own `/run/docker` from this thread and its children. Call this inside
+    /// Hides the machine's own Docker and containerd from this thread and its children. Call this inside
     /// [`in_task_directories`](crate::in_task_directories), before the node starts.
     pub fn hide_others() {
-        fs::create_dir_all("/run/docker").expect("root can do this");
-        let mounted =
-            rustix::mount::mount("kht", "/run/docker", "tmpfs", MountFlags::empty(), None);
-        mounted.expect("root can do this");
+        for folder in ["/run/docker", "/run/containerd", "/etc/docker"] {
+            fs::create_dir_all(folder).expect("root can do this");
+            let mounted = rustix::mount::mount("kht", folder, "tmpfs", MountFlags::empty(), None);
+            mounted.expect("root can do this");
+        }
         fs::create_dir(PLUGINS).expect("it is a new tmpfs");
     }
 
@@ -53,7 +57,8 @@ impl Docker {
     pub fn start(ground: &Ground) -> Self {
         let folder = ground.folder().join("docker");
         fs::create_dir(&folder).expect("the ground is ours");
-        let daemon = Daemon::start(ground, "dockerd", command(&folder));
+        fs::write(folder.join("daemon.json"), "{}").expect("the ground is ours");
+        let daemon = Daemon::start(ground, "dockerd", command(ground, &folder));
         let engine = Self { daemon, folder };
         engine.wait();
         engine.image("bb", &[], &[]);
@@ -75,7 +80,7 @@ impl Docker {
         for file in ["pid", "x/containerd/containerd.pid"] {
             let _ = fs::remove_file(self.folder.join(file));
         }
-        self.daemon = Daemon::start(ground, "dockerd", command(&self.folder));
+        self.daemon = Daemon::start(ground, "dockerd", command(ground, &self.folder));
         self.wait();
     }
 
@@ -135,6 +140,7 @@ impl Drop for Docker {
 #[derive(Debug)]
 pub struct Podman {
     folder: PathBuf,
+    cgroup_parent: String,
 }
 
 impl Podman {
@@ -149,7 +155,7 @@ impl Podman {
              keyhole = \"{PLUGINS}/keyhole.sock\"\n"
         );
         fs::write(folder.join("containers.conf"), conf).expect("the ground is ours");
-        Self { folder }
+        Self { folder, cgroup_parent: cgroup_parent(ground, name) }
     }
 
     /// Makes the image `bb`.
@@ -164,7 +170,11 @@ impl Podman {
         command.env("CONTAINERS_CONF", self.folder.join("containers.conf"));
         command.env("STORAGE_DRIVER", "vfs").arg("--root").arg(self.folder.join("root"));
         command.arg("--runroot").arg(self.folder.join("run"));
-        command.args(["--runtime", "runc"]).args(args);
+        command.args(["--runtime", "runc"]);
+        match args {
+            ["run", rest @ ..] => command.args(["run", &self.cgroup_parent]).args(rest),
+            _ => command.args(args),
+        };
         run(command, b"")
     }
 
@@ -177,12 +187,23 @@ impl Podman {
     }
 }
 
-fn command(folder: &Path) -> Command {
-    let mut command = Command::new("dockerd");
+/// The option that puts an engine's containers below the test's cgroup, with which they are removed.
+fn cgroup_parent(ground: &Ground, engine: &str) -> String {
+    format!("--cgroup-parent=/{}/{engine}", ground.cgroup().below_root().display())
+}
+
+fn command(ground: &Ground, folder: &Path) -> Command {
+    // Without forwarding, each `docker run` prints a warning. A Swarm also makes a bridge.
+    let network =
+        r#"ip link set lo up && echo 1 > /proc/sys/net/ipv4/ip_forward && exec dockerd "$@""#;
+    let mut command = Command::new("unshare");
+    command.args(["--net", "sh", "-c", network, "dockerd"]);
+    command.arg("--config-file").arg(folder.join("daemon.json"));
+    command.args(["--exec-opt=native.cgroupdriver=cgroupfs", &cgroup_parent(ground, "docker")]);
     command.arg("--data-root").arg(folder.join("data")).arg("--exec-root").arg(folder.join("x"));
     command.arg("--pidfile").arg(folder.join("pid"));
     command.arg("-H").arg(format!("unix://{}", folder.join("s").display()));
-    command.args(["--bridge=none", "--iptables=false", "--ip6tables=false"]);
+    command.args(["--bridge=none", "--iptables=false", "--ip6tables=false", "--ip-forward=false"]);
     command
 }
 

@@ -22,6 +22,8 @@ mount -t overlay kht -o lowerdir=${4:-/},upperdir=$r/u,workdir=$r/w $r/r; cd $r/
 mount -t proc proc proc; mount -t tmpfs -o mode=755 kht dev
 for d in null zero full random urandom tty fuse; do touch dev/$d; mount --bind /dev/$d dev/$d; done
 ln -s /proc/self/fd dev/fd; mkdir dev/pts dev/shm; mount -t devpts -o newinstance,ptmxmode=0666 kht dev/pts
+# A new network inherits this setting from the machine, and Docker warns if it is off.
+echo 1 > proc/sys/net/ipv4/ip_forward
 mount --bind proc/sys proc/sys; mount -o remount,bind,ro proc/sys
 mount -t sysfs -o ro kht sys; mount -t cgroup2 kht sys/fs/cgroup
 mount -t tmpfs -o mode=755 kht run; mount -t tmpfs kht tmp; mkdir -p tmp/test var/lib/keyhole

@@ -27,6 +27,9 @@ pub fn in_task_directories<T: Send + 'static>(check: impl FnOnce() -> T + Send +
     // The namespace belongs to one thread, and to the processes that it starts.
     let run = std::thread::spawn(move || {
         sys::unshare_mounts().expect("root can do this");
+        // If the machine's `/` is shared, the test's mounts would otherwise appear there, too.
+        let private = MountPropagationFlags::PRIVATE | MountPropagationFlags::REC;
+        mount_change("/", private).expect("root can do this");
         let shared = MountPropagationFlags::SHARED | MountPropagationFlags::REC;
         mount_change("/", shared).expect("root can do this");
         OWN_DIRECTORIES.set(true);
