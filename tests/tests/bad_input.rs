@@ -242,7 +242,11 @@ fn requests_of_a_newer_format() {
     let mut scene = Scene::new(Machine::start());
     let machine = &scene.machine;
     let address = machine.cluster.address().to_string();
-    let why = "format 7, and this keyhole 0.2.0 reads formats up to 1: upgrade it";
+    let why = concat!(
+        "format 7, and this keyhole ",
+        env!("CARGO_PKG_VERSION"),
+        " reads formats up to 1: upgrade it"
+    );
     runtime().block_on(async {
         let mut operator = OperatorClient::new(local(machine.cluster.socket()).await);
         let answer = operator.list_nodes(newer(v1::ListRequest {})).await;

@@ -14,11 +14,14 @@ use keyhole_proto::v1;
 use keyhole_state::State;
 use keyhole_wire::unlock_key::parse_unlock_key;
 use prost::Message;
+use tempfile::TempDir;
 
 /// The releases with a set.
-const RELEASES: [&str; 2] = ["3df7d90", "aeb4bae"];
+const RELEASES: [&str; 3] = ["3df7d90", "aeb4bae", "1c621bf"];
+/// The place of the first release in [`RELEASES`] whose stores have format 2.
+const FIRST_OF_FORMAT_2: usize = 2;
 /// The sets of the releases, and of the last commit whose stores had format 1.
-const SETS: [&str; 3] = [RELEASES[0], "4f0666a", RELEASES[1]];
+const SETS: [&str; 4] = [RELEASES[0], "4f0666a", RELEASES[1], RELEASES[2]];
 
 fn golden() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("golden")
@@ -33,7 +36,9 @@ fn each_release_has_its_test() {
     });
     let mut names: Vec<_> = sets.iter().map(|set| set.file_stem().unwrap()).collect();
     names.sort();
-    assert_eq!(names, SETS);
+    let mut expected = SETS;
+    expected.sort_unstable();
+    assert_eq!(names, expected);
 }
 
 /// Managers, nodes, contexts and backups open. Tasks read the same values as before.
@@ -62,18 +67,20 @@ fn all_data_of_aeb4bae_opens() {
     opens("aeb4bae");
 }
 
+#[test]
+fn all_data_of_1c621bf_opens() {
+    opens("1c621bf");
+}
+
 /// Managers of different releases apply the same log. So each command that a release has written must
 /// still lead to the same rows, down to the last letter of a stored reason. A manager that applies the
 /// log again after an upgrade would otherwise have other rows than before.
+///
+/// A store of format 1 has the whole log beside the rows.
 #[test]
-fn each_log_leads_to_the_same_rows_as_in_its_release() {
-    for release in RELEASES {
-        let folder = tempfile::tempdir().unwrap();
-        let archive = golden().join(format!("{release}.tar.gz"));
-        let mut tar = Command::new("tar");
-        assert!(
-            tar.arg("-xzf").arg(archive).arg("-C").arg(folder.path()).status().unwrap().success()
-        );
+fn each_log_of_format_1_leads_to_the_same_rows_as_in_its_release() {
+    for release in &RELEASES[..FIRST_OF_FORMAT_2] {
+        let folder = unpack(release);
         let key = std::fs::read(folder.path().join("unlock-key")).unwrap();
         for manager in ["m1", "m2", "m3"] {
             let key = parse_unlock_key(key.trim_ascii_end()).unwrap();
@@ -88,30 +95,68 @@ fn each_log_leads_to_the_same_rows_as_in_its_release() {
             let data = folder.path().join(manager);
             let store = Store::open(&data, &kek, Box::new(|_| ()), &keep).unwrap();
             let applied = v1::SnapshotHeader::decode(store.snapshot().applied().unwrap()).unwrap();
-            let last = applied.last.unwrap().index;
-            eprintln!("{release} {manager} {:?} {last}", store.log_bounds());
-            let mut state = State::default();
-            for entry in store.read_log(0..last + 1, u64::MAX).unwrap() {
-                let index = entry.position.index;
-                match v1::LogEntry::decode(entry.data).unwrap().payload.unwrap() {
-                    v1::log_entry::Payload::Command(command) => {
-                        drop(state.apply(index, &decode_envelope(command).unwrap()));
-                    }
-                    _ => state.skip(index),
-                }
-            }
-            assert_eq!(state.index(), last);
-            let row = |key| encode_row(&state.row(key).unwrap()).encode_to_vec();
-            let now: BTreeSet<Vec<u8>> = state.row_keys().into_iter().map(row).collect();
-            let then: BTreeSet<Vec<u8>> = rows.into_inner().unwrap().into_values().collect();
-            let only = |these: &BTreeSet<Vec<u8>>, others| -> Vec<v1::Row> {
-                these.difference(others).map(|row| v1::Row::decode(&**row).unwrap()).collect()
-            };
-            let (now, then) = (only(&now, &then), only(&then, &now));
-            assert!(
-                now.is_empty() && then.is_empty(),
-                "{release} {manager}: {then:#?} is now {now:#?}"
-            );
+            let now = replay(&store, applied.last.unwrap().index);
+            let then = rows.into_inner().unwrap().into_values().collect();
+            assert_same_rows(&format!("{release} {manager}"), &then, &now);
         }
     }
+}
+
+/// A store of format 2 drops its log when it writes rows. So the set has a store without rows, `early`,
+/// and `RELEASE.rows` has what the release's rules made of its log. `KEYHOLE_GOLDEN=write` writes this
+/// file if it is missing.
+#[test]
+fn each_log_of_format_2_leads_to_the_same_rows_as_in_its_release() {
+    for release in &RELEASES[FIRST_OF_FORMAT_2..] {
+        let folder = unpack(release);
+        let data = folder.path().join("early");
+        let kek = Kek::open(&data.join("kek")).unwrap();
+        let store = Store::open(&data, &kek, Box::new(|_| ()), &|_, _| Ok(())).unwrap();
+        let now = replay(&store, store.committed().unwrap().index);
+        let file = golden().join(format!("{release}.rows"));
+        if !file.exists() && std::env::var("KEYHOLE_GOLDEN").is_ok_and(|word| word == "write") {
+            let rows = now.iter().flat_map(Message::encode_length_delimited_to_vec);
+            std::fs::write(&file, rows.collect::<Vec<u8>>()).unwrap();
+        }
+        let bytes = std::fs::read(file).unwrap();
+        let mut rest = bytes.as_slice();
+        let mut then = BTreeSet::new();
+        while !rest.is_empty() {
+            then.insert(Vec::<u8>::decode_length_delimited(&mut rest).unwrap());
+        }
+        assert_same_rows(release, &then, &now);
+    }
+}
+
+fn unpack(release: &str) -> TempDir {
+    let folder = tempfile::tempdir().unwrap();
+    let archive = golden().join(format!("{release}.tar.gz"));
+    let mut tar = Command::new("tar");
+    assert!(tar.arg("-xzf").arg(archive).arg("-C").arg(folder.path()).status().unwrap().success());
+    folder
+}
+
+/// The encoded rows after all entries of the log up to `last`.
+fn replay(store: &Store, last: u64) -> BTreeSet<Vec<u8>> {
+    let mut state = State::default();
+    for entry in store.read_log(0..last + 1, u64::MAX).unwrap() {
+        let index = entry.position.index;
+        match v1::LogEntry::decode(entry.data).unwrap().payload.unwrap() {
+            v1::log_entry::Payload::Command(command) => {
+                drop(state.apply(index, &decode_envelope(command).unwrap()));
+            }
+            _ => state.skip(index),
+        }
+    }
+    assert_eq!(state.index(), last);
+    let row = |key| encode_row(&state.row(key).unwrap()).encode_to_vec();
+    state.row_keys().into_iter().map(row).collect()
+}
+
+#[track_caller]
+fn assert_same_rows(store: &str, then: &BTreeSet<Vec<u8>>, now: &BTreeSet<Vec<u8>>) {
+    let only = |these: &BTreeSet<Vec<u8>>, others| -> Vec<v1::Row> {
+        these.difference(others).map(|row| v1::Row::decode(&**row).unwrap()).collect()
+    };
+    assert!(then == now, "{store}: {:#?} is now {:#?}", only(then, now), only(now, then));
 }
