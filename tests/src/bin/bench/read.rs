@@ -76,11 +76,10 @@ fn ratio(
     let times = in_task(machine, &spec);
     let [mount, tmpfs] = times.as_slice() else { panic!("two files were measured: {times:?}") };
     let ratios: Vec<f64> = mount.iter().zip(tmpfs).map(|(mount, tmpfs)| mount / tmpfs).collect();
-    let best = |times: &[f64]| quantile(times, 0.0);
-    Figure::new('a', name, best(mount) / best(tmpfs), "x")
-        .with("mount µs", best(mount))
-        .with("tmpfs µs", best(tmpfs))
-        .with("median x", median(&ratios))
+    Figure::new('a', name, median(&ratios), "x")
+        .with("mount µs", median(mount))
+        .with("tmpfs µs", median(tmpfs))
+        .with("best windows x", quantile(mount, 0.0) / quantile(tmpfs, 0.0))
 }
 
 /// FUSE requests per cycle. The worker makes one `read` call for each request, so this function
