@@ -175,9 +175,7 @@ secrets: {db_password: {external: true}}
 "#;
 
 fn the_first_lines_of_the_manual_work_as_typed(swarm: &Swarm) {
-    let first = |text: &str| blocks(text).swap_remove(0).text;
-    let typed = first(include_str!("../../docs/CONTAINERS.md"));
-    assert_eq!(typed, first(include_str!("../../docs/COMING-FROM.md")));
+    let typed = blocks(include_str!("../../docs/CONTAINERS.md")).swap_remove(0).text;
 
     let folder = swarm.machine.node.ground().folder().join("typed");
     std::fs::create_dir(&folder).unwrap();

@@ -15,9 +15,10 @@ use keyhole_tests::manual::Machines;
 use keyhole_tests::transcript::{Block, HOST_NAME, Step, blocks};
 use regex::Regex;
 
-/// Blocks that this test does not type. CI runs the demo and the tests, `packages.rs` types the lines
-/// that install the package, and `docker.rs` those for a Swarm.
-const ELSEWHERE: [&str; 3] = ["scripts/demo ", "apt update && apt install ", "alias docker="];
+/// Blocks that this test does not type. CI runs the demo and the tests, `scripts/soak` builds the package,
+/// `packages.rs` types the lines that install it, and `docker.rs` those for a Swarm.
+const ELSEWHERE: [&str; 4] =
+    ["scripts/demo ", "scripts/package ", "apt update && apt install ", "alias docker="];
 /// Commands that only look. A person types them later than this test, so they are repeated for a while.
 const LOOKS: &str = r"^(\w+=\S+ )?(journalctl|tail|\S+( \w+)? (ls|status|tail))\b";
 
