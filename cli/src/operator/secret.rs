@@ -28,14 +28,14 @@ use crate::value::{self, Operation, ValueOptions};
 pub(crate) enum SecretCommand {
     /// Create a secret from a file or standard input
     #[command(after_help = "Examples:\n  \
-        openssl rand -base64 32 | keyhole secret create db_password -\n  \
+        openssl rand -base64 32 | keyhole secret create --trim-newline db_password -\n  \
         keyhole secret create -l env=prod tls_key ./key.pem\n  \
         keyhole secret create --expires 2027-01-02 api_token ./token")]
     Create(Create),
     /// Replace the value of secrets; running tasks see it at their next open
     #[command(after_help = "Examples:\n  \
         keyhole secret rotate db_password ./new_password\n  \
-        openssl rand -base64 32 | keyhole secret rotate --wait db_password -\n  \
+        openssl rand -base64 32 | keyhole secret rotate --trim-newline --wait db_password -\n  \
         keyhole secret rotate tls_cert=cert.pem tls_key=key.pem     # both in one step")]
     Rotate(rotate::Rotate),
     /// Create secrets, or rotate those with another value
