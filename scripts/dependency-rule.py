@@ -30,7 +30,7 @@ ALLOWED = {
     "tests": {"domain", "proto", "secmem", "wire", "state", "view", "manager", "node-fs"},
 }
 # What pure crates may use of the world, outside tests.
-PURE = {"domain": {"thiserror"}, "state": {"thiserror"}, "view": {"sha2", "thiserror"}}
+PURE = {"domain": {"serde", "thiserror"}, "state": {"thiserror"}, "view": {"serde", "sha2", "thiserror"}}
 # Members that may override the workspace's ban on unsafe code.
 UNSAFE = {"secmem", "node-fs", "sim", "tests"}
 # The modules of a program by layer, the highest first.
@@ -39,10 +39,10 @@ LAYERS["manager"] = [
     {"app"},
     {"api"},
     {"background"},
-    {"manager", "other_managers", "reads", "sessions"},
+    {"manager", "other_managers", "reads", "rotators", "sessions"},
     {"authz", "backup"},
     {"raft", "audit"},
-    {"store", "ca", "seal", "codec", "key_place", "keys", "labels", "status", "clock"},
+    {"store", "ca", "certificates", "seal", "codec", "key_place", "keys", "labels", "status", "clock"},
 ]
 LAYERS["node-fs"] = [
     {"worker", "config", "metrics"},

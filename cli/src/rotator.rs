@@ -6,18 +6,22 @@
 mod cluster;
 mod list;
 
+use std::collections::BTreeMap;
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::{Command, ExitCode};
 use std::sync::Arc;
+use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use keyhole_proto::v1::rotate_at_source_request::{Begin, Step};
+use keyhole_domain::SecretName;
+use keyhole_proto::v1::rotate_at_source_request::{Begin, Step, Watch};
 use keyhole_rotator::config::{self, Section};
 use keyhole_rotator::contract::{End, Make, Run as Number, Test, Used};
 use keyhole_rotator::source::{self, Places};
 use keyhole_rotator::sources;
 use keyhole_rotator::work::{self, Managers};
+use tokio::time::{Instant, sleep_until};
 
 use crate::console::Console;
 use crate::failure::Failure;
@@ -26,6 +30,9 @@ use crate::logs::LogOptions;
 use crate::render::listing::ListOptions;
 use crate::value;
 use cluster::Cluster;
+
+/// The time between two reports that the rotator runs.
+const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The commands below `keyhole rotator`.
 #[derive(Debug, Subcommand)]
@@ -117,8 +124,27 @@ impl Run {
         cluster.list().await.map_err(Failure::new)?;
         let secrets = sections.keys().map(ToString::to_string).collect::<Vec<_>>().join(" ");
         tracing::info!(secrets, "ready");
-        work::run(Arc::new(cluster), Arc::new(Places::default()), sections).await;
+        let cluster = Arc::new(cluster);
+        tokio::join!(
+            report(&cluster, &sections),
+            work::run(cluster.clone(), Arc::new(Places::default()), sections.clone())
+        );
         Ok(())
+    }
+}
+
+/// Tells the managers again and again that these secrets have a rotator. Otherwise `keyhole status` says that
+/// they have none.
+async fn report(cluster: &Cluster, sections: &BTreeMap<SecretName, Section>) {
+    loop {
+        let next = Instant::now() + REPORT_INTERVAL;
+        for (name, section) in sections {
+            let every_seconds = section.every.map_or(0, |every| every.as_secs().max(1));
+            if let Err(why) = cluster.step(name, Step::Watch(Watch { every_seconds })).await {
+                tracing::debug!(secret = %name, why, "cannot report to the managers");
+            }
+        }
+        sleep_until(next).await;
     }
 }
 

@@ -1,17 +1,19 @@
 //! Grants: a grant lets a service read one secret as one file. This module also parses the text of
 //! `--secret`.
 //!
-//! The syntax is that of Docker's `--secret`, with three differences:
+//! The syntax is that of Docker's `--secret`, with four differences:
 //!
 //! - The mode is always octal.
 //! - Everything is checked when the secret is granted.
 //! - With `version=N`, the file always shows version N.
+//! - `reads=` says how the programs use the file.
 
 use std::fmt;
 use std::str::FromStr;
 
 use crate::{
-    FileMode, ModeError, NameError, SecretName, Target, TargetError, Version, VersionError,
+    FileMode, ModeError, NameError, ReadPattern, ReadPatternError, SecretName, Target, TargetError,
+    Version, VersionError,
 };
 
 /// A grant's number, unique in the cluster and never reused. A change of target, uid, gid or mode
@@ -34,6 +36,8 @@ pub struct GrantSpec {
     pub mode: FileMode,
     /// The version that the file always shows, or `None` for the current version.
     pub pinned: Option<Version>,
+    /// How the programs use the file.
+    pub reads: ReadPattern,
 }
 
 /// Why the text after `--secret` is refused.
@@ -41,11 +45,11 @@ pub struct GrantSpec {
 #[expect(missing_docs, reason = "the messages say what the fields are")]
 pub enum GrantSpecError {
     #[error(
-        "invalid field {field:?} in --secret: must be key=value (source, target, uid, gid, mode, version)"
+        "invalid field {field:?} in --secret: must be key=value (source, target, uid, gid, mode, version, reads)"
     )]
     NotKeyValue { field: String },
     #[error(
-        "invalid field {key:?} in --secret: known are source, target, uid, gid, mode and version"
+        "invalid field {key:?} in --secret: known are source, target, uid, gid, mode, version and reads"
     )]
     UnknownKey { key: String },
     #[error("field {key:?} is given twice in --secret")]
@@ -68,6 +72,9 @@ pub enum GrantSpecError {
     /// The text after `version=` is not a whole number from 1 up.
     #[error(transparent)]
     Version(#[from] VersionError),
+    /// The text after `reads=` is none of its values.
+    #[error(transparent)]
+    Reads(#[from] ReadPatternError),
 }
 
 /// Largest uid or gid; the kernel uses 4294967295 for "no id".
@@ -90,6 +97,7 @@ struct Fields<'a> {
     gid: Option<&'a str>,
     mode: Option<&'a str>,
     version: Option<&'a str>,
+    reads: Option<&'a str>,
 }
 
 impl<'a> Fields<'a> {
@@ -110,6 +118,7 @@ impl<'a> Fields<'a> {
                 "gid" => ("gid", &mut fields.gid),
                 "mode" => ("mode", &mut fields.mode),
                 "version" => ("version", &mut fields.version),
+                "reads" => ("reads", &mut fields.reads),
                 _ => {
                     return Err(GrantSpecError::UnknownKey { key: key.to_owned() });
                 }
@@ -137,6 +146,7 @@ impl FromStr for GrantSpec {
             gid: fields.gid.map_or(Ok(0), |text| owner("gid", text))?,
             mode: fields.mode.map_or(Ok(FileMode::DEFAULT), str::parse)?,
             pinned: fields.version.map(str::parse).transpose()?,
+            reads: fields.reads.map_or(Ok(ReadPattern::Once), str::parse)?,
             source,
         })
     }
@@ -144,9 +154,10 @@ impl FromStr for GrantSpec {
 
 impl fmt::Display for GrantSpec {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { source, target, uid, gid, mode, pinned } = self;
+        let Self { source, target, uid, gid, mode, pinned, reads } = self;
         write!(f, "source={source},target={target},uid={uid},gid={gid},mode={mode}")?;
-        pinned.map_or(Ok(()), |version| write!(f, ",version={version}"))
+        pinned.map_or(Ok(()), |version| write!(f, ",version={version}"))?;
+        if *reads == ReadPattern::Once { Ok(()) } else { write!(f, ",reads={reads}") }
     }
 }
 
@@ -166,10 +177,12 @@ mod tests {
 
     #[test]
     fn long_form_takes_every_field() {
-        let grant = parse("SRC=db,target=tls/pw,uid=1000,gid=100,mode=440,version=3").unwrap();
+        let grant =
+            parse("SRC=db,target=tls/pw,uid=1000,gid=100,mode=440,version=3,reads=each-use")
+                .unwrap();
         assert_eq!(
             grant.to_string(),
-            "source=db,target=tls/pw,uid=1000,gid=100,mode=0440,version=3"
+            "source=db,target=tls/pw,uid=1000,gid=100,mode=0440,version=3,reads=each-use"
         );
         assert_eq!(parse(&grant.to_string()), Ok(grant));
     }

@@ -15,7 +15,9 @@ mod limits;
 mod mode;
 mod name;
 mod on_rotate;
+mod reading;
 mod target;
+mod verdict;
 mod version;
 mod which;
 
@@ -32,6 +34,8 @@ pub use limits::{
 pub use mode::{FileMode, ModeError};
 pub use name::{Labels, LabelsError, NameError, OperatorName, SecretName, ServiceName};
 pub use on_rotate::{OnRotate, OnRotateError, SignalName};
+pub use reading::{HoldKind, ReadPattern, ReadPatternError};
 pub use target::{Target, TargetError};
+pub use verdict::Verdict;
 pub use version::{Revision, Timestamp, Version, VersionError};
 pub use which::Which;

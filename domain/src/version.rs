@@ -5,7 +5,9 @@ use std::num::NonZeroU64;
 use std::str::FromStr;
 
 /// A version of one secret: 1, 2, 3 and so on. A number is never reused, not even after a rollback.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(
+    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize,
+)]
 pub struct Version(NonZeroU64);
 
 /// Why a text cannot be parsed as a version.
@@ -92,7 +94,19 @@ impl fmt::Display for Revision {
 }
 
 /// A time, in nanoseconds since 1970-01-01 UTC.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug)]
+#[derive(
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Hash,
+    Default,
+    Debug,
+    serde::Serialize,
+    serde::Deserialize,
+)]
 pub struct Timestamp(pub u64);
 
 #[cfg(test)]

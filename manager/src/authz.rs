@@ -176,6 +176,7 @@ pub mod act {
         OperatorSubject, false:
             ClusterStatus "cluster.status",
             ListManagers "manager.ls",
+            ListProblems "cluster.problems",
             Unlock "cluster.unlock",
             AuditHeads "audit.heads";
         MemberNode, true:

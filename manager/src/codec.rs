@@ -13,7 +13,7 @@ mod row;
 use std::collections::BTreeMap;
 use std::io;
 
-use keyhole_domain::{FileMode, GrantId, Labels, NEWEST_LEVEL, Timestamp, Version};
+use keyhole_domain::{FileMode, GrantId, Labels, NEWEST_LEVEL, ReadPattern, Timestamp, Version};
 use keyhole_proto::v1;
 use keyhole_state as state;
 use prost::encoding::{DecodeContext, decode_key, skip_field};
@@ -259,6 +259,7 @@ fn spec_in(spec: v1::ServiceSpecRecord) -> Result<state::ServiceSpec> {
             gid: request.gid,
             mode: request.mode,
             pinned: request.pinned,
+            reads: request.reads,
         })
     };
     Ok(state::ServiceSpec {
@@ -277,6 +278,7 @@ fn spec_out(spec: &state::ServiceSpec) -> v1::ServiceSpecRecord {
         gid: grant.gid,
         mode: grant.mode.bits().into(),
         pinned: version_number(grant.pinned),
+        reads: grant.reads.record(),
     };
     v1::ServiceSpecRecord {
         labels: labels_out(&spec.labels),
@@ -293,6 +295,8 @@ fn request_in(grant: &v1::GrantRecord) -> Result<state::GrantRequest> {
         gid: grant.gid,
         mode: FileMode::new(grant.mode).map_err(|error| DecodeError::new("grant.mode", error))?,
         pinned: optional_version(grant.pinned),
+        reads: ReadPattern::from_record(&grant.reads)
+            .map_err(|error| DecodeError::new("grant.reads", error))?,
     })
 }
 
@@ -305,6 +309,7 @@ fn request_out(request: &state::GrantRequest) -> v1::GrantRecord {
         gid: request.gid,
         mode: request.mode.bits().into(),
         pinned: version_number(request.pinned),
+        reads: request.reads.record(),
     }
 }
 

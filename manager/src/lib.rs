@@ -26,6 +26,7 @@ pub mod audit;
 pub mod authz;
 pub mod backup;
 pub mod ca;
+mod certificates;
 mod clock;
 pub mod codec;
 pub mod key_place;
@@ -35,12 +36,14 @@ pub mod manager;
 pub mod other_managers;
 pub mod raft;
 mod reads;
+mod rotators;
 pub mod seal;
 pub mod sessions;
 pub mod status;
 pub mod store;
 
 // Tests call this with any bytes.
-pub use labels::expiry::of_certificates;
+pub use certificates::of_certificates;
+pub use keyhole_state::problems;
 // The CLI filters lists with the patterns of operators' scopes.
 pub use keyhole_state::Pattern;

@@ -29,6 +29,7 @@ use crate::raft::{
     StateDigest, Status as RaftStatus, unavailable,
 };
 use crate::reads::Questions;
+use crate::rotators::Rotators;
 use crate::seal::Keyring;
 use crate::sessions::Sessions;
 use crate::store::Position;
@@ -43,6 +44,9 @@ pub(crate) const PIECE: usize = 500;
 
 /// How long a removed caller may stay connected, so that it can read why it was removed.
 const MOMENT: Duration = Duration::from_secs(1);
+
+/// How long a request that also answers without a quorum waits for the leader.
+const BRIEF_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// This manager's identity.
 #[derive(Debug, Clone)]
@@ -66,6 +70,7 @@ pub struct Manager {
     pub(crate) input_key: EdgeKeyPair,
     pub(crate) sessions: Sessions,
     pub(crate) questions: Questions,
+    pub(crate) rotators: Rotators,
     pub(crate) audit: Arc<AuditLog>,
     pub(crate) tls: LiveTls,
     pub(crate) connections: Connections,
@@ -124,6 +129,7 @@ impl Manager {
             input_key,
             sessions: Sessions::default(),
             questions: Questions::default(),
+            rotators: Rotators::default(),
             gate: Gate::new(replica.clone(), audit.clone()),
             audit,
             tls,
@@ -187,6 +193,32 @@ impl Manager {
             revision: Revision { incarnation, index: committed.index },
             outcome: applied.outcome,
         })
+    }
+
+    /// Checks that the state would take all of these commands, and records a refusal in the audit.
+    pub(crate) fn check_together<A: Action>(
+        &self,
+        by: &Authorized<A>,
+        commands: Vec<Command>,
+    ) -> Result<Vec<Command>, Refused> {
+        let (at, via) = (clock::now(), self.keyring.own().member());
+        let envelope = |command| Envelope { at, actor: by.actor().clone(), via, command };
+        let envelopes: Vec<Envelope> = commands.into_iter().map(envelope).collect();
+        if let Err(refused) = self.replica.read(|state| state.check_together(&envelopes)) {
+            self.audit.refused(by.actor(), A::NAME, &refused.to_string());
+            return Err(Refused::Rejected(refused));
+        }
+        Ok(envelopes.into_iter().map(|envelope| envelope.command).collect())
+    }
+
+    /// Whether the caller may do `A`. A refusal is not recorded.
+    pub(crate) fn allows<A: Action, T>(&self, request: &Request<T>) -> bool {
+        !self.gate.refuses::<A, T>(request)
+    }
+
+    /// Catches up with the leader if that takes no longer than an election. Returns whether this has worked.
+    pub(crate) async fn catch_up_briefly(&self) -> bool {
+        matches!(tokio::time::timeout(BRIEF_TIMEOUT, self.replica.catch_up()).await, Ok(Ok(_)))
     }
 
     /// Proposes a command of the background work. If the state refuses it, another manager was faster.

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use keyhole_domain::{GrantId, NEWEST_LEVEL, NodeId, Revision, TaskId, Version};
+use keyhole_domain::{GrantId, NEWEST_LEVEL, NodeId, Revision, SecretName, TaskId, Version};
 use keyhole_proto::v1;
 use keyhole_proto::v1::peer_client::PeerClient;
 use prost::Message;
@@ -65,7 +65,9 @@ impl ClusterSessions {
         let there = all.said.values_mut().flat_map(|said| std::mem::take(&mut said.away));
         let there = there
             .filter_map(|away| Some((away.node.parse().ok()?, Duration::from_millis(away.millis))));
-        for (node, time) in there.chain(manager.sessions.away()) {
+        let there: Vec<_> = there.collect();
+        all.said.entry(manager.own.member).or_default().watched = manager.rotators.recent();
+        for (node, time) in there.into_iter().chain(manager.sessions.away()) {
             let known = all.away.entry(node).or_insert(time);
             *known = time.min(*known);
         }
@@ -100,6 +102,14 @@ impl ClusterSessions {
             Some(there) if !here.connected => there.clone(),
             _ => here,
         }
+    }
+
+    /// The secrets for which a rotator reports to some manager, with the nanoseconds between two rotations.
+    /// Only [`Self::gather_with_away`] asks for them.
+    pub(crate) fn rotators(&self) -> BTreeMap<SecretName, Option<u64>> {
+        let every = |seconds: u64| (seconds != 0).then(|| seconds.saturating_mul(1_000_000_000));
+        let watched = self.said.values().flat_map(|said| &said.watched);
+        watched.filter_map(|it| Some((it.secret.parse().ok()?, every(it.every_seconds)))).collect()
     }
 
     /// What a manager is doing to its store, by its own report.
@@ -306,7 +316,8 @@ pub(crate) fn tell(manager: &Manager, request: &v1::SessionsRequest) -> v1::Sess
         node: node.to_string(),
         millis: u64::try_from(time.as_millis()).unwrap_or(u64::MAX),
     });
-    v1::SessionsReply { nodes, away: away.collect(), ..of_itself(manager) }
+    let watched = if request.away { manager.rotators.recent() } else { Vec::new() };
+    v1::SessionsReply { nodes, away: away.collect(), watched, ..of_itself(manager) }
 }
 
 /// Follows how far a change has been delivered to the nodes of the other managers.

@@ -9,8 +9,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures::future::join_all;
-use keyhole_domain::{NodeId, TaskId};
+use keyhole_domain::{NodeId, ReadPattern, TaskId};
 use keyhole_proto::v1;
+use keyhole_state::State;
+use keyhole_wire::records::hold_kind_in;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tonic::Status;
@@ -30,7 +32,7 @@ pub(crate) struct Questions(Arc<Mutex<Table>>);
 #[derive(Debug, Default)]
 struct Table {
     nodes: HashMap<NodeId, mpsc::WeakSender<Parts>>,
-    asked: HashMap<u64, mpsc::UnboundedSender<(NodeId, Vec<v1::SecretReads>)>>,
+    asked: HashMap<u64, mpsc::UnboundedSender<(NodeId, v1::ReadsAnswer)>>,
     next: u64,
 }
 
@@ -44,12 +46,12 @@ impl Questions {
     pub(crate) fn answered(&self, node: NodeId, answer: v1::ReadsAnswer) {
         if let Some(asked) = self.table().asked.get(&answer.question) {
             // Nobody waits for a late answer.
-            let _late = asked.send((node, answer.reads));
+            let _late = asked.send((node, answer));
         }
     }
 
     /// Asks those of the nodes that are connected to this manager.
-    async fn ask(&self, secret: String, nodes: &BTreeSet<NodeId>) -> Told {
+    async fn ask(&self, secret: String, nodes: &BTreeSet<NodeId>) -> Answers {
         let (sender, mut answers) = mpsc::unbounded_channel();
         let (number, streams) = {
             let mut table = self.table();
@@ -62,7 +64,7 @@ impl Questions {
         };
         let question = Some(v1::ReadsQuestion { secret, number });
         let part = v1::AssignmentPart { question, ..v1::AssignmentPart::default() };
-        let (mut told, count) = (Told::default(), streams.len());
+        let (mut told, count) = (Answers::default(), streams.len());
         // A node whose stream is stuck must not hide the answers of the others.
         let asked = join_all(streams.iter().map(|stream| stream.send(Ok(part.clone()))));
         let heard = async {
@@ -82,27 +84,75 @@ impl Questions {
     }
 }
 
-/// What the nodes that have answered have told.
+/// The answers of the nodes that have answered.
 #[derive(Debug, Default)]
-pub(crate) struct Told(BTreeMap<NodeId, Vec<v1::SecretReads>>);
+pub(crate) struct Answers(BTreeMap<NodeId, v1::ReadsAnswer>);
 
-impl Told {
-    /// Everything that was told, with the nodes that have told it.
-    pub(crate) fn all(&self) -> impl Iterator<Item = (NodeId, &v1::SecretReads)> {
-        self.0.iter().flat_map(|(node, reads)| reads.iter().map(|reads| (*node, reads)))
+impl Answers {
+    pub(crate) fn all(&self) -> impl Iterator<Item = (NodeId, &v1::ReadsAnswer)> {
+        self.0.iter().map(|(node, answer)| (*node, answer))
     }
 
-    /// What a task has read. `None` if its node has not answered.
-    pub(crate) fn task(&self, node: NodeId, task: TaskId) -> Option<v1::SecretReads> {
-        let reads = self.0.get(&node)?;
-        let own = reads.iter().find(|reads| reads.task == task.as_str());
-        Some(own.cloned().unwrap_or_default())
+    pub(crate) fn of_node(&self, node: NodeId) -> Option<&v1::ReadsAnswer> {
+        self.0.get(&node)
     }
+
+    /// What each task has read of the one secret of the question, by the task's node and id.
+    pub(crate) fn by_task(&self) -> HashMap<(NodeId, TaskId), &v1::SecretReads> {
+        let all = self.all().flat_map(|(node, it)| it.reads.iter().map(move |reads| (node, reads)));
+        all.filter_map(|(node, reads)| Some(((node, reads.task.parse().ok()?), reads))).collect()
+    }
+}
+
+/// What a task has read, with only those holders that count for programs with this pattern.
+pub(crate) fn counted(reads: &v1::SecretReads, pattern: ReadPattern) -> v1::SecretReads {
+    let mut counted = reads.clone();
+    counted.holders.retain(|holder| pattern.counts(hold_kind_in(holder)));
+    counted
+}
+
+/// Why processes may have versions that the holders do not name. `None` if they cannot.
+pub(crate) fn doubt(reads: &v1::SecretReads) -> Option<String> {
+    let Some(holder) = reads.holders.iter().find(|holder| holder.version == 0) else {
+        let why = match reads.shown.is_empty() && reads.version != 0 {
+            true => "its node is too old to find all processes",
+            false => "its node could not look at all processes",
+        };
+        return (!reads.checked).then(|| why.to_owned());
+    };
+    let when = match holder.doubt() {
+        v1::Doubt::Restored => "has read before the restore",
+        _ if holder.open => "has a file open from before its node was stopped",
+        v1::Doubt::Unrecorded | v1::Doubt::None => "is older than its node's record of reads",
+    };
+    Some(format!("{}, pid {}, {when}", holder.program, holder.pid))
+}
+
+/// The ends that a node reports after the current versions of their secrets.
+pub(crate) fn current_ends(
+    state: &State,
+    node: NodeId,
+    answer: &v1::ReadsAnswer,
+) -> impl Iterator<Item = v1::ProgramEnd> {
+    answer.ends.iter().filter_map(move |end| {
+        let secret = state.secrets().get(&end.secret.parse().ok()?)?;
+        // The state remembers only a few ended tasks. Their times are better, because they come from the
+        // managers' clocks.
+        let task = state.tasks().get(&end.task.parse().ok()?).filter(|task| task.node == node);
+        let since = secret.current_since();
+        let is_recent =
+            task.map_or(end.at >= since.0, |it| it.end.as_ref().is_none_or(|end| end.at >= since));
+        (end.version == secret.current.get() && is_recent).then(|| v1::ProgramEnd {
+            hostname: state.nodes().get(&node).map(|it| it.hostname.clone()).unwrap_or_default(),
+            ran_before: end.ran_before && task.is_none_or(|task| task.claimed_at < since),
+            ..end.clone()
+        })
+    })
 }
 
 /// Asks these nodes, also those of other managers. `secret` is the secret's id, or empty for all secrets
 /// of which somebody has another version than the shown one.
-pub(crate) async fn gather(manager: &Manager, secret: String, nodes: &BTreeSet<NodeId>) -> Told {
+pub(crate) async fn gather(manager: &Manager, secret: String, nodes: &BTreeSet<NodeId>) -> Answers {
     let request = v1::SessionsRequest {
         reads: Some(v1::ReadsQuestion { secret: secret.clone(), number: 0 }),
         shown_on: nodes.iter().map(ToString::to_string).collect(),
@@ -111,8 +161,10 @@ pub(crate) async fn gather(manager: &Manager, secret: String, nodes: &BTreeSet<N
     let here = manager.questions.ask(secret, nodes);
     let (mut told, there) = tokio::join!(here, other_managers::ask_all(manager, request));
     for node in there.into_iter().flat_map(|(_, reply)| reply.told) {
-        if let Ok(id) = node.node.parse() {
-            told.0.entry(id).or_insert(node.reads);
+        let v1::NodeReads { node, reads, complete, ends, without_files } = node;
+        if let Ok(id) = node.parse() {
+            let answer = v1::ReadsAnswer { question: 0, reads, complete, ends, without_files };
+            told.0.entry(id).or_insert(answer);
         }
     }
     told
@@ -127,7 +179,10 @@ pub(crate) async fn tell(
     let nodes = nodes.iter().filter_map(|node| node.parse().ok()).collect();
     let told = manager.questions.ask(question.secret.clone(), &nodes).await;
     let told = told.0.into_iter();
-    let told = told.map(|(node, reads)| v1::NodeReads { node: node.to_string(), reads });
+    let told = told.map(|(node, answer)| {
+        let v1::ReadsAnswer { question: _, reads, complete, ends, without_files } = answer;
+        v1::NodeReads { node: node.to_string(), reads, complete, ends, without_files }
+    });
     v1::SessionsReply { told: told.collect(), ..v1::SessionsReply::default() }
 }
 
@@ -151,14 +206,15 @@ mod tests {
         tokio::spawn(async move {
             let question = parts.recv().await.unwrap().unwrap().question.unwrap();
             let reads = vec![v1::SecretReads { version: 7, ..Default::default() }];
-            answers.answered(node(1), v1::ReadsAnswer { question: question.number, reads });
+            answers.answered(
+                node(1),
+                v1::ReadsAnswer { question: question.number, reads, ..Default::default() },
+            );
         });
         let all = [node(1), node(2), node(3)].into();
         let told = questions.ask("x".to_owned(), &all).await;
-        let task = TaskId::from_entropy([0; 16]);
-        assert_eq!(told.0[&node(1)][0].version, 7);
-        assert_eq!(told.task(node(1), task), Some(v1::SecretReads::default()));
-        assert_eq!((told.task(node(2), task), told.task(node(3), task)), (None, None));
+        assert_eq!(told.0[&node(1)].reads[0].version, 7);
+        assert_eq!((told.of_node(node(2)), told.of_node(node(3))), (None, None));
         // Its stream has ended.
         drop(first);
         assert!(questions.ask("x".to_owned(), &[node(1)].into()).await.0.is_empty());

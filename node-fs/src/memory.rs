@@ -2,6 +2,7 @@
 
 pub mod attempts;
 pub mod handles;
+pub mod reader_journal;
 pub mod registry;
 pub mod state_memfd;
 pub mod told;

@@ -11,8 +11,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use hkdf::Hkdf;
-use keyhole_domain::{MAX_SECRET_BYTES, TaskId, Timestamp};
+use keyhole_domain::{MAX_SECRET_BYTES, NodeId, TaskId, Timestamp};
 use keyhole_secmem::{MappedKey, harden};
+use keyhole_view::readers::{Readers, ReadersChange};
 use keyhole_view::{MountFacts, View};
 use keyhole_wire::metrics::Pages;
 use sha2::Sha256;
@@ -23,6 +24,8 @@ use crate::config::NodeConfig;
 use crate::kernel::cgroups::{AdoptError, CgroupError, CgroupRoot, TaskCgroups};
 use crate::kernel::clock::now;
 use crate::kernel::handover::{self, HandoverError};
+use crate::kernel::processes::moment;
+use crate::memory::reader_journal::{JournaledReaders, WorkerNumber};
 use crate::memory::registry::{self, Registry, RegistryError, boot_id, leave_old_list};
 use crate::memory::state_memfd::{SavedState, StateError, StateMemory};
 use crate::memory::told::ToldPrograms;
@@ -39,6 +42,7 @@ use crate::serve::fuse::{Opened, Secrets};
 use crate::serve::mounter::{Mounter, MounterCommand};
 use crate::serve::published_view::PublishedView;
 use crate::serve::readers::ReaderBook;
+use crate::serve::trials::Trials;
 use crate::serve::view_updater::{UpdaterHandle, UpdaterStart, ViewUpdater};
 use crate::serve::waiting::Waiting;
 use crate::tasks::control::{ControlApi, NodeFacts, Tasks};
@@ -161,6 +165,7 @@ fn serve(config_fd: RawFd, mounter: MounterCommand) -> Result<(), WorkerError> {
         handles,
         state,
         values,
+        readers,
         key,
         listener,
         credentials,
@@ -213,8 +218,13 @@ fn serve(config_fd: RawFd, mounter: MounterCommand) -> Result<(), WorkerError> {
     // Somebody may have removed the identity, so that the node joins another cluster.
     let found =
         found.filter(|saved| saved.node.is_empty() || saved.node == membership.node.as_str());
+    let left = JournaledReaders::of_previous_run(&config.data_dir, membership.node.as_str());
+    let left = left.filter(|_| turn == Turn::First);
     let registry = registry(&config.data_dir, found.as_ref(), &root)?;
     let mut saved = start_from(found, &membership);
+    let readers = resume_readers(readers, left, &saved, &registry);
+    let older_than_mount = registry.iter().filter(|task| task.since <= saved.mounted);
+    let older_than_mount = older_than_mount.map(|task| task.id).collect();
     let worker_starts = saved.worker_starts;
     let held = saved.values.iter().map(|(key, place)| (*key, *place));
     let values = Values::open_in(&key, values, held)?;
@@ -235,11 +245,18 @@ fn serve(config_fd: RawFd, mounter: MounterCommand) -> Result<(), WorkerError> {
     let containers = Arc::new(Containers::new(callers.clone(), root.clone()));
     let (told, reads) =
         (Arc::new(ToldPrograms::open(&config.data_dir)), Arc::new(Reads::default()));
-    let readers = ReaderBook::new(containers.clone(), told.clone());
-    let reloads = Reloads::new(root.clone(), handle.clone(), told, reads.clone());
+    let trials = Trials::new(root.clone(), handle.clone(), runtime.handle().clone());
+    let readers = ReaderBook::new(
+        readers,
+        told.clone(),
+        trials.clone(),
+        config.mount.clone(),
+        older_than_mount,
+    );
+    let reloads = Reloads::new(root.clone(), handle.clone(), told, reads.clone(), trials);
     let on_open = noted(audit.clone(), handle.clone(), callers.clone(), readers.clone(), reads);
     let on_open = Box::new(on_open);
-    runtime.spawn(readers.clone().keep(config.data_dir.join("audit"), handle.clone()));
+    runtime.spawn(readers.clone().keep(handle.clone()));
     let mounter = Mounter::new(mounter, mount);
     let waiting = Arc::new(Waiting::default());
     let secrets = Secrets::new(
@@ -258,13 +275,16 @@ fn serve(config_fd: RawFd, mounter: MounterCommand) -> Result<(), WorkerError> {
 
     let last_line = audit.last_line();
     let (agent, agent_handle) =
-        agent::agent(membership.clone(), run, handle.clone(), readers, last_line);
+        agent::agent(membership.clone(), run, handle.clone(), readers.clone(), last_line);
     let renewal =
         Renewal::new(membership.clone(), store, agent_handle.managers(), agent_handle.ca());
     let tls = membership.tls.clone();
+    let node = membership.node;
     let facts = NodeFacts { membership, mount: config.mount.clone(), worker_starts };
     let ends = Ends {
         audit,
+        readers,
+        node,
         meter: meter.clone(),
         waiting: waiting.clone(),
         mounter: (!adopted.resends()).then(|| mounter.clone()),
@@ -415,6 +435,26 @@ fn start_from(found: Option<SavedState>, membership: &Membership) -> SavedState 
     saved
 }
 
+/// Who has read what before this worker. `left` comes from the node's previous run. If no record can be
+/// trusted, each process of a running task may have read anything.
+fn resume_readers(
+    memory: std::fs::File,
+    left: Option<Readers>,
+    saved: &SavedState,
+    registry: &Registry,
+) -> JournaledReaders {
+    let worker = WorkerNumber { run: saved.mounted.0, starts: saved.worker_starts };
+    let table = left.or_else(|| JournaledReaders::of_previous_worker(&memory, worker));
+    let table = table.unwrap_or_else(|| {
+        let mut table = Readers::default();
+        for task in registry.ids() {
+            table.apply(&ReadersChange::Lost(*task, moment()));
+        }
+        table
+    });
+    JournaledReaders::new(table, memory, worker)
+}
+
 /// Makes the function that passes each open on to the audit, and to the list of readers. This function
 /// runs on the threads that answer the kernel. So it only fills in a record and puts the record into a
 /// queue.
@@ -429,7 +469,7 @@ fn noted(
         let file = opened.file;
         let process = callers.process_of(opened.tid);
         if opened.refused.is_none() {
-            readers.note(file, process.clone());
+            readers.note(file, process.as_deref(), opened.container);
             reads.opened(file.task, file.value);
         }
         audit.record(Open {
@@ -500,6 +540,9 @@ async fn end_on_signal(
                 tracing::warn!(%error, "running tasks lose their files if an older keyhole starts next");
             }
             ends.meter.finish(LAST_ANSWERS);
+            if node_ends && let Err(error) = ends.readers.leave(&data_dir, ends.node.as_str()) {
+                tracing::warn!(%error, "after the next start, it is not known what running tasks have read");
+            }
             ends.give_back();
             std::process::exit(0);
         }
@@ -512,6 +555,8 @@ async fn end_on_signal(
 /// What has to be finished before this worker ends.
 struct Ends {
     audit: Audit,
+    readers: ReaderBook,
+    node: NodeId,
     meter: Arc<Meter>,
     waiting: Arc<Waiting>,
     /// Only on kernels that do not send unanswered requests to the next worker.

@@ -4,6 +4,133 @@
 # severity: page    somebody has to act now
 #           warning somebody has to act within a few days
 groups:
+  # One alert for each kind of line in `keyhole status`.
+  - name: keyhole-problems
+    rules:
+      - alert: KeyholeLocked
+        expr: keyhole_problems{kind="locked"} > 0
+        for: 5m
+        labels: {severity: page}
+        annotations:
+          summary: "{{ $labels.instance }} waits for its unlock key"
+          description: "It serves nobody until then. On its machine, run: keyhole cluster unlock"
+      - alert: KeyholeNoQuorum
+        # A manager that is cut off from the others finds no quorum, although they have one.
+        expr: max by (job) (keyhole_problems{kind="no_quorum"}) > 0 unless on (job) keyhole_manager_has_leader == 1
+        for: 1m
+        labels: {severity: page}
+        annotations:
+          summary: "{{ $labels.job }} has no quorum"
+          description: "Nothing can be changed. Tasks keep their secrets. Start the missing managers. To see which, run on a manager's machine: keyhole manager ls"
+      - alert: KeyholeClusterDegraded
+        expr: max by (job) (keyhole_problems{kind="cluster"}) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The managers of {{ $labels.job }} do not work as they should"
+          description: "Changes are still possible. To see what is wrong, run: keyhole cluster status"
+      - alert: KeyholeTasksWithoutFiles
+        expr: max by (job) (keyhole_problems{kind="no_files"}) > 0
+        for: 5m
+        labels: {severity: page}
+        annotations:
+          summary: "Running tasks in {{ $labels.job }} have no secrets"
+          description: "To see which, and what to do, run: keyhole status"
+      - alert: KeyholeTasksEnd
+        expr: max by (job) (keyhole_problems{kind="tasks_end"}) > 0
+        for: 1m
+        labels: {severity: page}
+        annotations:
+          summary: "Tasks in {{ $labels.job }} end just after they get a new version"
+          description: "To see which, and how to go back, run: keyhole status"
+      - alert: KeyholeExpired
+        expr: max by (job) (keyhole_problems{kind="ended"}) > 0
+        for: 5m
+        labels: {severity: page}
+        annotations:
+          summary: "A value that is in use, or a certificate, has expired in {{ $labels.job }}"
+          description: "To see which, and what to do, run: keyhole status"
+      - alert: KeyholeManagerUnreachable
+        expr: max by (job) (keyhole_problems{kind="manager_away"}) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} managers of {{ $labels.job }} do not answer"
+          description: "To see their names and addresses, run: keyhole manager ls"
+      - alert: KeyholeNodesDown
+        expr: max by (job) (keyhole_problems{kind="node_away"}) / max by (job) (keyhole_nodes{state="joined"}) > 0.05
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of the nodes in {{ $labels.job }} are not connected"
+          description: "Their tasks get no changes. To see which, run: keyhole node ls -f status=down"
+      - alert: KeyholeNotKnown
+        # If the leader is not scraped, nobody reports the list.
+        expr: |
+          max by (job) (keyhole_problems{kind="not_known"}) > 0
+            or (count by (job) (keyhole_manager_has_leader) unless on (job) keyhole_problems)
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Keyhole cannot tell whether all is well in {{ $labels.job }}"
+          description: "Check that every manager is scraped. To see what could not be asked, run: keyhole status"
+      - alert: KeyholeRotationStuck
+        expr: max by (job) (keyhole_problems{kind="rotation"}) > 0
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "Rotations in {{ $labels.job }} fail, are late, or have no rotator"
+          description: "To see which, and what to do, run: keyhole status"
+      - alert: KeyholeStoreWaits
+        expr: max by (job) (keyhole_problems{kind="store"}) > 0
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "The store of a manager of {{ $labels.job }} is not under its new keys"
+          description: "To see what it waits for, run: keyhole cluster status"
+      - alert: KeyholeShredWaits
+        expr: max by (job) (keyhole_problems{kind="shred"}) > 0
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "A shred in {{ $labels.job }} is not finished"
+          description: "Deleted values may still be on disks. To see what it waits for, run: keyhole cluster status"
+      - alert: KeyholeQuotaNearlyUsed
+        expr: max by (job) (keyhole_problems{kind="quota"}) > 0
+        for: 5m
+        labels: {severity: page}
+        annotations:
+          summary: "{{ $labels.job }} has used 95% of its quota for secrets"
+          description: "When it is used up, no secret can be created or rotated. Remove secrets, or raise the quota: keyhole cluster update --quota SIZE"
+      - alert: KeyholeBackupTooOld
+        expr: max by (job) (keyhole_problems{kind="backup"}) > 0
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }} has no recent backup"
+          description: "Look at the job that makes the backups, or make one now: keyhole cluster backup --help"
+      - alert: KeyholeOldVersionsInUse
+        expr: max by (job) (keyhole_problems{kind="still_in_use"}) > 0
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "Programs in {{ $labels.job }} still use old versions"
+          description: "To see which, and what to do, run: keyhole status"
+      - alert: KeyholeCAExpires
+        expr: max by (job) (keyhole_problems{kind="root_ca"}) > 0
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "The root CA of {{ $labels.job }} expires within 30 days"
+          description: "After that, no machine can connect. Replace it: keyhole cluster ca --rotate --wait"
+      - alert: KeyholeExpiresSoon
+        expr: max by (job) (keyhole_problems{kind="ends_soon"}) > 0
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "A value that is in use, or a certificate, expires soon in {{ $labels.job }}"
+          description: "To see which, and what to do, run: keyhole status"
+
   - name: keyhole-managers
     rules:
       - alert: KeyholeNoLeader
@@ -13,13 +140,6 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} knows no leader"
           description: "Nothing can be changed through this manager. Tasks keep their secrets. On its machine, run: keyhole cluster status"
-      - alert: KeyholeNoQuorum
-        expr: max by (job) (keyhole_cluster_failure_tolerance) < 0
-        for: 1m
-        labels: {severity: page}
-        annotations:
-          summary: "{{ $labels.job }} has no quorum"
-          description: "Nothing can be changed. Tasks keep their secrets. Start the missing managers. To see which, run on a manager's machine: keyhole manager ls"
       - alert: KeyholeNoFailureTolerance
         # A cluster of one manager never tolerates a failure, so it is left out.
         expr: max by (job) (keyhole_cluster_failure_tolerance) == 0 and count by (job) (keyhole_raft_peer_last_contact_seconds) > 0
@@ -28,13 +148,6 @@ groups:
         annotations:
           summary: "{{ $labels.job }} cannot lose another manager"
           description: "If one more voting manager fails, nothing can be changed. To see which is missing, run: keyhole manager ls"
-      - alert: KeyholeLocked
-        expr: keyhole_manager_locked == 1
-        for: 5m
-        labels: {severity: page}
-        annotations:
-          summary: "{{ $labels.instance }} waits for its unlock key"
-          description: "It serves nobody until then. On its machine, run: keyhole cluster unlock"
       - alert: KeyholeManagersDiffer
         expr: keyhole_state_digest_mismatch > 0
         labels: {severity: page}
@@ -54,13 +167,6 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has lost lines of its audit"
           description: "The disk could not be written for too long. To see what is missing, run on its machine: keyhole audit verify"
-      - alert: KeyholeQuotaNearlyUsed
-        expr: max by (job) (keyhole_secret_quota_used_ratio) > 0.95
-        for: 5m
-        labels: {severity: page}
-        annotations:
-          summary: "{{ $labels.job }} has used {{ $value | humanizePercentage }} of its quota for secrets"
-          description: "When it is used up, no secret can be created or rotated. Remove secrets, or raise the quota: keyhole cluster update --quota SIZE"
       - alert: KeyholeSlowDisk
         expr: histogram_quantile(0.99, rate(keyhole_store_commit_duration_seconds_bucket[5m])) > 0.5
         for: 10m
@@ -91,13 +197,6 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} had {{ $value | humanize }} new leaders in 15 minutes"
           description: "Changes wait for some seconds each time. Look for a bad network or too little CPU: keyhole manager ls"
-      - alert: KeyholeManagerUnreachable
-        expr: keyhole_raft_peer_last_contact_seconds > 2
-        for: 1m
-        labels: {severity: warning}
-        annotations:
-          summary: "Manager {{ $labels.peer }} of {{ $labels.job }} does not answer the leader"
-          description: "To see its name and address, run: keyhole manager ls"
       - alert: KeyholeManagerFallsBehind
         expr: keyhole_raft_peer_behind_entries > 1000 and deriv(keyhole_raft_peer_behind_entries[10m]) > 0
         for: 10m
@@ -105,27 +204,6 @@ groups:
         annotations:
           summary: "Manager {{ $labels.peer }} of {{ $labels.job }} falls further behind the leader"
           description: "Its disk or its network is too slow. To see its name and address, run: keyhole manager ls"
-      - alert: KeyholeNodesDown
-        expr: 1 - sum by (job) (keyhole_nodes{state="connected"}) / max by (job) (keyhole_nodes{state="joined"}) > 0.05
-        for: 10m
-        labels: {severity: warning}
-        annotations:
-          summary: "{{ $value | humanizePercentage }} of the nodes in {{ $labels.job }} are not connected"
-          description: "Their tasks get no changes. To see which, run: keyhole node ls -f status=down"
-      - alert: KeyholeBackupTooOld
-        expr: time() - max by (job) (keyhole_last_backup_timestamp_seconds) > 26 * 3600
-        for: 1h
-        labels: {severity: warning}
-        annotations:
-          summary: "{{ $labels.job }} has no backup of the last 26 hours"
-          description: "Look at the job that makes the backups, or make one now: keyhole cluster backup --help"
-      - alert: KeyholeCAExpires
-        expr: min by (job) (keyhole_certificate_expiry_timestamp_seconds{kind="ca"}) - time() < 30 * 86400
-        for: 1h
-        labels: {severity: warning}
-        annotations:
-          summary: "The root CA of {{ $labels.job }} expires in {{ $value | humanizeDuration }}"
-          description: "After that, no machine can connect. Replace it: keyhole cluster ca --rotate --wait"
       - alert: KeyholeCertificateExpired
         expr: keyhole_certificate_expiry_timestamp_seconds{kind!="ca"} < time()
         for: 5m

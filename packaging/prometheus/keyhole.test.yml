@@ -8,11 +8,9 @@ tests:
     input_series:
       - {series: 'keyhole_manager_has_leader{job="a", instance="m1"}', values: "1x120"}
       - {series: 'keyhole_cluster_failure_tolerance{job="a", instance="m1"}', values: "1x120"}
-      - {series: 'keyhole_manager_locked{job="a", instance="m1"}', values: "0x120"}
       - {series: 'keyhole_state_digest_mismatch{job="a", instance="m1"}', values: "0x120"}
       - {series: 'keyhole_audit_waiting_lines{job="a", instance="m1"}', values: "0x120"}
       - {series: 'keyhole_audit_lost_lines_total{job="a", instance="m1"}', values: "0x120"}
-      - {series: 'keyhole_secret_quota_used_ratio{job="a", instance="m1"}', values: "0.5x120"}
       - {series: 'keyhole_store_commit_duration_seconds_bucket{job="a", instance="m1", le="0.1"}', values: "0+9x120"}
       - {series: 'keyhole_store_commit_duration_seconds_bucket{job="a", instance="m1", le="+Inf"}', values: "0+9x120"}
       - {series: 'keyhole_request_duration_seconds_bucket{job="a", instance="m1", method="CreateSecret", code="OK", le="0.1"}', values: "0+9x120"}
@@ -23,16 +21,16 @@ tests:
       - {series: 'keyhole_raft_peer_last_contact_seconds{job="a", instance="m1", peer="2"}', values: "0.1x120"}
       - {series: 'keyhole_raft_peer_behind_entries{job="a", instance="m1", peer="2"}', values: "0 3 1x118"}
       - {series: 'keyhole_nodes{job="a", instance="m1", state="joined"}', values: "10x120"}
-      - {series: 'keyhole_nodes{job="a", instance="m1", state="connected"}', values: "4x120"}
       - {series: 'keyhole_nodes{job="a", instance="m2", state="joined"}', values: "10x120"}
-      - {series: 'keyhole_nodes{job="a", instance="m2", state="connected"}', values: "6x120"}
-      - {series: 'keyhole_last_backup_timestamp_seconds{job="a", instance="m1"}', values: "0x120"}
-      - {series: 'keyhole_certificate_expiry_timestamp_seconds{job="a", instance="m1", kind="ca"}', values: "630000000x120"}
       - {series: 'keyhole_certificate_expiry_timestamp_seconds{job="a", instance="m1", kind="manager"}', values: "86400x120"}
       - {series: 'keyhole_node_waiting_readers{job="a", instance="n1"}', values: "0x120"}
       - {series: 'keyhole_node_last_contact_seconds{job="a", instance="n1"}', values: "0x120"}
       - {series: 'keyhole_node_worker_starts_total{job="a", instance="n1"}', values: "1x120"}
       - {series: 'keyhole_node_audit_dropped_lines_total{job="a", instance="n1"}', values: "0x120"}
+      - {series: 'keyhole_problems{job="a", instance="m1", kind="no_files"}', values: "0x120"}
+      - {series: 'keyhole_problems{job="a", instance="m1", kind="not_used"}', values: "1x120"}
+      # A manager that is cut off, while the others have a quorum
+      - {series: 'keyhole_problems{job="a", instance="m3", kind="no_quorum"}', values: "1x120"}
       # A cluster of one manager
       - {series: 'keyhole_cluster_failure_tolerance{job="b", instance="m1"}', values: "0x120"}
     promql_expr_test:
@@ -41,14 +39,30 @@ tests:
   # Everything is wrong, so each alert fires.
   - interval: 1m
     input_series:
+      - {series: 'keyhole_problems{job="a", instance="m1", kind="locked"}', values: "1x120"}
+      - {series: 'keyhole_problems{job="a", instance="m1", kind="no_quorum"}', values: "1x120"}
+      - {series: 'keyhole_problems{job="a", instance="m1", kind="cluster"}', values: "1x120"}
+      - {series: 'keyhole_problems{job="a", instance="m1", kind="no_files"}', values: "1x120"}
+      - {series: 'keyhole_problems{job="a", instance="m1", kind="tasks_end"}', values: "1x120"}
+      - {series: 'keyhole_problems{job="a", instance="m1", kind="ended"}', values: "1x120"}
+      - {series: 'keyhole_problems{job="a", instance="m1", kind="manager_away"}', values: "1x120"}
+      - {series: 'keyhole_problems{job="a", instance="m1", kind="node_away"}', values: "1x120"}
+      - {series: 'keyhole_problems{job="a", instance="m1", kind="not_known"}', values: "1x120"}
+      - {series: 'keyhole_problems{job="a", instance="m1", kind="rotation"}', values: "1x120"}
+      - {series: 'keyhole_problems{job="a", instance="m1", kind="store"}', values: "1x120"}
+      - {series: 'keyhole_problems{job="a", instance="m1", kind="shred"}', values: "1x120"}
+      - {series: 'keyhole_problems{job="a", instance="m1", kind="quota"}', values: "1x120"}
+      - {series: 'keyhole_problems{job="a", instance="m1", kind="backup"}', values: "1x120"}
+      - {series: 'keyhole_problems{job="a", instance="m1", kind="still_in_use"}', values: "1x120"}
+      - {series: 'keyhole_problems{job="a", instance="m1", kind="root_ca"}', values: "1x120"}
+      - {series: 'keyhole_problems{job="a", instance="m1", kind="ends_soon"}', values: "1x120"}
       - {series: 'keyhole_manager_has_leader{job="a", instance="m1"}', values: "0x120"}
-      - {series: 'keyhole_cluster_failure_tolerance{job="a", instance="m1"}', values: "-1x120"}
+      # A cluster whose leader is not scraped
+      - {series: 'keyhole_manager_has_leader{job="d", instance="m2"}', values: "1x120"}
       - {series: 'keyhole_cluster_failure_tolerance{job="c", instance="m1"}', values: "0x120"}
-      - {series: 'keyhole_manager_locked{job="a", instance="m1"}', values: "1x120"}
       - {series: 'keyhole_state_digest_mismatch{job="a", instance="m1"}', values: "1x120"}
       - {series: 'keyhole_audit_waiting_lines{job="a", instance="m1"}', values: "5x120"}
       - {series: 'keyhole_audit_lost_lines_total{job="a", instance="m1"}', values: "0x60 0+1x60"}
-      - {series: 'keyhole_secret_quota_used_ratio{job="a", instance="m1"}', values: "0.96x120"}
       - {series: 'keyhole_store_commit_duration_seconds_bucket{job="a", instance="m1", le="0.5"}', values: "0+9x120"}
       - {series: 'keyhole_store_commit_duration_seconds_bucket{job="a", instance="m1", le="1.0"}', values: "0+10x120"}
       - {series: 'keyhole_store_commit_duration_seconds_bucket{job="a", instance="m1", le="+Inf"}', values: "0+10x120"}
@@ -61,9 +75,6 @@ tests:
       - {series: 'keyhole_raft_peer_last_contact_seconds{job="c", instance="m1", peer="2"}', values: "60x120"}
       - {series: 'keyhole_raft_peer_behind_entries{job="c", instance="m1", peer="2"}', values: "0+100x120"}
       - {series: 'keyhole_nodes{job="a", instance="m1", state="joined"}', values: "10x120"}
-      - {series: 'keyhole_nodes{job="a", instance="m1", state="connected"}', values: "9x120"}
-      - {series: 'keyhole_last_backup_timestamp_seconds{job="a", instance="m1"}', values: "-93600x120"}
-      - {series: 'keyhole_certificate_expiry_timestamp_seconds{job="a", instance="m1", kind="ca"}', values: "2500000x120"}
       - {series: 'keyhole_certificate_expiry_timestamp_seconds{job="a", instance="n1", kind="node"}', values: "60x120"}
       - {series: 'keyhole_node_waiting_readers{job="a", instance="n1"}', values: "1x120"}
       - {series: 'keyhole_node_last_contact_seconds{job="a", instance="n1"}', values: "0+60x120"}
@@ -95,3 +106,13 @@ tests:
           - {labels: '{alertname="KeyholeNodeWithoutManager"}', value: 1}
           - {labels: '{alertname="KeyholeWorkerRestarts"}', value: 1}
           - {labels: '{alertname="KeyholeNodeAuditDropped"}', value: 1}
+          - {labels: '{alertname="KeyholeClusterDegraded"}', value: 1}
+          - {labels: '{alertname="KeyholeTasksWithoutFiles"}', value: 1}
+          - {labels: '{alertname="KeyholeTasksEnd"}', value: 1}
+          - {labels: '{alertname="KeyholeExpired"}', value: 1}
+          - {labels: '{alertname="KeyholeNotKnown"}', value: 2}
+          - {labels: '{alertname="KeyholeRotationStuck"}', value: 1}
+          - {labels: '{alertname="KeyholeStoreWaits"}', value: 1}
+          - {labels: '{alertname="KeyholeShredWaits"}', value: 1}
+          - {labels: '{alertname="KeyholeOldVersionsInUse"}', value: 1}
+          - {labels: '{alertname="KeyholeExpiresSoon"}', value: 1}

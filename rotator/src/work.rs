@@ -207,7 +207,7 @@ impl<M: Managers, S: Sources> Pass<M, S> {
 
     async fn make(&mut self, living: usize) -> Result<(), String> {
         if let Err(why) = &self.try_make().await {
-            if self.is_overtaken().await {
+            if self.was_interrupted().await {
                 return Ok(());
             }
             if why.starts_with(NONE_FREE) {
@@ -222,10 +222,10 @@ impl<M: Managers, S: Sources> Pass<M, S> {
         Ok(())
     }
 
-    /// Whether another rotator has begun a run after the last one of this rotator. Then there is
-    /// nothing to repair, and the next look shows what is left to do.
-    async fn is_overtaken(&self) -> bool {
-        let known = self.managers.list().await.unwrap_or_default();
+    /// Whether the managers are away, or another rotator has begun a run after the last one of this rotator.
+    /// Then the source is not at fault, and the next look shows what is left to do.
+    async fn was_interrupted(&self) -> bool {
+        let Ok(known) = self.managers.list().await else { return true };
         let known = known.into_iter().find(|one| one.name == self.name.as_str());
         known.is_some_and(|known| !self.run.is_empty() && known.run != self.run)
     }

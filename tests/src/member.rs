@@ -199,10 +199,17 @@ impl Stream {
             version: 1,
             at: 1,
             program: "cat".to_owned(),
+            shown: vec![1],
+            checked: true,
             ..Default::default()
         };
         let reads = self.live.iter().map(read).collect();
-        let answer = v1::ReadsAnswer { question: question.number, reads };
+        let answer = v1::ReadsAnswer {
+            question: question.number,
+            reads,
+            complete: true,
+            ..Default::default()
+        };
         self.answers.send(answer).await.context("the manager takes no answers")
     }
 }

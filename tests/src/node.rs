@@ -53,9 +53,7 @@ impl Node {
         let number = COUNT.fetch_add(1, Ordering::Relaxed);
         let folder = ground.folder().join(format!("n{number}"));
         fs::create_dir(&folder).expect("the ground is ours");
-        let token = folder.join("token");
-        fs::write(&token, cluster.node_token()).expect("the folder is ours");
-        fs::set_permissions(&token, PermissionsExt::from_mode(0o600)).expect("it is ours");
+        write_token(&folder, cluster);
         let cgroups = ground.cgroup().child(&format!("n{number}"));
         let manager = cluster.address().to_string();
         let command = command(&folder, &manager, &cgroups, &options);
@@ -124,6 +122,15 @@ impl Node {
         self.supervisor.wait_for_word("ready");
     }
 
+    /// Starts a stopped node without its identity, so that it joins as a new node.
+    pub fn rejoin(&mut self, cluster: &Cluster) {
+        fs::remove_file(self.data().join("identity")).expect("it has joined");
+        write_token(&self.folder, cluster);
+        let command = command(&self.folder, &self.manager, &self.cgroups, &self.options);
+        self.supervisor = Daemon::start(&self.ground, "node", command);
+        self.supervisor.wait_for_word("ready");
+    }
+
     /// The command that starts a stopped node again.
     pub fn start_command(&self) -> Command {
         let _ = fs::remove_file(self.folder.join("token"));
@@ -178,6 +185,12 @@ impl Node {
     pub fn outsider(&self) -> Probe {
         Probe::outsider(&self.ground)
     }
+}
+
+fn write_token(folder: &Path, cluster: &Cluster) {
+    let token = folder.join("token");
+    fs::write(&token, cluster.node_token()).expect("the folder is ours");
+    fs::set_permissions(&token, PermissionsExt::from_mode(0o600)).expect("it is ours");
 }
 
 fn data(folder: &Path, options: &NodeOptions) -> PathBuf {

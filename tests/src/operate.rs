@@ -105,7 +105,7 @@ impl Operator {
             v1::rotate_secrets_request::Item { secret: (*name).to_owned(), value }
         };
         let items = secrets.iter().map(item).collect();
-        let request = v1::RotateSecretsRequest { items, expires_at: 0 };
+        let request = v1::RotateSecretsRequest { items, expires_at: 0, force: false };
         let changed = self.api.clone().rotate_secrets(request).await?.into_inner();
         Ok(changed.secrets.into_iter().map(acked).collect())
     }
@@ -124,6 +124,7 @@ impl Operator {
             gid: 0,
             mode: 0o444,
             pinned: *pinned,
+            reads: String::new(),
         };
         let request = v1::CreateServiceRequest {
             name: name.to_owned(),

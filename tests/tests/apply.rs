@@ -85,3 +85,28 @@ fn the_usual_rotation_ends_with_rm_and_tasks_keep_their_files() {
     machine.update("app", &["--label-add", "seen=yes", "--wait"]);
     assert_eq!(before.ino, task.stat(machine.at("db")).unwrap().ino);
 }
+
+/// G18: the second value is too much for the quota, or its name is outside the scope.
+#[test]
+fn a_refused_apply_has_changed_nothing() {
+    let cluster = Cluster::start();
+    cluster.ok_with(["secret", "create", "web-pw", "-"], b"old");
+    let folder = cluster.ground().folder();
+    let [value, operator] = ["value", "ci"].map(|it| folder.join(it).display().to_string());
+    std::fs::write(&value, vec![b'x'; 400_000]).unwrap();
+    let items = ["web-pw", "web-a", "wbe-b"].map(|name| format!("{name}={value}"));
+    let scope = ["--role", "writer", "--secrets", "web-*", "--out", &operator];
+    cluster.ok(["operator", "create", "ci"].iter().chain(&scope));
+    let as_ci = |words: &[&str]| {
+        let mut command = keyhole_tests::plain_command();
+        command.arg("--context-dir").arg(folder.join("contexts")).args(words);
+        keyhole_tests::run(command, b"")
+    };
+    assert_eq!(as_ci(&["context", "create", "ci", "--from", &operator]).code, 0);
+    let ran = as_ci(&["--context", "ci", "secret", "apply", &items[0], &items[1], &items[2]]);
+    assert!(ran.code == 1 && ran.stderr.contains("wbe-b"), "{ran:?}");
+    cluster.ok(["cluster", "update", "--quota", "1MiB"]);
+    let refusal = cluster.refused(["secret", "apply", &items[0], &items[1], &items[2]]);
+    assert!(refusal.contains("quota"), "{refusal}");
+    assert_eq!(cluster.ok(["secret", "ls", "--format", "{{.Name}} {{.Version}}"]), "web-pw 1\n");
+}

@@ -85,6 +85,30 @@ fn a_node_of_a_newer_ca_does_not_follow_what_is_restored_from_before_it() {
     assert_eq!(task.text(node.path("pw")).as_deref(), Ok("first"), "its tasks read on");
 }
 
+/// G30: the restored cluster gives the number 2 to other bytes than the program has read.
+#[test]
+fn a_version_from_before_a_restore_is_not_taken_for_the_new_one_with_its_number() {
+    let mut machine = keyhole_tests::Machine::start();
+    let task = machine.web("first");
+    let phrase = passphrase(&machine.cluster);
+    let file = machine.cluster.ground().folder().join("backup.age");
+    machine.cluster.ok(["cluster", "backup", "--passphrase-file", text(&phrase), text(&file)]);
+    machine.rotate("pw", "lost");
+    assert_eq!(task.text(machine.at("pw")).as_deref(), Ok("lost"));
+    let cluster = &mut machine.cluster;
+    cluster.stop(Signal::KILL);
+    fs::remove_dir_all(cluster.data()).expect("our folder");
+    let args = ["--data-dir", text(cluster.data()), "--passphrase-file", text(&phrase)];
+    cluster.ok(["cluster", "restore", "--from", text(&file)].iter().chain(&args));
+    cluster.resume();
+    machine.cluster.ok_with(["secret", "rotate", "pw", "-"], b"third");
+    let state =
+        || machine.cluster.ok(["secret", "status", "--format", "{{.Version}} {{.State}}", "pw"]);
+    machine.until("the state unknown", || state() == "2 unknown\n");
+    assert_eq!(task.text(machine.at("pw")).as_deref(), Ok("third"));
+    machine.until("the state current", || state() == "2 current\n");
+}
+
 /// Everything that has to be the same after a restore: ids, versions, times and grants.
 fn facts(cluster: &Cluster) -> Vec<String> {
     let of = |args: &[&str]| cluster.ok(args);

@@ -414,6 +414,24 @@ fn commands_that_take_files_from_running_tasks_ask_first() {
 }
 
 #[test]
+fn labels_that_take_files_from_running_tasks_ask_first() {
+    let machine = Machine::start();
+    let cluster = &machine.cluster;
+    let task = machine.web("one");
+    let update = |words: &str, answer| {
+        let node = cluster.ok(["node", "ls", "-q"]);
+        let (shown, done) = asked(cluster, &format!("node update {words} {}", node.trim()), answer);
+        (shown.contains("loses its files now"), done)
+    };
+    assert_eq!(update("--label-add zone=a", ""), (false, true));
+    machine.update("web", &["--constraint-add", "node.labels.zone==a", "--wait"]);
+    assert_eq!(update("--label-add zone=b", "n\n"), (true, false));
+    assert_eq!(task.text(machine.at("pw")), Ok("one".into()));
+    assert_eq!(update("--label-rm zone", "y\n"), (true, true));
+    machine.until("the file to go", || task.text(machine.at("pw")).is_err());
+}
+
+#[test]
 fn force_json_and_pipes_are_never_asked() {
     let machine = Machine::start();
     let cluster = &machine.cluster;

@@ -71,6 +71,43 @@ fn a_container_has_its_secrets_before_its_application_starts() {
     });
 }
 
+/// While `docker cp` runs, the engine has the volume mounted where other namespaces see it.
+#[test]
+fn only_the_containers_own_processes_count_and_only_its_first_one_is_told() {
+    Docker::hide_others();
+    let machine = machine();
+    machine.secret("pw", "one");
+    machine.cluster.ok(["service", "create", "web", "--secret", "pw", "--on-rotate=signal:HUP"]);
+    let docker = Docker::start(machine.node.ground());
+    docker.ok(["volume", "create", "-d", "keyhole", "web"]);
+    let serve = |name| format!("trap 'echo {name} told' HUP; echo up; while :; do sleep 0.1; done");
+    let start = |name: &str, options: &[&str], script: &str| {
+        let run = ["run", "-d", "--network=none", "--name", name];
+        docker.ok(run.iter().chain(options).chain(&["bb", "sh", "-c", script]));
+        machine.until("its start", || docker.ok(["logs", name]).contains("up"));
+    };
+    let sandbox = format!("busybox unshare -m sh -c \"{}\" & {}", serve("child"), serve("main"));
+    start("app", &["--cap-add=SYS_ADMIN", "-v", WEB], &sandbox);
+    let host = format!("{}:/host:ro", machine.node.ground().folder().display());
+    let mut copy = docker.command(["cp", "app:/bin", "-"]);
+    let mut copy = copy.stdout(std::process::Stdio::piped()).spawn().unwrap();
+    std::io::Read::read_exact(copy.stdout.as_mut().unwrap(), &mut [0]).unwrap();
+    start("monitor", &["-v", &host], &serve("monitor"));
+    let volumes = machine.node.socket().with_file_name("volumes");
+    let volume = std::fs::read_dir(&volumes).unwrap().next().unwrap().unwrap().path();
+    let file = volume.strip_prefix(machine.node.ground().folder()).unwrap().join("pw");
+    let peek = docker.run(["exec", "monitor", "cat", &format!("/host/{}", file.display())]);
+    assert!(peek.stderr.contains("Permission denied"), "{peek:?}");
+    machine.cluster.ok_with(["secret", "rotate", "--wait=read", "pw", "-"], b"two");
+    // The engine shows no logs during a copy.
+    copy.kill().unwrap();
+    copy.wait().unwrap();
+    let logs = docker.ok(["logs", "app"]) + &docker.ok(["logs", "monitor"]);
+    let told: Vec<&str> = logs.lines().filter(|line| line.contains("told")).collect();
+    assert_eq!(told.concat().replace("up", ""), "main told");
+    docker.ok(["rm", "-f", "app", "monitor"]);
+}
+
 fn read(docker: &Docker) -> String {
     docker.run(["exec", "app", "cat", "/run/secrets/pw"]).stdout
 }
@@ -159,10 +196,10 @@ fn application(machine: &Machine, docker: &Docker, name: &str, user: &str, scrip
 }
 
 /// Rotates certificate and key together. The node tells the application.
-fn rotate_certificate(machine: &Machine, name: &str, to: &str) {
+fn rotate_certificate(machine: &Machine, name: &str, to: &str, wait: &str) {
     let [crt, key] = certificate(machine, to);
     let (crt, key) = (format!("{name}_crt={crt}"), format!("{name}_key={key}"));
-    machine.cluster.ok(["secret", "rotate", "--wait", &crt, &key]);
+    machine.cluster.ok(["secret", "rotate", wait, "--wait-timeout=20s", &crt, &key]);
 }
 
 /// As the official image does it: the password comes from a file, and the key is checked strictly.
@@ -189,7 +226,7 @@ fn postgresql(machine: &Machine, docker: &Docker) {
         docker.run(["exec", "db", "sh", "-c", ask]).stdout.replace(' ', "")
     };
     assert!(name().contains("CN=one"), "{}", name());
-    rotate_certificate(machine, "db", "two");
+    rotate_certificate(machine, "db", "two", "--wait");
     machine.until("the new certificate", || name().contains("CN=two"));
     docker.ok(["rm", "-f", "db"]);
 }
@@ -222,8 +259,8 @@ print('done')";
     let mut client = client.stdout(std::process::Stdio::piped()).spawn().unwrap();
     let mut lines = std::io::BufRead::lines(std::io::BufReader::new(client.stdout.take().unwrap()));
     assert_eq!(lines.next().unwrap().unwrap(), "ready");
-    for to in ["two", "three", "four"] {
-        rotate_certificate(machine, "proxy", to);
+    for (to, wait) in [("two", "--wait"), ("three", "--wait"), ("four", "--wait=read")] {
+        rotate_certificate(machine, "proxy", to, wait);
     }
     assert_eq!(lines.next().unwrap().unwrap(), "done", "no request failed");
     assert!(client.wait().unwrap().success());

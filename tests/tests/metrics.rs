@@ -6,6 +6,7 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use keyhole_state::problems::ProblemKind;
 use keyhole_tests::{Cluster, Node, NodeOptions, free_address, wait};
 use regex::Regex;
 use rustix::process::Signal;
@@ -17,7 +18,7 @@ const RULES: &str =
     concat!(env!("CARGO_MANIFEST_DIR"), "/../packaging/prometheus/keyhole.rules.yml");
 
 /// The status and the text of a page. `Err` if nobody answers.
-fn page(address: SocketAddr, path: &str) -> Result<(u16, String), String> {
+pub(super) fn page(address: SocketAddr, path: &str) -> Result<(u16, String), String> {
     let mut answer = String::new();
     let mut connection = TcpStream::connect(address).map_err(|error| error.to_string())?;
     write!(connection, "GET {path} HTTP/1.1\r\nHost: x\r\n\r\n").map_err(|e| e.to_string())?;
@@ -85,7 +86,7 @@ fn promtool(args: &[&str], metrics: &str) {
 }
 
 /// A cluster whose managers serve their pages on these addresses.
-fn managers(count: usize) -> (Vec<Cluster>, Vec<SocketAddr>) {
+pub(super) fn managers(count: usize) -> (Vec<Cluster>, Vec<SocketAddr>) {
     let mut managers = Cluster::of(count);
     let addresses: Vec<_> = managers.iter().map(|_| free_address()).collect();
     for (manager, address) in managers.iter_mut().zip(&addresses) {
@@ -134,7 +135,11 @@ fn the_alerts_are_valid_and_use_what_the_daemons_report() {
     let used: BTreeSet<_> =
         Regex::new(r"keyhole_\w+").unwrap().find_iter(&rules).map(|it| it.as_str()).collect();
     let missing: Vec<_> = used.iter().filter(|name| !reported.contains(**name)).collect();
-    assert!(used.len() >= 19 && missing.is_empty(), "{missing:?} of {used:?} in {reported:?}");
+    assert!(used.len() >= 17 && missing.is_empty(), "{missing:?} of {used:?} in {reported:?}");
+    for kind in ProblemKind::ALL.iter().filter(|kind| **kind < ProblemKind::NotUsed) {
+        let metric = format!("keyhole_problems{{kind=\"{}\"}}", kind.word());
+        assert!(rules.contains(&metric), "no alert has {metric}");
+    }
 }
 
 #[test]

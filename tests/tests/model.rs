@@ -127,6 +127,7 @@ fn requests(grants: &[Granted]) -> Vec<GrantRequest> {
         gid: 7,
         mode: FileMode::DEFAULT,
         pinned: pinned.and_then(Version::new),
+        reads: keyhole_domain::ReadPattern::Once,
     };
     grants.iter().map(request).collect()
 }

@@ -1,15 +1,16 @@
 //! Who still has an old version of a secret: `secret status` and `rotate --wait=read`.
 
-use std::process::Child;
-
-use keyhole_tests::{Machine, wait};
+use keyhole_tests::{Daemon, Machine, wait};
 use rustix::process::Signal;
 
-/// Starts a shell script as a task of the service `jobs`, in the folder of its secrets.
-fn job(machine: &Machine, script: &str) -> Child {
+/// Starts a shell script as a task of the service `jobs`, in the folder of its secrets, and waits until it
+/// says `ready`.
+pub(super) fn job(machine: &Machine, script: &str) -> Daemon {
     let script = format!("cd {}; {script}", machine.node.mount().display());
-    let mut command = machine.node.command(["run", "--service", "jobs", "--", "sh", "-c", &script]);
-    command.spawn().unwrap()
+    let command = machine.node.command(["run", "--service", "jobs", "--", "sh", "-c", &script]);
+    let mut job = Daemon::start(machine.node.ground(), "job", command);
+    job.wait_for_word("ready");
+    job
 }
 
 /// State and last read of each task, in the order of their ids.
@@ -37,54 +38,51 @@ fn machine() -> Machine {
 }
 
 /// Each script uses version 1 after the rotation, and a health check beside it reads version 2. The
-/// script makes the file `$READY` when it has read the secret. The text is what the status names.
+/// text is what the status names.
 #[test]
 fn each_way_to_keep_an_old_version_is_found() {
     for (script, program) in [
-        ("read x <pw; : >$READY; sleep 100; true", "sh"),
-        ("x=$(cat pw); : >$READY; sleep 100; true", "sh"),
-        ("x=$(cat pw | cat); export x; : >$READY; exec tail -f /dev/null", "tail"),
-        ("exec 5<pw; : >$READY; exec tail -f /dev/null", "tail"),
+        ("read x <pw; echo ready; sleep 100; true", "sh"),
+        ("x=$(cat pw); echo ready; sleep 100; true", "sh"),
+        ("x=$(cat pw | cat); export x; echo ready; exec tail -f /dev/null", "tail"),
+        ("exec 5<pw; echo ready; exec tail -f /dev/null", "tail"),
         // The program has only inherited the descriptor. The shell reads new versions.
         (
-            "exec 5<pw; tail -f /dev/null & exec 5<&-; : >$READY; while :; do read x <pw; sleep 0.1; done",
+            "exec 5<pw; tail -f /dev/null & exec 5<&-; echo ready; while :; do read x <pw; sleep 0.1; done",
             "tail",
         ),
         (
             "exec python3 -c 'import os, threading, time; \
              t = threading.Thread(target=lambda: open(\"pw\").read()); t.start(); t.join(); \
-             open(os.environ[\"READY\"], \"w\"); time.sleep(100)'",
+             print(\"ready\", flush=True); time.sleep(100)'",
             "python3",
         ),
         (
             "exec python3 -c 'import mmap, os, time; f = os.open(\"pw\", 0); m = mmap.mmap(f, 0, prot=1); \
-             os.close(f); open(os.environ[\"READY\"], \"w\"); time.sleep(100)'",
+             os.close(f); print(\"ready\", flush=True); time.sleep(100)'",
             "python3",
         ),
     ] {
         let machine = machine();
-        let ready = machine.node.ground().folder().join("ready");
         let health = "while :; do cat pw >/dev/null; sleep 0.1; done &";
-        let script = format!("export READY={}; {health} {script}", ready.display());
-        let mut child = job(&machine, &script);
-        wait::until("the read", || std::fs::metadata(&ready).map_err(|error| error.to_string()));
+        let mut child = job(&machine, &format!("{health} {script}"));
         machine.rotate("pw", "two");
         until(&machine, "outdated", &format!("{program}, pid"));
-        child.kill().unwrap();
-        child.wait().unwrap();
+        child.kill();
     }
 }
 
 #[test]
 fn a_rotation_waits_for_the_last_reader() {
     let machine = machine();
-    let mut child = job(&machine, "read x <pw; trap 'read x <pw' HUP; while :; do sleep 0.1; done");
+    let mut child =
+        job(&machine, "read x <pw; trap 'read x <pw' HUP; echo ready; while :; do sleep 0.1; done");
     until(&machine, "current", "version 1");
     let rotate = ["secret", "rotate", "--wait=read", "--wait-timeout", "1s", "pw", "-"];
     let ran = machine.cluster.keyhole_with(rotate, b"two");
     assert_eq!((ran.code, ran.stdout.as_str()), (1, "pw: version 2\n"));
     assert!(
-        ran.stderr.contains(&format!("sh, pid {} has version 1", child.id())),
+        ran.stderr.contains(&format!("sh, pid {} has version 1", child.pid())),
         "{}",
         ran.stderr
     );
@@ -102,17 +100,15 @@ fn a_rotation_waits_for_the_last_reader() {
             version => Err(version),
         },
     });
-    let pid = rustix::process::Pid::from_child(&child);
-    rustix::process::kill_process(pid, Signal::HUP).unwrap();
+    child.signal(Signal::HUP);
     assert!(waits.wait().unwrap().success());
-    child.kill().unwrap();
-    child.wait().unwrap();
+    child.kill();
 }
 
 #[test]
 fn readers_are_known_after_a_restart_and_unknown_while_their_node_is_away() {
     let mut machine = machine();
-    let mut child = job(&machine, "x=$(cat pw); sleep 100; true");
+    let mut child = job(&machine, "x=$(cat pw); echo ready; sleep 100; true");
     until(&machine, "current", "version 1");
     machine.node.stop(Signal::TERM);
     let rotate = ["secret", "rotate", "--wait=read", "--wait-timeout", "2s", "pw", "-"];
@@ -121,10 +117,92 @@ fn readers_are_known_after_a_restart_and_unknown_while_their_node_is_away() {
     assert!(ran.stderr.contains("no connection"), "{}", ran.stderr);
     assert_eq!(status(&machine), ["unreachable: not known"]);
     machine.node.resume();
-    until(&machine, "outdated", &format!("sh, pid {}", child.id()));
+    until(&machine, "outdated", &format!("sh, pid {}", child.pid()));
     let all = machine.cluster.ok(["status"]);
     assert!(all.contains("STILL IN USE   pw"), "{all}");
     assert!(all.contains("uses version 1 of 2"), "{all}");
-    child.kill().unwrap();
-    child.wait().unwrap();
+    child.kill();
+}
+
+#[test]
+fn a_grant_says_how_its_program_reads_and_disturbs_no_open_file() {
+    let machine = machine();
+    let regrant = |reads: &str| {
+        let grant = format!("source=pw,reads={reads}");
+        machine.update("jobs", &["--secret-rm", "pw", "--secret-add", &grant, "--wait"]);
+    };
+    let advice = || machine.cluster.keyhole(["secret", "status", "pw"]).stderr;
+    let script =
+        "read x <pw; trap 'read x <pw' HUP; sleep 100 & echo ready; while :; do wait; done";
+    let mut parent = job(&machine, script);
+    machine.rotate("pw", "two");
+    until(&machine, "outdated", &format!("sh, pid {}", parent.pid()));
+    assert!(advice().contains("give its grant reads=each-use"), "{}", advice());
+    regrant("each-use");
+    until(&machine, "current", "");
+    regrant("ignore-forks");
+    until(&machine, "outdated", "sh, pid");
+    parent.signal(Signal::HUP);
+    until(&machine, "current", "version 2");
+    regrant("once");
+    until(&machine, "outdated", "(inherited)");
+    assert!(advice().contains("give its grant reads=ignore-forks"), "{}", advice());
+
+    let probe = machine.task("jobs");
+    let file = probe.open(machine.at("pw"), libc::O_RDONLY).unwrap();
+    let before = probe.fstat(file);
+    regrant("each-use");
+    assert_eq!(probe.stat(machine.at("pw")), before);
+    machine.rotate("pw", "three");
+    until(&machine, "outdated", &format!("pid {} (open)", probe.pid()));
+    assert_eq!(probe.pread(file, 9, 0).unwrap(), b"two");
+}
+
+/// The kernel cuts the name of a program after 15 bytes, also inside a letter.
+#[test]
+fn a_program_with_a_cut_name_is_told_and_found() {
+    let machine = machine();
+    machine.update("jobs", &["--on-rotate", "signal:HUP"]);
+    let script = "printf 'ääääääää' >/proc/self/comm; read x <pw; trap 'echo told' HUP; echo ready
+        while :; do sleep 0.05; done";
+    let mut child = job(&machine, script);
+    machine.rotate("pw", "two");
+    child.wait_for_word("told");
+    until(&machine, "outdated", &format!("pid {}", child.pid()));
+}
+
+#[test]
+fn a_mount_of_one_file_holds_its_version_without_a_read() {
+    let machine = machine();
+    let place = machine.node.ground().folder().join("mounted");
+    std::fs::write(&place, "").unwrap();
+    let script = "exec unshare -m sh -c 'mount --bind pw \"$0\" && echo ready && exec sleep 100'";
+    let mut child = job(&machine, &format!("{script} {}", place.display()));
+    machine.rotate("pw", "two");
+    until(&machine, "outdated", &format!("pid {} (mounted)", child.pid()));
+    child.kill();
+}
+
+/// The kernel goes on serving such a file from its cache.
+#[test]
+fn a_file_that_is_open_or_mapped_since_before_a_stop_of_the_node_is_not_known() {
+    for is_mapped in [false, true] {
+        let mut machine = machine();
+        let probe = machine.task("jobs");
+        let file = probe.open(machine.at("pw"), libc::O_RDONLY).unwrap();
+        if is_mapped {
+            probe.mmap(file, 3, libc::PROT_READ, libc::MAP_PRIVATE).unwrap();
+            probe.close(file);
+        }
+        machine.node.stop(Signal::TERM);
+        machine.cluster.ok_with(["secret", "rotate", "pw", "-"], b"two");
+        machine.node.resume();
+        machine.until("the new version", || probe.text(machine.at("pw")) == Ok("two".into()));
+        until(&machine, "unknown", "has a file open from before");
+        if !is_mapped {
+            probe.close(file);
+            probe.open(machine.at("pw"), libc::O_RDONLY).unwrap();
+            until(&machine, "current", "version 2");
+        }
+    }
 }

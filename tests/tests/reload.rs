@@ -125,6 +125,9 @@ fn mistakes_in_on_rotate_are_named() {
         let ran = machine.cluster.keyhole(["service", "create", "web", "--on-rotate", how]);
         assert!(ran.code == 2 && ran.stderr.contains(word), "{how:?}: {}", ran.stderr);
     }
+    let label =
+        machine.cluster.refused(["service", "create", "web", "-l", "keyhole.on-rotate=HUB"]);
+    assert!(label.contains("signal:HUP"), "{label}");
     machine.cluster.ok(["service", "create", "web", "--on-rotate", "none"]);
     machine.cluster.ok(["service", "update", "web", "--on-rotate", "none"]);
     let labels = || machine.cluster.ok(["service", "ls", "--format", "{{.Labels}}"]);
@@ -206,7 +209,7 @@ fn postgresql_below_keyhole_run_takes_a_new_certificate_and_no_login_fails() {
         b"",
     )
     .stdout;
-    let grant = format!("source=pem,target=tls.pem,uid={},mode=0400", id.trim());
+    let grant = format!("source=pem,target=tls.pem,uid={},mode=0400,reads=ignore-forks", id.trim());
     let pem = |name: &str| certificate(folder, name).display().to_string();
     machine.cluster.ok(["secret", "create", "pem", &pem("first")]);
     machine.cluster.ok(["service", "create", "db", "--secret", &grant, "--on-rotate=signal:HUP"]);
@@ -222,7 +225,8 @@ fn postgresql_below_keyhole_run_takes_a_new_certificate_and_no_login_fails() {
     let mut client = Daemon::start(machine.node.ground(), "client", client);
     client.wait_for_word("ready");
     for name in ["second", "third", "last"] {
-        machine.cluster.ok(["secret", "rotate", "--wait", &format!("pem={}", pem(name))]);
+        let item = format!("pem={}", pem(name));
+        machine.cluster.ok(["secret", "rotate", "--wait=read", "--wait-timeout=20s", &item]);
     }
     assert!(client.wait().success(), "{}", client.log());
 }
@@ -268,4 +272,27 @@ fn haproxy_in_a_unit_takes_a_new_certificate_and_no_request_fails() {
     systemd.ok("keyhole secret rotate --wait=read pem=/tmp/test/last.pem");
     let said = systemd.until("the client", "grep -E 'done|Error' /tmp/test/said");
     assert!(said.contains("done after"), "{said}");
+}
+
+/// Its helper is older than its main process.
+const FORKING: &str = "[Service]
+Type=forking
+PIDFile=/run/app.pid
+LoadCredential=app:/run/keyhole/credentials.sock
+ExecStart=/bin/sh /tmp/test/start
+";
+const START: &str = r#"serve() { trap "echo $1 >>/tmp/test/told" HUP; while :; do sleep 0.05; done; }
+serve helper & sleep 0.1; serve main & echo $! >/run/app.pid"#;
+
+#[test]
+fn in_a_unit_the_signal_goes_to_the_main_process() {
+    let ground = Ground::new();
+    let systemd = Systemd::boot(&ground, &[("app.service", FORKING)]);
+    std::fs::write(systemd.folder().join("start"), START).unwrap();
+    systemd.start_manager("unused");
+    systemd.ok("echo one | keyhole secret create token -");
+    systemd.ok("keyhole service create app --secret token --on-rotate signal:HUP");
+    systemd.ok("systemctl start app");
+    systemd.ok("echo two | keyhole secret rotate --wait token -");
+    assert_eq!(systemd.until("the signal", "grep . /tmp/test/told").trim(), "main");
 }

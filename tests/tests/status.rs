@@ -8,10 +8,10 @@ use rcgen::{CertificateParams, KeyPair};
 use rustix::process::Signal;
 use serde_json::Value;
 
-const DAY: Duration = Duration::from_secs(86_400);
+pub(super) const DAY: Duration = Duration::from_secs(86_400);
 
 /// A private key and a certificate that ends after this time, in one file.
-fn certificate(left: Duration) -> String {
+pub(super) fn certificate(left: Duration) -> String {
     let key = KeyPair::generate().unwrap();
     let mut params = CertificateParams::new(vec!["shop".to_owned()]).unwrap();
     params.not_after = (SystemTime::now() + left).into();
@@ -39,8 +39,9 @@ fn a_certificate_ends_with_its_version() {
     let text = cluster.ok(["status"]);
     let row = text.lines().find(|line| line.starts_with("ENDS SOON")).unwrap();
     assert!(row.starts_with("ENDS SOON      tls   in 9 days, 20"), "{text}");
-    assert!(row.ends_with("; shop uses it"), "{text}");
-    assert!(text.ends_with("NOT USED       old_token: no service has it\n"), "{text}");
+    assert!(row.ends_with("; shop uses it:"), "{text}");
+    let unused = "NOT USED       old_token: no service has it: keyhole secret inspect old_token\n";
+    assert!(text.ends_with(unused), "{text}");
     assert!(text.contains("\nBACKUP         there is none"), "{text}");
 
     with(&["secret", "rotate", "tls", "-"], "no certificate");
@@ -159,7 +160,8 @@ fn an_operator_with_a_scope_is_told_that_there_is_more() {
         (ran.code, ran.stdout.as_str()),
         (
             0,
-            "0 nodes\nNOT USED       web-tls: you see no service that has it\n\
+            "0 nodes\nNOT USED       web-tls: you see no service that has it:\n\
+             \x20              keyhole secret inspect web-tls\n\
              There is more that your role or scope does not show\n"
         ),
         "{}",

@@ -7,6 +7,7 @@
 use keyhole_domain::{
     AssignedGrant, AssignedTask, FileMode, GrantId, Revision, TaskId, ValueKey, Version,
 };
+use keyhole_domain::{HoldKind, Verdict};
 use keyhole_proto::v1;
 
 /// A message with an invalid field.
@@ -114,5 +115,37 @@ pub fn task_record(task: &AssignedTask) -> v1::AssignedTaskRecord {
         grants: task.grants.iter().map(grant_record).collect(),
         rejected: task.rejected.clone().unwrap_or_default(),
         on_rotate: task.on_rotate.map(|how| how.to_string()).unwrap_or_default(),
+    }
+}
+
+/// The record of a way to have a version.
+pub fn hold_kind_out(kind: HoldKind) -> v1::HoldKind {
+    match kind {
+        HoldKind::Open => v1::HoldKind::Open,
+        HoldKind::Mount => v1::HoldKind::Mount,
+        HoldKind::Read => v1::HoldKind::Read,
+        HoldKind::Orphan => v1::HoldKind::Orphan,
+        HoldKind::Fork => v1::HoldKind::Fork,
+    }
+}
+
+/// How a process has a version. A way that only a newer node knows counts like a descriptor, which no
+/// setting excuses.
+pub fn hold_kind_in(holder: &v1::Holder) -> HoldKind {
+    match v1::HoldKind::try_from(holder.kind) {
+        Ok(v1::HoldKind::Read) if !holder.open => HoldKind::Read,
+        Ok(v1::HoldKind::Mount) => HoldKind::Mount,
+        Ok(v1::HoldKind::Orphan) => HoldKind::Orphan,
+        Ok(v1::HoldKind::Fork) => HoldKind::Fork,
+        Ok(v1::HoldKind::Read | v1::HoldKind::Open) | Err(_) => HoldKind::Open,
+    }
+}
+
+/// The record of a verdict.
+pub fn verdict_out(verdict: Verdict) -> v1::Verdict {
+    match verdict {
+        Verdict::No => v1::Verdict::No,
+        Verdict::NotKnown => v1::Verdict::NotKnown,
+        Verdict::Yes => v1::Verdict::Yes,
     }
 }

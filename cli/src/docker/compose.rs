@@ -191,7 +191,7 @@ impl Compose {
             // `down -v` removes the secrets with this label. One that was there before does not get it.
             let label = (!is_there).then(|| (LABEL.to_owned(), name.clone()));
             let value = [Ok((secret.name.clone(), self.value(secret).await?))];
-            for applied in apply(&mut manager, value, label.into_iter().collect(), 0).await? {
+            for applied in apply(&mut manager, value, label.into_iter().collect(), 0, true).await? {
                 if applied.change != Change::Nothing {
                     console.hint(&format!("Secret {applied}"));
                 }

@@ -147,8 +147,15 @@ async fn set(
 /// The request that gives the service exactly this access, or `None` if the service has it already.
 fn change(service: &v1::ServiceInfo, wanted: &Access) -> Option<v1::UpdateServiceRequest> {
     let spec = service.spec.clone().unwrap_or_default();
+    // Docker knows nothing of `reads=`, so what the operator has set stays.
+    let with_reads = |new: &v1::GrantInput| {
+        let old =
+            spec.grants.iter().find(|old| is_same_secret(old, new) && old.target == new.target);
+        v1::GrantInput { reads: old.map_or(&new.reads, |old| &old.reads).clone(), ..new.clone() }
+    };
+    let grants: Vec<v1::GrantInput> = wanted.grants.iter().map(with_reads).collect();
     let kept = |new: &v1::GrantInput| spec.grants.iter().any(|old| is_same(old, new));
-    let same = spec.grants.len() == wanted.grants.len() && wanted.grants.iter().all(kept);
+    let same = spec.grants.len() == grants.len() && grants.iter().all(kept);
     let old = access(service).hostnames.into_iter().collect::<BTreeSet<_>>();
     let new = wanted.hostnames.iter().cloned().collect::<BTreeSet<_>>();
     if same && old == new {
@@ -159,7 +166,7 @@ fn change(service: &v1::ServiceInfo, wanted: &Access) -> Option<v1::UpdateServic
     Some(v1::UpdateServiceRequest {
         service: service.id.clone(),
         secret_rm: secrets.into_iter().collect(),
-        secret_add: wanted.grants.clone(),
+        secret_add: grants,
         constraint_rm: old.difference(&new).cloned().collect(),
         constraint_add: new.difference(&old).cloned().collect(),
         ..Default::default()
@@ -175,9 +182,12 @@ pub(super) fn access(service: &v1::ServiceInfo) -> Access {
     }
 }
 
+fn is_same_secret(old: &v1::GrantInfo, new: &v1::GrantInput) -> bool {
+    new.source == old.secret_id || new.source == old.secret_name
+}
+
 fn is_same(old: &v1::GrantInfo, new: &v1::GrantInput) -> bool {
-    let secret = new.source == old.secret_id || new.source == old.secret_name;
-    secret && v1::GrantInput { source: new.source.clone(), ..input(old) } == *new
+    is_same_secret(old, new) && v1::GrantInput { source: new.source.clone(), ..input(old) } == *new
 }
 
 fn input(grant: &v1::GrantInfo) -> v1::GrantInput {
@@ -188,6 +198,7 @@ fn input(grant: &v1::GrantInfo) -> v1::GrantInput {
         gid: grant.gid,
         mode: grant.mode,
         pinned: grant.pinned,
+        reads: grant.reads.clone(),
     }
 }
 

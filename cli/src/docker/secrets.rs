@@ -118,7 +118,7 @@ async fn update(
     let old = manager.api.inspect_secret(object(secret)).await.map_err(about(secret))?;
     let old = old.into_inner();
     if let Some(value) = value(&mut spec)? {
-        apply(manager, [Ok((old.name.clone(), value))], BTreeMap::new(), 0).await?;
+        apply(manager, [Ok((old.name.clone(), value))], BTreeMap::new(), 0, true).await?;
     }
     let label_rm: Vec<_> =
         old.labels.keys().filter(|key| !wanted.contains_key(*key)).cloned().collect();

@@ -149,6 +149,7 @@ fn grant(secret: &Value) -> Result<v1::GrantInput, Failure> {
             mode => mode.as_u64().and_then(|mode| u32::try_from(mode).ok()).unwrap_or(u32::MAX),
         },
         pinned: 0,
+        reads: String::new(),
     })
 }
 

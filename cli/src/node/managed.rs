@@ -220,18 +220,26 @@ impl Update {
                 "nothing to update: give --label-add, --label-rm or --availability",
             ));
         }
-        if self.availability == Some(Availability::Drain) && !self.force && console.can_ask() {
+        let is_drain = self.availability == Some(Availability::Drain);
+        if is_drain && !self.force && console.can_ask() {
             ask_before_drain(&self.node, global, console).await?;
         }
         let availability = self.availability.map(Availability::wire).unwrap_or_default();
-        let request = v1::UpdateNodeRequest {
+        let mut request = v1::UpdateNodeRequest {
             node: self.node.clone(),
             label_add: labels::checked(&self.label_add)?,
             label_rm: self.label_rm,
             availability: availability.into(),
+            spare_tasks: !self.force && !is_drain && console.can_ask(),
         };
         let mut manager = ManagerClient::connect(global).await?;
-        let changed = manager.api.update_node(request).await.map_err(about(&self.node))?;
+        let mut changed =
+            manager.api.update_node(request.clone()).await.map_err(about(&self.node))?;
+        if let losing @ 1.. = changed.get_ref().spared_tasks {
+            confirm(console, &tasks_lose_files(losing.into(), &format!("on node {}", self.node)))?;
+            request.spare_tasks = false;
+            changed = manager.api.update_node(request).await.map_err(about(&self.node))?;
+        }
         console.line(&changed.get_ref().hostname)
     }
 }

@@ -8,6 +8,7 @@ pub(crate) mod remove;
 mod renew;
 mod rotate;
 mod show;
+mod survival;
 mod values;
 
 pub(super) use delivery::Wait;
@@ -85,7 +86,8 @@ pub(crate) enum SecretCommand {
     /// Show which task has which version of a secret
     #[command(after_help = crate::help::list("Examples:\n  \
         keyhole secret status db_password\n  \
-        keyhole secret status -q -f state=behind db_password     # ids of tasks with an old version", &delivery::COLUMNS))]
+        keyhole secret status -q -f state=outdated db_password   # ids of tasks with an old version\n\n\
+        States: current, outdated, unknown, behind, pending, unreachable. Only current is good news.", &delivery::COLUMNS))]
     Status(delivery::Status),
 }
 

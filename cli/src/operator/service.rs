@@ -174,6 +174,7 @@ fn grants(specs: &[String]) -> Result<Vec<v1::GrantInput>, Failure> {
             gid: spec.gid,
             mode: spec.mode.bits().into(),
             pinned: spec.pinned.map_or(0, |version| version.get()),
+            reads: spec.reads.record(),
         }),
         Err(error) => Err(Failure::new(error)),
     });

@@ -1,28 +1,29 @@
 //! `keyhole status`: what needs a person, the worst first, on one screen of 80 columns.
 //!
-//! The managers decide what an operator may see. What they refuse is left out, and the last line says
-//! so.
+//! The managers make the list (`keyhole_state::problems`), as far as the operator may see it. This module
+//! only shows it.
 
 use std::collections::BTreeMap;
 
 use clap::Args;
+use keyhole_manager::problems::{ProblemKind, short};
 use keyhole_proto::v1;
-use tonic::{Code, Response};
+use tonic::Code;
 
 use super::ManagerClient;
-use super::cluster::status::can_change;
+use super::cluster::status::{NOTHING_CHANGES, checked, exit_code};
 use crate::console::Console;
 use crate::failure::Failure;
 use crate::global::Global;
 use crate::render::datum::Datum;
 use crate::render::inspect::Inspection;
 use crate::render::moment::Moment;
-use crate::render::{natural, printable};
+use crate::render::printable;
 
 /// The end of the help of `keyhole status`.
 pub(crate) fn help() -> String {
     crate::help::object(
-        "Examples:\n  keyhole status\n  keyhole status --format json",
+        "Examples:\n  keyhole status\n  keyhole status --format json\n  keyhole status --check",
         Report::datum,
     )
 }
@@ -33,17 +34,12 @@ pub(crate) struct Status {
     /// Format with fields: 'json' or any text with {{.Health}}
     #[arg(short, long, value_name = "FORMAT")]
     format: Option<String>,
+    /// Exit with 1 if something needs a person, 2 if unusable
+    #[arg(long)]
+    check: bool,
 }
 
-const HOUR: u64 = 3_600_000_000_000;
-const DAY: u64 = 24 * HOUR;
-/// A value or certificate is shown when it expires within this time. Programs that renew certificates
-/// do it earlier.
-const SOON: u64 = 14 * DAY;
-/// As [`SOON`], for the root CA. All machines need new certificates after its replacement.
-const SOON_FOR_CA: u64 = 30 * DAY;
-/// A daily backup may take two hours longer than the one before. The alert has the same limit.
-const BACKUP_IS_OLD: u64 = 26 * HOUR;
+const DAY: u64 = 24 * 3_600_000_000_000;
 
 /// Columns of the screen.
 const WIDTH: usize = 80;
@@ -53,6 +49,10 @@ const NAME_COLUMN: usize = 15;
 const WIDEST_NAME: usize = 24;
 /// How many objects of a kind are shown, so that everything fits on one screen.
 const SHOWN: usize = 3;
+/// Stands for a space at which no line is broken. No printable text has it.
+const UNBROKEN: &str = "\0";
+/// All lines fit on a screen of this height, if each kind gets at least one object.
+const HEIGHT: usize = 24;
 
 /// A machine whose manager or node is not connected.
 #[derive(Debug, PartialEq, Eq)]
@@ -63,172 +63,63 @@ struct Away {
     since: u64,
 }
 
-/// What expires.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Kind {
-    RootCa,
-    Manager,
-    Secret,
-    Operator,
-}
-
-/// A value or a certificate that has expired or will expire soon.
-#[derive(Debug)]
-struct Expiring {
-    kind: Kind,
-    name: String,
-    /// In nanoseconds since 1970.
-    at: u64,
-    /// The services that use a secret.
-    services: Vec<String>,
-}
-
 /// Everything that needs a person.
 #[derive(Debug, Default)]
-struct Report {
-    /// `None` if the caller may not see it.
-    cluster: Option<v1::ClusterInfo>,
-    nodes: usize,
-    away: Vec<Away>,
-    still_in_use: Vec<v1::OldVersion>,
-    /// What expires first comes first.
-    expiring: Vec<Expiring>,
-    /// The secrets that no service uses. What was not changed for the longest time comes first.
-    not_used: Vec<String>,
-}
-
-/// What the managers answered.
-#[derive(Default)]
-struct Answers {
-    cluster: Option<v1::ClusterInfo>,
-    /// Empty if all nodes are connected.
-    nodes: Vec<v1::NodeInfo>,
-    secrets: Vec<v1::SecretInfo>,
-    old_versions: Vec<v1::OldVersion>,
-    operators: Vec<v1::OperatorInfo>,
-}
+struct Report(v1::ProblemList);
 
 impl Status {
     pub(crate) async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+        let exit = self.show(global, console).await;
+        if self.check { checked(exit, console) } else { exit.map(drop) }
+    }
+
+    /// Returns the exit code for `--check`.
+    async fn show(&self, global: &Global, console: &mut Console) -> Result<u8, Failure> {
         let inspection = Inspection::of_one(self.format.as_deref(), console.output)?;
-        let mut manager = ManagerClient::connect(global).await?;
+        let report = Report(ask(&mut ManagerClient::connect(global).await?).await?);
+        let worst = report.0.problems.iter().map(|problem| problem.exit_code).max();
         let now = console.now();
-        let report = Report::new(ask(&mut manager).await?, now);
-        console.print(&inspection.show(&[report], Report::datum, |report| report.pretty(now))?)
+        console.print(&inspection.show(&[report], Report::datum, |report| report.pretty(now))?)?;
+        Ok(u8::try_from(worst.unwrap_or(0)).unwrap_or(NOTHING_CHANGES))
     }
 }
 
-/// Asks for everything with at most five requests.
-async fn ask(manager: &mut ManagerClient) -> Result<Answers, Failure> {
-    let cluster = allowed(manager.api.cluster_status(v1::ClusterStatusRequest {}).await)?;
-    // Without a quorum, managers answer nothing else.
-    if cluster.as_ref().is_some_and(|cluster| cluster.locked || !can_change(cluster)) {
-        return Ok(Answers { cluster, ..Answers::default() });
+async fn ask(manager: &mut ManagerClient) -> Result<v1::ProblemList, Failure> {
+    match manager.api.list_problems(v1::ListRequest {}).await {
+        Err(status) if status.code() == Code::Unimplemented => {}
+        answer => return Ok(answer?.into_inner()),
     }
-    let all_connected = cluster.as_ref().is_some_and(|cluster| cluster.connected == cluster.nodes);
-    let (mut one, mut two, mut three, mut four) =
-        (manager.api.clone(), manager.api.clone(), manager.api.clone(), manager.api.clone());
-    let nodes = async {
-        match all_connected {
-            true => Ok(Vec::new()),
-            false => one.list_nodes(v1::ListRequest {}).await.map(|all| all.into_inner().nodes),
-        }
+    let cluster = manager.api.cluster_status(v1::ClusterStatusRequest {}).await?.into_inner();
+    let too_old = v1::Problem {
+        kind: ProblemKind::NotKnown.word().to_owned(),
+        heading: ProblemKind::NotKnown.heading().to_owned(),
+        text: "this manager is older than 0.3 and lists no problems; until its upgrade".to_owned(),
+        command: "keyhole cluster status".to_owned(),
+        exit_code: exit_code(&cluster).max(1).into(),
+        ..v1::Problem::default()
     };
-    let (nodes, secrets, operators, old) = tokio::join!(
-        nodes,
-        two.list_secrets(v1::ListRequest {}),
-        three.list_operators(v1::ListRequest {}),
-        four.list_old_versions(v1::ListRequest {})
-    );
-    Ok(Answers {
-        nodes: nodes?,
-        secrets: secrets?.into_inner().secrets,
-        old_versions: old_versions(old)?,
-        operators: allowed(operators)?.unwrap_or_default().operators,
-        cluster,
-    })
-}
-
-/// The old versions in use. Managers of older versions do not know them.
-fn old_versions(
-    answer: Result<Response<v1::OldVersionList>, tonic::Status>,
-) -> Result<Vec<v1::OldVersion>, Failure> {
-    match answer {
-        Err(status) if status.code() == Code::Unimplemented => Ok(Vec::new()),
-        answer => Ok(allowed(answer)?.unwrap_or_default().versions),
-    }
-}
-
-/// An answer, or `None` if the caller may not have it.
-fn allowed<T>(answer: Result<Response<T>, tonic::Status>) -> Result<Option<T>, Failure> {
-    match answer {
-        Ok(answer) => Ok(Some(answer.into_inner())),
-        Err(status) if status.code() == Code::PermissionDenied => Ok(None),
-        Err(status) => Err(status.into()),
-    }
+    Ok(v1::ProblemList { problems: vec![too_old], nodes: cluster.nodes, cluster: Some(cluster) })
 }
 
 impl Report {
-    fn new(answers: Answers, now: u64) -> Self {
-        let Answers { cluster, nodes, secrets, old_versions, operators } = answers;
-        let managers = cluster.as_ref().map_or(&[][..], |cluster| &cluster.managers);
-        let mut not_used: Vec<_> =
-            secrets.iter().filter(|secret| secret.services.is_empty()).collect();
-        not_used.sort_by_key(|secret| secret.updated_at);
-        let not_used = not_used.into_iter().map(|secret| secret.name.clone()).collect();
-        Self {
-            nodes: cluster.as_ref().map_or(nodes.len(), |cluster| cluster.nodes as usize),
-            away: away(managers, &nodes),
-            still_in_use: old_versions,
-            expiring: expiring(cluster.as_ref(), &secrets, &operators, now),
-            not_used,
-            cluster,
-        }
-    }
-
-    /// What is wrong with the last backup. `None` if nothing is.
-    fn backup(&self, now: u64) -> Option<String> {
-        let cluster = self.cluster.as_ref().filter(|cluster| !cluster.locked)?;
-        let why = match cluster.last_backup_at {
-            0 if cluster.secrets == 0 => return None,
-            0 => "there is none".to_owned(),
-            _ if cluster.backup_of_former_ca => "the last one is older than the root CA".to_owned(),
-            at if now.saturating_sub(at) > BACKUP_IS_OLD => {
-                format!("the last one was made {}", ago(at, now))
-            }
-            _ => return None,
-        };
-        Some(format!("{why}; make one with 'keyhole cluster backup'"))
+    fn of_kinds(&self, kinds: &[ProblemKind]) -> impl Iterator<Item = &v1::Problem> {
+        self.0.problems.iter().filter(|problem| is_of(problem, kinds))
     }
 
     fn pretty(&self, now: u64) -> String {
-        let mut rows = Vec::new();
-        let health = self.cluster.as_ref().map_or("ok", |cluster| &cluster.health);
-        if health != "ok" {
-            rows.push(Row::text("CLUSTER", health));
-        }
-        let (ended, soon): (Vec<_>, Vec<_>) =
-            self.expiring.iter().partition(|expiring| expiring.at <= now);
-        rows.extend(first("ENDED", &ended, |expiring| expiring.row(now)));
-        rows.extend(self.backup(now).map(|why| Row::text("BACKUP", &why)));
-        rows.extend(first("STILL IN USE", &self.still_in_use, |old| old_version(old, now)));
-        rows.extend(first("ENDS SOON", &soon, |expiring| expiring.row(now)));
-        if let [name, others @ ..] = &self.not_used[..] {
-            let none = match self.cluster {
-                Some(_) => "no service has",
-                None => "you see no service that has",
-            };
-            let text = match others.len() {
-                0 => format!("{name}: {none} it"),
-                more => format!("{name} and {more} more: {none} them"),
-            };
-            rows.push(Row::text("NOT USED", &text));
-        }
-        let mut text = wrapped("", &self.summary(now), 2) + &table(&rows);
-        if rows.is_empty() && self.away.is_empty() {
+        let listed = self.0.problems.iter().filter(|it| !is_of(it, &[ProblemKind::NotShown]));
+        let listed: Vec<&v1::Problem> = listed.collect();
+        let screen = |shown: usize| {
+            let kinds = listed.chunk_by(|one, next| one.heading == next.heading);
+            let rows: Vec<Row> = kinds.flat_map(|problems| rows(problems, shown)).collect();
+            wrapped("", &self.summary(now), 2) + &table(&rows)
+        };
+        let fitting = (2..=SHOWN).rev().map(screen).find(|text| text.lines().count() < HEIGHT);
+        let mut text = fitting.unwrap_or_else(|| screen(1));
+        if self.0.problems.is_empty() {
             text += "Nothing needs you\n";
         }
-        if self.cluster.is_none() {
+        if listed.len() < self.0.problems.len() {
             text += "There is more that your role or scope does not show\n";
         }
         text
@@ -236,137 +127,111 @@ impl Report {
 
     /// The first line.
     fn summary(&self, now: u64) -> String {
-        let mut text = match &self.cluster {
+        let mut text = match &self.0.cluster {
             Some(cluster) if cluster.locked => return "cluster: this manager is locked".to_owned(),
             Some(cluster) => {
-                let health = if cluster.health == "ok" { "ok" } else { "not ok" };
+                let health = if self.health() == "ok" { "ok" } else { "not ok" };
                 format!("cluster {health}: {}, ", counted(cluster.managers.len(), "manager"))
             }
             None => String::new(),
         };
-        text += &counted(self.nodes, "node");
-        let away: Vec<_> = self.away.iter().map(|away| away.text(now)).collect();
+        text += &counted(self.0.nodes as usize, "node");
+        let away: Vec<_> = self.away().iter().map(|away| away.text(now)).collect();
         if !away.is_empty() {
             text += &format!(", away: {}", listed(&away, ", "));
         }
-        match &self.cluster {
+        match &self.0.cluster {
             Some(cluster) if cluster.last_backup_at == 0 => text + "; no backup yet",
             Some(cluster) => text + "; last backup " + &ago(cluster.last_backup_at, now),
             None => text,
         }
     }
 
+    fn health(&self) -> &str {
+        let problem = self.of_kinds(&[ProblemKind::NoQuorum]).next().map(|it| it.text.as_str());
+        problem.or(self.0.cluster.as_ref().map(|it| it.health.as_str())).unwrap_or_default()
+    }
+
+    /// The machines that are away, managers first, and then those that left last. A machine with a manager
+    /// and a node is listed once.
+    fn away(&self) -> Vec<Away> {
+        let mut all = BTreeMap::<&str, Away>::new();
+        for problem in self.of_kinds(&[ProblemKind::ManagerAway, ProblemKind::NodeAway]) {
+            let is_manager = is_of(problem, &[ProblemKind::ManagerAway]);
+            let new = || Away { hostname: problem.name.clone(), is_manager, since: problem.at };
+            let away = all.entry(&problem.name).or_insert_with(new);
+            away.since = away.since.max(problem.at);
+        }
+        let mut all: Vec<_> = all.into_values().collect();
+        all.sort_by_key(|away| (!away.is_manager, std::cmp::Reverse(away.since)));
+        all
+    }
+
     fn datum(&self) -> Datum {
         let moment = |at: u64| if at == 0 { "".into() } else { Datum::time(at) };
-        let cluster = self.cluster.as_ref();
-        let away = self.away.iter().map(|away| {
+        let cluster = self.0.cluster.as_ref();
+        let away = self.away().into_iter().map(|away| {
             Datum::Record(vec![
-                ("Hostname", (&away.hostname).into()),
+                ("Hostname", away.hostname.into()),
                 ("Manager", away.is_manager.into()),
                 ("Since", moment(away.since)),
             ])
         });
-        let still_in_use = self.still_in_use.iter().map(|old| {
+        let still_in_use = self.of_kinds(&[ProblemKind::StillInUse]).map(|old| {
             Datum::Record(vec![
-                ("Secret", (&old.secret).into()),
-                ("Service", (&old.service).into()),
+                ("Secret", (&old.name).into()),
+                ("Service", old.names.concat().into()),
                 ("Node", (&old.hostname).into()),
                 ("Version", old.version.into()),
                 ("CurrentVersion", old.current.into()),
-                ("Since", moment(old.since)),
+                ("Since", moment(old.at)),
             ])
         });
-        let expiring = self.expiring.iter().map(|expiring| {
+        let mut ending: Vec<_> =
+            self.0.problems.iter().filter(|it| !it.subject.is_empty()).collect();
+        ending.sort_by_key(|problem| problem.at);
+        let expiring = ending.into_iter().map(|ending| {
             Datum::Record(vec![
-                ("Kind", expiring.kind.word().into()),
-                ("Name", (&expiring.name).into()),
-                ("ExpiresAt", Datum::time(expiring.at)),
-                ("Services", Datum::texts(&expiring.services)),
+                ("Kind", (&ending.subject).into()),
+                ("Name", (&ending.name).into()),
+                ("ExpiresAt", Datum::time(ending.at)),
+                ("Services", Datum::texts(&ending.names)),
             ])
         });
+        let problems = self.0.problems.iter().map(|problem| {
+            Datum::Record(vec![
+                ("Kind", (&problem.kind).into()),
+                ("Name", (&problem.name).into()),
+                ("Text", (&problem.text).into()),
+                ("Command", (&problem.command).into()),
+                ("At", moment(problem.at)),
+            ])
+        });
+        let not_used =
+            self.of_kinds(&[ProblemKind::NotUsed]).next().map_or(&[][..], |it| &it.names);
+        let gaps = [
+            ProblemKind::NotShown,
+            ProblemKind::NotKnown,
+            ProblemKind::NoQuorum,
+            ProblemKind::Locked,
+        ];
         Datum::Record(vec![
-            ("Health", cluster.map_or("", |cluster| &cluster.health).into()),
+            ("Health", self.health().into()),
             ("Managers", cluster.map_or(0, |cluster| cluster.managers.len() as u64).into()),
-            ("Nodes", (self.nodes as u64).into()),
+            ("Nodes", u64::from(self.0.nodes).into()),
             ("Away", Datum::List(away.collect())),
             ("LastBackupAt", moment(cluster.map_or(0, |cluster| cluster.last_backup_at))),
             ("StillInUse", Datum::List(still_in_use.collect())),
             ("Expiring", Datum::List(expiring.collect())),
-            ("NotUsed", Datum::texts(&self.not_used)),
-            ("Complete", cluster.is_some().into()),
+            ("NotUsed", Datum::texts(not_used)),
+            ("Complete", self.of_kinds(&gaps).next().is_none().into()),
+            ("Problems", Datum::List(problems.collect())),
         ])
     }
 }
 
-/// The machines that are away, managers first, and then those that left last. A machine with a manager
-/// and a node is listed once.
-fn away(managers: &[v1::ManagerInfo], nodes: &[v1::NodeInfo]) -> Vec<Away> {
-    let managers = managers.iter().filter(|manager| !manager.reached);
-    let managers = managers.map(|manager| (&manager.hostname, true, manager.away_since));
-    let nodes = nodes.iter().filter(|node| !node.connected);
-    let nodes = nodes.map(|node| (&node.hostname, false, node.away_since));
-    let mut all = BTreeMap::<&str, Away>::new();
-    for (hostname, is_manager, since) in managers.chain(nodes) {
-        let new = || Away { hostname: hostname.clone(), is_manager, since };
-        let away = all.entry(hostname).or_insert_with(new);
-        away.since = away.since.max(since);
-    }
-    let mut all: Vec<_> = all.into_values().collect();
-    all.sort_by_key(|away| (!away.is_manager, std::cmp::Reverse(away.since)));
-    all
-}
-
-/// What has expired or expires soon, in the order of the times. A secret without a service is left out,
-/// unless the caller may not see all services.
-fn expiring(
-    cluster: Option<&v1::ClusterInfo>,
-    secrets: &[v1::SecretInfo],
-    operators: &[v1::OperatorInfo],
-    now: u64,
-) -> Vec<Expiring> {
-    let is_soon = |at: u64, soon: u64| at != 0 && at <= now.saturating_add(soon);
-    let mut all = Vec::new();
-    let mut add = |kind, name: &str, at, services: &[String]| {
-        all.push(Expiring { kind, name: name.to_owned(), at, services: services.to_vec() });
-    };
-    if let Some(cluster) = cluster {
-        if is_soon(cluster.ca_expires_at, SOON_FOR_CA) {
-            add(Kind::RootCa, "root CA", cluster.ca_expires_at, &[]);
-        }
-        // Managers renew their certificates by themselves, long before the end.
-        if is_soon(cluster.certificate_expires_at, 0) {
-            add(Kind::Manager, "this manager", cluster.certificate_expires_at, &[]);
-        }
-    }
-    for secret in secrets.iter().filter(|secret| !secret.services.is_empty() || cluster.is_none()) {
-        let current = secret.versions.iter().find(|version| version.current);
-        let at = current.map_or(0, |version| version.expires_at);
-        if is_soon(at, SOON) {
-            add(Kind::Secret, &secret.name, at, &secret.services);
-        }
-    }
-    for operator in operators {
-        // A short certificate would always end soon.
-        let quarter = operator.seconds.saturating_mul(1_000_000_000) / 4;
-        if is_soon(operator.expires_at, SOON.min(quarter)) {
-            add(Kind::Operator, &operator.name, operator.expires_at, &[]);
-        }
-    }
-    all.sort_by(|a, b| {
-        (a.at, a.kind).cmp(&(b.at, b.kind)).then(natural::compare(&a.name, &b.name))
-    });
-    all
-}
-
-impl Kind {
-    fn word(self) -> &'static str {
-        match self {
-            Self::RootCa => "root CA",
-            Self::Manager => "manager",
-            Self::Secret => "secret",
-            Self::Operator => "operator",
-        }
-    }
+fn is_of(problem: &v1::Problem, kinds: &[ProblemKind]) -> bool {
+    kinds.iter().any(|kind| kind.word() == problem.kind)
 }
 
 impl Away {
@@ -383,45 +248,8 @@ impl Away {
     }
 }
 
-fn old_version(old: &v1::OldVersion, now: u64) -> (String, String) {
-    let v1::OldVersion { secret, service, hostname, version, current, since } = old;
-    let text = format!(
-        "{service} on {hostname} uses version {version} of {current}, {} after the rotation",
-        short(now.saturating_sub(*since))
-    );
-    (secret.clone(), text)
-}
-
-impl Expiring {
-    fn row(&self, now: u64) -> (String, String) {
-        let what = match (self.kind, &self.services[..]) {
-            (Kind::RootCa, _) => "replace it with 'keyhole cluster ca --rotate'".to_owned(),
-            (Kind::Manager, _) => "compare its clock with those of the others".to_owned(),
-            (Kind::Operator, _) => "the certificate of this operator".to_owned(),
-            (Kind::Secret, []) => "you see no service that uses it".to_owned(),
-            (Kind::Secret, [service]) => format!("{service} uses it"),
-            (Kind::Secret, [one, two]) => format!("{one} and {two} use it"),
-            (Kind::Secret, services) => format!("{} use it", listed(services, ", ")),
-        };
-        let when = match self.at.checked_sub(now) {
-            Some(left) if left > 0 => format!("in {}", short(left)),
-            _ => ago(self.at, now),
-        };
-        (self.name.clone(), format!("{when}, {}; {what}", Moment(self.at).format("2006-01-02")))
-    }
-}
-
 fn ago(at: u64, now: u64) -> String {
     format!("{} ago", short(now.saturating_sub(at)))
-}
-
-/// A number of nanoseconds in few characters, such as `6 h`.
-fn short(nanos: u64) -> String {
-    match nanos / (HOUR / 60) {
-        minutes @ ..60 => format!("{minutes} min"),
-        minutes @ ..2_880 => format!("{} h", minutes / 60),
-        minutes => format!("{} days", minutes / 1_440),
-    }
 }
 
 fn counted(number: usize, what: &str) -> String {
@@ -439,25 +267,26 @@ fn listed(texts: &[String], between: &str) -> String {
 
 /// A line below the first one. Without a name, the text begins in the column of names.
 struct Row {
-    heading: &'static str,
+    heading: String,
     name: String,
     text: String,
+    /// It is never broken, so that it can be copied.
+    command: String,
 }
 
-impl Row {
-    fn text(heading: &'static str, text: &str) -> Self {
-        Self { heading, name: String::new(), text: printable(text) }
-    }
-}
-
-/// Rows for the first objects, and one that says how many more there are.
-fn first<T>(heading: &'static str, all: &[T], row: impl Fn(&T) -> (String, String)) -> Vec<Row> {
-    let rows = all.iter().take(SHOWN).map(row);
-    let rows = rows.map(|(name, text)| (printable(&name), printable(&text)));
-    let mut rows: Vec<_> = rows.map(|(name, text)| Row { heading, name, text }).collect();
-    if let more @ 1.. = all.len().saturating_sub(SHOWN) {
-        let text = format!("and {more} more: 'keyhole status --format json' has all");
-        rows.push(Row::text(heading, &text));
+/// Rows for the first problems under one heading, and one that says how many more there are.
+fn rows(problems: &[&v1::Problem], shown: usize) -> Vec<Row> {
+    let row = |problem: &&v1::Problem| Row {
+        heading: printable(&problem.heading),
+        name: printable(&problem.name),
+        text: printable(&problem.text),
+        command: printable(&problem.command),
+    };
+    let mut rows: Vec<Row> = problems.iter().take(shown).map(row).collect();
+    if let Some(next) = problems.get(shown) {
+        let text = format!("and {} more", problems.len() - shown);
+        let command = "keyhole status --format json".to_owned();
+        rows.push(Row { name: String::new(), text, command, ..row(next) });
     }
     rows
 }
@@ -466,7 +295,8 @@ fn table(rows: &[Row]) -> String {
     let lengths = rows.iter().map(|row| row.name.chars().count());
     let width = lengths.filter(|length| *length <= WIDEST_NAME).max().unwrap_or(0) + 3;
     let line = |row: &Row| {
-        let Row { heading, name, text } = row;
+        let Row { heading, name, text, command } = row;
+        let text = &format!("{text}: {}", command.replace(' ', UNBROKEN));
         let heading = format!("{heading:NAME_COLUMN$}");
         match name.chars().count() {
             0 => wrapped(&heading, text, NAME_COLUMN),
@@ -479,7 +309,7 @@ fn table(rows: &[Row]) -> String {
             }
         }
     };
-    rows.iter().map(line).collect()
+    rows.iter().map(line).collect::<String>().replace(UNBROKEN, " ")
 }
 
 /// Breaks a text into lines of [`WIDTH`] columns. `start` is the beginning of the first line, and the
@@ -509,150 +339,67 @@ mod tests {
     /// 2026-12-24T16:02:00Z
     const NOW: u64 = 1_798_128_120_000_000_000;
 
-    fn manager(hostname: &str, since: u64) -> v1::ManagerInfo {
-        let (hostname, reached) = (hostname.to_owned(), since == 0);
-        v1::ManagerInfo { hostname, reached, away_since: since, ..Default::default() }
-    }
-
-    fn node(hostname: &str, since: u64) -> v1::NodeInfo {
-        let (hostname, connected) = (hostname.to_owned(), since == 0);
-        v1::NodeInfo { hostname, connected, away_since: since, ..Default::default() }
-    }
-
-    fn secret(name: &str, expires_at: u64, services: &[&str]) -> v1::SecretInfo {
-        let version = v1::VersionInfo { current: true, expires_at, ..Default::default() };
-        v1::SecretInfo {
+    fn problem(kind: ProblemKind, name: &str, at: u64) -> v1::Problem {
+        v1::Problem {
+            kind: kind.word().to_owned(),
+            heading: kind.heading().to_owned(),
             name: name.to_owned(),
-            versions: vec![version],
-            services: services.iter().map(|name| (*name).to_owned()).collect(),
+            text: "jobs on web-2 uses version 7 of 8, 2 h after the rotation".to_owned(),
+            command: "keyhole secret status db".to_owned(),
+            at,
             ..Default::default()
         }
     }
 
-    fn cluster() -> v1::ClusterInfo {
-        v1::ClusterInfo {
+    fn report(problems: Vec<v1::Problem>) -> Report {
+        let cluster = v1::ClusterInfo {
             health: "ok".to_owned(),
-            managers: vec![manager("a", 0), manager("b", 0), manager("c", 0)],
-            nodes: 12,
-            secrets: 9,
-            last_backup_at: NOW - 6 * HOUR,
-            ca_expires_at: NOW + 1_000 * DAY,
-            certificate_expires_at: NOW + HOUR,
+            managers: vec![v1::ManagerInfo::default(); 3],
+            last_backup_at: NOW - DAY / 4,
             ..Default::default()
-        }
+        };
+        Report(v1::ProblemList { problems, cluster: Some(cluster), nodes: 12 })
     }
 
     #[test]
-    fn the_worst_comes_first_as_in_the_manual() {
-        let answers = Answers {
-            cluster: Some(cluster()),
-            nodes: vec![node("db-3", NOW - 2 * HOUR), node("db-4", 0)],
-            secrets: [
-                vec![secret("shop-tls.crt", NOW + 9 * DAY, &["proxy", "shop"])],
-                vec![secret("later", NOW + 15 * DAY, &["shop"]), secret("old_token", 0, &[])],
-                vec![secret("old", NOW, &[]); 5],
-            ]
-            .concat(),
-            operators: Vec::new(),
-            old_versions: Vec::new(),
-        };
-        let mut report = Report::new(answers, NOW);
-        report.still_in_use.push(v1::OldVersion {
-            secret: "db_password".to_owned(),
-            service: "jobs".to_owned(),
-            hostname: "web-2".to_owned(),
-            version: 7,
-            current: 8,
-            since: NOW - 2 * HOUR,
-        });
+    fn only_an_empty_list_needs_nobody_and_no_command_is_broken() {
+        let first = "cluster ok: 3 managers, 12 nodes; last backup 6 h ago\n";
+        assert_eq!(report(Vec::new()).pretty(NOW), format!("{first}Nothing needs you\n"));
         assert_eq!(
-            report.pretty(NOW),
-            "cluster ok: 3 managers, 12 nodes, away: db-3 since 14:02Z; last backup 6 h ago\n\
-             STILL IN USE   db_password    jobs on web-2 uses version 7 of 8, 2 h after the\n                              \
-             rotation\n\
-             ENDS SOON      shop-tls.crt   in 9 days, 2027-01-02; proxy and shop use it\n\
-             NOT USED       old_token and 5 more: no service has them\n"
-        );
-        assert!(report.datum().json().contains(r#""Version":7,"CurrentVersion":8"#));
-    }
-
-    #[test]
-    fn a_healthy_cluster_needs_nobody() {
-        let pretty = |cluster| {
-            let answers = Answers { cluster: Some(cluster), ..Answers::default() };
-            Report::new(answers, NOW).pretty(NOW)
-        };
-        assert_eq!(
-            pretty(cluster()),
-            "cluster ok: 3 managers, 12 nodes; last backup 6 h ago\nNothing needs you\n"
-        );
-        let old = v1::ClusterInfo { last_backup_at: NOW - 27 * HOUR, ..cluster() };
-        assert!(pretty(old).contains("BACKUP         the last one was made 27 h ago"));
-        let none = v1::ClusterInfo { last_backup_at: 0, ..cluster() };
-        assert!(pretty(none).contains("no backup yet\nBACKUP         there is none"));
-        let (locked, health) = (true, "locked: unlock it".to_owned());
-        let locked = v1::ClusterInfo { locked, health, ..Default::default() };
-        assert_eq!(
-            pretty(locked),
-            "cluster: this manager is locked\nCLUSTER        locked: unlock it\n"
+            report(vec![problem(ProblemKind::StillInUse, "db", 0)]).pretty(NOW),
+            format!(
+                "{first}STILL IN USE   db   jobs on web-2 uses version 7 of 8, 2 h after the rotation:\n{:20}\
+                 keyhole secret status db\n",
+                ""
+            )
         );
     }
 
     #[test]
     fn a_machine_with_a_manager_and_a_node_is_away_once() {
-        let managers = [manager("a", 0), manager("b", NOW - 3 * DAY)];
-        let nodes = [node("b", 0), node("b", 5), node("c", NOW - HOUR), node("d", NOW)];
-        let away = away(&managers, &nodes);
-        let texts: Vec<_> = away.iter().map(|away| away.text(NOW)).collect();
+        let report = report(vec![
+            problem(ProblemKind::ManagerAway, "b", NOW - 3 * DAY),
+            problem(ProblemKind::NodeAway, "b", 5),
+            problem(ProblemKind::NodeAway, "c", NOW - DAY / 24),
+            problem(ProblemKind::NodeAway, "d", NOW),
+        ]);
+        let texts: Vec<_> = report.away().iter().map(|away| away.text(NOW)).collect();
         assert_eq!(texts, ["b since 2026-12-21", "d since 16:02Z", "c since 15:02Z"]);
     }
 
     #[test]
-    fn certificates_are_shown_when_they_are_about_to_end() {
-        let operator = |name: &str, days: u64, seconds| v1::OperatorInfo {
-            name: name.to_owned(),
-            expires_at: NOW + days * DAY,
-            seconds,
-            ..Default::default()
-        };
-        let operators = [
-            operator("long", 13, 90 * 86_400),
-            operator("short", 3, 8 * 86_400),
-            operator("fresh", 15, 90 * 86_400),
-            operator("ended", 0, 86_400),
+    fn many_problems_fit_on_one_screen() {
+        let kinds = [
+            ProblemKind::Ended,
+            ProblemKind::NodeAway,
+            ProblemKind::StillInUse,
+            ProblemKind::EndsSoon,
         ];
-        let cluster = v1::ClusterInfo {
-            ca_expires_at: NOW + 29 * DAY,
-            certificate_expires_at: NOW - DAY,
-            ..cluster()
-        };
-        let secrets = [secret("unused", NOW, &[]), secret("used", NOW + DAY, &["a"])];
-        let names = |cluster| -> Vec<String> {
-            let all = expiring(cluster, &secrets, &operators, NOW);
-            all.into_iter().map(|expiring| expiring.name).collect()
-        };
-        assert_eq!(names(Some(&cluster)), ["this manager", "ended", "used", "long", "root CA"]);
-        assert_eq!(names(None), ["unused", "ended", "used", "long"]);
-    }
-
-    #[test]
-    fn everything_fits_on_one_screen() {
-        let long = "x".repeat(64);
-        let names: Vec<_> = (0..50).map(|n| format!("{n}{}", &long[2..])).collect();
-        let services: Vec<&str> = names.iter().map(String::as_str).collect();
-        let secrets = names.iter().flat_map(|name| {
-            [secret(name, NOW - DAY, &["a"]), secret(name, NOW + DAY, &["a"]), secret("b", 0, &[])]
-        });
-        let answers = Answers {
-            cluster: Some(v1::ClusterInfo { last_backup_at: 0, ..cluster() }),
-            nodes: services.iter().map(|_| node("a-host-name-of-usual-length", NOW)).collect(),
-            secrets: secrets.collect(),
-            operators: Vec::new(),
-            old_versions: Vec::new(),
-        };
-        let text = Report::new(answers, NOW).pretty(NOW);
-        assert!(text.lines().count() <= 24, "{text}");
+        let problems =
+            kinds.into_iter().flat_map(|kind| vec![problem(kind, &"x".repeat(64), NOW); 50]);
+        let text = report(problems.collect()).pretty(NOW);
+        assert!(text.lines().count() <= HEIGHT, "{text}");
         assert!(text.lines().all(|line| line.chars().count() <= WIDTH), "{text}");
-        assert!(text.contains("and 47 more"), "{text}");
+        assert!(text.contains("and 49 more"), "{text}");
     }
 }

@@ -64,6 +64,28 @@ impl Filter {
         }
     }
 
+    /// Refuses a filter with this key that matches none of the values that the key can have.
+    pub(crate) fn check_values(
+        filters: &[Self],
+        key: &'static str,
+        known: &[&str],
+    ) -> Result<(), String> {
+        for filter in filters.iter().filter(|filter| filter.key == key) {
+            let matches = |value: &&str| {
+                let subject = Subject { id: "", name: "", labels: None, others: &[(key, value)] };
+                Self::admit(std::slice::from_ref(filter), &subject)
+            };
+            if !known.iter().any(matches) {
+                return Err(format!(
+                    "invalid {key} '{}'; known are {}",
+                    filter.value,
+                    known.join(", ")
+                ));
+            }
+        }
+        Ok(())
+    }
+
     /// Whether `subject` passes the filters.
     pub(crate) fn admit(filters: &[Self], subject: &Subject<'_>) -> bool {
         let mut naming = filters.iter().filter(|f| f.is_naming()).peekable();

@@ -1,19 +1,23 @@
 //! What a manager reports for metrics and health checks.
 //!
-//! Invariant: all values come from memory. Their number does not depend on the number of secrets, and
+//! Invariant: all values come from memory, so the problems are those that the previous scrape has asked for.
+//! Their number does not depend on the number of secrets, and
 //! only on the leader on the number of managers.
 
-use std::sync::Arc;
+use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::Duration;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use keyhole_state::{Cluster, State};
+use keyhole_state::problems::ProblemKind;
+use keyhole_state::{Cluster, Scope, State};
 use keyhole_wire::metrics::{Family, Histogram, Page, Report, seconds};
 use tokio::time::timeout;
 
 use super::operator::locked;
+use super::operator::problems::{self, Viewer};
 use crate::authz::{Authorized, OwnWork};
 use crate::ca;
 use crate::manager::Manager;
@@ -22,6 +26,11 @@ use crate::raft::{Progress, Status as RaftStatus};
 /// How long the leader may take to confirm that it reaches a majority. Many health checks wait only
 /// one second for the whole answer.
 const CONFIRMED: Duration = Duration::from_millis(800);
+
+/// After this time, a list of problems says nothing any more.
+const MAX_PROBLEMS_AGE: Duration = Duration::from_secs(300);
+/// A list asks all nodes. So the next one waits this many times as long as the last one took.
+const PROBLEMS_PAUSE_FACTOR: u32 = 20;
 
 /// How long gRPC requests have taken, by method and code.
 pub(crate) type Requests = Family<[(&'static str, &'static str); 2], Histogram, fn() -> Histogram>;
@@ -37,6 +46,7 @@ pub(crate) struct Locked;
 impl Report for Locked {
     fn measure(&self, page: &mut Page) {
         is_locked(page, true);
+        count_problems(page, &[(ProblemKind::Locked.word().to_owned(), 1)].into());
     }
 
     fn ready(&self) -> BoxFuture<'_, Result<(), String>> {
@@ -56,6 +66,7 @@ impl Report for Refusing {
     fn measure(&self, page: &mut Page) {
         is_locked(page, false);
         has_leader(page, false);
+        count_problems(page, &nothing_known());
     }
 
     fn ready(&self) -> BoxFuture<'_, Result<(), String>> {
@@ -68,12 +79,70 @@ pub(crate) struct Serving {
     manager: Arc<Manager>,
     by: Authorized<OwnWork>,
     requests: Requests,
+    problems: Arc<Mutex<KnownProblems>>,
+}
+
+/// The number of problems of each kind that has any.
+type ProblemCounts = BTreeMap<String, u32>;
+
+#[derive(Default)]
+struct KnownProblems {
+    /// The last list, and when it was begun.
+    last: Option<(Instant, ProblemCounts)>,
+    is_asking: bool,
+    not_before: Option<Instant>,
+}
+
+fn nothing_known() -> ProblemCounts {
+    [(ProblemKind::NotKnown.word().to_owned(), 1)].into()
+}
+
+fn count_problems(page: &mut Page, counts: &ProblemCounts) {
+    let kinds = ProblemKind::ALL.iter().filter(|kind| **kind != ProblemKind::NotShown);
+    let count =
+        |kind: &ProblemKind| (kind.word(), f64::from(*counts.get(kind.word()).unwrap_or(&0)));
+    let help = "The lines of `keyhole status`, by their kind. Managers that follow a leader do not report it";
+    page.gauges("problems", help, "kind", kinds.map(count));
+}
+
+fn lock(problems: &Mutex<KnownProblems>) -> MutexGuard<'_, KnownProblems> {
+    problems.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Makes the list for the next scrape.
+async fn ask_for_problems(manager: Arc<Manager>, known: Arc<Mutex<KnownProblems>>) {
+    let began = Instant::now();
+    let by = Authorized::of_member(manager.own.member);
+    let is_current = manager.catch_up_briefly().await;
+    let viewer = Viewer { scope: &Scope::ALL, sees_cluster: true };
+    let list = problems::list(&manager, &by, viewer, is_current).await;
+    let counts = list.map_or_else(
+        |_| nothing_known(),
+        |list| {
+            let mut counts = ProblemCounts::new();
+            list.problems.into_iter().for_each(|it| *counts.entry(it.kind).or_default() += 1);
+            counts
+        },
+    );
+    let not_before =
+        Some(began + (began.elapsed() * PROBLEMS_PAUSE_FACTOR).min(MAX_PROBLEMS_AGE / 10));
+    *lock(&known) = KnownProblems { last: Some((began, counts)), is_asking: false, not_before };
 }
 
 impl Serving {
     pub(crate) fn new(manager: Arc<Manager>, requests: Requests) -> Self {
         let by = Authorized::of_member(manager.own.member);
-        Self { manager, by, requests }
+        Self { manager, by, requests, problems: Arc::default() }
+    }
+
+    fn problems(&self) -> ProblemCounts {
+        let mut known = lock(&self.problems);
+        if !known.is_asking && known.not_before.is_none_or(|at| at <= Instant::now()) {
+            known.is_asking = true;
+            tokio::spawn(ask_for_problems(self.manager.clone(), self.problems.clone()));
+        }
+        let recent = known.last.as_ref().filter(|(at, _)| at.elapsed() < MAX_PROBLEMS_AGE);
+        recent.map_or_else(nothing_known, |(_, counts)| counts.clone())
     }
 
     async fn check(&self) -> Result<(), String> {
@@ -91,7 +160,11 @@ impl Report for Serving {
     fn measure(&self, page: &mut Page) {
         let (manager, by) = (&self.manager, &self.by);
         is_locked(page, false);
-        raft(page, &manager.replica_status(by), manager.is_cut_off());
+        let status = manager.replica_status(by);
+        raft(page, &status, manager.is_cut_off());
+        if status.is_leader || status.leader.is_none() || manager.is_cut_off() {
+            count_problems(page, &self.problems());
+        }
         let replica = manager.own_replica(by);
         let help = "How often this manager has got a new leader";
         page.counter("raft_leader_changes", help, replica.leader_changes());

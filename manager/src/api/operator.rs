@@ -9,11 +9,13 @@ mod backup;
 mod cluster;
 mod cluster_info;
 mod delivery;
+mod key_pairs;
 mod lock;
 mod locked;
 mod managers;
 mod nodes;
 mod operators;
+pub(crate) mod problems;
 mod rotations;
 mod secrets;
 mod services;
@@ -29,6 +31,7 @@ use tonic::{Code, Request, Response, Status};
 
 use crate::authz::{Action, Authorized, Caller, OperatorSubject, act};
 use crate::manager::Manager;
+pub use cluster_info::can_change;
 pub(crate) use locked::{LockedApi, locked};
 
 /// The gRPC service `Operator`. Its clones share one manager.
@@ -49,6 +52,20 @@ impl OperatorApi {
             Some(Act::CreateSecret) => self.0.authorize_or_catch_up(request).await,
             _ => self.0.authorize_latest(request).await,
         }
+    }
+
+    /// For the requests that show why there is no quorum. A local caller gets an answer without one, but a
+    /// remote caller may have been removed through another manager. Also returns whether this manager has
+    /// the latest state.
+    async fn authorize_without_quorum<A: Asked, T: Send + Sync>(
+        &self,
+        request: &Request<T>,
+    ) -> Result<(Authorized<A>, bool), Status> {
+        if !Caller::is_local(request) {
+            return Ok((self.0.authorize_latest(request).await?, true));
+        }
+        let is_current = self.0.catch_up_briefly().await;
+        Ok((self.0.authorize(request)?, is_current))
     }
 }
 
@@ -108,6 +125,24 @@ macro_rules! operator_api {
                 cluster::status(&self.0, &by).await.map(Response::new)
             }
 
+            async fn list_managers(
+                &self,
+                request: Request<v1::ListRequest>,
+            ) -> Result<Response<v1::ManagerList>, Status> {
+                let (by, _) = self.authorize_without_quorum::<act::ListManagers, _>(&request).await?;
+                managers::list(&self.0, &by, request.into_inner()).await.map(Response::new)
+            }
+
+            async fn list_problems(
+                &self,
+                request: Request<v1::ListRequest>,
+            ) -> Result<Response<v1::ProblemList>, Status> {
+                let (by, is_current) = self.authorize_without_quorum::<act::ListProblems, _>(&request).await?;
+                let sees_cluster = self.0.allows::<act::ClusterStatus, _>(&request);
+                let viewer = problems::Viewer { scope: by.scope(), sees_cluster };
+                problems::list(&self.0, &by, viewer, is_current).await.map(Response::new)
+            }
+
             type WatchDeliveryStream = ReceiverStream<Result<v1::DeliveryProgress, Status>>;
 
             async fn watch_delivery(
@@ -130,7 +165,7 @@ macro_rules! operator_api {
             }
         }
 
-        /// A locked manager answers only three of these calls. All others fail, and the error says
+        /// A locked manager answers only four of these calls. All others fail, and the error says
         /// that the manager is locked.
         #[tonic::async_trait]
         impl v1::operator_server::Operator for LockedApi {
@@ -153,6 +188,20 @@ macro_rules! operator_api {
                 request: Request<v1::ClusterStatusRequest>,
             ) -> Result<Response<v1::ClusterInfo>, Status> {
                 self.status(&request).map(Response::new)
+            }
+
+            async fn list_managers(
+                &self,
+                _: Request<v1::ListRequest>,
+            ) -> Result<Response<v1::ManagerList>, Status> {
+                Err(locked::locked())
+            }
+
+            async fn list_problems(
+                &self,
+                request: Request<v1::ListRequest>,
+            ) -> Result<Response<v1::ProblemList>, Status> {
+                self.status(&request).map(problems::of_locked).map(Response::new)
             }
 
             async fn unlock(
@@ -211,7 +260,6 @@ operator_api! {
     node_tasks(ObjectRequest) -> TaskList: NodeTasks, tasks::of_node;
     update_cluster(UpdateClusterRequest) -> ClusterInfo: UpdateCluster, cluster::update;
     find_managers(FindManagersRequest) -> FoundManagers: FindManagers, managers::find_managers;
-    list_managers(ListRequest) -> ManagerList: ListManagers, managers::list;
     promote_manager(ObjectRequest) -> ManagerInfo: PromoteManager, managers::promote;
     demote_manager(ObjectRequest) -> ManagerInfo: DemoteManager, managers::demote;
     remove_manager(ObjectRequest) -> Removed: RemoveManager, managers::remove;

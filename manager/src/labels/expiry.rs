@@ -10,10 +10,9 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use keyhole_domain::{Labels, Timestamp, Version};
 use keyhole_state::Secret;
-use x509_parser::pem::parse_x509_pem;
-use x509_parser::prelude::{FromDer, X509Certificate};
 
 use super::checked;
+use crate::certificates::of_certificates;
 
 /// The key of the label. Its value is a list such as `7=2027-01-02T12:00:00Z 8=2027-04-01T12:00:00Z`.
 pub(super) const LABEL: &str = "keyhole.expires";
@@ -21,44 +20,12 @@ pub(super) const LABEL: &str = "keyhole.expires";
 /// One second in nanoseconds.
 const SECOND: u64 = 1_000_000_000;
 
-const BEGIN: &[u8] = b"-----BEGIN CERTIFICATE-----";
-const END: &[u8] = b"-----END CERTIFICATE-----";
-const DASHES: &[u8] = b"-----";
-
-/// When a value expires: at the end of the first of its certificates, or at the time that the operator
-/// typed, if that is earlier. `typed` is 0 if there is none.
+/// When a value expires: at the time that the operator typed, or else when its certificates say so.
+/// `typed` is 0 if there is none.
 pub(crate) fn of_value(value: &[u8], typed: u64) -> Option<Timestamp> {
     // The label has no fractions of a second.
     let typed = (typed != 0).then_some(Timestamp(typed / SECOND * SECOND));
-    of_certificates(value).into_iter().chain(typed).min()
-}
-
-/// The first time at which one of the PEM certificates in `value` expires. What is no certificate
-/// does not count. Private keys in `value` are not copied.
-pub fn of_certificates(value: &[u8]) -> Option<Timestamp> {
-    let mut rest = value;
-    let mut first = None;
-    while let Some(begin) = find(rest, BEGIN) {
-        let after = &rest[begin + BEGIN.len()..];
-        let length = find(after, DASHES).unwrap_or(after.len());
-        if after[length..].starts_with(END) {
-            let block = &rest[begin..begin + BEGIN.len() + length + END.len()];
-            first = first.into_iter().chain(not_after(block)).min();
-        }
-        rest = &after[length..];
-    }
-    first
-}
-
-fn find(text: &[u8], word: &[u8]) -> Option<usize> {
-    text.windows(word.len()).position(|window| window == word)
-}
-
-fn not_after(block: &[u8]) -> Option<Timestamp> {
-    let (_, pem) = parse_x509_pem(block).ok()?;
-    let (_, certificate) = X509Certificate::from_der(&pem.contents).ok()?;
-    let seconds = u64::try_from(certificate.validity().not_after.timestamp()).ok()?;
-    Some(Timestamp(seconds.saturating_mul(SECOND)))
+    typed.or_else(|| of_certificates(value))
 }
 
 /// When the versions of one secret expire. Versions without a time are left out.
@@ -76,6 +43,11 @@ impl Expiries {
     /// When a version expires, in nanoseconds since 1970. 0 if this is not known.
     pub(crate) fn at(&self, version: Version) -> u64 {
         self.0.get(&version).map_or(0, |at| at.0)
+    }
+
+    /// All versions that have a time.
+    pub(crate) fn all(self) -> impl Iterator<Item = (Version, Timestamp)> {
+        self.0.into_iter()
     }
 
     /// The labels with these times and the time of one more version.
@@ -121,51 +93,14 @@ mod tests {
     const JANUARY_2: Timestamp = Timestamp(1_798_848_000_000_000_000);
     const MARCH_1: Timestamp = Timestamp(1_803_859_200_000_000_000);
 
-    /// A certificate that is valid until the beginning of this day in 2027, and its key.
-    fn certificate(month: u8, day: u8) -> (String, String) {
-        let key = KeyPair::generate().unwrap();
+    #[test]
+    fn a_typed_date_wins() {
         let mut params = CertificateParams::new(vec!["shop".to_owned()]).unwrap();
-        params.not_after = date_time_ymd(2027, month, day);
-        (params.self_signed(&key).unwrap().pem(), key.serialize_pem())
-    }
-
-    #[test]
-    fn the_first_end_in_a_file_counts() {
-        let ((first, key), (later, _)) = (certificate(1, 2), certificate(3, 1));
-        let of = |text: &str| of_certificates(text.as_bytes());
-        assert_eq!(of(&first), Some(JANUARY_2));
-        assert_eq!(of(&format!("{later}{first}")), Some(JANUARY_2));
-        assert_eq!(
-            of(&format!("subject=shop\r\n{key}{}", later.replace('\n', "\r\n"))),
-            Some(MARCH_1)
-        );
-        assert_eq!(of(&format!("\u{e9}{key}\0")), None);
-        assert_eq!(of_value(first.as_bytes(), MARCH_1.0), Some(JANUARY_2));
-        assert_eq!(of_value(later.as_bytes(), JANUARY_2.0 + 7), Some(JANUARY_2));
+        params.not_after = date_time_ymd(2027, 1, 2);
+        let certificate = params.self_signed(&KeyPair::generate().unwrap()).unwrap().pem();
+        assert_eq!(of_value(certificate.as_bytes(), 0), Some(JANUARY_2));
+        assert_eq!(of_value(certificate.as_bytes(), MARCH_1.0 + 7), Some(MARCH_1));
         assert_eq!(of_value(b"hunter2", 0), None);
-    }
-
-    #[test]
-    fn what_is_broken_does_not_hide_what_follows() {
-        let (good, key) = certificate(3, 1);
-        let (head, end) = ("-----BEGIN CERTIFICATE-----", "-----END CERTIFICATE-----");
-        for broken in [
-            head.to_owned(),
-            format!("{head}{end}\n"),
-            format!("{head}\n{end}\n"),
-            format!("{head}\nAAAA\n{end}\n"),
-            format!("{head}\n\u{e9}\n{end}\n"),
-            good[..good.len() / 2].to_owned(),
-            // The key must not be read as a part of the certificate.
-            format!("{head}\n{key}{end}\n"),
-        ] {
-            assert_eq!(of_certificates(broken.as_bytes()), None, "{broken}");
-            assert_eq!(
-                of_certificates((broken.clone() + &good).as_bytes()),
-                Some(MARCH_1),
-                "{broken}"
-            );
-        }
     }
 
     fn labels(pairs: &[(&str, &str)]) -> Labels {

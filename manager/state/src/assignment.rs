@@ -6,7 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use keyhole_domain::{
-    AssignedGrant, AssignedTask, Assignment, NodeId, OnRotate, SecretId, ServiceId, ValueKey,
+    AssignedGrant, AssignedTask, Assignment, Labels, NodeId, OnRotate, SecretId, ServiceId,
+    ValueKey,
 };
 
 use crate::level::too_old;
@@ -80,6 +81,20 @@ impl State {
             return Standing::Ended;
         };
         self.refusal(service, node).map_or(Standing::Admitted, Standing::Rejected)
+    }
+
+    /// How many running tasks of a node would lose their files if the node had these labels.
+    pub fn tasks_losing_files(&self, node: &Node, labels: &Labels) -> usize {
+        let changed = Node { labels: labels.clone(), ..node.clone() };
+        let loses = |service: &&Service| {
+            !service.spec.grants.is_empty()
+                && self.refusal(service, node).is_none()
+                && self.refusal(service, &changed).is_some()
+        };
+        self.live_tasks(node.id)
+            .filter_map(|task| self.services.get(&task.service))
+            .filter(loses)
+            .count()
     }
 
     fn refusal(&self, service: &Service, node: &Node) -> Option<String> {

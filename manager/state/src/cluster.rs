@@ -208,6 +208,12 @@ impl Cluster {
         self.former_cas.push(former.clone());
     }
 
+    /// When the first of the previous root CAs stops being trusted. Nobody notes which of them has signed
+    /// a certificate.
+    pub fn former_trust_ends(&self) -> Option<Timestamp> {
+        self.former_cas.iter().map(|former| former.until).min()
+    }
+
     fn former_cas_at(&self, at: Timestamp) -> impl DoubleEndedIterator<Item = &FormerCa> {
         let newest = self.former_cas.iter().rev().take(FORMER_CAS).rev();
         newest.filter(move |former| at < former.until)

@@ -4,8 +4,8 @@
 use std::collections::BTreeSet;
 
 use keyhole_domain::{
-    ClusterId, Constraint, FileMode, Labels, NodeId, Revision, SecretId, SecretName, ServiceId,
-    ServiceName, Target, TaskId, Timestamp, Version,
+    ClusterId, Constraint, FileMode, Labels, NodeId, ReadPattern, Revision, SecretId, SecretName,
+    ServiceId, ServiceName, Target, TaskId, Timestamp, Version,
 };
 
 use crate::{
@@ -101,6 +101,8 @@ pub struct GrantRequest {
     pub mode: FileMode,
     /// The version that the file always shows. `None` if the file follows the current version.
     pub pinned: Option<Version>,
+    /// How the programs use the file.
+    pub reads: ReadPattern,
 }
 
 /// An operator's change of a node. Fields that are `None` keep the node's present setting.

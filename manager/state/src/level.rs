@@ -10,7 +10,7 @@
 
 use std::collections::BTreeSet;
 
-use keyhole_domain::{NEWEST_LEVEL, NodeId};
+use keyhole_domain::{NEWEST_LEVEL, NodeId, ReadPattern};
 
 use crate::{
     Command, GrantRequest, Outcome, Rejected, Role, RowKey, Service, State, apply::Change,
@@ -34,7 +34,8 @@ fn needs(command: &Command) -> Option<(u32, String)> {
     };
     match command {
         Command::CreateService { grants, .. } | Command::UpdateService { grants, .. } => {
-            hidden(grants)
+            let told = grants.iter().find(|grant| grant.reads != ReadPattern::Once);
+            told.map(|grant| (2, format!("reads={}", grant.reads))).or_else(|| hidden(grants))
         }
         Command::AskRotation { .. } | Command::RotateAtSource { .. } => {
             Some((1, "a rotation at the source".to_owned()))

@@ -26,6 +26,7 @@ mod member;
 mod node;
 mod operator;
 mod permit;
+pub mod problems;
 mod rejected;
 mod resolve;
 mod restore;

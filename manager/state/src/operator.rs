@@ -60,7 +60,21 @@ pub struct Operator {
     pub not_after: u64,
 }
 
+impl Operator {
+    /// When the newest certificate expires.
+    pub fn certificate_ends(&self) -> Timestamp {
+        Timestamp(self.not_after.saturating_mul(1_000_000_000))
+    }
+}
+
 impl State {
+    /// When an operator is locked out: when the certificate expires, or the trust in its root CA ends.
+    pub fn access_ends(&self, operator: &Operator) -> Timestamp {
+        let cluster = self.cluster().filter(|it| it.uncertified_operators.contains(&operator.id));
+        let trust = cluster.and_then(|cluster| cluster.former_trust_ends().or(cluster.ca_since));
+        trust.map_or(operator.certificate_ends(), |trust| trust.min(operator.certificate_ends()))
+    }
+
     /// Finds an operator by id, or else by name. The id is tried first, because a name may look
     /// like the id of another operator.
     pub fn find_operator(&self, text: &str) -> Result<&Operator, Rejected> {

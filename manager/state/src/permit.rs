@@ -50,7 +50,7 @@ macro_rules! acts {
 
 acts! {
     Look:
-        ListSecrets InspectSecret SecretStatus ListOldVersions WatchDelivery ListRotations
+        ListSecrets InspectSecret SecretStatus ListOldVersions ListProblems WatchDelivery ListRotations
         ListServices InspectService ServiceTasks
         ListNodes InspectNode NodeTasks
         FindManagers;

@@ -167,6 +167,11 @@ impl State {
 }
 
 impl<'a> ScopedState<'a> {
+    /// Whether a secret of this name is in the scope. It need not exist.
+    pub fn has_secret_name(self, name: &SecretName) -> bool {
+        self.scope.has_secret(name)
+    }
+
     /// The visible secrets, in the order of their ids.
     pub fn secrets(self) -> impl Iterator<Item = &'a Secret> {
         self.secrets_after(None)

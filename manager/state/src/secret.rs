@@ -10,7 +10,7 @@ use keyhole_domain::{
 };
 
 use crate::{
-    Outcome, Rejected, RotateItem, Rotation, RowKey, State, Versions,
+    Command, Envelope, Outcome, Rejected, RotateItem, Rotation, RowKey, State, Versions,
     apply::{Change, Moment},
 };
 
@@ -80,6 +80,12 @@ pub struct Secret {
 }
 
 impl Secret {
+    /// When the current version became current. After a rollback, a change of the labels counts, too.
+    pub fn current_since(&self) -> Timestamp {
+        let newest = self.versions.get(self.current).filter(|_| self.current == self.last);
+        newest.map_or(self.updated_at, |version| version.created_at)
+    }
+
     fn kept(&self) -> Vec<Version> {
         self.versions.numbers().collect()
     }
@@ -180,7 +186,7 @@ impl State {
         Moment { at, index }: Moment,
         items: &[RotateItem],
     ) -> Result<Change, Rejected> {
-        self.check_rotation(items)?;
+        self.check_rotation(items, 0)?;
         let mut change = Change::rows([], Outcome::Done);
         let mut made = Vec::new();
         for item in items {
@@ -202,8 +208,8 @@ impl State {
     }
 
     /// Checks all items of a rotation before the first item is applied. So the rotation changes all
-    /// of its secrets, or none.
-    fn check_rotation(&self, items: &[RotateItem]) -> Result<(), Rejected> {
+    /// of its secrets, or none. `added` is the number of bytes that other commands store first.
+    fn check_rotation(&self, items: &[RotateItem], added: u64) -> Result<(), Rejected> {
         let mut seen = BTreeSet::new();
         for item in items {
             let secret = self.secret(item.id)?;
@@ -217,7 +223,8 @@ impl State {
             }
             self.check_value(&secret.name, &item.value)?;
         }
-        let size = |items: &[&RotateItem]| items.iter().map(|item| item.value.size()).sum();
+        let size =
+            |items: &[&RotateItem]| added + items.iter().map(|item| item.value.size()).sum::<u64>();
         let all: Vec<&RotateItem> = items.iter().collect();
         if self.level < 1 {
             return self.check_quota(size(&all), 1);
@@ -234,6 +241,36 @@ impl State {
             self.check_quota(size(&larger), 1)?;
         }
         self.check_quota(size(&all), 2)
+    }
+
+    /// Checks that this state would take all of these commands of one caller. The new secrets have to
+    /// come before the rotation.
+    ///
+    /// # Errors
+    /// What [`Self::apply`] would answer to the first command that it refuses for its caller, its values or
+    /// the quota.
+    pub fn check_together(&self, envelopes: &[Envelope]) -> Result<(), Rejected> {
+        let mut added = 0;
+        for envelope in envelopes {
+            self.permit(envelope)?;
+            match &envelope.command {
+                Command::CreateSecret { name, value, .. } => {
+                    self.check_value(name, value)?;
+                    added += value.size();
+                    self.check_quota(added, 1)?;
+                }
+                Command::RotateSecrets { items } => self.check_rotation(items, added)?,
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// The version to which `secret rollback` would lead. `None` if it would be refused.
+    pub fn rollback_target(&self, id: SecretId) -> Option<Version> {
+        let secret = self.secrets.get(&id)?;
+        let before = secret.versions.numbers().rfind(|version| secret.is_before(*version));
+        before.filter(|version| !self.versions_over(id).contains(version))
     }
 
     pub(crate) fn rollback_secret(

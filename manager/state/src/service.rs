@@ -1,11 +1,11 @@
 //! A service defines which secrets its tasks may read, and the paths of the files. It also defines
 //! on which nodes its tasks may run.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use keyhole_domain::{
     Constraint, FileMode, GrantId, Labels, MAX_CONSTRAINT_BYTES, MAX_CONSTRAINTS, MAX_GRANTS,
-    SecretId, ServiceId, ServiceName, Target, Timestamp, Version,
+    ReadPattern, SecretId, ServiceId, ServiceName, Target, Timestamp, Version,
 };
 
 use crate::{
@@ -16,7 +16,7 @@ use crate::{
 /// A grant gives the tasks of a service one secret as a file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Grant {
-    /// The number of this grant. A grant that changes in any way gets a new number.
+    /// The number of this grant. A grant gets a new number when its file changes in any way.
     pub id: GrantId,
     /// The secret that the grant gives access to.
     pub secret: SecretId,
@@ -30,11 +30,14 @@ pub struct Grant {
     pub mode: FileMode,
     /// The version that the file always shows. `None` if the file follows the current version.
     pub pinned: Option<Version>,
+    /// How the programs use the file.
+    pub reads: ReadPattern,
 }
 
 impl Grant {
-    fn is(&self, request: &GrantRequest) -> bool {
-        let GrantRequest { secret, target, uid, gid, mode, pinned } = request;
+    /// Whether the request is for the same file. How programs use the file makes no difference.
+    pub fn is(&self, request: &GrantRequest) -> bool {
+        let GrantRequest { secret, target, uid, gid, mode, pinned, reads: _ } = request;
         (self.secret, &self.target, self.uid) == (*secret, target, *uid)
             && (self.gid, self.mode, self.pinned) == (*gid, *mode, *pinned)
     }
@@ -226,6 +229,7 @@ impl State {
                 gid: request.gid,
                 mode: request.mode,
                 pinned: request.pinned,
+                reads: request.reads,
             })
             .collect();
         self.cluster_mut()?.next_grant = next;
@@ -278,6 +282,16 @@ impl State {
         let names: BTreeSet<&ServiceName> =
             self.services.users_of(secret).map(|service| &service.name).collect();
         names.into_iter().map(ToString::to_string).collect()
+    }
+
+    /// How the programs of a service use each of its secrets. Of several grants, the strictest counts.
+    pub fn read_patterns(&self, service: ServiceId) -> BTreeMap<SecretId, ReadPattern> {
+        let mut patterns = BTreeMap::new();
+        for grant in self.services.get(&service).iter().flat_map(|service| &service.spec.grants) {
+            let pattern = patterns.entry(grant.secret).or_insert(grant.reads);
+            *pattern = grant.reads.min(*pattern);
+        }
+        patterns
     }
 
     /// The versions of a secret that are pinned by the current or previous spec of a service.

@@ -57,6 +57,7 @@ fn grant() -> impl Strategy<Value = GrantRequest> {
             gid: 0,
             mode: FileMode::DEFAULT,
             pinned: pinned.and_then(Version::new),
+            reads: keyhole_domain::ReadPattern::Once,
         }
     })
 }

@@ -34,6 +34,7 @@ fn grant(n: u8) -> GrantRequest {
         gid: 0,
         mode: FileMode::DEFAULT,
         pinned: None,
+        reads: keyhole_domain::ReadPattern::Once,
     }
 }
 

@@ -48,6 +48,7 @@ fn service(n: usize, nodes: usize) -> [Row; 2] {
         gid: 0,
         mode: FileMode::DEFAULT,
         pinned: None,
+        reads: keyhole_domain::ReadPattern::Once,
     };
     let service = Service {
         id,

@@ -252,6 +252,7 @@ async fn labels_of_secrets_and_nodes_change_and_availability_too() {
         label_add: add.clone(),
         label_rm: vec![],
         availability: v1::Availability::Drain.into(),
+        spare_tasks: false,
     };
     let info = operator.update_node(update).await.unwrap().into_inner();
     assert_eq!((info.id, info.labels), (node.id, add));

@@ -46,6 +46,7 @@ pub(crate) async fn every_operator_rpc(
         inspect_secret ObjectRequest,
         secret_status ObjectRequest,
         list_old_versions ListRequest,
+        list_problems ListRequest,
         watch_delivery WatchDeliveryRequest,
         ask_rotation AskRotationRequest,
         list_rotations ListRequest,

@@ -1,6 +1,12 @@
 //! What `/proc` says about a process.
 
+use std::fs::File;
 use std::io;
+use std::os::unix::fs::FileExt;
+use std::sync::OnceLock;
+
+use keyhole_view::readers::{Moment, ProcessId};
+use rustix::time::{ClockId, clock_gettime};
 
 /// The kernel counts the start times of processes in these units, on every processor that Keyhole
 /// supports (`USER_HZ`).
@@ -13,18 +19,81 @@ pub struct Stat {
     pub program: String,
     /// The number of its parent. 0 if the parent is outside the pid namespace of this node.
     pub parent: u32,
+    /// The number of its session.
+    pub session: u32,
     /// When it was started, in ticks since the boot.
     pub start: u64,
     /// Whether it has ended, and only its parent has not asked for its exit code yet.
     pub is_dead: bool,
+    /// How it has ended, as from wait(2). It means nothing while the process lives.
+    pub exit_status: Option<i32>,
+}
+
+/// A file of a process, such as `status`. A program's name may be any bytes, and the kernel cuts it
+/// inside a letter, so `read_to_string` would fail.
+pub fn read_text(pid: u32, file: &str) -> io::Result<String> {
+    let bytes = std::fs::read(format!("/proc/{pid}/{file}"))?;
+    Ok(String::from_utf8_lossy(&bytes).into_owned())
+}
+
+/// Whether an error of a file in `/proc/PID` says that the process has ended.
+pub fn is_gone(error: &io::Error) -> bool {
+    error.kind() == io::ErrorKind::NotFound || error.raw_os_error() == Some(libc::ESRCH)
+}
+
+/// The numbers of all processes.
+pub fn all() -> io::Result<Vec<u32>> {
+    let mut pids = Vec::new();
+    for entry in std::fs::read_dir("/proc")? {
+        pids.extend(entry?.file_name().to_str().and_then(|name| name.parse::<u32>().ok()));
+    }
+    Ok(pids)
+}
+
+/// The numbers of a process in the pid namespace of this node, and in each one below it.
+pub fn numbers(pid: u32) -> io::Result<Vec<u32>> {
+    let status = read_text(pid, "status")?;
+    let line = status.lines().find_map(|line| line.strip_prefix("NSpid:")).unwrap_or_default();
+    Ok(line.split_whitespace().filter_map(|number| number.parse().ok()).collect())
+}
+
+/// The clock ticks since the boot.
+pub fn tick() -> u64 {
+    let time = clock_gettime(ClockId::Boottime);
+    time.tv_sec.unsigned_abs() * TICKS_PER_SECOND
+        + time.tv_nsec.unsigned_abs() * TICKS_PER_SECOND / 1_000_000_000
+}
+
+/// Now. It costs one read of a file that stays open.
+pub fn moment() -> Moment {
+    static LOAD: OnceLock<Option<File>> = OnceLock::new();
+    let last_pid = || {
+        let file = LOAD.get_or_init(|| File::open("/proc/loadavg").ok()).as_ref()?;
+        let mut text = [0; 128];
+        let length = file.read_at(&mut text, 0).ok()?;
+        std::str::from_utf8(&text[..length]).ok()?.split_whitespace().nth(4)?.parse().ok()
+    };
+    Moment { last_pid: last_pid(), tick: tick() }
 }
 
 impl Stat {
     /// Reads the file of a process. The error is `NotFound` if the process has ended.
     pub fn read(pid: u32) -> io::Result<Self> {
-        let text = std::fs::read(format!("/proc/{pid}/stat"))?;
-        let stat = Self::parse(&String::from_utf8_lossy(&text));
-        stat.ok_or_else(|| io::ErrorKind::InvalidData.into())
+        Self::parse(&read_text(pid, "stat")?).ok_or_else(|| io::ErrorKind::InvalidData.into())
+    }
+
+    /// Reads the file of a process that has not ended. It is an error if that cannot be told.
+    pub fn of_living(pid: u32) -> io::Result<Option<Self>> {
+        match Self::read(pid) {
+            Ok(stat) => Ok((!stat.is_dead).then_some(stat)),
+            Err(error) if is_gone(&error) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// The id of the process, which has this number.
+    pub fn id(&self, pid: u32) -> ProcessId {
+        ProcessId { pid, start: self.start }
     }
 
     fn parse(text: &str) -> Option<Self> {
@@ -33,7 +102,11 @@ impl Stat {
         let fields: Vec<&str> = text.get(rest + 1..)?.split_ascii_whitespace().collect();
         Some(Self {
             program: text.get(program + 1..rest)?.to_owned(),
-            is_dead: ["Z", "X"].contains(fields.first()?),
+            // The state is that of the first thread, which may end before the others.
+            is_dead: ["Z", "X"].contains(fields.first()?) && ["0", "1"].contains(fields.get(17)?),
+            exit_status: fields.get(49).and_then(|status| status.parse().ok()),
+            // A process that is being removed has the session -1.
+            session: fields.get(3)?.parse().unwrap_or_default(),
             parent: fields.get(1)?.parse().ok()?,
             start: fields.get(19)?.parse().ok()?,
         })

@@ -34,6 +34,7 @@ struct PidfdInfo {
 
 const PIDFD_INFO_PID: u64 = 1;
 const PIDFD_INFO_CGROUP: u64 = 4;
+const PIDFD_INFO_EXIT: u64 = 8;
 /// The ioctl number `_IOWR(0xFF, 11, 64 bytes)`. Later kernels still accept this size.
 const PIDFD_GET_INFO: u64 = 0xC040_FF0B;
 const _: () = assert!(size_of::<PidfdInfo>() == 64);
@@ -52,15 +53,24 @@ pub struct ThreadInfo {
 /// Calls `PIDFD_GET_INFO` on a pidfd that was opened with `PIDFD_THREAD`. The error is `ESRCH` if
 /// the thread is gone, and `ENOTTY` if the kernel is older than 6.13.
 pub fn pidfd_info(pidfd: impl AsFd) -> io::Result<ThreadInfo> {
-    let mut info = PidfdInfo { mask: PIDFD_INFO_PID | PIDFD_INFO_CGROUP, ..PidfdInfo::default() };
+    let info = get_info(pidfd, PIDFD_INFO_PID | PIDFD_INFO_CGROUP)?;
+    let cgroup = (info.mask & PIDFD_INFO_CGROUP != 0).then_some(info.cgroup_id);
+    Ok(ThreadInfo { tid: info.pid, pid: info.tgid, cgroup })
+}
+
+/// How the process of a pidfd has ended, as from wait(2). Linux 6.15 and newer tell this once the parent
+/// has waited for the process.
+pub fn pidfd_exit_status(pidfd: impl AsFd) -> Option<i32> {
+    let info = get_info(pidfd, PIDFD_INFO_EXIT).ok()?;
+    (info.mask & PIDFD_INFO_EXIT != 0).then_some(info.exit_code)
+}
+
+fn get_info(pidfd: impl AsFd, mask: u64) -> io::Result<PidfdInfo> {
+    let mut info = PidfdInfo { mask, ..PidfdInfo::default() };
     // SAFETY: the kernel writes at most the 64 bytes that the request number announces.
     let result =
         unsafe { libc::ioctl(pidfd.as_fd().as_raw_fd(), PIDFD_GET_INFO as _, &raw mut info) };
-    if result < 0 {
-        return Err(io::Error::last_os_error());
-    }
-    let cgroup = (info.mask & PIDFD_INFO_CGROUP != 0).then_some(info.cgroup_id);
-    Ok(ThreadInfo { tid: info.pid, pid: info.tgid, cgroup })
+    if result < 0 { Err(io::Error::last_os_error()) } else { Ok(info) }
 }
 
 /// `FUSE_DEV_IOC_CLONE` (linux/fuse.h, since Linux 4.2).

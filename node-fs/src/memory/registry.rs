@@ -24,7 +24,7 @@ use crate::kernel::shortage::explain;
 /// The folder with the files of the tasks.
 const FOLDER: &str = "tasks";
 /// The file in which earlier versions stored all tasks.
-const OLD_FILE: &str = "tasks.json";
+pub(super) const OLD_FILE: &str = "tasks.json";
 const FORMAT: u32 = 1;
 
 /// Why the list of tasks could not be read or changed.
@@ -403,6 +403,8 @@ fn load(path: &Path) -> Result<Option<Stored>, RegistryError> {
 /// Gives the stored tasks new ids. A node that joins again needs this, because the old ids belong
 /// to its previous identity.
 pub fn renumber(folder: &Path) -> Result<(), RegistryError> {
+    // A task that is also in the old file has to stay one task.
+    let mut new_ids = BTreeMap::new();
     // The services' ids belong to the previous cluster, too.
     for path in files(folder)? {
         for task in load(&path)?.into_iter().flat_map(|Stored { boot, tasks, .. }| {
@@ -412,7 +414,7 @@ pub fn renumber(folder: &Path) -> Result<(), RegistryError> {
             let mut entropy = [0; 16];
             getrandom::fill(&mut entropy)
                 .map_err(|error| failed("renumber", &path)(error.into()))?;
-            task.id = TaskId::from_entropy(entropy).to_string();
+            task.id = new_ids.entry(task.id).or_insert(TaskId::from_entropy(entropy)).to_string();
             let new = folder.join(FOLDER).join(format!("{}.json", task.id));
             let tasks = vec![task];
             let stored = Stored { format: FORMAT, boot, tasks, sha256: None, service_id: None };

@@ -42,6 +42,8 @@ pub(super) const HANDLES: &str = "handles";
 pub(super) const STATE: &str = "state";
 /// A memfd for sealed values.
 pub(super) const VALUES: &str = "values";
+/// A memfd with the journal of who has read what.
+pub(super) const READERS: &str = "readers";
 /// The secret memory with the key for the sealed state and the sealed values.
 pub(super) const KEY: &str = "key";
 /// The control socket.
@@ -176,6 +178,8 @@ pub struct Inheritance {
     pub state: File,
     /// The memory for the sealed values. This memory outlives the worker.
     pub values: File,
+    /// The memory for the journal of readers. This memory outlives the worker.
+    pub readers: File,
     /// The key for the sealed state and the sealed values. The supervisor makes this key when the
     /// node starts.
     pub key: SecretFd,
@@ -223,7 +227,10 @@ impl Inheritance {
         raise_descriptor_limit();
         die_with(manifest.supervisor, take(&[LIFE])?)?;
         let plugins = named(&[PLUGIN, OWN_PLUGIN]).map(|fd| fd.map(UnixListener::from));
+        // An older supervisor has no such memory.
+        let own_readers = || memfd_with("keyhole-readers", b"").map_err(unusable(READERS));
         Ok(Self {
+            readers: File::from(named(&[READERS]).next().unwrap_or_else(own_readers)?),
             device: take(&[DEVICE])?,
             mount: take(&[MOUNT])?,
             init: read_whole(take(&[INIT])?).map_err(unusable(INIT))?,

@@ -31,7 +31,7 @@ use crate::kernel::shortage::{is_shortage, known};
 use crate::kernel::sys;
 
 pub use keyhole_view::readers::{Process, ProcessId};
-pub use process::{process_now, process_of_thread, program_of};
+pub use process::{process_now, program_of};
 
 /// The number of threads of which a descriptor is kept open, and that of cgroups. At most a quarter of
 /// the limit of open files is used for each.

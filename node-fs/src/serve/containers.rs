@@ -6,7 +6,7 @@
 use std::collections::HashMap;
 use std::io;
 use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use keyhole_domain::TaskId;
@@ -85,12 +85,6 @@ impl Containers {
     /// The cgroup of the container that last opened a file of this volume for the first time.
     pub fn of(&self, volume: TaskId) -> Option<Arc<str>> {
         self.seen().last.get(&volume).cloned()
-    }
-
-    /// The directory of this cgroup.
-    pub fn directory_of(&self, volume: TaskId) -> Option<PathBuf> {
-        let path = self.of(volume)?;
-        Some(self.cgroups.path().join(path.trim_start_matches('/')))
     }
 
     /// Forgets an ended volume.

@@ -25,6 +25,7 @@ use keyhole_view::{
     Denied, Entry, FileState, GENERATION, Ino, ShownFile, StatFs, XattrAnswer, prepares_a_task,
 };
 
+use crate::kernel::processes::read_text;
 use crate::memory::attempts::{Attempts, Verdict};
 use crate::process::meter::Meter;
 use crate::serve::answers::{attributes, errno, file_type};
@@ -130,7 +131,7 @@ impl Secrets {
             return Ok(None);
         }
         let (task, _) = self.reader(request, directory)?;
-        let name = || std::fs::read_to_string(format!("/proc/{}/comm", request.pid()));
+        let name = || read_text(request.pid(), "comm");
         // Look at the view again: the files may have come meanwhile.
         let view = self.published_view.view();
         Ok(task

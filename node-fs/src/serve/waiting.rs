@@ -19,6 +19,7 @@ use keyhole_view::{Denied, Ino, View};
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
+use crate::kernel::processes::read_text;
 use crate::kernel::shortage::known;
 use crate::serve::answers::{attributes, errno};
 use crate::serve::view_updater::{Ending, UpdaterHandle};
@@ -124,7 +125,7 @@ impl Waiting {
 /// Whether a signal has to end or interrupt a waiting thread. If this process lacks descriptors, look
 /// again later.
 fn is_interrupted(tid: u32) -> bool {
-    match known(std::fs::read_to_string(format!("/proc/{tid}/status"))) {
+    match known(read_text(tid, "status")) {
         Ok(Some(status)) => ends_the_wait(&status),
         // Without the file, the thread is dead.
         Ok(None) => true,

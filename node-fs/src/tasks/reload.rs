@@ -14,7 +14,7 @@ use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use keyhole_domain::{AssignedTask, Assignment, OnRotate, ServiceName, SignalName, TaskId};
+use keyhole_domain::{AssignedTask, Assignment, OnRotate, ServiceName, TaskId};
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
@@ -23,8 +23,9 @@ use crate::kernel::cgroups::CgroupRoot;
 use crate::kernel::clock::now;
 use crate::memory::registry::Task;
 use crate::memory::told::{Told, ToldPrograms};
+use crate::serve::trials::{HeldProcess, Trials};
 use crate::serve::view_updater::UpdaterHandle;
-use program::{Program, ReloadError};
+use program::ReloadError;
 
 pub use reads::Reads;
 
@@ -44,6 +45,7 @@ pub struct Reloads {
     updater: UpdaterHandle,
     told: Arc<ToldPrograms>,
     reads: Arc<Reads>,
+    trials: Arc<Trials>,
     /// The assignment that tasks see.
     shown: Mutex<Arc<Assignment>>,
     /// The tasks whose programs have to be told, by service. A service is in this list as long as
@@ -58,9 +60,10 @@ impl Reloads {
         updater: UpdaterHandle,
         told: Arc<ToldPrograms>,
         reads: Arc<Reads>,
+        trials: Arc<Trials>,
     ) -> Arc<Self> {
         let (shown, due) = (Mutex::default(), Mutex::default());
-        Arc::new(Self { root, updater, told, reads, shown, due })
+        Arc::new(Self { root, updater, told, reads, trials, shown, due })
     }
 
     /// Compares each assignment with what the programs know, on a thread of its own. Call this before the
@@ -127,12 +130,12 @@ impl Reloads {
             let Some(how) = self.assigned(id).and_then(|assigned| assigned.on_rotate) else {
                 return;
             };
-            let found = match how {
-                OnRotate::Signal(signal) => self.find(&task, signal).await,
-                OnRotate::Reload => Ok(Vec::new()),
+            let found = self.find(&task).await;
+            let is_starting = |process| match how {
+                OnRotate::Signal(signal) => program::is_starting(process, signal),
+                OnRotate::Reload => false,
             };
-            let is_starting = |found: &[Program]| found.iter().any(|program| program.is_starting);
-            if !found.as_ref().is_ok_and(|found| is_starting(found)) || Instant::now() > deadline {
+            if !found.iter().any(is_starting) || Instant::now() > deadline {
                 break (how, found);
             }
             sleep(LOOK).await;
@@ -141,11 +144,15 @@ impl Reloads {
         let Some(assigned) = self.assigned(id).filter(|task| self.told.is_outdated(task)) else {
             return;
         };
-        let read = self.reads.next(id, self.told.news(&assigned));
-        let done = match (how, found) {
-            (OnRotate::Signal(signal), Ok(programs)) => program::signal(&programs, signal),
-            (OnRotate::Signal(_), Err(error)) => Err(error),
-            (OnRotate::Reload, _) => self.reload_unit(&task).await,
+        let news = self.told.news(&assigned);
+        let is_restart =
+            matches!(how, OnRotate::Signal(signal) if signal.number() == libc::SIGTERM);
+        let watched = found.iter().filter_map(|process| HeldProcess::hold(process.id)).collect();
+        self.trials.begin_at_signal(id, &news, watched, is_restart);
+        let read = self.reads.next(id, news);
+        let done = match how {
+            OnRotate::Signal(signal) => program::signal(&found, signal),
+            OnRotate::Reload => self.reload_unit(&task).await,
         };
         // After a failure, too: the next attempt would fail in the same way.
         self.told.note(&assigned, Told { how, at: now() });
@@ -171,14 +178,9 @@ impl Reloads {
         lock(&self.shown).find(task).cloned()
     }
 
-    async fn find(
-        &self,
-        task: &Arc<Task>,
-        signal: SignalName,
-    ) -> Result<Vec<Program>, ReloadError> {
+    async fn find(&self, task: &Arc<Task>) -> Vec<HeldProcess> {
         let (root, task) = (self.root.clone(), task.clone());
-        let search = move || program::find(&root, &task, signal);
-        tokio::task::spawn_blocking(search).await.map_err(|_panicked| ReloadError::Nobody)?
+        tokio::task::spawn_blocking(move || program::find(&root, &task)).await.unwrap_or_default()
     }
 
     async fn reload_unit(&self, task: &Arc<Task>) -> Result<String, ReloadError> {

@@ -10,6 +10,7 @@ use keyhole_domain::{
 };
 
 use crate::ino::FileKey;
+use crate::readers::HeldValue;
 use crate::{Attr, FOREVER, Ino, Kind};
 
 /// A file with its attributes. It is plain data, so a node's worker process can save it for the
@@ -91,6 +92,11 @@ impl ShownFile {
     /// give the same version number to other bytes.
     pub fn shown_value(&self) -> ShownValue {
         ShownValue { incarnation: self.incarnation, key: self.value }
+    }
+
+    /// What a process has when it has read the file.
+    pub fn held_value(&self) -> HeldValue {
+        HeldValue::Version { incarnation: self.incarnation, version: self.value.version }
     }
 
     /// Whether both files come from the same grant. Within one incarnation, it would be enough to

@@ -1,258 +1,184 @@
-//! Who has which version of a secret in memory.
+//! Who may have which version of a secret in memory.
 //!
-//! A process has a version if it has read it, and has read nothing newer since. When a reader ends, its
-//! parent takes its place, because `PW=$(cat /run/secrets/pw)` leaves the value there. Invariant: a
-//! reader that is not known stays in the list, and never counts as nobody.
+//! The node sees each open, but neither forks nor the ends of processes. So this table keeps who had
+//! what from when until when, and a [`Census`] of the task's processes says who descends from whom.
+//!
+//! | a process has | until |
+//! |---|---|
+//! | what it has read | it reads again |
+//! | what a child has read, once the child has ended, as in `PW=$(cat pw)` | it, a child, or a later child's descendant reads |
+//! | what its parent had at the fork | as for the parent |
+//! | if its parent is not known: all that anybody in the task had at its start | it reads again |
+//!
+//! Invariant: in doubt, a process has a version. A version is forgotten only when a complete census
+//! finds nobody who may have it.
+
+mod history;
+mod process;
+#[cfg(test)]
+mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
-use keyhole_domain::{SecretId, TaskId, Timestamp, Version};
+use keyhole_domain::{HoldKind, SecretId, TaskId, Timestamp, Version};
+use serde::{Deserialize, Serialize};
 
-/// A process number can be used again. Together with the start time, it names one process.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct ProcessId {
-    /// The process's number in the pid namespace of this node.
-    pub pid: u32,
-    /// When it was started, in clock ticks since the boot.
-    pub start: u64,
+use history::{Family, SecretHistory};
+pub use process::{Census, Lineage, Moment, Process, ProcessId};
+
+/// What a process has of a secret.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum HeldValue {
+    /// One version.
+    Version {
+        /// After a restore, the same version may have other bytes.
+        incarnation: u64,
+        /// The number of the version.
+        version: Version,
+    },
+    /// Whatever it has read at a time of which the node has no record.
+    Unrecorded,
 }
 
-/// A process at the time when it opened a file.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Process {
-    /// Names the process.
-    pub id: ProcessId,
-    /// The name of its program, with at most 15 bytes.
-    pub program: String,
-    /// Its parent, the parent's parent, and so on, as long as they are in the same cgroup.
-    pub ancestors: Vec<ProcessId>,
-}
-
-impl ProcessId {
-    /// Stands for a process that could not be identified. It never ends.
-    pub const UNKNOWN: Self = Self { pid: 0, start: 0 };
-}
-
-/// A version that a process has read.
-#[derive(Debug, Clone, PartialEq, Eq)]
+/// An allowed open of a file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Read {
-    /// The version.
-    pub version: Version,
-    /// When the process opened the file.
+    /// The task that owns the file.
+    pub task: TaskId,
+    /// The file's secret.
+    pub secret: SecretId,
+    /// The file's content.
+    pub value: HeldValue,
+    /// When the node began to show the file.
+    pub shown: Timestamp,
+    /// When it was opened.
     pub at: Timestamp,
-    /// The process. If the reader has ended, this is the ancestor that took its place.
-    pub process: Arc<Process>,
 }
 
-/// What is known about one secret in one task.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Reads {
-    /// The newest read, also if the process has ended.
-    pub last: Option<Read>,
-    holders: BTreeMap<ProcessId, Read>,
+/// The newest read of a secret in a task, also if the process has ended.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LastRead {
+    /// What was read.
+    pub value: HeldValue,
+    /// When it was read.
+    pub at: Timestamp,
+    /// The name of the program.
+    pub program: String,
 }
 
-impl Reads {
-    /// The newest read of each process that may still have the value.
-    pub fn holders(&self) -> impl Iterator<Item = &Read> {
-        self.holders.values()
-    }
+/// A living process that may have a value.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Holder {
+    /// The process.
+    pub process: ProcessId,
+    /// What it may have.
+    pub value: HeldValue,
+    /// How it has got the value.
+    pub kind: HoldKind,
+    /// When the value was read. 0 if there is no record.
+    pub at: Timestamp,
+}
 
-    fn take(&mut self, read: Read) {
-        if self.last.as_ref().is_none_or(|last| last.at <= read.at) {
-            self.last = Some(read.clone());
-        }
-        self.hold(read);
-    }
-
-    fn hold(&mut self, read: Read) {
-        let known = self.holders.get(&read.process.id);
-        if known.is_none_or(|known| known.at <= read.at) {
-            self.holders.insert(read.process.id, read);
-        }
-    }
-
-    /// Puts ancestors in the places of readers that have ended.
-    fn settle(&mut self, is_alive: &impl Fn(ProcessId) -> bool) {
-        let (living, ended): (_, BTreeMap<_, _>) = std::mem::take(&mut self.holders)
-            .into_iter()
-            .partition(|(id, _)| *id == ProcessId::UNKNOWN || is_alive(*id));
-        self.holders = living;
-        for Read { version, at, process } in ended.into_values() {
-            let Some(next) = process.ancestors.iter().position(|id| is_alive(*id)) else {
-                continue;
-            };
-            let process = Process {
-                id: process.ancestors[next],
-                program: process.program.clone(),
-                ancestors: process.ancestors[next + 1..].to_vec(),
-            };
-            self.hold(Read { version, at, process: Arc::new(process) });
-        }
-    }
+/// A change of the table. The same changes in the same order give the same table.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ReadersChange {
+    /// A process waits for the answer to this open.
+    Read(Read, Process, Moment),
+    /// The record of this task's reads before this moment is lost.
+    Lost(TaskId, Moment),
+    /// A complete census of a task, for one secret or for all.
+    Counted(TaskId, Option<SecretId>, Census),
+    /// The task has ended.
+    Ended(TaskId),
 }
 
 /// The reads of all tasks on a node.
-#[derive(Debug, Default)]
-pub struct Readers(BTreeMap<SecretId, BTreeMap<TaskId, Reads>>);
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Readers(BTreeMap<TaskId, TaskReads>);
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct TaskReads {
+    family: Family,
+    secrets: BTreeMap<SecretId, SecretHistory>,
+}
 
 impl Readers {
-    /// Takes in that a process has opened a file. A process that is not known counts as living until
-    /// its task ends.
-    pub fn read(
-        &mut self,
-        secret: SecretId,
-        task: TaskId,
-        version: Version,
-        at: Timestamp,
-        process: Option<Arc<Process>>,
-    ) {
-        let unknown =
-            || Process { id: ProcessId::UNKNOWN, program: String::new(), ancestors: Vec::new() };
-        let read = Read { version, at, process: process.unwrap_or_else(|| Arc::new(unknown())) };
-        self.0.entry(secret).or_default().entry(task).or_default().take(read);
-    }
-
-    /// Takes in reads that may be older than those that are known.
-    pub fn merge(&mut self, others: Self) {
-        for (secret, tasks) in others.0 {
-            for (task, reads) in tasks {
-                let all = reads.last.into_iter().chain(reads.holders.into_values());
-                let known = self.0.entry(secret).or_default().entry(task).or_default();
-                all.for_each(|read| known.take(read));
+    /// Applies a change. Returns whether the table is different now.
+    pub fn apply(&mut self, change: &ReadersChange) -> bool {
+        match change {
+            ReadersChange::Read(read, process, moment) => {
+                let task = self.0.entry(read.task).or_default();
+                task.secrets.entry(read.secret).or_default().read(read, process, *moment);
+                true
             }
+            ReadersChange::Lost(task, moment) => {
+                self.0.entry(*task).or_default().family.unrecorded_until = Some(*moment);
+                true
+            }
+            ReadersChange::Counted(task, secret, census) => {
+                let Some(TaskReads { family, secrets }) = self.0.get_mut(task) else {
+                    return false;
+                };
+                let mut is_changed = family.update(census);
+                let asked = secrets.iter_mut().filter(|(id, _)| secret.is_none_or(|it| it == **id));
+                for (_, history) in asked {
+                    is_changed |= history.forget_ended(family, census);
+                }
+                is_changed
+            }
+            ReadersChange::Ended(task) => self.0.remove(task).is_some(),
         }
     }
 
-    /// The reads of one secret, by task. `is_alive` says whether a process still runs.
-    pub fn of(
-        &mut self,
-        secret: SecretId,
-        is_alive: &impl Fn(ProcessId) -> bool,
-    ) -> Vec<(TaskId, Reads)> {
-        let settled = self.0.get_mut(&secret).into_iter().flatten().map(|(task, reads)| {
-            reads.settle(is_alive);
-            (*task, reads.clone())
-        });
-        settled.collect()
+    /// Takes in a read that only repeats a recent one, as most reads do. If this returns false, the read
+    /// has to be applied as a [`ReadersChange`].
+    pub fn repeat(&mut self, read: &Read, process: &Process) -> bool {
+        let history = self.0.get_mut(&read.task).and_then(|it| it.secrets.get_mut(&read.secret));
+        history.is_some_and(|history| history.repeat(read, process))
     }
 
-    /// The processes that may have a secret, and those that take their places. All secrets count if
-    /// `secret` is `None`.
-    pub fn processes(&self, secret: Option<SecretId>) -> BTreeSet<ProcessId> {
-        let secrets = self.0.iter().filter(|(id, _)| secret.is_none_or(|secret| secret == **id));
-        let holders = secrets.flat_map(|(_, tasks)| tasks.values()).flat_map(Reads::holders);
-        let processes = holders.map(|read| &read.process);
-        processes.flat_map(|it| it.ancestors.iter().copied().chain([it.id])).collect()
+    /// Whether this is the task's first read of the secret since the node has shown this file.
+    pub fn is_first(&self, read: &Read) -> bool {
+        self.history(read.task, read.secret).is_none_or(|history| history.newest_shown < read.shown)
     }
 
-    /// The secrets that somebody has read.
-    pub fn secrets(&self) -> Vec<SecretId> {
+    /// Whether no process can have another value than those in `shown`, so that no census is needed.
+    pub fn has_only(&self, task: TaskId, secret: SecretId, shown: &[HeldValue]) -> bool {
+        let mut values = self.history(task, secret).into_iter().flat_map(SecretHistory::values);
+        !self.has_unrecorded(task) && values.all(|value| shown.contains(&value))
+    }
+
+    /// Whether processes of the task may have read something that is not in the table.
+    pub fn has_unrecorded(&self, task: TaskId) -> bool {
+        self.0.get(&task).is_some_and(|task| task.family.unrecorded_until.is_some())
+    }
+
+    /// What the processes of the census may have of a secret. Apply the census first, if it is complete.
+    pub fn holders(&self, task: TaskId, secret: SecretId, census: &Census) -> Vec<Holder> {
+        let Some(task) = self.0.get(&task) else { return Vec::new() };
+        let unread = SecretHistory::default();
+        task.secrets.get(&secret).unwrap_or(&unread).holders(&task.family, census)
+    }
+
+    /// The newest read of a secret in a task.
+    pub fn last(&self, task: TaskId, secret: SecretId) -> Option<&LastRead> {
+        self.history(task, secret)?.last.as_ref()
+    }
+
+    /// The processes of which the table knows. A process keeps its memory if it leaves the task's cgroup,
+    /// so a census has to look for these, too.
+    pub fn processes(&self, task: TaskId, secret: Option<SecretId>) -> BTreeSet<ProcessId> {
+        let Some(task) = self.0.get(&task) else { return BTreeSet::new() };
+        let asked = task.secrets.iter().filter(|(id, _)| secret.is_none_or(|it| it == **id));
+        asked.flat_map(|(_, history)| history.processes()).chain(task.family.processes()).collect()
+    }
+
+    /// The tasks of which the table knows.
+    pub fn tasks(&self) -> Vec<TaskId> {
         self.0.keys().copied().collect()
     }
 
-    /// Forgets ended tasks and ended processes.
-    pub fn forget(
-        &mut self,
-        is_task: impl Fn(TaskId) -> bool,
-        is_alive: &impl Fn(ProcessId) -> bool,
-    ) {
-        self.0.retain(|_, tasks| {
-            tasks.retain(|task, _| is_task(*task));
-            tasks.values_mut().for_each(|reads| reads.settle(is_alive));
-            !tasks.is_empty()
-        });
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    const SH: ProcessId = ProcessId { pid: 1, start: 1 };
-    const SUBSHELL: ProcessId = ProcessId { pid: 2, start: 2 };
-    const CAT: ProcessId = ProcessId { pid: 3, start: 3 };
-
-    struct Case {
-        readers: Readers,
-        at: u64,
-    }
-
-    fn secret() -> SecretId {
-        SecretId::from_entropy([1; 16])
-    }
-
-    fn task() -> TaskId {
-        TaskId::from_entropy([2; 16])
-    }
-
-    impl Case {
-        fn new() -> Self {
-            Self { readers: Readers::default(), at: 0 }
-        }
-
-        fn read(&mut self, version: u64, id: ProcessId, ancestors: &[ProcessId]) {
-            self.at += 1;
-            let (program, ancestors) = (format!("p{}", id.pid), ancestors.to_vec());
-            let process = Some(Arc::new(Process { id, program, ancestors }));
-            let version = Version::new(version).unwrap();
-            self.readers.read(secret(), task(), version, Timestamp(self.at), process);
-        }
-
-        /// The pid and the version of each holder, while these processes live.
-        fn holders(&mut self, living: &[ProcessId]) -> Vec<(u32, u64)> {
-            let found = self.readers.of(secret(), &|id| living.contains(&id)).remove(0).1;
-            found.holders().map(|read| (read.process.id.pid, read.version.get())).collect()
-        }
-    }
-
-    #[test]
-    fn the_newest_read_of_a_process_counts() {
-        let mut case = Case::new();
-        case.read(1, SH, &[]);
-        assert_eq!(case.holders(&[SH]), [(1, 1)]);
-        case.read(2, SH, &[]);
-        assert_eq!(case.holders(&[SH]), [(1, 2)]);
-        // After a rollback, the newest read has a lower version.
-        case.read(1, SH, &[]);
-        assert_eq!(case.holders(&[SH]), [(1, 1)]);
-        assert_eq!(case.holders(&[]), []);
-    }
-
-    #[test]
-    fn an_ended_reader_leaves_the_value_to_its_parent() {
-        let mut case = Case::new();
-        case.read(1, CAT, &[SUBSHELL, SH]);
-        assert_eq!(case.readers.processes(None), [CAT, SUBSHELL, SH].into());
-        assert_eq!(case.readers.processes(Some(SecretId::from_entropy([9; 16]))), [].into());
-        assert_eq!(case.holders(&[SH, SUBSHELL]), [(2, 1)]);
-        assert_eq!(case.holders(&[SH]), [(1, 1)]);
-        // A health check beside it has the new version. It says nothing about the shell.
-        case.read(2, CAT, &[]);
-        assert_eq!(case.holders(&[SH]), [(1, 1)]);
-        case.read(2, CAT, &[SH]);
-        assert_eq!(case.holders(&[SH]), [(1, 2)]);
-    }
-
-    #[test]
-    fn an_unknown_reader_stays_until_its_task_ends() {
-        let mut case = Case::new();
-        let one = Version::new(1).unwrap();
-        case.readers.read(secret(), task(), one, Timestamp(1), None);
-        assert_eq!(case.holders(&[]), [(0, 1)]);
-        case.readers.forget(|_| true, &|_| false);
-        assert_eq!(case.holders(&[]), [(0, 1)]);
-        case.readers.forget(|_| false, &|_| true);
-        assert_eq!(case.readers.secrets(), []);
-    }
-
-    #[test]
-    fn the_last_read_outlives_its_process() {
-        let mut case = Case::new();
-        case.read(3, CAT, &[]);
-        case.readers.forget(|_| true, &|_| false);
-        let reads = case.readers.of(secret(), &|_| false).remove(0).1;
-        assert_eq!(reads.last.unwrap().process.program, "p3");
+    fn history(&self, task: TaskId, secret: SecretId) -> Option<&SecretHistory> {
+        self.0.get(&task)?.secrets.get(&secret)
     }
 }

@@ -34,7 +34,7 @@ mod rules_test;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use keyhole_domain::{Assignment, Revision, SecretId, TaskId, Timestamp};
+use keyhole_domain::{Assignment, Revision, TaskId, Timestamp};
 
 use crate::SharedMap;
 use answer::PLACEHOLDER;
@@ -224,10 +224,10 @@ impl View {
         &self.current.refused
     }
 
-    /// The replaced files of a secret that the kernel still refers to.
-    pub fn past_files(&self, secret: SecretId) -> impl Iterator<Item = &ShownFile> {
-        let files = self.past.files.values().map(|(file, _)| file.as_ref());
-        files.filter(move |file| file.value.secret == secret)
+    /// The replaced files that can still be read, because the kernel refers to them.
+    pub fn past_files(&self) -> impl Iterator<Item = (&ShownFile, FileState)> {
+        let files = self.past.files.values().map(|(file, state)| (file.as_ref(), *state));
+        files.filter(|(_, state)| *state != FileState::Revoked)
     }
 
     /// The values of replaced files that can still be read.

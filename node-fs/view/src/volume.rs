@@ -22,10 +22,21 @@ pub struct CallersMount<'a> {
 
 /// The task whose directory is mounted here, if it is mounted for a container. On the machine
 /// itself, the last part of the path is the task's id.
+///
+/// An engine also mounts the volume below its own folder for the container, for example during `docker cp`.
+/// That mount spreads to all namespaces that follow the machine's, and a namespace that is made meanwhile
+/// keeps its copy. So the path decides, and not what the machine has mounted now.
 pub fn mounted_for(mount: CallersMount<'_>) -> Option<TaskId> {
     let name = mount.root.components().nth(1)?.as_os_str().to_str()?;
     let task: TaskId = name.strip_prefix(HIDDEN)?.parse().ok()?;
-    (mount.at.file_name()?.to_str() != Some(task.as_str())).then_some(task)
+    let is_machines = mount.at.file_name()? == task.as_str()
+        || mount.at.iter().any(|folder| is_engines_folder(folder.as_encoded_bytes()));
+    (!is_machines).then_some(task)
+}
+
+/// Docker, containerd and Podman name a container's folder by 64 hex digits, with every storage driver.
+fn is_engines_folder(name: &[u8]) -> bool {
+    name.len() == 64 && name.iter().all(u8::is_ascii_hexdigit)
 }
 
 #[cfg(test)]
@@ -43,6 +54,9 @@ mod tests {
         assert_eq!(mounted(&format!("{root}/tls"), "/etc/tls"), Some(task), "a part of it");
         assert_eq!(mounted(&root, &format!("/run/keyhole/volumes/{task}")), None);
         assert_eq!(mounted(&root, &format!("/host/run/keyhole/volumes/{task}")), None);
+        let copied = format!("/var/lib/docker/overlay2/{}/merged/run/secrets", "a1".repeat(32));
+        assert_eq!(mounted(&root, &copied), None);
+        assert_eq!(mounted(&root, &format!("/host{copied}")), None);
         for other in ["/", "/.keyhole.x", "/tls"] {
             assert_eq!(mounted(other, "/run/secrets"), None, "{other}");
         }

@@ -38,6 +38,7 @@ pub(crate) fn beginning() -> Vec<Command> {
         gid: 0,
         mode: FileMode::DEFAULT,
         pinned: None,
+        reads: keyhole_domain::ReadPattern::Once,
     };
     let mut commands = vec![
         Command::CreateSecret {

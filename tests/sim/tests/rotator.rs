@@ -211,6 +211,7 @@ impl Managers for World {
                 inner.source(SourceStep::Failed { problem })?;
                 Ok(RotateAtSourceReply::default())
             }
+            Step::Watch(_) => Ok(RotateAtSourceReply::default()),
             Step::Deliver(_) => Err("deliver has a function of its own".to_owned()),
         };
         self.slowly(work).await

@@ -185,6 +185,7 @@ impl Use {
             gid: owner(&self.gid)?,
             mode: self.mode()?,
             pinned: 0,
+            reads: String::new(),
         })
     }
 

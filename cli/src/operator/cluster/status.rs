@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use clap::Args;
+use keyhole_manager::api::operator::can_change;
 use keyhole_proto::v1;
 
 use crate::console::Console;
@@ -32,17 +33,9 @@ pub(crate) struct Status {
 
 impl Status {
     pub(super) async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
-        if !self.check {
-            return self.show(global, console).await.map(drop);
-        }
-        let exit = match self.show(global, console).await {
-            Ok(cluster) => exit_code(&cluster),
-            Err(failure) => {
-                console.report(&failure, NOTHING_CHANGES);
-                NOTHING_CHANGES
-            }
-        };
-        if exit == 0 { Ok(()) } else { Err(Failure::ended(exit)) }
+        let check = self.check;
+        let exit = self.show(global, console).await.map(|cluster| exit_code(&cluster));
+        if check { checked(exit, console) } else { exit.map(drop) }
     }
 
     async fn show(
@@ -69,10 +62,22 @@ impl Status {
 }
 
 /// The exit code of `--check` if the cluster can change nothing, or if its state is unknown.
-const NOTHING_CHANGES: u8 = 2;
+pub(in crate::operator) const NOTHING_CHANGES: u8 = 2;
+
+/// Ends a command with `--check` with its exit code, or reports why there is none.
+pub(in crate::operator) fn checked(
+    exit: Result<u8, Failure>,
+    console: &mut Console,
+) -> Result<(), Failure> {
+    let exit = exit.unwrap_or_else(|failure| {
+        console.report(&failure, NOTHING_CHANGES);
+        NOTHING_CHANGES
+    });
+    if exit == 0 { Ok(()) } else { Err(Failure::ended(exit)) }
+}
 
 /// The exit code of `--check`.
-fn exit_code(cluster: &v1::ClusterInfo) -> u8 {
+pub(in crate::operator) fn exit_code(cluster: &v1::ClusterInfo) -> u8 {
     match cluster.health.as_str() {
         _ if cluster.locked || !can_change(cluster) => NOTHING_CHANGES,
         "ok" => 0,
@@ -92,15 +97,6 @@ fn ready(cluster: v1::ClusterInfo) -> Result<v1::ClusterInfo, Failure> {
         true => Ok(cluster),
         false => Err(Failure::new(cluster.health)),
     }
-}
-
-/// Whether the cluster has a leader and a quorum.
-pub(in crate::operator) fn can_change(cluster: &v1::ClusterInfo) -> bool {
-    let managers = &cluster.managers;
-    let voters = managers.iter().filter(|manager| manager.voter);
-    let reached = voters.clone().filter(|manager| manager.reached).count();
-    // A leader that has lost the others still leads for a while.
-    reached > voters.count() / 2 && managers.iter().any(|manager| manager.leader)
 }
 
 fn unconstrained(cluster: &v1::ClusterInfo) -> &'static str {

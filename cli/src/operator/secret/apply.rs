@@ -26,6 +26,9 @@ pub(crate) struct Apply {
     /// Add or replace a label; other labels stay
     #[arg(short, long = "label", value_name = "KEY[=VALUE]")]
     label: Vec<Label>,
+    /// Accept a certificate and a key that do not fit
+    #[arg(long)]
+    force: bool,
     #[command(flatten)]
     value: ValueOptions,
     #[command(flatten)]
@@ -82,17 +85,18 @@ impl fmt::Display for Applied {
 
 /// Creates each secret that does not exist, and rotates each one that has another value. All of
 /// them get `labels`; their other labels stay. `expires_at` says when the values expire, and is 0 if
-/// this is not known. The result has the order of `items`, which are names and values. Each value is
+/// this is not known. `force` accepts a certificate and a key that no longer fit. The result has the order of `items`, which are names and values. Each value is
 /// sealed before the next one is taken.
 pub(crate) async fn apply(
     manager: &mut ManagerClient,
     items: impl IntoIterator<Item = Result<(String, SecretBytes), Failure>>,
     labels: BTreeMap<String, String>,
     expires_at: u64,
+    force: bool,
 ) -> Result<Vec<Applied>, Failure> {
     let items = values::seal(&manager.receiver().await?, Operation::Apply, items)?;
     let refused = values::refused(&items);
-    let request = v1::ApplySecretsRequest { items, labels, expires_at };
+    let request = v1::ApplySecretsRequest { items, labels, expires_at, force };
     let applied = manager.api.apply_secrets(request).await;
     Ok(applied.map_err(refused)?.into_inner().items.into_iter().map(Applied::from).collect())
 }
@@ -109,7 +113,7 @@ impl Apply {
         let expires_at = self.expiry.checked(console)?;
         let values = values::read(items, self.value, console)?;
         let mut manager = ManagerClient::connect(global).await?;
-        let applied = apply(&mut manager, values, labels, expires_at).await?;
+        let applied = apply(&mut manager, values, labels, expires_at, self.force).await?;
         for secret in &applied {
             console.line(&secret.to_string())?;
         }

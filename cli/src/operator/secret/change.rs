@@ -42,6 +42,7 @@ impl Rollback {
         let changed = manager.api.rollback_secret(request).await;
         let changed = changed.map_err(about(&name))?.into_inner();
         console.line(&format!("{}: version {}", changed.name, changed.version))?;
+        changed.warnings.iter().for_each(|text| console.warn(text));
         self.wait.run(&mut manager, console, &[changed]).await
     }
 }

@@ -5,10 +5,11 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use clap::Args;
+use keyhole_domain::Verdict;
 use keyhole_proto::v1;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::readers;
+use super::{readers, survival};
 use crate::console::Console;
 use crate::failure::Failure;
 use crate::global::Global;
@@ -56,6 +57,12 @@ impl FromStr for WaitFor {
 
 /// The time between two looks at who has read a secret.
 const LOOK_INTERVAL: Duration = Duration::from_millis(500);
+/// How long a restarted program may take to read the new version, without `--wait-timeout`.
+const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(60);
+/// How much longer than `--wait-timeout` the command waits to see that programs survive.
+const TRIAL_GRACE: Duration = Duration::from_secs(3);
+/// How many programs an error names.
+const NAMED: usize = 20;
 /// The longest wait is 100 years. The sum of a larger limit and the current time could overflow.
 const CENTURY: Duration = Duration::from_secs(3_600 * 24 * 36_500);
 
@@ -103,7 +110,7 @@ impl Wait {
         }
     }
 
-    /// Waits until no process has an old version of the secrets.
+    /// Waits until no process has an old version of the secrets, and the programs have survived the new one.
     async fn until_read(
         &self,
         manager: &mut ManagerClient,
@@ -112,30 +119,28 @@ impl Wait {
         began: Instant,
     ) -> Result<(), Failure> {
         loop {
-            let mut users = Vec::new();
+            let mut look = Look::default();
             for secret in changed {
                 let status = manager.api.secret_status(object(&secret.id)).await;
                 let status = status.map_err(|status| {
                     Failure::while_waiting("the change is made", "secret status", &status)
                 })?;
-                let old = readers::users(status.get_ref()).into_iter();
-                users.extend(old.map(|user| format!("{}: {user}", secret.name)));
+                look.add(secret, status.get_ref())?;
             }
-            console.progress(&match users.as_slice() {
-                [] => String::new(),
-                [first, ..] => format!("{} left, such as {first}", users.len()),
-            });
-            if users.is_empty() {
-                return Ok(());
+            let open: Vec<&String> =
+                look.users.iter().chain(&look.unproven).chain(&look.lacking).collect();
+            let is_only_lacking = open.len() == look.lacking.len();
+            let limit = self.wait_timeout.or(is_only_lacking.then_some(SUCCESSOR_TIMEOUT));
+            // A short limit must not fail only because the last program has to be watched for a moment.
+            let grace = if look.users.is_empty() { TRIAL_GRACE } else { Duration::ZERO };
+            let is_late = limit.is_some_and(|limit| began.elapsed() >= limit.saturating_add(grace));
+            if let (Some(first), true) = (open.first(), look.deaths.is_empty() && !is_late) {
+                console.progress(&format!("{} left, such as {first}", open.len()));
+                sleep(LOOK_INTERVAL).await;
+                continue;
             }
-            if self.wait_timeout.is_some_and(|limit| began.elapsed() >= limit) {
-                console.progress("");
-                return Err(Failure::new(format!(
-                    "the change is made, but old versions are still in use: {}; restart or reload these programs",
-                    users.join("; ")
-                )));
-            }
-            sleep(LOOK_INTERVAL).await;
+            console.progress("");
+            return look.outcome();
         }
     }
 
@@ -186,6 +191,76 @@ impl Wait {
             )));
         }
         Ok(())
+    }
+}
+
+/// What one look at the changed secrets has shown. Each text begins with the name of its secret.
+#[derive(Default)]
+struct Look {
+    users: Vec<String>,
+    unproven: Vec<String>,
+    /// Restarted programs without a successor.
+    lacking: Vec<String>,
+    deaths: Vec<String>,
+    /// The commands that take the change back.
+    rollbacks: Vec<String>,
+    advice: Option<String>,
+}
+
+impl Look {
+    fn add(
+        &mut self,
+        changed: &v1::SecretChanged,
+        status: &v1::SecretDelivery,
+    ) -> Result<(), Failure> {
+        let name = &changed.name;
+        if status.current != changed.version {
+            return Err(Failure::new(format!(
+                "{name} was changed again meanwhile, and is at version {} now; see 'keyhole secret status {name}'",
+                status.current
+            )));
+        }
+        let named = |texts: Vec<String>| texts.into_iter().map(|text| format!("{name}: {text}"));
+        self.users.extend(named(readers::users(status)));
+        self.unproven.extend(named(survival::unproven(status)));
+        self.lacking.extend(named(survival::without_successor(status)));
+        self.deaths.extend(named(survival::deaths(status)));
+        self.rollbacks
+            .extend((status.previous != 0).then(|| format!("'keyhole secret rollback {name}'")));
+        self.advice = self.advice.take().or_else(|| readers::advice(status));
+        Ok(())
+    }
+
+    fn outcome(self) -> Result<(), Failure> {
+        let back = match self.rollbacks.as_slice() {
+            [] => "rotate to a value that works".to_owned(),
+            rollbacks => format!("go back with {}", some_of(rollbacks, " and ")),
+        };
+        let why = if !self.deaths.is_empty() {
+            format!("programs have ended: {}; {back}", some_of(&self.deaths, "; "))
+        } else if !self.users.is_empty() {
+            let advice = self.advice.map(|advice| format!(", or {advice}")).unwrap_or_default();
+            let users = some_of(&self.users, "; ");
+            format!(
+                "old versions are still in use: {users}; restart or reload these programs{advice}"
+            )
+        } else if !self.lacking.is_empty() {
+            format!("programs have ended: {}; start them, or {back}", some_of(&self.lacking, "; "))
+        } else if !self.unproven.is_empty() {
+            format!("its outcome is not known for {}", some_of(&self.unproven, "; "))
+        } else {
+            return Ok(());
+        };
+        Err(Failure::new(format!("the change is made, but {why}")))
+    }
+}
+
+/// The first texts, and how many more there are.
+fn some_of(texts: &[String], between: &str) -> String {
+    let (named, more) = texts.split_at(texts.len().min(NAMED));
+    match more.len() {
+        0 => named.join(between),
+        more => format!("{}{between}{more} more", named.join(between)),
     }
 }
 
@@ -242,6 +317,8 @@ pub(super) static COLUMNS: Columns = Columns {
 impl Status {
     pub(super) async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
         let listing = Listing::new(&COLUMNS, &self.list)?;
+        // An empty list would look like good news.
+        Filter::check_values(&self.list.filters, "state", &STATES).map_err(Failure::usage)?;
         let mut manager = ManagerClient::connect(global).await?;
         let delivery = manager.api.secret_status(object(&self.secret)).await;
         let mut delivery = delivery.map_err(about(&self.secret))?.into_inner();
@@ -266,23 +343,31 @@ impl Status {
         });
         let now = console.now();
         let rows: Vec<_> = rows.map(|task| row(task, whole, now)).collect();
-        if self.list.format.is_none() && !self.list.quiet {
+        let is_table = self.list.format.is_none() && !self.list.quiet;
+        if is_table {
             console.note(&readers::summary(&delivery));
         } else if let Some(hidden) = readers::hidden(&delivery) {
             console.warn(&format!("the list lacks {hidden}"));
         }
-        console.print(&listing.show(&rows)?)
+        console.print(&listing.show(&rows)?)?;
+        if let (Some(advice), true) = (readers::advice(&delivery), is_table) {
+            console.note(&format!("Reload or restart the program, or {advice}."));
+        }
+        Ok(())
     }
 }
+
+const STATES: [&str; 6] = ["current", "outdated", "unknown", "behind", "pending", "unreachable"];
 
 fn state(task: &v1::TaskDelivery) -> &'static str {
     match task {
         v1::TaskDelivery { connected: false, .. } => "unreachable",
         v1::TaskDelivery { version: 0, .. } => "pending",
         v1::TaskDelivery { version, entitled, .. } if version == entitled => {
-            match readers::outdated(task).next() {
-                Some(_) => "outdated",
-                None => "current",
+            match readers::is_outdated(task) {
+                Verdict::Yes => "outdated",
+                Verdict::NotKnown => "unknown",
+                Verdict::No => "current",
             }
         }
         _ => "behind",

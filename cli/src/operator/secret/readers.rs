@@ -1,6 +1,8 @@
 //! Who still has an old version of a secret: a part of `secret status`, and `--wait=read`.
 
+use keyhole_domain::{HoldKind, ReadPattern, Verdict};
 use keyhole_proto::v1;
+use keyhole_wire::records::hold_kind_in;
 
 use crate::render::time;
 
@@ -10,22 +12,56 @@ pub(super) fn outdated(task: &v1::TaskDelivery) -> impl Iterator<Item = &v1::Hol
     holders.filter(|holder| holder.version != task.version)
 }
 
+/// Whether a process of the task may use another version than its files show.
+pub(super) fn is_outdated(task: &v1::TaskDelivery) -> Verdict {
+    match task.outdated() {
+        // Managers before 0.3 give no verdict.
+        _ if outdated(task).next().is_some() => Verdict::Yes,
+        v1::Verdict::Yes => Verdict::Yes,
+        v1::Verdict::No if task.connected => Verdict::No,
+        v1::Verdict::No | v1::Verdict::NotKnown => Verdict::NotKnown,
+    }
+}
+
+/// Whether the task may use another version than the current one, in its processes or its files.
+fn uses_old(task: &v1::TaskDelivery, current: u64) -> Verdict {
+    let in_files = match task.version {
+        // A task that has no files, and is to get none.
+        0 if task.entitled == 0 => Verdict::No,
+        0 => Verdict::NotKnown,
+        version if version == current => Verdict::No,
+        _ => Verdict::Yes,
+    };
+    Verdict::any([in_files, is_outdated(task)])
+}
+
+fn doubt(task: &v1::TaskDelivery) -> &str {
+    if task.doubt.is_empty() { "the manager is too old to tell" } else { &task.doubt }
+}
+
 /// The last read of a task, or that of a process with an old version.
 pub(super) fn last_read(task: &v1::TaskDelivery, now: u64) -> String {
-    let Some(reads) = &task.reads else { return "not known".to_owned() };
+    let reads = match (&task.reads, is_outdated(task)) {
+        (Some(reads), Verdict::Yes | Verdict::No) => reads,
+        _ if !task.connected => return "not known".to_owned(),
+        _ => return format!("not known: {}", doubt(task)),
+    };
     let mut old: Vec<_> = outdated(task).collect();
-    old.sort_by_key(|holder| (holder.version, holder.at));
+    old.sort_by_key(|holder| (holder.version, hold_kind_in(holder), holder.at));
     match old.as_slice() {
         [] if reads.version == 0 => "-".to_owned(),
         [] => format!("version {}, {}", reads.version, time::ago(reads.at, now)),
         [first, others @ ..] => {
-            let more = match others.len() {
+            let others = others.iter().filter(|other| other.pid != first.pid);
+            let more = match first.more + others.map(|other| 1 + other.more).sum::<u32>() {
                 0 => String::new(),
                 more => format!(", and {more} more"),
             };
-            let told = if reads.told_at > first.at { told(&reads.told) } else { String::new() };
+            let has_read = reads.at > reads.told_at && reads.version == task.version;
+            let is_told = reads.told_at > first.at && !has_read;
+            let told = if is_told { told(&reads.told) } else { String::new() };
             let ago = time::ago(first.at, now);
-            format!("version {}, {ago}: {}{more}{told}", first.version, name(first))
+            format!("version {}, {ago}: {}{}{more}{told}", first.version, name(first), way(first))
         }
     }
 }
@@ -35,6 +71,16 @@ fn told(how: &str) -> String {
     match how.strip_prefix("signal:") {
         Some(signal) => format!("; {signal} sent, not read"),
         None => format!("; {how} asked for, not read"),
+    }
+}
+
+/// How a process has a version, unless it has simply read it.
+fn way(holder: &v1::Holder) -> &'static str {
+    match hold_kind_in(holder) {
+        HoldKind::Read => "",
+        HoldKind::Open => " (open)",
+        HoldKind::Mount => " (mounted)",
+        HoldKind::Orphan | HoldKind::Fork => " (inherited)",
     }
 }
 
@@ -52,24 +98,27 @@ pub(super) fn users(secret: &v1::SecretDelivery) -> Vec<String> {
     let mut users = Vec::new();
     for task in &secret.tasks {
         let v1::TaskDelivery { service, hostname, version, .. } = task;
-        match task {
-            v1::TaskDelivery { connected: false, .. } => {
-                users.push(format!("{service} on {hostname}, which is not connected"));
+        let place = format!("{service} on {hostname}");
+        if !task.connected {
+            users.push(format!("{place}, which is not connected"));
+            continue;
+        }
+        users.extend(outdated(task).map(|holder| {
+            let more = match holder.more {
+                0 => String::new(),
+                more => format!(", as have {more} more"),
+            };
+            format!("{place}: {} has version {}{}{more}", name(holder), holder.version, way(holder))
+        }));
+        match (*version, is_outdated(task)) {
+            (0, _) if task.entitled != 0 => users.push(format!("{place}, which has no files yet")),
+            (1.., _) if *version != secret.current => {
+                users.push(format!("{place}, whose files show version {version}"));
             }
-            v1::TaskDelivery { reads: None, .. } => {
-                users.push(format!("{service} on {hostname}, which does not tell what was read"));
+            (_, Verdict::NotKnown) => {
+                users.push(format!("{place}, where it is not known: {}", doubt(task)))
             }
-            _ if *version != secret.current => {
-                users.push(format!("{service} on {hostname}, whose files show version {version}"));
-            }
-            _ => users.extend(outdated(task).map(|holder| {
-                let open = if holder.open { " open" } else { "" };
-                format!(
-                    "{service} on {hostname}: {} has version {}{open}",
-                    name(holder),
-                    holder.version
-                )
-            })),
+            _ => {}
         }
     }
     users.sort();
@@ -96,8 +145,9 @@ pub(super) fn summary(secret: &v1::SecretDelivery) -> String {
         0 => format!("version {current} is on every node"),
         late => format!("{late} of {count} tasks may not have version {current} yet"),
     };
-    let old = tasks.iter().filter(|task| outdated(task).next().is_some()).count();
-    let unknown = tasks.iter().filter(|task| task.reads.is_none()).count();
+    let count_of =
+        |verdict| tasks.iter().filter(|task| uses_old(task, *current) == verdict).count();
+    let (old, unknown) = (count_of(Verdict::Yes), count_of(Verdict::NotKnown));
     let verb = if old == 1 { "uses" } else { "use" };
     let used = match (old, unknown) {
         (0, 0) => "nobody uses an old one".to_owned(),
@@ -106,11 +156,38 @@ pub(super) fn summary(secret: &v1::SecretDelivery) -> String {
         }
         (old, _) => format!("{old} of {count} tasks still {verb} an old one"),
     };
-    let hidden = hidden(secret).map(|hidden| format!("; {hidden}")).unwrap_or_default();
-    match count {
-        0 => format!("{name}: version {current}; no task has it{hidden}"),
-        _ => format!("{name}: {delivered}; {used}{hidden}"),
+    let line = match (count, hidden(secret)) {
+        (0, None) => format!("{name}: version {current}; no task has it"),
+        (0, Some(hidden)) => format!("{name}: version {current}; nothing is known of {hidden}"),
+        (_, None) => format!("{name}: {delivered}; {used}"),
+        (_, Some(hidden)) => {
+            format!("{name}: in your scope, {delivered}; {used}; nothing is known of {hidden}")
+        }
+    };
+    match secret.ends.iter().filter(|end| end.ran_before && !end.restart).count() {
+        0 => line,
+        1 => line + "; 1 program has ended just after it got this version",
+        ended => line + &format!("; {ended} programs have ended just after they got this version"),
     }
+}
+
+/// Names the setting of a grant with which the outdated processes of a service would not count.
+pub(super) fn advice(secret: &v1::SecretDelivery) -> Option<String> {
+    secret.tasks.iter().find_map(|task| {
+        let helps = |pattern: ReadPattern| {
+            let mut holders = outdated(task).peekable();
+            holders.peek().is_some() && holders.all(|holder| !pattern.counts(hold_kind_in(holder)))
+        };
+        let service = &task.service;
+        if helps(ReadPattern::IgnoreForks) {
+            return Some(format!(
+                "if the children in {service} do not use it, give its grant reads=ignore-forks"
+            ));
+        }
+        helps(ReadPattern::EachUse).then(|| {
+            format!("if {service} reads the file at each use, give its grant reads=each-use")
+        })
+    })
 }
 
 #[cfg(test)]
@@ -125,7 +202,7 @@ mod tests {
             at: 10 * SECOND,
             program: (*program).to_owned(),
             pid: *pid,
-            open: false,
+            ..Default::default()
         };
         let reads = v1::SecretReads {
             version: 8,
@@ -140,6 +217,7 @@ mod tests {
             entitled: 8,
             connected: true,
             reads: Some(reads),
+            outdated: v1::Verdict::No.into(),
             ..Default::default()
         }
     }
@@ -158,7 +236,7 @@ mod tests {
         let mut told = old.clone();
         told.reads = told.reads.map(|it| v1::SecretReads {
             told: "signal:HUP".into(),
-            told_at: 11 * SECOND,
+            told_at: 61 * SECOND,
             ..it
         });
         assert_eq!(last_read(&told, now), last_read(&old, now) + "; HUP sent, not read");
@@ -181,12 +259,15 @@ mod tests {
     #[test]
     fn what_is_not_known_never_counts_as_nobody() {
         let away = v1::TaskDelivery { connected: false, ..task(&[]) };
-        let silent = v1::TaskDelivery { reads: None, ..task(&[]) };
+        let (outdated, doubt) = (v1::Verdict::NotKnown.into(), "it does not tell".to_owned());
+        let silent = v1::TaskDelivery { reads: None, outdated, doubt, ..task(&[]) };
         let pinned = v1::TaskDelivery { version: 7, entitled: 7, ..task(&[]) };
         for (task, why) in
             [(away, "not connected"), (silent, "does not tell"), (pinned, "show version 7")]
         {
-            let users = users(&secret(vec![task]));
+            let secret = secret(vec![task]);
+            assert!(!summary(&secret).contains("nobody"), "{}", summary(&secret));
+            let users = users(&secret);
             assert!(users.len() == 1 && users[0].contains(why), "{users:?}");
         }
         let elsewhere = v1::SecretDelivery { hidden: 2, ..secret(vec![]) };

@@ -1,7 +1,7 @@
 //! `keyhole secret rotate NAME`: asks the source of a secret for a new credential, and follows until the
 //! old one has ended.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use keyhole_proto::v1;
@@ -16,6 +16,8 @@ use crate::operator::{ManagerClient, object};
 
 /// The time between two looks at what the rotator has done.
 const LOOK_INTERVAL: Duration = Duration::from_millis(200);
+/// How long connected nodes may take to confirm a new version.
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(3);
 /// A rotator that runs has begun after this time.
 const STARTS: Duration = Duration::from_secs(15);
 
@@ -121,13 +123,21 @@ impl Following {
         let newest = known.credentials.iter().max_by_key(|one| one.version);
         let newest = newest.filter(|one| one.version > self.last);
         if let (None, Some(new)) = (self.made, newest) {
-            let status = manager.api.secret_status(object(&known.secret)).await?.into_inner();
-            let nodes: std::collections::BTreeSet<&str> =
-                status.tasks.iter().map(|task| task.node.as_str()).collect();
-            let (tasks, nodes) = (count(status.tasks.len(), "task"), count(nodes.len(), "node"));
             let v1::CredentialInfo { version, id, .. } = new;
+            let status = delivered(manager, &known.secret, *version).await?;
+            let (confirmed, others): (Vec<_>, Vec<_>) =
+                status.tasks.iter().partition(|task| task.connected && task.version == *version);
+            let tasks: BTreeSet<&str> = confirmed.iter().map(|task| task.task.as_str()).collect();
+            let nodes: BTreeSet<&str> = confirmed.iter().map(|task| task.node.as_str()).collect();
+            let (tasks, nodes) = (count(tasks.len(), "task"), count(nodes.len(), "node"));
+            let lacking = others.iter().filter(|task| task.entitled == *version);
+            let lacking: BTreeSet<&str> = lacking.map(|task| task.hostname.as_str()).collect();
+            let lacking = match Vec::from_iter(lacking).join(", ") {
+                none if none.is_empty() => none,
+                nodes => format!("; not yet to {nodes}"),
+            };
             console.line(&format!(
-                "{name}: version {version} ({id}) made, tested, and delivered to {tasks} on {nodes}"
+                "{name}: version {version} ({id}) made, tested, and delivered to {tasks} on {nodes}{lacking}"
             ))?;
             self.made = Some(*version);
             if self.now {
@@ -173,6 +183,25 @@ impl Following {
             ));
         }
         Ok(self.made.is_some() && self.old.keys().all(|version| *version == known.current))
+    }
+}
+
+/// The status of a secret, as soon as the connected nodes have confirmed this version.
+async fn delivered(
+    manager: &mut ManagerClient,
+    secret: &str,
+    version: u64,
+) -> Result<v1::SecretDelivery, Failure> {
+    let began = Instant::now();
+    loop {
+        let status = manager.api.secret_status(object(secret)).await?.into_inner();
+        let is_due = |task: &v1::TaskDelivery| {
+            task.connected && task.entitled == version && task.version != version
+        };
+        if !status.tasks.iter().any(is_due) || began.elapsed() > DELIVERY_TIMEOUT {
+            return Ok(status);
+        }
+        sleep(LOOK_INTERVAL).await;
     }
 }
 

@@ -21,6 +21,9 @@ pub(crate) struct Rotate {
     /// End the old credential at once, whoever still has it; all arguments are secrets with a source
     #[arg(long)]
     now: bool,
+    /// Accept a certificate and a key that do not fit
+    #[arg(long)]
+    force: bool,
     #[command(flatten)]
     value: ValueOptions,
     #[command(flatten)]
@@ -49,8 +52,10 @@ impl Rotate {
         let mut manager = ManagerClient::connect(global).await?;
         let items = values::seal(&manager.receiver().await?, Operation::Rotate, values)?;
         let refused = values::refused(&items);
-        let changed =
-            manager.api.rotate_secrets(v1::RotateSecretsRequest { items, expires_at }).await;
+        let changed = manager
+            .api
+            .rotate_secrets(v1::RotateSecretsRequest { items, expires_at, force: self.force })
+            .await;
         let changed = changed.map_err(refused)?.into_inner();
         for secret in &changed.secrets {
             console.line(&format!("{}: version {}", secret.name, secret.version))?;

@@ -54,8 +54,9 @@ impl Expiry {
         }
     }
 
-    /// Warns if the manager did not note a typed date.
+    /// Prints the manager's warnings, and another one if it did not note a typed date.
     pub(super) fn confirm(self, console: &mut Console, changed: &[v1::SecretChanged]) {
+        changed.iter().flat_map(|secret| &secret.warnings).for_each(|text| console.warn(text));
         for secret in changed.iter().filter(|secret| secret.expires_at == 0) {
             if self.expires.is_some() {
                 console.warn(&format!(
@@ -129,40 +130,35 @@ pub(super) fn read(
     }))
 }
 
-/// Seals the values for one request. Each value is sealed before the next one is read.
+/// Seals the values for one request. Each value is sealed before the next one is read, and none is read
+/// after the request is full.
 pub(super) fn seal(
     receiver: &Receiver,
     operation: Operation,
     values: impl IntoIterator<Item = Result<(String, SecretBytes), Failure>>,
 ) -> Result<Vec<SealedItem>, Failure> {
-    let mut sequence = receiver.sequence(operation);
-    let mut sealed = Vec::new();
-    for value in values {
-        let (secret, value) = value?;
-        sealed.push(SealedItem { value: Some(sequence.seal(&secret, &value)?), secret });
-    }
-    let (count, fit) = (sealed.len(), fitting(&sealed));
-    if fit < count {
-        return Err(Failure::new(format!(
-            "cannot {operation} {count} secrets in one command, which takes at most {} MiB: {operation} the first {fit}, \
-             then the others",
-            MAX_REQUEST >> 20
-        )));
-    }
-    Ok(sealed)
-}
-
-/// How many items fit into one request to a manager, counted from the first item.
-fn fitting(items: &[SealedItem]) -> usize {
     // The encoding adds at most this many bytes to each item.
     const FRAME_BYTES: usize = 32;
-    let sealed = |value: &v1::SealedInput| value.enc.len() + value.ciphertext.len();
+    let values = values.into_iter();
+    let (count, _) = values.size_hint();
+    let mut sequence = receiver.sequence(operation);
+    let mut sealed = Vec::new();
     let mut bytes = 0;
-    let fits = |item: &&SealedItem| {
-        bytes += item.secret.len() + item.value.as_ref().map_or(0, sealed) + FRAME_BYTES;
-        bytes <= MAX_REQUEST
-    };
-    items.iter().take_while(fits).count()
+    for value in values {
+        let (secret, value) = value?;
+        let value = sequence.seal(&secret, &value)?;
+        bytes += secret.len() + value.enc.len() + value.ciphertext.len() + FRAME_BYTES;
+        if bytes > MAX_REQUEST {
+            return Err(Failure::new(format!(
+                "cannot {operation} {count} secrets in one command, which takes at most {} MiB: {operation} the first \
+                 {}, then the others",
+                MAX_REQUEST >> 20,
+                sealed.len()
+            )));
+        }
+        sealed.push(SealedItem { value: Some(value), secret });
+    }
+    Ok(sealed)
 }
 
 /// Turns a refusal of these items into a failure. If there is only one item, it has the item's name.

@@ -14,7 +14,7 @@ use crate::operator::labels::{self, Label};
 use crate::operator::secret::Wait;
 use crate::operator::{ManagerClient, about, object};
 
-const SPEC_HELP: &str = "NAME, or source=,target=,uid=,gid=,mode=[,version=N]";
+const SPEC_HELP: &str = "NAME, or source=,target=,uid=,gid=,mode=[,version=N,reads=]";
 
 /// Options that scripts for Docker have. They are about starting containers, so they change nothing
 /// here.
@@ -39,10 +39,11 @@ pub(crate) struct Create {
     /// Name of the service, as Docker writes it
     #[arg(long)]
     name: Option<String>,
-    /// Grant a secret: NAME, or source=,target=,uid=,gid=,mode=[,version=N]
+    /// Grant a secret: NAME, or source=,target=,uid=,gid=,mode=[,version=N,reads=]
     #[arg(long, value_name = "SPEC", long_help = format!("A secret for its tasks: {SPEC_HELP}\n\n\
         target is below /run/secrets and the source's name by default; uid and gid are numbers and 0 by default;\n\
-        mode is octal and 0444 by default; version pins the grant to one version"))]
+        mode is octal and 0444 by default; version pins the grant to one version;\n\
+        reads says how programs use the file: once (the default), ignore-forks or each-use"))]
     secret: Vec<String>,
     /// Allow only nodes with this node.id, node.hostname or node.labels.KEY (== or !=)
     #[arg(long, value_name = "EXPR")]
@@ -60,7 +61,7 @@ pub(crate) struct Create {
 /// Arguments of `keyhole service update`.
 #[derive(Debug, Args)]
 pub(crate) struct Update {
-    /// Grant a secret: NAME, or source=,target=,uid=,gid=,mode=[,version=N]
+    /// Grant a secret: NAME, or source=,target=,uid=,gid=,mode=[,version=N,reads=]
     #[arg(long, value_name = "SPEC")]
     secret_add: Vec<String>,
     /// Revoke a secret, by name, id or target; before any --secret-add
@@ -134,10 +135,12 @@ impl Create {
             constraints: constraints(&self.constraint)?,
         };
         let mut manager = ManagerClient::connect(global).await?;
+        let has_reads = has_reads(&request.grants);
         let made = manager.api.create_service(request).await;
         let made = made.map_err(about(name.as_str()))?.into_inner();
         warn(console, &made);
-        console.line(&made.id)
+        console.line(&made.id)?;
+        if has_reads { confirm_reads(&mut manager, &made).await } else { Ok(()) }
     }
 }
 
@@ -180,10 +183,14 @@ impl Update {
         }
         let mut manager = ManagerClient::connect(global).await?;
         let name = request.service.clone();
+        let has_reads = has_reads(&request.secret_add);
         let changed = manager.api.update_service(request).await;
         let changed = changed.map_err(about(&name))?.into_inner();
         warn(console, &changed);
         console.line(&changed.name)?;
+        if has_reads {
+            confirm_reads(&mut manager, &changed).await?;
+        }
         self.wait.until(&mut manager, console, everywhere(&changed)).await
     }
 }
@@ -204,6 +211,24 @@ impl Rollback {
 /// Otherwise it would miss a node that has just lost its last secret.
 fn everywhere(changed: &v1::ServiceChanged) -> v1::WatchDeliveryRequest {
     v1::WatchDeliveryRequest { revision: changed.revision, secrets: Vec::new() }
+}
+
+fn has_reads(grants: &[v1::GrantInput]) -> bool {
+    grants.iter().any(|grant| !grant.reads.is_empty())
+}
+
+/// A manager before 0.3 drops `reads=` without a word.
+async fn confirm_reads(
+    manager: &mut ManagerClient,
+    changed: &v1::ServiceChanged,
+) -> Result<(), Failure> {
+    let service = manager.api.inspect_service(object(&changed.id)).await?.into_inner();
+    if service.spec.unwrap_or_default().grants.iter().any(|grant| !grant.reads.is_empty()) {
+        return Ok(());
+    }
+    Err(Failure::new(
+        "the change is made without reads=, because this manager is older than 0.3; upgrade the managers, and set it again",
+    ))
 }
 
 fn warn(console: &mut Console, changed: &v1::ServiceChanged) {

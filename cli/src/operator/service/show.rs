@@ -144,6 +144,7 @@ fn grant_datum(grant: &v1::GrantInfo) -> Datum {
         ("SecretName", (&grant.secret_name).into()),
         ("PinnedVersion", pinned),
         ("GrantID", grant.id.into()),
+        ("Reads", if grant.reads.is_empty() { "once" } else { &grant.reads }.into()),
     ])
 }
 
@@ -169,5 +170,7 @@ fn grant_line(grant: &v1::GrantInfo) -> String {
         0 => String::new(),
         version => format!(", version {version}"),
     };
-    format!("{secret_name} as {target} (uid {uid}, gid {gid}, mode {mode:04o}{pinned})")
+    let reads =
+        if grant.reads.is_empty() { String::new() } else { format!(", reads {}", grant.reads) };
+    format!("{secret_name} as {target} (uid {uid}, gid {gid}, mode {mode:04o}{pinned}{reads})")
 }

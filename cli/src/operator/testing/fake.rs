@@ -118,6 +118,7 @@ fn service(constraints: &[&str]) -> ServiceInfo {
         gid: 33,
         mode: 0o400,
         pinned: 1,
+        reads: String::new(),
     };
     ServiceInfo {
         id: id('s'),
@@ -149,6 +150,7 @@ fn node(letter: char, hostname: &str, connected: bool) -> NodeInfo {
         tasks: 1,
         version: if connected { "0.1.0".to_owned() } else { String::new() },
         away_since: if connected { 0 } else { THEN },
+        spared_tasks: 0,
     }
 }
 
@@ -198,6 +200,7 @@ fn changed(name: &str, version: u64) -> SecretChanged {
         revision: Some(RevisionRef { incarnation: 1, index: 60 }),
         // As managers of older versions.
         expires_at: 0,
+        warnings: Vec::new(),
     }
 }
 
@@ -323,6 +326,10 @@ impl Operator for Fake {
         Ok(Response::new(RotateAtSourceReply::default()))
     }
 
+    async fn list_problems(&self, _: Request<ListRequest>) -> Answer<ProblemList> {
+        Err(Status::unimplemented("as a manager of 0.2 answers"))
+    }
+
     async fn list_old_versions(&self, _: Request<ListRequest>) -> Answer<OldVersionList> {
         Ok(Response::new(OldVersionList::default()))
     }
@@ -336,11 +343,11 @@ impl Operator for Fake {
             version,
             entitled: 3,
             connected,
-            reads: None,
+            ..Default::default()
         };
         // A program chooses its own name, and must not control the operator's terminal with it.
         let (at, program) = (THEN, "ja\x1bva".to_owned());
-        let holder = Holder { version: 1, at, program, pid: 7, open: false };
+        let holder = Holder { version: 1, at, program, pid: 7, ..Default::default() };
         let reads = Some(SecretReads { version: 1, holders: vec![holder], ..Default::default() });
         let old = TaskDelivery { reads, ..delivery('y', 2, true) };
         Ok(Response::new(SecretDelivery {
@@ -348,7 +355,7 @@ impl Operator for Fake {
             name: "db10".to_owned(),
             current: 3,
             tasks: vec![delivery('x', 3, true), old, delivery('z', 0, false)],
-            hidden: 0,
+            ..Default::default()
         }))
     }
 

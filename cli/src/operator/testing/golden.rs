@@ -238,13 +238,14 @@ fn history_and_status_tell_versions() {
     assert_eq!(
         ran.out,
         "TASK           SERVICE   NODE      VERSION   ENTITLED   STATE         LAST READ\n\
-         xxxxxxxxxxxx   web       alpha     3         3          current       not known\n\
+         xxxxxxxxxxxx   web       alpha     3         3          unknown       not known: the manager is too old to tell\n\
          yyyyyyyyyyyy   web       alpha     2         3          behind        version 1, 2 minutes ago: ja va, pid 7\n\
          zzzzzzzzzzzz   web       alpha     -         3          unreachable   not known\n"
     );
     assert_eq!(
         ran.err,
-        "db10: 2 of 3 tasks may not have version 3 yet; 1 of 3 tasks still uses an old one\n"
+        "db10: 2 of 3 tasks may not have version 3 yet; 1 of 3 tasks still uses an old one\n\
+         Reload or restart the program, or if web reads the file at each use, give its grant reads=each-use.\n"
     );
 }
 
@@ -278,7 +279,7 @@ fn a_service_is_inspected_with_its_grants_and_a_warning() {
     assert_eq!(
         ran.out,
         "[{\"File\":{\"Name\":\"db/password\",\"UID\":\"33\",\"GID\":\"33\",\"Mode\":256},\
-         \"SecretID\":\"aaaaaaaaaaaaaaaaaaaaaaaaa\",\"SecretName\":\"db10\",\"PinnedVersion\":1,\"GrantID\":7}]\n"
+         \"SecretID\":\"aaaaaaaaaaaaaaaaaaaaaaaaa\",\"SecretName\":\"db10\",\"PinnedVersion\":1,\"GrantID\":7,\"Reads\":\"once\"}]\n"
     );
     assert!(ran.err.contains("any node may run it"), "{}", ran.err);
     let ran = keyhole(&["service", "inspect", "--pretty", "web"]);
@@ -384,18 +385,15 @@ fn what_a_manager_does_not_know_is_a_matter_of_versions() {
 }
 
 #[test]
-fn status_has_what_needs_a_person() {
-    let ran = keyhole(&["status"]);
+fn status_does_not_vouch_for_a_manager_without_a_list_of_problems() {
+    let ran = keyhole(&["status", "--check"]);
     assert_eq!(
         ran.out,
-        "cluster ok: 2 managers, 2 nodes, away: beta since 22:13Z; last backup 2 min ago\n\
-         BACKUP         the last one is older than the root CA; make one with 'keyhole\n               \
-         cluster backup'\n\
-         ENDS SOON      db10   in 8 days, 2023-11-23; web uses it\n"
+        "cluster ok: 2 managers, 2 nodes; last backup 2 min ago\n\
+         NOT KNOWN      this manager is older than 0.3 and lists no problems; until its\n               \
+         upgrade: keyhole cluster status\n"
     );
-    assert_eq!((ran.err.as_str(), ran.code), ("", 0));
-    let ran = keyhole(&["status", "--format", "{{len .Away}} {{(index .Expiring 0).Name}}"]);
-    assert_eq!(ran.out, "1 db10\n", "{}", ran.err);
+    assert_eq!((ran.err.as_str(), ran.code), ("", 1));
 }
 
 #[test]

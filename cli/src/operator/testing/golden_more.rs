@@ -142,7 +142,7 @@ fn lists_know_dockers_formats_and_filters() {
     assert_eq!(out(&["node", "ls", "-q", "-f", "status=ready"]), format!("{N}\n"));
     assert_eq!(out(&["secret", "history", "-q", "db10"]), "2\n1\n");
     assert_eq!(
-        out(&["secret", "status", "-q", "-f", "state=current", "db10"]),
+        out(&["secret", "status", "-q", "-f", "state=unknown", "db10"]),
         format!("{}\n", "x".repeat(25))
     );
     assert_eq!(out(&["task", "ls", "-q"]), format!("{}\n{}\n", "t".repeat(25), "v".repeat(25)));
@@ -176,7 +176,8 @@ fn services_are_inspected_in_three_forms() {
                     "SecretID": "aaaaaaaaaaaaaaaaaaaaaaaaa",
                     "SecretName": "db10",
                     "PinnedVersion": 1,
-                    "GrantID": 7
+                    "GrantID": 7,
+                    "Reads": "once"
                 }
             ],
             "Constraints": []

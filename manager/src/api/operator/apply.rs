@@ -1,35 +1,37 @@
 //! Gives secrets the values and labels that they should have: creates them, rotates them, or leaves
 //! them as they are.
 //!
-//! Invariant: if a sent value is equal to the present one, the answer tells the caller so. This
+//! Invariants: everything is checked before anything is changed, and an error after that says what was
+//! done. If a sent value is equal to the present one, the answer tells the caller so. This
 //! confirms a guess, so the audit has a line about it before the caller gets any answer.
 
 use std::collections::BTreeSet;
-use std::fmt::Display;
-use std::sync::Arc;
 
+use futures::future::join_all;
 use keyhole_domain::{Labels, Revision, SecretId, SecretName, Timestamp, ValueKey, Version};
 use keyhole_proto::v1;
-use keyhole_secmem::SecretBytes;
-use keyhole_state::{
-    Cluster, Command, Intent, Rejected, RotateItem, ScopedState, SealedValue, Secret,
-};
+use keyhole_state::{Command, Intent, Rejected, RotateItem, ScopedState, Secret};
 use tonic::Status;
 
+use super::key_pairs::KeyPairs;
 use super::secrets::{
-    Expiring, SealingKey, all_changed, first_labels, info_of, note_expiries, open,
+    Expiring, SealingKey, Warnings, all_changed, first_labels, info_of, note_expiries, open,
+    stored_value,
 };
 use crate::authz::{Action, Authorized, act};
 use crate::codec::revision_out;
 use crate::labels;
-use crate::labels::expiry::{self, Expiries};
+use crate::labels::expiry::Expiries;
 use crate::manager::{ATTEMPTS, Manager, Refused, entropy};
-use crate::seal::{InputFor, InputOpener, open_value};
-use crate::status::{internal, invalid, rejected};
+use crate::seal::{InputFor, InputOpener};
+use crate::status::{invalid, rejected};
 
 type By = Authorized<act::ApplySecrets>;
 type Item = v1::rotate_secrets_request::Item;
 type Applied = v1::secrets_applied::Item;
+
+/// How many commands wait for the log at the same time. They share its flushes.
+const CONCURRENT_COMMANDS: usize = 256;
 
 /// A secret of the request that exists already.
 struct Existing {
@@ -43,7 +45,6 @@ struct Existing {
     /// When the current version expires, in nanoseconds since 1970. 0 if this is not known.
     expires_at: u64,
     next: Version,
-    value: Arc<SealedValue>,
 }
 
 /// Why an attempt to apply the request ended.
@@ -111,14 +112,15 @@ pub(super) async fn apply(
         request: &request,
         labels,
         done: vec![Applied::default(); items.len()],
+        warnings: Warnings::default(),
     };
     let mut attempt = 1;
     loop {
         match work.attempt().await {
-            Ok(()) => return Ok(v1::SecretsApplied { items: work.done }),
+            Ok(()) => return Ok(work.answer()),
             Err(stopped) if stopped.was_overtaken() && attempt < ATTEMPTS => attempt += 1,
-            Err(Stopped::Refused(refused)) => return Err(refused.into()),
-            Err(Stopped::Failed(status)) => return Err(status),
+            Err(Stopped::Refused(refused)) => return Err(work.explain(refused.into())),
+            Err(Stopped::Failed(status)) => return Err(work.explain(status)),
         }
     }
 }
@@ -133,6 +135,7 @@ struct Work<'a> {
     /// The answer. As soon as the value of an item is as wanted, the item has its `secret`, and later
     /// attempts leave it alone.
     done: Vec<Applied>,
+    warnings: Warnings,
 }
 
 /// What is still to do after the comparison, with the places in the request.
@@ -142,6 +145,11 @@ struct ToDo {
     /// The new versions that expire at a known time.
     expiring: Vec<Expiring>,
     new: Vec<(usize, Command)>,
+    /// The secrets that have their values already.
+    unchanged: Vec<(usize, v1::SecretChanged)>,
+    /// Those of them for which the operator has typed another date.
+    dated: Vec<usize>,
+    warnings: Warnings,
 }
 
 /// The items of the request whose values are equal to the present ones.
@@ -160,28 +168,96 @@ impl Work<'_> {
         let Self { manager, by, .. } = *self;
         let key = SealingKey::of(manager, by)?;
         let found = manager.read_scoped(by, |seen| self.look(seen))?;
-        self.set_labels(&found).await?;
         let mut same = Same::default();
         let to_do = self.compare(&key, &found, &mut same);
         if !same.versions.is_empty() {
             manager.audit.same_values(by.actor(), act::ApplySecrets::NAME, &same.versions);
         }
+        let ToDo { rotations, expiring, new, unchanged, dated, warnings } = to_do?;
+        let (rotated, items): (Vec<usize>, Vec<RotateItem>) = rotations.into_iter().unzip();
+        let (places, mut commands): (Vec<usize>, Vec<Command>) =
+            self.label_changes(&found).chain(new).unzip();
+        commands.extend((!items.is_empty()).then_some(Command::RotateSecrets { items }));
+        let mut commands = manager.check_together(by, commands)?;
+        let rotation = commands.split_off(places.len()).pop();
+
+        self.warnings = warnings;
+        self.propose_all(places, commands).await?;
         note_expiries(manager, by, same.expiring).await;
-        let ToDo { rotations, expiring, new } = to_do?;
-        if !rotations.is_empty() {
-            let (places, items): (Vec<usize>, Vec<RotateItem>) = rotations.into_iter().unzip();
-            let done = manager.propose(by, Command::RotateSecrets { items }).await?;
+        for place in dated {
+            self.done[place].labelled = true;
+        }
+        for (place, secret) in unchanged {
+            self.done[place].secret = Some(secret);
+        }
+        if let Some(rotation) = rotation {
+            let done = manager.propose(by, rotation).await?;
             note_expiries(manager, by, expiring).await;
-            for (at, secret) in places.into_iter().zip(all_changed(manager, by, &done)?) {
-                self.done[at] = Applied { secret: Some(secret), rotated: true, ..self.done[at] };
+            for (place, secret) in rotated.into_iter().zip(all_changed(manager, by, &done)?) {
+                self.done[place].secret = Some(secret);
+                self.done[place].rotated = true;
             }
         }
-        for (at, command) in new {
-            let done = manager.propose(by, command).await?;
-            let secret = all_changed(manager, by, &done)?.pop();
-            self.done[at] = Applied { secret, created: true, ..Applied::default() };
+        Ok(())
+    }
+
+    /// Creates secrets and sets labels. After a failure, it waits for the commands that are under way, so
+    /// that the answer knows of them.
+    async fn propose_all(
+        &mut self,
+        places: Vec<usize>,
+        commands: Vec<Command>,
+    ) -> Result<(), Stopped> {
+        let Self { manager, by, .. } = *self;
+        let mut rest = places.into_iter().zip(commands).peekable();
+        while rest.peek().is_some() {
+            let propose = async |(place, command)| {
+                let creates = matches!(command, Command::CreateSecret { .. });
+                (place, creates, manager.propose(by, command).await)
+            };
+            let mut failure = None;
+            for (place, creates, outcome) in
+                join_all(rest.by_ref().take(CONCURRENT_COMMANDS).map(propose)).await
+            {
+                let item: &mut Applied = &mut self.done[place];
+                match outcome {
+                    Ok(done) if creates => {
+                        item.secret = all_changed(manager, by, &done)?.pop();
+                        item.created = true;
+                    }
+                    Ok(_) => item.labelled = true,
+                    // That a command may have been done matters more than a refusal.
+                    Err(unknown @ Refused::Unavailable(_)) => failure = Some(unknown),
+                    Err(refused) => failure = failure.or(Some(refused)),
+                }
+            }
+            failure.map_or(Ok(()), Err)?;
         }
         Ok(())
+    }
+
+    fn answer(mut self) -> v1::SecretsApplied {
+        for item in &mut self.done {
+            item.secret = item.secret.take().map(|secret| self.warnings.add_to(secret));
+        }
+        v1::SecretsApplied { items: self.done }
+    }
+
+    /// Adds to an error what was done before it. That happens only if the managers fail, or somebody else
+    /// uses up the quota at the same moment.
+    fn explain(&self, error: Status) -> Status {
+        let is_changed = |(_, it): &(&Item, &Applied)| it.created || it.rotated || it.labelled;
+        let mut changed = self.request.items.iter().zip(&self.done).filter(is_changed);
+        let Some((first, _)) = changed.next() else { return error };
+        let more = match changed.count() {
+            0 => String::new(),
+            more => format!(" and {more} more"),
+        };
+        Status::aborted(format!(
+            "the command was done in part, for {}{more}; repeat it to do the rest, which failed: {}",
+            first.secret,
+            error.message()
+        ))
     }
 
     /// Finds the secrets of the request. `None` stands for a secret that does not exist.
@@ -201,8 +277,6 @@ impl Work<'_> {
     }
 
     fn existing(&self, incarnation: u64, secret: &Secret) -> Result<Existing, Status> {
-        let current = secret.versions.get(secret.current);
-        let current = current.ok_or_else(|| internal("a secret has no value", secret.id))?;
         let labels = labels::changed(&secret.labels, &[], &self.request.labels)?;
         Ok(Existing {
             id: secret.id,
@@ -212,26 +286,22 @@ impl Work<'_> {
             current: secret.current,
             expires_at: Expiries::of(secret).at(secret.current),
             next: secret.last.next(),
-            value: current.value.clone(),
         })
     }
 
-    async fn set_labels(&mut self, found: &[Option<Existing>]) -> Result<(), Stopped> {
-        for (secret, item) in found.iter().zip(&mut self.done) {
-            let Some(Existing { id, changed, labels: Some(labels), .. }) = secret else { continue };
-            let (id, expected, labels) = (*id, changed.index, labels.clone());
-            let command = Command::SetSecretLabels { id, expected, labels };
-            if item.secret.is_none() {
-                self.manager.propose(self.by, command).await?;
-                item.labelled = true;
-            }
-        }
-        Ok(())
+    /// The commands for the secrets that lack labels, with their places in the request.
+    fn label_changes(&self, found: &[Option<Existing>]) -> impl Iterator<Item = (usize, Command)> {
+        let open = found.iter().enumerate().filter(|(place, _)| self.done[*place].secret.is_none());
+        open.filter_map(|(place, secret)| {
+            let Existing { id, changed, labels, .. } = secret.as_ref()?;
+            let (id, expected, labels) = (*id, changed.index, labels.clone()?);
+            Some((place, Command::SetSecretLabels { id, expected, labels }))
+        })
     }
 
     /// Compares the sent values with the present ones, and finds out what is still to do.
     fn compare(
-        &mut self,
+        &self,
         key: &SealingKey,
         found: &[Option<Existing>],
         same: &mut Same,
@@ -240,23 +310,33 @@ impl Work<'_> {
         let info = info_of(self.manager, self.by);
         let mut opener = InputOpener::new(&self.manager.input_key, &info);
         let mut to_do = ToDo::default();
-        for (at, ((item, secret), done)) in
-            request.items.iter().zip(found).zip(&mut self.done).enumerate()
+        let mut pairs = KeyPairs::new(self.manager, self.by);
+        for (place, ((item, secret), done)) in
+            request.items.iter().zip(found).zip(&self.done).enumerate()
         {
             // The values may share one HPKE context. Then each one opens only after the one before it.
             let value = open(&mut opener, InputFor::Apply, &item.secret, item.value.as_ref())?;
-            let expires = expiry::of_value(value.as_slice(), request.expires_at);
+            let id = match secret {
+                Some(secret) => secret.id,
+                None => SecretId::from_entropy(entropy()?),
+            };
+            let expires = to_do.warnings.expiry(id, &item.secret, &value, request.expires_at);
+            pairs.bring(id, &value)?;
+            let is_same = |secret: &Existing| {
+                let present = stored_value(self.manager, self.by, id, secret.current)?;
+                Ok::<_, Status>(present.is_some_and(|present| present == value))
+            };
             match secret {
                 _ if done.secret.is_some() => {}
                 None => {
-                    let (id, name) = (SecretId::from_entropy(entropy()?), item.secret.parse());
+                    let name = item.secret.parse();
                     let value =
                         key.seal(ValueKey { secret: id, version: Version::FIRST }, value)?;
                     let (name, labels) =
                         (name.map_err(invalid)?, first_labels(&self.labels, expires));
-                    to_do.new.push((at, Command::CreateSecret { id, name, labels, value }));
+                    to_do.new.push((place, Command::CreateSecret { id, name, labels, value }));
                 }
-                Some(secret) if value == present(self.manager, self.by, secret)? => {
+                Some(secret) if is_same(secret)? => {
                     let Existing { id, current: version, .. } = *secret;
                     same.versions.push(format!("{} v{version}", secret.name));
                     let mut unchanged = secret.unchanged();
@@ -268,18 +348,22 @@ impl Work<'_> {
                     if let Some(at) = expires.filter(is_new) {
                         same.expiring.push(Expiring { id, version, at });
                         unchanged.expires_at = at.0;
-                        done.labelled |= request.expires_at != 0;
+                        to_do.dated.extend((request.expires_at != 0).then_some(place));
                     }
-                    done.secret = Some(unchanged);
+                    if unchanged.expires_at != 0 {
+                        to_do.warnings.forget(id);
+                    }
+                    to_do.unchanged.push((place, unchanged));
                 }
                 Some(Existing { id, next, .. }) => {
                     let (id, version) = (*id, *next);
                     let value = key.seal(ValueKey { secret: id, version }, value)?;
                     to_do.expiring.extend(expires.map(|at| Expiring { id, version, at }));
-                    to_do.rotations.push((at, RotateItem { id, version, value }));
+                    to_do.rotations.push((place, RotateItem { id, version, value }));
                 }
             }
         }
+        to_do.warnings.extend(pairs.check(request.force)?);
         Ok(to_do)
     }
 }
@@ -293,18 +377,9 @@ impl Existing {
             version: self.current.get(),
             revision: Some(revision_out(self.changed)),
             expires_at: self.expires_at,
+            warnings: Vec::new(),
         }
     }
-}
-
-/// The present value of a secret.
-fn present(manager: &Manager, by: &By, secret: &Existing) -> Result<SecretBytes, Status> {
-    let failed = |error: &dyn Display| internal("cannot open a stored value", error);
-    let key = |cluster: &Cluster| manager.keyring.key(cluster, secret.value.epoch);
-    let (cluster, key) = manager.view_cluster(by, |_, cluster| Ok((cluster.id, key(cluster))))?;
-    let place = ValueKey { secret: secret.id, version: secret.current };
-    let key = key.map_err(|error| failed(&error))?;
-    open_value(&key, &cluster, place, &secret.value).map_err(|error| failed(&error))
 }
 
 fn twice(name: &str) -> Status {

@@ -33,6 +33,15 @@ pub(super) async fn describe<A: Action>(
     })
 }
 
+/// Whether the cluster has a leader and a quorum.
+pub fn can_change(cluster: &v1::ClusterInfo) -> bool {
+    let managers = &cluster.managers;
+    let voters = managers.iter().filter(|manager| manager.voter);
+    let reached = voters.clone().filter(|manager| manager.reached).count();
+    // A leader that has lost the others still leads for a while.
+    reached > voters.count() / 2 && managers.iter().any(|manager| manager.leader)
+}
+
 /// The cluster's health in words; "ok" if there is no problem.
 fn health(
     raft: &RaftStatus,
@@ -43,7 +52,9 @@ fn health(
     let of = |is: fn(&v1::ManagerInfo) -> bool| -> BTreeSet<u64> {
         managers.iter().filter(|manager| is(manager)).map(|manager| manager.member).collect()
     };
-    if raft.leader.is_none() {
+    let votes = Health::of(&of(|manager| manager.voter), &of(|manager| manager.reached));
+    let has_lost_quorum = raft.leader.is_some() && matches!(votes, Health::NoQuorum { .. });
+    if !has_lost_quorum && !managers.iter().any(|manager| manager.leader) {
         return "no manager leads: nothing can be changed; running tasks keep their secrets"
             .to_owned();
     }
@@ -54,7 +65,7 @@ fn health(
             raft.member
         );
     }
-    let health = match Health::of(&of(|manager| manager.voter), &of(|manager| manager.reached)) {
+    let health = match votes {
         Health::Whole => seen.audits_waiting().next().map(|(member, why)| {
             format!("manager {member} cannot write its audit: {why}; the new lines wait in memory")
         }),

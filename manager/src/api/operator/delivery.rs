@@ -8,9 +8,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use keyhole_domain::{NodeId, Revision, SecretId, ServiceId, TaskId};
+use keyhole_domain::{NodeId, Revision, SecretId, ServiceId, Verdict, Version};
 use keyhole_proto::v1;
 use keyhole_state::{Intent, Node, Secret, Service, Standing, State, Task};
+use keyhole_wire::records::verdict_out;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 use tokio_stream::wrappers::ReceiverStream;
@@ -21,12 +22,15 @@ use crate::codec::revision_in;
 use crate::manager::Manager;
 use crate::other_managers::{ClusterSessions, RemoteDelivery};
 use crate::status::rejected;
-use crate::{reads, sessions};
+use crate::{clock, reads, sessions};
 
 /// The shortest time between two reports to the operator, except for the last one.
 const REPORT_INTERVAL: Duration = Duration::from_millis(100);
 /// A node that has lost its manager normally finds another one in this time.
 const RECONNECTS: Duration = Duration::from_secs(3);
+
+/// How long nodes remember the ends of programs.
+const ENDS_KEPT_NANOS: u64 = 600 * 1_000_000_000;
 
 type Reply<T> = Result<T, Status>;
 type Progress = ReceiverStream<Result<v1::DeliveryProgress, Status>>;
@@ -39,38 +43,107 @@ pub(super) async fn secret_status(
     let (secret, users) = manager.read_scoped(by, |known| {
         let secret = known.find_secret(&request.object, Intent::Show);
         let secret = secret.map_err(|e| rejected(&e))?;
-        Ok::<_, Status>((secret.id, nodes_with_tasks(known.state, secret.id)))
+        let ended = recently_ended(known.state, secret).map(|task| task.node);
+        Ok::<_, Status>((
+            secret.id,
+            nodes_with_tasks(known.state, secret.id).into_iter().chain(ended).collect(),
+        ))
     })?;
-    let (seen, told) = tokio::join!(
-        ClusterSessions::gather(manager, users.clone()),
-        reads::gather(manager, secret.to_string(), &users)
-    );
+    // One after the other, so that no node has looked at an older view than the one that it has reported.
+    let seen = ClusterSessions::gather(manager, BTreeSet::clone(&users)).await;
+    let answers = reads::gather(manager, secret.to_string(), &users).await;
     manager.read_scoped(by, |known| {
+        let state = known.state;
         let secret = known.find_secret(&request.object, Intent::Show);
         let secret = secret.map_err(|e| rejected(&e))?;
-        let users = known.state.users_of(secret.id);
-        let tasks = users.flat_map(|service| known.state.tasks_of_service(service.id));
-        let live: BTreeMap<TaskId, &Task> =
-            tasks.filter(|task| task.end.is_none()).map(|task| (task.id, task)).collect();
-        let (live, hidden): (Vec<&Task>, Vec<&Task>) =
-            live.into_values().partition(|task| known.service(task.service).is_some());
-        let delivered = live.into_iter().flat_map(|task| {
-            let reads = told.task(task.node, task.id);
-            deliveries(&seen, known.state, secret, task)
-                .into_iter()
-                .map(move |delivery| v1::TaskDelivery { reads: reads.clone(), ..delivery })
-        });
+        let by_task = answers.by_task();
+        let (mut tasks, mut hidden) = (Vec::new(), 0);
+        for service in state.users_of(secret.id) {
+            let live = state.tasks_of_service(service.id).filter(|task| task.end.is_none());
+            if known.service(service.id).is_none() {
+                hidden += live.count();
+                continue;
+            }
+            let pattern = state.read_patterns(service.id).remove(&secret.id).unwrap_or_default();
+            for task in live {
+                let reads =
+                    by_task.get(&(task.node, task.id)).map(|it| reads::counted(it, pattern));
+                let is_old = task.claimed_at < secret.current_since();
+                let judge = |delivery| judged(delivery, reads.clone(), is_old);
+                tasks.extend(deliveries(&seen, state, secret, task).into_iter().map(judge));
+            }
+        }
+        let is_visible =
+            |end: &v1::ProgramEnd| known.find_service(&end.service, Intent::Grant).is_ok();
+        let ends =
+            answers.all().flat_map(|(node, answer)| reads::current_ends(state, node, answer));
+        let (ends, hidden_ends): (Vec<_>, Vec<_>) = ends.partition(is_visible);
+        let is_silent = |task: &&Task| {
+            task.claimed_at < secret.current_since()
+                && users.contains(&task.node)
+                && answers.of_node(task.node).is_none_or(|answer| !answer.complete)
+        };
+        let silent = recently_ended(state, secret).filter(is_silent);
+        let silent =
+            silent.filter_map(|task| Some(state.nodes().get(&task.node)?.hostname.clone()));
         Ok(v1::SecretDelivery {
             id: secret.id.to_string(),
             name: secret.name.to_string(),
             current: secret.current.get(),
-            tasks: delivered.collect(),
-            hidden: length(hidden.len()),
+            previous: state.rollback_target(secret.id).map_or(0, Version::get),
+            tasks,
+            hidden: length(hidden + hidden_ends.iter().filter(|end| end.ran_before).count()),
+            ends,
+            silent: silent.collect::<BTreeSet<_>>().into_iter().collect(),
         })
     })
 }
 
-/// The old versions that are still in use, as far as the caller may see them.
+/// Adds what a task has read, and the verdict whether it uses another version than it shows. `is_old` says
+/// whether the task is older than the current version.
+fn judged(
+    mut delivery: v1::TaskDelivery,
+    reads: Option<v1::SecretReads>,
+    is_old: bool,
+) -> v1::TaskDelivery {
+    let Some(mut reads) = reads else {
+        return v1::TaskDelivery {
+            doubt: "its node does not tell what was read".to_owned(),
+            ..delivery
+        };
+    };
+    let is_changing = || "its files have just changed".to_owned();
+    let has_changed = delivery.version != 0 && !reads.shown.contains(&delivery.version);
+    let doubt = reads::doubt(&reads).or_else(|| has_changed.then(is_changing));
+    reads.holders.retain(|holder| ![0, delivery.version].contains(&holder.version));
+    if !is_old && reads.trial() == v1::Trial::OfOldProcess {
+        reads.set_trial(v1::Trial::OfNewProcess);
+    }
+    let verdict = match (reads.holders.is_empty(), &doubt) {
+        (false, _) => Verdict::Yes,
+        (true, Some(_)) => Verdict::NotKnown,
+        (true, None) => Verdict::No,
+    };
+    delivery.set_outdated(verdict_out(verdict));
+    // An older CLI knows no verdict. To it, reads without holders would mean "nobody".
+    delivery.reads = (verdict != Verdict::NotKnown).then_some(reads);
+    delivery.doubt = doubt.unwrap_or_default();
+    delivery
+}
+
+/// The tasks with this secret that have ended since its current version came, as long as their nodes
+/// remember how.
+fn recently_ended<'a>(
+    state: &'a State,
+    secret: &Secret,
+) -> impl Iterator<Item = &'a Task> + use<'a> {
+    let since = secret.current_since().0.max(clock::now().0.saturating_sub(ENDS_KEPT_NANOS));
+    let tasks = state.users_of(secret.id).flat_map(|user| state.tasks_of_service(user.id));
+    tasks
+        .filter(move |task| task.end.as_ref().is_some_and(|end| !end.rejected && end.at.0 >= since))
+}
+
+/// The old versions that are still in use, as far as the caller may see them. Only the CLI of 0.2 asks.
 pub(super) async fn old_versions(
     manager: &Manager,
     by: &Authorized<act::ListOldVersions>,
@@ -83,8 +156,11 @@ pub(super) async fn old_versions(
         let old = |(node, reads): (NodeId, &v1::SecretReads)| {
             let task = known.state.tasks().get(&reads.task.parse().ok()?)?;
             let secret = known.find_secret(&reads.secret, Intent::Show).ok()?;
-            let version = reads.holders.iter().map(|holder| holder.version);
-            let version = version.filter(|version| *version != secret.current.get()).min()?;
+            let pattern = known.state.read_patterns(task.service).remove(&secret.id);
+            let holders = reads::counted(reads, pattern.unwrap_or_default()).holders;
+            let version = holders.iter().map(|holder| holder.version);
+            let version =
+                version.filter(|version| ![0, secret.current.get()].contains(version)).min()?;
             Some(v1::OldVersion {
                 secret: secret.name.to_string(),
                 service: known
@@ -98,7 +174,8 @@ pub(super) async fn old_versions(
                 since: secret.versions.get(secret.current)?.created_at.0,
             })
         };
-        Ok(v1::OldVersionList { versions: told.all().filter_map(old).collect() })
+        let all = told.all().flat_map(|(node, it)| it.reads.iter().map(move |reads| (node, reads)));
+        Ok(v1::OldVersionList { versions: all.filter_map(old).collect() })
     })
 }
 
@@ -137,7 +214,7 @@ pub(super) fn deliveries(
         version,
         entitled,
         connected: session.connected,
-        reads: None,
+        ..v1::TaskDelivery::default()
     };
     pairs.into_iter().map(delivery).collect()
 }

@@ -226,14 +226,17 @@ struct Seen<'a> {
 impl Seen<'_> {
     fn info(&self, state: &State, member: &Member) -> v1::ManagerInfo {
         let store = state.store_written(member.id);
-        let leader = self.raft.leader == Some(member.id);
+        // Without the leader's word, a manager is reached if it has answered this one.
+        let answers =
+            self.said.filter(|_| self.progress.is_none()).map(|it| it.version(member.id).is_some());
+        let leader = self.raft.leader == Some(member.id) && answers != Some(false);
         let progress = self.progress.as_ref().and_then(|(_, others)| others.get(&member.id));
         let last = self.progress.as_ref().map_or(self.raft.last_log, |(last, _)| *last);
         let behind = match (leader, progress) {
             (false, Some(progress)) => last.saturating_sub(progress.matched),
             _ => 0,
         };
-        let reached = leader || progress.is_some_and(Progress::is_reached);
+        let reached = leader || answers == Some(true) || progress.is_some_and(Progress::is_reached);
         let said = |what: fn(&ClusterSessions, u64) -> &str| {
             self.said.map_or("", |said| what(said, member.id)).to_owned()
         };

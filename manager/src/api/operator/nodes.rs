@@ -53,6 +53,15 @@ pub(super) async fn update(
 ) -> Reply<v1::NodeInfo> {
     let availability = availability(request.availability)?;
     let touched = !request.label_add.is_empty() || !request.label_rm.is_empty();
+    let spared = manager.view(by, |state| {
+        let node =
+            state.find_node(&request.node, Intent::Change).ok().filter(|_| request.spare_tasks)?;
+        let labels = labels::changed(&node.labels, &request.label_rm, &request.label_add).ok()?;
+        u32::try_from(state.tasks_losing_files(node, &labels)).ok()
+    });
+    if let Some(spared_tasks @ 1..) = spared {
+        return Ok(v1::NodeInfo { spared_tasks, ..v1::NodeInfo::default() });
+    }
     let change = || {
         manager.view(by, |state| {
             let node = state.find_node(&request.node, Intent::Change);
@@ -121,6 +130,7 @@ fn info(seen: &ClusterSessions, state: &State, node: &Node) -> v1::NodeInfo {
         revision: Some(revision_out(session.revision)),
         version: session.peer.version,
         tasks: u32::try_from(tasks).unwrap_or(u32::MAX),
+        spared_tasks: 0,
         away_since: seen.away(node.id).map_or(0, clock::began),
     }
 }

@@ -5,7 +5,7 @@
 
 use keyhole_domain::{NodeId, OperatorName};
 use keyhole_proto::v1;
-use keyhole_state::{Command, Operator, Rejected, Scope};
+use keyhole_state::{Command, Operator, Rejected, Scope, State};
 use keyhole_wire::tls::Role;
 use keyhole_wire::tls::certificate::{csr_public_key, digest_of};
 use tonic::Status;
@@ -92,7 +92,7 @@ fn certificate<A: Asked>(
         let leaf = issue_until(cluster, manager.keyring.own(), holder, csr, operator.not_after);
         let leaf = leaf.map_err(|error| internal("cannot issue a certificate", error))?;
         Ok(v1::OperatorCertificate {
-            operator: Some(info(operator)),
+            operator: Some(info(state, operator)),
             cluster: cluster.id.to_string(),
             chain: vec![leaf.into()],
             roots: vec![cluster.ca_certificate.clone().into()],
@@ -106,7 +106,8 @@ pub(super) async fn list(
     by: &Authorized<act::ListOperators>,
     _: v1::ListRequest,
 ) -> Reply<v1::OperatorList> {
-    let operators = manager.view(by, |state| state.operators().values().map(info).collect());
+    let operators =
+        manager.view(by, |state| state.operators().values().map(|it| info(state, it)).collect());
     Ok(v1::OperatorList { operators })
 }
 
@@ -115,7 +116,8 @@ pub(super) async fn inspect(
     by: &Authorized<act::InspectOperator>,
     request: v1::ObjectRequest,
 ) -> Reply<v1::OperatorInfo> {
-    let found = manager.view(by, |state| state.find_operator(&request.object).map(info));
+    let found =
+        manager.view(by, |state| state.find_operator(&request.object).map(|it| info(state, it)));
     found.map_err(|e| rejected(&e))
 }
 
@@ -132,7 +134,7 @@ pub(super) async fn remove(
     Ok(v1::Removed { id: id.to_string(), name, ..v1::Removed::default() })
 }
 
-fn info(operator: &Operator) -> v1::OperatorInfo {
+fn info(state: &State, operator: &Operator) -> v1::OperatorInfo {
     v1::OperatorInfo {
         id: operator.id.to_string(),
         name: operator.name.to_string(),
@@ -140,7 +142,7 @@ fn info(operator: &Operator) -> v1::OperatorInfo {
         secrets: operator.scope.secrets().iter().map(ToString::to_string).collect(),
         services: operator.scope.services().iter().map(ToString::to_string).collect(),
         created_at: operator.created_at.0,
-        expires_at: operator.not_after.saturating_mul(1_000_000_000),
+        expires_at: state.access_ends(operator).0,
         seconds: operator.seconds,
     }
 }

@@ -3,7 +3,7 @@
 //! Invariant: a credential ends only if no living process has its version, unless an operator wants
 //! that. The managers decide this, because a rotator may not see all tasks.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use keyhole_domain::{Revision, SecretId, SecretName, ValueKey, Version};
 use keyhole_proto::v1;
@@ -14,6 +14,7 @@ use tonic::Status;
 use super::secrets::{self, SealingKey};
 use super::{Asked, delivery};
 use crate::authz::{Authorized, act};
+use crate::labels::expiry;
 use crate::manager::{ATTEMPTS, Manager, Refused, entropy};
 use crate::other_managers::ClusterSessions;
 use crate::reads;
@@ -134,6 +135,10 @@ pub(super) async fn step(
             report(SourceStep::Ended { version, evidence: ended.evidence }).await?;
             Ok(v1::RotateAtSourceReply::default())
         }
+        Step::Watch(watch) => {
+            manager.rotators.note(name.clone(), watch.every_seconds);
+            Ok(v1::RotateAtSourceReply::default())
+        }
         Step::Failed(problem) => {
             report(SourceStep::Failed { problem }).await?;
             Ok(v1::RotateAtSourceReply::default())
@@ -164,19 +169,19 @@ async fn deliver(
         let (value, expires) = {
             let info = secrets::info_of(manager, by);
             let mut opener = InputOpener::new(&manager.input_key, &info);
-            key.take_in(
-                &mut opener,
-                InputFor::Rotate,
-                (name.as_str(), made.value.as_ref(), made.expires_at),
-                ValueKey { secret: id, version: next },
-            )?
+            let value =
+                secrets::open(&mut opener, InputFor::Rotate, name.as_str(), made.value.as_ref())?;
+            let expires = expiry::of_value(value.as_slice(), made.expires_at);
+            (key.seal(ValueKey { secret: id, version: next }, value)?, expires)
         };
         let credential = made.credential.clone();
         let step = SourceStep::Deliver { run, credential, version: next, value };
         match manager.propose(by, Command::RotateAtSource { id, step }).await {
             Ok(done) => {
                 let expiring = expires.map(|at| secrets::Expiring { id, version: next, at });
-                secrets::note_expiries(manager, by, expiring.into_iter().collect()).await;
+                // The role `rotator` may not change labels.
+                let own = Authorized::of_member(manager.own.member);
+                secrets::note_expiries(manager, &own, expiring.into_iter().collect()).await;
                 return secrets::changed(manager, by, &done);
             }
             Err(Refused::Rejected(Rejected::VersionRaced { .. } | Rejected::Epoch { .. }))
@@ -205,21 +210,31 @@ async fn needed_by(
     let (programs, silent, late) = manager.view(by, |state| {
         let (mut programs, mut silent, mut late) = (0, BTreeSet::new(), BTreeSet::new());
         let Some(secret) = state.secrets().get(&id) else { return (programs, silent, late) };
-        let users = state.users_of(id).flat_map(|service| state.tasks_of_service(service.id));
-        for task in users.filter(|task| task.end.is_none()) {
+        let by_task = told.by_task();
+        let users = state.users_of(id).flat_map(|service| {
+            let pattern = state.read_patterns(service.id).remove(&id).unwrap_or_default();
+            state.tasks_of_service(service.id).map(move |task| (task, pattern))
+        });
+        for (task, pattern) in users.filter(|(task, _)| task.end.is_none()) {
             let hostname = || {
                 let node = state.nodes().get(&task.node);
                 node.map_or_else(|| task.node.to_string(), |node| node.hostname.clone())
             };
-            match told.task(task.node, task.id) {
-                None => drop(silent.insert(hostname())),
-                Some(reads) => {
-                    let has = |holder: &&v1::Holder| holder.version == version.get();
-                    programs += reads.holders.iter().filter(has).count();
-                }
-            }
             let shown = delivery::deliveries(&seen, state, secret, task);
-            if shown.iter().any(|shown| shown.version == version.get()) {
+            let reads = by_task.get(&(task.node, task.id)).map(|it| reads::counted(it, pattern));
+            // A node says nothing about a task whose service has the secret only in its previous spec.
+            let is_complete = told.of_node(task.node).is_some_and(|answer| answer.complete);
+            let has_doubt = |reads: &v1::SecretReads| reads::doubt(reads).is_some();
+            if reads.as_ref().map_or(!is_complete || !shown.is_empty(), has_doubt) {
+                silent.insert(hostname());
+            }
+            let reads = reads.unwrap_or_default();
+            let holders = reads.holders.iter().filter(|holder| holder.version == version.get());
+            let holders: BTreeMap<u32, u32> = holders.map(|it| (it.pid, it.more)).collect();
+            programs += holders.values().map(|more| 1 + u64::from(*more)).sum::<u64>();
+            if shown.iter().any(|shown| shown.version == version.get())
+                || reads.shown.contains(&version.get())
+            {
                 late.insert(hostname());
             }
         }

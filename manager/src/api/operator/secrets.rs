@@ -3,6 +3,8 @@
 //! Invariant: operators send a value sealed to this process, and never get it back. The value is in
 //! plaintext only in locked memory, until it is sealed for the Raft log.
 
+use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::sync::Arc;
 
 use futures::future::join_all;
@@ -12,18 +14,21 @@ use keyhole_domain::{
 use keyhole_proto::v1;
 use keyhole_secmem::{Key32, SecretBytes};
 use keyhole_state::{
-    Command, Intent, Outcome, Rejected, RotateItem, ScopedState, SealedValue, Secret, State,
+    Command, Intent, Outcome, Rejected, RotateItem, ScopedState, SealedValue, Secret,
+    SecretVersion, State,
 };
 use keyhole_wire::seal::Info;
 use tonic::Status;
 
+use super::key_pairs::KeyPairs;
 use super::{Asked, services};
 use crate::authz::{Action, Authorized, act};
+use crate::certificates::hides_certificate;
 use crate::codec::revision_out;
 use crate::labels;
 use crate::labels::expiry::{self, Expiries};
 use crate::manager::{ATTEMPTS, Done, Manager, PIECE, Refused, entropy};
-use crate::seal::{InputFor, InputOpener, input_aad, input_info, seal_value};
+use crate::seal::{InputFor, InputOpener, input_aad, input_info, open_value, seal_value};
 use crate::status::{internal, invalid, rejected};
 
 type Reply<T> = Result<T, Status>;
@@ -54,21 +59,6 @@ impl SealingKey {
             let (epoch, key) = manager.value_key(cluster)?;
             Ok(Self { cluster: cluster.id, epoch, key })
         })
-    }
-
-    /// Opens a value that an operator has sent, and seals it for the Raft log. The new seal is
-    /// bound to `place`, which is the secret and its new version. Also returns when the value
-    /// expires. `expires_at` is what the operator said about this.
-    pub(super) fn take_in(
-        &self,
-        opener: &mut InputOpener<'_>,
-        operation: InputFor,
-        (typed, input, expires_at): (&str, Option<&v1::SealedInput>, u64),
-        place: ValueKey,
-    ) -> Reply<(SealedValue, Option<Timestamp>)> {
-        let value = open(opener, operation, typed, input)?;
-        let expires = expiry::of_value(value.as_slice(), expires_at);
-        Ok((self.seal(place, value)?, expires))
     }
 
     /// Seals a value for the Raft log.
@@ -113,19 +103,17 @@ pub(super) async fn create(
     let mut attempt = 1;
     loop {
         let key = SealingKey::of(manager, by)?;
-        let (value, expires) = {
+        let value = {
             let info = info_of(manager, by);
-            let mut opener = InputOpener::new(&manager.input_key, &info);
-            key.take_in(
-                &mut opener,
-                InputFor::Create,
-                (&request.name, request.value.as_ref(), request.expires_at),
-                ValueKey { secret: id, version: Version::FIRST },
-            )?
+            let opener = &mut InputOpener::new(&manager.input_key, &info);
+            open(opener, InputFor::Create, &request.name, request.value.as_ref())?
         };
+        let mut warnings = Warnings::default();
+        let expires = warnings.expiry(id, &request.name, &value, request.expires_at);
+        let value = key.seal(ValueKey { secret: id, version: Version::FIRST }, value)?;
         let (name, labels) = (name.clone(), first_labels(&labels, expires));
         match manager.propose(by, Command::CreateSecret { id, name, labels, value }).await {
-            Ok(done) => return changed(manager, by, &done),
+            Ok(done) => return Ok(warnings.add_to(changed(manager, by, &done)?)),
             // The value key was replaced in the meantime, so seal the value again.
             Err(Refused::Rejected(Rejected::Epoch { .. })) if attempt < ATTEMPTS => attempt += 1,
             Err(refused) => return Err(refused.into()),
@@ -143,11 +131,14 @@ pub(super) async fn rotate(
     }
     let mut attempt = 1;
     loop {
-        let (items, expiring) = rotation(manager, by, &request)?;
+        let (items, expiring, mut warnings) = rotation(manager, by, &request)?;
         match manager.propose(by, Command::RotateSecrets { items }).await {
             Ok(done) => {
                 note_expiries(manager, by, expiring).await;
-                return Ok(v1::SecretsChanged { secrets: all_changed(manager, by, &done)? });
+                let secrets = all_changed(manager, by, &done)?.into_iter();
+                return Ok(v1::SecretsChanged {
+                    secrets: secrets.map(|it| warnings.add_to(it)).collect(),
+                });
             }
             // Another rotation was faster, or the value key was replaced. Each value is sealed for
             // one version and under one key. So seal all values again.
@@ -159,6 +150,68 @@ pub(super) async fn rotate(
             Err(refused) => return Err(refused.into()),
         }
     }
+}
+
+/// What an operator should know about new values, by the ids of their secrets.
+#[derive(Debug, Default)]
+pub(super) struct Warnings(BTreeMap<String, Vec<String>>);
+
+impl Warnings {
+    /// When a value expires. Warns if it seems to have a certificate whose end cannot be read. `typed` is
+    /// what the operator said, or 0.
+    pub(super) fn expiry(
+        &mut self,
+        id: SecretId,
+        name: &str,
+        value: &SecretBytes,
+        typed: u64,
+    ) -> Option<Timestamp> {
+        let expires = expiry::of_value(value.as_slice(), typed);
+        if expires.is_none() && hides_certificate(value.as_slice()) {
+            let text = format!(
+                "{name} seems to have a certificate, but its end cannot be read; to be warned in time, give it \
+                 with 'keyhole secret apply --expires DATE'"
+            );
+            self.extend([(id, text)]);
+        }
+        expires
+    }
+
+    pub(super) fn extend(&mut self, warnings: impl IntoIterator<Item = (SecretId, String)>) {
+        for (id, text) in warnings {
+            self.0.entry(id.to_string()).or_default().push(text);
+        }
+    }
+
+    pub(super) fn forget(&mut self, id: SecretId) {
+        self.0.remove(id.as_str());
+    }
+
+    pub(super) fn add_to(&mut self, mut changed: v1::SecretChanged) -> v1::SecretChanged {
+        changed.warnings.extend(self.0.remove(&changed.id).unwrap_or_default());
+        changed
+    }
+}
+
+/// A stored value. `None` if the version is gone.
+pub(super) fn stored_value<A: Asked>(
+    manager: &Manager,
+    by: &Authorized<A>,
+    secret: SecretId,
+    version: Version,
+) -> Reply<Option<SecretBytes>> {
+    let failed = |error: &dyn Display| internal("cannot open a stored value", error);
+    let found = manager.view_cluster(by, |state, cluster| {
+        let kept = state.secrets().get(&secret).and_then(|secret| secret.versions.get(version));
+        let with_key = |kept: &SecretVersion| {
+            (cluster.id, kept.value.clone(), manager.keyring.key(cluster, kept.value.epoch))
+        };
+        Ok(kept.map(with_key))
+    })?;
+    let Some((cluster, sealed, key)) = found else { return Ok(None) };
+    let key = key.map_err(|error| failed(&error))?;
+    let opened = open_value(&key, &cluster, ValueKey { secret, version }, &sealed);
+    opened.map(Some).map_err(|error| failed(&error))
 }
 
 /// The labels of a new secret whose value expires at this time.
@@ -200,13 +253,13 @@ pub(super) async fn note_expiries<A: Action>(
     join_all(all.into_iter().map(note)).await;
 }
 
-/// The values, each sealed for the next version of its secret, and those versions that expire at a
-/// known time.
+/// The values, each sealed for the next version of its secret, those versions that expire at a known
+/// time, and the warnings.
 fn rotation(
     manager: &Manager,
     by: &Authorized<act::RotateSecrets>,
     request: &v1::RotateSecretsRequest,
-) -> Reply<(Vec<RotateItem>, Vec<Expiring>)> {
+) -> Reply<(Vec<RotateItem>, Vec<Expiring>, Warnings)> {
     let items = &request.items;
     let key = SealingKey::of(manager, by)?;
     let next: Vec<(SecretId, Version)> = manager.read_scoped(by, |seen| {
@@ -220,18 +273,19 @@ fn rotation(
     let info = info_of(manager, by);
     let mut opener = InputOpener::new(&manager.input_key, &info);
     let mut expiring = Vec::new();
+    let mut warnings = Warnings::default();
+    let mut pairs = KeyPairs::new(manager, by);
     let sealed = items.iter().zip(next).map(|(item, (id, version))| {
-        let (value, expires) = key.take_in(
-            &mut opener,
-            InputFor::Rotate,
-            (&item.secret, item.value.as_ref(), request.expires_at),
-            ValueKey { secret: id, version },
-        )?;
+        let value = open(&mut opener, InputFor::Rotate, &item.secret, item.value.as_ref())?;
+        let expires = warnings.expiry(id, &item.secret, &value, request.expires_at);
+        pairs.bring(id, &value)?;
+        let value = key.seal(ValueKey { secret: id, version }, value)?;
         expiring.extend(expires.map(|at| Expiring { id, version, at }));
         Ok(RotateItem { id, version, value })
     });
-    let sealed: Reply<_> = sealed.collect();
-    Ok((sealed?, expiring))
+    let sealed = sealed.collect::<Reply<_>>()?;
+    warnings.extend(pairs.check(request.force)?);
+    Ok((sealed, expiring, warnings))
 }
 
 pub(super) async fn rollback(
@@ -241,8 +295,16 @@ pub(super) async fn rollback(
 ) -> Reply<v1::SecretChanged> {
     let (id, _) = find(manager, by, &request.secret)?;
     let to = Version::new(request.to);
+    let mut pairs = KeyPairs::new(manager, by);
+    if let Some(version) = to.or_else(|| manager.view(by, |state| state.rollback_target(id)))
+        && let Some(value) = stored_value(manager, by, id, version)?
+    {
+        pairs.bring(id, &value)?;
+    }
+    let mut warnings = Warnings::default();
+    warnings.extend(pairs.check(true)?);
     let done = manager.propose(by, Command::RollbackSecret { id, to }).await?;
-    changed(manager, by, &done)
+    Ok(warnings.add_to(changed(manager, by, &done)?))
 }
 
 pub(super) async fn update(
@@ -337,6 +399,7 @@ pub(super) fn all_changed<A: Action>(
             version: version.get(),
             revision: Some(revision_out(done.revision)),
             expires_at: secret.map_or(0, |secret| Expiries::of(secret).at(*version)),
+            warnings: Vec::new(),
         }
     };
     let all =

@@ -4,8 +4,11 @@
 //! another operator changes the service in the meantime, the replicated state refuses the update.
 //! Then the new spec is made again.
 
+use std::collections::BTreeMap;
+
 use keyhole_domain::{
-    Constraint, FileMode, Labels, SecretId, ServiceId, ServiceName, Target, Version,
+    Constraint, FileMode, Labels, OnRotate, ReadPattern, SecretId, ServiceId, ServiceName, Target,
+    Version,
 };
 use keyhole_proto::v1;
 use keyhole_state::{
@@ -36,6 +39,7 @@ pub(super) async fn create(
     request: v1::CreateServiceRequest,
 ) -> Reply<v1::ServiceChanged> {
     let name: ServiceName = request.name.parse().map_err(invalid)?;
+    check_on_rotate(&request.labels)?;
     let constraints = request.constraints.iter().map(|text| constraint(text));
     let wanted = Wanted {
         labels: labels::parse(request.labels)?,
@@ -59,6 +63,7 @@ pub(super) async fn update(
     by: &Authorized<act::UpdateService>,
     request: v1::UpdateServiceRequest,
 ) -> Reply<v1::ServiceChanged> {
+    check_on_rotate(&request.label_add)?;
     let update = || {
         manager.read_scoped(by, |seen| {
             let service =
@@ -207,8 +212,17 @@ fn updated(
     for text in &request.secret_rm {
         kept = without(seen, service, kept, text)?;
     }
-    let mut wanted: Vec<GrantRequest> = kept.into_iter().map(again).collect();
-    wanted.extend(grants(seen, &request.secret_add)?);
+    let mut wanted: Vec<GrantRequest> = kept.iter().copied().map(again).collect();
+    let places: BTreeMap<&Target, usize> =
+        kept.iter().map(|grant| &grant.target).zip(0..).collect();
+    for added in grants(seen, &request.secret_add)? {
+        // A grant that differs only in `reads=` replaces the present one.
+        let place = places.get(&added.target).copied();
+        match place.filter(|place| kept[*place].is(&added) && kept[*place].reads != added.reads) {
+            Some(place) => wanted[place] = added,
+            None => wanted.push(added),
+        }
+    }
     Ok(Wanted {
         labels: labels::changed(&spec.labels, &request.label_rm, &request.label_add)?,
         grants: wanted,
@@ -254,6 +268,7 @@ fn again(grant: &Grant) -> GrantRequest {
         gid: grant.gid,
         mode: grant.mode,
         pinned: grant.pinned,
+        reads: grant.reads,
     }
 }
 
@@ -276,6 +291,14 @@ fn constraints(service: &Service, request: &v1::UpdateServiceRequest) -> Reply<V
         }
     }
     Ok(wanted)
+}
+
+/// Nodes would ignore a wrong value, and no program would be told.
+fn check_on_rotate(labels: &BTreeMap<String, String>) -> Reply<()> {
+    match labels.get(OnRotate::LABEL).map(|text| text.parse::<OnRotate>()) {
+        Some(Err(error)) => Err(invalid(format!("label {}: {error}", OnRotate::LABEL))),
+        _ => Ok(()),
+    }
 }
 
 fn constraint(text: &str) -> Reply<Constraint> {
@@ -306,6 +329,7 @@ fn grant(seen: ScopedState<'_>, input: &v1::GrantInput) -> Reply<GrantRequest> {
         gid: input.gid,
         mode: FileMode::new(input.mode).map_err(invalid)?,
         pinned: Version::new(input.pinned),
+        reads: ReadPattern::from_record(&input.reads).map_err(invalid)?,
     })
 }
 
@@ -393,6 +417,7 @@ fn spec(seen: ScopedState<'_>, spec: &ServiceSpec) -> v1::SpecInfo {
         gid: grant.gid,
         mode: grant.mode.bits().into(),
         pinned: grant.pinned.map_or(0, Version::get),
+        reads: grant.reads.record(),
     });
     v1::SpecInfo {
         labels: labels::out(&spec.labels),

@@ -37,6 +37,7 @@ fn grants(secret: SecretId) -> Vec<GrantRequest> {
         gid: 7,
         mode: "0440".parse().unwrap(),
         pinned: Version::new(1),
+        reads: keyhole_domain::ReadPattern::Once,
     };
     let other = GrantRequest { target: "b".parse().unwrap(), pinned: None, ..grant.clone() };
     vec![grant, other]
@@ -247,6 +248,18 @@ fn history() -> Vec<Command> {
     ];
     let run = Revision { incarnation: 3, index: all.len() as u64 + 1 };
     all.extend(rotation(secret, run));
+    let each_use =
+        |grant| GrantRequest { pinned: None, reads: keyhole_domain::ReadPattern::EachUse, ..grant };
+    all.extend([
+        Command::RaiseLevel { level: 2, members: [3].into() },
+        Command::CreateService {
+            id: ServiceId::from_entropy([13; 16]),
+            name: "client".parse().unwrap(),
+            labels: Labels::default(),
+            grants: grants(secret).into_iter().map(each_use).collect(),
+            constraints: vec![],
+        },
+    ]);
     all
 }
 

@@ -35,6 +35,7 @@ fn grant(secret: u8, target: &str, pinned: Option<u64>) -> GrantRequest {
         gid: 0,
         mode: FileMode::DEFAULT,
         pinned: pinned.and_then(Version::new),
+        reads: keyhole_domain::ReadPattern::Once,
     }
 }
 

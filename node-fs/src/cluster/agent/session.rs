@@ -132,6 +132,9 @@ impl Agent {
             tokio::select! {
                 part = link.parts.message() => match part {
                     Ok(Some(v1::AssignmentPart { question: Some(question), .. })) => {
+                        if link.answers.is_closed() {
+                            link.answers = open_answers(link.client.clone());
+                        }
                         self.answer(link.answers.clone(), question);
                     }
                     Ok(Some(part)) => *served |= self.take(&mut link, part)?,
@@ -256,10 +259,7 @@ impl Agent {
         let assembly =
             Assembly::new(keys, info.exporter(&exporter), self.seen, self.updater.assignment());
         let since = Instant::now();
-        let (answers, told) = mpsc::channel(4);
-        let mut teller = client.clone();
-        // A manager of an older version asks no questions, and refuses this call.
-        tokio::spawn(async move { teller.tell_reads(ReceiverStream::new(told)).await.map(drop) });
+        let answers = open_answers(client.clone());
         Ok(Link { addr, client, answers, parts, assembly, identity, timeouts, since })
     }
 
@@ -323,10 +323,8 @@ impl Agent {
     fn answer(&self, answers: mpsc::Sender<v1::ReadsAnswer>, question: v1::ReadsQuestion) {
         let (readers, updater) = (self.readers.clone(), self.updater.clone());
         tokio::spawn(async move {
-            // This reads `/proc`.
-            let work = move || readers.answer(&question.secret, &updater);
-            if let Ok(Some(reads)) = tokio::task::spawn_blocking(work).await {
-                let answer = v1::ReadsAnswer { question: question.number, reads };
+            let work = move || readers.answer(&question, &updater);
+            if let Ok(answer) = tokio::task::spawn_blocking(work).await {
                 let _ended = answers.send(answer).await;
             }
         });
@@ -351,6 +349,28 @@ impl Agent {
             work.spawn(run_task_call(client.clone(), self.updater.clone(), task_call));
         }
     }
+}
+
+/// Opens the stream for answers. The sender is closed when the stream has ended, whatever the reason.
+fn open_answers(mut client: Client) -> mpsc::Sender<v1::ReadsAnswer> {
+    let (answers, mut waiting) = mpsc::channel(4);
+    tokio::spawn(async move {
+        // The connection may keep the body of an ended request, so the request gets a channel of its own.
+        let (body, sent) = mpsc::channel(1);
+        let pass_on = async move {
+            while let Some(answer) = waiting.recv().await
+                && body.send(answer).await.is_ok()
+            {}
+        };
+        tokio::select! {
+            () = pass_on => {}
+            // A manager of an older version asks no questions, and refuses this call.
+            ended = client.tell_reads(ReceiverStream::new(sent)) => {
+                tracing::debug!(?ended, "the stream of answers has ended");
+            }
+        }
+    });
+    answers
 }
 
 /// The time until the next attempt to return to a preferred manager.

@@ -13,7 +13,7 @@ use super::listener::{ControlListener, ListenerError};
 use super::succession::Inherited;
 use super::{SupervisorError, failed};
 use crate::process::inheritance::{
-    CONTROL, CREDENTIALS, KEY, Named, OWN_CREDENTIALS, OWN_PLUGIN, PLUGIN, STATE, VALUES,
+    CONTROL, CREDENTIALS, KEY, Named, OWN_CREDENTIALS, OWN_PLUGIN, PLUGIN, READERS, STATE, VALUES,
     memfd_with,
 };
 
@@ -27,6 +27,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(10);
 pub(super) struct Estate {
     pub(super) state: OwnedFd,
     pub(super) values: OwnedFd,
+    pub(super) readers: OwnedFd,
     pub(super) key: SecretFd,
     pub(super) listener: ControlListener,
     pub(super) credentials: Socket,
@@ -79,6 +80,9 @@ impl Estate {
                 SecretFd::create()?,
             ),
         };
+        let readers =
+            inherited.take(READERS).map_or_else(|| memfd_with("keyhole-readers", b""), Ok);
+        let readers = readers.map_err(failed("make the memory of readers"))?;
         let listener = control(control_socket, inherited.take(CONTROL))?;
         let credentials = match inherited.take(CREDENTIALS) {
             Some(socket) => Socket::FromSystemd(socket),
@@ -87,6 +91,7 @@ impl Estate {
         Ok(Self {
             state,
             values,
+            readers,
             key,
             listener,
             credentials,
@@ -107,6 +112,7 @@ impl Estate {
         let all = [
             (STATE, self.state.as_fd()),
             (VALUES, self.values.as_fd()),
+            (READERS, self.readers.as_fd()),
             (KEY, self.key.as_fd()),
             (CONTROL, self.listener.as_fd()),
             (credentials, self.credentials.as_fd()),

@@ -8,10 +8,10 @@ use std::io;
 
 use keyhole_view::readers::{Process, ProcessId};
 
-use crate::kernel::processes::Stat;
+use crate::kernel::processes::{Stat, read_text};
 
 /// How many ancestors are noted. In `PW=$(cat pw | tr -d ' ')`, the shell is the second one.
-const ANCESTORS: usize = 3;
+const ANCESTORS: usize = 16;
 
 /// Finds out about a process. `pid` is its number, not that of one of its threads.
 pub fn process_now(pid: u32) -> io::Result<Process> {
@@ -39,8 +39,8 @@ pub fn program_of(id: ProcessId) -> Option<String> {
 }
 
 /// The process that a thread belongs to.
-pub fn process_of_thread(tid: u32) -> io::Result<u32> {
-    let status = std::fs::read_to_string(format!("/proc/{tid}/status"))?;
+pub(super) fn process_of_thread(tid: u32) -> io::Result<u32> {
+    let status = read_text(tid, "status")?;
     let line = status.lines().find_map(|line| line.strip_prefix("Tgid:"));
     line.and_then(|pid| pid.trim().parse().ok()).ok_or_else(|| io::ErrorKind::InvalidData.into())
 }

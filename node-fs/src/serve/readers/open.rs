@@ -1,81 +1,133 @@
-//! Finds the processes that have a file open or mapped. They may have inherited it, and need not have
-//! opened it.
+//! Finds the processes that can still read a replaced file, through a descriptor, a mapping or a mount.
+//! They may have inherited these, and need not have opened the file.
 //!
 //! Invariant: this looks only at `/proc`. A system call on a file of the mount would wait for this
 //! process itself.
 
+use std::collections::BTreeSet;
+use std::io;
 use std::os::unix::ffi::OsStrExt;
-use std::path::Path;
 
-/// What the kernel adds to the path of a file that has lost its name.
-const DELETED: &[u8] = b" (deleted)";
+use keyhole_domain::HoldKind;
+use keyhole_view::{FileState, HIDDEN, SET, ShownFile};
 
-/// Whether the process has the replaced file with this inode number and this name.
-pub(super) fn has_open(pid: u32, inode: u64, name: &str) -> bool {
-    maps(pid, inode, name) || descriptors(pid, inode, name)
+use crate::kernel::mountinfo;
+use crate::kernel::processes::{is_gone, read_text};
+
+/// What the kernel adds to the path of an open file that has lost its name, and to that of a mount. In
+/// the shared directory, a file keeps its name until somebody looks for it again.
+const DELETED: [&[u8]; 2] = [b" (deleted)", b"//deleted"];
+
+/// What one process refers to.
+#[derive(Debug, Default)]
+pub(super) struct References {
+    /// The inode numbers of open and mapped files.
+    inodes: BTreeSet<u64>,
+    /// The names of open files whose inode numbers the kernel does not tell, before Linux 5.14.
+    names: BTreeSet<Vec<u8>>,
+    /// Whether it has a directory of a set open, or works in one.
+    has_set: bool,
+    /// The parts of Keyhole's filesystems that are mounted, without the task's directory.
+    mounted: BTreeSet<Vec<u8>>,
 }
 
-fn maps(pid: u32, inode: u64, name: &str) -> bool {
-    let maps = std::fs::read(format!("/proc/{pid}/maps")).unwrap_or_default();
-    maps.split(|byte| *byte == b'\n').any(|line| is_mapping(line, inode, name))
-}
-
-/// A line has an address, rights, an offset, a device, the inode number and a path.
-fn is_mapping(line: &[u8], inode: u64, name: &str) -> bool {
-    let text = String::from_utf8_lossy(line);
-    let number = text.split_ascii_whitespace().nth(4).and_then(|number| number.parse().ok());
-    number == Some(inode) && is_replaced(line, name)
-}
-
-fn descriptors(pid: u32, inode: u64, name: &str) -> bool {
-    let entries = std::fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
-    let mut replaced = entries.filter(|entry| {
-        let target = std::fs::read_link(entry.path());
-        target.is_ok_and(|target| is_replaced(target.as_os_str().as_bytes(), name))
-    });
-    replaced.any(|entry| {
-        let number = entry.file_name();
-        let info = Path::new("/proc").join(pid.to_string()).join("fdinfo").join(number);
-        let info = std::fs::read_to_string(info).unwrap_or_default();
-        let found = info.lines().find_map(|line| line.strip_prefix("ino:"));
-        // Older kernels do not tell the inode number. The name has to be enough there.
-        found.is_none_or(|found| found.trim().parse() == Ok(inode))
-    })
-}
-
-fn is_replaced(path: &[u8], name: &str) -> bool {
-    let Some(path) = path.strip_suffix(DELETED) else { return false };
-    path.rsplit(|byte| *byte == b'/').next() == Some(name.as_bytes())
-}
-
-#[cfg(test)]
-mod tests {
-    use std::io::Write;
-    use std::os::unix::fs::MetadataExt;
-
-    use super::*;
-
-    #[test]
-    fn an_open_file_without_a_name_is_found() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("pw");
-        let mut file = std::fs::File::create(&path).unwrap();
-        file.write_all(b"x").unwrap();
-        let inode = file.metadata().unwrap().ino();
-        let own = std::process::id();
-        assert!(!has_open(own, inode, "pw"));
-        std::fs::remove_file(&path).unwrap();
-        assert!(has_open(own, inode, "pw"));
-        assert!(!has_open(own, inode + 1, "pw") && !has_open(own, inode, "w"));
-        drop(file);
-        assert!(!has_open(own, inode, "pw"));
+impl References {
+    /// Looks for descriptors only of files with these names. A process that has ended refers to nothing.
+    pub(super) fn of(pid: u32, names: &BTreeSet<&[u8]>) -> io::Result<Self> {
+        let mut found = Self::default();
+        unless_ended(found.look(pid, names)).map(|()| found)
     }
 
-    #[test]
-    fn a_mapping_counts() {
-        let line = b"7f00-7f01 r--p 00000000 00:2c 77                 /run/secrets/db/pw (deleted)";
-        assert!(is_mapping(line, 77, "pw"));
-        assert!(!is_mapping(line, 78, "pw"));
-        assert!(!is_mapping(line.strip_suffix(DELETED).unwrap(), 77, "pw"));
+    /// How the process can read this file, if it can.
+    pub(super) fn hold(&self, file: &ShownFile, state: FileState) -> Option<HoldKind> {
+        let is_in_set = state == FileState::Pinned;
+        let target = file.target.as_str().as_bytes();
+        if self.inodes.contains(&file.ino.0)
+            || self.names.contains(name(target))
+            || is_in_set && self.has_set
+        {
+            return Some(HoldKind::Open);
+        }
+        let in_set = [SET.as_bytes(), b"/", target].concat();
+        let is_mounted = self.mounted.contains(target)
+            || self.mounted.contains(&in_set)
+            || is_in_set && self.mounted.iter().any(|part| leads_through_set(part));
+        is_mounted.then_some(HoldKind::Mount)
     }
+
+    fn look(&mut self, pid: u32, names: &BTreeSet<&[u8]>) -> io::Result<()> {
+        descriptors(pid, names, |path, info| {
+            let Some(info) = info else { return self.has_set |= leads_through_set(path) };
+            match info.lines().find_map(|line| line.strip_prefix("ino:")?.trim().parse().ok()) {
+                Some(inode) => drop(self.inodes.insert(inode)),
+                None => drop(self.names.insert(name(path).to_vec())),
+            }
+        })?;
+        // A line has an address, rights, an offset, a device, the inode number and a path.
+        let inode = |line: &str| line.split_ascii_whitespace().nth(4)?.parse::<u64>().ok();
+        self.inodes.extend(read_text(pid, "maps")?.lines().filter_map(inode));
+        let folder = std::fs::read_link(format!("/proc/{pid}/cwd"))?;
+        self.has_set |= leads_through_set(without_deleted(folder.as_os_str().as_bytes()));
+        Ok(())
+    }
+
+    /// Adds the mounts that a process sees. It is enough to ask one process of each namespace.
+    pub(super) fn add_mounts(&mut self, pid: u32) -> io::Result<()> {
+        let table = unless_ended(std::fs::read(format!("/proc/{pid}/mountinfo")))?;
+        let ours = mountinfo::parse(&table).into_iter().filter(|it| it.fs_type == "fuse.keyhole");
+        for mount in ours {
+            let root = without_deleted(mount.root.as_os_str().as_bytes());
+            let parts = root.split(|byte| *byte == b'/').skip(1);
+            let below: Vec<&[u8]> =
+                parts.skip_while(|part| part.starts_with(HIDDEN.as_bytes())).collect();
+            self.mounted.insert(below.join(&b'/'));
+        }
+        Ok(())
+    }
+}
+
+/// Calls `found` with the path of each descriptor of a process. For files with these names, it also gets
+/// the text of `/proc/PID/fdinfo`.
+pub(super) fn descriptors(
+    pid: u32,
+    names: &BTreeSet<&[u8]>,
+    mut found: impl FnMut(&[u8], Option<&str>),
+) -> io::Result<()> {
+    for entry in std::fs::read_dir(format!("/proc/{pid}/fd"))? {
+        let entry = entry?;
+        let link = match std::fs::read_link(entry.path()) {
+            Err(error) if is_gone(&error) => continue,
+            link => link?,
+        };
+        let path = without_deleted(link.as_os_str().as_bytes());
+        let info = || read_text(pid, &format!("fdinfo/{}", entry.file_name().display()));
+        match names.contains(name(path)).then(info).transpose() {
+            Err(error) if is_gone(&error) => {}
+            info => found(path, info?.as_deref()),
+        }
+    }
+    Ok(())
+}
+
+/// A process that has no memory or no namespace any more has nothing.
+pub(super) fn unless_ended<T: Default>(looked: io::Result<T>) -> io::Result<T> {
+    match looked {
+        Err(error) if is_gone(&error) || error.kind() == io::ErrorKind::InvalidInput => {
+            Ok(T::default())
+        }
+        looked => looked,
+    }
+}
+
+/// The last part of a path.
+pub(super) fn name(path: &[u8]) -> &[u8] {
+    path.rsplit(|byte| *byte == b'/').next().unwrap_or_default()
+}
+
+pub(super) fn without_deleted(path: &[u8]) -> &[u8] {
+    DELETED.iter().find_map(|mark| path.strip_suffix(*mark)).unwrap_or(path)
+}
+
+fn leads_through_set(path: &[u8]) -> bool {
+    path.split(|byte| *byte == b'/').any(|part| part == SET.as_bytes())
 }

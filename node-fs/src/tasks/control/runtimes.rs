@@ -9,6 +9,7 @@ use std::path::Path;
 use keyhole_view::cgroup::CgroupPath;
 
 use crate::kernel::cgroups::{CgroupRoot, processes_below};
+use crate::kernel::processes::read_text;
 use crate::kernel::shortage::known;
 
 /// Process names (`/proc/PID/comm`, at most 15 bytes) of programs that start workloads for others.
@@ -20,7 +21,7 @@ const NAMES: [&str; 8] =
 pub(super) fn inside(root: &CgroupRoot, cgroup: &Path) -> io::Result<Vec<(String, CgroupPath)>> {
     let mut found = Vec::new();
     for pid in processes_below(cgroup)? {
-        let comm = known(std::fs::read_to_string(format!("/proc/{pid}/comm")))?.unwrap_or_default();
+        let comm = known(read_text(pid, "comm"))?.unwrap_or_default();
         if let Some(name) = NAMES.iter().find(|name| **name == comm.trim_end())
             && let Some(cgroup) = known(root.of_process(&pid.to_string()).map_err(Into::into))?
         {

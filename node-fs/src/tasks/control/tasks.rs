@@ -246,7 +246,12 @@ impl Tasks {
     /// service, it stays the same task.
     pub async fn add_unit(self: &Arc<Self>, service: String, pid: u32) -> Result<(), TaskError> {
         let place = self.root.of_process(&pid.to_string());
-        let path = self.root.directory_of(&place.map_err(|_| TaskError::NoProcess { pid })?);
+        let place = place.map_err(|_| TaskError::NoProcess { pid })?;
+        // When systemd 260 reloads a unit, it asks again from its own cgroup. The unit is a task already.
+        if !place.is_root() && self.root.of_process("1").is_ok_and(|first| first == place) {
+            return Ok(());
+        }
+        let path = self.root.directory_of(&place);
         // After a restart, the unit has a new cgroup with the path of the old one.
         let cgroup = self.root.id_of(&path)?;
         let known = self.updater.tasks();

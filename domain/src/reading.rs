@@ -1,0 +1,86 @@
+//! The ways in which a process can have a version of a secret, and which of them count for a grant.
+//!
+//! Nodes report every way, and the managers apply the grant's setting. So a change of the setting
+//! reaches no node, and holds for the past, too.
+
+use std::fmt;
+use std::str::FromStr;
+
+/// Why a process may have a version.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum HoldKind {
+    /// It has a descriptor or a mapping of the file.
+    Open,
+    /// The file is mounted by itself in the process's mount namespace.
+    Mount,
+    /// It has read the file, or a child that has ended has read the file for it.
+    Read,
+    /// Its parent has ended, and may have had the version at the fork. Daemons start in this way.
+    Orphan,
+    /// Its parent still runs, and had the version at the fork.
+    Fork,
+}
+
+/// How a service's programs use a file: the field `reads=` of a grant. The strictest comes first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+pub enum ReadPattern {
+    /// A program keeps what it has read, and passes it on to its children.
+    #[default]
+    Once,
+    /// A program keeps what it has read, but its forked children make no use of their copies.
+    IgnoreForks,
+    /// A program reads the file again each time that it needs the value.
+    EachUse,
+}
+
+/// The text is no value of `reads=`.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("invalid reads {text:?} in --secret: must be once, ignore-forks or each-use")]
+pub struct ReadPatternError {
+    text: String,
+}
+
+impl ReadPattern {
+    /// Whether a process that has a version in this way may still use it.
+    pub fn counts(self, hold: HoldKind) -> bool {
+        match hold {
+            HoldKind::Open | HoldKind::Mount => true,
+            HoldKind::Read | HoldKind::Orphan => self != Self::EachUse,
+            HoldKind::Fork => self == Self::Once,
+        }
+    }
+
+    /// The text in records and requests. It is empty for the default, which managers below cluster
+    /// level 2 know alone.
+    pub fn record(self) -> String {
+        if self == Self::Once { String::new() } else { self.to_string() }
+    }
+
+    /// The opposite of [`Self::record`].
+    pub fn from_record(text: &str) -> Result<Self, ReadPatternError> {
+        if text.is_empty() { Ok(Self::Once) } else { text.parse() }
+    }
+}
+
+impl FromStr for ReadPattern {
+    type Err = ReadPatternError;
+
+    fn from_str(text: &str) -> Result<Self, ReadPatternError> {
+        match text {
+            "once" => Ok(Self::Once),
+            "ignore-forks" => Ok(Self::IgnoreForks),
+            "each-use" => Ok(Self::EachUse),
+            _ => Err(ReadPatternError { text: text.chars().take(32).collect() }),
+        }
+    }
+}
+
+impl fmt::Display for ReadPattern {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Once => "once",
+            Self::IgnoreForks => "ignore-forks",
+            Self::EachUse => "each-use",
+        })
+    }
+}

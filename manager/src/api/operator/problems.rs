@@ -1,0 +1,202 @@
+//! Collects the facts for the list of problems, whose rules are in `keyhole_state::problems`.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use keyhole_domain::{NodeId, SecretId, Timestamp, ValueKey, Verdict, Version};
+use keyhole_proto::v1;
+use keyhole_state::problems::{
+    Absence, ClusterFacts, DoubtfulUse, Facts, ManagerFacts, NodeAnswer, OldUse, Problem,
+    ProblemKind, ProgramEnd, SOON, TaskWithoutFiles, problems,
+};
+use keyhole_state::{Intent, Scope, State};
+use tonic::Status;
+
+use super::cluster_info::{self, can_change};
+use crate::authz::{Action, Authorized};
+use crate::clock;
+use crate::labels::expiry::Expiries;
+use crate::manager::{Manager, PIECE};
+use crate::other_managers::ClusterSessions;
+use crate::reads::{self, Answers};
+
+/// What a list is made for.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Viewer<'a> {
+    pub(crate) scope: &'a Scope,
+    /// Whether the cluster as a whole may be shown.
+    pub(crate) sees_cluster: bool,
+}
+
+/// The list of problems. `is_current` says whether this manager has caught up with the leader.
+pub(crate) async fn list<A: Action>(
+    manager: &Manager,
+    by: &Authorized<A>,
+    viewer: Viewer<'_>,
+    is_current: bool,
+) -> Result<v1::ProblemList, Status> {
+    let nodes: BTreeSet<NodeId> = manager.view(by, |state| state.nodes().keys().copied().collect());
+    let cluster = async {
+        match viewer.sees_cluster {
+            true => cluster_info::describe(manager, by).await.map(Some),
+            false => Ok(None),
+        }
+    };
+    let (cluster, sessions, answers) = tokio::join!(
+        cluster,
+        ClusterSessions::gather_with_away(manager),
+        reads::gather(manager, String::new(), &nodes)
+    );
+    let cluster = cluster?;
+    let mut facts = Facts {
+        now: clock::now(),
+        cluster: cluster.as_ref().map(|cluster| cluster_facts(cluster, is_current)),
+        nodes: nodes.iter().map(|node| (*node, answer_of(*node, &sessions, &answers))).collect(),
+        rotators: sessions.rotators(),
+        ..Facts::default()
+    };
+    add_secrets(manager, by, viewer.scope, &mut facts).await;
+    let problems = manager.view(by, |state| {
+        add_answers(state, &answers, &mut facts);
+        problems(state.scoped_to(viewer.scope), &facts)
+    });
+    let nodes = u32::try_from(nodes.len()).unwrap_or(u32::MAX);
+    Ok(v1::ProblemList {
+        problems: problems.into_iter().map(problem_out).collect(),
+        cluster,
+        nodes,
+    })
+}
+
+/// The list of a manager that waits for its unlock key.
+pub(super) fn of_locked(cluster: v1::ClusterInfo) -> v1::ProblemList {
+    let locked = Problem::new(ProblemKind::Locked, "", &cluster.health, "keyhole cluster unlock");
+    v1::ProblemList { problems: vec![problem_out(locked)], cluster: Some(cluster), nodes: 0 }
+}
+
+fn problem_out(problem: Problem) -> v1::Problem {
+    let (version, current) = problem.versions.map_or((0, 0), |(old, now)| (old.get(), now.get()));
+    v1::Problem {
+        kind: problem.kind.word().to_owned(),
+        heading: problem.kind.heading().to_owned(),
+        exit_code: problem.exit_code().into(),
+        subject: problem.subject.to_owned(),
+        name: problem.name,
+        text: problem.text,
+        command: problem.command,
+        at: problem.at.0,
+        names: problem.names,
+        hostname: problem.hostname,
+        version,
+        current,
+    }
+}
+
+fn cluster_facts(cluster: &v1::ClusterInfo, is_current: bool) -> ClusterFacts {
+    let manager = |manager: &v1::ManagerInfo| ManagerFacts {
+        member: manager.member,
+        hostname: manager.hostname.clone(),
+        away: (!manager.reached).then_some(Absence { since: Timestamp(manager.away_since) }),
+        store_work: manager.store_work.clone(),
+    };
+    let health = match cluster.health.as_str() {
+        "ok" if !is_current => "no leader has confirmed that this manager has the newest changes",
+        health => health,
+    };
+    ClusterFacts {
+        health: health.to_owned(),
+        can_change: is_current && can_change(cluster),
+        managers: cluster.managers.iter().map(manager).collect(),
+        ca_ends: Timestamp(cluster.ca_expires_at),
+        certificate_ends: Timestamp(cluster.certificate_expires_at),
+    }
+}
+
+fn answer_of(node: NodeId, sessions: &ClusterSessions, answers: &Answers) -> NodeAnswer {
+    match answers.of_node(node) {
+        Some(answer) if answer.complete => NodeAnswer::Complete,
+        Some(answer) if answer.reads.iter().any(|reads| reads.checked) => NodeAnswer::Cut,
+        Some(_) => NodeAnswer::TooOld,
+        None if sessions.view(node).connected => NodeAnswer::Silent,
+        None => {
+            let since = Timestamp(sessions.away(node).map_or(0, clock::began));
+            NodeAnswer::Away(Absence { since })
+        }
+    }
+}
+
+/// Looks at all secrets in short pieces, because no command can be applied meanwhile.
+async fn add_secrets<A: Action>(
+    manager: &Manager,
+    by: &Authorized<A>,
+    scope: &Scope,
+    facts: &mut Facts,
+) {
+    let soon = facts.now.0.saturating_add(SOON);
+    let mut unused = Vec::new();
+    let mut last: Option<SecretId> = None;
+    loop {
+        last = manager.view(by, |state| {
+            let seen = state.scoped_to(scope);
+            let piece = seen.secrets_after(last).take(PIECE).inspect(|secret| {
+                let ending = Expiries::of(secret).all().filter(|(_, at)| at.0 <= soon);
+                let key = |version| ValueKey { secret: secret.id, version };
+                facts.expiries.extend(ending.map(|(version, at)| (key(version), at)));
+                if seen.users_of(secret.id).is_empty() {
+                    unused.push((secret.updated_at, secret.name.to_string()));
+                }
+            });
+            piece.last().map(|secret| secret.id)
+        });
+        if last.is_none() {
+            break;
+        }
+        tokio::task::yield_now().await;
+    }
+    unused.sort();
+    facts.unused = unused.into_iter().map(|(_, name)| name).collect();
+}
+
+fn add_answers(state: &State, answers: &Answers, facts: &mut Facts) {
+    let mut patterns = BTreeMap::new();
+    for (node, answer) in answers.all() {
+        facts.without_files.extend(answer.without_files.iter().map(|task| TaskWithoutFiles {
+            node,
+            service: task.service.clone(),
+            refusal: task.refusal.clone(),
+        }));
+        for reads in &answer.reads {
+            let task = reads.task.parse().ok().and_then(|task| state.tasks().get(&task));
+            let (Some(task), Ok(secret)) =
+                (task.filter(|task| task.node == node), reads.secret.parse())
+            else {
+                continue;
+            };
+            let service = task.service;
+            let patterns = patterns.entry(service).or_insert_with(|| state.read_patterns(service));
+            let counted = reads::counted(reads, patterns.get(&secret).copied().unwrap_or_default());
+            let versions = counted.holders.iter().filter_map(|holder| Version::new(holder.version));
+            let versions: BTreeSet<Version> = versions.collect();
+            // Releases before 0.3 also list the processes with the current version.
+            let current = state.secrets().get(&secret).map(|secret| secret.current);
+            let old = versions.into_iter().filter(|version| Some(*version) != current);
+            facts.old_uses.extend(old.map(|version| OldUse { secret, service, node, version }));
+            if answer.complete && reads::doubt(&counted).is_some() {
+                facts.doubtful_uses.push(DoubtfulUse { secret, service, node });
+            }
+        }
+        let end = |end: v1::ProgramEnd| {
+            Some(ProgramEnd {
+                service: state.find_service(&end.service, Intent::Grant).ok()?.id,
+                secret: end.secret.parse().ok()?,
+                has_failed: match end.status {
+                    Some(0) => Verdict::No,
+                    Some(_) => Verdict::Yes,
+                    None => Verdict::NotKnown,
+                },
+                ran_before: end.ran_before,
+                is_restart: end.restart,
+            })
+        };
+        facts.ends.extend(reads::current_ends(state, node, answer).filter_map(end));
+    }
+}

@@ -1,0 +1,265 @@
+//! Finds the certificates and private keys in a secret's value, in the forms in which people keep them.
+//!
+//! A certificate is found wherever its DER or Base64 stands in the value. That covers PEM, also inside
+//! JSON or YAML, and DER, PKCS #7, Java's JKS and what `kubectl` shows. Invariant: the work grows only
+//! linearly with the value, and only public data leaves this module.
+
+use keyhole_domain::Timestamp;
+use keyhole_wire::text::without_mark;
+use rustls::crypto::aws_lc_rs::sign::any_supported_type;
+use rustls::pki_types::PrivateKeyDer;
+use rustls::pki_types::pem::PemObject;
+use x509_parser::prelude::{FromDer, X509Certificate};
+use zeroize::Zeroizing;
+
+/// How many places of a value are parsed. Mozilla's bundle has 150 certificates.
+const MAX_ATTEMPTS: usize = 1_000;
+/// How the Base64 of a certificate begins, and that of a PEM file.
+const BASE64_STARTS: [&[u8]; 2] = [b"MII", b"LS0tLS1CRUdJTi"];
+/// Base64 may stand inside Base64 this often.
+const MAX_DEPTH: usize = 2;
+
+/// What matters of a certificate.
+#[derive(Debug)]
+struct Certificate {
+    ends: Timestamp,
+    /// Its SubjectPublicKeyInfo.
+    public_key: Vec<u8>,
+    is_ca: bool,
+    is_self_signed: bool,
+}
+
+/// When the certificates in a value stop being of use. A chain ends with its first end, but not with its
+/// root, because the other side has its own copy of that. A bundle of roots is of use until its last end.
+pub fn of_certificates(value: &[u8]) -> Option<Timestamp> {
+    let all = certificates(value);
+    let is_root = |it: &&Certificate| it.is_ca && it.is_self_signed;
+    let is_bundle = all.iter().all(|it| it.is_ca) && all.iter().filter(is_root).count() > 1;
+    let chain = all.iter().filter(|it| !is_bundle && !is_root(it));
+    chain.map(|it| it.ends).min().or_else(|| all.iter().map(|it| it.ends).max())
+}
+
+/// Whether a value in which no certificate was found probably has one, encrypted or damaged.
+pub(crate) fn hides_certificate(value: &[u8]) -> bool {
+    let is_container = |bytes: &[u8]| {
+        matches!(
+            bytes,
+            // PKCS #12 begins with its version 3. The others are Java's JKS and JCEKS.
+            [0x30, 0x82, _, _, 2, 1, 3, 0x30, ..]
+                | [0x30, 0x83, _, _, _, 2, 1, 3, 0x30, ..]
+                | [0x30, 0x80, 2, 1, 3, 0x30, ..]
+                | [0xfe, 0xed, 0xfe, 0xed, ..]
+                | [0xce, 0xce, 0xce, 0xce, ..]
+        )
+    };
+    let text = value.trim_ascii_start();
+    is_container(value)
+        || is_container(&decode(&text[..text.len().min(16)]).0)
+        || [&b"CERTIFICATE-----"[..], b"-cert-v01@openssh.com "].iter().any(|mark| has(value, mark))
+}
+
+/// The public keys in a value, each as a SubjectPublicKeyInfo.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct PublicKeys {
+    /// Those of its certificates.
+    pub(crate) certified: Vec<Vec<u8>>,
+    /// That of its first private key, if this is not encrypted.
+    pub(crate) of_private_key: Option<Vec<u8>>,
+}
+
+impl PublicKeys {
+    pub(crate) fn of(value: &[u8]) -> Self {
+        // The parsers copy the key into ordinary memory, which the allocator overwrites when it is freed.
+        let key = match has(value, b"PRIVATE KEY-----") {
+            true => PrivateKeyDer::from_pem_slice(without_mark(value)).ok(),
+            false => PrivateKeyDer::try_from(value).ok(),
+        };
+        let key = key.and_then(|key| any_supported_type(&key).ok());
+        Self {
+            certified: certificates(value).into_iter().map(|it| it.public_key).collect(),
+            of_private_key: key.and_then(|key| Some(key.public_key()?.to_vec())),
+        }
+    }
+
+    /// Whether one of these certificates belongs to the private key of `other`.
+    pub(crate) fn fits(&self, other: &Self) -> bool {
+        other.of_private_key.as_ref().is_some_and(|key| self.certified.contains(key))
+    }
+}
+
+fn certificates(value: &[u8]) -> Vec<Certificate> {
+    let mut search = Search { found: Vec::new(), attempts: 0 };
+    match value {
+        // Windows PowerShell writes UTF-16.
+        [0xff, 0xfe, rest @ ..] | [0xfe, 0xff, rest @ ..] => {
+            let text =
+                Zeroizing::new(Vec::from_iter(rest.iter().copied().filter(|byte| *byte != 0)));
+            search.look(&text, 0);
+        }
+        _ => search.look(value, 0),
+    }
+    search.found
+}
+
+struct Search {
+    found: Vec<Certificate>,
+    attempts: usize,
+}
+
+impl Search {
+    fn look(&mut self, value: &[u8], depth: usize) {
+        let mut at = 0;
+        while at < value.len() && self.attempts < MAX_ATTEMPTS {
+            let (before, rest) = value.split_at(at);
+            at += match rest {
+                // A sequence that begins with a sequence.
+                [0x30, 0x82, _, _, 0x30, 0x81 | 0x82, ..] => self.parse(rest).unwrap_or(1),
+                [b'M' | b'L', ..]
+                    if depth < MAX_DEPTH && BASE64_STARTS.iter().any(|it| rest.starts_with(it)) =>
+                {
+                    if before.trim_ascii_end().ends_with(b"PRIVATE KEY-----") {
+                        rest.iter().position(|byte| *byte == b'-').unwrap_or(rest.len())
+                    } else {
+                        let (decoded, length) = decode(rest);
+                        self.look(&decoded, depth + 1);
+                        length
+                    }
+                }
+                _ => 1,
+            };
+        }
+    }
+
+    /// Returns the length of the certificate at the beginning of `bytes`, if there is one.
+    fn parse(&mut self, bytes: &[u8]) -> Option<usize> {
+        self.attempts += 1;
+        let (rest, certificate) = X509Certificate::from_der(bytes).ok()?;
+        let seconds = u64::try_from(certificate.validity().not_after.timestamp()).unwrap_or(1);
+        self.found.push(Certificate {
+            ends: Timestamp(seconds.saturating_mul(1_000_000_000)),
+            public_key: certificate.public_key().raw.to_vec(),
+            // Old roots have no extensions.
+            is_ca: certificate.is_ca()
+                || certificate.extensions().is_empty() && certificate.version().0 == 0,
+            is_self_signed: certificate.subject().as_raw() == certificate.issuer().as_raw(),
+        });
+        Some(bytes.len() - rest.len())
+    }
+}
+
+/// Decodes Base64 up to the first byte that cannot belong to it, and returns how far that is. Libraries
+/// take neither what follows, nor line ends as JSON writes them.
+fn decode(text: &[u8]) -> (Zeroizing<Vec<u8>>, usize) {
+    let mut decoded = Zeroizing::new(Vec::new());
+    let (mut bits, mut count) = (0_u32, 0);
+    for (at, byte) in text.iter().enumerate() {
+        let is_escaped = at > 0 && text[at - 1] == b'\\';
+        let digit = match byte {
+            b'n' | b'r' | b't' if is_escaped => continue,
+            b'\\' | b' ' | b'\t' | b'\r' | b'\n' => continue,
+            b'A'..=b'Z' => byte - b'A',
+            b'a'..=b'z' => byte - b'a' + 26,
+            b'0'..=b'9' => byte - b'0' + 52,
+            b'+' => 62,
+            b'/' => 63,
+            _ => return (decoded, at),
+        };
+        bits = bits << 6 | u32::from(digit);
+        count += 6;
+        if count >= 8 {
+            count -= 8;
+            decoded.push((bits >> count).to_le_bytes()[0]);
+        }
+    }
+    (decoded, text.len())
+}
+
+fn has(text: &[u8], word: &[u8]) -> bool {
+    text.windows(word.len()).any(|window| window == word)
+}
+
+#[cfg(test)]
+mod tests {
+    use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair, date_time_ymd};
+
+    use super::*;
+
+    const JANUARY_2: Timestamp = Timestamp(1_798_848_000_000_000_000);
+    const MARCH_1: Timestamp = Timestamp(1_803_859_200_000_000_000);
+    const CA: IsCa = IsCa::Ca(BasicConstraints::Unconstrained);
+
+    /// A certificate that is valid until the beginning of this day in 2027, and its key.
+    fn certificate(month: u8, day: u8, is_ca: IsCa) -> (rcgen::Certificate, String) {
+        let key = KeyPair::generate().unwrap();
+        let mut params = CertificateParams::new(vec!["shop".to_owned()]).unwrap();
+        params.not_after = date_time_ymd(2027, month, day);
+        params.is_ca = is_ca;
+        (params.self_signed(&key).unwrap(), key.serialize_pem())
+    }
+
+    fn of(text: &str) -> Option<Timestamp> {
+        of_certificates(text.as_bytes())
+    }
+
+    #[test]
+    fn a_chain_ends_with_its_first_end_and_a_bundle_with_its_last() {
+        let [first, later, old_root, root] =
+            [(1, 2, IsCa::NoCa), (3, 1, IsCa::NoCa), (1, 2, CA), (3, 1, CA)]
+                .map(|(month, day, is_ca)| certificate(month, day, is_ca).0.pem());
+        assert_eq!(of(&format!("{later}{first}")), Some(JANUARY_2));
+        assert_eq!(of(&format!("{later}{old_root}")), Some(MARCH_1));
+        assert_eq!(of(&format!("{root}{old_root}")), Some(MARCH_1));
+        assert_eq!(of(&old_root), Some(JANUARY_2));
+    }
+
+    #[test]
+    fn the_end_is_found_in_each_form() {
+        let (certificate, key) = certificate(3, 1, IsCa::NoCa);
+        let (pem, der) = (certificate.pem(), certificate.der().to_vec());
+        let utf_16 =
+            [0xff, 0xfe].into_iter().chain(pem.bytes().flat_map(|byte| [byte, 0])).collect();
+        let texts = [
+            format!("subject=shop\r\n{key}{}", pem.replace('\n', "\r\n")),
+            format!("tls:\n  crt: |\n    {}", pem.replace('\n', "\n    ")),
+            serde_json::json!({"certificate": pem}).to_string().replace('/', "\\/"),
+            pem.replace('\n', " "),
+            pem.replace("CERTIFICATE", "TRUSTED CERTIFICATE"),
+        ];
+        let in_a_store = [b"\xfe\xed\xfe\xedX.509", &der[..], b"rest"].concat();
+        for value in texts.map(String::into_bytes).into_iter().chain([der, utf_16, in_a_store]) {
+            assert_eq!(
+                of_certificates(&value),
+                Some(MARCH_1),
+                "{}",
+                String::from_utf8_lossy(&value)
+            );
+        }
+        assert_eq!(of(&format!("\u{e9}{key}\0")), None);
+    }
+
+    #[test]
+    fn what_is_broken_does_not_hide_what_follows() {
+        let (good, key) = certificate(3, 1, IsCa::NoCa);
+        let good = good.pem();
+        let (head, end) = ("-----BEGIN CERTIFICATE-----", "-----END CERTIFICATE-----");
+        for broken in [
+            head.to_owned(),
+            format!("{head}\nAAAA\n{end}\n"),
+            format!("{head}\n\u{e9}\n{end}\n"),
+            good[..good.len() / 2].to_owned(),
+            format!("{head}\n{key}{end}\n"),
+        ] {
+            assert_eq!(of(&broken), None, "{broken}");
+            assert!(hides_certificate(broken.as_bytes()));
+            assert_eq!(of(&(broken.clone() + &good)), Some(MARCH_1), "{broken}");
+        }
+        assert!(!hides_certificate(b"hunter2") && !hides_certificate(key.as_bytes()));
+    }
+
+    #[test]
+    fn a_certificate_fits_only_its_own_key() {
+        let ((one, key), (_, other)) = (certificate(1, 2, CA), certificate(1, 2, CA));
+        let [one, key, other] = [one.pem(), key, other].map(|text| PublicKeys::of(text.as_bytes()));
+        assert!(one.fits(&key) && !one.fits(&other) && !key.fits(&one));
+    }
+}

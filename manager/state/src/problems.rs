@@ -1,0 +1,526 @@
+//! The one list of what needs a person. `keyhole status`, the metrics and the alerts all come from it.
+//!
+//! Invariant: what could not be asked is a problem, too. So an empty list means that all is well.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use keyhole_domain::{NodeId, SecretId, ServiceId, Timestamp, Verdict, Version};
+
+use crate::{Life, Rotation, ScopedState, Secret, ShredStanding};
+
+mod facts;
+mod kind;
+
+pub use facts::{
+    Absence, ClusterFacts, DoubtfulUse, Facts, ManagerFacts, NodeAnswer, OldUse, ProgramEnd,
+    TaskWithoutFiles,
+};
+pub use kind::{Problem, ProblemKind};
+
+const SECOND: u64 = 1_000_000_000;
+const MINUTE: u64 = 60 * SECOND;
+const HOUR: u64 = 60 * MINUTE;
+const DAY: u64 = 24 * HOUR;
+/// A value or certificate is listed when it expires within this time. Programs that renew certificates
+/// do it earlier.
+pub const SOON: u64 = 14 * DAY;
+/// As [`SOON`], for the root CA. All machines need new certificates after its replacement.
+const SOON_FOR_CA: u64 = 30 * DAY;
+/// A daily backup may take two hours longer than the one before.
+const MAX_BACKUP_AGE: u64 = 26 * HOUR;
+/// From this part of the quota on, the next secrets may be refused.
+const NEARLY_FULL_PERCENT: u64 = 95;
+/// A rotation may be this late.
+const ROTATION_GRACE: u64 = 5 * MINUTE;
+/// So many new tasks have to fail before a version is suspected of it.
+const FAILED_STARTS: usize = 3;
+/// After this time, a version is no longer suspected when new tasks fail.
+const SUSPICION: u64 = 7 * DAY;
+
+/// What needs a person, the worst first, as far as the scope shows it.
+pub fn problems(seen: ScopedState<'_>, facts: &Facts) -> Vec<Problem> {
+    let mut list = List { seen, facts, problems: Vec::new() };
+    match &facts.cluster {
+        Some(cluster) => list.cluster(cluster),
+        None => list.add(Problem::new(
+            ProblemKind::NotShown,
+            "",
+            "your role or scope does not show the whole cluster",
+            "keyhole context inspect",
+        )),
+    }
+    // Without a quorum, this manager's state may be old, and its nodes have left.
+    if facts.cluster.as_ref().is_none_or(|cluster| cluster.can_change) {
+        list.nodes();
+        list.tasks();
+        list.ends();
+        list.old_versions();
+        list.expiries();
+        list.rotations();
+        list.unused();
+    }
+    let mut problems = list.problems;
+    problems.sort_by_key(|problem| problem.kind);
+    problems
+}
+
+struct List<'a> {
+    seen: ScopedState<'a>,
+    facts: &'a Facts,
+    problems: Vec<Problem>,
+}
+
+impl List<'_> {
+    fn add(&mut self, problem: Problem) {
+        self.problems.push(problem);
+    }
+
+    fn age(&self, at: Timestamp) -> u64 {
+        self.facts.now.0.saturating_sub(at.0)
+    }
+
+    fn is_within(&self, time: u64, end: Timestamp) -> bool {
+        end.0 != 0 && end.0 <= self.facts.now.0.saturating_add(time)
+    }
+
+    fn hostname(&self, node: NodeId) -> String {
+        let known = self.seen.state.nodes().get(&node);
+        known.map_or_else(|| node.to_string(), |node| node.hostname.clone())
+    }
+
+    fn ending(
+        &self,
+        subject: &'static str,
+        name: &str,
+        at: Timestamp,
+        what: &str,
+        command: &str,
+    ) -> Problem {
+        let (kind, when) = match at.0.checked_sub(self.facts.now.0) {
+            Some(left @ 1..) => (ProblemKind::EndsSoon, format!("in {}", short(left))),
+            _ => (ProblemKind::Ended, format!("{} ago", short(self.age(at)))),
+        };
+        let text = format!("{when}, {}; {what}", date(at));
+        Problem { subject, at, ..Problem::new(kind, name, text, command) }
+    }
+
+    fn cluster(&mut self, facts: &ClusterFacts) {
+        let state = self.seen.state;
+        if facts.health != "ok" || !facts.can_change {
+            let kind = if facts.can_change { ProblemKind::Cluster } else { ProblemKind::NoQuorum };
+            self.add(Problem::new(kind, "", &facts.health, "keyhole manager ls"));
+        }
+        for manager in &facts.managers {
+            if let Some(Absence { since }) = manager.away {
+                let name = &manager.hostname;
+                let away = Problem::new(
+                    ProblemKind::ManagerAway,
+                    name,
+                    "does not answer",
+                    "keyhole manager ls",
+                );
+                self.add(Problem { at: since, ..away });
+            }
+        }
+        let Some(cluster) = state.cluster().filter(|_| facts.can_change) else { return };
+        self.stores(facts);
+        if self.is_within(SOON_FOR_CA, facts.ca_ends) {
+            let what = "after that, no machine can connect";
+            let ending = self.ending(
+                "root CA",
+                "root CA",
+                facts.ca_ends,
+                what,
+                "keyhole cluster ca --rotate",
+            );
+            self.add(Problem { kind: ProblemKind::RootCa, ..ending });
+        }
+        // Managers renew their certificates by themselves, long before the end.
+        if self.is_within(0, facts.certificate_ends) {
+            let what = "compare its clock with those of the others";
+            self.add(self.ending(
+                "manager",
+                "this manager",
+                facts.certificate_ends,
+                what,
+                "date -u",
+            ));
+        }
+        for operator in state.operators().values() {
+            let (name, own_end) = (operator.name.as_str(), operator.certificate_ends());
+            let end = state.access_ends(operator);
+            // A short certificate would always end soon.
+            let soon = SOON.min(operator.seconds.saturating_mul(SECOND) / 4);
+            let (what, command) = match (self.is_within(0, end), end < own_end) {
+                (true, _) => (
+                    "remove this operator, and create it again",
+                    format!("keyhole operator rm {name}"),
+                ),
+                (false, true) => {
+                    ("it ends with the previous root CA; as this operator", RENEW.to_owned())
+                }
+                (false, false) if self.is_within(soon, end) => {
+                    ("its certificate; as this operator", RENEW.to_owned())
+                }
+                (false, false) => continue,
+            };
+            self.add(self.ending("operator", name, end, what, &command));
+        }
+        let backup = match cluster.last_backup_at {
+            None if state.secrets().is_empty() => None,
+            None => Some("there is none".to_owned()),
+            Some(_) if cluster.backup_is_of_former_ca() => {
+                Some("the last one is older than the root CA".to_owned())
+            }
+            Some(at) => (self.age(at) > MAX_BACKUP_AGE)
+                .then(|| format!("the last one was made {} ago", short(self.age(at)))),
+        };
+        if let Some(text) = backup {
+            self.add(Problem::new(ProblemKind::Backup, "", text, "keyhole cluster backup --help"));
+        }
+        let percent = state.value_bytes().saturating_mul(100) / cluster.quota_bytes.max(1);
+        if percent >= NEARLY_FULL_PERCENT {
+            let double =
+                state.value_bytes().max(cluster.quota_bytes).saturating_mul(2).div_ceil(1 << 20);
+            let command = format!("keyhole cluster update --quota {double}MiB");
+            self.add(Problem::new(
+                ProblemKind::Quota,
+                "",
+                format!("{percent}% of it is used"),
+                command,
+            ));
+        }
+    }
+
+    fn stores(&mut self, facts: &ClusterFacts) {
+        let state = self.seen.state;
+        let command = match state.unlock_key_is_unseen() {
+            true => "keyhole cluster unlock-key",
+            false => "keyhole cluster status",
+        };
+        for ManagerFacts { member, hostname, store_work, .. } in &facts.managers {
+            if !store_work.is_empty() {
+                self.add(Problem::new(ProblemKind::Store, hostname, store_work, command));
+            } else if state.store_is_behind(*member) {
+                let text = "its store is not under the new keys yet";
+                self.add(Problem::new(ProblemKind::Store, hostname, text, command));
+            }
+        }
+        if state.shredding().is_some_and(|standing| standing != ShredStanding::Done) {
+            let text = "it is not finished, so deleted values may still be on disks";
+            self.add(Problem::new(ProblemKind::Shred, "", text, command));
+        }
+    }
+
+    fn nodes(&mut self) {
+        let state = self.seen.state;
+        let former_ca_ends = state.cluster().and_then(|cluster| cluster.former_trust_ends());
+        for (id, answer) in &self.facts.nodes {
+            let Some(node) = state.nodes().get(id) else { continue };
+            let not_asked = |text: &str, command: &str| {
+                Problem::new(ProblemKind::NotKnown, &node.hostname, text, command)
+            };
+            let problem = match answer {
+                NodeAnswer::Complete => continue,
+                NodeAnswer::Away(Absence { since }) => {
+                    if let Some(end) = former_ca_ends.filter(|_| node.former_certificate) {
+                        let what = "it has to connect while the previous root CA is trusted; there";
+                        self.add(self.ending(
+                            "node",
+                            &node.hostname,
+                            end,
+                            what,
+                            "keyhole node status",
+                        ));
+                    }
+                    let text = "is not connected, so its tasks get no changes";
+                    let command = format!("keyhole node ps {id}");
+                    Problem {
+                        at: *since,
+                        ..Problem::new(ProblemKind::NodeAway, &node.hostname, text, command)
+                    }
+                }
+                NodeAnswer::Silent => {
+                    not_asked("does not say what its tasks have read; there", "keyhole node status")
+                }
+                NodeAnswer::Cut => not_asked(
+                    "has more old versions in use than it can list",
+                    &format!("keyhole node ps {id}"),
+                ),
+                NodeAnswer::TooOld => not_asked(
+                    "is too old to vouch for its tasks; after its upgrade",
+                    "keyhole node reload",
+                ),
+            };
+            self.add(problem);
+        }
+    }
+
+    fn tasks(&mut self) {
+        let mut groups: BTreeMap<(&str, NodeId, &Option<String>), usize> = BTreeMap::new();
+        for TaskWithoutFiles { node, service, refusal } in &self.facts.without_files {
+            *groups.entry((service, *node, refusal)).or_default() += 1;
+        }
+        for ((service, node, refusal), count) in groups {
+            let known = self.seen.find_service(service, crate::Intent::Grant).ok();
+            if known.is_none() && self.facts.cluster.is_none() {
+                continue;
+            }
+            let hostname = self.hostname(node);
+            let mut text = match (refusal, count) {
+                (Some(why), 1) => format!("1 task on {hostname} has none: {why}"),
+                (Some(why), _) => format!("{count} tasks on {hostname} have none: {why}"),
+                (None, 1) => format!("1 task on {hostname} waits for them"),
+                (None, _) => format!("{count} tasks on {hostname} wait for them"),
+            };
+            let name = known.map_or(service, |service| service.name.as_str());
+            let command = match known {
+                Some(_) => format!("keyhole service ps {name}"),
+                None => {
+                    text += "; there";
+                    "keyhole task ls".to_owned()
+                }
+            };
+            self.add(Problem {
+                hostname,
+                ..Problem::new(ProblemKind::NoFiles, name, text, command)
+            });
+        }
+    }
+
+    fn ends(&mut self) {
+        let mut groups: BTreeMap<(ServiceId, SecretId), Vec<&ProgramEnd>> = BTreeMap::new();
+        for end in self.facts.ends.iter().filter(|end| !end.is_restart) {
+            groups.entry((end.service, end.secret)).or_default().push(end);
+        }
+        for ((service, secret), ends) in groups {
+            let (Some(service), Some(secret)) =
+                (self.seen.service(service), self.seen.secret(secret))
+            else {
+                continue;
+            };
+            let failed = ends.iter().filter(|end| end.has_failed == Verdict::Yes).count();
+            let is_suspected =
+                secret.last > Version::FIRST && self.age(secret.current_since()) < SUSPICION;
+            if !is_suspected || failed < FAILED_STARTS && !ends.iter().any(|end| end.ran_before) {
+                continue;
+            }
+            let (name, version) = (&secret.name, secret.current);
+            let text = match ends.len() {
+                1 => format!("a task ended just after it got version {version} of {name}"),
+                count => {
+                    format!("{count} tasks ended just after they got version {version} of {name}")
+                }
+            };
+            let command = match self.seen.state.rollback_target(secret.id) {
+                Some(_) => format!("keyhole secret rollback {name}"),
+                None => format!("keyhole service ps {}", service.name),
+            };
+            let ending = Problem::new(ProblemKind::TasksEnd, service.name.as_str(), text, command);
+            self.add(Problem { at: secret.current_since(), ..ending });
+        }
+    }
+
+    fn old_versions(&mut self) {
+        let mut oldest: BTreeMap<(SecretId, ServiceId, NodeId), Version> = BTreeMap::new();
+        for OldUse { secret, service, node, version } in &self.facts.old_uses {
+            let known = oldest.entry((*secret, *service, *node)).or_insert(*version);
+            *known = (*known).min(*version);
+        }
+        for ((secret, service, node), version) in oldest {
+            let (Some(service), Some(secret)) =
+                (self.seen.service(service), self.seen.secret(secret))
+            else {
+                continue;
+            };
+            let (hostname, at) = (self.hostname(node), secret.current_since());
+            let text = format!(
+                "{} on {hostname} uses version {version} of {}, {} after the rotation",
+                service.name,
+                secret.current,
+                short(self.age(at))
+            );
+            self.add(Problem {
+                at,
+                hostname,
+                names: vec![service.name.to_string()],
+                versions: Some((version, secret.current)),
+                ..Problem::new(
+                    ProblemKind::StillInUse,
+                    secret.name.as_str(),
+                    text,
+                    status_of(secret),
+                )
+            });
+        }
+        // A secret that was never rotated has no old version, unless a restore has lost it.
+        let was_restored = self.seen.state.revision().incarnation > 1;
+        let mut listed = BTreeSet::new();
+        for DoubtfulUse { secret, service, node } in &self.facts.doubtful_uses {
+            let (Some(service), Some(secret)) =
+                (self.seen.service(*service), self.seen.secret(*secret))
+            else {
+                continue;
+            };
+            if (was_restored || secret.last > Version::FIRST) && listed.insert((service.id, *node))
+            {
+                let hostname = self.hostname(*node);
+                let text = format!("may use an old version of {} on {hostname}", secret.name);
+                let doubt = Problem::new(
+                    ProblemKind::NotKnown,
+                    service.name.as_str(),
+                    text,
+                    status_of(secret),
+                );
+                self.add(Problem { hostname, ..doubt });
+            }
+        }
+    }
+
+    /// The versions that services get, and the old ones that their programs still have.
+    fn expiries(&mut self) {
+        let mut old: BTreeMap<(SecretId, Version), BTreeSet<ServiceId>> = BTreeMap::new();
+        for OldUse { secret, service, version, .. } in &self.facts.old_uses {
+            old.entry((*secret, *version)).or_default().insert(*service);
+        }
+        let mut ending: Vec<_> = self.facts.expiries.iter().collect();
+        ending.sort_by_key(|(_, at)| *at);
+        for (value, at) in ending {
+            let Some(secret) = self.seen.secret(value.secret).filter(|_| self.is_within(SOON, *at))
+            else {
+                continue;
+            };
+            let is_current = value.version == secret.current;
+            let gets = |service: &&crate::Service| {
+                let mut grants =
+                    service.spec.grants.iter().filter(|grant| grant.secret == secret.id);
+                grants.any(|grant| grant.pinned.unwrap_or(secret.current) == value.version)
+            };
+            let mut users = old.remove(&(secret.id, value.version)).unwrap_or_default();
+            users
+                .extend(self.seen.state.users_of(secret.id).filter(gets).map(|service| service.id));
+            let names =
+                users.iter().filter_map(|id| Some(self.seen.service(*id)?.name.to_string()));
+            let names: Vec<String> = names.collect::<BTreeSet<_>>().into_iter().collect();
+            let it =
+                if is_current { "it".to_owned() } else { format!("version {}", value.version) };
+            let what = match &names[..] {
+                // The caller must not learn whether a service outside its scope uses the secret.
+                [] if is_current && self.facts.cluster.is_none() => {
+                    format!("you see no service that uses {it}")
+                }
+                [] => continue,
+                [service] => format!("{service} uses {it}"),
+                [one, two] => format!("{one} and {two} use {it}"),
+                [one, two, more @ ..] => format!("{one}, {two} and {} more use {it}", more.len()),
+            };
+            let command = match (is_current, self.seen.state.rotations().contains_key(&secret.id)) {
+                (false, _) => status_of(secret),
+                (true, true) => format!("keyhole secret rotate {}", secret.name),
+                (true, false) => format!("keyhole secret rotate {} FILE", secret.name),
+            };
+            self.add(Problem {
+                names,
+                ..self.ending("secret", secret.name.as_str(), *at, &what, &command)
+            });
+        }
+    }
+
+    fn rotations(&mut self) {
+        let seen = self.seen;
+        for rotation in seen.state.rotations().values().filter(|it| seen.has_secret_name(&it.name))
+        {
+            if let Some((text, command)) = self.rotation(rotation) {
+                self.add(Problem::new(
+                    ProblemKind::Rotation,
+                    rotation.name.as_str(),
+                    text,
+                    command,
+                ));
+            }
+        }
+    }
+
+    fn rotation(&self, rotation: &Rotation) -> Option<(String, String)> {
+        let secret = self.seen.state.secrets().get(&rotation.secret);
+        let name = &rotation.name;
+        let Some(every) = self.facts.rotators.get(name) else {
+            // An operator takes a secret from its rotator by giving it a value.
+            let is_made = secret.is_some_and(|it| rotation.credentials.contains_key(&it.current));
+            let text = "no rotator looks after it; on the rotator's machine";
+            return (is_made || rotation.asked.is_some())
+                .then(|| (text.to_owned(), "systemctl status keyhole-rotator".to_owned()));
+        };
+        let is_old = |(version, credential): (Version, &crate::Credential)| {
+            credential.life == Life::Living && secret.is_some_and(|it| it.current != version)
+        };
+        let command = match secret {
+            Some(secret) if rotation.living().any(is_old) => status_of(secret),
+            Some(_) => format!("keyhole secret rotate {name}"),
+            None => format!("keyhole rotator check {name}"),
+        };
+        if !rotation.problem.is_empty() {
+            return Some((rotation.problem.clone(), command));
+        }
+        let made =
+            secret.and_then(|secret| secret.versions.get(secret.last)).map(|it| it.created_at);
+        let scheduled =
+            made.zip(*every).map(|(made, every)| Timestamp(made.0.saturating_add(every)));
+        let due = rotation.asked.map(|asked| asked.at).into_iter().chain(scheduled).min()?;
+        let late = self.age(due);
+        (late > ROTATION_GRACE)
+            .then(|| (format!("a new credential is {} late", short(late)), command))
+    }
+
+    fn unused(&mut self) {
+        let names = self.facts.unused.clone();
+        let [first, others @ ..] = &names[..] else { return };
+        let none = match self.facts.cluster {
+            Some(_) => "no service has",
+            None => "you see no service that has",
+        };
+        let text = match others.len() {
+            0 => format!("{first}: {none} it"),
+            more => format!("{first} and {more} more: {none} them"),
+        };
+        let note =
+            Problem::new(ProblemKind::NotUsed, "", text, format!("keyhole secret inspect {first}"));
+        self.add(Problem { names, ..note });
+    }
+}
+
+const RENEW: &str = "keyhole operator renew";
+
+fn status_of(secret: &Secret) -> String {
+    format!("keyhole secret status {}", secret.name)
+}
+
+/// A number of nanoseconds in few characters, such as `6 h`.
+pub fn short(nanos: u64) -> String {
+    match nanos / MINUTE {
+        minutes @ ..60 => format!("{minutes} min"),
+        minutes @ ..2_880 => format!("{} h", minutes / 60),
+        minutes => format!("{} days", minutes / 1_440),
+    }
+}
+
+/// The day in UTC, such as `2027-01-02`.
+fn date(at: Timestamp) -> String {
+    let is_leap = |year: u64| {
+        year.is_multiple_of(4) && (!year.is_multiple_of(100) || year.is_multiple_of(400))
+    };
+    let (mut year, mut month, mut day) = (1970, 1, at.0 / DAY);
+    loop {
+        let length = match month {
+            2 => 28 + u64::from(is_leap(year)),
+            4 | 6 | 9 | 11 => 30,
+            _ => 31,
+        };
+        if day < length {
+            return format!("{year}-{month:02}-{:02}", day + 1);
+        }
+        day -= length;
+        year += month / 12;
+        month = month % 12 + 1;
+    }
+}

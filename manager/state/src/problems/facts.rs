@@ -1,0 +1,133 @@
+//! What the list of problems needs beside the replicated state: the time, and what the managers, nodes
+//! and rotators have just said.
+
+use std::collections::BTreeMap;
+
+use keyhole_domain::{
+    NodeId, SecretId, SecretName, ServiceId, Timestamp, ValueKey, Verdict, Version,
+};
+
+/// All that was found out for one list.
+#[derive(Debug, Clone, Default)]
+pub struct Facts {
+    /// The time of the list.
+    pub now: Timestamp,
+    /// `None` if the caller may not see the cluster as a whole.
+    pub cluster: Option<ClusterFacts>,
+    /// How each node has answered.
+    pub nodes: BTreeMap<NodeId, NodeAnswer>,
+    /// The running tasks that see no files.
+    pub without_files: Vec<TaskWithoutFiles>,
+    /// The recent ends after current versions.
+    pub ends: Vec<ProgramEnd>,
+    /// The old versions that programs have.
+    pub old_uses: Vec<OldUse>,
+    /// The secrets of which programs may have any version.
+    pub doubtful_uses: Vec<DoubtfulUse>,
+    /// When stored versions expire. Those that last long may be left out.
+    pub expiries: Vec<(ValueKey, Timestamp)>,
+    /// The secrets for which a rotator has just reported, with the nanoseconds between two rotations.
+    pub rotators: BTreeMap<SecretName, Option<u64>>,
+    /// The secrets that no visible service has. What was not changed for the longest time comes first.
+    pub unused: Vec<String>,
+}
+
+/// The state of the managers.
+#[derive(Debug, Clone, Default)]
+pub struct ClusterFacts {
+    /// `ok`, or what is wrong.
+    pub health: String,
+    /// Whether there is a leader with a quorum.
+    pub can_change: bool,
+    /// All managers.
+    pub managers: Vec<ManagerFacts>,
+    /// When the root CA expires.
+    pub ca_ends: Timestamp,
+    /// When this manager's certificate expires.
+    pub certificate_ends: Timestamp,
+}
+
+/// The state of one manager.
+#[derive(Debug, Clone, Default)]
+pub struct ManagerFacts {
+    /// Its Raft id.
+    pub member: u64,
+    /// Its host name.
+    pub hostname: String,
+    /// `None` if it answers.
+    pub away: Option<Absence>,
+    /// What it does to its store, or what that waits for. Empty if there is nothing to do.
+    pub store_work: String,
+}
+
+/// A machine is away.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Absence {
+    /// 0 if nobody knows.
+    pub since: Timestamp,
+}
+
+/// How a node has answered the question about its tasks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum NodeAnswer {
+    /// With all that it knows.
+    Complete,
+    /// With as much as fits into an answer.
+    Cut,
+    /// As releases before 0.3 do, which miss some processes.
+    TooOld,
+    /// Not in time, although it is connected.
+    Silent,
+    /// It is not connected.
+    Away(Absence),
+}
+
+/// A running task that sees no files.
+#[derive(Debug, Clone)]
+pub struct TaskWithoutFiles {
+    /// Its node.
+    pub node: NodeId,
+    /// The name or id of its service, which may have been removed.
+    pub service: String,
+    /// Why it has none. `None` if it waits for them.
+    pub refusal: Option<String>,
+}
+
+/// A task's main process has ended just after it got the current version of a secret.
+#[derive(Debug, Clone)]
+pub struct ProgramEnd {
+    /// The task's service.
+    pub service: ServiceId,
+    /// The secret.
+    pub secret: SecretId,
+    /// Whether it ended with another exit code than 0.
+    pub has_failed: Verdict,
+    /// Whether it ran before the rotation.
+    pub ran_before: bool,
+    /// Whether the service asks for its end at each rotation.
+    pub is_restart: bool,
+}
+
+/// A program of a service has an old version.
+#[derive(Debug, Clone)]
+pub struct OldUse {
+    /// The secret.
+    pub secret: SecretId,
+    /// The service.
+    pub service: ServiceId,
+    /// The node of its task.
+    pub node: NodeId,
+    /// The old version.
+    pub version: Version,
+}
+
+/// It is not known which version a program of a service has.
+#[derive(Debug, Clone)]
+pub struct DoubtfulUse {
+    /// The secret.
+    pub secret: SecretId,
+    /// The service.
+    pub service: ServiceId,
+    /// The node of its task.
+    pub node: NodeId,
+}

@@ -1,0 +1,128 @@
+//! A problem, and the kinds of problems.
+
+use keyhole_domain::{Timestamp, Version};
+
+macro_rules! kinds {
+    ($($(#[$doc:meta])* $kind:ident $word:literal $heading:literal;)*) => {
+        /// The kinds of problems, the worst first.
+        #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+        pub enum ProblemKind {
+            $($(#[$doc])* $kind,)*
+        }
+
+        impl ProblemKind {
+            /// All kinds.
+            pub const ALL: &[Self] = &[$(Self::$kind),*];
+
+            /// The kind in JSON and in the metrics.
+            pub fn word(self) -> &'static str {
+                match self {
+                    $(Self::$kind => $word,)*
+                }
+            }
+
+            /// The beginning of the line in `keyhole status`.
+            pub fn heading(self) -> &'static str {
+                match self {
+                    $(Self::$kind => $heading,)*
+                }
+            }
+        }
+    };
+}
+
+kinds! {
+    /// The manager waits for its unlock key.
+    Locked "locked" "CLUSTER";
+    /// Nothing can be changed.
+    NoQuorum "no_quorum" "CLUSTER";
+    /// The managers work, but not as they should.
+    Cluster "cluster" "CLUSTER";
+    /// Running tasks have lost their files, or wait for them.
+    NoFiles "no_files" "NO FILES";
+    /// Tasks end just after they have got a new version.
+    TasksEnd "tasks_end" "TASKS END";
+    /// A value in use or a certificate has expired.
+    Ended "ended" "ENDED";
+    /// A manager does not answer.
+    ManagerAway "manager_away" "AWAY";
+    /// A node is not connected.
+    NodeAway "node_away" "AWAY";
+    /// Something could not be asked.
+    NotKnown "not_known" "NOT KNOWN";
+    /// A rotation at the source fails, is late, or has no rotator.
+    Rotation "rotation" "ROTATION";
+    /// A manager's store is not under the keys that it should have.
+    Store "store" "STORE";
+    /// A shred is not finished.
+    Shred "shred" "SHRED";
+    /// The quota is nearly used up.
+    Quota "quota" "QUOTA";
+    /// There is no recent backup.
+    Backup "backup" "BACKUP";
+    /// A program has an old version.
+    StillInUse "still_in_use" "STILL IN USE";
+    /// The root CA expires soon, or has expired.
+    RootCa "root_ca" "ENDS SOON";
+    /// A value in use, a certificate or the trust in a certificate ends soon.
+    EndsSoon "ends_soon" "ENDS SOON";
+    /// No service has some secrets. This is only a note.
+    NotUsed "not_used" "NOT USED";
+    /// The caller may not see everything.
+    NotShown "not_shown" "NOT SHOWN";
+}
+
+/// Something that needs a person.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Problem {
+    /// What kind of problem it is.
+    pub kind: ProblemKind,
+    /// The name of the secret, service, machine or operator. Empty if it concerns the whole cluster.
+    pub name: String,
+    /// What is wrong. A colon and the command may follow it.
+    pub text: String,
+    /// What to type next. It works in this very situation.
+    pub command: String,
+    /// Since when it is so, or when something ends. 0 if that is not known.
+    pub at: Timestamp,
+    /// The services that use a secret, or the secrets that none uses.
+    pub names: Vec<String>,
+    /// The node of the tasks that it concerns.
+    pub hostname: String,
+    /// An old version that is in use, and the current one.
+    pub versions: Option<(Version, Version)>,
+    /// What ends: `root CA`, `manager`, `node`, `secret` or `operator`.
+    pub subject: &'static str,
+}
+
+impl Problem {
+    /// A problem without details.
+    pub fn new(
+        kind: ProblemKind,
+        name: &str,
+        text: impl Into<String>,
+        command: impl Into<String>,
+    ) -> Self {
+        Self {
+            kind,
+            name: name.to_owned(),
+            text: text.into(),
+            command: command.into(),
+            at: Timestamp::default(),
+            names: Vec::new(),
+            hostname: String::new(),
+            versions: None,
+            subject: "",
+        }
+    }
+
+    /// The exit code of `keyhole status --check` for this problem: 2 if nothing can be changed, 0 for a
+    /// mere note, and else 1.
+    pub fn exit_code(&self) -> u8 {
+        match self.kind {
+            ProblemKind::Locked | ProblemKind::NoQuorum => 2,
+            ProblemKind::NotUsed => 0,
+            _ => 1,
+        }
+    }
+}

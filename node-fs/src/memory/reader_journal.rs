@@ -1,0 +1,185 @@
+//! Keeps the table of readers for the next worker, in a memfd of the supervisor. A node that stops leaves
+//! the table in the file `readers` of its data folder, for its next start.
+//!
+//! The memfd has a header with the whole table, and then each change. A change is written before the
+//! reader gets its answer, so a killed worker loses nothing. Invariant: a table is taken over only if no
+//! worker can have served without writing to it. Otherwise the caller learns that it is lost.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::Path;
+
+use keyhole_view::readers::{Readers, ReadersChange};
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
+
+use super::registry::{OLD_FILE, replace_file};
+
+/// The format has no names of fields. So raise this number with each change of the types in [`Readers`].
+const FORMAT: u32 = 1;
+const FILE: &str = "readers";
+/// The journal is rewritten when it has grown to twice its size, and by at least this many bytes.
+const LEAST_GROWTH: u64 = 1 << 20;
+
+/// Names one worker of one run of a node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WorkerNumber {
+    /// When the run began.
+    pub run: u64,
+    /// How many workers the run has had, with this one.
+    pub starts: u64,
+}
+
+/// The table of readers, with its journal.
+#[derive(Debug)]
+pub struct JournaledReaders {
+    table: Readers,
+    memory: File,
+    worker: WorkerNumber,
+    /// Where the next change goes. `None` after a failed write, which leaves the memory empty.
+    end: Option<u64>,
+    rewrite_at: u64,
+}
+
+impl JournaledReaders {
+    /// The table that the previous worker has left in `memory`. `None` if there is none to trust.
+    pub fn of_previous_worker(memory: &File, worker: WorkerNumber) -> Option<Readers> {
+        let mut bytes = vec![0; usize::try_from(memory.metadata().ok()?.len()).ok()?];
+        memory.read_exact_at(&mut bytes, 0).ok()?;
+        let ((format, writer), rest): ((u32, WorkerNumber), _) =
+            postcard::take_from_bytes(&bytes).ok()?;
+        // A worker that dies while it starts may not be counted.
+        if format != FORMAT || writer.run != worker.run || writer.starts + 1 < worker.starts {
+            return None;
+        }
+        let (mut table, mut rest): (Readers, _) = postcard::take_from_bytes(rest).ok()?;
+        // Only the last change can be cut off. The kernel repeats that open, or fails it.
+        while let Ok((change, next)) = postcard::take_from_bytes(rest) {
+            table.apply(&change);
+            rest = next;
+        }
+        Some(table)
+    }
+
+    /// The table that this node has left when it stopped. `None` if there is none to trust. Call this
+    /// before the tasks are restored.
+    pub fn of_previous_run(data_dir: &Path, node: &str) -> Option<Readers> {
+        let bytes = std::fs::read(data_dir.join(FILE)).ok()?;
+        std::fs::remove_file(data_dir.join(FILE)).ok()?;
+        let (digest, table) = bytes.split_first_chunk()?;
+        (*digest == stamp(data_dir, node, table).ok()?).then(|| postcard::from_bytes(table).ok())?
+    }
+
+    /// Continues with this table.
+    pub fn new(table: Readers, memory: File, worker: WorkerNumber) -> Self {
+        let mut readers = Self { table, memory, worker, end: None, rewrite_at: 0 };
+        readers.rewrite();
+        readers
+    }
+
+    /// The table.
+    pub fn table(&self) -> &Readers {
+        &self.table
+    }
+
+    /// The table, for changes that the next worker can do without.
+    pub fn unjournaled(&mut self) -> &mut Readers {
+        &mut self.table
+    }
+
+    /// Changes the table.
+    pub fn apply(&mut self, change: &ReadersChange) {
+        if self.table.apply(change) {
+            self.write(change);
+        }
+    }
+
+    /// Drops the changes from the journal if they have piled up, and repairs a journal that has failed.
+    pub fn compact(&mut self) {
+        if self.end.is_none_or(|end| end > self.rewrite_at) {
+            self.rewrite();
+        }
+    }
+
+    /// Leaves the table for the node's next start. Call this after the old list of tasks was written.
+    pub fn leave(&self, data_dir: &Path, node: &str) -> io::Result<()> {
+        let table = postcard::to_allocvec(&self.table).map_err(io::Error::other)?;
+        replace_file(&data_dir.join(FILE), &[&stamp(data_dir, node, &table)?[..], &table].concat())
+    }
+
+    fn rewrite(&mut self) {
+        self.end = self.memory.set_len(0).ok().map(|()| 0);
+        let bytes = postcard::to_allocvec(&((FORMAT, self.worker), &self.table));
+        self.append(bytes);
+        self.rewrite_at = self.end.map_or(0, |end| end + end.max(LEAST_GROWTH));
+    }
+
+    fn write(&mut self, change: &ReadersChange) {
+        self.append(postcard::to_allocvec(change));
+    }
+
+    fn append(&mut self, bytes: postcard::Result<Vec<u8>>) {
+        let Some(end) = self.end else { return };
+        let written = bytes.map_err(io::Error::other).and_then(|bytes| {
+            self.memory.write_all_at(&bytes, end)?;
+            Ok(end + bytes.len() as u64)
+        });
+        self.end = written.as_ref().ok().copied();
+        if let Err(error) = written {
+            tracing::error!(%error, "the next worker would not know who has read what");
+            // Shrinking a memfd needs no memory, so it does not fail.
+            let _emptied = self.memory.set_len(0);
+        }
+    }
+}
+
+/// Binds a table to this node, and to the time of the old list of tasks. A node of an earlier release
+/// knows nothing of the table, but it removes or rewrites that list.
+fn stamp(data_dir: &Path, node: &str, table: &[u8]) -> io::Result<[u8; 32]> {
+    let list = std::fs::metadata(data_dir.join(OLD_FILE))?;
+    let context = format!("{FORMAT} {node} {}.{}\n", list.mtime(), list.mtime_nsec());
+    Ok(Sha256::new_with_prefix(context).chain_update(table).finalize().into())
+}
+
+#[cfg(test)]
+mod tests {
+    use keyhole_domain::TaskId;
+    use keyhole_view::readers::Moment;
+
+    use super::*;
+
+    const FIRST: WorkerNumber = WorkerNumber { run: 7, starts: 1 };
+
+    fn journal() -> JournaledReaders {
+        let mut readers =
+            JournaledReaders::new(Readers::default(), tempfile::tempfile().unwrap(), FIRST);
+        readers.apply(&ReadersChange::Lost(TaskId::MIN, Moment { tick: 1, last_pid: None }));
+        readers
+    }
+
+    #[test]
+    fn only_the_very_next_worker_trusts_the_journal() {
+        let readers = journal();
+        let found = |worker| JournaledReaders::of_previous_worker(&readers.memory, worker);
+        assert_eq!(found(WorkerNumber { starts: 2, ..FIRST }).as_ref(), Some(readers.table()));
+        assert_eq!(found(WorkerNumber { starts: 3, ..FIRST }), None);
+        assert_eq!(found(WorkerNumber { run: 8, starts: 2 }), None);
+    }
+
+    #[test]
+    fn a_left_table_is_for_one_start_of_the_same_node() {
+        let folder = tempfile::tempdir().unwrap();
+        let (folder, readers) = (folder.path(), journal());
+        let found = |node| JournaledReaders::of_previous_run(folder, node);
+        std::fs::write(folder.join(OLD_FILE), "").unwrap();
+        readers.leave(folder, "one").unwrap();
+        assert_eq!(found("one").as_ref(), Some(readers.table()));
+        assert_eq!(found("one"), None);
+        readers.leave(folder, "one").unwrap();
+        assert_eq!(found("two"), None, "it has joined again");
+        readers.leave(folder, "one").unwrap();
+        File::open(folder.join(OLD_FILE)).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+        assert_eq!(found("one"), None, "an older program has run");
+    }
+}

@@ -1,0 +1,187 @@
+//! Finds the processes of tasks: those in a task's cgroup, or those that have its volume.
+//!
+//! A process may fork and end between the list and the look at it. Invariant: a search is complete only
+//! if each process of its last list was seen alive. All later processes then descend from these.
+
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::path::Path;
+
+use keyhole_domain::TaskId;
+use keyhole_view::readers::{Census, Lineage, ProcessId};
+use keyhole_view::{CallersMount, mounted_for};
+
+use crate::kernel::cgroups::processes_below;
+use crate::kernel::mountinfo;
+use crate::kernel::processes::{self, Stat, is_gone};
+use crate::memory::registry::Task;
+
+/// How often a list is made again because one of its new processes has ended.
+const ROUNDS: usize = 8;
+
+/// The processes of one task.
+#[derive(Debug, Clone, Default)]
+pub struct Members {
+    /// The clock tick at which the search began.
+    began: u64,
+    /// The processes by their numbers.
+    pub processes: BTreeMap<u32, Stat>,
+    /// Whether no process can be missing.
+    pub is_complete: bool,
+    is_volume: bool,
+}
+
+/// Finds the members of several tasks. It searches the whole machine once, for all volumes together.
+#[derive(Debug, Default)]
+pub struct MemberSearch {
+    /// The members of each volume that has any, and those of all other volumes.
+    volumes: Option<(BTreeMap<TaskId, Members>, Members)>,
+}
+
+impl MemberSearch {
+    /// The members of a task.
+    pub fn of(&mut self, task: &Task) -> Members {
+        if !task.is_volume() {
+            return Members::of_cgroup(&task.path);
+        }
+        let (used, unused) = self.volumes.get_or_insert_with(volumes);
+        used.get(&task.id).unwrap_or(unused).clone()
+    }
+}
+
+impl Members {
+    /// The processes in a cgroup and below it.
+    pub fn of_cgroup(cgroup: &Path) -> Self {
+        Self::search(|| processes_below(cgroup), |_| Ok(true))
+    }
+
+    /// `look` returns whether the process is still there.
+    fn search(
+        list: impl Fn() -> io::Result<Vec<u32>>,
+        mut look: impl FnMut(u32) -> io::Result<bool>,
+    ) -> Self {
+        let mut members = Self { began: processes::tick(), ..Self::default() };
+        let mut ended = BTreeSet::new();
+        let mut round = || -> io::Result<bool> {
+            let before = ended.len();
+            for pid in list()? {
+                if members.processes.contains_key(&pid) || ended.contains(&pid) {
+                    continue;
+                }
+                match Stat::of_living(pid)? {
+                    Some(stat) if look(pid)? => drop(members.processes.insert(pid, stat)),
+                    _ => drop(ended.insert(pid)),
+                }
+            }
+            Ok(ended.len() == before)
+        };
+        let outcome = (0..ROUNDS).map(|_| round()).find(|outcome| !matches!(outcome, Ok(false)));
+        if let Some(Err(error)) = &outcome {
+            tracing::warn!(%error, "cannot find all processes of a task");
+        }
+        members.is_complete = matches!(outcome, Some(Ok(true)));
+        members
+    }
+
+    /// Adds those of these processes that still live, although they may have left the task.
+    pub fn add_living(&mut self, known: BTreeSet<ProcessId>) {
+        for process in known {
+            if self.processes.contains_key(&process.pid) {
+                continue;
+            }
+            match Stat::of_living(process.pid) {
+                Ok(stat) => {
+                    let same = stat.filter(|stat| stat.start == process.start);
+                    self.processes.extend(same.map(|stat| (process.pid, stat)));
+                }
+                Err(_) => self.is_complete = false,
+            }
+        }
+    }
+
+    /// The processes whose parents are not in the task.
+    pub fn tops(&self) -> impl Iterator<Item = (u32, &Stat)> {
+        let all = self.processes.iter().map(|(pid, stat)| (*pid, stat));
+        all.filter(|(_, stat)| !self.processes.contains_key(&stat.parent))
+    }
+
+    /// Who descends from whom.
+    pub fn census(&self) -> Census {
+        let all = self.processes.iter();
+        let living = all.map(|(pid, stat)| (stat.id(*pid), self.lineage(*pid, stat)));
+        Census { began: self.began, living: living.collect() }
+    }
+
+    fn lineage(&self, pid: u32, stat: &Stat) -> Lineage {
+        let Some(parent) = self.processes.get(&stat.parent).filter(|it| it.start <= stat.start)
+        else {
+            return Lineage { parent: None, may_be_orphan: !self.is_started_by_engine(pid, stat) };
+        };
+        // The first process of a container adopts its orphans, but not into its own session.
+        let is_first = |numbers: Vec<u32>| numbers.last() == Some(&1);
+        let may_be_orphan = parent.session != stat.session
+            && processes::numbers(stat.parent).map_or(true, is_first);
+        Lineage { parent: Some(parent.id(stat.parent)), may_be_orphan }
+    }
+
+    /// An orphan stays in its pid namespace. So a process in a container whose parent is outside was put
+    /// there from outside, as by `docker exec`.
+    fn is_started_by_engine(&self, pid: u32, stat: &Stat) -> bool {
+        let own = processes::numbers(pid).unwrap_or_default();
+        // In a task that is no volume, the first process of a namespace may come from `unshare --fork`.
+        own.len() > 1
+            && (self.is_volume || own.last() != Some(&1))
+            && processes::numbers(stat.parent).is_ok_and(|parents| parents.len() < own.len())
+    }
+}
+
+/// The volumes that a process has. It is an error if that cannot be told.
+pub fn volumes_of(pid: u32) -> io::Result<BTreeSet<TaskId>> {
+    let entries = mountinfo::parse(&std::fs::read(format!("/proc/{pid}/mountinfo"))?);
+    let mounts = entries.iter().map(|it| CallersMount { root: &it.root, at: &it.mount_point });
+    Ok(mounts.filter_map(mounted_for).collect())
+}
+
+/// The members of each volume that has any, and those of all other volumes. A descendant is a member even
+/// if it has left the volume behind, as in a sandbox.
+fn volumes() -> (BTreeMap<TaskId, Members>, Members) {
+    let own = mountinfo::number_of("self");
+    let mut of_namespace: BTreeMap<u64, BTreeSet<TaskId>> = BTreeMap::new();
+    let mut holders: Vec<(TaskId, u32)> = Vec::new();
+    let look = |pid: u32| {
+        // A process that has just ended has no namespace, and one that the node may not look at has no
+        // volume either.
+        let Some(namespace) = mountinfo::number_of(pid).filter(|number| Some(*number) != own)
+        else {
+            return Ok(Stat::of_living(pid)?.is_some());
+        };
+        if let Entry::Vacant(entry) = of_namespace.entry(namespace) {
+            match volumes_of(pid) {
+                Ok(volumes) => _ = entry.insert(volumes),
+                Err(error) if is_gone(&error) || error.kind() == io::ErrorKind::InvalidInput => {
+                    return Ok(false);
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        holders.extend(of_namespace.get(&namespace).into_iter().flatten().map(|task| (*task, pid)));
+        Ok(true)
+    };
+    let machine = Members::search(processes::all, look);
+    let mut children: BTreeMap<u32, Vec<u32>> = BTreeMap::new();
+    for (pid, stat) in &machine.processes {
+        children.entry(stat.parent).or_default().push(*pid);
+    }
+    let unused = Members { processes: BTreeMap::new(), is_volume: true, ..machine };
+    let mut used: BTreeMap<TaskId, Members> = BTreeMap::new();
+    while let Some((task, pid)) = holders.pop() {
+        let members = used.entry(task).or_insert_with(|| unused.clone());
+        if let Some(stat) = machine.processes.get(&pid)
+            && members.processes.insert(pid, stat.clone()).is_none()
+        {
+            holders.extend(children.get(&pid).into_iter().flatten().map(|child| (task, *child)));
+        }
+    }
+    (used, unused)
+}

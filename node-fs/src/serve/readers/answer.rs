@@ -1,0 +1,289 @@
+//! The answer to a manager's question who has which version.
+//!
+//! Invariant: an answer says what it lacks. A task is `checked` only if all its processes were looked at,
+//! and the answer is `complete` only if no task was left out.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use keyhole_domain::{HoldKind, SecretId, TaskId, Timestamp, ValueKey};
+use keyhole_proto::v1;
+use keyhole_view::readers::{HeldValue, Holder};
+use keyhole_view::{FileState, Refusal, ShownFile, View};
+use keyhole_wire::records::hold_kind_out;
+use prost::Message;
+
+use super::ReaderBook;
+use super::dead::has_dead_file;
+use super::open::{self, References};
+use crate::kernel::clock::now;
+use crate::kernel::mountinfo;
+use crate::memory::registry::{LiveTasks, Task};
+use crate::serve::members::{MemberSearch, Members};
+use crate::serve::view_updater::{UpdaterHandle, standing};
+
+/// A manager takes messages of 1 MiB. The rest is for the ends of programs, and for tasks without files.
+const MAX_ANSWER_BYTES: usize = 800 << 10;
+/// How many processes of a task are named for each version and way to have it. The others are counted.
+const NAMED: usize = 3;
+/// With more tasks on the node, one process is named, so that all 4,096 tasks fit into an answer.
+const FEW_TASKS: usize = 500;
+
+/// So many tasks without files are listed, each with a reason of this length at most.
+const MAX_WITHOUT_FILES: usize = 200;
+const MAX_REFUSAL_CHARS: usize = 200;
+/// A new task gets its files within this time.
+const USUAL_WAIT_NANOS: u64 = 3_000_000_000;
+
+type PastFiles<'a> = Vec<(&'a ShownFile, FileState)>;
+
+/// The work on one question.
+struct Inquiry<'a> {
+    book: &'a ReaderBook,
+    /// `None` asks for all secrets of which somebody may have another version than the shown one.
+    secret: Option<SecretId>,
+    view: &'a View,
+    search: MemberSearch,
+    named: usize,
+}
+
+impl ReaderBook {
+    /// Answers a question. This reads `/proc`.
+    pub fn answer(&self, question: &v1::ReadsQuestion, updater: &UpdaterHandle) -> v1::ReadsAnswer {
+        // The view comes first. Whoever reads after this moment gets these versions or newer ones.
+        let view = updater.published_view().view().clone();
+        let (tasks, assignment) = (updater.tasks(), updater.assignment());
+        let secret = question.secret.parse().ok();
+        let is_few = secret.is_some() && tasks.values().count() <= FEW_TASKS;
+        let named = if is_few { NAMED } else { 1 };
+        let mut inquiry =
+            Inquiry { book: self, secret, view: &view, search: MemberSearch::default(), named };
+        let mut past: BTreeMap<TaskId, PastFiles<'_>> = BTreeMap::new();
+        for (file, state) in view.past_files().filter(|(file, _)| inquiry.is_asked(file)) {
+            past.entry(file.task).or_default().push((file, state));
+        }
+        let mut answer =
+            v1::ReadsAnswer { question: question.number, complete: true, ..Default::default() };
+        let mut bytes = 0;
+        'tasks: for task in tasks.values() {
+            for mut reads in inquiry.of_task(task, &past.remove(&task.id).unwrap_or_default()) {
+                if let Some(secret) = secret {
+                    // In this order, because a trial begins before its signal is noted.
+                    let assigned = assignment.find(task.id).filter(|it| it.on_rotate.is_some());
+                    let news = assigned.map(|it| self.programs.news(it)).unwrap_or_default();
+                    let is_due = news.iter().any(|value: &ValueKey| value.secret == secret);
+                    let trial =
+                        if is_due { v1::Trial::OfOldProcess } else { self.trials.of(task.id) };
+                    reads.set_trial(trial);
+                }
+                bytes += reads.encoded_len();
+                if bytes > MAX_ANSWER_BYTES {
+                    answer.complete = false;
+                    break 'tasks;
+                }
+                answer.reads.push(reads);
+            }
+        }
+        if secret.is_none() {
+            answer.without_files = without_files(&view, &tasks);
+        }
+        // Last, because a trial that has ended meanwhile has its result by now.
+        answer.ends = self.trials.ends(secret);
+        answer
+    }
+}
+
+impl<'a> Inquiry<'a> {
+    fn is_asked(&self, file: &ShownFile) -> bool {
+        self.secret.is_none_or(|secret| secret == file.value.secret)
+    }
+
+    fn of_task(&mut self, task: &Task, past: &PastFiles<'_>) -> Vec<v1::SecretReads> {
+        let mut shown: BTreeMap<SecretId, Vec<HeldValue>> = BTreeMap::new();
+        for file in self.view.files(task.id).filter(|file| self.is_asked(file)) {
+            shown.entry(file.value.secret).or_default().push(file.held_value());
+        }
+        // The processes of a task that has lost the file may still have what they have read.
+        let has_read = |secret| self.book.readers().table().last(task.id, secret).is_some();
+        if let Some(secret) = self.secret.filter(|it| !self.view.shows(task.id) || has_read(*it)) {
+            shown.entry(secret).or_default();
+        }
+        let mut doubtful: BTreeSet<SecretId> =
+            past.iter().map(|(file, _)| file.value.secret).collect();
+        let readers = self.book.readers();
+        let others =
+            shown.iter().filter(|(id, shown)| !readers.table().has_only(task.id, **id, shown));
+        doubtful.extend(others.map(|(secret, _)| *secret));
+        drop(readers);
+        let is_older = self.book.older_than_mount().contains(&task.id);
+        doubtful.extend(shown.keys().filter(|_| is_older));
+
+        let mut members = Members::default();
+        let mut holders: BTreeMap<SecretId, Vec<Holder>> = BTreeMap::new();
+        if !doubtful.is_empty() {
+            let census;
+            (members, census) = self.book.count(task, self.secret, &mut self.search);
+            // Descriptors come first, because a process may read through one and then close it.
+            let mut looked = referring(&members, past).map(|found| holders = found);
+            if is_older {
+                looked = looked.and_then(|()| self.add_dead_files(task.id, &members, &mut holders));
+            }
+            if let Err(error) = looked {
+                tracing::warn!(task = %task.id, %error, "cannot see which files its processes have open");
+                members.is_complete = false;
+            }
+            for secret in &doubtful {
+                let found = self.book.readers().table().holders(task.id, *secret, &census);
+                holders.entry(*secret).or_default().extend(found);
+            }
+        }
+        let reads = shown.into_iter().filter_map(|(secret, shown)| {
+            let mut holders = holders.remove(&secret).unwrap_or_default();
+            holders.retain(|holder| !shown.contains(&holder.value));
+            let checked = members.is_complete || !doubtful.contains(&secret);
+            let is_news = self.secret.is_some() || !holders.is_empty() || !checked;
+            is_news.then(|| v1::SecretReads {
+                shown: shown.iter().map(|value| self.version(*value).0).collect(),
+                holders: self.named(holders, &members),
+                checked,
+                ..self.last_read(task.id, secret)
+            })
+        });
+        reads.collect()
+    }
+
+    /// Adds the processes with files of an earlier mount. If a task has none, it never gets any again.
+    fn add_dead_files(
+        &self,
+        task: TaskId,
+        members: &Members,
+        holders: &mut BTreeMap<SecretId, Vec<Holder>>,
+    ) -> std::io::Result<()> {
+        let name = |file: &'a ShownFile| open::name(file.target.as_str().as_bytes());
+        let names: BTreeSet<&[u8]> = self.view.files(task).map(name).collect();
+        let mut is_clean = members.is_complete && self.view.shows(task);
+        for (pid, stat) in &members.processes {
+            if !has_dead_file(*pid, &names, &self.book.mount)? {
+                continue;
+            }
+            is_clean = false;
+            for file in self.view.files(task).filter(|file| self.is_asked(file)) {
+                if has_dead_file(*pid, &[name(file)].into(), &self.book.mount)? {
+                    holders.entry(file.value.secret).or_default().push(Holder {
+                        process: stat.id(*pid),
+                        value: HeldValue::Unrecorded,
+                        kind: HoldKind::Open,
+                        at: Timestamp::default(),
+                    });
+                }
+            }
+        }
+        if is_clean {
+            self.book.older_than_mount().remove(&task);
+        }
+        Ok(())
+    }
+
+    fn last_read(&self, task: TaskId, secret: SecretId) -> v1::SecretReads {
+        let mut reads = v1::SecretReads {
+            task: task.to_string(),
+            secret: secret.to_string(),
+            ..Default::default()
+        };
+        if self.secret.is_none() {
+            return reads;
+        }
+        if let Some(last) = self.book.readers().table().last(task, secret) {
+            reads.version = self.version(last.value).0;
+            reads.at = last.at.0;
+            reads.program.clone_from(&last.program);
+        }
+        if let Some(told) = self.book.programs.last(task) {
+            reads.told = told.how.to_string();
+            reads.told_at = told.at.0;
+        }
+        reads
+    }
+
+    /// The number of a version, or 0 and the reason why the number is not known.
+    fn version(&self, value: HeldValue) -> (u64, v1::Doubt) {
+        match value {
+            HeldValue::Version { incarnation, version }
+                if incarnation == self.view.revision().incarnation =>
+            {
+                (version.get(), v1::Doubt::None)
+            }
+            HeldValue::Version { .. } => (0, v1::Doubt::Restored),
+            HeldValue::Unrecorded => (0, v1::Doubt::Unrecorded),
+        }
+    }
+
+    fn named(&self, holders: Vec<Holder>, members: &Members) -> Vec<v1::Holder> {
+        let mut groups: BTreeMap<(HoldKind, HeldValue), Vec<v1::Holder>> = BTreeMap::new();
+        for Holder { process, value, kind, at } in holders {
+            let group = groups.entry((kind, value)).or_default();
+            if let Some(last) = group.get_mut(self.named - 1) {
+                last.more += 1;
+                continue;
+            }
+            let (version, doubt) = self.version(value);
+            // It may have executed another program since the read.
+            let program = members.processes.get(&process.pid).map(|stat| stat.program.clone());
+            group.push(v1::Holder {
+                version,
+                at: at.0,
+                program: program.unwrap_or_default(),
+                pid: process.pid,
+                open: kind == HoldKind::Open,
+                kind: hold_kind_out(kind).into(),
+                more: 0,
+                doubt: doubt.into(),
+            });
+        }
+        groups.into_values().flatten().collect()
+    }
+}
+
+/// The running tasks that are refused, or have waited for some time.
+fn without_files(view: &View, tasks: &LiveTasks) -> Vec<v1::TaskWithoutFiles> {
+    let describe = |task: &Arc<Task>| {
+        let refusal = match standing(view, task.id) {
+            Some(Ok(())) => return None,
+            Some(Err(Refusal::ByManager { reason })) => Some(reason),
+            Some(Err(refusal)) => Some(refusal.to_string()),
+            None if now().0.saturating_sub(task.since.0) < USUAL_WAIT_NANOS => return None,
+            None => None,
+        };
+        let refusal = refusal.map(|text| text.chars().take(MAX_REFUSAL_CHARS).collect());
+        Some(v1::TaskWithoutFiles { service: task.service.clone(), refusal })
+    };
+    tasks.values().filter_map(describe).take(MAX_WITHOUT_FILES).collect()
+}
+
+/// The processes that can still read replaced files, by secret.
+fn referring(
+    members: &Members,
+    past: &PastFiles<'_>,
+) -> std::io::Result<BTreeMap<SecretId, Vec<Holder>>> {
+    let mut holders: BTreeMap<SecretId, Vec<Holder>> = BTreeMap::new();
+    let names = past.iter().map(|(file, _)| open::name(file.target.as_str().as_bytes())).collect();
+    let mut namespaces = BTreeSet::new();
+    for (pid, stat) in members.processes.iter().filter(|_| !past.is_empty()) {
+        let mut references = References::of(*pid, &names)?;
+        if namespaces.insert(mountinfo::number_of(pid)) {
+            references.add_mounts(*pid)?;
+        }
+        for (file, state) in past {
+            if let Some(kind) = references.hold(file, *state) {
+                let holder = Holder {
+                    process: stat.id(*pid),
+                    value: file.held_value(),
+                    kind,
+                    at: file.shown,
+                };
+                holders.entry(file.value.secret).or_default().push(holder);
+            }
+        }
+    }
+    Ok(holders)
+}

@@ -1,0 +1,290 @@
+//! Watches whether the main process of a task survives a new version. Its *trial* begins with its signal,
+//! or with the task's first read of the version, and lasts [`TRIAL_TIME`].
+//!
+//! Invariant: the end of a process is noted before its trial is over. So whoever sees no trial and then no
+//! end knows that the process has survived.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::os::fd::OwnedFd;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use keyhole_domain::{SecretId, TaskId, Timestamp, ValueKey, Version};
+use keyhole_proto::v1;
+use keyhole_view::ShownFile;
+use keyhole_view::readers::{Process, ProcessId};
+use rustix::process::{Pid, PidfdFlags, pidfd_open};
+use tokio::net::unix::pipe::Receiver;
+use tokio::runtime::Handle;
+use tokio::time::{Instant, timeout_at};
+
+use crate::kernel::cgroups::CgroupRoot;
+use crate::kernel::clock::now;
+use crate::kernel::processes::{Stat, TICKS_PER_SECOND, tick};
+use crate::kernel::sys::pidfd_exit_status;
+use crate::serve::members::Members;
+use crate::serve::view_updater::UpdaterHandle;
+
+/// A process that ends within this time is taken to have died of the version.
+const TRIAL_TIME: Duration = Duration::from_secs(2);
+/// How long an end is reported, in nanoseconds. Docker restarts a container at least once a minute.
+const KEPT_NANOS: u64 = 600 * 1_000_000_000;
+/// How many ends are kept.
+const KEPT_ENDS: usize = 256;
+
+/// A process that can be waited for, although it is no child of the node.
+#[derive(Debug)]
+pub struct HeldProcess {
+    /// Stands for this process for ever, also if another process gets its number.
+    pub pidfd: OwnedFd,
+    /// Names the process.
+    pub id: ProcessId,
+    /// The name of its program.
+    pub program: String,
+}
+
+impl HeldProcess {
+    /// `None` if the process is gone.
+    pub fn hold(id: ProcessId) -> Option<Self> {
+        let pidfd =
+            pidfd_open(Pid::from_raw(id.pid.try_into().ok()?)?, PidfdFlags::empty()).ok()?;
+        let stat = Stat::read(id.pid).ok().filter(|stat| stat.start == id.start)?;
+        Some(Self { pidfd, id, program: stat.program })
+    }
+
+    /// How the process has ended, as from wait(2). Older kernels tell this only until its parent has
+    /// waited for it.
+    fn exit_status(&self) -> Option<i32> {
+        let dead =
+            Stat::read(self.id.pid).ok().filter(|it| it.is_dead && it.start == self.id.start);
+        dead.and_then(|stat| stat.exit_status).or_else(|| pidfd_exit_status(&self.pidfd))
+    }
+}
+
+/// The trials of all tasks, and their recent results.
+#[derive(Debug)]
+pub struct Trials {
+    cgroups: Arc<CgroupRoot>,
+    updater: UpdaterHandle,
+    runtime: Handle,
+    table: Mutex<Table>,
+}
+
+#[derive(Debug, Default)]
+struct Table {
+    running: BTreeMap<TaskId, Trial>,
+    /// The oldest comes first.
+    ends: VecDeque<(v1::ProgramEnd, BTreeMap<SecretId, Version>)>,
+}
+
+#[derive(Debug)]
+struct Trial {
+    service: String,
+    values: BTreeMap<SecretId, Version>,
+    until: Instant,
+    /// When the node began to show the newest of the values.
+    shown: Timestamp,
+    /// Whether the node has sent SIGTERM.
+    is_restart: bool,
+    /// The number of processes that are watched, or still searched for.
+    watchers: usize,
+    /// The processes that are watched.
+    processes: BTreeSet<ProcessId>,
+}
+
+impl Trial {
+    fn ran_before(&self, process: ProcessId) -> bool {
+        let age = tick().saturating_sub(process.start) * (1_000_000_000 / TICKS_PER_SECOND);
+        now().0.saturating_sub(age) <= self.shown.0 + 1_000_000_000 / TICKS_PER_SECOND
+    }
+}
+
+impl Trials {
+    /// The processes are watched on `runtime`.
+    pub fn new(cgroups: Arc<CgroupRoot>, updater: UpdaterHandle, runtime: Handle) -> Arc<Self> {
+        Arc::new(Self { cgroups, updater, runtime, table: Mutex::default() })
+    }
+
+    /// Begins or prolongs a trial while the task's first reader of a file waits for its answer.
+    /// `container` is the reader's cgroup, if the file is in a volume.
+    pub fn begin_at_read(
+        self: &Arc<Self>,
+        file: &ShownFile,
+        reader: &Process,
+        container: Option<&str>,
+    ) {
+        let mut table = self.table();
+        let trial = self.prolong(&mut table, file.task, [file.value], file.shown);
+        if trial.watchers > 0 {
+            return;
+        }
+        trial.watchers += 1;
+        drop(table);
+        // The main process may be dead before anybody has searched for it. Most likely, it is this one.
+        let top = HeldProcess::hold(reader.ancestors.last().copied().unwrap_or(reader.id));
+        let cgroup: Option<PathBuf> = match container {
+            Some(path) => Some(self.cgroups.path().join(path.trim_start_matches('/'))),
+            None => self.updater.tasks().get(&file.task).map(|task| task.path.clone()),
+        };
+        let (trials, task) = (self.clone(), file.task);
+        self.runtime.spawn(async move {
+            let search = move || {
+                let members = cgroup.map(|path| Members::of_cgroup(&path)).unwrap_or_default();
+                let oldest = members
+                    .tops()
+                    .map(|(pid, stat)| stat.id(pid))
+                    .min_by_key(|id| id.birth_order());
+                let is_older = |id: &ProcessId| {
+                    top.as_ref().is_none_or(|top| id.birth_order() < top.id.birth_order())
+                };
+                oldest.filter(is_older).and_then(HeldProcess::hold).or(top)
+            };
+            let main = tokio::task::spawn_blocking(search).await.ok().flatten();
+            trials.watch(task, main).await;
+        });
+    }
+
+    /// Begins or prolongs a trial just before the task's programs are told of these values.
+    pub fn begin_at_signal(
+        self: &Arc<Self>,
+        task: TaskId,
+        values: &[ValueKey],
+        programs: Vec<HeldProcess>,
+        is_restart: bool,
+    ) {
+        let view = self.updater.published_view().view();
+        let values: BTreeSet<ValueKey> = values.iter().copied().collect();
+        let files = view.files(task).filter(|file| values.contains(&file.value));
+        let shown = files.map(|file| file.shown).max().unwrap_or_else(now);
+        for program in programs {
+            let mut table = self.table();
+            let trial = self.prolong(&mut table, task, values.iter().copied(), shown);
+            trial.is_restart = is_restart;
+            trial.watchers += 1;
+            self.runtime.spawn(self.clone().watch(task, Some(program)));
+        }
+    }
+
+    /// Whether a task is on trial.
+    pub fn of(&self, task: TaskId) -> v1::Trial {
+        match self.table().running.get(&task) {
+            None => v1::Trial::None,
+            Some(trial) if trial.processes.is_empty() => v1::Trial::OfOldProcess,
+            Some(trial) if trial.processes.iter().any(|it| trial.ran_before(*it)) => {
+                v1::Trial::OfOldProcess
+            }
+            Some(_) => v1::Trial::OfNewProcess,
+        }
+    }
+
+    /// The recent ends after a version of this secret. Without a secret, each end names one of its values.
+    pub fn ends(&self, secret: Option<SecretId>) -> Vec<v1::ProgramEnd> {
+        let table = self.table();
+        let recent =
+            table.ends.iter().filter(|(end, _)| now().0.saturating_sub(end.at) < KEPT_NANOS);
+        let named = recent.filter_map(|(end, values)| {
+            let (secret, version) = match secret {
+                Some(secret) => values.get_key_value(&secret)?,
+                None => values.iter().max_by_key(|(_, version)| **version)?,
+            };
+            Some(v1::ProgramEnd {
+                secret: secret.to_string(),
+                version: version.get(),
+                ..end.clone()
+            })
+        });
+        named.collect()
+    }
+
+    fn prolong<'a>(
+        &self,
+        table: &'a mut Table,
+        task: TaskId,
+        values: impl IntoIterator<Item = ValueKey>,
+        shown: Timestamp,
+    ) -> &'a mut Trial {
+        let until = Instant::now() + TRIAL_TIME;
+        let trial = table.running.entry(task).or_insert_with(|| {
+            let service = self.updater.assignment().find(task).map(|it| it.service.to_string());
+            Trial {
+                service: service.unwrap_or_default(),
+                values: BTreeMap::new(),
+                until,
+                shown,
+                is_restart: false,
+                watchers: 0,
+                processes: BTreeSet::new(),
+            }
+        });
+        trial.shown = trial.shown.max(shown);
+        trial.values.extend(values.into_iter().map(|value| (value.secret, value.version)));
+        trial.until = until;
+        trial
+    }
+
+    /// Waits until the process has ended or the trial's time is over. The caller has counted this watcher.
+    async fn watch(self: Arc<Self>, task: TaskId, process: Option<HeldProcess>) {
+        let is_new = |process: &HeldProcess| {
+            self.table().running.get_mut(&task).is_some_and(|it| it.processes.insert(process.id))
+        };
+        let process = process.filter(is_new);
+        let end = process.as_ref().and_then(|process| {
+            let pidfd = process.pidfd.try_clone().ok()?;
+            // A pidfd is no pipe, but it becomes readable like one, when its process ends.
+            Receiver::from_owned_fd_unchecked(pidfd).ok()
+        });
+        let mut has_ended = false;
+        loop {
+            let until = {
+                let mut table = self.table();
+                let Some(trial) = table.running.get(&task) else { return };
+                if has_ended || end.is_none() || trial.until <= Instant::now() {
+                    return table.finish(task, process.as_ref(), has_ended);
+                }
+                trial.until
+            };
+            if let Some(end) = &end {
+                has_ended = timeout_at(until, end.readable()).await.is_ok();
+            }
+        }
+    }
+
+    fn table(&self) -> MutexGuard<'_, Table> {
+        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Table {
+    /// Ends the watch of one process, and the trial with the last one.
+    fn finish(&mut self, task: TaskId, process: Option<&HeldProcess>, has_ended: bool) {
+        let Some(trial) = self.running.get_mut(&task) else { return };
+        if let Some(process) = process {
+            trial.processes.remove(&process.id);
+        }
+        let ended = process.filter(|_| has_ended).map(|process| (process, process.exit_status()));
+        if let Some((process, status)) =
+            ended.filter(|(_, status)| *status != Some(0) || trial.is_restart)
+        {
+            let end = v1::ProgramEnd {
+                task: task.to_string(),
+                service: trial.service.clone(),
+                program: process.program.clone(),
+                pid: process.id.pid,
+                at: now().0,
+                status,
+                ran_before: trial.ran_before(process.id),
+                restart: trial.is_restart,
+                ..v1::ProgramEnd::default()
+            };
+            if self.ends.len() == KEPT_ENDS {
+                self.ends.pop_front();
+            }
+            self.ends.push_back((end, trial.values.clone()));
+        }
+        trial.watchers -= 1;
+        if trial.watchers == 0 {
+            self.running.remove(&task);
+        }
+    }
+}

@@ -1,0 +1,321 @@
+//! Which process of one task had which value of one secret, and from when until when.
+//!
+//! Invariant: a period only grows. If a process gets a value a second time, its period also covers the
+//! time in between.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use keyhole_domain::{HoldKind, Timestamp};
+use serde::{Deserialize, Serialize};
+
+use super::{Census, HeldValue, Holder, LastRead, Lineage, Moment, Process, ProcessId, Read};
+
+/// For this many nanoseconds, the same read by the same process changes nothing.
+const REPEAT_NANOS: u64 = 1_000_000_000;
+
+/// What holds for all secrets of a task.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Family {
+    /// A process that is older may have read anything.
+    pub(super) unrecorded_until: Option<Moment>,
+    /// The living processes and their ancestors, as the first census found them. A later census may no
+    /// longer find the parent.
+    lineages: BTreeMap<ProcessId, Lineage>,
+}
+
+impl Family {
+    /// Returns whether something has changed.
+    pub(super) fn update(&mut self, census: &Census) -> bool {
+        let before = self.clone();
+        for (process, lineage) in &census.living {
+            self.lineages.entry(*process).or_insert(*lineage);
+        }
+        let mut kept = BTreeSet::new();
+        for process in self.lineages.keys().filter(|process| census.may_live(**process)) {
+            let mut next = Some(*process);
+            while let Some(process) = next.filter(|process| kept.insert(*process)) {
+                next = self.lineages.get(&process).and_then(|lineage| lineage.parent);
+            }
+        }
+        self.lineages.retain(|process, _| kept.contains(process));
+        if self.unrecorded_until.is_some_and(|until| until.tick < census.began)
+            && SecretHistory::default().holders(self, census).is_empty()
+        {
+            self.unrecorded_until = None;
+        }
+        *self != before
+    }
+
+    pub(super) fn processes(&self) -> impl Iterator<Item = ProcessId> {
+        self.lineages.keys().copied()
+    }
+
+    fn lineage(&self, process: ProcessId, census: &Census) -> Lineage {
+        let known = self.lineages.get(&process).or_else(|| census.living.get(&process));
+        known.copied().unwrap_or(Lineage::UNKNOWN)
+    }
+}
+
+/// The time at which the memory of a process matters.
+#[derive(Debug, Clone, Copy)]
+enum When {
+    /// At any time since this tick, because it may have forked a child that the census lacks.
+    Since(u64),
+    /// When it forked this child.
+    Fork(ProcessId),
+}
+
+impl When {
+    fn is_surely_after(self, moment: Moment) -> bool {
+        match self {
+            Self::Since(tick) => moment.tick < tick,
+            Self::Fork(child) => moment.follows(child) == Some(false),
+        }
+    }
+
+    fn is_surely_before(self, moment: Moment) -> bool {
+        matches!(self, Self::Fork(child) if moment.follows(child) == Some(true))
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct Period {
+    value: HeldValue,
+    /// When the value was last read.
+    at: Timestamp,
+    from: Moment,
+    until: Option<Moment>,
+    /// The children that bring the value when one of them ends. Empty if the process has the value.
+    children: BTreeSet<ProcessId>,
+    /// The youngest child that has ever brought it.
+    youngest: Option<ProcessId>,
+}
+
+/// One period for each value. A list needs less memory than a map, and most have one entry.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Periods(Vec<Period>);
+
+impl Periods {
+    fn begin(&mut self, read: &Read, from: Moment, child: Option<ProcessId>) {
+        let Some(period) = self.0.iter_mut().find(|period| period.value == read.value) else {
+            let children = child.into_iter().collect();
+            self.0.reserve_exact(1);
+            return self.0.push(Period {
+                value: read.value,
+                at: read.at,
+                from,
+                until: None,
+                children,
+                youngest: child,
+            });
+        };
+        period.at = read.at;
+        period.until = None;
+        period.youngest =
+            period.youngest.into_iter().chain(child).max_by_key(|it| it.birth_order());
+        if from.tick < period.from.tick {
+            period.from = from;
+        }
+        if !period.children.is_empty() {
+            period.children.extend(child);
+        }
+    }
+
+    fn end_all(&mut self, moment: Moment) {
+        for period in &mut self.0 {
+            period.until.get_or_insert(moment);
+        }
+    }
+
+    /// Ends what has come from this child and from earlier ones.
+    fn end_up_to(&mut self, child: ProcessId, moment: Moment) {
+        for period in &mut self.0 {
+            if period.youngest.is_none_or(|it| it.birth_order() <= child.birth_order()) {
+                period.until.get_or_insert(moment);
+            }
+        }
+    }
+
+    fn open(&self) -> impl Iterator<Item = &Period> {
+        self.0.iter().filter(|period| period.until.is_none())
+    }
+
+    fn held(&self, when: When, census: &Census) -> impl Iterator<Item = (HeldValue, Timestamp)> {
+        let is_held = move |period: &&Period| {
+            !when.is_surely_before(period.from)
+                && !period.until.is_some_and(|until| when.is_surely_after(until))
+                && period.has_arrived(census)
+        };
+        self.0.iter().filter(is_held).map(|period| (period.value, period.at))
+    }
+}
+
+impl Period {
+    fn has_arrived(&self, census: &Census) -> bool {
+        self.children.is_empty() || self.children.iter().any(|child| !census.may_live(*child))
+    }
+}
+
+/// What one process has got by reads, its own and those of its descendants.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Memory {
+    own: Periods,
+    from_children: Periods,
+    /// From then on, it has nothing that it inherited.
+    first_read: Option<Moment>,
+    /// From then on, it has nothing that its ancestors got from their children. So a start script that is
+    /// started again by its supervisor has only what its own `cat` has read.
+    first_child_read: Option<Moment>,
+}
+
+/// The reads of one secret in one task.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct SecretHistory {
+    pub(super) last: Option<LastRead>,
+    /// When the node began to show the newest file that was read.
+    pub(super) newest_shown: Timestamp,
+    /// What anybody in the task may have.
+    circulating: Periods,
+    /// Boxed, because a map reserves room for eleven entries at once.
+    memories: BTreeMap<ProcessId, Box<Memory>>,
+}
+
+impl SecretHistory {
+    pub(super) fn read(&mut self, read: &Read, process: &Process, moment: Moment) {
+        let program = process.program.clone();
+        self.last = Some(LastRead { value: read.value, at: read.at, program });
+        self.newest_shown = self.newest_shown.max(read.shown);
+        let memory = self.memories.entry(process.id).or_default();
+        // The next reader that is not known may be another process.
+        if process.id != ProcessId::UNKNOWN {
+            memory.own.end_all(moment);
+            memory.from_children.end_all(moment);
+        }
+        memory.own.begin(read, moment, None);
+        memory.first_read.get_or_insert(moment);
+        let mut child = process.id;
+        let mut circulates_from = moment;
+        for ancestor in &process.ancestors {
+            let memory = self.memories.entry(*ancestor).or_default();
+            // A health check that runs `cat` beside a start script replaces nothing of the script's.
+            match child == process.id {
+                true => memory.from_children.end_all(moment),
+                false => memory.from_children.end_up_to(child, moment),
+            }
+            // In `cat pw | app`, the shell forks `app` after `cat`, and perhaps before the read.
+            memory.from_children.begin(read, child.birth(), Some(child));
+            memory.first_child_read.get_or_insert(moment);
+            circulates_from = child.birth();
+            child = *ancestor;
+        }
+        self.circulating.begin(read, circulates_from, None);
+    }
+
+    pub(super) fn repeat(&mut self, read: &Read, process: &Process) -> bool {
+        let is_recent = |period: &Period| {
+            period.value == read.value && read.at.0.wrapping_sub(period.at.0) < REPEAT_NANOS
+        };
+        let is_known = self.memories.get(&process.id).is_some_and(|memory| {
+            memory.own.open().any(is_recent) && memory.from_children.open().next().is_none()
+        });
+        let last = self.last.as_mut().filter(|last| last.value == read.value);
+        let Some(last) = last.filter(|_| is_known && read.shown <= self.newest_shown) else {
+            return false;
+        };
+        last.at = read.at;
+        last.program.clone_from(&process.program);
+        true
+    }
+
+    pub(super) fn values(&self) -> impl Iterator<Item = HeldValue> {
+        self.circulating.0.iter().map(|period| period.value)
+    }
+
+    pub(super) fn processes(&self) -> impl Iterator<Item = ProcessId> {
+        self.memories.keys().copied()
+    }
+
+    /// Forgets ended processes without living descendants, and values that nobody has. Returns whether
+    /// there were any.
+    pub(super) fn forget_ended(&mut self, family: &Family, census: &Census) -> bool {
+        let before = self.memories.len() + self.circulating.0.len();
+        let holders = self.holders(family, census);
+        let held: BTreeSet<HeldValue> = holders.iter().map(|holder| holder.value).collect();
+        self.circulating.0.retain(|period| held.contains(&period.value));
+        self.memories.retain(|process, _| {
+            census.may_live(*process) || family.lineages.contains_key(process)
+        });
+        for memory in self.memories.values_mut() {
+            memory.own.0.retain(|period| held.contains(&period.value));
+            memory.from_children.0.retain(|period| held.contains(&period.value));
+            for period in &mut memory.from_children.0 {
+                if period.has_arrived(census) {
+                    period.children.clear();
+                }
+            }
+        }
+        before != self.memories.len() + self.circulating.0.len()
+    }
+
+    pub(super) fn holders(&self, family: &Family, census: &Census) -> Vec<Holder> {
+        let young = self.processes().filter(|process| census.may_live(*process));
+        let living: BTreeSet<ProcessId> = census.living.keys().copied().chain(young).collect();
+        let mut holders = Vec::new();
+        for process in living {
+            // The first way in which it has a value is the most direct one.
+            let mut found = BTreeMap::new();
+            self.trace(process, family, census, |(value, at), kind| {
+                found.entry(value).or_insert(Holder { process, value, kind, at });
+            });
+            holders.extend(found.into_values());
+        }
+        holders
+    }
+
+    /// Calls `found` for all that a process may have, while it goes back from ancestor to ancestor.
+    fn trace(
+        &self,
+        mut process: ProcessId,
+        family: &Family,
+        census: &Census,
+        mut found: impl FnMut((HeldValue, Timestamp), HoldKind),
+    ) {
+        const UNRECORDED: (HeldValue, Timestamp) = (HeldValue::Unrecorded, Timestamp(0));
+        let parent = family.lineage(process, census).parent;
+        let has_parent = parent.is_some_and(|parent| census.may_live(parent));
+        let inherited = if has_parent { HoldKind::Fork } else { HoldKind::Orphan };
+        let mut kind = HoldKind::Read;
+        let mut when = When::Since(census.began);
+        let mut has_childrens_values = true;
+        // Process numbers that are used again within one tick could form a circle.
+        for _ in 0..=family.lineages.len() + census.living.len() {
+            if let Some(memory) = self.memories.get(&process) {
+                memory.own.held(when, census).for_each(|value| found(value, kind));
+                if has_childrens_values {
+                    memory.from_children.held(when, census).for_each(|value| found(value, kind));
+                }
+                let has_passed = |moment: Option<Moment>| {
+                    moment.is_some_and(|moment| when.is_surely_after(moment))
+                };
+                if has_passed(memory.first_read) {
+                    return;
+                }
+                has_childrens_values &= !has_passed(memory.first_child_read);
+            }
+            if family.unrecorded_until.is_some_and(|until| until.follows(process) != Some(false)) {
+                found(UNRECORDED, kind);
+            }
+            let lineage = family.lineage(process, census);
+            when = When::Fork(process);
+            kind = inherited;
+            if lineage.may_be_orphan {
+                self.circulating.held(when, census).for_each(|value| found(value, kind));
+                if family.unrecorded_until.is_some() {
+                    found(UNRECORDED, kind);
+                }
+            }
+            let Some(parent) = lineage.parent else { return };
+            process = parent;
+        }
+    }
+}

@@ -1,0 +1,239 @@
+//! Causes each problem of `keyhole status`, and looks for its line, its exit code and its metric. The
+//! command at the end of its line has to work in that very situation.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use keyhole_tests::{Cluster, Daemon, Machine, NodeOptions, free_address, wait};
+use rustix::process::Signal;
+use serde_json::Value;
+
+use crate::metrics::page;
+use crate::readers::job;
+use crate::status::{DAY, certificate};
+
+/// A manager that serves its metrics, and a node.
+struct Watched {
+    machine: Machine,
+    metrics: SocketAddr,
+}
+
+impl Watched {
+    fn start() -> Self {
+        let metrics = free_address();
+        let cluster = Cluster::start_with(Default::default(), &["--metrics", &metrics.to_string()]);
+        let node = cluster.node_with(NodeOptions::default());
+        let machine = Machine { node, cluster };
+        machine.secret("pw", "one\n");
+        machine.service("jobs", &["pw"]);
+        let watched = Self { machine, metrics };
+        watched.back_up();
+        watched.is_well();
+        watched
+    }
+
+    fn back_up(&self) {
+        let folder = self.machine.node.ground().folder();
+        std::fs::write(folder.join("phrase"), "a long passphrase for the test").unwrap();
+        let _ = std::fs::remove_file(folder.join("backup"));
+        let [phrase, file] = ["phrase", "backup"].map(|it| folder.join(it).display().to_string());
+        self.machine.cluster.ok(["cluster", "backup", "--passphrase-file", &phrase, &file]);
+    }
+
+    #[track_caller]
+    fn is_well(&self) {
+        wait::until("all to be well", || {
+            let ran = self.machine.cluster.keyhole(["status", "--check"]);
+            let text = page(self.metrics, "/metrics")?.1;
+            let mut counts = text.lines().filter(|line| line.starts_with("keyhole_problems{"));
+            match ran.code == 0 && counts.all(|line| line.ends_with(" 0")) {
+                true => Ok(assert!(ran.stdout.ends_with("Nothing needs you\n"), "{}", ran.stdout)),
+                false => Err(ran.stdout),
+            }
+        });
+    }
+
+    /// Waits for a problem with exit code 1, and returns its command.
+    #[track_caller]
+    fn has(&self, kind: &str, line: &str) -> String {
+        has(&self.machine.cluster, self.metrics, kind, line, 1)
+    }
+
+    /// Runs a command of the list, which has to succeed.
+    #[track_caller]
+    fn obey(&self, command: &str) -> String {
+        let ran = self.machine.cluster.keyhole(command.split(' ').skip(1));
+        assert_eq!(ran.code, 0, "{command}: {}", ran.stderr);
+        ran.stdout
+    }
+}
+
+/// Waits until the JSON, the screen, the exit code and the metric all show a problem. Returns its command.
+#[track_caller]
+fn has(manager: &Cluster, metrics: SocketAddr, kind: &str, line: &str, exit: i32) -> String {
+    wait::until_within(Duration::from_secs(60), kind, || {
+        let json = manager.keyhole(["status", "--format", "json"]);
+        let status: Value = serde_json::from_str(&json.stdout).map_err(|_| json.stderr)?;
+        let problems = status["Problems"].as_array().unwrap();
+        let of_kind: Vec<_> = problems.iter().filter(|problem| problem["Kind"] == kind).collect();
+        let command = of_kind.first().ok_or(json.stdout)?["Command"].as_str().unwrap();
+        let ran = manager.keyhole(["status", "--check"]);
+        let words = ran.stdout.split_whitespace().collect::<Vec<_>>().join(" ");
+        if ran.code != exit || !words.contains(line) || !ran.stdout.contains(command) {
+            return Err(format!("{ran:?}"));
+        }
+        let sample = format!("keyhole_problems{{kind=\"{kind}\"}} {}\n", of_kind.len());
+        let text = page(metrics, "/metrics")?.1;
+        text.contains(&sample).then(|| command.to_owned()).ok_or(text)
+    })
+}
+
+#[test]
+fn tasks_without_files_and_absent_nodes() {
+    let mut watched = Watched::start();
+    let Machine { node, cluster } = &watched.machine;
+    let id = cluster.ok(["node", "ls", "-q"]);
+    cluster.ok(["node", "update", "--label-add", "zone=a", id.trim()]);
+    watched.machine.update("jobs", &["--constraint-add", "node.labels.zone==a"]);
+    let _task = node.task("jobs");
+    cluster.ok(["node", "update", "--label-rm", "zone", id.trim()]);
+    watched.obey(&watched.has("no_files", "NO FILES jobs 1 task on"));
+    cluster.ok(["node", "update", "--label-add", "zone=a", id.trim()]);
+    watched.is_well();
+
+    watched.machine.node.stop(Signal::TERM);
+    let tasks = watched.obey(&watched.has("node_away", "is not connected, so its tasks"));
+    assert!(tasks.contains("jobs"), "{tasks}");
+    watched.machine.node.resume();
+    watched.is_well();
+}
+
+#[test]
+fn old_versions_and_those_that_are_not_known() {
+    let mut watched = Watched::start();
+    let soon = certificate(DAY * 5);
+    watched.machine.rotate("pw", &soon);
+    let command = watched.has("ends_soon", "ENDS SOON pw in 4 days");
+    assert_eq!(command, "keyhole secret rotate pw FILE");
+    let mut task = job(&watched.machine, "read x <pw; echo ready; exec sleep 100");
+    watched.machine.rotate("pw", certificate(DAY * 90));
+    let tasks = watched.obey(&watched.has("still_in_use", "STILL IN USE pw jobs on"));
+    assert!(tasks.contains("outdated"), "{tasks}");
+    watched.has("ends_soon", "jobs uses version 2");
+
+    watched.machine.node.stop(Signal::KILL);
+    watched.machine.node.resume();
+    let tasks =
+        watched.obey(&watched.has("not_known", "NOT KNOWN jobs may use an old version of pw"));
+    assert!(tasks.contains("unknown"), "{tasks}");
+    task.kill();
+    watched.is_well();
+
+    watched.machine.rotate("pw", certificate(Duration::ZERO));
+    watched.has("ended", "ENDED pw 0 min ago");
+}
+
+#[test]
+fn tasks_that_end_of_a_version() {
+    let watched = Watched::start();
+    let script =
+        "read x <pw; echo ready; while [ $x != bad ]; do sleep 0.05; read x <pw; done; exit 3";
+    let _task = job(&watched.machine, script);
+    watched.machine.rotate("pw", "bad\n");
+    watched
+        .obey(&watched.has("tasks_end", "TASKS END jobs a task ended just after it got version 2"));
+    watched.is_well();
+}
+
+#[test]
+fn the_quota_the_backup_and_secrets_without_a_service() {
+    let watched = Watched::start();
+    let cluster = &watched.machine.cluster;
+    cluster.fill((0..20).map(|number| format!("large{number}")), &[b'x'; 51_000]);
+    let unused = has(cluster, watched.metrics, "not_used", "NOT USED large", 0);
+    watched.obey(&unused);
+    cluster.ok(["cluster", "update", "--quota", "1MiB"]);
+    watched.obey(&watched.has("quota", "QUOTA 97% of it is used"));
+    has(cluster, watched.metrics, "not_used", "NOT USED large", 0);
+
+    let file = watched.machine.node.ground().folder().join("ci").display().to_string();
+    cluster.ok(["operator", "create", "ci", "--role", "writer", "--out", &file]);
+    cluster.ok(["cluster", "ca", "--rotate"]);
+    watched.obey(&watched.has("backup", "BACKUP the last one is older than the root CA"));
+    let command = watched.has("ends_soon", "it ends with the previous root CA");
+    assert_eq!(command, "keyhole operator renew");
+}
+
+#[test]
+fn a_rotator_that_fails() {
+    let watched = Watched::start();
+    let Machine { node, cluster } = &watched.machine;
+    let [settings, admin] = ["rotator.toml", "admin"].map(|it| node.ground().folder().join(it));
+    let port = free_address().port();
+    let login = format!("[admin]\nhost=127.0.0.1\nport={port}\nuser=admin\npassword=x\n");
+    std::fs::write(&admin, login).unwrap();
+    let text = format!(
+        "[db]\nsource = \"postgres\"\nhost = \"127.0.0.1\"\nport = {port}\ndbname = \"shop\"\n\
+         roles = [\"a\", \"b\"]\nadmin = {admin:?}\n"
+    );
+    std::fs::write(&settings, text).unwrap();
+    let mut command = cluster.command(["rotator", "run", "--file"]);
+    command.arg(settings);
+    let _rotator = Daemon::start(node.ground(), "rotator", command);
+    assert_eq!(watched.has("rotation", "ROTATION db"), "keyhole rotator check db");
+}
+
+#[test]
+fn a_shred_that_waits_for_a_person() {
+    let ground = std::sync::Arc::new(keyhole_tests::Ground::new());
+    let keys = ground.small_disk("keys", 1);
+    let (metrics, key) = (free_address(), keys.at().join("kek").display().to_string());
+    let manager =
+        Cluster::start_with(ground, &["--metrics", &metrics.to_string(), "--kek-file", &key]);
+    keys.make_read_only();
+    manager.keyhole(["cluster", "shred"]);
+    for (kind, line) in [("shred", "SHRED it is not finished"), ("store", "STORE")] {
+        assert_eq!(has(&manager, metrics, kind, line, 1), "keyhole cluster status");
+    }
+    assert!(manager.ok(["cluster", "status"]).contains("waits"));
+}
+
+#[test]
+fn a_root_ca_that_ends() {
+    let metrics = free_address();
+    let mut manager = Cluster::start_with(Default::default(), &["--metrics", &metrics.to_string()]);
+    let end = manager.ok(["cluster", "status", "--format", "{{.CAExpiresAt}}"]);
+    let left = humantime::parse_rfc3339(end.trim()).unwrap().elapsed().unwrap_err().duration();
+    manager.set_days(i32::try_from(left.as_secs() / DAY.as_secs()).unwrap() - 10);
+    manager.restart(Signal::TERM);
+    let command = has(&manager, metrics, "root_ca", "ENDS SOON root CA in 10 days", 1);
+    manager.ok(command.split(' ').skip(1));
+    assert!(!manager.ok(["status"]).contains("root CA in"));
+}
+
+#[test]
+fn missing_managers_and_a_locked_one() {
+    let (mut managers, addresses) = crate::metrics::managers(3);
+    let leader = Cluster::leader(&managers);
+    let has = |managers: &[Cluster], kind, line, exit| {
+        let command = has(&managers[leader], addresses[leader], kind, line, exit);
+        managers[leader].ok(command.split(' ').skip(1))
+    };
+    managers[(leader + 1) % 3].stop(Signal::KILL);
+    has(&managers, "cluster", "CLUSTER voting managers out of reach", 1);
+    let list = has(&managers, "manager_away", "does not answer", 1);
+    assert_eq!(list.matches("Unreachable").count(), 1, "{list}");
+    managers[(leader + 2) % 3].stop(Signal::KILL);
+    let list = has(&managers, "no_quorum", "CLUSTER", 2);
+    assert_eq!(list.matches("Unreachable").count(), 2, "{list}");
+
+    let metrics = free_address();
+    let mut manager = Cluster::start_with(Default::default(), &["--metrics", &metrics.to_string()]);
+    manager.ok(["cluster", "update", "--autolock=true"]);
+    wait::until("the store to be under the unlock key", || {
+        (!manager.data().join("kek").exists()).then_some(()).ok_or_else(String::new)
+    });
+    manager.stop(Signal::TERM);
+    manager.resume_locked();
+    assert_eq!(self::has(&manager, metrics, "locked", "CLUSTER", 2), "keyhole cluster unlock");
+}
