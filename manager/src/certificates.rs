@@ -33,9 +33,11 @@ struct Certificate {
 /// root, because the other side has its own copy of that. A bundle of roots is of use until its last end.
 pub fn of_certificates(value: &[u8]) -> Option<Timestamp> {
     let all = certificates(value);
-    let is_root = |it: &&Certificate| it.is_ca && it.is_self_signed;
-    let is_bundle = all.iter().all(|it| it.is_ca) && all.iter().filter(is_root).count() > 1;
-    let chain = all.iter().filter(|it| !is_bundle && !is_root(it));
+    // `openssl req -x509` calls even a server's certificate a CA. But no bundle of roots has a private key.
+    let own = (all.len() > 1).then(|| of_private_key(value)).flatten();
+    let is_root =
+        |it: &Certificate| it.is_ca && it.is_self_signed && own.as_ref() != Some(&it.public_key);
+    let chain = all.iter().filter(|it| !is_root(it));
     chain.map(|it| it.ends).min().or_else(|| all.iter().map(|it| it.ends).max())
 }
 
@@ -69,22 +71,24 @@ pub(crate) struct PublicKeys {
 
 impl PublicKeys {
     pub(crate) fn of(value: &[u8]) -> Self {
-        // The parsers copy the key into ordinary memory, which the allocator overwrites when it is freed.
-        let key = match has(value, b"PRIVATE KEY-----") {
-            true => PrivateKeyDer::from_pem_slice(without_mark(value)).ok(),
-            false => PrivateKeyDer::try_from(value).ok(),
-        };
-        let key = key.and_then(|key| any_supported_type(&key).ok());
-        Self {
-            certified: certificates(value).into_iter().map(|it| it.public_key).collect(),
-            of_private_key: key.and_then(|key| Some(key.public_key()?.to_vec())),
-        }
+        let certified = certificates(value).into_iter().map(|it| it.public_key).collect();
+        Self { certified, of_private_key: of_private_key(value) }
     }
 
     /// Whether one of these certificates belongs to the private key of `other`.
     pub(crate) fn fits(&self, other: &Self) -> bool {
         other.of_private_key.as_ref().is_some_and(|key| self.certified.contains(key))
     }
+}
+
+/// The public key that belongs to the first private key in a value.
+fn of_private_key(value: &[u8]) -> Option<Vec<u8>> {
+    // The parsers copy the key into ordinary memory, which the allocator overwrites when it is freed.
+    let key = match has(value, b"PRIVATE KEY-----") {
+        true => PrivateKeyDer::from_pem_slice(without_mark(value)).ok()?,
+        false => PrivateKeyDer::try_from(value).ok()?,
+    };
+    Some(any_supported_type(&key).ok()?.public_key()?.to_vec())
 }
 
 fn certificates(value: &[u8]) -> Vec<Certificate> {
@@ -210,6 +214,8 @@ mod tests {
         assert_eq!(of(&format!("{later}{old_root}")), Some(MARCH_1));
         assert_eq!(of(&format!("{root}{old_root}")), Some(MARCH_1));
         assert_eq!(of(&old_root), Some(JANUARY_2));
+        let (server, key) = certificate(1, 2, CA);
+        assert_eq!(of(&format!("{}{key}{root}", server.pem())), Some(JANUARY_2));
     }
 
     #[test]

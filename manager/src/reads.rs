@@ -144,7 +144,8 @@ pub(crate) fn current_ends(
             task.map_or(end.at >= since.0, |it| it.end.as_ref().is_none_or(|end| end.at >= since));
         (end.version == secret.current.get() && is_recent).then(|| v1::ProgramEnd {
             hostname: state.nodes().get(&node).map(|it| it.hostname.clone()).unwrap_or_default(),
-            ran_before: end.ran_before && task.is_none_or(|task| task.claimed_at < since),
+            ran_before: end.ran_before
+                && task.map_or(end.started_at, |it| it.claimed_at.0) < since.0,
             ..end.clone()
         })
     })

@@ -246,6 +246,8 @@ fn serve(config_fd: RawFd, mounter: MounterCommand) -> Result<(), WorkerError> {
     let (told, reads) =
         (Arc::new(ToldPrograms::open(&config.data_dir)), Arc::new(Reads::default()));
     let trials = Trials::new(root.clone(), handle.clone(), runtime.handle().clone());
+    trials.resume(&config.data_dir);
+    runtime.spawn(trials.clone().keep_saved(config.data_dir.as_path().into()));
     let readers = ReaderBook::new(
         readers,
         told.clone(),
@@ -253,7 +255,7 @@ fn serve(config_fd: RawFd, mounter: MounterCommand) -> Result<(), WorkerError> {
         config.mount.clone(),
         older_than_mount,
     );
-    let reloads = Reloads::new(root.clone(), handle.clone(), told, reads.clone(), trials);
+    let reloads = Reloads::new(root.clone(), handle.clone(), told, reads.clone(), trials.clone());
     let on_open = noted(audit.clone(), handle.clone(), callers.clone(), readers.clone(), reads);
     let on_open = Box::new(on_open);
     runtime.spawn(readers.clone().keep(handle.clone()));
@@ -284,6 +286,7 @@ fn serve(config_fd: RawFd, mounter: MounterCommand) -> Result<(), WorkerError> {
     let ends = Ends {
         audit,
         readers,
+        trials,
         node,
         meter: meter.clone(),
         waiting: waiting.clone(),
@@ -543,6 +546,7 @@ async fn end_on_signal(
             if node_ends && let Err(error) = ends.readers.leave(&data_dir, ends.node.as_str()) {
                 tracing::warn!(%error, "after the next start, it is not known what running tasks have read");
             }
+            ends.trials.save(&data_dir);
             ends.give_back();
             std::process::exit(0);
         }
@@ -556,6 +560,7 @@ async fn end_on_signal(
 struct Ends {
     audit: Audit,
     readers: ReaderBook,
+    trials: Arc<Trials>,
     node: NodeId,
     meter: Arc<Meter>,
     waiting: Arc<Waiting>,

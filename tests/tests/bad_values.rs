@@ -1,7 +1,7 @@
 //! A rotation to a value that cannot work is no success: programs that end of it, and a certificate with
 //! another key.
 
-use keyhole_tests::{Cluster, Machine, Ran};
+use keyhole_tests::{Cluster, Machine, Ran, keyhole_binary};
 use rcgen::{CertificateParams, KeyPair};
 
 use crate::readers::job;
@@ -40,6 +40,18 @@ fn a_main_process_that_ends_after_its_signal_or_its_read_is_named() {
 }
 
 #[test]
+fn the_next_worker_goes_on_watching() {
+    let machine = machine("signal:HUP");
+    let socket = machine.node.socket();
+    let keyhole = format!("{} --node-socket {}", keyhole_binary().display(), socket.display());
+    let script = format!(
+        "trap 'read x <pw; {keyhole} node reload; exit 3' HUP; echo ready; while :; do sleep 0.05; done"
+    );
+    let task = job(&machine, &script);
+    assert_names_the_end(&rotate(&machine, "bad"), task.pid());
+}
+
+#[test]
 fn a_restart_is_a_success_when_its_successor_has_survived() {
     for (value, code) in [("better", 0), ("bad", 1)] {
         let machine = machine("signal:TERM");
@@ -51,6 +63,7 @@ fn a_restart_is_a_success_when_its_successor_has_survived() {
             let rotation =
                 scope.spawn(move || keyhole_tests::run(command, format!("{value}\n").as_bytes()));
             first.wait();
+            machine.node.ok(["node", "reload"]);
             let _successor = job(&machine, script);
             let ran = rotation.join().unwrap();
             assert_eq!(ran.code, code, "{ran:?}");

@@ -140,6 +140,8 @@ fn tasks_that_end_of_a_version() {
         "read x <pw; echo ready; while [ $x != bad ]; do sleep 0.05; read x <pw; done; exit 3";
     let _task = job(&watched.machine, script);
     watched.machine.rotate("pw", "bad\n");
+    watched.has("tasks_end", "TASKS END jobs");
+    watched.machine.node.ok(["node", "reload"]);
     watched
         .obey(&watched.has("tasks_end", "TASKS END jobs a task ended just after it got version 2"));
     watched.is_well();

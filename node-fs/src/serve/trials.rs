@@ -4,6 +4,8 @@
 //! Invariant: the end of a process is noted before its trial is over. So whoever sees no trial and then no
 //! end knows that the process has survived.
 
+mod file;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::os::fd::OwnedFd;
 use std::path::PathBuf;
@@ -17,6 +19,7 @@ use keyhole_view::readers::{Process, ProcessId};
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use tokio::net::unix::pipe::Receiver;
 use tokio::runtime::Handle;
+use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
 use crate::kernel::cgroups::CgroupRoot;
@@ -30,6 +33,7 @@ use crate::serve::view_updater::UpdaterHandle;
 const TRIAL_TIME: Duration = Duration::from_secs(2);
 /// How long an end is reported, in nanoseconds. Docker restarts a container at least once a minute.
 const KEPT_NANOS: u64 = 600 * 1_000_000_000;
+const TICK_NANOS: u64 = 1_000_000_000 / TICKS_PER_SECOND;
 /// How many ends are kept.
 const KEPT_ENDS: usize = 256;
 
@@ -69,6 +73,8 @@ pub struct Trials {
     updater: UpdaterHandle,
     runtime: Handle,
     table: Mutex<Table>,
+    changed: Notify,
+    saving: Mutex<()>,
 }
 
 #[derive(Debug, Default)]
@@ -89,21 +95,32 @@ struct Trial {
     is_restart: bool,
     /// The number of processes that are watched, or still searched for.
     watchers: usize,
-    /// The processes that are watched.
-    processes: BTreeSet<ProcessId>,
+    /// The processes that are watched, with the names of their programs.
+    processes: BTreeMap<ProcessId, String>,
 }
 
 impl Trial {
     fn ran_before(&self, process: ProcessId) -> bool {
-        let age = tick().saturating_sub(process.start) * (1_000_000_000 / TICKS_PER_SECOND);
-        now().0.saturating_sub(age) <= self.shown.0 + 1_000_000_000 / TICKS_PER_SECOND
+        started_at(process).0 <= self.shown.0 + TICK_NANOS
     }
+}
+
+fn started_at(process: ProcessId) -> Timestamp {
+    let age = tick().saturating_sub(process.start).saturating_mul(TICK_NANOS);
+    Timestamp(now().0.saturating_sub(age))
 }
 
 impl Trials {
     /// The processes are watched on `runtime`.
     pub fn new(cgroups: Arc<CgroupRoot>, updater: UpdaterHandle, runtime: Handle) -> Arc<Self> {
-        Arc::new(Self { cgroups, updater, runtime, table: Mutex::default() })
+        Arc::new(Self {
+            cgroups,
+            updater,
+            runtime,
+            table: Mutex::default(),
+            changed: Notify::new(),
+            saving: Mutex::default(),
+        })
     }
 
     /// Begins or prolongs a trial while the task's first reader of a file waits for its answer.
@@ -171,7 +188,7 @@ impl Trials {
         match self.table().running.get(&task) {
             None => v1::Trial::None,
             Some(trial) if trial.processes.is_empty() => v1::Trial::OfOldProcess,
-            Some(trial) if trial.processes.iter().any(|it| trial.ran_before(*it)) => {
+            Some(trial) if trial.processes.keys().any(|it| trial.ran_before(*it)) => {
                 v1::Trial::OfOldProcess
             }
             Some(_) => v1::Trial::OfNewProcess,
@@ -214,7 +231,7 @@ impl Trials {
                 shown,
                 is_restart: false,
                 watchers: 0,
-                processes: BTreeSet::new(),
+                processes: BTreeMap::new(),
             }
         });
         trial.shown = trial.shown.max(shown);
@@ -226,9 +243,12 @@ impl Trials {
     /// Waits until the process has ended or the trial's time is over. The caller has counted this watcher.
     async fn watch(self: Arc<Self>, task: TaskId, process: Option<HeldProcess>) {
         let is_new = |process: &HeldProcess| {
-            self.table().running.get_mut(&task).is_some_and(|it| it.processes.insert(process.id))
+            self.table().running.get_mut(&task).is_some_and(|it| {
+                it.processes.insert(process.id, process.program.clone()).is_none()
+            })
         };
         let process = process.filter(is_new);
+        self.changed.notify_one();
         let end = process.as_ref().and_then(|process| {
             let pidfd = process.pidfd.try_clone().ok()?;
             // A pidfd is no pipe, but it becomes readable like one, when its process ends.
@@ -240,6 +260,7 @@ impl Trials {
                 let mut table = self.table();
                 let Some(trial) = table.running.get(&task) else { return };
                 if has_ended || end.is_none() || trial.until <= Instant::now() {
+                    self.changed.notify_one();
                     return table.finish(task, process.as_ref(), has_ended);
                 }
                 trial.until
@@ -258,33 +279,41 @@ impl Trials {
 impl Table {
     /// Ends the watch of one process, and the trial with the last one.
     fn finish(&mut self, task: TaskId, process: Option<&HeldProcess>, has_ended: bool) {
+        if let Some(process) = process.filter(|_| has_ended) {
+            self.note_end(task, process.id, process.program.clone(), process.exit_status());
+        }
         let Some(trial) = self.running.get_mut(&task) else { return };
         if let Some(process) = process {
             trial.processes.remove(&process.id);
-        }
-        let ended = process.filter(|_| has_ended).map(|process| (process, process.exit_status()));
-        if let Some((process, status)) =
-            ended.filter(|(_, status)| *status != Some(0) || trial.is_restart)
-        {
-            let end = v1::ProgramEnd {
-                task: task.to_string(),
-                service: trial.service.clone(),
-                program: process.program.clone(),
-                pid: process.id.pid,
-                at: now().0,
-                status,
-                ran_before: trial.ran_before(process.id),
-                restart: trial.is_restart,
-                ..v1::ProgramEnd::default()
-            };
-            if self.ends.len() == KEPT_ENDS {
-                self.ends.pop_front();
-            }
-            self.ends.push_back((end, trial.values.clone()));
         }
         trial.watchers -= 1;
         if trial.watchers == 0 {
             self.running.remove(&task);
         }
+    }
+
+    /// A job that has finished well is no end, unless it was meant to start again.
+    fn note_end(&mut self, task: TaskId, process: ProcessId, program: String, status: Option<i32>) {
+        let trial = self.running.get(&task).filter(|trial| status != Some(0) || trial.is_restart);
+        let Some(trial) = trial else { return };
+        let end = v1::ProgramEnd {
+            task: task.to_string(),
+            service: trial.service.clone(),
+            program,
+            pid: process.pid,
+            started_at: started_at(process).0,
+            at: now().0,
+            status,
+            ran_before: trial.ran_before(process),
+            restart: trial.is_restart,
+            ..v1::ProgramEnd::default()
+        };
+        // A crash loop must not push out the end with which it began, if that was a restart.
+        if self.ends.len() >= KEPT_ENDS {
+            let oldest =
+                self.ends.iter().position(|(it, _)| it.service == end.service && !it.restart);
+            self.ends.remove(oldest.unwrap_or(0));
+        }
+        self.ends.push_back((end, trial.values.clone()));
     }
 }

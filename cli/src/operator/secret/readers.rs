@@ -164,7 +164,9 @@ pub(super) fn summary(secret: &v1::SecretDelivery) -> String {
             format!("{name}: in your scope, {delivered}; {used}; nothing is known of {hidden}")
         }
     };
-    match secret.ends.iter().filter(|end| end.ran_before && !end.restart).count() {
+    let has_failed =
+        |end: &&v1::ProgramEnd| !end.restart && (end.ran_before || end.status.is_some());
+    match secret.ends.iter().filter(has_failed).count() {
         0 => line,
         1 => line + "; 1 program has ended just after it got this version",
         ended => line + &format!("; {ended} programs have ended just after they got this version"),
@@ -181,7 +183,8 @@ pub(super) fn advice(secret: &v1::SecretDelivery) -> Option<String> {
         let service = &task.service;
         if helps(ReadPattern::IgnoreForks) {
             return Some(format!(
-                "if the children in {service} do not use it, give its grant reads=ignore-forks"
+                "see in the log of {service} whether it has refused the new version, because its children \
+                 have kept the old one; only if they never use it, give its grant reads=ignore-forks"
             ));
         }
         helps(ReadPattern::EachUse).then(|| {

@@ -69,7 +69,7 @@ pub(super) async fn secret_status(
                 let reads =
                     by_task.get(&(task.node, task.id)).map(|it| reads::counted(it, pattern));
                 let is_old = task.claimed_at < secret.current_since();
-                let judge = |delivery| judged(delivery, reads.clone(), is_old);
+                let judge = |delivery| judged(delivery, reads.clone(), secret.current, is_old);
                 tasks.extend(deliveries(&seen, state, secret, task).into_iter().map(judge));
             }
         }
@@ -104,6 +104,7 @@ pub(super) async fn secret_status(
 fn judged(
     mut delivery: v1::TaskDelivery,
     reads: Option<v1::SecretReads>,
+    current: Version,
     is_old: bool,
 ) -> v1::TaskDelivery {
     let Some(mut reads) = reads else {
@@ -115,7 +116,9 @@ fn judged(
     let is_changing = || "its files have just changed".to_owned();
     let has_changed = delivery.version != 0 && !reads.shown.contains(&delivery.version);
     let doubt = reads::doubt(&reads).or_else(|| has_changed.then(is_changing));
-    reads.holders.retain(|holder| ![0, delivery.version].contains(&holder.version));
+    // In a task without files, the current version is no old one.
+    let wanted = Version::new(delivery.version).unwrap_or(current).get();
+    reads.holders.retain(|holder| ![0, wanted].contains(&holder.version));
     if !is_old && reads.trial() == v1::Trial::OfOldProcess {
         reads.set_trial(v1::Trial::OfNewProcess);
     }

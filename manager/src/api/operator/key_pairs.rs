@@ -100,12 +100,8 @@ impl<'a, A: Asked> KeyPairs<'a, A> {
             )));
         }
         let changed = if self.after.contains_key(&certificate) { certificate } else { key };
-        Ok(Some((
-            changed,
-            format!(
-                "{pair} no longer fit each other; programs will refuse them until the other one is replaced, too"
-            ),
-        )))
+        let warning = format!("{pair} no longer fit each other; TLS fails with them until both do");
+        Ok(Some((changed, warning)))
     }
 
     /// The keys in a secret's current version.
