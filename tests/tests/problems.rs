@@ -46,10 +46,8 @@ impl Watched {
             let ran = self.machine.cluster.keyhole(["status", "--check"]);
             let text = page(self.metrics, "/metrics")?.1;
             let mut counts = text.lines().filter(|line| line.starts_with("keyhole_problems{"));
-            match ran.code == 0 && counts.all(|line| line.ends_with(" 0")) {
-                true => Ok(assert!(ran.stdout.ends_with("Nothing needs you\n"), "{}", ran.stdout)),
-                false => Err(ran.stdout),
-            }
+            let is_well = ran.code == 0 && ran.stdout.ends_with("Nothing needs you\n");
+            (is_well && counts.all(|line| line.ends_with(" 0"))).then_some(()).ok_or(ran.stdout)
         });
     }
 

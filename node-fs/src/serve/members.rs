@@ -48,6 +48,38 @@ impl MemberSearch {
         let (used, unused) = self.volumes.get_or_insert_with(volumes);
         used.get(&task.id).unwrap_or(unused).clone()
     }
+
+    /// Calls `look` for each member, and adds those that are started meanwhile. A process may hand a
+    /// descriptor to a new child, and end before it is looked at.
+    pub fn visit(
+        &mut self,
+        task: &Task,
+        members: &mut Members,
+        mut look: impl FnMut(ProcessId) -> io::Result<()>,
+    ) -> io::Result<()> {
+        let mut new = members.processes.clone();
+        for _ in 0..ROUNDS {
+            let mut has_one_ended = false;
+            for (pid, stat) in &new {
+                look(stat.id(*pid))?;
+                has_one_ended |= task.is_volume() && Stat::of_living(*pid)?.is_none();
+            }
+            // The search for a volume's members is too long to be repeated without a reason.
+            if task.is_volume() && !has_one_ended {
+                return Ok(());
+            }
+            self.volumes = self.volumes.take().filter(|_| !task.is_volume());
+            let again = self.of(task);
+            new = again.processes;
+            new.retain(|pid, _| !members.processes.contains_key(pid));
+            if new.is_empty() && again.is_complete {
+                return Ok(());
+            }
+            members.processes.extend(new.clone());
+        }
+        members.is_complete = false;
+        Ok(())
+    }
 }
 
 impl Members {

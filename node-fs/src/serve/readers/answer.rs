@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use keyhole_domain::{HoldKind, SecretId, TaskId, Timestamp, ValueKey};
+use keyhole_domain::{HoldKind, SecretId, TaskId, ValueKey};
 use keyhole_proto::v1;
 use keyhole_view::readers::{HeldValue, Holder};
 use keyhole_view::{FileState, Refusal, ShownFile, View};
@@ -98,7 +98,7 @@ impl<'a> Inquiry<'a> {
         self.secret.is_none_or(|secret| secret == file.value.secret)
     }
 
-    fn of_task(&mut self, task: &Task, past: &PastFiles<'_>) -> Vec<v1::SecretReads> {
+    fn of_task(&mut self, task: &Task, past: &PastFiles<'a>) -> Vec<v1::SecretReads> {
         let mut shown: BTreeMap<SecretId, Vec<HeldValue>> = BTreeMap::new();
         for file in self.view.files(task.id).filter(|file| self.is_asked(file)) {
             shown.entry(file.value.secret).or_default().push(file.held_value());
@@ -124,11 +124,9 @@ impl<'a> Inquiry<'a> {
             let census;
             (members, census) = self.book.count(task, self.secret, &mut self.search);
             // Descriptors come first, because a process may read through one and then close it.
-            let mut looked = referring(&members, past).map(|found| holders = found);
-            if is_older {
-                looked = looked.and_then(|()| self.add_dead_files(task.id, &members, &mut holders));
-            }
-            if let Err(error) = looked {
+            if let Err(error) =
+                self.add_open_files(task, past, is_older, &mut members, &mut holders)
+            {
                 tracing::warn!(task = %task.id, %error, "cannot see which files its processes have open");
                 members.is_complete = false;
             }
@@ -152,34 +150,50 @@ impl<'a> Inquiry<'a> {
         reads.collect()
     }
 
-    /// Adds the processes with files of an earlier mount. If a task has none, it never gets any again.
-    fn add_dead_files(
-        &self,
-        task: TaskId,
-        members: &Members,
+    /// Adds the processes that can still read replaced files. `is_older` says that they may have files of an
+    /// earlier mount. If a task has none of those, it never gets any again.
+    fn add_open_files(
+        &mut self,
+        task: &Task,
+        past: &PastFiles<'a>,
+        is_older: bool,
+        members: &mut Members,
         holders: &mut BTreeMap<SecretId, Vec<Holder>>,
     ) -> std::io::Result<()> {
+        if past.is_empty() && !is_older {
+            return Ok(());
+        }
         let name = |file: &'a ShownFile| open::name(file.target.as_str().as_bytes());
-        let names: BTreeSet<&[u8]> = self.view.files(task).map(name).collect();
-        let mut is_clean = members.is_complete && self.view.shows(task);
-        for (pid, stat) in &members.processes {
-            if !has_dead_file(*pid, &names, &self.book.mount)? {
-                continue;
+        let past_names: BTreeSet<&[u8]> = past.iter().map(|(file, _)| name(file)).collect();
+        let files: Vec<&ShownFile> = self.view.files(task.id).filter(|_| is_older).collect();
+        let names: BTreeSet<&[u8]> = files.iter().copied().map(name).collect();
+        let (mount, mut namespaces, mut has_dead) = (&self.book.mount, BTreeSet::new(), false);
+        self.search.visit(task, members, |process| {
+            let mut add = |file: &ShownFile, value, kind| {
+                let holder = Holder { process, value, kind, at: file.shown };
+                holders.entry(file.value.secret).or_default().push(holder);
+            };
+            let mut references = References::of(process.pid, &past_names)?;
+            if namespaces.insert(mountinfo::number_of(process.pid)) {
+                references.add_mounts(process.pid)?;
             }
-            is_clean = false;
-            for file in self.view.files(task).filter(|file| self.is_asked(file)) {
-                if has_dead_file(*pid, &[name(file)].into(), &self.book.mount)? {
-                    holders.entry(file.value.secret).or_default().push(Holder {
-                        process: stat.id(*pid),
-                        value: HeldValue::Unrecorded,
-                        kind: HoldKind::Open,
-                        at: Timestamp::default(),
-                    });
+            for (file, state) in past {
+                if let Some(kind) = references.hold(file, *state) {
+                    add(file, file.held_value(), kind);
                 }
             }
-        }
-        if is_clean {
-            self.book.older_than_mount().remove(&task);
+            if is_older && has_dead_file(process.pid, &names, mount)? {
+                has_dead = true;
+                for file in &files {
+                    if has_dead_file(process.pid, &[name(file)].into(), mount)? {
+                        add(file, HeldValue::Unrecorded, HoldKind::Open);
+                    }
+                }
+            }
+            Ok(())
+        })?;
+        if !has_dead && members.is_complete && self.view.shows(task.id) {
+            self.book.older_than_mount().remove(&task.id);
         }
         Ok(())
     }
@@ -258,32 +272,4 @@ fn without_files(view: &View, tasks: &LiveTasks) -> Vec<v1::TaskWithoutFiles> {
         Some(v1::TaskWithoutFiles { service: task.service.clone(), refusal })
     };
     tasks.values().filter_map(describe).take(MAX_WITHOUT_FILES).collect()
-}
-
-/// The processes that can still read replaced files, by secret.
-fn referring(
-    members: &Members,
-    past: &PastFiles<'_>,
-) -> std::io::Result<BTreeMap<SecretId, Vec<Holder>>> {
-    let mut holders: BTreeMap<SecretId, Vec<Holder>> = BTreeMap::new();
-    let names = past.iter().map(|(file, _)| open::name(file.target.as_str().as_bytes())).collect();
-    let mut namespaces = BTreeSet::new();
-    for (pid, stat) in members.processes.iter().filter(|_| !past.is_empty()) {
-        let mut references = References::of(*pid, &names)?;
-        if namespaces.insert(mountinfo::number_of(pid)) {
-            references.add_mounts(*pid)?;
-        }
-        for (file, state) in past {
-            if let Some(kind) = references.hold(file, *state) {
-                let holder = Holder {
-                    process: stat.id(*pid),
-                    value: file.held_value(),
-                    kind,
-                    at: file.shown,
-                };
-                holders.entry(file.value.secret).or_default().push(holder);
-            }
-        }
-    }
-    Ok(holders)
 }
