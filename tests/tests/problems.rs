@@ -4,7 +4,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use keyhole_tests::{Cluster, Daemon, Machine, NodeOptions, free_address, wait};
+use keyhole_tests::{Cluster, Daemon, Machine, NodeOptions, free_address, keyhole_binary, wait};
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -181,6 +181,40 @@ fn a_rotator_that_fails() {
     command.arg(settings);
     let _rotator = Daemon::start(node.ground(), "rotator", command);
     assert_eq!(watched.has("rotation", "ROTATION db"), "keyhole rotator check db");
+}
+
+/// Starts a rotator with an `/etc` of its own. Its source makes one token for five days, and then hangs.
+const ROTATOR: &str = r#"cd "$0"; mkdir -p upper/keyhole/sources work
+cat >upper/keyhole/sources/token <<'END'
+#!/bin/sh
+cat >/dev/null; [ $1 = make ] || exec echo '{}'
+mkdir /etc/made || exec sleep 100
+echo "{\"id\": \"one\", \"value\": \"x\", \"expires\": $(($(date +%s) + 5 * 86400))}"
+END
+chmod +x upper/keyhole/sources/token
+printf '[api]\nsource = "token"\nevery = "1h"\n' >upper/keyhole/rotator.toml
+mount -t overlay -o lowerdir=/etc,upperdir=upper,workdir=work etc /etc && exec "$@" rotator run"#;
+
+#[test]
+fn a_rotation_that_is_late_or_has_no_rotator_and_a_token_that_ends() {
+    let metrics = free_address();
+    let mut manager = Cluster::start_with(Default::default(), &["--metrics", &metrics.to_string()]);
+    let mut command = std::process::Command::new("unshare");
+    command.args(["--mount", "sh", "-c", ROTATOR]).arg(manager.ground().folder());
+    command.arg(keyhole_binary()).arg(format!("--host=unix://{}", manager.socket().display()));
+    let mut rotator = Daemon::start(manager.ground(), "rotator", command);
+    rotator.wait_for_word("delivered");
+    manager.ok(["service", "create", "app", "--secret", "api"]);
+    assert_eq!(
+        has(&manager, metrics, "ends_soon", "api in 4 days", 1),
+        "keyhole secret rotate api"
+    );
+    manager.set_days(1);
+    manager.restart(Signal::TERM);
+    has(&manager, metrics, "rotation", "ROTATION api a new credential is 23 h late", 1);
+    rotator.terminate();
+    manager.restart(Signal::TERM);
+    has(&manager, metrics, "rotation", "ROTATION api no rotator looks after it", 1);
 }
 
 #[test]
