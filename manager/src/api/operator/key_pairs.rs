@@ -100,7 +100,9 @@ impl<'a, A: Asked> KeyPairs<'a, A> {
             )));
         }
         let changed = if self.after.contains_key(&certificate) { certificate } else { key };
-        let warning = format!("{pair} no longer fit each other; TLS fails with them until both do");
+        let warning = format!(
+            "{pair} no longer fit each other, so TLS fails with them; change the other one, too"
+        );
         Ok(Some((changed, warning)))
     }
 
