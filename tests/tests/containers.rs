@@ -74,6 +74,10 @@ fn a_container_has_its_secrets_before_its_application_starts() {
 /// While `docker cp` runs, the engine has the volume mounted where other namespaces see it.
 #[test]
 fn only_the_containers_own_processes_count_and_only_its_first_one_is_told() {
+    in_task_directories(rotation_during_a_copy);
+}
+
+fn rotation_during_a_copy() {
     Docker::hide_others();
     let machine = machine();
     machine.secret("pw", "one");
