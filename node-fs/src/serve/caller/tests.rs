@@ -1,7 +1,6 @@
 //! Tests with real processes and threads in real cgroups, by pidfd and by `/proc`.
 
 use std::process::{Command, Stdio};
-use std::time::Instant;
 
 use super::*;
 use crate::kernel::cgroups::remove_with_children;
@@ -94,29 +93,24 @@ fn nobody_and_the_dead_are_denied() {
 
 /// On a kernel without PIDFD_GET_INFO, most callers are known: their threads have opened files before.
 #[test]
-fn a_known_caller_is_found_in_less_than_half_the_time_of_opening_its_cgroup_twice() {
+fn a_known_caller_is_found_through_the_descriptor_that_was_kept() {
     let scratch = scratch();
     let cgroup = scratch.create("task");
     let sleeper = Sleeper::inside(cgroup.path());
     let callers = Callers::new(scratch.root.clone(), IdentitySource::Proc);
-    let file = format!("/proc/{}/cgroup", sleeper.pid());
-    let shortest = |work: &dyn Fn()| {
-        let time = |_| {
-            let start = Instant::now();
-            (0..20).for_each(|_| work());
-            start.elapsed()
+    let process = format!("/proc/{}", sleeper.pid());
+    let kept_after_a_look = || {
+        assert_eq!(callers.cgroup_of(sleeper.pid()).unwrap(), Some(cgroup.id()));
+        let is_its_cgroup = |descriptor: &std::path::PathBuf| {
+            let file = std::fs::read_link(descriptor);
+            file.is_ok_and(|file| file.starts_with(&process) && file.ends_with("cgroup"))
         };
-        (0..200).map(time).min().unwrap()
+        let all = std::fs::read_dir("/proc/self/fd").unwrap().map(|entry| entry.unwrap().path());
+        all.filter(is_its_cgroup).collect::<Vec<_>>()
     };
-    let known = shortest(&|| assert!(callers.cgroup_of(sleeper.pid()).unwrap().is_some()));
-    let opened = shortest(&|| {
-        for _ in 0..2 {
-            std::fs::read(&file).unwrap();
-            scratch.root.id_of(cgroup.path()).unwrap();
-        }
-    });
-    println!("{:?} and {:?} for one caller", known / 20, opened / 20);
-    assert!(known * 2 < opened, "{known:?}, {opened:?}");
+    let first = kept_after_a_look();
+    assert_eq!(first.len(), 1);
+    assert_eq!(kept_after_a_look(), first);
 }
 
 /// The name of a cgroup can be taken again while a thread is known.
