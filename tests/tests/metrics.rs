@@ -135,7 +135,7 @@ fn the_alerts_are_valid_and_use_what_the_daemons_report() {
     let used: BTreeSet<_> =
         Regex::new(r"keyhole_\w+").unwrap().find_iter(&rules).map(|it| it.as_str()).collect();
     let missing: Vec<_> = used.iter().filter(|name| !reported.contains(**name)).collect();
-    assert!(used.len() >= 17 && missing.is_empty(), "{missing:?} of {used:?} in {reported:?}");
+    assert!(used.len() >= 18 && missing.is_empty(), "{missing:?} of {used:?} in {reported:?}");
     for kind in ProblemKind::ALL.iter().filter(|kind| **kind < ProblemKind::NotUsed) {
         let metric = format!("keyhole_problems{{kind=\"{}\"}}", kind.word());
         assert!(rules.contains(&metric), "no alert has {metric}");
