@@ -438,7 +438,7 @@ fn start_from(found: Option<SavedState>, membership: &Membership) -> SavedState 
     saved
 }
 
-/// Who has read what before this worker. `left` comes from the node's previous run. If no record can be
+/// Restores the table of readers. `left` comes from the node's previous run. If no record can be
 /// trusted, each process of a running task may have read anything.
 fn resume_readers(
     memory: std::fs::File,

@@ -147,7 +147,8 @@ impl List<'_> {
             ));
         }
         for operator in state.operators().values() {
-            let (name, own_end) = (operator.name.as_str(), operator.certificate_ends());
+            let name = operator.name.as_str();
+            let own_end = operator.certificate_ends();
             let end = state.access_ends(operator);
             // A short certificate would always end soon.
             let soon = SOON.min(operator.seconds.saturating_mul(SECOND) / 4);
@@ -305,7 +306,8 @@ impl List<'_> {
             if !is_suspected || failed < FAILED_STARTS && !ends.iter().any(|end| end.ran_before) {
                 continue;
             }
-            let (name, version) = (&secret.name, secret.current);
+            let name = &secret.name;
+            let version = secret.current;
             let text = match ends.len() {
                 1 => format!("a task ended just after it got version {version} of {name}"),
                 count => {

@@ -138,7 +138,7 @@ impl Members {
         all.filter(|(_, stat)| !self.processes.contains_key(&stat.parent))
     }
 
-    /// Who descends from whom.
+    /// The parent of each member, and whether the member may be an orphan.
     pub fn census(&self) -> Census {
         let all = self.processes.iter();
         let living = all.map(|(pid, stat)| (stat.id(*pid), self.lineage(*pid, stat)));

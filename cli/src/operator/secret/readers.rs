@@ -147,7 +147,8 @@ pub(super) fn summary(secret: &v1::SecretDelivery) -> String {
     };
     let count_of =
         |verdict| tasks.iter().filter(|task| uses_old(task, *current) == verdict).count();
-    let (old, unknown) = (count_of(Verdict::Yes), count_of(Verdict::NotKnown));
+    let old = count_of(Verdict::Yes);
+    let unknown = count_of(Verdict::NotKnown);
     let verb = if old == 1 { "uses" } else { "use" };
     let used = match (old, unknown) {
         (0, 0) => "nobody uses an old one".to_owned(),
@@ -262,7 +263,8 @@ mod tests {
     #[test]
     fn what_is_not_known_never_counts_as_nobody() {
         let away = v1::TaskDelivery { connected: false, ..task(&[]) };
-        let (outdated, doubt) = (v1::Verdict::NotKnown.into(), "it does not tell".to_owned());
+        let outdated = v1::Verdict::NotKnown.into();
+        let doubt = "it does not tell".to_owned();
         let silent = v1::TaskDelivery { reads: None, outdated, doubt, ..task(&[]) };
         let pinned = v1::TaskDelivery { version: 7, entitled: 7, ..task(&[]) };
         for (task, why) in
