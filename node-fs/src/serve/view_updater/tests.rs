@@ -318,7 +318,8 @@ async fn waiting_for_a_task_ends_with_its_files_or_with_the_reason() {
     let waiting = tokio::spawn(async move { waiter.settled(id).await });
     handle.assign(change(&handle, at(1, 3), 1, b"one")).unwrap();
     assert_eq!(waiting.await.unwrap(), Ok(Ok(())));
-    assert_eq!(handle.shown(None).await, Ok(at(1, 3)));
+    // A task has its files a moment before the revision counts as shown.
+    assert_eq!(handle.shown(Some(Revision::default())).await, Ok(at(1, 3)));
     let mut refused = assigned(1, 1, 3);
     refused.grants = [].into();
     refused.rejected = Some("not here".to_owned());
