@@ -55,6 +55,11 @@ LAYERS["node-fs"] = [
 ]
 
 
+# The modules of `keyhole docker`, the highest first.
+DOCKER = """client proxy compose services secrets spec reconcile session replay rehearsal plan record layout engine http
+program words"""
+
+
 def imported(source: str) -> set[str]:
     """The modules that a file names by `crate::`, alone or in braces."""
     code = re.sub(r"//.*", "", source)
@@ -66,8 +71,8 @@ def imported(source: str) -> set[str]:
     return modules - {""}
 
 
-def climbs(root: pathlib.Path, layers: list[set[str]]) -> list[str]:
-    """Each import of a higher layer below `root`, and each module that has no layer."""
+def climbs(root: pathlib.Path, layers: list[set[str]], path: str = "crate::") -> list[str]:
+    """Each import of a higher layer below `root`, and each module that has no layer. `path` names `root` in Rust."""
     layer = {module: number for number, modules in enumerate(layers) for module in modules}
     found = []
     for source in sorted(root.rglob("*.rs")):
@@ -77,7 +82,11 @@ def climbs(root: pathlib.Path, layers: list[set[str]]) -> list[str]:
         if module not in layer:
             found.append(f"{source}: module {module} has no layer; give it one in scripts/dependency-rule.py")
             continue
-        for other in sorted(imported(source.read_text())):
+        code = source.read_text()
+        if path != "crate::":
+            code = code.replace("super::", path) if source.parent == root else code
+            code = re.sub(r"\bcrate::\w*", "", code.replace(path, "\0")).replace("\0", "crate::")
+        for other in sorted(imported(code)):
             if other in layer and layer[other] < layer[module]:
                 found.append(f"{source}: {module} must not import {other}, which is of a higher layer")
     return found
@@ -104,6 +113,8 @@ for member in members:
             breaches.append(f"{member['name']} must take its lints from the workspace (unsafe_code is forbidden there)")
     if name in LAYERS:
         breaches += climbs(root / "src", LAYERS[name])
+    if name == "cli":
+        breaches += climbs(root / "src/docker", [{module} for module in DOCKER.split()], "crate::docker::")
     if name in PURE:
         for source in (root / "src").rglob("*.rs"):
             for number, line in enumerate(source.read_text().splitlines(), 1):

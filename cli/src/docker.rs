@@ -3,24 +3,35 @@
 //! The client gets a private socket. Behind this socket, secrets are Keyhole's, and everything else is
 //! the engine's. So each option and each format is Docker's own, and the engine never gets a value.
 //!
-//! Reading order of the modules:
+//! Reading order of the modules. Each uses only those above it:
 //!
-//! - `words`: Docker's options before the verb
+//! - `words`, `program`, `http` and `engine`: Docker's command line, its program and its engine
+//! - `layout`: names, and the volumes that put each secret at its path
+//! - `record`: what Docker has asked of a service the last time
+//! - `plan`: the rules, as one function without I/O
+//! - `rehearsal` and `replay`: a first run of `stack deploy`, which changes nothing
+//! - `session`: what the requests of one command share
+//! - `reconcile`: makes the changes of a plan
+//! - `spec`, `secrets` and `services`: the requests about a Swarm
+//! - `compose`: projects, and the requests about their containers
+//! - `proxy`: the socket, and the module that answers each request
 //! - `client`: runs the client with a private socket
-//! - `engine`: the connection to the engine
-//! - `proxy`: the requests of a client, and who answers them
-//! - `secrets` and `services`: the requests that Keyhole answers or changes
-//! - `spec`: Docker's description of a service, with its secrets and without
-//! - `grants`: the Keyhole service that belongs to a service of Docker
-//! - `compose`: `docker compose`, which has secrets of its own
 
 mod client;
 mod compose;
 mod engine;
-mod grants;
+mod http;
+mod layout;
+mod plan;
+mod program;
 mod proxy;
+mod reconcile;
+mod record;
+mod rehearsal;
+mod replay;
 mod secrets;
 mod services;
+mod session;
 mod spec;
 mod words;
 
@@ -29,7 +40,6 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 
-use crate::console::Console;
 use crate::failure::Failure;
 use crate::global::Global;
 use crate::value;
@@ -73,11 +83,11 @@ pub(crate) struct Serve {
 }
 
 impl Docker {
-    pub(crate) async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+    pub(crate) async fn run(self, global: &Global) -> Result<(), Failure> {
         value::protect_process()?;
         match self.serve {
-            Some(DockerCommand::Serve(serve)) => proxy::serve(&serve.socket, global).await,
-            None => client::run(self.arguments, global, console).await,
+            Some(DockerCommand::Serve(serve)) => client::serve(&serve.socket, global).await,
+            None => client::run(self.arguments, global).await,
         }
     }
 }

@@ -267,7 +267,7 @@ async fn ask(command: Command, global: &Global, console: &mut Console) -> Result
         Command::Operator(operator) => operator.run(global, console).await,
         Command::Context(context) => context.run(global, console),
         Command::Audit(audit) => audit.run(global, console).await,
-        Command::Docker(docker) => docker.run(global, console).await,
+        Command::Docker(docker) => docker.run(global).await,
         Command::Rotator(rotator) => rotator.run(global, console).await,
         Command::Run(_)
         | Command::Dev(_)

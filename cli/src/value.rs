@@ -33,6 +33,9 @@ pub(crate) struct ValueOptions {
     /// Remove one newline from the end of the value
     #[arg(long)]
     trim_newline: bool,
+    /// Accept an empty value
+    #[arg(long)]
+    pub(crate) allow_empty: bool,
 }
 
 impl ValueOptions {
@@ -51,9 +54,9 @@ impl ValueOptions {
                 format!("Type or paste the value of {name} (it is not shown), then Ctrl-D: ");
             let mut value = hidden(console, &question, MAX_SECRET_BYTES, Until::CtrlD)?;
             trim_newline(&mut value);
-            return not_empty(name, value);
+            return self.checked(name, value);
         }
-        let mut value = read(name, source)?;
+        let mut value = self.read_bytes(name, source)?;
         if self.trim_newline {
             trim_newline(&mut value);
         } else if value.as_slice().ends_with(b"\n") {
@@ -61,8 +64,59 @@ impl ValueOptions {
                 "The value of {name} ends with a newline, which is kept; --trim-newline leaves it out."
             ));
         }
-        not_empty(name, value)
+        self.checked(name, value)
     }
+
+    /// An empty value usually comes from a pipe whose first command has failed.
+    fn checked(self, name: &str, value: SecretBytes) -> Result<SecretBytes, Failure> {
+        if value.is_empty() && !self.allow_empty {
+            return Err(Failure::new(format!("secret {name}: {}", empty_value())).about(name));
+        }
+        Ok(value)
+    }
+
+    fn read_bytes(self, name: &str, source: &Path) -> Result<SecretBytes, Failure> {
+        if source.as_os_str() == "-" {
+            return self.read_from(name, "standard input", io::stdin().as_fd());
+        }
+        // Do not repeat `source` before the file is open. Somebody may have typed the value itself.
+        let file = File::open(source).map_err(|error| {
+            Failure::new(format!(
+                "secret {name}: cannot open the file with its value: {error}; give the path of a readable file, not \
+                 the value, or - for standard input"
+            ))
+            .about(name)
+        })?;
+        self.read_from(name, &source.display().to_string(), file.as_fd())
+    }
+
+    fn read_from(
+        self,
+        name: &str,
+        source: &str,
+        fd: BorrowedFd<'_>,
+    ) -> Result<SecretBytes, Failure> {
+        let why = match read_value(fd) {
+            Ok(value) if value.is_empty() && !self.allow_empty => empty_value(),
+            Ok(value) => return Ok(value),
+            Err(ReadError::TooLarge { size, .. }) => ValueLenError::TooLarge { size }.to_string(),
+            Err(ReadError::Io(error)) => format!("cannot read it: {error}"),
+            Err(error) => error.to_string(),
+        };
+        Err(Failure::new(format!("secret {name}: value from {source}: {why}")).about(name))
+    }
+}
+
+/// Reads a value, which may be empty.
+pub(crate) fn read_value(fd: BorrowedFd<'_>) -> Result<SecretBytes, ReadError> {
+    match SecretBytes::read_from(fd, MAX_SECRET_BYTES) {
+        Err(ReadError::Empty) => Ok(SecretBytes::zeroed(0)?),
+        read => read,
+    }
+}
+
+fn empty_value() -> String {
+    format!("{}; if it is meant to be empty, add --allow-empty", ValueLenError::Empty)
 }
 
 fn trim_newline(value: &mut SecretBytes) {
@@ -71,40 +125,6 @@ fn trim_newline(value: &mut SecretBytes) {
     if let Some(length) = text.map(<[u8]>::len) {
         value.truncate(length);
     }
-}
-
-fn not_empty(name: &str, value: SecretBytes) -> Result<SecretBytes, Failure> {
-    match value.is_empty() {
-        false => Ok(value),
-        true => Err(Failure::new(format!("secret {name}: {}", ValueLenError::Empty)).about(name)),
-    }
-}
-
-fn read(name: &str, source: &Path) -> Result<SecretBytes, Failure> {
-    if source.as_os_str() == "-" {
-        return read_from(name, "standard input", io::stdin().as_fd());
-    }
-    // Do not repeat `source` before the file is open. Somebody may have typed the value itself.
-    let file = File::open(source).map_err(|error| {
-        Failure::new(format!(
-            "secret {name}: cannot open the file with its value: {error}; give the path of a readable file, not the \
-             value, or - for standard input"
-        ))
-        .about(name)
-    })?;
-    read_from(name, &source.display().to_string(), file.as_fd())
-}
-
-fn read_from(name: &str, source: &str, fd: BorrowedFd<'_>) -> Result<SecretBytes, Failure> {
-    SecretBytes::read_from(fd, MAX_SECRET_BYTES).map_err(|error| {
-        let why = match error {
-            ReadError::Empty => ValueLenError::Empty.to_string(),
-            ReadError::TooLarge { size, .. } => ValueLenError::TooLarge { size }.to_string(),
-            ReadError::Io(error) => format!("cannot read it: {error}"),
-            error => error.to_string(),
-        };
-        Failure::new(format!("secret {name}: value from {source}: {why}")).about(name)
-    })
 }
 
 /// Reads a key or a token from the terminal, without showing it, or from standard input. `what` is its
@@ -168,6 +188,10 @@ pub(crate) struct Receiver {
     key: EdgePublicKey,
     info: Info,
     sequences: bool,
+    /// Whether the manager remembers from where a value was taken.
+    pub(crate) knows_origins: bool,
+    /// The cluster level, or 0 if the manager does not tell it.
+    pub(crate) level: u32,
 }
 
 impl Receiver {
@@ -187,6 +211,8 @@ impl Receiver {
                 None => info,
             },
             sequences: key.sequences,
+            knows_origins: key.origins,
+            level: key.level,
         })
     }
 
@@ -237,7 +263,7 @@ impl Sequence<'_> {
 
     fn seal_next(&mut self, name: &str, value: &SecretBytes) -> Result<v1::SealedInput, SealError> {
         let aad = Aad::new().text(self.operation.label()).text(name);
-        let Receiver { key, info, sequences } = self.receiver;
+        let Receiver { key, info, sequences, .. } = self.receiver;
         let (mut context, enc) = match self.context.take().filter(|_| *sequences) {
             Some(context) => (context, Vec::new()),
             None => StreamSealer::new(key, info)?,
@@ -269,7 +295,8 @@ mod tests {
     #[test]
     fn values_are_exact_and_limits_are_named() {
         let value: Vec<u8> = (0..512_000).map(|i| (i % 256) as u8).collect();
-        let read_it = |bytes: &[u8]| read("db", file_with(bytes).path());
+        let read_it =
+            |bytes: &[u8]| ValueOptions::default().read_bytes("db", file_with(bytes).path());
         assert!(read_it(&value).unwrap().as_slice() == value);
         let error = read_it(&[7; 512_001]).unwrap_err().to_string();
         assert!(error.contains("512001") && error.contains("512000"), "{error}");
@@ -284,23 +311,27 @@ mod tests {
         {
             let file = file_with(value.as_bytes());
             let read = |trim_newline| {
-                ValueOptions { trim_newline }.read(&mut console(), "db", file.path()).unwrap()
+                ValueOptions { trim_newline, allow_empty: false }
+                    .read(&mut console(), "db", file.path())
+                    .unwrap()
             };
             assert_eq!(read(false).as_slice(), value.as_bytes());
             assert_eq!(read(true).as_slice(), trimmed.as_bytes());
         }
         let file = file_with(b"\n");
-        let options = ValueOptions { trim_newline: true };
+        let options = ValueOptions { trim_newline: true, allow_empty: false };
         let error = options.read(&mut console(), "db", file.path()).unwrap_err().to_string();
         assert!(error.contains("empty"), "{error}");
     }
 
     #[test]
     fn unreadable_files_are_named_but_never_a_typed_value() {
-        let error = read("db", Path::new("hunter2")).unwrap_err().to_string();
+        let error =
+            ValueOptions::default().read_bytes("db", Path::new("hunter2")).unwrap_err().to_string();
         assert!(error.contains("db") && error.contains("No such file"), "{error}");
         assert!(!error.contains("hunter2"), "{error}");
-        let error = read("db", Path::new("/")).unwrap_err().to_string();
+        let error =
+            ValueOptions::default().read_bytes("db", Path::new("/")).unwrap_err().to_string();
         assert!(error.contains("from /:") && error.contains("directory"), "{error}");
     }
 
@@ -313,6 +344,7 @@ mod tests {
             manager: "m".into(),
             public_key: pair.public().as_bytes().to_vec().into(),
             sequences: false,
+            ..Default::default()
         };
         let value = SecretBytes::copy_from(&mut b"hunter2".to_vec()).unwrap();
         let receiver = Receiver::new(&key, None).unwrap();
@@ -338,6 +370,7 @@ mod tests {
                 manager: "m".into(),
                 public_key: pair.public().as_bytes().to_vec().into(),
                 sequences,
+                ..Default::default()
             };
             let receiver = Receiver::new(&key, None).unwrap();
             let mut sequence = receiver.sequence(Operation::Rotate);

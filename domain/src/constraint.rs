@@ -27,12 +27,20 @@ enum Attribute {
     Label(String),
 }
 
-/// Compares `node.id`, `node.hostname` or `node.labels.KEY` with a value, by `==` or `!=`. A
-/// missing label counts as the empty value.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Comparison {
+    Unequal,
+    Equal,
+    /// The value is a list with commas. This needs cluster level 2.
+    In,
+}
+
+/// Compares `node.id`, `node.hostname` or `node.labels.KEY` with a value by `==` or `!=`, or with a
+/// list of values by `in`. A missing label counts as the empty value.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Constraint {
     attribute: Attribute,
-    equal: bool,
+    comparison: Comparison,
     value: String,
 }
 
@@ -41,7 +49,7 @@ pub struct Constraint {
 #[expect(missing_docs, reason = "the messages say what the fields are")]
 pub enum ConstraintError {
     #[error(
-        "constraint {text:?} has neither '==' nor '!='; write for example node.labels.zone==eu"
+        "constraint {text:?} has neither '==' nor '!='; write for example node.labels.zone==eu, or 'node.hostname in a,b'"
     )]
     NoOperator { text: String },
     /// The text left of the operator is not a known attribute, or has a label key that is not
@@ -58,15 +66,38 @@ impl Constraint {
     /// Whether the node meets this constraint. From cluster level 1 on, upper and lower case make no
     /// difference in host names.
     pub fn admits(&self, node: &NodeFacts<'_>, level: u32) -> bool {
-        if let Some(hostname) = self.hostname().filter(|_| level >= 1) {
-            return hostname.eq_ignore_ascii_case(node.hostname) == self.equal;
-        }
         let actual = match &self.attribute {
             Attribute::Id => node.id.as_str(),
             Attribute::Hostname => node.hostname,
             Attribute::Label(key) => node.labels.value(key).unwrap_or_default(),
         };
-        (actual == self.value) == self.equal
+        let ignores_case = self.attribute == Attribute::Hostname && level >= 1;
+        let is_actual =
+            |value: &str| value == actual || (ignores_case && value.eq_ignore_ascii_case(actual));
+        match self.comparison {
+            Comparison::Unequal => !is_actual(&self.value),
+            Comparison::Equal => is_actual(&self.value),
+            Comparison::In => self.value.split(',').any(is_actual),
+        }
+    }
+
+    /// Whether this constraint has a list of values.
+    pub fn is_list(&self) -> bool {
+        self.comparison == Comparison::In
+    }
+
+    /// Whether no node can meet both constraints, because they ask for two values of one attribute.
+    pub fn excludes(&self, other: &Self) -> bool {
+        self.attribute == other.attribute
+            && [self.comparison, other.comparison] == [Comparison::Equal; 2]
+            && !self.value.eq_ignore_ascii_case(&other.value)
+    }
+
+    /// One constraint that admits the nodes of this one and those of the other, which it [excludes](Self::excludes).
+    #[must_use]
+    pub fn or(&self, other: &Self) -> Self {
+        let value = format!("{},{}", self.value, other.value);
+        Self { attribute: self.attribute.clone(), comparison: Comparison::In, value }
     }
 
     /// The host name in this constraint, if it compares one.
@@ -82,12 +113,12 @@ impl FromStr for Constraint {
         let shown = || text.chars().take(120).collect::<String>();
         // Split at the operator that comes first. The value may contain `==` or `!=` too.
         let split = |operator| text.split_once(operator).map(|(left, right)| (left.len(), right));
-        let (equal, at, right) = match (split("=="), split("!=")) {
-            (Some((eq, right)), None) => (true, eq, right),
-            (None, Some((ne, right))) => (false, ne, right),
-            (Some((eq, right)), Some((ne, _))) if eq < ne => (true, eq, right),
-            (Some(_), Some((ne, right))) => (false, ne, right),
-            (None, None) => return Err(ConstraintError::NoOperator { text: shown() }),
+        let (comparison, (at, right)) = match (split("=="), split("!="), split(" in ")) {
+            (Some(equal), None, _) => (Comparison::Equal, equal),
+            (Some(equal), Some(unequal), _) if equal.0 < unequal.0 => (Comparison::Equal, equal),
+            (_, Some(unequal), _) => (Comparison::Unequal, unequal),
+            (None, None, Some(list)) => (Comparison::In, list),
+            (None, None, None) => return Err(ConstraintError::NoOperator { text: shown() }),
         };
         let left = text[..at].trim();
         let attribute = match (left, left.strip_prefix("node.labels.")) {
@@ -109,11 +140,17 @@ impl FromStr for Constraint {
                 });
             }
         };
-        let value = right.trim();
-        if value.is_empty() || value.len() > 1024 || value.contains(char::is_control) {
+        let values: Vec<&str> = match comparison {
+            Comparison::In => right.split(',').map(str::trim).collect(),
+            Comparison::Equal | Comparison::Unequal => vec![right.trim()],
+        };
+        let is_wrong = |value: &&str| {
+            value.is_empty() || value.len() > 1024 || value.contains(char::is_control)
+        };
+        if values.iter().any(is_wrong) {
             return Err(ConstraintError::Value { text: shown() });
         }
-        Ok(Self { attribute, equal, value: value.to_owned() })
+        Ok(Self { attribute, comparison, value: values.join(",") })
     }
 }
 
@@ -124,7 +161,12 @@ impl fmt::Display for Constraint {
             Attribute::Hostname => f.write_str("node.hostname")?,
             Attribute::Label(key) => write!(f, "node.labels.{key}")?,
         }
-        write!(f, "{}{}", if self.equal { "==" } else { "!=" }, self.value)
+        let operator = match self.comparison {
+            Comparison::Unequal => "!=",
+            Comparison::Equal => "==",
+            Comparison::In => " in ",
+        };
+        write!(f, "{operator}{}", self.value)
     }
 }
 
@@ -157,6 +199,20 @@ mod tests {
             assert_eq!((admits_at(text, 0), admits(text)), (before, now), "{text}");
         }
         assert!(admits(&format!("node.id=={}", NodeId::from_entropy([1; 16]))));
+    }
+
+    #[test]
+    fn a_list_admits_each_of_its_values() {
+        assert!(admits("node.hostname in beta, ALPHA"));
+        assert!(admits("node.labels.zone in eu"));
+        assert!(!admits("node.hostname in alp,ha,alphabet"));
+        assert!(!admits("node.labels.gpu in yes,no"));
+        for text in ["node.labels.gpu in yes,", "node.labels.gpu in ", "node.role in a"] {
+            assert!(text.parse::<Constraint>().is_err(), "{text:?}");
+        }
+        let parsed = |text: &str| text.parse::<Constraint>().unwrap();
+        assert_eq!(parsed("node.id  in  a , b").to_string(), "node.id in a,b");
+        assert!(!parsed("node.labels.x==a in b").is_list(), "as before there were lists");
     }
 
     #[test]

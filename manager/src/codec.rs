@@ -249,28 +249,37 @@ fn member_out(member: &state::Member) -> v1::Member {
 }
 
 fn spec_in(spec: v1::ServiceSpecRecord) -> Result<state::ServiceSpec> {
-    let grant = |grant: v1::GrantRecord| -> Result<state::Grant> {
-        let request = request_in(&grant)?;
-        Ok(state::Grant {
-            id: GrantId(grant.id),
-            secret: request.secret,
-            target: request.target,
-            uid: request.uid,
-            gid: request.gid,
-            mode: request.mode,
-            pinned: request.pinned,
-            reads: request.reads,
-        })
-    };
     Ok(state::ServiceSpec {
         labels: labels_in(spec.labels)?,
-        grants: spec.grants.into_iter().map(grant).collect::<Result<_>>()?,
+        grants: spec.grants.iter().map(grant_in).collect::<Result<_>>()?,
         constraints: constraints_in(&spec.constraints)?,
     })
 }
 
 fn spec_out(spec: &state::ServiceSpec) -> v1::ServiceSpecRecord {
-    let grant = |grant: &state::Grant| v1::GrantRecord {
+    v1::ServiceSpecRecord {
+        labels: labels_out(&spec.labels),
+        grants: spec.grants.iter().map(grant_out).collect(),
+        constraints: spec.constraints.iter().map(ToString::to_string).collect(),
+    }
+}
+
+fn grant_in(grant: &v1::GrantRecord) -> Result<state::Grant> {
+    let request = request_in(grant)?;
+    Ok(state::Grant {
+        id: GrantId(grant.id),
+        secret: request.secret,
+        target: request.target,
+        uid: request.uid,
+        gid: request.gid,
+        mode: request.mode,
+        pinned: request.pinned,
+        reads: request.reads,
+    })
+}
+
+fn grant_out(grant: &state::Grant) -> v1::GrantRecord {
+    v1::GrantRecord {
         id: grant.id.0,
         secret: grant.secret.to_string(),
         target: grant.target.to_string(),
@@ -279,11 +288,6 @@ fn spec_out(spec: &state::ServiceSpec) -> v1::ServiceSpecRecord {
         mode: grant.mode.bits().into(),
         pinned: version_number(grant.pinned),
         reads: grant.reads.record(),
-    };
-    v1::ServiceSpecRecord {
-        labels: labels_out(&spec.labels),
-        grants: spec.grants.iter().map(grant).collect(),
-        constraints: spec.constraints.iter().map(ToString::to_string).collect(),
     }
 }
 

@@ -4,7 +4,7 @@ pub(crate) mod expiry;
 
 use std::collections::BTreeMap;
 
-use keyhole_domain::Labels;
+use keyhole_domain::{Labels, TakenVersions};
 use tonic::Status;
 
 use crate::status::invalid;
@@ -15,6 +15,15 @@ pub(crate) fn parse(labels: BTreeMap<String, String>) -> Result<Labels, Status> 
 
 pub(crate) fn out(labels: &Labels) -> BTreeMap<String, String> {
     labels.as_map().clone().into_iter().collect()
+}
+
+/// The labels of a secret without those in which the managers keep their own notes.
+pub(crate) fn visible(labels: &Labels) -> BTreeMap<String, String> {
+    let mut visible = expiry::without(labels);
+    if TakenVersions::of(labels).is_some() {
+        visible.remove(TakenVersions::LABEL);
+    }
+    visible
 }
 
 /// The labels after the change. It is an error to remove a label that does not exist, because the

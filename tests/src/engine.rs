@@ -11,9 +11,11 @@ use std::process::Command;
 use rustix::mount::MountFlags;
 use rustix::process::Signal;
 
-use crate::cluster::{Ran, run};
+use crate::cluster::{Cluster, Ran, free_address, run};
 use crate::daemon::{Daemon, die_with_parent};
 use crate::ground::Ground;
+use crate::machine::Machine;
+use crate::node::NodeOptions;
 use crate::wait;
 
 /// Where the engine looks for volume plugins.
@@ -85,6 +87,14 @@ impl Docker {
         self.wait();
     }
 
+    /// Makes the engine a Swarm of its own.
+    pub fn start_swarm(&self) {
+        // A Swarm knows only the plugins that its engine has looked for.
+        self.ok(["volume", "ls"]);
+        let address = free_address().to_string();
+        self.ok(["swarm", "init", "--listen-addr", &address, "--advertise-addr", &address]);
+    }
+
     /// The engine's socket.
     pub fn socket(&self) -> PathBuf {
         self.folder.join("s")
@@ -134,6 +144,32 @@ impl Drop for Docker {
         for container in self.run(["ps", "-aq"]).stdout.lines() {
             self.run(["rm", "-f", container]);
         }
+    }
+}
+
+/// A manager, a node and an engine that has the node as its volume plugin.
+#[derive(Debug)]
+pub struct DockerMachine {
+    /// The engine. It ends first, because its containers use the node.
+    pub docker: Docker,
+    /// The manager and the node.
+    pub machine: Machine,
+}
+
+impl DockerMachine {
+    /// Adds a node and an engine to a cluster. Call this inside [`in_task_directories`](crate::in_task_directories).
+    pub fn start(cluster: Cluster) -> Self {
+        Docker::hide_others();
+        let args = vec!["--volume-plugin".to_owned(), format!("{PLUGINS}/keyhole.sock")];
+        let node = cluster.node_with(NodeOptions { args, ..NodeOptions::default() });
+        Self { docker: Docker::start(node.ground()), machine: Machine { node, cluster } }
+    }
+
+    /// `keyhole docker` with these arguments, for this engine.
+    pub fn command<'a>(&self, args: impl IntoIterator<Item = &'a str>) -> Command {
+        let mut command = self.machine.cluster.command(["docker"].into_iter().chain(args));
+        command.env("DOCKER_HOST", format!("unix://{}", self.docker.socket().display()));
+        command
     }
 }
 

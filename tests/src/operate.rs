@@ -88,6 +88,7 @@ impl Operator {
             labels: Default::default(),
             value: Some(self.seal("create", name, value)),
             expires_at: 0,
+            ..Default::default()
         }
     }
 
@@ -105,7 +106,8 @@ impl Operator {
             v1::rotate_secrets_request::Item { secret: (*name).to_owned(), value }
         };
         let items = secrets.iter().map(item).collect();
-        let request = v1::RotateSecretsRequest { items, expires_at: 0, force: false };
+        let request =
+            v1::RotateSecretsRequest { items, expires_at: 0, force: false, ..Default::default() };
         let changed = self.api.clone().rotate_secrets(request).await?.into_inner();
         Ok(changed.secrets.into_iter().map(acked).collect())
     }

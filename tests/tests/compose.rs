@@ -1,10 +1,13 @@
 //! `keyhole docker compose` with a real engine, real Docker Compose and compose files that know nothing of
 //! Keyhole.
 
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
+use std::process::Command;
 
-use keyhole_tests::engine::{Docker, PLUGINS};
-use keyhole_tests::{Machine, NodeOptions, Ran, in_task_directories, run};
+use keyhole_tests::engine::{Docker, DockerMachine};
+use keyhole_tests::{Cluster, Machine, Ran, in_task_directories, run};
 
 const FILE: &str = r#"
 services:
@@ -39,21 +42,23 @@ volumes:
 "#;
 
 /// A project in a folder of its own.
-struct Shop {
-    machine: Machine,
-    docker: Docker,
-    folder: PathBuf,
+pub(super) struct Shop {
+    pub(super) docker: Docker,
+    pub(super) machine: Machine,
+    pub(super) folder: PathBuf,
 }
 
 impl Shop {
-    fn start() -> Self {
-        Docker::hide_others();
-        let args = vec!["--volume-plugin".to_owned(), format!("{PLUGINS}/keyhole.sock")];
-        let machine = Machine::start_with(NodeOptions { args, ..NodeOptions::default() });
+    /// An empty folder `shop`, on a new machine of this cluster.
+    pub(super) fn on(cluster: Cluster) -> Self {
+        let DockerMachine { docker, machine } = DockerMachine::start(cluster);
         let folder = machine.node.ground().folder().join("shop");
         std::fs::create_dir_all(folder.join("data")).unwrap();
-        let docker = Docker::start(machine.node.ground());
-        let shop = Self { machine, docker, folder };
+        Self { docker, machine, folder }
+    }
+
+    fn start() -> Self {
+        let shop = Self::on(Cluster::start());
         shop.write("compose.yaml", FILE);
         shop.write("pw.txt", "one");
         shop.write("data/file", "of the project");
@@ -62,36 +67,43 @@ impl Shop {
         shop
     }
 
-    fn write(&self, file: &str, text: &str) {
+    /// Writes a file of root with mode 0644.
+    pub(super) fn write(&self, file: &str, text: &str) {
         std::fs::write(self.folder.join(file), text).unwrap();
+        std::fs::set_permissions(self.folder.join(file), Permissions::from_mode(0o644)).unwrap();
     }
 
-    /// Runs `keyhole docker compose` in the project's folder.
-    fn run(&self, args: &str, stdin: &[u8]) -> Ran {
-        let words = ["docker", "compose"].into_iter().chain(args.split_whitespace());
-        let mut command = self.machine.cluster.command(words);
+    /// `keyhole docker` with these arguments, in the project's folder.
+    pub(super) fn command(&self, args: &str) -> Command {
+        let mut command =
+            self.machine.cluster.command(["docker"].into_iter().chain(args.split_whitespace()));
         command.current_dir(&self.folder);
         command.env("DOCKER_HOST", format!("unix://{}", self.docker.socket().display()));
-        run(command, stdin)
+        command
+    }
+
+    /// Runs `keyhole docker compose`.
+    pub(super) fn run(&self, args: &str, stdin: &[u8]) -> Ran {
+        run(self.command(&format!("compose {args}")), stdin)
     }
 
     #[track_caller]
-    fn ok(&self, args: &str) -> String {
+    pub(super) fn ok(&self, args: &str) -> String {
         let ran = self.run(args, b"");
         assert_eq!(ran.code, 0, "{args}: {}{}", ran.stdout, ran.stderr);
         ran.stdout
     }
 
     /// Runs a shell script in the container of `web`.
-    fn sh(&self, script: &str) -> String {
+    pub(super) fn sh(&self, script: &str) -> String {
         self.docker.ok(["exec", "shop-web-1", "sh", "-c", script])
     }
 
-    fn containers(&self) -> String {
+    pub(super) fn containers(&self) -> String {
         self.docker.ok(["ps", "-aq", "--no-trunc"])
     }
 
-    fn names(&self, kind: &str) -> String {
+    pub(super) fn names(&self, kind: &str) -> String {
         let names = self.machine.cluster.ok([kind, "ls", "--format", "{{.Name}}"]);
         names.split_whitespace().collect::<Vec<_>>().join(" ")
     }
@@ -110,7 +122,7 @@ fn an_unchanged_compose_file_works() {
         shop.ok("up -d");
         assert_eq!(shop.sh("cd /run/secrets; cat pw token.txt sub/variable"), "oneshareda$b \"c\"");
         let modes = shop.sh("cd /run/secrets; ls -ln pw token.txt sub/variable | while read mode n uid gid rest; do echo $mode $uid $gid; done");
-        assert_eq!(modes, "-r--r--r-- 0 0\n-r--r----- 0 0\n-r-------- 1000 1001");
+        assert_eq!(modes, "-rw-r--r-- 0 0\n-r--r----- 0 0\n-r-------- 1000 1001");
         assert_eq!(shop.sh("echo $MONEY; cat /data/file"), "$5\nof the project");
         assert!(shop.ok("logs web").ends_with("$HOME ${X}\n"), "{}", shop.ok("logs web"));
         again_and_rotated(&shop);
@@ -157,12 +169,10 @@ fn other_commands(shop: &Shop) {
     shop.write("missing.txt", "found");
     assert_eq!(shop.ok("run --rm -T tool cat /run/secrets/missing"), "found");
 
-    let elsewhere = FILE.replace("target: token.txt", "target: /etc/token");
-    let refused = shop.run("-f - up -d", elsewhere.as_bytes());
-    assert!(
-        refused.stderr.contains("target \"/etc/token\" is outside /run/secrets"),
-        "{refused:?}"
-    );
+    let above = FILE.replace("target: token.txt", "target: ../token");
+    let refused = shop.run("-f - up -d", above.as_bytes());
+    assert!(refused.stderr.contains("target \"../token\" has '..'"), "{refused:?}");
+    assert_eq!(shop.run("-f - up -d plain", above.as_bytes()).code, 0, "it concerns only web");
     let unknown = FILE.replace("token_2026", "nosuch");
     let refused = shop.run("-f - up -d", unknown.as_bytes());
     assert!(refused.stderr.contains("secret nosuch not found: create it with"), "{refused:?}");
@@ -172,6 +182,8 @@ fn other_commands(shop: &Shop) {
 
 /// `down` keeps the secrets, and `down -v` removes those of the project.
 fn down(shop: &Shop) {
+    let constraint = "node.hostname != elsewhere";
+    shop.machine.cluster.ok(["service", "update", "shop_web", "--constraint-rm", constraint]);
     shop.ok("down web");
     assert_eq!(shop.names("service"), "");
     assert!(!shop.containers().is_empty(), "the other container stays");
@@ -185,6 +197,10 @@ fn down(shop: &Shop) {
     shop.machine.secret("shop_pw", "before");
     shop.ok("up -d");
     assert_eq!(shop.sh("cat /run/secrets/new"), "two");
+    assert_eq!(
+        shop.machine.cluster.ok(["secret", "inspect", "-f", "{{len .Versions}}", "shop_pw"]),
+        "1\n"
+    );
     shop.ok("down -v");
     assert_eq!(
         (shop.names("service").as_str(), shop.names("secret").as_str()),

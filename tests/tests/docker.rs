@@ -4,11 +4,9 @@ use std::io::Read;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::process::Command;
 
-use keyhole_tests::engine::{Docker, PLUGINS};
+use keyhole_tests::engine::{Docker, DockerMachine};
 use keyhole_tests::transcript::blocks;
-use keyhole_tests::{
-    Machine, NodeOptions, free_address, in_task_directories, keyhole_binary, run, wait,
-};
+use keyhole_tests::{Cluster, Machine, in_task_directories, keyhole_binary, run, wait};
 use rustix::process::Signal;
 
 /// A manager, a node and an engine, whose client is `keyhole docker`.
@@ -19,13 +17,8 @@ struct Swarm {
 
 impl Swarm {
     fn start() -> Self {
-        Docker::hide_others();
-        let args = vec!["--volume-plugin".to_owned(), format!("{PLUGINS}/keyhole.sock")];
-        let machine = Machine::start_with(NodeOptions { args, ..NodeOptions::default() });
-        let docker = Docker::start(machine.node.ground());
-        docker.ok(["volume", "ls"]);
-        let address = free_address().to_string();
-        docker.ok(["swarm", "init", "--listen-addr", &address, "--advertise-addr", &address]);
+        let DockerMachine { docker, machine } = DockerMachine::start(Cluster::start());
+        docker.start_swarm();
         Self { docker, machine }
     }
 
@@ -110,8 +103,8 @@ fn what_docker_refuses_changes_nothing(swarm: &Swarm) {
     assert!(same_name.contains("already exists"), "{same_name}");
     swarm.refused("service create -d --name other --limit-memory 1 --secret db_v2 bb");
     swarm.refused("service update -d --limit-memory 1 --secret-add db_v2 app");
-    let elsewhere = swarm.refused("service create -d --name x --secret source=db_v1,target=/x bb");
-    assert!(elsewhere.contains("/x is not in /run/secrets"), "{elsewhere}");
+    let above = swarm.refused("service create -d --name x --secret source=db_v1,target=../x bb");
+    assert!(above.contains("target \"../x\" has '..'"), "{above}");
     let after = swarm.machine.cluster.ok(["service", "ls", "--format", "{{.Name}} {{.Secrets}}"]);
     assert_eq!((after.as_str(), before.as_str()), ("app 1\n", "app 1\n"));
     assert_eq!(swarm.grants("app"), "db_v1:db \n");
@@ -200,6 +193,157 @@ fn the_first_lines_of_the_manual_work_as_typed(swarm: &Swarm) {
     shell(
         "keyhole docker compose down; keyhole docker stack rm shop; keyhole secret rm db_password",
     );
+}
+
+/// A stack file with these secrets, all of which its service `web` has. `more` follows the service.
+fn stack_file(secrets: &[(&str, &str)], more: &str) -> String {
+    let names: Vec<&str> = secrets.iter().map(|(name, _)| *name).collect();
+    let defined: Vec<String> =
+        secrets.iter().map(|(name, rest)| format!("{name}: {{{rest}}}")).collect();
+    format!(
+        "version: '3.8'\nservices:\n  web: {{image: bb, networks: [host], deploy: {{replicas: 0}}, secrets: {names:?}}}\n\
+         {more}\nsecrets: {{{}}}\nnetworks: {{host: {{name: host, external: true}}}}",
+        defined.join(", ")
+    )
+}
+
+#[test]
+fn a_stack_changes_only_what_is_its_own_and_a_refused_one_changes_nothing() {
+    in_task_directories(|| {
+        let swarm = Swarm::start();
+        let cluster = &swarm.machine.cluster;
+        let folder = swarm.machine.node.ground().folder();
+        let write = |name: &str, text: &str| std::fs::write(folder.join(name), text).unwrap();
+        let deploy = |stack: &str, file: &str| {
+            let mut command = cluster
+                .command(swarm.words(&format!("stack deploy --resolve-image never -c - {stack}")));
+            command.current_dir(folder);
+            run(command, file.as_bytes())
+        };
+        let versions = || {
+            cluster.ok(["secret", "ls", "--format", "{{.Name}}:{{.Version}}"]).replace('\n', " ")
+        };
+        let id = cluster.ok_with(["secret", "create", "payroll", "-"], b"key");
+        write("pw", "one");
+        let short = format!("name: '{}', file: ./pw", &id[..2]);
+        assert_eq!(deploy("short", &stack_file(&[("pw", &short)], "")).code, 0);
+        assert_eq!(swarm.grants("short_web"), format!("{}:pw \n", &id[..2]));
+        swarm.ok("stack rm short");
+        assert_eq!(versions(), "payroll:1 ");
+
+        let shop = stack_file(&[("pw", "file: ./pw")], "");
+        assert_eq!(deploy("shop", &shop).code, 0);
+        cluster.ok(["secret", "update", "shop_pw", "--label-add", "team=a"]);
+        swarm.machine.rotate("shop_pw", "of the operator");
+        assert!(deploy("shop", &shop).stderr.contains("shop_pw keeps version 2"));
+
+        write("pw", "two");
+        write("conf", "pass={{ secret \"pw\" }}");
+        let template = "  db: {image: bb, secrets: [pw], configs: [conf]}\nconfigs: {conf: {file: ./conf, template_driver: golang}}";
+        let own = ("pw", "file: ./pw");
+        for (stack, file, why) in [
+            (
+                "blog",
+                stack_file(&[("a", "file: ./pw"), ("b", "name: shop_pw, file: ./pw")], ""),
+                "belongs to stack shop",
+            ),
+            (
+                "shop",
+                stack_file(&[own, ("b", "name: payroll, file: ./pw")], ""),
+                "was not made by stack shop",
+            ),
+            ("shop", stack_file(&[own, ("new", "file: ./pw")], template), "is a template"),
+        ] {
+            let refused = deploy(stack, &file);
+            assert!(refused.code == 1 && refused.stderr.contains(why), "{refused:?}");
+            assert_eq!(versions(), "payroll:1 shop_pw:2 ", "{why}");
+            assert_eq!(swarm.docker.ok(["config", "ls", "-q"]), "");
+        }
+        write(
+            "stack.yaml",
+            &stack_file(&[own, ("b", "name: payroll, file: ./pw")], "").replace("./pw", "$PWD/pw"),
+        );
+        let mut shell = Command::new("bash");
+        shell.args(["-c", r#""$@" <(cat stack.yaml) shop"#, "bash"]).arg(keyhole_binary());
+        shell.args(swarm.words("stack deploy -c")).current_dir(folder);
+        shell.env("KEYHOLE_HOST", format!("unix://{}", cluster.socket().display()));
+        assert!(run(shell, b"").stderr.contains("nothing was deployed: secret payroll"));
+        swarm.machine.update("shop_web", &["--constraint-add", "node.hostname==web-1"]);
+        swarm.machine.update(
+            "shop_web",
+            &["--secret-rm", "shop_pw", "--secret-add", "source=shop_pw,target=pw,version=1"],
+        );
+        assert_eq!(deploy("shop", &stack_file(&[own, ("new", "file: ./pw")], "")).code, 0);
+        assert_eq!(versions(), "payroll:1 shop_new:1 shop_pw:3 ");
+        assert!(cluster.ok(["secret", "inspect", "shop_pw"]).contains("team"));
+        let settings = || {
+            cluster.ok([
+                "service",
+                "inspect",
+                "-f",
+                "{{.Spec.Constraints}}{{range .Spec.Secrets}} {{.PinnedVersion}}{{end}}",
+                "shop_web",
+            ])
+        };
+        assert!(
+            settings().starts_with("[node.hostname==web-1] ") && settings().ends_with(" 1\n"),
+            "{}",
+            settings()
+        );
+        // The pin goes with its secret, and the constraint waits for the next deployment.
+        swarm.ok("stack rm shop");
+        assert_eq!(
+            (versions().as_str(), settings().as_str()),
+            ("payroll:1 ", "[node.hostname==web-1]\n")
+        );
+        swarm.docker.ok(["swarm", "leave", "--force"]);
+    });
+}
+
+#[test]
+fn containers_keep_their_secrets_until_they_are_replaced_or_an_operator_revokes_them() {
+    in_task_directories(|| {
+        let swarm = Swarm::start();
+        swarm.machine.secret("key_1", "good");
+        swarm.machine.secret("key_2", "untried");
+        let options = "-d --no-resolve-image --network host --name web";
+        swarm.ok(&format!("service create {options} --stop-signal KILL --replicas 2 --update-delay 1h --secret source=key_1,target=key bb sleep 1000"));
+        let until_they_read = |expected: &[&str]| {
+            wait::until("the replicas", || {
+                let read =
+                    |id: &str| swarm.docker.run(["exec", id, "cat", "/run/secrets/key"]).stdout;
+                let mut all: Vec<String> =
+                    swarm.docker.ok(["ps", "-q"]).lines().map(read).collect();
+                all.sort();
+                if all == expected { Ok(()) } else { Err(format!("{all:?}")) }
+            })
+        };
+        until_they_read(&["good", "good"]);
+        swarm.ok("service update -d --secret-rm key_1 --secret-add source=key_2,target=key web");
+        until_they_read(&["good", "untried"]);
+        swarm.machine.rotate("key_1", "better");
+        until_they_read(&["better", "untried"]);
+        assert!(swarm.machine.cluster.ok(["secret", "status", "key_1"]).contains("web"));
+        let refused = swarm.machine.cluster.refused(["secret", "rm", "key_1"]);
+        assert!(refused.contains("'keyhole service update web --secret-rm key_1'"), "{refused}");
+        swarm.machine.update("web", &["--secret-rm", "key_1"]);
+        until_they_read(&["", "untried"]);
+
+        // The clean-up after a slow container must leave its successor alone.
+        swarm.ok("service rm web");
+        swarm.ok(&format!("service create {options} --stop-grace-period 1m --secret source=key_1,target=key bb sleep 1000"));
+        let old = swarm.prints("web", &["cat", "/run/secrets/key"], "better");
+        let mut removal =
+            swarm.machine.cluster.command(swarm.words("service rm web")).spawn().unwrap();
+        swarm.machine.until("the removal", || swarm.docker.ok(["service", "ls", "-q"]).is_empty());
+        swarm.ok(&format!("service create {options} --stop-signal KILL --secret source=key_2,target=key bb sleep 1000"));
+        until_they_read(&["better", "untried"]);
+        swarm.docker.ok(["kill", &old]);
+        assert!(removal.wait().unwrap().success());
+        until_they_read(&["untried"]);
+        assert_eq!(swarm.grants("web"), "key_2:key \n");
+        swarm.docker.ok(["swarm", "leave", "--force"]);
+    });
 }
 
 /// Everything that is not about secrets is the engine's, also what takes over its connection.

@@ -9,7 +9,7 @@ use rustix::process::Signal;
 
 /// A manager with the data of version 0.1. It has the secret `pw` and the service `web`, which runs only
 /// on the node `golden`.
-fn upgraded() -> Cluster {
+pub(super) fn upgraded() -> Cluster {
     let ground = Arc::new(Ground::new());
     let data = ground.folder().join("m");
     std::fs::create_dir(&data).unwrap();

@@ -166,6 +166,7 @@ fn command(step: &Step, state: &State) -> Option<Command> {
         Step::UpdateService(n, grants, zones, fresh) => {
             let index = state.services().get(&service(*n)).map_or(0, |service| service.index);
             Command::UpdateService {
+                running: keyhole_state::RunningTasks::default(),
                 id: service(*n),
                 expected: index + u64::from(!fresh),
                 labels: Labels::default(),

@@ -7,23 +7,23 @@ use std::path::PathBuf;
 
 use axum::body::Body;
 use axum::extract::Request;
-use axum::http::header::{CONTENT_LENGTH, HOST, TRANSFER_ENCODING};
+use axum::http::header::HOST;
 use axum::http::{Method, Response, StatusCode};
 use hyper::body::Incoming;
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
+use tokio::io::copy_bidirectional;
 use tokio::net::UnixStream;
 
-use super::client;
+use super::http::read_json;
+use super::program;
 use super::words::Words;
 use crate::failure::Failure;
 
-/// Largest answer that is read as a whole, in bytes. Answers grow with the number of services.
-const MAX_ANSWER: usize = 1 << 30;
-
 /// The engine that the docker command would use without Keyhole.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(super) enum Engine {
     /// It listens on this socket.
     Socket(PathBuf),
@@ -38,7 +38,7 @@ impl Engine {
         if !words.place.is_empty() || host.is_empty() {
             let question = ["context", "inspect", "--format", "{{.Endpoints.docker.Host}}"];
             let question = question.map(OsString::from).to_vec();
-            host = client::ask(&[words.to_engine(), question].concat()).await?;
+            host = program::ask(&[words.to_engine(), question].concat()).await?;
         }
         Ok(match host.strip_prefix("unix://") {
             Some(path) => Self::Socket(path.into()),
@@ -52,7 +52,7 @@ impl Engine {
             Self::Remote(options) => {
                 let (ours, theirs) = UnixStream::pair()?;
                 let theirs = OwnedFd::from(theirs.into_std()?);
-                let mut command = client::docker();
+                let mut command = program::docker();
                 command.args(options).args(["system", "dial-stdio"]);
                 command.stdin(theirs.try_clone()?).stdout(theirs);
                 // It ends when the connection ends.
@@ -64,7 +64,7 @@ impl Engine {
     }
 
     /// Sends a request, and returns the answer before its body has arrived.
-    pub(super) async fn send(&self, mut request: Request) -> Result<Response<Incoming>, Failure> {
+    async fn send(&self, mut request: Request) -> Result<Response<Incoming>, Failure> {
         let failed = |error: &dyn std::fmt::Display| {
             let place = match self {
                 Self::Socket(path) => format!("unix://{}", path.display()),
@@ -82,12 +82,28 @@ impl Engine {
         sender.send_request(request).await.map_err(|error| failed(&error))
     }
 
+    /// Lets the engine answer a client. Some requests, such as those of `docker exec`, take over the
+    /// connection. Then all bytes are passed on in both directions.
+    pub(super) async fn forward(&self, mut request: Request) -> Result<Response<Body>, Failure> {
+        let client = hyper::upgrade::on(&mut request);
+        let mut answer = self.send(request).await?;
+        if answer.status() == StatusCode::SWITCHING_PROTOCOLS {
+            let engine = hyper::upgrade::on(&mut answer);
+            tokio::spawn(async move {
+                if let (Ok(client), Ok(engine)) = tokio::join!(client, engine) {
+                    // An error means that one of the two has left.
+                    let _ =
+                        copy_bidirectional(&mut TokioIo::new(client), &mut TokioIo::new(engine))
+                            .await;
+                }
+            });
+        }
+        Ok(answer.map(Body::new))
+    }
+
     /// Gets an object of the engine, such as `/services/web`. `None` if there is none.
     pub(super) async fn get(&self, path: &str) -> Result<Option<Value>, Failure> {
-        let request = Request::builder().method(Method::GET).uri(path).body(Body::empty());
-        let answer = self.send(request.map_err(Failure::new)?).await?;
-        let status = answer.status();
-        let value = json(Body::new(answer.into_body())).await?;
+        let (status, value) = self.call(Method::GET, path).await?;
         match status {
             StatusCode::OK => Ok(Some(value)),
             StatusCode::NOT_FOUND => Ok(None),
@@ -97,21 +113,23 @@ impl Engine {
             ))),
         }
     }
-}
 
-/// Reads a whole body as JSON. An empty body is `null`.
-pub(super) async fn json(body: Body) -> Result<Value, Failure> {
-    let bytes = axum::body::to_bytes(body, MAX_ANSWER).await.map_err(Failure::new)?;
-    match bytes.is_empty() {
-        true => Ok(Value::Null),
-        false => serde_json::from_slice(&bytes)
-            .map_err(|error| Failure::new(format!("this is not JSON: {error}"))),
+    /// Lists the objects at a path that pass Docker's filters, such as `{"label": ["a=b"]}`.
+    pub(super) async fn list(&self, path: &str, filters: &Value) -> Result<Value, Failure> {
+        let filters = filters.to_string();
+        let filters = utf8_percent_encode(&filters, NON_ALPHANUMERIC);
+        Ok(self.get(&format!("{path}?all=1&filters={filters}")).await?.unwrap_or_default())
     }
-}
 
-/// Gives a message another body. The length of the old one is forgotten.
-pub(super) fn replace(headers: &mut axum::http::HeaderMap, value: &Value) -> Body {
-    headers.remove(CONTENT_LENGTH);
-    headers.remove(TRANSFER_ENCODING);
-    Body::from(value.to_string())
+    /// Removes a volume, unless a container has it. Returns whether it is gone.
+    pub(super) async fn remove_volume(&self, name: &str) -> Result<bool, Failure> {
+        let (status, _) = self.call(Method::DELETE, &format!("/volumes/{name}")).await?;
+        Ok(status.is_success() || status == StatusCode::NOT_FOUND)
+    }
+
+    async fn call(&self, method: Method, path: &str) -> Result<(StatusCode, Value), Failure> {
+        let request = Request::builder().method(method).uri(path).body(Body::empty());
+        let answer = self.send(request.map_err(Failure::new)?).await?;
+        Ok((answer.status(), read_json(Body::new(answer.into_body())).await?))
+    }
 }

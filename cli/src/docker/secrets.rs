@@ -8,62 +8,87 @@ use axum::http::{Method, StatusCode};
 use axum::response::Response;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use keyhole_domain::{SHORT_ID_LEN, SecretName, check_value_len};
 use keyhole_proto::v1;
 use keyhole_secmem::SecretBytes;
 use percent_encoding::percent_decode_str;
 use serde_json::{Value, json};
+use tonic::Status;
 
-use super::engine;
-use super::proxy::{Proxy, reply, warn};
+use super::http::{empty_reply, read_json, refused, reply, text};
+use super::plan::{DockerRequest, Owner, ValueOccasion, WantedSecret};
+use super::reconcile::Reconciler;
+use super::record::FileAccess;
+use super::session::Session;
+use super::spec;
 use crate::failure::Failure;
 use crate::operator::secret::apply::apply;
-use crate::operator::secret::remove::{lost_rollbacks, remove};
 use crate::operator::{ManagerClient, about, labels, object};
 use crate::render::filter::{Filter, Subject};
 use crate::render::time;
-use crate::value::Operation;
 
 /// Answers a request. `rest` is the path after `/secrets`.
 pub(super) async fn answer(
-    proxy: &Proxy,
+    session: &Session,
     rest: &[&str],
     request: Request,
 ) -> Result<Response, Failure> {
-    let method = request.method().clone();
-    let query = request.uri().query().unwrap_or_default().to_owned();
-    let mut manager = ManagerClient::connect(&proxy.global).await?;
-    match (method, rest) {
-        (Method::GET, []) => list(&mut manager, &query).await,
-        (Method::POST, ["create"]) => create(&mut manager, request.into_body()).await,
+    match (request.method().clone(), rest) {
+        (Method::GET, []) => list(session, request.uri().query().unwrap_or_default()).await,
+        (Method::POST, ["create"]) => create(session, request.into_body()).await,
         (Method::GET, [secret]) => {
-            let found = manager.api.inspect_secret(object(secret)).await.map_err(about(secret))?;
-            Ok(reply(StatusCode::OK, &shown(found.get_ref())))
+            let found =
+                find(&mut session.manager().await?, secret, session.takes_short_ids).await?;
+            Ok(reply(StatusCode::OK, &shown(&found)))
         }
-        (Method::POST, [secret, "update"]) => {
-            update(&mut manager, secret, request.into_body()).await
-        }
+        (Method::POST, [secret, "update"]) => update(session, secret, request.into_body()).await,
         (Method::DELETE, [secret]) => {
-            let mut removed = remove(&mut manager, secret).await;
-            // A service that was removed a moment ago may still have the secret.
-            if removed.is_err() && proxy.leaving.finished().await {
-                removed = remove(&mut manager, secret).await;
-            }
-            let removed = removed.map_err(about(secret))?;
-            lost_rollbacks(&removed).iter().for_each(|warning| warn(warning));
-            Ok(empty(StatusCode::NO_CONTENT))
+            Reconciler::connect(session)
+                .await?
+                .remove_secret(secret)
+                .await
+                .map_err(about(secret))?;
+            Ok(empty_reply(StatusCode::NO_CONTENT))
         }
         _ => Ok(reply(StatusCode::NOT_FOUND, &json!({"message": "page not found"}))),
     }
 }
 
-async fn list(manager: &mut ManagerClient, query: &str) -> Result<Response, Failure> {
+/// A name such as `db` may be the beginning of another secret's id. A client that asks whether this name
+/// is free would then change that secret.
+async fn find(
+    manager: &mut ManagerClient,
+    word: &str,
+    takes_short_ids: bool,
+) -> Result<v1::SecretInfo, Failure> {
+    let is_enough = takes_short_ids || word.len() >= SHORT_ID_LEN;
+    let not_found = || Status::not_found(format!("secret {word} not found"));
+    let found = match manager.api.inspect_secret(object(word)).await {
+        Ok(found) if is_enough || found.get_ref().name == word => Ok(found.into_inner()),
+        Ok(_) => Err(not_found()),
+        Err(several) if !is_enough && several.code() == tonic::Code::InvalidArgument => {
+            Err(not_found())
+        }
+        Err(status) => Err(status),
+    };
+    found.map_err(about(word))
+}
+
+async fn list(session: &Session, query: &str) -> Result<Response, Failure> {
     let filters = filters(query)?;
-    let mut secrets = manager.api.list_secrets(v1::ListRequest {}).await?.into_inner().secrets;
+    let mut secrets =
+        session.manager().await?.api.list_secrets(v1::ListRequest {}).await?.into_inner().secrets;
     secrets.retain(|secret| {
-        let (id, name) = (secret.id.as_str(), secret.name.as_str());
-        Filter::admit(&filters, &Subject { id, name, labels: Some(&secret.labels), others: &[] })
+        let subject = Subject {
+            id: &secret.id,
+            name: &secret.name,
+            labels: Some(&secret.labels),
+            others: &[],
+        };
+        Filter::admit(&filters, &subject)
     });
-    Ok(reply(StatusCode::OK, &secrets.iter().map(shown).collect()))
+    let pretended = session.rehearsal.iter().flat_map(|rehearsal| rehearsal.objects("secrets"));
+    Ok(reply(StatusCode::OK, &secrets.iter().map(shown).chain(pretended).collect()))
 }
 
 /// The filters of a query. Docker's clients write them as `{"label":["a=b"]}` or as
@@ -91,48 +116,79 @@ fn filters(query: &str) -> Result<Vec<Filter>, Failure> {
     Ok(filters)
 }
 
-async fn create(manager: &mut ManagerClient, body: Body) -> Result<Response, Failure> {
-    let mut spec = engine::json(body).await?;
-    let name = spec["Name"].as_str().unwrap_or_default().to_owned();
+async fn create(session: &Session, body: Body) -> Result<Response, Failure> {
+    let mut spec = read_json(body).await?;
+    let name = text(&spec["Name"]).to_owned();
+    name.parse::<SecretName>().map_err(|error| refused(&error.to_string()))?;
     let labels = labels_of(&spec)?;
-    let value = value(&mut spec)?
-        .ok_or_else(|| refused(&format!("secret {name} has no value: give it in Data")))?;
-    let receiver = manager.receiver().await?;
-    let sealed = receiver.seal(Operation::Create, &name, &value)?;
-    drop(value);
-    let (name, value) = (name.clone(), Some(sealed));
-    let request = v1::CreateSecretRequest { name: name.clone(), labels, value, expires_at: 0 };
-    let made = manager.api.create_secret(request).await.map_err(about(&name))?;
-    Ok(reply(StatusCode::CREATED, &json!({"ID": made.get_ref().id})))
+    let value = value(&mut spec)?;
+    // In a rehearsal, a value from standard input is empty.
+    if let Some(rehearsal) = &session.rehearsal {
+        return Ok(rehearsal.create("secrets", &spec));
+    }
+    let value =
+        value.ok_or_else(|| refused(&format!("secret {name} has no value: give it in Data")))?;
+    let made = Reconciler::connect(session).await?.create_secret(&name, labels, &value).await?;
+    Ok(reply(StatusCode::CREATED, &json!({"ID": made.id})))
 }
 
 /// Changes the labels. A new value rotates the secret; Docker itself would refuse it. So the second
 /// `docker stack deploy` after a change of a secret's file works, and no container restarts.
-async fn update(
+async fn update(session: &Session, secret: &str, body: Body) -> Result<Response, Failure> {
+    let mut spec = read_json(body).await?;
+    let labels = labels_of(&spec)?;
+    let mut keyhole = Reconciler::connect(session).await?;
+    let old = find(&mut keyhole.manager, secret, false).await?;
+    if ![old.name.as_str(), ""].contains(&text(&spec["Name"])) {
+        return Err(refused(&format!(
+            "secret {} cannot get another name: create a new secret",
+            old.name
+        )));
+    }
+    match (spec::owner(&spec), value(&mut spec)?) {
+        (owner @ Owner::Stack(_), Some(value)) => {
+            let wanted = WantedSecret {
+                name: old.name.clone(),
+                labels,
+                access: FileAccess::DEFAULT,
+                is_empty: false,
+                occasion: ValueOccasion::Deploy,
+            };
+            let request = DockerRequest { owner, secrets: vec![wanted], services: Vec::new() };
+            keyhole.reconcile(&request, &[(old.name, value)].into()).await?;
+        }
+        _ if session.rehearsal.is_some() => {}
+        (_, value) => replace(&mut keyhole.manager, old, labels, value).await?,
+    }
+    Ok(empty_reply(StatusCode::OK))
+}
+
+/// Does what a client has asked of this very secret.
+async fn replace(
     manager: &mut ManagerClient,
-    secret: &str,
-    body: Body,
-) -> Result<Response, Failure> {
-    let mut spec = engine::json(body).await?;
-    let wanted = labels_of(&spec)?;
-    let old = manager.api.inspect_secret(object(secret)).await.map_err(about(secret))?;
-    let old = old.into_inner();
-    if let Some(value) = value(&mut spec)? {
-        apply(manager, [Ok((old.name.clone(), value))], BTreeMap::new(), 0, true).await?;
+    old: v1::SecretInfo,
+    labels: BTreeMap<String, String>,
+    value: Option<SecretBytes>,
+) -> Result<(), Failure> {
+    if let Some(value) = value {
+        let request = v1::ApplySecretsRequest { force: true, ..Default::default() };
+        apply(manager, [Ok((old.name.clone(), value))], request).await?;
     }
-    let label_rm: Vec<_> =
-        old.labels.keys().filter(|key| !wanted.contains_key(*key)).cloned().collect();
-    if old.labels != wanted {
-        let request = v1::UpdateSecretRequest { secret: old.id, label_add: wanted, label_rm };
-        manager.api.update_secret(request).await.map_err(about(secret))?;
+    if old.labels != labels {
+        let label_rm = old.labels.into_keys().filter(|key| !labels.contains_key(key)).collect();
+        let request = v1::UpdateSecretRequest { secret: old.id, label_add: labels, label_rm };
+        manager.api.update_secret(request).await.map_err(about(&old.name))?;
     }
-    Ok(empty(StatusCode::OK))
+    Ok(())
 }
 
 fn labels_of(spec: &Value) -> Result<BTreeMap<String, String>, Failure> {
-    for key in ["Driver", "Templating"] {
+    for (key, option) in [("Driver", "driver"), ("Templating", "template_driver")] {
         if !spec[key].is_null() {
-            return Err(refused(&format!("Keyhole has no {key} for secrets: leave it out")));
+            let name = text(&spec["Name"]);
+            return Err(refused(&format!(
+                "secret {name}: Keyhole has no {key} for secrets: leave '{option}' out"
+            )));
         }
     }
     let labels = spec["Labels"].as_object().into_iter().flatten();
@@ -152,10 +208,13 @@ fn value(spec: &mut Value) -> Result<Option<SecretBytes>, Failure> {
     let decoded = STANDARD.decode(text);
     // The error of the library names a byte of the value.
     let mut bytes = decoded.map_err(|_| refused("Data is not in Base64"))?;
-    match bytes.is_empty() {
-        true => Ok(None),
-        false => Ok(Some(SecretBytes::copy_from(&mut bytes).map_err(Failure::new)?)),
+    if bytes.is_empty() {
+        return Ok(None);
     }
+    check_value_len(bytes.len() as u64).map_err(|error| {
+        refused(&format!("secret {}: {error}", super::http::text(&spec["Name"])))
+    })?;
+    Ok(Some(SecretBytes::copy_from(&mut bytes).map_err(Failure::new)?))
 }
 
 /// A secret as Docker describes it.
@@ -167,17 +226,6 @@ fn shown(secret: &v1::SecretInfo) -> Value {
         "UpdatedAt": time::rfc3339(secret.updated_at),
         "Spec": {"Name": secret.name, "Labels": secret.labels},
     })
-}
-
-fn empty(status: StatusCode) -> Response {
-    let mut answer = Response::new(Body::empty());
-    *answer.status_mut() = status;
-    answer
-}
-
-/// A request that is wrong.
-pub(super) fn refused(why: &str) -> Failure {
-    Failure::from(tonic::Status::invalid_argument(why))
 }
 
 #[cfg(test)]

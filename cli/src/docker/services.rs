@@ -1,228 +1,323 @@
 //! The requests about the services of a Swarm. The engine answers them, but their secrets are
 //! Keyhole's.
+//!
+//! No container may start without its files, so Keyhole's service changes first and the Swarm's second.
+//! If the engine refuses its part, Keyhole takes its own back.
 
+use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::Request;
+use axum::http::request::Parts;
 use axum::response::Response;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use keyhole_domain::ServiceName;
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
-use super::engine;
-use super::grants::{Access, Pending, Service};
-use super::proxy::{Proxy, forward, warn};
-use super::secrets::refused;
+use super::http::{edit_answer, items, read_json, refused, replace_body, text};
+use super::plan::{DockerRequest, Stage, WantedService};
+use super::reconcile::{Reconciler, SecretValues};
+use super::record::ServiceRecord;
+use super::session::Session;
 use super::spec;
 use crate::failure::Failure;
-use crate::operator::{ManagerClient, object};
 
 /// How long the Swarm waits for a container that stops, unless the service says otherwise.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the last container of a removed service may take in addition.
-const STOP_MARGIN: Duration = Duration::from_secs(30);
+const STOP_MARGIN_DELAY: Duration = Duration::from_secs(30);
 /// How often the tasks of a removed service are looked at. The engine has no events about them.
-const LOOK_INTERVAL: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The Keyhole service for a service of the Swarm. Both have the same name.
-fn service(name: &str) -> Service {
-    Service { name: name.to_owned(), label: ("com.docker.swarm.service.name", name.to_owned()) }
+/// A spec of the Swarm, and the secrets that were taken out of it.
+struct SwarmSpec {
+    spec: Value,
+    secrets: Vec<Value>,
+}
+
+impl SwarmSpec {
+    fn of(mut spec: Value) -> Self {
+        let secrets = spec::take(&mut spec);
+        Self { spec, secrets }
+    }
+
+    fn name(&self) -> &str {
+        text(&self.spec["Name"])
+    }
+
+    fn record(&self) -> Result<ServiceRecord, Failure> {
+        spec::record(&self.spec, &self.secrets)
+    }
+
+    /// What this spec asks of the Keyhole service `name`.
+    fn request(
+        &self,
+        name: &str,
+        before: Option<ServiceRecord>,
+        stage: Stage,
+    ) -> Result<DockerRequest, Failure> {
+        let service =
+            WantedService { name: name.to_owned(), wanted: self.record()?, before, stage };
+        Ok(DockerRequest {
+            owner: spec::owner(&self.spec),
+            secrets: Vec::new(),
+            services: vec![service],
+        })
+    }
+
+    /// The client's request, with the volumes of the Keyhole service `name` in place of the secrets.
+    fn for_engine(&self, name: &str, mut parts: Parts) -> Result<Request, Failure> {
+        let mut spec = self.spec.clone();
+        spec::put(&mut spec, name, &self.secrets)?;
+        let body = replace_body(&mut parts.headers, &spec);
+        Ok(Request::from_parts(parts, body))
+    }
 }
 
 /// Creates a service. It is refused if Keyhole does not have its secrets.
-pub(super) async fn create(proxy: &Proxy, request: Request) -> Result<Response, Failure> {
-    let (mut parts, body) = request.into_parts();
-    let mut wanted = engine::json(body).await?;
-    let name = wanted["Name"].as_str().unwrap_or_default().to_owned();
-    let secrets = spec::take(&mut wanted);
-    let mut change = None;
-    if !secrets.is_empty() {
-        let _: ServiceName = name.parse().map_err(|error| refused(&format!("{error}")))?;
-        let mut manager = ManagerClient::connect(&proxy.global).await?;
-        let secrets = known(&mut manager, secrets).await?;
-        let access = spec::access(&wanted, &secrets)?;
-        // The engine also finds a service by the beginning of its id.
-        let found = proxy.engine.get(&format!("/services/{name}")).await?;
-        let is_taken = found.is_some_and(|found| found["Spec"]["Name"] == name);
-        // If the name is taken, the engine refuses the request, and the other service keeps its secrets.
-        if !is_taken {
-            change = Some(service(&name).grant(&mut manager, access).await?);
-        }
-        spec::put(&mut wanted, &name, &secrets);
+pub(super) async fn create(session: &Session, request: Request) -> Result<Response, Failure> {
+    let (parts, body) = request.into_parts();
+    let mut wanted = SwarmSpec::of(read_json(body).await?);
+    if wanted.secrets.is_empty() {
+        return session.forward(wanted.for_engine("", parts)?).await;
     }
-    let warnings = warnings(&name, &wanted, change.is_some());
-    let body = engine::replace(&mut parts.headers, &wanted);
-    let answer = forward(&proxy.engine, Request::from_parts(parts, body)).await;
-    settle(proxy, change, answer, warnings).await
+    if wanted.name().is_empty() {
+        // The engine would make up a name, but Keyhole needs it first.
+        wanted.spec["Name"] =
+            format!("service_{:08x}", RandomState::new().hash_one(0) >> 32).into();
+    }
+    let name = wanted.name().to_owned();
+    name.parse::<ServiceName>().map_err(|error| refused(&error.to_string()))?;
+    let _changing = session.changing.lock().await;
+    let mut keyhole = Reconciler::connect(session).await?;
+    check(session, &mut keyhole, &mut wanted).await?;
+    let for_engine = wanted.for_engine(&name, parts)?;
+    if named(session, &name).await?.is_some() {
+        // The engine refuses the request, and the other service keeps its secrets.
+        return session.forward(for_engine).await;
+    }
+    let request = wanted.request(&name, None, Stage::Replacing)?;
+    change_both(session, keyhole, request, for_engine, warnings(&name, &wanted, None)).await
 }
 
 /// Changes a service, or rolls it back.
-pub(super) async fn update(proxy: &Proxy, id: &str, request: Request) -> Result<Response, Failure> {
-    let Some(mut old) = proxy.engine.get(&format!("/services/{id}")).await? else {
-        return forward(&proxy.engine, request).await;
-    };
-    let (mut parts, body) = request.into_parts();
-    let mut wanted = engine::json(body).await?;
-    let name = old["Spec"]["Name"].as_str().unwrap_or_default().to_owned();
-    let had = spec::take(&mut old["Spec"]);
-    let secrets = spec::take(&mut wanted);
-    // For a rollback, the Swarm takes its own previous spec, and not the one of the request.
-    let previous = spec::take(&mut old["PreviousSpec"]);
-    let is_rollback = parts.uri.query().unwrap_or_default().contains("rollback=previous");
-    let (next, next_secrets) =
-        if is_rollback { (&old["PreviousSpec"], &previous) } else { (&wanted, &secrets) };
-    let mut change = None;
-    if !had.is_empty() || !next_secrets.is_empty() {
-        let mut manager = ManagerClient::connect(&proxy.global).await?;
-        let next_secrets = known(&mut manager, next_secrets.clone()).await?;
-        let access = spec::access(next, &next_secrets)?;
-        change = changed(&mut manager, &name, &access, &spec::access(&old["Spec"], &had)).await?;
-        spec::put(&mut wanted, &name, if is_rollback { &secrets } else { &next_secrets });
-    }
-    let warnings = warnings(&name, &wanted, change.is_some());
-    let body = engine::replace(&mut parts.headers, &wanted);
-    let answer = forward(&proxy.engine, Request::from_parts(parts, body)).await;
-    settle(proxy, change, answer, warnings).await
-}
-
-/// Gives the service its new secrets. If Docker changes something else, they stay as they are: an
-/// operator may have changed them in Keyhole.
-async fn changed(
-    manager: &mut ManagerClient,
-    name: &str,
-    wanted: &Access,
-    had: &Result<Access, Failure>,
-) -> Result<Option<Pending>, Failure> {
-    let service = service(name);
-    if had.as_ref().is_ok_and(|had| had == wanted) && service.find(manager).await?.is_some() {
-        return Ok(None);
-    }
-    service.grant(manager, wanted.clone()).await.map(Some)
-}
-
-/// Replaces the ids of secrets that the Swarm had itself. Keyhole's secrets with the same names take
-/// their places, so a service can move to Keyhole.
-async fn known(
-    manager: &mut ManagerClient,
-    mut secrets: Vec<Value>,
-) -> Result<Vec<Value>, Failure> {
-    for secret in &mut secrets {
-        let text = |key: &str| secret[key].as_str().unwrap_or_default().to_owned();
-        let (id, name) = (text("SecretID"), text("SecretName"));
-        let by_id = manager.api.inspect_secret(object(&id)).await;
-        if by_id.is_ok_and(|found| found.get_ref().id == id) {
-            continue;
-        }
-        let by_name = manager.api.inspect_secret(object(&name)).await;
-        let found = by_name.map_err(|status| match status.code() {
-            tonic::Code::NotFound => refused(&format!(
-                "Keyhole has no secret {name}: create it with 'keyhole docker secret create {name} FILE'"
-            )),
-            _ => status.into(),
-        })?;
-        secret["SecretID"] = found.into_inner().id.into();
-    }
-    Ok(secrets)
-}
-
-/// What Docker's client shows to the person who changed a service.
-fn warnings(name: &str, wanted: &Value, is_granted: bool) -> Vec<String> {
-    let foreign = spec::foreign(wanted);
-    if !is_granted || foreign.is_empty() {
-        return Vec::new();
-    }
-    vec![format!(
-        "Keyhole knows the host names of the Swarm's nodes, but not {}: each of its nodes can get the secrets of {name}. \
-         Limit them with 'keyhole service update {name} --constraint-add node.labels.KEY==VALUE'",
-        foreign.join(" and ")
-    )]
-}
-
-/// Finishes the change of the secrets if the engine has accepted the service. Otherwise takes the
-/// change back.
-async fn settle(
-    proxy: &Proxy,
-    change: Option<Pending>,
-    answer: Result<Response, Failure>,
-    warnings: Vec<String>,
-) -> Result<Response, Failure> {
-    let Some(change) = change else {
-        return answer;
-    };
-    let mut manager = ManagerClient::connect(&proxy.global).await?;
-    match answer {
-        Ok(answer) if answer.status().is_success() => {
-            change.finish(&mut manager).await?;
-            if warnings.is_empty() {
-                return Ok(answer);
-            }
-            let (mut parts, body) = answer.into_parts();
-            let mut value = engine::json(body).await?;
-            let mut all: Vec<Value> = value["Warnings"].as_array().cloned().unwrap_or_default();
-            all.extend(warnings.into_iter().map(Value::from));
-            value["Warnings"] = all.into();
-            let body = engine::replace(&mut parts.headers, &value);
-            Ok(Response::from_parts(parts, body))
-        }
-        refused => {
-            change.undo(&mut manager).await?;
-            refused
-        }
-    }
-}
-
-/// Lets the engine describe services or tasks, and shows their secrets where Docker has them.
-pub(super) async fn show(proxy: &Proxy, request: Request) -> Result<Response, Failure> {
-    let answer = forward(&proxy.engine, request).await?;
-    if !answer.status().is_success() {
-        return Ok(answer);
-    }
-    let (mut parts, body) = answer.into_parts();
-    let mut value = engine::json(body).await?;
-    spec::show(&mut value);
-    let body = engine::replace(&mut parts.headers, &value);
-    Ok(Response::from_parts(parts, body))
-}
-
-/// Removes a service. Its containers keep their files until they have stopped.
-pub(super) async fn remove(
-    proxy: &Arc<Proxy>,
+pub(super) async fn update(
+    session: &Session,
     id: &str,
     request: Request,
 ) -> Result<Response, Failure> {
-    let old = proxy.engine.get(&format!("/services/{id}")).await?;
-    let answer = forward(&proxy.engine, request).await?;
-    if let Some(mut old) = old.filter(|_| answer.status().is_success()) {
-        let had = !spec::take(&mut old["Spec"]).is_empty();
-        let had_before = !spec::take(&mut old["PreviousSpec"]).is_empty();
-        if had || had_before {
-            let shared = Arc::clone(proxy);
-            proxy.leaving.add(async move {
-                if let Err(failure) = remove_after_containers(&shared, &old).await {
-                    warn(&failure.to_string());
-                }
-            });
+    let Some(mut service) = session.engine.get(&format!("/services/{id}")).await? else {
+        return session.forward(request).await;
+    };
+    let (parts, body) = request.into_parts();
+    let old = SwarmSpec::of(service["Spec"].take());
+    let mut previous = SwarmSpec::of(service["PreviousSpec"].take());
+    let mut sent = SwarmSpec::of(read_json(body).await?);
+    // For a rollback, the Swarm takes its own previous spec, and not the one of the request.
+    let is_rollback = parts.uri.query().unwrap_or_default().contains("rollback=previous");
+    let next = if is_rollback { &mut previous } else { &mut sent };
+    if old.secrets.is_empty() && next.secrets.is_empty() {
+        return session.forward(sent.for_engine(old.name(), parts)?).await;
+    }
+    let _changing = session.changing.lock().await;
+    let mut keyhole = Reconciler::connect(session).await?;
+    check(session, &mut keyhole, next).await?;
+    let request =
+        next.request(old.name(), Some(old.record().unwrap_or_default()), Stage::Replacing)?;
+    let warnings = warnings(old.name(), next, Some(&old));
+    if !is_rollback {
+        session.may_roll_back.lock().await.insert(text(&service["ID"]).to_owned());
+    }
+    change_both(session, keyhole, request, sent.for_engine(old.name(), parts)?, warnings).await
+}
+
+/// The Swarm's service with exactly this name. The engine also finds one by the beginning of its id.
+async fn named(session: &Session, name: &str) -> Result<Option<Value>, Failure> {
+    let all = session.engine.list("/services", &serde_json::json!({"name": [name]})).await?;
+    Ok(items(&all).iter().find(|service| service["Spec"]["Name"] == name).cloned())
+}
+
+/// Refuses what Keyhole cannot deliver, and gives each secret the id and the name that it has in Keyhole.
+/// So a service whose secrets the Swarm had itself can move to Keyhole.
+async fn check(
+    session: &Session,
+    keyhole: &mut Reconciler<'_>,
+    wanted: &mut SwarmSpec,
+) -> Result<(), Failure> {
+    let pretended = |kind, id: &Value| {
+        session.rehearsal.iter().flat_map(|it| it.objects(kind)).find(|it| it["ID"] == *id)
+    };
+    for secret in
+        wanted.secrets.iter_mut().filter(|it| pretended("secrets", &it["SecretID"]).is_none())
+    {
+        let name = text(&secret["SecretName"]);
+        let found = match keyhole.secret(text(&secret["SecretID"])).await? {
+            Some(found) => Some(found),
+            None => keyhole.secret(name).await?,
+        };
+        let found = found.ok_or_else(|| {
+            refused(&format!("Keyhole has no secret {name}: create it with 'keyhole docker secret create {name} FILE'"))
+        })?;
+        secret["SecretID"] = found.id.into();
+        secret["SecretName"] = found.name.into();
+    }
+    let configs = items(&wanted.spec["TaskTemplate"]["ContainerSpec"]["Configs"]);
+    for id in
+        configs.iter().map(|config| &config["ConfigID"]).filter(|_| !wanted.secrets.is_empty())
+    {
+        let config = match pretended("configs", id) {
+            Some(config) => config,
+            None => {
+                session.engine.get(&format!("/configs/{}", text(id))).await?.unwrap_or_default()
+            }
+        };
+        if asks_for_secret(&config["Spec"]) {
+            return Err(refused(&format!(
+                "config {} is a template that asks the Swarm for a secret, but the Swarm has none of Keyhole's: put the \
+                 whole file into a secret, and leave 'template_driver' out",
+                text(&config["Spec"]["Name"])
+            )));
         }
+    }
+    Ok(())
+}
+
+/// Whether a config is a template with an action such as `{{ secret "pw" }}`.
+fn asks_for_secret(config: &Value) -> bool {
+    let data = STANDARD.decode(text(&config["Data"])).unwrap_or_default();
+    let template = String::from_utf8_lossy(&data);
+    let actions = template.split("{{").skip(1).filter_map(|rest| rest.split("}}").next());
+    let mut words = actions.flat_map(|action| action.split([' ', '\t', '\n', '(', ')', '|', '-']));
+    !config["Templating"].is_null() && words.any(|word| word == "secret")
+}
+
+/// What Docker's client shows to the person who gives a service other secrets or machines.
+fn warnings(name: &str, next: &SwarmSpec, old: Option<&SwarmSpec>) -> Vec<String> {
+    let mut warnings = Vec::new();
+    let has_others = old.is_some_and(|old| old.secrets != next.secrets);
+    let foreign = spec::foreign(&next.spec);
+    if !foreign.is_empty()
+        && (has_others || old.is_none_or(|old| spec::foreign(&old.spec) != foreign))
+    {
+        warnings.push(format!(
+            "Keyhole knows the host names of the Swarm's nodes, but not {}: each of its nodes can get the secrets of \
+             {name}. Limit them with 'keyhole service update {name} --constraint-add node.labels.KEY==VALUE'",
+            foreign.join(" and ")
+        ));
+    }
+    if has_others && next.spec["UpdateConfig"]["FailureAction"] == "rollback" {
+        warnings.push(format!(
+            "If the Swarm rolls {name} back by itself, containers that start then may still get the new secrets. In \
+             that case, type 'keyhole docker service update --force {name}'"
+        ));
+    }
+    warnings
+}
+
+/// Changes Keyhole's service, and then the Swarm's.
+async fn change_both(
+    session: &Session,
+    mut keyhole: Reconciler<'_>,
+    mut request: DockerRequest,
+    for_engine: Request,
+    warnings: Vec<String>,
+) -> Result<Response, Failure> {
+    let before = keyhole.reconcile(&request, &SecretValues::new()).await?;
+    let answer = match session.forward(for_engine).await {
+        Ok(answer) if answer.status().is_success() => answer,
+        refused => return keyhole.undo(before).await.and(refused),
+    };
+    request.services.iter_mut().for_each(|service| service.stage = Stage::Replaced);
+    keyhole.reconcile(&request, &SecretValues::new()).await?;
+    if warnings.is_empty() {
+        return Ok(answer);
+    }
+    let add = |value: &mut Value| {
+        let all = items(&value["Warnings"]).iter().cloned();
+        value["Warnings"] = all.chain(warnings.into_iter().map(Value::from)).collect();
+    };
+    edit_answer(answer, add).await
+}
+
+/// Lets the engine describe services or tasks, and shows their secrets where Docker has them.
+pub(super) async fn show(session: &Session, request: Request) -> Result<Response, Failure> {
+    let mut rolled_back = None;
+    let show = |value: &mut Value| {
+        if text(&value["UpdateStatus"]["State"]).starts_with("rollback") {
+            rolled_back = Some(value.clone());
+        }
+        spec::show(value);
+    };
+    let answer = edit_answer(session.forward(request).await?, show).await?;
+    // The engine has no other way to tell of its own rollback than to a client that waits for the update.
+    if let Some(mut service) = rolled_back
+        && session.may_roll_back.lock().await.remove(text(&service["ID"]))
+    {
+        session
+            .warn_if_failed(follow_engine(session, &SwarmSpec::of(service["Spec"].take())).await);
     }
     Ok(answer)
 }
 
-async fn remove_after_containers(proxy: &Proxy, old: &Value) -> Result<(), Failure> {
-    let container = &old["Spec"]["TaskTemplate"]["ContainerSpec"];
+/// Removes a service. Its containers keep their files until they have stopped.
+pub(super) async fn remove(
+    session: &Arc<Session>,
+    id: &str,
+    request: Request,
+) -> Result<Response, Failure> {
+    let service = session.engine.get(&format!("/services/{id}")).await?;
+    let answer = session.forward(request).await?;
+    let is_removed = answer.status().is_success() && session.rehearsal.is_none();
+    if let Some(service) = service.filter(|service| is_removed && has_secrets(service)) {
+        let shared = Arc::clone(session);
+        session.cleanups.add(async move {
+            shared.warn_if_failed(remove_after_containers(&shared, &service).await);
+        });
+    }
+    Ok(answer)
+}
+
+fn has_secrets(service: &Value) -> bool {
+    ["Spec", "PreviousSpec"]
+        .iter()
+        .any(|key| !SwarmSpec::of(service[key].clone()).secrets.is_empty())
+}
+
+async fn remove_after_containers(session: &Session, service: &Value) -> Result<(), Failure> {
+    let container = &service["Spec"]["TaskTemplate"]["ContainerSpec"];
     let grace = container["StopGracePeriod"].as_u64().map_or(STOP_TIMEOUT, Duration::from_nanos);
-    let deadline = Instant::now() + grace + STOP_MARGIN;
+    let deadline = Instant::now() + grace + STOP_MARGIN_DELAY;
     while Instant::now() < deadline {
-        let tasks = proxy.engine.get("/tasks").await?.unwrap_or_default();
-        let mut tasks = tasks.as_array().into_iter().flatten();
-        if !tasks.any(|task| task["ServiceID"] == old["ID"] && is_alive(task)) {
+        let tasks = session.engine.get("/tasks").await?.unwrap_or_default();
+        if !items(&tasks).iter().any(|task| task["ServiceID"] == service["ID"] && is_alive(task)) {
             break;
         }
-        sleep(LOOK_INTERVAL).await;
+        sleep(POLL_INTERVAL).await;
     }
-    let name = old["Spec"]["Name"].as_str().unwrap_or_default();
-    let mut manager = ManagerClient::connect(&proxy.global).await?;
-    service(name).remove(&mut manager).await
+    follow_engine(session, &SwarmSpec::of(service["Spec"].clone())).await
+}
+
+/// Gives Keyhole's service what the Swarm's service of this name has now, which may be a successor of
+/// `last`. Another command may create one at any moment, so this asks again after a removal.
+async fn follow_engine(session: &Session, last: &SwarmSpec) -> Result<(), Failure> {
+    let _changing = session.changing.lock().await;
+    let mut keyhole = Reconciler::connect(session).await?;
+    let name = last.name();
+    let mut service = named(session, name).await?.filter(has_secrets);
+    if service.is_none() {
+        let request = last.request(name, last.record().ok(), Stage::Removed)?;
+        keyhole.reconcile(&request, &SecretValues::new()).await?;
+        service = named(session, name).await?.filter(has_secrets);
+    }
+    if let Some(mut service) = service {
+        let now = SwarmSpec::of(service["Spec"].take());
+        let request = now.request(name, last.record().ok(), Stage::Replaced)?;
+        keyhole.reconcile(&request, &SecretValues::new()).await?;
+    }
+    Ok(())
 }
 
 /// Whether a task may still have a container that runs.
@@ -238,11 +333,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_foreign_constraints_give_a_warning() {
-        let spec = |text: &str| json!({"TaskTemplate": {"Placement": {"Constraints": [text]}}});
-        assert!(warnings("web", &spec("node.hostname==a"), true).is_empty());
-        assert!(warnings("web", &spec("node.role==manager"), false).is_empty());
-        let warning = warnings("web", &spec("node.role==manager"), true).remove(0);
+    fn only_new_foreign_constraints_give_a_warning() {
+        let spec = |text: &str| {
+            SwarmSpec::of(json!({"TaskTemplate": {"Placement": {"Constraints": [text]}}}))
+        };
+        let foreign = spec("node.role==manager");
+        assert!(warnings("web", &spec("node.hostname==a"), None).is_empty());
+        assert!(warnings("web", &foreign, Some(&foreign)).is_empty());
+        let warning = warnings("web", &foreign, None).remove(0);
         assert!(warning.contains("node.role==manager"), "{warning}");
+    }
+
+    #[test]
+    fn only_a_template_with_the_function_secret_asks_for_one() {
+        let asks = |text: &str, templating: Value| {
+            asks_for_secret(&json!({"Data": STANDARD.encode(text), "Templating": templating}))
+        };
+        let golang = || json!({"Name": "golang"});
+        assert!(
+            asks("a {{secret \"pw\"}}", golang()) && asks("{{- print (secret \"pw\") }}", golang())
+        );
+        assert!(!asks("secret = {{ env \"secret\" }} secret", golang()));
+        assert!(!asks("{{ secret \"pw\" }}", Value::Null));
     }
 }

@@ -5,18 +5,17 @@
 //! with Docker's own secrets, its previous spec keeps its own list, and its containers restart when the
 //! list changes.
 
-use keyhole_domain::Constraint;
-use keyhole_proto::v1;
+use keyhole_domain::{Constraint, OnRotate};
 use serde_json::{Map, Value, json};
 
-use super::grants::Access;
-use super::secrets::refused;
+use super::http::{items, refused, text};
+use super::layout::{self, FilePlace, VolumeMount};
+use super::plan::{Owner, STACK_LABEL};
+use super::record::{FileAccess, ServiceRecord, WantedFile};
 use crate::failure::Failure;
 
-/// The label of the volume that has the secrets, as JSON.
+/// The label of our volumes. In the first one, it has the secrets as JSON.
 const LABEL: &str = "keyhole.secrets";
-/// The folder in which containers find their secrets.
-const FOLDER: &str = "/run/secrets";
 
 fn container(spec: &mut Value) -> Option<&mut Map<String, Value>> {
     spec.get_mut("TaskTemplate")?.get_mut("ContainerSpec")?.as_object_mut()
@@ -50,28 +49,48 @@ pub(super) fn take(spec: &mut Value) -> Vec<Value> {
     secrets
 }
 
-/// Puts the volume of the Keyhole service `service` into a spec, in place of the secrets.
-pub(super) fn put(spec: &mut Value, service: &str, secrets: &[Value]) {
-    let (false, Some(container)) = (secrets.is_empty(), container(spec)) else {
-        return;
+/// The volumes that stand for these secrets in a spec of the Keyhole service `service`.
+pub(super) fn volumes(
+    spec: &Value,
+    service: &str,
+    secrets: &[Value],
+) -> Result<Vec<VolumeMount>, Failure> {
+    let container = &spec["TaskTemplate"]["ContainerSpec"];
+    let mounts = items(&container["Mounts"]).iter().map(|mount| text(&mount["Target"]));
+    let configs = items(&container["Configs"]).iter().map(|config| text(&config["File"]["Name"]));
+    let places: Vec<FilePlace> = secrets.iter().map(place).collect::<Result<_, _>>()?;
+    let others: Vec<&str> = mounts.chain(configs).collect();
+    // A volume with the service's own name may have its data.
+    Ok(layout::volumes(&format!("keyhole.{service}"), &Vec::from_iter(&places), &others))
+}
+
+/// Puts the volumes of the Keyhole service `service` into a spec, in place of the secrets.
+pub(super) fn put(spec: &mut Value, service: &str, secrets: &[Value]) -> Result<(), Failure> {
+    let volumes = volumes(spec, service, secrets)?;
+    let (false, Some(container)) = (volumes.is_empty(), container(spec)) else {
+        return Ok(());
     };
-    let mount = json!({
-        "Type": "volume",
-        // A volume with the service's own name may have its data.
-        "Source": format!("keyhole.{service}"),
-        "Target": FOLDER,
-        "ReadOnly": true,
-        "VolumeOptions": {
-            "Labels": {LABEL: Value::from(secrets).to_string()},
-            "DriverConfig": {"Name": "keyhole", "Options": {"service": service}},
-        },
-    });
-    match container.get_mut("Mounts") {
-        Some(Value::Array(mounts)) => mounts.push(mount),
-        _ => {
-            container.insert("Mounts".to_owned(), json!([mount]));
+    let mut mounts = container.get("Mounts").map(items).unwrap_or_default().to_vec();
+    let mut secrets = secrets.to_vec();
+    for volume in volumes {
+        let mut options = json!({
+            "Labels": {LABEL: Value::from(std::mem::take(&mut secrets)).to_string()},
+            "DriverConfig": {"Name": "keyhole", "Options": volume.options(service)},
+        });
+        if volume.file.is_some() {
+            // The engine would take the image's file for a folder, and copy it into the volume.
+            options["NoCopy"] = true.into();
         }
+        mounts.push(json!({
+            "Type": "volume",
+            "Source": volume.name,
+            "Target": volume.path,
+            "ReadOnly": true,
+            "VolumeOptions": options,
+        }));
     }
+    container.insert("Mounts".to_owned(), mounts.into());
+    Ok(())
 }
 
 /// Shows the secrets in place of our volumes, wherever an answer of the engine describes containers.
@@ -82,10 +101,11 @@ pub(super) fn show(value: &mut Value) {
             let Some(Value::Array(mounts)) = fields.get_mut("Mounts") else {
                 return fields.values_mut().for_each(show);
             };
-            let Some(at) = mounts.iter().position(|mount| kept(mount).is_some()) else {
+            let secrets: Vec<Value> = mounts.iter().filter_map(kept).flatten().collect();
+            if secrets.is_empty() {
                 return;
-            };
-            let secrets = kept(&mounts.remove(at));
+            }
+            mounts.retain(|mount| kept(mount).is_none());
             if mounts.is_empty() {
                 fields.remove("Mounts");
             }
@@ -95,11 +115,22 @@ pub(super) fn show(value: &mut Value) {
     }
 }
 
-/// What a service may have in Keyhole: its secrets, and the machines on which it may run.
-/// Constraints that mean nothing to Keyhole are left out.
-pub(super) fn access(spec: &Value, secrets: &[Value]) -> Result<Access, Failure> {
-    let grants = secrets.iter().map(grant).collect::<Result<_, _>>()?;
-    Ok(Access { grants, hostnames: constraints(spec).filter_map(hostname).collect() })
+/// In whose name a service or a secret with this spec is changed.
+pub(super) fn owner(spec: &Value) -> Owner {
+    spec["Labels"][STACK_LABEL]
+        .as_str()
+        .map_or(Owner::Swarm, |stack| Owner::Stack(stack.to_owned()))
+}
+
+/// What a spec with these secrets asks of Keyhole. Constraints that mean nothing to Keyhole are left out.
+pub(super) fn record(spec: &Value, secrets: &[Value]) -> Result<ServiceRecord, Failure> {
+    let labels = [&spec["Labels"], &spec["TaskTemplate"]["ContainerSpec"]["Labels"]];
+    Ok(ServiceRecord {
+        files: secrets.iter().map(file).collect::<Result<_, _>>()?,
+        constraints: constraints(spec).filter_map(hostname).collect(),
+        on_rotate: labels.iter().find_map(|it| it[OnRotate::LABEL].as_str()).map(str::to_owned),
+        ..ServiceRecord::default()
+    })
 }
 
 /// The constraints of a service that mean nothing to Keyhole.
@@ -108,8 +139,7 @@ pub(super) fn foreign(spec: &Value) -> Vec<&str> {
 }
 
 fn constraints(spec: &Value) -> impl Iterator<Item = &str> {
-    let list = &spec["TaskTemplate"]["Placement"]["Constraints"];
-    list.as_array().into_iter().flatten().filter_map(Value::as_str)
+    items(&spec["TaskTemplate"]["Placement"]["Constraints"]).iter().filter_map(Value::as_str)
 }
 
 /// A constraint about host names. Ids and labels of the Swarm's nodes are unknown to Keyhole.
@@ -118,38 +148,32 @@ fn hostname(text: &str) -> Option<String> {
     Some(constraint.to_string()).filter(|text| text.starts_with("node.hostname"))
 }
 
-fn grant(secret: &Value) -> Result<v1::GrantInput, Failure> {
+fn place(secret: &Value) -> Result<FilePlace, Failure> {
+    let name = text(&secret["SecretName"]);
+    FilePlace::of(secret["File"]["Name"].as_str().unwrap_or(name))
+        .map_err(|error| refused(&format!("secret {name}: {error}")))
+}
+
+fn file(secret: &Value) -> Result<WantedFile, Failure> {
     let file = &secret["File"];
-    let name = secret["SecretName"].as_str().unwrap_or_default();
-    let target = file["Name"].as_str().unwrap_or(name);
-    let below = target.strip_prefix(FOLDER).and_then(|rest| rest.strip_prefix('/'));
-    let target = below.unwrap_or(target);
-    if target.starts_with('/') {
-        return Err(refused(&format!(
-            "secret {name}: its file {target} is not in {FOLDER}, and Keyhole shows files only there: leave the folder \
-             out, and let the application read {FOLDER}/NAME"
-        )));
-    }
+    let name = text(&secret["SecretName"]);
     let id = |key: &str| {
-        match file[key].as_str() {
-        None | Some("") => Ok(0),
-        Some(text) => text.parse().map_err(|_| {
-            refused(&format!("secret {name}: {key} {text:?} is not a number: give the number of the user or group"))
-        }),
-    }
+        let id = text(&file[key]);
+        let wrong = format!(
+            "secret {name}: {key} {id:?} is not a number: give the number of the user or group"
+        );
+        if id.is_empty() { Ok(0) } else { id.parse().map_err(|_| refused(&wrong)) }
     };
-    Ok(v1::GrantInput {
-        source: secret["SecretID"].as_str().unwrap_or(name).to_owned(),
-        target: target.to_owned(),
-        uid: id("UID")?,
-        gid: id("GID")?,
-        // A decimal number: 256 is 0400.
-        mode: match &file["Mode"] {
-            Value::Null => 0o444,
-            mode => mode.as_u64().and_then(|mode| u32::try_from(mode).ok()).unwrap_or(u32::MAX),
-        },
-        pinned: 0,
-        reads: String::new(),
+    // A decimal number: 256 is 0400.
+    let mode = match &file["Mode"] {
+        Value::Null => FileAccess::DEFAULT.mode,
+        mode => mode.as_u64().and_then(|mode| u32::try_from(mode).ok()).unwrap_or(u32::MAX),
+    };
+    Ok(WantedFile {
+        secret: name.to_owned(),
+        target: place(secret)?.target.to_string(),
+        access: FileAccess { uid: id("UID")?, gid: id("GID")?, mode },
+        inherits: [false; 3],
     })
 }
 
@@ -169,7 +193,7 @@ mod tests {
     #[test]
     fn a_spec_comes_back_as_it_was_given() {
         let data = json!({"Type": "volume", "Source": "web", "Target": "/data"});
-        let secrets = json!([secret("a", "x"), secret("b", "y")]);
+        let secrets = json!([secret("c", "/etc/key"), secret("a", "x"), secret("b", "y")]);
         for mounts in [None, Some(json!([data]))] {
             let mut given = service(json!({"Image": "bb", "Secrets": secrets}));
             if let Some(mounts) = &mounts {
@@ -177,13 +201,14 @@ mod tests {
             }
             let mut spec = given.clone();
             let taken = take(&mut spec);
-            put(&mut spec, "web", &taken);
+            put(&mut spec, "web", &taken).unwrap();
             let stored = &spec["TaskTemplate"]["ContainerSpec"];
             assert_eq!(stored["Secrets"], Value::Null);
-            assert_eq!(
-                stored["Mounts"].as_array().unwrap().last().unwrap()["VolumeOptions"]["DriverConfig"],
-                json!({"Name": "keyhole", "Options": {"service": "web"}})
-            );
+            let [.., folder, file] = items(&stored["Mounts"]) else { panic!("{stored}") };
+            let driver = |options| json!({"Name": "keyhole", "Options": options});
+            assert_eq!(folder["VolumeOptions"]["DriverConfig"], driver(json!({"service": "web"})));
+            let options = json!({"service": "web", "file": ".elsewhere/etc/key"});
+            assert_eq!(file["VolumeOptions"]["DriverConfig"], driver(options));
             assert_eq!(take(&mut spec.clone()), taken);
             let mut answer =
                 json!([{"Spec": spec, "PreviousSpec": service(json!({"Image": "bb"}))}]);
@@ -196,25 +221,24 @@ mod tests {
     fn a_spec_without_secrets_stays_as_it_is() {
         let mut spec = service(json!({"Image": "bb"}));
         assert_eq!(take(&mut spec), Vec::<Value>::new());
-        put(&mut spec, "web", &[]);
+        put(&mut spec, "web", &[]).unwrap();
         assert_eq!(spec, service(json!({"Image": "bb"})));
     }
 
     #[test]
     fn grants_have_numbers_and_files_below_the_folder() {
-        let access = |file: &str| access(&json!({}), &[secret("a", file)]);
-        let grant = access("/run/secrets/x/y").unwrap().grants.remove(0);
-        assert_eq!((grant.source.as_str(), grant.target.as_str()), ("id-a", "x/y"));
-        assert_eq!((grant.uid, grant.gid, grant.mode), (1000, 0, 0o400));
-        let error = access("/etc/key").unwrap_err().to_string();
-        assert!(error.contains("/etc/key is not in /run/secrets"), "{error}");
+        let file = file(&secret("a", "/run/secrets/x/y")).unwrap();
+        assert_eq!((file.secret.as_str(), file.target.as_str()), ("a", "x/y"));
+        assert_eq!(file.access, FileAccess { uid: 1000, gid: 0, mode: 0o400 });
+        let error = super::file(&secret("a", "../key")).unwrap_err().to_string();
+        assert!(error.contains("secret a: target \"../key\" has '..'"), "{error}");
     }
 
     #[test]
     fn only_host_names_mean_the_same_to_both() {
         let constraints = ["node.hostname == a", "node.labels.disk==ssd", "node.role==manager"];
         let spec = json!({"TaskTemplate": {"Placement": {"Constraints": constraints}}});
-        assert_eq!(access(&spec, &[]).unwrap().hostnames, ["node.hostname==a"]);
+        assert_eq!(record(&spec, &[]).unwrap().constraints, ["node.hostname==a"]);
         assert_eq!(foreign(&spec), constraints[1..]);
     }
 }

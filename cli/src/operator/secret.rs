@@ -164,6 +164,7 @@ impl Create {
             name: self.name,
             labels,
             expires_at,
+            allow_empty: self.value.allow_empty,
         };
         drop(value);
         let made = manager.api.create_secret(request).await;

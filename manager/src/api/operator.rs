@@ -15,6 +15,7 @@ mod locked;
 mod managers;
 mod nodes;
 mod operators;
+mod origins;
 pub(crate) mod problems;
 mod rotations;
 mod secrets;

@@ -1,10 +1,11 @@
 //! Encodes commands for the Raft log, each with its actor and time, and decodes them.
 
-use keyhole_domain::{Constraint, Labels, Timestamp};
+use keyhole_domain::{Constraint, GrantId, Labels, Timestamp};
 use keyhole_proto::v1::{self, envelope as out};
 use keyhole_state::{
     Actor, ClusterChange, Command, Envelope, GrantRequest, InitCluster, NewCa, NewKey,
-    NewStoreKeys, NodeChange, Renewal, ResealItem, Restoration, RotateItem, StoreUnder, TokenRole,
+    NewStoreKeys, NodeChange, Renewal, ResealItem, Restoration, RotateItem, RunningTasks,
+    StoreUnder, TokenRole,
 };
 
 use super::{
@@ -89,11 +90,16 @@ fn command_out(command: &Command) -> out::Command {
                 spec: Some(wanted_out(labels, grants, constraints)),
             })
         }
-        Command::UpdateService { id, expected, labels, grants, constraints } => {
+        Command::UpdateService { id, expected, labels, grants, constraints, running } => {
             Out::UpdateService(out::UpdateService {
                 id: id.to_string(),
                 expected: *expected,
                 spec: Some(wanted_out(labels, grants, constraints)),
+                keep_running: *running == RunningTasks::Keep,
+                revoked: match running {
+                    RunningTasks::Follow { revoked } => revoked.iter().map(|id| id.0).collect(),
+                    RunningTasks::Keep => Vec::new(),
+                },
             })
         }
         Command::RollbackService { id } => {
@@ -364,8 +370,14 @@ fn command_in(command: out::Command) -> Result<Command> {
         }
         In::UpdateService(update) => {
             let (labels, grants, constraints) = wanted_in(update.spec)?;
-            let (id, expected) = (parse("id", &update.id)?, update.expected);
-            Command::UpdateService { id, expected, labels, grants, constraints }
+            let id = parse("id", &update.id)?;
+            let expected = update.expected;
+            let running = if update.keep_running {
+                RunningTasks::Keep
+            } else {
+                RunningTasks::Follow { revoked: update.revoked.into_iter().map(GrantId).collect() }
+            };
+            Command::UpdateService { id, expected, labels, grants, constraints, running }
         }
         In::RollbackService(rollback) => {
             Command::RollbackService { id: parse("id", &rollback.id)? }

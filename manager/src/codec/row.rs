@@ -5,17 +5,17 @@ use std::sync::Arc;
 use keyhole_domain::Timestamp;
 use keyhole_proto::v1;
 use keyhole_state::{
-    AuditHead, Cluster, Node, Row, Secret, SecretVersion, Service, Shred, StoreKeys, StoreUnder,
-    StoreWritten, Task, TaskEnd, Versions,
+    AuditHead, Cluster, Node, RetainedGrants, Row, Secret, SecretVersion, Service, Shred,
+    StoreKeys, StoreUnder, StoreWritten, Task, TaskEnd, Versions,
 };
 use prost::Message;
 
 use super::{
     DecodeError, Result, array32, audit_head_out, availability_in, availability_out, first_field,
-    former_ca_in, former_ca_out, key_in, key_out, keyring_in, labels_in, labels_out, level_in,
-    member_in, member_out, operator_in, operator_out, optional_version, parse, required, rotation,
-    spec_in, spec_out, times, token_in, token_out, unconstrained_in, unconstrained_out, value_in,
-    value_out, version, version_number,
+    former_ca_in, former_ca_out, grant_in, grant_out, key_in, key_out, keyring_in, labels_in,
+    labels_out, level_in, member_in, member_out, operator_in, operator_out, optional_version,
+    parse, required, rotation, spec_in, spec_out, times, token_in, token_out, unconstrained_in,
+    unconstrained_out, value_in, value_out, version, version_number,
 };
 
 /// Encodes a row as a record for the store and for snapshots.
@@ -259,7 +259,23 @@ fn service_out(service: &Service) -> v1::ServiceRow {
         index: service.index,
         spec: Some(spec_out(&service.spec)),
         previous: service.previous.as_ref().map(spec_out),
+        retained: service.retained.iter().map(retained_out).collect(),
     }
+}
+
+fn retained_out(retained: &RetainedGrants) -> v1::RetainedGrantsRecord {
+    v1::RetainedGrantsRecord {
+        tasks: retained.tasks.iter().map(ToString::to_string).collect(),
+        grants: retained.grants.iter().map(grant_out).collect(),
+    }
+}
+
+fn retained_in(retained: &v1::RetainedGrantsRecord) -> Result<RetainedGrants> {
+    let tasks = retained.tasks.iter().map(|task| parse("service.retained.tasks", task));
+    Ok(RetainedGrants {
+        tasks: tasks.collect::<Result<_>>()?,
+        grants: retained.grants.iter().map(grant_in).collect::<Result<_>>()?,
+    })
 }
 
 fn service_in(row: v1::ServiceRow) -> Result<Service> {
@@ -272,6 +288,7 @@ fn service_in(row: v1::ServiceRow) -> Result<Service> {
         index: row.index,
         spec: spec_in(required("service.spec", row.spec)?)?,
         previous: row.previous.map(spec_in).transpose()?,
+        retained: row.retained.iter().map(retained_in).collect::<Result<_>>()?,
     })
 }
 

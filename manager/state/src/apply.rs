@@ -83,8 +83,9 @@ impl State {
             Command::CreateService { id, name, labels, grants, constraints } => {
                 self.create_service(moment, *id, name, &Wanted { labels, grants, constraints })
             }
-            Command::UpdateService { id, expected, labels, grants, constraints } => {
-                self.update_service(moment, *id, *expected, &Wanted { labels, grants, constraints })
+            Command::UpdateService { id, expected, labels, grants, constraints, running } => {
+                let wanted = Wanted { labels, grants, constraints };
+                self.update_service(moment, *id, *expected, &wanted, running)
             }
             Command::RollbackService { id } => self.rollback_service(moment, *id),
             Command::RemoveService { id } => self.remove_service(*id),

@@ -28,8 +28,8 @@ pub enum Standing {
 /// delivered, the tasks of the service get no files at all. The error is the reason.
 type Resolved = Result<Arc<[AssignedGrant]>, String>;
 
-/// A cache of the files of each service. All tasks of a service have the same files. A comparison
-/// of two states ignores this cache, because its content follows from the rest of the state.
+/// A cache of the files of each service. Its tasks have the same files, unless they retain others.
+/// A comparison of two states ignores this cache, because its content follows from the rest of the state.
 #[derive(Debug, Default)]
 pub(crate) struct ResolvedGrants(Mutex<BTreeMap<ServiceId, Resolved>>);
 
@@ -87,7 +87,7 @@ impl State {
     pub fn tasks_losing_files(&self, node: &Node, labels: &Labels) -> usize {
         let changed = Node { labels: labels.clone(), ..node.clone() };
         let loses = |service: &&Service| {
-            !service.spec.grants.is_empty()
+            service.live_grants().next().is_some()
                 && self.refusal(service, node).is_none()
                 && self.refusal(service, &changed).is_some()
         };
@@ -125,7 +125,10 @@ impl State {
     pub fn assigned(&self, task: &Task) -> Option<AssignedTask> {
         let service = self.services.get(&task.service)?;
         let resolved = match self.standing(task) {
-            Standing::Admitted => self.resolved_grants(service),
+            Standing::Admitted => match service.retained_by(task.id) {
+                Some(grants) => grants.iter().map(|grant| self.resolve_grant(grant)).collect(),
+                None => self.resolved_grants(service),
+            },
             Standing::Rejected(reason) => Err(reason),
             Standing::Ended => return None,
         };
@@ -198,7 +201,7 @@ impl State {
     /// Does the same as [`Self::service_changes`] for each service that grants this secret. Every
     /// command that changes a secret's current version must call this function.
     pub(crate) fn secret_changes(&self, secret: SecretId) -> BTreeSet<NodeId> {
-        let grants = |service: &Service| service.spec.grants.iter().any(|g| g.secret == secret);
+        let grants = |service: &Service| service.live_grants().any(|g| g.secret == secret);
         let users = self.services.users_of(secret).filter(|service| grants(service));
         users.flat_map(|service| self.service_changes(service.id)).collect()
     }

@@ -166,6 +166,7 @@ pub enum Command {
         labels: Labels,
         grants: Vec<GrantRequest>,
         constraints: Vec<Constraint>,
+        running: crate::RunningTasks,
     },
     /// Makes the previous spec of a service the current one again.
     RollbackService { id: ServiceId },

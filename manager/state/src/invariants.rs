@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use keyhole_domain::KEPT_VERSIONS;
 
 use crate::keyring::ValueCount;
-use crate::{Service, State};
+use crate::{Grant, Service, State};
 
 impl State {
     /// Checks all invariants. The error describes the first broken invariant.
@@ -147,13 +147,15 @@ impl State {
                     return Err(format!("service {name}: grant id {} is not assigned", grant.id.0));
                 }
             }
-            Self::targets_are_apart(service)?;
+            Self::targets_are_apart(service, &service.spec.grants)?;
+            for retained in &service.retained {
+                Self::targets_are_apart(service, &retained.grants)?;
+            }
         }
-        Ok(())
+        self.retained_grants_have_tasks()
     }
 
-    fn targets_are_apart(service: &Service) -> Result<(), String> {
-        let grants = &service.spec.grants;
+    fn targets_are_apart(service: &Service, grants: &[Grant]) -> Result<(), String> {
         for (at, first) in grants.iter().enumerate() {
             for second in grants.iter().skip(at + 1) {
                 if first.target.conflicts_with(&second.target) {

@@ -13,7 +13,8 @@ use std::collections::BTreeSet;
 use keyhole_domain::{NEWEST_LEVEL, NodeId, ReadPattern};
 
 use crate::{
-    Command, GrantRequest, Outcome, Rejected, Role, RowKey, Service, State, apply::Change,
+    Command, GrantRequest, Outcome, Rejected, Role, RowKey, RunningTasks, Service, State,
+    apply::Change,
 };
 
 /// The first release whose managers know each level, beginning with level 1.
@@ -33,9 +34,16 @@ fn needs(command: &Command) -> Option<(u32, String)> {
         Some((1, format!("the target {}", hidden.target)))
     };
     match command {
-        Command::CreateService { grants, .. } | Command::UpdateService { grants, .. } => {
+        Command::UpdateService { running, .. } if *running != RunningTasks::default() => {
+            Some((2, "other grants for running tasks".to_owned()))
+        }
+        Command::CreateService { grants, constraints, .. }
+        | Command::UpdateService { grants, constraints, .. } => {
             let told = grants.iter().find(|grant| grant.reads != ReadPattern::Once);
-            told.map(|grant| (2, format!("reads={}", grant.reads))).or_else(|| hidden(grants))
+            let told = told.map(|grant| format!("reads={}", grant.reads));
+            let list = constraints.iter().find(|constraint| constraint.is_list());
+            let list = list.map(|constraint| format!("the constraint '{constraint}'"));
+            told.or(list).map(|what| (2, what)).or_else(|| hidden(grants))
         }
         Command::AskRotation { .. } | Command::RotateAtSource { .. } => {
             Some((1, "a rotation at the source".to_owned()))
@@ -96,7 +104,7 @@ impl State {
 
 /// Why a node of this level cannot run the tasks of a service; `None` if it can.
 pub(crate) fn too_old(service: &Service, hostname: &str, level: u32) -> Option<String> {
-    let hidden = service.spec.grants.iter().find(|grant| grant.target.is_hidden());
+    let hidden = service.live_grants().find(|grant| grant.target.is_hidden());
     let hidden = hidden.filter(|_| level < 1)?;
     Some(format!(
         "the keyhole on node {hostname} is too old for the target {}; upgrade it to {} or later",

@@ -104,9 +104,10 @@ impl State {
         }
         let mut change = Change::rows([RowKey::Node(id)], Outcome::Node(id));
         change.nodes.insert(id);
-        let tasks: Vec<_> = self.tasks.of_node(id).map(|task| task.id).collect();
-        for task in tasks {
+        let tasks: Vec<_> = self.tasks.of_node(id).map(|task| (task.id, task.service)).collect();
+        for (task, service) in tasks {
             self.tasks.remove(&task);
+            self.release_grants(service, task, &mut change);
             change.rows.insert(RowKey::Task(task));
         }
         Ok(change)

@@ -208,7 +208,7 @@ impl State {
                 by.grant(name.as_str(), grants.iter().map(|grant| grant.secret))
             }
             Command::UpdateService { id, grants, .. } => by.service(*id, |service| {
-                let before = service.spec.grants.iter().map(|grant| grant.secret);
+                let before = service.live_grants().map(|grant| grant.secret);
                 by.grant(
                     service.name.as_str(),
                     before.chain(grants.iter().map(|grant| grant.secret)),

@@ -394,8 +394,7 @@ impl List<'_> {
             };
             let is_current = value.version == secret.current;
             let gets = |service: &&crate::Service| {
-                let mut grants =
-                    service.spec.grants.iter().filter(|grant| grant.secret == secret.id);
+                let mut grants = service.live_grants().filter(|grant| grant.secret == secret.id);
                 grants.any(|grant| grant.pinned.unwrap_or(secret.current) == value.version)
             };
             let mut users = old.remove(&(secret.id, value.version)).unwrap_or_default();

@@ -6,7 +6,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use keyhole_domain::{
-    KEPT_VERSIONS, Labels, SecretId, SecretName, Timestamp, Version, check_value_len,
+    KEPT_VERSIONS, Labels, SecretId, SecretName, TakenVersions, Timestamp, Version, check_value_len,
 };
 
 use crate::{
@@ -338,6 +338,9 @@ impl State {
             let Some(secret) = self.secrets.get_mut(&id) else {
                 continue;
             };
+            // Only these versions show whether a project's file has changed.
+            let taken = TakenVersions::of(&secret.labels).filter(|_| self.level >= 2);
+            pinned.extend(taken.into_iter().flat_map(TakenVersions::versions));
             for (version, value) in secret.prune(&pinned) {
                 self.values.remove(&value);
                 change.rows.insert(RowKey::Version(id, version));
@@ -357,8 +360,10 @@ impl State {
     }
 
     fn check_value(&self, name: &SecretName, value: &SealedValue) -> Result<(), Rejected> {
-        check_value_len(value.size())
-            .map_err(|error| Rejected::Value { name: name.to_string(), error })?;
+        if value.size() > 0 || self.level < 2 {
+            check_value_len(value.size())
+                .map_err(|error| Rejected::Value { name: name.to_string(), error })?;
+        }
         let cluster = self.cluster.as_ref().ok_or(Rejected::NotInitialised)?;
         if value.epoch != cluster.epoch {
             return Err(Rejected::Epoch { name: name.to_string(), given: value.epoch });

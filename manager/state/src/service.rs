@@ -9,7 +9,7 @@ use keyhole_domain::{
 };
 
 use crate::{
-    GrantRequest, Outcome, Rejected, RowKey, State,
+    GrantRequest, Outcome, Rejected, RetainedGrants, RowKey, RunningTasks, State,
     apply::{Change, Moment},
 };
 
@@ -73,13 +73,15 @@ pub struct Service {
     /// The previous spec, for a rollback. The secrets in this spec cannot be removed, so a rollback
     /// always finds them.
     pub previous: Option<ServiceSpec>,
+    /// The grants of running tasks that have others than those of the spec.
+    pub retained: Vec<RetainedGrants>,
 }
 
 impl Service {
-    /// All grants of the current and the previous spec. The secrets in these grants count as used,
-    /// so they cannot be removed.
+    /// All grants of the current and the previous spec, and the retained ones. The secrets in these
+    /// grants count as used, so they cannot be removed.
     pub(crate) fn all_grants(&self) -> impl Iterator<Item = &Grant> {
-        self.spec.grants.iter().chain(self.previous.iter().flat_map(|spec| &spec.grants))
+        self.live_grants().chain(self.previous.iter().flat_map(|spec| &spec.grants))
     }
 }
 
@@ -115,6 +117,7 @@ impl State {
             index,
             spec,
             previous: None,
+            retained: Vec::new(),
         });
         // The cluster's row is written too, because it has the counter of grant ids.
         Ok(Change::rows([RowKey::Cluster, RowKey::Service(id)], Outcome::Service(id)))
@@ -126,15 +129,16 @@ impl State {
         id: ServiceId,
         expected: u64,
         wanted: &Wanted<'_>,
+        running: &RunningTasks,
     ) -> Result<Change, Rejected> {
         let service = self.service(id)?;
         if service.index != expected {
             let (name, actual) = (service.name.to_string(), service.index);
             return Err(Rejected::OutOfSequence { kind: "service", name, expected, actual });
         }
-        let before = service.spec.grants.clone();
+        let before: Vec<Grant> = service.live_grants().cloned().collect();
         let spec = self.spec(wanted, &before)?;
-        self.replace_spec(moment, id, spec)
+        self.replace_spec(moment, id, spec, running)
     }
 
     /// Checks what the operator wants. Grants that are also in `before` keep their ids.
@@ -157,7 +161,7 @@ impl State {
         for grant in &previous.grants {
             self.check_credential(grant.secret, grant.pinned)?;
         }
-        self.replace_spec(moment, id, previous)
+        self.replace_spec(moment, id, previous, &RunningTasks::default())
     }
 
     pub(crate) fn remove_service(&mut self, id: ServiceId) -> Result<Change, Rejected> {
@@ -184,11 +188,15 @@ impl State {
         Moment { at, index }: Moment,
         id: ServiceId,
         spec: ServiceSpec,
+        running: &RunningTasks,
     ) -> Result<Change, Rejected> {
         let nodes = self.service_changes(id);
         let Some(mut service) = self.services.remove(id) else {
             return Err(not_found(id));
         };
+        let mut secrets: BTreeSet<SecretId> = service.retained_grants().map(|g| g.secret).collect();
+        let live = self.tasks.of_service(id).filter(|task| task.end.is_none());
+        service.prepare_running(&spec.grants, running, live.map(|task| task.id));
         let dropped = service.previous.replace(std::mem::replace(&mut service.spec, spec));
         (service.updated_at, service.index) = (at, index);
         self.services.insert(service);
@@ -196,7 +204,7 @@ impl State {
         let mut change = Change { nodes, ..Change::rows(rows, Outcome::Service(id)) };
         // `dropped` is the spec before the previous one, which is gone now. Some versions were kept
         // only because this spec pinned them. Drop these versions.
-        let secrets = dropped.iter().flat_map(|spec| &spec.grants).map(|g| g.secret).collect();
+        secrets.extend(dropped.iter().flat_map(|spec| &spec.grants).map(|g| g.secret));
         self.prune_versions(secrets, &mut change);
         Ok(change)
     }
@@ -287,14 +295,14 @@ impl State {
     /// How the programs of a service use each of its secrets. Of several grants, the strictest counts.
     pub fn read_patterns(&self, service: ServiceId) -> BTreeMap<SecretId, ReadPattern> {
         let mut patterns = BTreeMap::new();
-        for grant in self.services.get(&service).iter().flat_map(|service| &service.spec.grants) {
+        for grant in self.services.get(&service).into_iter().flat_map(Service::live_grants) {
             let pattern = patterns.entry(grant.secret).or_insert(grant.reads);
             *pattern = grant.reads.min(*pattern);
         }
         patterns
     }
 
-    /// The versions of a secret that are pinned by the current or previous spec of a service.
+    /// The versions of a secret that are pinned by any grant of a service.
     pub fn pinned_versions(&self, secret: SecretId) -> BTreeSet<Version> {
         self.services.pinned_versions(secret)
     }

@@ -1,8 +1,7 @@
 //! The table of services, with an index by secret. When secrets are listed, rotated or removed, the
 //! services that use them must be found quickly.
 //!
-//! Invariant: the index has exactly the secrets that the current or previous spec of a service
-//! grants.
+//! Invariant: the index has exactly the secrets of `Service::all_grants`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Deref;

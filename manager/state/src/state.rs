@@ -72,7 +72,7 @@ impl State {
     }
 
     /// The services that use a secret, in the order of their ids. A service uses a secret if its
-    /// current or its previous spec grants it.
+    /// current or its previous spec grants it, or if a task has retained it.
     pub fn users_of(&self, secret: SecretId) -> impl Iterator<Item = &Service> {
         self.services.users_of(secret)
     }

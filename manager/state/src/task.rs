@@ -178,6 +178,7 @@ impl State {
             let (node, service) = (task.node, task.service);
             change.nodes.insert(node);
             change.rows.insert(RowKey::Task(id));
+            self.release_grants(service, id, &mut change);
             self.forget_history(service, &mut change);
         }
         change

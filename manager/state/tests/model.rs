@@ -113,7 +113,9 @@ fn command() -> impl Strategy<Value = Command> {
             }
         }),
         3 => (0..3u8, 1..60u64, grants(), constraints()).prop_map(|(n, expected, grants, constraints)| {
-            Command::UpdateService { id: service(n), expected, labels: Labels::default(), grants, constraints }
+            Command::UpdateService {
+                id: service(n), expected, labels: Labels::default(), grants, constraints, running: RunningTasks::default(),
+            }
         }),
         1 => (0..3u8).prop_map(|n| Command::RollbackService { id: service(n) }),
         1 => (0..3u8).prop_map(|n| Command::RemoveService { id: service(n) }),

@@ -140,6 +140,7 @@ impl Cluster {
 
     fn update(&self, n: u8, grants: &[u8], on: &[&str]) -> Command {
         Command::UpdateService {
+            running: RunningTasks::default(),
             id: service(n),
             expected: self.state.services()[&service(n)].index,
             labels: Labels::default(),

@@ -58,6 +58,7 @@ fn service(n: usize, nodes: usize) -> [Row; 2] {
         index: 1,
         spec: ServiceSpec { grants: vec![grant], ..ServiceSpec::default() },
         previous: None,
+        retained: Vec::new(),
     };
     let task = Task {
         id: TaskId::from_entropy(entropy(n)),

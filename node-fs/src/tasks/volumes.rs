@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use keyhole_domain::TaskId;
+use keyhole_domain::{Target, TaskId};
 use keyhole_view::{CallersMount, mounted_for};
 use tokio::sync::{Mutex, Notify};
 use tokio::time::Instant;
@@ -148,9 +148,15 @@ impl Volumes {
         store.keep_mounts(|task| live.contains(&task));
     }
 
-    async fn add(&self, engine: Engine, name: String, service: String) -> Result<(), String> {
+    async fn add(
+        &self,
+        engine: Engine,
+        name: String,
+        service: String,
+        file: Option<Target>,
+    ) -> Result<(), String> {
         check_service(&service).map_err(|error| error.to_string())?;
-        self.store.lock().await.create(engine, name, service);
+        self.store.lock().await.create(engine, name, store::content(service, file));
         Ok(())
     }
 
@@ -185,7 +191,14 @@ impl Volumes {
         let store = self.store.lock().await;
         store.service(engine, name).ok_or_else(|| unknown(name))?;
         let task = store.tasks(engine, name).next();
-        Ok(task.map_or_else(PathBuf::new, |task| self.folder.join(task.as_str())))
+        Ok(task.map_or_else(PathBuf::new, |task| self.path_of(task, store.file(engine, name))))
+    }
+
+    /// What the engine binds into the container: the task's directory, or one file in it.
+    fn path_of(&self, task: TaskId, file: Option<&str>) -> PathBuf {
+        let mut path = self.folder.join(task.as_str());
+        path.extend(file);
+        path
     }
 
     /// Starts a task for a container, and returns the path of its directory. If the engine has asked
@@ -209,22 +222,26 @@ impl Volumes {
         name: &str,
         number: &str,
     ) -> Result<PathBuf, String> {
-        let (service, known) = {
+        let (service, file, known) = {
             let store = self.store.lock().await;
-            let service = store.service(engine, name).cloned().ok_or_else(|| unknown(name))?;
-            (service, store.find(name, number))
+            let service = store.service(engine, name).ok_or_else(|| unknown(name))?;
+            (
+                service.to_owned(),
+                store.file(engine, name).map(str::to_owned),
+                store.find(name, number),
+            )
         };
         if let Some(task) = known
             && self.keep(task).await
         {
-            return Ok(self.folder.join(task.as_str()));
+            return Ok(self.path_of(task, file.as_deref()));
         }
         let started = self.tasks.new_volume(service.clone(), &self.folder).await;
         let task = started.map_err(|error| refusal(name, &service, &error.to_string()))?;
         let (volume, number) = (name.to_owned(), number.to_owned());
         self.store.lock().await.mount(Mount { volume, number, task: task.to_string() });
         self.keep(task).await;
-        Ok(self.folder.join(task.as_str()))
+        Ok(self.path_of(task, file.as_deref()))
     }
 
     /// Notes that an engine needs this task now. Returns whether the task is still there, and the managers

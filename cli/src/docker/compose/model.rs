@@ -1,47 +1,51 @@
-//! The resolved model of a project, as `docker compose config --format json` prints it.
+//! What a project says about secrets, from the output of `docker compose config`.
 //!
-//! Invariant: the model that goes back to Docker Compose has no secrets of containers. In their place, each
-//! service has a volume of Keyhole. The same project always gives the same model, because Docker Compose
-//! replaces a container if its part of the model has changed.
+//! Invariant: the same project always gives the same override, and the one that Keyhole 0.2 gave. Docker
+//! Compose replaces a container if its part of the project has changed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use keyhole_domain::{FileMode, ServiceName, Target};
-use keyhole_proto::v1;
+use keyhole_domain::{FileMode, OnRotate, ServiceName};
 use serde::Deserialize;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
-use crate::failure::Failure;
+use crate::docker::http::{items, text};
+use crate::docker::layout::{self, FilePlace, VolumeMount, project_volume, unique_name};
+use crate::docker::record::{FileAccess, ServiceRecord, WantedFile};
+
+/// The label of a container with the list of its files. It makes Docker Compose replace the containers if
+/// they get other files, because most applications read them only at their start.
+pub(super) const FILES_LABEL: &str = "keyhole.secrets";
+
+/// Where the value of a project's secret comes from.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum ValueSource {
+    File(String),
+    Variable(String),
+}
 
 /// A service whose containers read secrets.
 #[derive(Debug, Clone, PartialEq)]
-pub(super) struct Service {
-    /// The name in the compose file.
-    pub(super) name: String,
+pub(super) struct ComposeService {
     /// The name of its service in Keyhole.
-    pub(super) keyhole: ServiceName,
-    pub(super) grants: Vec<v1::GrantInput>,
+    pub(super) keyhole: String,
+    pub(super) record: ServiceRecord,
+    /// Those of its secrets that are not external, by Docker's names.
+    pub(super) sources: BTreeMap<String, ValueSource>,
+    pub(super) volumes: Vec<VolumeMount>,
 }
 
-/// A secret of the compose file.
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-pub(super) struct Secret {
-    /// The name in Keyhole.
+/// A project, as far as it concerns Keyhole.
+#[derive(Debug)]
+pub(super) struct ProjectModel {
     pub(super) name: String,
-    /// Whether it was made before, outside the project.
-    #[serde(default)]
-    pub(super) external: bool,
-    /// The file with the value.
-    #[serde(default)]
-    pub(super) file: Option<std::path::PathBuf>,
-    /// The variable with the value.
-    #[serde(default)]
-    pub(super) environment: Option<String>,
+    /// The services with secrets. An error says why Keyhole refuses to start the service.
+    pub(super) services: BTreeMap<String, Result<ComposeService, String>>,
 }
 
 /// A service's use of a secret.
 #[derive(Debug, Deserialize)]
-struct Use {
+struct SecretUse {
     source: String,
     target: Option<String>,
     uid: Option<String>,
@@ -49,151 +53,163 @@ struct Use {
     mode: Option<Value>,
 }
 
-/// A project whose secrets were taken out of the model.
-#[derive(Debug)]
-pub(super) struct Project {
-    pub(super) name: String,
-    pub(super) services: Vec<Service>,
-    /// The secrets of these services.
-    pub(super) secrets: Vec<Secret>,
-    /// The names of all services, also of those without secrets.
-    pub(super) all: BTreeSet<String>,
-    /// Whether some services start only with a profile or if they are named.
-    pub(super) has_profiles: bool,
-    /// What Docker Compose gets.
-    pub(super) model: Value,
-}
+impl ProjectModel {
+    pub(super) fn of(config: &Value) -> Self {
+        let name = text(&config["name"]).to_owned();
+        let mut services = BTreeMap::new();
+        let mut names = BTreeMap::new();
+        let all = config["services"].as_object().into_iter().flatten();
+        for (key, service) in all.filter(|(_, service)| !items(&service["secrets"]).is_empty()) {
+            let keyhole = keyhole_name(&name, key);
+            let service = match *names.entry(keyhole.clone()).or_insert(key) {
+                other if other != key => {
+                    Err(format!("both it and {other} would be {keyhole} in Keyhole: rename one"))
+                }
+                _ => ComposeService::of(keyhole, service, &config["secrets"]),
+            };
+            services.insert(key.clone(), service.map_err(|why| format!("service {key}: {why}")));
+        }
+        Self { name, services }
+    }
 
-impl Project {
-    pub(super) fn read(text: &[u8]) -> Result<Self, Failure> {
-        let odd = |error: serde_json::Error| {
-            Failure::new(format!("cannot read what 'docker compose config' prints: {error}"))
-        };
-        let mut model: Value = serde_json::from_slice(text).map_err(odd)?;
-        let name = model["name"].as_str().unwrap_or_default().to_owned();
-        let defined: BTreeMap<String, Secret> = match model.get("secrets") {
-            Some(secrets) => serde_json::from_value(secrets.clone()).map_err(odd)?,
-            None => BTreeMap::new(),
-        };
-        let (mut services, mut secrets, mut built) = (Vec::new(), BTreeMap::new(), BTreeSet::new());
-        let (mut all, mut has_profiles) = (BTreeSet::new(), false);
-        for (key, service) in members(&mut model, "services").iter_mut() {
-            all.insert(key.clone());
-            has_profiles |= service["profiles"].as_array().is_some_and(|it| !it.is_empty());
-            let of_build = service["build"]["secrets"].as_array().into_iter().flatten();
-            built.extend(of_build.filter_map(|it| it["source"].as_str().map(str::to_owned)));
-            let uses = service.as_object_mut().and_then(|it| it.remove("secrets"));
-            let uses: Vec<Use> =
-                uses.map_or(Ok(None), serde_json::from_value).map_err(odd)?.unwrap_or_default();
-            if uses.is_empty() {
-                continue;
+    /// A compose file that puts volumes in place of the secrets. Only builds still get theirs from Docker Compose.
+    pub(super) fn override_file(&self) -> String {
+        let mut volumes = json!({});
+        let mut services = String::new();
+        for (key, service) in &self.services {
+            let Ok(service) = service else { continue };
+            for volume in &service.volumes {
+                let options = volume.options(&service.keyhole);
+                volumes[&volume.name] =
+                    json!({"name": volume.name, "driver": "keyhole", "driver_opts": options});
             }
-            let about = |error: String| Failure::new(format!("service {key}: {error}"));
-            let mut grants = Vec::new();
-            for used in uses {
-                let secret = defined.get(&used.source);
-                let secret =
-                    secret.ok_or_else(|| about(format!("undefined secret {}", used.source)))?;
-                grants.push(used.grant(&secret.name).map_err(about)?);
-                secrets.insert(used.source, secret.clone());
-            }
-            let keyhole = keyhole_name(&name, key).map_err(about)?;
-            if let Some(other) = services.iter().find(|it: &&Service| it.keyhole == keyhole) {
-                return Err(about(format!(
-                    "both it and {} would be {keyhole} in Keyhole: rename one",
-                    other.name
-                )));
-            }
-            mount(service, &volume(keyhole.as_str()), &grants);
-            services.push(Service { name: key.clone(), keyhole, grants });
+            let labels = json!({FILES_LABEL: service.files_label()});
+            let mounts: Value = service.volumes.iter().map(mount).collect();
+            services += &format!(
+                "  {}: {{secrets: !reset [], labels: {labels}, volumes: {mounts}}},\n",
+                json!(key)
+            );
         }
-        for service in &services {
-            let (service, name) = (service.keyhole.as_str(), volume(service.keyhole.as_str()));
-            let definition =
-                json!({ "name": name, "driver": "keyhole", "driver_opts": { "service": service } });
-            members(&mut model, "volumes").insert(name, definition);
-        }
-        // Only the builds of images still get secrets from Docker Compose.
-        members(&mut model, "secrets").retain(|key, _| built.contains(key));
-        Ok(Self {
-            name,
-            services,
-            secrets: secrets.into_values().collect(),
-            all,
-            has_profiles,
-            model,
-        })
+        format!("volumes: {volumes}\nservices: {{\n{services}  }}\n").replace('$', "$$")
     }
 }
 
-/// The name of the volume for a service of Keyhole. The project itself may have a volume `PROJECT_SERVICE`.
-pub(super) fn volume(service: &str) -> String {
-    format!("keyhole-{service}")
+fn mount(volume: &VolumeMount) -> Value {
+    let mut mount =
+        json!({"type": "volume", "source": volume.name, "target": volume.path, "read_only": true});
+    if volume.file.is_some() {
+        // The engine would take the image's file for a folder, and copy it into the volume.
+        mount["volume"] = json!({"nocopy": true});
+    }
+    mount
 }
 
 /// `PROJECT_SERVICE`, with a hyphen in place of each dot, which no name of Keyhole's services has.
-fn keyhole_name(project: &str, service: &str) -> Result<ServiceName, String> {
-    let name = format!("{project}_{service}").replace('.', "-");
-    name.parse().map_err(|error| format!("{error}"))
+pub(super) fn keyhole_name(project: &str, service: &str) -> String {
+    let name = format!("{project}_{service}");
+    let plain = name.replace('.', "-").parse::<ServiceName>();
+    plain.map_or_else(|_| unique_name(project, &name), |name| name.to_string())
 }
 
-/// A part of the model, which is made if it is missing.
-fn members<'a>(model: &'a mut Value, key: &str) -> &'a mut Map<String, Value> {
-    let part = &mut model[key];
-    if !part.is_object() {
-        *part = Value::Object(Map::new());
+impl ComposeService {
+    fn of(keyhole: String, service: &Value, defined: &Value) -> Result<Self, String> {
+        let uses: Vec<SecretUse> = serde_json::from_value(service["secrets"].clone())
+            .map_err(|error| format!("cannot read its secrets: {error}"))?;
+        let mut record = ServiceRecord::default();
+        let mut sources = BTreeMap::new();
+        let mut places = Vec::new();
+        for used in uses {
+            let about = |why: String| format!("secret {}: {why}", used.source);
+            let secret = &defined[&used.source];
+            let name =
+                secret["name"].as_str().ok_or_else(|| about("it is not defined".to_owned()))?;
+            if let Some(source) = source(secret, defined).map_err(about)? {
+                sources.insert(name.to_owned(), source);
+            }
+            let place = FilePlace::of(used.target.as_ref().unwrap_or(&used.source));
+            let place = place.map_err(|error| about(error.to_string()))?;
+            record.files.push(used.file(name, &place).map_err(about)?);
+            places.push(place);
+        }
+        record.on_rotate = service["labels"][OnRotate::LABEL].as_str().map(str::to_owned);
+        let volumes = layout::volumes(
+            &project_volume(&keyhole),
+            &Vec::from_iter(&places),
+            &other_mounts(service),
+        );
+        Ok(Self { keyhole, record, sources, volumes })
     }
-    part.as_object_mut().unwrap_or_else(|| unreachable!("it is an object now"))
-}
 
-/// Gives a service the volume with its secrets. The label makes Docker Compose replace the containers if
-/// they get other files, because most applications read them only at their start.
-fn mount(service: &mut Value, volume: &str, grants: &[v1::GrantInput]) {
-    let files = grants.iter().map(|grant| {
-        let v1::GrantInput { source, target, uid, gid, mode, .. } = grant;
-        format!("{target}={source}:{uid}:{gid}:{mode:04o}")
-    });
-    let files: BTreeSet<String> = files.collect();
-    let files = Vec::from_iter(files).join(" ");
-    members(service, "labels").insert("keyhole.secrets".to_owned(), files.into());
-    let volume =
-        json!({ "type": "volume", "source": volume, "target": "/run/secrets", "read_only": true });
-    match service["volumes"].as_array_mut() {
-        Some(volumes) => volumes.push(volume),
-        None => service["volumes"] = json!([volume]),
+    /// The value of [`FILES_LABEL`]. It has only what the compose file says, so a `chmod` replaces nothing.
+    pub(super) fn files_label(&self) -> String {
+        let files = self.record.files.iter().map(|file| {
+            let FileAccess { uid, gid, mode } = file.access;
+            format!("{}={}:{uid}:{gid}:{mode:04o}", file.target, file.secret)
+        });
+        Vec::from_iter(files.collect::<BTreeSet<_>>()).join(" ")
     }
 }
 
-impl Use {
-    fn grant(&self, secret: &str) -> Result<v1::GrantInput, String> {
-        let target: Target = self
-            .target
-            .as_ref()
-            .unwrap_or(&self.source)
-            .parse()
-            .map_err(|error| format!("{error}"))?;
-        let owner = |id: &Option<String>| match id.as_deref() {
-            None | Some("") => Ok(0),
-            Some(id) => id
-                .parse()
-                .map_err(|_| format!("secret {}: the owner {id:?} is not a number", self.source)),
+/// The paths at which a service mounts something by itself.
+fn other_mounts(service: &Value) -> Vec<&str> {
+    let mounts = items(&service["volumes"]).iter().chain(items(&service["configs"]));
+    let tmpfs = items(&service["tmpfs"]).iter().filter_map(|tmpfs| text(tmpfs).split(':').next());
+    mounts.map(|mount| text(&mount["target"])).chain(tmpfs).collect()
+}
+
+/// `None` for an external secret. `defined` has all secrets of the project.
+fn source(secret: &Value, defined: &Value) -> Result<Option<ValueSource>, String> {
+    if secret["external"] == true {
+        return Ok(None);
+    }
+    if let Some(key) = ["template_driver", "driver"].iter().find(|key| !secret[key].is_null()) {
+        return Err(format!(
+            "Keyhole has no {key} for secrets: leave it out, and give the finished value"
+        ));
+    }
+    let differs = |other: &Value| {
+        ["file", "environment", "external"].iter().any(|key| other[key] != secret[key])
+    };
+    let mut all = defined.as_object().into_iter().flatten();
+    if let Some((other, _)) =
+        all.find(|(_, other)| other["name"] == secret["name"] && differs(other))
+    {
+        return Err(format!(
+            "both it and {other} have the name {}: rename one",
+            text(&secret["name"])
+        ));
+    }
+    match (secret["file"].as_str(), secret["environment"].as_str()) {
+        (Some(path), _) => Ok(Some(ValueSource::File(path.to_owned()))),
+        (_, Some(variable)) => Ok(Some(ValueSource::Variable(variable.to_owned()))),
+        _ => Err("it has neither 'file' nor 'environment' in the compose file".to_owned()),
+    }
+}
+
+impl SecretUse {
+    fn file(&self, secret: &str, place: &FilePlace) -> Result<WantedFile, String> {
+        let owner = |id: &Option<String>| {
+            let id = id.as_deref().filter(|id| !id.is_empty());
+            id.map(|id| id.parse().map_err(|_| format!("the owner {id:?} is not a number")))
+                .transpose()
         };
-        Ok(v1::GrantInput {
-            source: secret.to_owned(),
-            target: target.to_string(),
-            uid: owner(&self.uid)?,
-            gid: owner(&self.gid)?,
-            mode: self.mode()?,
-            pinned: 0,
-            reads: String::new(),
+        let given = [owner(&self.uid)?, owner(&self.gid)?, self.mode()?];
+        let inherits = given.map(|it| it.is_none());
+        let access = FileAccess::from(given.map(Option::unwrap_or_default))
+            .mixed(FileAccess::DEFAULT, inherits);
+        Ok(WantedFile {
+            secret: secret.to_owned(),
+            target: place.target.to_string(),
+            access,
+            inherits,
         })
     }
 
     /// Newer versions of Docker Compose print a mode as octal text, and older ones as a number: `0440` is 288
     /// there, but the text `"0440"` becomes 440.
-    fn mode(&self) -> Result<u32, String> {
+    fn mode(&self) -> Result<Option<u32>, String> {
         let mode = match &self.mode {
-            None | Some(Value::Null) => Ok(FileMode::DEFAULT),
+            None | Some(Value::Null) => return Ok(None),
             Some(Value::Number(number)) => {
                 let octal = u32::from_str_radix(&number.to_string(), 8).ok();
                 let number = number.as_u64().and_then(|number| u32::try_from(number).ok());
@@ -201,8 +217,7 @@ impl Use {
             }
             Some(text) => text.as_str().unwrap_or_default().parse(),
         };
-        mode.map(|mode| mode.bits().into())
-            .map_err(|error| format!("secret {}: {error}", self.source))
+        mode.map(|mode| Some(mode.bits().into())).map_err(|error| error.to_string())
     }
 }
 
@@ -221,8 +236,8 @@ fn is_usual(mode: u32) -> bool {
 mod tests {
     use super::*;
 
-    fn read(model: Value) -> Result<Project, Failure> {
-        Project::read(model.to_string().as_bytes())
+    fn refusal(config: &Value) -> String {
+        ProjectModel::of(config).services.remove("web.1").unwrap().unwrap_err()
     }
 
     fn shop() -> Value {
@@ -250,68 +265,52 @@ mod tests {
         })
     }
 
+    /// Labels and volumes are those of Keyhole 0.2. With others, `up` would replace the containers.
     #[test]
     fn a_volume_is_in_the_place_of_the_secrets() {
-        let project = read(shop()).unwrap();
-        assert_eq!((project.name.as_str(), project.has_profiles), ("shop", true));
-        let web = project.services.iter().find(|it| it.name == "web.1").unwrap();
-        assert_eq!(web.keyhole.as_str(), "shop_web-1");
-        let grant = |source: &str, target: &str, uid, mode| v1::GrantInput {
-            source: source.into(),
-            target: target.into(),
-            uid,
-            mode,
-            ..Default::default()
+        let model = ProjectModel::of(&shop());
+        let web = model.services["web.1"].as_ref().unwrap();
+        let source = ValueSource::File("/shop/pw.txt".into());
+        assert_eq!(web.sources, [("shop_pw".to_owned(), source)].into(), "not the one of a build");
+        let inherits: Vec<_> = web.record.files.iter().map(|file| file.inherits).collect();
+        assert_eq!(inherits, [[true; 3], [false, true, false]]);
+
+        let service = |label: &str, volume: &str| {
+            let mount = json!({"type": "volume", "source": volume, "target": "/run/secrets", "read_only": true});
+            json!({"secrets": [], "labels": {"keyhole.secrets": label}, "volumes": [mount]})
         };
-        assert_eq!(
-            web.grants,
-            [grant("shop_pw", "pw", 0, 0o444), grant("token_2026", "token.txt", 1000, 0o400)]
-        );
-        let names: Vec<_> =
-            project.secrets.iter().map(|it| (it.name.as_str(), it.external)).collect();
-        assert_eq!(names, [("shop_pw", false), ("token_2026", true)], "not the one of a build");
-
-        let mut expected = shop();
-        expected["secrets"] = json!({ "npm": shop()["secrets"]["npm"] });
-        let volume = |source: &str| json!({ "type": "volume", "source": source, "target": "/run/secrets", "read_only": true });
-        let [web, tools] = ["web.1", "tools"];
-        let services = &mut expected["services"];
-        for service in [web, tools] {
-            services[service].as_object_mut().unwrap().remove("secrets");
-        }
-        services[web]["volumes"].as_array_mut().unwrap().push(volume("keyhole-shop_web-1"));
-        services[web]["labels"]["keyhole.secrets"] =
-            "pw=shop_pw:0:0:0444 token.txt=token_2026:1000:0:0400".into();
-        services[tools]["volumes"] = json!([volume("keyhole-shop_tools")]);
-        services[tools]["labels"] = json!({ "keyhole.secrets": "pw=shop_pw:0:0:0444" });
-        for (volume, service) in
-            [("keyhole-shop_web-1", "shop_web-1"), ("keyhole-shop_tools", "shop_tools")]
-        {
-            expected["volumes"][volume] = json!({ "name": volume, "driver": "keyhole", "driver_opts": { "service": service } });
-        }
-        assert_eq!(project.model, expected);
+        let volume = |service: &str| json!({"name": format!("keyhole-{service}"), "driver": "keyhole", "driver_opts": {"service": service}});
+        let expected = json!({
+            "services": {
+                "web.1": service("pw=shop_pw:0:0:0444 token.txt=token_2026:1000:0:0400", "keyhole-shop_web-1"),
+                "tools": service("pw=shop_pw:0:0:0444", "keyhole-shop_tools"),
+            },
+            "volumes": {"keyhole-shop_web-1": volume("shop_web-1"), "keyhole-shop_tools": volume("shop_tools")},
+        });
+        assert_eq!(super::super::resolver::parse(&model.override_file()).unwrap(), expected);
     }
 
     #[test]
-    fn a_target_elsewhere_is_refused() {
-        let mut model = shop();
-        model["services"]["web.1"]["secrets"][0]["target"] = "/etc/pw".into();
-        let error = read(model).unwrap_err().to_string();
+    fn a_refusal_concerns_only_its_service() {
+        let mut config = shop();
+        config["secrets"]["token"] =
+            json!({"name": "t", "file": "/t", "template_driver": "golang"});
         assert!(
-            error.starts_with("service web.1: target \"/etc/pw\" is outside /run/secrets"),
-            "{error}"
+            refusal(&config)
+                .starts_with("service web.1: secret token: Keyhole has no template_driver")
         );
+        assert!(ProjectModel::of(&config).services["tools"].is_ok());
     }
 
     #[test]
-    fn two_services_never_share_their_secrets() {
-        let mut model = shop();
-        model["services"]["web-1"] = model["services"]["web.1"].clone();
-        let error = read(model).unwrap_err().to_string();
-        assert_eq!(
-            error,
-            "service web.1: both it and web-1 would be shop_web-1 in Keyhole: rename one"
-        );
+    fn two_services_or_secrets_never_share_a_name() {
+        let mut config = shop();
+        config["services"]["web-1"] = config["services"]["web.1"].clone();
+        let error = "service web.1: both it and web-1 would be shop_web-1 in Keyhole: rename one";
+        assert_eq!(refusal(&config), error);
+        let mut config = shop();
+        config["secrets"]["npm"]["name"] = "shop_pw".into();
+        assert!(refusal(&config).ends_with("both it and npm have the name shop_pw: rename one"));
     }
 
     /// What Docker Compose 2.26 prints for `0400`, `0644`, `"0440"` and `"0500"`, and a newer one for `0440`.
@@ -323,13 +322,13 @@ mod tests {
             (json!(440), 0o440),
             (json!(500), 0o500),
             (json!("0440"), 0o440),
-            (json!(null), 0o444),
         ] {
             let used = json!({ "source": "pw", "mode": printed });
-            let used: Use = serde_json::from_value(used).unwrap();
-            assert_eq!(used.mode(), Ok(mode), "{printed}");
+            let used: SecretUse = serde_json::from_value(used).unwrap();
+            assert_eq!(used.mode(), Ok(Some(mode)), "{printed}");
         }
-        let used: Use = serde_json::from_value(json!({ "source": "pw", "mode": 4096 })).unwrap();
-        assert!(used.mode().unwrap_err().contains("secret pw: mode"));
+        let used: SecretUse =
+            serde_json::from_value(json!({ "source": "pw", "mode": 4096 })).unwrap();
+        assert!(used.mode().unwrap_err().contains("mode"));
     }
 }

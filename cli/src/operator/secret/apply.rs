@@ -1,6 +1,6 @@
 //! `keyhole secret apply`: gives secrets the values that they should have.
 
-use std::collections::BTreeMap;
+use std::borrow::Borrow;
 use std::fmt;
 
 use clap::Args;
@@ -46,6 +46,8 @@ pub(crate) enum Change {
     Rotated,
     /// Only the labels of the secret changed.
     Labelled,
+    /// The secret keeps another value, because the one from the request's origin has not changed.
+    Kept,
     /// The secret had this value and these labels already.
     Nothing,
 }
@@ -63,6 +65,7 @@ impl From<v1::secrets_applied::Item> for Applied {
         let change = match (item.created, item.rotated, item.labelled) {
             (true, ..) => Change::Created,
             (_, true, _) => Change::Rotated,
+            _ if item.kept => Change::Kept,
             (.., true) => Change::Labelled,
             _ => Change::Nothing,
         };
@@ -77,27 +80,24 @@ impl fmt::Display for Applied {
             Change::Created => "created",
             Change::Rotated => "rotated",
             Change::Labelled => "new labels",
+            Change::Kept => "not taken from its unchanged file",
             Change::Nothing => "unchanged",
         };
         write!(f, "{name}: {change}, version {version}")
     }
 }
 
-/// Creates each secret that does not exist, and rotates each one that has another value. All of
-/// them get `labels`; their other labels stay. `expires_at` says when the values expire, and is 0 if
-/// this is not known. `force` accepts a certificate and a key that no longer fit. The result has the order of `items`, which are names and values. Each value is
-/// sealed before the next one is taken.
-pub(crate) async fn apply(
+/// Creates each secret that does not exist, and rotates each one that has another value. `items` are
+/// names and values, and `request` has everything else. The result has the order of `items`. Each value
+/// is sealed before the next one is taken.
+pub(crate) async fn apply<V: Borrow<SecretBytes>>(
     manager: &mut ManagerClient,
-    items: impl IntoIterator<Item = Result<(String, SecretBytes), Failure>>,
-    labels: BTreeMap<String, String>,
-    expires_at: u64,
-    force: bool,
+    items: impl IntoIterator<Item = Result<(String, V), Failure>>,
+    request: v1::ApplySecretsRequest,
 ) -> Result<Vec<Applied>, Failure> {
     let items = values::seal(&manager.receiver().await?, Operation::Apply, items)?;
     let refused = values::refused(&items);
-    let request = v1::ApplySecretsRequest { items, labels, expires_at, force };
-    let applied = manager.api.apply_secrets(request).await;
+    let applied = manager.api.apply_secrets(v1::ApplySecretsRequest { items, ..request }).await;
     Ok(applied.map_err(refused)?.into_inner().items.into_iter().map(Applied::from).collect())
 }
 
@@ -113,7 +113,14 @@ impl Apply {
         let expires_at = self.expiry.checked(console)?;
         let values = values::read(items, self.value, console)?;
         let mut manager = ManagerClient::connect(global).await?;
-        let applied = apply(&mut manager, values, labels, expires_at, self.force).await?;
+        let request = v1::ApplySecretsRequest {
+            labels,
+            expires_at,
+            force: self.force,
+            allow_empty: self.value.allow_empty,
+            ..Default::default()
+        };
+        let applied = apply(&mut manager, values, request).await?;
         for secret in &applied {
             console.line(&secret.to_string())?;
         }

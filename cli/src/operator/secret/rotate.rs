@@ -54,7 +54,12 @@ impl Rotate {
         let refused = values::refused(&items);
         let changed = manager
             .api
-            .rotate_secrets(v1::RotateSecretsRequest { items, expires_at, force: self.force })
+            .rotate_secrets(v1::RotateSecretsRequest {
+                items,
+                expires_at,
+                force: self.force,
+                allow_empty: self.value.allow_empty,
+            })
             .await;
         let changed = changed.map_err(refused)?.into_inner();
         for secret in &changed.secrets {

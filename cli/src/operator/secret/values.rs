@@ -1,5 +1,6 @@
 //! The values of `keyhole secret rotate` and `apply`: `NAME FILE`, or `NAME=FILE` for several.
 
+use std::borrow::Borrow;
 use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::UNIX_EPOCH;
@@ -132,10 +133,10 @@ pub(super) fn read(
 
 /// Seals the values for one request. Each value is sealed before the next one is read, and none is read
 /// after the request is full.
-pub(super) fn seal(
+pub(super) fn seal<V: Borrow<SecretBytes>>(
     receiver: &Receiver,
     operation: Operation,
-    values: impl IntoIterator<Item = Result<(String, SecretBytes), Failure>>,
+    values: impl IntoIterator<Item = Result<(String, V), Failure>>,
 ) -> Result<Vec<SealedItem>, Failure> {
     // The encoding adds at most this many bytes to each item.
     const FRAME_BYTES: usize = 32;
@@ -146,7 +147,7 @@ pub(super) fn seal(
     let mut bytes = 0;
     for value in values {
         let (secret, value) = value?;
-        let value = sequence.seal(&secret, &value)?;
+        let value = sequence.seal(&secret, value.borrow())?;
         bytes += secret.len() + value.enc.len() + value.ciphertext.len() + FRAME_BYTES;
         if bytes > MAX_REQUEST {
             return Err(Failure::new(format!(

@@ -157,6 +157,7 @@ impl Update {
             constraint_add: constraints(&self.constraint_add)?,
             label_rm: self.label_rm,
             label_add,
+            ..Default::default()
         };
         let unchanged =
             v1::UpdateServiceRequest { service: request.service.clone(), ..Default::default() };

@@ -106,6 +106,10 @@ pub(super) fn datum(service: &v1::ServiceInfo) -> Datum {
         Some(spec) => spec_datum(&service.name, spec),
         None => Datum::Null,
     };
+    let retained = |retained: &v1::RetainedInfo| {
+        let secrets = Datum::List(retained.grants.iter().map(grant_datum).collect());
+        Datum::Record(vec![("Tasks", Datum::texts(&retained.tasks)), ("Secrets", secrets)])
+    };
     Datum::Record(vec![
         ("ID", (&service.id).into()),
         ("Version", Datum::Record(vec![("Index", service.index.into())])),
@@ -114,6 +118,7 @@ pub(super) fn datum(service: &v1::ServiceInfo) -> Datum {
         ("Spec", spec(&service.spec)),
         ("PreviousSpec", spec(&service.previous)),
         ("RunningTasks", service.running.into()),
+        ("Retained", Datum::List(service.retained.iter().map(retained).collect())),
     ])
 }
 
@@ -151,6 +156,13 @@ fn grant_datum(grant: &v1::GrantInfo) -> Datum {
 fn pretty(service: &v1::ServiceInfo) -> String {
     let spec = service.spec.clone().unwrap_or_default();
     let grants: Vec<_> = spec.grants.iter().map(grant_line).collect();
+    let retained = service.retained.iter().map(|retained| {
+        let grants: Vec<_> = retained.grants.iter().map(grant_line).collect();
+        pretty_list(
+            &format!("Secrets that {} tasks were started with", retained.tasks.len()),
+            &grants,
+        )
+    });
     let lines = [
         ("ID", service.id.clone()),
         ("Name", service.name.clone()),
@@ -162,6 +174,7 @@ fn pretty(service: &v1::ServiceInfo) -> String {
         + &pretty_list("Labels", &labels::pairs(&spec.labels))
         + &pretty_list("Constraints", &spec.constraints)
         + &pretty_list("Secrets", &grants)
+        + &retained.collect::<String>()
 }
 
 fn grant_line(grant: &v1::GrantInfo) -> String {

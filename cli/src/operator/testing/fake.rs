@@ -133,6 +133,7 @@ fn service(constraints: &[&str]) -> ServiceInfo {
         }),
         previous: None,
         running: 2,
+        ..Default::default()
     }
 }
 
@@ -222,6 +223,7 @@ impl Operator for Fake {
             public_key: self.key.public().as_bytes().to_vec().into(),
             // As managers of older versions.
             sequences: false,
+            ..Default::default()
         }))
     }
 
@@ -260,6 +262,7 @@ impl Operator for Fake {
                 created,
                 rotated: !created && !same,
                 labelled: same && !labels.is_empty(),
+                ..Default::default()
             });
         }
         Ok(Response::new(SecretsApplied { items: applied }))

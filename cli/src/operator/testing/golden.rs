@@ -123,7 +123,7 @@ fn create_is_refused_before_the_manager_is_asked() {
         ),
         (
             &["secret", "create", "db", "/dev/null"],
-            "keyhole: secret db: value from /dev/null: the value is empty; a secret has 1 to 512000 bytes\n",
+            "keyhole: secret db: value from /dev/null: the value is empty; a secret has 1 to 512000 bytes; if it is meant to be empty, add --allow-empty\n",
             1,
         ),
     ] {

@@ -183,7 +183,8 @@ fn services_are_inspected_in_three_forms() {
             "Constraints": []
         },
         "PreviousSpec": null,
-        "RunningTasks": 2
+        "RunningTasks": 2,
+        "Retained": []
     }
 ]
 "#

@@ -8,15 +8,19 @@
 use std::collections::BTreeSet;
 
 use futures::future::join_all;
-use keyhole_domain::{Labels, Revision, SecretId, SecretName, Timestamp, ValueKey, Version};
+use keyhole_domain::{
+    Labels, Revision, SecretId, SecretName, TakenVersions, Timestamp, ValueKey, Version,
+};
 use keyhole_proto::v1;
+use keyhole_secmem::SecretBytes;
 use keyhole_state::{Command, Intent, Rejected, RotateItem, ScopedState, Secret};
 use tonic::Status;
 
 use super::key_pairs::KeyPairs;
+use super::origins::{FileState, OriginHistory, note_taken, with_taken};
 use super::secrets::{
-    Expiring, SealingKey, Warnings, all_changed, first_labels, info_of, note_expiries, open,
-    stored_value,
+    EmptyValue, Expiring, SealingKey, Warnings, all_changed, first_labels, info_of, note_expiries,
+    open, stored_value,
 };
 use crate::authz::{Action, Authorized, act};
 use crate::codec::revision_out;
@@ -45,6 +49,8 @@ struct Existing {
     /// When the current version expires, in nanoseconds since 1970. 0 if this is not known.
     expires_at: u64,
     next: Version,
+    /// `None` if the request names no origin.
+    history: Option<OriginHistory>,
 }
 
 /// Why an attempt to apply the request ended.
@@ -99,18 +105,23 @@ pub(super) async fn apply(
         }
     }
     let labels = labels::parse(request.labels.clone())?;
+    if !request.origin.is_empty() && !TakenVersions::is_origin(&request.origin) {
+        return Err(invalid("an origin has at most 255 printable ASCII characters, and no space"));
+    }
+    let empty = EmptyValue::of(manager, by, request.allow_empty);
     // Open all values before the first one is compared. Otherwise, a broken value could end the
     // request after a comparison, and the time until then would confirm a guess without a record.
     let info = info_of(manager, by);
     let mut opener = InputOpener::new(&manager.input_key, &info);
     for item in items {
-        drop(open(&mut opener, InputFor::Apply, &item.secret, item.value.as_ref())?);
+        drop(open(&mut opener, InputFor::Apply, &item.secret, item.value.as_ref(), empty)?);
     }
     let mut work = Work {
         manager,
         by,
         request: &request,
         labels,
+        empty,
         done: vec![Applied::default(); items.len()],
         warnings: Warnings::default(),
     };
@@ -132,6 +143,7 @@ struct Work<'a> {
     request: &'a v1::ApplySecretsRequest,
     /// The labels of the request.
     labels: Labels,
+    empty: EmptyValue,
     /// The answer. As soon as the value of an item is as wanted, the item has its `secret`, and later
     /// attempts leave it alone.
     done: Vec<Applied>,
@@ -149,6 +161,10 @@ struct ToDo {
     unchanged: Vec<(usize, v1::SecretChanged)>,
     /// Those of them for which the operator has typed another date.
     dated: Vec<usize>,
+    /// Those of them that have another value than their file, which has not changed.
+    kept: Vec<usize>,
+    /// The versions with the values of the files, where the secret does not know this yet.
+    taken: Vec<(SecretId, Version)>,
     warnings: Warnings,
 }
 
@@ -173,19 +189,30 @@ impl Work<'_> {
         if !same.versions.is_empty() {
             manager.audit.same_values(by.actor(), act::ApplySecrets::NAME, &same.versions);
         }
-        let ToDo { rotations, expiring, new, unchanged, dated, warnings } = to_do?;
+        let ToDo { rotations, expiring, new, unchanged, dated, kept, mut taken, warnings } = to_do?;
         let (rotated, items): (Vec<usize>, Vec<RotateItem>) = rotations.into_iter().unzip();
+        let created: Vec<usize> = new.iter().map(|(place, _)| *place).collect();
+        taken.extend(items.iter().map(|item| (item.id, item.version)));
         let (places, mut commands): (Vec<usize>, Vec<Command>) =
             self.label_changes(&found).chain(new).unzip();
         commands.extend((!items.is_empty()).then_some(Command::RotateSecrets { items }));
         let mut commands = manager.check_together(by, commands)?;
         let rotation = commands.split_off(places.len()).pop();
 
+        if self.request.dry_run {
+            created.into_iter().for_each(|place| self.done[place].created = true);
+            rotated.into_iter().for_each(|place| self.done[place].rotated = true);
+            return Ok(());
+        }
+
         self.warnings = warnings;
         self.propose_all(places, commands).await?;
         note_expiries(manager, by, same.expiring).await;
         for place in dated {
             self.done[place].labelled = true;
+        }
+        for place in kept {
+            self.done[place].kept = true;
         }
         for (place, secret) in unchanged {
             self.done[place].secret = Some(secret);
@@ -198,7 +225,15 @@ impl Work<'_> {
                 self.done[place].rotated = true;
             }
         }
+        if let Some(origin) = self.origin() {
+            let note = |(id, version)| note_taken(manager, by, origin, id, version);
+            join_all(taken.into_iter().map(note)).await.into_iter().collect::<Result<(), _>>()?;
+        }
         Ok(())
+    }
+
+    fn origin(&self) -> Option<&str> {
+        Some(self.request.origin.as_str()).filter(|origin| !origin.is_empty())
     }
 
     /// Creates secrets and sets labels. After a failure, it waits for the commands that are under way, so
@@ -286,6 +321,7 @@ impl Work<'_> {
             current: secret.current,
             expires_at: Expiries::of(secret).at(secret.current),
             next: secret.last.next(),
+            history: self.origin().map(|origin| OriginHistory::of(secret, origin)),
         })
     }
 
@@ -315,28 +351,51 @@ impl Work<'_> {
             request.items.iter().zip(found).zip(&self.done).enumerate()
         {
             // The values may share one HPKE context. Then each one opens only after the one before it.
-            let value = open(&mut opener, InputFor::Apply, &item.secret, item.value.as_ref())?;
+            let value =
+                open(&mut opener, InputFor::Apply, &item.secret, item.value.as_ref(), self.empty)?;
             let id = match secret {
                 Some(secret) => secret.id,
                 None => SecretId::from_entropy(entropy()?),
             };
             let expires = to_do.warnings.expiry(id, &item.secret, &value, request.expires_at);
-            pairs.bring(id, &value)?;
-            let is_same = |secret: &Existing| {
-                let present = stored_value(self.manager, self.by, id, secret.current)?;
-                Ok::<_, Status>(present.is_some_and(|present| present == value))
+            let file = match secret {
+                Some(secret) => self.file_state(secret, &value)?,
+                None => FileState::Changed,
             };
+            let is_same =
+                secret.as_ref().is_some_and(|it| file == FileState::Unchanged(it.current));
+            if is_same || file == FileState::Changed {
+                pairs.bring(id, &value)?;
+            }
+            let history = secret.as_ref().and_then(|secret| secret.history.as_ref());
+            if let (Some(history), FileState::Unchanged(version)) = (history, file)
+                && history.taken != Some(version)
+            {
+                to_do.taken.push((id, version));
+            }
             match secret {
                 _ if done.secret.is_some() => {}
                 None => {
-                    let name = item.secret.parse();
+                    let name = item.secret.parse().map_err(invalid)?;
                     let value =
                         key.seal(ValueKey { secret: id, version: Version::FIRST }, value)?;
-                    let (name, labels) =
-                        (name.map_err(invalid)?, first_labels(&self.labels, expires));
+                    let mut labels = first_labels(&self.labels, expires);
+                    if let Some(origin) = self.origin() {
+                        labels = with_taken(&labels, origin, Version::FIRST)?;
+                    }
                     to_do.new.push((place, Command::CreateSecret { id, name, labels, value }));
                 }
-                Some(secret) if is_same(secret)? => {
+                Some(secret) if !is_same && file != FileState::Changed => {
+                    to_do.warnings.forget(id);
+                    if let FileState::Unchanged(version) = file {
+                        same.versions.push(format!("{} v{version}", secret.name));
+                        to_do.kept.push(place);
+                    } else {
+                        to_do.warnings.extend([(id, secret.doubt())]);
+                    }
+                    to_do.unchanged.push((place, secret.unchanged()));
+                }
+                Some(secret) if is_same => {
                     let Existing { id, current: version, .. } = *secret;
                     same.versions.push(format!("{} v{version}", secret.name));
                     let mut unchanged = secret.unchanged();
@@ -366,9 +425,29 @@ impl Work<'_> {
         to_do.warnings.extend(pairs.check(request.force)?);
         Ok(to_do)
     }
+
+    /// Without an origin, each value but the current one counts as changed.
+    fn file_state(&self, secret: &Existing, value: &SecretBytes) -> Result<FileState, Status> {
+        let current = stored_value(self.manager, self.by, secret.id, secret.current)?;
+        match &secret.history {
+            _ if current.is_some_and(|current| current == *value) => {
+                Ok(FileState::Unchanged(secret.current))
+            }
+            Some(history) => history.compare(self.manager, self.by, secret.id, value),
+            None => Ok(FileState::Changed),
+        }
+    }
 }
 
 impl Existing {
+    fn doubt(&self) -> String {
+        format!(
+            "secret {0} keeps its value: it was rotated so often that Keyhole cannot tell whether its file has \
+             changed; to take the file, type 'keyhole secret apply {0} FILE'",
+            self.name
+        )
+    }
+
     /// The answer if the secret has the wanted value already.
     fn unchanged(&self) -> v1::SecretChanged {
         v1::SecretChanged {

@@ -196,7 +196,7 @@ pub(super) fn deliveries(
     let Some(service) = state.services().get(&task.service) else {
         return Vec::new();
     };
-    let grants = service.spec.grants.iter().filter(|grant| grant.secret == secret.id);
+    let grants = service.grants_of(task.id).iter().filter(|grant| grant.secret == secret.id);
     let grants_shown = session.shown.task(task.id).unwrap_or_default();
     let shown = |grant| {
         let own = grants_shown.iter().find(|(own, _)| *own == grant);
@@ -330,9 +330,8 @@ pub(super) fn concerned(state: &State, secrets: &BTreeSet<SecretId>) -> BTreeSet
         let runs = |node: &&Node| state.tasks_of_node(node.id).any(|task| admitted(&task));
         return state.nodes().values().filter(runs).map(named).collect();
     }
-    let grants = |service: &&Service| {
-        service.spec.grants.iter().any(|grant| secrets.contains(&grant.secret))
-    };
+    let grants =
+        |service: &&Service| service.live_grants().any(|grant| secrets.contains(&grant.secret));
     // Look at each service only once, because a few services may use thousands of secrets.
     let users = secrets.iter().flat_map(|secret| state.users_of(*secret));
     let users: BTreeMap<ServiceId, &Service> = users.map(|user| (user.id, user)).collect();

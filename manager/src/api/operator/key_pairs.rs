@@ -51,7 +51,7 @@ impl<'a, A: Asked> KeyPairs<'a, A> {
         let partners: BTreeSet<SecretId> = self.manager.view(self.by, |state| {
             let users = self.after.keys().flat_map(|id| state.users_of(*id));
             let users: BTreeMap<_, _> = users.map(|user| (user.id, user)).collect();
-            let grants = users.into_values().flat_map(|user| &user.spec.grants);
+            let grants = users.into_values().flat_map(|user| user.live_grants());
             grants.map(|grant| grant.secret).filter(|id| !self.after.contains_key(id)).collect()
         });
         for id in partners {

@@ -87,6 +87,7 @@ impl LockedApi {
             public_key: self.0.input.public().as_bytes().to_vec().into(),
             // The unlock key is the only value.
             sequences: false,
+            ..v1::SealKey::default()
         })
     }
 

@@ -169,8 +169,13 @@ async fn deliver(
         let (value, expires) = {
             let info = secrets::info_of(manager, by);
             let mut opener = InputOpener::new(&manager.input_key, &info);
-            let value =
-                secrets::open(&mut opener, InputFor::Rotate, name.as_str(), made.value.as_ref())?;
+            let value = secrets::open(
+                &mut opener,
+                InputFor::Rotate,
+                name.as_str(),
+                made.value.as_ref(),
+                secrets::EmptyValue::Refused,
+            )?;
             let expires = expiry::of_value(value.as_slice(), made.expires_at);
             (key.seal(ValueKey { secret: id, version: next }, value)?, expires)
         };

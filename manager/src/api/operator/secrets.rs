@@ -9,7 +9,8 @@ use std::sync::Arc;
 
 use futures::future::join_all;
 use keyhole_domain::{
-    ClusterId, Labels, SecretId, SecretName, Timestamp, ValueKey, Version, check_value_len,
+    ClusterId, Labels, SecretId, SecretName, Timestamp, ValueKey, ValueLenError, Version,
+    check_value_len,
 };
 use keyhole_proto::v1;
 use keyhole_secmem::{Key32, SecretBytes};
@@ -35,7 +36,7 @@ type Reply<T> = Result<T, Status>;
 
 pub(super) async fn seal_key(
     manager: &Manager,
-    _by: &Authorized<act::GetSealKey>,
+    by: &Authorized<act::GetSealKey>,
     _: v1::GetSealKeyRequest,
 ) -> Reply<v1::SealKey> {
     Ok(v1::SealKey {
@@ -43,6 +44,8 @@ pub(super) async fn seal_key(
         manager: manager.own.manager.to_string(),
         public_key: manager.input_key.public().as_bytes().to_vec().into(),
         sequences: true,
+        origins: true,
+        level: manager.view(by, State::level),
     })
 }
 
@@ -75,6 +78,7 @@ pub(super) fn open(
     operation: InputFor,
     typed: &str,
     input: Option<&v1::SealedInput>,
+    empty: EmptyValue,
 ) -> Reply<SecretBytes> {
     let input = input.ok_or_else(|| invalid(format!("secret {typed}: no value was sent")))?;
     let opened = opener.open(&input_aad(operation, typed), input).map_err(|error| {
@@ -82,9 +86,33 @@ pub(super) fn open(
             "the value of secret {typed} does not open ({error}); if the manager has just restarted, run the command again"
         ))
     })?;
-    check_value_len(opened.len() as u64)
-        .map_err(|error| invalid(format!("secret {typed}: {error}")))?;
-    Ok(opened)
+    match (check_value_len(opened.len() as u64), empty) {
+        (Ok(()), _) | (Err(ValueLenError::Empty), EmptyValue::Allowed) => Ok(opened),
+        (Err(ValueLenError::Empty), EmptyValue::NeedsLevel) => {
+            let what = format!("the empty value of secret {typed}");
+            Err(rejected(&Rejected::NeedsLevel { what, level: 2 }))
+        }
+        (Err(error), _) => Err(invalid(format!("secret {typed}: {error}"))),
+    }
+}
+
+/// What becomes of an empty value in a request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum EmptyValue {
+    Refused,
+    /// The caller allows it, but older managers would refuse it.
+    NeedsLevel,
+    Allowed,
+}
+
+impl EmptyValue {
+    pub(super) fn of<A: Asked>(manager: &Manager, by: &Authorized<A>, allow_empty: bool) -> Self {
+        match allow_empty.then(|| manager.view(by, State::level)) {
+            None => Self::Refused,
+            Some(..2) => Self::NeedsLevel,
+            Some(_) => Self::Allowed,
+        }
+    }
 }
 
 /// What the values of this caller's request are bound to.
@@ -106,7 +134,8 @@ pub(super) async fn create(
         let value = {
             let info = info_of(manager, by);
             let opener = &mut InputOpener::new(&manager.input_key, &info);
-            open(opener, InputFor::Create, &request.name, request.value.as_ref())?
+            let empty = EmptyValue::of(manager, by, request.allow_empty);
+            open(opener, InputFor::Create, &request.name, request.value.as_ref(), empty)?
         };
         let mut warnings = Warnings::default();
         let expires = warnings.expiry(id, &request.name, &value, request.expires_at);
@@ -275,8 +304,9 @@ fn rotation(
     let mut expiring = Vec::new();
     let mut warnings = Warnings::default();
     let mut pairs = KeyPairs::new(manager, by);
+    let empty = EmptyValue::of(manager, by, request.allow_empty);
     let sealed = items.iter().zip(next).map(|(item, (id, version))| {
-        let value = open(&mut opener, InputFor::Rotate, &item.secret, item.value.as_ref())?;
+        let value = open(&mut opener, InputFor::Rotate, &item.secret, item.value.as_ref(), empty)?;
         let expires = warnings.expiry(id, &item.secret, &value, request.expires_at);
         pairs.bring(id, &value)?;
         let value = key.seal(ValueKey { secret: id, version }, value)?;
@@ -421,7 +451,7 @@ fn info(seen: ScopedState<'_>, secret: &Secret) -> v1::SecretInfo {
     v1::SecretInfo {
         id: secret.id.to_string(),
         name: secret.name.to_string(),
-        labels: expiry::without(&secret.labels),
+        labels: labels::visible(&secret.labels),
         created_at: secret.created_at.0,
         updated_at: secret.updated_at.0,
         index: secret.index,

@@ -4,16 +4,16 @@
 //! another operator changes the service in the meantime, the replicated state refuses the update.
 //! Then the new spec is made again.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use keyhole_domain::{
-    Constraint, FileMode, Labels, OnRotate, ReadPattern, SecretId, ServiceId, ServiceName, Target,
-    Version,
+    Constraint, FileMode, GrantId, Labels, OnRotate, ReadPattern, SecretId, ServiceId, ServiceName,
+    Target, Version,
 };
 use keyhole_proto::v1;
 use keyhole_state::{
-    Command, Grant, GrantRequest, Intent, Node, Rejected, ScopedState, Service, ServiceSpec,
-    Standing, State, Task, Unconstrained,
+    Command, Grant, GrantRequest, Intent, Node, Rejected, RunningTasks, ScopedState, Service,
+    ServiceSpec, Standing, State, Task, Unconstrained,
 };
 use tonic::Status;
 
@@ -68,13 +68,22 @@ pub(super) async fn update(
         manager.read_scoped(by, |seen| {
             let service =
                 seen.find_service(&request.service, Intent::Change).map_err(|e| rejected(&e))?;
-            let wanted = updated(seen, service, &request)?;
+            if ![0, service.index].contains(&request.expected) {
+                return Err(rejected(&Rejected::OutOfSequence {
+                    kind: "service",
+                    name: service.name.to_string(),
+                    expected: request.expected,
+                    actual: service.index,
+                }));
+            }
+            let (wanted, running) = updated(seen, service, &request)?;
             let command = Command::UpdateService {
                 id: service.id,
                 expected: service.index,
                 labels: wanted.labels,
                 grants: wanted.grants,
                 constraints: wanted.constraints,
+                running,
             };
             Ok((service.id, command))
         })
@@ -136,7 +145,21 @@ pub(super) fn in_use(
 ) -> Status {
     let refused = Status::from(refused);
     let has_it_now = |service: &Service| service.spec.grants.iter().any(|g| g.secret == secret);
+    let retains_it = |service: &&Service| {
+        !has_it_now(service) && service.retained_grants().any(|grant| grant.secret == secret)
+    };
     let all_now = manager.read_scoped(by, |seen| seen.state.users_of(secret).all(has_it_now));
+    let retainer = manager.read_scoped(by, |seen| {
+        let service = seen.service(seen.state.users_of(secret).find(retains_it)?.id)?;
+        Some((service.name.clone(), seen.secret(secret)?.name.clone()))
+    });
+    if let Some((service, secret)) = retainer {
+        let why = format!(
+            "secret {secret} is in use by containers of {service} that were started with it: wait until they are \
+             replaced, or take it from them with 'keyhole service update {service} --secret-rm {secret}'"
+        );
+        return Status::new(refused.code(), why);
+    }
     match refused.message().split_once(" (a service's previous spec") {
         Some((reason, _)) if all_now => Status::new(refused.code(), reason),
         _ => refused,
@@ -144,13 +167,14 @@ pub(super) fn in_use(
 }
 
 /// The next service whose previous spec has to forget a secret, and the command for it. `None` if
-/// there is none, or if the secret has to stay. It stays if a present spec grants it, if a previous
+/// there is none, or if the secret has to stay. It stays if a task may have it now, if a previous
 /// spec pins one of its versions, or if the operator may not update one of the services.
 fn forgetting(seen: ScopedState<'_>, secret: SecretId) -> Option<(String, Command)> {
     let stays = |service: &&Service| {
         let pins = |grant: &Grant| grant.secret == secret && grant.pinned.is_some();
-        let grants = &service.spec.grants;
-        grants.iter().any(|grant| grant.secret == secret || seen.secret(grant.secret).is_none())
+        service
+            .live_grants()
+            .any(|grant| grant.secret == secret || seen.secret(grant.secret).is_none())
             || service.previous.iter().any(|spec| spec.grants.iter().any(pins))
             || seen.service(service.id).is_none()
     };
@@ -165,6 +189,7 @@ fn forgetting(seen: ScopedState<'_>, secret: SecretId) -> Option<(String, Comman
         labels,
         grants: grants.iter().map(again).collect(),
         constraints,
+        running: RunningTasks::default(),
     };
     Some((service.name.to_string(), command))
 }
@@ -206,11 +231,21 @@ fn updated(
     seen: ScopedState<'_>,
     service: &Service,
     request: &v1::UpdateServiceRequest,
-) -> Reply<Wanted> {
+) -> Reply<(Wanted, RunningTasks)> {
     let spec = &service.spec;
     let mut kept: Vec<&Grant> = spec.grants.iter().collect();
+    let mut revoked = BTreeSet::new();
     for text in &request.secret_rm {
-        kept = without(seen, service, kept, text)?;
+        let removed = named_grants(seen, kept.iter().copied(), text);
+        let retained = named_grants(seen, service.retained_grants(), text);
+        if removed.is_empty() && retained.is_empty() {
+            return Err(Status::not_found(format!(
+                "service {} has no grant with the secret or the target {text:?}",
+                service.name
+            )));
+        }
+        kept.retain(|grant| !removed.contains(&grant.id));
+        revoked.extend(retained);
     }
     let mut wanted: Vec<GrantRequest> = kept.iter().copied().map(again).collect();
     let places: BTreeMap<&Target, usize> =
@@ -223,39 +258,36 @@ fn updated(
             None => wanted.push(added),
         }
     }
-    Ok(Wanted {
+    // A secret that is removed and added again is changed, and not revoked.
+    let stays = |grant: &Grant| wanted.iter().any(|wanted| grant.is(wanted));
+    for grant in service.retained_grants().filter(|grant| stays(grant)) {
+        revoked.remove(&grant.id);
+    }
+    let running =
+        if request.keep_running { RunningTasks::Keep } else { RunningTasks::Follow { revoked } };
+    let wanted = Wanted {
         labels: labels::changed(&spec.labels, &request.label_rm, &request.label_add)?,
         grants: wanted,
         constraints: constraints(service, request)?,
-    })
+    };
+    Ok((wanted, running))
 }
 
-/// Removes the grants of the secret that `text` names. If there are no such grants, removes the
-/// grant with the target `text`. Fails if this grant does not exist either.
-fn without<'a>(
+/// The grants of the secret that `text` names. If there are none, the grants with the target `text`.
+fn named_grants<'a>(
     seen: ScopedState<'_>,
-    service: &Service,
-    grants: Vec<&'a Grant>,
+    grants: impl Iterator<Item = &'a Grant>,
     text: &str,
-) -> Reply<Vec<&'a Grant>> {
+) -> BTreeSet<GrantId> {
     let secret: Option<SecretId> =
         seen.find_secret(text, Intent::Change).ok().map(|secret| secret.id);
     let target: Option<Target> = text.parse().ok();
-    let of_secret = |grant: &Grant| Some(grant.secret) == secret;
-    let at_target = |grant: &Grant| Some(&grant.target) == target.as_ref();
-    let granted = grants.iter().any(|grant| of_secret(grant));
-    let count = grants.len();
-    let kept: Vec<&Grant> = grants
-        .into_iter()
-        .filter(|grant| !if granted { of_secret(grant) } else { at_target(grant) })
-        .collect();
-    match kept.len() < count {
-        true => Ok(kept),
-        false => Err(Status::not_found(format!(
-            "service {} has no grant with the secret or the target {text:?}",
-            service.name
-        ))),
+    let (mut named, others): (Vec<&Grant>, Vec<&Grant>) =
+        grants.partition(|grant| Some(grant.secret) == secret);
+    if named.is_empty() {
+        named.extend(others.into_iter().filter(|grant| Some(&grant.target) == target.as_ref()));
     }
+    named.into_iter().map(|grant| grant.id).collect()
 }
 
 /// Turns an existing grant into a request for the same grant. The replicated state then keeps the
@@ -353,7 +385,20 @@ fn changed<A: Action>(
 }
 
 fn warnings(state: &State, service: &Service) -> Vec<String> {
-    unconstrained(state, service).into_iter().chain(other_case(state, service)).collect()
+    let all = [unconstrained(state, service), other_case(state, service), unmeetable(service)];
+    all.into_iter().flatten().collect()
+}
+
+/// People write two constraints for two machines, but a node has to meet all of them.
+fn unmeetable(service: &Service) -> Option<String> {
+    let all = &service.spec.constraints;
+    let (first, second) =
+        all.iter().find_map(|first| Some((first, all.iter().find(|it| first.excludes(it))?)))?;
+    Some(format!(
+        "no node meets both {first} and {second}, so service {} runs nowhere; for either of them, write '{}'",
+        service.name,
+        first.or(second)
+    ))
 }
 
 /// Below cluster level 1, constraints compare host names with their case, but people do not expect
@@ -392,6 +437,10 @@ fn info(seen: ScopedState<'_>, service: &Service) -> v1::ServiceInfo {
     let state = seen.state;
     let admitted = |task: &&Task| state.standing(task) == Standing::Admitted;
     let running = state.tasks_of_service(service.id).filter(admitted).count();
+    let retained = service.retained.iter().map(|retained| v1::RetainedInfo {
+        tasks: retained.tasks.iter().map(ToString::to_string).collect(),
+        grants: grant_infos(seen, &retained.grants),
+    });
     v1::ServiceInfo {
         id: service.id.to_string(),
         name: service.name.to_string(),
@@ -401,14 +450,15 @@ fn info(seen: ScopedState<'_>, service: &Service) -> v1::ServiceInfo {
         spec: Some(spec(seen, &service.spec)),
         previous: service.previous.as_ref().map(|before| spec(seen, before)),
         running: u32::try_from(running).unwrap_or(u32::MAX),
+        retained: retained.collect(),
     }
 }
 
 /// A secret outside the caller's scope is shown without id and name. The path of its file is still
 /// shown, because that path belongs to the service.
-fn spec(seen: ScopedState<'_>, spec: &ServiceSpec) -> v1::SpecInfo {
+fn grant_infos(seen: ScopedState<'_>, grants: &[Grant]) -> Vec<v1::GrantInfo> {
     let known = |grant: &Grant| seen.secret(grant.secret);
-    let grants = spec.grants.iter().map(|grant| v1::GrantInfo {
+    let grants = grants.iter().map(|grant| v1::GrantInfo {
         id: grant.id.0,
         secret_id: known(grant).map(|secret| secret.id.to_string()).unwrap_or_default(),
         secret_name: known(grant).map(|secret| secret.name.to_string()).unwrap_or_default(),
@@ -419,9 +469,13 @@ fn spec(seen: ScopedState<'_>, spec: &ServiceSpec) -> v1::SpecInfo {
         pinned: grant.pinned.map_or(0, Version::get),
         reads: grant.reads.record(),
     });
+    grants.collect()
+}
+
+fn spec(seen: ScopedState<'_>, spec: &ServiceSpec) -> v1::SpecInfo {
     v1::SpecInfo {
         labels: labels::out(&spec.labels),
-        grants: grants.collect(),
+        grants: grant_infos(seen, &spec.grants),
         constraints: spec.constraints.iter().map(ToString::to_string).collect(),
     }
 }

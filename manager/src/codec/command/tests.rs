@@ -7,8 +7,8 @@ use super::*;
 use crate::codec::{decode_row, encode_row};
 use keyhole_domain::{NodeId, Revision, SecretId, ServiceId, TaskId, Version};
 use keyhole_state::{
-    Availability, FormerCa, KeySeal, Member, MemberKeys, Operator, Role, Scope, SealedKey,
-    SealedValue, SourceStep, State, TokenRecord, Unconstrained, UnlockSeal,
+    Availability, FormerCa, KeySeal, Member, MemberKeys, Operator, Role, RunningTasks, Scope,
+    SealedKey, SealedValue, SourceStep, State, TokenRecord, Unconstrained, UnlockSeal,
 };
 use prost::Message;
 
@@ -126,6 +126,7 @@ fn history() -> Vec<Command> {
             labels: labels(),
             grants: grants(secret),
             constraints: vec![],
+            running: RunningTasks::default(),
         },
         Command::RollbackService { id: service },
         Command::ClaimTask { id: task, service, node, cgroup: "/x".into() },
@@ -248,17 +249,37 @@ fn history() -> Vec<Command> {
     ];
     let run = Revision { incarnation: 3, index: all.len() as u64 + 1 };
     all.extend(rotation(secret, run));
+    let client = ServiceId::from_entropy([13; 16]);
     let each_use =
         |grant| GrantRequest { pinned: None, reads: keyhole_domain::ReadPattern::EachUse, ..grant };
     all.extend([
         Command::RaiseLevel { level: 2, members: [3].into() },
         Command::CreateService {
-            id: ServiceId::from_entropy([13; 16]),
+            id: client,
             name: "client".parse().unwrap(),
             labels: Labels::default(),
             grants: grants(secret).into_iter().map(each_use).collect(),
             constraints: vec![],
         },
+    ]);
+    let created = all.len() as u64;
+    let update = |expected, running| Command::UpdateService {
+        id: client,
+        expected,
+        labels: Labels::default(),
+        grants: vec![],
+        constraints: vec!["node.hostname in alpha,beta".parse().unwrap()],
+        running,
+    };
+    let task = TaskId::from_entropy([14; 16]);
+    all.extend([
+        Command::ChangeCluster(ClusterChange {
+            unconstrained: Some(Unconstrained::Allow),
+            ..ClusterChange::default()
+        }),
+        Command::ClaimTask { id: task, service: client, node, cgroup: "/x".into() },
+        update(created, RunningTasks::Keep),
+        update(created + 3, RunningTasks::Follow { revoked: [keyhole_domain::GrantId(1)].into() }),
     ]);
     all
 }

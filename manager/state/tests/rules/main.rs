@@ -5,6 +5,7 @@
 mod levels;
 mod managers;
 mod naming;
+mod retained;
 mod rotations;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -112,7 +113,14 @@ impl Cluster {
         let id = ServiceId::from_entropy(id(n));
         let expected = self.state.services()[&id].index;
         let labels = Labels::default();
-        self.run(Command::UpdateService { id, expected, labels, grants, constraints: vec![] })
+        self.run(Command::UpdateService {
+            running: RunningTasks::default(),
+            id,
+            expected,
+            labels,
+            grants,
+            constraints: vec![],
+        })
     }
 
     fn claim(&mut self, task: u8, service: u8, node: u8) -> Result<Applied, Rejected> {
@@ -276,6 +284,7 @@ fn constraints_have_a_limit_in_number_and_in_bytes() {
     cluster.serve(1, vec![], &texts).unwrap();
     let id = ServiceId::from_entropy(id(1));
     let refused = cluster.run(Command::UpdateService {
+        running: RunningTasks::default(),
         id,
         expected: cluster.state.services()[&id].index,
         labels: Labels::default(),
@@ -337,6 +346,7 @@ fn labels_and_specs_made_of_what_is_no_more_are_refused() {
     let of_secret =
         |expected, zone| Command::SetSecretLabels { id: secret, expected, labels: labels(zone) };
     let of_service = |expected, zone| Command::UpdateService {
+        running: RunningTasks::default(),
         id: service,
         expected,
         labels: labels(zone),

@@ -11,6 +11,7 @@ use axum::extract::State;
 use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderMap, StatusCode};
 use axum::routing::post;
+use keyhole_domain::Target;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -152,11 +153,14 @@ async fn list(State(volumes): State<Arc<Volumes>>, headers: HeaderMap) -> Answer
 impl Volumes {
     async fn create(&self, engine: Engine, call: Call) -> Result<Value, String> {
         let opts = call.opts.unwrap_or_default();
-        if let Some(other) = opts.keys().find(|key| *key != "service") {
-            return Err(format!("unknown option {other:?}; the only option is \"service\""));
+        if let Some(other) = opts.keys().find(|key| !["service", "file"].contains(&key.as_str())) {
+            return Err(format!(
+                "unknown option {other:?}; the options are \"service\" and \"file\""
+            ));
         }
         let service = opts.get("service").cloned().unwrap_or_else(|| call.name.clone());
-        self.add(engine, call.name, service).await?;
+        let file = opts.get("file").map(|file| file.parse::<Target>()).transpose();
+        self.add(engine, call.name, service, file.map_err(|error| error.to_string())?).await?;
         Ok(json!({ "Err": "" }))
     }
 }

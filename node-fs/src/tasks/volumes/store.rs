@@ -10,7 +10,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use keyhole_domain::TaskId;
+use keyhole_domain::{Target, TaskId};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
@@ -30,8 +30,14 @@ pub(super) enum Engine {
     Podman,
 }
 
-/// The service of each volume.
+/// The [`content`] of each volume.
 type Services = BTreeMap<String, String>;
+
+/// `SERVICE`, or `SERVICE/FILE` for a volume that is one file. Older nodes find no such service, so they
+/// never mount all files in the place of one.
+pub(super) fn content(service: String, file: Option<Target>) -> String {
+    file.map_or_else(|| service.clone(), |file| format!("{service}/{file}"))
+}
 
 /// The content of the file.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -107,8 +113,13 @@ impl Store {
     }
 
     /// The service of a volume, or `None` if this engine has not created the volume.
-    pub(super) fn service(&self, engine: Engine, volume: &str) -> Option<&String> {
-        self.stored.engines.get(&engine)?.get(volume)
+    pub(super) fn service(&self, engine: Engine, volume: &str) -> Option<&str> {
+        self.stored.engines.get(&engine)?.get(volume)?.split('/').next()
+    }
+
+    /// The file that a volume is. `None` if the volume has all files of its service.
+    pub(super) fn file(&self, engine: Engine, volume: &str) -> Option<&str> {
+        Some(self.stored.engines.get(&engine)?.get(volume)?.split_once('/')?.1)
     }
 
     pub(super) fn mounts(&self) -> &[Mount] {
@@ -127,8 +138,8 @@ impl Store {
         self.stored.mounts.iter().find(same)?.task()
     }
 
-    pub(super) fn create(&mut self, engine: Engine, volume: String, service: String) {
-        self.stored.engines.entry(engine).or_default().insert(volume, service);
+    pub(super) fn create(&mut self, engine: Engine, volume: String, content: String) {
+        self.stored.engines.entry(engine).or_default().insert(volume, content);
         self.save();
     }
 

@@ -1,0 +1,153 @@
+//! Names for Docker's objects in Keyhole, and the volumes that put each secret at its path.
+//!
+//! Invariant: the same input always gives the same names and volumes, because Docker replaces a
+//! container if its description has changed.
+
+use keyhole_domain::{Target, TargetError};
+use sha2::{Digest, Sha256};
+
+/// The folder in which containers find their secrets.
+const FOLDER: &str = "/run/secrets";
+/// In most images, `/var/run` is a link to `/run`.
+const LINKED_FOLDER: &str = "/var/run/secrets";
+/// The folder of a task with the files that a container has outside [`FOLDER`].
+const ELSEWHERE: &str = ".elsewhere";
+/// So much of a name fits before its digest, for secrets and for services.
+const MAX_STEM_BYTES: usize = 54;
+
+/// A valid name that begins as `name` does, and that no other pair of owner and name gets.
+pub(super) fn unique_name(owner: &str, name: &str) -> String {
+    let allowed = |letter: char| letter.is_ascii_alphanumeric() || letter == '_';
+    let stem = name.trim_start_matches(|letter: char| !letter.is_ascii_alphanumeric()).chars();
+    let stem = stem.take(MAX_STEM_BYTES).map(|letter| if allowed(letter) { letter } else { '-' });
+    let name = format!("{}-{}", stem.collect::<String>(), digest(&format!("{owner} {name}")));
+    name.trim_start_matches('-').to_owned()
+}
+
+/// The name of the volume for the service of a project. The project itself may have a volume `PROJECT_SERVICE`.
+pub(super) fn project_volume(service: &str) -> String {
+    format!("keyhole-{service}")
+}
+
+/// Whether a volume of a project has files of this service.
+pub(super) fn is_volume_of(volume: &str, service: &str) -> bool {
+    volume.split('.').next() == Some(&project_volume(service))
+}
+
+fn digest(text: &str) -> String {
+    Sha256::digest(text).iter().take(4).map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// Where a secret's file is.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct FilePlace {
+    /// The target of its grant.
+    pub(super) target: Target,
+    /// Its path in the container.
+    path: String,
+}
+
+impl FilePlace {
+    /// Reads Docker's `target`, which is absolute or begins in `/run/secrets`.
+    pub(super) fn of(text: &str) -> Result<Self, TargetError> {
+        match text.parse::<Target>() {
+            Ok(target) => Ok(Self { path: format!("{FOLDER}/{target}"), target }),
+            Err(TargetError::Outside { .. }) if !clean(text).is_empty() => {
+                Ok(Self { target: format!("{ELSEWHERE}{text}").parse()?, path: clean(text) })
+            }
+            Err(error) => Err(error),
+        }
+    }
+}
+
+/// An absolute path without empty parts.
+fn clean(path: &str) -> String {
+    path.split('/').filter(|part| !["", "."].contains(part)).flat_map(|part| ["/", part]).collect()
+}
+
+fn is_in(folder: &str, path: &str) -> bool {
+    path.strip_prefix(folder).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+}
+
+/// A volume of Keyhole in a container.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct VolumeMount {
+    /// The name of the volume.
+    pub(super) name: String,
+    pub(super) path: String,
+    /// The one file that the volume is. `None` for the whole folder.
+    pub(super) file: Option<Target>,
+}
+
+impl VolumeMount {
+    /// The options for Keyhole's volume plugin.
+    pub(super) fn options(&self, service: &str) -> serde_json::Value {
+        let mut options = serde_json::json!({"service": service});
+        if let Some(file) = &self.file {
+            options["file"] = file.as_str().into();
+        }
+        options
+    }
+}
+
+/// The volumes of a container with these files. `volume` is the name for the whole folder, and `others`
+/// are the paths of the container's own mounts.
+///
+/// Only the folder follows a rotation. But the engine cannot mount anything into it, because it is
+/// read-only. In that case each file gets a volume of its own, as a file outside the folder always does.
+pub(super) fn volumes(volume: &str, files: &[&FilePlace], others: &[&str]) -> Vec<VolumeMount> {
+    let mut others = others.iter().map(|path| clean(path));
+    let is_shared = others.any(|path| is_in(FOLDER, &path) || is_in(LINKED_FOLDER, &path))
+        || files.iter().any(|file| is_in(LINKED_FOLDER, &file.path));
+    let (in_folder, single): (Vec<&FilePlace>, Vec<&FilePlace>) =
+        files.iter().partition(|file| !is_shared && is_in(FOLDER, &file.path));
+    let folder = VolumeMount { name: volume.to_owned(), path: FOLDER.to_owned(), file: None };
+    let single = single.into_iter().map(|file| VolumeMount {
+        name: format!("{volume}.{}", digest(file.target.as_str())),
+        path: file.path.clone(),
+        file: Some(file.target.clone()),
+    });
+    (!in_folder.is_empty()).then_some(folder).into_iter().chain(single).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use keyhole_domain::{SecretName, ServiceName};
+
+    use super::*;
+
+    fn mounted(targets: &[&str], others: &[&str]) -> Vec<String> {
+        let files: Vec<_> = targets.iter().map(|text| FilePlace::of(text).unwrap()).collect();
+        let line = |mount: VolumeMount| match mount.file {
+            Some(file) => format!("{file} at {}", mount.path),
+            None => mount.path,
+        };
+        volumes("v", &files.iter().collect::<Vec<_>>(), others).into_iter().map(line).collect()
+    }
+
+    #[test]
+    fn only_files_that_cannot_be_in_the_folder_get_volumes_of_their_own() {
+        assert_eq!(mounted(&["a", "/run/secrets/b/c"], &["/run", "/run/secrets2"]), [FOLDER]);
+        assert_eq!(mounted(&["a", "/etc//k"], &[]), [FOLDER, ".elsewhere/etc/k at /etc/k"]);
+        assert_eq!(mounted(&["/k"], &[]), [".elsewhere/k at /k"]);
+        for other in ["/run/secrets/", "/run/secrets/ca.pem", "/var/run/secrets/x"] {
+            assert_eq!(mounted(&["a"], &[other]), ["a at /run/secrets/a"], "{other}");
+        }
+        for wrong in ["/", "/etc/", "/etc/../k", "../k", ""] {
+            assert!(FilePlace::of(wrong).is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn every_name_gets_a_valid_one_of_its_own() {
+        let long = "x".repeat(200);
+        let names = ["pw_", "_pw", "p w", "p.w", "é", "", &long, &format!("{long}y")];
+        let mut all = std::collections::BTreeSet::new();
+        for (owner, name) in names.iter().flat_map(|name| [("a", name), ("b", name)]) {
+            let unique = unique_name(owner, name);
+            assert!(unique.parse::<SecretName>().is_ok() && unique.parse::<ServiceName>().is_ok());
+            assert!(all.insert(unique), "{name}");
+        }
+        assert_eq!(unique_name("blog", "db_password"), "db_password-12e59cbd");
+    }
+}

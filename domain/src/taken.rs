@@ -1,0 +1,97 @@
+//! Which version of a secret was last taken from the file of a compose project or a stack.
+//!
+//! A manager compares the file with this version to see whether the file has changed. So no hash of a
+//! value is stored. The record is a label, because managers of all versions know labels.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use crate::{Labels, Version};
+
+/// How many origins a secret remembers. Each may keep one old version stored.
+const MAX_ORIGINS: usize = 16;
+
+/// The version that each origin has given last. An origin is a word for one copy of the file, such as
+/// the host name of an engine.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct TakenVersions(BTreeMap<String, Version>);
+
+impl TakenVersions {
+    /// The key of the label. Its value is a list such as `3=web-1 4=web-2`.
+    pub const LABEL: &str = "keyhole.taken";
+
+    /// Reads the label. `None` if there is none, or if an operator used its key for something else.
+    pub fn of(labels: &Labels) -> Option<Self> {
+        let pair = |text: &str| {
+            let (version, origin) = text.split_once('=')?;
+            Some((origin.to_owned(), Version::new(version.parse().ok()?)?))
+        };
+        let pairs = labels.value(Self::LABEL)?.split(' ').take(MAX_ORIGINS);
+        pairs.map(pair).collect::<Option<_>>().map(Self)
+    }
+
+    /// Whether a text can be an origin.
+    pub fn is_origin(text: &str) -> bool {
+        (1..=255).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_graphic())
+    }
+
+    /// The version that this origin has given last.
+    pub fn from_origin(&self, origin: &str) -> Option<Version> {
+        self.0.get(origin).copied()
+    }
+
+    /// The versions of all origins.
+    pub fn versions(self) -> impl Iterator<Item = Version> {
+        self.0.into_values()
+    }
+
+    /// Notes the version of an origin. If there are too many, the origin with the oldest version goes.
+    #[must_use]
+    pub fn with(mut self, origin: &str, version: Version) -> Self {
+        self.0.remove(origin);
+        let oldest = self.0.iter().min_by_key(|(_, version)| **version);
+        if let Some((oldest, _)) = oldest.filter(|_| self.0.len() >= MAX_ORIGINS) {
+            self.0.remove(&oldest.clone());
+        }
+        self.0.insert(origin.to_owned(), version);
+        self
+    }
+}
+
+impl fmt::Display for TakenVersions {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let pairs = self.0.iter().map(|(origin, version)| format!("{version}={origin}"));
+        f.write_str(&pairs.collect::<Vec<_>>().join(" "))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn read(text: &str) -> Option<TakenVersions> {
+        let labels = Labels::new([(TakenVersions::LABEL.to_owned(), text.to_owned())].into());
+        TakenVersions::of(&labels.unwrap())
+    }
+
+    #[test]
+    fn the_label_is_read_as_it_was_written() {
+        let taken = TakenVersions::default().with("a=b", Version::FIRST);
+        let taken = taken.with("web-2", Version::FIRST.next());
+        assert_eq!(taken.to_string(), "1=a=b 2=web-2");
+        assert_eq!(read(&taken.to_string()), Some(taken));
+        assert_eq!(read("by ann"), None);
+    }
+
+    #[test]
+    fn the_origin_with_the_oldest_version_makes_room() {
+        let versions = (2..=20).filter_map(Version::new);
+        let taken = versions.fold(TakenVersions::default(), |all, version| {
+            all.with(&format!("h{version}"), version)
+        });
+        let taken = taken.with("late", Version::FIRST);
+        assert_eq!(taken.from_origin("late"), Some(Version::FIRST));
+        assert_eq!([taken.from_origin("h5"), taken.from_origin("h6")], [None, Version::new(6)]);
+        assert_eq!(taken.versions().count(), MAX_ORIGINS);
+    }
+}

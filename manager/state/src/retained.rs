@@ -1,0 +1,139 @@
+//! Grants that running tasks keep after their service got others. A rolling update needs them: a
+//! replica that waits for its turn must not get the untried secret of the next one.
+//!
+//! Invariants: only tasks that ran at the update have such grants, and the grants go with the last of
+//! these tasks. An operator's revocation reaches them as it reaches all other tasks.
+
+use std::collections::BTreeSet;
+
+use keyhole_domain::{GrantId, ServiceId, TaskId};
+
+use crate::{Grant, RowKey, Service, State, apply::Change};
+
+/// The grants that some running tasks have in place of those of their service's spec.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RetainedGrants {
+    /// The tasks. None of them has ended, and there is at least one.
+    pub tasks: BTreeSet<TaskId>,
+    /// All grants of these tasks.
+    pub grants: Vec<Grant>,
+}
+
+/// What an update of a service means for its running tasks.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum RunningTasks {
+    /// They get the change at once.
+    Follow {
+        /// Retained grants that go, in addition to those that the change of the spec implies.
+        revoked: BTreeSet<GrantId>,
+    },
+    /// They keep their grants until they end. This needs cluster level 2.
+    Keep,
+}
+
+impl Default for RunningTasks {
+    fn default() -> Self {
+        Self::Follow { revoked: BTreeSet::new() }
+    }
+}
+
+impl Service {
+    /// The grants that a task has in place of those of the spec, if it has any.
+    pub(crate) fn retained_by(&self, task: TaskId) -> Option<&[Grant]> {
+        let retained = self.retained.iter().find(|retained| retained.tasks.contains(&task))?;
+        Some(&retained.grants)
+    }
+
+    /// The grants of one task of this service.
+    pub fn grants_of(&self, task: TaskId) -> &[Grant] {
+        self.retained_by(task).unwrap_or(&self.spec.grants)
+    }
+
+    /// The grants that running tasks have retained.
+    pub fn retained_grants(&self) -> impl Iterator<Item = &Grant> {
+        self.retained.iter().flat_map(|retained| &retained.grants)
+    }
+
+    /// The grants that a task may have now: those of the spec, and the retained ones.
+    pub fn live_grants(&self) -> impl Iterator<Item = &Grant> {
+        self.spec.grants.iter().chain(self.retained_grants())
+    }
+
+    /// Call this just before the spec gets the grants `next`. `live` has the tasks that run.
+    pub(crate) fn prepare_running(
+        &mut self,
+        next: &[Grant],
+        running: &RunningTasks,
+        live: impl Iterator<Item = TaskId>,
+    ) {
+        match running {
+            RunningTasks::Keep => {
+                let tasks = live.filter(|task| self.retained_by(*task).is_none()).collect();
+                self.retained.push(RetainedGrants { tasks, grants: self.spec.grants.clone() });
+            }
+            RunningTasks::Follow { revoked } => {
+                for retained in &mut self.retained {
+                    retained.grants.retain(|grant| !revoked.contains(&grant.id));
+                    retained.follow(&self.spec.grants, next);
+                }
+            }
+        }
+        self.retained.retain(|retained| !retained.tasks.is_empty() && !retained.equals(next));
+    }
+}
+
+impl RetainedGrants {
+    /// Makes the change from `before` to `next` here, too, as far as it fits.
+    fn follow(&mut self, before: &[Grant], next: &[Grant]) {
+        for removed in before.iter().filter(|grant| !next.contains(grant)) {
+            let keeps_secret = next.iter().any(|grant| grant.secret == removed.secret);
+            self.grants.retain(|grant| {
+                grant.secret != removed.secret || (keeps_secret && grant.target != removed.target)
+            });
+        }
+        for added in next.iter().filter(|grant| !before.contains(grant)) {
+            if !self.grants.iter().any(|grant| grant.target.conflicts_with(&added.target)) {
+                self.grants.push(added.clone());
+            }
+        }
+    }
+
+    fn equals(&self, grants: &[Grant]) -> bool {
+        self.grants.len() == grants.len() && grants.iter().all(|it| self.grants.contains(it))
+    }
+}
+
+impl State {
+    /// Call this when a task has ended or is removed.
+    pub(crate) fn release_grants(&mut self, id: ServiceId, task: TaskId, change: &mut Change) {
+        if self.services.get(&id).is_none_or(|service| service.retained_by(task).is_none()) {
+            return;
+        }
+        let Some(mut service) = self.services.remove(id) else { return };
+        let secrets = service.retained_grants().map(|grant| grant.secret).collect();
+        service.retained.retain_mut(|retained| {
+            retained.tasks.remove(&task);
+            !retained.tasks.is_empty()
+        });
+        self.services.insert(service);
+        change.rows.insert(RowKey::Service(id));
+        self.prune_versions(secrets, change);
+    }
+
+    /// Checks that each retained grant has running tasks of its service, and each task one set of grants.
+    pub(crate) fn retained_grants_have_tasks(&self) -> Result<(), String> {
+        let mut seen = BTreeSet::new();
+        for service in self.services.values() {
+            let mut runs = |id: &TaskId| {
+                let task = self.tasks.get(id).filter(|_| seen.insert(*id));
+                task.is_some_and(|task| task.service == service.id && task.end.is_none())
+            };
+            let is_used =
+                |it: &RetainedGrants| !it.tasks.is_empty() && it.tasks.iter().all(&mut runs);
+            if !service.retained.iter().all(is_used) {
+                return Err(format!("service {} retains grants for no running task", service.name));
+            }
+        }
+        Ok(())
+    }
+}
