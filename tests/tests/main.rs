@@ -23,6 +23,7 @@ mod disk_join;
 mod disk_node;
 mod disk_restore;
 mod docker;
+mod docker_oracle;
 mod docs;
 mod failover;
 mod formats;

@@ -1,0 +1,122 @@
+//! Plain Docker is the oracle for `keyhole docker`. Two engines get the same random projects, stacks and
+//! commands. After each step, their containers have the same files, bytes, owners and modes, except for the
+//! differences that docs/CONTAINERS.md lists.
+//!
+//! `KEYHOLE_SEED` repeats one run. `KEYHOLE_SOAK` makes it 40 seeds of each kind.
+
+mod projects;
+mod stacks;
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use keyhole_tests::engine::{Docker, DockerMachine};
+use keyhole_tests::{Cluster, Ground, Ran, is_soak, run};
+
+use crate::history::Choices;
+
+/// Targets in the folder, below it and outside.
+const TARGETS: [&str; 5] = ["pw", "tls/key", "/run/secrets/token", "/etc/app/tls.key", "other"];
+/// Prints a line for each file. Hidden names are left out, because Keyhole has `.elsewhere`.
+const LIST: &str = r#"for file in /run/secrets/* /run/secrets/tls/* /etc/app/*; do
+    [ ! -f $file ] || echo "$(busybox stat -c '%n|%u %g %a' $file)|$(cat $file || echo unreadable)"; done"#;
+
+/// Owner and mode, and the bytes.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct FileFacts {
+    access: String,
+    bytes: String,
+}
+
+/// What a container has, by path.
+type ContainerFiles = BTreeMap<String, FileFacts>;
+
+/// The two engines of one run.
+struct Engines {
+    plain: Docker,
+    keyhole: DockerMachine,
+    /// Has the folders of the projects, which both engines share.
+    ground: Ground,
+    choices: Choices,
+    /// What has happened, for the message of a failure.
+    story: Vec<String>,
+}
+
+impl Engines {
+    fn start(seed: u64) -> Self {
+        let keyhole = DockerMachine::start(Cluster::start());
+        let ground = Ground::new();
+        let story = vec![format!("KEYHOLE_SEED={seed}")];
+        Self { plain: Docker::start(&ground), keyhole, ground, choices: Choices(seed), story }
+    }
+
+    fn pick<T: Copy>(&mut self, all: &[T]) -> T {
+        all[self.choices.below(all.len())]
+    }
+
+    fn one_in(&mut self, count: usize) -> bool {
+        self.choices.below(count) == 0
+    }
+
+    fn folder(&self, name: &str) -> PathBuf {
+        let folder = self.ground.folder().join(name);
+        std::fs::create_dir_all(&folder).unwrap();
+        folder
+    }
+
+    /// The same line for plain Docker and for `keyhole docker`.
+    fn commands(&mut self, folder: &Path, line: &str) -> [Command; 2] {
+        self.story.push(format!("{}$ docker {line}", folder.file_name().unwrap().display()));
+        let mut both = [self.plain.command(line.split(' ')), self.keyhole.command(line.split(' '))];
+        for command in &mut both {
+            command.current_dir(folder);
+        }
+        both
+    }
+
+    /// Runs both commands at once, and returns whether they have worked. Both have to agree.
+    fn run_both(&self, [plain, keyhole]: [Command; 2]) -> bool {
+        let ran = std::thread::scope(|scope| {
+            let plain = scope.spawn(|| run(plain, b""));
+            let keyhole = run(keyhole, b"");
+            [plain.join().unwrap(), keyhole]
+        });
+        self.check_outcomes(&ran)
+    }
+
+    fn check_outcomes(&self, [plain, keyhole]: &[Ran; 2]) -> bool {
+        assert_eq!(plain.code == 0, keyhole.code == 0, "{}\n{plain:?}\n{keyhole:?}", self.story());
+        plain.code == 0
+    }
+
+    fn story(&self) -> String {
+        self.story.join("\n")
+    }
+}
+
+/// `None` if the container does not run any more.
+fn files_of(docker: &Docker, container: &str) -> Option<ContainerFiles> {
+    let ran = docker.run(["exec", container, "sh", "-c", LIST]);
+    let file = |line: &str| {
+        let [path, access, bytes] =
+            Vec::from_iter(line.split('|').map(str::to_owned)).try_into().ok()?;
+        Some((path, FileFacts { access, bytes }))
+    };
+    ran.stdout.lines().map(file).collect::<Option<_>>().filter(|_| ran.code == 0)
+}
+
+/// What the template says about each running container, word by word.
+fn running(docker: &Docker, template: &str) -> Vec<Vec<String>> {
+    let ids = docker.ok(["ps", "-q"]);
+    let ran = docker.run(["inspect", "-f", template].into_iter().chain(ids.lines()));
+    let lines = ran.stdout.lines().filter(|line| !line.is_empty());
+    lines.map(|line| line.split(' ').map(str::to_owned).collect()).collect()
+}
+
+/// The seeds of one of two tests that share the work.
+fn seeds(first: u64) -> Vec<u64> {
+    let given = std::env::var("KEYHOLE_SEED").ok().and_then(|seed| seed.parse().ok());
+    let all = (first..if is_soak() { 40 } else { 2 }).step_by(2);
+    given.map_or_else(|| all.collect(), |seed| vec![seed])
+}
