@@ -26,7 +26,9 @@ pub(super) fn plan(request: &DockerRequest, facts: &KeyholeFacts) -> Result<Vec<
         let mut service = service.clone();
         for file in &mut service.wanted.files {
             let Some(secret) = request.secrets.iter().find(|it| it.name == file.secret) else {
-                secrets::check_external(&file.secret, facts)?;
+                if service.stage != Stage::Removed {
+                    secrets::check_external(&file.secret, facts)?;
+                }
                 continue;
             };
             file.access = file.access.mixed(secret.access, file.inherits);

@@ -56,7 +56,9 @@ impl<'a> Reconciler<'a> {
                 facts.knows_origins = receiver.knows_origins;
             }
             // An operator who may only read can still scale a service.
-            Err(failure) if failure.grpc_code() == Some(Code::PermissionDenied) => {}
+            Err(failure) if failure.grpc_code() == Some(Code::PermissionDenied) => {
+                facts.is_read_only = true
+            }
             Err(failure) => return Err(failure),
         }
         Ok(Self { session, manager, facts })
@@ -292,6 +294,10 @@ impl<'a> Reconciler<'a> {
             apply::Change::Kept => self.session.warn(&format!(
                 "secret {name} keeps version {version}, which has another value than its file; the file counts again \
                  when it changes"
+            )),
+            apply::Change::Rotated if !self.facts.knows_origins => self.session.warn(&format!(
+                "secret {name} has its file's value now, because a manager older than 0.3 cannot tell whether the file \
+                 has changed; if that has undone a rotation, type 'keyhole secret rollback {name}'"
             )),
             _ => self.session.hint(&format!("Secret {applied}")),
         }

@@ -78,6 +78,31 @@ impl WantedFile {
     }
 }
 
+/// What an operator had set in a grant, until the grant had to go with its secret.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct GrantSettings {
+    pub(super) secret: String,
+    pub(super) target: String,
+    pub(super) access: FileAccess,
+    pub(super) reads: String,
+}
+
+impl GrantSettings {
+    pub(super) fn of(grant: &v1::GrantInfo) -> Self {
+        Self {
+            secret: grant.secret_name.clone(),
+            target: grant.target.clone(),
+            access: FileAccess::of(grant),
+            reads: grant.reads.clone(),
+        }
+    }
+
+    pub(super) fn grant(&self) -> v1::GrantInfo {
+        let Self { secret, target, access: FileAccess { uid, gid, mode }, reads } = self.clone();
+        v1::GrantInfo { secret_name: secret, target, uid, gid, mode, reads, ..Default::default() }
+    }
+}
+
 /// What Docker says about one service.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -90,6 +115,9 @@ pub(super) struct ServiceRecord {
     /// Files that only the old containers need, where tasks cannot keep their own grants.
     #[serde(skip_serializing_if = "is_default")]
     pub(super) leaving: Vec<WantedFile>,
+    /// For those of `files` whose secrets Docker has removed, and may make again.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(super) saved: Vec<GrantSettings>,
     /// Whether Keyhole 0.2 has made the service. Its files did not inherit owner and mode.
     #[serde(skip_serializing_if = "is_default")]
     pub(super) is_adopted: bool,

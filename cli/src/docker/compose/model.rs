@@ -65,7 +65,8 @@ impl ProjectModel {
                 other if other != key => {
                     Err(format!("both it and {other} would be {keyhole} in Keyhole: rename one"))
                 }
-                _ => ComposeService::of(keyhole, service, &config["secrets"]),
+                _ => check_volumes_from(service, &config["services"])
+                    .and_then(|()| ComposeService::of(keyhole, service, &config["secrets"])),
             };
             services.insert(key.clone(), service.map_err(|why| format!("service {key}: {why}")));
         }
@@ -147,6 +148,19 @@ impl ComposeService {
             format!("{}={}:{uid}:{gid}:{mode:04o}", file.target, file.secret)
         });
         Vec::from_iter(files.collect::<BTreeSet<_>>()).join(" ")
+    }
+}
+
+/// Docker would show the secrets of both services, but a container has only one volume at `/run/secrets`.
+fn check_volumes_from(service: &Value, all: &Value) -> Result<(), String> {
+    let lacks = |secret: &Value| !items(&service["secrets"]).contains(secret);
+    let mut others =
+        items(&service["volumes_from"]).iter().filter_map(|it| text(it).split(':').next());
+    match others.find(|other| items(&all[other]["secrets"]).iter().any(lacks)) {
+        None => Ok(()),
+        Some(other) => Err(format!(
+            "its own secrets would hide those from 'volumes_from: {other}': add these to its 'secrets'"
+        )),
     }
 }
 
@@ -300,6 +314,15 @@ mod tests {
                 .starts_with("service web.1: secret token: Keyhole has no template_driver")
         );
         assert!(ProjectModel::of(&config).services["tools"].is_ok());
+    }
+
+    #[test]
+    fn a_service_has_to_list_the_secrets_that_docker_would_take_from_another_one() {
+        let mut config = shop();
+        config["services"]["web.1"]["volumes_from"] = json!(["cache", "tools:ro"]);
+        assert!(refusal(&config).contains("'volumes_from: tools'"));
+        config["services"]["tools"]["secrets"][0]["target"] = "/run/secrets/pw".into();
+        assert!(ProjectModel::of(&config).services["web.1"].is_ok());
     }
 
     #[test]

@@ -248,7 +248,10 @@ pub(in crate::docker) async fn after_down(
     let name = name.or_else(|| std::env::var("COMPOSE_PROJECT_NAME").ok());
     let Some(project) = name.filter(|_| !line.has_flag(&["--dry-run"])) else { return Ok(()) };
     let volumes = volumes(session, &project).await?;
-    if volumes.is_empty() && model.is_none_or(|model| model.services.is_empty()) {
+    let removes_secrets = line.has_flag(&["--volumes", "-v"]);
+    let has_secrets = !volumes.is_empty() || model.is_some_and(|model| !model.services.is_empty());
+    // With `-v`, the volumes are gone already. Then only Keyhole knows whether the project had secrets.
+    if !has_secrets && (!removes_secrets || session.manager().await.is_err()) {
         return Ok(());
     }
     // The engine keeps a volume that a container has, for example after `down SERVICE`.
@@ -260,7 +263,7 @@ pub(in crate::docker) async fn after_down(
     })?;
     retire(&mut keyhole, &project, |service| !used.iter().any(|it| is_volume_of(it, service)))
         .await?;
-    if line.has_flag(&["--volumes", "-v"]) {
+    if removes_secrets {
         let secrets =
             keyhole.manager.api.list_secrets(v1::ListRequest {}).await?.into_inner().secrets;
         for secret in secrets.iter().filter(|it| it.labels.get(PROJECT_LABEL) == Some(&project)) {

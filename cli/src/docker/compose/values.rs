@@ -31,7 +31,7 @@ pub(super) async fn read(
         None => resolver.variable(variable).await?.map(String::into_bytes),
     };
     let mut value = value.ok_or_else(|| {
-        failed(&"it is not set: set it, or add it to the file .env of the project")
+        failed(&"it is not set: set it, or add it to the file .env of the main project")
     })?;
     check_value_len(value.len().max(1) as u64).map_err(|error| failed(&error))?;
     SecretBytes::copy_from(&mut value).map_err(|error| failed(&error))

@@ -153,9 +153,13 @@ fn update(
         ValueOccasion::Taken => false,
         ValueOccasion::Deploy => true,
         ValueOccasion::OneOff | ValueOccasion::Start if !facts.knows_origins => {
+            let why = if facts.is_read_only {
+                "you may not change secrets"
+            } else {
+                "the manager is older than 0.3 and cannot tell whether it has changed"
+            };
             changes.push(Change::Warn(format!(
-                "secret {name} keeps its value until the next 'up', because the manager is older than 0.3 and cannot \
-                 tell whether it has changed"
+                "secret {name} keeps its value until the next 'up', because {why}"
             )));
             false
         }

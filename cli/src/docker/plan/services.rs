@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use keyhole_domain::OnRotate;
+use keyhole_domain::{Constraint, Labels, NodeFacts, NodeId, OnRotate};
 use keyhole_proto::v1;
 
 use super::grants::{self, MergedGrants, file_of, input_of};
 use super::types::*;
-use crate::docker::record::{FileAccess, RECORD_LABEL, ServiceRecord, WantedFile};
+use crate::docker::record::{FileAccess, GrantSettings, RECORD_LABEL, ServiceRecord, WantedFile};
 
 /// The label with the name of a Swarm's service.
 const SWARM_LABEL: &str = "com.docker.swarm.service.name";
@@ -29,6 +29,9 @@ pub(super) fn plan(
     };
     let mut spec = found.spec.clone().unwrap_or_default();
     check_owner(&request.owner, &service, &spec)?;
+    if service.stage != Stage::Removed {
+        check_machine(found, facts)?;
+    }
     if ServiceRecord::of(found).is_none()
         && service.stage != Stage::Removed
         && service.before.as_ref() == Some(&service.wanted)
@@ -86,6 +89,24 @@ fn check_wanted(service: &WantedService) -> Result<(), Refusal> {
         }
     }
     Ok(())
+}
+
+/// Refuses a project whose machine an operator has excluded. Docker would stop the old container first.
+fn check_machine(service: &v1::ServiceInfo, facts: &KeyholeFacts) -> Result<(), Refusal> {
+    let Some(hostname) = &facts.machine.node else { return Ok(()) };
+    let node =
+        NodeFacts { id: NodeId::from_entropy([0; 16]), hostname, labels: &Labels::default() };
+    let excludes = |it: Constraint| it.hostname().is_some() && !it.admits(&node, facts.level);
+    let dockers = ServiceRecord::of(service).unwrap_or_default().constraints;
+    let mut constraints = service.spec.iter().flat_map(|spec| &spec.constraints);
+    match constraints.find(|it| !dockers.contains(it) && it.parse().is_ok_and(excludes)) {
+        None => Ok(()),
+        Some(constraint) => Err(Refusal(format!(
+            "service {0} gets no secrets on {hostname}, because of its constraint {constraint}: run it elsewhere, or type \
+             \"keyhole service update {0} --constraint-rm '{constraint}'\"",
+            service.name
+        ))),
+    }
 }
 
 /// The labels that say whose a service is. The first one decides.
@@ -182,8 +203,11 @@ fn merge(
 ) -> Vec<String> {
     let mut record = ServiceRecord { is_adopted: before.is_adopted, ..service.wanted.clone() };
     let files = [before.files.as_slice(), &before.leaving].concat();
+    let saved = before.saved.iter().map(GrantSettings::grant);
+    let saved = saved.filter(|grant| record.files.iter().any(|file| file.is_at(grant)));
+    let present: Vec<_> = spec.grants.iter().cloned().chain(saved).collect();
     let MergedGrants { mut grants, dropped, warnings } =
-        grants::merge(&service.name, &files, &record.files, &spec.grants);
+        grants::merge(&service.name, &files, &record.files, &present);
     record.leaving.clear();
     if service.stage == Stage::Replacing && !facts.can_retain() {
         record.leaving = dropped.iter().map(file_of).collect();
@@ -283,15 +307,31 @@ pub(in crate::docker) fn release_secret(service: &v1::ServiceInfo, secret: &str)
         return Vec::new();
     };
     let mut spec = service.spec.clone().unwrap_or_default();
-    spec.grants.retain(|grant| grant.secret_name != secret);
-    record.files.retain(|file| file.secret != secret);
+    let mut changes = Vec::new();
+    for grant in spec.grants.extract_if(.., |grant| grant.secret_name == secret) {
+        if grant.pinned != 0 {
+            let name = &service.name;
+            changes
+                .push(Change::Warn(format!("the pin of service {name} goes with secret {secret}")));
+        }
+        let differs =
+            |file: &WantedFile| file.access != FileAccess::of(&grant) || !grant.reads.is_empty();
+        if record.files.iter().any(|file| file.is_at(&grant) && differs(file)) {
+            record.saved.push(GrantSettings::of(&grant));
+        }
+    }
+    let is_saved = |file: &WantedFile| record.saved.iter().any(|it| file.is_at(&it.grant()));
+    record.files.retain(|file| file.secret != secret || is_saved(file));
     if !has_operators_settings(&record, &spec) {
-        return vec![Change::RemoveService { id: service.id.clone() }];
+        changes.push(Change::RemoveService { id: service.id.clone() });
+        return changes;
     }
     set_label(&mut spec, RECORD_LABEL, record.label());
     // The second update makes the previous spec forget the secret, even if it was pinned.
     let again = v1::UpdateServiceRequest { service: service.id.clone(), ..Default::default() };
-    update(service, &spec, false).into_iter().chain([Change::UpdateService(again)]).collect()
+    changes.extend(update(service, &spec, false));
+    changes.push(Change::UpdateService(again));
+    changes
 }
 
 /// Takes a change of a service back. `before` is `None` if the change has created it.
@@ -335,9 +375,13 @@ fn update(service: &v1::ServiceInfo, next: &v1::SpecInfo, can_retain: bool) -> O
         || !spec.grants.iter().all(|it| grants.contains(&input_of(it)))
     {
         // Every secret is revoked and granted in one step. A grant that is the same afterwards stays.
-        let secrets: BTreeSet<_> = spec.grants.into_iter().map(|grant| grant.secret_id).collect();
+        // A secret outside the operator's scope has no id, and its grant stays as it is.
+        let (hidden, visible): (Vec<_>, Vec<_>) =
+            spec.grants.into_iter().partition(|it| it.secret_id.is_empty());
+        let secrets: BTreeSet<_> = visible.into_iter().map(|grant| grant.secret_id).collect();
         request.secret_rm = secrets.into_iter().collect();
         request.secret_add = grants;
+        request.secret_add.retain(|grant| !hidden.iter().any(|it| input_of(it) == *grant));
         request.keep_running = can_retain;
     }
     (request != unchanged).then_some(Change::UpdateService(request))

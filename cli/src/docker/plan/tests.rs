@@ -190,8 +190,9 @@ fn an_operators_list_of_machines_is_never_extended() {
     let mut keyhole = Keyhole::new(2);
     keyhole.run(&up(&["pw"]));
     keyhole.spec().constraints = vec!["node.hostname in a,z".into()];
+    plan(&up(&["pw"]), &keyhole.on("b").facts).unwrap_err();
     for request in [up(&["pw"]), down(), up(&["pw", "key"])] {
-        keyhole.on("b").run(&request);
+        keyhole.on("z").run(&request);
         assert_eq!(keyhole.spec().constraints, ["node.hostname in a,z"]);
     }
 }
@@ -286,4 +287,34 @@ fn an_older_manager_is_never_asked_to_compare_a_value() {
         request.secrets[0].occasion = occasion;
         assert_eq!(keyhole.run(&request), [], "it would take the value");
     }
+}
+
+#[test]
+fn an_operators_owner_and_mode_outlive_the_secret() {
+    let mut keyhole = Keyhole::new(2);
+    keyhole.run(&up(&["pw"]));
+    let grant = &mut keyhole.spec().grants[0];
+    grant.uid = 33;
+    grant.mode = 0o400;
+    grant.pinned = 1;
+    keyhole.run(&shop(&[], Stage::Removed));
+    let changes = release_secret(&keyhole.facts.services["shop_web"], "pw");
+    changes.into_iter().for_each(|change| keyhole.make(change));
+    assert_eq!(keyhole.grants(), [""; 0]);
+    assert_eq!(keyhole.warnings.last().unwrap(), "the pin of service shop_web goes with secret pw");
+    keyhole.facts.secrets.clear();
+    keyhole.run(&up(&["pw"]));
+    assert_eq!(keyhole.grants(), ["pw=pw 33 400"]);
+    assert_eq!(keyhole.spec().grants[0].pinned, 0);
+}
+
+#[test]
+fn a_machine_that_an_operator_has_excluded_is_refused_before_any_change() {
+    let mut keyhole = Keyhole::new(2);
+    keyhole.run(&up(&["pw"]));
+    keyhole.spec().constraints.push("node.hostname!=b".into());
+    keyhole.run(&up(&["pw"]));
+    let refusal = plan(&up(&["pw"]), &keyhole.on("b").facts).unwrap_err();
+    assert!(refusal.0.contains("gets no secrets on b"), "{refusal:?}");
+    plan(&shop(&[], Stage::Removed), &keyhole.facts).unwrap();
 }

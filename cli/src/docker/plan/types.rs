@@ -98,6 +98,8 @@ pub(in crate::docker) struct KeyholeFacts {
     pub(in crate::docker) level: u32,
     /// Whether the manager can tell that a file has changed.
     pub(in crate::docker) knows_origins: bool,
+    /// Whether the operator may only read.
+    pub(in crate::docker) is_read_only: bool,
     pub(in crate::docker) machine: EngineMachine,
     /// What each name of the request finds. That may be a secret with this word as its id.
     pub(in crate::docker) secrets: BTreeMap<String, v1::SecretInfo>,
