@@ -3,6 +3,7 @@
 //! The rules and the sources are in the crate `keyhole-rotator`. This module connects them to the
 //! managers.
 
+mod add;
 mod cluster;
 mod list;
 
@@ -15,10 +16,10 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use keyhole_domain::SecretName;
-use keyhole_proto::v1::rotate_at_source_request::{Begin, Step, Watch};
+use keyhole_proto::v1::rotate_at_source_request::{Step, Watch};
+use keyhole_rotator::check::check;
 use keyhole_rotator::config::{self, Section};
-use keyhole_rotator::contract::{End, Make, Run as Number, Test, Used};
-use keyhole_rotator::source::{self, Places};
+use keyhole_rotator::source::Places;
 use keyhole_rotator::sources;
 use keyhole_rotator::work::{self, Managers};
 use tokio::time::{Instant, sleep_until};
@@ -37,13 +38,20 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 /// The commands below `keyhole rotator`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum RotatorCommand {
+    /// Set up the rotation of a database's password, and print its SQL
+    #[command(after_help = "Examples:\n  \
+        keyhole rotator add db --source postgres --host db.example --like shop > roles.sql\n  \
+        keyhole rotator add db --source postgres --host pg-1,pg-2 --like shop --sslmode require")]
+    Add(add::Add),
     /// Change credentials at their source, until it is stopped
     #[command(after_help = "Examples:\n  \
         keyhole rotator run\n  \
         keyhole run --service rotator -- keyhole rotator run")]
     Run(Run),
     /// Try the sources without changing a secret in use
-    #[command(after_help = "Examples:\n  keyhole rotator check\n  keyhole rotator check db")]
+    #[command(
+        after_help = "Examples:\n  keyhole rotator check\n  keyhole rotator check db\n  keyhole rotator check --adopt db"
+    )]
     Check(Check),
     /// List rotated secrets, with next time, old credentials and problems
     #[command(
@@ -81,6 +89,9 @@ pub(crate) struct Check {
     /// Secrets to try [default: all of the file]
     #[arg(value_name = "SECRET")]
     secrets: Vec<String>,
+    /// Take over roles and a secret that somebody else has made
+    #[arg(long, requires = "secrets")]
+    adopt: bool,
     #[command(flatten)]
     files: Files,
     /// Whether this process already is a task of the service 'rotator'.
@@ -107,6 +118,7 @@ pub(crate) struct Source {
 impl RotatorCommand {
     pub(crate) async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
         match self {
+            Self::Add(add) => add.run(global, console).await,
             Self::Run(run) => run.run(global).await,
             Self::Check(check) => check.run(global, console).await,
             Self::Ls(ls) => list::run(&ls.files, &ls.options, global, console).await,
@@ -141,7 +153,7 @@ async fn report(cluster: &Cluster, sections: &BTreeMap<SecretName, Section>) {
         for (name, section) in sections {
             let every_seconds = section.every.map_or(0, |every| every.as_secs().max(1));
             if let Err(why) = cluster.step(name, Step::Watch(Watch { every_seconds })).await {
-                tracing::debug!(secret = %name, why, "cannot report to the managers");
+                tracing::debug!(secret = %name, %why, "cannot report to the managers");
             }
         }
         sleep_until(next).await;
@@ -161,6 +173,12 @@ impl Check {
         sections.retain(|name, _| {
             self.secrets.is_empty() || self.secrets.iter().any(|wanted| wanted == name.as_str())
         });
+        if sections.is_empty() {
+            let file = self.files.file.display();
+            return Err(Failure::new(format!(
+                "{file} has no section, so nothing was checked: see 'keyhole help rotator add'"
+            )));
+        }
         let admin = |section: &Section| section.settings.get("admin")?.as_str().map(PathBuf::from);
         if !self.in_task && sections.values().filter_map(admin).any(|file| !file.exists()) {
             return Err(as_task(global));
@@ -168,9 +186,14 @@ impl Check {
         let cluster = Cluster::new(global, self.files.operator)?;
         let mut outcome = Ok(());
         for (name, section) in &sections {
-            let begun = cluster.step(name, Step::Begin(Begin {})).await.map_err(Failure::new)?;
-            match try_source(section, &begun.run, begun.keep).await {
-                Ok(id) => console.line(&format!("{name}: ok, tried with {id}"))?,
+            match check(&cluster, &Places::default(), name, section, self.adopt).await {
+                Ok(checked) => {
+                    checked
+                        .warnings
+                        .iter()
+                        .for_each(|text| console.warn(&format!("{name}: {text}")));
+                    console.line(&format!("{name}: ok, tried with {}", checked.id))?;
+                }
                 Err(why) => {
                     console.report(&Failure::new(format!("{name}: {why}")).about(name.as_str()), 1);
                     outcome = Err(Failure::reported());
@@ -193,23 +216,6 @@ fn as_task(global: &Global) -> Failure {
     ]);
     command.arg("/proc/self/exe").args(std::env::args_os().skip(1)).arg("--in-task");
     Failure::new(format!("cannot start a task of the service rotator: {}", command.exec()))
-}
-
-/// Uses all four verbs of a source with a credential that nobody needs. Returns its name.
-async fn try_source(section: &Section, run: &str, keep: Vec<String>) -> Result<String, String> {
-    let places = Places::default();
-    let text = |error: source::Error| error.to_string();
-    let run: Number = run.parse().map_err(|error| format!("{error}"))?;
-    let settings = || section.settings.clone();
-    let make = Make { run: run.clone(), keep, settings: settings() };
-    let made = source::call(&places, &section.source, &make).await.map_err(text)?;
-    let test = Test { id: made.id, value: made.value, settings: settings() };
-    source::call(&places, &section.source, &test).await.map_err(text)?;
-    let used = Used { id: test.id.clone(), watch: 0, settings: settings() };
-    source::call(&places, &section.source, &used).await.map_err(text)?;
-    let end = End { id: test.id.clone(), run, now: true, settings: settings() };
-    source::call(&places, &section.source, &end).await.map_err(text)?;
-    Ok(test.id)
 }
 
 impl Source {

@@ -17,6 +17,8 @@ pub const MAX_GRANTS: usize = 1_000;
 pub const MAX_CONSTRAINTS: usize = 128;
 /// Largest total size of one service's constraints, in bytes.
 pub const MAX_CONSTRAINT_BYTES: usize = 64 * 1024;
+/// The longest problem that the managers keep for a rotator, in bytes.
+pub const MAX_PROBLEM_BYTES: usize = 1024;
 
 /// Why a value's length is refused.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

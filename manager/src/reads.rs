@@ -162,9 +162,16 @@ pub(crate) async fn gather(manager: &Manager, secret: String, nodes: &BTreeSet<N
     let here = manager.questions.ask(secret, nodes);
     let (mut told, there) = tokio::join!(here, other_managers::ask_all(manager, request));
     for node in there.into_iter().flat_map(|(_, reply)| reply.told) {
-        let v1::NodeReads { node, reads, complete, ends, without_files } = node;
+        let v1::NodeReads { node, reads, complete, ends, without_files, service_reads } = node;
         if let Ok(id) = node.parse() {
-            let answer = v1::ReadsAnswer { question: 0, reads, complete, ends, without_files };
+            let answer = v1::ReadsAnswer {
+                question: 0,
+                reads,
+                complete,
+                ends,
+                without_files,
+                service_reads,
+            };
             told.0.entry(id).or_insert(answer);
         }
     }
@@ -181,8 +188,16 @@ pub(crate) async fn tell(
     let told = manager.questions.ask(question.secret.clone(), &nodes).await;
     let told = told.0.into_iter();
     let told = told.map(|(node, answer)| {
-        let v1::ReadsAnswer { question: _, reads, complete, ends, without_files } = answer;
-        v1::NodeReads { node: node.to_string(), reads, complete, ends, without_files }
+        let v1::ReadsAnswer { question: _, reads, complete, ends, without_files, service_reads } =
+            answer;
+        v1::NodeReads {
+            node: node.to_string(),
+            reads,
+            complete,
+            ends,
+            without_files,
+            service_reads,
+        }
     });
     v1::SessionsReply { told: told.collect(), ..v1::SessionsReply::default() }
 }

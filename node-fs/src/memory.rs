@@ -4,6 +4,7 @@ pub mod attempts;
 pub mod handles;
 pub mod reader_journal;
 pub mod registry;
+pub mod service_reads;
 pub mod state_memfd;
 pub mod told;
 pub mod value_memory;

@@ -27,6 +27,7 @@ use crate::kernel::handover::{self, HandoverError};
 use crate::kernel::processes::moment;
 use crate::memory::reader_journal::{JournaledReaders, WorkerNumber};
 use crate::memory::registry::{self, Registry, RegistryError, boot_id, leave_old_list};
+use crate::memory::service_reads::ServiceReads;
 use crate::memory::state_memfd::{SavedState, StateError, StateMemory};
 use crate::memory::told::ToldPrograms;
 use crate::memory::values::{Values, ValuesError};
@@ -248,10 +249,13 @@ fn serve(config_fd: RawFd, mounter: MounterCommand) -> Result<(), WorkerError> {
     let trials = Trials::new(root.clone(), handle.clone(), runtime.handle().clone());
     trials.resume(&config.data_dir);
     runtime.spawn(trials.clone().keep_saved(config.data_dir.as_path().into()));
+    let service_reads = Arc::new(ServiceReads::open(&config.data_dir));
+    runtime.spawn(service_reads.clone().keep_saved());
     let readers = ReaderBook::new(
         readers,
         told.clone(),
         trials.clone(),
+        service_reads,
         config.mount.clone(),
         older_than_mount,
     );
@@ -472,7 +476,7 @@ fn noted(
         let file = opened.file;
         let process = callers.process_of(opened.tid);
         if opened.refused.is_none() {
-            readers.note(file, process.as_deref(), opened.container);
+            readers.note(file, process.as_deref(), opened.container, &updater);
             reads.opened(file.task, file.value);
         }
         audit.record(Open {
@@ -547,6 +551,7 @@ async fn end_on_signal(
                 tracing::warn!(%error, "after the next start, it is not known what running tasks have read");
             }
             ends.trials.save(&data_dir);
+            ends.readers.save_service_reads();
             ends.give_back();
             std::process::exit(0);
         }

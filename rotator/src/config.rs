@@ -28,6 +28,10 @@ pub struct Section {
     pub end_after: Option<Duration>,
     /// How long the source looks for logins before a credential ends, in seconds.
     pub watch: u64,
+    /// The time between two comparisons with the source. `None`: the usual one, for a built-in source.
+    pub compare: Option<Duration>,
+    /// Why the rotator must leave this secret alone: another section has one of its roles.
+    pub conflict: Option<String>,
     /// Everything else, for the source, and the secret's name as `name`.
     pub settings: Settings,
 }
@@ -45,8 +49,8 @@ pub fn read(path: &Path) -> Result<BTreeMap<SecretName, Section>, ConfigError> {
     parse(&text).map_err(|why| ConfigError(format!("{file}{why}")))
 }
 
-/// An error begins with the place in the file.
-fn parse(text: &str) -> Result<BTreeMap<SecretName, Section>, String> {
+/// Reads the text of such a file. An error begins with the place in the file.
+pub fn parse(text: &str) -> Result<BTreeMap<SecretName, Section>, String> {
     let table = text.parse::<Table>().map_err(|error| {
         // The library's message quotes the file, which could be a wrong one with a password in it.
         let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
@@ -68,7 +72,26 @@ fn parse(text: &str) -> Result<BTreeMap<SecretName, Section>, String> {
         let (secret, section) = read().map_err(|why: String| format!(", [{name}]: {why}"))?;
         sections.insert(secret, section);
     }
+    let all = sections.clone();
+    for (name, section) in &mut sections {
+        section.conflict = all.iter().filter(|(other, _)| *other != name).find_map(|(other, theirs)| {
+            let role = section.shared_role(theirs)?;
+            Some(format!("[{name}] and [{other}] both have the role {role}: give each section roles of its own"))
+        });
+    }
     Ok(sections)
+}
+
+impl Section {
+    /// A role that both sections have on the same server. The roles' marks find that, too, but only for
+    /// roles that this version has changed.
+    fn shared_role<'a>(&'a self, other: &Self) -> Option<&'a str> {
+        let is_same = |key: &&str| self.settings.get(*key) == other.settings.get(*key);
+        let is_same_server =
+            self.source == other.source && ["host", "hosts", "port"].iter().all(is_same);
+        let theirs = other.settings.get("roles")?.as_array().filter(|_| is_same_server)?;
+        self.settings.get("roles")?.as_array()?.iter().find(|role| theirs.contains(role))?.as_str()
+    }
 }
 
 fn section(name: &str, mut table: Table) -> Result<Section, String> {
@@ -80,6 +103,7 @@ fn section(name: &str, mut table: Table) -> Result<Section, String> {
     source::check_name(&source).map_err(|error| error.to_string())?;
     let every = time(&mut table, "every")?;
     let end_after = time(&mut table, "end-after")?;
+    let compare = time(&mut table, "compare")?;
     let watch = match table.remove("watch") {
         None => DEFAULT_WATCH,
         Some(Value::Integer(seconds @ 0..)) if seconds.cast_unsigned() <= MAX_WATCH => {
@@ -89,7 +113,7 @@ fn section(name: &str, mut table: Table) -> Result<Section, String> {
     };
     table.insert("name".to_owned(), Value::String(name.to_owned()));
     let settings = table.into_iter().map(|(key, value)| (key, json(value))).collect();
-    Ok(Section { source, every, end_after, watch, settings })
+    Ok(Section { source, every, end_after, watch, compare, conflict: None, settings })
 }
 
 fn time(table: &mut Table, key: &str) -> Result<Option<Duration>, String> {
@@ -145,6 +169,19 @@ mod tests {
         assert_eq!(serde_json::Value::Object(db.settings.clone()), settings);
         let cache = &sections[&"cache".parse::<SecretName>().unwrap()];
         assert_eq!((cache.source.as_str(), cache.every, cache.watch), ("redis", None, 3));
+    }
+
+    #[test]
+    fn two_sections_never_share_a_role_of_one_server() {
+        let section = |name: &str, host: &str, roles: &str| {
+            format!("[{name}]\nsource = 'x'\nhost = '{host}'\nroles = [{roles}]\n")
+        };
+        let text = section("a", "h", "'r', 's'")
+            + &section("b", "h", "'s', 't'")
+            + &section("c", "other", "'r', 's'");
+        let conflicts: Vec<_> =
+            parse(&text).unwrap().into_values().map(|it| it.conflict.is_some()).collect();
+        assert_eq!(conflicts, [true, true, false]);
     }
 
     #[test]

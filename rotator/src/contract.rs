@@ -10,8 +10,11 @@
 //! | `test` | [`Test`] | [`Done`] |
 //! | `used` | [`Used`] | [`UsedBy`] |
 //! | `end` | [`End`] | [`Ended`] |
+//! | `list` | [`List`] | [`Listed`] |
+//! | `adopt` | [`Adopt`] | [`Done`] |
 //!
-//! The rotator may kill a source at any moment, and ask again. So each verb can be repeated.
+//! The rotator may kill a source at any moment, and ask again. So each verb can be repeated. A source of
+//! one's own gets `list` and `adopt` only if its section has `compare`.
 
 use std::fmt;
 use std::str::FromStr;
@@ -38,10 +41,14 @@ pub enum Verb {
     Used,
     /// End a credential.
     End,
+    /// Say which credentials can log in.
+    List,
+    /// Take over credentials that somebody else has made.
+    Adopt,
 }
 
 impl Verb {
-    const ALL: [Self; 4] = [Self::Make, Self::Test, Self::Used, Self::End];
+    const ALL: [Self; 6] = [Self::Make, Self::Test, Self::Used, Self::End, Self::List, Self::Adopt];
 
     /// The verb as a source gets it.
     pub fn as_str(self) -> &'static str {
@@ -50,6 +57,8 @@ impl Verb {
             Self::Test => "test",
             Self::Used => "used",
             Self::End => "end",
+            Self::List => "list",
+            Self::Adopt => "adopt",
         }
     }
 }
@@ -62,7 +71,7 @@ impl fmt::Display for Verb {
 
 /// A text that is not a [`Verb`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{0:?} is not a verb: use make, test, used or end")]
+#[error("{0:?} is not a verb: use make, test, used, end, list or adopt")]
 pub struct VerbError(String);
 
 impl FromStr for Verb {
@@ -92,6 +101,24 @@ impl Run {
     /// The number as text.
     pub fn as_str(&self) -> &str {
         &self.0
+    }
+
+    /// The mark of a credential that was adopted. It is older than every run, and of no cluster's history.
+    pub fn adopted() -> Self {
+        Self("0-adopted".to_owned())
+    }
+
+    /// Whether the same cluster has given out both numbers, with no restore between them. Then its managers
+    /// know whether the older run has delivered a credential.
+    pub fn has_history_of(&self, other: &Self) -> bool {
+        let [own, other] =
+            [self, other].map(|run| run.0.rsplit_once('-').map(|(history, _)| history));
+        own == other
+    }
+
+    /// The index in the managers' log at which the run began.
+    pub fn index(&self) -> Option<u64> {
+        self.0.rsplit('-').next()?.parse().ok()
     }
 }
 
@@ -145,6 +172,12 @@ pub struct Make {
     /// The ids of all credentials that somebody may still need.
     #[serde(default)]
     pub keep: Vec<String>,
+    /// The ids of all credentials that were delivered for this secret, also of those that have ended.
+    #[serde(default)]
+    pub known: Vec<String>,
+    /// Whether a credential has leaked. Then sessions from earlier turns are closed, too.
+    #[serde(default)]
+    pub now: bool,
     /// The settings of the secret.
     pub settings: Settings,
 }
@@ -209,6 +242,9 @@ impl Ask for Used {
 pub struct UsedBy {
     /// One entry for each address and program. If it is empty, nobody was logged in at any time.
     pub by: Vec<User>,
+    /// Whether the server counts all logins. Otherwise the source could only look again and again.
+    #[serde(default)]
+    pub exact: bool,
 }
 
 /// A program that was seen with a credential.
@@ -219,12 +255,17 @@ pub struct User {
     /// The name that the program gives itself. It may be empty.
     #[serde(default)]
     pub program: String,
-    /// How often it logged in while the source was looking. It is 0 if all its sessions are older.
-    #[serde(default)]
+    /// How often it logged in while the source was looking. It is 0 if all its sessions are older, and
+    /// those do not keep a credential alive.
+    #[serde(default = "one")]
     pub logins: u64,
     /// The time of its last login, in seconds since 1970, if the source knows it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last: Option<u64>,
+}
+
+fn one() -> u64 {
+    1
 }
 
 /// Asks the source to refuse all further logins with a credential. To do this twice is no error.
@@ -247,11 +288,67 @@ impl Ask for End {
 }
 
 /// The credential has ended.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ended {
     /// How many sessions were closed.
     #[serde(default)]
     pub closed: u64,
+    /// What the source could not reach, for the operator.
+    #[serde(default)]
+    pub warnings: Vec<String>,
+}
+
+/// Asks which credentials of this secret can log in.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct List {
+    /// As in [`Make`].
+    #[serde(default)]
+    pub known: Vec<String>,
+    /// The settings of the secret.
+    pub settings: Settings,
+}
+
+impl Ask for List {
+    const VERB: Verb = Verb::List;
+    type Answer = Listed;
+}
+
+/// The credentials that can log in.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Listed {
+    /// One list for each server that has users of its own.
+    pub servers: Vec<Vec<LivingCredential>>,
+    /// What a person has to correct, such as a server that the settings lack.
+    #[serde(default)]
+    pub problems: Vec<String>,
+    /// What `rotator check` should mention.
+    #[serde(default)]
+    pub warnings: Vec<String>,
+}
+
+/// A credential that can log in.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LivingCredential {
+    /// As in [`Made`].
+    pub id: String,
+    /// The run that has made it, if the source knows that.
+    #[serde(default)]
+    pub run: Option<Run>,
+}
+
+/// Asks the source to treat all credentials of the settings as this secret's. Their passwords stay.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Adopt {
+    /// As in [`Make`].
+    #[serde(default)]
+    pub known: Vec<String>,
+    /// The settings of the secret.
+    pub settings: Settings,
+}
+
+impl Ask for Adopt {
+    const VERB: Verb = Verb::Adopt;
+    type Answer = Done;
 }
 
 /// A value as text in JSON.

@@ -6,6 +6,7 @@
 //! | [`source`] | calls a source, which is a program |
 //! | [`sources`] | the sources that come with Keyhole: PostgreSQL, MySQL and MariaDB, Redis |
 //! | [`rules`] | when a credential is made, and when it ends |
+//! | [`check`] | tries a source without harm to a credential in use |
 //! | [`work`] | does what is due, for all secrets |
 //! | [`config`] | `/etc/keyhole/rotator.toml`: how each secret is made |
 //!
@@ -13,6 +14,7 @@
 //! through JSON in ordinary buffers, so a program that uses this crate must have
 //! [`ZeroingAllocator`](keyhole_secmem::ZeroingAllocator) as its allocator.
 
+pub mod check;
 pub mod config;
 pub mod contract;
 pub mod rules;

@@ -2,12 +2,15 @@
 //!
 //! There are two rules and no list of steps. (A) A new credential is due: make, test and deliver it.
 //! (B) A version that is not current has a living credential, and nobody needs it: end it. So a crash, a
-//! second try and a rollback in the middle need no rules of their own.
+//! second try and a rollback in the middle need no rules of their own. A source can also go back in time, and
+//! [`differences`] says what that makes due.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::time::Duration;
 
 use keyhole_proto::v1::{CredentialInfo, RotationInfo};
+
+use crate::contract::{Listed, LivingCredential, Run};
 
 /// The rotations of many secrets with the same interval are spread over this time.
 const SPREAD: Duration = Duration::from_secs(24 * 60 * 60);
@@ -60,6 +63,89 @@ pub fn due(
 fn is_new_due(name: &str, every: Option<Duration>, known: &RotationInfo, now: u64) -> bool {
     let next = every.map(|every| next(name, every, known.made_at));
     known.asked_at != 0 || known.restored || next.is_some_and(|next| next <= now)
+}
+
+/// A way in which a source differs from what the managers know.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[expect(missing_docs, reason = "`id` is the source's name for the credential of the version")]
+pub enum Difference {
+    /// A credential that has ended can log in again. Nobody needed it then, so it ends at once.
+    Revived { version: u64, id: String },
+    /// No server has the password of an old version any more. So its end harms nobody.
+    Lost { version: u64, id: String },
+    /// A credential can log in, and no stored version is known to have its password.
+    Unknown { id: String },
+    /// A server does not accept the current version.
+    Refused { version: u64, id: String },
+}
+
+impl std::fmt::Display for Difference {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Revived { version, id } => {
+                write!(f, "{id} can log in again, although version {version} has ended")
+            }
+            Self::Lost { version, id } => {
+                write!(f, "the source has lost the password of version {version} ({id})")
+            }
+            Self::Unknown { id } => {
+                write!(f, "{id} can log in with a password that Keyhole does not know")
+            }
+            Self::Refused { version, id } => {
+                write!(f, "the source does not accept the current version {version} ({id})")
+            }
+        }
+    }
+}
+
+/// Compares what can log in with what the managers know. The ends come first, because they free a role.
+pub fn differences(known: &RotationInfo, listed: &Listed) -> Vec<Difference> {
+    // A value of an operator may have any of the roles.
+    if !known.credentials.iter().any(|one| one.version == known.current) {
+        return Vec::new();
+    }
+    let newest = known.run.parse::<Run>().ok().filter(|_| !known.restored);
+    // After a restore of the cluster, a program may have a password that its managers have never seen.
+    let is_of_history = |copy: &LivingCredential| {
+        copy.run
+            .as_ref()
+            .zip(newest.as_ref())
+            .is_some_and(|(run, newest)| run.has_history_of(newest))
+    };
+    let mut found = Vec::new();
+    for one in known.credentials.iter().filter(|one| one.ended_at == 0 && !one.ending) {
+        let copies: Vec<_> =
+            listed.servers.iter().flatten().filter(|copy| copy.id == one.id).collect();
+        let right = copies.iter().filter(|copy| has_password_of(copy, one)).count();
+        let id = one.id.clone();
+        if one.version == known.current && right < listed.servers.len() {
+            found.push(Difference::Refused { version: one.version, id });
+        } else if one.version != known.current
+            && right == 0
+            && copies.into_iter().all(is_of_history)
+        {
+            found.push(Difference::Lost { version: one.version, id });
+        }
+    }
+    for copy in listed.servers.iter().flatten() {
+        let id = copy.id.clone();
+        match known.credentials.iter().rfind(|one| one.id == id) {
+            Some(one) if one.ended_at == 0 => {}
+            Some(one) if is_of_history(copy) && copy.run < newest => {
+                found.push(Difference::Revived { version: one.version, id });
+            }
+            _ => found.push(Difference::Unknown { id }),
+        }
+    }
+    found.sort();
+    found.dedup();
+    found
+}
+
+/// Whether the run that has last changed a role may be the one that has made this credential.
+fn has_password_of(copy: &LivingCredential, credential: &CredentialInfo) -> bool {
+    let index = copy.run.as_ref().and_then(Run::index).filter(|_| credential.made_before != 0);
+    index.is_none_or(|index| (credential.made_after..credential.made_before).contains(&index))
 }
 
 /// When a secret is rotated next, if the last rotation was at `last`. Secrets with the same interval
@@ -118,6 +204,54 @@ mod tests {
         let known = RotationInfo { current: 1, ..known() };
         let new = Due::End { version: 2, id: "b".to_owned(), decided: false, now: false };
         assert_eq!(due("db", None, Some(&known), 9), [new]);
+    }
+
+    /// Version 1 had `a`, version 2 has `b`, and version 3 has `a` again. They were delivered at 10, 20 and 30.
+    fn differences_with(servers: &[&[(&str, &str)]], has_ended: bool) -> Vec<String> {
+        let made = |version: u64, id, ended_at| CredentialInfo {
+            made_after: 10 * (version - 1),
+            made_before: 10 * version,
+            ended_at,
+            ..credential(version, id)
+        };
+        let credentials = vec![made(1, "a", 1), made(2, "b", has_ended.into()), made(3, "a", 0)];
+        let known = RotationInfo { current: 3, credentials, run: "7-35".to_owned(), ..known() };
+        let copy = |(id, run): &(&str, &str)| LivingCredential {
+            id: (*id).to_owned(),
+            run: run.parse().ok(),
+        };
+        let servers = servers.iter().map(|living| living.iter().map(copy).collect()).collect();
+        let found = differences(&known, &Listed { servers, ..Listed::default() });
+        found.iter().map(|it| format!("{it:?}").split(' ').next().unwrap().to_owned()).collect()
+    }
+
+    #[test]
+    fn a_source_that_has_gone_back_is_found_by_the_runs_of_its_roles() {
+        let right = [("a", "7-29"), ("b", "7-19")];
+        assert_eq!(differences_with(&[&right], false), [""; 0]);
+        assert_eq!(differences_with(&[&right[..1]], true), [""; 0]);
+        assert_eq!(differences_with(&[&right], true), ["Revived"]);
+        assert_eq!(differences_with(&[&right[1..]], true), ["Revived", "Refused"]);
+        assert_eq!(differences_with(&[&[("a", "7-09")]], false), ["Lost", "Refused"]);
+        // The old version still works on one server, so its programs keep it.
+        assert_eq!(differences_with(&[&right, &[]], false), ["Refused"]);
+    }
+
+    #[test]
+    fn a_password_from_before_a_restore_or_an_adoption_never_ends_unasked() {
+        for run in ["6-19", "0-adopted", ""] {
+            assert_eq!(
+                differences_with(&[&[("a", "7-29"), ("b", run)]], true),
+                ["Unknown"],
+                "{run}"
+            );
+        }
+        assert_eq!(differences_with(&[&[("a", "7-29"), ("b", "6-99")]], false), [""; 0]);
+        assert_eq!(
+            differences_with(&[&[("a", "7-29"), ("b", "7-35")]], true),
+            ["Unknown"],
+            "it is being made"
+        );
     }
 
     #[test]

@@ -49,6 +49,13 @@ impl Default for Places {
     }
 }
 
+impl Places {
+    /// Whether the source of this name comes with Keyhole.
+    pub fn is_built_in(&self, name: &str) -> bool {
+        !self.folder.join(name).exists()
+    }
+}
+
 /// Why a source gave no answer. The messages name the source only where its administrator has to repair
 /// it.
 #[derive(Debug, thiserror::Error)]
@@ -111,12 +118,10 @@ async fn call_within<A: Ask>(
 /// Finds the program of a source, with its first arguments.
 fn program(places: &Places, name: &str) -> Result<Vec<OsString>, Error> {
     check_name(name)?;
-    let own = places.folder.join(name);
-    if own.exists() {
-        Ok(vec![own.into()])
+    if places.is_built_in(name) {
+        Ok(places.built_in.iter().cloned().chain([name.into()]).collect())
     } else {
-        let built_in = places.built_in.iter().cloned();
-        Ok(built_in.chain([name.into()]).collect())
+        Ok(vec![places.folder.join(name).into()])
     }
 }
 
@@ -237,7 +242,13 @@ mod tests {
         }
 
         async fn make(&self) -> Result<crate::contract::Made, Error> {
-            let ask = Make { run: "1-1".parse().unwrap(), keep: vec![], settings: Settings::new() };
+            let ask = Make {
+                run: "1-1".parse().unwrap(),
+                keep: vec![],
+                known: vec![],
+                now: false,
+                settings: Settings::new(),
+            };
             call_within(Duration::from_secs(20), &self.places(), "mine", &ask).await
         }
     }

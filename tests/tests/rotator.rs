@@ -98,6 +98,26 @@ impl Shop {
         if ran.status.success() { Ok(text(&ran.stdout)) } else { Err(text(&ran.stderr)) }
     }
 
+    fn as_admin(&self, sql: &str) -> String {
+        self.ask(&self.folder.join("admin.conf"), "admin", sql).unwrap()
+    }
+
+    /// Lets a task of the service copy `db` into a new file.
+    fn read(&self, service: &str) -> PathBuf {
+        let value = self.machine.node.ok([
+            "run",
+            "--service",
+            service,
+            "--",
+            "cat",
+            &self.machine.at("db"),
+        ]);
+        let file =
+            self.folder.join(format!("copy-{}", fs::read_dir(&self.folder).unwrap().count()));
+        fs::write(&file, value).unwrap();
+        file
+    }
+
     /// Starts a rotator as a task, with an operator's certificate.
     fn rotator(&self) -> Daemon {
         let mut command = self.machine.node.command(["run", "--service", "rotator", "--"]);
@@ -275,6 +295,91 @@ fn a_leak_a_removal_and_a_restored_backup_leave_working_passwords() {
     cluster.ok(["cluster", "restore"].into_iter().chain(args));
     cluster.resume();
     both(&shop);
+}
+
+#[test]
+fn an_open_session_keeps_no_password_alive_but_a_copy_does() {
+    let shop = Shop::open();
+    let _rotator = shop.rotator();
+    let cluster = &shop.machine.cluster;
+    shop.machine.until("the first credential", || shop.list("{{.Version}}") == "1\n");
+    shop.machine.service("pool", &["source=db,reads=each-use"]);
+    shop.machine.service("installed", &["db"]);
+    let copy = shop.read("installed");
+    let mut command = shop.machine.node.command(["run", "--service", "pool", "--"]);
+    command.args(["psql", "service=db", "-c", "SELECT pg_sleep(999)"]);
+    command.env("PGSERVICEFILE", shop.machine.at("db"));
+    let _pool = Daemon::start(shop.machine.node.ground(), "pool", command);
+    let sessions =
+        || shop.as_admin("SELECT count(*) FROM pg_stat_activity WHERE usename = 'shop_a'");
+    shop.machine.until("the session", || sessions() == "1");
+
+    cluster.ok(["secret", "rotate", "--wait=false", "db"]);
+    wait::until_within(MINUTE, "the copy to be named", || match shop.list("{{.Problem}}") {
+        problem if problem.contains("service installed has read it and no other version since") => {
+            Ok(())
+        }
+        other => Err(other),
+    });
+    shop.ask(&copy, "db", "SELECT 1").unwrap();
+    shop.read("installed");
+    // A try with the old password would be a login, and keep it alive.
+    wait::until_within(MINUTE, "the end of the old password", || {
+        let has_ended =
+            shop.as_admin("SELECT rolcanlogin FROM pg_roles WHERE rolname = 'shop_a'") == "f";
+        has_ended.then_some(()).ok_or_else(|| shop.list("{{.Problem}}"))
+    });
+    assert_eq!(sessions(), "1");
+}
+
+#[test]
+fn a_database_that_goes_back_in_time_is_repaired() {
+    let shop = Shop::open();
+    let file = shop.folder.join("rotator.toml");
+    fs::write(&file, fs::read_to_string(&file).unwrap() + "compare = \"1s\"\n").unwrap();
+    let _rotator = shop.rotator();
+    shop.machine.until("the first credential", || shop.list("{{.Version}}") == "1\n");
+    shop.machine.service("web", &["source=db,reads=each-use"]);
+    let first = shop.read("web");
+    let dump = shop.as_admin(
+        "SELECT format('ALTER ROLE %I %s PASSWORD %L; COMMENT ON ROLE %1$I IS %4$L;', rolname,
+            CASE WHEN rolcanlogin THEN 'LOGIN' ELSE 'NOLOGIN' END, rolpassword, shobj_description(oid, 'pg_authid'))
+        FROM pg_authid WHERE rolname LIKE 'shop\\__'",
+    );
+    shop.machine.cluster.ok(["secret", "rotate", "db"]);
+    shop.ask(&first, "db", "SELECT 1").unwrap_err();
+    shop.as_admin(&dump);
+    wait::until_within(MINUTE, "a version that works", || {
+        shop.ask(&shop.read("web"), "db", "SELECT 1")
+    });
+    assert_eq!(shop.list("{{.Version}}"), "3\n");
+    shop.ask(&first, "db", "SELECT 1").unwrap_err();
+}
+
+#[test]
+fn a_role_or_a_secret_of_somebody_else_is_changed_only_after_adopt() {
+    let shop = Shop::open();
+    shop.as_admin("ALTER ROLE shop_a LOGIN PASSWORD 'theirs'");
+    let theirs = shop.service("theirs", "shop_a", "theirs");
+    let files = ["--file", &shop.at("rotator.toml"), "--operator", &shop.at("rotator.operator")];
+    let check = |more: &[&str]| {
+        let ran = shop.machine.node.keyhole([&["rotator", "check"], &files[..], more].concat());
+        shop.ask(&theirs, "theirs", "SELECT 1").unwrap();
+        (ran.code, ran.stdout + &ran.stderr)
+    };
+    let (code, told) = check(&[]);
+    assert!(code != 0 && told.contains("the role shop_a can log in"), "{told}");
+
+    shop.as_admin("CREATE ROLE shop_c");
+    let settings = fs::read_to_string(files[1]).unwrap();
+    fs::write(files[1], settings.replace("shop_a", "shop_c")).unwrap();
+    shop.machine.secret("db", "by hand");
+    let (code, told) = check(&[]);
+    assert!(code != 0 && told.contains("--adopt"), "{told}");
+
+    fs::write(files[1], settings).unwrap();
+    let (code, told) = check(&["--adopt", "db"]);
+    assert!(code == 0 && told.contains("db: ok, tried with shop_b"), "{told}");
 }
 
 /// A source of one's own, which keeps its passwords in files.

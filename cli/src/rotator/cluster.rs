@@ -7,7 +7,7 @@ use keyhole_domain::SecretName;
 use keyhole_proto::v1;
 use keyhole_proto::v1::rotate_at_source_request::{Deliver, Step};
 use keyhole_rotator::contract::{Made, Run};
-use keyhole_rotator::work::Managers;
+use keyhole_rotator::work::{ManagerError, Managers};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
 use tonic::{Code, Status};
@@ -16,12 +16,12 @@ use crate::context::bundle::Bundle;
 use crate::context::store::Context;
 use crate::failure::Failure;
 use crate::global::Global;
-use crate::operator::ManagerClient;
 use crate::operator::operators::renewed_bundle;
+use crate::operator::{ManagerClient, object};
 use crate::value::Operation;
 
 /// The credentials file of a rotator, if no other one was named.
-const OPERATOR: &str = "/etc/keyhole/rotator.operator";
+pub(super) const OPERATOR: &str = "/etc/keyhole/rotator.operator";
 /// The certificate of a running rotator is renewed at least once in this time.
 const MAX_RENEWAL_INTERVAL: Duration = Duration::from_secs(6 * 60 * 60);
 /// How long a manager may take to answer. The rotator then asks another one.
@@ -86,25 +86,47 @@ impl Cluster {
     async fn ask<T>(
         &self,
         request: impl AsyncFnOnce(&mut ManagerClient) -> Result<T, Status>,
-    ) -> Result<T, String> {
+    ) -> Result<T, ManagerError> {
         let answer = timeout(PATIENCE, async {
             let mut manager = self.connect().await.map_err(|failure| failure.to_string())?;
             Ok::<_, String>(request(&mut manager).await)
         });
         let late = |_| Err(format!("no manager answered in {} s", PATIENCE.as_secs()));
         let answer = answer.await.unwrap_or_else(late);
-        if !matches!(&answer, Ok(Ok(_)))
-            && !matches!(&answer, Ok(Err(status)) if is_refusal(status))
-        {
-            self.connection.lock().await.manager = None;
-        }
-        answer?.map_err(|status| status.message().to_owned())
+        let error = match answer {
+            Ok(Ok(answer)) => return Ok(answer),
+            Ok(Err(status)) if is_refusal(&status) => {
+                return Err(ManagerError::Refused(status.message().to_owned()));
+            }
+            // The file may have another operator by now.
+            Ok(Err(status)) if status.code() == Code::PermissionDenied => {
+                ManagerError::Refused(status.message().to_owned())
+            }
+            Ok(Err(status)) => ManagerError::Unreachable(status.message().to_owned()),
+            Err(why) => ManagerError::Unreachable(why),
+        };
+        self.connection.lock().await.manager = None;
+        Err(error)
+    }
+
+    /// Whether a secret with exactly this name exists.
+    pub(super) async fn has_secret(&self, name: &SecretName) -> bool {
+        let found =
+            self.ask(async |manager| manager.api.inspect_secret(object(name.as_str())).await).await;
+        found.is_ok_and(|found| found.get_ref().name == name.as_str())
     }
 }
 
 /// Whether another manager would give the same answer.
 fn is_refusal(status: &Status) -> bool {
-    matches!(status.code(), Code::FailedPrecondition | Code::Aborted | Code::NotFound)
+    matches!(
+        status.code(),
+        Code::FailedPrecondition
+            | Code::Aborted
+            | Code::NotFound
+            | Code::InvalidArgument
+            | Code::ResourceExhausted
+    )
 }
 
 fn context(path: &Path) -> Result<Context, Failure> {
@@ -135,7 +157,7 @@ async fn renewed(context: Context, path: &Path) -> Result<Context, Failure> {
 }
 
 impl Managers for Cluster {
-    async fn list(&self) -> Result<Vec<v1::RotationInfo>, String> {
+    async fn list(&self) -> Result<Vec<v1::RotationInfo>, ManagerError> {
         self.ask(async |manager| {
             Ok(manager.api.list_rotations(v1::ListRequest {}).await?.into_inner().rotations)
         })
@@ -146,13 +168,18 @@ impl Managers for Cluster {
         &self,
         secret: &SecretName,
         step: Step,
-    ) -> Result<v1::RotateAtSourceReply, String> {
+    ) -> Result<v1::RotateAtSourceReply, ManagerError> {
         let request = v1::RotateAtSourceRequest { secret: secret.to_string(), step: Some(step) };
         self.ask(async |manager| Ok(manager.api.rotate_at_source(request).await?.into_inner()))
             .await
     }
 
-    async fn deliver(&self, secret: &SecretName, run: &Run, made: Made) -> Result<u64, String> {
+    async fn deliver(
+        &self,
+        secret: &SecretName,
+        run: &Run,
+        made: &Made,
+    ) -> Result<u64, ManagerError> {
         self.ask(async |manager| {
             let unsealed = |failure: Failure| Status::unavailable(failure.to_string());
             let receiver = manager.receiver().await.map_err(unsealed)?;
@@ -160,7 +187,7 @@ impl Managers for Cluster {
             let value = value.map_err(unsealed)?;
             let step = Deliver {
                 run: run.to_string(),
-                credential: made.id,
+                credential: made.id.clone(),
                 value: Some(value),
                 expires_at: made.expires.unwrap_or(0).saturating_mul(1_000_000_000),
             };

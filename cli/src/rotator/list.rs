@@ -38,14 +38,26 @@ pub(super) async fn run(
     let listing = Listing::new(&COLUMNS, options)?;
     let sections = config::read(&files.file).map_err(Failure::new)?;
     let cluster = Cluster::new(global, files.operator.clone())?;
-    let known = cluster.list().await.map_err(Failure::new)?;
+    let mut known = cluster.list().await.map_err(Failure::new)?;
+    // The managers keep a problem only from a secret's first run on.
+    for (name, section) in &sections {
+        if known.iter().any(|one| one.name == name.as_str()) {
+            continue;
+        }
+        let foreign = cluster.has_secret(name).await;
+        let foreign = foreign
+            .then(|| format!("somebody else has made it; see 'keyhole rotator check {name}'"));
+        if let Some(problem) = section.conflict.clone().or(foreign) {
+            known.push(v1::RotationInfo { name: name.to_string(), problem, ..Default::default() });
+        }
+    }
     let now = console.now();
     let row = |(name, section): (&_, &config::Section)| {
         let name: &keyhole_domain::SecretName = name;
         let known = known.iter().find(|one| one.name == name.as_str()).cloned().unwrap_or_default();
         let subject = Subject { id: &known.secret, name: name.as_str(), labels: None, others: &[] };
         let next = match section.every {
-            _ if known.asked_at != 0 || known.name.is_empty() => "now".to_owned(),
+            _ if known.asked_at != 0 || known.current == 0 => "now".to_owned(),
             None => "on request".to_owned(),
             Some(every) => time::until(next(name.as_str(), every, known.made_at), now),
         };

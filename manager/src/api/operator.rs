@@ -8,6 +8,7 @@ mod audits;
 mod backup;
 mod cluster;
 mod cluster_info;
+mod credential_users;
 mod delivery;
 mod key_pairs;
 mod lock;

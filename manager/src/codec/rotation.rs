@@ -19,9 +19,11 @@ pub(super) fn step_out(step: &SourceStep) -> Step {
         SourceStep::Ending { version, now } => {
             Step::Ending(Ending { version: version.get(), now: *now })
         }
-        SourceStep::Ended { version, evidence } => {
-            Step::Ended(Ended { version: version.get(), evidence: evidence.clone() })
-        }
+        SourceStep::Ended { version, evidence, warnings } => Step::Ended(Ended {
+            version: version.get(),
+            evidence: evidence.clone(),
+            warnings: warnings.clone(),
+        }),
         SourceStep::Failed { problem } => Step::Failed(problem.clone()),
     }
 }
@@ -42,6 +44,7 @@ pub(super) fn step_in(step: Step) -> Result<SourceStep> {
         Step::Ended(ended) => SourceStep::Ended {
             version: version("ended.version", ended.version)?,
             evidence: ended.evidence,
+            warnings: ended.warnings,
         },
         Step::Failed(problem) => SourceStep::Failed { problem },
     })
@@ -61,6 +64,7 @@ pub(super) fn row_out(rotation: &Rotation) -> v1::RotationRow {
             ending: matches!(credential.life, Life::Ending { .. }),
             now: matches!(credential.life, Life::Ending { now: true }),
             ended,
+            warnings: credential.warnings.clone(),
         }
     });
     v1::RotationRow {
@@ -85,7 +89,10 @@ pub(super) fn row_in(row: v1::RotationRow) -> Result<Rotation> {
             (0, true) => Life::Ending { now: one.now },
             (at, _) => Life::Ended(Timestamp(at)),
         };
-        Ok((version("credential.version", one.version)?, Credential { id: one.id, life }))
+        Ok((
+            version("credential.version", one.version)?,
+            Credential { id: one.id, life, warnings: one.warnings },
+        ))
     };
     Ok(Rotation {
         secret: parse("rotation.secret", &row.secret)?,

@@ -193,7 +193,7 @@ impl State {
                     SourceStep::Ending { version, .. } => {
                         vec![format!("{name} v{version}"), credential(version)]
                     }
-                    SourceStep::Ended { version, evidence } => {
+                    SourceStep::Ended { version, evidence, .. } => {
                         vec![format!("{name} v{version}"), credential(version), evidence.clone()]
                     }
                     SourceStep::Failed { problem } => vec![name, problem.clone()],

@@ -13,8 +13,8 @@ use std::collections::BTreeSet;
 use keyhole_domain::{NEWEST_LEVEL, NodeId, ReadPattern};
 
 use crate::{
-    Command, GrantRequest, Outcome, Rejected, Role, RowKey, RunningTasks, Service, State,
-    apply::Change,
+    Command, GrantRequest, Outcome, Rejected, Role, RowKey, RunningTasks, Service, SourceStep,
+    State, apply::Change,
 };
 
 /// The first release whose managers know each level, beginning with level 1.
@@ -44,6 +44,11 @@ fn needs(command: &Command) -> Option<(u32, String)> {
             let list = constraints.iter().find(|constraint| constraint.is_list());
             let list = list.map(|constraint| format!("the constraint '{constraint}'"));
             told.or(list).map(|what| (2, what)).or_else(|| hidden(grants))
+        }
+        Command::RotateAtSource { step: SourceStep::Ended { warnings, .. }, .. }
+            if !warnings.is_empty() =>
+        {
+            Some((2, "the warnings of an ended credential".to_owned()))
         }
         Command::AskRotation { .. } | Command::RotateAtSource { .. } => {
             Some((1, "a rotation at the source".to_owned()))

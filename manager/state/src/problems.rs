@@ -440,6 +440,13 @@ impl List<'_> {
                 ));
             }
         }
+        let foreign =
+            self.facts.rotators.keys().filter(|name| seen.state.is_foreign_to_rotators(name));
+        for name in foreign.filter(|name| seen.has_secret_name(name)) {
+            let text = "its rotator leaves it alone, because somebody else has made it; to replace its value";
+            let command = format!("keyhole rotator check --adopt {name}");
+            self.add(Problem::new(ProblemKind::Rotation, name.as_str(), text.to_owned(), command));
+        }
     }
 
     fn rotation(&self, rotation: &Rotation) -> Option<(String, String)> {

@@ -6,15 +6,21 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use keyhole_domain::{Labels, Revision, SecretId, SecretName, Timestamp, Version};
+use keyhole_domain::{
+    Labels, MAX_PROBLEM_BYTES, Revision, SecretId, SecretName, Timestamp, Version,
+};
 
 use crate::apply::{Change, Moment};
 use crate::{Outcome, Rejected, RotateItem, RowKey, SealedValue, State};
 
 /// The longest name that a source may give a credential, in bytes.
 const MAX_CREDENTIAL_BYTES: usize = 128;
-/// The longest problem that a rotator may report, in bytes.
-const MAX_PROBLEM_BYTES: usize = 1024;
+/// How many warnings an ended credential keeps.
+const MAX_WARNINGS: usize = 8;
+
+fn shortened(text: &str) -> String {
+    text[..text.floor_char_boundary(MAX_PROBLEM_BYTES)].to_owned()
+}
 
 /// What is known about the credentials of one secret.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -51,6 +57,8 @@ pub struct Credential {
     pub id: String,
     /// Whether the source still accepts it.
     pub life: Life,
+    /// What its end has left, such as open sessions. The operator who waits for it is on another machine.
+    pub warnings: Vec<String>,
 }
 
 /// Whether a source accepts a credential.
@@ -100,6 +108,8 @@ pub enum SourceStep {
         version: Version,
         /// What showed that nobody needed it. This is for the audit only.
         evidence: String,
+        /// What the end has left. This needs cluster level 2.
+        warnings: Vec<String>,
     },
     /// There is no new credential, for this reason. An empty reason takes the last one back.
     Failed {
@@ -161,19 +171,20 @@ impl State {
                 self.deliver(moment, *run, credential, &item)
             }
             SourceStep::Ending { version, now } => self.end_credential(id, *version, *now),
-            SourceStep::Ended { version, .. } => {
+            SourceStep::Ended { version, warnings, .. } => {
                 let credential = self.rotation_mut(id)?.credentials.get_mut(version);
                 // A rotator may report this twice.
                 if let Some(credential) = credential
                     && matches!(credential.life, Life::Ending { .. })
                 {
                     credential.life = Life::Ended(moment.at);
+                    credential.warnings =
+                        warnings.iter().take(MAX_WARNINGS).map(|it| shortened(it)).collect();
                 }
                 Ok(Change::rows([RowKey::Rotation(id)], Outcome::Done))
             }
             SourceStep::Failed { problem } => {
-                let end = problem.floor_char_boundary(MAX_PROBLEM_BYTES);
-                problem[..end].clone_into(&mut self.rotation_mut(id)?.problem);
+                self.rotation_mut(id)?.problem = shortened(problem);
                 Ok(Change::rows([RowKey::Rotation(id)], Outcome::Done))
             }
         }
@@ -224,6 +235,11 @@ impl State {
         self.rotations.retain(|id, _| !twins.contains(id));
         let changed = twins.into_iter().chain([id]);
         Ok(Change::rows(changed.map(RowKey::Rotation), Outcome::Done))
+    }
+
+    /// Whether a secret with this name exists, and no rotator has ever looked after it.
+    pub fn is_foreign_to_rotators(&self, name: &SecretName) -> bool {
+        self.secret_names.get(name).is_some_and(|id| !self.rotations.contains_key(id))
     }
 
     /// The id of the secret with this name. If a rotator is making its first credential, this is the
@@ -352,7 +368,10 @@ impl Rotation {
                 credential.life = Life::Ending { now };
             }
         }
-        self.credentials.insert(version, Credential { id: id.to_owned(), life: Life::Living });
+        self.credentials.insert(
+            version,
+            Credential { id: id.to_owned(), life: Life::Living, warnings: Vec::new() },
+        );
         // An operator who has asked after the beginning of the run wants one more credential.
         self.asked = self.asked.filter(|asked| !answered(asked));
         self.problem.clear();

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use keyhole_domain::{NodeId, Revision, ServiceId, TaskId, Timestamp};
 
 use crate::{
-    Availability, Outcome, Rejected, RowKey, Standing, State,
+    Availability, Node, Outcome, Rejected, RowKey, Service, Standing, State,
     apply::{Change, Moment},
 };
 
@@ -202,6 +202,22 @@ impl State {
     #[must_use]
     pub fn misses_tasks(&self, node: NodeId, live: &[TaskId]) -> bool {
         self.live_tasks(node).any(|task| !live.contains(&task.id))
+    }
+
+    /// The nodes that may have run a task of a service. If older tasks may be forgotten, these are all
+    /// nodes that may run it.
+    pub fn past_nodes(&self, service: &Service) -> BTreeSet<NodeId> {
+        let ended =
+            self.tasks.of_service(service.id).filter_map(|task| Some((task, task.end.as_ref()?)));
+        let (rejected, ran): (Vec<_>, Vec<_>) = ended.partition(|(_, end)| end.rejected);
+        let mut nodes: BTreeSet<NodeId> = ran.iter().map(|(task, _)| task.node).collect();
+        if rejected.len() + ran.len() >= HISTORY {
+            let meets = |node: &&Node| {
+                service.spec.constraints.iter().all(|it| it.admits(&node.facts(), self.level))
+            };
+            nodes.extend(self.nodes.values().filter(meets).map(|node| node.id));
+        }
+        nodes
     }
 
     /// The tasks of a node that have not ended.

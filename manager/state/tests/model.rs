@@ -83,8 +83,11 @@ fn source_step() -> impl Strategy<Value = SourceStep> {
         }),
         (1..6u64, any::<bool>())
             .prop_map(move |(n, now)| SourceStep::Ending { version: version(n), now }),
-        (1..6u64)
-            .prop_map(move |n| SourceStep::Ended { version: version(n), evidence: "x".into() }),
+        (1..6u64).prop_map(move |n| SourceStep::Ended {
+            version: version(n),
+            evidence: "x".into(),
+            warnings: vec![]
+        }),
         Just(SourceStep::Failed { problem: "down".into() }),
     ]
 }

@@ -21,6 +21,7 @@ use crate::kernel::clock::now;
 use crate::kernel::processes::moment;
 use crate::memory::reader_journal::JournaledReaders;
 use crate::memory::registry::Task;
+use crate::memory::service_reads::{ServiceRead, ServiceReads};
 use crate::memory::told::ToldPrograms;
 use crate::serve::members::{MemberSearch, Members};
 use crate::serve::trials::Trials;
@@ -35,6 +36,7 @@ pub struct ReaderBook {
     readers: Arc<Mutex<JournaledReaders>>,
     programs: Arc<ToldPrograms>,
     trials: Arc<Trials>,
+    services: Arc<ServiceReads>,
     mount: PathBuf,
     /// The tasks that may still have files of an earlier mount.
     older_than_mount: Arc<Mutex<BTreeSet<TaskId>>>,
@@ -46,16 +48,30 @@ impl ReaderBook {
         readers: JournaledReaders,
         programs: Arc<ToldPrograms>,
         trials: Arc<Trials>,
+        services: Arc<ServiceReads>,
         mount: PathBuf,
         older_than_mount: BTreeSet<TaskId>,
     ) -> Self {
         let older_than_mount = Arc::new(Mutex::new(older_than_mount));
-        Self { readers: Arc::new(Mutex::new(readers)), programs, trials, mount, older_than_mount }
+        Self {
+            readers: Arc::new(Mutex::new(readers)),
+            programs,
+            trials,
+            services,
+            mount,
+            older_than_mount,
+        }
     }
 
     /// Notes that a process waits for the answer to its open of a file. `container` is its cgroup, if the
     /// file is in a volume.
-    pub fn note(&self, file: &ShownFile, process: Option<&Process>, container: Option<&str>) {
+    pub fn note(
+        &self,
+        file: &ShownFile,
+        process: Option<&Process>,
+        container: Option<&str>,
+        updater: &UpdaterHandle,
+    ) {
         let ShownFile { task, shown, .. } = *file;
         let read =
             Read { task, secret: file.value.secret, value: file.held_value(), shown, at: now() };
@@ -67,6 +83,16 @@ impl ReaderBook {
         }
         if readers.table().is_first(&read) {
             self.trials.begin_at_read(file, process, container);
+            if let Some(task) = updater.tasks().get(&task) {
+                let service =
+                    task.service_id.map_or_else(|| task.service.clone(), |id| id.to_string());
+                let last = ServiceRead {
+                    incarnation: file.incarnation,
+                    version: file.value.version,
+                    at: read.at,
+                };
+                self.services.note(read.secret, service, last);
+            }
         }
         readers.apply(&ReadersChange::Read(read, process.clone(), moment()));
     }
@@ -78,6 +104,11 @@ impl ReaderBook {
             let (book, updater) = (self.clone(), updater.clone());
             let _panicked = tokio::task::spawn_blocking(move || book.forget_ended(&updater)).await;
         }
+    }
+
+    /// Saves what has to outlive this worker and a reboot.
+    pub fn save_service_reads(&self) {
+        self.services.save();
     }
 
     /// Leaves the table for the next start of the node.

@@ -7,7 +7,7 @@ use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, Write as _};
 use std::os::fd::AsRawFd;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Stdio;
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::process::{Child, ChildStderr, ChildStdin, ChildStdout, Command};
 use zeroize::Zeroizing;
 
-use super::Failure;
+use super::failure::Failure;
 
 /// The line that ends an answer.
 pub(super) const END: &str = "keyhole-end";
@@ -127,7 +127,7 @@ impl Client {
                 biased;
                 Ok(Some(error)) = self.errors.next_line() => {
                     // redis-cli does not end if it cannot connect.
-                    if error.starts_with("Could not connect") || error.starts_with("Error:") {
+                    if error.starts_with("Could not ") || error.starts_with("Invalid CA") || error.starts_with("Error:") {
                         return Err(error);
                     }
                     errors.push(error);
@@ -181,14 +181,6 @@ impl MemoryFile {
     pub(super) fn path(&self) -> PathBuf {
         format!("/proc/self/fd/{}", self.0.as_raw_fd()).into()
     }
-}
-
-/// Reads a file with the login of an administrator.
-pub(super) fn read_admin(path: &Path) -> Result<Zeroizing<String>, Failure> {
-    let text = std::fs::read_to_string(path).map_err(|error| {
-        Failure(format!("cannot read the administrator's login in {}: {error}", path.display()))
-    })?;
-    Ok(Zeroizing::new(text))
 }
 
 #[cfg(test)]

@@ -3,16 +3,17 @@
 use std::fmt::Write as _;
 
 use aws_lc_rs::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
+use aws_lc_rs::signature::{Ed25519KeyPair, KeyPair as _};
 use base64::Engine as _;
-use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
+use base64::engine::general_purpose::{STANDARD, STANDARD_NO_PAD, URL_SAFE_NO_PAD};
 use hmac::{Hmac, KeyInit, Mac};
 use keyhole_secmem::SecretBytes;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 use sha2::{Digest, Sha256};
 use zeroize::Zeroizing;
 
-use super::Failure;
-use super::settings::Settings;
+use super::failure::Failure;
+use super::settings::{Address, Settings};
 
 /// What a URL may contain as it is.
 const QUOTED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.');
@@ -24,12 +25,24 @@ const ROUNDS: u32 = 4096;
 pub(super) struct Password(Zeroizing<String>);
 
 impl Password {
-    /// Makes a password from 192 random bits.
+    /// Makes a password with about 190 random bits. It has two characters of each kind, because servers with
+    /// rules for passwords ask for one or two.
     pub(super) fn random() -> Result<Self, Failure> {
-        let mut bytes = Zeroizing::new([0; 24]);
-        getrandom::fill(&mut *bytes)
-            .map_err(|error| Failure(format!("the kernel gave no random bytes: {error}")))?;
-        Ok(Self(Zeroizing::new(URL_SAFE_NO_PAD.encode(*bytes))))
+        let kinds: [fn(&u8) -> bool; 4] =
+            [u8::is_ascii_lowercase, u8::is_ascii_uppercase, u8::is_ascii_digit, |it| {
+                b"-_".contains(it)
+            }];
+        loop {
+            let mut bytes = Zeroizing::new([0; 24]);
+            getrandom::fill(&mut *bytes)
+                .map_err(|error| Failure(format!("the kernel gave no random bytes: {error}")))?;
+            let text = Zeroizing::new(URL_SAFE_NO_PAD.encode(*bytes));
+            if kinds.iter().all(|kind| text.bytes().filter(kind).count() >= 2)
+                && !text.starts_with('-')
+            {
+                return Ok(Self(text));
+            }
+        }
     }
 
     pub(super) fn as_str(&self) -> &str {
@@ -63,6 +76,14 @@ impl Password {
         format!("*{}", hex(twice.as_ref()).to_ascii_uppercase())
     }
 
+    /// What MariaDB's plugin `ed25519` keeps of a password. Its key comes from the password as a usual one
+    /// comes from a seed, and our passwords have the length of a seed.
+    pub(super) fn ed25519(&self) -> Result<String, Failure> {
+        let pair = Ed25519KeyPair::from_seed_unchecked(self.0.as_bytes());
+        let pair = pair.map_err(|_| Failure::new("cannot make a key from the password"))?;
+        Ok(STANDARD_NO_PAD.encode(pair.public_key()))
+    }
+
     /// What Redis keeps of a password.
     pub(super) fn sha256(&self) -> String {
         hex(&Sha256::digest(self.0.as_bytes()))
@@ -84,71 +105,76 @@ fn hex(bytes: &[u8]) -> String {
     })
 }
 
-/// All that an application needs to log in.
+/// A user and a password.
 pub(super) struct Login {
     pub(super) user: String,
     pub(super) password: Zeroizing<String>,
-    /// A name, an address, or the path of a socket.
-    pub(super) host: String,
-    pub(super) port: Option<u16>,
-    pub(super) dbname: Option<String>,
+}
+
+fn quoted_for_url(text: &str) -> String {
+    utf8_percent_encode(text, QUOTED).to_string()
 }
 
 impl Login {
-    pub(super) fn new(settings: &Settings, role: &str, password: &Password) -> Self {
-        Self {
-            user: role.to_owned(),
-            password: password.0.clone(),
-            host: settings.host.clone(),
-            port: settings.port,
-            dbname: settings.dbname.clone(),
-        }
+    pub(super) fn new(role: &str, password: &Password) -> Self {
+        Self { user: role.to_owned(), password: password.0.clone() }
     }
 
-    /// The login as `SCHEME://USER:PASSWORD@HOST:PORT/DBNAME`. The path of a socket is encoded, as libpq
-    /// reads it.
-    pub(super) fn url(&self, scheme: &str) -> String {
-        let quoted = |text: &str| utf8_percent_encode(text, QUOTED).to_string();
-        let (user, password) = (quoted(&self.user), Zeroizing::new(quoted(&self.password)));
-        let host = match self.host.contains(':') {
-            true => format!("[{}]", self.host),
-            false => quoted(&self.host),
+    /// The login as `SCHEME://USER:PASSWORD@HOST:PORT/DBNAME?QUERY`. The path of a socket is encoded, as libpq
+    /// reads it. The query of the settings follows `pairs`.
+    pub(super) fn url(
+        &self,
+        scheme: &str,
+        hosts: &[Address],
+        settings: &Settings,
+        pairs: &[(&str, &str)],
+    ) -> String {
+        let host = |address: &Address| {
+            let host = if address.host.contains(':') {
+                format!("[{}]", address.host)
+            } else {
+                quoted_for_url(&address.host)
+            };
+            host + &address.port.map(|port| format!(":{port}")).unwrap_or_default()
         };
-        let port = self.port.map(|port| format!(":{port}")).unwrap_or_default();
-        let dbname = self.dbname.as_deref().map(quoted).unwrap_or_default();
-        format!("{scheme}://{user}:{}@{host}{port}/{dbname}", *password)
+        let hosts = hosts.iter().map(host).collect::<Vec<_>>().join(",");
+        let dbname = settings.dbname.as_deref().map(quoted_for_url).unwrap_or_default();
+        let pairs =
+            pairs.iter().map(|(key, value)| format!("{key}={value}")).chain(settings.query.clone());
+        let query: String = pairs
+            .enumerate()
+            .map(|(at, pair)| format!("{}{pair}", if at == 0 { '?' } else { '&' }))
+            .collect();
+        let password = Zeroizing::new(quoted_for_url(&self.password));
+        format!("{scheme}://{}:{}@{hosts}/{dbname}{query}", quoted_for_url(&self.user), *password)
     }
 
-    /// Reads what [`Login::url`] has written. A port and a name of the database may be missing.
-    pub(super) fn from_url(url: &str) -> Option<Self> {
+    /// Reads the login of a URL, and returns it with what follows the `@`.
+    pub(super) fn from_url(url: &str) -> Option<(Self, &str)> {
         let decoded = |text: &str| Some(percent_decode_str(text).decode_utf8().ok()?.into_owned());
         let (_, rest) = url.trim().split_once("://")?;
         let (login, place) = rest.rsplit_once('@')?;
         let (user, password) = login.split_once(':')?;
-        let (place, dbname) = place.split_once('/').unwrap_or((place, ""));
-        let bracketed = place.strip_prefix('[').and_then(|place| place.split_once(']'));
-        let (host, port) = match bracketed {
-            Some((host, port)) => (host, port.strip_prefix(':')),
-            None => place.split_once(':').map_or((place, None), |(host, port)| (host, Some(port))),
-        };
-        Some(Self {
-            user: decoded(user)?,
-            password: Zeroizing::new(decoded(password)?),
-            host: decoded(host)?,
-            port: port.map(str::parse).transpose().ok()?,
-            dbname: Some(decoded(dbname)?).filter(|name| !name.is_empty()),
-        })
+        Some((Self { user: decoded(user)?, password: Zeroizing::new(decoded(password)?) }, place))
     }
 
-    /// Reads the URL that a secret has as its value.
+    /// Reads the value of a secret, in each of the forms that the sources write.
     pub(super) fn from_value(value: &SecretBytes) -> Result<Self, Failure> {
-        let url = std::str::from_utf8(value.as_slice()).ok().and_then(Self::from_url);
-        url.ok_or_else(|| Failure::new("the value is not a URL with a user and a password"))
+        let text = std::str::from_utf8(value.as_slice()).unwrap_or_default();
+        let line = |key: &str| {
+            text.lines().find_map(|line| Some(line.strip_prefix(key)?.trim_matches('"').to_owned()))
+        };
+        let from_file =
+            || Some(Self { user: line("user=")?, password: Zeroizing::new(line("password=")?) });
+        let login = from_file().or_else(|| Some(Self::from_url(text)?.0));
+        login.ok_or_else(|| Failure::new("the value has no user and password"))
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     fn pencil() -> Password {
@@ -173,35 +199,41 @@ mod tests {
     }
 
     #[test]
-    fn passwords_are_long_and_different() {
-        let [one, other] = [(); 2].map(|()| Password::random().unwrap());
-        assert_eq!(one.as_str().len(), 32);
-        assert_ne!(one.as_str(), other.as_str());
+    fn passwords_are_long_and_different_and_have_each_kind_of_character() {
+        let all: std::collections::BTreeSet<String> =
+            (0..200).map(|_| Password::random().unwrap().as_str().to_owned()).collect();
+        assert_eq!(all.len(), 200);
+        for password in all {
+            assert_eq!(password.len(), 32);
+            assert!(
+                password.contains(['-', '_']) && password.contains(char::is_numeric),
+                "{password}"
+            );
+        }
     }
 
     #[test]
     fn a_url_is_read_as_it_was_written() {
-        for (host, port, dbname, url) in [
-            ("db.example", Some(5433), Some("shop"), "x://shop_a:p%40%2F@db.example:5433/shop"),
-            ("/run/pg", None, None, "x://shop_a:p%40%2F@%2Frun%2Fpg/"),
-            ("::1", Some(1), None, "x://shop_a:p%40%2F@[::1]:1/"),
+        for (more, url) in [
+            (
+                json!({"host": "db.example:5433", "dbname": "shop"}),
+                "x://shop_a:p%40%2F@db.example:5433/shop?a=b",
+            ),
+            (json!({"host": "/run/pg", "query": "c=d"}), "x://shop_a:p%40%2F@%2Frun%2Fpg/?a=b&c=d"),
+            (json!({"hosts": ["::1", "b"], "port": 1}), "x://shop_a:p%40%2F@[::1]:1,b:1/?a=b"),
         ] {
-            let login = Login {
-                user: "shop_a".into(),
-                password: Zeroizing::new("p@/".into()),
-                host: host.into(),
-                port,
-                dbname: dbname.map(str::to_owned),
-            };
-            assert_eq!(login.url("x"), url);
-            let read = Login::from_url(url).unwrap();
+            let mut settings = json!({"name": "db", "roles": ["a", "b"], "admin": "/x"})
+                .as_object()
+                .unwrap()
+                .clone();
+            settings.extend(more.as_object().unwrap().clone());
+            let settings = Settings::read(settings).unwrap();
+            let login = Login { user: "shop_a".into(), password: Zeroizing::new("p@/".into()) };
+            assert_eq!(login.url("x", &settings.hosts, &settings, &[("a", "b")]), url);
+            let (read, _) = Login::from_url(url).unwrap();
             assert_eq!((read.user.as_str(), read.password.as_str()), ("shop_a", "p@/"));
-            assert_eq!(
-                (read.host.as_str(), read.port, read.dbname.as_deref()),
-                (host, port, dbname)
-            );
         }
-        for wrong in ["", "x://h/", "x://a@h/", "x://a:b@h:port/"] {
+        for wrong in ["", "x://h/", "x://a@h/"] {
             assert!(Login::from_url(wrong).is_none(), "{wrong}");
         }
     }

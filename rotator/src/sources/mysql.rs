@@ -1,24 +1,26 @@
 //! MySQL and MariaDB, through `mariadb` or `mysql`.
 //!
-//! The number of the run is in the table `keyhole.rotation`, because these servers have no transactions
-//! for users. A named lock (`GET_LOCK`) belongs to the connection, and is held from the comparison to the
-//! change. The number is written first. So an older run can neither change a user after a newer one nor
-//! at the same time. In a Galera cluster, the lock counts on one server: all rotators must use the same.
+//! The number of the run is in the table `keyhole.rotation`, and the name of the secret in `keyhole.owner`,
+//! because these servers have no transactions for users. A named lock (`GET_LOCK`) belongs to the connection,
+//! and is held from the comparison to the change. The number is written first. So an older run can neither
+//! change a user after a newer one nor at the same time. In a Galera cluster, the lock counts on one server:
+//! all rotators must use the same.
 //!
-//! Invariant: MariaDB gets only what it keeps of a password, because its log has the statements as they
-//! are. MySQL removes passwords from its logs.
+//! Invariant: no log of the server gets a password. MySQL removes them from its logs. MariaDB logs statements
+//! as they are, so it gets only what it keeps of a password, unless it has to check the password itself.
 
 use std::ffi::OsString;
-use std::path::PathBuf;
 use std::time::Duration;
 
-use keyhole_secmem::SecretBytes;
 use tokio::time::sleep;
+use zeroize::Zeroizing;
 
-use super::client::{Client, MemoryFile, Program, read_admin};
+use super::admin::{self, AdminFile};
+use super::client::{Client, MemoryFile, Program};
+use super::failure::Failure;
 use super::login::{Login, Password};
-use super::settings::{Format, Settings};
-use super::{Failure, Role, Server, Session};
+use super::server::{LoginChange, Role, Server, ServerFacts, Session};
+use super::settings::{Address, Format, Settings, SslMode};
 use crate::contract::Run;
 
 static MYSQL: Program = Program {
@@ -33,10 +35,25 @@ static MYSQL: Program = Program {
 const BEGIN: &str = "SET SESSION wait_timeout = 10;
 SELECT GET_LOCK('keyhole rotation', 5);";
 
-const TABLE: &str = "CREATE DATABASE IF NOT EXISTS keyhole;
+/// Keyhole 0.2 knows only the first table, and writes its rows without the names of their columns.
+const TABLES: &str = "CREATE DATABASE IF NOT EXISTS keyhole;
 CREATE TABLE IF NOT EXISTS keyhole.rotation (
     role VARCHAR(200) CHARACTER SET ascii COLLATE ascii_bin PRIMARY KEY,
-    run VARCHAR(64) CHARACTER SET ascii COLLATE ascii_bin NOT NULL);";
+    run VARCHAR(64) CHARACTER SET ascii COLLATE ascii_bin NOT NULL);
+CREATE TABLE IF NOT EXISTS keyhole.owner (
+    role VARCHAR(200) CHARACTER SET ascii COLLATE ascii_bin PRIMARY KEY,
+    secret VARCHAR(64) CHARACTER SET ascii COLLATE ascii_bin NOT NULL);";
+
+const FACTS: &str = "SELECT VERSION(), CURRENT_USER(), @@read_only, @@performance_schema, (
+    SELECT GROUP_CONCAT(HOST) FROM information_schema.PROCESSLIST WHERE COMMAND LIKE 'Binlog Dump%');";
+
+/// Whether MariaDB refuses a hash because it has rules for passwords, and whether it logs all statements.
+const PASSWORD_RULES: &str = "SELECT @@strict_password_validation AND COUNT(*) > 0, @@general_log
+FROM information_schema.PLUGINS WHERE PLUGIN_TYPE = 'PASSWORD VALIDATION' AND PLUGIN_STATUS = 'ACTIVE';";
+
+/// The ways to authenticate that have a password.
+const PLUGINS: [&str; 5] =
+    ["mysql_native_password", "caching_sha2_password", "sha256_password", "ed25519", "parsec"];
 
 const PROGRAM: &str = "(SELECT ATTR_VALUE FROM performance_schema.session_connect_attrs
     WHERE PROCESSLIST_ID = ID AND ATTR_NAME = 'program_name')";
@@ -44,67 +61,218 @@ const PROGRAM: &str = "(SELECT ATTR_VALUE FROM performance_schema.session_connec
 pub(super) struct Mysql {
     client: Client,
     settings: Settings,
+    address: Address,
     is_mariadb: bool,
-    /// SQL for the name of a session's program, or NULL if the administrator may not read it.
-    program: &'static str,
-    /// The users of each role with their hosts, as SQL.
-    accounts: Vec<(String, String)>,
+    is_replica: bool,
+    /// Whether the administrator may read `performance_schema`, and whether the server fills it.
+    sees_statistics: bool,
+    has_statistics: bool,
 }
 
-/// Starts the client with one configuration file.
-fn start(settings: &Settings, file: PathBuf) -> Result<Client, Failure> {
+/// A role at one host.
+struct Account {
+    host: String,
+    /// User and host, as SQL.
+    name: String,
+    plugin: String,
+    /// What `SHOW CREATE USER` says.
+    definition: String,
+}
+
+/// Starts the client with this configuration file.
+async fn start(settings: &Settings, address: &Address, text: &str) -> Result<Client, Failure> {
+    let file = MemoryFile::new(text.as_bytes())?;
     let mut defaults = OsString::from("--defaults-file=");
-    defaults.push(file);
+    defaults.push(file.path());
     // After a new connection, the lock would be missing.
     let others = ["--batch", "--skip-column-names", "--unbuffered", "--skip-reconnect"];
     let arguments: Vec<_> = std::iter::once(defaults).chain(others.map(OsString::from)).collect();
-    Client::start(&MYSQL, &settings.host, &arguments, &[])
+    let mut client = Client::start(&MYSQL, &address.to_string(), &arguments, &[])?;
+    // MariaDB's client goes on without TLS if the server has none. It has sent no password in clear text.
+    let cipher = client.ask("SHOW SESSION STATUS LIKE 'Ssl_cipher';").await?.concat();
+    if settings.has_tls() && cipher.trim_end() == "Ssl_cipher" {
+        return Err(Failure(format!("MySQL at {address} has no TLS, but sslmode asks for it")));
+    }
+    Ok(client)
 }
 
 /// The place of the server, as lines of a configuration file.
-fn place(host: &str, port: Option<u16>) -> String {
-    let port = port.map(|port| format!("port={port}\n")).unwrap_or_default();
-    match host.starts_with('/') {
-        true => format!("socket={host}\n"),
-        // Otherwise the client would take `localhost` for a socket.
-        false => format!("host={host}\n{port}protocol=tcp\n"),
+fn place(address: &Address) -> String {
+    let port = address.port.map(|port| format!("port={port}\n")).unwrap_or_default();
+    if address.is_socket() {
+        return format!("socket={}\n", address.host);
     }
+    // Otherwise the client would take `localhost` for a socket.
+    format!("host={}\n{port}protocol=tcp\n", address.host)
+}
+
+/// The settings for TLS, as MySQL calls them in a file and in a URL.
+fn tls(settings: &Settings) -> Vec<(&'static str, &str)> {
+    let mode = settings.sslmode.map(|mode| match mode {
+        SslMode::Disable => "DISABLED",
+        SslMode::Require => "REQUIRED",
+        SslMode::VerifyCa | SslMode::VerifyFull => "VERIFY_IDENTITY",
+    });
+    let files = [
+        ("ssl-ca", &settings.sslrootcert),
+        ("ssl-cert", &settings.sslcert),
+        ("ssl-key", &settings.sslkey),
+    ];
+    let files = files.into_iter().filter_map(|(key, path)| Some((key, path.as_deref()?)));
+    mode.map(|mode| ("ssl-mode", mode)).into_iter().chain(files).collect()
+}
+
+/// The same for the clients of both makers. With `loose`, each ignores what only the other one knows.
+fn tls_lines(settings: &Settings) -> String {
+    let of_mariadb = settings.sslmode.map_or("", |mode| match mode {
+        SslMode::Disable => "[client-mariadb]\nssl=0\n[client]\n",
+        SslMode::Require => "[client-mariadb]\nssl=1\nssl-verify-server-cert=0\n[client]\n",
+        SslMode::VerifyCa | SslMode::VerifyFull => {
+            "[client-mariadb]\nssl=1\nssl-verify-server-cert=1\n[client]\n"
+        }
+    });
+    let line =
+        |(key, value)| format!("{}{key}={value}\n", if key == "ssl-mode" { "loose-" } else { "" });
+    tls(settings).into_iter().map(line).collect::<String>() + of_mariadb
 }
 
 /// The value of a secret, which is a file such as `my.cnf`.
-fn my_cnf(login: &Login) -> String {
-    let Login { user, password, host, port, dbname } = login;
+fn my_cnf(settings: &Settings, address: &Address, login: &Login) -> String {
     // In [client], programs such as mysqldump would refuse the database.
-    let dbname = dbname.as_ref().map(|name| format!("[mysql]\ndatabase={name}\n"));
-    let (place, dbname) = (place(host, *port), dbname.unwrap_or_default());
-    format!("[client]\n{place}user={user}\npassword=\"{}\"\n{dbname}", **password)
+    let dbname = settings
+        .dbname
+        .as_ref()
+        .map(|name| format!("[mysql]\ndatabase={name}\n"))
+        .unwrap_or_default();
+    let place = place(address) + &tls_lines(settings);
+    format!("[client]\n{place}user={}\npassword=\"{}\"\n{dbname}", login.user, *login.password)
+}
+
+/// The administrator's file, between what it may override and what it may not. Options such as `table` are
+/// for people, and would change the answers.
+fn admin_cnf(settings: &Settings, address: &Address) -> Result<Zeroizing<String>, Failure> {
+    const CONNECTION: [&str; 12] = [
+        "user", "pass", "host", "port", "socket", "protocol", "ssl", "tls", "default", "plugin",
+        "server", "get",
+    ];
+    let file = AdminFile::read(&settings.admin)?;
+    if !file
+        .lines()
+        .next()
+        .is_some_and(|line| admin::group(line).is_some() || line.starts_with("!include"))
+    {
+        let path = settings.admin.display();
+        return Err(Failure(format!(
+            "{path} does not begin with a group: write [client], and below it user= and password="
+        )));
+    }
+    let mut text = Zeroizing::new(format!("[client]\n{}{}", place(address), tls_lines(settings)));
+    for line in file.lines() {
+        let key = admin::pair(line).0.trim_start_matches("loose-").trim_start_matches("skip-");
+        if line.starts_with(['[', '!']) || CONNECTION.iter().any(|known| key.starts_with(known)) {
+            text.extend([line, "\n"]);
+        }
+    }
+    if !settings.is_only_host(address) {
+        text.push_str(&format!("[client]\n{}", place(address)));
+    }
+    Ok(text)
 }
 
 impl Mysql {
-    async fn open(settings: &Settings) -> Result<Client, Failure> {
-        // The administrator's file comes last, so it can name another place.
-        let (place, admin) = (place(&settings.host, settings.port), settings.admin.display());
-        let file = MemoryFile::new(format!("[client]\n{place}!include {admin}\n").as_bytes())?;
-        let mut client = start(settings, file.path())?;
-        // Now the client has read the file.
-        client.ask("SELECT 1;").await?;
-        Ok(client)
+    async fn open(settings: &Settings, address: &Address) -> Result<Client, Failure> {
+        start(settings, address, &admin_cnf(settings, address)?).await
     }
 
     fn sessions_of(&self, role: &str) -> String {
-        let program = self.program;
+        let program = if self.sees_statistics { PROGRAM } else { "NULL" };
         format!(
             "SELECT ID, HOST, {program} FROM information_schema.PROCESSLIST WHERE USER = '{role}'"
         )
     }
 
-    /// What comes after the name of a user to give it this password.
-    fn identified(&self, password: &Password) -> String {
-        match self.is_mariadb {
-            true => format!("IDENTIFIED VIA mysql_native_password USING '{}'", password.native()),
-            false => format!("IDENTIFIED BY '{}'", password.as_str()),
+    async fn accounts(&mut self, role: &str) -> Result<Vec<Account>, Failure> {
+        let mut accounts = Vec::new();
+        for row in self
+            .client
+            .ask(&format!("SELECT plugin, Host FROM mysql.user WHERE User = '{role}';"))
+            .await?
+        {
+            let (plugin, host) = row.split_once('\t').unwrap_or_default();
+            let name = format!("'{role}'@'{}'", host.replace('\'', "''"));
+            let definition = self.client.ask(&format!("SHOW CREATE USER {name};")).await?.concat();
+            accounts.push(Account {
+                host: host.to_owned(),
+                name,
+                plugin: plugin.to_owned(),
+                definition,
+            });
         }
+        Ok(accounts)
     }
+
+    /// A column of one of our tables for a role. The table is missing before the first change.
+    async fn noted(
+        &mut self,
+        tables: &[String],
+        table: &str,
+        column: &str,
+        role: &str,
+    ) -> Result<Option<String>, Failure> {
+        if !tables.iter().any(|it| it == table) {
+            return Ok(None);
+        }
+        Ok(self
+            .client
+            .ask(&format!("SELECT {column} FROM keyhole.{table} WHERE role = '{role}';"))
+            .await?
+            .pop())
+    }
+
+    /// What comes after the name of an account to give it this password, with the plugin that it has.
+    /// `may_be_logged` says that nobody will get the password.
+    async fn identified(
+        &mut self,
+        account: &Account,
+        password: &Password,
+        may_be_logged: bool,
+    ) -> Result<Zeroizing<String>, Failure> {
+        let Account { name, plugin, definition, .. } = account;
+        let plugin = if plugin.is_empty() { PLUGINS[0] } else { plugin };
+        if !PLUGINS.contains(&plugin) || (self.is_mariadb && definition.contains(" OR ")) {
+            return Err(Failure(format!(
+                "{name} authenticates with {plugin} or in several ways, and a new password would change that: \
+                 choose a user that has only a password"
+            )));
+        }
+        if !self.is_mariadb {
+            return Ok(Zeroizing::new(format!("IDENTIFIED BY '{}'", password.as_str())));
+        }
+        let rules = self.client.ask(PASSWORD_RULES).await?.concat();
+        let hash = match plugin {
+            _ if rules.starts_with('1') => None,
+            "mysql_native_password" => Some(password.native()),
+            "ed25519" => Some(password.ed25519()?),
+            _ => None,
+        };
+        Ok(Zeroizing::new(match hash {
+            Some(hash) => format!("IDENTIFIED VIA {plugin} USING '{hash}'"),
+            None if may_be_logged || rules.ends_with('0') => {
+                format!("IDENTIFIED VIA {plugin} USING PASSWORD('{}')", password.as_str())
+            }
+            None => {
+                return Err(Failure(format!(
+                    "MariaDB needs the password of {name} itself, and its general log would keep it: turn general_log \
+                     or strict_password_validation off"
+                )));
+            }
+        }))
+    }
+}
+
+/// The user in `USER@HOST`.
+fn user_name(account: &str) -> String {
+    account.rsplit_once('@').map_or(account, |(name, _)| name).to_owned()
 }
 
 /// Reads a row of [`Mysql::sessions_of`].
@@ -119,12 +287,23 @@ fn session(row: &str) -> Session {
 }
 
 impl Server for Mysql {
-    async fn connect(settings: &Settings) -> Result<Self, Failure> {
-        // The client's own message would name a file in memory.
-        read_admin(&settings.admin)?;
-        let mut client = Self::open(settings).await?;
-        let version = client.ask("SELECT VERSION();").await?.concat();
-        let is_mariadb = version.contains("MariaDB");
+    const DEFAULT_PORT: u16 = 3306;
+    const USERS_REPLICATE: bool = true;
+
+    fn prepare(settings: &mut Settings) -> Result<(), Failure> {
+        if settings.sslmode == Some(SslMode::VerifyCa) {
+            return Err(Failure::new(
+                "wrong sslmode in rotator.toml: MariaDB's client cannot check the CA alone; write verify-full or require",
+            ));
+        }
+        settings.refuse_query_in_file()
+    }
+
+    async fn connect(
+        settings: &Settings,
+        address: &Address,
+    ) -> Result<(Self, ServerFacts), Failure> {
+        let mut client = Self::open(settings, address).await?;
         let grants = client.ask("SHOW GRANTS;").await?;
         let has = |right: &str, place: &str| {
             let of_place = grants.iter().filter_map(|grant| grant.split_once(place));
@@ -138,35 +317,59 @@ impl Server for Mysql {
                 "the administrator may not see who is logged in: GRANT PROCESS ON *.* to this user",
             ));
         }
-        let sees_programs = has("SELECT", " ON *.* ") || has("SELECT", " ON `performance_schema`.");
-        let program = if sees_programs { PROGRAM } else { "NULL" };
-        let accounts = Vec::new();
-        Ok(Self { client, settings: settings.clone(), is_mariadb, program, accounts })
+        let sees_statistics =
+            has("SELECT", " ON *.* ") || has("SELECT", " ON `performance_schema`.");
+        let row = client.ask(FACTS).await?.concat();
+        let mut columns = row.split('\t');
+        let [version, user, read_only, statistics, replicas] =
+            [(); 5].map(|()| columns.next().unwrap_or_default());
+        let replicas = replicas.split(',').filter(|host| *host != "NULL");
+        let facts = ServerFacts {
+            administrator: user_name(user),
+            is_replica: !["0", "OFF"].contains(&read_only),
+            replicas: replicas
+                .map(|host| host.rsplit_once(':').map_or(host, |it| it.0).to_owned())
+                .collect(),
+            may_have_pooler: false,
+        };
+        let server = Self {
+            client,
+            settings: settings.clone(),
+            address: address.clone(),
+            is_mariadb: version.contains("MariaDB"),
+            is_replica: facts.is_replica,
+            sees_statistics,
+            has_statistics: statistics == "1",
+        };
+        Ok((server, facts))
     }
 
-    async fn begin(&mut self) -> Result<Vec<Role>, Failure> {
+    async fn lock(&mut self) -> Result<(), Failure> {
         if self.client.ask(BEGIN).await? != ["1"] {
             return Err(Failure::new("another rotation is changing users: try again"));
         }
-        self.client.ask(TABLE).await?;
+        self.client.ask(TABLES).await.map(drop)
+    }
+
+    async fn roles(&mut self) -> Result<Vec<Role>, Failure> {
+        let tables = self
+            .client
+            .ask("SELECT TABLE_NAME FROM information_schema.TABLES WHERE TABLE_SCHEMA = 'keyhole';")
+            .await?;
         let mut roles = Vec::new();
-        self.accounts.clear();
-        for name in &self.settings.roles {
-            let hosts = format!("SELECT Host FROM mysql.user WHERE User = '{name}';");
-            let hosts = self.client.ask(&hosts).await?;
-            let accounts =
-                hosts.iter().map(|host| format!("'{name}'@'{}'", host.replace('\'', "''")));
-            let accounts: Vec<_> = accounts.collect();
+        for name in self.settings.roles.clone() {
+            let accounts = self.accounts(&name).await?;
             if accounts.is_empty() {
                 continue;
             }
-            let show = accounts.iter().map(|account| format!("SHOW CREATE USER {account};\n"));
-            let shown = self.client.ask(&show.collect::<String>()).await?;
-            let run = format!("SELECT run FROM keyhole.rotation WHERE role = '{name}';");
-            let run = self.client.ask(&run).await?.pop();
-            let is_living = shown.iter().any(|account| !account.contains(" ACCOUNT LOCK"));
-            roles.push(Role { name: name.clone(), is_living, run });
-            self.accounts.extend(accounts.into_iter().map(|account| (name.clone(), account)));
+            let is_living =
+                accounts.iter().any(|account| !account.definition.contains(" ACCOUNT LOCK"));
+            let run = self
+                .noted(&tables, "rotation", "run", &name)
+                .await?
+                .and_then(|run| run.parse().ok());
+            let secret = self.noted(&tables, "owner", "secret", &name).await?;
+            roles.push(Role { name, is_living, run, secret });
         }
         Ok(roles)
     }
@@ -175,22 +378,51 @@ impl Server for Mysql {
         &mut self,
         role: &str,
         run: &Run,
-        password: Option<&Password>,
+        login: LoginChange<'_>,
     ) -> Result<(), Failure> {
-        let (identified, lock) = match password {
-            Some(password) => (self.identified(password), "UNLOCK"),
-            // Nobody has this password.
-            None => (self.identified(&Password::random()?), "LOCK"),
+        let secret = &self.settings.name;
+        let mut change = Zeroizing::new(format!(
+            "REPLACE INTO keyhole.rotation VALUES ('{role}', '{run}'); REPLACE INTO keyhole.owner VALUES ('{role}', '{secret}');"
+        ));
+        // Nobody has this one.
+        let unknown = Password::random()?;
+        let (password, lock) = match login {
+            LoginChange::To(password) => (password, "UNLOCK"),
+            LoginChange::Refuse => (&unknown, "LOCK"),
+            LoginChange::Keep => return self.client.ask(&change).await.map(drop),
         };
-        let accounts = self.accounts.iter().filter(|(name, _)| name == role);
-        let accounts: Vec<_> = accounts.map(|(_, user)| format!("{user} {identified}")).collect();
-        let accounts = accounts.join(", ");
-        let change = format!(
-            "REPLACE INTO keyhole.rotation VALUES ('{role}', '{run}');
-ALTER USER {accounts} ACCOUNT {lock};
-DO RELEASE_LOCK('keyhole rotation');"
-        );
+        let mut separator = "\nALTER USER ";
+        for account in self.accounts(role).await? {
+            let identified = match self.identified(&account, password, lock == "LOCK").await {
+                // An account that has no password can still be locked.
+                Err(_) if lock == "LOCK" => Zeroizing::default(),
+                identified => identified?,
+            };
+            change.extend([separator, &account.name, " ", &identified]);
+            separator = ", ";
+        }
+        change.extend([" ACCOUNT ", lock, ";"]);
         self.client.ask(&change).await.map(drop)
+    }
+
+    async fn finish(&mut self) -> Result<(), Failure> {
+        self.client.ask("COMMIT; DO RELEASE_LOCK('keyhole rotation');").await.map(drop)
+    }
+
+    async fn login_count(&mut self, role: &str) -> Result<Option<u64>, Failure> {
+        if !self.sees_statistics || !self.has_statistics {
+            return Ok(None);
+        }
+        let count = format!(
+            "SELECT COALESCE(SUM(TOTAL_CONNECTIONS), 0) FROM performance_schema.users WHERE USER = '{role}';"
+        );
+        Ok(self.client.ask(&count).await?.concat().parse().ok())
+    }
+
+    async fn allowed_hosts(&mut self, role: &str) -> Option<String> {
+        let hosts: Vec<String> =
+            self.accounts(role).await.ok()?.into_iter().map(|account| account.host).collect();
+        (!hosts.iter().any(|host| host == "%")).then(|| hosts.join(" and "))
     }
 
     async fn sessions(&mut self, role: &str) -> Result<Vec<Session>, Failure> {
@@ -199,15 +431,15 @@ DO RELEASE_LOCK('keyhole rotation');"
     }
 
     async fn watch(&mut self, role: &str, time: Duration) -> Result<Vec<Session>, Failure> {
-        // MySQL has no loops outside of procedures.
-        if !self.is_mariadb {
+        // MySQL has no loops outside of procedures, and a replica may refuse the table.
+        if !self.is_mariadb || self.is_replica {
             sleep(Duration::from_millis(1)).await;
             return self.sessions(role).await;
         }
-        let (sessions, time) = (self.sessions_of(role), time.as_micros());
+        let sessions = self.sessions_of(role);
+        let time = time.as_micros();
         let watch = format!(
-            "{TABLE}
-CREATE TEMPORARY TABLE IF NOT EXISTS keyhole.seen (id BIGINT PRIMARY KEY, host TEXT, program TEXT);
+            "CREATE TEMPORARY TABLE IF NOT EXISTS keyhole.seen (id BIGINT PRIMARY KEY, host TEXT, program TEXT);
 DELIMITER //
 BEGIN NOT ATOMIC
     DECLARE stop DATETIME(6) DEFAULT SYSDATE(6) + INTERVAL {time} MICROSECOND;
@@ -226,7 +458,7 @@ SELECT * FROM keyhole.seen;"
         let kill = |session: &Session| format!("KILL {};\n", session.id);
         let kill: String = self.sessions(role).await?.iter().map(kill).collect();
         // The client ends at the first error, so it is another one than ours.
-        let mut client = Self::open(&self.settings).await?;
+        let mut client = Self::open(&self.settings, &self.address).await?;
         match client.ask(&kill).await {
             // It has just ended by itself. The caller looks again, and finds the others.
             Err(failure) if failure.0.contains("Unknown thread id") => Ok(()),
@@ -234,20 +466,21 @@ SELECT * FROM keyhole.seen;"
         }
     }
 
-    fn value(settings: &Settings, login: &Login) -> Result<String, Failure> {
-        Ok(match settings.format {
-            Format::File => my_cnf(login),
-            Format::Url => login.url("mysql"),
-        })
+    /// These forms have room for one host only.
+    fn value(settings: &Settings, login: &Login) -> String {
+        match settings.format {
+            Format::File => my_cnf(settings, &settings.hosts[0], login),
+            Format::Url => login.url("mysql", &settings.hosts[..1], settings, &tls(settings)),
+        }
     }
 
-    async fn log_in(settings: &Settings, value: &SecretBytes) -> Result<String, Failure> {
-        let file = match settings.format {
-            Format::File => MemoryFile::new(value.as_slice())?,
-            Format::Url => MemoryFile::new(my_cnf(&Login::from_value(value)?).as_bytes())?,
-        };
-        let mut client = start(settings, file.path())?;
-        let user = client.ask("SELECT CURRENT_USER();").await?.concat();
-        Ok(user.rsplit_once('@').map_or(user.as_str(), |(name, _)| name).to_owned())
+    async fn log_in(
+        settings: &Settings,
+        address: &Address,
+        login: &Login,
+    ) -> Result<String, Failure> {
+        let mut client =
+            start(settings, address, &Zeroizing::new(my_cnf(settings, address, login))).await?;
+        Ok(user_name(&client.ask("SELECT CURRENT_USER();").await?.concat()))
     }
 }

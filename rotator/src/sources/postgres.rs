@@ -1,6 +1,6 @@
 //! PostgreSQL, through `psql`.
 //!
-//! The number of the run is at the end of the role's comment. It is read, compared and written in the
+//! The name of the secret and the number of the run are at the end of the role's comment. They are read, compared and written in the
 //! transaction that changes the role, and below an advisory lock. So an older run can neither change a
 //! role after a newer one nor at the same time. The lock counts in one database: all rotators of a
 //! server must use the same one.
@@ -8,15 +8,16 @@
 //! Invariant: the server gets only what it keeps of a password, so no log of the server has the password.
 
 use std::ffi::OsString;
-use std::path::PathBuf;
 use std::time::Duration;
 
-use keyhole_secmem::SecretBytes;
+use zeroize::Zeroizing;
 
-use super::client::{Client, MemoryFile, Program, read_admin};
-use super::login::{Login, Password};
-use super::settings::{Format, Settings};
-use super::{Failure, Role, Server, Session};
+use super::admin::{self, AdminFile};
+use super::client::{Client, MemoryFile, Program};
+use super::failure::Failure;
+use super::login::Login;
+use super::server::{LoginChange, Role, Server, ServerFacts, Session};
+use super::settings::{Address, Format, Settings};
 use crate::contract::Run;
 
 static PSQL: Program = Program {
@@ -35,31 +36,99 @@ SET LOCAL lock_timeout = '5s';
 SET LOCAL idle_in_transaction_session_timeout = '10s';
 SELECT pg_advisory_xact_lock(hashtext('keyhole rotation'));";
 
+/// The end of a role's comment, as a regular expression. Keyhole 0.2 reads and writes only the second half.
+const MARK: &str = "(?:keyhole secret ([^ ]+) )?keyhole run ([0-9A-Za-z-]+)$";
+
+/// A backup and a subscription are no servers at which somebody can log in.
+const FACTS: &str = "SET standard_conforming_strings = on; SET client_min_messages = error;
+SELECT session_user, pg_is_in_recovery(), current_setting('port'), (
+    SELECT string_agg(coalesce(host(client_addr), 'this machine'), ',') FROM pg_stat_activity
+    WHERE backend_type = 'walsender' AND datid IS NULL
+        AND application_name NOT IN ('pg_basebackup', 'pg_receivewal', 'barman_receive_wal'));";
+
 pub(super) struct Postgres {
     client: Client,
-    roles: String,
+    settings: Settings,
 }
 
-/// Starts `psql` with one service of a service file. What the file does not say comes from the settings.
-fn start(settings: &Settings, service: &str, file: PathBuf) -> Result<Client, Failure> {
-    let mut variables = vec![
-        ("PGSERVICEFILE", file.into_os_string()),
-        ("PGAPPNAME", "keyhole rotator".into()),
-        ("PGHOST", (&settings.host).into()),
-        ("PGPORT", settings.port.unwrap_or(DEFAULT_PORT).to_string().into()),
-    ];
-    variables.extend(settings.dbname.as_ref().map(|name| ("PGDATABASE", name.into())));
-    let options = ["-XqAtw", "-F", "\t", "-v", "ON_ERROR_STOP=1"].map(OsString::from);
-    let service = format!("service='{}'", service.replace('\\', "\\\\").replace('\'', "\\'"));
-    Client::start(&PSQL, &settings.host, &[&options[..], &[service.into()]].concat(), &variables)
+/// Starts `psql` with these lines of a service file. Of two lines with one key, libpq takes the first.
+async fn start(
+    address: &Address,
+    lines: &str,
+    first_question: &str,
+) -> Result<(Client, Vec<String>), Failure> {
+    let file = MemoryFile::new(Zeroizing::new(format!("[login]\n{lines}")).as_bytes())?;
+    let variables =
+        [("PGSERVICEFILE", file.path().into_os_string()), ("PGAPPNAME", "keyhole rotator".into())];
+    let options =
+        ["-XqAtw", "-F", "\t", "-v", "ON_ERROR_STOP=1", "service=login"].map(OsString::from);
+    let mut client = Client::start(&PSQL, &address.to_string(), &options, &variables)?;
+    let answer = client.ask(first_question).await?;
+    Ok((client, answer))
 }
 
-/// The value of a secret, which is a service file with one service.
-fn service_file(name: &str, login: &Login) -> String {
-    let port = login.port.unwrap_or(DEFAULT_PORT);
-    let dbname = login.dbname.as_ref().map(|name| format!("dbname={name}\n")).unwrap_or_default();
-    let Login { user, password, host, .. } = login;
-    format!("[{name}]\nhost={host}\nport={port}\n{dbname}user={user}\npassword={}\n", **password)
+/// The settings for TLS, as libpq calls them in a file and in a URL.
+fn tls(settings: &Settings) -> Vec<(&'static str, &str)> {
+    settings
+        .sslmode
+        .map(|mode| ("sslmode", mode.as_str()))
+        .into_iter()
+        .chain(settings.tls_files())
+        .collect()
+}
+
+/// The lines of a service file that say where the database is, and how to reach it.
+fn place(settings: &Settings, hosts: &[Address], more: &[(&str, &str)]) -> String {
+    let joined =
+        |part: fn(&Address) -> String| hosts.iter().map(part).collect::<Vec<_>>().join(",");
+    let host = joined(|address| address.host.clone());
+    let port = joined(|address| address.port.unwrap_or(DEFAULT_PORT).to_string());
+    let dbname = settings.dbname.as_deref().map(|name| ("dbname", name));
+    let pairs = [("host", host.as_str()), ("port", &port)]
+        .into_iter()
+        .chain(dbname)
+        .chain(more.iter().copied());
+    pairs.map(|(key, value)| format!("{key}={value}\n")).collect()
+}
+
+fn with_login(place: &str, login: &Login) -> String {
+    format!("{place}user={}\npassword={}\n", login.user, *login.password)
+}
+
+/// The lines of the first service in the administrator's file. They come before those of the settings, so
+/// the file can name the server behind a pooler. Returns also whether it names another host.
+fn admin_lines(
+    settings: &Settings,
+    address: &Address,
+) -> Result<(Zeroizing<String>, bool), Failure> {
+    let file = AdminFile::read(&settings.admin)?;
+    let path = settings.admin.display();
+    let mut lines = file.lines().skip_while(|line| admin::group(line).is_none());
+    if lines.next().is_none() {
+        return Err(Failure(format!(
+            "{path} has no service: write [admin], and below it user= and password="
+        )));
+    }
+    let mut text = Zeroizing::new(String::new());
+    let mut is_elsewhere = false;
+    for line in lines.take_while(|line| admin::group(line).is_none()) {
+        let (key, value) = admin::pair(line);
+        // libpq's own message would name a file in memory.
+        if !line.contains('=') || !key.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_')
+        {
+            return Err(Failure(format!(
+                "{path} has a line that is not KEY=VALUE with a key of libpq, such as user=keyhole"
+            )));
+        }
+        if settings.is_only_host(address)
+            || !["host", "hostaddr", "port", "target_session_attrs"].contains(&key)
+        {
+            is_elsewhere |= key == "host" && value != address.host;
+            text.extend([key, "=", value, "\n"]);
+        }
+    }
+    text.push_str(&place(settings, std::slice::from_ref(address), &tls(settings)));
+    Ok((text, is_elsewhere))
 }
 
 /// Splits a row into its columns. Missing columns are empty.
@@ -73,7 +142,7 @@ fn sessions_of(role: &str) -> String {
     format!(
         "SELECT concat_ws(E'\\t', pid, coalesce(extract(epoch FROM backend_start)::bigint::text, ''),
     coalesce(host(client_addr), 'local'), application_name) AS session
-FROM pg_stat_activity WHERE usename = '{role}'"
+FROM pg_stat_activity WHERE usename = '{role}' AND backend_type IS DISTINCT FROM 'parallel worker'"
     )
 }
 
@@ -94,34 +163,51 @@ fn session(row: &str) -> Result<Session, Failure> {
 }
 
 impl Server for Postgres {
-    async fn connect(settings: &Settings) -> Result<Self, Failure> {
-        let file = read_admin(&settings.admin)?;
-        let name = |line: &str| Some(line.trim().strip_prefix('[')?.strip_suffix(']')?.to_owned());
-        let service = file.lines().find_map(name).ok_or_else(|| {
-            let path = settings.admin.display();
-            Failure(format!(
-                "{path} has no service: write [admin], and below it user= and password="
-            ))
-        })?;
-        let mut client = start(settings, &service, settings.admin.clone())?;
-        client
-            .ask("SET standard_conforming_strings = on; SET client_min_messages = error;")
-            .await?;
-        Ok(Self { client, roles: settings.roles.join("', '") })
+    const DEFAULT_PORT: u16 = DEFAULT_PORT;
+    const USERS_REPLICATE: bool = true;
+
+    fn prepare(settings: &mut Settings) -> Result<(), Failure> {
+        settings.refuse_query_in_file()
     }
 
-    async fn begin(&mut self) -> Result<Vec<Role>, Failure> {
-        let roles = &self.roles;
+    async fn connect(
+        settings: &Settings,
+        address: &Address,
+    ) -> Result<(Self, ServerFacts), Failure> {
+        let (lines, is_elsewhere) = admin_lines(settings, address)?;
+        let (client, answer) = start(address, &lines, FACTS).await?;
+        let answer = answer.concat();
+        let [administrator, is_replica, port, replicas] = columns(&answer);
+        let facts = ServerFacts {
+            administrator: administrator.to_owned(),
+            is_replica: is_replica == "t",
+            replicas: replicas.split_terminator(',').map(str::to_owned).collect(),
+            may_have_pooler: is_elsewhere
+                || port != address.port.unwrap_or(DEFAULT_PORT).to_string(),
+        };
+        Ok((Self { client, settings: settings.clone() }, facts))
+    }
+
+    async fn lock(&mut self) -> Result<(), Failure> {
+        self.client.ask(BEGIN).await.map(drop)
+    }
+
+    async fn roles(&mut self) -> Result<Vec<Role>, Failure> {
+        let roles = self.settings.roles.join("', '");
         let query = format!(
-            "{BEGIN}
-SELECT rolname, rolcanlogin AND coalesce(rolvaliduntil > now(), true),
-    substring(shobj_description(oid, 'pg_authid') FROM 'keyhole run ([0-9A-Za-z-]+)$')
-FROM pg_roles WHERE rolname IN ('{roles}') ORDER BY 1;"
+            "SELECT rolname, rolcanlogin AND coalesce(rolvaliduntil > now(), true), mark[1], mark[2]
+FROM pg_roles, regexp_match(shobj_description(oid, 'pg_authid'), '{MARK}') mark
+WHERE rolname IN ('{roles}') ORDER BY 1;"
         );
         let role = |row: &String| {
-            let [name, is_living, run] = columns(row);
-            let run = Some(run.to_owned()).filter(|run| !run.is_empty());
-            Role { name: name.to_owned(), is_living: is_living == "t", run }
+            let [name, is_living, secret, run] = columns(row);
+            let secret = Some(secret.to_owned()).filter(|secret| !secret.is_empty());
+            Role {
+                name: name.to_owned(),
+                is_living: is_living == "t",
+                run: run.parse().ok(),
+                secret,
+            }
         };
         Ok(self.client.ask(&query).await?.iter().map(role).collect())
     }
@@ -130,23 +216,31 @@ FROM pg_roles WHERE rolname IN ('{roles}') ORDER BY 1;"
         &mut self,
         role: &str,
         run: &Run,
-        password: Option<&Password>,
+        login: LoginChange<'_>,
     ) -> Result<(), Failure> {
-        let login = match password {
-            Some(password) => {
-                format!("LOGIN PASSWORD '{}' VALID UNTIL 'infinity'", password.scram()?)
+        let login = match login {
+            LoginChange::To(password) => {
+                format!(
+                    "ALTER ROLE \"{role}\" LOGIN PASSWORD '{}' VALID UNTIL 'infinity';",
+                    password.scram()?
+                )
             }
-            None => "NOLOGIN PASSWORD NULL".to_owned(),
+            LoginChange::Refuse => format!("ALTER ROLE \"{role}\" NOLOGIN PASSWORD NULL;"),
+            LoginChange::Keep => String::new(),
         };
+        let secret = &self.settings.name;
         // The rest of the comment is the administrator's.
         let change = format!(
-            "ALTER ROLE \"{role}\" {login};
+            "{login}
 SELECT format('COMMENT ON ROLE %I IS %L', rolname, ltrim(regexp_replace(
-    coalesce(shobj_description(oid, 'pg_authid'), ''), ' ?keyhole run [0-9A-Za-z-]+$', '') || ' keyhole run {run}'))
-FROM pg_roles WHERE rolname = '{role}' \\gexec
-COMMIT;"
+    coalesce(shobj_description(oid, 'pg_authid'), ''), ' ?{MARK}', '') || ' keyhole secret {secret} keyhole run {run}'))
+FROM pg_roles WHERE rolname = '{role}' \\gexec"
         );
         self.client.ask(&change).await.map(drop)
+    }
+
+    async fn finish(&mut self) -> Result<(), Failure> {
+        self.client.ask("COMMIT;").await.map(drop)
     }
 
     async fn sessions(&mut self, role: &str) -> Result<Vec<Session>, Failure> {
@@ -159,7 +253,8 @@ COMMIT;"
     }
 
     async fn watch(&mut self, role: &str, time: Duration) -> Result<Vec<Session>, Failure> {
-        let (sessions, time) = (sessions_of(role), time.as_millis());
+        let sessions = sessions_of(role);
+        let time = time.as_millis();
         let watch = format!(
             "DO $$ DECLARE
     stop timestamptz := clock_timestamp() + interval '{time} ms';
@@ -183,43 +278,58 @@ SELECT jsonb_object_keys(current_setting('keyhole.seen')::jsonb);"
         self.client.ask(&close).await.map(drop)
     }
 
-    fn value(settings: &Settings, login: &Login) -> Result<String, Failure> {
-        Ok(match settings.format {
-            Format::File => service_file(&settings.name, login),
-            Format::Url => login.url("postgresql"),
-        })
+    fn value(settings: &Settings, login: &Login) -> String {
+        let mut pairs = tls(settings);
+        // JDBC refuses a service file with this key.
+        if settings.hosts.len() > 1 && settings.format == Format::Url {
+            pairs.push(("target_session_attrs", "read-write"));
+        }
+        match settings.format {
+            Format::File => with_login(
+                &format!("[{}]\n{}", settings.name, place(settings, &settings.hosts, &pairs)),
+                login,
+            ),
+            Format::Url => login.url("postgresql", &settings.hosts, settings, &pairs),
+        }
     }
 
-    async fn log_in(settings: &Settings, value: &SecretBytes) -> Result<String, Failure> {
-        let file = match settings.format {
-            Format::File => MemoryFile::new(value.as_slice())?,
-            // psql takes a URL only as an argument, which everybody on this machine could read.
-            Format::Url => {
-                let login = Login::from_value(value)?;
-                MemoryFile::new(service_file(&settings.name, &login).as_bytes())?
-            }
-        };
-        let mut client = start(settings, &settings.name, file.path())?;
-        Ok(client.ask("SELECT session_user;").await?.join(" "))
+    async fn log_in(
+        settings: &Settings,
+        address: &Address,
+        login: &Login,
+    ) -> Result<String, Failure> {
+        let lines = Zeroizing::new(with_login(
+            &place(settings, std::slice::from_ref(address), &tls(settings)),
+            login,
+        ));
+        Ok(start(address, &lines, "SELECT session_user;").await?.1.join(" "))
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use zeroize::Zeroizing;
+    use serde_json::json;
 
     use super::*;
 
+    fn value(more: serde_json::Value) -> String {
+        let mut settings =
+            json!({"name": "db", "roles": ["a", "b"], "admin": "/x"}).as_object().unwrap().clone();
+        settings.extend(more.as_object().unwrap().clone());
+        let login = Login { user: "shop_a".into(), password: Zeroizing::new("x".into()) };
+        Postgres::value(&Settings::read(settings).unwrap(), &login)
+    }
+
     #[test]
     fn a_login_always_names_the_port() {
-        let login = Login {
-            user: "shop_a".into(),
-            password: Zeroizing::new("x".into()),
-            host: "db.example".into(),
-            port: None,
-            dbname: None,
-        };
         let wanted = "[db]\nhost=db.example\nport=5432\nuser=shop_a\npassword=x\n";
-        assert_eq!(service_file("db", &login), wanted);
+        assert_eq!(value(json!({"host": "db.example"})), wanted);
+    }
+
+    #[test]
+    fn a_url_has_all_hosts_and_the_settings_for_tls_but_no_replica() {
+        let more = json!({"hosts": ["a", "b:1"], "replicas": ["c"], "format": "url", "sslmode": "verify-full", "sslrootcert": "/ca"});
+        let query = "sslmode=verify-full&sslrootcert=/ca&target_session_attrs=read-write";
+        assert_eq!(value(more), format!("postgresql://shop_a:x@a,b:1/?{query}"));
     }
 }

@@ -1,14 +1,13 @@
 //! Redis, through `redis-cli`.
 //!
-//! The number of the run is in the access list beside the role: as the only key of a user
-//! `keyhole-run-ROLE` that cannot log in. So it is saved with the password, and no FLUSHALL removes it.
-//! The access list is read and changed under WATCH, and each change also writes the watched key. So an
-//! older run can neither change a role after a newer one nor at the same time.
+//! The number of the run and the name of the secret are in the access list beside the role: as the keys of a
+//! user `keyhole-run-ROLE` that cannot log in. So they are saved with the password, and no FLUSHALL removes
+//! them. Each replica has an access list of its own.
 //!
-//! After a lost connection, `redis-cli` opens another one, without the watch. That one is not logged in. So
-//! the user `default` must not be allowed to change the access list.
-//!
-//! Replicas have access lists of their own, which this source does not change.
+//! A replica and a server whose memory is full refuse to write a key, so no key can be the lock. Instead, a
+//! run gives its connection a name, and closes all others of this name before it reads the list. So an older
+//! run can neither change a role after a newer one nor at the same time. After a lost connection, `redis-cli`
+//! opens another one, which is not logged in. So the user `default` must not be allowed to change the list.
 //!
 //! Invariant: the server gets only what it keeps of a password.
 
@@ -16,14 +15,15 @@ use std::ffi::OsString;
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use keyhole_secmem::SecretBytes;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use zeroize::Zeroizing;
 
-use super::client::{Client, Program, read_admin};
-use super::login::{Login, Password};
-use super::settings::Settings;
-use super::{Failure, Role, Server, Session};
+use super::admin::{self, AdminFile};
+use super::client::{Client, Program};
+use super::failure::Failure;
+use super::login::Login;
+use super::server::{LoginChange, Role, Server, ServerFacts, Session};
+use super::settings::{Address, Settings, SslMode};
 use crate::contract::Run;
 
 static REDIS: Program = Program {
@@ -38,33 +38,50 @@ const DEFAULT_PORT: u16 = 6379;
 /// Begins the name of a user that keeps the number of a run.
 const RECORD: &str = "keyhole-run-";
 
+/// Begins the key of that user which has the name of the secret.
+const SECRET_KEY: &str = "~secret:";
+
 /// How many lines of lists of clients are read in one go.
 const LINES: usize = 5000;
 
 pub(super) struct Redis {
     client: Client,
-    roles: Vec<String>,
-    /// How many clients the server had at the last look.
+    settings: Settings,
+    /// How many clients the server had at the last look, and how long this look took.
     clients: usize,
+    round_trip: Duration,
 }
 
 /// Connects, and logs in.
-async fn connect(host: &str, port: Option<u16>, login: &Login) -> Result<Client, Failure> {
-    let place = match host.starts_with('/') {
-        true => vec!["-s".into(), host.into()],
-        false => {
-            let port = port.unwrap_or(DEFAULT_PORT).to_string();
-            ["-h", host, "-p", &port].map(OsString::from).to_vec()
-        }
-    };
+async fn connect(settings: &Settings, address: &Address, login: &Login) -> Result<Client, Failure> {
+    let port = address.port.unwrap_or(DEFAULT_PORT).to_string();
     // The interval is for repeated commands, in seconds.
-    let arguments = [["--no-raw", "-i", "0.0001"].map(OsString::from).to_vec(), place].concat();
-    let mut client = Client::start(&REDIS, host, &arguments, &[])?;
-    let (user, password) = (quoted(&login.user), quoted(&login.password));
-    let command = Zeroizing::new(format!("AUTH {} {}", *user, *password));
+    let mut arguments = vec!["--no-raw", "-i", "0.0001"];
+    if address.is_socket() {
+        arguments.extend(["-s", &address.host]);
+    } else {
+        arguments.extend(["-h", &address.host, "-p", &port]);
+    }
+    if settings.has_tls() {
+        arguments.extend(["--tls", "--sni", &address.host]);
+        arguments.extend((settings.sslmode == Some(SslMode::Require)).then_some("--insecure"));
+        let files = [
+            ("--cacert", &settings.sslrootcert),
+            ("--cert", &settings.sslcert),
+            ("--key", &settings.sslkey),
+        ];
+        arguments.extend(
+            files.into_iter().filter_map(|(key, path)| Some([key, path.as_deref()?])).flatten(),
+        );
+    }
+    let arguments: Vec<OsString> = arguments.into_iter().map(OsString::from).collect();
+    let mut client = Client::start(&REDIS, &address.to_string(), &arguments, &[])?;
+    let command =
+        Zeroizing::new(format!("AUTH {} {}", *quoted(&login.user), *quoted(&login.password)));
     let answer = client.ask_line(&command).await?;
-    refused(&answer)
-        .map_err(|error| Failure(format!("cannot log in as {}: {error}", login.user)))?;
+    refused(&answer).map_err(|error| {
+        Failure(format!("cannot log in as {} at {address}: {error}", login.user))
+    })?;
     Ok(client)
 }
 
@@ -102,35 +119,63 @@ async fn save(client: &mut Client) -> Result<(), Failure> {
     }
     ask(client, "CONFIG REWRITE").await.map(drop).map_err(|failure| {
         Failure(format!(
-            "the server would forget the new password at its next start: set aclfile in redis.conf ({failure})"
+            "the server would forget the new password at its next start: set aclfile in redis.conf, or allow the \
+             rotator's user +config|rewrite ({failure})"
         ))
     })
 }
 
+/// What the administrator's file says.
+struct AdminLogin {
+    login: Login,
+    /// Only a URL has these two.
+    address: Option<Address>,
+    has_tls: bool,
+}
+
 /// Reads the administrator's login: a URL, or lines with `user` and `password`.
-fn admin(settings: &Settings) -> Result<Login, Failure> {
-    let text = read_admin(&settings.admin)?;
-    if text.contains("://") {
-        return Login::from_url(&text).ok_or_else(|| {
-            let path = settings.admin.display();
-            Failure(format!("{path} is not a URL such as redis://USER:PASSWORD@HOST:6379"))
-        });
-    }
-    let value = |key: &str| {
-        let mut pairs = text.lines().filter_map(|line| line.split_once('='));
-        let value = pairs.find(|(name, _)| name.trim() == key).map(|(_, value)| value.trim());
-        value.ok_or_else(|| {
-            let path = settings.admin.display();
-            Failure(format!("{path} has no {key}: write {key}=VALUE, or a URL"))
-        })
+fn admin(settings: &Settings) -> Result<AdminLogin, Failure> {
+    let file = AdminFile::read(&settings.admin)?;
+    let wrong = |why: &str| Failure(format!("{} {why}", settings.admin.display()));
+    let is_url =
+        |line: &str| line.split_once("://").is_some_and(|(scheme, _)| !scheme.contains('='));
+    let mut admin = match file.lines().map(unquoted).collect::<Vec<_>>()[..] {
+        [url] if is_url(url) => admin_of_url(url).ok_or_else(|| {
+            wrong("is not a URL such as rediss://USER:PASSWORD@HOST:6379, without a query; TLS has settings in rotator.toml")
+        })?,
+        _ => {
+            let pairs: Vec<_> = file.lines().filter(|line| admin::group(line).is_none()).map(admin::pair).collect();
+            // The key could be a password that stands alone.
+            if pairs.iter().any(|(key, _)| !["user", "username", "password"].contains(key)) {
+                return Err(wrong("may have only user= and password=, or one URL; other settings belong in rotator.toml"));
+            }
+            let value = |start: &str| pairs.iter().find(|it| it.0.starts_with(start)).map(|it| unquoted(it.1).to_owned());
+            let password = value("password").ok_or_else(|| wrong("has no password: write password=VALUE, or a URL"))?;
+            let login = Login { user: value("user").unwrap_or_default(), password: Zeroizing::new(password) };
+            AdminLogin { login, address: None, has_tls: false }
+        }
     };
-    Ok(Login {
-        user: value("user")?.to_owned(),
-        password: Zeroizing::new(value("password")?.to_owned()),
-        host: settings.host.clone(),
-        port: settings.port,
-        dbname: None,
-    })
+    if admin.login.user.is_empty() {
+        "default".clone_into(&mut admin.login.user);
+    }
+    Ok(admin)
+}
+
+fn unquoted(text: &str) -> &str {
+    let within = |quote| text.strip_prefix(quote)?.strip_suffix(quote);
+    within('"').or_else(|| within('\'')).unwrap_or(text)
+}
+
+fn admin_of_url(url: &str) -> Option<AdminLogin> {
+    let (login, place) = Login::from_url(url).filter(|(_, place)| !place.contains('?'))?;
+    let (host, has_tls) = match url.split_once("://")?.0.to_ascii_lowercase().as_str() {
+        "redis" | "valkey" => (place.split('/').next()?, false),
+        "rediss" | "valkeys" => (place.split('/').next()?, true),
+        "unix" => (place, false),
+        _ => return None,
+    };
+    let host = percent_encoding::percent_decode_str(host).decode_utf8().ok()?.into_owned();
+    Some(AdminLogin { login, address: Some(host.try_into().ok()?), has_tls })
 }
 
 /// Reads one role from the lines of `ACL LIST`, such as `user shop_a on #HASH ~* +@all`.
@@ -143,27 +188,40 @@ fn role(list: &[String], name: &str) -> Option<Role> {
     let rules = words(name)?;
     let has_password = rules.iter().any(|rule| *rule == "nopass" || rule.starts_with('#'));
     let record = words(&format!("{RECORD}{name}")).unwrap_or_default();
-    let run = record.iter().find_map(|rule| rule.strip_prefix('~')).map(str::to_owned);
-    Some(Role { name: name.to_owned(), is_living: rules.contains(&"on") && has_password, run })
+    let run = record.iter().find_map(|rule| rule.strip_prefix('~')?.parse().ok());
+    let secret = record.iter().find_map(|rule| rule.strip_prefix(SECRET_KEY)).map(str::to_owned);
+    Some(Role {
+        name: name.to_owned(),
+        is_living: rules.contains(&"on") && has_password,
+        run,
+        secret,
+    })
 }
 
-/// Reads one session from a line of `CLIENT LIST`, such as `id=3 addr=10.0.0.9:4711 user=shop_a …`.
+/// A field in a line of `CLIENT LIST`, such as `id=3 addr=10.0.0.9:4711 user=shop_a …`.
+fn field<'a>(line: &'a str, name: &str) -> Option<&'a str> {
+    let mut fields = line.trim_matches('"').split(' ').filter_map(|field| field.split_once('='));
+    fields.find(|(key, _)| *key == name).map(|(_, value)| value)
+}
+
+/// The machine of the client in a line of `CLIENT LIST`.
+fn origin(line: &str) -> Option<&str> {
+    let address = field(line, "addr")?;
+    Some(if address.starts_with('/') {
+        "local"
+    } else {
+        address.rsplit_once(':').map_or(address, |it| it.0)
+    })
+}
+
 fn session(line: &str, role: &str) -> Option<Session> {
-    let field = |name: &str| {
-        let mut fields =
-            line.trim_matches('"').split(' ').filter_map(|field| field.split_once('='));
-        fields.find(|(key, _)| *key == name).map(|(_, value)| value)
-    };
-    let address = field("addr").filter(|_| field("user") == Some(role))?;
-    let from = match address.starts_with('/') {
-        true => "local",
-        false => address.rsplit_once(':').map_or(address, |(address, _)| address),
-    };
-    let program =
-        [field("name"), field("lib-name")].into_iter().flatten().find(|name| !name.is_empty());
+    let program = ["name", "lib-name"]
+        .into_iter()
+        .filter_map(|key| field(line, key))
+        .find(|name| !name.is_empty());
     Some(Session {
-        id: field("id")?.to_owned(),
-        from: from.to_owned(),
+        id: field(line, "id").filter(|_| field(line, "user") == Some(role))?.to_owned(),
+        from: origin(line)?.to_owned(),
         program: program.unwrap_or_default().to_owned(),
         since: None,
     })
@@ -171,89 +229,170 @@ fn session(line: &str, role: &str) -> Option<Session> {
 
 impl Redis {
     /// Lists the clients several times. `redis-cli` repeats a command that begins with a number.
-    async fn look(&mut self, role: &str, times: usize) -> Result<Vec<Session>, Failure> {
+    async fn clients(&mut self, times: usize) -> Result<Vec<String>, Failure> {
+        let began = Instant::now();
         let list = ask(&mut self.client, &format!("{times} CLIENT LIST")).await?;
         // Some versions of redis-cli print the list as one quoted text.
-        let lines: Vec<_> = list.iter().flat_map(|line| line.split("\\n")).collect();
+        let lines: Vec<_> =
+            list.iter().flat_map(|line| line.split("\\n")).map(str::to_owned).collect();
         self.clients = lines.len() / times;
-        Ok(lines.into_iter().filter_map(|line| session(line, role)).collect())
+        self.round_trip = began.elapsed() / u32::try_from(times).unwrap_or(u32::MAX);
+        Ok(lines)
+    }
+
+    async fn look(&mut self, role: &str, times: usize) -> Result<Vec<Session>, Failure> {
+        Ok(self.clients(times).await?.iter().filter_map(|line| session(line, role)).collect())
     }
 }
 
 impl Server for Redis {
-    async fn connect(settings: &Settings) -> Result<Self, Failure> {
-        let login = admin(settings)?;
-        let mut client = connect(&login.host, login.port.or(settings.port), &login).await?;
-        // PING is the end of each later question.
-        refused(&client.ask_line("PING").await?)?;
-        Ok(Self { client, roles: settings.roles.clone(), clients: 1 })
+    const DEFAULT_PORT: u16 = DEFAULT_PORT;
+    const USERS_REPLICATE: bool = false;
+
+    fn prepare(settings: &mut Settings) -> Result<(), Failure> {
+        let wrong = |why: &str| Err(Failure(format!("wrong sslmode in rotator.toml: {why}")));
+        match (admin(settings)?.has_tls, settings.sslmode) {
+            (true, None) => settings.sslmode = Some(SslMode::VerifyCa),
+            (true, Some(SslMode::Disable)) => return wrong("the administrator's URL asks for TLS"),
+            (_, Some(SslMode::VerifyFull)) => {
+                return wrong(
+                    "redis-cli cannot check a server's name; write verify-ca, with your own CA in sslrootcert",
+                );
+            }
+            _ => {}
+        }
+        if settings.has_tls() && settings.servers().any(Address::is_socket) {
+            return wrong("a socket has no TLS");
+        }
+        Ok(())
     }
 
-    async fn begin(&mut self) -> Result<Vec<Role>, Failure> {
+    async fn connect(
+        settings: &Settings,
+        address: &Address,
+    ) -> Result<(Self, ServerFacts), Failure> {
+        let admin = admin(settings)?;
+        let own = admin.address.filter(|_| settings.is_only_host(address));
+        let own = own.map(|own| Address { port: own.port.or(address.port), ..own });
+        let mut client = connect(settings, own.as_ref().unwrap_or(address), &admin.login).await?;
+        // PING is the end of each later question.
+        refused(&client.ask_line("PING").await?)?;
+        let mut server =
+            Self { client, settings: settings.clone(), clients: 1, round_trip: Duration::ZERO };
+        let clients = server.clients(1).await?;
+        // A monitor has the flag of a replica too, in some versions.
+        let with_flag = |flag| {
+            clients.iter().filter(move |line| {
+                field(line, "flags").is_some_and(|it| it.contains(flag) && !it.contains('O'))
+            })
+        };
+        let facts = ServerFacts {
+            administrator: admin.login.user,
+            is_replica: with_flag('M').next().is_some(),
+            replicas: with_flag('S').filter_map(|line| origin(line)).map(str::to_owned).collect(),
+            may_have_pooler: false,
+        };
+        Ok((server, facts))
+    }
+
+    async fn lock(&mut self) -> Result<(), Failure> {
         // A server that cannot save its access list is left as it is.
         save(&mut self.client).await?;
-        let list = ask(&mut self.client, "WATCH keyhole:rotation\nACL LIST").await?;
-        Ok(self.roles.iter().filter_map(|name| role(&list, name)).collect())
+        let name = format!("keyhole-changes-{}", self.settings.name);
+        let own =
+            ask(&mut self.client, &format!("CLIENT SETNAME {name}\nCLIENT ID")).await?.concat();
+        let own = own.rsplit(' ').next();
+        for line in self.clients(1).await?.iter().filter(|line| field(line, "name") == Some(&name))
+        {
+            if let Some(id) = field(line, "id").filter(|id| Some(*id) != own) {
+                ask(&mut self.client, &format!("CLIENT KILL ID {id}")).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn roles(&mut self) -> Result<Vec<Role>, Failure> {
+        let list = ask(&mut self.client, "ACL LIST").await?;
+        Ok(self.settings.roles.iter().filter_map(|name| role(&list, name)).collect())
     }
 
     async fn change(
         &mut self,
         role: &str,
         run: &Run,
-        password: Option<&Password>,
+        login: LoginChange<'_>,
     ) -> Result<(), Failure> {
-        let login = match password {
-            Some(password) => format!("on resetpass #{}", password.sha256()),
-            None => "off resetpass".to_owned(),
+        let login = match login {
+            LoginChange::To(password) => format!("on resetpass #{}", password.sha256()),
+            LoginChange::Refuse => "off resetpass".to_owned(),
+            LoginChange::Keep => String::new(),
         };
-        let change = format!(
-            "MULTI
-SET keyhole:rotation {run} EX 60
-ACL SETUSER {role} {login}
-ACL SETUSER {RECORD}{role} reset ~{run}
-EXEC"
-        );
-        let answer = ask(&mut self.client, &change).await?;
-        if answer.last().is_some_and(|line| line == "(nil)") {
-            return Err(Failure::new("another rotation has just changed users: try again"));
-        }
-        save(&mut self.client).await
+        let secret = &self.settings.name;
+        ask(
+            &mut self.client,
+            &format!("ACL SETUSER {RECORD}{role} reset ~{run} {SECRET_KEY}{secret}"),
+        )
+        .await?;
+        ask(&mut self.client, &format!("ACL SETUSER {role} {login}")).await.map(drop)
+    }
+
+    async fn finish(&mut self) -> Result<(), Failure> {
+        save(&mut self.client).await?;
+        ask(&mut self.client, "CLIENT SETNAME \"\"").await.map(drop)
     }
 
     async fn sessions(&mut self, role: &str) -> Result<Vec<Session>, Failure> {
         self.look(role, 1).await
     }
 
-    async fn watch(&mut self, role: &str, _time: Duration) -> Result<Vec<Session>, Failure> {
-        let looks = (LINES / self.clients.max(1)).clamp(1, 1000);
-        if looks == 1 {
+    async fn watch(&mut self, role: &str, time: Duration) -> Result<Vec<Session>, Failure> {
+        let most = LINES / self.clients.max(1);
+        if most <= 1 {
             // Such a long list keeps the server busy for milliseconds.
             sleep(Duration::from_millis(20)).await;
         }
-        self.look(role, looks).await
+        // Each look waits for the answer to the last one.
+        let in_time = usize::try_from(time.as_micros() / self.round_trip.as_micros().max(1))
+            .unwrap_or(usize::MAX);
+        self.look(role, most.min(in_time).clamp(1, 1000)).await
     }
 
     async fn close(&mut self, role: &str) -> Result<(), Failure> {
         ask(&mut self.client, &format!("CLIENT KILL USER {role}")).await.map(drop)
     }
 
-    fn value(settings: &Settings, login: &Login) -> Result<String, Failure> {
-        if !settings.is_socket() {
-            return Ok(login.url("redis"));
+    /// A URL has room for one host only.
+    fn value(settings: &Settings, login: &Login) -> String {
+        let address = &settings.hosts[0];
+        if !address.is_socket() {
+            return login.url(
+                if settings.has_tls() { "rediss" } else { "redis" },
+                &settings.hosts[..1],
+                settings,
+                &[],
+            );
         }
-        let database = login.dbname.as_ref().map(|name| format!("?db={name}")).unwrap_or_default();
-        let (user, password) = (&login.user, &login.password);
-        Ok(format!("unix://{user}:{}@{}{database}", **password, login.host))
+        let pairs: Vec<String> = settings
+            .dbname
+            .iter()
+            .map(|name| format!("db={name}"))
+            .chain(settings.query.clone())
+            .collect();
+        let query = if pairs.is_empty() { String::new() } else { format!("?{}", pairs.join("&")) };
+        format!("unix://{}:{}@{}{query}", login.user, *login.password, address.host)
     }
 
-    async fn log_in(settings: &Settings, value: &SecretBytes) -> Result<String, Failure> {
-        let login = Login::from_value(value)?;
-        let mut client = connect(&settings.host, settings.port, &login).await?;
+    async fn log_in(
+        settings: &Settings,
+        address: &Address,
+        login: &Login,
+    ) -> Result<String, Failure> {
+        let mut client = connect(settings, address, login).await?;
         if let Some(number) = &settings.dbname {
             refused(&client.ask_line(&format!("SELECT {number}")).await?)?;
         }
         // A login by a name is a login as this user. The role may lack the right to ask who it is.
-        Ok(login.user)
+        Ok(login.user.clone())
     }
 }
 
@@ -265,14 +404,14 @@ mod tests {
     fn roles_are_read_from_the_access_list() {
         let list = [
             r#"1) "user default on nopass ~* &* +@all""#,
-            r#"2) "user keyhole-run-shop_a off ~17-08 resetchannels -@all""#,
+            r#"2) "user keyhole-run-shop_a off ~17-08 ~secret:db resetchannels -@all""#,
             r#"3) "user shop_a on #2d71 ~* resetchannels +@all""#,
             r#"4) "user shop_b on ~* resetchannels +@all""#,
             r#"5) "user shop_c off #2d71 ~* resetchannels +@all""#,
         ];
         let list = list.map(str::to_owned);
-        let read = |name| role(&list, name).map(|role| (role.is_living, role.run));
-        assert_eq!(read("shop_a"), Some((true, Some("17-08".to_owned()))));
+        let read = |name| role(&list, name).map(|role| (role.is_living, role.run.zip(role.secret)));
+        assert_eq!(read("shop_a"), Some((true, Some(("17-08".parse().unwrap(), "db".to_owned())))));
         assert_eq!(read("shop_b"), Some((false, None)));
         assert_eq!(read("shop_c"), Some((false, None)));
         assert_eq!(read("shop"), None);

@@ -1,10 +1,11 @@
 //! The settings that the built-in sources know.
 
+use std::fmt;
 use std::path::PathBuf;
 
 use serde::Deserialize;
 
-use super::Failure;
+use super::failure::Failure;
 use crate::contract;
 
 /// How the applications get the login.
@@ -18,15 +19,98 @@ pub(super) enum Format {
     Url,
 }
 
+/// How much TLS a connection needs, in the words of libpq.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(super) enum SslMode {
+    Disable,
+    /// Encrypted, to whoever answers.
+    Require,
+    /// To a server whose certificate is of a trusted CA.
+    VerifyCa,
+    /// To a server whose certificate is of a trusted CA, and has its name.
+    VerifyFull,
+}
+
+impl SslMode {
+    pub(super) fn as_str(self) -> &'static str {
+        match self {
+            Self::Disable => "disable",
+            Self::Require => "require",
+            Self::VerifyCa => "verify-ca",
+            Self::VerifyFull => "verify-full",
+        }
+    }
+}
+
+/// Where a server listens.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[serde(try_from = "String")]
+pub(super) struct Address {
+    /// A name, an address, or the path of a socket.
+    pub(super) host: String,
+    pub(super) port: Option<u16>,
+}
+
+impl Address {
+    pub(super) fn is_socket(&self) -> bool {
+        self.host.starts_with('/')
+    }
+}
+
+impl TryFrom<String> for Address {
+    type Error = String;
+
+    /// Reads `HOST`, `HOST:PORT`, `[::1]:PORT` or `::1`.
+    fn try_from(text: String) -> Result<Self, String> {
+        let text = text.trim();
+        let wrong = || {
+            format!(
+                "wrong host {text:?}: write a name, NAME:PORT or a socket's path, with letters, digits and _-.:/"
+            )
+        };
+        let (host, port) = match text.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
+            Some((host, "")) => (host, None),
+            Some((host, port)) => (host, Some(port.strip_prefix(':').ok_or_else(wrong)?)),
+            None if text.matches(':').count() != 1 || text.starts_with('/') => (text, None),
+            None => text.split_once(':').map_or((text, None), |(host, port)| (host, Some(port))),
+        };
+        if !is_plain(host, b"_-.:/") || host.starts_with('-') {
+            return Err(wrong());
+        }
+        Ok(Self {
+            host: host.to_owned(),
+            port: port.map(str::parse).transpose().map_err(|_| wrong())?,
+        })
+    }
+}
+
+impl fmt::Display for Address {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.port {
+            None => f.write_str(&self.host),
+            Some(port) if self.host.contains(':') => write!(f, "[{}]:{port}", self.host),
+            Some(port) => write!(f, "{}:{port}", self.host),
+        }
+    }
+}
+
 /// One section of `rotator.toml`.
 #[derive(Debug, Clone, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub(super) struct Settings {
     /// The name of the secret.
     pub(super) name: String,
-    /// Where the applications reach the server: a name, an address, or the path of a socket.
-    pub(super) host: String,
-    pub(super) port: Option<u16>,
+    /// One entry of `hosts`, or several with commas.
+    host: Option<String>,
+    /// Where the applications reach the servers. After [`Settings::read`], there is at least one.
+    #[serde(default)]
+    pub(super) hosts: Vec<Address>,
+    /// More servers, which the applications' file does not name.
+    #[serde(default)]
+    replicas: Vec<Address>,
+    /// Of each address that has none.
+    port: Option<u16>,
     pub(super) dbname: Option<String>,
     /// The users that take turns.
     pub(super) roles: Vec<String>,
@@ -34,22 +118,46 @@ pub(super) struct Settings {
     pub(super) admin: PathBuf,
     #[serde(default)]
     pub(super) format: Format,
+    pub(super) sslmode: Option<SslMode>,
+    /// Paths that the rotator and the applications both have.
+    pub(super) sslrootcert: Option<String>,
+    pub(super) sslcert: Option<String>,
+    pub(super) sslkey: Option<String>,
+    /// Is added to the query of a URL.
+    pub(super) query: Option<String>,
+    /// Whether the rotator's machine may log in with the roles.
+    #[serde(default = "yes")]
+    pub(super) login_test: bool,
+}
+
+fn yes() -> bool {
+    true
+}
+
+fn is_plain(text: &str, extra: &[u8]) -> bool {
+    let allowed = |byte: u8| byte.is_ascii_alphanumeric() || extra.contains(&byte);
+    !text.is_empty() && text.len() <= 200 && text.bytes().all(allowed)
 }
 
 impl Settings {
     /// Checks the settings, so that their texts need no quotes in SQL and in files.
     pub(super) fn read(settings: contract::Settings) -> Result<Self, Failure> {
-        let settings: Self = serde_json::from_value(settings.into())
-            .map_err(|error| Failure(format!("wrong settings in rotator.toml: {error}")))?;
-        let plain = |text: &str, extra: &[u8]| {
-            let allowed = |byte: u8| byte.is_ascii_alphanumeric() || extra.contains(&byte);
-            !text.is_empty() && text.len() <= 200 && text.bytes().all(allowed)
-        };
-        if let Some(role) = settings.roles.iter().find(|role| !plain(role, b"_-.")) {
-            return Err(Failure(format!(
-                "wrong role {role:?} in rotator.toml: only letters, digits and _-. are allowed"
-            )));
+        let wrong =
+            |why: &dyn fmt::Display| Failure(format!("wrong settings in rotator.toml: {why}"));
+        let mut settings: Self =
+            serde_json::from_value(settings.into()).map_err(|error| wrong(&error))?;
+        match settings.host.take() {
+            Some(hosts) if settings.hosts.is_empty() => {
+                let hosts = hosts.split(',').map(|host| Address::try_from(host.to_owned()));
+                settings.hosts = hosts.collect::<Result<_, _>>().map_err(|why| wrong(&why))?;
+            }
+            None if !settings.hosts.is_empty() => {}
+            _ => return Err(wrong(&"write either host or hosts")),
         }
+        for address in settings.hosts.iter_mut().chain(&mut settings.replicas) {
+            address.port = address.port.or(settings.port);
+        }
+        settings.check_texts()?;
         let mut different = settings.roles.clone();
         different.sort();
         different.dedup();
@@ -59,15 +167,75 @@ impl Settings {
                  [\"shop_a\", \"shop_b\"]",
             ));
         }
-        let texts = [("host", Some(&settings.host)), ("dbname", settings.dbname.as_ref())];
-        for (key, text) in texts {
-            if let Some(text) = text.filter(|text| !plain(text, b"_-.:/")) {
-                return Err(Failure(format!(
-                    "wrong {key} {text:?} in rotator.toml: only letters, digits and _-.:/ are allowed"
-                )));
-            }
+        if settings
+            .servers()
+            .enumerate()
+            .any(|(at, one)| settings.servers().take(at).any(|it| it == one))
+        {
+            return Err(wrong(&"a server is named twice"));
+        }
+        if !settings.has_tls() && settings.tls_files().next().is_some() {
+            return Err(wrong(
+                &"the files for TLS need an sslmode, such as sslmode = \"verify-full\"",
+            ));
         }
         Ok(settings)
+    }
+
+    fn check_texts(&self) -> Result<(), Failure> {
+        let roles = self.roles.iter().map(|role| ("role", role.as_str(), "_-."));
+        let others = [
+            ("name", Some(&self.name), "_-."),
+            ("dbname", self.dbname.as_ref(), "_-.:/"),
+            ("query", self.query.as_ref(), "_-.:/=&%+,"),
+        ];
+        let others =
+            others.into_iter().filter_map(|(key, text, extra)| Some((key, text?.as_str(), extra)));
+        let files = self.tls_files().map(|(key, path)| (key, path, "_-./"));
+        match roles
+            .chain(others)
+            .chain(files)
+            .find(|(_, text, extra)| !is_plain(text, extra.as_bytes()))
+        {
+            Some((key, text, extra)) => Err(Failure(format!(
+                "wrong {key} {text:?} in rotator.toml: only letters, digits and {extra} are allowed"
+            ))),
+            None => Ok(()),
+        }
+    }
+
+    /// All servers that the rotator connects to.
+    pub(super) fn servers(&self) -> impl Iterator<Item = &Address> {
+        self.hosts.iter().chain(&self.replicas)
+    }
+
+    /// Whether the administrator's file may name another address for this server. It can name only one.
+    pub(super) fn is_only_host(&self, address: &Address) -> bool {
+        self.hosts == std::slice::from_ref(address)
+    }
+
+    pub(super) fn has_tls(&self) -> bool {
+        self.sslmode.is_some_and(|mode| mode != SslMode::Disable)
+    }
+
+    /// The files for TLS, by the names of their settings.
+    pub(super) fn tls_files(&self) -> impl Iterator<Item = (&'static str, &str)> {
+        let files = [
+            ("sslrootcert", &self.sslrootcert),
+            ("sslcert", &self.sslcert),
+            ("sslkey", &self.sslkey),
+        ];
+        files.into_iter().filter_map(|(key, path)| Some((key, path.as_deref()?)))
+    }
+
+    /// A file of the server's own client has no query.
+    pub(super) fn refuse_query_in_file(&self) -> Result<(), Failure> {
+        if self.query.is_some() && self.format == Format::File {
+            return Err(Failure::new(
+                "wrong settings in rotator.toml: query needs format = \"url\"",
+            ));
+        }
+        Ok(())
     }
 
     /// A mistake elsewhere must not end a user that belongs to somebody else.
@@ -76,11 +244,6 @@ impl Settings {
             return Ok(());
         }
         Err(Failure(format!("{role} is none of the roles of [{}] in rotator.toml", self.name)))
-    }
-
-    /// Whether `host` is the path of a socket.
-    pub(super) fn is_socket(&self) -> bool {
-        self.host.starts_with('/')
     }
 }
 
@@ -107,10 +270,20 @@ mod tests {
             ("roles", json!(["a", "b'"]), r#"wrong role "b'""#),
             ("host", json!("a\nb"), r#"wrong host "a\nb""#),
             ("dbname", json!(""), "wrong dbname"),
+            ("hosts", json!(["a"]), "either host or hosts"),
+            ("host", json!("a:port"), "wrong host"),
+            ("replicas", json!(["h"]), "named twice"),
+            ("sslmode", json!("prefer"), "unknown variant `prefer`"),
+            ("sslrootcert", json!("/ca.pem"), "need an sslmode"),
         ] {
             let error = read(key, value).unwrap_err();
             assert!(error.contains(wanted) && error.contains("rotator.toml"), "{error}");
         }
+        let hosts = read("host", json!("a, b:1,[::1]:2,::1,/run/x")).unwrap().hosts;
+        assert_eq!(
+            hosts.iter().map(ToString::to_string).collect::<Vec<_>>(),
+            ["a", "b:1", "[::1]:2", "::1", "/run/x"]
+        );
         let settings = read("port", json!(1)).unwrap();
         settings.check_role("a").unwrap();
         let error = settings.check_role("root").unwrap_err().to_string();

@@ -35,7 +35,14 @@ impl Source {
 
     async fn make(&self, number: u32, keep: &[&str]) -> Result<Made, Error> {
         let keep = keep.iter().map(|&id| id.to_owned()).collect();
-        self.call(&Make { run: run(number), keep, settings: self.settings.clone() }).await
+        self.call(&Make {
+            run: run(number),
+            keep,
+            known: vec![],
+            now: false,
+            settings: self.settings.clone(),
+        })
+        .await
     }
 
     async fn test(&self, id: &str, value: &[u8]) -> Result<(), Error> {
@@ -156,7 +163,7 @@ async fn keeps_the_contract(kind: Kind) {
     }
     if kind == Kind::Postgres {
         let comment = server.as_root("SELECT shobj_description('a'::regrole, 'pg_authid')");
-        assert_eq!(comment, format!("of the shop keyhole run {}\n", run(7)));
+        assert_eq!(comment, format!("of the shop keyhole secret db keyhole run {}\n", run(7)));
     }
 }
 
@@ -204,6 +211,49 @@ async fn redis_keeps_the_contract() {
     keeps_the_contract(Kind::Redis).await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn no_server_changes_the_roles_of_another_secret() {
+    for kind in KINDS {
+        let server = Server::start(kind);
+        let source = Source { kind, settings: server.settings() };
+        let made = source.make(1, &[]).await.unwrap();
+        let mut other = Source { kind, settings: server.settings() };
+        other.settings.insert("name".into(), "other".into());
+        for error in
+            [other.make(2, &[]).await.unwrap_err(), other.end(2, "a", true).await.unwrap_err()]
+        {
+            assert!(error.to_string().contains("the role a belongs to the secret db"), "{error}");
+        }
+        assert!(server.lets_in(made.value.as_slice()));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_user_of_mariadb_keeps_its_way_to_authenticate() {
+    let server = Server::start(Kind::Mysql);
+    server.as_root(
+        "INSTALL SONAME 'auth_ed25519'; ALTER USER a IDENTIFIED VIA ed25519 USING PASSWORD('x') ACCOUNT LOCK",
+    );
+    let source = Source { kind: Kind::Mysql, settings: server.settings() };
+    let made = source.make(1, &[]).await.unwrap();
+    assert!(server.lets_in(made.value.as_slice()));
+    source.end(1, "a", false).await.unwrap();
+    assert!(!server.lets_in(made.value.as_slice()));
+    assert_eq!(server.as_root("SELECT plugin FROM mysql.user WHERE user = 'a'"), "ed25519\n");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_server_without_tls_gets_no_password_if_tls_is_required() {
+    for kind in KINDS {
+        let server = Server::start(kind);
+        let mut source = Source { kind, settings: server.settings() };
+        source.settings.insert("sslmode".into(), "require".into());
+        source.make(1, &[]).await.unwrap_err();
+        source.settings.remove("sslmode");
+        source.make(1, &[]).await.unwrap();
+    }
+}
+
 /// Asks for a credential, and returns the error.
 async fn error_at(kind: Kind, place: std::net::SocketAddr) -> String {
     let folder = tempfile::tempdir().unwrap();
@@ -224,7 +274,7 @@ async fn a_server_that_is_down_is_reported() {
     let place = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     for kind in KINDS {
         let error = error_at(kind, place).await;
-        assert!(error.contains("at 127.0.0.1: ") && error.contains("onnect"), "{error}");
+        assert!(error.contains(&format!("at {place}: ")) && error.contains("onnect"), "{error}");
     }
 }
 
@@ -235,6 +285,6 @@ async fn a_server_that_says_nothing_is_given_up() {
     let errors = KINDS.map(|kind| tokio::spawn(error_at(kind, place)));
     for error in errors {
         let error = error.await.unwrap();
-        assert!(error.contains("at 127.0.0.1 did not answer within 12 s"), "{error}");
+        assert!(error.contains(&format!("at {place} did not answer within 12 s")), "{error}");
     }
 }

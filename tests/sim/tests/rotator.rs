@@ -14,7 +14,7 @@ use keyhole_proto::v1::{CredentialInfo, RotateAtSourceReply, RotationInfo};
 use keyhole_rotator::config::Section;
 use keyhole_rotator::contract::{Ask, Made, NONE_FREE, Run, Verb};
 use keyhole_rotator::source::Error;
-use keyhole_rotator::work::{self, Managers, Sources};
+use keyhole_rotator::work::{self, ManagerError, Managers, Sources};
 use keyhole_state::{
     Actor, Applied, Command, Envelope, Life, Rejected, SealedValue, SourceStep, State, fixture,
 };
@@ -108,6 +108,9 @@ impl Inner {
                 _ => Err("the login failed".to_owned()),
             },
             Verb::Used => Ok(json!({"by": []})),
+            Verb::List | Verb::Adopt => {
+                panic!("{verb} went to a source whose section has no 'compare'")
+            }
             Verb::End => {
                 self.roles.insert(id, None);
                 Ok(json!({"closed": 0}))
@@ -153,7 +156,7 @@ impl World {
 }
 
 impl Managers for World {
-    async fn list(&self) -> Result<Vec<RotationInfo>, String> {
+    async fn list(&self) -> Result<Vec<RotationInfo>, ManagerError> {
         let info = |inner: &mut Inner| {
             let rotation = inner.state.rotations().get(&db())?;
             let credentials = rotation.credentials.iter().map(|(version, one)| CredentialInfo {
@@ -162,6 +165,7 @@ impl Managers for World {
                 ending: matches!(one.life, Life::Ending { .. }),
                 now: matches!(one.life, Life::Ending { now: true }),
                 ended_at: u64::from(matches!(one.life, Life::Ended(_))),
+                ..CredentialInfo::default()
             });
             Some(RotationInfo {
                 name: "db".to_owned(),
@@ -177,7 +181,7 @@ impl Managers for World {
         Ok(self.slowly(info).await.into_iter().collect())
     }
 
-    async fn step(&self, _: &SecretName, step: Step) -> Result<RotateAtSourceReply, String> {
+    async fn step(&self, _: &SecretName, step: Step) -> Result<RotateAtSourceReply, ManagerError> {
         let version = |number| Version::new(number).unwrap();
         let work = |inner: &mut Inner| match step {
             Step::Begin(_) => {
@@ -204,7 +208,7 @@ impl Managers for World {
             }
             Step::Ended(ended) => {
                 let (version, evidence) = (version(ended.version), ended.evidence);
-                inner.source(SourceStep::Ended { version, evidence })?;
+                inner.source(SourceStep::Ended { version, evidence, warnings: ended.warnings })?;
                 Ok(RotateAtSourceReply::default())
             }
             Step::Failed(problem) => {
@@ -214,10 +218,10 @@ impl Managers for World {
             Step::Watch(_) => Ok(RotateAtSourceReply::default()),
             Step::Deliver(_) => Err("deliver has a function of its own".to_owned()),
         };
-        self.slowly(work).await
+        self.slowly(work).await.map_err(ManagerError::Refused)
     }
 
-    async fn deliver(&self, _: &SecretName, run: &Run, made: Made) -> Result<u64, String> {
+    async fn deliver(&self, _: &SecretName, run: &Run, made: &Made) -> Result<u64, ManagerError> {
         let work = |inner: &mut Inner| {
             let secret = inner.state.secrets().get(&db());
             let next = secret.map_or(Version::FIRST, |secret| secret.last.next());
@@ -228,10 +232,10 @@ impl Managers for World {
             inner.source(SourceStep::Deliver { run, credential, version: next, value })?;
             let text = String::from_utf8(made.value.as_slice().to_vec()).unwrap();
             let password = text.split(' ').next().unwrap().parse().unwrap();
-            inner.values.insert(next, (made.id, password));
+            inner.values.insert(next, (made.id.clone(), password));
             Ok(next.get())
         };
-        self.slowly(work).await
+        self.slowly(work).await.map_err(ManagerError::Refused)
     }
 }
 
@@ -279,6 +283,8 @@ async fn simulate(seed: u64) -> usize {
         every: None,
         end_after: None,
         watch: 1,
+        compare: None,
+        conflict: None,
         settings: serde_json::Map::new(),
     };
     let sections = BTreeMap::from([("db".parse::<SecretName>().unwrap(), section)]);

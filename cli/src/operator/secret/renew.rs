@@ -153,8 +153,17 @@ impl Following {
             let id = self.old.remove(&version).unwrap_or_default();
             let took = Duration::from_secs(self.begun.elapsed().as_secs().max(1));
             let took = humantime::format_duration(took);
-            let why = if self.now { "" } else { ": nobody uses it any more" };
+            let ended = known.credentials.iter().find(|one| one.version == version);
+            let warnings = ended.map_or(&[][..], |one| &one.warnings);
+            let why = match (self.now, warnings.is_empty()) {
+                (true, _) => "",
+                (false, true) => ": nobody uses it any more",
+                (false, false) => ": nobody logs in with it any more",
+            };
             console.line(&format!("{name}: version {version} ({id}) ended after {took}{why}"))?;
+            warnings.iter().for_each(|text| {
+                console.warn(&format!("{name}: version {version} ({id}): {text}"))
+            });
             for user in std::mem::take(&mut self.lost) {
                 console.warn(&format!(
                     "{name}: {user}, and may have lost its login: reload or restart it"

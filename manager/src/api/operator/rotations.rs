@@ -3,21 +3,20 @@
 //! Invariant: a credential ends only if no living process has its version, unless an operator wants
 //! that. The managers decide this, because a rotator may not see all tasks.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use keyhole_domain::{Revision, SecretId, SecretName, ValueKey, Version};
 use keyhole_proto::v1;
-use keyhole_proto::v1::rotate_at_source_request::{Deliver, End, Step};
+use keyhole_proto::v1::rotate_at_source_request::{Begin, Deliver, End, Ended, Step};
 use keyhole_state::{Command, Intent, Life, Rejected, Rotation, ScopedState, SourceStep, State};
 use tonic::Status;
 
+use super::Asked;
+use super::credential_users::needed_by;
 use super::secrets::{self, SealingKey};
-use super::{Asked, delivery};
 use crate::authz::{Authorized, act};
 use crate::labels::expiry;
 use crate::manager::{ATTEMPTS, Manager, Refused, entropy};
-use crate::other_managers::ClusterSessions;
-use crate::reads;
 use crate::seal::{InputFor, InputOpener};
 use crate::status::{invalid, rejected};
 
@@ -59,6 +58,12 @@ fn known<A: Asked>(manager: &Manager, by: &Authorized<A>) -> v1::RotationList {
 fn info(seen: ScopedState<'_>, rotation: &Rotation) -> v1::RotationInfo {
     let secret = seen.state.secrets().get(&rotation.secret);
     let newest = secret.and_then(|secret| secret.versions.get(secret.last));
+    let index = |version: &Version| Some(secret?.versions.get(*version)?.index);
+    let made_after = |version: &Version| {
+        let earlier =
+            rotation.credentials.range(..version).next_back().and_then(|(it, _)| index(it));
+        earlier.filter(|earlier| Some(*earlier) < index(version))
+    };
     let credentials = rotation.credentials.iter().map(|(version, one)| v1::CredentialInfo {
         version: version.get(),
         id: one.id.clone(),
@@ -68,6 +73,9 @@ fn info(seen: ScopedState<'_>, rotation: &Rotation) -> v1::RotationInfo {
             Life::Ended(at) => at.0,
             Life::Living | Life::Ending { .. } => 0,
         },
+        made_after: made_after(version).unwrap_or(0),
+        made_before: index(version).unwrap_or(0),
+        warnings: one.warnings.clone(),
     });
     v1::RotationInfo {
         secret: rotation.secret.to_string(),
@@ -97,28 +105,45 @@ pub(super) async fn step(
         manager.propose(by, Command::RotateAtSource { id, step }).await.map_err(Status::from)
     };
     match request.step.ok_or_else(|| invalid("the step is missing"))? {
-        Step::Begin(_) => {
+        Step::Begin(Begin { adopt }) => {
+            if !adopt && manager.view(by, |state| state.is_foreign_to_rotators(&name)) {
+                return Err(Status::failed_precondition(format!(
+                    "secret {name} exists, and no rotator has made it: choose another name, or let the rotator \
+                     replace its value with 'keyhole rotator check --adopt {name}'"
+                )));
+            }
             let done = report(SourceStep::Begin { name: name.clone() }).await?;
-            let (run, keep) = manager.view(by, |state| {
+            Ok(manager.view(by, |state| {
                 let rotation = state.secret_id(&name).and_then(|id| state.rotations().get(&id));
                 let living = rotation.into_iter().flat_map(Rotation::living);
                 let keep = living.map(|(_, credential)| credential.id.clone()).collect();
-                (run_out(state, done.revision), keep)
-            });
-            Ok(v1::RotateAtSourceReply { run, keep, ..Default::default() })
+                let all = rotation.into_iter().flat_map(|rotation| rotation.credentials.values());
+                let known = all.map(|credential| credential.id.clone()).collect();
+                v1::RotateAtSourceReply {
+                    run: run_out(state, done.revision),
+                    keep,
+                    known,
+                    ..Default::default()
+                }
+            }))
         }
         Step::Deliver(credential) => {
             let changed = Some(deliver(manager, by, &name, &credential).await?);
             Ok(v1::RotateAtSourceReply { changed, ..Default::default() })
         }
-        Step::End(End { version, now, only_ask }) => {
-            let (id, version) = (id_of(manager, by, &name)?, version_in(version)?);
+        Step::End(End { version: 0, only_ask: true, .. }) => {
+            let needed_by = needed_by(manager, by, id_of(manager, by, &name)?, None).await;
+            Ok(v1::RotateAtSourceReply { needed_by, ..Default::default() })
+        }
+        Step::End(End { version, now, only_ask, unused }) => {
+            let id = id_of(manager, by, &name)?;
+            let version = version_in(version)?;
             let is_decided = manager.view(by, |state| {
                 let credential = state.rotations().get(&id)?.credentials.get(&version)?;
                 Some(matches!(credential.life, Life::Ending { .. }))
             });
-            if !now && is_decided != Some(true) {
-                let needed_by = needed_by(manager, by, id, version).await;
+            if !now && !unused && is_decided != Some(true) {
+                let needed_by = needed_by(manager, by, id, Some(version)).await;
                 if !needed_by.is_empty() {
                     return Ok(v1::RotateAtSourceReply { needed_by, ..Default::default() });
                 }
@@ -130,9 +155,14 @@ pub(super) async fn step(
             let run = manager.view(by, |state| run_out(state, done.revision));
             Ok(v1::RotateAtSourceReply { run, ..Default::default() })
         }
-        Step::Ended(ended) => {
-            let version = version_in(ended.version)?;
-            report(SourceStep::Ended { version, evidence: ended.evidence }).await?;
+        Step::Ended(Ended { version, evidence, mut warnings }) => {
+            let version = version_in(version)?;
+            if !warnings.is_empty() && manager.view(by, State::level) < 2 {
+                // An operator who waits sees it there, until the rotator takes it back.
+                report(SourceStep::Failed { problem: std::mem::take(&mut warnings).join("; ") })
+                    .await?;
+            }
+            report(SourceStep::Ended { version, evidence, warnings }).await?;
             Ok(v1::RotateAtSourceReply::default())
         }
         Step::Watch(watch) => {
@@ -197,70 +227,6 @@ async fn deliver(
             Err(refused) => return Err(refused.into()),
         }
     }
-}
-
-/// Who still needs the credential of this version. Empty if nobody does. The caller may not see all
-/// tasks, so the answer only counts them.
-async fn needed_by(
-    manager: &Manager,
-    by: &Authorized<act::RotateAtSource>,
-    id: SecretId,
-    version: Version,
-) -> String {
-    let nodes = manager.view(by, |state| delivery::nodes_with_tasks(state, id));
-    let (seen, told) = tokio::join!(
-        ClusterSessions::gather(manager, nodes.clone()),
-        reads::gather(manager, id.to_string(), &nodes)
-    );
-    let (programs, silent, late) = manager.view(by, |state| {
-        let (mut programs, mut silent, mut late) = (0, BTreeSet::new(), BTreeSet::new());
-        let Some(secret) = state.secrets().get(&id) else { return (programs, silent, late) };
-        let by_task = told.by_task();
-        let users = state.users_of(id).flat_map(|service| {
-            let pattern = state.read_patterns(service.id).remove(&id).unwrap_or_default();
-            state.tasks_of_service(service.id).map(move |task| (task, pattern))
-        });
-        for (task, pattern) in users.filter(|(task, _)| task.end.is_none()) {
-            let hostname = || {
-                let node = state.nodes().get(&task.node);
-                node.map_or_else(|| task.node.to_string(), |node| node.hostname.clone())
-            };
-            let shown = delivery::deliveries(&seen, state, secret, task);
-            let reads = by_task.get(&(task.node, task.id)).map(|it| reads::counted(it, pattern));
-            // A node says nothing about a task whose service has the secret only in its previous spec.
-            let is_complete = told.of_node(task.node).is_some_and(|answer| answer.complete);
-            let has_doubt = |reads: &v1::SecretReads| reads::doubt(reads).is_some();
-            if reads.as_ref().map_or(!is_complete || !shown.is_empty(), has_doubt) {
-                silent.insert(hostname());
-            }
-            let reads = reads.unwrap_or_default();
-            let holders = reads.holders.iter().filter(|holder| holder.version == version.get());
-            let holders: BTreeMap<u32, u32> = holders.map(|it| (it.pid, it.more)).collect();
-            programs += holders.values().map(|more| 1 + u64::from(*more)).sum::<u64>();
-            if shown.iter().any(|shown| shown.version == version.get())
-                || reads.shown.contains(&version.get())
-            {
-                late.insert(hostname());
-            }
-        }
-        (programs, silent, late)
-    });
-    let names = |hosts: &BTreeSet<String>| {
-        hosts.iter().take(5).map(String::as_str).collect::<Vec<_>>().join(", ")
-    };
-    let mut reasons = Vec::new();
-    match programs {
-        0 => {}
-        1 => reasons.push("1 program still has it".to_owned()),
-        several => reasons.push(format!("{several} programs still have it")),
-    }
-    if !silent.is_empty() {
-        reasons.push(format!("nobody knows what was read on {}", names(&silent)));
-    }
-    if !late.is_empty() {
-        reasons.push(format!("tasks can still read it on {}", names(&late)));
-    }
-    reasons.join("; ")
 }
 
 fn version_in(version: u64) -> Reply<Version> {

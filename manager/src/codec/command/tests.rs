@@ -281,7 +281,25 @@ fn history() -> Vec<Command> {
         update(created, RunningTasks::Keep),
         update(created + 3, RunningTasks::Follow { revoked: [keyhole_domain::GrantId(1)].into() }),
     ]);
+    let run = Revision { incarnation: 3, index: all.len() as u64 + 1 };
+    all.extend(rotation_with_warning(secret, run));
     all
+}
+
+/// A second rotation, at level 2. `run` is the revision after its first step.
+fn rotation_with_warning(id: SecretId, run: Revision) -> Vec<Command> {
+    let version = Version::new(6).unwrap();
+    let source = |step| Command::RotateAtSource { id, step };
+    let value = |byte| SealedValue { epoch: 2, ..value(byte) };
+    let item = RotateItem { id, version: version.next(), value: value(8) };
+    let warnings = vec!["a replica did not answer".into()];
+    vec![
+        source(SourceStep::Begin { name: "a".parse().unwrap() }),
+        source(SourceStep::Deliver { run, credential: "shop_b".into(), version, value: value(7) }),
+        Command::RotateSecrets { items: vec![item] },
+        source(SourceStep::Ending { version, now: true }),
+        source(SourceStep::Ended { version, evidence: "none".into(), warnings }),
+    ]
 }
 
 /// The steps of a rotator after `history`. `run` is the revision after the first of them.
@@ -302,7 +320,11 @@ fn rotation(id: SecretId, run: Revision) -> Vec<Command> {
         }),
         Command::RotateSecrets { items: vec![item] },
         source(SourceStep::Ending { version: version(4), now: true }),
-        source(SourceStep::Ended { version: version(4), evidence: "none".into() }),
+        source(SourceStep::Ended {
+            version: version(4),
+            evidence: "none".into(),
+            warnings: vec![],
+        }),
     ]
 }
 

@@ -40,7 +40,11 @@ impl Cluster {
 
     fn end(&mut self, number: u64) -> Result<Applied, Rejected> {
         self.source(SourceStep::Ending { version: version(number), now: false })?;
-        self.source(SourceStep::Ended { version: version(number), evidence: String::new() })
+        self.source(SourceStep::Ended {
+            version: version(number),
+            evidence: String::new(),
+            warnings: vec![],
+        })
     }
 
     fn back(&mut self, to: Option<u64>) -> Result<Applied, Rejected> {

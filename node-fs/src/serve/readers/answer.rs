@@ -32,6 +32,8 @@ const FEW_TASKS: usize = 500;
 /// So many tasks without files are listed, each with a reason of this length at most.
 const MAX_WITHOUT_FILES: usize = 200;
 const MAX_REFUSAL_CHARS: usize = 200;
+/// So many services are listed with their last read of one secret.
+const MAX_SERVICE_READS: usize = 1000;
 /// A new task gets its files within this time.
 const USUAL_WAIT_NANOS: u64 = 3_000_000_000;
 
@@ -84,12 +86,28 @@ impl ReaderBook {
                 answer.reads.push(reads);
             }
         }
-        if secret.is_none() {
-            answer.without_files = without_files(&view, &tasks);
+        match secret {
+            None => answer.without_files = without_files(&view, &tasks),
+            Some(secret) => answer.service_reads = self.service_reads(secret, &view),
         }
         // Last, because a trial that has ended meanwhile has its result by now.
         answer.ends = self.trials.ends(secret);
         answer
+    }
+
+    fn service_reads(&self, secret: SecretId, view: &View) -> Vec<v1::ServiceRead> {
+        let mut reads = self.services.of(secret);
+        // Before a restore, the same numbers were those of other versions.
+        reads.retain(|(_, read)| read.incarnation == view.revision().incarnation);
+        reads.sort_by_key(|(_, read)| std::cmp::Reverse(read.at));
+        let newest = reads.into_iter().take(MAX_SERVICE_READS);
+        newest
+            .map(|(service, read)| v1::ServiceRead {
+                service,
+                version: read.version.get(),
+                at: read.at.0,
+            })
+            .collect()
     }
 }
 

@@ -1,0 +1,80 @@
+//! `keyhole rotator check`: tries a source with a credential that nobody has.
+//!
+//! Invariant: it closes no session, and ends the credential that it has made, also if a step fails.
+
+use std::error::Error;
+
+use keyhole_domain::SecretName;
+use keyhole_proto::v1::rotate_at_source_request::{Begin, Step};
+
+use crate::config::Section;
+use crate::contract::{Adopt, End, List, Make, Run, Test, Used};
+use crate::rules;
+use crate::work::{Managers, Sources};
+
+/// A source that works.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct CheckedSource {
+    /// The credential with which it was tried.
+    pub id: String,
+    /// What the operator should know all the same.
+    pub warnings: Vec<String>,
+}
+
+/// Checks one secret. With `adopt`, its roles and its value may be somebody else's, and become the rotator's.
+pub async fn check(
+    managers: &impl Managers,
+    sources: &impl Sources,
+    name: &SecretName,
+    section: &Section,
+    adopt: bool,
+) -> Result<CheckedSource, Box<dyn Error>> {
+    if let Some(conflict) = &section.conflict {
+        return Err(conflict.as_str().into());
+    }
+    let settings = || section.settings.clone();
+    let mut warnings = Vec::new();
+    if sources.compare_interval(section).is_some() {
+        let known = managers.known(name).await?.unwrap_or_default();
+        let ids = || known.credentials.iter().map(|one| one.id.clone()).collect();
+        if adopt {
+            sources.ask(section, &Adopt { known: ids(), settings: settings() }).await?;
+        }
+        let listed = sources.ask(section, &List { known: ids(), settings: settings() }).await?;
+        let mut problems = listed.problems.clone();
+        for difference in rules::differences(&known, &listed) {
+            match difference {
+                rules::Difference::Unknown { .. } => {
+                    warnings.push(format!("{difference}; it ends when nobody needs it"))
+                }
+                _ => problems
+                    .push(format!("{difference}; a running rotator corrects that within minutes")),
+            }
+        }
+        if !problems.is_empty() {
+            return Err(problems.join("; ").into());
+        }
+        warnings.extend(listed.warnings);
+    }
+    let begun = managers.step(name, Step::Begin(Begin { adopt })).await?;
+    let run: Run = begun.run.parse()?;
+    let make = Make {
+        run: run.clone(),
+        keep: begun.keep,
+        known: begun.known,
+        now: false,
+        settings: settings(),
+    };
+    let made = sources.ask(section, &make).await?;
+    let test = Test { id: made.id, value: made.value, settings: settings() };
+    let tried = async {
+        sources.ask(section, &test).await?;
+        sources.ask(section, &Used { id: test.id.clone(), watch: 0, settings: settings() }).await
+    };
+    let tried = tried.await;
+    let ended = sources
+        .ask(section, &End { id: test.id.clone(), run, now: false, settings: settings() })
+        .await;
+    tried.and(ended)?;
+    Ok(CheckedSource { id: test.id, warnings })
+}

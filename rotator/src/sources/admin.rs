@@ -1,0 +1,50 @@
+//! The file with an administrator's login, as people save it.
+
+use std::fs::File;
+use std::io::Read;
+use std::path::Path;
+
+use zeroize::Zeroizing;
+
+use super::failure::Failure;
+
+/// A login has a few lines.
+const MAX_FILE_BYTES: u64 = 64 << 10;
+
+/// The lines of a login file that say something, without the spaces around them. It is never printed.
+pub(super) struct AdminFile(Vec<Zeroizing<String>>);
+
+impl AdminFile {
+    pub(super) fn read(path: &Path) -> Result<Self, Failure> {
+        let unread = |why: &dyn std::fmt::Display| {
+            Failure(format!("cannot read the administrator's login in {}: {why}", path.display()))
+        };
+        let mut bytes = Zeroizing::new(Vec::new());
+        let read =
+            File::open(path).and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes));
+        if read.map_err(|error| unread(&error))? as u64 > MAX_FILE_BYTES {
+            return Err(unread(&format!("it has more than {MAX_FILE_BYTES} bytes")));
+        }
+        let text = std::str::from_utf8(&bytes).ok().filter(|text| !text.contains('\0'));
+        let text = text.ok_or_else(|| {
+            unread(&"it is not UTF-8, but perhaps UTF-16 or Latin-1; save it as UTF-8")
+        })?;
+        let lines = text.trim_start_matches('\u{feff}').split(['\n', '\r']).map(str::trim);
+        let lines = lines.filter(|line| !line.is_empty() && !line.starts_with(['#', ';']));
+        Ok(Self(lines.map(|line| Zeroizing::new(line.to_owned())).collect()))
+    }
+
+    pub(super) fn lines(&self) -> impl Iterator<Item = &str> {
+        self.0.iter().map(|line| line.as_str())
+    }
+}
+
+/// The name in a line such as `[client]`.
+pub(super) fn group(line: &str) -> Option<&str> {
+    Some(line.strip_prefix('[')?.split_once(']')?.0.trim())
+}
+
+/// The two sides of a line such as `user = keyhole`. The second one is empty if there is no `=`.
+pub(super) fn pair(line: &str) -> (&str, &str) {
+    line.split_once('=').map_or((line, ""), |(key, value)| (key.trim_end(), value.trim_start()))
+}

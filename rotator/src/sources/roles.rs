@@ -1,0 +1,164 @@
+//! Which roles a source may change, and which one gets the next password.
+
+use super::failure::Failure;
+use super::server::Role;
+use super::settings::Settings;
+use crate::contract::{Make, NONE_FREE, Run};
+
+/// Whether a role may be changed for this secret. `known` has the roles that its versions have had.
+pub(super) fn is_own(role: &Role, settings: &Settings, known: &[String]) -> bool {
+    match &role.secret {
+        Some(secret) => *secret == settings.name,
+        None => {
+            !role.is_living
+                || (role.run.is_some() && settings.roles.iter().any(|it| known.contains(it)))
+        }
+    }
+}
+
+pub(super) fn require_own(
+    role: &Role,
+    settings: &Settings,
+    known: &[String],
+) -> Result<(), Failure> {
+    if is_own(role, settings, known) {
+        return Ok(());
+    }
+    let why = match &role.secret {
+        Some(other) => format!("belongs to the secret {other}"),
+        None => "can log in, and this rotator has not given it its password".to_owned(),
+    };
+    Err(Failure(format!(
+        "the role {} {why}: choose another role, or take it over with 'keyhole rotator check --adopt {}'",
+        role.name, settings.name
+    )))
+}
+
+/// Checks that a server has all roles, and that the administrator is none of them.
+pub(super) fn require_all(
+    roles: &[Role],
+    settings: &Settings,
+    administrator: &str,
+) -> Result<(), Failure> {
+    for name in &settings.roles {
+        if name == administrator {
+            return Err(Failure(format!(
+                "{name} is the rotator's own user, and would be locked out: choose another role"
+            )));
+        }
+        if roles.iter().all(|role| role.name != *name) {
+            return Err(Failure(format!("there is no user {name} on the server: create it")));
+        }
+    }
+    Ok(())
+}
+
+/// Only the newest run may change roles.
+pub(super) fn refuse_older(run: &Run, roles: &[Role]) -> Result<(), Failure> {
+    match roles
+        .iter()
+        .find_map(|role| Some((&role.name, role.run.as_ref().filter(|last| *last > run)?)))
+    {
+        None => Ok(()),
+        Some((name, last)) => Err(Failure(format!(
+            "run {run} is too old: the newer run {last} has already changed {name}"
+        ))),
+    }
+}
+
+/// The role for the next password. `roles` has those of all servers.
+pub(super) fn choose<'a>(
+    ask: &Make,
+    settings: &'a Settings,
+    roles: &[Role],
+) -> Result<&'a String, Failure> {
+    let living =
+        |name: &'a String| roles.iter().filter(move |role| role.name == *name && role.is_living);
+    // If another history of the cluster has made its password, a program may have it.
+    let was_not_delivered =
+        |role: &Role| role.run.as_ref().is_some_and(|run| run.has_history_of(&ask.run));
+    let unkept = || settings.roles.iter().filter(|name| !ask.keep.contains(name));
+    // A role that cannot log in harms nobody, whatever `keep` says.
+    let dead = settings.roles.iter().find(|name| living(name).next().is_none());
+    let free =
+        dead.or_else(|| unkept().find(|name| ask.now || living(name).all(was_not_delivered)));
+    free.ok_or_else(|| {
+        let all = settings.roles.join(" and ");
+        Failure(match unkept().count() {
+            count if count == settings.roles.len() => format!(
+                "{NONE_FREE}: {all} can log in with passwords that Keyhole does not know; end the login of one that \
+                 nobody uses"
+            ),
+            _ => format!("{NONE_FREE}: {all} are in use"),
+        })
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn settings() -> Settings {
+        let settings = json!({"name": "db", "host": "h", "roles": ["a", "b"], "admin": "/x"});
+        Settings::read(settings.as_object().unwrap().clone()).unwrap()
+    }
+
+    fn role(name: &str, run: &str, secret: Option<&str>) -> Role {
+        Role {
+            name: name.into(),
+            is_living: true,
+            run: run.parse().ok(),
+            secret: secret.map(str::to_owned),
+        }
+    }
+
+    #[test]
+    fn only_the_newest_run_may_change_a_role() {
+        let run = "1795623000-0000000000001207".parse::<Run>().unwrap();
+        refuse_older(&run, &[role("b", "", None), role("shop_a", run.as_str(), None)]).unwrap();
+        let error = refuse_older(
+            &run,
+            &[role("b", "", None), role("shop_a", "1795623000-0000000000001208", None)],
+        );
+        assert_eq!(
+            error.unwrap_err().to_string(),
+            "run 1795623000-0000000000001207 is too old: the newer run 1795623000-0000000000001208 has already \
+             changed shop_a"
+        );
+    }
+
+    #[test]
+    fn a_role_of_0_2_belongs_only_to_a_secret_that_had_such_roles() {
+        let old = role("a", "7-1", None);
+        assert!(is_own(&old, &settings(), &["b".into()]) && !is_own(&old, &settings(), &[]));
+        assert!(!is_own(&role("a", "", None), &settings(), &["a".into()]));
+        assert!(!is_own(
+            &Role { is_living: false, ..role("a", "7-1", Some("other")) },
+            &settings(),
+            &["a".into()]
+        ));
+    }
+
+    #[test]
+    fn a_password_that_the_managers_cannot_know_is_replaced_only_after_a_leak() {
+        let chosen = |run_of_b: &str, now| {
+            let ask = Make {
+                run: "7-9".parse().unwrap(),
+                keep: vec!["a".into()],
+                known: vec![],
+                now,
+                settings: Default::default(),
+            };
+            choose(&ask, &settings(), &[role("a", "7-1", None), role("b", run_of_b, None)])
+                .cloned()
+                .ok()
+        };
+        assert_eq!(
+            [chosen("7-5", false), chosen("6-5", true)],
+            [Some("b".to_owned()), Some("b".to_owned())]
+        );
+        assert_eq!([chosen("6-5", false), chosen("0-adopted", false)], [None, None]);
+    }
+}

@@ -1,0 +1,225 @@
+//! What the built-in sources need of a database server, and the connections to all servers of a section.
+
+use std::io;
+use std::time::Duration;
+
+use futures::future::join_all;
+use tokio::net::{TcpStream, UnixStream};
+
+use super::failure::Failure;
+use super::login::{Login, Password};
+use super::settings::{Address, Settings};
+use crate::contract::Run;
+
+/// How long a server that has failed may take to accept or refuse a connection.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A user of the server that takes turns with others.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Role {
+    pub(super) name: String,
+    /// Whether it can log in.
+    pub(super) is_living: bool,
+    /// The newest run that has changed it.
+    pub(super) run: Option<Run>,
+    /// The secret for which it was changed. Keyhole 0.2 wrote only the run.
+    pub(super) secret: Option<String>,
+}
+
+/// What becomes of a role's login.
+#[derive(Clone, Copy)]
+pub(super) enum LoginChange<'a> {
+    To(&'a Password),
+    Refuse,
+    /// Only the mark changes.
+    Keep,
+}
+
+/// A session that a role has now.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Session {
+    /// No other session of this server has the same id.
+    pub(super) id: String,
+    pub(super) from: String,
+    pub(super) program: String,
+    /// When it began, in seconds since 1970, if the server knows it.
+    pub(super) since: Option<u64>,
+}
+
+/// What a server says about itself.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct ServerFacts {
+    /// The user of this connection.
+    pub(super) administrator: String,
+    /// Whether it copies the data of another server.
+    pub(super) is_replica: bool,
+    /// The addresses from which replicas are connected.
+    pub(super) replicas: Vec<String>,
+    /// Whether the applications' address is another one than the server's own.
+    pub(super) may_have_pooler: bool,
+}
+
+/// A connection of an administrator.
+pub(super) trait Server: Sized {
+    const DEFAULT_PORT: u16;
+    /// Whether a replica gets the users of its primary.
+    const USERS_REPLICATE: bool;
+
+    /// Refuses settings that this kind of server cannot follow, and adds those that its login implies.
+    fn prepare(_settings: &mut Settings) -> Result<(), Failure> {
+        Ok(())
+    }
+
+    async fn connect(
+        settings: &Settings,
+        address: &Address,
+    ) -> Result<(Self, ServerFacts), Failure>;
+
+    /// Begins a change. Until the connection ends, no other run can change a role.
+    async fn lock(&mut self) -> Result<(), Failure>;
+
+    /// The roles of the settings that exist.
+    async fn roles(&mut self) -> Result<Vec<Role>, Failure>;
+
+    /// Changes a role's login, and marks it with the secret and the run.
+    async fn change(
+        &mut self,
+        role: &str,
+        run: &Run,
+        login: LoginChange<'_>,
+    ) -> Result<(), Failure>;
+
+    /// Makes the changes last, and lets other runs change roles again.
+    async fn finish(&mut self) -> Result<(), Failure>;
+
+    async fn sessions(&mut self, role: &str) -> Result<Vec<Session>, Failure>;
+
+    /// Looks for sessions again and again, for about `time` at most. A session may be returned twice.
+    ///
+    /// A program can log in, ask something and be gone after 2 ms. With looks from this process, up to half of
+    /// these logins were missed, and with a look every 10 ms three quarters. So the server or its client
+    /// makes the looks, about one each millisecond.
+    async fn watch(&mut self, role: &str, time: Duration) -> Result<Vec<Session>, Failure>;
+
+    /// How often a role has logged in so far, if the server counts that.
+    async fn login_count(&mut self, _role: &str) -> Result<Option<u64>, Failure> {
+        Ok(None)
+    }
+
+    /// Closes all sessions of a role. A session that has just ended is no error.
+    async fn close(&mut self, role: &str) -> Result<(), Failure>;
+
+    /// From where a role may log in, if the server limits that and tells it.
+    async fn allowed_hosts(&mut self, _role: &str) -> Option<String> {
+        None
+    }
+
+    /// The value of the secret.
+    fn value(settings: &Settings, login: &Login) -> String;
+
+    /// Logs in as the applications do. Returns the role that the server sees.
+    async fn log_in(
+        settings: &Settings,
+        address: &Address,
+        login: &Login,
+    ) -> Result<String, Failure>;
+}
+
+/// A server that has answered.
+pub(super) struct Reached<S> {
+    pub(super) address: Address,
+    pub(super) server: S,
+    pub(super) facts: ServerFacts,
+}
+
+/// A server that has not answered.
+pub(super) struct Missed {
+    pub(super) failure: Failure,
+    pub(super) reach: Reach,
+}
+
+/// What became of a plain connection to a server.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Reach {
+    Accepted,
+    /// Its machine says that it does not run, so nobody can log in there.
+    Down,
+    NotKnown,
+}
+
+pub(super) async fn probe<S: Server>(address: &Address) -> Reach {
+    let connect = async {
+        if address.is_socket() {
+            return UnixStream::connect(&address.host).await.map(drop);
+        }
+        TcpStream::connect((address.host.as_str(), address.port.unwrap_or(S::DEFAULT_PORT)))
+            .await
+            .map(drop)
+    };
+    match tokio::time::timeout(PROBE_TIMEOUT, connect).await {
+        Ok(Ok(())) => Reach::Accepted,
+        Ok(Err(error))
+            if error.kind() == io::ErrorKind::ConnectionRefused && !address.is_socket() =>
+        {
+            Reach::Down
+        }
+        _ => Reach::NotKnown,
+    }
+}
+
+/// All servers of a section. At least one has answered.
+pub(super) struct Servers<S> {
+    pub(super) reached: Vec<Reached<S>>,
+    pub(super) missed: Vec<Missed>,
+}
+
+impl<S: Server> Servers<S> {
+    pub(super) async fn connect(settings: &Settings) -> Result<Self, Failure> {
+        let connect = async |address: &Address| match S::connect(settings, address).await {
+            Ok((server, facts)) => Ok(Reached { address: address.clone(), server, facts }),
+            Err(failure) => Err(Missed { failure, reach: probe::<S>(address).await }),
+        };
+        let mut servers = Self { reached: Vec::new(), missed: Vec::new() };
+        for outcome in join_all(settings.servers().map(connect)).await {
+            match outcome {
+                Ok(reached) => servers.reached.push(reached),
+                Err(missed) => servers.missed.push(missed),
+            }
+        }
+        if servers.reached.is_empty() {
+            return Err(Failure(servers.failures().join("; ")));
+        }
+        Ok(servers)
+    }
+
+    /// Why each server that has not answered is missing.
+    pub(super) fn failures(&self) -> Vec<String> {
+        self.missed.iter().map(|missed| missed.failure.0.clone()).collect()
+    }
+
+    /// The servers on which roles have to be changed.
+    pub(super) fn with_own_users(&mut self) -> Result<Vec<&mut Reached<S>>, Failure> {
+        if !S::USERS_REPLICATE {
+            return Ok(self.reached.iter_mut().collect());
+        }
+        let failures: String =
+            self.failures().iter().map(|failure| format!(" ({failure})")).collect();
+        let primary = self.reached.iter_mut().find(|it| !it.facts.is_replica);
+        primary.map(|it| vec![it]).ok_or_else(|| {
+            Failure(format!(
+                "only replicas answer{failures}: name each server that can be the primary in hosts"
+            ))
+        })
+    }
+
+    /// The addresses of the replicas, if they are more than the settings name. A server does not know at
+    /// which address clients reach its replicas, so only the numbers can be compared.
+    pub(super) fn unnamed_replicas(&self) -> Option<String> {
+        let all: Vec<&str> =
+            self.reached.iter().flat_map(|it| &it.facts.replicas).map(String::as_str).collect();
+        let named =
+            self.reached.iter().filter(|it| it.facts.is_replica).count() + self.missed.len();
+        (all.len() > named)
+            .then(|| Vec::from_iter(std::collections::BTreeSet::from_iter(all)).join(", "))
+    }
+}

@@ -1,0 +1,113 @@
+//! What `keyhole rotator add` needs for a PostgreSQL: the administrator's SQL, and the rotator's own login.
+//!
+//! Invariant: the SQL has only what the server keeps of the password, and can be run again.
+
+use keyhole_secmem::SecretBytes;
+
+use super::failure::Failure;
+use super::login::Password;
+use super::settings::Settings;
+use crate::contract;
+
+/// PostgreSQL cuts longer names.
+const MAX_NAME_BYTES: usize = 63;
+
+/// The two halves of a new login for the rotator.
+#[derive(Debug)]
+pub struct PostgresSetup {
+    /// For a superuser, or whoever may create roles and manage the old one.
+    pub sql: String,
+    /// The content of the file `admin`.
+    pub login: SecretBytes,
+}
+
+/// The names of the two roles that take turns in place of `like`.
+pub fn roles_like(like: &str) -> [String; 2] {
+    ["a", "b"].map(|letter| format!("{like}_{letter}"))
+}
+
+/// Plans the roles of a section. They become members of `like`, whose own login ends unless `keeps_login`.
+pub fn postgres(
+    settings: contract::Settings,
+    like: &str,
+    keeps_login: bool,
+) -> Result<PostgresSetup, Failure> {
+    // This also checks the name `like`, because the roles begin with it.
+    let settings = Settings::read(settings)?;
+    let rotator = format!("{like}_rotator");
+    if settings.roles != roles_like(like) || rotator.len() > MAX_NAME_BYTES {
+        return Err(Failure(format!(
+            "the name {rotator} is too long for PostgreSQL: write the section by hand"
+        )));
+    }
+    let password = Password::random()?;
+    let verifier = password.scram()?;
+    let [first, second] = roles_like(like);
+    let secret = &settings.name;
+    let connect = settings
+        .dbname
+        .as_ref()
+        .map(|name| format!("GRANT CONNECT ON DATABASE \"{name}\" TO \"{rotator}\";\n"));
+    let connect = connect.unwrap_or_default();
+    let end_login = if keeps_login {
+        format!(
+            "-- When no program logs in as {like} any more: ALTER ROLE \"{like}\" NOLOGIN PASSWORD NULL;"
+        )
+    } else {
+        format!(
+            r#"-- A password that never changes would undo the rotation. From here on, nobody can log in as {like}.
+DO $$ BEGIN
+    IF EXISTS (SELECT FROM pg_stat_activity WHERE usename = '{like}') THEN
+        RAISE WARNING '{like} is logged in, so it keeps its login; later, run: ALTER ROLE "{like}" NOLOGIN PASSWORD NULL';
+    ELSE
+        ALTER ROLE "{like}" NOLOGIN PASSWORD NULL;
+    END IF;
+END $$;"#
+        )
+    };
+    let sql = format!(
+        r#"-- The roles for Keyhole's secret {secret}. pg_hba.conf has to admit {first}, {second} and {rotator}.
+BEGIN;
+-- These two take turns. They act as {like}, and get its settings, such as search_path.
+DO $$ DECLARE
+    turn text;
+    own record;
+BEGIN
+    FOREACH turn IN ARRAY ARRAY['{first}', '{second}'] LOOP
+        IF to_regrole(quote_ident(turn)) IS NULL THEN
+            EXECUTE format('CREATE ROLE %I IN ROLE "{like}"', turn);
+        ELSIF NOT pg_has_role(turn, '{like}', 'MEMBER') THEN
+            RAISE '% exists, and is no member of {like}', turn;
+        END IF;
+        FOR own IN
+            SELECT datname, split_part(setting, '=', 1) AS name, substring(setting FROM '=(.*)') AS value
+            FROM pg_db_role_setting LEFT JOIN pg_database ON oid = setdatabase, unnest(setconfig) AS setting
+            WHERE setrole = '"{like}"'::regrole
+        LOOP
+            -- A list is stored with its quotes.
+            EXECUTE format('ALTER ROLE %I%s SET %s = %s', turn, ' IN DATABASE ' || quote_ident(own.datname), own.name,
+                CASE WHEN own.name ~ '^(search_path|temp_tablespaces|.*_preload_libraries)$' AND own.value <> '""'
+                    THEN own.value WHEN own.value = '""' THEN '''''' ELSE quote_literal(own.value) END);
+        END LOOP;
+        EXECUTE format('ALTER ROLE %I SET role = "{like}"', turn);
+    END LOOP;
+    IF to_regrole('"{rotator}"') IS NULL THEN
+        CREATE ROLE "{rotator}" CREATEROLE IN ROLE pg_read_all_stats, pg_signal_backend;
+    END IF;
+END $$;
+-- The rotator changes their passwords. Only Keyhole has its own one.
+ALTER ROLE "{rotator}" LOGIN PASSWORD '{verifier}';
+GRANT "{first}", "{second}" TO "{rotator}" WITH ADMIN OPTION;
+{connect}{end_login}
+COMMIT;
+"#
+    );
+    let login = SecretBytes::joined(&[
+        b"[admin]\nuser=",
+        rotator.as_bytes(),
+        b"\npassword=",
+        password.as_str().as_bytes(),
+        b"\n",
+    ]);
+    Ok(PostgresSetup { sql, login: login.map_err(|error| Failure(error.to_string()))? })
+}

@@ -1,0 +1,122 @@
+//! Watches a credential without a pause, for `end-after`.
+//!
+//! A source watches for 20 seconds at most, so the next call begins before the last one ends. Invariant:
+//! the quiet time has no login, no failed call and no moment at which no call was watching.
+
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, MissedTickBehavior, interval};
+
+use super::parties::Sources;
+use crate::config::Section;
+use crate::contract::{Used, UsedBy};
+
+/// How long one call watches, in seconds. A quarter of it overlaps with the next call.
+const WINDOW_SECONDS: std::ops::RangeInclusive<u64> = 4..=20;
+/// If the calendar has advanced this much more than the monotonic clock, the machine was asleep.
+const SLEEP_DELAY: Duration = Duration::from_secs(2);
+
+/// A watch, which ends when this is dropped.
+#[derive(Debug)]
+pub(super) struct LoginWatch {
+    quiet: watch::Receiver<Duration>,
+    _task: JoinSet<()>,
+}
+
+impl LoginWatch {
+    pub(super) fn start<S: Sources>(
+        sources: Arc<S>,
+        section: Arc<Section>,
+        id: &str,
+        end_after: Duration,
+    ) -> Self {
+        let seconds = end_after.as_secs().clamp(*WINDOW_SECONDS.start(), *WINDOW_SECONDS.end());
+        let ask = Arc::new(Used {
+            id: id.to_owned(),
+            watch: seconds,
+            settings: section.settings.clone(),
+        });
+        let (sender, quiet) = watch::channel(Duration::ZERO);
+        let mut task = JoinSet::new();
+        task.spawn(keep_watching(sources, section, ask, sender));
+        Self { quiet, _task: task }
+    }
+
+    /// For how long nobody has logged in, as far as that was seen.
+    pub(super) fn quiet(&self) -> Duration {
+        *self.quiet.borrow()
+    }
+}
+
+async fn keep_watching<S: Sources>(
+    sources: Arc<S>,
+    section: Arc<Section>,
+    ask: Arc<Used>,
+    quiet: watch::Sender<Duration>,
+) {
+    let window = Duration::from_secs(ask.watch);
+    let mut starts = interval(window * 3 / 4);
+    starts.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut calls = JoinSet::new();
+    let mut time = QuietTime::default();
+    loop {
+        tokio::select! {
+            _ = starts.tick() => {
+                let sources = Arc::clone(&sources);
+                let section = Arc::clone(&section);
+                let ask = Arc::clone(&ask);
+                calls.spawn(async move {
+                    let began = (Instant::now(), SystemTime::now());
+                    let answer = sources.ask(&section, &*ask).await;
+                    let has_slept = began.1.elapsed().is_ok_and(|it| it > began.0.elapsed() + SLEEP_DELAY);
+                    let is_quiet = |used: UsedBy| used.by.iter().all(|user| user.logins == 0);
+                    // The source has to log in first, so it has watched at the end of the call.
+                    let until = Instant::now();
+                    let from = until.checked_sub(window).map_or(began.0, |from| from.max(began.0));
+                    (answer.is_ok_and(is_quiet) && !has_slept).then_some(from..until)
+                });
+            }
+            Some(seen) = calls.join_next() => {
+                quiet.send_replace(time.add(seen.ok().flatten()));
+            }
+        }
+    }
+}
+
+/// The time without a login that reaches up to the end of the last call.
+#[derive(Debug, Default)]
+struct QuietTime(Option<std::ops::Range<Instant>>);
+
+impl QuietTime {
+    /// Adds the time that a call has watched, or `None` if it has seen a login or has failed.
+    fn add(&mut self, watched: Option<std::ops::Range<Instant>>) -> Duration {
+        self.0 = watched.map(|watched| match &self.0 {
+            Some(before) if watched.start <= before.end => {
+                before.start..watched.end.max(before.end)
+            }
+            _ => watched,
+        });
+        self.0.as_ref().map_or(Duration::ZERO, |quiet| quiet.end - quiet.start)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_gap_or_a_login_starts_the_time_again() {
+        let start = Instant::now();
+        let mut time = QuietTime::default();
+        let mut add = |seconds: Option<(u64, u64)>| {
+            let at = |seconds| start + Duration::from_secs(seconds);
+            time.add(seconds.map(|(from, until)| at(from)..at(until))).as_secs()
+        };
+        assert_eq!([add(Some((0, 20))), add(Some((15, 35)))], [20, 35]);
+        assert_eq!([add(Some((36, 56))), add(Some((50, 70)))], [20, 34]);
+        assert_eq!([add(None), add(Some((80, 100)))], [0, 20]);
+    }
+}

@@ -1,0 +1,81 @@
+//! The two parties that a rotator talks to: the managers and the sources.
+
+use std::time::Duration;
+
+use keyhole_domain::SecretName;
+use keyhole_proto::v1::rotate_at_source_request::Step;
+use keyhole_proto::v1::{RotateAtSourceReply, RotationInfo};
+
+use crate::config::Section;
+use crate::contract::{Ask, Made, Run};
+use crate::source;
+
+/// The time between two comparisons with a built-in source, unless its section says otherwise.
+const COMPARE_INTERVAL: Duration = Duration::from_secs(120);
+
+/// Why the managers have not done what they were asked.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ManagerError {
+    /// No manager has answered. That says nothing about a secret or its source.
+    #[error("{0}")]
+    Unreachable(String),
+    /// Each manager would refuse it.
+    #[error("{0}")]
+    Refused(String),
+}
+
+/// The managers of the cluster.
+pub trait Managers: Send + Sync + 'static {
+    /// What is known about the secrets of this rotator.
+    fn list(&self) -> impl Future<Output = Result<Vec<RotationInfo>, ManagerError>> + Send;
+    /// Asks for the next step of a secret, or reports one.
+    fn step(
+        &self,
+        secret: &SecretName,
+        step: Step,
+    ) -> impl Future<Output = Result<RotateAtSourceReply, ManagerError>> + Send;
+    /// Makes a credential the secret's current version. Returns its number.
+    fn deliver(
+        &self,
+        secret: &SecretName,
+        run: &Run,
+        made: &Made,
+    ) -> impl Future<Output = Result<u64, ManagerError>> + Send;
+
+    /// What is known about one secret. `None` before its first run.
+    fn known(
+        &self,
+        secret: &SecretName,
+    ) -> impl Future<Output = Result<Option<RotationInfo>, ManagerError>> + Send {
+        async { Ok(self.list().await?.into_iter().find(|one| one.name == secret.as_str())) }
+    }
+}
+
+/// The sources of credentials.
+pub trait Sources: Send + Sync + 'static {
+    /// Asks the source of a secret.
+    fn ask<A: Ask + Send + Sync>(
+        &self,
+        secret: &Section,
+        ask: &A,
+    ) -> impl Future<Output = Result<A::Answer, source::Error>> + Send;
+
+    /// The time between two comparisons. `None` if the source may not know the verbs `list` and `adopt`.
+    fn compare_interval(&self, secret: &Section) -> Option<Duration> {
+        secret.compare
+    }
+}
+
+impl Sources for source::Places {
+    async fn ask<A: Ask + Send + Sync>(
+        &self,
+        secret: &Section,
+        ask: &A,
+    ) -> Result<A::Answer, source::Error> {
+        source::call(self, &secret.source, ask).await
+    }
+
+    fn compare_interval(&self, secret: &Section) -> Option<Duration> {
+        secret.compare.or(self.is_built_in(&secret.source).then_some(COMPARE_INTERVAL))
+    }
+}

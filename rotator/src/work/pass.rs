@@ -1,0 +1,545 @@
+//! Looks after one secret: makes and ends its credentials, and compares them with the source.
+//!
+//! Invariant: the managers know before the source that a credential ends, and they know after the source
+//! that it has ended. So no rollback can fall between.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use keyhole_domain::{MAX_PROBLEM_BYTES, SecretName};
+use keyhole_proto::v1::rotate_at_source_request::{Begin, End as MayEnd, Ended as Reported, Step};
+use keyhole_proto::v1::{RotateAtSourceReply, RotationInfo};
+use tokio::time::Instant;
+
+use super::logins::LoginWatch;
+use super::parties::{ManagerError, Managers, Sources};
+use crate::config::Section;
+use crate::contract::{Ask, End, Ended, List, Made, Make, NONE_FREE, Run, Test, Used, User};
+use crate::rules::{self, Difference, Due};
+use crate::source;
+
+/// The pauses before the next look at a secret with a problem. Each is twice as long as the one before it.
+const FIRST_LOOK_DELAY: Duration = Duration::from_secs(1);
+const MAX_LOOK_DELAY: Duration = Duration::from_secs(30);
+/// The pauses before a source that has failed is asked for a credential again. After a leak, they stay as
+/// short as those between looks.
+const FIRST_RETRY_DELAY: Duration = Duration::from_secs(2);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(600);
+/// Two rotators may see different problems. Each repeats its own only after this time.
+const REPEAT_DELAY: Duration = Duration::from_secs(600);
+
+/// Why a step was not done.
+#[derive(Debug, thiserror::Error)]
+enum Obstacle {
+    #[error(transparent)]
+    Manager(#[from] ManagerError),
+    #[error(transparent)]
+    Source(#[from] source::Error),
+    /// Somebody may still need the credential.
+    #[error("{0}")]
+    Needed(String),
+}
+
+/// What stands behind the decision to end a credential.
+#[derive(Debug, Default)]
+struct Evidence {
+    /// For the audit.
+    text: String,
+    /// For the operator.
+    warnings: Vec<String>,
+    /// Whether programs may still have the credential, but make no use of it.
+    is_unused: bool,
+}
+
+/// The rotator's work on one secret. After a restart, it begins again without what it remembers here.
+pub(super) struct SecretKeeper<M, S> {
+    managers: Arc<M>,
+    sources: Arc<S>,
+    name: SecretName,
+    section: Arc<Section>,
+    look_at: Instant,
+    look_delay: Duration,
+    /// The last request of an operator that was seen.
+    asked_at: u64,
+    make_at: Instant,
+    retry_delay: Duration,
+    /// Why the last try made no credential.
+    make_problem: Option<String>,
+    /// With this many living credentials, the source had none left.
+    full: Option<usize>,
+    compare_at: Instant,
+    /// The last version that this rotator has made, so that it can try its login.
+    delivered: Option<(u64, Test)>,
+    /// By the ids of their credentials.
+    watches: BTreeMap<String, LoginWatch>,
+    /// The problem that was reported last, and when.
+    reported: Option<(String, Instant)>,
+    /// What the present pass has found, and whether it has changed something.
+    problems: Vec<String>,
+    has_changed: bool,
+}
+
+impl<M: Managers, S: Sources> SecretKeeper<M, S> {
+    pub(super) fn new(
+        managers: Arc<M>,
+        sources: Arc<S>,
+        name: SecretName,
+        section: Section,
+    ) -> Self {
+        let now = Instant::now();
+        Self {
+            managers,
+            sources,
+            name,
+            section: Arc::new(section),
+            look_at: now,
+            look_delay: FIRST_LOOK_DELAY,
+            asked_at: 0,
+            make_at: now,
+            retry_delay: FIRST_RETRY_DELAY,
+            make_problem: None,
+            full: None,
+            compare_at: now,
+            delivered: None,
+            watches: BTreeMap::new(),
+            reported: None,
+            problems: Vec::new(),
+            has_changed: false,
+        }
+    }
+
+    pub(super) fn name(&self) -> &SecretName {
+        &self.name
+    }
+
+    /// Whether it is time for a pass. An operator's request ends all pauses.
+    pub(super) fn wakes(&mut self, known: Option<&RotationInfo>) -> bool {
+        let asked_at = known.map_or(0, |known| known.asked_at);
+        if asked_at > self.asked_at {
+            self.asked_at = asked_at;
+            self.look_at = Instant::now();
+            self.retry_delay = FIRST_RETRY_DELAY;
+            self.allow_make();
+        }
+        self.look_at <= Instant::now()
+    }
+
+    fn allow_make(&mut self) {
+        self.make_at = Instant::now();
+        self.full = None;
+    }
+
+    /// Does what is due, and tells the managers what stands in the way. Returns whether something changed.
+    pub(super) async fn pass(&mut self, known: Option<RotationInfo>) -> bool {
+        self.problems = Vec::from_iter(self.section.conflict.clone());
+        self.has_changed = false;
+        let outcome =
+            if self.problems.is_empty() { self.work(known.as_ref()).await } else { Ok(()) };
+        if outcome.is_err() {
+            // What the managers did not hear is due again when they are back.
+            self.look_at = Instant::now() + FIRST_LOOK_DELAY;
+            return false;
+        }
+        let is_new = self.report(known.as_ref()).await;
+        self.look_delay =
+            if is_new { FIRST_LOOK_DELAY } else { (self.look_delay * 2).min(MAX_LOOK_DELAY) };
+        let waits = !self.problems.is_empty() && !self.has_changed;
+        // A short `end-after` should not wait for a long pause.
+        let longest = self.section.end_after.map_or(MAX_LOOK_DELAY, |time| time / 2);
+        self.look_at =
+            Instant::now() + if waits { self.look_delay.min(longest) } else { Duration::ZERO };
+        self.has_changed
+    }
+
+    /// Fails only if the managers cannot be reached.
+    async fn work(&mut self, known: Option<&RotationInfo>) -> Result<(), ManagerError> {
+        let mut due = rules::due(self.name.as_str(), self.section.every, known, now());
+        let known = known.cloned().unwrap_or_default();
+        let is_leaked = known.asked_at != 0 && known.now;
+        let living = known.credentials.iter().filter(|one| one.ended_at == 0).count();
+        let mut waiting: Vec<String> = due
+            .iter()
+            .filter_map(|due| match due {
+                Due::End { id, .. } => Some(id.clone()),
+                Due::Make => None,
+            })
+            .collect();
+        let mut is_repair = false;
+        // A new credential waits for a comparison only if that may free a role.
+        let lacks_role = self.make_problem.as_ref().is_some_and(|it| it.contains(NONE_FREE));
+        if lacks_role || !(due.contains(&Due::Make) && self.may_make(living)) {
+            for difference in self.compare(&known).await? {
+                match &difference {
+                    Difference::Refused { .. } => is_repair = !due.contains(&Due::Make),
+                    Difference::Unknown { id } => waiting.push(id.clone()),
+                    Difference::Revived { .. } | Difference::Lost { .. } => {}
+                }
+                self.correct(&difference).await?;
+            }
+        }
+        self.watches.retain(|id, _| waiting.contains(id));
+        due.extend(is_repair.then_some(Due::Make));
+        for due in due {
+            // What the managers know has changed, so the next pass decides the rest.
+            if self.has_changed {
+                break;
+            }
+            match due {
+                Due::Make => self.make_if_allowed(living, is_leaked, is_repair).await?,
+                Due::End { version, id, decided, now } => {
+                    let ended = self.end(version, &id, decided, now).await;
+                    self.note(ended, format!("version {version} ({id}) stays valid"))?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Notes the outcome of an end. `about` begins the problem.
+    fn note(&mut self, outcome: Result<(), Obstacle>, about: String) -> Result<(), ManagerError> {
+        match outcome {
+            Ok(()) => {
+                self.has_changed = true;
+                self.allow_make();
+            }
+            Err(Obstacle::Manager(error @ ManagerError::Unreachable(_))) => return Err(error),
+            Err(obstacle) => self.problems.push(format!("{about}: {obstacle}")),
+        }
+        Ok(())
+    }
+
+    /// Tells the managers of a problem once. Returns whether it is another one than before.
+    async fn report(&mut self, known: Option<&RotationInfo>) -> bool {
+        // After a change, the next pass sees what is left.
+        if self.has_changed {
+            return true;
+        }
+        let mut problem = self.problems.join("; ");
+        problem.truncate(problem.floor_char_boundary(MAX_PROBLEM_BYTES));
+        let stored = known.map_or("", |known| &known.problem);
+        let last = self.reported.as_ref().filter(|(last, _)| *last == problem);
+        let is_new = last.is_none();
+        let is_due = last.is_none_or(|(_, at)| {
+            (stored.is_empty() && known.is_some()) || at.elapsed() > REPEAT_DELAY
+        });
+        if is_new && !problem.is_empty() {
+            tracing::warn!(secret = %self.name, "{problem}");
+        }
+        if is_due && problem != stored {
+            // The managers repeat it to operators. Without them, it is in the log.
+            if let Err(ManagerError::Unreachable(_)) =
+                self.step(Step::Failed(problem.clone())).await
+            {
+                return is_new;
+            }
+        }
+        if is_due {
+            self.reported = Some((problem, Instant::now()));
+        }
+        is_new
+    }
+
+    /// How the source differs from what is known, if a comparison is due. It stays due until there is no
+    /// difference.
+    async fn compare(&mut self, known: &RotationInfo) -> Result<Vec<Difference>, ManagerError> {
+        let interval = self.sources.compare_interval(&self.section);
+        let Some(interval) =
+            interval.filter(|_| self.compare_at <= Instant::now() && known.current != 0)
+        else {
+            return Ok(Vec::new());
+        };
+        let ids = known.credentials.iter().map(|one| one.id.clone()).collect();
+        let listed =
+            match self.ask(&List { known: ids, settings: self.section.settings.clone() }).await {
+                Ok(listed) => listed,
+                Err(error) => {
+                    // It most likely has the same cause.
+                    if self.make_problem.is_none() || known.asked_at == 0 {
+                        self.problems.push(format!("cannot compare with the source: {error}"));
+                    }
+                    return Ok(Vec::new());
+                }
+            };
+        let mut found = rules::differences(known, &listed);
+        if let Some((version, login)) = self.delivered.as_ref().filter(|it| it.0 == known.current)
+            && found.is_empty()
+            && self.ask(login).await.is_err()
+        {
+            found.push(Difference::Refused { version: *version, id: login.id.clone() });
+        }
+        if found.is_empty() && listed.problems.is_empty() {
+            self.compare_at = Instant::now() + interval;
+            if self.make_problem.is_none() {
+                self.retry_delay = FIRST_RETRY_DELAY;
+                self.make_at = Instant::now();
+            }
+        }
+        self.problems.extend(listed.problems);
+        // Another rotator may have changed something between the two answers.
+        if !found.is_empty() && self.managers.known(&self.name).await?.as_ref() != Some(known) {
+            self.has_changed = true;
+            found.clear();
+        }
+        Ok(found)
+    }
+
+    async fn correct(&mut self, difference: &Difference) -> Result<(), ManagerError> {
+        let text = difference.to_string();
+        let ended = match difference {
+            Difference::Refused { .. } => {
+                self.problems.push(text);
+                return Ok(());
+            }
+            Difference::Lost { version, id } => {
+                let evidence =
+                    Evidence { text: text.clone(), is_unused: true, ..Evidence::default() };
+                self.end_known(*version, id, false, evidence).await
+            }
+            Difference::Revived { version, id } => self.end_again(*version, id, &text).await,
+            Difference::Unknown { id } => self.end_unknown(id).await,
+        };
+        if ended.is_ok() {
+            tracing::warn!(secret = %self.name, "{text}; that is corrected");
+        }
+        self.note(ended, format!("{text}, and stays valid"))
+    }
+
+    fn may_make(&self, living: usize) -> bool {
+        self.make_at <= Instant::now() && self.full.is_none_or(|full| living < full)
+    }
+
+    async fn make_if_allowed(
+        &mut self,
+        living: usize,
+        is_leaked: bool,
+        is_repair: bool,
+    ) -> Result<(), ManagerError> {
+        if !self.may_make(living) {
+            self.problems.extend(self.make_problem.clone());
+            return Ok(());
+        }
+        let mut run = None;
+        let outcome = self.make(is_leaked, &mut run).await;
+        self.compare_at = Instant::now();
+        self.make_problem = match outcome {
+            Ok(()) => None,
+            Err(Obstacle::Manager(error @ ManagerError::Unreachable(_))) => return Err(error),
+            // Another rotator has begun a run after this one, so the source is not at fault.
+            Err(_)
+                if run.is_some()
+                    && self.managers.known(&self.name).await?.map(|it| it.run) != run =>
+            {
+                return Ok(());
+            }
+            Err(Obstacle::Source(error)) if error.is_none_free() && living > 1 => {
+                self.full = Some(living);
+                Some(format!("{error}; the next one is made when an old one has ended"))
+            }
+            Err(obstacle) => Some(format!("no new credential: {obstacle}")),
+        };
+        self.has_changed = self.make_problem.is_none();
+        self.problems.extend(self.make_problem.clone());
+        // Repairs that do not last must not follow each other ever faster.
+        if is_repair || (self.make_problem.is_some() && self.full.is_none()) {
+            self.make_at = Instant::now() + self.retry_delay;
+            self.retry_delay = (self.retry_delay * 2).min(if is_leaked {
+                MAX_LOOK_DELAY
+            } else {
+                MAX_RETRY_DELAY
+            });
+        } else if self.has_changed {
+            self.retry_delay = FIRST_RETRY_DELAY;
+            self.full = None;
+        }
+        Ok(())
+    }
+
+    /// `begun` gets the number of the run.
+    async fn make(&mut self, now: bool, begun: &mut Option<String>) -> Result<(), Obstacle> {
+        let reply = self.step(Step::Begin(Begin::default())).await?;
+        *begun = Some(reply.run.clone());
+        let run = run_of(&reply)?;
+        let settings = self.section.settings.clone();
+        let ask = Make {
+            run: run.clone(),
+            keep: reply.keep,
+            known: reply.known,
+            now,
+            settings: settings.clone(),
+        };
+        let Made { id, value, expires } = self.ask(&ask).await?;
+        let test = Test { id, value, settings };
+        if let Err(error) = self.ask(&test).await {
+            // Nobody will get this credential. If it cannot end now, the next comparison finds it.
+            if !ask.keep.contains(&test.id) {
+                let _ = self.end_at_source(&test.id, run, false).await;
+            }
+            return Err(error.into());
+        }
+        let Test { id, value, settings } = test;
+        let made = Made { id, value, expires };
+        let version = self.managers.deliver(&self.name, &run, &made).await?;
+        tracing::info!(secret = %self.name, version, credential = made.id, "made, tested and delivered a credential");
+        let is_compared = self.sources.compare_interval(&self.section).is_some();
+        self.delivered =
+            is_compared.then_some((version, Test { id: made.id, value: made.value, settings }));
+        Ok(())
+    }
+
+    async fn end(
+        &mut self,
+        version: u64,
+        id: &str,
+        decided: bool,
+        now: bool,
+    ) -> Result<(), Obstacle> {
+        let evidence = match (now, decided) {
+            (true, _) => Evidence {
+                text: "an operator wanted its end at once".to_owned(),
+                ..Evidence::default()
+            },
+            (_, true) => Evidence {
+                text: "its end was decided before, and is done again".to_owned(),
+                ..Evidence::default()
+            },
+            _ => self.evidence(version, id).await?,
+        };
+        self.end_known(version, id, now, evidence).await
+    }
+
+    /// What shows that nobody needs a credential. `version` is 0 if no stored version is known to have it.
+    async fn evidence(&mut self, version: u64, id: &str) -> Result<Evidence, Obstacle> {
+        let needed_by = self.needed_by(version).await?;
+        let watch = self.section.watch;
+        let mut evidence = Evidence::default();
+        if needed_by.is_empty() {
+            evidence.text = format!("no program had it, and nobody has logged in for {watch} s");
+        } else {
+            let Some(end_after) = self.section.end_after else {
+                return Err(Obstacle::Needed(needed_by));
+            };
+            let start =
+                || LoginWatch::start(self.sources.clone(), self.section.clone(), id, end_after);
+            if self.watches.entry(id.to_owned()).or_insert_with(start).quiet() < end_after {
+                return Err(Obstacle::Needed(needed_by));
+            }
+            let time = humantime::format_duration(end_after);
+            evidence.text = format!("{needed_by}, but nobody has logged in with it for {time}");
+            evidence.warnings.push(evidence.text.clone());
+            evidence.is_unused = true;
+        }
+        let used = self
+            .ask(&Used { id: id.to_owned(), watch, settings: self.section.settings.clone() })
+            .await?;
+        if let Some(user) = used.by.iter().find(|user| user.logins > 0) {
+            return Err(Obstacle::Needed(format!("{} still logs in with it", user_name(user))));
+        }
+        if !used.exact {
+            evidence.text +=
+                "; the server was only sampled, so a very short login may have been missed";
+        }
+        if !used.by.is_empty() {
+            let names: Vec<String> = used.by.iter().take(5).map(user_name).collect();
+            let open = format!("the sessions of {} stay open", names.join(", "));
+            evidence.text += &format!("; {open}");
+            evidence.warnings.push(open);
+        }
+        Ok(evidence)
+    }
+
+    async fn needed_by(&self, version: u64) -> Result<String, ManagerError> {
+        let ask = MayEnd { version, only_ask: true, ..MayEnd::default() };
+        Ok(self.step(Step::End(ask)).await?.needed_by)
+    }
+
+    async fn end_known(
+        &self,
+        version: u64,
+        id: &str,
+        now: bool,
+        evidence: Evidence,
+    ) -> Result<(), Obstacle> {
+        let Evidence { mut text, mut warnings, is_unused } = evidence;
+        // A program may have read it during the last look.
+        let reply = self
+            .step(Step::End(MayEnd { version, now, only_ask: false, unused: is_unused }))
+            .await?;
+        if !reply.needed_by.is_empty() {
+            return Err(Obstacle::Needed(reply.needed_by));
+        }
+        let ended = self.end_at_source(id, run_of(&reply)?, now).await?;
+        if ended.closed > 0 {
+            text += &format!("; {} sessions were closed", ended.closed);
+        }
+        for warning in ended.warnings {
+            text += &format!("; {warning}");
+            warnings.push(warning);
+        }
+        self.step(Step::Ended(Reported { version, evidence: text, warnings })).await?;
+        tracing::info!(secret = %self.name, version, credential = id, "ended a credential");
+        Ok(())
+    }
+
+    async fn end_again(&self, version: u64, id: &str, evidence: &str) -> Result<(), Obstacle> {
+        if self.end_undelivered(id).await? {
+            let report = Reported { version, evidence: evidence.to_owned(), warnings: Vec::new() };
+            self.step(Step::Ended(report)).await?;
+        }
+        Ok(())
+    }
+
+    async fn end_unknown(&mut self, id: &str) -> Result<(), Obstacle> {
+        let evidence = self.evidence(0, id).await?;
+        // Another rotator may have been making it.
+        let known = self.managers.known(&self.name).await?.unwrap_or_default();
+        if known.credentials.iter().any(|one| one.id == id && one.ended_at == 0) {
+            return Ok(());
+        }
+        match self.needed_by(0).await? {
+            needed_by if needed_by.is_empty() || evidence.is_unused => {
+                self.end_undelivered(id).await.map(drop)
+            }
+            needed_by => Err(Obstacle::Needed(needed_by)),
+        }
+    }
+
+    /// Ends a credential that no version has. The new run keeps all older ones from delivering it. Returns
+    /// false if one of them was faster.
+    async fn end_undelivered(&self, id: &str) -> Result<bool, Obstacle> {
+        let reply = self.step(Step::Begin(Begin::default())).await?;
+        if reply.keep.iter().any(|kept| kept == id) {
+            return Ok(false);
+        }
+        self.end_at_source(id, run_of(&reply)?, false).await?;
+        Ok(true)
+    }
+
+    async fn end_at_source(&self, id: &str, run: Run, now: bool) -> Result<Ended, source::Error> {
+        self.ask(&End { id: id.to_owned(), run, now, settings: self.section.settings.clone() })
+            .await
+    }
+
+    async fn step(&self, step: Step) -> Result<RotateAtSourceReply, ManagerError> {
+        self.managers.step(&self.name, step).await
+    }
+
+    async fn ask<A: Ask + Send + Sync>(&self, ask: &A) -> Result<A::Answer, source::Error> {
+        self.sources.ask(&self.section, ask).await
+    }
+}
+
+fn run_of(reply: &RotateAtSourceReply) -> Result<Run, ManagerError> {
+    reply.run.parse().map_err(|error| ManagerError::Refused(format!("{error}")))
+}
+
+fn user_name(user: &User) -> String {
+    let program = if user.program.is_empty() { "a program" } else { &user.program };
+    format!("{program} from {}", user.from)
+}
+
+/// Nanoseconds since 1970.
+fn now() -> u64 {
+    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(since.as_nanos()).unwrap_or(u64::MAX)
+}
