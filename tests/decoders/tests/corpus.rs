@@ -209,8 +209,11 @@ fn snapshot(rows: &[Vec<u8>]) -> Vec<u8> {
     use v1::snapshot_chunk::Chunk;
     let batch: Vec<_> = rows.iter().map(|row| v1::Row::decode(&**row).expect("a row")).collect();
     let header = v1::SnapshotHeader { format: 1, rows: batch.len() as u64, ..Default::default() };
-    let chunks = [Chunk::Header(header), Chunk::Rows(v1::RowBatch { rows: batch })];
-    together(&chunks.map(|chunk| v1::SnapshotChunk { chunk: Some(chunk) }.encode_to_vec()))
+    // A piece of an input has at most 64 KiB.
+    let batches = batch.chunks(200).map(|rows| Chunk::Rows(v1::RowBatch { rows: rows.to_vec() }));
+    let chunks = std::iter::once(Chunk::Header(header)).chain(batches);
+    let encode = |chunk| v1::SnapshotChunk { chunk: Some(chunk) }.encode_to_vec();
+    together(&Vec::from_iter(chunks.map(encode)))
 }
 
 fn backup(rows: &[Vec<u8>]) -> Vec<u8> {
