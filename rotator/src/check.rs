@@ -54,6 +54,7 @@ pub async fn check(
         if !problems.is_empty() {
             return Err(problems.join("; ").into());
         }
+        warnings.extend(listed.reminders);
         warnings.extend(listed.warnings);
     }
     let begun = managers.step(name, Step::Begin(Begin { adopt })).await?;

@@ -10,7 +10,7 @@
 //! | `test` | [`Test`] | [`Done`] |
 //! | `used` | [`Used`] | [`UsedBy`] |
 //! | `end` | [`End`] | [`Ended`] |
-//! | `list` | [`List`] | [`Listed`] |
+//! | `list` | [`List`] | [`CredentialList`] |
 //! | `adopt` | [`Adopt`] | [`Done`] |
 //!
 //! The rotator may kill a source at any moment, and ask again. So each verb can be repeated. A source of
@@ -245,6 +245,9 @@ pub struct UsedBy {
     /// Whether the server counts all logins. Otherwise the source could only look again and again.
     #[serde(default)]
     pub exact: bool,
+    /// Why a server was not watched. It must be one at which nobody could log in.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unwatched: Vec<String>,
 }
 
 /// A program that was seen with a credential.
@@ -310,17 +313,20 @@ pub struct List {
 
 impl Ask for List {
     const VERB: Verb = Verb::List;
-    type Answer = Listed;
+    type Answer = CredentialList;
 }
 
 /// The credentials that can log in.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Listed {
+pub struct CredentialList {
     /// One list for each server that has users of its own.
     pub servers: Vec<Vec<LivingCredential>>,
     /// What a person has to correct, such as a server that the settings lack.
     #[serde(default)]
     pub problems: Vec<String>,
+    /// What a person has to do some day. `status` repeats it, but `rotator check` passes.
+    #[serde(default)]
+    pub reminders: Vec<String>,
     /// What `rotator check` should mention.
     #[serde(default)]
     pub warnings: Vec<String>,

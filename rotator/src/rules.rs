@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use keyhole_proto::v1::{CredentialInfo, RotationInfo};
 
-use crate::contract::{Listed, LivingCredential, Run};
+use crate::contract::{CredentialList, LivingCredential, Run};
 
 /// The rotations of many secrets with the same interval are spread over this time.
 const SPREAD: Duration = Duration::from_secs(24 * 60 * 60);
@@ -99,7 +99,7 @@ impl std::fmt::Display for Difference {
 }
 
 /// Compares what can log in with what the managers know. The ends come first, because they free a role.
-pub fn differences(known: &RotationInfo, listed: &Listed) -> Vec<Difference> {
+pub fn differences(known: &RotationInfo, listed: &CredentialList) -> Vec<Difference> {
     // A value of an operator may have any of the roles.
     if !known.credentials.iter().any(|one| one.version == known.current) {
         return Vec::new();
@@ -221,7 +221,7 @@ mod tests {
             run: run.parse().ok(),
         };
         let servers = servers.iter().map(|living| living.iter().map(copy).collect()).collect();
-        let found = differences(&known, &Listed { servers, ..Listed::default() });
+        let found = differences(&known, &CredentialList { servers, ..CredentialList::default() });
         found.iter().map(|it| format!("{it:?}").split(' ').next().unwrap().to_owned()).collect()
     }
 

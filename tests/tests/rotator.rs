@@ -382,6 +382,47 @@ fn a_role_or_a_secret_of_somebody_else_is_changed_only_after_adopt() {
     assert!(code == 0 && told.contains("db: ok, tried with shop_b"), "{told}");
 }
 
+#[test]
+fn status_names_the_login_of_the_old_role_until_it_ends() {
+    let shop = Shop::open();
+    shop.as_admin("ALTER ROLE shop LOGIN PASSWORD 'old' CONNECTION LIMIT 7");
+    let file = shop.at("rotator.toml");
+    fs::remove_file(&file).unwrap();
+    let files = ["--file", &file, "--operator", &shop.at("rotator.operator")];
+    let server = format!("127.0.0.1:{}", shop.address.port());
+    let add = |more: &[&str]| {
+        let words = ["rotator", "add", "db", "--source", "postgres", "--host", &server];
+        let host = ["-H", &format!("unix://{}", shop.machine.cluster.socket().display())];
+        shop.machine.node.keyhole([&words, &host[..], &files[..], more].concat())
+    };
+    for (wrong, wanted) in [
+        (["--like=sh'op", "--sslmode=require"], "wrong --like"),
+        (["--like=shop", "--sslrootcert=ca.pem"], "--sslrootcert is relative"),
+    ] {
+        let ran = add(&wrong);
+        assert!(ran.code != 0 && ran.stderr.contains(wanted), "{}", ran.stderr);
+    }
+    // Only the SQL of the last call counts, and `--adopt` keeps the login.
+    assert_eq!(add(&["--like=shop"]).code, 0);
+    let ran = add(&["--like=shop", "--adopt"]);
+    assert_eq!(ran.code, 0, "{}", ran.stderr);
+    shop.as_admin(&ran.stdout);
+    assert_eq!(shop.as_admin("SELECT rolconnlimit FROM pg_roles WHERE rolname = 'shop_b'"), "7");
+    fs::write(&file, fs::read_to_string(&file).unwrap() + "compare = \"1s\"\nwatch = 1\n").unwrap();
+
+    let _rotator = shop.rotator();
+    let is_named = || {
+        let status = shop.machine.cluster.keyhole(["status", "--format", "json"]).stdout;
+        status.contains("the old role shop can log in").then_some(()).ok_or(status)
+    };
+    wait::until("the reminder", is_named);
+    let ran = shop.machine.cluster.keyhole(["secret", "rotate", "--now", "db"]);
+    assert!(ran.code == 0 && ran.stderr.contains("the old role shop"), "{}", ran.stderr);
+    wait::until("the reminder after a rotation", is_named);
+    shop.as_admin("ALTER ROLE shop NOLOGIN");
+    shop.machine.until("the end of the reminder", || shop.list("{{.Problem}}") == "\n");
+}
+
 /// A source of one's own, which keeps its passwords in files.
 const SOURCE: &str = r#"#!/bin/sh
 ask=$(cat); cd /tmp/test

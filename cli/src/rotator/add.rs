@@ -123,7 +123,7 @@ impl Add {
             .map_err(|error| unwritten(&self.files.file, &error))?;
         console.print(&setup.sql)?;
         if self.keeps_login() {
-            console.note(&format!("The role {} keeps its password, also after 'rotate --now'. The SQL says how to end it.", self.like));
+            console.note(&format!("The role {} keeps its password, also after 'rotate --now'. 'keyhole status' names it until you end it.", self.like));
         }
         console.note(&format!(
             "The rotator has its login {admin}, and [{}] is in {}. Let an administrator run this SQL, and no earlier one. Then type:",
@@ -153,6 +153,7 @@ impl Add {
             ("host", Some(self.server.as_str().into())),
             ("dbname", Some(self.dbname.as_ref().unwrap_or(&self.like).as_str().into())),
             ("roles", Some(setup::roles_like(&self.like).to_vec().into())),
+            ("old-role", Some(self.like.as_str().into())),
             ("admin", Some(admin.display().to_string().into())),
             ("every", Some(every(self.every).into())),
             ("format", self.url.then(|| "url".into())),

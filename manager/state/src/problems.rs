@@ -464,8 +464,9 @@ impl List<'_> {
         };
         let command = match secret {
             Some(secret) if rotation.living().any(is_old) => status_of(secret),
-            Some(_) => format!("keyhole secret rotate {name}"),
-            None => format!("keyhole rotator check {name}"),
+            // A new request cannot cure what the rotator has reported.
+            Some(_) if rotation.problem.is_empty() => format!("keyhole secret rotate {name}"),
+            _ => format!("keyhole rotator check {name}"),
         };
         if !rotation.problem.is_empty() {
             return Some((rotation.problem.clone(), command));

@@ -296,6 +296,7 @@ impl Server for Mysql {
                 "wrong sslmode in rotator.toml: MariaDB's client cannot check the CA alone; write verify-full or require",
             ));
         }
+        settings.refuse_old_role()?;
         settings.refuse_query_in_file()
     }
 

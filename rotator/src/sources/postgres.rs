@@ -27,7 +27,7 @@ static PSQL: Program = Program {
     end: "\\echo keyhole-end",
 };
 
-/// It is always written down. Otherwise Debian's psql takes the port of a server on its own machine.
+/// A login always names its port, because otherwise Debian's psql takes the port of a server on its own machine.
 const DEFAULT_PORT: u16 = 5432;
 
 /// If this process sleeps in the middle of a change, the server gives the change up after 10 s.
@@ -276,6 +276,20 @@ SELECT jsonb_object_keys(current_setting('keyhole.seen')::jsonb);"
             "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = '{role}';"
         );
         self.client.ask(&close).await.map(drop)
+    }
+
+    async fn old_login(&mut self) -> Result<Option<String>, Failure> {
+        let Some(role) = &self.settings.old_role else { return Ok(None) };
+        let query = format!(
+            "SELECT 1 FROM pg_roles WHERE rolname = '{role}' AND rolcanlogin AND coalesce(rolvaliduntil > now(), true);"
+        );
+        let can_log_in = !self.client.ask(&query).await?.is_empty();
+        Ok(can_log_in.then(|| {
+            format!(
+                "the old role {role} can log in, and no rotation changes its password: when no program uses it, run \
+                 ALTER ROLE \"{role}\" NOLOGIN PASSWORD NULL"
+            )
+        }))
     }
 
     fn value(settings: &Settings, login: &Login) -> String {

@@ -250,6 +250,7 @@ impl Server for Redis {
     const USERS_REPLICATE: bool = false;
 
     fn prepare(settings: &mut Settings) -> Result<(), Failure> {
+        settings.refuse_old_role()?;
         let wrong = |why: &str| Err(Failure(format!("wrong sslmode in rotator.toml: {why}")));
         match (admin(settings)?.has_tls, settings.sslmode) {
             (true, None) => settings.sslmode = Some(SslMode::VerifyCa),

@@ -114,6 +114,11 @@ pub(super) trait Server: Sized {
         None
     }
 
+    /// A reminder, if the old role of the settings can still log in.
+    async fn old_login(&mut self) -> Result<Option<String>, Failure> {
+        Ok(None)
+    }
+
     /// The value of the secret.
     fn value(settings: &Settings, login: &Login) -> String;
 
@@ -126,14 +131,14 @@ pub(super) trait Server: Sized {
 }
 
 /// A server that has answered.
-pub(super) struct Reached<S> {
+pub(super) struct ConnectedServer<S> {
     pub(super) address: Address,
     pub(super) server: S,
     pub(super) facts: ServerFacts,
 }
 
 /// A server that has not answered.
-pub(super) struct Missed {
+pub(super) struct MissingServer {
     pub(super) failure: Failure,
     pub(super) reach: Reach,
 }
@@ -169,15 +174,15 @@ pub(super) async fn probe<S: Server>(address: &Address) -> Reach {
 
 /// All servers of a section. At least one has answered.
 pub(super) struct Servers<S> {
-    pub(super) reached: Vec<Reached<S>>,
-    pub(super) missed: Vec<Missed>,
+    pub(super) reached: Vec<ConnectedServer<S>>,
+    pub(super) missed: Vec<MissingServer>,
 }
 
 impl<S: Server> Servers<S> {
     pub(super) async fn connect(settings: &Settings) -> Result<Self, Failure> {
         let connect = async |address: &Address| match S::connect(settings, address).await {
-            Ok((server, facts)) => Ok(Reached { address: address.clone(), server, facts }),
-            Err(failure) => Err(Missed { failure, reach: probe::<S>(address).await }),
+            Ok((server, facts)) => Ok(ConnectedServer { address: address.clone(), server, facts }),
+            Err(failure) => Err(MissingServer { failure, reach: probe::<S>(address).await }),
         };
         let mut servers = Self { reached: Vec::new(), missed: Vec::new() };
         for outcome in join_all(settings.servers().map(connect)).await {
@@ -198,7 +203,7 @@ impl<S: Server> Servers<S> {
     }
 
     /// The servers on which roles have to be changed.
-    pub(super) fn with_own_users(&mut self) -> Result<Vec<&mut Reached<S>>, Failure> {
+    pub(super) fn with_own_users(&mut self) -> Result<Vec<&mut ConnectedServer<S>>, Failure> {
         if !S::USERS_REPLICATE {
             return Ok(self.reached.iter_mut().collect());
         }

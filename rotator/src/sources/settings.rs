@@ -114,6 +114,8 @@ pub(super) struct Settings {
     pub(super) dbname: Option<String>,
     /// The users that take turns.
     pub(super) roles: Vec<String>,
+    /// The user that the applications had before. It is watched, and never changed.
+    pub(super) old_role: Option<String>,
     /// A file with the administrator's login.
     pub(super) admin: PathBuf,
     #[serde(default)]
@@ -134,7 +136,7 @@ fn yes() -> bool {
     true
 }
 
-fn is_plain(text: &str, extra: &[u8]) -> bool {
+pub(super) fn is_plain(text: &str, extra: &[u8]) -> bool {
     let allowed = |byte: u8| byte.is_ascii_alphanumeric() || extra.contains(&byte);
     !text.is_empty() && text.len() <= 200 && text.bytes().all(allowed)
 }
@@ -186,6 +188,7 @@ impl Settings {
         let roles = self.roles.iter().map(|role| ("role", role.as_str(), "_-."));
         let others = [
             ("name", Some(&self.name), "_-."),
+            ("old-role", self.old_role.as_ref(), "_-."),
             ("dbname", self.dbname.as_ref(), "_-.:/"),
             ("query", self.query.as_ref(), "_-.:/=&%+,"),
         ];
@@ -233,6 +236,16 @@ impl Settings {
         if self.query.is_some() && self.format == Format::File {
             return Err(Failure::new(
                 "wrong settings in rotator.toml: query needs format = \"url\"",
+            ));
+        }
+        Ok(())
+    }
+
+    /// Only `rotator add` writes this setting, and only for PostgreSQL.
+    pub(super) fn refuse_old_role(&self) -> Result<(), Failure> {
+        if self.old_role.is_some() {
+            return Err(Failure::new(
+                "wrong settings in rotator.toml: old-role needs source = \"postgres\"",
             ));
         }
         Ok(())

@@ -6,7 +6,7 @@ use keyhole_secmem::SecretBytes;
 
 use super::failure::Failure;
 use super::login::Password;
-use super::settings::Settings;
+use super::settings::{Settings, is_plain};
 use crate::contract;
 
 /// PostgreSQL cuts longer names.
@@ -32,7 +32,11 @@ pub fn postgres(
     like: &str,
     keeps_login: bool,
 ) -> Result<PostgresSetup, Failure> {
-    // This also checks the name `like`, because the roles begin with it.
+    if !is_plain(like, b"_-.") {
+        return Err(Failure(format!(
+            "wrong --like {like:?}: only letters, digits and _-. are allowed; make the roles and the section by hand"
+        )));
+    }
     let settings = Settings::read(settings)?;
     let rotator = format!("{like}_rotator");
     if settings.roles != roles_like(like) || rotator.len() > MAX_NAME_BYTES {
@@ -89,6 +93,7 @@ BEGIN
                 CASE WHEN own.name ~ '^(search_path|temp_tablespaces|.*_preload_libraries)$' AND own.value <> '""'
                     THEN own.value WHEN own.value = '""' THEN '''''' ELSE quote_literal(own.value) END);
         END LOOP;
+        EXECUTE format('ALTER ROLE %I CONNECTION LIMIT %s', turn, (SELECT rolconnlimit FROM pg_roles WHERE rolname = '{like}'));
         EXECUTE format('ALTER ROLE %I SET role = "{like}"', turn);
     END LOOP;
     IF to_regrole('"{rotator}"') IS NULL THEN

@@ -10,11 +10,11 @@ use tokio::time::{Instant, sleep};
 use super::failure::Failure;
 use super::login::{Login, Password};
 use super::roles;
-use super::server::{LoginChange, Reach, Reached, Role, Server, Servers, Session, probe};
+use super::server::{ConnectedServer, LoginChange, Reach, Role, Server, Servers, Session, probe};
 use super::settings::{Address, Settings};
 use crate::contract::{
-    self, Adopt, Done, End, Ended, List, Listed, LivingCredential, Made, Make, Run, Test, Used,
-    UsedBy, User,
+    self, Adopt, CredentialList, Done, End, Ended, List, LivingCredential, Made, Make, Run, Test,
+    Used, UsedBy, User,
 };
 
 /// After this time without a session, all logins that had begun before the end are over.
@@ -34,7 +34,9 @@ fn settings<S: Server>(given: contract::Settings) -> Result<Settings, Failure> {
 }
 
 /// Locks each of these servers, and returns the roles of all.
-async fn lock<S: Server>(servers: &mut [&mut Reached<S>]) -> Result<Vec<Vec<Role>>, Failure> {
+async fn lock<S: Server>(
+    servers: &mut [&mut ConnectedServer<S>],
+) -> Result<Vec<Vec<Role>>, Failure> {
     let mut all = Vec::new();
     for reached in servers {
         reached.server.lock().await?;
@@ -174,6 +176,7 @@ pub(super) async fn used<S: Server>(ask: Used) -> Result<UsedBy, Failure> {
     Ok(UsedBy {
         exact: all.iter().all(|it| it.exact),
         by: all.into_iter().flat_map(|it| it.by).collect(),
+        unwatched: missed.into_iter().map(|missed| missed.failure.0).collect(),
     })
 }
 
@@ -202,7 +205,7 @@ async fn watch(server: &mut impl Server, role: &str, time: Duration) -> Result<U
             last: None,
         });
     }
-    Ok(UsedBy { by, exact: counted.is_some() })
+    Ok(UsedBy { by, exact: counted.is_some(), unwatched: Vec::new() })
 }
 
 pub(super) async fn end<S: Server>(ask: End) -> Result<Ended, Failure> {
@@ -298,14 +301,15 @@ async fn close_all(server: &mut impl Server, role: &str) -> Result<u64, Failure>
     Ok(closed.len() as u64)
 }
 
-pub(super) async fn list<S: Server>(ask: List) -> Result<Listed, Failure> {
+pub(super) async fn list<S: Server>(ask: List) -> Result<CredentialList, Failure> {
     let settings = settings::<S>(ask.settings)?;
     let mut servers = Servers::<S>::connect(&settings).await?;
-    let mut listed = Listed { problems: servers.failures(), ..Listed::default() };
+    let mut listed = CredentialList { problems: servers.failures(), ..CredentialList::default() };
     for reached in servers.with_own_users()? {
         let roles = reached.server.roles().await?;
         roles::require_all(&roles, &settings, &reached.facts.administrator)?;
         roles.iter().try_for_each(|role| roles::require_own(role, &settings, &ask.known))?;
+        listed.reminders.extend(reached.server.old_login().await?);
         let living = roles.into_iter().filter(|role| role.is_living);
         listed
             .servers

@@ -69,6 +69,8 @@ pub(super) struct SecretKeeper<M, S> {
     /// With this many living credentials, the source had none left.
     full: Option<usize>,
     compare_at: Instant,
+    /// Those of the last comparison.
+    reminders: Vec<String>,
     /// The last version that this rotator has made, so that it can try its login.
     delivered: Option<(u64, Test)>,
     /// By the ids of their credentials.
@@ -101,6 +103,7 @@ impl<M: Managers, S: Sources> SecretKeeper<M, S> {
             make_problem: None,
             full: None,
             compare_at: now,
+            reminders: Vec::new(),
             delivered: None,
             watches: BTreeMap::new(),
             reported: None,
@@ -215,7 +218,7 @@ impl<M: Managers, S: Sources> SecretKeeper<M, S> {
         if self.has_changed {
             return true;
         }
-        let mut problem = self.problems.join("; ");
+        let mut problem = [self.problems.as_slice(), &self.reminders].concat().join("; ");
         problem.truncate(problem.floor_char_boundary(MAX_PROBLEM_BYTES));
         let stored = known.map_or("", |known| &known.problem);
         let last = self.reported.as_ref().filter(|(last, _)| *last == problem);
@@ -276,6 +279,7 @@ impl<M: Managers, S: Sources> SecretKeeper<M, S> {
             }
         }
         self.problems.extend(listed.problems);
+        self.reminders = listed.reminders;
         // Another rotator may have changed something between the two answers.
         if !found.is_empty() && self.managers.known(&self.name).await?.as_ref() != Some(known) {
             self.has_changed = true;
@@ -438,6 +442,9 @@ impl<M: Managers, S: Sources> SecretKeeper<M, S> {
         if !used.exact {
             evidence.text +=
                 "; the server was only sampled, so a very short login may have been missed";
+        }
+        for why in &used.unwatched {
+            evidence.text += &format!("; one server was down, and so not watched ({why})");
         }
         if !used.by.is_empty() {
             let names: Vec<String> = used.by.iter().take(5).map(user_name).collect();

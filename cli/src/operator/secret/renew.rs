@@ -19,7 +19,7 @@ const LOOK_INTERVAL: Duration = Duration::from_millis(200);
 /// How long connected nodes may take to confirm a new version.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(3);
 /// A rotator that runs has begun after this time.
-const STARTS: Duration = Duration::from_secs(15);
+const START_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Asks for new credentials of these secrets. With `now`, the old ones end at once.
 pub(super) async fn run(
@@ -64,7 +64,7 @@ pub(super) async fn run(
         {
             let left: Vec<&str> = following.values().map(|one| one.name.as_str()).collect();
             return Err(Failure::new(format!(
-                "gave up after {} waiting for {}; the rotation continues: see 'keyhole secret status'",
+                "gave up after {} waiting for {}; the rotation continues: see 'keyhole status'",
                 humantime::format_duration(limit),
                 left.join(", ")
             )));
@@ -184,7 +184,7 @@ impl Following {
             }
         } else if self.made.is_none()
             && known.run == self.run
-            && self.begun.elapsed() > STARTS
+            && self.begun.elapsed() > START_TIMEOUT
             && !std::mem::replace(&mut self.hinted, true)
         {
             console.warn(&format!(

@@ -185,7 +185,9 @@ impl<'a> Inquiry<'a> {
         let past_names: BTreeSet<&[u8]> = past.iter().map(|(file, _)| name(file)).collect();
         let files: Vec<&ShownFile> = self.view.files(task.id).filter(|_| is_older).collect();
         let names: BTreeSet<&[u8]> = files.iter().copied().map(name).collect();
-        let (mount, mut namespaces, mut has_dead) = (&self.book.mount, BTreeSet::new(), false);
+        let mount = &self.book.mount;
+        let mut namespaces = BTreeSet::new();
+        let mut has_dead = false;
         self.search.visit(task, members, |process| {
             let mut add = |file: &ShownFile, value, kind| {
                 let holder = Holder { process, value, kind, at: file.shown };
