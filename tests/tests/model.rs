@@ -159,9 +159,11 @@ fn command(step: &Step, state: &State) -> Option<Command> {
         Step::CreateService(n, grants, zones) => Command::CreateService {
             id: service(*n),
             name: name("v", *n).parse().unwrap(),
-            labels: Labels::default(),
-            grants: requests(grants),
-            constraints: constraints(zones),
+            spec: ServiceRequest {
+                labels: Labels::default(),
+                grants: requests(grants),
+                constraints: constraints(zones),
+            },
         },
         Step::UpdateService(n, grants, zones, fresh) => {
             let index = state.services().get(&service(*n)).map_or(0, |service| service.index);
@@ -169,9 +171,11 @@ fn command(step: &Step, state: &State) -> Option<Command> {
                 running: keyhole_state::RunningTasks::default(),
                 id: service(*n),
                 expected: index + u64::from(!fresh),
-                labels: Labels::default(),
-                grants: requests(grants),
-                constraints: constraints(zones),
+                spec: ServiceRequest {
+                    labels: Labels::default(),
+                    grants: requests(grants),
+                    constraints: constraints(zones),
+                },
             }
         }
         Step::RollbackService(n) => Command::RollbackService { id: service(*n) },

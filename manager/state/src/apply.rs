@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 
 use keyhole_domain::{NodeId, SecretId, ServiceId, Timestamp, Version};
 
-use crate::service::Wanted;
 use crate::{AuditHead, Command, Envelope, Rejected, RowKey, State};
 
 /// The effects of a command on the state.
@@ -80,12 +79,11 @@ impl State {
             Command::RotateSecrets { items } => self.rotate_secrets(moment, items),
             Command::RollbackSecret { id, to } => self.rollback_secret(moment, *id, *to),
             Command::RemoveSecret { id } => self.remove_secret(*id),
-            Command::CreateService { id, name, labels, grants, constraints } => {
-                self.create_service(moment, *id, name, &Wanted { labels, grants, constraints })
+            Command::CreateService { id, name, spec } => {
+                self.create_service(moment, *id, name, spec)
             }
-            Command::UpdateService { id, expected, labels, grants, constraints, running } => {
-                let wanted = Wanted { labels, grants, constraints };
-                self.update_service(moment, *id, *expected, &wanted, running)
+            Command::UpdateService { id, expected, spec, running } => {
+                self.update_service(moment, *id, *expected, spec, running)
             }
             Command::RollbackService { id } => self.rollback_service(moment, *id),
             Command::RemoveService { id } => self.remove_service(*id),

@@ -4,8 +4,8 @@
 use std::collections::BTreeSet;
 
 use keyhole_domain::{
-    ClusterId, Constraint, FileMode, Labels, NodeId, ReadPattern, Revision, SecretId, SecretName,
-    ServiceId, ServiceName, Target, TaskId, Timestamp, Version,
+    ClusterId, FileMode, Labels, NodeId, ReadPattern, Revision, SecretId, SecretName, ServiceId,
+    ServiceName, Target, TaskId, Timestamp, Version,
 };
 
 use crate::{
@@ -151,21 +151,13 @@ pub enum Command {
     /// Removes a secret. The command is refused while a service uses the secret.
     RemoveSecret { id: SecretId },
     /// Creates a service.
-    CreateService {
-        id: ServiceId,
-        name: ServiceName,
-        labels: Labels,
-        grants: Vec<GrantRequest>,
-        constraints: Vec<Constraint>,
-    },
+    CreateService { id: ServiceId, name: ServiceName, spec: crate::ServiceRequest },
     /// Replaces the whole spec of a service. The command is refused if the service's `index` is no
     /// longer `expected`.
     UpdateService {
         id: ServiceId,
         expected: u64,
-        labels: Labels,
-        grants: Vec<GrantRequest>,
-        constraints: Vec<Constraint>,
+        spec: crate::ServiceRequest,
         running: crate::RunningTasks,
     },
     /// Makes the previous spec of a service the current one again.

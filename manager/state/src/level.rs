@@ -37,8 +37,9 @@ fn needs(command: &Command) -> Option<(u32, String)> {
         Command::UpdateService { running, .. } if *running != RunningTasks::default() => {
             Some((2, "other grants for running tasks".to_owned()))
         }
-        Command::CreateService { grants, constraints, .. }
-        | Command::UpdateService { grants, constraints, .. } => {
+        Command::CreateService { spec, .. } | Command::UpdateService { spec, .. } => {
+            // Without `..`, a new field does not compile until it has a level here.
+            let crate::ServiceRequest { labels: _, grants, constraints } = spec;
             let told = grants.iter().find(|grant| grant.reads != ReadPattern::Once);
             let told = told.map(|grant| format!("reads={}", grant.reads));
             let list = constraints.iter().find(|constraint| constraint.is_list());

@@ -65,7 +65,7 @@ pub use rotation::{Asked, Credential, Life, Rotation, SourceStep};
 pub use row::{Row, RowKey};
 pub use scope::{Pattern, Scope, ScopeError, ScopedState};
 pub use secret::{SealedValue, Secret, SecretVersion};
-pub use service::{Grant, Service, ServiceSpec};
+pub use service::{Grant, Service, ServiceRequest, ServiceSpec};
 pub use state::State;
 pub use store_keys::{
     NewStoreKeys, Renewal, Shred, ShredStanding, StoreDue, StoreKeys, StoreUnder, StoreWritten,

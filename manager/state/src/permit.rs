@@ -202,16 +202,16 @@ impl State {
                 let known = name.is_none_or(|name| by.operator.scope.has_secret(name));
                 by.within(known, || "this secret".to_owned())
             }
-            Command::CreateService { name, grants, .. } => {
+            Command::CreateService { name, spec, .. } => {
                 let known = by.operator.scope.has_service(name);
                 by.within(known, || format!("service {name}"))?;
-                by.grant(name.as_str(), grants.iter().map(|grant| grant.secret))
+                by.grant(name.as_str(), spec.grants.iter().map(|grant| grant.secret))
             }
-            Command::UpdateService { id, grants, .. } => by.service(*id, |service| {
+            Command::UpdateService { id, spec, .. } => by.service(*id, |service| {
                 let before = service.live_grants().map(|grant| grant.secret);
                 by.grant(
                     service.name.as_str(),
-                    before.chain(grants.iter().map(|grant| grant.secret)),
+                    before.chain(spec.grants.iter().map(|grant| grant.secret)),
                 )
             }),
             Command::RollbackService { id } | Command::RemoveService { id } => {

@@ -41,6 +41,20 @@ impl Grant {
         (self.secret, &self.target, self.uid) == (*secret, target, *uid)
             && (self.gid, self.mode, self.pinned) == (*gid, *mode, *pinned)
     }
+
+    /// A request for the same grant. The state answers it with the same number.
+    pub fn request(&self) -> GrantRequest {
+        let Self { id: _, secret, target, uid, gid, mode, pinned, reads } = self.clone();
+        GrantRequest { secret, target, uid, gid, mode, pinned, reads }
+    }
+}
+
+impl GrantRequest {
+    /// The grant that answers this request.
+    pub fn numbered(&self, id: GrantId) -> Grant {
+        let Self { secret, target, uid, gid, mode, pinned, reads } = self.clone();
+        Grant { id, secret, target, uid, gid, mode, pinned, reads }
+    }
 }
 
 /// The settings of a service. Operators can replace them, and can go back to the previous ones.
@@ -85,12 +99,23 @@ impl Service {
     }
 }
 
-/// What an operator wants a service to be.
-#[derive(Debug)]
-pub(crate) struct Wanted<'a> {
-    pub(crate) labels: &'a Labels,
-    pub(crate) grants: &'a [GrantRequest],
-    pub(crate) constraints: &'a [Constraint],
+/// The spec that an operator asks for. Its grants have no numbers yet.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct ServiceRequest {
+    /// As in [`ServiceSpec`].
+    pub labels: Labels,
+    /// As in [`ServiceSpec`].
+    pub grants: Vec<GrantRequest>,
+    /// As in [`ServiceSpec`].
+    pub constraints: Vec<Constraint>,
+}
+
+impl ServiceSpec {
+    /// A request that changes nothing.
+    pub fn request(&self) -> ServiceRequest {
+        let Self { labels, grants, constraints } = self.clone();
+        ServiceRequest { labels, grants: grants.iter().map(Grant::request).collect(), constraints }
+    }
 }
 
 impl State {
@@ -99,7 +124,7 @@ impl State {
         Moment { at, index }: Moment,
         id: ServiceId,
         name: &ServiceName,
-        wanted: &Wanted<'_>,
+        request: &ServiceRequest,
     ) -> Result<Change, Rejected> {
         if self.service_names.contains_key(name) {
             return Err(Rejected::Exists { kind: "service", name: name.to_string() });
@@ -107,7 +132,7 @@ impl State {
         if self.services.contains_key(&id) {
             return Err(Rejected::IdTaken { kind: "service", id: id.to_string() });
         }
-        let spec = self.spec(wanted, &[])?;
+        let spec = self.spec(request, &[])?;
         self.service_names.insert(name.clone(), id);
         self.services.insert(Service {
             id,
@@ -128,7 +153,7 @@ impl State {
         moment: Moment,
         id: ServiceId,
         expected: u64,
-        wanted: &Wanted<'_>,
+        request: &ServiceRequest,
         running: &RunningTasks,
     ) -> Result<Change, Rejected> {
         let service = self.service(id)?;
@@ -137,15 +162,19 @@ impl State {
             return Err(Rejected::OutOfSequence { kind: "service", name, expected, actual });
         }
         let before: Vec<Grant> = service.live_grants().cloned().collect();
-        let spec = self.spec(wanted, &before)?;
+        let spec = self.spec(request, &before)?;
         self.replace_spec(moment, id, spec, running)
     }
 
     /// Checks what the operator wants. Grants that are also in `before` keep their ids.
-    fn spec(&mut self, wanted: &Wanted<'_>, before: &[Grant]) -> Result<ServiceSpec, Rejected> {
-        Self::check_constraints(wanted.constraints)?;
-        let grants = self.number_grants(wanted.grants, before)?;
-        let (labels, constraints) = (wanted.labels.clone(), wanted.constraints.to_vec());
+    fn spec(
+        &mut self,
+        request: &ServiceRequest,
+        before: &[Grant],
+    ) -> Result<ServiceSpec, Rejected> {
+        let ServiceRequest { labels, grants, constraints } = request.clone();
+        Self::check_constraints(&constraints)?;
+        let grants = self.number_grants(&grants, before)?;
         Ok(ServiceSpec { labels, grants, constraints })
     }
 
@@ -227,19 +256,7 @@ impl State {
                 |grant| grant.id,
             )
         };
-        let grants = requests
-            .iter()
-            .map(|request| Grant {
-                id: number(request),
-                secret: request.secret,
-                target: request.target.clone(),
-                uid: request.uid,
-                gid: request.gid,
-                mode: request.mode,
-                pinned: request.pinned,
-                reads: request.reads,
-            })
-            .collect();
+        let grants = requests.iter().map(|request| request.numbered(number(request))).collect();
         self.cluster_mut()?.next_grant = next;
         Ok(grants)
     }

@@ -112,12 +112,14 @@ fn command() -> impl Strategy<Value = Command> {
         1 => (0..4u8, any::<bool>()).prop_map(|(n, now)| Command::AskRotation { ids: vec![secret(n)], now }),
         3 => (0..3u8, grants(), constraints()).prop_map(move |(n, grants, constraints)| {
             Command::CreateService {
-                id: service(n), name: name(n).parse().unwrap(), labels: Labels::default(), grants, constraints,
+                id: service(n), name: name(n).parse().unwrap(),
+                spec: ServiceRequest { labels: Labels::default(), grants, constraints },
             }
         }),
         3 => (0..3u8, 1..60u64, grants(), constraints()).prop_map(|(n, expected, grants, constraints)| {
             Command::UpdateService {
-                id: service(n), expected, labels: Labels::default(), grants, constraints, running: RunningTasks::default(),
+                id: service(n), expected, running: RunningTasks::default(),
+                spec: ServiceRequest { labels: Labels::default(), grants, constraints },
             }
         }),
         1 => (0..3u8).prop_map(|n| Command::RollbackService { id: service(n) }),

@@ -47,9 +47,11 @@ fn serve(n: u8, name: &str, grants: &[u8]) -> Command {
     Command::CreateService {
         id: service(n),
         name: name.parse().unwrap(),
-        labels: Labels::default(),
-        grants: grants.iter().map(|n| grant(*n)).collect(),
-        constraints: vec![],
+        spec: ServiceRequest {
+            labels: Labels::default(),
+            grants: grants.iter().map(|n| grant(*n)).collect(),
+            constraints: vec![],
+        },
     }
 }
 
@@ -143,9 +145,11 @@ impl Cluster {
             running: RunningTasks::default(),
             id: service(n),
             expected: self.state.services()[&service(n)].index,
-            labels: Labels::default(),
-            grants: grants.iter().map(|n| grant(*n)).collect(),
-            constraints: on.iter().map(|text| text.parse().unwrap()).collect(),
+            spec: ServiceRequest {
+                labels: Labels::default(),
+                grants: grants.iter().map(|n| grant(*n)).collect(),
+                constraints: on.iter().map(|text| text.parse().unwrap()).collect(),
+            },
         }
     }
 }

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use keyhole_domain::{Assignment, AssignmentDelta, FileMode, Labels, NodeId, Revision};
 use keyhole_manager::raft::RaftHandle;
-use keyhole_state::{Command, GrantRequest};
+use keyhole_state::{Command, GrantRequest, ServiceRequest};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::broadcast::error::RecvError;
 use tokio::time::{sleep, timeout};
@@ -50,9 +50,11 @@ pub(crate) fn beginning() -> Vec<Command> {
         Command::CreateService {
             id: cast::service(),
             name: "web".parse().expect("it is a name"),
-            labels: Labels::default(),
-            grants: vec![grant],
-            constraints: Vec::new(),
+            spec: ServiceRequest {
+                labels: Labels::default(),
+                grants: vec![grant],
+                constraints: Vec::new(),
+            },
         },
     ];
     for number in 1..=cast::NODES {

@@ -6,7 +6,7 @@ use keyhole_state::{AuditHead, Member, State};
 use tonic::Status;
 
 use crate::authz::{Authorized, act};
-use crate::codec::audit_head_out;
+use crate::codec::WireForm;
 use crate::manager::Manager;
 
 pub(super) async fn heads(
@@ -34,6 +34,6 @@ fn audit(member: &Member, heads: &[AuditHead]) -> v1::ManagerAudit {
     v1::ManagerAudit {
         member: member.id,
         id: member.node.to_string(),
-        heads: heads.iter().map(audit_head_out).collect(),
+        heads: heads.iter().map(WireForm::to_wire).collect(),
     }
 }

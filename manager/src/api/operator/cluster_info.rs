@@ -10,7 +10,7 @@ use tonic::Status;
 use super::{audits, managers};
 use crate::authz::{Action, Authorized};
 use crate::ca;
-use crate::codec::unconstrained_out;
+use crate::codec::WireForm;
 use crate::manager::Manager;
 use crate::other_managers::ClusterSessions;
 use crate::raft::Status as RaftStatus;
@@ -100,7 +100,7 @@ fn info(manager: &Manager, state: &State, cluster: &Cluster, raft: &RaftStatus) 
         last_log: raft.last_log,
         applied: state.index(),
         snapshot: raft.snapshot.unwrap_or(0),
-        unconstrained: unconstrained_out(cluster.unconstrained).into(),
+        unconstrained: cluster.unconstrained.to_wire(),
         quota_bytes: cluster.quota_bytes,
         value_bytes: state.value_bytes(),
         certificate_seconds: cluster.certificate_seconds,

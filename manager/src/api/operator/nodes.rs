@@ -12,7 +12,7 @@ use tonic::Status;
 
 use crate::authz::{Action, Authorized, act};
 use crate::clock;
-use crate::codec::{availability_out, revision_out};
+use crate::codec::{WireForm, revision_out};
 use crate::labels;
 use crate::manager::{Manager, PIECE};
 use crate::other_managers::ClusterSessions;
@@ -122,7 +122,7 @@ fn info(seen: &ClusterSessions, state: &State, node: &Node) -> v1::NodeInfo {
         id: node.id.to_string(),
         hostname: node.hostname.clone(),
         labels: labels::out(&node.labels),
-        availability: availability_out(node.availability).into(),
+        availability: node.availability.to_wire(),
         joined_at: node.joined_at.0,
         index: node.index,
         connected: session.connected,

@@ -16,7 +16,7 @@ use crate::authz::{Authorized, act};
 use crate::background::root_ca::succeeded;
 use crate::ca::{self, Holder, issue_until, number_of};
 use crate::clock;
-use crate::codec::{operator_role_in, operator_role_out};
+use crate::codec::WireForm;
 use crate::manager::{Manager, entropy};
 use crate::status::{internal, invalid, rejected};
 
@@ -28,7 +28,8 @@ pub(super) async fn create(
     request: v1::CreateOperatorRequest,
 ) -> Reply<v1::OperatorCertificate> {
     let name: OperatorName = request.name.parse().map_err(invalid)?;
-    let role = operator_role_in(request.role)
+    let role = keyhole_state::Role::from_wire(request.role, "role")
+        .ok()
         .ok_or_else(|| invalid("the role of an operator must be admin, writer or auditor"))?;
     let scope = Scope::new(&request.secrets, &request.services).map_err(invalid)?;
     ca::check_lifetime(request.seconds).map_err(invalid)?;
@@ -138,7 +139,7 @@ fn info(state: &State, operator: &Operator) -> v1::OperatorInfo {
     v1::OperatorInfo {
         id: operator.id.to_string(),
         name: operator.name.to_string(),
-        role: operator_role_out(operator.role).into(),
+        role: operator.role.to_wire(),
         secrets: operator.scope.secrets().iter().map(ToString::to_string).collect(),
         services: operator.scope.services().iter().map(ToString::to_string).collect(),
         created_at: operator.created_at.0,

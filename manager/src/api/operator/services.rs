@@ -7,13 +7,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use keyhole_domain::{
-    Constraint, FileMode, GrantId, Labels, OnRotate, ReadPattern, SecretId, ServiceId, ServiceName,
-    Target, Version,
+    Constraint, FileMode, GrantId, OnRotate, ReadPattern, SecretId, ServiceId, ServiceName, Target,
+    Version,
 };
 use keyhole_proto::v1;
 use keyhole_state::{
     Command, Grant, GrantRequest, Intent, Node, Rejected, RunningTasks, ScopedState, Service,
-    ServiceSpec, Standing, State, Task, Unconstrained,
+    ServiceRequest, ServiceSpec, Standing, State, Task, Unconstrained,
 };
 use tonic::Status;
 
@@ -26,13 +26,6 @@ use crate::status::{invalid, rejected};
 
 type Reply<T> = Result<T, Status>;
 
-/// The spec that an operator asks for.
-struct Wanted {
-    labels: Labels,
-    grants: Vec<GrantRequest>,
-    constraints: Vec<Constraint>,
-}
-
 pub(super) async fn create(
     manager: &Manager,
     by: &Authorized<act::CreateService>,
@@ -41,19 +34,13 @@ pub(super) async fn create(
     let name: ServiceName = request.name.parse().map_err(invalid)?;
     check_on_rotate(&request.labels)?;
     let constraints = request.constraints.iter().map(|text| constraint(text));
-    let wanted = Wanted {
+    let spec = ServiceRequest {
         labels: labels::parse(request.labels)?,
         grants: manager.read_scoped(by, |seen| grants(seen, &request.grants))?,
         constraints: constraints.collect::<Reply<_>>()?,
     };
     let id = ServiceId::from_entropy(entropy()?);
-    let command = Command::CreateService {
-        id,
-        name,
-        labels: wanted.labels,
-        grants: wanted.grants,
-        constraints: wanted.constraints,
-    };
+    let command = Command::CreateService { id, name, spec };
     let done = manager.propose(by, command).await?;
     changed(manager, by, &done, id)
 }
@@ -76,15 +63,9 @@ pub(super) async fn update(
                     actual: service.index,
                 }));
             }
-            let (wanted, running) = updated(seen, service, &request)?;
-            let command = Command::UpdateService {
-                id: service.id,
-                expected: service.index,
-                labels: wanted.labels,
-                grants: wanted.grants,
-                constraints: wanted.constraints,
-                running,
-            };
+            let (spec, running) = updated(seen, service, &request)?;
+            let command =
+                Command::UpdateService { id: service.id, expected: service.index, spec, running };
             Ok((service.id, command))
         })
     };
@@ -182,13 +163,10 @@ fn forgetting(seen: ScopedState<'_>, secret: SecretId) -> Option<(String, Comman
         return None;
     }
     let service = seen.state.users_of(secret).next()?;
-    let ServiceSpec { labels, grants, constraints } = service.spec.clone();
     let command = Command::UpdateService {
         id: service.id,
         expected: service.index,
-        labels,
-        grants: grants.iter().map(again).collect(),
-        constraints,
+        spec: service.spec.request(),
         running: RunningTasks::default(),
     };
     Some((service.name.to_string(), command))
@@ -231,7 +209,7 @@ fn updated(
     seen: ScopedState<'_>,
     service: &Service,
     request: &v1::UpdateServiceRequest,
-) -> Reply<(Wanted, RunningTasks)> {
+) -> Reply<(ServiceRequest, RunningTasks)> {
     let spec = &service.spec;
     let mut kept: Vec<&Grant> = spec.grants.iter().collect();
     let mut revoked = BTreeSet::new();
@@ -247,7 +225,7 @@ fn updated(
         kept.retain(|grant| !removed.contains(&grant.id));
         revoked.extend(retained);
     }
-    let mut wanted: Vec<GrantRequest> = kept.iter().copied().map(again).collect();
+    let mut wanted: Vec<GrantRequest> = kept.iter().copied().map(Grant::request).collect();
     let places: BTreeMap<&Target, usize> =
         kept.iter().map(|grant| &grant.target).zip(0..).collect();
     for added in grants(seen, &request.secret_add)? {
@@ -265,12 +243,12 @@ fn updated(
     }
     let running =
         if request.keep_running { RunningTasks::Keep } else { RunningTasks::Follow { revoked } };
-    let wanted = Wanted {
+    let spec = ServiceRequest {
         labels: labels::changed(&spec.labels, &request.label_rm, &request.label_add)?,
         grants: wanted,
         constraints: constraints(service, request)?,
     };
-    Ok((wanted, running))
+    Ok((spec, running))
 }
 
 /// The grants of the secret that `text` names. If there are none, the grants with the target `text`.
@@ -288,20 +266,6 @@ fn named_grants<'a>(
         named.extend(others.into_iter().filter(|grant| Some(&grant.target) == target.as_ref()));
     }
     named.into_iter().map(|grant| grant.id).collect()
-}
-
-/// Turns an existing grant into a request for the same grant. The replicated state then keeps the
-/// grant and its number.
-fn again(grant: &Grant) -> GrantRequest {
-    GrantRequest {
-        secret: grant.secret,
-        target: grant.target.clone(),
-        uid: grant.uid,
-        gid: grant.gid,
-        mode: grant.mode,
-        pinned: grant.pinned,
-        reads: grant.reads,
-    }
 }
 
 fn constraints(service: &Service, request: &v1::UpdateServiceRequest) -> Reply<Vec<Constraint>> {

@@ -5,10 +5,13 @@ mod levels;
 
 use super::*;
 use crate::codec::{decode_row, encode_row};
-use keyhole_domain::{NodeId, Revision, SecretId, ServiceId, TaskId, Version};
+use keyhole_domain::{
+    ClusterId, FileMode, Labels, NodeId, Revision, SecretId, ServiceId, TaskId, Timestamp, Version,
+};
 use keyhole_state::{
-    Availability, FormerCa, KeySeal, Member, MemberKeys, Operator, Role, RunningTasks, Scope,
-    SealedKey, SealedValue, SourceStep, State, TokenRecord, Unconstrained, UnlockSeal,
+    Availability, FormerCa, GrantRequest, KeySeal, Member, MemberKeys, Operator, Role,
+    RunningTasks, Scope, SealedKey, SealedValue, ServiceRequest, SourceStep, State, TokenRecord,
+    TokenRole, Unconstrained, UnlockSeal,
 };
 use prost::Message;
 
@@ -116,17 +119,13 @@ fn history() -> Vec<Command> {
         Command::CreateService {
             id: service,
             name: name(),
-            labels: labels(),
-            grants: grants(secret),
-            constraints,
+            spec: ServiceRequest { labels: labels(), grants: grants(secret), constraints },
         },
         Command::UpdateService {
             id: service,
             expected: 10,
-            labels: labels(),
-            grants: grants(secret),
-            constraints: vec![],
             running: RunningTasks::default(),
+            spec: ServiceRequest { labels: labels(), grants: grants(secret), constraints: vec![] },
         },
         Command::RollbackService { id: service },
         Command::ClaimTask { id: task, service, node, cgroup: "/x".into() },
@@ -257,19 +256,23 @@ fn history() -> Vec<Command> {
         Command::CreateService {
             id: client,
             name: "client".parse().unwrap(),
-            labels: Labels::default(),
-            grants: grants(secret).into_iter().map(each_use).collect(),
-            constraints: vec![],
+            spec: ServiceRequest {
+                labels: Labels::default(),
+                grants: grants(secret).into_iter().map(each_use).collect(),
+                constraints: vec![],
+            },
         },
     ]);
     let created = all.len() as u64;
     let update = |expected, running| Command::UpdateService {
         id: client,
         expected,
-        labels: Labels::default(),
-        grants: vec![],
-        constraints: vec!["node.hostname in alpha,beta".parse().unwrap()],
         running,
+        spec: ServiceRequest {
+            labels: Labels::default(),
+            grants: vec![],
+            constraints: vec!["node.hostname in alpha,beta".parse().unwrap()],
+        },
     };
     let task = TaskId::from_entropy([14; 16]);
     all.extend([

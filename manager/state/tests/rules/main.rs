@@ -103,9 +103,11 @@ impl Cluster {
         self.run(Command::CreateService {
             id: ServiceId::from_entropy(id(n)),
             name: format!("service{n}").parse().unwrap(),
-            labels: Labels::default(),
-            grants,
-            constraints: on.iter().map(|text| text.parse().unwrap()).collect(),
+            spec: ServiceRequest {
+                labels: Labels::default(),
+                grants,
+                constraints: on.iter().map(|text| text.parse().unwrap()).collect(),
+            },
         })
     }
 
@@ -117,9 +119,7 @@ impl Cluster {
             running: RunningTasks::default(),
             id,
             expected,
-            labels,
-            grants,
-            constraints: vec![],
+            spec: ServiceRequest { labels, grants, constraints: vec![] },
         })
     }
 
@@ -287,9 +287,11 @@ fn constraints_have_a_limit_in_number_and_in_bytes() {
         running: RunningTasks::default(),
         id,
         expected: cluster.state.services()[&id].index,
-        labels: Labels::default(),
-        grants: vec![],
-        constraints: of(&numbered),
+        spec: ServiceRequest {
+            labels: Labels::default(),
+            grants: vec![],
+            constraints: of(&numbered),
+        },
     });
     assert!(matches!(refused, Err(Rejected::TooManyConstraints { count: 129, .. })));
 }
@@ -349,9 +351,7 @@ fn labels_and_specs_made_of_what_is_no_more_are_refused() {
         running: RunningTasks::default(),
         id: service,
         expected,
-        labels: labels(zone),
-        grants: vec![],
-        constraints: vec![],
+        spec: ServiceRequest { labels: labels(zone), grants: vec![], constraints: vec![] },
     };
     let at = |state: &State| {
         let (node, secret) = (&state.nodes()[&node], &state.secrets()[&secret]);

@@ -35,10 +35,8 @@ fn update(
     cluster.run(Command::UpdateService {
         id,
         expected,
-        labels,
-        grants,
-        constraints: vec![],
         running,
+        spec: ServiceRequest { labels, grants, constraints: vec![] },
     })
 }
 
