@@ -4,24 +4,9 @@
 //! Invariant: a manager has the value of a secret in plaintext only between opening it and sealing
 //! it again.
 
-#![cfg_attr(
-    test,
-    expect(
-        dead_code,
-        unused_imports,
-        reason = "only the upper layers use them, which unit tests do not build"
-    )
-)]
-
-// Unit tests are built without the upper layers, which take most of the compile time. The tests in
-// `tests/` cover these layers through their API.
-#[cfg(not(test))]
 pub mod api;
-#[cfg(not(test))]
 pub mod app;
-#[cfg(not(test))]
 mod background;
-
 pub mod audit;
 pub mod authz;
 pub mod backup;

@@ -262,10 +262,10 @@ fn no_cgroup_v2() {
 /// Such a node would start, but no task would see a secret.
 #[test]
 fn a_container_that_is_cut_off_from_the_machine() {
-    let mounts = |process: &str| std::fs::read(format!("/proc/{process}/mountinfo")).unwrap();
-    if check_namespaces().is_err() || mounts("1") != mounts("self") {
-        eprintln!("skipped: the tests themselves run in a container");
-        return;
+    if let Err(refusal) = check_namespaces() {
+        // The tests themselves run in such a container, so the node has to refuse this one.
+        let ground = Ground::new();
+        return names(&complaint(&ground, node(&ground, &[])), &[&refusal.to_string()]);
     }
     for (before, wanted) in [
         (
@@ -286,6 +286,10 @@ fn a_container_that_is_cut_off_from_the_machine() {
     command.arg("-m").arg(joining.get_program()).args(joining.get_args());
     names(&complaint(ground, command), &["rshared", "Bidirectional", "PrivateTmp="]);
     assert!(start.elapsed() < Duration::from_secs(5), "{:?}", start.elapsed());
+    let mounts = |process: &str| std::fs::read(format!("/proc/{process}/mountinfo")).unwrap();
+    if mounts("1") != mounts("self") {
+        return names(&complaint(ground, joining), &["rshared"]);
+    }
     // The same node is ready if it has the machine's own namespaces.
     joining.arg("--volume-plugin=none");
     let mut node = Daemon::start(ground, "node", joining);

@@ -161,16 +161,13 @@ mod tests {
         let advertised = |text: &str, typed: Option<&str>| {
             let mut settings = Settings::of(text);
             let address = settings.advertise(typed.map(str::to_owned)).unwrap();
-            assert_eq!(
-                settings.manager("/m").unwrap().advertise.as_deref().unwrap_or(&address),
-                address
-            );
-            (address, settings.added.len())
+            (address, settings.manager("/m").unwrap().advertise, settings.added.len())
         };
+        let set = |address: &str| Some(address.to_owned());
         let listen = "KEYHOLE_MANAGER_RUN_LISTEN=10.0.0.1:7000";
-        assert_eq!(advertised(listen, None), ("10.0.0.1:7000".to_owned(), 0));
-        assert_eq!(advertised(listen, Some("db:7")), ("db:7".to_owned(), 1));
-        let set = format!("{listen}\nKEYHOLE_MANAGER_RUN_ADVERTISE=db:1");
-        assert_eq!(advertised(&set, None), ("db:1".to_owned(), 0));
+        assert_eq!(advertised(listen, None), ("10.0.0.1:7000".to_owned(), None, 0));
+        assert_eq!(advertised(listen, Some("db:7")), ("db:7".to_owned(), set("db:7"), 1));
+        let both = format!("{listen}\nKEYHOLE_MANAGER_RUN_ADVERTISE=db:1");
+        assert_eq!(advertised(&both, None), ("db:1".to_owned(), set("db:1"), 0));
     }
 }

@@ -2,7 +2,10 @@
 //! manager has already authorised the caller. The leader uses this module to check the command
 //! again.
 
+use crate::permit::act;
 use crate::{Actor, ClusterChange, Command, Envelope, Rejected, State};
+
+const NOT_LOCAL: &str = "no caller on a manager's machine can request it";
 
 impl State {
     /// Whether the leader may propose a command that manager `from` forwards on behalf of a caller.
@@ -60,23 +63,10 @@ impl State {
             // could also use the manager's keys and send commands in the manager's name. So every
             // command is allowed that a local caller can request at all.
             Actor::Local { .. } => match command {
-                Command::Init(_)
-                | Command::RenewOperator { .. }
-                | Command::ClaimTask { .. }
-                | Command::EndTask { .. }
-                | Command::SyncTasks { .. }
-                | Command::NoteLevel { .. }
-                | Command::JoinNode { .. }
-                | Command::AddMember { .. }
-                | Command::Reseal { .. }
-                | Command::NoteStore { .. }
-                | Command::NoteAuditHead { .. }
-                | Command::NoteCertificate { .. }
-                | Command::Restore(_)
-                | Command::ForceNewCluster { .. } => {
-                    refuse("no caller on a manager's machine can request it")
-                }
-                _ => Ok(()),
+                // A local caller has no certificate to renew.
+                Command::RenewOperator { .. } => refuse(NOT_LOCAL),
+                _ if act(command).is_some() => Ok(()),
+                _ => refuse(NOT_LOCAL),
             },
             Actor::Operator(_) => self.permit(envelope),
         }

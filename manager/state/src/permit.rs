@@ -89,7 +89,7 @@ impl Act {
 
 /// The operator's request that leads to this command. `None` if no request of an operator leads to
 /// it.
-fn act(command: &Command) -> Option<Act> {
+pub(crate) fn act(command: &Command) -> Option<Act> {
     Some(match command {
         Command::CreateSecret { .. } => Act::CreateSecret,
         Command::SetSecretLabels { .. } => Act::UpdateSecret,
@@ -223,9 +223,10 @@ impl State {
             Command::RenewOperator { id: of, .. } => {
                 by.within(of == id, || format!("the certificate of operator {of}"))
             }
-            // The other commands concern the whole cluster. Operators with a scope were refused
-            // above, so there is nothing more to check.
-            _ => Ok(()),
+            // Only an admin without a scope has come this far with a command about the whole cluster.
+            _ if act.reach() == Reach::Rule => Ok(()),
+            // A new command about secrets or services is refused until it has an arm here.
+            _ => by.within(false, || "this command".to_owned()),
         }
     }
 

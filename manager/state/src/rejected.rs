@@ -50,9 +50,8 @@ pub enum Rejected {
     #[error("{kind} id {id} is taken; try again")]
     IdTaken { kind: &'static str, id: String },
     #[error(
-        "secret '{name}' is in use by the following service(s): {}; remove it from them first \
-             (a service's previous spec counts until the service is updated again)",
-        list(services)
+        "{} (a service's previous spec counts until the service is updated again)",
+        Self::in_use(name, services)
     )]
     InUse { name: String, services: Vec<String> },
     #[error(
@@ -231,6 +230,12 @@ fn limit(limited: &bool) -> &'static str {
 }
 
 impl Rejected {
+    /// The text of [`Self::InUse`], for when no previous spec is a reason.
+    pub fn in_use(name: &str, services: &[String]) -> String {
+        let services = list(services);
+        format!("secret '{name}' is in use by the following service(s): {services}; remove it from them first")
+    }
+
     /// The kind of this refusal.
     pub fn kind(&self) -> Kind {
         match self {

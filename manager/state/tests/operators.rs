@@ -376,7 +376,9 @@ fn an_operator_created_again_is_another_one() {
     let mut cluster = Cluster::new();
     cluster.done(by(11), Command::RemoveOperator { id: operator(12) });
     cluster.refused(12, rotate(1, 2), "not known to this cluster");
-    let Command::CreateOperator(mut again) = new_operator(50, Role::Writer, &[]) else { return };
+    let Command::CreateOperator(mut again) = new_operator(50, Role::Writer, &[]) else {
+        panic!("new_operator makes another command")
+    };
     again.name = "op12".parse().unwrap();
     cluster.done(LOCAL, Command::CreateOperator(again.clone()));
     cluster.refused(12, rotate(1, 2), "not known to this cluster");

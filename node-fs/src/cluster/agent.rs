@@ -75,6 +75,9 @@ impl AgentError {
 pub enum ClaimError {
     #[error("{0}")]
     Refused(String),
+    /// The managers know no service with the task's name or id.
+    #[error("{0}")]
+    UnknownService(String),
     /// This worker is ending.
     #[error(transparent)]
     Ending(#[from] Ending),

@@ -245,6 +245,7 @@ impl From<TaskError> for Status {
             TaskError::Registry(RegistryError::Taken { .. })
             | TaskError::Adopt(_)
             | TaskError::Refused(_)
+            | TaskError::UnknownService(_)
             | TaskError::SecondService(_)
             | TaskError::Moved { .. } => Self::failed_precondition(message),
             TaskError::TimedOut { .. } => Self::deadline_exceeded(message),

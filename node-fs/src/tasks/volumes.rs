@@ -24,7 +24,7 @@ use tokio::sync::{Mutex, Notify};
 use tokio::time::Instant;
 
 use crate::kernel::mountinfo;
-use crate::tasks::control::{Tasks, age, check_service};
+use crate::tasks::control::{TaskError, Tasks, age, check_service};
 use store::{Engine, Mount, Store};
 
 /// How long after an engine has freed a volume the node looks whether a container still has it.
@@ -237,7 +237,7 @@ impl Volumes {
             return Ok(self.path_of(task, file.as_deref()));
         }
         let started = self.tasks.new_volume(service.clone(), &self.folder).await;
-        let task = started.map_err(|error| refusal(name, &service, &error.to_string()))?;
+        let task = started.map_err(|error| refusal(name, &service, &error))?;
         let (volume, number) = (name.to_owned(), number.to_owned());
         self.store.lock().await.mount(Mount { volume, number, task: task.to_string() });
         self.keep(task).await;
@@ -277,9 +277,9 @@ fn unknown(name: &str) -> String {
 }
 
 /// Compose and others choose the names of volumes, so a volume may need the name of its service.
-fn refusal(volume: &str, service: &str, error: &str) -> String {
-    if volume != service || error != format!("service {service} not found") {
-        return error.to_owned();
+fn refusal(volume: &str, service: &str, error: &TaskError) -> String {
+    if volume != service || !matches!(error, TaskError::UnknownService(_)) {
+        return error.to_string();
     }
     format!(
         "{error}: create it, or remove the volume and name its service with `-o service=NAME` (in Compose, \

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use super::logins::LoginWatch;
 use super::parties::{ManagerError, Managers, Sources};
 use crate::config::Section;
-use crate::contract::{Ask, End, Ended, List, Made, Make, NONE_FREE, Run, Test, Used, User};
+use crate::contract::{Ask, End, Ended, List, Made, Make, Run, Test, Used, User};
 use crate::rules::{self, Difference, Due};
 use crate::source;
 
@@ -66,6 +66,8 @@ pub(super) struct SecretKeeper<M, S> {
     retry_delay: Duration,
     /// Why the last try made no credential.
     make_problem: Option<String>,
+    /// Whether the reason was that the source had no free credential.
+    lacks_role: bool,
     /// With this many living credentials, the source had none left.
     full: Option<usize>,
     compare_at: Instant,
@@ -101,6 +103,7 @@ impl<M: Managers, S: Sources> SecretKeeper<M, S> {
             make_at: now,
             retry_delay: FIRST_RETRY_DELAY,
             make_problem: None,
+            lacks_role: false,
             full: None,
             compare_at: now,
             reminders: Vec::new(),
@@ -170,8 +173,7 @@ impl<M: Managers, S: Sources> SecretKeeper<M, S> {
             .collect();
         let mut is_repair = false;
         // A new credential waits for a comparison only if that may free a role.
-        let lacks_role = self.make_problem.as_ref().is_some_and(|it| it.contains(NONE_FREE));
-        if lacks_role || !(due.contains(&Due::Make) && self.may_make(living)) {
+        if self.lacks_role || !(due.contains(&Due::Make) && self.may_make(living)) {
             for difference in self.compare(&known).await? {
                 match &difference {
                     Difference::Refused { .. } => is_repair = !due.contains(&Due::Make),
@@ -326,6 +328,7 @@ impl<M: Managers, S: Sources> SecretKeeper<M, S> {
         let mut run = None;
         let outcome = self.make(is_leaked, &mut run).await;
         self.compare_at = Instant::now();
+        let lacks_role = matches!(&outcome, Err(Obstacle::Source(error)) if error.is_none_free());
         self.make_problem = match outcome {
             Ok(()) => None,
             Err(Obstacle::Manager(error @ ManagerError::Unreachable(_))) => return Err(error),
@@ -336,12 +339,13 @@ impl<M: Managers, S: Sources> SecretKeeper<M, S> {
             {
                 return Ok(());
             }
-            Err(Obstacle::Source(error)) if error.is_none_free() && living > 1 => {
+            Err(error) if lacks_role && living > 1 => {
                 self.full = Some(living);
                 Some(format!("{error}; the next one is made when an old one has ended"))
             }
             Err(obstacle) => Some(format!("no new credential: {obstacle}")),
         };
+        self.lacks_role = lacks_role;
         self.has_changed = self.make_problem.is_none();
         self.problems.extend(self.make_problem.clone());
         // Repairs that do not last must not follow each other ever faster.

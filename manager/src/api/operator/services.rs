@@ -124,6 +124,10 @@ pub(super) fn in_use(
     secret: SecretId,
     refused: Refused,
 ) -> Status {
+    let without_previous = match &refused {
+        Refused::Rejected(Rejected::InUse { name, services }) => Rejected::in_use(name, services),
+        _ => return refused.into(),
+    };
     let refused = Status::from(refused);
     let has_it_now = |service: &Service| service.spec.grants.iter().any(|g| g.secret == secret);
     let retains_it = |service: &&Service| {
@@ -141,10 +145,7 @@ pub(super) fn in_use(
         );
         return Status::new(refused.code(), why);
     }
-    match refused.message().split_once(" (a service's previous spec") {
-        Some((reason, _)) if all_now => Status::new(refused.code(), reason),
-        _ => refused,
-    }
+    if all_now { Status::new(refused.code(), without_previous) } else { refused }
 }
 
 /// The next service whose previous spec has to forget a secret, and the command for it. `None` if

@@ -165,10 +165,10 @@ impl PendingTaskCalls {
                 None
             }
             Answer::Claim(task, Outcome::Refused(reason)) => {
-                self.refused(task, reason.clone())?.then_some((task, reason))
+                self.refused(task, ClaimError::Refused(reason.clone()))?.then_some((task, reason))
             }
             Answer::Claim(task, Outcome::NotFound(reason)) => {
-                self.refused(task, reason)?.then(|| (task, NO_SERVICE.to_owned()))
+                self.refused(task, ClaimError::UnknownService(reason))?.then(|| (task, NO_SERVICE.to_owned()))
             }
             Answer::End(task, Outcome::Lost) => {
                 if let Some(end) = self.ends.get_mut(&task) {
@@ -189,10 +189,10 @@ impl PendingTaskCalls {
 
     /// Answers a refused claim. Returns whether the node itself has made it. `None` if there is no such
     /// claim any more.
-    fn refused(&mut self, task: TaskId, reason: String) -> Option<bool> {
+    fn refused(&mut self, task: TaskId, error: ClaimError) -> Option<bool> {
         let claim = self.claims.remove(&task)?;
         let lost = claim.reply.is_none();
-        answer_claim(claim, Err(ClaimError::Refused(reason)));
+        answer_claim(claim, Err(error));
         self.claimed.remove(&task);
         self.again.remove(&task);
         Some(lost)

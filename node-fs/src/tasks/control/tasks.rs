@@ -58,6 +58,8 @@ pub enum TaskError {
     Moved { pid: u32 },
     #[error("{0}")]
     Refused(String),
+    #[error("{0}")]
+    UnknownService(String),
     #[error("the task's files did not come within {} ms: {why}", waited.as_millis())]
     TimedOut { waited: Duration, why: String },
     #[error(
@@ -79,6 +81,7 @@ impl From<ClaimError> for TaskError {
     fn from(error: ClaimError) -> Self {
         match error {
             ClaimError::Refused(reason) => Self::Refused(reason),
+            ClaimError::UnknownService(reason) => Self::UnknownService(reason),
             ClaimError::Ending(ending) => Self::Ending(ending),
         }
     }
