@@ -30,7 +30,7 @@ ALLOWED = {
     "tests": {"domain", "proto", "secmem", "wire", "state", "view", "manager", "node-fs"},
 }
 # What pure crates may use of the world, outside tests.
-PURE = {"domain": {"serde", "thiserror"}, "state": {"thiserror"}, "view": {"serde", "sha2", "thiserror"}}
+PURE = {"domain": {"serde", "thiserror"}, "state": {"parking_lot", "thiserror"}, "view": {"serde", "sha2", "thiserror"}}
 # Members that may override the workspace's ban on unsafe code.
 UNSAFE = {"secmem", "node-fs", "sim", "tests"}
 # The modules of a program by layer, the highest first.

@@ -26,18 +26,19 @@ mod verify;
 
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};
-use std::sync::{Arc, MutexGuard};
 use std::time::{Duration, Instant};
 
 use keyhole_domain::NodeId;
 use keyhole_state::{Actor, AuditRecord, Envelope, State};
+use parking_lot::MutexGuard;
 
 use file::AuditFile;
 use keeper::Keeper;
 use old::OldFiles;
-use queue::{Inner, Shared, locked};
+use queue::{Inner, Shared};
 use syslog::Syslog;
 
 use crate::clock;
@@ -296,7 +297,7 @@ impl AuditLog {
             self.shared.copy_waiting(inner);
         }
         if let Some(syslog) = &self.shared.syslog {
-            locked(syslog).report();
+            syslog.lock().report();
         }
     }
 

@@ -6,9 +6,9 @@
 
 pub mod api;
 pub mod app;
-mod background;
 pub mod audit;
 pub mod authz;
+mod background;
 pub mod backup;
 pub mod ca;
 mod certificates;

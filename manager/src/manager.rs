@@ -5,8 +5,8 @@
 //! Each time, they have to show an [`Authorized`], the proof that the caller may do this.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use keyhole_domain::{ClusterId, NodeId, Revision, Timestamp, Which};
@@ -16,6 +16,7 @@ use keyhole_secmem::Key32;
 use keyhole_state::{Cluster, Command, Envelope, Outcome, Rejected, ScopedState, State};
 use keyhole_wire::seal::EdgeKeyPair;
 use keyhole_wire::tls::{Chosen, Connections, LiveTls, Role};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::broadcast::Receiver;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::watch;
@@ -499,20 +500,20 @@ impl Manager {
     /// Sets the text that says what is being done to the store. Returns whether the text has
     /// changed.
     pub(crate) fn set_store_work(&self, text: String) -> bool {
-        let mut work = self.store_work.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut work = self.store_work.lock();
         std::mem::replace(&mut *work, text) != *work
     }
 
     /// The text that says what is being done to the store.
     pub(crate) fn store_work(&self) -> String {
-        let work = self.store_work.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let work = self.store_work.lock().clone();
         self.replica.store_trouble().filter(|_| work.is_empty()).unwrap_or(work)
     }
 
     /// The recipients of backups that the clients have not stored yet, by the time when each backup
     /// began.
     pub(crate) fn unconfirmed_backups(&self) -> MutexGuard<'_, BTreeMap<Timestamp, Vec<String>>> {
-        self.unconfirmed_backups.lock().unwrap_or_else(PoisonError::into_inner)
+        self.unconfirmed_backups.lock()
     }
 
     /// How slow this manager's disk is, in words. `None` if it is fast enough.

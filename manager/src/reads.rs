@@ -5,7 +5,7 @@
 //! in time is missing in the result.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -13,6 +13,7 @@ use keyhole_domain::{NodeId, ReadPattern, TaskId};
 use keyhole_proto::v1;
 use keyhole_state::State;
 use keyhole_wire::records::hold_kind_in;
+use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tonic::Status;
@@ -39,12 +40,12 @@ struct Table {
 impl Questions {
     /// Sends questions to this node through its stream of assignments.
     pub(crate) fn join(&self, node: NodeId, stream: &mpsc::Sender<Parts>) {
-        self.table().nodes.insert(node, stream.downgrade());
+        self.0.lock().nodes.insert(node, stream.downgrade());
     }
 
     /// Takes a node's answer in.
     pub(crate) fn answered(&self, node: NodeId, answer: v1::ReadsAnswer) {
-        if let Some(asked) = self.table().asked.get(&answer.question) {
+        if let Some(asked) = self.0.lock().asked.get(&answer.question) {
             // Nobody waits for a late answer.
             let _late = asked.send((node, answer));
         }
@@ -54,7 +55,7 @@ impl Questions {
     async fn ask(&self, secret: String, nodes: &BTreeSet<NodeId>) -> Answers {
         let (sender, mut answers) = mpsc::unbounded_channel();
         let (number, streams) = {
-            let mut table = self.table();
+            let mut table = self.0.lock();
             table.nodes.retain(|_, stream| stream.strong_count() > 0);
             table.next += 1;
             let number = table.next;
@@ -75,12 +76,8 @@ impl Questions {
             }
         };
         let _late = timeout(ANSWER_TIMEOUT, async { tokio::join!(asked, heard) }).await;
-        self.table().asked.remove(&number);
+        self.0.lock().asked.remove(&number);
         told
-    }
-
-    fn table(&self) -> MutexGuard<'_, Table> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

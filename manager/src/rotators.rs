@@ -2,11 +2,11 @@
 //! rotator reports every few seconds.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use keyhole_domain::SecretName;
 use keyhole_proto::v1;
+use parking_lot::Mutex;
 
 /// A rotator that has missed three reports is taken to be gone.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(20);
@@ -18,20 +18,16 @@ pub(crate) struct Rotators(Mutex<BTreeMap<SecretName, (Instant, u64)>>);
 impl Rotators {
     /// `every` is 0 for a secret that is rotated only on request.
     pub(crate) fn note(&self, secret: SecretName, every: u64) {
-        self.reports().insert(secret, (Instant::now(), every));
+        self.0.lock().insert(secret, (Instant::now(), every));
     }
 
     pub(crate) fn recent(&self) -> Vec<v1::WatchedSecret> {
-        let mut reports = self.reports();
+        let mut reports = self.0.lock();
         reports.retain(|_, (at, _)| at.elapsed() < REPORT_TIMEOUT);
         let watched = |(secret, (_, every)): (&SecretName, &(Instant, u64))| v1::WatchedSecret {
             secret: secret.to_string(),
             every_seconds: *every,
         };
         reports.iter().map(watched).collect()
-    }
-
-    fn reports(&self) -> MutexGuard<'_, BTreeMap<SecretName, (Instant, u64)>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -6,10 +6,11 @@
 //! has a revision when it has reported the last earlier change that concerns it.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use keyhole_domain::{Assignment, GrantId, NodeId, Revision, TaskId, Version, Which};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, watch};
 
 /// How many assignments are kept for a node that has not reported them yet. Older assignments are
@@ -322,7 +323,7 @@ impl Sessions {
     }
 
     fn table(&self) -> MutexGuard<'_, Table> {
-        self.shared.table.lock().unwrap_or_else(PoisonError::into_inner)
+        self.shared.table.lock()
     }
 }
 

@@ -11,7 +11,9 @@
 use std::io;
 use std::ptr::{self, NonNull};
 use std::slice;
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::OnceLock;
+
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::wipe::memzero;
 
@@ -48,7 +50,7 @@ const SPARES: usize = 32;
 static SPARE: [Mutex<Vec<Pages>>; 2] = [Mutex::new(Vec::new()), Mutex::new(Vec::new())];
 
 fn spare(guards: Guards) -> MutexGuard<'static, Vec<Pages>> {
-    SPARE[usize::from(guards == Guards::Both)].lock().unwrap_or_else(PoisonError::into_inner)
+    SPARE[usize::from(guards == Guards::Both)].lock()
 }
 
 /// Memory with all the properties that the module's description names. This type has no `Clone`,

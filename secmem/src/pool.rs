@@ -7,7 +7,9 @@
 use std::fmt;
 use std::ops::{Deref, DerefMut};
 use std::slice;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use crate::mapping::{Guards, LockError, LockedMapping};
 use crate::wipe::memzero;
@@ -55,7 +57,7 @@ impl BouncePool {
             if let Some(index) = free.pop() {
                 return self.slot(index);
             }
-            free = self.shared.returned.wait(free).unwrap_or_else(PoisonError::into_inner);
+            self.shared.returned.wait(&mut free);
         }
     }
 
@@ -73,7 +75,7 @@ impl BouncePool {
 
 impl Shared {
     fn free(&self) -> MutexGuard<'_, Vec<usize>> {
-        self.free.lock().unwrap_or_else(PoisonError::into_inner)
+        self.free.lock()
     }
 }
 

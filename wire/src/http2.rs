@@ -6,10 +6,11 @@
 use std::error::Error as _;
 use std::io;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::oneshot;
 use tonic::Status;
@@ -63,7 +64,7 @@ where
     let (tell, first) = oneshot::channel();
     let once = Arc::new(Mutex::new(Some(FirstRead { stream, tell: Some(tell) })));
     let connector = service_fn(move |_: Uri| {
-        let stream = once.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let stream = once.lock().take();
         async move { stream.map(TokioIo::new).ok_or(Ended) }
     });
     let channel = endpoint.user_agent(USER_AGENT)?.connect_with_connector(connector).await?;

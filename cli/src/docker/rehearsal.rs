@@ -1,11 +1,10 @@
 //! A run of `docker stack deploy` that changes nothing. Docker's client makes one object after the other,
 //! so only a rehearsal can refuse the last one before the first one is made.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
 use axum::extract::Request;
 use axum::http::{Method, StatusCode};
 use axum::response::Response;
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 use super::engine::Engine;
@@ -24,13 +23,9 @@ struct Pretended {
 }
 
 impl Rehearsal {
-    fn pretended(&self) -> MutexGuard<'_, Pretended> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Pretends to make an object of a kind such as `secrets`, and returns the answer.
     pub(super) fn create(&self, kind: &str, spec: &Value) -> Response {
-        let mut pretended = self.pretended();
+        let mut pretended = self.0.lock();
         let id = format!("rehearsal{}", pretended.objects.len());
         pretended.objects.push((kind.to_owned(), json!({"ID": id, "Spec": spec})));
         reply(StatusCode::CREATED, &json!({"ID": id}))
@@ -38,16 +33,16 @@ impl Rehearsal {
 
     /// The pretended objects of a kind.
     pub(super) fn objects(&self, kind: &str) -> Vec<Value> {
-        let pretended = self.pretended();
+        let pretended = self.0.lock();
         pretended.objects.iter().filter(|it| it.0 == kind).map(|it| it.1.clone()).collect()
     }
 
     pub(super) fn note_refusal(&self, refusal: &Failure) {
-        self.pretended().refusal.get_or_insert_with(|| refusal.to_string());
+        self.0.lock().refusal.get_or_insert_with(|| refusal.to_string());
     }
 
     pub(super) fn refusal(&self) -> Option<String> {
-        self.pretended().refusal.clone()
+        self.0.lock().refusal.clone()
     }
 
     /// Answers in the place of the engine, which gets only requests that read.

@@ -1,10 +1,10 @@
 //! What all requests of one `keyhole docker` command share.
 
 use std::collections::BTreeSet;
-use std::sync::{Mutex, PoisonError};
 
 use axum::extract::Request;
 use axum::response::Response;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::engine::Engine;
@@ -62,7 +62,7 @@ impl Session {
 
     /// Prints a warning beside the output of Docker's client. Each replica would give the same again.
     pub(super) fn warn(&self, text: &str) {
-        let mut warned = self.warned.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut warned = self.warned.lock();
         if self.rehearsal.is_none() && warned.insert(text.to_owned()) {
             Console::process().warn(text);
         }

@@ -5,8 +5,8 @@
 //! only on the leader on the number of managers.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use futures::FutureExt;
@@ -14,6 +14,7 @@ use futures::future::BoxFuture;
 use keyhole_state::problems::ProblemKind;
 use keyhole_state::{Cluster, Scope, State};
 use keyhole_wire::metrics::{Family, Histogram, Page, Report, seconds};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::timeout;
 
 use super::operator::locked;
@@ -106,7 +107,7 @@ fn count_problems(page: &mut Page, counts: &ProblemCounts) {
 }
 
 fn lock(problems: &Mutex<KnownProblems>) -> MutexGuard<'_, KnownProblems> {
-    problems.lock().unwrap_or_else(PoisonError::into_inner)
+    problems.lock()
 }
 
 /// Makes the list for the next scrape.

@@ -5,11 +5,11 @@
 use std::collections::{HashMap, VecDeque};
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use keyhole_domain::NodeId;
 use keyhole_wire::chain::Head;
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::syslog::Syslog;
 use super::{Bucket, DISK_TIMEOUT, KNOWN, STRANGERS, WAITING, line};
@@ -102,10 +102,6 @@ impl From<String> for Waiting {
     }
 }
 
-pub(super) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Shared {
     /// `file` names the audit in messages until its thread has opened a file.
     pub(super) fn new(file: String, syslog: Option<Syslog>) -> Self {
@@ -143,27 +139,26 @@ impl Shared {
     }
 
     pub(super) fn lock(&self) -> MutexGuard<'_, Inner> {
-        locked(&self.inner)
+        self.inner.lock()
     }
 
     #[cfg(test)]
     pub(super) fn refusing(&self) -> MutexGuard<'_, bool> {
-        locked(&self.refusing)
+        self.refusing.lock()
     }
 
     /// Releases the lock until `event`, or for `limit` at most.
     pub(super) fn wait<'a>(
         &self,
         event: &Condvar,
-        inner: MutexGuard<'a, Inner>,
+        mut inner: MutexGuard<'a, Inner>,
         limit: Option<Duration>,
     ) -> MutexGuard<'a, Inner> {
         match limit {
-            None => event.wait(inner).unwrap_or_else(PoisonError::into_inner),
-            Some(limit) => {
-                event.wait_timeout(inner, limit).unwrap_or_else(PoisonError::into_inner).0
-            }
+            None => event.wait(&mut inner),
+            Some(limit) => drop(event.wait_for(&mut inner, limit)),
         }
+        inner
     }
 
     /// Asks the thread to write the waiting lines and to do `Inner::orders`, and waits for it. While
@@ -220,7 +215,7 @@ impl Shared {
     /// Sends lines to syslog.
     pub(super) fn copy(&self, lines: &[String]) {
         if let Some(syslog) = &self.syslog {
-            let mut syslog = locked(syslog);
+            let mut syslog = syslog.lock();
             lines.iter().for_each(|line| syslog.send(line));
         }
     }

@@ -4,8 +4,8 @@
 //! without a leader. A follower calls nobody.
 use super::line::{PeerConnectError, PeerError};
 use keyhole_wire::tls::ConnectError;
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -31,7 +31,7 @@ pub(super) struct Failures(Mutex<BTreeMap<u64, Failure>>);
 impl Failures {
     /// Remembers the result of a call to the manager at `address`.
     pub(super) fn note<T>(&self, member: u64, address: &str, answer: &Result<T, PeerError>) {
-        let mut failures = self.lock();
+        let mut failures = self.0.lock();
         let Err(error) = answer else {
             failures.remove(&member);
             return;
@@ -43,13 +43,9 @@ impl Failures {
     }
 
     pub(super) fn all(&self) -> BTreeMap<u64, Failure> {
-        let mut failures = self.lock();
+        let mut failures = self.0.lock();
         failures.retain(|_, failure| failure.is_current());
         failures.clone()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, Failure>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -11,9 +11,10 @@ use keyhole_wire::http2;
 use keyhole_wire::tls::{
     ConnectError, Identity, LiveTls, ManagerConnection, Role, Timeouts, connect_manager,
 };
+use parking_lot::Mutex;
 use std::future::Future;
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -182,11 +183,11 @@ impl PeerConnection {
         let asked = Instant::now();
         tokio::select! {
             answer = call(client) => {
-                *self.unanswered() = None;
+                *self.unanswered.lock() = None;
                 answer.map(Response::into_inner).map_err(PeerError::Status)
             }
             waited = limit => {
-                self.unanswered().get_or_insert(asked);
+                self.unanswered.lock().get_or_insert(asked);
                 Err(PeerError::TimedOut(waited))
             }
         }
@@ -202,10 +203,6 @@ impl PeerConnection {
 
     /// Whether the connection counts as dead, because its calls have had no answer for too long.
     pub(super) fn is_silent(&self) -> bool {
-        self.unanswered().is_some_and(|since| since.elapsed() >= DEAD_AFTER)
-    }
-
-    fn unanswered(&self) -> MutexGuard<'_, Option<Instant>> {
-        self.unanswered.lock().unwrap_or_else(PoisonError::into_inner)
+        self.unanswered.lock().is_some_and(|since| since.elapsed() >= DEAD_AFTER)
     }
 }

@@ -8,8 +8,9 @@ use super::outcomes::Outcomes;
 use super::scan::Tip;
 use keyhole_domain::NodeId;
 use keyhole_state::{AuditRecord, State};
+use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard};
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::Arc;
 use tokio::sync::{OwnedMutexGuard, broadcast, watch};
 
 /// What has happened to entries of the Raft log on this manager. The audit gets these events.
@@ -91,11 +92,11 @@ impl Live {
     }
 
     pub(crate) fn state(&self) -> RwLockReadGuard<'_, State> {
-        self.inner.state.read().unwrap_or_else(PoisonError::into_inner)
+        self.inner.state.read()
     }
 
     pub(super) fn tip(&self) -> MutexGuard<'_, Tip> {
-        self.inner.tip.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.tip.lock()
     }
 
     /// Waits until nobody else scans or replaces the whole state.
@@ -112,11 +113,11 @@ impl Live {
     }
 
     pub(super) fn outcomes(&self) -> MutexGuard<'_, Outcomes> {
-        self.inner.outcomes.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.outcomes.lock()
     }
 
     pub(super) fn change<R>(&self, work: impl FnOnce(&mut State) -> R) -> R {
-        work(&mut self.inner.state.write().unwrap_or_else(PoisonError::into_inner))
+        work(&mut self.inner.state.write())
     }
 
     pub(super) fn observe(&self, observed: Observed<'_>) {
@@ -125,7 +126,7 @@ impl Live {
 
     /// The digests of the state after the last entries. After a snapshot, they begin again.
     pub(super) fn digests(&self) -> MutexGuard<'_, History> {
-        self.inner.digests.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.digests.lock()
     }
 
     pub(super) fn announce(&self, change: Change) {

@@ -22,10 +22,11 @@ use openraft::alias::SnapshotOf;
 use openraft::entry::RaftEntry;
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
+use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::io;
 use std::ops::RangeInclusive;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 /// After this many entries at the latest, the store notes on disk that they were applied. After a
 /// crash, the audit can compare only a limited number of entries with its lines.
@@ -60,11 +61,11 @@ impl StateMachine {
         let rows = Mutex::new(Vec::new());
         let store = open(&|_, value| {
             let row = row_from_bytes(value).map_err(|error| error.of("state row"))?;
-            rows.lock().unwrap_or_else(PoisonError::into_inner).push(row);
+            rows.lock().push(row);
             Ok(())
         })?;
         let mut meta = meta_of(&store.snapshot())?;
-        let rows = rows.into_inner().unwrap_or_else(PoisonError::into_inner);
+        let rows = rows.into_inner();
         let mut state = State::from_rows(index_of(&meta), rows);
         if let Some(last) = store.applied() {
             each(&store, next(&meta)..=last, |entry| drop(advance(&mut state, &mut meta, &entry)))?;

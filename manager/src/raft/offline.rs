@@ -113,7 +113,7 @@ mod tests {
     use super::*;
     use crate::raft::wire::entry_bytes;
     use crate::store::{Folder, LogRow, StoreIdentity};
-    use keyhole_domain::{ClusterId, Labels, NodeId, SecretId, Timestamp};
+    use keyhole_domain::{ClusterId, Labels, SecretId, Timestamp};
     use keyhole_state::fixture::{init_cluster, member};
     use keyhole_state::{Actor, KeySeal, MemberKeys, SealedValue};
 

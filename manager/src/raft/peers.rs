@@ -25,11 +25,12 @@ use openraft::raft::{
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{OptionalSend, RaftNetworkFactory, RaftNetworkV2};
+use parking_lot::Mutex;
 use prost::Message;
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
@@ -134,12 +135,12 @@ impl Peers {
     /// manager needs them if the leader only knows an old address of this manager and cannot reach
     /// it.
     pub(super) fn leader(&self) -> Option<(u64, u64)> {
-        *self.inner.leader.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.inner.leader.lock()
     }
 
     fn hear_of_leader(&self, vote: &Vote) {
         let said = (vote.leader_id.term, vote.leader_id.voted_for);
-        let mut leader = self.inner.leader.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut leader = self.inner.leader.lock();
         if vote.committed && leader.is_none_or(|known| known.0 < said.0) {
             *leader = Some(said);
         }
@@ -151,7 +152,7 @@ impl Peers {
     /// Raft sends such members no more entries, because they may also have lost votes that they
     /// gave.
     pub(super) fn went_back(&self) -> Vec<u64> {
-        let acknowledged = self.inner.acknowledged.lock().unwrap_or_else(PoisonError::into_inner);
+        let acknowledged = self.inner.acknowledged.lock();
         acknowledged.iter().filter(|(_, said)| said.went_back).map(|(member, _)| *member).collect()
     }
 
@@ -238,7 +239,7 @@ impl Peers {
         // the address with which the manager joined.
         let known = live.state().members().get(&member).map(|member| member.address.clone());
         let address = known.unwrap_or_else(|| peer.address.clone());
-        let mut lines = self.lines();
+        let mut lines = self.inner.lines.lock();
         let kept = lines.get(&(member, lane));
         if let Some(line) = kept.filter(|line| line.leads(&address, dial.identity().as_ref())) {
             return Ok(line.clone());
@@ -265,17 +266,13 @@ impl Peers {
         };
         if over {
             // Remove only this connection. A new connection may already have taken its place.
-            self.lines().retain(|_, kept| !Arc::ptr_eq(kept, line));
+            self.inner.lines.lock().retain(|_, kept| !Arc::ptr_eq(kept, line));
         }
         if let Err(PeerError::Status(status)) = answer
             && is_removal(status)
         {
             self.inner.removed.send_replace(Some(status.message().to_owned()));
         }
-    }
-
-    fn lines(&self) -> MutexGuard<'_, BTreeMap<(u64, Lane), Arc<PeerConnection>>> {
-        self.inner.lines.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -386,7 +383,7 @@ impl RaftNetworkV2<TypeConfig> for RaftPeer {
         };
         if let Some(at) = at {
             let acknowledged = self.peers.inner.acknowledged.lock();
-            let mut acknowledged = acknowledged.unwrap_or_else(PoisonError::into_inner);
+            let mut acknowledged = acknowledged;
             let acknowledged = acknowledged.entry(self.target).or_default();
             // A heartbeat names the last entry that the member has acknowledged. If the member got
             // the entry in a snapshot, only Raft knows that.

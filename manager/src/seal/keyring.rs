@@ -6,12 +6,13 @@
 //! own seal, and opens it only into locked memory.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use keyhole_domain::ClusterId;
 use keyhole_secmem::{Key32, LockError, SecretBytes};
 use keyhole_state::{Cluster, KeySeal, Member, MemberKeys, SealedKey, UnlockSeal};
 use keyhole_wire::seal::{Aad, EdgeKeyPair, EdgePublicKey, Info, Protocol, SealError, seal_one};
+use parking_lot::{Mutex, MutexGuard};
 
 /// What a sealed key is used for. The purpose is part of the seal's associated data, so a seal does
 /// not open for another purpose.
@@ -199,7 +200,7 @@ impl Keyring {
     }
 
     fn kept(&self) -> MutexGuard<'_, Kept> {
-        self.keys.lock().unwrap_or_else(PoisonError::into_inner)
+        self.keys.lock()
     }
 
     /// The value key of an epoch.

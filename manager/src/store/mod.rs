@@ -34,8 +34,9 @@ use key::{GenerationKey, OwnSecrets, locked_copy};
 use keyhole_secmem::SecretBytes;
 use keyhole_wire::metrics::{self, Histogram};
 use log::{Change, Reached};
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use std::ops::Range;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -87,7 +88,7 @@ impl Shared {
     }
 
     fn lock(&self) -> MutexGuard<'_, Memory> {
-        self.memory.lock().unwrap_or_else(PoisonError::into_inner)
+        self.memory.lock()
     }
 }
 
@@ -303,7 +304,7 @@ impl Store {
     pub fn stop(&self) {
         let _locked = self.shared.lock().disk.take();
         self.shared.work.notify_one();
-        if let Some(thread) = self.writer.as_ref().and_then(|thread| thread.lock().ok()?.take()) {
+        if let Some(thread) = self.writer.as_ref().and_then(|thread| thread.lock().take()) {
             // A panic of the writer has been reported already.
             let _ = thread.join();
         }

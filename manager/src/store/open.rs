@@ -11,7 +11,9 @@ use super::{Draft, Memory, OnFatal, SealedFor, SealedStore, Shared, Snapshot, St
 use super::{StoreError, StoreIdentity, Writer, old};
 use crate::keys::Kek;
 use std::path::Path;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 use std::{io, thread};
 
 /// Gets the key and the value of each row of the snapshot. If it fails, the store is refused.

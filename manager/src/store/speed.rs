@@ -1,6 +1,7 @@
 //! Notices a disk that is too slow for a manager.
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 /// A commit that takes this long is slow. A healthy disk needs a few milliseconds, and a busy hard disk
 /// a tenth of a second. After two seconds, the leader no longer counts on the manager.
@@ -28,12 +29,12 @@ struct Commits {
 
 impl DiskSpeed {
     pub(crate) fn commit_begins(&self) {
-        self.lock().begun = Some(Instant::now());
+        self.0.lock().begun = Some(Instant::now());
     }
 
     /// Returns how long the commit has taken.
     pub(crate) fn commit_ends(&self) -> Duration {
-        let mut commits = self.lock();
+        let mut commits = self.0.lock();
         let took = commits.begun.take().map_or(Duration::ZERO, |begun| begun.elapsed());
         commits.slow_in_a_row = if took < SLOW { 0 } else { commits.slow_in_a_row + 1 };
         commits.last = Some((Instant::now(), took));
@@ -42,13 +43,9 @@ impl DiskSpeed {
 
     /// How long a write takes, if the disk is slow.
     pub(crate) fn is_slow(&self) -> Option<Duration> {
-        let commits = self.lock();
+        let commits = self.0.lock();
         let stuck = commits.begun.map(|begun| begun.elapsed()).filter(|since| *since >= STUCK);
         let last = commits.last.filter(|(at, _)| at.elapsed() < OUTDATED).map(|(_, took)| took);
         stuck.or(last.filter(|_| commits.slow_in_a_row >= IN_A_ROW))
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Commits> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -8,7 +8,7 @@ use super::key::OwnSecrets;
 use super::log::{Change, Log, Reached};
 use super::log_index::ReadPlan;
 use super::{Done, OnFatal, Shared, StoreError};
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// The mark is flushed when nothing was written for this long.
@@ -38,10 +38,10 @@ impl Writer {
     pub(super) fn run(mut self) {
         while self.turn() {
             let limit = self.marked.map_or(Duration::MAX, |at| IDLE.saturating_sub(at.elapsed()));
-            let waited = self.shared.work.wait_timeout_while(self.shared.lock(), limit, |memory| {
+            let is_idle = |memory: &mut super::Memory| {
                 memory.queue.waiting.is_empty() && memory.disk.is_some()
-            });
-            drop(waited.unwrap_or_else(PoisonError::into_inner));
+            };
+            self.shared.work.wait_while_for(&mut self.shared.lock(), is_idle, limit);
         }
     }
 

@@ -3,12 +3,13 @@
 //! Invariant: a node gets a secret only for a task that it runs and is allowed to run.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use keyhole_domain::{
     AssignedGrant, AssignedTask, Assignment, Labels, NodeId, OnRotate, SecretId, ServiceId,
     ValueKey,
 };
+use parking_lot::Mutex;
 
 use crate::level::too_old;
 use crate::{Availability, Grant, Node, Service, State, Task, Unconstrained};
@@ -33,15 +34,11 @@ type Resolved = Result<Arc<[AssignedGrant]>, String>;
 #[derive(Debug, Default)]
 pub(crate) struct ResolvedGrants(Mutex<BTreeMap<ServiceId, Resolved>>);
 
-impl ResolvedGrants {
-    fn known(&self) -> MutexGuard<'_, BTreeMap<ServiceId, Resolved>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
+impl ResolvedGrants {}
 
 impl Clone for ResolvedGrants {
     fn clone(&self) -> Self {
-        Self(Mutex::new(self.known().clone()))
+        Self(Mutex::new(self.0.lock().clone()))
     }
 }
 
@@ -147,11 +144,11 @@ impl State {
     }
 
     fn resolved_grants(&self, service: &Service) -> Resolved {
-        if let Some(known) = self.resolved.known().get(&service.id) {
+        if let Some(known) = self.resolved.0.lock().get(&service.id) {
             return known.clone();
         }
         let resolved = self.resolve_grants(service);
-        self.resolved.known().insert(service.id, resolved.clone());
+        self.resolved.0.lock().insert(service.id, resolved.clone());
         resolved
     }
 
@@ -161,7 +158,7 @@ impl State {
 
     /// Checks that the cached files match the rest of the state.
     pub(crate) fn resolved_grants_hold(&self) -> Result<(), String> {
-        for (id, known) in &*self.resolved.known() {
+        for (id, known) in &*self.resolved.0.lock() {
             let now = self.services.get(id).map(|service| self.resolve_grants(service));
             if now.as_ref() != Some(known) {
                 return Err(format!("service {id} grants {now:?}, its tasks get {known:?}"));
@@ -193,7 +190,7 @@ impl State {
     /// Clears the cached files of a service, and returns the nodes that run its tasks. Every
     /// command that changes a service must call this function and notify these nodes.
     pub(crate) fn service_changes(&self, service: ServiceId) -> BTreeSet<NodeId> {
-        self.resolved.known().remove(&service);
+        self.resolved.0.lock().remove(&service);
         let live = self.tasks.of_service(service).filter(|task| task.end.is_none());
         live.map(|task| task.node).collect()
     }

@@ -233,7 +233,9 @@ impl Rejected {
     /// The text of [`Self::InUse`], for when no previous spec is a reason.
     pub fn in_use(name: &str, services: &[String]) -> String {
         let services = list(services);
-        format!("secret '{name}' is in use by the following service(s): {services}; remove it from them first")
+        format!(
+            "secret '{name}' is in use by the following service(s): {services}; remove it from them first"
+        )
     }
 
     /// The kind of this refusal.

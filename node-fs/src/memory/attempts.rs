@@ -11,7 +11,8 @@ use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::FileExt;
-use std::sync::{Mutex, PoisonError};
+
+use parking_lot::Mutex;
 
 /// `FUSE_UNIQUE_RESEND` (linux/fuse.h).
 const RESENT: u64 = 1 << 63;
@@ -71,7 +72,7 @@ impl Attempts {
     /// Does not count any more how often a request was sent again, because it waits for something else
     /// than a worker.
     pub fn forget(&self, unique: u64) {
-        let _writing = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
+        let _writing = self.writing.lock();
         let is_it = |index: &usize| {
             self.read(index * ENTRY_LEN).is_ok_and(|other| other == unique & !RESENT)
         };
@@ -84,7 +85,7 @@ impl Attempts {
     }
 
     fn count(&self, unique: u64) -> io::Result<u64> {
-        let _writing = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
+        let _writing = self.writing.lock();
         for index in 0..ENTRIES {
             if self.read(index * ENTRY_LEN)? == unique {
                 let returns = self.read(index * ENTRY_LEN + 8)? + 1;

@@ -11,9 +11,9 @@ use std::collections::HashMap;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::atomic::Ordering;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use keyhole_view::Ino;
+use parking_lot::Mutex;
 
 use crate::kernel::sys::SharedNumbers;
 
@@ -71,7 +71,7 @@ impl Handles {
     /// is allowed. If the view refuses, call [`Handles::remove`]. It is an error if there is no memory
     /// for a larger table.
     pub fn add(&self, ino: Ino) -> io::Result<()> {
-        let mut table = self.table();
+        let mut table = self.table.lock();
         let entry = match table.entries.get(&ino) {
             Some(entry) => Entry { count: entry.count.saturating_add(1), ..*entry },
             None => Entry { index: table.vacant(ino)?, count: 1 },
@@ -83,7 +83,7 @@ impl Handles {
 
     /// Removes `count` references to the inode. Returns whether no reference is left.
     pub fn remove(&self, ino: Ino, count: u64) -> bool {
-        let mut table = self.table();
+        let mut table = self.table.lock();
         let Some(entry) = table.entries.get(&ino).copied() else { return true };
         let entry = Entry { count: entry.count.saturating_sub(count), ..entry };
         table.set(2 * entry.index + 1, entry.count);
@@ -98,16 +98,12 @@ impl Handles {
 
     /// Whether the kernel still refers to the inode.
     pub fn held(&self, ino: Ino) -> bool {
-        self.table().entries.contains_key(&ino)
+        self.table.lock().entries.contains_key(&ino)
     }
 
     /// Whether the kernel refers to no inode.
     pub fn is_empty(&self) -> bool {
-        self.table().entries.is_empty()
-    }
-
-    fn table(&self) -> MutexGuard<'_, Table> {
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+        self.table.lock().entries.is_empty()
     }
 }
 
@@ -176,6 +172,6 @@ mod tests {
         }
         let third = load();
         assert!((2001..=2050).all(|ino| third.held(Ino(ino))));
-        assert_eq!(third.table().used, 1000);
+        assert_eq!(third.table.lock().used, 1000);
     }
 }

@@ -6,10 +6,11 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use keyhole_domain::{SecretId, Timestamp, Version};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
@@ -67,7 +68,7 @@ impl ServiceReads {
 
     /// Notes a read. Another read of the same version changes nothing.
     pub fn note(&self, secret: SecretId, service: String, read: ServiceRead) {
-        let mut table = lock(&self.table);
+        let mut table = self.table.lock();
         let key = (secret, service);
         let is_same =
             |it: &ServiceRead| (it.incarnation, it.version) == (read.incarnation, read.version);
@@ -85,7 +86,7 @@ impl ServiceReads {
 
     /// The last read of a secret by each service.
     pub fn of(&self, secret: SecretId) -> Vec<(String, ServiceRead)> {
-        let table = lock(&self.table);
+        let table = self.table.lock();
         let reads = table.range((secret, String::new())..).take_while(|((id, _), _)| *id == secret);
         reads.map(|((_, service), read)| (service.clone(), *read)).collect()
     }
@@ -102,8 +103,8 @@ impl ServiceReads {
 
     /// Saves the table now, if it has changed.
     pub fn save(&self) {
-        let mut saved = lock(&self.saved);
-        let table = lock(&self.table).clone();
+        let mut saved = self.saved.lock();
+        let table = self.table.lock().clone();
         if *saved == table {
             return;
         }
@@ -115,10 +116,6 @@ impl ServiceReads {
             }
         }
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

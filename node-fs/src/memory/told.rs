@@ -9,9 +9,9 @@ use std::collections::BTreeMap;
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use keyhole_domain::{AssignedTask, OnRotate, TaskId, Timestamp, ValueKey};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 /// The folder with the files of the tasks.
@@ -69,7 +69,7 @@ impl ToldPrograms {
     /// Compares the files of a task with those of which its program was told. Returns whether one of these
     /// files has another version now. New files do not count: the program has not read them before.
     pub fn is_outdated(&self, task: &AssignedTask) -> bool {
-        let mut entries = self.entries();
+        let mut entries = self.entries.lock();
         let before = entries.get(&task.id);
         let mut entry = before.cloned().unwrap_or_default();
         let mut outdated = false;
@@ -85,7 +85,7 @@ impl ToldPrograms {
 
     /// The versions of the task's files of which its program was not told.
     pub fn news(&self, task: &AssignedTask) -> Vec<ValueKey> {
-        let entries = self.entries();
+        let entries = self.entries.lock();
         let known = entries.get(&task.id);
         let is_new = |value: &ValueKey| {
             let value = stored(*value);
@@ -96,7 +96,7 @@ impl ToldPrograms {
 
     /// Notes that the program of a task was told of these files.
     pub fn note(&self, task: &AssignedTask, told: Told) {
-        let mut entries = self.entries();
+        let mut entries = self.entries.lock();
         let entry = entries.entry(task.id).or_default();
         entry.files.extend(files(task));
         entry.last = Some((told.how.to_string(), told.at.0));
@@ -105,14 +105,14 @@ impl ToldPrograms {
 
     /// What the program of a task was told last. `None` if it was never told anything.
     pub fn last(&self, task: TaskId) -> Option<Told> {
-        let entries = self.entries();
+        let entries = self.entries.lock();
         let (how, at) = entries.get(&task)?.last.as_ref()?;
         Some(Told { how: how.parse().ok()?, at: Timestamp(*at) })
     }
 
     /// Forgets the tasks for which `keep` is false.
     pub fn retain(&self, keep: impl Fn(TaskId) -> bool) {
-        self.entries().retain(|task, _| {
+        self.entries.lock().retain(|task, _| {
             let stays = keep(*task);
             if !stays && let Err(error) = std::fs::remove_file(self.folder.join(task.as_str())) {
                 tracing::debug!(%task, %error, "the file of an ended task stays");
@@ -135,10 +135,6 @@ impl ToldPrograms {
         if let Err(error) = written() {
             tracing::warn!(%task, %error, "cannot write which versions its program knows: it may be told twice after a restart of the node");
         }
-    }
-
-    fn entries(&self) -> MutexGuard<'_, BTreeMap<TaskId, Entry>> {
-        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -8,8 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use rustix::fs::FallocateFlags;
 
 /// Places begin at multiples of this number of bytes. So new data is more likely to fit into a
@@ -65,7 +66,7 @@ struct Holder {
 
 impl Drop for Holder {
     fn drop(&mut self) {
-        self.memory.space().dropped.push(self.place);
+        self.memory.space.lock().dropped.push(self.place);
     }
 }
 
@@ -124,7 +125,7 @@ impl ValueMemory {
     /// Stores the bytes of all `parts`, one part after the other.
     pub fn keep(self: &Arc<Self>, parts: &[&[u8]]) -> io::Result<Held> {
         let length = parts.iter().map(|part| part.len() as u64).sum::<u64>();
-        let offset = self.space().take(length.next_multiple_of(UNIT));
+        let offset = self.space.lock().take(length.next_multiple_of(UNIT));
         // If writing fails, `held` is dropped. This gives the place back.
         let held = Held(Arc::new(Holder { memory: self.clone(), place: Place { offset, length } }));
         let mut at = offset;
@@ -138,18 +139,18 @@ impl ValueMemory {
     /// Returns the places that were dropped so far, and empties the list of them. Call this before
     /// you make the next state. Then the next state cannot name these places.
     pub fn take_dropped(&self) -> Vec<Place> {
-        std::mem::take(&mut self.space().dropped)
+        std::mem::take(&mut self.space.lock().dropped)
     }
 
     /// Whether any places were dropped.
     pub fn has_dropped(&self) -> bool {
-        !self.space().dropped.is_empty()
+        !self.space.lock().dropped.is_empty()
     }
 
     /// Frees the places in `dropped`. Before this call, a state that does not name these places
     /// must be saved.
     pub fn reclaim(&self, dropped: Vec<Place>) -> io::Result<()> {
-        let mut space = self.space();
+        let mut space = self.space.lock();
         for place in &dropped {
             space.give(place.offset, place.end() - place.offset);
         }
@@ -171,11 +172,7 @@ impl ValueMemory {
     /// Puts the places back on the list of dropped places. Call this if the state could not be
     /// saved.
     pub fn put_back(&self, dropped: Vec<Place>) {
-        self.space().dropped.extend(dropped);
-    }
-
-    fn space(&self) -> MutexGuard<'_, Space> {
-        self.space.lock().unwrap_or_else(PoisonError::into_inner)
+        self.space.lock().dropped.extend(dropped);
     }
 }
 

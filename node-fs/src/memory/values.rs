@@ -9,7 +9,7 @@
 use std::collections::{BTreeSet, HashMap};
 use std::fs::File;
 use std::io;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
 use keyhole_domain::{MAX_SECRET_BYTES, ValueKey};
 use keyhole_secmem::{
@@ -17,6 +17,7 @@ use keyhole_secmem::{
 };
 use keyhole_view::ShownValue;
 use keyhole_wire::seal::{Aad, Cipher, NONCE_LEN, TAG_LEN};
+use parking_lot::RwLock;
 
 use crate::memory::value_memory::{Held, Place, ValueMemory};
 
@@ -114,7 +115,7 @@ impl Values {
 
     /// Stores a value that is already sealed.
     pub fn insert_sealed(&self, shown: ShownValue, sealed: SealedInMemory) {
-        self.sealed.write().unwrap_or_else(PoisonError::into_inner).insert(shown, sealed);
+        self.sealed.write().insert(shown, sealed);
     }
 
     /// Whether the value is on this node.
@@ -124,12 +125,12 @@ impl Values {
 
     /// The sealed value, if it is on this node.
     pub fn get(&self, shown: &ShownValue) -> Option<SealedInMemory> {
-        self.sealed.read().unwrap_or_else(PoisonError::into_inner).get(shown).cloned()
+        self.sealed.read().get(shown).cloned()
     }
 
     /// The place of each value, for the saved state.
     pub fn places(&self) -> Vec<(ShownValue, Place)> {
-        let all = self.sealed.read().unwrap_or_else(PoisonError::into_inner);
+        let all = self.sealed.read();
         all.iter().map(|(shown, sealed)| (*shown, sealed.place())).collect()
     }
 
@@ -140,7 +141,7 @@ impl Values {
 
     /// Drops these values.
     pub fn remove(&self, unwanted: &BTreeSet<ShownValue>) {
-        let mut all = self.sealed.write().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.sealed.write();
         for shown in unwanted {
             all.remove(shown);
         }

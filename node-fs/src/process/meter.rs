@@ -5,8 +5,9 @@
 //! Also stops these threads before the worker ends, so that no request is left without an answer.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Mutex, PoisonError, TryLockError};
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 /// Counts the requests of the service threads.
 #[derive(Debug, Default)]
@@ -32,7 +33,7 @@ impl Meter {
     /// Must be called when a service thread has taken a request. When the request is answered, drop
     /// the returned guard.
     pub fn serving(&self) -> Serving<'_> {
-        let mut in_service = self.in_service.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut in_service = self.in_service.lock();
         let free = in_service.iter().position(Option::is_none);
         let slot = free.unwrap_or_else(|| {
             in_service.push(None);
@@ -50,7 +51,7 @@ impl Meter {
         self.ending.store(true, Ordering::Relaxed);
         let end = Instant::now() + limit;
         let is_busy = || {
-            let in_service = self.in_service.lock().unwrap_or_else(PoisonError::into_inner);
+            let in_service = self.in_service.lock();
             in_service.iter().any(Option::is_some)
         };
         // Look only after a short time, because a thread may have just taken a request.
@@ -68,14 +69,11 @@ impl Meter {
 
     /// Reads the current numbers.
     pub fn read(&self) -> Reading {
-        let oldest = match self.in_service.try_lock() {
-            Ok(in_service) => in_service.iter().flatten().min().map(Instant::elapsed),
-            Err(TryLockError::Poisoned(in_service)) => {
-                in_service.get_ref().iter().flatten().min().map(Instant::elapsed)
-            }
-            // A service thread is taking or finishing a request right now, so there is progress.
-            Err(TryLockError::WouldBlock) => None,
-        };
+        // If the lock is held, a service thread is taking or finishing a request, so there is progress.
+        let oldest = self
+            .in_service
+            .try_lock()
+            .and_then(|all| all.iter().flatten().min().map(Instant::elapsed));
         Reading {
             completed: self.completed.load(Ordering::Relaxed),
             oldest: oldest.unwrap_or_default(),
@@ -93,7 +91,7 @@ pub struct Serving<'a> {
 
 impl Drop for Serving<'_> {
     fn drop(&mut self) {
-        let mut in_service = self.meter.in_service.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut in_service = self.meter.in_service.lock();
         if let Some(entry) = in_service.get_mut(self.slot) {
             *entry = None;
         }

@@ -15,13 +15,14 @@ use std::hash::Hash;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::FileExt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
 use keyhole_domain::TaskId;
 use keyhole_view::SharedMap;
 use keyhole_view::cgroup::{CgroupId, nearest};
+use parking_lot::Mutex;
 use rustix::fs::AtFlags;
 use rustix::process::{Pid, PidfdFlags};
 use serde::{Deserialize, Serialize};
@@ -111,7 +112,7 @@ impl Callers {
     /// namespace. It is an error if this process lacks descriptors or memory.
     pub fn cgroup_of(&self, tid: u32) -> io::Result<Option<CgroupId>> {
         let Some(pid) = i32::try_from(tid).ok().and_then(Pid::from_raw) else { return Ok(None) };
-        let mut open = lock(&self.open);
+        let mut open = self.open.lock();
         let find = |open: &mut Open| match self.source {
             IdentitySource::Auto => cgroup_by_pidfd(&mut open.threads, tid, pid),
             IdentitySource::Proc => self.cgroup_by_proc(open, tid),
@@ -130,17 +131,17 @@ impl Callers {
     /// correct, because a cgroup cannot move. Also, the kernel uses no cgroup id twice before the
     /// next boot.
     pub fn lineage(&self, id: CgroupId) -> io::Result<Arc<[CgroupId]>> {
-        if let Some(known) = lock(&self.lineages).get(&id) {
+        if let Some(known) = self.lineages.lock().get(&id) {
             return Ok(known.clone());
         }
         let lineage = match self.root.lineage(id) {
             Err(error) if is_shortage(&error) => {
-                *lock(&self.open) = Open::nothing();
+                *self.open.lock() = Open::nothing();
                 self.root.lineage(id)?
             }
             lineage => lineage?,
         };
-        lock(&self.lineages).insert(id, lineage.clone());
+        self.lineages.lock().insert(id, lineage.clone());
         Ok(lineage)
     }
 
@@ -162,7 +163,7 @@ impl Callers {
     /// does not show it.
     pub fn process_of(&self, tid: u32) -> Option<Arc<Process>> {
         let pid = {
-            let mut open = lock(&self.open);
+            let mut open = self.open.lock();
             let known = open.processes.get(&tid).filter(|(at, _)| at.elapsed() < PROCESS_AGE);
             if let Some((_, process)) = known {
                 return Some(process.clone());
@@ -171,7 +172,7 @@ impl Callers {
         };
         let pid = pid.map_or_else(|| process::process_of_thread(tid), Ok).ok()?;
         let process = Arc::new(process_now(pid).ok()?);
-        lock(&self.open).processes.insert(tid, (Instant::now(), process.clone()));
+        self.open.lock().processes.insert(tid, (Instant::now(), process.clone()));
         Some(process)
     }
 
@@ -249,10 +250,6 @@ fn open_thread(pid: Pid) -> io::Result<OwnedFd> {
 fn kernel_has_pidfd_info() -> bool {
     let own = open_thread(rustix::thread::gettid());
     own.and_then(sys::pidfd_info).is_ok_and(|info| info.cgroup.is_some())
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// A map of limited size. When `recent` is full, the entries in `older` are dropped. Then the

@@ -7,11 +7,12 @@ use std::collections::HashMap;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use keyhole_domain::TaskId;
 use keyhole_view::cgroup::CgroupId;
 use keyhole_view::{CallersMount, mounted_for};
+use parking_lot::Mutex;
 
 use crate::kernel::cgroups::CgroupRoot;
 use crate::kernel::mountinfo;
@@ -60,7 +61,7 @@ impl Containers {
             return Ok(None);
         };
         let key = (volume, namespace, cgroup);
-        if let Some(container) = self.seen().admitted.get(&key) {
+        if let Some(container) = self.seen.lock().admitted.get(&key) {
             return Ok(Some(container.clone()));
         }
         let table = known(std::fs::read(format!("/proc/{thread}/mountinfo")))?.unwrap_or_default();
@@ -73,7 +74,7 @@ impl Containers {
         let path = path.as_deref().and_then(|path| path.strip_prefix(self.cgroups.path()).ok());
         let Some(path) = path else { return Ok(None) };
         let container: Arc<str> = Path::new("/").join(path).to_string_lossy().into();
-        let mut seen = self.seen();
+        let mut seen = self.seen.lock();
         if seen.admitted.len() >= KEPT {
             seen.admitted.clear();
         }
@@ -84,18 +85,14 @@ impl Containers {
 
     /// The cgroup of the container that last opened a file of this volume for the first time.
     pub fn of(&self, volume: TaskId) -> Option<Arc<str>> {
-        self.seen().last.get(&volume).cloned()
+        self.seen.lock().last.get(&volume).cloned()
     }
 
     /// Forgets an ended volume.
     pub fn forget(&self, volume: TaskId) {
-        let mut seen = self.seen();
+        let mut seen = self.seen.lock();
         seen.admitted.retain(|(task, ..), _| *task != volume);
         seen.last.remove(&volume);
-    }
-
-    fn seen(&self) -> MutexGuard<'_, Seen> {
-        self.seen.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

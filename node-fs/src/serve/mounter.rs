@@ -18,13 +18,14 @@ use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
 use keyhole_domain::TaskId;
 use keyhole_view::{Attr, Denied, Entry, FOREVER, HIDDEN, Ino, Move, View};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use holders::holders;
@@ -186,15 +187,11 @@ impl Mounter {
     /// worker would remember each file of each ended task until the machine is short of memory.
     pub(crate) fn forget(&self, task: TaskId) {
         let directory = directory_name(task);
-        self.forgetting().insert(directory.clone());
+        self.forgetting.lock().insert(directory.clone());
         if let Err(error) = self.one(&Order::Forget { directory: directory.clone() }) {
             tracing::warn!(%task, %error, "the files of an ended task stay in the kernel's memory");
         }
-        self.forgetting().remove(&directory);
-    }
-
-    fn forgetting(&self) -> MutexGuard<'_, BTreeSet<String>> {
-        self.forgetting.lock().unwrap_or_else(PoisonError::into_inner)
+        self.forgetting.lock().remove(&directory);
     }
 
     /// Sends a request to the filesystem, and waits for the answer.
@@ -259,7 +256,7 @@ impl Mounter {
     }
 
     fn order(&self, order: &Order) -> io::Result<Vec<Outcome>> {
-        let mut running = self.running();
+        let mut running = self.running.lock();
         if let Some(mut mounter) = running.take() {
             match mounter.ask(order) {
                 Ok(outcomes) => {
@@ -306,10 +303,6 @@ impl Mounter {
         Ok(Running { child, socket: BufReader::new(ours) })
     }
 
-    fn running(&self) -> MutexGuard<'_, Option<Running>> {
-        self.running.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Whether a request to the filesystem comes from the mounter.
     pub(crate) fn is(&self, tid: u32) -> bool {
         tid != 0 && tid == self.pid.load(Ordering::Relaxed)
@@ -336,7 +329,7 @@ impl Mounter {
         // The kernel asks twice for the directory of an ended task. First it checks the name that it
         // knows, and Linux 7.3 keeps this name after an error such as EACCES. Then it looks the name
         // up again, and after ENOENT it would remember that the task has no directory.
-        let is_first = || text.is_some_and(|name| self.forgetting().remove(name));
+        let is_first = || text.is_some_and(|name| self.forgetting.lock().remove(name));
         view.lookup_for_mounter(directory, name).map_err(|denied| match denied {
             Denied::NoEntry if directory == Ino::ROOT && !is_first() => Denied::NotYours,
             denied => denied,

@@ -10,12 +10,13 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 
 use arc_swap::{ArcSwap, Guard};
 use fuser::{INodeNo, Notifier};
 use keyhole_domain::{Assignment, TaskId, Timestamp, ValueKey, Which};
 use keyhole_view::{Changes, FileState, Ino, ShownValue, View};
+use parking_lot::Mutex;
 
 use crate::memory::handles::Handles;
 use crate::memory::registry::Task;
@@ -98,7 +99,7 @@ impl PublishedView {
 
     /// The assignment from which the current view was made. `None` before the first one.
     pub(crate) fn assignment(&self) -> Option<Arc<Assignment>> {
-        lock(&self.making).clone()
+        self.making.lock().clone()
     }
 
     /// The values of the files. To publish an assignment, insert its values first. Only the thread
@@ -109,7 +110,7 @@ impl PublishedView {
 
     /// Says which values stay although no task has them, from the next view on.
     pub(crate) fn keep(&self, values: BTreeSet<ShownValue>) {
-        let mut kept = lock(&self.kept);
+        let mut kept = self.kept.lock();
         let before = std::mem::replace(&mut kept.values, values);
         let dropped: Vec<_> = before.difference(&kept.values).copied().collect();
         kept.dropped.extend(dropped);
@@ -118,12 +119,12 @@ impl PublishedView {
     /// Removes those of `values` that nobody needs any more.
     fn forget(&self, assignment: &Assignment, values: &BTreeSet<ShownValue>) {
         let unread = self.view().without_readers(assignment, values);
-        self.values.remove(&unread.difference(&lock(&self.kept).values).copied().collect());
+        self.values.remove(&unread.difference(&self.kept.lock().values).copied().collect());
     }
 
     /// Says which tasks are volumes, for the next view.
     pub(crate) fn set_volumes(&self, tasks: BTreeSet<TaskId>) {
-        *lock(&self.volumes) = tasks;
+        *self.volumes.lock() = tasks;
     }
 
     /// Shows an assignment to the tasks in `live` from now on. `now` becomes the time of new files.
@@ -153,11 +154,11 @@ impl PublishedView {
         now: Timestamp,
         changed: Which<&BTreeSet<TaskId>>,
     ) -> Changes {
-        let mut last = lock(&self.making);
+        let mut last = self.making.lock();
         let incarnation = assignment.revision.incarnation;
         // At the end, this set has all values that may be unused after this change.
         let mut touched = self.view().past_values();
-        touched.extend(std::mem::take(&mut lock(&self.kept).dropped));
+        touched.extend(std::mem::take(&mut self.kept.lock().dropped));
         for (key, value) in values {
             let shown = ShownValue { incarnation, key };
             self.values.insert_sealed(shown, value);
@@ -178,7 +179,7 @@ impl PublishedView {
                 view.next(&assignment, live, now, held)
             }
         };
-        self.view.store(Arc::new(next.with_volumes(lock(&self.volumes).clone())));
+        self.view.store(Arc::new(next.with_volumes(self.volumes.lock().clone())));
         if let Some((_, swept)) = self.sweep_in_place() {
             merge(&mut changes, swept);
         }
@@ -190,8 +191,8 @@ impl PublishedView {
     }
 
     fn sweep(&self) {
-        let last = lock(&self.making);
-        let untold = std::mem::take(&mut *self.untold());
+        let last = self.making.lock();
+        let untold = std::mem::take(&mut *self.untold.lock());
         self.tell_kernel(&untold);
         let Some((before, changes)) = self.sweep_in_place() else { return };
         self.tell_kernel(&changes);
@@ -217,7 +218,7 @@ impl PublishedView {
     /// them before it has ended.
     fn tell_kernel(&self, changes: &Changes) {
         let Some(kernel) = self.kernel.get() else {
-            return merge(&mut self.untold(), changes.clone());
+            return merge(&mut self.untold.lock(), changes.clone());
         };
         // Offset 0 means all pages and the attributes. A negative offset means only the attributes.
         let pages = changes.revoked.iter().map(|ino| (ino, 0));
@@ -253,16 +254,12 @@ impl PublishedView {
     /// Waits until the running change is finished. There is no other one while the returned value exists.
     /// So no thread waits in the kernel for an answer of this worker, and the process can end.
     pub(crate) fn pause(&self) -> impl Drop {
-        lock(&self.making)
+        self.making.lock()
     }
 
     /// Whether the kernel refers to no inode yet, because the filesystem was just mounted.
     pub fn is_new(&self) -> bool {
         self.handles.is_empty()
-    }
-
-    fn untold(&self) -> MutexGuard<'_, Changes> {
-        lock(&self.untold)
     }
 
     fn want_sweep(&self) {
@@ -316,10 +313,6 @@ fn sweep_on_demand(wishes: &Receiver<()>, published_view: &Weak<PublishedView>) 
     {
         published_view.sweep();
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn merge(changes: &mut Changes, more: Changes) {

@@ -10,12 +10,13 @@ mod open;
 use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use keyhole_domain::{SecretId, TaskId};
 use keyhole_view::ShownFile;
 use keyhole_view::readers::{Census, Process, Read, ReadersChange};
+use parking_lot::Mutex;
 
 use crate::kernel::clock::now;
 use crate::kernel::processes::moment;
@@ -77,7 +78,7 @@ impl ReaderBook {
             Read { task, secret: file.value.secret, value: file.held_value(), shown, at: now() };
         let unknown = Process::UNKNOWN;
         let process = process.unwrap_or(&unknown);
-        let mut readers = self.readers();
+        let mut readers = self.readers.lock();
         if readers.unjournaled().repeat(&read, process) {
             return;
         }
@@ -113,21 +114,21 @@ impl ReaderBook {
 
     /// Leaves the table for the next start of the node.
     pub fn leave(&self, data_dir: &Path, node: &str) -> io::Result<()> {
-        self.readers().leave(data_dir, node)
+        self.readers.lock().leave(data_dir, node)
     }
 
     fn forget_ended(&self, updater: &UpdaterHandle) {
         // In this order, because a task that begins meanwhile must not count as ended.
-        let known = self.readers().table().tasks();
+        let known = self.readers.lock().table().tasks();
         let live = updater.tasks();
         let mut search = MemberSearch::default();
         for id in known {
             match live.get(&id) {
                 Some(task) => drop(self.count(task, None, &mut search)),
-                None => self.readers().apply(&ReadersChange::Ended(id)),
+                None => self.readers.lock().apply(&ReadersChange::Ended(id)),
             }
         }
-        self.readers().compact();
+        self.readers.lock().compact();
     }
 
     /// Finds the processes of a task, and tells the table about them.
@@ -138,20 +139,12 @@ impl ReaderBook {
         search: &mut MemberSearch,
     ) -> (Members, Census) {
         let mut members = search.of(task);
-        let known = self.readers().table().processes(task.id, secret);
+        let known = self.readers.lock().table().processes(task.id, secret);
         members.add_living(known);
         let census = members.census();
         if members.is_complete {
-            self.readers().apply(&ReadersChange::Counted(task.id, secret, census.clone()));
+            self.readers.lock().apply(&ReadersChange::Counted(task.id, secret, census.clone()));
         }
         (members, census)
-    }
-
-    fn older_than_mount(&self) -> MutexGuard<'_, BTreeSet<TaskId>> {
-        self.older_than_mount.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn readers(&self) -> MutexGuard<'_, JournaledReaders> {
-        self.readers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

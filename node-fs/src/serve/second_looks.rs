@@ -9,7 +9,8 @@
 
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, PoisonError};
+
+use parking_lot::Mutex;
 
 /// The threads that look up a path for the second time now.
 #[derive(Debug, Default)]
@@ -33,7 +34,7 @@ impl SecondLooks {
     }
 
     fn change(&self, change: impl FnOnce(&mut HashSet<u32>) -> bool) -> bool {
-        let mut threads = self.threads.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut threads = self.threads.lock();
         let result = change(&mut threads);
         self.any.store(!threads.is_empty(), Ordering::Relaxed);
         result

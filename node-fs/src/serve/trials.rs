@@ -9,13 +9,14 @@ mod file;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::os::fd::OwnedFd;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use keyhole_domain::{SecretId, TaskId, Timestamp, ValueKey, Version};
 use keyhole_proto::v1;
 use keyhole_view::ShownFile;
 use keyhole_view::readers::{Process, ProcessId};
+use parking_lot::Mutex;
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use tokio::net::unix::pipe::Receiver;
 use tokio::runtime::Handle;
@@ -131,7 +132,7 @@ impl Trials {
         reader: &Process,
         container: Option<&str>,
     ) {
-        let mut table = self.table();
+        let mut table = self.table.lock();
         let trial = self.prolong(&mut table, file.task, [file.value], file.shown);
         if trial.watchers > 0 {
             return;
@@ -175,7 +176,7 @@ impl Trials {
         let files = view.files(task).filter(|file| values.contains(&file.value));
         let shown = files.map(|file| file.shown).max().unwrap_or_else(now);
         for program in programs {
-            let mut table = self.table();
+            let mut table = self.table.lock();
             let trial = self.prolong(&mut table, task, values.iter().copied(), shown);
             trial.is_restart = is_restart;
             trial.watchers += 1;
@@ -185,7 +186,7 @@ impl Trials {
 
     /// Whether a task is on trial.
     pub fn of(&self, task: TaskId) -> v1::Trial {
-        match self.table().running.get(&task) {
+        match self.table.lock().running.get(&task) {
             None => v1::Trial::None,
             Some(trial) if trial.processes.is_empty() => v1::Trial::OfOldProcess,
             Some(trial) if trial.processes.keys().any(|it| trial.ran_before(*it)) => {
@@ -197,7 +198,7 @@ impl Trials {
 
     /// The recent ends after a version of this secret. Without a secret, each end names one of its values.
     pub fn ends(&self, secret: Option<SecretId>) -> Vec<v1::ProgramEnd> {
-        let table = self.table();
+        let table = self.table.lock();
         let recent =
             table.ends.iter().filter(|(end, _)| now().0.saturating_sub(end.at) < KEPT_NANOS);
         let named = recent.filter_map(|(end, values)| {
@@ -243,7 +244,7 @@ impl Trials {
     /// Waits until the process has ended or the trial's time is over. The caller has counted this watcher.
     async fn watch(self: Arc<Self>, task: TaskId, process: Option<HeldProcess>) {
         let is_new = |process: &HeldProcess| {
-            self.table().running.get_mut(&task).is_some_and(|it| {
+            self.table.lock().running.get_mut(&task).is_some_and(|it| {
                 it.processes.insert(process.id, process.program.clone()).is_none()
             })
         };
@@ -257,7 +258,7 @@ impl Trials {
         let mut has_ended = false;
         loop {
             let until = {
-                let mut table = self.table();
+                let mut table = self.table.lock();
                 let Some(trial) = table.running.get(&task) else { return };
                 if has_ended || end.is_none() || trial.until <= Instant::now() {
                     self.changed.notify_one();
@@ -269,10 +270,6 @@ impl Trials {
                 has_ended = timeout_at(until, end.readable()).await.is_ok();
             }
         }
-    }
-
-    fn table(&self) -> MutexGuard<'_, Table> {
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

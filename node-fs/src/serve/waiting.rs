@@ -10,12 +10,13 @@
 //! Invariant: a waiting request occupies no thread of this worker.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use fuser::{Errno, ReplyAttr};
 use keyhole_domain::TaskId;
 use keyhole_view::{Denied, Ino, View};
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
@@ -64,13 +65,13 @@ pub struct Waiting {
 impl Waiting {
     /// Answers the request when the files of its task are there.
     pub fn hold(&self, request: Held) {
-        self.held().push(request);
+        self.held.lock().push(request);
         self.news.notify_one();
     }
 
     /// The number of waiting requests.
     pub fn count(&self) -> usize {
-        self.held().len()
+        self.held.lock().len()
     }
 
     /// Answers the requests, each at its time. Returns when this worker ends. `why` says for the log why
@@ -89,7 +90,7 @@ impl Waiting {
             let view = updater.published_view().view().clone();
             told.retain(|task| view.is_awaited(*task));
             self.answer(&view);
-            for task in self.held().iter().map(|request| request.task) {
+            for task in self.held.lock().iter().map(|request| request.task) {
                 if told.insert(task) {
                     tracing::warn!(%task, why = why(), "processes wait for the files of their task");
                 }
@@ -102,10 +103,10 @@ impl Waiting {
 
     fn answer(&self, view: &View) {
         let is_due = |request: &mut Held| !view.is_awaited(request.task);
-        let due: Vec<Held> = self.held().extract_if(.., is_due).collect();
+        let due: Vec<Held> = self.held.lock().extract_if(.., is_due).collect();
         due.into_iter().for_each(|request| request.answer(view));
         let interrupted: Vec<Held> =
-            self.held().extract_if(.., |request| is_interrupted(request.tid)).collect();
+            self.held.lock().extract_if(.., |request| is_interrupted(request.tid)).collect();
         interrupted.into_iter().for_each(|request| request.reply.error(Errno::EINTR));
     }
 
@@ -113,12 +114,8 @@ impl Waiting {
     /// only on kernels that do not repeat them by themselves.
     pub fn give_back(&self) {
         // After ESTALE, the kernel looks up the whole path once more.
-        let all = std::mem::take(&mut *self.held());
+        let all = std::mem::take(&mut *self.held.lock());
         all.into_iter().for_each(|request| request.reply.error(errno(Denied::Stale)));
-    }
-
-    fn held(&self) -> MutexGuard<'_, Vec<Held>> {
-        self.held.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

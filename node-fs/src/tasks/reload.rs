@@ -11,10 +11,11 @@ mod reads;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use keyhole_domain::{AssignedTask, Assignment, OnRotate, ServiceName, TaskId};
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
@@ -82,7 +83,7 @@ impl Reloads {
 
     fn look(self: &Arc<Self>, next: Arc<Assignment>, runtime: &Handle) {
         let live = self.updater.tasks();
-        let before = std::mem::replace(&mut *lock(&self.shown), next.clone());
+        let before = std::mem::replace(&mut *self.shown.lock(), next.clone());
         let changed = before.changed_tasks(&next);
         for task in changed.into_iter().filter_map(|id| next.find(id)) {
             if task.on_rotate.is_some()
@@ -98,7 +99,7 @@ impl Reloads {
     }
 
     fn enqueue(self: &Arc<Self>, task: &AssignedTask, runtime: &Handle) {
-        let mut due = lock(&self.due);
+        let mut due = self.due.lock();
         if let Some(tasks) = due.get_mut(&task.service) {
             tasks.insert(task.id);
             return;
@@ -115,7 +116,7 @@ impl Reloads {
     }
 
     fn next(&self, service: &ServiceName) -> Option<TaskId> {
-        let mut due = lock(&self.due);
+        let mut due = self.due.lock();
         let next = due.get_mut(service).and_then(BTreeSet::pop_first);
         if next.is_none() {
             due.remove(service);
@@ -175,7 +176,7 @@ impl Reloads {
     }
 
     fn assigned(&self, task: TaskId) -> Option<AssignedTask> {
-        lock(&self.shown).find(task).cloned()
+        self.shown.lock().find(task).cloned()
     }
 
     async fn find(&self, task: &Arc<Task>) -> Vec<HeldProcess> {
@@ -188,8 +189,4 @@ impl Reloads {
         let reload = move || program::reload_unit(&root, &task);
         tokio::task::spawn_blocking(reload).await.map_err(|_panicked| ReloadError::Nobody)?
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

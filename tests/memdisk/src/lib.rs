@@ -7,9 +7,10 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use keyhole_manager::store::{Disk, DiskFile};
+use parking_lot::{Mutex, MutexGuard};
 
 /// A real disk writes a sector of this many bytes completely or not at all.
 const SECTOR: usize = 512;
@@ -71,10 +72,6 @@ impl NameChange {
     }
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// Avoids `Vec::resize`, which is slow in a build without optimisation.
 fn put(image: &mut Vec<u8>, at: usize, bytes: &[u8]) {
     image.extend_from_slice(&vec![0; (at + bytes.len()).saturating_sub(image.len())]);
@@ -99,7 +96,7 @@ impl MemDisk {
 
     /// While the result is held, the disk stands still.
     pub fn state(&self) -> MutexGuard<'_, State> {
-        lock(&self.0)
+        self.0.lock()
     }
 
     /// What a process would read now.
@@ -107,7 +104,7 @@ impl MemDisk {
         self.state()
             .names
             .iter()
-            .map(|(name, file)| (name.clone(), lock(file).live.clone()))
+            .map(|(name, file)| (name.clone(), file.lock().live.clone()))
             .collect()
     }
 
@@ -123,7 +120,7 @@ impl MemDisk {
         state.unflushed.iter().filter(|_| survives()).for_each(|change| change.apply(&mut names));
         let mut files = Files::new();
         for (name, file) in names {
-            let file = lock(&file);
+            let file = file.lock();
             let mut image = file.flushed.clone();
             for (start, bytes) in &file.unflushed {
                 let (mut at, end) = (*start, start + bytes.len());
@@ -237,11 +234,11 @@ struct MemFile {
 
 impl DiskFile for MemFile {
     fn size(&self) -> io::Result<u64> {
-        Ok(lock(&self.content).live.len() as u64)
+        Ok(self.content.lock().live.len() as u64)
     }
 
     fn read(&self, at: u64, bytes: &mut [u8]) -> io::Result<()> {
-        let content = lock(&self.content);
+        let content = self.content.lock();
         let found = content.live.get(at as usize..).and_then(|rest| rest.get(..bytes.len()));
         bytes.copy_from_slice(found.ok_or(io::ErrorKind::UnexpectedEof)?);
         Ok(())
@@ -254,7 +251,7 @@ impl DiskFile for MemFile {
                 Some(Fault::Half) => &bytes[..bytes.len() / 2],
                 Some(_) => return,
             };
-            let mut content = lock(&self.content);
+            let mut content = self.content.lock();
             put(&mut content.live, at as usize, bytes);
             content.unflushed.push((at as usize, bytes.to_vec()));
         })
@@ -262,7 +259,7 @@ impl DiskFile for MemFile {
 
     fn sync(&self) -> io::Result<()> {
         self.disk.operate("sync", &self.name, |_, fault| {
-            let Content { flushed, unflushed, .. } = &mut *lock(&self.content);
+            let Content { flushed, unflushed, .. } = &mut *self.content.lock();
             match fault {
                 None => unflushed.drain(..).for_each(|(at, bytes)| put(flushed, at, &bytes)),
                 Some(Fault::Dead) => {}
@@ -274,7 +271,7 @@ impl DiskFile for MemFile {
     /// Adds only two sectors, because tests copy whole files. So some frames are written over zeros,
     /// and later ones extend the file.
     fn reserve(&self, size: u64) {
-        let mut content = lock(&self.content);
+        let mut content = self.content.lock();
         let end = (content.live.len() + 2 * SECTOR).min(size as usize);
         put(&mut content.live, end, &[]);
         content.unflushed.push((end, Vec::new()));

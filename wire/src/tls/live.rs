@@ -4,9 +4,10 @@
 //! configuration in place.
 
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use arc_swap::ArcSwap;
+use parking_lot::Mutex;
 use rustls::client::{Resumption, WebPkiServerVerifier};
 use rustls::server::NoServerSessionStorage;
 use rustls::server::danger::ClientCertVerifier;
@@ -125,7 +126,7 @@ impl LiveTls {
         &self,
         next: impl FnOnce(&Current) -> Result<Current, TlsError>,
     ) -> Result<(), TlsError> {
-        let _one_at_a_time = self.shared.changing.lock().unwrap_or_else(PoisonError::into_inner);
+        let _one_at_a_time = self.shared.changing.lock();
         let next = next(&self.shared.current.load())?;
         self.shared.current.store(Arc::new(next));
         Ok(())

@@ -5,9 +5,7 @@ mod levels;
 
 use super::*;
 use crate::codec::{decode_row, encode_row};
-use keyhole_domain::{
-    ClusterId, FileMode, Labels, NodeId, Revision, SecretId, ServiceId, TaskId, Timestamp, Version,
-};
+use keyhole_domain::{Labels, NodeId, Revision, SecretId, ServiceId, TaskId, Timestamp, Version};
 use keyhole_state::{
     Availability, FormerCa, GrantRequest, KeySeal, Member, MemberKeys, Operator, Role,
     RunningTasks, Scope, SealedKey, SealedValue, ServiceRequest, SourceStep, State, TokenRecord,

@@ -5,9 +5,10 @@
 use crate::store::disk::{Disk, DiskFile};
 use crate::store::{FORMAT, SealedStore, StoreError};
 use keyhole_secmem::harden;
+use parking_lot::{Mutex, MutexGuard};
 use prost::Message;
 use redb::{Database, ReadableDatabase, ReadableTable, StorageBackend, TableDefinition};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::{fmt, io};
 
 /// A table whose values are bytes.
@@ -147,7 +148,7 @@ struct Content {
 
 impl Overlay {
     fn lock(&self) -> MutexGuard<'_, Content> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

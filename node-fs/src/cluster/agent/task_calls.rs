@@ -167,9 +167,9 @@ impl PendingTaskCalls {
             Answer::Claim(task, Outcome::Refused(reason)) => {
                 self.refused(task, ClaimError::Refused(reason.clone()))?.then_some((task, reason))
             }
-            Answer::Claim(task, Outcome::NotFound(reason)) => {
-                self.refused(task, ClaimError::UnknownService(reason))?.then(|| (task, NO_SERVICE.to_owned()))
-            }
+            Answer::Claim(task, Outcome::NotFound(reason)) => self
+                .refused(task, ClaimError::UnknownService(reason))?
+                .then(|| (task, NO_SERVICE.to_owned())),
             Answer::End(task, Outcome::Lost) => {
                 if let Some(end) = self.ends.get_mut(&task) {
                     end.on_its_way = false;

@@ -122,18 +122,18 @@ impl<'a> Inquiry<'a> {
             shown.entry(file.value.secret).or_default().push(file.held_value());
         }
         // The processes of a task that has lost the file may still have what they have read.
-        let has_read = |secret| self.book.readers().table().last(task.id, secret).is_some();
+        let has_read = |secret| self.book.readers.lock().table().last(task.id, secret).is_some();
         if let Some(secret) = self.secret.filter(|it| !self.view.shows(task.id) || has_read(*it)) {
             shown.entry(secret).or_default();
         }
         let mut doubtful: BTreeSet<SecretId> =
             past.iter().map(|(file, _)| file.value.secret).collect();
-        let readers = self.book.readers();
+        let readers = self.book.readers.lock();
         let others =
             shown.iter().filter(|(id, shown)| !readers.table().has_only(task.id, **id, shown));
         doubtful.extend(others.map(|(secret, _)| *secret));
         drop(readers);
-        let is_older = self.book.older_than_mount().contains(&task.id);
+        let is_older = self.book.older_than_mount.lock().contains(&task.id);
         doubtful.extend(shown.keys().filter(|_| is_older));
 
         let mut members = Members::default();
@@ -149,7 +149,7 @@ impl<'a> Inquiry<'a> {
                 members.is_complete = false;
             }
             for secret in &doubtful {
-                let found = self.book.readers().table().holders(task.id, *secret, &census);
+                let found = self.book.readers.lock().table().holders(task.id, *secret, &census);
                 holders.entry(*secret).or_default().extend(found);
             }
         }
@@ -213,7 +213,7 @@ impl<'a> Inquiry<'a> {
             Ok(())
         })?;
         if !has_dead && members.is_complete && self.view.shows(task.id) {
-            self.book.older_than_mount().remove(&task.id);
+            self.book.older_than_mount.lock().remove(&task.id);
         }
         Ok(())
     }
@@ -227,7 +227,7 @@ impl<'a> Inquiry<'a> {
         if self.secret.is_none() {
             return reads;
         }
-        if let Some(last) = self.book.readers().table().last(task, secret) {
+        if let Some(last) = self.book.readers.lock().table().last(task, secret) {
             reads.version = self.version(last.value).0;
             reads.at = last.at.0;
             reads.program.clone_from(&last.program);

@@ -51,7 +51,7 @@ impl Trials {
         let is_usable =
             |it: &Saved| it.format == FORMAT && now().0.saturating_sub(it.at.0) < KEPT_NANOS;
         let Some(saved) = postcard::from_bytes(&bytes).ok().filter(is_usable) else { return };
-        let mut table = self.table();
+        let mut table = self.table.lock();
         for (end, values) in saved.ends {
             table.ends.extend(v1::ProgramEnd::decode(&*end).ok().map(|end| (end, values)));
         }
@@ -88,7 +88,7 @@ impl Trials {
     /// Saves the trials now.
     pub fn save(&self, data_dir: &Path) {
         let _one_at_a_time = self.saving.lock();
-        let table = self.table();
+        let table = self.table.lock();
         let running = table.running.iter().map(|(task, trial)| SavedTrial {
             task: *task,
             service: trial.service.clone(),

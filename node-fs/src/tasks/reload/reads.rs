@@ -4,9 +4,9 @@
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use keyhole_domain::{TaskId, ValueKey};
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 /// The reads that somebody waits for.
@@ -28,7 +28,7 @@ impl Reads {
         if self.count.load(Ordering::Relaxed) == 0 {
             return;
         }
-        let mut awaited = self.awaited();
+        let mut awaited = self.awaited.lock();
         if awaited.get(&task).is_some_and(|it| it.values.contains(&value))
             && let Some(Awaited { reader, .. }) = awaited.remove(&task)
         {
@@ -45,16 +45,12 @@ impl Reads {
         values: Vec<ValueKey>,
     ) -> impl Future<Output = ()> + use<> {
         let (reader, read) = oneshot::channel();
-        let mut awaited = self.awaited();
+        let mut awaited = self.awaited.lock();
         awaited.retain(|_, it| !it.reader.is_closed());
         awaited.insert(task, Awaited { values, reader });
         self.count.store(awaited.len(), Ordering::Relaxed);
         async move {
             let _read = read.await;
         }
-    }
-
-    fn awaited(&self) -> MutexGuard<'_, HashMap<TaskId, Awaited>> {
-        self.awaited.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
