@@ -113,6 +113,11 @@ for member in members:
             breaches.append(f"{member['name']} must take its lints from the workspace (unsafe_code is forbidden there)")
     if name in LAYERS:
         breaches += climbs(root / "src", LAYERS[name])
+    if name == "node-fs":
+        for source in (root / "src").rglob("*.rs"):
+            code = re.sub(r"//.*", "", source.read_text().split("#[cfg(test)]\nmod tests {")[0])
+            if '"/proc' in code and "kernel" not in source.relative_to(root).parts and source.name != "tests.rs":
+                breaches.append(f"{source}: only kernel/ may read /proc; add a function to kernel/processes.rs")
     if name == "cli":
         breaches += climbs(root / "src/docker", [{module} for module in DOCKER.split()], "crate::docker::")
     if name in PURE:

@@ -39,6 +39,11 @@ pub fn read() -> io::Result<Vec<MountEntry>> {
     Ok(parse(&std::fs::read("/proc/self/mountinfo")?))
 }
 
+/// All mounts that a process sees.
+pub fn of_process(pid: u32) -> io::Result<Vec<MountEntry>> {
+    Ok(parse(&super::processes::read(pid, "mountinfo")?))
+}
+
 /// Parses the whole file. Lines that cannot be parsed are left out.
 pub fn parse(table: &[u8]) -> Vec<MountEntry> {
     table.split(|&byte| byte == b'\n').filter_map(parse_line).collect()

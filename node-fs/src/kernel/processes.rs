@@ -2,7 +2,8 @@
 
 use std::fs::File;
 use std::io;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
 use keyhole_view::readers::{Moment, ProcessId};
@@ -32,8 +33,73 @@ pub struct Stat {
 /// A file of a process, such as `status`. A program's name may be any bytes, and the kernel cuts it
 /// inside a letter, so `read_to_string` would fail.
 pub fn read_text(pid: u32, file: &str) -> io::Result<String> {
-    let bytes = std::fs::read(format!("/proc/{pid}/{file}"))?;
-    Ok(String::from_utf8_lossy(&bytes).into_owned())
+    Ok(String::from_utf8_lossy(&read(pid, file)?).into_owned())
+}
+
+/// The bytes of a file of a process.
+pub fn read(pid: u32, file: &str) -> io::Result<Vec<u8>> {
+    std::fs::read(path_of(pid, file))
+}
+
+/// Opens a file of a process or a thread. The descriptor stays bound to it, also if another one gets its number.
+pub fn open(pid: u32, file: &str) -> io::Result<File> {
+    File::open(path_of(pid, file))
+}
+
+fn path_of(pid: u32, file: &str) -> PathBuf {
+    format!("/proc/{pid}/{file}").into()
+}
+
+/// The current directory of a process.
+pub fn current_directory(pid: u32) -> io::Result<PathBuf> {
+    std::fs::read_link(path_of(pid, "cwd"))
+}
+
+/// The path at which this process finds what another one has at `/`.
+pub fn root_directory(pid: u32) -> PathBuf {
+    path_of(pid, "root")
+}
+
+/// The user whose rights a process has.
+pub fn owner(pid: u32) -> io::Result<u32> {
+    Ok(std::fs::metadata(path_of(pid, ""))?.uid())
+}
+
+/// The descriptors of a process, each with what it has open. Those that are closed meanwhile are left out.
+pub fn descriptors(pid: u32) -> io::Result<impl Iterator<Item = io::Result<(u32, PathBuf)>>> {
+    let descriptor = |entry: io::Result<std::fs::DirEntry>| {
+        let entry = entry?;
+        let number = entry.file_name().to_str().and_then(|name| name.parse().ok());
+        match std::fs::read_link(entry.path()) {
+            Err(error) if is_gone(&error) => Ok(None),
+            target => Ok(number.zip(Some(target?))),
+        }
+    };
+    Ok(std::fs::read_dir(path_of(pid, "fd"))?
+        .filter_map(move |entry| descriptor(entry).transpose()))
+}
+
+/// Opens this process's namespace of a kind, such as `mnt`.
+pub fn own_namespace(kind: &str) -> io::Result<File> {
+    File::open(format!("/proc/self/ns/{kind}"))
+}
+
+/// The cgroups of this process, one line for each hierarchy.
+pub fn own_cgroups() -> io::Result<String> {
+    std::fs::read_to_string("/proc/self/cgroup")
+}
+
+/// Whether a path leads through a link of a process, and so means something else to the next one.
+pub fn is_process_link(path: &Path) -> bool {
+    path.starts_with("/proc")
+}
+
+/// The file with the id of this boot.
+pub const BOOT_ID_FILE: &str = "/proc/sys/kernel/random/boot_id";
+
+/// The id of this boot.
+pub fn boot_id() -> io::Result<String> {
+    Ok(std::fs::read_to_string(BOOT_ID_FILE)?.trim().to_owned())
 }
 
 /// Whether an error of a file in `/proc/PID` says that the process has ended.

@@ -19,6 +19,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use crate::kernel::cgroups::{self, CgroupRoot};
+use crate::kernel::processes;
 use crate::kernel::shortage::explain;
 
 /// The folder with the files of the tasks.
@@ -156,11 +157,9 @@ fn lives(root: &CgroupRoot, task: &Task) -> bool {
     }
 }
 
-/// The id of this boot (`/proc/sys/kernel/random/boot_id`).
+/// The id of this boot.
 pub fn boot_id() -> Result<String, RegistryError> {
-    let path = Path::new("/proc/sys/kernel/random/boot_id");
-    let text = std::fs::read_to_string(path).map_err(failed("read", path))?;
-    Ok(text.trim().to_owned())
+    processes::boot_id().map_err(failed("read", Path::new(processes::BOOT_ID_FILE)))
 }
 
 impl Registry {

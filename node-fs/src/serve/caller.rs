@@ -28,6 +28,7 @@ use rustix::process::{Pid, PidfdFlags};
 use serde::{Deserialize, Serialize};
 
 use crate::kernel::cgroups::{CgroupRoot, unified_path};
+use crate::kernel::processes;
 use crate::kernel::shortage::{is_shortage, known};
 use crate::kernel::sys;
 
@@ -185,7 +186,7 @@ impl Callers {
             Some(Ok(table)) => table,
             // The thread of this file has ended. Another thread may have the same id now.
             _ => {
-                let file = File::open(format!("/proc/{tid}/cgroup"))?;
+                let file = processes::open(tid, "cgroup")?;
                 let table = read_table(&file)?;
                 open.threads.insert(tid, file);
                 table

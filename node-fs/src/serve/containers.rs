@@ -5,7 +5,6 @@
 
 use std::collections::HashMap;
 use std::io;
-use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -42,7 +41,7 @@ struct Seen {
 impl Containers {
     /// Remembers no container yet.
     pub fn new(callers: Arc<Callers>, cgroups: Arc<CgroupRoot>) -> Self {
-        Self { callers, cgroups, namespace: namespace("self"), seen: Mutex::default() }
+        Self { callers, cgroups, namespace: mountinfo::number_of("self"), seen: Mutex::default() }
     }
 
     /// Finds the callers outside volumes.
@@ -55,8 +54,8 @@ impl Containers {
     /// [`Callers::task_of`], and the errors are the same.
     pub fn admit(&self, thread: u32, volume: TaskId) -> io::Result<Option<Arc<str>>> {
         let Some(cgroup) = self.callers.cgroup_of(thread)? else { return Ok(None) };
-        let thread = thread.to_string();
-        let Some(namespace) = namespace(&thread).filter(|other| Some(*other) != self.namespace)
+        let Some(namespace) =
+            mountinfo::number_of(thread).filter(|other| Some(*other) != self.namespace)
         else {
             return Ok(None);
         };
@@ -64,8 +63,7 @@ impl Containers {
         if let Some(container) = self.seen.lock().admitted.get(&key) {
             return Ok(Some(container.clone()));
         }
-        let table = known(std::fs::read(format!("/proc/{thread}/mountinfo")))?.unwrap_or_default();
-        let entries = mountinfo::parse(&table);
+        let entries = known(mountinfo::of_process(thread))?.unwrap_or_default();
         let mounts = entries.iter().map(|it| CallersMount { root: &it.root, at: &it.mount_point });
         if !mounts.into_iter().any(|mount| mounted_for(mount) == Some(volume)) {
             return Ok(None);
@@ -94,9 +92,4 @@ impl Containers {
         seen.admitted.retain(|(task, ..), _| *task != volume);
         seen.last.remove(&volume);
     }
-}
-
-/// The number of a process's mount namespace.
-fn namespace(process: &str) -> Option<u64> {
-    std::fs::metadata(format!("/proc/{process}/ns/mnt")).map(|file| file.ino()).ok()
 }

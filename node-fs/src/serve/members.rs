@@ -170,7 +170,7 @@ impl Members {
 
 /// The volumes that a process has. It is an error if that cannot be told.
 pub fn volumes_of(pid: u32) -> io::Result<BTreeSet<TaskId>> {
-    let entries = mountinfo::parse(&std::fs::read(format!("/proc/{pid}/mountinfo"))?);
+    let entries = mountinfo::of_process(pid)?;
     let mounts = entries.iter().map(|it| CallersMount { root: &it.root, at: &it.mount_point });
     Ok(mounts.filter_map(mounted_for).collect())
 }

@@ -5,6 +5,7 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use crate::kernel::processes;
 use crate::serve::caller::Callers;
 
 /// The oldest kernel on which a node can run.
@@ -65,7 +66,8 @@ const FIRST_CGROUP_NAMESPACE: u64 = 0xEFFF_FFFB;
 pub fn check_namespaces() -> Result<(), RequirementError> {
     // If there is no such file, the kernel has no such namespaces.
     let is_other = |kind: &str, first: u64| {
-        std::fs::metadata(format!("/proc/self/ns/{kind}")).is_ok_and(|file| file.ino() != first)
+        let file = processes::own_namespace(kind).and_then(|file| file.metadata());
+        file.is_ok_and(|file| file.ino() != first)
     };
     if is_other("pid", FIRST_PID_NAMESPACE) {
         return Err(RequirementError::PidNamespace);

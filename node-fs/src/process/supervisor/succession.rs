@@ -19,6 +19,7 @@ use keyhole_secmem::SecretFd;
 use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::process::{Pid, PidfdFlags};
 
+use crate::kernel::processes;
 use crate::kernel::sys;
 use crate::memory::state_memfd;
 use crate::process::inheritance::Inheritable;
@@ -90,7 +91,8 @@ impl Start {
             0 | 1 => env::current_exe()?,
             _ => folder.join(first),
         };
-        let program = if program.starts_with("/proc") { env::current_exe()? } else { program };
+        let program =
+            if processes::is_process_link(&program) { env::current_exe()? } else { program };
         Ok(Self { program, arguments: arguments.collect(), folder })
     }
 

@@ -9,6 +9,8 @@ use sd_notify::NotifyState::{Custom, FdName, FdStore, FdStoreRemove, Ready};
 
 use super::estate::FROM_SYSTEMD;
 
+use crate::kernel::processes;
+
 /// systemd must not watch the descriptors that it keeps. It would wake up at each request to the FUSE
 /// device. So it also does not notice when one of them is dead.
 const UNWATCHED: &str = "FDPOLL=0";
@@ -74,7 +76,7 @@ pub(super) fn restarts() -> bool {
 
 /// The systemd service of this process.
 fn own_unit() -> Option<String> {
-    let cgroups = std::fs::read_to_string("/proc/self/cgroup").ok()?;
+    let cgroups = processes::own_cgroups().ok()?;
     let path = cgroups.lines().find_map(|line| line.strip_prefix("0::"))?;
     path.rsplit('/').find(|name| name.ends_with(".service")).map(str::to_owned)
 }

@@ -8,7 +8,7 @@ use std::io;
 
 use keyhole_view::readers::{Process, ProcessId};
 
-use crate::kernel::processes::{Stat, read_text};
+use crate::kernel::processes::{Stat, read, read_text};
 
 /// How many ancestors are noted. In `PW=$(cat pw | tr -d ' ')`, the shell is the second one.
 const ANCESTORS: usize = 16;
@@ -16,7 +16,7 @@ const ANCESTORS: usize = 16;
 /// Finds out about a process. `pid` is its number, not that of one of its threads.
 pub fn process_now(pid: u32) -> io::Result<Process> {
     let Stat { program, mut parent, start, .. } = Stat::read(pid)?;
-    let cgroup = |pid: u32| std::fs::read(format!("/proc/{pid}/cgroup"));
+    let cgroup = |pid: u32| read(pid, "cgroup");
     let own = cgroup(pid)?;
     let mut ancestors = Vec::new();
     while parent != 0 && ancestors.len() < ANCESTORS {

@@ -15,10 +15,13 @@ pub(super) fn holders(task: &Task) -> Vec<u32> {
     let mut processes = processes_below(&task.path).unwrap_or_default();
     processes.retain(|pid| {
         // If the process has ended, both files are gone.
-        let namespace = std::fs::read_link(format!("/proc/{pid}/ns/mnt"));
-        let is_new = namespace.is_ok_and(|namespace| namespaces.insert(namespace));
-        let mounts = || std::fs::read(format!("/proc/{pid}/mountinfo")).unwrap_or_default();
-        is_new && mountinfo::parse(&mounts()).iter().any(|entry| entry.root == root)
+        let is_new =
+            mountinfo::number_of(pid).is_some_and(|namespace| namespaces.insert(namespace));
+        is_new
+            && mountinfo::of_process(*pid)
+                .unwrap_or_default()
+                .iter()
+                .any(|entry| entry.root == root)
     });
     processes
 }

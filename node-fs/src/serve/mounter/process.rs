@@ -26,9 +26,9 @@ use super::{Order, Outcome, Rename};
 use crate::kernel::cgroups::processes_below;
 use crate::kernel::mount::{FS_TYPE, attached};
 use crate::kernel::mountinfo::{self, MountEntry};
+use crate::kernel::processes;
 use crate::kernel::sys;
 
-const OWN_NAMESPACE: &str = "/proc/self/ns/mnt";
 /// The time between two signs of life during a long order.
 const SIGN_OF_LIFE: Duration = Duration::from_millis(200);
 /// How often a repair may begin again. It enters each namespace through one of its processes, and this
@@ -41,7 +41,7 @@ pub fn run() -> io::Result<()> {
     let mut mounter = Process {
         mount: io::stdout().as_fd().try_clone_to_owned()?,
         writable: None,
-        namespace: fs::File::open(OWN_NAMESPACE)?,
+        namespace: processes::own_namespace("mnt")?,
         workshop: None,
         answers: socket.try_clone()?,
         heard: Instant::now(),
@@ -258,7 +258,7 @@ impl Process {
                 return Err(io::Error::other("another mount covers that of the node"));
             }
             rustix::mount::mount_change(&place, MountPropagationFlags::PRIVATE)?;
-            Ok(Workshop { namespace: fs::File::open(OWN_NAMESPACE)?, place })
+            Ok(Workshop { namespace: processes::own_namespace("mnt")?, place })
         })
     }
 
@@ -270,7 +270,7 @@ impl Process {
         work: impl FnOnce() -> io::Result<()>,
     ) -> io::Result<io::Result<()>> {
         let enter_theirs = || {
-            let theirs = fs::File::open(format!("/proc/{pid}/ns/mnt"))?;
+            let theirs = processes::open(pid, "ns/mnt")?;
             if theirs.metadata()?.ino() == self.namespace.metadata()?.ino() {
                 return Err(io::Error::other("the process is in the node's mount namespace"));
             }

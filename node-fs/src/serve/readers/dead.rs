@@ -44,7 +44,7 @@ fn mapped_from(line: &str, names: &BTreeSet<&[u8]>) -> Option<u32> {
 fn working_mounts(pid: u32, mount: &Path) -> io::Result<Vec<MountEntry>> {
     let mut mounts = mountinfo::read()?;
     let own = mountinfo::top_mount_at(&mounts, mount).map(|it| it.minor);
-    mounts.extend(mountinfo::parse(&std::fs::read(format!("/proc/{pid}/mountinfo"))?));
+    mounts.extend(mountinfo::of_process(pid)?);
     mounts.retain(|it| it.fs_type != "fuse.keyhole" || Some(it.minor) == own);
     Ok(mounts)
 }

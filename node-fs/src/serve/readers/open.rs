@@ -12,7 +12,7 @@ use keyhole_domain::HoldKind;
 use keyhole_view::{FileState, HIDDEN, SET, ShownFile};
 
 use crate::kernel::mountinfo;
-use crate::kernel::processes::{is_gone, read_text};
+use crate::kernel::processes::{self, is_gone, read_text};
 
 /// What the kernel adds to the path of an open file that has lost its name, and to that of a mount. In
 /// the shared directory, a file keeps its name until somebody looks for it again.
@@ -66,15 +66,16 @@ impl References {
         // A line has an address, rights, an offset, a device, the inode number and a path.
         let inode = |line: &str| line.split_ascii_whitespace().nth(4)?.parse::<u64>().ok();
         self.inodes.extend(read_text(pid, "maps")?.lines().filter_map(inode));
-        let folder = std::fs::read_link(format!("/proc/{pid}/cwd"))?;
+        let folder = processes::current_directory(pid)?;
         self.has_set |= leads_through_set(without_deleted(folder.as_os_str().as_bytes()));
         Ok(())
     }
 
     /// Adds the mounts that a process sees. It is enough to ask one process of each namespace.
     pub(super) fn add_mounts(&mut self, pid: u32) -> io::Result<()> {
-        let table = unless_ended(std::fs::read(format!("/proc/{pid}/mountinfo")))?;
-        let ours = mountinfo::parse(&table).into_iter().filter(|it| it.fs_type == "fuse.keyhole");
+        let ours = unless_ended(mountinfo::of_process(pid))?
+            .into_iter()
+            .filter(|it| it.fs_type == "fuse.keyhole");
         for mount in ours {
             let root = without_deleted(mount.root.as_os_str().as_bytes());
             let parts = root.split(|byte| *byte == b'/').skip(1);
@@ -93,14 +94,10 @@ pub(super) fn descriptors(
     names: &BTreeSet<&[u8]>,
     mut found: impl FnMut(&[u8], Option<&str>),
 ) -> io::Result<()> {
-    for entry in std::fs::read_dir(format!("/proc/{pid}/fd"))? {
-        let entry = entry?;
-        let link = match std::fs::read_link(entry.path()) {
-            Err(error) if is_gone(&error) => continue,
-            link => link?,
-        };
+    for descriptor in processes::descriptors(pid)? {
+        let (number, link) = descriptor?;
         let path = without_deleted(link.as_os_str().as_bytes());
-        let info = || read_text(pid, &format!("fdinfo/{}", entry.file_name().display()));
+        let info = || read_text(pid, &format!("fdinfo/{number}"));
         match names.contains(name(path)).then(info).transpose() {
             Err(error) if is_gone(&error) => {}
             info => found(path, info?.as_deref()),

@@ -15,6 +15,8 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 
+use crate::kernel::processes;
+
 /// The time between two searches for new engines.
 const SEARCH: Duration = Duration::from_secs(10);
 /// How long an engine may take to answer. It asks all its plugins, and those of other vendors may be slow.
@@ -66,15 +68,13 @@ fn engines(plugin: &Path) -> BTreeMap<u32, PathBuf> {
     let (Some(ours), Some(name)) = (file(plugin), plugin.file_name()) else {
         return BTreeMap::new();
     };
-    let processes = std::fs::read_dir("/proc").into_iter().flatten().flatten();
-    let engines = processes.filter_map(|entry| {
-        let (pid, process) = (entry.file_name().to_str()?.parse().ok()?, entry.path());
+    let engines = processes::all().unwrap_or_default().into_iter().filter_map(|pid| {
         // Every user may call a program `dockerd`. But only root can use the plugin's socket.
-        let is_roots = entry.metadata().ok()?.uid() == 0;
-        let is_engine = is_roots && std::fs::read(process.join("comm")).ok()? == b"dockerd\n";
-        let root = process.join("root");
+        let is_roots = processes::owner(pid).ok()? == 0;
+        let is_engine = is_roots && processes::read(pid, "comm").ok()? == b"dockerd\n";
+        let root = processes::root_directory(pid);
         let finds_it = is_engine && file(&root.join(PLUGINS).join(name)) == Some(ours);
-        let socket = finds_it.then(|| listens_at(&process)).flatten()?;
+        let socket = finds_it.then(|| listens_at(pid)).flatten()?;
         Some((pid, root.join(socket.strip_prefix('/')?)))
     });
     engines.collect()
@@ -82,9 +82,8 @@ fn engines(plugin: &Path) -> BTreeMap<u32, PathBuf> {
 
 /// The path of the unix socket at which an engine serves its API. An engine opens it before its other
 /// sockets, so it has the lowest descriptor of those that listen.
-fn listens_at(process: &Path) -> Option<String> {
-    let table = std::fs::read(process.join("net/unix")).ok()?;
-    let table = String::from_utf8_lossy(&table);
+fn listens_at(pid: u32) -> Option<String> {
+    let table = processes::read_text(pid, "net/unix").ok()?;
     // The path of each socket that listens, by the target of the links to its descriptors.
     let listening = table.lines().filter_map(|line| {
         let fields: Vec<&str> = line.split_ascii_whitespace().collect();
@@ -94,12 +93,9 @@ fn listens_at(process: &Path) -> Option<String> {
         }
     });
     let listening: BTreeMap<String, &str> = listening.collect();
-    let descriptors = std::fs::read_dir(process.join("fd")).ok()?.flatten();
-    let sockets = descriptors.filter_map(|entry| {
-        let number: u32 = entry.file_name().to_str()?.parse().ok()?;
-        let target = std::fs::read_link(entry.path()).ok()?;
-        Some((number, *listening.get(target.to_str()?)?))
-    });
+    let descriptors = processes::descriptors(pid).ok()?.flatten();
+    let sockets = descriptors
+        .filter_map(|(number, target)| Some((number, *listening.get(target.to_str()?)?)));
     sockets.min().map(|(_number, path)| path.to_owned())
 }
 
@@ -117,7 +113,7 @@ mod tests {
         let api = UnixListener::bind(&first).unwrap();
         let _other = UnixListener::bind(second).unwrap();
         let _client = UnixStream::connect(&first).unwrap();
-        let found = || listens_at(Path::new("/proc/self")).unwrap();
+        let found = || listens_at(std::process::id()).unwrap();
         assert_eq!(Path::new(&found()), first);
         drop(api);
         assert!(found().ends_with("/second"));
