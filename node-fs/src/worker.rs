@@ -501,7 +501,7 @@ fn cgroup_of(updater: &UpdaterHandle, opened: &Opened<'_>) -> PathBuf {
         return container.into();
     }
     let tasks = updater.tasks();
-    tasks.get(&opened.file.task).map(|task| task.path.clone()).unwrap_or_default()
+    tasks.get(&opened.file.task).map(|task| task.location().to_owned()).unwrap_or_default()
 }
 
 fn service_of(updater: &UpdaterHandle, task: TaskId) -> String {

@@ -18,7 +18,7 @@ use keyhole_view::cgroup::CgroupId;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use crate::kernel::cgroups::{self, CgroupRoot};
+use crate::kernel::cgroups::CgroupRoot;
 use crate::kernel::processes;
 use crate::kernel::shortage::explain;
 
@@ -48,8 +48,8 @@ pub enum RegistryError {
     Ambiguous { prefix: String, count: usize },
 }
 
-/// In a [`Task`]: the task has no cgroup, because it is a volume. No cgroup has this id.
-pub const NO_CGROUP: CgroupId = CgroupId(0);
+/// The stored cgroup of a volume. No cgroup has this id.
+const NO_CGROUP: u64 = 0;
 
 /// A live task of this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -61,21 +61,71 @@ pub struct Task {
     /// The id of the service, as soon as a manager has told it. Another service can get the same name
     /// later, but never the same id.
     pub service_id: Option<ServiceId>,
-    /// The id of the task's cgroup, or [`NO_CGROUP`].
-    pub cgroup: CgroupId,
-    /// The directory of the cgroup, as an absolute path. For a volume, it is where the task's own
-    /// directory is mounted. Never look up this path in a worker then.
-    pub path: PathBuf,
-    /// Whether the node made the cgroup. If so, the node removes it after the task's end.
-    pub own: bool,
+    /// What the task consists of.
+    pub kind: TaskKind,
     /// When the task was registered.
     pub since: Timestamp,
 }
 
+/// How the node recognises the processes of a task.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum TaskKind {
+    /// They are in this cgroup, or below it.
+    Cgroup(RegisteredCgroup),
+    /// They have the task's own directory, which a container engine takes from this mount point. Never
+    /// look up this path in a worker.
+    Volume(PathBuf),
+}
+
+/// The cgroup of a task.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RegisteredCgroup {
+    /// Its id.
+    pub id: CgroupId,
+    /// Its directory, as an absolute path.
+    pub path: PathBuf,
+    /// Whether the node made it. If so, the node removes it after the task's end.
+    pub own: bool,
+}
+
+impl TaskKind {
+    /// The kind from the three fields that stored tasks have.
+    pub fn from_stored(cgroup: u64, path: PathBuf, own: bool) -> Self {
+        match cgroup {
+            NO_CGROUP => Self::Volume(path),
+            id => Self::Cgroup(RegisteredCgroup { id: CgroupId(id), path, own }),
+        }
+    }
+
+    /// The opposite of [`Self::from_stored`].
+    pub fn to_stored(&self) -> (u64, &Path, bool) {
+        match self {
+            Self::Cgroup(cgroup) => (cgroup.id.0, &cgroup.path, cgroup.own),
+            Self::Volume(mount_point) => (NO_CGROUP, mount_point, false),
+        }
+    }
+}
+
 impl Task {
-    /// Whether the task is a volume of a container engine.
-    pub fn is_volume(&self) -> bool {
-        self.cgroup == NO_CGROUP
+    /// The task's cgroup, if it consists of one.
+    pub fn cgroup(&self) -> Option<&RegisteredCgroup> {
+        match &self.kind {
+            TaskKind::Cgroup(cgroup) => Some(cgroup),
+            TaskKind::Volume(_) => None,
+        }
+    }
+
+    /// The mount point of the task's directory, if it is a volume.
+    pub fn volume(&self) -> Option<&Path> {
+        match &self.kind {
+            TaskKind::Cgroup(_) => None,
+            TaskKind::Volume(mount_point) => Some(mount_point),
+        }
+    }
+
+    /// Where the task is, for people.
+    pub fn location(&self) -> &Path {
+        self.kind.to_stored().1
     }
 }
 
@@ -148,11 +198,9 @@ pub struct Registry {
 ///
 /// Whether a container still has a volume is found out later.
 fn lives(root: &CgroupRoot, task: &Task) -> bool {
-    if task.is_volume() {
-        return true;
-    }
-    match root.id_of(&task.path) {
-        Ok(id) => id == cgroups::CgroupId(task.cgroup.0),
+    let Some(cgroup) = task.cgroup() else { return true };
+    match root.id_of(&cgroup.path) {
+        Ok(id) => id == cgroup.id,
         Err(error) => !error.is_gone(),
     }
 }
@@ -165,8 +213,15 @@ pub fn boot_id() -> Result<String, RegistryError> {
 impl Registry {
     /// An empty list, which will be stored in `folder`.
     pub fn empty(folder: &Path, boot: String) -> Self {
-        let (tasks, ids, by_cgroup, volumes, unstored) = Default::default();
-        Self { folder: folder.to_owned(), boot, tasks, ids, by_cgroup, volumes, unstored }
+        Self {
+            folder: folder.to_owned(),
+            boot,
+            tasks: LiveTasks::default(),
+            ids: BTreeSet::new(),
+            by_cgroup: SharedMap::default(),
+            volumes: BTreeSet::new(),
+            unstored: BTreeSet::new(),
+        }
     }
 
     /// Loads the tasks that were stored since the last boot. A task is left out if its cgroup does
@@ -188,7 +243,7 @@ impl Registry {
             // A release that knows only the old file ran last. It has ended the other tasks, but it
             // had no volumes.
             stored.tasks.retain(|task| {
-                let is_volume = task.cgroup == NO_CGROUP.0;
+                let is_volume = task.cgroup == NO_CGROUP;
                 listed.as_ref().is_none_or(|listed| is_volume || listed.contains(&task.id))
             });
             registry.take(stored, root);
@@ -214,9 +269,7 @@ impl Registry {
                 id,
                 service: stored.service,
                 service_id: service_id.as_ref().and_then(|id| id.parse().ok()),
-                cgroup: CgroupId(stored.cgroup),
-                path: stored.path,
-                own: stored.own,
+                kind: TaskKind::from_stored(stored.cgroup, stored.path, stored.own),
                 since: Timestamp(stored.since),
             };
             if lives(root, &task) {
@@ -242,10 +295,9 @@ impl Registry {
 
     fn insert(&mut self, task: Task) {
         self.ids.insert(task.id);
-        if task.is_volume() {
-            self.volumes.insert(task.id);
-        } else {
-            self.by_cgroup.insert(task.cgroup, task.id);
+        match &task.kind {
+            TaskKind::Cgroup(cgroup) => drop(self.by_cgroup.insert(cgroup.id, task.id)),
+            TaskKind::Volume(_) => drop(self.volumes.insert(task.id)),
         }
         self.tasks.insert(task.id, Arc::new(task));
     }
@@ -253,8 +305,10 @@ impl Registry {
     /// Adds and stores a task. If the task cannot be stored, it is not added. A cgroup can belong to
     /// only one task.
     pub fn add(&mut self, task: Task) -> Result<(), RegistryError> {
-        if let Some(other) = self.by_cgroup.get(&task.cgroup).filter(|other| **other != task.id) {
-            return Err(RegistryError::Taken { path: task.path, task: *other });
+        if let Some(cgroup) = task.cgroup()
+            && let Some(other) = self.by_cgroup.get(&cgroup.id).filter(|other| **other != task.id)
+        {
+            return Err(RegistryError::Taken { path: cgroup.path.clone(), task: *other });
         }
         self.store(&task)?;
         self.insert(task);
@@ -294,8 +348,9 @@ impl Registry {
         self.ids.remove(&id);
         // The file may be missing.
         let is_stored = !self.unstored.remove(&id) || self.file(id).exists();
-        if !self.volumes.remove(&id) {
-            self.by_cgroup.remove(&task.cgroup);
+        match &task.kind {
+            TaskKind::Cgroup(cgroup) => drop(self.by_cgroup.remove(&cgroup.id)),
+            TaskKind::Volume(_) => drop(self.volumes.remove(&id)),
         }
         if is_stored && let Err(error) = remove(&self.file(id)) {
             tracing::error!(%error, "the file of an ended task stays");
@@ -354,7 +409,7 @@ impl Registry {
 /// that the tasks keep their files if the operator goes back to that release. The next start removes
 /// the file.
 pub fn leave_old_list(folder: &Path, tasks: &LiveTasks) -> Result<(), RegistryError> {
-    let tasks = tasks.values().filter(|task| !task.is_volume());
+    let tasks = tasks.values().filter(|task| task.cgroup().is_some());
     let tasks = tasks.map(|task| StoredTask::from(&**task)).collect();
     let stored = Stored { format: FORMAT, boot: boot_id()?, tasks, sha256: None, service_id: None };
     write(&folder.join(OLD_FILE), stored)
@@ -450,12 +505,13 @@ fn sync_folder_of(path: &Path) -> io::Result<()> {
 
 impl From<&Task> for StoredTask {
     fn from(task: &Task) -> Self {
+        let (cgroup, path, own) = task.kind.to_stored();
         Self {
             id: task.id.to_string(),
             service: task.service.clone(),
-            cgroup: task.cgroup.0,
-            path: task.path.clone(),
-            own: task.own,
+            cgroup,
+            path: path.to_owned(),
+            own,
             since: task.since.0,
         }
     }

@@ -42,8 +42,8 @@ pub struct MemberSearch {
 impl MemberSearch {
     /// The members of a task.
     pub fn of(&mut self, task: &Task) -> Members {
-        if !task.is_volume() {
-            return Members::of_cgroup(&task.path);
+        if let Some(cgroup) = task.cgroup() {
+            return Members::of_cgroup(&cgroup.path);
         }
         let (used, unused) = self.volumes.get_or_insert_with(volumes);
         used.get(&task.id).unwrap_or(unused).clone()
@@ -62,13 +62,13 @@ impl MemberSearch {
             let mut has_one_ended = false;
             for (pid, stat) in &new {
                 look(stat.id(*pid))?;
-                has_one_ended |= task.is_volume() && Stat::of_living(*pid)?.is_none();
+                has_one_ended |= task.volume().is_some() && Stat::of_living(*pid)?.is_none();
             }
             // The search for a volume's members is too long to be repeated without a reason.
-            if task.is_volume() && !has_one_ended {
+            if task.volume().is_some() && !has_one_ended {
                 return Ok(());
             }
-            self.volumes = self.volumes.take().filter(|_| !task.is_volume());
+            self.volumes = self.volumes.take().filter(|_| task.volume().is_none());
             let again = self.of(task);
             new = again.processes;
             new.retain(|pid, _| !members.processes.contains_key(pid));

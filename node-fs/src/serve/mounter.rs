@@ -168,8 +168,8 @@ impl Mounter {
 
     /// Mounts the filesystem again wherever containers and tasks have the dead one of an earlier node.
     pub fn repair(&self, tasks: &LiveTasks) {
-        let place = |task: &Task| task.is_volume().then(|| task.path.clone());
-        let cgroups = tasks.values().filter(|task| !task.is_volume()).map(|task| task.path.clone());
+        let place = |task: &Task| task.volume().map(Path::to_owned);
+        let cgroups = tasks.values().filter_map(|task| Some(task.cgroup()?.path.clone()));
         let cgroups = cgroups.collect();
         let tasks = tasks.values().map(|task| (directory_name(task.id), place(task))).collect();
         if let Err(error) = self.one(&Order::Repair { tasks, cgroups }) {
@@ -178,9 +178,8 @@ impl Mounter {
     }
 
     /// Mounts the directory of a volume at its path, where the container engine finds it.
-    pub fn publish(&self, task: &Task) -> io::Result<()> {
-        let (directory, at) = (directory_name(task.id), task.path.clone());
-        self.one(&Order::Publish { directory, at })
+    pub fn publish(&self, task: TaskId, at: PathBuf) -> io::Result<()> {
+        self.one(&Order::Publish { directory: directory_name(task), at })
     }
 
     /// Makes the kernel forget the names in the directory of an ended task. Otherwise the kernel and this
@@ -202,8 +201,8 @@ impl Mounter {
 
     /// Unmounts a task's own directory wherever a process of the task has it, or at a volume's path.
     pub fn unmount(&self, task: &Task) {
-        if task.is_volume() {
-            if let Err(error) = self.one(&Order::Withdraw { at: task.path.clone() }) {
+        if let Some(at) = task.volume() {
+            if let Err(error) = self.one(&Order::Withdraw { at: at.to_owned() }) {
                 tracing::warn!(task = %task.id, %error, "cannot unmount the volume");
             }
             return;

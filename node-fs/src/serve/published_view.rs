@@ -244,7 +244,7 @@ impl PublishedView {
     /// current view must not have the task any more, because the kernel then forgets its files.
     pub(crate) fn unmount_directory(&self, task: &Task) {
         if let Some(kernel) = self.kernel.get()
-            && (task.is_volume() || self.has_own_directory(task.id))
+            && (task.volume().is_some() || self.has_own_directory(task.id))
         {
             kernel.mounter.unmount(task);
             kernel.mounter.forget(task.id);

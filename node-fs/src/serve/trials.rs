@@ -143,7 +143,11 @@ impl Trials {
         let top = HeldProcess::hold(reader.ancestors.last().copied().unwrap_or(reader.id));
         let cgroup: Option<PathBuf> = match container {
             Some(path) => Some(self.cgroups.path().join(path.trim_start_matches('/'))),
-            None => self.updater.tasks().get(&file.task).map(|task| task.path.clone()),
+            None => self
+                .updater
+                .tasks()
+                .get(&file.task)
+                .and_then(|task| Some(task.cgroup()?.path.clone())),
         };
         let (trials, task) = (self.clone(), file.task);
         self.runtime.spawn(async move {

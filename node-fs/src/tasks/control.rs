@@ -28,7 +28,7 @@ pub use tasks::{TaskError, Tasks, Which};
 pub(crate) use tasks::{age, check_service};
 
 use crate::cluster::join::Membership;
-use crate::memory::registry::{RegistryError, Task};
+use crate::memory::registry::{RegistryError, Task, TaskKind};
 use crate::serve::view_updater::standing;
 use crate::tasks::servers::End;
 
@@ -89,9 +89,11 @@ impl ControlApi {
         v1::NodeTask {
             id: task.id.to_string(),
             service: task.service.clone(),
-            cgroup: match task.is_volume() {
-                true => self.tasks.containers().of(task.id).unwrap_or_default().to_string(),
-                false => task.path.display().to_string(),
+            cgroup: match &task.kind {
+                TaskKind::Volume(_) => {
+                    self.tasks.containers().of(task.id).unwrap_or_default().to_string()
+                }
+                TaskKind::Cgroup(cgroup) => cgroup.path.display().to_string(),
             },
             state: state.to_owned(),
             reason,

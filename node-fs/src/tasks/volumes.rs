@@ -103,7 +103,9 @@ impl Volumes {
     pub async fn withdraw_unused(&self) {
         let Ok(used) = tokio::task::spawn_blocking(in_containers).await else { return };
         let tasks = self.tasks.updater().tasks();
-        for task in tasks.values().filter(|task| task.is_volume() && !used.contains(&task.id)) {
+        for task in
+            tasks.values().filter(|task| task.volume().is_some() && !used.contains(&task.id))
+        {
             self.tasks.withdraw(task.clone()).await;
         }
     }
@@ -122,7 +124,7 @@ impl Volumes {
         };
         let Ok(used) = tokio::task::spawn_blocking(in_containers).await else { return };
         let tasks = self.tasks.updater().tasks();
-        for task in tasks.values().filter(|task| task.is_volume()) {
+        for task in tasks.values().filter(|task| task.volume().is_some()) {
             let (task, is_new) = (task.id, age(task) < START);
             let mut times = self.times.lock().await;
             let old = |at: Option<&Instant>, age| at.is_none_or(|at| at.elapsed() >= age);

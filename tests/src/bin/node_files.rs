@@ -14,7 +14,7 @@ use anyhow::{Context, Result};
 use keyhole_domain::{TaskId, Timestamp};
 use keyhole_node_fs::cluster::join::IdentityStore;
 use keyhole_node_fs::kernel::cgroups::CgroupRoot;
-use keyhole_node_fs::memory::registry::{Registry, Task};
+use keyhole_node_fs::memory::registry::{RegisteredCgroup, Registry, Task, TaskKind};
 use keyhole_view::cgroup::CgroupId;
 
 fn main() -> Result<()> {
@@ -44,9 +44,7 @@ fn task(number: u8, path: &Path, cgroup: CgroupId) -> Task {
         id: TaskId::from_entropy([number; 16]),
         service: "web".to_owned(),
         service_id: None,
-        cgroup,
-        path: path.to_owned(),
-        own: false,
+        kind: TaskKind::Cgroup(RegisteredCgroup { id: cgroup, path: path.to_owned(), own: false }),
         since: Timestamp(5),
     }
 }

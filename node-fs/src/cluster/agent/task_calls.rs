@@ -85,7 +85,7 @@ fn claim_request(task: &Task) -> v1::ClaimTaskRequest {
         id: task.id.to_string(),
         // Under the same name, there may be another service now.
         service: task.service_id.map_or_else(|| task.service.clone(), |id| id.to_string()),
-        cgroup: task.path.to_string_lossy().into_owned(),
+        cgroup: task.location().to_string_lossy().into_owned(),
     }
 }
 
@@ -284,7 +284,6 @@ mod tests {
     use std::sync::Arc;
 
     use keyhole_domain::{AssignedTask, Timestamp};
-    use keyhole_view::cgroup::CgroupId;
 
     use super::*;
 
@@ -293,9 +292,7 @@ mod tests {
             id: TaskId::from_entropy([n; 16]),
             service: "web".to_owned(),
             service_id: None,
-            cgroup: CgroupId(n.into()),
-            path: "/cg".into(),
-            own: true,
+            kind: crate::memory::registry::TaskKind::from_stored(n.into(), "/cg".into(), true),
             since: Timestamp(1),
         }
     }

@@ -11,9 +11,7 @@ fn task(n: u8, scratch: &Scratch) -> Task {
         id: TaskId::from_entropy([n; 16]),
         service: "web".to_owned(),
         service_id: None,
-        cgroup: CgroupId(cgroup.id().0),
-        path: cgroup.path().to_owned(),
-        own: true,
+        kind: TaskKind::from_stored(cgroup.id().0, cgroup.path().to_owned(), true),
         since: Timestamp(5),
     }
 }
@@ -32,10 +30,10 @@ fn a_restart_in_the_same_boot_restores_what_lives() {
         registry.add(task.clone()).unwrap();
     }
     registry.remove(three.id);
-    std::fs::remove_dir(&two.path).unwrap();
+    std::fs::remove_dir(&two.location()).unwrap();
     let again = Registry::restore(folder.path(), boot, &scratch.root).unwrap();
     assert_eq!(again.iter().collect::<Vec<_>>(), [&one]);
-    assert_eq!(again.by_cgroup().get(&one.cgroup), Some(&one.id));
+    assert_eq!(again.by_cgroup().get(&one.cgroup().unwrap().id), Some(&one.id));
     let mode = std::fs::metadata(again.file(one.id)).unwrap().permissions().mode();
     assert_eq!(mode & 0o777, 0o600);
 }
@@ -45,7 +43,7 @@ fn a_restart_in_the_same_boot_restores_what_lives() {
 fn a_list_of_format_1_is_restored() {
     let (folder, scratch) = (tempfile::tempdir().unwrap(), scratch());
     let one = task(1, &scratch);
-    let (boot, path) = (boot_id().unwrap(), one.path.display());
+    let (boot, path) = (boot_id().unwrap(), one.location().display());
     let text = format!(
         r#"{{
   "format": 1,
@@ -61,7 +59,8 @@ fn a_list_of_format_1_is_restored() {
     }}
   ]
 }}"#,
-        one.id, one.cgroup.0,
+        one.id,
+        one.cgroup().unwrap().id.0,
     );
     let file = folder.path().join(OLD_FILE);
     std::fs::write(&file, &text).unwrap();
@@ -83,7 +82,7 @@ fn the_way_back_and_forth_keeps_the_tasks() {
     let restore = || Registry::restore(folder.path(), boot_id().unwrap(), &scratch.root).unwrap();
     let mut registry = restore();
     let (one, two) = (task(1, &scratch), task(2, &scratch));
-    let volume = Task { cgroup: NO_CGROUP, ..task(3, &scratch) };
+    let volume = Task { kind: TaskKind::Volume("/volume".into()), ..task(3, &scratch) };
     for task in [&one, &two, &volume] {
         registry.add(task.clone()).unwrap();
     }
@@ -106,8 +105,8 @@ fn a_new_cgroup_under_the_old_name_is_not_the_task() {
     let mut registry = Registry::empty(folder.path(), boot.clone());
     let one = task(1, &scratch);
     registry.add(one.clone()).unwrap();
-    std::fs::remove_dir(&one.path).unwrap();
-    std::fs::create_dir(&one.path).unwrap();
+    std::fs::remove_dir(one.location()).unwrap();
+    std::fs::create_dir(one.location()).unwrap();
     let again = Registry::restore(folder.path(), boot, &scratch.root).unwrap();
     assert_eq!(ids(&again), []);
 }
@@ -121,7 +120,8 @@ fn a_task_whose_cgroup_cannot_be_looked_at_is_restored() {
     let mut registry = Registry::empty(folder.path(), boot.clone());
     let endless = folder.path().join("endless");
     std::os::unix::fs::symlink(&endless, &endless).unwrap();
-    let one = Task { path: endless.join("task"), ..task(1, &scratch) };
+    let one =
+        Task { kind: TaskKind::from_stored(1, endless.join("task"), true), ..task(1, &scratch) };
     registry.add(one.clone()).unwrap();
     let again = Registry::restore(folder.path(), boot, &scratch.root).unwrap();
     assert_eq!(ids(&again), [one.id]);

@@ -9,14 +9,13 @@ use std::sync::Arc;
 
 use keyhole_domain::{AssignedGrant, AssignedTask, Assignment, ServiceId, TaskId, Timestamp};
 use keyhole_proto::v1;
-use keyhole_view::cgroup::CgroupId;
 use keyhole_view::{
     End, FileState, Ino, KeptSet, Offline, Record, ShownFile, ShownValue, TaskView,
 };
 use keyhole_wire::records::{self, RecordError};
 use prost::Message;
 
-use crate::memory::registry::Task;
+use crate::memory::registry::{Task, TaskKind};
 use crate::memory::value_memory::Place;
 
 use super::seal::Seal;
@@ -157,13 +156,14 @@ fn held_value(value: ShownValue, place: Place) -> v1::HeldValue {
 }
 
 fn registered_task(task: &Task) -> v1::RegisteredTask {
+    let (cgroup, path, own) = task.kind.to_stored();
     v1::RegisteredTask {
         id: task.id.to_string(),
         service: task.service.clone(),
         service_id: task.service_id.map(|id| id.to_string()).unwrap_or_default(),
-        cgroup: task.cgroup.0,
-        path: task.path.as_os_str().as_bytes().to_vec().into(),
-        own: task.own,
+        cgroup,
+        path: path.as_os_str().as_bytes().to_vec().into(),
+        own,
         since: task.since.0,
     }
 }
@@ -244,9 +244,11 @@ fn task(task: v1::RegisteredTask) -> Result<Task, RecordError> {
         id: records::parse("task id", &task.id)?,
         service: task.service,
         service_id: service_id(&task.service_id)?,
-        cgroup: CgroupId(task.cgroup),
-        path: PathBuf::from(OsStr::from_bytes(&task.path)),
-        own: task.own,
+        kind: TaskKind::from_stored(
+            task.cgroup,
+            PathBuf::from(OsStr::from_bytes(&task.path)),
+            task.own,
+        ),
         since: Timestamp(task.since),
     })
 }

@@ -7,7 +7,6 @@ use keyhole_domain::{
 };
 use keyhole_domain::{SecretId, ServiceId, Timestamp, ValueKey, Version};
 use keyhole_secmem::{SecretBytes, SecretFd};
-use keyhole_view::cgroup::CgroupId;
 use keyhole_view::{MountFacts, Record, ShownValue, View};
 use rustix::fs::{Mode, OFlags};
 use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags};
@@ -125,9 +124,11 @@ fn state(n: u8) -> Left {
         id: task(n),
         service: "web".repeat(usize::from(n) * 350),
         service_id: n.is_multiple_of(3).then(|| ServiceId::from_entropy([n; 16])),
-        cgroup: CgroupId(n.into()),
-        path: format!("/cg/{n}").into(),
-        own: n.is_multiple_of(2),
+        kind: crate::memory::registry::TaskKind::from_stored(
+            n.into(),
+            format!("/cg/{n}").into(),
+            n.is_multiple_of(2),
+        ),
         since: Timestamp(n.into()),
     };
     let views: BTreeMap<_, _> = view.task_views().collect();

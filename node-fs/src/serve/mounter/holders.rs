@@ -12,7 +12,8 @@ use crate::memory::registry::Task;
 pub(super) fn holders(task: &Task) -> Vec<u32> {
     let root = Path::new("/").join(directory_name(task.id));
     let mut namespaces = BTreeSet::new();
-    let mut processes = processes_below(&task.path).unwrap_or_default();
+    let mut processes =
+        task.cgroup().and_then(|cgroup| processes_below(&cgroup.path).ok()).unwrap_or_default();
     processes.retain(|pid| {
         // If the process has ended, both files are gone.
         let is_new =

@@ -6,7 +6,6 @@ use std::os::fd::OwnedFd;
 
 use keyhole_domain::{AssignedGrant, AssignedTask, FileMode, GrantId, SecretId, Version};
 use keyhole_secmem::{SecretBytes, SecretFd};
-use keyhole_view::cgroup::CgroupId;
 use keyhole_view::{FileState, Ino, MountFacts, ShownValue};
 
 use super::*;
@@ -66,9 +65,7 @@ fn task(n: u8) -> Task {
         id: TaskId::from_entropy([n; 16]),
         service: "web".to_owned(),
         service_id: None,
-        cgroup: CgroupId(n.into()),
-        path: "/cg".into(),
-        own: true,
+        kind: crate::memory::registry::TaskKind::from_stored(n.into(), "/cg".into(), true),
         since: Timestamp(1),
     }
 }

@@ -22,7 +22,7 @@ use crate::kernel::cgroups::{
     AdoptError, CgroupEnd, CgroupError, CgroupRoot, CgroupWatch, CgroupWatcher, TaskCgroups,
 };
 use crate::kernel::clock::now;
-use crate::memory::registry::{self, LiveTasks, RegistryError, Task};
+use crate::memory::registry::{self, LiveTasks, RegisteredCgroup, RegistryError, Task, TaskKind};
 use crate::serve::containers::Containers;
 use crate::serve::mounter::Mounter;
 use crate::serve::view_updater::{Ending, UpdaterHandle};
@@ -185,14 +185,12 @@ impl Tasks {
                 Some(unit) => tasks.cgroups.create_in(&unit, id.as_str())?,
                 None => tasks.cgroups.create(id.as_str())?,
             };
-            let (path, own) = (cgroup.path().to_owned(), true);
+            let path = cgroup.path().to_owned();
             let task = Task {
                 id,
                 service,
                 service_id: None,
-                cgroup: cgroup.id(),
-                path,
-                own,
+                kind: TaskKind::Cgroup(RegisteredCgroup { id: cgroup.id(), path, own: true }),
                 since: now(),
             };
             let introduced = tasks.introduce(&task, Late::Fails(wait)).await;
@@ -230,8 +228,9 @@ impl Tasks {
     ) -> Result<Task, TaskError> {
         check_service(&service)?;
         let (path, cgroup) = adopt(&self.root, &self.updater.tasks(), &which, allow_delegated)?;
-        let (id, service_id) = (fresh_id()?, None);
-        let task = Task { id, service, service_id, cgroup, path, own: false, since: now() };
+        let id = fresh_id()?;
+        let kind = TaskKind::Cgroup(RegisteredCgroup { id: cgroup, path, own: false });
+        let task = Task { id, service, service_id: None, kind, since: now() };
         let tasks = self.clone();
         let work = async move {
             let introduced = tasks.introduce(&task, late).await;
@@ -258,7 +257,7 @@ impl Tasks {
         // After a restart, the unit has a new cgroup with the path of the old one.
         let cgroup = self.root.id_of(&path)?;
         let known = self.updater.tasks();
-        let known = known.values().find(|task| task.cgroup == cgroup);
+        let known = known.values().find(|task| task.cgroup().is_some_and(|it| it.id == cgroup));
         match known {
             Some(task) if task.service != service => {
                 Err(TaskError::SecondService(task.service.clone()))
@@ -288,9 +287,7 @@ impl Tasks {
             id,
             service,
             service_id: None,
-            cgroup: registry::NO_CGROUP,
-            path,
-            own: false,
+            kind: TaskKind::Volume(path.clone()),
             since: now(),
         };
         let tasks = self.clone();
@@ -298,8 +295,8 @@ impl Tasks {
         let work = async move {
             let mut started = tasks.introduce(&task, Late::Begins).await;
             if started.is_ok() {
-                let (mounter, task) = (tasks.mounter.clone(), task.clone());
-                let mounted = tokio::task::spawn_blocking(move || mounter.publish(&task)).await;
+                let mounter = tasks.mounter.clone();
+                let mounted = tokio::task::spawn_blocking(move || mounter.publish(id, path)).await;
                 started = match mounted {
                     Ok(mounted) => mounted.map_err(TaskError::Directory),
                     Err(_panicked) => Err(TaskError::Failed),
@@ -379,12 +376,10 @@ impl Tasks {
     /// Registers a task, claims it, and waits for its files.
     async fn introduce(self: &Arc<Self>, task: &Task, late: Late) -> Result<(), TaskError> {
         // At the limit of watches, a new task is refused, and the others go on.
-        let watch = match task.is_volume() {
-            true => None,
-            false => Some(self.watcher.open(&task.path, task.cgroup)?),
-        };
+        let watch =
+            task.cgroup().map(|cgroup| self.watcher.open(&cgroup.path, cgroup.id)).transpose()?;
         self.updater.register(task.clone()).await??;
-        tracing::info!(task = %task.id, service = task.service, cgroup = %task.path.display(), "task registered");
+        tracing::info!(task = %task.id, service = task.service, cgroup = %task.location().display(), "task registered");
         self.watch(Arc::new(task.clone()), watch, Duration::ZERO);
         let files = async {
             self.agent.claim(task.clone()).await?;
@@ -435,20 +430,18 @@ impl Tasks {
     /// Watches the task's cgroup. When the cgroup is empty or gone, ends the task. `watch` is a watch
     /// that was opened already.
     fn watch(self: &Arc<Self>, task: Arc<Task>, watch: Option<CgroupWatch>, age: Duration) {
-        if task.is_volume() {
-            return;
-        }
+        let Some(cgroup) = task.cgroup().cloned() else { return };
         let tasks = self.clone();
         tokio::spawn(async move {
             let mut end = match watch {
                 Some(watch) => watch.ended(age).await,
-                None => tasks.watcher.end_of(&task.path, task.cgroup, age).await,
+                None => tasks.watcher.end_of(&cgroup.path, cgroup.id, age).await,
             };
             // A unit may be empty between two of its commands. systemd removes the cgroup at its end.
             while end != CgroupEnd::Removed
-                && tasks.root.cgroup_of(&task.path).is_ok_and(|path| is_service(&path))
+                && tasks.root.cgroup_of(&cgroup.path).is_ok_and(|path| is_service(&path))
             {
-                end = tasks.watcher.end_of(&task.path, task.cgroup, Duration::ZERO).await;
+                end = tasks.watcher.end_of(&cgroup.path, cgroup.id, Duration::ZERO).await;
             }
             tasks.ended(&task, end).await;
         });
@@ -464,7 +457,8 @@ impl Tasks {
             tracing::info!(task = %task.id, service = task.service, reason, "task ended");
             self.agent.end(task.id, reason);
         }
-        let own = task.own.then(|| self.cgroups.reopen(&task.path, task.cgroup)).flatten();
+        let own =
+            task.cgroup().filter(|it| it.own).and_then(|it| self.cgroups.reopen(&it.path, it.id));
         if let Some(Err(error)) = own.map(|cgroup| cgroup.remove()) {
             tracing::warn!(%error, "a task's cgroup is left behind");
         }
@@ -497,13 +491,13 @@ fn adopt(
         let directory = path.canonicalize().map_err(CgroupError::system("open", path))?;
         // Only what is inside this cgroup matters. A cgroup keeps its path, so look only at these tasks.
         let bytes = directory.as_os_str().as_encoded_bytes();
-        let inside = |task: &&Arc<Task>| {
+        let is_inside = |cgroup: &&RegisteredCgroup| {
             // This finds nearly all others faster than a comparison of paths.
-            task.path.as_os_str().as_encoded_bytes().starts_with(bytes)
-                && task.path.starts_with(&directory)
-                && !task.is_volume()
+            cgroup.path.as_os_str().as_encoded_bytes().starts_with(bytes)
+                && cgroup.path.starts_with(&directory)
         };
-        let inside = tasks.values().filter(inside).map(|task| (task.id, task.cgroup));
+        let inside =
+            tasks.values().filter_map(|task| Some((task.id, task.cgroup().filter(is_inside)?.id)));
         let inside: Vec<(TaskId, CgroupId)> = inside.collect();
         let runtimes = match which {
             Which::Unit(_) => Ok(Vec::new()),

@@ -13,7 +13,7 @@ use rustix::process::{Signal, pidfd_send_signal};
 use crate::kernel::cgroups::CgroupRoot;
 use crate::kernel::mountinfo;
 use crate::kernel::processes::{Stat, TICKS_PER_SECOND, numbers, read_text, tick};
-use crate::memory::registry::Task;
+use crate::memory::registry::{Task, TaskKind};
 use crate::serve::members::{MemberSearch, Members, volumes_of};
 use crate::serve::trials::HeldProcess;
 
@@ -40,18 +40,18 @@ pub(super) enum ReloadError {
 /// The main processes of a task. Usually, it is one. A volume may be in several containers.
 pub(super) fn find(root: &CgroupRoot, task: &Task) -> Vec<HeldProcess> {
     let members = MemberSearch::default().of(task);
-    let main = match task.is_volume() {
-        true => first_of_each_container(&members),
-        false => main_of_unit(root, task, &members)
+    let main = match task.kind {
+        TaskKind::Volume(_) => first_of_each_container(&members),
+        TaskKind::Cgroup(_) => main_of_unit(root, task, &members)
             .or_else(|| first(members.tops()))
             .into_iter()
             .collect(),
     };
-    let is_inside = |pid: u32| match task.is_volume() {
-        true => volumes_of(pid).is_ok_and(|volumes| volumes.contains(&task.id)),
-        false => {
+    let is_inside = |pid: u32| match &task.kind {
+        TaskKind::Volume(_) => volumes_of(pid).is_ok_and(|volumes| volumes.contains(&task.id)),
+        TaskKind::Cgroup(cgroup) => {
             let place = root.of_process(&pid.to_string());
-            place.is_ok_and(|place| root.directory_of(&place).starts_with(&task.path))
+            place.is_ok_and(|place| root.directory_of(&place).starts_with(&cgroup.path))
         }
     };
     let held =
@@ -99,7 +99,7 @@ fn to_kernel(signal: SignalName) -> Option<Signal> {
 }
 
 fn unit_of(root: &CgroupRoot, task: &Task) -> Option<String> {
-    let place = (!task.is_volume()).then(|| root.cgroup_of(&task.path))?.ok()?;
+    let place = root.cgroup_of(&task.cgroup()?.path).ok()?;
     match identify(&place) {
         Ok(Some(Runtime::Unit { name })) => Some(name),
         _ => None,

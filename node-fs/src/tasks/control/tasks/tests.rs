@@ -22,9 +22,11 @@ fn task(scratch: &Scratch, name: &str) -> Arc<Task> {
         id: TaskId::from_entropy([1; 16]),
         service: "web".to_owned(),
         service_id: None,
-        cgroup: cgroup.id(),
-        path: cgroup.path().to_owned(),
-        own: true,
+        kind: crate::memory::registry::TaskKind::from_stored(
+            cgroup.id().0,
+            cgroup.path().to_owned(),
+            true,
+        ),
         since: Timestamp(1),
     })
 }
@@ -36,7 +38,7 @@ fn cgroups_that_hold_more_than_one_workload_are_refused() {
     let root = scratch.root.path().to_owned();
     for (path, why) in [
         (root, "root cgroup"),
-        (one.path.clone(), "already"),
+        (one.location().to_owned(), "already"),
         (scratch.path().to_owned(), "holds task"),
     ] {
         let error = judge(&scratch, std::slice::from_ref(&one), &Which::Cgroup(path), true);
