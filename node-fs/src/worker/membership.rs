@@ -1,0 +1,145 @@
+//! Takes the data folder, and finds out to which cluster this node belongs. The first worker may have to join one.
+
+use std::os::unix::net::UnixListener;
+use std::path::Path;
+use std::time::Duration;
+
+use super::ending::LAST_REQUESTS;
+use super::{Turn, WorkerError, failed};
+use crate::cluster::join::{IdentityStore, JoinError, Membership, StoreError};
+use crate::config::NodeConfig;
+use crate::memory::registry::{self};
+use crate::process::report::Reporter;
+use crate::tasks::servers::Servers;
+use crate::tasks::volumes::socket;
+
+/// The pause between attempts to join.
+const JOIN_AGAIN: Duration = Duration::from_millis(500);
+
+/// The stored identity, or a new one. While this waits for a manager, container engines are told why.
+pub(super) async fn load_or_join(
+    config: &NodeConfig,
+    store: &IdentityStore,
+    turn: Turn,
+    plugins: &[UnixListener],
+    reporter: &Reporter,
+) -> Result<Membership, WorkerError> {
+    if let Some(membership) = stored_membership(config, store, turn)? {
+        return Ok(membership);
+    }
+    let copies = plugins.iter().map(UnixListener::try_clone).collect::<Result<_, _>>();
+    let copies = copies.map_err(failed("copy the sockets for container engines"))?;
+    let mut engines = Servers::default();
+    socket::refuse(&mut engines, copies, "the node has not joined a cluster yet");
+    let membership = join(config, store, reporter).await;
+    let _late = tokio::time::timeout(LAST_REQUESTS, engines.finish()).await;
+    membership
+}
+
+pub(super) fn open_store(data_dir: &Path, turn: Turn) -> Result<IdentityStore, StoreError> {
+    match IdentityStore::open(data_dir) {
+        Err(error) if turn == Turn::Later => {
+            tracing::warn!(%error, "continuing with the data folder as it is");
+            Ok(IdentityStore::at(data_dir))
+        }
+        store => store,
+    }
+}
+
+/// Locks the data folder. The kernel releases the lock when this process ends, however it ends.
+pub(super) fn lock(data_dir: &Path) -> Result<std::fs::File, WorkerError> {
+    use std::os::unix::fs::OpenOptionsExt;
+    let path = data_dir.join("lock");
+    let mut options = std::fs::File::options();
+    let file = options.write(true).create(true).truncate(false).mode(0o600).open(&path);
+    // The file may not be writable, for example on a read-only disk. Then open it for reading,
+    // because a file that is open for reading can be locked too.
+    let file = file.or_else(|error| std::fs::File::open(&path).map_err(|_| error));
+    let file = file.map_err(failed("open the lock file of the data folder"))?;
+    match rustix::fs::flock(&file, rustix::fs::FlockOperation::NonBlockingLockExclusive) {
+        Ok(()) => Ok(file),
+        Err(_) => Err(WorkerError::InUse { path: data_dir.to_owned() }),
+    }
+}
+
+/// Loads the stored identity. `None` if the node has not joined a cluster yet.
+///
+/// With a stored identity, a worker starts without asking a manager, because engines and readers wait for
+/// it. [`Renewal`] renews an expired certificate. But if the certificate is too old for that, the first
+/// worker of a node does not start.
+fn stored_membership(
+    config: &NodeConfig,
+    store: &IdentityStore,
+    turn: Turn,
+) -> Result<Option<Membership>, WorkerError> {
+    let Some(mut membership) = Membership::load(store)? else { return Ok(None) };
+    if !config.join.is_empty() {
+        membership.join.clone_from(&config.join);
+    }
+    if turn == Turn::First {
+        membership.check_age()?;
+    }
+    Ok(Some(membership))
+}
+
+/// Joins a cluster. Waits until a manager answers.
+async fn join(
+    config: &NodeConfig,
+    store: &IdentityStore,
+    reporter: &Reporter,
+) -> Result<Membership, WorkerError> {
+    let (Some(token), false) = (&config.token_file, config.join.is_empty()) else {
+        return Err(JoinError::NotJoined { identity: store.path().to_owned() }.into());
+    };
+    registry::renumber(&config.data_dir)?;
+    let hostname = config.hostname();
+    let joining = async {
+        let mut said = String::new();
+        for addr in config.join.iter().cycle() {
+            match Membership::join(addr, token, &hostname, store).await {
+                Err(error) if error.is_transient() => {
+                    let why = error.to_string();
+                    if why != said {
+                        tracing::warn!(%error, "waiting for a manager, to join the cluster");
+                        said = why;
+                    }
+                }
+                joined => return joined,
+            }
+            tokio::time::sleep(JOIN_AGAIN).await;
+        }
+        Err(JoinError::NotJoined { identity: store.path().to_owned() })
+    };
+    let membership = reporter.while_alive(joining).await?;
+    tracing::info!(node = %membership.node, cluster = %membership.cluster, "joined");
+    Ok(membership)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::ErrorKind::WouldBlock;
+
+    use super::*;
+
+    /// An identity whose certificate expired on 23 November 2026.
+    const EXPIRED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/golden/node.identity");
+
+    #[test]
+    fn a_later_worker_calls_no_manager_before_it_serves_however_old_its_certificate_is() {
+        let folder = tempfile::tempdir().unwrap();
+        let store = IdentityStore::open(folder.path()).unwrap();
+        std::fs::copy(EXPIRED, store.path()).unwrap();
+        let private = std::os::unix::fs::PermissionsExt::from_mode(0o600);
+        std::fs::set_permissions(store.path(), private).unwrap();
+        let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        silent.set_nonblocking(true).unwrap();
+        let managers = [silent.local_addr().unwrap().to_string()];
+        let stored = store.load().unwrap().unwrap();
+        store.save(&stored.identity, &stored.roots, &managers, &[]).unwrap();
+
+        let config = NodeConfig { join: managers.to_vec(), ..NodeConfig::default() };
+        let membership = stored_membership(&config, &store, Turn::Later).unwrap().unwrap();
+        assert_eq!(membership.managers, managers);
+        assert_eq!(silent.accept().unwrap_err().kind(), WouldBlock, "nobody called");
+    }
+}

@@ -1,0 +1,120 @@
+//! Starts all that follows from an open: the audit's line, the table of readers, and the watch after a reload.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use keyhole_domain::TaskId;
+
+use crate::config::NodeConfig;
+use crate::kernel::cgroups::CgroupRoot;
+use crate::kernel::clock::now;
+use crate::memory::reader_journal::JournaledReaders;
+use crate::memory::service_reads::ServiceReads;
+use crate::memory::told::ToldPrograms;
+use crate::serve::audit::{Audit, Open};
+use crate::serve::caller::Callers;
+use crate::serve::fuse::OnOpen;
+use crate::serve::fuse::Opened;
+use crate::serve::readers::ReaderBook;
+use crate::serve::trials::Trials;
+use crate::serve::view_updater::UpdaterHandle;
+use crate::tasks::reload::{Reads, Reloads};
+
+/// The parts that know who has read what.
+pub(super) struct ReadTracking {
+    pub(super) readers: ReaderBook,
+    pub(super) trials: Arc<Trials>,
+    pub(super) reloads: Arc<Reloads>,
+    reads: Arc<Reads>,
+    updater: UpdaterHandle,
+}
+
+impl ReadTracking {
+    pub(super) fn start(
+        journal: JournaledReaders,
+        older_than_mount: BTreeSet<TaskId>,
+        config: &NodeConfig,
+        root: &Arc<CgroupRoot>,
+        updater: &UpdaterHandle,
+        runtime: &tokio::runtime::Handle,
+    ) -> Self {
+        let told = Arc::new(ToldPrograms::open(&config.data_dir));
+        let reads = Arc::new(Reads::default());
+        let trials = Trials::new(root.clone(), updater.clone(), runtime.clone());
+        trials.resume(&config.data_dir);
+        runtime.spawn(trials.clone().keep_saved(config.data_dir.as_path().into()));
+        let service_reads = Arc::new(ServiceReads::open(&config.data_dir));
+        runtime.spawn(service_reads.clone().keep_saved());
+        let readers = ReaderBook::new(
+            journal,
+            told.clone(),
+            trials.clone(),
+            service_reads,
+            config.mount.clone(),
+            older_than_mount,
+        );
+        runtime.spawn(readers.clone().keep(updater.clone()));
+        let reloads =
+            Reloads::new(root.clone(), updater.clone(), told, reads.clone(), trials.clone());
+        Self { readers, trials, reloads, reads, updater: updater.clone() }
+    }
+
+    /// The function that the filesystem calls for each open.
+    pub(super) fn on_open(&self, audit: Audit, callers: Arc<Callers>) -> OnOpen {
+        Box::new(noted(
+            audit,
+            self.updater.clone(),
+            callers,
+            self.readers.clone(),
+            self.reads.clone(),
+        ))
+    }
+}
+
+/// Makes the function that passes each open on to the audit, and to the list of readers. This function
+/// runs on the threads that answer the kernel. So it only fills in a record and puts the record into a
+/// queue.
+fn noted(
+    audit: Audit,
+    updater: UpdaterHandle,
+    callers: Arc<Callers>,
+    readers: ReaderBook,
+    reads: Arc<Reads>,
+) -> impl Fn(Opened<'_>) + Send + Sync {
+    move |opened| {
+        let file = opened.file;
+        let process = callers.process_of(opened.tid);
+        if opened.refused.is_none() {
+            readers.note(file, process.as_deref(), opened.container, &updater);
+            reads.opened(file.task, file.value);
+        }
+        audit.record(Open {
+            at: now(),
+            task: file.task,
+            service: service_of(&updater, file.task),
+            secret: file.secret.to_string(),
+            version: file.value.version.get(),
+            target: file.target.to_string(),
+            uid: opened.uid,
+            pid: opened.tid,
+            process,
+            cgroup: cgroup_of(&updater, &opened),
+            refused: opened.refused.map(|denied| denied.to_string()),
+        });
+    }
+}
+
+/// The cgroup of the container or unit that has opened a file.
+fn cgroup_of(updater: &UpdaterHandle, opened: &Opened<'_>) -> PathBuf {
+    if let Some(container) = opened.container {
+        return container.into();
+    }
+    let tasks = updater.tasks();
+    tasks.get(&opened.file.task).map(|task| task.location().to_owned()).unwrap_or_default()
+}
+
+fn service_of(updater: &UpdaterHandle, task: TaskId) -> String {
+    let tasks = updater.tasks();
+    tasks.get(&task).map(|task| task.service.clone()).unwrap_or_default()
+}

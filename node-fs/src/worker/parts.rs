@@ -1,0 +1,89 @@
+//! Starts the parts of a worker that run on the tokio runtime.
+
+use std::os::unix::net::UnixListener;
+use std::sync::Arc;
+
+use super::ending::{Ends, end_on_signal};
+use crate::cluster::agent::Agent;
+use crate::cluster::join::Renewal;
+use crate::config::NodeConfig;
+use crate::tasks::control::{ControlApi, NodeFacts, Tasks};
+use crate::tasks::credentials;
+use crate::tasks::reload::Reloads;
+use crate::tasks::servers::Servers;
+use crate::tasks::volumes::{Volumes, engines, socket};
+
+/// The parts of the worker that run on the tokio runtime. The threads that answer the kernel do not
+/// run there.
+pub(super) struct Parts {
+    pub(super) agent: Agent,
+    pub(super) renewal: Renewal,
+    pub(super) tasks: Arc<Tasks>,
+    pub(super) reloads: Arc<Reloads>,
+    pub(super) facts: NodeFacts,
+    pub(super) sockets: Sockets,
+    pub(super) config: NodeConfig,
+    pub(super) ends: Ends,
+}
+
+/// The sockets that the supervisor holds.
+pub(super) struct Sockets {
+    pub(super) control: UnixListener,
+    pub(super) credentials: UnixListener,
+    pub(super) plugins: Vec<UnixListener>,
+}
+
+impl Parts {
+    pub(super) fn start(self) -> std::io::Result<()> {
+        let mut servers = Servers::default();
+        let volumes =
+            serve_volumes(&mut servers, &self.config, self.sockets.plugins, self.tasks.clone());
+        let started = self.facts.worker_starts == 1;
+        self.tasks.watch_all(started);
+        self.reloads.run(self.tasks.restore_directories(started, &self.config.mount))?;
+        let (updater, tasks) = (self.tasks.updater().clone(), self.tasks.clone());
+        tokio::spawn(self.ends.waiting.clone().run(updater, move || tasks.why_pending()));
+        let (tasks, mount) = (self.tasks.clone(), self.config.mount.clone());
+        servers.start(|end| async move {
+            let served = credentials::serve(self.sockets.credentials, tasks, &mount, end);
+            if let Err(error) = served.await {
+                tracing::error!(%error, "systemd units get no secrets");
+            }
+        });
+        let control = ControlApi::new(self.tasks.clone(), self.facts);
+        servers.start(|end| async move {
+            if let Err(error) = control.serve(self.sockets.control, end).await {
+                tracing::error!(%error, "`keyhole run` and `keyhole task` do not work");
+            }
+        });
+        tokio::spawn(end_on_signal(servers, volumes, self.tasks, self.config.data_dir, self.ends));
+        tokio::spawn(self.agent.run());
+        tokio::spawn(self.renewal.run());
+        Ok(())
+    }
+}
+
+/// Starts the volume plugin for container engines. Without it, the node still serves its other tasks.
+fn serve_volumes(
+    servers: &mut Servers,
+    config: &NodeConfig,
+    sockets: Vec<UnixListener>,
+    tasks: Arc<Tasks>,
+) -> Option<Arc<Volumes>> {
+    let folder = config.control_socket.with_file_name("volumes");
+    let volumes = match Volumes::open(&config.data_dir, folder, tasks) {
+        Ok(volumes) => volumes,
+        Err(error) => {
+            tracing::error!(%error, "cannot read volumes.json: containers get no volumes");
+            let refusal = "the node cannot read volumes.json; its log says why";
+            socket::refuse(servers, sockets, refusal);
+            return None;
+        }
+    };
+    tokio::spawn(volumes.clone().end_unused());
+    socket::serve(servers, sockets, volumes.clone());
+    if let Some(plugin) = config.volume_plugin.clone() {
+        tokio::spawn(engines::introduce(plugin));
+    }
+    Some(volumes)
+}

@@ -1,0 +1,133 @@
+//! Continues with the tasks, the files and the readers that the previous worker or run has left.
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::path::Path;
+use std::sync::Arc;
+
+use keyhole_domain::{TaskId, Timestamp};
+use keyhole_secmem::SecretFd;
+use keyhole_view::readers::{Readers, ReadersChange};
+use keyhole_view::{MountFacts, View};
+
+use super::{Turn, WorkerError};
+use crate::cluster::join::Membership;
+use crate::config::NodeConfig;
+use crate::kernel::cgroups::CgroupRoot;
+use crate::kernel::clock::now;
+use crate::kernel::processes::moment;
+use crate::memory::handles::Handles;
+use crate::memory::reader_journal::{JournaledReaders, WorkerNumber};
+use crate::memory::registry::{Registry, RegistryError, boot_id};
+use crate::memory::state_memfd::Found;
+use crate::memory::state_memfd::{SavedState, StateMemory};
+use crate::memory::values::Values;
+use crate::serve::caller::Callers;
+use crate::serve::published_view::PublishedView;
+use crate::serve::view_updater::{UpdaterHandle, UpdaterStart, ViewUpdater};
+
+/// What outlives a worker, in the memory of the supervisor.
+pub(super) struct InheritedMemory {
+    pub(super) state: StateMemory,
+    pub(super) found: Found,
+    pub(super) values: File,
+    pub(super) readers: File,
+    pub(super) handles: Handles,
+    pub(super) key: SecretFd,
+}
+
+/// The view of the files with which a worker starts. Its updater does not run yet.
+pub(super) struct ResumedView {
+    pub(super) published: Arc<PublishedView>,
+    pub(super) updater: ViewUpdater,
+    pub(super) handle: UpdaterHandle,
+    pub(super) readers: JournaledReaders,
+    /// The tasks that may have files of an earlier mount.
+    pub(super) older_than_mount: BTreeSet<TaskId>,
+    /// How many workers this node has started, this one included.
+    pub(super) worker_starts: u64,
+}
+
+pub(super) fn view(
+    memory: InheritedMemory,
+    config: &NodeConfig,
+    membership: &Membership,
+    turn: Turn,
+    root: &CgroupRoot,
+    callers: Arc<Callers>,
+) -> Result<ResumedView, WorkerError> {
+    let found = memory.found.unwrap_or_else(|error| {
+        tracing::error!(%error, "starting without the state of the last worker");
+        None
+    });
+    // Somebody may have removed the identity, so that the node joins another cluster.
+    let found =
+        found.filter(|saved| saved.node.is_empty() || saved.node == membership.node.as_str());
+    let left = JournaledReaders::of_previous_run(&config.data_dir, membership.node.as_str());
+    let left = left.filter(|_| turn == Turn::First);
+    let registry = registry(&config.data_dir, found.as_ref(), root)?;
+    let mut saved = start_from(found, membership);
+    let readers = resume_readers(memory.readers, left, &saved, &registry);
+    let older_than_mount = registry.iter().filter(|task| task.since <= saved.mounted);
+    let older_than_mount = older_than_mount.map(|task| task.id).collect();
+    let worker_starts = saved.worker_starts;
+    let held = saved.values.iter().map(|(key, place)| (*key, *place));
+    let values = Values::open_in(&memory.key, memory.values, held)?;
+    let facts = MountFacts { mounted: saved.mounted };
+    let view = View::resume(facts, std::mem::take(&mut saved.record));
+    let published = PublishedView::new(view, memory.handles, values);
+    let (updater, handle) = ViewUpdater::resume(UpdaterStart {
+        saved,
+        memory: memory.state,
+        registry,
+        published_view: published.clone(),
+        callers,
+        offline_grace: config.offline_grace,
+    });
+    Ok(ResumedView { published, updater, handle, readers, older_than_mount, worker_starts })
+}
+
+/// The tasks with which this worker starts. They come from the state that the previous worker left.
+/// If there is no such state, they are the stored tasks whose cgroup still exists.
+fn registry(
+    data_dir: &Path,
+    found: Option<&SavedState>,
+    root: &CgroupRoot,
+) -> Result<Registry, RegistryError> {
+    let boot = boot_id()?;
+    match found {
+        Some(saved) => Ok(Registry::resume(data_dir, boot, saved.registered.iter().cloned())),
+        None => Registry::restore(data_dir, boot, root),
+    }
+}
+
+/// The state from which this worker starts. `worker_starts` already counts this worker.
+fn start_from(found: Option<SavedState>, membership: &Membership) -> SavedState {
+    let mut saved = found.unwrap_or_default();
+    saved.node = membership.node.to_string();
+    if saved.mounted == Timestamp::default() {
+        saved.mounted = now();
+    }
+    saved.worker_starts += 1;
+    saved
+}
+
+/// Restores the table of readers. `left` comes from the node's previous run. If no record can be
+/// trusted, each process of a running task may have read anything.
+fn resume_readers(
+    memory: File,
+    left: Option<Readers>,
+    saved: &SavedState,
+    registry: &Registry,
+) -> JournaledReaders {
+    let worker = WorkerNumber { run: saved.mounted.0, starts: saved.worker_starts };
+    let table = left.or_else(|| JournaledReaders::of_previous_worker(&memory, worker));
+    let table = table.unwrap_or_else(|| {
+        let mut table = Readers::default();
+        for task in registry.ids() {
+            table.apply(&ReadersChange::Lost(*task, moment()));
+        }
+        table
+    });
+    JournaledReaders::new(table, memory, worker)
+}
