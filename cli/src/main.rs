@@ -1,18 +1,8 @@
 //! The `keyhole` program: the commands of operators, the manager, the node, and `run`. No other
 //! crate of the product uses the code of both the manager and the node.
 //!
-//! Reading order of the modules:
-//!
-//! - `args`: the command line
-//! - `operator`: requests to managers
-//! - `context`: which managers to ask
-//! - `run` and `task`: requests to this machine's node
-//! - `audit`: the audit files of this machine's manager
-//! - `manager` and `node`: the daemons
-//! - `dev`: a manager and a node for a trial
-//! - `rotator`: changes credentials at their source
-//! - `docker`: Docker's own client, with Keyhole's secrets
-//! - `render`: the format of answers
+//! Its modules are floors, and each uses only those below it: [`parse`], [`commands`], [`client`],
+//! [`options`], [`terminal`].
 
 use std::ffi::OsString;
 use std::process::ExitCode;
@@ -21,41 +11,23 @@ use clap::{CommandFactory, FromArgMatches, ValueEnum};
 use keyhole_secmem::ZeroingAllocator;
 use tokio::runtime::Builder;
 
-use crate::args::{Cli, Command};
-use crate::config::{Layered, Options};
-use crate::console::{Console, Output};
-use crate::failure::Failure;
-use crate::global::Global;
-use crate::usage::Ending;
+use crate::commands::docker;
+use crate::options::config::{Layered, Options};
+use crate::options::global::Global;
+use crate::options::{config, global};
+use crate::parse::args::{Cli, Command};
+use crate::parse::usage::Ending;
+use crate::parse::{complete, usage};
+use crate::terminal::console::{Console, Output};
+use crate::terminal::failure::Failure;
 
-mod args;
-mod audit;
-mod child;
-mod complete;
-mod config;
-mod console;
-mod context;
-mod credentials;
-mod dev;
-mod docker;
-mod failure;
-mod global;
-mod help;
-mod host;
-mod logs;
-mod man;
-mod manager;
-mod metrics;
-mod node;
-mod operator;
-mod prompt;
-mod render;
-mod rotator;
-mod run;
-mod setup;
-mod task;
-mod usage;
-mod value;
+mod client;
+mod commands;
+mod options;
+mod parse;
+mod terminal;
+#[cfg(test)]
+mod testing;
 
 /// Wipes all memory when it is freed, in the daemons and in the CLI.
 #[global_allocator]

@@ -1,0 +1,346 @@
+//! The credentials file of an operator. It has the operator's certificate and key, the trusted root
+//! CAs, and the managers' addresses.
+//!
+//! `operator create` writes this file, and `context create` imports it. Each context stores one
+//! such file.
+//!
+//! Invariant: only the file's owner can read it. The file is written completely or not at all.
+
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, Write};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+
+use ::pem::{EncodeConfig, LineEnding, Pem, encode_config};
+use keyhole_proto::v1;
+use keyhole_secmem::SecretBytes;
+use keyhole_wire::pem;
+use keyhole_wire::tls::{Identity, LiveTls};
+use serde::{Deserialize, Serialize};
+use zeroize::Zeroize;
+
+use crate::terminal::failure::Failure;
+
+const FORMAT: u32 = 1;
+
+/// A role as the command line shows and accepts it.
+pub(crate) fn role_word(role: v1::OperatorRole) -> &'static str {
+    match role {
+        v1::OperatorRole::Admin => "admin",
+        v1::OperatorRole::Writer => "writer",
+        v1::OperatorRole::Auditor => "auditor",
+        v1::OperatorRole::Rotator => "rotator",
+        v1::OperatorRole::Unspecified => "unknown",
+    }
+}
+
+/// The content of the credentials file.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Bundle {
+    format: u32,
+    /// A description for people.
+    #[serde(default)]
+    pub(crate) description: String,
+    /// The operator's name.
+    pub(crate) operator: String,
+    /// The operator's id.
+    pub(crate) id: String,
+    /// The operator's role when the file was written. It is only for display, because the cluster
+    /// decides what the operator may do.
+    pub(crate) role: String,
+    /// Names and patterns of the secrets that the operator may use. They are only for display.
+    pub(crate) secrets: Vec<String>,
+    /// Names and patterns of the services that the operator may use. They are only for display.
+    pub(crate) services: Vec<String>,
+    /// The cluster's id.
+    pub(crate) cluster: String,
+    /// `HOST:PORT` of each manager.
+    pub(crate) managers: Vec<String>,
+    /// Whether the operator gave the addresses with `--managers`. A renewal keeps given addresses.
+    #[serde(default)]
+    pub(crate) managers_given: bool,
+    certificate: String,
+    ca: String,
+    key: String,
+}
+
+impl Drop for Bundle {
+    fn drop(&mut self) {
+        self.key.zeroize();
+    }
+}
+
+impl Bundle {
+    /// Combines a manager's answer with the operator's private key, which never left this machine.
+    pub(crate) fn new(answer: &v1::OperatorCertificate, key: &SecretBytes) -> Self {
+        let operator = answer.operator.clone().unwrap_or_default();
+        Self {
+            format: FORMAT,
+            description: String::new(),
+            role: role_word(operator.role()).to_owned(),
+            operator: operator.name,
+            id: operator.id,
+            secrets: operator.secrets,
+            services: operator.services,
+            cluster: answer.cluster.clone(),
+            managers: answer.managers.clone(),
+            managers_given: false,
+            certificate: answer.chain.iter().map(|der| encode("CERTIFICATE", der)).collect(),
+            ca: answer.roots.iter().map(|der| encode("CERTIFICATE", der)).collect(),
+            key: encode("PRIVATE KEY", key.as_slice()),
+        }
+    }
+
+    /// Whether both files trust the same root CAs.
+    pub(crate) fn is_of_ca_of(&self, other: &Self) -> bool {
+        self.ca == other.ca
+    }
+
+    /// Copies what the operator set in the previous file: the description, and the managers'
+    /// addresses if the operator gave them.
+    pub(crate) fn follow(&mut self, before: &Self) {
+        self.description.clone_from(&before.description);
+        if before.managers_given {
+            self.managers.clone_from(&before.managers);
+            self.managers_given = true;
+        }
+    }
+
+    /// Reads a credentials file. Returns an error if users other than the file's owner can read it.
+    pub(crate) fn read(path: &Path) -> Result<Self, Failure> {
+        let shown = path.display();
+        let failed = |error: io::Error| Failure::new(format!("cannot read {shown}: {error}"));
+        let mode = fs::metadata(path).map_err(failed)?.mode();
+        if mode & 0o077 != 0 {
+            return Err(Failure::new(format!(
+                "{shown} has an operator's key, but other users can read it; run 'chmod 600' on the file"
+            )));
+        }
+        let mut text = fs::read_to_string(path).map_err(failed)?;
+        let bundle = toml::from_str::<Self>(&text).map_err(|error| {
+            // Do not show the message of the TOML library. It may quote a line of the file, and
+            // this line could be the private key.
+            let line = error.span().map_or(1, |span| text[..span.start].matches('\n').count() + 1);
+            Failure::new(format!(
+                "{shown}, line {line}: this is not a credentials file from 'keyhole operator create'"
+            ))
+        });
+        text.zeroize();
+        let bundle = bundle?;
+        match bundle.format {
+            FORMAT => Ok(bundle),
+            other => Err(Failure::new(format!(
+                "{shown} has format {other}, this keyhole knows format {FORMAT}; use a newer keyhole"
+            ))),
+        }
+    }
+
+    /// Replaces the file at `path` in one step.
+    pub(crate) fn replace(&self, path: &Path) -> Result<(), Failure> {
+        let new = path.with_extension("new");
+        let failed =
+            |error: io::Error| Failure::new(format!("cannot write {}: {error}", path.display()));
+        let _ = fs::remove_file(&new);
+        let mut file = NewFile::create(&new)?;
+        file.write(self)?;
+        fs::rename(&new, path).map_err(failed)?;
+        file.keep();
+        Ok(())
+    }
+
+    /// The certificate and its private key.
+    pub(crate) fn identity(&self) -> Result<Identity, String> {
+        let chain = certificates("certificate", &self.certificate)?;
+        Identity::new(chain, self.key()?).map_err(|error| error.to_string())
+    }
+
+    /// The private key: PKCS #8 in DER.
+    pub(crate) fn key(&self) -> Result<SecretBytes, String> {
+        pem::private_key(self.key.as_bytes()).map_err(|error| format!("key: {error}"))
+    }
+
+    /// TLS settings with this operator's certificate.
+    pub(crate) fn live(&self) -> Result<LiveTls, String> {
+        let roots = certificates("ca", &self.ca)?;
+        LiveTls::new(Some(self.identity()?), roots).map_err(|error| error.to_string())
+    }
+}
+
+fn encode(tag: &str, der: &[u8]) -> String {
+    let format = EncodeConfig::new().set_line_ending(LineEnding::LF);
+    encode_config(&Pem::new(tag, der), format)
+}
+
+fn certificates(field: &str, text: &str) -> Result<Vec<Vec<u8>>, String> {
+    pem::certificates(text.as_bytes()).map_err(|error| format!("{field}: {error}"))
+}
+
+/// A new credentials file. The file is created before the cluster is asked for anything, so that a
+/// wrong path fails early. When this value is dropped, the file is deleted, unless `keep` was
+/// called.
+pub(crate) struct NewFile {
+    path: PathBuf,
+    file: File,
+    kept: bool,
+}
+
+impl NewFile {
+    /// Creates the file with mode 0600. Returns an error if there is already a file at `path`.
+    pub(crate) fn create(path: &Path) -> Result<Self, Failure> {
+        let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path);
+        let file = file.map_err(|error| {
+            let mend = match error.kind() {
+                io::ErrorKind::AlreadyExists => {
+                    "; it is not overwritten: remove it, or give another name"
+                }
+                _ => "",
+            };
+            Failure::new(format!("cannot make {}: {error}{mend}", path.display()))
+        })?;
+        Ok(Self { path: path.to_owned(), file, kept: false })
+    }
+
+    /// Writes the credentials and syncs them to the disk.
+    pub(crate) fn write(&mut self, bundle: &Bundle) -> Result<(), Failure> {
+        let shown = self.path.display().to_string();
+        let mut text = toml::to_string_pretty(bundle).map_err(Failure::new)?;
+        let written = self.file.write_all(text.as_bytes()).and_then(|()| self.file.sync_all());
+        text.zeroize();
+        written.map_err(|error| Failure::new(format!("cannot write {shown}: {error}")))
+    }
+
+    /// Prevents the deletion of the file. Call this when the file is complete.
+    pub(crate) fn keep(mut self) {
+        self.kept = true;
+    }
+}
+
+impl Drop for NewFile {
+    fn drop(&mut self) {
+        if !self.kept {
+            // Ignore an error, because `drop` cannot return it.
+            let _ = fs::remove_file(&self.path);
+        }
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use std::os::unix::fs::PermissionsExt;
+
+    use keyhole_domain::ClusterId;
+    use keyhole_wire::tls::Role;
+    use keyhole_wire::tls::certificate::{csr_public_key, key_and_csr, leaf_params};
+    use rcgen::Issuer;
+
+    use super::*;
+
+    /// An operator's credentials. The certificate expires at the given Unix time in seconds.
+    pub(crate) fn bundle(name: &str, not_after: u64) -> Bundle {
+        let cluster = ClusterId::from_entropy([7; 16]);
+        let ca_key = rcgen::KeyPair::generate().unwrap();
+        let ca = keyhole_wire::tls::certificate::ca_params(&cluster, 0, not_after).unwrap();
+        let root = ca.self_signed(&ca_key).unwrap();
+        let (key, csr) = key_and_csr().unwrap();
+        let id = "o".repeat(25);
+        let leaf = leaf_params(&cluster, Role::Operator, &id, 0, not_after).unwrap();
+        let issuer = Issuer::new(ca, ca_key);
+        let leaf = leaf.signed_by(&csr_public_key(&csr).unwrap(), &issuer).unwrap();
+        let operator = v1::OperatorInfo {
+            id,
+            name: name.to_owned(),
+            role: v1::OperatorRole::Writer.into(),
+            secrets: vec!["web-*".to_owned()],
+            ..Default::default()
+        };
+        let answer = v1::OperatorCertificate {
+            operator: Some(operator),
+            cluster: cluster.to_string(),
+            chain: vec![leaf.der().to_vec().into()],
+            roots: vec![root.der().to_vec().into()],
+            managers: vec!["127.0.0.1:1".to_owned(), "127.0.0.1:2".to_owned()],
+        };
+        Bundle::new(&answer, &key)
+    }
+
+    #[test]
+    fn a_bundle_is_the_same_after_it_was_written_and_read() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("ann.toml");
+        let made = bundle("ann", 4_000_000_000);
+        let mut file = NewFile::create(&path).unwrap();
+        file.write(&made).unwrap();
+        file.keep();
+        assert_eq!(fs::metadata(&path).unwrap().mode() & 0o777, 0o600);
+        let read = Bundle::read(&path).unwrap();
+        assert_eq!((&*read.operator, &*read.role), ("ann", "writer"));
+        assert_eq!((&read.managers, &read.secrets), (&made.managers, &made.secrets));
+        assert_eq!(read.identity().unwrap().subject().not_after, 4_000_000_000);
+        read.live().unwrap();
+        let taken = NewFile::create(&path).err().unwrap().to_string();
+        assert!(taken.contains("not overwritten"), "{taken}");
+        drop(NewFile::create(&folder.path().join("dropped")).unwrap());
+        assert!(!folder.path().join("dropped").exists());
+    }
+
+    #[test]
+    fn managers_that_the_owner_named_stay_and_others_are_learned() {
+        let mut before = bundle("ann", 4_000_000_000);
+        before.managers = vec!["jump.example.org:7070".to_owned()];
+        for given in [true, false] {
+            before.managers_given = given;
+            let mut renewed = bundle("ann", 4_000_000_000);
+            let learned = renewed.managers.clone();
+            renewed.follow(&before);
+            assert_eq!(renewed.managers, if given { before.managers.clone() } else { learned });
+            assert_eq!(renewed.managers_given, given, "the next renewal knows it too");
+        }
+    }
+
+    #[test]
+    fn a_file_that_others_read_or_that_is_none_is_refused_without_its_content() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("x");
+        fs::write(&path, "format = 1\nkey = \"canary").unwrap();
+        fs::set_permissions(&path, fs::Permissions::from_mode(0o640)).unwrap();
+        let open = Bundle::read(&path).err().unwrap().to_string();
+        assert!(open.contains("chmod 600"), "{open}");
+        fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).unwrap();
+        let broken = Bundle::read(&path).err().unwrap().to_string();
+        assert!(broken.contains("line 2") && !broken.contains("canary"), "{broken}");
+        let mut newer = bundle("ann", 4_000_000_000);
+        newer.format = 2;
+        newer.replace(&path).unwrap();
+        let newer = Bundle::read(&path).err().unwrap().to_string();
+        assert!(newer.contains("format 2"), "{newer}");
+    }
+
+    /// Cuts the file at each byte and flips bits, as a fuzzer would. The fuzz targets cannot call
+    /// this code, because the CLI is a program and not a library.
+    #[test]
+    fn a_bundle_that_was_cut_or_changed_is_taken_as_a_whole_or_refused_without_its_key() {
+        let folder = tempfile::tempdir_in("/dev/shm").unwrap();
+        let path = folder.path().join("ann.toml");
+        let made = bundle("ann", 4_000_000_000);
+        made.replace(&path).unwrap();
+        let text = fs::read(&path).unwrap();
+        let secret = made.key.lines().nth(1).unwrap();
+        let read = |bytes: &[u8]| {
+            fs::write(&path, bytes).unwrap();
+            let read = Bundle::read(&path).map_err(|failure| failure.to_string());
+            let used = read.and_then(|read| read.live().and(read.key()).map(drop));
+            let error = used.err().unwrap_or_default();
+            assert!(!error.contains(secret) && !error.contains(char::is_control), "{error:?}");
+            error.is_empty()
+        };
+        assert!(read(&text));
+        for at in 0..text.len() {
+            read(&text[..at]);
+            for bit in [0, 3, 7] {
+                let mut changed = text.clone();
+                changed[at] ^= 1 << bit;
+                read(&changed);
+            }
+        }
+    }
+}

@@ -1,0 +1,187 @@
+//! Connects to the manager (`--host`) and to the node (`--node-socket`).
+//!
+//! A connection is made immediately, not with the first request. So an error can name the address
+//! and say what to do.
+
+use std::error::Error;
+use std::fmt;
+use std::io;
+use std::path::Path;
+use std::time::Duration;
+
+use keyhole_proto::v1;
+use keyhole_proto::v1::control_client::ControlClient;
+use keyhole_proto::v1::operator_client::OperatorClient;
+use keyhole_wire::http2::{self, SpeakError};
+use keyhole_wire::tls::{self, ConnectError, Exporter, LiveTls};
+use tokio::net::UnixStream;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+use tonic::Code;
+use tonic::transport::{Channel, Endpoint};
+
+use crate::terminal::failure::Failure;
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long to wait for an answer. A manager that cannot reach a majority of the managers answers
+/// earlier, with an error.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
+/// Connects to the manager at a unix socket.
+pub(crate) async fn manager_over_unix(path: &Path) -> Result<Channel, Failure> {
+    unix(path, ANSWER_TIMEOUT).await.map_err(|error| {
+        let mend = match error.kind() {
+            io::ErrorKind::PermissionDenied => {
+                "run this as root or as a member of the group keyhole"
+            }
+            _ => "is it running? set --host or KEYHOLE_HOST if it is elsewhere",
+        };
+        Failure::new(format!(
+            "cannot reach the manager at unix://{}: {}; {mend}",
+            path.display(),
+            plain(&error)
+        ))
+    })
+}
+
+/// Why a manager cannot be used.
+#[derive(Debug)]
+pub(crate) enum Unfit {
+    /// The connection failed.
+    Connect(ConnectError),
+    /// The manager refuses all requests at the moment; the text is its message.
+    Cannot(String),
+}
+
+impl fmt::Display for Unfit {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Connect(error) => error.fmt(f),
+            Self::Cannot(why) => f.write_str(why),
+        }
+    }
+}
+
+/// A connection to a manager that accepts requests.
+pub(crate) struct Serving {
+    /// The gRPC channel.
+    pub(crate) channel: Channel,
+    /// The TLS exporter: bytes that only the two ends of this connection know.
+    pub(crate) exporter: Exporter,
+    /// The addresses of all managers that this manager knows. Empty if this manager did not send
+    /// them.
+    pub(crate) managers: Vec<String>,
+}
+
+/// Connects to the first manager that accepts requests. The next address is tried when the previous
+/// address fails, or gives no answer within 300 ms. If no manager accepts requests, the error has
+/// the reason for each manager.
+pub(crate) async fn manager_over_tls(
+    addresses: &[String],
+    live: &LiveTls,
+) -> Result<Serving, Vec<Unfit>> {
+    const HEAD_START: Duration = Duration::from_millis(300);
+    let (mut trying, mut failed) = (JoinSet::new(), Vec::new());
+    let mut next = addresses.iter().cloned();
+    loop {
+        if let Some(address) = next.next() {
+            trying.spawn(serving(address, live.clone()));
+        }
+        tokio::select! {
+            done = trying.join_next() => match done {
+                Some(Ok(Ok(serving))) => return Ok(serving),
+                Some(Ok(Err(error))) => failed.push(error),
+                Some(Err(_)) => {}
+                None => return Err(failed),
+            },
+            () = sleep(HEAD_START), if next.len() > 0 => {}
+        }
+    }
+}
+
+/// Connects and makes a first call, which changes nothing. Every operator may make this call. A
+/// manager refuses the call if it is cut off from the others, was demoted or is still joining.
+///
+/// The real request must not be sent twice. So it is sent only to a manager that can answer.
+async fn serving(address: String, live: LiveTls) -> Result<Serving, Unfit> {
+    let (channel, exporter) = tls::connect(&address, &live).await.map_err(Unfit::Connect)?;
+    let request = v1::FindManagersRequest {};
+    match OperatorClient::new(channel.clone()).find_managers(request).await {
+        Err(status) if status.code() == Code::Unavailable || status.source().is_some() => {
+            Err(Unfit::Cannot(format!("{address}: {}", Failure::from(status))))
+        }
+        // Ignore any other refusal here. The real request will get the same refusal and report it.
+        answer => {
+            let managers = answer.map_or(Vec::new(), |found| found.into_inner().managers);
+            Ok(Serving { channel, exporter, managers })
+        }
+    }
+}
+
+/// Connects to the node at a unix socket.
+pub(crate) async fn node(path: &Path) -> Result<ControlClient<Channel>, Failure> {
+    node_for(path, Duration::ZERO).await
+}
+
+/// Connects to the node. An answer may take longer than usual, by the time `wait`.
+pub(crate) async fn node_for(
+    path: &Path,
+    wait: Duration,
+) -> Result<ControlClient<Channel>, Failure> {
+    let patience = ANSWER_TIMEOUT.saturating_add(wait);
+    let channel = unix(path, patience).await.map_err(|error| {
+        let mend = match error.kind() {
+            io::ErrorKind::PermissionDenied => "run this as root",
+            _ => "is 'keyhole node run' running? set --node-socket or KEYHOLE_NODE_SOCKET if it is elsewhere",
+        };
+        Failure::new(format!(
+            "cannot reach the node at {}: {}; {mend}",
+            path.display(),
+            plain(&error)
+        ))
+    })?;
+    Ok(ControlClient::new(channel))
+}
+
+/// Connects to a unix socket. This code makes the connection itself, and does not leave it to the
+/// gRPC library. So an error is the operating system's own.
+async fn unix(path: &Path, patience: Duration) -> io::Result<Channel> {
+    let stream =
+        timeout(CONNECT_TIMEOUT, UnixStream::connect(path)).await.map_err(|_| silence())??;
+    let endpoint = Endpoint::from_static("http://keyhole.invalid").timeout(patience);
+    let spoken = timeout(CONNECT_TIMEOUT, http2::speak(endpoint, stream)).await;
+    spoken.map_err(|_| silence())?.map_err(|error| match error {
+        SpeakError::Stream(error) => error,
+        other => io::Error::other(other),
+    })
+}
+
+fn silence() -> io::Error {
+    io::Error::new(io::ErrorKind::TimedOut, "no answer within 5 seconds")
+}
+
+/// The text of the error without the error number, for example "No such file or directory".
+fn plain(error: &io::Error) -> String {
+    let text = error.to_string();
+    match text.find(" (os error") {
+        Some(end) => text[..end].to_owned(),
+        None => text,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_missing_socket_is_named_with_the_mend() {
+        let path = Path::new("/nonexistent/manager.sock");
+        let error = manager_over_unix(path).await.unwrap_err().to_string();
+        assert_eq!(
+            error,
+            "cannot reach the manager at unix:///nonexistent/manager.sock: No such file or directory; is it \
+             running? set --host or KEYHOLE_HOST if it is elsewhere"
+        );
+        let error = node(path).await.unwrap_err().to_string();
+        assert!(error.contains("KEYHOLE_NODE_SOCKET"), "{error}");
+    }
+}

@@ -1,0 +1,286 @@
+//! Keeps the contexts in `~/.keyhole/contexts`. Each context has its own folder there. One more
+//! file has the name of the current context.
+//!
+//! Invariant: a context's name is a plain file name, and the context `default` has no folder. New
+//! addresses of managers are written to a separate file. So they do not change the file with the
+//! private key.
+
+use std::collections::BTreeSet;
+use std::fs::{self, DirBuilder};
+use std::io;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::PathBuf;
+
+use keyhole_wire::tls::{ConnectError, Exporter};
+use tonic::transport::Channel;
+
+use crate::client::bundle::{Bundle, NewFile};
+use crate::client::connection;
+use crate::client::connection::Unfit;
+use crate::options::global::Global;
+use crate::terminal::failure::Failure;
+use crate::terminal::text::time;
+
+/// The context that always exists. It uses the manager's socket on this machine.
+pub(crate) const DEFAULT: &str = "default";
+/// The operator's credentials, in a context's folder.
+const FILE: &str = "operator.toml";
+/// The managers' current addresses, one on each line. This file is created in the context's folder
+/// when the addresses first differ from those in the credentials file.
+const MANAGERS: &str = "managers";
+/// The file with the name of the current context.
+const CURRENT: &str = ".current";
+
+/// The folder of contexts, and the context that this command was told to use.
+pub(crate) struct Contexts {
+    folder: PathBuf,
+    /// The context that this command was told to use. `None` if this command uses the current
+    /// context.
+    meant: Option<String>,
+}
+
+impl Contexts {
+    /// Finds the folder of contexts: `--context-dir`, or `.keyhole/contexts` in the home folder.
+    pub(crate) fn of(global: &Global) -> Result<Self, Failure> {
+        let meant = match &global.host {
+            Some(_) => Some(DEFAULT.to_owned()),
+            None => global.context.clone(),
+        };
+        if let Some(folder) = &global.context_dir {
+            return Ok(Self { folder: folder.clone(), meant });
+        }
+        let home = std::env::var_os("HOME").filter(|home| !home.is_empty()).ok_or_else(|| {
+            Failure::new("the folder of contexts is unknown: set HOME or KEYHOLE_CONTEXT_DIR")
+        })?;
+        Ok(Self { folder: PathBuf::from(home).join(".keyhole/contexts"), meant })
+    }
+
+    /// The context that this command uses. `None` if the command uses the socket on this machine,
+    /// or if `--host` is given.
+    pub(crate) fn chosen(global: &Global) -> Result<Option<Context>, Failure> {
+        if global.host.is_some() {
+            return Ok(None);
+        }
+        let contexts = match Self::of(global) {
+            Ok(contexts) => contexts,
+            // Without a home folder, `context use` cannot have set a context. So this command uses
+            // the default context.
+            Err(_) if global.context.is_none() => return Ok(None),
+            Err(failure) => return Err(failure),
+        };
+        let name = contexts.meant()?;
+        if name == DEFAULT {
+            return Ok(None);
+        }
+        contexts.read(&name).map(Some)
+    }
+
+    /// The name of the context that this command uses.
+    pub(crate) fn meant(&self) -> Result<String, Failure> {
+        self.meant.clone().map_or_else(|| self.current(), Ok)
+    }
+
+    /// The name of the current context, which `context use` has set.
+    pub(crate) fn current(&self) -> Result<String, Failure> {
+        match fs::read_to_string(self.folder.join(CURRENT)) {
+            Ok(name) => Ok(name.trim().to_owned()),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(DEFAULT.to_owned()),
+            Err(error) => Err(self.failed("read", CURRENT, &error)),
+        }
+    }
+
+    /// Makes a context the current one.
+    pub(crate) fn choose(&self, name: &str) -> Result<(), Failure> {
+        let file = self.folder.join(CURRENT);
+        if name == DEFAULT {
+            return match fs::remove_file(file) {
+                Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                    Err(self.failed("remove", CURRENT, &error))
+                }
+                _ => Ok(()),
+            };
+        }
+        self.read(name)?;
+        let new = self.folder.join(".current.new");
+        let written = fs::write(&new, format!("{name}\n")).and_then(|()| fs::rename(&new, file));
+        written.map_err(|error| self.failed("write", CURRENT, &error))
+    }
+
+    /// The names of all contexts except `default`, sorted.
+    pub(crate) fn names(&self) -> Result<Vec<String>, Failure> {
+        let entries = match fs::read_dir(&self.folder) {
+            Ok(entries) => entries,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+            Err(error) => return Err(self.failed("list", "", &error)),
+        };
+        let name = |entry: io::Result<fs::DirEntry>| entry.ok()?.file_name().into_string().ok();
+        let mut names: Vec<String> =
+            entries.filter_map(name).filter(|n| check(n).is_ok()).collect();
+        names.sort();
+        Ok(names)
+    }
+
+    /// Reads a context, with the newest addresses of its managers. Returns an error if there is no
+    /// context with this name.
+    pub(crate) fn read(&self, name: &str) -> Result<Context, Failure> {
+        check(name)?;
+        let folder = self.folder.join(name);
+        let path = folder.join(FILE);
+        if !path.exists() {
+            let failure = Failure::new(format!(
+                "context {name} not found; make it with 'keyhole context create {name} --from FILE'"
+            ));
+            return Err(failure.about(name));
+        }
+        let mut bundle = Bundle::read(&path)?;
+        // If the file `managers` cannot be read, use the addresses in the credentials file. The
+        // next connection writes `managers` again if necessary.
+        let learned = fs::read_to_string(folder.join(MANAGERS)).unwrap_or_default();
+        if !bundle.managers_given && !learned.is_empty() {
+            bundle.managers = learned.lines().map(str::to_owned).collect();
+        }
+        Ok(Context { name: name.to_owned(), folder, bundle })
+    }
+
+    /// Stores a new context. Returns an error if the name is taken or not allowed.
+    pub(crate) fn create(&self, name: &str, bundle: &Bundle) -> Result<(), Failure> {
+        check(name)?;
+        let folder = self.folder.join(name);
+        let made = DirBuilder::new().recursive(true).mode(0o700).create(&self.folder);
+        made.map_err(|error| self.failed("make", "", &error))?;
+        DirBuilder::new().mode(0o700).create(&folder).map_err(|error| match error.kind() {
+            io::ErrorKind::AlreadyExists => {
+                Failure::new(format!("context {name} already exists")).about(name)
+            }
+            _ => self.failed("make", name, &error),
+        })?;
+        let write = || {
+            let mut file = NewFile::create(&folder.join(FILE))?;
+            file.write(bundle)?;
+            file.keep();
+            Ok(())
+        };
+        write().inspect_err(|_: &Failure| drop(fs::remove_dir(&folder)))
+    }
+
+    /// Replaces the credentials file of a context.
+    pub(crate) fn replace(&self, context: &Context) -> Result<(), Failure> {
+        context.bundle.replace(&self.folder.join(&context.name).join(FILE))
+    }
+
+    /// Deletes a context with its credentials. Returns an error if there is no context with this
+    /// name.
+    pub(crate) fn remove(&self, name: &str) -> Result<(), Failure> {
+        check(name)?;
+        // Do not delete a folder that is not a context.
+        if !self.folder.join(name).join(FILE).exists() {
+            return Err(Failure::new(format!("context {name} not found")).about(name));
+        }
+        fs::remove_dir_all(self.folder.join(name)).map_err(|error| match error.kind() {
+            io::ErrorKind::NotFound => {
+                Failure::new(format!("context {name} not found")).about(name)
+            }
+            _ => self.failed("remove", name, &error),
+        })
+    }
+
+    fn failed(&self, doing: &str, what: &str, error: &io::Error) -> Failure {
+        Failure::new(format!("cannot {doing} {}: {error}", self.folder.join(what).display()))
+    }
+}
+
+fn check(name: &str) -> Result<(), Failure> {
+    let known = |byte: u8| byte.is_ascii_alphanumeric() || b"_.+-".contains(&byte);
+    let fits = name.len() <= 64 && name.bytes().all(known);
+    if fits && name != DEFAULT && name.starts_with(|c: char| c.is_ascii_alphanumeric()) {
+        return Ok(());
+    }
+    Err(Failure::new(match name {
+        DEFAULT => "the context 'default' is this machine's socket; it is always there".to_owned(),
+        _ => format!(
+            "invalid context name {name:?}: only 1 to 64 characters of [a-zA-Z0-9_.+-] are allowed, and the first must be \
+             [a-zA-Z0-9]"
+        ),
+    })
+    .about(name))
+}
+
+/// An operator's access to one cluster.
+pub(crate) struct Context {
+    /// The context's name on this machine.
+    pub(crate) name: String,
+    /// The folder that has the context's files.
+    pub(crate) folder: PathBuf,
+    /// The operator's credentials.
+    pub(crate) bundle: Bundle,
+}
+
+impl Context {
+    /// Connects to the context's managers, and uses the first one that accepts requests.
+    pub(crate) async fn connect(&self) -> Result<(Channel, Exporter), Failure> {
+        let unusable =
+            |why: String| Failure::new(format!("context {} is unusable: {why}", self.name));
+        let live = self.bundle.live().map_err(unusable)?;
+        let end = live.identity().map_or(0, |own| own.subject().not_after) * 1_000_000_000;
+        let now = time::now();
+        if end < now {
+            return Err(Failure::new(format!(
+                "the certificate of context {} expired {}; ask an administrator to remove operator {} and create it again \
+                 (or is this machine's clock wrong?)",
+                self.name,
+                time::until(end, now).to_lowercase(),
+                self.bundle.operator
+            )));
+        }
+        let serving = connection::manager_over_tls(&self.bundle.managers, &live).await;
+        let serving = serving.map_err(|failed| {
+            let is_of_other_ca = |unfit: &Unfit| match unfit {
+                Unfit::Connect(why) => {
+                    matches!(why, ConnectError::Foreign { .. } | ConnectError::Forgotten { .. })
+                }
+                _ => false,
+            };
+            let mend = match failed.iter().any(is_of_other_ca) {
+                true => {
+                    "; if the cluster's root CA has changed, ask an administrator for a new file"
+                }
+                false => "",
+            };
+            let each: Vec<_> = failed.iter().map(ToString::to_string).collect();
+            let each = each.join("; ");
+            Failure::new(format!("no manager of context {} serves: {each}{mend}", self.name))
+        })?;
+        self.learn(&serving.managers);
+        Ok((serving.channel, serving.exporter))
+    }
+
+    /// Saves the managers' current addresses for later commands.
+    fn learn(&self, managers: &[String]) {
+        let set = |list: &[String]| list.iter().cloned().collect::<BTreeSet<_>>();
+        let known = set(managers) == set(&self.bundle.managers);
+        if known || managers.is_empty() || self.bundle.managers_given {
+            return;
+        }
+        let new = self.folder.join(format!("{MANAGERS}.{}", std::process::id()));
+        let written = fs::write(&new, managers.join("\n") + "\n")
+            .and_then(|()| fs::rename(&new, self.folder.join(MANAGERS)));
+        // Ignore an error. This command can run without the file, and the next command tries to
+        // write the file again.
+        let _ = written.or_else(|_| fs::remove_file(&new));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_are_file_names() {
+        for name in ["a", "prod-eu.1+x_y", &"a".repeat(64)] {
+            assert!(check(name).is_ok(), "{name}");
+        }
+        for name in ["", ".", "..", ".a", "a/b", "-a", "default", "a b", &"a".repeat(65)] {
+            assert!(check(name).is_err(), "{name}");
+        }
+    }
+}

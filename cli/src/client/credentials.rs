@@ -1,0 +1,60 @@
+//! Reads an operator's certificate, key and CA from PEM files, to connect to a manager's port.
+
+use std::path::{Path, PathBuf};
+
+use keyhole_secmem::SecretBytes;
+use keyhole_wire::pem;
+use keyhole_wire::tls::{Identity, IdentityError, LiveTls};
+use zeroize::Zeroizing;
+
+use crate::options::global::Global;
+use crate::terminal::failure::Failure;
+
+/// Reads the files of `--cert`, `--key` and `--ca`. All three are required.
+pub(crate) fn load(global: &Global) -> Result<LiveTls, Failure> {
+    let cert_file = needed("cert", &global.cert)?;
+    let chain = certificates(cert_file)?;
+    let roots = certificates(needed("ca", &global.ca)?)?;
+    let key_file = needed("key", &global.key)?;
+    expect_file("key", key_file)?;
+    let identity = Identity::new(chain, private_key(key_file)?).map_err(|error| match error {
+        IdentityError::Key(_) => unusable(key_file, error),
+        error => unusable(cert_file, error),
+    })?;
+    LiveTls::new(Some(identity), roots).map_err(Failure::new)
+}
+
+fn needed<'a>(option: &str, path: &'a Option<PathBuf>) -> Result<&'a Path, Failure> {
+    path.as_deref().ok_or_else(|| {
+        Failure::usage(format!(
+            "--{option} FILE is required with tcp://: a manager's port requires an operator's --cert, --key and --ca"
+        ))
+    })
+}
+
+/// Refuses a path that is neither `-` nor an existing file. The message does not repeat the path.
+/// Somebody may have typed a key or a passphrase where a path should be.
+pub(crate) fn expect_file(option: &str, path: &Path) -> Result<(), Failure> {
+    match path.as_os_str() == "-" || path.exists() {
+        true => Ok(()),
+        false => Err(Failure::new(format!(
+            "cannot find the file that --{option} names; give the path of a file, not the file's content"
+        ))),
+    }
+}
+
+fn unusable(path: &Path, error: impl std::fmt::Display) -> Failure {
+    Failure::new(format!("cannot use {}: {error}", path.display()))
+}
+
+fn certificates(path: &Path) -> Result<Vec<Vec<u8>>, Failure> {
+    pem::certificates(&text(path)?).map_err(|error| unusable(path, error))
+}
+
+fn private_key(path: &Path) -> Result<SecretBytes, Failure> {
+    pem::private_key(&text(path)?).map_err(|error| unusable(path, error))
+}
+
+fn text(path: &Path) -> Result<Zeroizing<Vec<u8>>, Failure> {
+    std::fs::read(path).map(Zeroizing::new).map_err(|error| unusable(path, error))
+}

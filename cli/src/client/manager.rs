@@ -1,0 +1,98 @@
+//! The connection to a manager, and the parts of requests that all commands need.
+
+use std::path::Path;
+
+use keyhole_proto::v1;
+use keyhole_proto::v1::operator_client::OperatorClient;
+use keyhole_wire::tls;
+use keyhole_wire::tls::certificate::csr_of;
+use tonic::transport::Channel;
+
+use crate::client::bundle::Bundle;
+use crate::client::connection;
+use crate::client::contexts::{Context, Contexts};
+use crate::client::credentials;
+use crate::client::seal::Receiver;
+use crate::options::global::Global;
+use crate::options::host::{self, Host};
+use crate::terminal::failure::Failure;
+
+/// Largest accepted answer, in bytes. Answers grow with the number of objects in the cluster.
+const MAX_ANSWER: usize = 1 << 30;
+
+/// A connection to a manager. Clones share it.
+#[derive(Clone)]
+pub(crate) struct ManagerClient {
+    /// The gRPC client.
+    pub(crate) api: OperatorClient<Channel>,
+    exporter: Option<[u8; 32]>,
+}
+
+impl ManagerClient {
+    /// Connects to the manager of the current context or of `--host`.
+    pub(crate) async fn connect(global: &Global) -> Result<Self, Failure> {
+        if let Some(context) = Contexts::chosen(global)? {
+            return Self::of_context(&context).await;
+        }
+        let (channel, exporter) = match &global.host {
+            None => (connection::manager_over_unix(Path::new(host::MANAGER_SOCKET)).await?, None),
+            Some(Host::Unix(path)) => (connection::manager_over_unix(path).await?, None),
+            Some(Host::Tcp(address)) => {
+                let live = credentials::load(global)?;
+                let (channel, exporter) = tls::connect(address, &live).await.map_err(|error| {
+                    Failure::new(format!("cannot reach the manager at tcp://{error}"))
+                })?;
+                (channel, Some(exporter))
+            }
+        };
+        Ok(Self::on(channel, exporter))
+    }
+
+    /// Connects to a manager of the context.
+    pub(crate) async fn of_context(context: &Context) -> Result<Self, Failure> {
+        let (channel, exporter) = context.connect().await?;
+        Ok(Self::on(channel, Some(exporter)))
+    }
+
+    fn on(channel: Channel, exporter: Option<[u8; 32]>) -> Self {
+        let api = OperatorClient::new(channel).max_decoding_message_size(MAX_ANSWER);
+        Self { api, exporter }
+    }
+
+    /// Gets the public key with which values are sealed (encrypted) for this manager.
+    pub(crate) async fn receiver(&mut self) -> Result<Receiver, Failure> {
+        let key = self.api.get_seal_key(v1::GetSealKeyRequest {}).await?;
+        Receiver::new(key.get_ref(), self.exporter.as_ref())
+    }
+}
+
+/// A request about one object.
+pub(crate) fn object(text: &str) -> v1::ObjectRequest {
+    v1::ObjectRequest { object: text.to_owned() }
+}
+
+/// The name of a removed object. Managers of older versions do not send the name. In that case, the
+/// result is the typed text. It may be an id.
+pub(crate) fn removed_name(removed: v1::Removed, typed: &str) -> String {
+    if removed.name.is_empty() { typed.to_owned() } else { removed.name }
+}
+
+/// Turns an error into a failure about the object with this name.
+pub(crate) fn about<E: Into<Failure>>(name: &str) -> impl Fn(E) -> Failure {
+    move |error| error.into().about(name)
+}
+
+/// Gets a new certificate for a context, and does not save it.
+pub(crate) async fn renewed_bundle(context: &Context) -> Result<(Context, u64), Failure> {
+    let mut manager = ManagerClient::of_context(context).await?;
+    let unusable =
+        |why: String| Failure::new(format!("context {} is unusable: {why}", context.name));
+    let key = context.bundle.key().map_err(unusable)?;
+    let request = v1::RenewOperatorRequest { csr: csr_of(&key).map_err(Failure::new)?.into() };
+    let renewed = manager.api.renew_operator(request).await?.into_inner();
+    let mut bundle = Bundle::new(&renewed, &key);
+    bundle.follow(&context.bundle);
+    let (name, folder) = (context.name.clone(), context.folder.clone());
+    let context = Context { name, folder, bundle };
+    Ok((context, renewed.operator.unwrap_or_default().expires_at))
+}

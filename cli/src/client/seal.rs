@@ -1,0 +1,192 @@
+//! Seals values. A sealed value is encrypted so that only one manager can read it.
+
+use std::fmt;
+
+use keyhole_domain::ClusterId;
+use keyhole_proto::v1;
+use keyhole_secmem::SecretBytes;
+use keyhole_wire::seal::{Aad, EdgePublicKey, Info, Protocol, SealError, StreamSealer};
+
+use crate::terminal::failure::Failure;
+
+/// The kind of request for which a value is sealed. The manager refuses the value in any other kind
+/// of request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Operation {
+    /// `secret create`
+    Create,
+    /// `secret rotate`
+    Rotate,
+    /// `secret apply`
+    Apply,
+    /// The passphrase of `cluster backup`
+    Backup,
+    /// `cluster unlock`
+    Unlock,
+    /// The key of `cluster ca --rotate --ca-key`
+    RotateCa,
+}
+
+impl Operation {
+    fn label(self) -> &'static str {
+        match self {
+            Self::Create => "create",
+            Self::Rotate => "rotate",
+            Self::Apply => "apply",
+            Self::Backup => "backup",
+            Self::Unlock => "unlock",
+            Self::RotateCa => "rotate-ca",
+        }
+    }
+}
+
+impl fmt::Display for Operation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.label())
+    }
+}
+
+/// The manager process that can open the sealed values. If the connection uses TLS, the values are
+/// valid only on this connection.
+pub(crate) struct Receiver {
+    key: EdgePublicKey,
+    info: Info,
+    sequences: bool,
+    /// Whether the manager remembers from where a value was taken.
+    pub(crate) knows_origins: bool,
+    /// The cluster level, or 0 if the manager does not tell it.
+    pub(crate) level: u32,
+}
+
+impl Receiver {
+    /// Makes a receiver from a manager's key. `exporter` has bytes that only the two ends of the
+    /// TLS connection know. It is `None` on a unix socket.
+    pub(crate) fn new(key: &v1::SealKey, exporter: Option<&[u8; 32]>) -> Result<Self, Failure> {
+        let odd =
+            |what: String| Failure::new(format!("the manager's seal key is unusable: {what}"));
+        let cluster: ClusterId = key.cluster.parse().map_err(|e| odd(format!("{e}")))?;
+        let public =
+            EdgePublicKey::try_from(key.public_key.as_ref()).map_err(|e| odd(e.to_string()))?;
+        let info = Info::new(Protocol::CliToManager, &cluster, "operator", &key.manager);
+        Ok(Self {
+            key: public,
+            info: match exporter {
+                Some(exporter) => info.exporter(exporter),
+                None => info,
+            },
+            sequences: key.sequences,
+            knows_origins: key.origins,
+            level: key.level,
+        })
+    }
+
+    /// Seals a value for one kind of request. `name` is the typed name of the secret, or says what
+    /// the value is.
+    pub(crate) fn seal(
+        &self,
+        operation: Operation,
+        name: &str,
+        value: &SecretBytes,
+    ) -> Result<v1::SealedInput, Failure> {
+        self.sequence(operation).seal(name, value)
+    }
+
+    /// Seals the values of one request, which has them in this order.
+    pub(crate) fn sequence(&self, operation: Operation) -> Sequence<'_> {
+        Sequence { receiver: self, operation, context: None }
+    }
+}
+
+/// Seals several values with one key agreement, if the manager's version can open them.
+pub(crate) struct Sequence<'a> {
+    receiver: &'a Receiver,
+    operation: Operation,
+    context: Option<StreamSealer>,
+}
+
+impl Sequence<'_> {
+    /// Seals the next value. `name` is as for [`Receiver::seal`].
+    pub(crate) fn seal(
+        &mut self,
+        name: &str,
+        value: &SecretBytes,
+    ) -> Result<v1::SealedInput, Failure> {
+        self.seal_next(name, value).map_err(|error| {
+            let operation = self.operation;
+            let what = match operation {
+                Operation::Create | Operation::Rotate | Operation::Apply => {
+                    format!("secret {name}: cannot seal its value")
+                }
+                Operation::Backup | Operation::Unlock | Operation::RotateCa => {
+                    format!("cannot seal the {name}")
+                }
+            };
+            Failure::new(format!("{what}: {error}"))
+        })
+    }
+
+    fn seal_next(&mut self, name: &str, value: &SecretBytes) -> Result<v1::SealedInput, SealError> {
+        let aad = Aad::new().text(self.operation.label()).text(name);
+        let Receiver { key, info, sequences, .. } = self.receiver;
+        let (mut context, enc) = match self.context.take().filter(|_| *sequences) {
+            Some(context) => (context, Vec::new()),
+            None => StreamSealer::new(key, info)?,
+        };
+        let ciphertext = context.seal(&aad, value)?.into();
+        self.context = Some(context);
+        Ok(v1::SealedInput { enc: enc.into(), ciphertext })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+
+    use keyhole_wire::seal::EdgeKeyPair;
+
+    use super::*;
+
+    #[test]
+    fn a_seal_opens_for_its_request_only() {
+        let pair = EdgeKeyPair::generate().unwrap();
+        let cluster = ClusterId::from_entropy([3; 16]);
+        let key = v1::SealKey {
+            cluster: cluster.to_string(),
+            manager: "m".into(),
+            public_key: pair.public().as_bytes().to_vec().into(),
+            sequences: false,
+            ..Default::default()
+        };
+        let value = SecretBytes::copy_from(&mut b"hunter2".to_vec()).unwrap();
+        let receiver = Receiver::new(&key, None).unwrap();
+        let sealed = receiver.seal(Operation::Rotate, "db", &value).unwrap();
+        let info = Info::new(Protocol::CliToManager, &cluster, "operator", "m");
+        let open = |operation: &str, name: &str| {
+            let aad = Aad::new().text(operation).text(name);
+            pair.open_one(&sealed.enc, &info, &aad, &sealed.ciphertext)
+        };
+        assert_eq!(open("rotate", "db").unwrap().as_slice(), b"hunter2");
+        assert!(open("create", "db").is_err());
+        assert!(open("rotate", "other").is_err());
+    }
+
+    /// Managers of older versions open each value by itself.
+    #[test]
+    fn several_values_share_a_key_agreement_if_the_manager_says_so() {
+        let pair = EdgeKeyPair::generate().unwrap();
+        let value = SecretBytes::copy_from(&mut b"hunter2".to_vec()).unwrap();
+        for sequences in [false, true] {
+            let key = v1::SealKey {
+                cluster: ClusterId::from_entropy([3; 16]).to_string(),
+                manager: "m".into(),
+                public_key: pair.public().as_bytes().to_vec().into(),
+                sequences,
+                ..Default::default()
+            };
+            let receiver = Receiver::new(&key, None).unwrap();
+            let mut sequence = receiver.sequence(Operation::Rotate);
+            let agreements =
+                ["a", "b", "c"].map(|name| !sequence.seal(name, &value).unwrap().enc.is_empty());
+            assert_eq!(agreements, [true, !sequences, !sequences]);
+        }
+    }
+}

@@ -1,0 +1,149 @@
+//! The requests about secrets that several commands make.
+
+use std::borrow::Borrow;
+use std::fmt;
+
+use keyhole_manager::api::listen::MAX_REQUEST;
+use keyhole_proto::v1;
+use keyhole_proto::v1::rotate_secrets_request::Item as SealedItem;
+use keyhole_secmem::SecretBytes;
+use tonic::Status;
+
+use crate::client::manager::ManagerClient;
+use crate::client::seal::{Operation, Receiver};
+use crate::terminal::failure::Failure;
+
+/// What [`apply`] did to a secret.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Change {
+    /// The secret is new.
+    Created,
+    /// The secret has a new value. Its labels may have changed, too.
+    Rotated,
+    /// Only the labels of the secret changed.
+    Labelled,
+    /// The secret keeps another value, because the one from the request's origin has not changed.
+    Kept,
+    /// The secret had this value and these labels already.
+    Nothing,
+}
+
+/// A secret that has the wanted value and labels now.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct Applied {
+    /// The name, the id, the version with the value, and the revision to wait for.
+    pub(crate) secret: v1::SecretChanged,
+    pub(crate) change: Change,
+}
+
+impl From<v1::secrets_applied::Item> for Applied {
+    fn from(item: v1::secrets_applied::Item) -> Self {
+        let change = match (item.created, item.rotated, item.labelled) {
+            (true, ..) => Change::Created,
+            (_, true, _) => Change::Rotated,
+            _ if item.kept => Change::Kept,
+            (.., true) => Change::Labelled,
+            _ => Change::Nothing,
+        };
+        Self { secret: item.secret.unwrap_or_default(), change }
+    }
+}
+
+impl fmt::Display for Applied {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let v1::SecretChanged { name, version, .. } = &self.secret;
+        let change = match self.change {
+            Change::Created => "created",
+            Change::Rotated => "rotated",
+            Change::Labelled => "new labels",
+            Change::Kept => "not taken from its unchanged file",
+            Change::Nothing => "unchanged",
+        };
+        write!(f, "{name}: {change}, version {version}")
+    }
+}
+
+/// Creates each secret that does not exist, and rotates each one that has another value. `items` are
+/// names and values, and `request` has everything else. The result has the order of `items`. Each value
+/// is sealed before the next one is taken.
+pub(crate) async fn apply<V: Borrow<SecretBytes>>(
+    manager: &mut ManagerClient,
+    items: impl IntoIterator<Item = Result<(String, V), Failure>>,
+    request: v1::ApplySecretsRequest,
+) -> Result<Vec<Applied>, Failure> {
+    let items = seal(&manager.receiver().await?, Operation::Apply, items)?;
+    let refused = refused(&items);
+    let applied = manager.api.apply_secrets(v1::ApplySecretsRequest { items, ..request }).await;
+    Ok(applied.map_err(refused)?.into_inner().items.into_iter().map(Applied::from).collect())
+}
+
+/// Seals the values for one request. Each value is sealed before the next one is read, and none is read
+/// after the request is full.
+pub(crate) fn seal<V: Borrow<SecretBytes>>(
+    receiver: &Receiver,
+    operation: Operation,
+    values: impl IntoIterator<Item = Result<(String, V), Failure>>,
+) -> Result<Vec<SealedItem>, Failure> {
+    // The encoding adds at most this many bytes to each item.
+    const FRAME_BYTES: usize = 32;
+    let values = values.into_iter();
+    let (count, _) = values.size_hint();
+    let mut sequence = receiver.sequence(operation);
+    let mut sealed = Vec::new();
+    let mut bytes = 0;
+    for value in values {
+        let (secret, value) = value?;
+        let value = sequence.seal(&secret, value.borrow())?;
+        bytes += secret.len() + value.enc.len() + value.ciphertext.len() + FRAME_BYTES;
+        if bytes > MAX_REQUEST {
+            return Err(Failure::new(format!(
+                "cannot {operation} {count} secrets in one command, which takes at most {} MiB: {operation} the first \
+                 {}, then the others",
+                MAX_REQUEST >> 20,
+                sealed.len()
+            )));
+        }
+        sealed.push(SealedItem { value: Some(value), secret });
+    }
+    Ok(sealed)
+}
+
+/// Turns a refusal of these items into a failure. If there is only one item, it has the item's name.
+pub(crate) fn refused(items: &[SealedItem]) -> impl Fn(Status) -> Failure + use<> {
+    let only = match items {
+        [item] => Some(item.secret.clone()),
+        _ => None,
+    };
+    move |status| match &only {
+        Some(name) => Failure::from(status).about(name),
+        None => status.into(),
+    }
+}
+
+/// Removes a secret, also if previous specs of services have it. These services can no longer be
+/// rolled back, and the result has their names.
+pub(crate) async fn remove(
+    manager: &mut ManagerClient,
+    secret: &str,
+) -> Result<v1::Removed, Failure> {
+    let request = v1::RemoveSecretRequest { secret: secret.to_owned(), forget_previous: true };
+    let mut removed = manager.api.remove_secret(request).await?.into_inner();
+    // Managers of older versions do not send the name.
+    if removed.name.is_empty() {
+        secret.clone_into(&mut removed.name);
+    }
+    Ok(removed)
+}
+
+/// Says which services can no longer be rolled back after [`remove`]. `None` if all can.
+pub(crate) fn lost_rollbacks(removed: &v1::Removed) -> Option<String> {
+    let services = match removed.services.as_slice() {
+        [] => return None,
+        [service] => format!("service {service}"),
+        services => format!("services {}", services.join(", ")),
+    };
+    Some(format!(
+        "{services} can no longer be rolled back, because the previous spec had secret {}",
+        removed.name
+    ))
+}

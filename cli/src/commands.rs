@@ -1,0 +1,18 @@
+//! One module for each first word of a command.
+//!
+//! The managers decide what each operator may do, so these modules have no such rules.
+
+pub(crate) mod audit;
+pub(crate) mod cluster;
+pub(crate) mod context;
+pub(crate) mod dev;
+pub(crate) mod docker;
+pub(crate) mod manager;
+pub(crate) mod node;
+pub(crate) mod operator;
+pub(crate) mod rotator;
+pub(crate) mod run;
+pub(crate) mod secret;
+pub(crate) mod service;
+pub(crate) mod status;
+pub(crate) mod task;

@@ -1,0 +1,80 @@
+//! `keyhole audit`: verifies and follows the audit files of a manager on this machine.
+//!
+//! The rules of a valid audit are in [`keyhole_manager::audit`]. This module only adds the command
+//! line.
+
+mod options;
+mod tail;
+mod verify;
+
+use std::path::{Path, PathBuf};
+
+use clap::{Args, Subcommand};
+use keyhole_manager::audit::files;
+
+use crate::options::global::Global;
+use crate::terminal::console::Console;
+use crate::terminal::failure::Failure;
+pub(crate) use options::AuditOptions;
+use tail::Tail;
+use verify::Verify;
+
+/// The commands below `keyhole audit`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum AuditCommand {
+    /// Find lines that were changed, removed, added or cut off
+    #[command(after_help = "Examples:\n  \
+        keyhole audit verify                                  # this machine's manager\n  \
+        keyhole audit verify --data-dir /var/lib/keyhole/m2\n  \
+        keyhole audit verify --data-dir /var/lib/keyhole/node # this machine's node\n  \
+        keyhole audit verify --allow-removed                  # if the manager has --audit-keep\n  \
+        keyhole audit verify --offline old/audit-*            # copies of the files")]
+    Verify(Verify),
+    /// Print the last lines, and follow new ones
+    #[command(after_help = "Examples:\n  \
+        keyhole audit tail -n 100\n  \
+        keyhole audit tail -f | grep --line-buffered '\"outcome\":\"refused\"'")]
+    Tail(Tail),
+}
+
+/// Selects the manager whose audit is read.
+#[derive(Debug, Args)]
+struct Place {
+    /// Data folder of the manager
+    #[arg(long, value_name = "DIR", default_value = "/var/lib/keyhole/manager")]
+    data_dir: PathBuf,
+}
+
+impl AuditCommand {
+    pub(crate) async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+        match self {
+            Self::Verify(verify) => verify.run(global, console).await,
+            Self::Tail(tail) => tail.run(console).await,
+        }
+    }
+}
+
+impl Place {
+    /// The audit files and their numbers, oldest first. Returns an error if there are no files.
+    fn files(&self) -> Result<Vec<(u32, PathBuf)>, Failure> {
+        let folder = self.data_dir.join("audit");
+        let files = files(&folder).map_err(|error| unreadable(&folder, &error))?;
+        match files.is_empty() {
+            false => Ok(files),
+            true => Err(Failure::new(format!(
+                "there are no audit files in {}; give the manager's data folder with --data-dir",
+                folder.display()
+            ))),
+        }
+    }
+}
+
+fn unreadable(path: &Path, error: &std::io::Error) -> Failure {
+    let mend = match error.kind() {
+        std::io::ErrorKind::PermissionDenied => "; run this as root",
+        std::io::ErrorKind::NotFound => "; give the manager's data folder with --data-dir",
+        std::io::ErrorKind::IsADirectory => "; name the audit files in it, or use --data-dir",
+        _ => "",
+    };
+    Failure::new(format!("cannot read the audit in {}: {error}{mend}", path.display()))
+}

@@ -1,0 +1,35 @@
+//! Where a manager writes its audit, and how much of it.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::Args;
+use keyhole_manager::audit::{AuditConfig, LEAST_FILE_BYTES};
+
+use crate::terminal::failure::Failure;
+use crate::terminal::text::size;
+
+/// The options of `keyhole manager run` for the audit.
+#[derive(Debug, Args)]
+pub(crate) struct AuditOptions {
+    /// Size at which the audit continues in a new file, at least 4KiB [default: 64MiB]
+    #[arg(long, value_name = "BYTES", value_parser = size::parse)]
+    audit_file_size: Option<u64>,
+    /// Time after which old audit files are removed: 365d, 2years [default: never]
+    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
+    audit_keep: Option<Duration>,
+    /// Syslog socket that gets a copy of the audit, such as /dev/log
+    #[arg(long, value_name = "PATH")]
+    audit_syslog: Option<PathBuf>,
+}
+
+impl AuditOptions {
+    pub(crate) fn config(self) -> Result<AuditConfig, Failure> {
+        let defaults = AuditConfig::default();
+        let file_bytes = self.audit_file_size.unwrap_or(defaults.file_bytes);
+        if file_bytes < LEAST_FILE_BYTES {
+            return Err(Failure::usage("--audit-file-size is below 4KiB, the smallest size"));
+        }
+        Ok(AuditConfig { file_bytes, keep: self.audit_keep, syslog: self.audit_syslog })
+    }
+}

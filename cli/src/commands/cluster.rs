@@ -1,0 +1,279 @@
+//! `keyhole cluster`: the status, the settings, the keys, and how machines join.
+
+mod backup;
+mod imported_ca;
+mod lock;
+mod setup;
+pub(super) mod status;
+mod update;
+
+use std::path::PathBuf;
+
+use clap::{Args, Subcommand, ValueEnum};
+use keyhole_proto::v1;
+
+use crate::client::contexts::Contexts;
+use crate::client::manager::ManagerClient;
+use crate::commands::operator;
+use crate::options::global::Global;
+use crate::terminal::console::Console;
+use crate::terminal::failure::Failure;
+use backup::{Backup, Restore};
+use imported_ca::ImportedCa;
+use lock::{RotateStoreKeys, Shred, Unlock, UnlockKey};
+use setup::{Init, Join};
+use status::Status;
+use update::Update;
+
+/// The commands below `keyhole cluster`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum ClusterCommand {
+    /// Create a cluster with a manager and a node on this machine
+    #[command(after_help = "Examples:\n  \
+        keyhole cluster init\n  \
+        keyhole cluster init --advertise 10.0.0.1:7070     # if the machine has several addresses")]
+    Init(Init),
+    /// Add this machine to a cluster
+    #[command(after_help = "Examples:\n  \
+        keyhole cluster join 10.0.0.1:7070                # asks for the token\n  \
+        keyhole cluster join --manager 10.0.0.1:7070\n  \
+        keyhole cluster join-token -q worker | ssh root@node-2 keyhole cluster join 10.0.0.1:7070")]
+    Join(Join),
+    /// Show the state and the settings of the cluster
+    #[command(after_help = crate::terminal::help::object("Examples:\n  \
+        keyhole cluster status\n  \
+        keyhole cluster status --wait     # after 'manager run ... &'\n  \
+        keyhole cluster status --check || echo 'look after the cluster'     # in a cron job\n  \
+        keyhole cluster status --format '{{.Secrets}} {{.ValueBytes}}'", status::datum))]
+    Status(Status),
+    /// Print the token with which machines join
+    #[command(after_help = "Examples:\n  \
+        keyhole cluster join-token worker                 # a command for the new machine\n  \
+        (umask 077; keyhole cluster join-token -q worker > token)  # the token alone\n  \
+        keyhole cluster join-token --rotate worker        # a new token; the old one stops working")]
+    JoinToken(JoinToken),
+    /// Create a new key for values, and encrypt all of them again
+    #[command(after_help = "Examples:\n  \
+        keyhole cluster rotate-keys\n  \
+        keyhole cluster rotate-keys --wait     # until the old key is gone\n\n\
+        Join tokens change too. The cluster does this itself when a manager is removed or demoted.")]
+    RotateKeys(RotateKeys),
+    /// Print or replace the root CA
+    #[command(after_help = "Examples:\n  \
+        keyhole cluster ca                     # the certificate\n  \
+        keyhole cluster ca --rotate --wait     # until all managers, nodes and operators have new ones\n  \
+        keyhole cluster ca --rotate --ca-cert ca.pem --ca-key ca.key     # a root CA of your own\n\n\
+        Tasks notice nothing. Join tokens change, because they name the CA. The cluster does this itself when \
+        a manager is removed or demoted.")]
+    Ca(Ca),
+    /// Rewrite every manager's store under new keys
+    #[command(after_help = "Examples:\n  \
+        keyhole cluster rotate-store-keys --wait\n\n\
+        With autolock, the unlock key changes too. A manager that is off does its part when it is back.")]
+    RotateStoreKeys(RotateStoreKeys),
+    /// Make deleted secrets unreadable in old copies of managers' disks
+    #[command(after_help = "Examples:\n  \
+        keyhole secret rm db_password && keyhole cluster shred --wait\n\n\
+        This replaces the keys of values and stores, and drops older logs. Backups stay readable, and so do \
+        copies of a disk that include its key file.")]
+    Shred(Shred),
+    /// Unlock a manager that was started with autolock
+    #[command(after_help = "Examples:\n  \
+        keyhole cluster unlock                 # asks for the key and does not show it\n  \
+        pass show keyhole | keyhole cluster unlock")]
+    Unlock(Unlock),
+    /// Print or replace the key that unlocks managers
+    #[command(after_help = "Examples:\n  \
+        keyhole cluster unlock-key\n  \
+        keyhole cluster unlock-key -q | pass insert -e keyhole\n  \
+        keyhole cluster unlock-key --rotate    # a new key; every manager rewrites its store")]
+    UnlockKey(UnlockKey),
+    /// Change settings of the cluster
+    #[command(after_help = "Examples:\n  \
+        keyhole cluster update --unconstrained deny\n  \
+        keyhole cluster update --quota 2GiB --cert-expiry 12h\n  \
+        keyhole cluster update --autolock=true      # managers start locked\n  \
+        keyhole cluster update --level 2            # after an upgrade of all managers")]
+    Update(Update),
+    /// Back up the running cluster to one encrypted file
+    #[command(after_help = "Examples:\n  \
+        keyhole cluster backup --passphrase-file ./phrase /backup/keyhole.age\n  \
+        keyhole cluster backup --recipient \"$(cat backup.pub)\" - | ssh store 'cat > keyhole.age'\n\n\
+        Without either option, the command asks for a passphrase. The backup is an age file, so 'age -d' \
+        opens it too.\n\
+        Whoever can open it has every secret.")]
+    Backup(Backup),
+    /// Create a cluster with one manager from a backup
+    #[command(after_help = "Examples:\n  \
+        keyhole cluster restore --from /backup/keyhole.age --data-dir /var/lib/keyhole/manager\n  \
+        keyhole cluster restore --from keyhole.age --data-dir ./m --identity-file ./key.txt \\\n    \
+        --kek-file /etc/keyhole/kek\n  \
+        keyhole cluster restore --check --from /backup/keyhole.age     # writes nothing\n\n\
+        Then start it with 'keyhole manager run --data-dir DIR' at the address of a previous manager, so that \
+        nodes find it. Join tokens, the CA and the keys are new.")]
+    Restore(Restore),
+}
+
+/// The kind of machine that joins with a token.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Role {
+    // A node
+    Worker,
+    // A manager
+    Manager,
+}
+
+/// Arguments of `keyhole cluster join-token`.
+#[derive(Debug, Args)]
+pub(crate) struct JoinToken {
+    /// Print the token only
+    #[arg(short, long)]
+    quiet: bool,
+    /// Replace the token; the old one stops working
+    #[arg(long)]
+    rotate: bool,
+    /// Role of the new machine; a worker is a node
+    role: Role,
+}
+
+/// Arguments of `keyhole cluster rotate-keys`.
+#[derive(Debug, Args)]
+pub(crate) struct RotateKeys {
+    /// Wait until every value is encrypted with the new key
+    #[arg(long)]
+    wait: bool,
+}
+
+/// Arguments of `keyhole cluster ca`.
+#[derive(Debug, Args)]
+pub(crate) struct Ca {
+    /// Replace the root CA; the old one stays trusted until all certificates are renewed
+    #[arg(long)]
+    rotate: bool,
+    /// Wait until the previous CA is no longer trusted
+    #[arg(long, requires = "rotate")]
+    wait: bool,
+    /// Certificate of your own root CA, in place of a new one (PEM)
+    #[arg(long, value_name = "FILE", requires = "rotate", requires = "ca_key")]
+    ca_cert: Option<PathBuf>,
+    /// Private key of --ca-cert (PEM, PKCS #8, mode 0600), or - for standard input
+    #[arg(long, value_name = "FILE", requires = "ca_cert")]
+    ca_key: Option<PathBuf>,
+}
+
+impl ClusterCommand {
+    pub(crate) async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+        match self {
+            Self::Init(init) => init.run(console).await,
+            Self::Join(join) => join.run(console).await,
+            Self::Status(status) => status.run(global, console).await,
+            Self::JoinToken(token) => token.run(global, console).await,
+            Self::RotateKeys(rotate) => rotate.run(global, console).await,
+            Self::Ca(ca) => ca.run(global, console).await,
+            Self::RotateStoreKeys(rotate) => rotate.run(global, console).await,
+            Self::Shred(shred) => shred.run(global, console).await,
+            Self::Unlock(unlock) => unlock.run(global, console).await,
+            Self::UnlockKey(key) => key.run(global, console).await,
+            Self::Update(update) => update.run(global, console).await,
+            Self::Backup(backup) => backup.run(global, console).await,
+            Self::Restore(restore) => restore.run(global, console).await,
+        }
+    }
+}
+
+impl JoinToken {
+    async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+        let role = match self.role {
+            Role::Worker => v1::TokenRole::Worker,
+            Role::Manager => v1::TokenRole::Manager,
+        };
+        let request = v1::JoinTokenRequest { role: role.into(), rotate: self.rotate };
+        let mut manager = ManagerClient::connect(global).await?;
+        let reply = manager.api.join_token(request).await?.into_inner();
+        if self.quiet {
+            return console.line(&reply.token);
+        }
+        let v1::JoinTokenReply { token, address } = reply;
+        let (word, command) = match self.role {
+            Role::Worker => {
+                ("node", "keyhole node run --data-dir /var/lib/keyhole/node --mount /run/secrets")
+            }
+            Role::Manager => (
+                "manager",
+                "keyhole manager run --data-dir /var/lib/keyhole/manager --listen 0.0.0.0:7070",
+            ),
+        };
+        if self.rotate {
+            console.line(&format!("The {word} token was replaced; the old token is invalid.\n"))?;
+        }
+        let option = if self.role == Role::Manager { "--manager " } else { "" };
+        // The first printed command writes the token to a file that only root can read. The shell runs
+        // `echo` without a new process, so the token appears in no list of processes.
+        console.print(&format!(
+            "To add a {word} to this cluster, run this as root on the new machine:\n\n    \
+             (umask 077; echo {token} > /run/keyhole-token) && \\\n    \
+             {command} \\\n        \
+             --join {address} --token-file /run/keyhole-token\n\n\
+             The token is needed once; remove the file when the {word} has joined.\n\n\
+             If Keyhole was installed from its package, this command is enough. It asks for the token:\n\n    \
+             keyhole cluster join {option}{address}\n"
+        ))
+    }
+}
+
+impl RotateKeys {
+    async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+        let mut manager = ManagerClient::connect(global).await?;
+        let mut cluster = manager.api.rotate_keys(v1::RotateKeysRequest {}).await?.into_inner();
+        let epoch = cluster.epoch;
+        while self.wait && cluster.under_old_keys > 0 {
+            console.progress(&format!("{} values to encrypt again", cluster.under_old_keys));
+            cluster = lock::again(&mut manager, &format!("key epoch {epoch} is made")).await?;
+        }
+        console.line(&format!("key epoch {epoch}"))
+    }
+}
+
+impl Ca {
+    async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+        let brought = match (&self.ca_cert, &self.ca_key) {
+            (Some(certificate), Some(key)) => Some(ImportedCa::read(certificate, key)?),
+            _ => None,
+        };
+        let mut manager = ManagerClient::connect(global).await?;
+        if !self.rotate {
+            let cluster =
+                manager.api.cluster_status(v1::ClusterStatusRequest {}).await?.into_inner();
+            let certificate = pem::Pem::new("CERTIFICATE", cluster.ca_certificate.to_vec());
+            let line_ending = pem::EncodeConfig::new().set_line_ending(pem::LineEnding::LF);
+            return console.line(pem::encode_config(&certificate, line_ending).trim_end());
+        }
+        let brought = match brought {
+            Some(ca) => Some(ca.sealed_for(&manager.receiver().await?)?),
+            None => None,
+        };
+        let request = v1::RotateCaRequest { brought };
+        let mut cluster = manager.api.rotate_ca(request).await?.into_inner();
+        let number = cluster.ca_number;
+        // Renew this operator's certificate too. Otherwise the cluster would have to trust the
+        // previous CA until the old certificate expires.
+        if let Some(context) = Contexts::chosen(global)? {
+            let name = context.name.clone();
+            operator::renewed(global, context).await.map_err(|failure| {
+                Failure::new(format!(
+                    "root CA {number} is made; the certificate of context {name} was not renewed ({failure}): run \
+                     'keyhole operator renew'"
+                ))
+            })?;
+            manager = ManagerClient::connect(global).await?;
+        }
+        while self.wait && cluster.ca_number == number && cluster.former_cas_until > 0 {
+            let left = cluster.former_certificates;
+            console.progress(&format!(
+                "{left} managers, nodes and operators have no new certificate yet"
+            ));
+            cluster = lock::again(&mut manager, &format!("root CA {number} is made")).await?;
+        }
+        console.line(&format!("root CA {number}"))
+    }
+}

@@ -1,0 +1,263 @@
+//! `keyhole cluster unlock`, `unlock-key`, `rotate-store-keys` and `shred`: commands about the keys
+//! that encrypt the managers' stores.
+
+use std::io::{self, IsTerminal};
+use std::time::Duration;
+
+use clap::Args;
+use keyhole_domain::ClusterId;
+use keyhole_proto::v1;
+use keyhole_wire::seal::{Aad, EdgeKeyPair, Info, Protocol};
+use keyhole_wire::unlock_key::UNLOCK_KEY_LEN;
+use tokio::time::Instant;
+use zeroize::Zeroizing;
+
+use crate::client::manager::ManagerClient;
+use crate::client::seal::Operation;
+use crate::options::global::Global;
+use crate::terminal::console::Console;
+use crate::terminal::failure::Failure;
+use crate::terminal::value::{protect_process, typed_secret};
+
+/// Time between two requests for the progress.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
+/// How long a manager may take to accept requests after it was unlocked.
+const SERVING: Duration = Duration::from_secs(60);
+/// Longest input for an unlock key, with white space around the key.
+const LONGEST: usize = 2 * UNLOCK_KEY_LEN;
+
+/// Arguments of `keyhole cluster unlock`.
+#[derive(Debug, Args)]
+pub(crate) struct Unlock {}
+
+/// Arguments of `keyhole cluster unlock-key`.
+#[derive(Debug, Args)]
+pub(crate) struct UnlockKey {
+    /// Print the key only
+    #[arg(short, long)]
+    quiet: bool,
+    /// Replace the key; every manager rewrites its store
+    #[arg(long)]
+    rotate: bool,
+}
+
+/// Arguments of `keyhole cluster rotate-store-keys`.
+#[derive(Debug, Args)]
+pub(crate) struct RotateStoreKeys {
+    /// Wait until every manager's store has new keys
+    #[arg(long)]
+    wait: bool,
+}
+
+/// Arguments of `keyhole cluster shred`.
+#[derive(Debug, Args)]
+pub(crate) struct Shred {
+    /// Wait until every manager's disk is done
+    #[arg(long)]
+    wait: bool,
+}
+
+impl Unlock {
+    pub(crate) async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+        protect_process()?;
+        let mut manager = ManagerClient::connect(global).await?;
+        let status = manager.api.cluster_status(v1::ClusterStatusRequest {}).await;
+        if status.is_ok_and(|status| !status.get_ref().locked) {
+            return Err(Failure::new("this manager is not locked"));
+        }
+        let key = typed_secret(console, "unlock key", LONGEST)?;
+        let receiver = manager.receiver().await?;
+        let key = receiver.seal(Operation::Unlock, "unlock key", &key)?;
+        manager.api.unlock(v1::UnlockRequest { key: Some(key) }).await?;
+        console.while_waiting("the manager to serve", serving(global)).await
+    }
+}
+
+/// Waits until the manager has opened its store and accepts requests, for at most 60 s.
+async fn serving(global: &Global) -> Result<(), Failure> {
+    let until = Instant::now() + SERVING;
+    loop {
+        let answer = async {
+            let mut manager = ManagerClient::connect(global).await?;
+            let status = manager.api.cluster_status(v1::ClusterStatusRequest {}).await?;
+            Ok::<_, Failure>(status.into_inner())
+        };
+        match answer.await {
+            Ok(status) if !status.locked => return Ok(()),
+            _ if Instant::now() >= until => {
+                return Err(Failure::new(
+                    "the manager accepted the key, but does not serve yet; see its log",
+                ));
+            }
+            _ => tokio::time::sleep(PROGRESS_INTERVAL).await,
+        }
+    }
+}
+
+/// Gets the unlock key and its number. With `rotate`, the managers make a new key first.
+async fn fetch(
+    manager: &mut ManagerClient,
+    rotate: bool,
+) -> Result<(Zeroizing<String>, u64), Failure> {
+    protect_process()?;
+    let pair = EdgeKeyPair::generate().map_err(Failure::new)?;
+    let sender = manager.api.get_seal_key(v1::GetSealKeyRequest {}).await?.into_inner();
+    let reply_key = pair.public().as_bytes().to_vec().into();
+    let request = v1::UnlockKeyRequest { rotate, reply_key, seen: 0 };
+    let reply = manager.api.unlock_key(request).await?.into_inner();
+    let sealed = reply.key.unwrap_or_default();
+    let cluster: ClusterId = sender.cluster.parse().map_err(Failure::new)?;
+    let info = Info::new(Protocol::ManagerToCli, &cluster, &sender.manager, "operator");
+    let aad = Aad::new().text("unlock key");
+    let opened = pair.open_one(&sealed.enc, &info, &aad, &sealed.ciphertext);
+    let opened = opened.map_err(|error| {
+        Failure::new(format!("cannot decrypt the unlock key that the manager sent: {error}"))
+    })?;
+    let text = std::str::from_utf8(opened.as_slice()).map_err(Failure::new)?;
+    Ok((Zeroizing::new(text.to_owned()), reply.number))
+}
+
+/// Tells the managers that an operator has seen the unlock key. The managers rewrite their stores
+/// under new keys only after this message.
+async fn seen(manager: &mut ManagerClient, number: u64) -> Result<(), Failure> {
+    let request = v1::UnlockKeyRequest { seen: number, ..Default::default() };
+    let told = manager.api.unlock_key(request).await;
+    told.map(drop).map_err(|status| Failure::unseen_unlock_key(&status))
+}
+
+/// Prints the unlock key and how to use it.
+pub(super) async fn show(
+    manager: &mut ManagerClient,
+    console: &mut Console,
+) -> Result<(), Failure> {
+    let (key, number) = fetch(manager, false).await?;
+    explain(console, &key)?;
+    seen(manager, number).await
+}
+
+/// Warning after a command that also changes the unlock key, but does not show the new key.
+const UNSEEN: &str = "the unlock key changes too; stores keep their old keys until you have seen the new unlock key \
+                      with 'keyhole cluster unlock-key'";
+
+/// Shows a new unlock key, but only if standard output is a terminal. Other output may be stored in
+/// a log. In that case, the operator has to ask for the key with `unlock-key`.
+async fn show_to_person(
+    manager: &mut ManagerClient,
+    console: &mut Console,
+    cluster: &v1::ClusterInfo,
+) -> Result<(), Failure> {
+    if cluster.unlock_key_unseen && io::stdout().is_terminal() {
+        console.progress("");
+        show(manager, console).await?;
+    }
+    Ok(())
+}
+
+fn explain(console: &mut Console, key: &Zeroizing<String>) -> Result<(), Failure> {
+    let text = Zeroizing::new(format!(
+        "A manager that is started is locked. To unlock it, run 'keyhole cluster unlock' on its machine and give this key:\n\n    \
+         {}\n\n\
+         Keep it where it is safe, and not on a manager: without it no manager can be started again.\n",
+        key.as_str()
+    ));
+    console.print(&text)
+}
+
+impl UnlockKey {
+    pub(crate) async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+        let mut manager = ManagerClient::connect(global).await?;
+        let (key, number) = fetch(&mut manager, self.rotate).await?;
+        if self.quiet {
+            console.print(&Zeroizing::new(format!("{}\n", key.as_str())))?;
+            return seen(&mut manager, number).await;
+        }
+        if self.rotate {
+            console.line(
+                "The unlock key was replaced. A manager that is off or locked now still opens with the previous key:\nkeep that \
+                 key until 'keyhole cluster status' names no manager that is behind.\n",
+            )?;
+        }
+        explain(console, &key)?;
+        seen(&mut manager, number).await
+    }
+}
+
+impl RotateStoreKeys {
+    pub(crate) async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+        let mut manager = ManagerClient::connect(global).await?;
+        let request = v1::RotateStoreKeysRequest {};
+        let mut cluster = manager.api.rotate_store_keys(request).await?.into_inner();
+        let number = cluster.store_number;
+        if cluster.autolock && !io::stdout().is_terminal() {
+            console.warn(UNSEEN);
+        }
+        show_to_person(&mut manager, console, &cluster).await?;
+        loop {
+            let behind: Vec<String> = cluster
+                .managers
+                .iter()
+                .filter(|manager| manager.store_number < number)
+                .map(named)
+                .collect();
+            if !self.wait || behind.is_empty() {
+                break;
+            }
+            console.progress(&format!("stores to rewrite: {}", behind.join(", ")));
+            cluster = again(&mut manager, "the rotation of store keys has begun").await?;
+        }
+        console.line(&format!("store keys {number}"))
+    }
+}
+
+impl Shred {
+    pub(crate) async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+        let mut manager = ManagerClient::connect(global).await?;
+        let mut cluster = manager.api.shred(v1::ShredRequest {}).await?.into_inner();
+        if cluster.autolock {
+            console.warn(UNSEEN);
+        }
+        loop {
+            let Some(left) = shred_left(&cluster) else { return console.line("shredded") };
+            if !self.wait {
+                return console.line("shredding; 'keyhole cluster status' says how far it is");
+            }
+            console.progress(&left);
+            show_to_person(&mut manager, console, &cluster).await?;
+            cluster = again(&mut manager, "shredding has begun").await?;
+        }
+    }
+}
+
+/// The cluster's status after a short pause. `done` says which change was already made. If the
+/// request for the status fails, `done` is part of the error message.
+pub(super) async fn again(
+    manager: &mut ManagerClient,
+    done: &str,
+) -> Result<v1::ClusterInfo, Failure> {
+    tokio::time::sleep(PROGRESS_INTERVAL).await;
+    let status = manager.api.cluster_status(v1::ClusterStatusRequest {}).await;
+    let failed = |status| Failure::while_waiting(done, "cluster status", &status);
+    Ok(status.map_err(failed)?.into_inner())
+}
+
+/// The text for a manager whose store still has old keys. It has the manager's name, its address,
+/// and its current work on the store.
+pub(super) fn named(manager: &v1::ManagerInfo) -> String {
+    let work = match manager.store_work.as_str() {
+        "" => String::new(),
+        work => format!(" ({work})"),
+    };
+    format!("{} at {}{work}", manager.hostname, manager.address)
+}
+
+/// What the last `cluster shred` still waits for. `None` if it is done, or if there was no
+/// `cluster shred` yet.
+pub(super) fn shred_left(cluster: &v1::ClusterInfo) -> Option<String> {
+    let shred = cluster.shred.as_ref().filter(|shred| !shred.done)?;
+    if shred.values {
+        return Some(format!("{} values to encrypt again", cluster.under_old_keys));
+    }
+    let waits = |manager: &&v1::ManagerInfo| shred.members.contains(&manager.member);
+    let left: Vec<String> = cluster.managers.iter().filter(waits).map(named).collect();
+    Some(format!("waits for {}", left.join(", ")))
+}

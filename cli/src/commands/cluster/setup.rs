@@ -1,0 +1,224 @@
+//! `keyhole cluster init` and `keyhole cluster join`: they make this machine a part of a cluster.
+//!
+//! Both first fill the data folders, and then start the services. So the services need no option or
+//! token that is only for their first start. A service with an empty data folder, for example because
+//! its disk is not mounted, never creates or joins a cluster.
+
+mod services;
+mod settings;
+
+use std::io::{IsTerminal, PipeReader, Write};
+use std::net::{Ipv4Addr, SocketAddr};
+use std::os::fd::AsRawFd;
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use keyhole_manager::app::{self, JoinManager, ManagerConfig};
+use keyhole_manager::store::Store;
+use keyhole_node_fs::cluster::join::{IdentityStore, Membership};
+use keyhole_node_fs::memory::registry;
+use keyhole_node_fs::serve::requirements;
+use keyhole_proto::v1;
+use keyhole_proto::v1::operator_client::OperatorClient;
+use keyhole_wire::token::JoinToken;
+
+use crate::client::connection::manager_over_unix;
+use crate::options::host::host_and_port;
+use crate::terminal::console::Console;
+use crate::terminal::failure::Failure;
+use crate::terminal::value::{protect_process, typed_secret};
+use services::{MANAGER, NODE};
+use settings::Settings;
+
+const MANAGER_FOLDER: &str = "/var/lib/keyhole/manager";
+const NODE_FOLDER: &str = "/var/lib/keyhole/node";
+/// Longest input for a join token, with white space around the token.
+const LONGEST_TOKEN: usize = 256;
+
+/// Arguments of `keyhole cluster init`.
+#[derive(Debug, Args)]
+pub(crate) struct Init {
+    /// Address that other machines use [default: this machine's, port 7070]
+    #[arg(long, value_name = "HOST:PORT", value_parser = host_and_port)]
+    advertise: Option<String>,
+}
+
+/// Arguments of `keyhole cluster join`.
+#[derive(Debug, Args)]
+pub(crate) struct Join {
+    /// Address of a manager
+    #[arg(value_name = "HOST:PORT", value_parser = host_and_port)]
+    address: String,
+    /// Join as a manager, with the token for managers
+    #[arg(long)]
+    manager: bool,
+    /// Address that other machines use [default: this machine's, port 7070]
+    #[arg(long, value_name = "HOST:PORT", value_parser = host_and_port, requires = "manager")]
+    advertise: Option<String>,
+}
+
+impl Init {
+    pub(crate) async fn run(self, console: &mut Console) -> Result<(), Failure> {
+        check_root()?;
+        requirements::check().map_err(Failure::new)?;
+        check_no_manager()?;
+        check_no_node()?;
+        let has_units = services::has_units();
+        let mut settings = if has_units { Settings::read()? } else { Settings::default() };
+        let advertise = settings.advertise(self.advertise);
+        let config = ManagerConfig { init: true, ..settings.manager(MANAGER_FOLDER)? };
+        app::harden_process().map_err(Failure::new)?;
+        // This manager runs only until this machine's node has joined.
+        let manager = app::start(config).await.map_err(Failure::new)?;
+        let socket = manager.socket().to_owned();
+        let joined = join_own_node(&settings, &socket, manager.address()).await;
+        manager.shutdown().await.map_err(Failure::new)?;
+        joined.map_err(|failure| {
+            Failure::new(format!(
+                "the cluster was created, but this machine's node did not join it: {failure}; empty {MANAGER_FOLDER} \
+                 and {NODE_FOLDER}, and try again"
+            ))
+        })?;
+        if !has_units {
+            let advertise =
+                advertise.map_or(String::new(), |address| format!(" --advertise {address}"));
+            return console.print(&format!(
+                "The cluster is ready. There is no systemd with the units of Keyhole here, so start it with these two \
+                 commands:\n\n    \
+                 keyhole manager run{advertise}\n    \
+                 keyhole node run\n"
+            ));
+        }
+        settings.save()?;
+        services::enable(MANAGER)?;
+        services::wait_for_manager(console, &socket).await?;
+        services::enable(NODE)?;
+        services::wait_for_node(console, settings.node_socket()).await?;
+        let address = advertise.unwrap_or_else(|| "ADDRESS:7070".to_owned());
+        console.print(&format!(
+            "The cluster runs, with a manager and a node on this machine.\n\n\
+             To add a machine, install Keyhole there, and run this command as root:\n\n    \
+             keyhole cluster join {address}\n\n\
+             It asks for a token, which 'keyhole cluster join-token -q worker' prints here.\n"
+        ))
+    }
+}
+
+impl Join {
+    pub(crate) async fn run(self, console: &mut Console) -> Result<(), Failure> {
+        check_root()?;
+        protect_process()?;
+        let has_units = services::has_units();
+        let mut settings = if has_units { Settings::read()? } else { Settings::default() };
+        let (unit, command) = if self.manager {
+            check_no_manager()?;
+            let advertise = settings.advertise(self.advertise);
+            let token = pipe(&typed_token(console, "manager")?)?;
+            let join = Some(JoinManager { address: self.address, token_file: path(&token) });
+            let config = ManagerConfig { join, ..settings.manager(MANAGER_FOLDER)? };
+            app::prepare(config).await.map_err(Failure::new)?;
+            let advertise =
+                advertise.map_or(String::new(), |address| format!(" --advertise {address}"));
+            (MANAGER, format!("keyhole manager run{advertise}"))
+        } else {
+            requirements::check().map_err(Failure::new)?;
+            check_no_node()?;
+            let token = typed_token(console, "worker")?;
+            join_node(&settings, &self.address, &token).await?;
+            (NODE, "keyhole node run".to_owned())
+        };
+        if !has_units {
+            return console.print(&format!(
+                "This machine has joined the cluster. There is no systemd with the units of Keyhole here, so start it with \
+                 this command:\n\n    {command}\n"
+            ));
+        }
+        settings.save()?;
+        services::enable(unit)?;
+        match self.manager {
+            true => {
+                let socket = settings.manager(MANAGER_FOLDER)?.socket;
+                services::wait_for_manager(console, &socket).await?;
+            }
+            false => services::wait_for_node(console, settings.node_socket()).await?,
+        }
+        console.print("This machine has joined the cluster.\n")
+    }
+}
+
+fn check_root() -> Result<(), Failure> {
+    match rustix::process::geteuid().is_root() {
+        true => Ok(()),
+        false => Err(Failure::new("only root can do this; use sudo")),
+    }
+}
+
+fn check_no_manager() -> Result<(), Failure> {
+    match Store::exists(Path::new(MANAGER_FOLDER)) {
+        true => Err(belongs_to_cluster(MANAGER, MANAGER_FOLDER)),
+        false => Ok(()),
+    }
+}
+
+fn check_no_node() -> Result<(), Failure> {
+    match IdentityStore::at(Path::new(NODE_FOLDER)).path().exists() {
+        true => Err(belongs_to_cluster(NODE, NODE_FOLDER)),
+        false => Ok(()),
+    }
+}
+
+fn belongs_to_cluster(unit: &str, folder: &str) -> Failure {
+    Failure::new(format!(
+        "this machine already belongs to a cluster, whose data is in {folder}: start it with 'systemctl enable --now \
+         {unit}', or move the folder away"
+    ))
+}
+
+/// Joins this machine's node to the manager that runs in this process.
+async fn join_own_node(
+    settings: &Settings,
+    socket: &Path,
+    mut address: SocketAddr,
+) -> Result<(), Failure> {
+    if address.ip().is_unspecified() {
+        address.set_ip(Ipv4Addr::LOCALHOST.into());
+    }
+    let mut manager = OperatorClient::new(manager_over_unix(socket).await?);
+    let request = v1::JoinTokenRequest { role: v1::TokenRole::Worker.into(), rotate: false };
+    let token = manager.join_token(request).await?.into_inner().token;
+    let token = JoinToken::parse(&token).map_err(Failure::new)?;
+    join_node(settings, &address.to_string(), &token).await
+}
+
+/// Gets an identity for this machine's node, and stores it.
+async fn join_node(settings: &Settings, address: &str, token: &JoinToken) -> Result<(), Failure> {
+    let folder = Path::new(NODE_FOLDER);
+    let store = IdentityStore::open(folder).map_err(Failure::new)?;
+    registry::renumber(folder).map_err(Failure::new)?;
+    let token = pipe(token)?;
+    let joined = Membership::join(address, &path(&token), &settings.hostname(), &store).await;
+    joined.map(drop).map_err(Failure::new)
+}
+
+fn typed_token(console: &mut Console, role: &str) -> Result<JoinToken, Failure> {
+    if std::io::stdin().is_terminal() {
+        console.hint(&format!(
+            "A manager prints the token with 'keyhole cluster join-token -q {role}'."
+        ));
+    }
+    let typed = typed_secret(console, "join token", LONGEST_TOKEN)?;
+    let text = std::str::from_utf8(typed.as_slice()).unwrap_or_default();
+    JoinToken::parse(text).map_err(Failure::new)
+}
+
+/// A pipe with the token, because the manager and the node read it from a file.
+fn pipe(token: &JoinToken) -> Result<PipeReader, Failure> {
+    let odd = |error| Failure::new(format!("cannot pass the token on: {error}"));
+    let (reader, mut writer) = std::io::pipe().map_err(odd)?;
+    writer.write_all(token.reveal().as_bytes()).map_err(odd)?;
+    Ok(reader)
+}
+
+fn path(pipe: &PipeReader) -> PathBuf {
+    format!("/proc/self/fd/{}", pipe.as_raw_fd()).into()
+}

@@ -1,0 +1,128 @@
+//! `keyhole cluster update`: changes the settings of the cluster.
+
+use std::time::Duration;
+
+use clap::{Args, ValueEnum};
+use keyhole_proto::v1;
+
+use crate::client::manager::ManagerClient;
+use crate::commands::cluster::lock;
+use crate::commands::service::losing_files;
+use crate::options::global::Global;
+use crate::terminal::console::Console;
+use crate::terminal::failure::Failure;
+use crate::terminal::prompt::confirm;
+use crate::terminal::text::size;
+
+/// Whether nodes may run services that have no constraint.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Unconstrained {
+    // Any node may run them
+    Allow,
+    // No node may run them
+    Deny,
+}
+
+/// Arguments of `keyhole cluster update`.
+#[derive(Debug, Args)]
+pub(crate) struct Update {
+    /// Allow or deny services without constraints on every node
+    #[arg(long, value_enum)]
+    unconstrained: Option<Unconstrained>,
+    /// Limit for the size of all values together: 512MiB, 1GiB
+    #[arg(long, value_name = "BYTES", value_parser = size::parse)]
+    quota: Option<u64>,
+    /// Lifetime of certificates: 24h, 30m
+    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
+    cert_expiry: Option<Duration>,
+    /// Stop trusting previous root CAs; unrenewed nodes must join again
+    #[arg(long)]
+    forget_former_ca: bool,
+    /// Require an unlock key when a manager starts
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
+    autolock: Option<bool>,
+    /// Use what is new in a release, after the upgrade of all managers; there is no way back
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    level: Option<u32>,
+    /// Do not ask first when running tasks or nodes lose something
+    #[arg(short, long)]
+    force: bool,
+}
+
+impl Update {
+    pub(super) async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+        let settings =
+            [self.unconstrained.is_some(), self.quota.is_some(), self.cert_expiry.is_some()];
+        let others = self.forget_former_ca || self.autolock.is_some() || self.level.is_some();
+        if !settings.contains(&true) && !others {
+            return Err(Failure::usage(
+                "nothing to update: give --unconstrained, --quota, --cert-expiry, --autolock, --forget-former-ca or \
+                 --level",
+            ));
+        }
+        if !self.force && console.can_ask() {
+            self.ask_first(global, console).await?;
+        }
+        let unconstrained = match self.unconstrained {
+            Some(Unconstrained::Allow) => v1::Unconstrained::Allow,
+            Some(Unconstrained::Deny) => v1::Unconstrained::Deny,
+            None => v1::Unconstrained::Unspecified,
+        };
+        let request = v1::UpdateClusterRequest {
+            unconstrained: unconstrained.into(),
+            quota_bytes: self.quota,
+            certificate_seconds: self.cert_expiry.map(|time| time.as_secs()),
+            forget_former_cas: self.forget_former_ca,
+            autolock: self.autolock,
+            level: self.level.unwrap_or(0),
+        };
+        let mut manager = ManagerClient::connect(global).await?;
+        let cluster = manager.api.update_cluster(request).await?.into_inner();
+        // A manager before 0.2 ignores the request for a level.
+        if self.level.is_some_and(|level| cluster.level < level) {
+            return Err(Failure::new(
+                "this manager is older than 0.2 and knows no cluster levels; upgrade it first",
+            ));
+        }
+        console.line(&cluster.id)?;
+        match self.autolock {
+            Some(true) => lock::show(&mut manager, console).await,
+            Some(false) | None => Ok(()),
+        }
+    }
+
+    /// Asks whether to continue if the new settings take something from running tasks or members.
+    async fn ask_first(&self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+        let mut losses = Vec::new();
+        if self.unconstrained == Some(Unconstrained::Deny) {
+            let mut manager = ManagerClient::connect(global).await?;
+            let services = manager.api.list_services(v1::ListRequest {}).await?.into_inner();
+            let mut services = services.services;
+            services.retain(|service| {
+                service.spec.as_ref().is_some_and(|spec| spec.constraints.is_empty())
+            });
+            losses.extend(losing_files(&services));
+        }
+        if self.forget_former_ca {
+            let mut manager = ManagerClient::connect(global).await?;
+            let cluster = manager.api.cluster_status(v1::ClusterStatusRequest {}).await?;
+            let cluster = cluster.get_ref();
+            // 0 means that no previous CA is trusted any more, so nobody loses anything.
+            if cluster.former_cas_until != 0 {
+                losses.extend(locked_out(cluster.former_certificates));
+            }
+        }
+        if losses.is_empty() { Ok(()) } else { confirm(console, &losses.join(" ")) }
+    }
+}
+
+/// Says how many members have only a certificate of a previous root CA.
+fn locked_out(members: u32) -> Option<String> {
+    let have = if members == 1 { "member has" } else { "members have" };
+    (members > 0).then(|| {
+        format!(
+            "{members} {have} no certificate of the current root CA: managers and nodes must join again, operators must \
+             be created again."
+        )
+    })
+}

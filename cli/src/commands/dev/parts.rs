@@ -1,0 +1,229 @@
+//! The child processes of `keyhole dev`: the manager, the node and the task. Invariant: they end
+//! when `keyhole dev` ends, even if `keyhole dev` is killed.
+//!
+//! Each child starts as `keyhole dev-part`. This command asks the kernel for a signal when its
+//! parent dies. For the manager and the node, it also enters their cgroup. Then it executes the
+//! real command.
+//!
+//! The manager and the node each have a log and a process group of their own. So Ctrl-C in the
+//! terminal does not reach them.
+
+use std::ffi::OsString;
+use std::fs::OpenOptions;
+use std::io::{self, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::process::{CommandExt, ExitStatusExt};
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::time::Duration;
+
+use clap::Args;
+use rustix::process::{Signal, set_parent_process_death_signal};
+use tokio::process::{Child, Command};
+use tokio::time::{sleep, timeout};
+
+use super::place::Place;
+use crate::terminal::child::{self, exit_code, signal};
+use crate::terminal::failure::Failure;
+
+const SELF: &str = "/proc/self/exe";
+/// How long the manager or the node may take to start.
+const START: Duration = Duration::from_secs(60);
+/// Time between two checks whether the manager or the node has started.
+const CHECK_INTERVAL: Duration = Duration::from_millis(10);
+/// How long the manager or the node may take to end. After this time, all processes in their cgroup
+/// are killed.
+const END: Duration = Duration::from_secs(10);
+
+/// Arguments of the internal command `keyhole dev-part`.
+#[derive(Debug, Args)]
+pub(crate) struct DevPart {
+    /// The dev
+    #[arg(long)]
+    parent: u32,
+    /// The cgroup to enter
+    #[arg(long)]
+    cgroup: Option<PathBuf>,
+    /// Whether the parent's death kills it, or asks it to end
+    #[arg(long)]
+    kill: bool,
+    /// What to become
+    #[arg(required = true, last = true)]
+    words: Vec<OsString>,
+}
+
+impl DevPart {
+    /// Executes the real command. Returns only if the command cannot be executed.
+    pub(crate) fn run(self) -> Result<(), Failure> {
+        let signal = if self.kill { Signal::KILL } else { Signal::TERM };
+        set_parent_process_death_signal(Some(signal))
+            .map_err(|error| Failure::new(format!("cannot set a parent-death signal: {error}")))?;
+        let parent = rustix::process::getppid().map(|pid| pid.as_raw_nonzero().get());
+        if parent != i32::try_from(self.parent).ok() {
+            return Err(Failure::new("'keyhole dev' has ended"));
+        }
+        if let Some(cgroup) = &self.cgroup {
+            let procs = OpenOptions::new().write(true).open(cgroup.join("cgroup.procs"));
+            procs.and_then(|mut procs| procs.write_all(b"0")).map_err(|error| {
+                Failure::new(format!("cannot enter the cgroup {}: {error}", cgroup.display()))
+            })?;
+        }
+        let error = std::process::Command::new(SELF).arg0("keyhole").args(self.words).exec();
+        Err(Failure::new(format!("cannot execute keyhole: {error}")))
+    }
+}
+
+/// A `keyhole` command that uses the manager and the node of `place`. It does not inherit the
+/// `KEYHOLE_*` variables of this process.
+pub(super) fn keyhole(place: &Place, words: impl IntoIterator<Item = OsString>) -> Command {
+    let mut command = Command::new(SELF);
+    for (name, _) in std::env::vars_os() {
+        if name.as_encoded_bytes().starts_with(b"KEYHOLE_") {
+            command.env_remove(name);
+        }
+    }
+    command.args(words).envs(place.environment()).kill_on_drop(true);
+    command
+}
+
+fn part(place: &Place, how: &[&str]) -> Command {
+    let mut command = keyhole(place, ["dev-part".into()]);
+    command.args(["--parent", &std::process::id().to_string()]).args(how);
+    command
+}
+
+/// Starts the command as a task of the service.
+pub(super) fn task(place: &Place, service: &str, words: &[OsString]) -> Result<Child, Failure> {
+    let mut command = part(place, &["--kill", "--", "run", "--service", service, "--"]);
+    command.args(words).env("PATH", path());
+    command.spawn().map_err(|error| Failure::new(format!("cannot start the command: {error}")))
+}
+
+/// The caller's PATH. If no folder in PATH has a `keyhole`, the folder of this program is added.
+fn path() -> OsString {
+    let path = std::env::var_os("PATH").unwrap_or_else(|| "/usr/bin:/bin".into());
+    let own = std::env::current_exe().ok();
+    let own = own.as_deref().and_then(Path::parent).map(Path::to_owned);
+    let mut folders: Vec<PathBuf> = std::env::split_paths(&path).collect();
+    if !folders.iter().any(|folder| folder.join("keyhole").exists()) {
+        folders.extend(own);
+    }
+    std::env::join_paths(folders).unwrap_or(path)
+}
+
+/// The manager and the node. Each is `None` until it is started.
+#[derive(Default)]
+pub(super) struct Parts {
+    manager: Option<Daemon>,
+    node: Option<Daemon>,
+}
+
+impl Parts {
+    pub(super) fn start_manager(
+        &mut self,
+        place: &Place,
+        words: Vec<OsString>,
+    ) -> Result<(), Failure> {
+        self.manager = Some(Daemon::start("manager", place, words)?);
+        Ok(())
+    }
+
+    /// Starts the node and returns its process id.
+    pub(super) fn start_node(
+        &mut self,
+        place: &Place,
+        words: Vec<OsString>,
+    ) -> Result<u32, Failure> {
+        let node = self.node.insert(Daemon::start("node", place, words)?);
+        Ok(node.child.id().unwrap_or(0))
+    }
+
+    /// Calls `ask` every 10 ms until `ask` returns an answer. Returns an error if the manager or
+    /// the node ends first. An answer that takes longer than 60 s is also an error.
+    pub(super) async fn until<T>(
+        &mut self,
+        mut ask: impl AsyncFnMut() -> Option<T>,
+    ) -> Result<T, Failure> {
+        let asking = async {
+            loop {
+                if let Some(answer) = ask().await {
+                    return answer;
+                }
+                sleep(CHECK_INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            failure = self.failed() => Err(failure),
+            answer = timeout(START, asking) => answer.map_err(|_| {
+                Failure::new(format!(
+                    "the manager or the node did not start within {} s: is this machine overloaded?",
+                    START.as_secs()
+                ))
+            }),
+        }
+    }
+
+    /// Waits until the manager or the node ends, and returns the reason. Neither of them should end
+    /// while `keyhole dev` runs.
+    pub(super) async fn failed(&mut self) -> Failure {
+        tokio::select! {
+            failure = end_of(self.manager.as_mut()) => failure,
+            failure = end_of(self.node.as_mut()) => failure,
+        }
+    }
+
+    /// Stops the node and then the manager, and waits up to 10 s for each. The node removes its
+    /// mount before it ends.
+    pub(super) async fn end(&mut self) {
+        for daemon in [self.node.as_mut(), self.manager.as_mut()].into_iter().flatten() {
+            signal(&daemon.child, Signal::TERM);
+            let _ = timeout(END, daemon.child.wait()).await;
+        }
+    }
+}
+
+async fn end_of(daemon: Option<&mut Daemon>) -> Failure {
+    match daemon {
+        Some(daemon) => daemon.ended().await,
+        None => std::future::pending().await,
+    }
+}
+
+/// The manager or the node, with the path of its log.
+struct Daemon {
+    name: &'static str,
+    child: Child,
+    log: PathBuf,
+}
+
+impl Daemon {
+    fn start(name: &'static str, place: &Place, words: Vec<OsString>) -> Result<Self, Failure> {
+        let failed = |error: io::Error| Failure::new(format!("cannot start the {name}: {error}"));
+        let log = place.private(&format!("{name}.log"));
+        let file = OpenOptions::new().append(true).create(true).mode(0o600).open(&log);
+        let mut command = part(place, &["--cgroup"]);
+        command.arg(place.parts_cgroup()).arg("--").args(words);
+        command.current_dir("/").process_group(0);
+        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(file.map_err(failed)?);
+        Ok(Self { name, child: command.spawn().map_err(failed)?, log })
+    }
+
+    async fn ended(&mut self) -> Failure {
+        let Self { name, child, log } = self;
+        let how = match child.wait().await {
+            // Such a signal was probably sent to the whole process group of `keyhole dev`. A daemon
+            // that has just started may still be in this group. So the daemon itself did not fail.
+            Ok(status) if status.signal().is_some_and(child::ends_a_group) => {
+                return Failure::ended(exit_code(status));
+            }
+            Ok(status) => status.to_string(),
+            Err(error) => error.to_string(),
+        };
+        let log = std::fs::read_to_string(log).unwrap_or_default();
+        let words = log.lines().rev().find_map(|line| line.strip_prefix("keyhole: "));
+        Failure::new(match words {
+            Some(words) => format!("the {name} of 'keyhole dev' has ended: {words}"),
+            None => format!("'keyhole dev' ends because its {name} has ended ({how})"),
+        })
+    }
+}

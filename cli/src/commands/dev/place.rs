@@ -1,0 +1,398 @@
+//! What `keyhole dev` uses on this machine: a folder in memory, a cgroup for its child processes,
+//! and a mount.
+//!
+//! Each `keyhole dev` has a folder `<tmpfs>/keyhole-dev/N`, and locks this folder while it runs. If
+//! a folder is not locked, its `keyhole dev` was killed. The next `keyhole dev` removes such a
+//! folder. It also removes the cgroup and the mount that the record in the folder names.
+//!
+//! Invariant: nothing is removed that is still in use.
+//!
+//! - A locked folder stays.
+//! - A mount stays if a running node serves it.
+//! - A cgroup stays if its id differs from the id in the record. It is then a new cgroup with the
+//!   same path.
+//!
+//! No path below a mount is looked up, because the lookup could block.
+
+use std::fs::{self, DirBuilder, File, Metadata, OpenOptions, Permissions};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use keyhole_node_fs::kernel::cgroups::{
+    CgroupId, CgroupRoot, kill_processes, remove_with_children,
+};
+use keyhole_node_fs::kernel::mount::{MountError, remove_stale};
+use keyhole_node_fs::kernel::mountinfo;
+use rustix::event::{PollFd, PollFlags, Timespec};
+use rustix::fs::{FlockOperation, OFlags, flock};
+use serde::{Deserialize, Serialize};
+
+use crate::terminal::failure::Failure;
+
+/// How long killed processes may take to disappear.
+const GONE: Duration = Duration::from_secs(10);
+/// The time until processes that have survived are killed again.
+const KILL_AGAIN: Duration = Duration::from_secs(1);
+const TMPFS: rustix::fs::FsWord = 0x0102_1994;
+/// The number of a folder is at least 1 and lower than this limit.
+const MAX: u32 = 10_000;
+
+fn failed(doing: &str, path: &Path) -> impl FnOnce(io::Error) -> Failure {
+    let what = format!("cannot {doing} {}", path.display());
+    move |error| Failure::new(format!("{what}: {error}"))
+}
+
+/// The common folder `keyhole-dev`, which has one folder for each `keyhole dev`. This process keeps
+/// the common folder locked while this value exists. So no other `keyhole dev` adds or removes
+/// folders in it.
+struct Base {
+    path: PathBuf,
+    _lock: File,
+}
+
+impl Base {
+    /// Uses a folder on a tmpfs, so that nothing of `keyhole dev` is written to a disk.
+    fn standard() -> Result<Self, Failure> {
+        let in_memory = |path: &&str| rustix::fs::statfs(*path).is_ok_and(|fs| fs.f_type == TMPFS);
+        let parent = ["/run", "/dev/shm"].into_iter().find(in_memory).ok_or_else(|| {
+            Failure::new(
+                "'keyhole dev' keeps its data in memory, but neither /run nor /dev/shm is a tmpfs: run \"mount -t \
+                 tmpfs none /dev/shm\"",
+            )
+        })?;
+        Self::enter(Path::new(parent).join("keyhole-dev"))
+    }
+
+    fn enter(path: PathBuf) -> Result<Self, Failure> {
+        loop {
+            make_folder(&path)
+                .or_else(|error| match error.kind() {
+                    io::ErrorKind::AlreadyExists => Ok(()),
+                    _ => Err(error),
+                })
+                .map_err(failed("make the folder", &path))?;
+            let lock = match open_folder(&path) {
+                // Another `keyhole dev` has just removed the common folder, so make it again.
+                Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+                opened => opened.map_err(failed("open the folder", &path))?,
+            };
+            let own = lock.metadata().map_err(failed("look at", &path))?;
+            if own.uid() != rustix::process::geteuid().as_raw() {
+                return Err(Failure::new(format!(
+                    "{} does not belong to root, because another user created it; remove it",
+                    path.display()
+                )));
+            }
+            flock(&lock, FlockOperation::LockExclusive)
+                .map_err(|error| failed("lock", &path)(error.into()))?;
+            if fs::symlink_metadata(&path).is_ok_and(|now| is_same(&now, &own)) {
+                return Ok(Self { path, _lock: lock });
+            }
+        }
+    }
+
+    /// Removes what killed `keyhole dev` processes left behind. Returns the errors.
+    fn sweep(&self) -> Result<Vec<Failure>, Failure> {
+        let mut failures = Vec::new();
+        for entry in fs::read_dir(&self.path).map_err(failed("list", &self.path))?.flatten() {
+            let Ok(lock) = open_folder(&entry.path()) else { continue };
+            if flock(&lock, FlockOperation::NonBlockingLockExclusive).is_err() {
+                continue;
+            }
+            let left =
+                Claim { record: Record::read(&entry.path()), folder: entry.path(), _lock: lock };
+            if let Err(failure) = left.clear().and_then(|()| left.remove_folder()) {
+                failures.push(Failure::new(format!(
+                    "cannot clean up after a killed 'keyhole dev': {failure}"
+                )));
+            }
+        }
+        Ok(failures)
+    }
+
+    /// Finds the first number for which neither a folder nor a cgroup exists, and makes both.
+    fn claim(&self, cgroups: &CgroupRoot) -> Result<Claim, Failure> {
+        for number in 1..MAX {
+            let folder = self.path.join(number.to_string());
+            match make_folder(&folder) {
+                Err(error) if error.kind() == io::ErrorKind::AlreadyExists => continue,
+                made => made.map_err(failed("make the folder", &folder))?,
+            }
+            let lock = open_folder(&folder).map_err(failed("open the folder", &folder))?;
+            flock(&lock, FlockOperation::NonBlockingLockExclusive)
+                .map_err(|error| failed("lock", &folder)(error.into()))?;
+            let mut claim = Claim { folder, record: Record::default(), _lock: lock };
+            let cgroup = cgroups.path().join(format!("keyhole-dev-{number}"));
+            match fs::create_dir(&cgroup) {
+                Ok(()) => {
+                    let id = cgroups.id_of(&cgroup).map_err(Failure::new)?;
+                    claim.record.cgroup = Some((cgroup, id.0));
+                    claim.note()?;
+                    return Ok(claim);
+                }
+                // A `keyhole dev` in a container uses this number. The container shares the cgroups
+                // of this machine, but not the common folder. Try the next number.
+                Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
+                    claim.remove_folder()?
+                }
+                Err(error) => {
+                    claim.remove_folder()?;
+                    return Err(failed("make the cgroup", &cgroup)(error));
+                }
+            }
+        }
+        Err(Failure::new(format!(
+            "too many 'keyhole dev' processes use {}: end some of them",
+            self.path.display()
+        )))
+    }
+}
+
+/// What has to be removed if this process is killed.
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct Record {
+    /// The cgroup's path and id.
+    cgroup: Option<(PathBuf, u64)>,
+    /// The mount point of the node.
+    mount: Option<PathBuf>,
+    /// Folders that were created for the mount point, the deepest first.
+    made: Vec<PathBuf>,
+}
+
+impl Record {
+    const FILE: &str = "record.json";
+
+    /// Reads the record. The result is empty if the record is missing or cannot be read.
+    fn read(folder: &Path) -> Self {
+        let text = fs::read(folder.join(Self::FILE)).unwrap_or_default();
+        serde_json::from_slice(&text).unwrap_or_default()
+    }
+}
+
+/// A locked folder and its record.
+struct Claim {
+    folder: PathBuf,
+    record: Record,
+    _lock: File,
+}
+
+impl Claim {
+    /// Writes the record, and replaces its file in one step. If this process is killed, the file
+    /// has either the old record or the new record.
+    fn note(&self) -> Result<(), Failure> {
+        let path = self.folder.join(Record::FILE);
+        let new = self.folder.join("record.new");
+        let text = serde_json::to_vec(&self.record)
+            .map_err(|error| Failure::new(format!("--mount: the path is unusable: {error}")))?;
+        let written = fs::write(&new, text).and_then(|()| fs::rename(&new, &path));
+        written.map_err(failed("write", &path))
+    }
+
+    /// Kills the processes in the cgroup. Removes the cgroup, the mount, and the folders that were
+    /// made for the mount point. The locked folder itself stays.
+    fn clear(&self) -> Result<(), Failure> {
+        if let Some((path, id)) = &self.record.cgroup {
+            let root = CgroupRoot::find().map_err(Failure::new)?;
+            if root.id_of(path).is_ok_and(|now| now == CgroupId(*id)) {
+                end_cgroup(path).map_err(failed("end all processes of the cgroup", path))?;
+            }
+        }
+        if let Some(mount) = &self.record.mount {
+            match remove_stale(mount) {
+                // A mount that is in use stays.
+                Ok(_) | Err(MountError::Served { .. }) => {}
+                Err(error) => return Err(Failure::new(error)),
+            }
+        }
+        for folder in &self.record.made {
+            // Ignore an error. A folder that is in use or has other files in it stays.
+            let _ = fs::remove_dir(folder);
+        }
+        Ok(())
+    }
+
+    fn remove_folder(&self) -> Result<(), Failure> {
+        let mounts = mountinfo::read().map_err(failed("look for mounts in", &self.folder))?;
+        if let Some(inside) =
+            mounts.iter().find(|mount| mount.mount_point.starts_with(&self.folder))
+        {
+            let at = inside.mount_point.display();
+            return Err(Failure::new(format!("{at} is still mounted: unmount it")));
+        }
+        fs::remove_dir_all(&self.folder).map_err(failed("remove", &self.folder))
+    }
+}
+
+/// Kills all processes in the cgroup, waits until they are gone, and removes the cgroup.
+fn end_cgroup(path: &Path) -> io::Result<()> {
+    let deadline = Instant::now() + GONE;
+    loop {
+        kill_processes(path)?;
+        match wait_until_empty(path, deadline.min(Instant::now() + KILL_AGAIN)) {
+            Err(error) if error.kind() == io::ErrorKind::TimedOut && Instant::now() < deadline => {
+                continue;
+            }
+            empty => empty?,
+        }
+        match remove_with_children(path) {
+            Ok(()) => return Ok(()),
+            // A process has entered the cgroup after the others were killed, so try again.
+            Err(_) if Instant::now() < deadline => {}
+            Err(error) => return Err(io::Error::other(error)),
+        }
+    }
+}
+
+fn wait_until_empty(path: &Path, deadline: Instant) -> io::Result<()> {
+    let events = File::open(path.join("cgroup.events"))?;
+    loop {
+        let mut text = [0; 256];
+        let length = events.read_at(&mut text, 0)?;
+        if String::from_utf8_lossy(&text[..length]).contains("populated 0") {
+            return Ok(());
+        }
+        let left = deadline.saturating_duration_since(Instant::now());
+        if left.is_zero() {
+            return Err(io::Error::new(io::ErrorKind::TimedOut, "some processes do not end"));
+        }
+        let left =
+            Timespec { tv_sec: left.as_secs().cast_signed(), tv_nsec: left.subsec_nanos().into() };
+        rustix::event::poll(&mut [PollFd::new(&events, PollFlags::PRI)], Some(&left))?;
+    }
+}
+
+/// Makes a folder that only root can list. Every user can pass through the folder, because tasks
+/// may run as any user. Their secrets are below this folder.
+fn make_folder(path: &Path) -> io::Result<()> {
+    fs::create_dir(path)?;
+    fs::set_permissions(path, Permissions::from_mode(0o711))
+}
+
+fn open_folder(path: &Path) -> io::Result<File> {
+    let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW;
+    OpenOptions::new().read(true).custom_flags(flags.bits().cast_signed()).open(path)
+}
+
+fn is_same(one: &Metadata, other: &Metadata) -> bool {
+    (one.dev(), one.ino()) == (other.dev(), other.ino())
+}
+
+/// The folder, cgroup and mount of this `keyhole dev`.
+pub(super) struct Place {
+    claim: Claim,
+    cgroup: PathBuf,
+    mount: PathBuf,
+}
+
+impl Place {
+    /// Removes what killed `keyhole dev` processes left behind. Then makes the folder and the
+    /// cgroup of this `keyhole dev`. Also returns the errors of the removal.
+    pub(super) fn make(mount: Option<&Path>) -> Result<(Self, Vec<Failure>), Failure> {
+        let cgroups = CgroupRoot::find().map_err(Failure::new)?;
+        let base = Base::standard()?;
+        let left = base.sweep()?;
+        let claim = base.claim(&cgroups)?;
+        drop(base);
+        let cgroup = claim.record.cgroup.as_ref().map(|(path, _)| path.clone());
+        let mut place =
+            Self { mount: claim.folder.join("secrets"), cgroup: cgroup.unwrap_or_default(), claim };
+        match place.furnish(mount) {
+            Ok(()) => Ok((place, left)),
+            Err(failure) => place.remove().and(Err(failure)),
+        }
+    }
+
+    fn furnish(&mut self, mount: Option<&Path>) -> Result<(), Failure> {
+        for cgroup in [self.parts_cgroup(), self.tasks_cgroup()] {
+            fs::create_dir(&cgroup).map_err(failed("make the cgroup", &cgroup))?;
+        }
+        let private = self.claim.folder.join("private");
+        let made = DirBuilder::new().mode(0o700).create(&private);
+        made.map_err(failed("make the folder", &private))?;
+        if let Some(mount) = mount {
+            self.mount_at(mount)?;
+        }
+        self.claim.record.mount = Some(self.mount.clone());
+        self.claim.note()
+    }
+
+    /// Makes the folders above the mount point. The node makes the mount point itself. Symbolic
+    /// links in the path are resolved, because mountinfo shows paths without such links.
+    fn mount_at(&mut self, wanted: &Path) -> Result<(), Failure> {
+        let path = std::path::absolute(wanted).map_err(failed("resolve --mount", wanted))?;
+        let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else {
+            return Err(Failure::usage(format!("--mount {}: give a folder", wanted.display())));
+        };
+        let mounts = mountinfo::read().map_err(failed("look for mounts at", &path))?;
+        let is_there = |path: &&Path| {
+            mounts.iter().any(|mount| mount.mount_point == **path)
+                || fs::symlink_metadata(path).is_ok()
+        };
+        self.claim.record.made =
+            path.ancestors().take_while(|path| !is_there(path)).map(Path::to_owned).collect();
+        self.claim.note()?;
+        let made = DirBuilder::new().recursive(true).mode(0o755).create(parent);
+        made.map_err(failed("make the folder", parent))?;
+        let parent = parent.canonicalize().map_err(failed("resolve --mount", parent))?;
+        self.mount = parent.join(name);
+        Ok(())
+    }
+
+    /// The folder where tasks find their secrets.
+    pub(super) fn mount(&self) -> &Path {
+        &self.mount
+    }
+
+    /// The path of a file that only root can reach.
+    pub(super) fn private(&self, name: &str) -> PathBuf {
+        self.claim.folder.join("private").join(name)
+    }
+
+    pub(super) fn manager_socket(&self) -> PathBuf {
+        self.claim.folder.join("manager.sock")
+    }
+
+    pub(super) fn node_socket(&self) -> PathBuf {
+        self.claim.folder.join("node.sock")
+    }
+
+    /// The cgroup of the manager and the node.
+    pub(super) fn parts_cgroup(&self) -> PathBuf {
+        self.cgroup.join("parts")
+    }
+
+    /// The parent of the tasks' cgroups.
+    pub(super) fn tasks_cgroup(&self) -> PathBuf {
+        self.cgroup.join("tasks")
+    }
+
+    /// The environment variables with which a command finds this manager, this node and the
+    /// secrets.
+    pub(super) fn environment(&self) -> [(&'static str, String); 3] {
+        [
+            ("KEYHOLE_HOST", format!("unix://{}", self.manager_socket().display())),
+            ("KEYHOLE_NODE_SOCKET", self.node_socket().display().to_string()),
+            ("KEYHOLE_SECRETS", self.mount.display().to_string()),
+        ]
+    }
+
+    /// Kills all tasks that still run.
+    pub(super) fn end_tasks(&self) {
+        // An error means that the cgroup no longer exists.
+        let _ = kill_processes(&self.tasks_cgroup());
+    }
+
+    /// Removes everything that belongs to this `keyhole dev`. If no other `keyhole dev` runs, the
+    /// common folder is removed too.
+    pub(super) fn remove(self) -> Result<(), Failure> {
+        self.claim.clear()?;
+        let base = Base::standard()?;
+        self.claim.remove_folder()?;
+        // This call fails if the common folder still has the folder of another `keyhole dev`. In
+        // that case the common folder must stay.
+        let _ = fs::remove_dir(&base.path);
+        Ok(())
+    }
+}

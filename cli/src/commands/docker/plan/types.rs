@@ -1,0 +1,152 @@
+//! What goes into a plan, and what comes out.
+
+use std::collections::BTreeMap;
+
+use keyhole_proto::v1;
+
+use crate::commands::docker::record::{FileAccess, ServiceRecord};
+
+/// The label with the project's name. Docker Compose gives it to all that it makes.
+pub(in crate::commands::docker) const PROJECT_LABEL: &str = "com.docker.compose.project";
+/// The label with the stack's name. `docker stack deploy` gives it to all that it makes.
+pub(in crate::commands::docker) const STACK_LABEL: &str = "com.docker.stack.namespace";
+/// The label of a project's secret with the path of its file. It is empty for a variable.
+pub(in crate::commands::docker) const FILE_LABEL: &str = "keyhole.file";
+
+/// In whose name a command acts.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(in crate::commands::docker) enum Owner {
+    /// A project of Docker Compose.
+    Project(String),
+    Stack(String),
+    /// A Swarm, for a service that is in no stack.
+    Swarm,
+}
+
+/// What Docker wants.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(in crate::commands::docker) struct DockerRequest {
+    pub(in crate::commands::docker) owner: Owner,
+    /// The secrets with a file or a variable. All others that a service has are external.
+    pub(in crate::commands::docker) secrets: Vec<WantedSecret>,
+    pub(in crate::commands::docker) services: Vec<WantedService>,
+}
+
+/// A secret that a project or a stack defines.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(in crate::commands::docker) struct WantedSecret {
+    /// Docker's name for it.
+    pub(in crate::commands::docker) name: String,
+    pub(in crate::commands::docker) labels: BTreeMap<String, String>,
+    /// Owner and mode of its file.
+    pub(in crate::commands::docker) access: FileAccess,
+    pub(in crate::commands::docker) is_empty: bool,
+    pub(in crate::commands::docker) occasion: ValueOccasion,
+}
+
+/// Why a secret's value is looked at.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::commands::docker) enum ValueOccasion {
+    /// `compose up`, `stack deploy` and their like.
+    Deploy,
+    /// `compose run`, which must not change what other containers read.
+    OneOff,
+    /// A container starts.
+    Start,
+    /// This command has taken the value already.
+    Taken,
+}
+
+/// A service of Docker that has secrets, or had some.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(in crate::commands::docker) struct WantedService {
+    /// Its name in Keyhole.
+    pub(in crate::commands::docker) name: String,
+    pub(in crate::commands::docker) wanted: ServiceRecord,
+    /// What a Swarm's service has said until now. `None` for a new one, and for Compose.
+    pub(in crate::commands::docker) before: Option<ServiceRecord>,
+    pub(in crate::commands::docker) stage: Stage,
+}
+
+/// How far Docker is with the containers of a service.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::commands::docker) enum Stage {
+    /// They are outdated, and Docker may or may not replace them.
+    Undecided,
+    /// New ones are coming, and the old ones still run.
+    Replacing,
+    /// No container has to keep other files any more.
+    Replaced,
+    /// Docker has removed all of them.
+    Removed,
+}
+
+/// The machine of a project's engine.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(in crate::commands::docker) struct EngineMachine {
+    /// The host name that the engine tells.
+    pub(in crate::commands::docker) name: String,
+    /// The host name of its node. `None` if no node has such a name.
+    pub(in crate::commands::docker) node: Option<String>,
+    /// Podman gives one task to all containers of a service.
+    pub(in crate::commands::docker) shares_tasks: bool,
+}
+
+/// What Keyhole has.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub(in crate::commands::docker) struct KeyholeFacts {
+    pub(in crate::commands::docker) level: u32,
+    /// Whether the manager can tell that a file has changed.
+    pub(in crate::commands::docker) knows_origins: bool,
+    /// Whether the operator may only read.
+    pub(in crate::commands::docker) is_read_only: bool,
+    pub(in crate::commands::docker) machine: EngineMachine,
+    /// What each name of the request finds. That may be a secret with this word as its id.
+    pub(in crate::commands::docker) secrets: BTreeMap<String, v1::SecretInfo>,
+    pub(in crate::commands::docker) services: BTreeMap<String, v1::ServiceInfo>,
+}
+
+impl KeyholeFacts {
+    /// Whether running containers can keep their grants while the service gets others.
+    pub(in crate::commands::docker) fn can_retain(&self) -> bool {
+        self.level >= 2 && !self.machine.shares_tasks
+    }
+}
+
+/// One step of a plan. `value` is Docker's name of the secret whose value the step needs.
+#[derive(Debug, Clone, PartialEq)]
+pub(in crate::commands::docker) enum Change {
+    Warn(String),
+    /// Refuses the command if the value has changed, and if `only_if_used` is false or a container has it.
+    RequireSameValue {
+        value: String,
+        secret: Box<v1::SecretInfo>,
+        only_if_used: bool,
+        refusal: Refusal,
+    },
+    CreateSecret {
+        value: String,
+        name: String,
+        labels: BTreeMap<String, String>,
+    },
+    LabelSecret(v1::UpdateSecretRequest),
+    /// Rotates those secrets at once whose values have changed. The key is `value`, with the secret's id.
+    TakeValues(BTreeMap<String, String>),
+    CreateService(v1::CreateServiceRequest),
+    UpdateService(v1::UpdateServiceRequest),
+    RemoveService {
+        id: String,
+    },
+}
+
+/// Why a command is refused, and what to do.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(in crate::commands::docker) struct Refusal(pub(in crate::commands::docker) String);
+
+/// The owner that these labels name, in words.
+pub(in crate::commands::docker) fn named_owner(
+    labels: &BTreeMap<String, String>,
+) -> Option<String> {
+    let project = labels.get(PROJECT_LABEL).map(|name| format!("project {name}"));
+    project.or_else(|| labels.get(STACK_LABEL).map(|name| format!("stack {name}")))
+}

@@ -1,0 +1,106 @@
+//! What all requests of one `keyhole docker` command share.
+
+use std::collections::BTreeSet;
+
+use axum::extract::Request;
+use axum::response::Response;
+use parking_lot::Mutex;
+use tokio::sync::watch;
+
+use super::engine::Engine;
+use super::rehearsal::Rehearsal;
+use crate::client::manager::ManagerClient;
+use crate::options::global::Global;
+use crate::terminal::console::Console;
+use crate::terminal::failure::Failure;
+
+/// One `keyhole docker` command.
+#[derive(Debug)]
+pub(super) struct Session {
+    /// The engine, which answers whatever Keyhole does not.
+    pub(super) engine: Engine,
+    /// How to connect to the manager. The caller's own rights count.
+    global: Global,
+    /// `Some` if nothing may be changed.
+    pub(super) rehearsal: Option<Rehearsal>,
+    /// Whether a few characters of an id find a secret, as a person at `docker secret inspect` expects.
+    pub(super) takes_short_ids: bool,
+    /// The ids of the services that the Swarm may roll back by itself after this command's update.
+    pub(super) may_roll_back: tokio::sync::Mutex<BTreeSet<String>>,
+    /// Held from a change in Keyhole until the engine has answered its part.
+    pub(super) changing: tokio::sync::Mutex<()>,
+    /// Removed services whose containers are still stopping.
+    pub(super) cleanups: Cleanups,
+    warned: Mutex<BTreeSet<String>>,
+}
+
+impl Session {
+    pub(super) fn new(engine: Engine, global: &Global) -> Self {
+        Self {
+            engine,
+            global: global.clone(),
+            rehearsal: None,
+            takes_short_ids: false,
+            may_roll_back: tokio::sync::Mutex::default(),
+            changing: tokio::sync::Mutex::default(),
+            cleanups: Cleanups::default(),
+            warned: Mutex::default(),
+        }
+    }
+
+    pub(super) async fn manager(&self) -> Result<ManagerClient, Failure> {
+        ManagerClient::connect(&self.global).await
+    }
+
+    /// Lets the engine answer a client.
+    pub(super) async fn forward(&self, request: Request) -> Result<Response, Failure> {
+        match &self.rehearsal {
+            Some(rehearsal) => rehearsal.forward(&self.engine, request).await,
+            None => self.engine.forward(request).await,
+        }
+    }
+
+    /// Prints a warning beside the output of Docker's client. Each replica would give the same again.
+    pub(super) fn warn(&self, text: &str) {
+        let mut warned = self.warned.lock();
+        if self.rehearsal.is_none() && warned.insert(text.to_owned()) {
+            Console::process().warn(text);
+        }
+    }
+
+    /// Warns of the failure of work for which no client waits.
+    pub(super) fn warn_if_failed(&self, outcome: Result<(), Failure>) {
+        if let Err(failure) = outcome {
+            self.warn(&failure.to_string());
+        }
+    }
+
+    /// Tells a person at a terminal what was done.
+    pub(super) fn hint(&self, text: &str) {
+        if self.rehearsal.is_none() {
+            Console::process().hint(text);
+        }
+    }
+}
+
+/// Counts work that goes on after its request was answered.
+#[derive(Debug, Default)]
+pub(super) struct Cleanups(watch::Sender<usize>);
+
+impl Cleanups {
+    /// Does the work in the background.
+    pub(super) fn add(&self, work: impl Future<Output = ()> + Send + 'static) {
+        self.0.send_modify(|count| *count += 1);
+        let count = self.0.clone();
+        tokio::spawn(async move {
+            work.await;
+            count.send_modify(|count| *count -= 1);
+        });
+    }
+
+    /// Waits until there is no such work.
+    pub(super) async fn finished(&self) {
+        // The sender is here, so this cannot fail.
+        let _ = self.0.subscribe().wait_for(|count| *count == 0).await;
+    }
+}

@@ -1,0 +1,166 @@
+//! `keyhole manager`: `run` runs this machine's manager in the foreground. The other commands
+//! manage the managers of the cluster.
+
+pub(crate) mod managed;
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use keyhole_manager::app::{self, JoinManager, ManagerConfig};
+
+use crate::commands::audit::AuditOptions;
+use crate::options::global::Global;
+use crate::options::host::host_and_port;
+use crate::options::logs::LogOptions;
+use crate::options::metrics::MetricsOptions;
+use crate::terminal::console::Console;
+use crate::terminal::failure::Failure;
+use managed::{Managers, TransferLeader};
+
+/// The commands below `keyhole manager`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum ManagerCommand {
+    /// Run this machine's manager in the foreground
+    #[command(after_help = "Examples:\n  \
+        keyhole manager run --init --data-dir /var/lib/keyhole/manager --listen 10.0.0.1:7070\n  \
+        keyhole manager run --join 10.0.0.1:7070 --token-file /run/keyhole-token \\\n    \
+        --data-dir /var/lib/keyhole/manager --listen 10.0.0.2:7070     # on the next machine\n  \
+        keyhole manager run --data-dir /var/lib/keyhole/manager --listen 10.0.0.1:7070  # at later starts")]
+    Run(Box<RunManager>),
+    /// List the managers of the cluster
+    #[command(
+        visible_alias = "list",
+        after_help = crate::terminal::help::list("Examples:\n  \
+        keyhole manager ls\n  \
+        keyhole manager ls -f status=unreachable --format '{{.Hostname}} {{.Trouble}}'\n  \
+        keyhole manager ls --wait 3     # after a join or a restart", &managed::COLUMNS)
+    )]
+    Ls(managed::List),
+    /// Let managers vote again
+    #[command(after_help = "Examples:\n  keyhole manager promote manager-3")]
+    Promote(Managers),
+    /// Take the vote from managers; they still follow the leader
+    #[command(after_help = "Examples:\n  keyhole manager demote manager-3\n\n\
+        All managers then rewrite their stores under new keys, as with 'keyhole cluster rotate-store-keys'.")]
+    Demote(Managers),
+    /// Remove managers from the cluster; each stops when it hears of it
+    #[command(visible_alias = "remove", after_help = "Examples:\n  keyhole manager rm manager-3")]
+    Rm(Managers),
+    /// Transfer leadership to another manager
+    #[command(after_help = "Examples:\n  \
+        keyhole manager transfer-leader\n  \
+        keyhole manager transfer-leader manager-2")]
+    TransferLeader(TransferLeader),
+}
+
+/// Arguments of `keyhole manager run`.
+#[derive(Debug, Args)]
+pub(crate) struct RunManager {
+    /// Folder for the store; created if missing
+    #[arg(long, value_name = "DIR", default_value = "/var/lib/keyhole/manager")]
+    pub(crate) data_dir: PathBuf,
+    /// Address for nodes, managers and remote operators
+    #[arg(long, value_name = "HOST:PORT", default_value = "0.0.0.0:7070")]
+    pub(crate) listen: String,
+    /// Address that others use, if it differs from --listen
+    #[arg(long, value_name = "HOST:PORT", value_parser = host_and_port)]
+    pub(crate) advertise: Option<String>,
+    /// Socket for operators on this machine
+    #[arg(long, value_name = "PATH", default_value = "/run/keyhole/manager.sock")]
+    pub(crate) socket: PathBuf,
+    /// Create a cluster if the data folder is empty
+    #[arg(long, conflicts_with = "join")]
+    pub(crate) init: bool,
+    /// Join the cluster of this manager if the data folder is empty
+    #[arg(long, value_name = "HOST:PORT", requires = "token_file", value_parser = host_and_port)]
+    pub(crate) join: Option<String>,
+    /// File with the join token; needed once
+    #[arg(long, value_name = "FILE", requires = "join")]
+    pub(crate) token_file: Option<PathBuf>,
+    /// Never create or join a cluster, whatever the settings say
+    #[arg(long, conflicts_with_all = ["init", "join", "token_file"])]
+    pub(crate) existing: bool,
+    /// Continue alone, only if most other managers are lost for good
+    #[arg(long, conflicts_with_all = ["init", "join"])]
+    pub(crate) force_new_cluster: bool,
+    /// File with the key that encrypts the store's keys, mode 0600 [default: in the data folder]
+    #[arg(long, value_name = "FILE")]
+    pub(crate) kek_file: Option<PathBuf>,
+    /// Lifetime of certificates with --init, at least 10s
+    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
+    pub(crate) cert_expiry: Option<Duration>,
+    #[command(flatten)]
+    pub(crate) audit: AuditOptions,
+    #[command(flatten)]
+    pub(crate) metrics: MetricsOptions,
+    #[command(flatten)]
+    pub(crate) logs: LogOptions,
+}
+
+impl ManagerCommand {
+    /// Runs the manager if the command is `run`, and returns when the manager has ended. Gives back
+    /// any other command.
+    pub(crate) fn daemon(self) -> Result<Result<(), Failure>, Self> {
+        match self {
+            Self::Run(options) => Ok(options.run()),
+            other => Err(other),
+        }
+    }
+
+    /// Runs the commands that send requests to the cluster.
+    pub(crate) async fn ask(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+        match self {
+            // `daemon` has already handled this command.
+            Self::Run(_) => Ok(()),
+            Self::Ls(options) => managed::list(&options, global, console).await,
+            Self::Promote(managers) => managers.promote(global, console).await,
+            Self::Demote(managers) => managers.demote(global, console).await,
+            Self::Rm(managers) => managers.remove(global, console).await,
+            Self::TransferLeader(transfer) => transfer.run(global, console).await,
+        }
+    }
+}
+
+impl RunManager {
+    /// Runs the manager until it ends.
+    fn run(self) -> Result<(), Failure> {
+        let logs = self.logs.clone();
+        let config = self.config()?;
+        logs.start()?;
+        start(config)
+    }
+
+    fn config(self) -> Result<ManagerConfig, Failure> {
+        if self.cert_expiry.is_some_and(|time| time < Duration::from_secs(10)) {
+            return Err(Failure::usage(
+                "--cert-expiry is below 10s, the shortest life of a certificate",
+            ));
+        }
+        let defaults = ManagerConfig::new(self.data_dir);
+        Ok(ManagerConfig {
+            listen: self.listen,
+            advertise: self.advertise,
+            socket: self.socket,
+            init: self.init,
+            join: self
+                .join
+                .zip(self.token_file)
+                .map(|(address, token_file)| JoinManager { address, token_file }),
+            force_new_cluster: self.force_new_cluster,
+            kek_file: self.kek_file,
+            cert_expiry: self.cert_expiry.unwrap_or(defaults.cert_expiry),
+            audit: self.audit.config()?,
+            metrics: self.metrics.metrics,
+            ..defaults
+        })
+    }
+}
+
+fn start(config: ManagerConfig) -> Result<(), Failure> {
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .enable_all()
+        .build()
+        .map_err(|error| Failure::new(format!("cannot start the manager's threads: {error}")))?;
+    runtime.block_on(app::run(config)).map_err(|error| Failure::new(error.to_string()))
+}

@@ -1,0 +1,178 @@
+//! `keyhole manager ls`, `promote`, `demote`, `rm` and `transfer-leader`: commands about the
+//! cluster's managers.
+
+use clap::Args;
+use keyhole_proto::v1;
+
+use crate::client::manager::{ManagerClient, about, object, removed_name};
+use crate::options::global::Global;
+use crate::options::wait::WaitTimeout;
+use crate::terminal::console::{Console, for_each};
+use crate::terminal::failure::Failure;
+use crate::terminal::render::datum::Datum;
+use crate::terminal::render::filter::{Filter, Subject};
+use crate::terminal::render::listing::{Columns, ListOptions, Listing, cell};
+use crate::terminal::text::{manager_role, manager_status, natural};
+
+pub(super) static COLUMNS: Columns = Columns {
+    headings: &[
+        ("ID", "ID"),
+        ("Hostname", "HOSTNAME"),
+        ("Status", "STATUS"),
+        ("Role", "ROLE"),
+        ("Address", "ADDRESS"),
+        ("Behind", "BEHIND"),
+        ("Version", "VERSION"),
+        ("Member", "MEMBER"),
+        ("Trouble", "TROUBLE"),
+    ],
+    table: &["ID", "Hostname", "Status", "Role", "Address", "Behind", "Version", "Trouble"],
+    filters: &["id", "name", "names", "status", "role"],
+};
+
+/// Arguments of `keyhole manager ls`.
+#[derive(Debug, Args)]
+pub(crate) struct List {
+    #[command(flatten)]
+    options: ListOptions,
+    /// Wait until this many managers vote and are in reach
+    #[arg(long, value_name = "N")]
+    wait: Option<usize>,
+    #[command(flatten)]
+    timeout: WaitTimeout,
+}
+
+/// All managers. Fails if fewer than `needed` vote and are in reach of a leader.
+async fn ask(global: &Global, needed: usize) -> Result<Vec<v1::ManagerInfo>, Failure> {
+    let mut manager = ManagerClient::connect(global).await?;
+    let managers = manager.api.list_managers(v1::ListRequest {}).await?.into_inner().managers;
+    let is_led = managers.iter().any(|manager| manager.leader);
+    let ready =
+        managers.iter().filter(|manager| is_led && manager.voter && manager.reached).count();
+    if ready < needed {
+        return Err(Failure::new(format!("{ready} of {needed} vote and are in reach")));
+    }
+    Ok(managers)
+}
+
+/// Runs `keyhole manager ls`.
+pub(crate) async fn list(
+    List { options, wait, timeout }: &List,
+    global: &Global,
+    console: &mut Console,
+) -> Result<(), Failure> {
+    let listing = Listing::new(&COLUMNS, options)?;
+    let mut managers = match *wait {
+        Some(needed) => {
+            timeout.retry(console, "the managers", async || ask(global, needed).await).await?
+        }
+        None => ask(global, 0).await?,
+    };
+    managers.retain(|manager| {
+        let subject = Subject {
+            id: &manager.id,
+            name: &manager.hostname,
+            labels: None,
+            others: &[("status", manager_status(manager)), ("role", manager_role(manager))],
+        };
+        Filter::admit(&options.filters, &subject)
+    });
+    managers.sort_by(|a, b| {
+        natural::compare(&a.hostname, &b.hostname).then_with(|| a.member.cmp(&b.member))
+    });
+    let rows: Vec<_> = managers.iter().map(row).collect();
+    console.print(&listing.show(&rows)?)
+}
+
+fn row(manager: &v1::ManagerInfo) -> Datum {
+    Datum::Record(vec![
+        ("ID", cell(&manager.id)),
+        ("Hostname", cell(&manager.hostname)),
+        ("Status", manager_status(manager).into()),
+        ("Role", manager_role(manager).into()),
+        ("Address", cell(&manager.address)),
+        ("Behind", manager.behind.to_string().into()),
+        ("Version", cell(&manager.version)),
+        ("Member", manager.member.to_string().into()),
+        ("Trouble", (&manager.trouble).into()),
+    ])
+}
+
+/// The managers that a command is about.
+#[derive(Debug, Args)]
+pub(crate) struct Managers {
+    /// Host names, addresses or ids; the first 12 characters of an id are enough
+    #[arg(required = true, value_name = "MANAGER")]
+    managers: Vec<String>,
+}
+
+impl Managers {
+    pub(crate) async fn promote(
+        self,
+        global: &Global,
+        console: &mut Console,
+    ) -> Result<(), Failure> {
+        let mut manager = ManagerClient::connect(global).await?;
+        let promote = async |console: &mut Console, name: &str| {
+            let found = manager.api.promote_manager(object(name)).await?.into_inner();
+            tell(console, &found)
+        };
+        for_each(console, &self.managers, promote).await.1
+    }
+
+    pub(crate) async fn demote(
+        self,
+        global: &Global,
+        console: &mut Console,
+    ) -> Result<(), Failure> {
+        let mut manager = ManagerClient::connect(global).await?;
+        let demote = async |console: &mut Console, name: &str| {
+            let found = manager.api.demote_manager(object(name)).await?.into_inner();
+            tell(console, &found)
+        };
+        for_each(console, &self.managers, demote).await.1
+    }
+
+    pub(crate) async fn remove(
+        self,
+        global: &Global,
+        console: &mut Console,
+    ) -> Result<(), Failure> {
+        let mut manager = ManagerClient::connect(global).await?;
+        let remove = async |console: &mut Console, name: &str| {
+            let removed = manager.api.remove_manager(object(name)).await?.into_inner();
+            console.line(&removed_name(removed, name))
+        };
+        for_each(console, &self.managers, remove).await.1
+    }
+}
+
+/// Prints a manager's id. It also warns if the manager does not have its new role yet.
+fn tell(console: &mut Console, manager: &v1::ManagerInfo) -> Result<(), Failure> {
+    if manager.voter != manager.voter_wanted {
+        console.warn(&format!("manager {}: {}", manager.hostname, manager.trouble));
+    }
+    console.line(&manager.id)
+}
+
+/// Arguments of `keyhole manager transfer-leader`.
+#[derive(Debug, Args)]
+pub(crate) struct TransferLeader {
+    /// Manager to lead next; default: the most up-to-date one
+    #[arg(value_name = "MANAGER")]
+    manager: Option<String>,
+}
+
+impl TransferLeader {
+    pub(crate) async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+        let mut manager = ManagerClient::connect(global).await?;
+        let to = self.manager.unwrap_or_default();
+        let request = v1::TransferRequest { to: to.clone() };
+        let moved = manager.api.transfer_leader(request).await;
+        let leader = match to.as_str() {
+            "" => moved?,
+            name => moved.map_err(about(name))?,
+        };
+        console.line(&leader.into_inner().id)
+    }
+}

@@ -1,0 +1,383 @@
+//! `keyhole node`: `run` runs this machine's node in the foreground. The other commands manage the
+//! nodes of the cluster.
+
+mod managed;
+
+use std::os::fd::RawFd;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+
+use clap::{Args, Subcommand, ValueEnum};
+use keyhole_node_fs::config::{NodeConfig, NodeError};
+use keyhole_node_fs::process::supervisor::{SupervisorError, succession};
+use keyhole_node_fs::serve::caller::IdentitySource;
+use keyhole_proto::v1;
+
+use crate::client::connection;
+use crate::options::global::Global;
+use crate::options::host;
+use crate::options::logs::LogOptions;
+use crate::options::metrics::MetricsOptions;
+use crate::options::wait::WaitTimeout;
+use crate::terminal::console::Console;
+use crate::terminal::failure::Failure;
+use crate::terminal::render::datum::Datum;
+use crate::terminal::render::inspect::{Inspection, pretty_lines};
+use crate::terminal::render::listing::ListOptions;
+use crate::terminal::text::time;
+
+/// The commands below `keyhole node`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum NodeCommand {
+    /// Run this machine's node in the foreground
+    #[command(after_help = "Examples:\n  \
+        keyhole node run --data-dir /var/lib/keyhole/node --mount /run/secrets \\\n    \
+        --join 10.0.0.1:7070 --token-file /run/keyhole-token\n  \
+        keyhole node run --data-dir /var/lib/keyhole/node --mount /run/secrets     # at later starts")]
+    Run(Box<RunNode>),
+    /// The serving process of a node; started by 'node run' only
+    #[command(hide = true)]
+    Worker(Worker),
+    /// The process that mounts the directories of tasks; started by the worker only
+    #[command(hide = true)]
+    Mounter(LogOptions),
+    /// Show the state of this machine's node
+    #[command(after_help = crate::terminal::help::object("Examples:\n  \
+        keyhole node status\n  \
+        keyhole node status --wait     # after 'node run ... &'\n  \
+        keyhole node status --format '{{.Manager}} {{.Trouble}}'", datum))]
+    Status(Status),
+    /// Continue this machine's node with the program that is now installed
+    #[command(after_help = "Examples:\n  \
+        install target/release/keyhole /usr/local/bin/ && keyhole node reload\n\n\
+        Readers notice nothing. This prints the version that runs then.")]
+    Reload,
+    /// List the nodes of the cluster
+    #[command(
+        visible_alias = "list",
+        after_help = crate::terminal::help::list("Examples:\n  \
+        keyhole node ls\n  \
+        keyhole node ls -f label=zone=eu -f status=down --format '{{.Hostname}} {{.Address}}'", &managed::COLUMNS)
+    )]
+    Ls(ListOptions),
+    /// Show everything about nodes
+    #[command(after_help = crate::terminal::help::object("Examples:\n  \
+        keyhole node inspect --pretty alpha\n  \
+        keyhole node inspect --format '{{json .Spec.Labels}}' alpha", managed::datum))]
+    Inspect(managed::Inspect),
+    /// Change the labels or the availability of a node
+    #[command(after_help = "Examples:\n  \
+        keyhole node update --label-add zone=eu alpha\n  \
+        keyhole node update --availability pause alpha")]
+    Update(managed::Update),
+    /// List the tasks of nodes
+    #[command(after_help = crate::terminal::help::list("Examples:\n  \
+        keyhole node ps alpha\n  \
+        keyhole node ps -f service=web --format '{{.ID}} {{.CurrentState}}' alpha beta", &crate::terminal::task_table::COLUMNS))]
+    Ps(managed::Ps),
+    /// Remove nodes from the cluster
+    #[command(
+        visible_alias = "remove",
+        after_help = "Examples:\n  \
+        keyhole node rm alpha\n  \
+        keyhole node rm --force alpha     # even if it is connected"
+    )]
+    Rm(managed::Rm),
+}
+
+/// Arguments of `keyhole node run`.
+#[derive(Debug, Args)]
+pub(crate) struct RunNode {
+    /// Folder for the node's identity; created if missing
+    #[arg(long, value_name = "DIR", default_value = "/var/lib/keyhole/node")]
+    pub(crate) data_dir: PathBuf,
+    /// Where tasks find their secrets
+    #[arg(long, value_name = "DIR", default_value = "/run/secrets")]
+    pub(crate) mount: PathBuf,
+    /// Socket for 'run' and 'task' on this machine
+    #[arg(long, value_name = "PATH", default_value = "/run/keyhole/node.sock")]
+    pub(crate) control_socket: PathBuf,
+    /// Manager to join; later, one more manager to try
+    #[arg(long, value_name = "HOST:PORT", value_parser = host::host_and_port)]
+    pub(crate) join: Option<String>,
+    /// File with the join token; needed once
+    #[arg(long, value_name = "FILE", requires = "join")]
+    pub(crate) token_file: Option<PathBuf>,
+    /// Host name to join with [default: the machine's]
+    #[arg(long, value_name = "NAME")]
+    pub(crate) hostname: Option<String>,
+    /// Parent of the cgroups that 'run' makes, in the v2 hierarchy [default: keyhole]
+    #[arg(long, value_name = "DIR")]
+    pub(crate) cgroup_parent: Option<PathBuf>,
+    /// Allow a --cgroup-parent that a user other than root can move processes into
+    #[arg(long)]
+    pub(crate) allow_delegated_parent: bool,
+    /// How long after a task's end another task of its service can start without a manager
+    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration, default_value = "1h")]
+    offline_grace: Duration,
+    /// All tasks run in the same container as this node
+    #[arg(long)]
+    own_namespaces: bool,
+    /// How to identify the reading process: the fastest way, or /proc
+    #[arg(long, value_enum, default_value = "auto")]
+    pub(crate) identity: Identity,
+    /// Socket for Docker and Podman volumes; 'none' for no socket
+    #[arg(long, value_name = "PATH", default_value = "/run/docker/plugins/keyhole.sock")]
+    pub(crate) volume_plugin: PathBuf,
+    /// Only check whether this program can continue the running node, which has started it
+    #[arg(long, hide = true)]
+    trial: bool,
+    #[command(flatten)]
+    pub(crate) metrics: MetricsOptions,
+    #[command(flatten)]
+    pub(crate) logs: LogOptions,
+}
+
+/// How the node identifies the process that reads a secret.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Identity {
+    // By pidfd if the kernel supports it, otherwise by /proc
+    Auto,
+    // By /proc
+    Proc,
+}
+
+/// Arguments of the internal command `keyhole node worker`.
+#[derive(Debug, Args)]
+pub(crate) struct Worker {
+    /// The inherited descriptor that says what else was handed over
+    #[arg(long, value_name = "FD")]
+    pub(crate) config_fd: RawFd,
+    #[command(flatten)]
+    pub(crate) logs: LogOptions,
+}
+
+/// Arguments of `keyhole node status`.
+#[derive(Debug, Args)]
+pub(crate) struct Status {
+    /// Format with fields: 'json' or any text with {{.ID}}
+    #[arg(short, long, value_name = "FORMAT")]
+    format: Option<String>,
+    /// Wait until the node is connected to a manager
+    #[arg(long)]
+    wait: bool,
+    #[command(flatten)]
+    timeout: WaitTimeout,
+}
+
+impl NodeCommand {
+    /// Runs the node if the command is `run`, or the node's worker if it is `worker`. Returns when
+    /// the node or the worker has ended. Gives back any other command.
+    pub(crate) fn daemon(self) -> Result<Result<(), Failure>, Self> {
+        match self {
+            Self::Run(options) => Ok(options.logs.start().and_then(|()| start(*options))),
+            Self::Worker(worker) => work(worker),
+            Self::Mounter(logs) => Ok(logs.start().and_then(|()| mount_for_tasks())),
+            other => Err(other),
+        }
+    }
+
+    /// Runs the commands that send requests to the node or to the cluster.
+    pub(crate) async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+        match self {
+            Self::Run(_) | Self::Worker(_) | Self::Mounter(_) => Ok(()),
+            Self::Status(status) => status.run(global, console).await,
+            Self::Reload => reload(global, console).await,
+            Self::Ls(options) => managed::list(&options, global, console).await,
+            Self::Inspect(inspect) => inspect.run(global, console).await,
+            Self::Update(update) => update.run(global, console).await,
+            Self::Ps(ps) => ps.run(global, console).await,
+            Self::Rm(rm) => rm.run(global, console).await,
+        }
+    }
+}
+
+fn start(options: RunNode) -> Result<(), Failure> {
+    if options.trial {
+        return succession::try_state().map_err(Failure::new);
+    }
+    let logs = options.logs.arguments();
+    let worker = move |config_fd: RawFd| {
+        let mut command = Command::new("/proc/self/exe");
+        command.args(["node", "worker", "--config-fd", &config_fd.to_string()]).args(&logs);
+        command
+    };
+    match keyhole_node_fs::config::run(options.config(), worker) {
+        Ok(()) => Ok(()),
+        // The worker has already printed the reason.
+        Err(NodeError::Supervisor(SupervisorError::Hopeless)) => std::process::exit(1),
+        Err(error) => Err(Failure::new(error.to_string())),
+    }
+}
+
+fn work(worker: Worker) -> ! {
+    // Serve the files even if the log cannot be started. In that case only log lines are lost.
+    if let Err(failure) = worker.logs.start() {
+        eprintln!("keyhole: {failure}");
+    }
+    let logs = worker.logs.arguments();
+    let mounter = move || {
+        let mut command = Command::new("/proc/self/exe");
+        command.args(["node", "mounter"]).args(&logs);
+        command
+    };
+    std::process::exit(keyhole_node_fs::worker::run(worker.config_fd, Box::new(mounter)).into())
+}
+
+fn mount_for_tasks() -> Result<(), Failure> {
+    let ended = keyhole_node_fs::serve::mounter::process::run();
+    ended.map_err(|error| Failure::new(format!("the mounter ends: {error}")))
+}
+
+impl RunNode {
+    fn config(self) -> NodeConfig {
+        let defaults = NodeConfig::default();
+        NodeConfig {
+            data_dir: self.data_dir,
+            mount: self.mount,
+            control_socket: self.control_socket,
+            join: self.join.into_iter().collect(),
+            token_file: self.token_file,
+            hostname: self.hostname,
+            cgroup_parent: self.cgroup_parent.unwrap_or(defaults.cgroup_parent),
+            identity: match self.identity {
+                Identity::Auto => IdentitySource::Auto,
+                Identity::Proc => IdentitySource::Proc,
+            },
+            allow_delegated_parent: self.allow_delegated_parent,
+            own_namespaces: self.own_namespaces,
+            offline_grace: self.offline_grace,
+            volume_plugin: (self.volume_plugin != Path::new("none")).then_some(self.volume_plugin),
+            metrics: self.metrics.metrics,
+        }
+    }
+}
+
+impl Status {
+    async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+        let inspection = Inspection::of_one(self.format.as_deref(), console.output)?;
+        let status = if self.wait {
+            let connected = async || connected(ask(global).await?);
+            self.timeout.retry(console, "the node to reach a manager", connected).await?
+        } else {
+            ask(global).await?
+        };
+        let now = console.now();
+        console.print(&inspection.show(&[status], datum, |status| pretty(status, now))?)
+    }
+}
+
+/// How long the node may take to continue with another program.
+const RELOAD_LIMIT: Duration = Duration::from_secs(20);
+
+async fn reload(global: &Global, console: &mut Console) -> Result<(), Failure> {
+    let before = ask(global).await?.worker_starts;
+    connection::node(&global.node_socket).await?.reload(v1::ReloadRequest {}).await?;
+    let reloaded = async || {
+        let status = ask(global).await?;
+        match status.worker_starts > before {
+            true => Ok(status.version),
+            false => Err(Failure::new("the old one still runs; the node's log says why")),
+        }
+    };
+    let wait = WaitTimeout::new(RELOAD_LIMIT);
+    let goal = "the node to continue with the new program";
+    let version = wait.retry(console, goal, reloaded).await?;
+    console.print(&format!("{version}\n"))
+}
+
+async fn ask(global: &Global) -> Result<v1::NodeStatusReply, Failure> {
+    let mut node = connection::node(&global.node_socket).await?;
+    Ok(node.node_status(v1::NodeStatusRequest {}).await?.into_inner())
+}
+
+/// Returns the status if the node is connected to a manager. Otherwise returns an error with the
+/// reason.
+fn connected(status: v1::NodeStatusReply) -> Result<v1::NodeStatusReply, Failure> {
+    match (status.manager.as_str(), status.trouble.as_str()) {
+        ("", "") => Err(Failure::new("the node is still connecting")),
+        ("", trouble) => Err(Failure::new(trouble)),
+        _ => Ok(status),
+    }
+}
+
+/// Whether a manager has sent secrets since the node started. All revisions of a cluster have an
+/// incarnation.
+fn has_secrets(status: &v1::NodeStatusReply) -> bool {
+    status.revision.is_some_and(|revision| revision.incarnation > 0)
+}
+
+fn revision(status: &v1::NodeStatusReply) -> String {
+    match status.revision {
+        Some(revision) => format!("{}.{}", revision.incarnation, revision.index),
+        None => "-".to_owned(),
+    }
+}
+
+fn datum(status: &v1::NodeStatusReply) -> Datum {
+    Datum::Record(vec![
+        ("ID", (&status.id).into()),
+        ("Cluster", (&status.cluster).into()),
+        ("Manager", (&status.manager).into()),
+        ("Trouble", (&status.trouble).into()),
+        ("Revision", revision(status).into()),
+        ("Mount", (&status.mount).into()),
+        ("Tasks", status.tasks.into()),
+        ("WorkerStarts", status.worker_starts.into()),
+        ("CertificateExpiresAt", Datum::time(status.certificate_expires_at)),
+        ("Version", (&status.version).into()),
+    ])
+}
+
+fn pretty(status: &v1::NodeStatusReply, now: u64) -> String {
+    let manager = match (status.manager.as_str(), status.trouble.as_str()) {
+        ("", "") => "none yet".to_owned(),
+        ("", trouble) if status.tasks == 0 => format!("none ({trouble})"),
+        ("", trouble) if !has_secrets(status) => {
+            format!("none; tasks get their secrets when one answers ({trouble})")
+        }
+        ("", trouble) => format!("none; tasks keep their secrets ({trouble})"),
+        (manager, _) => manager.to_owned(),
+    };
+    pretty_lines(&[
+        ("ID", status.id.clone()),
+        ("Cluster", status.cluster.clone()),
+        ("Manager", manager),
+        ("Revision", revision(status)),
+        ("Mount", status.mount.clone()),
+        ("Tasks", status.tasks.to_string()),
+        ("Worker starts", status.worker_starts.to_string()),
+        ("Certificate", time::expiry(status.certificate_expires_at, now)),
+        ("Version", status.version.clone()),
+    ])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_without_a_manager_is_waited_for() {
+        let status = |manager: &str, trouble: &str| v1::NodeStatusReply {
+            manager: manager.to_owned(),
+            trouble: trouble.to_owned(),
+            ..Default::default()
+        };
+        let why = |status| connected(status).unwrap_err().to_string();
+        assert_eq!(why(status("", "")), "the node is still connecting");
+        assert_eq!(why(status("", "connection refused")), "connection refused");
+        assert!(connected(status("127.0.0.1:7070", "")).is_ok());
+    }
+
+    #[test]
+    fn tasks_keep_only_secrets_that_they_have() {
+        let shown = |incarnation| {
+            let revision = Some(v1::RevisionRef { incarnation, index: 0 });
+            let trouble = "refused".to_owned();
+            pretty(&v1::NodeStatusReply { tasks: 1, trouble, revision, ..Default::default() }, 0)
+        };
+        assert!(shown(0).contains("none; tasks get their secrets when one answers (refused)"));
+        assert!(shown(1).contains("none; tasks keep their secrets (refused)"));
+    }
+}

@@ -1,0 +1,316 @@
+//! `keyhole node ls`, `inspect`, `update`, `ps` and `rm`: commands about the cluster's nodes.
+
+use clap::{Args, ValueEnum};
+use keyhole_proto::v1;
+
+use crate::client::manager::{ManagerClient, about, object, removed_name};
+use crate::commands::service::tasks_lose_files;
+use crate::options::global::Global;
+use crate::options::labels::{self, Label};
+use crate::terminal::console::{Console, for_each};
+use crate::terminal::failure::Failure;
+use crate::terminal::prompt::confirm;
+use crate::terminal::render::datum::Datum;
+use crate::terminal::render::filter::{Filter, Subject};
+use crate::terminal::render::inspect::{InspectOptions, Inspection, pretty_lines, pretty_list};
+use crate::terminal::render::listing::{Columns, ListOptions, Listing, cell};
+use crate::terminal::task_table::{PsOptions, TaskTable};
+use crate::terminal::text::{natural, time};
+
+pub(super) static COLUMNS: Columns = Columns {
+    headings: &[
+        ("ID", "ID"),
+        ("Hostname", "HOSTNAME"),
+        ("Status", "STATUS"),
+        ("Availability", "AVAILABILITY"),
+        ("ManagerStatus", "MANAGER STATUS"),
+        ("EngineVersion", "ENGINE VERSION"),
+        ("Revision", "REVISION"),
+        ("Tasks", "TASKS"),
+        ("Address", "ADDRESS"),
+        ("JoinedAt", "JOINED"),
+        ("Labels", "LABELS"),
+        ("Label", "LABEL"),
+    ],
+    table: &[
+        "ID",
+        "Hostname",
+        "Status",
+        "Availability",
+        "ManagerStatus",
+        "EngineVersion",
+        "Revision",
+    ],
+    filters: &["id", "name", "names", "label", "node.label", "status", "availability"],
+};
+
+/// Runs `keyhole node ls`.
+pub(crate) async fn list(
+    options: &ListOptions,
+    global: &Global,
+    console: &mut Console,
+) -> Result<(), Failure> {
+    let listing = Listing::new(&COLUMNS, options)?;
+    let mut manager = ManagerClient::connect(global).await?;
+    let mut nodes = manager.api.list_nodes(v1::ListRequest {}).await?.into_inner().nodes;
+    nodes.retain(|node| {
+        let subject = Subject {
+            id: &node.id,
+            name: &node.hostname,
+            labels: Some(&node.labels),
+            others: &[("status", status(node)), ("availability", availability(node))],
+        };
+        Filter::admit(&options.filters, &subject)
+    });
+    nodes.sort_by(|a, b| natural::compare(&a.hostname, &b.hostname).then_with(|| a.id.cmp(&b.id)));
+    let now = console.now();
+    let rows: Vec<_> = nodes.iter().map(|node| row(node, now)).collect();
+    console.print(&listing.show(&rows)?)
+}
+
+fn status(node: &v1::NodeInfo) -> &'static str {
+    if node.connected { "Ready" } else { "Down" }
+}
+
+fn availability(node: &v1::NodeInfo) -> &'static str {
+    match node.availability() {
+        v1::Availability::Pause => "Pause",
+        v1::Availability::Drain => "Drain",
+        v1::Availability::Active => "Active",
+        v1::Availability::Unspecified => "Unknown",
+    }
+}
+
+fn revision(node: &v1::NodeInfo) -> String {
+    match node.revision {
+        Some(revision) if revision.index > 0 => {
+            format!("{}.{}", revision.incarnation, revision.index)
+        }
+        _ => "-".to_owned(),
+    }
+}
+
+fn row(node: &v1::NodeInfo, now: u64) -> Datum {
+    Datum::Record(vec![
+        ("ID", cell(&node.id)),
+        ("Hostname", cell(&node.hostname)),
+        ("Status", status(node).into()),
+        ("Availability", availability(node).into()),
+        // Always empty, as in Docker for a node that is not a manager. In Keyhole, no node is a
+        // manager.
+        ("ManagerStatus", "".into()),
+        ("EngineVersion", (&node.version).into()),
+        ("Revision", revision(node).into()),
+        ("Tasks", node.tasks.to_string().into()),
+        ("Address", cell(&node.address)),
+        ("JoinedAt", time::ago(node.joined_at, now).into()),
+        ("Labels", cell(&labels::joined(&node.labels))),
+        ("Label", Datum::Lookup(node.labels.clone().into_iter().collect())),
+    ])
+}
+
+/// Arguments of `keyhole node inspect`.
+#[derive(Debug, Args)]
+pub(crate) struct Inspect {
+    #[command(flatten)]
+    options: InspectOptions,
+    /// Host names, ids or beginnings of ids
+    #[arg(required = true, value_name = "NODE")]
+    nodes: Vec<String>,
+}
+
+impl Inspect {
+    pub(crate) async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+        let inspection = Inspection::new(&self.options)?;
+        let mut manager = ManagerClient::connect(global).await?;
+        let fetch = async |_: &mut Console, name: &str| {
+            Ok(manager.api.inspect_node(object(name)).await?.into_inner())
+        };
+        let (found, outcome) = for_each(console, &self.nodes, fetch).await;
+        console.print(&inspection.show(&found, datum, pretty)?)?;
+        outcome
+    }
+}
+
+pub(super) fn datum(node: &v1::NodeInfo) -> Datum {
+    let state = if node.connected { "ready" } else { "down" };
+    Datum::Record(vec![
+        ("ID", (&node.id).into()),
+        ("Version", Datum::Record(vec![("Index", node.index.into())])),
+        ("CreatedAt", Datum::time(node.joined_at)),
+        (
+            "Spec",
+            Datum::Record(vec![
+                ("Labels", Datum::labels(&node.labels)),
+                ("Availability", availability(node).to_lowercase().into()),
+            ]),
+        ),
+        (
+            "Description",
+            Datum::Record(vec![
+                ("Hostname", (&node.hostname).into()),
+                ("Engine", Datum::Record(vec![("EngineVersion", (&node.version).into())])),
+            ]),
+        ),
+        ("Status", Datum::Record(vec![("State", state.into()), ("Addr", (&node.address).into())])),
+        ("Revision", revision(node).into()),
+        ("Tasks", node.tasks.into()),
+    ])
+}
+
+fn pretty(node: &v1::NodeInfo) -> String {
+    let lines = [
+        ("ID", node.id.clone()),
+        ("Hostname", node.hostname.clone()),
+        ("Joined at", time::rfc3339(node.joined_at)),
+        ("Status", status(node).to_owned()),
+        ("Availability", availability(node).to_owned()),
+        ("Address", node.address.clone()),
+        ("Version", node.version.clone()),
+        ("Revision", revision(node)),
+        ("Tasks", node.tasks.to_string()),
+    ];
+    pretty_lines(&lines) + &pretty_list("Labels", &labels::pairs(&node.labels))
+}
+
+/// Whether a node may take tasks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Availability {
+    // Takes new tasks
+    Active,
+    // Keeps its tasks, but takes no new ones
+    Pause,
+    // Takes no new tasks, and its tasks lose their secrets
+    Drain,
+}
+
+impl Availability {
+    fn wire(self) -> v1::Availability {
+        match self {
+            Self::Active => v1::Availability::Active,
+            Self::Pause => v1::Availability::Pause,
+            Self::Drain => v1::Availability::Drain,
+        }
+    }
+}
+
+/// Arguments of `keyhole node update`.
+#[derive(Debug, Args)]
+pub(crate) struct Update {
+    /// Add or replace a label; constraints can use it
+    #[arg(long, value_name = "KEY[=VALUE]")]
+    label_add: Vec<Label>,
+    /// Remove a label
+    #[arg(long, value_name = "KEY")]
+    label_rm: Vec<String>,
+    /// Take tasks (active), only keep them (pause), or take their files (drain)
+    #[arg(long, value_enum)]
+    availability: Option<Availability>,
+    /// Do not ask first when running tasks lose their files
+    #[arg(short, long)]
+    force: bool,
+    /// Host name or id; the first 12 characters of the id are enough
+    node: String,
+}
+
+impl Update {
+    pub(crate) async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+        if self.label_add.is_empty() && self.label_rm.is_empty() && self.availability.is_none() {
+            return Err(Failure::usage(
+                "nothing to update: give --label-add, --label-rm or --availability",
+            ));
+        }
+        let is_drain = self.availability == Some(Availability::Drain);
+        if is_drain && !self.force && console.can_ask() {
+            ask_before_drain(&self.node, global, console).await?;
+        }
+        let availability = self.availability.map(Availability::wire).unwrap_or_default();
+        let mut request = v1::UpdateNodeRequest {
+            node: self.node.clone(),
+            label_add: labels::checked(&self.label_add)?,
+            label_rm: self.label_rm,
+            availability: availability.into(),
+            spare_tasks: !self.force && !is_drain && console.can_ask(),
+        };
+        let mut manager = ManagerClient::connect(global).await?;
+        let mut changed =
+            manager.api.update_node(request.clone()).await.map_err(about(&self.node))?;
+        if let losing @ 1.. = changed.get_ref().spared_tasks {
+            confirm(console, &tasks_lose_files(losing.into(), &format!("on node {}", self.node)))?;
+            request.spare_tasks = false;
+            changed = manager.api.update_node(request).await.map_err(about(&self.node))?;
+        }
+        console.line(&changed.get_ref().hostname)
+    }
+}
+
+/// Asks whether to continue if running tasks of the node have files.
+async fn ask_before_drain(
+    node: &str,
+    global: &Global,
+    console: &mut Console,
+) -> Result<(), Failure> {
+    let mut manager = ManagerClient::connect(global).await?;
+    let tasks = manager.api.node_tasks(object(node)).await.map_err(about(node))?.into_inner().tasks;
+    let services = manager.api.list_services(v1::ListRequest {}).await?.into_inner().services;
+    let has_files = |task: &&v1::TaskInfo| {
+        let service = services.iter().find(|service| service.id == task.service_id);
+        let spec = service.and_then(|service| service.spec.as_ref());
+        task.ended_at == 0
+            && task.state != "Rejected"
+            && spec.is_some_and(|spec| !spec.grants.is_empty())
+    };
+    match tasks.iter().filter(has_files).count() {
+        0 => Ok(()),
+        losing => confirm(console, &tasks_lose_files(losing as u64, &format!("on node {node}"))),
+    }
+}
+
+/// Arguments of `keyhole node rm`.
+#[derive(Debug, Args)]
+pub(crate) struct Rm {
+    /// Remove connected nodes too; their tasks lose their files at once
+    #[arg(short, long)]
+    force: bool,
+    /// Host names or ids; the first 12 characters of an id are enough
+    #[arg(required = true, value_name = "NODE")]
+    nodes: Vec<String>,
+}
+
+impl Rm {
+    pub(crate) async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+        let mut manager = ManagerClient::connect(global).await?;
+        let force = self.force;
+        let remove = async |console: &mut Console, name: &str| {
+            let request = v1::RemoveNodeRequest { node: name.to_owned(), force };
+            let removed = manager.api.remove_node(request).await?.into_inner();
+            console.line(&removed_name(removed, name))
+        };
+        for_each(console, &self.nodes, remove).await.1
+    }
+}
+
+/// Arguments of `keyhole node ps`.
+#[derive(Debug, Args)]
+pub(crate) struct Ps {
+    #[command(flatten)]
+    options: PsOptions,
+    /// Host names, ids or beginnings of ids
+    #[arg(required = true, value_name = "NODE")]
+    nodes: Vec<String>,
+}
+
+impl Ps {
+    pub(crate) async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+        let table = TaskTable::new(&self.options)?;
+        let mut manager = ManagerClient::connect(global).await?;
+        let fetch = async |_: &mut Console, name: &str| {
+            Ok(manager.api.node_tasks(object(name)).await?.into_inner().tasks)
+        };
+        let (found, outcome) = for_each(console, &self.nodes, fetch).await;
+        if outcome.is_ok() || !found.is_empty() {
+            console.print(&table.show(found.concat(), console.now())?)?;
+        }
+        outcome
+    }
+}

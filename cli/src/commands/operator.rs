@@ -1,0 +1,309 @@
+//! `keyhole operator`: manages operators, who use the cluster from other machines with a
+//! certificate of their own.
+//!
+//! Invariant: an operator's private key is made here, and is written only to the operator's
+//! credentials file.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::{Args, Subcommand, ValueEnum};
+use keyhole_proto::v1;
+use keyhole_wire::tls::certificate::key_and_csr;
+
+use crate::client::bundle::{Bundle, NewFile, role_word};
+use crate::client::contexts::{Context, Contexts};
+use crate::client::manager::{ManagerClient, about, object, removed_name, renewed_bundle};
+use crate::options::global::Global;
+use crate::terminal::console::{Console, for_each};
+use crate::terminal::failure::Failure;
+use crate::terminal::render::datum::Datum;
+use crate::terminal::render::filter::{Filter, Subject};
+use crate::terminal::render::inspect::{InspectOptions, Inspection, pretty_lines};
+use crate::terminal::render::listing::{Columns, ListOptions, Listing, cell};
+use crate::terminal::text::{natural, time};
+use crate::terminal::value;
+
+static COLUMNS: Columns = Columns {
+    headings: &[
+        ("ID", "ID"),
+        ("Name", "NAME"),
+        ("Role", "ROLE"),
+        ("Secrets", "SECRETS"),
+        ("Services", "SERVICES"),
+        ("Expires", "EXPIRES"),
+        ("CreatedAt", "CREATED"),
+    ],
+    table: &["ID", "Name", "Role", "Secrets", "Services", "Expires"],
+    filters: &["id", "name", "names", "role"],
+};
+
+/// The commands below `keyhole operator`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum OperatorCommand {
+    /// Create an operator and write its credentials file
+    #[command(after_help = "Examples:\n  \
+        keyhole operator create ann --role admin --out ann.toml\n  \
+        keyhole operator create ci --role writer --secrets 'web-*' --services web --expiry 30d \\\n    \
+        --out ci.toml\n  \
+        keyhole operator create watch --role auditor --out watch.toml\n\n\
+        Send the file to the operator over a private channel; the key in it is stored nowhere else. To import \
+        it: keyhole context create NAME --from FILE")]
+    Create(Create),
+    /// Renew the certificate of a context
+    #[command(after_help = "Examples:\n  \
+        keyhole operator renew\n  \
+        keyhole --context prod operator renew     # from a timer, once a month\n\n\
+        The context gets the cluster's current root CA too.")]
+    Renew,
+    /// List operators
+    #[command(
+        visible_alias = "list",
+        after_help = crate::terminal::help::list("Examples:\n  \
+        keyhole operator ls\n  \
+        keyhole operator ls -f role=admin --format '{{.Name}} {{.Expires}}'", &COLUMNS)
+    )]
+    Ls(ListOptions),
+    /// Show everything about operators
+    #[command(after_help = crate::terminal::help::object("Examples:\n  \
+        keyhole operator inspect ann\n  \
+        keyhole operator inspect --format '{{.ExpiresAt}}' ann", datum))]
+    Inspect(Inspect),
+    /// Remove operators; their connections end at once
+    #[command(
+        visible_alias = "remove",
+        after_help = "Examples:\n  \
+        keyhole operator rm ann"
+    )]
+    Rm(Rm),
+}
+
+/// The role of an operator.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Role {
+    // May do everything
+    Admin,
+    // May change secrets and services
+    Writer,
+    // May only read
+    Auditor,
+    // May deliver new credentials of secrets with a source
+    Rotator,
+}
+
+/// Arguments of `keyhole operator create`.
+#[derive(Debug, Args)]
+pub(crate) struct Create {
+    /// Name of the operator
+    name: String,
+    /// Role: everything, change secrets and services, read only, or replace credentials at their source
+    #[arg(long, value_enum)]
+    role: Role,
+    /// Allow only secrets with such names: web-*, db_?
+    #[arg(long, value_name = "PATTERN")]
+    secrets: Vec<String>,
+    /// Allow only services with such names: web-*, db_?
+    #[arg(long, value_name = "PATTERN")]
+    services: Vec<String>,
+    /// Lifetime of the certificates: 90d, 12h
+    #[arg(long, value_name = "TIME", default_value = "90d", value_parser = humantime::parse_duration)]
+    expiry: Duration,
+    /// File to write; must not exist
+    #[arg(long, value_name = "FILE")]
+    out: PathBuf,
+}
+
+/// Arguments of `keyhole operator inspect`.
+#[derive(Debug, Args)]
+pub(crate) struct Inspect {
+    #[command(flatten)]
+    options: InspectOptions,
+    /// Names or ids
+    #[arg(required = true, value_name = "OPERATOR")]
+    operators: Vec<String>,
+}
+
+/// Arguments of `keyhole operator rm`.
+#[derive(Debug, Args)]
+pub(crate) struct Rm {
+    /// Names or ids
+    #[arg(required = true, value_name = "OPERATOR")]
+    operators: Vec<String>,
+}
+
+impl OperatorCommand {
+    pub(crate) async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+        match self {
+            Self::Create(create) => create.run(global, console).await,
+            Self::Renew => renew(global, console).await,
+            Self::Ls(options) => list(&options, global, console).await,
+            Self::Inspect(inspect) => inspect.run(global, console).await,
+            Self::Rm(rm) => rm.run(global, console).await,
+        }
+    }
+}
+
+impl Create {
+    async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+        value::protect_process()?;
+        let role = match self.role {
+            Role::Admin => v1::OperatorRole::Admin,
+            Role::Writer => v1::OperatorRole::Writer,
+            Role::Auditor => v1::OperatorRole::Auditor,
+            Role::Rotator => v1::OperatorRole::Rotator,
+        };
+        let mut manager = ManagerClient::connect(global).await?;
+        let mut file = NewFile::create(&self.out)?;
+        let (key, csr) = key_and_csr().map_err(Failure::new)?;
+        let request = v1::CreateOperatorRequest {
+            name: self.name.clone(),
+            role: role.into(),
+            secrets: self.secrets,
+            services: self.services,
+            seconds: self.expiry.as_secs(),
+            csr: csr.into(),
+        };
+        let made = manager.api.create_operator(request).await;
+        let made = made.map_err(about(&self.name))?.into_inner();
+        file.write(&Bundle::new(&made, &key)).map_err(|failure| {
+            Failure::new(format!(
+                "{failure}; operator {0} was created but cannot be used: remove it with 'keyhole operator rm {0}'",
+                self.name
+            ))
+        })?;
+        file.keep();
+        console.hint(&format!(
+            "{} has the operator's key. The operator imports it with 'keyhole context create NAME --from {}'.",
+            self.out.display(),
+            self.out.display()
+        ));
+        console.line(&made.operator.unwrap_or_default().id)
+    }
+}
+
+async fn renew(global: &Global, console: &mut Console) -> Result<(), Failure> {
+    value::protect_process()?;
+    let context = Contexts::chosen(global)?.ok_or_else(|| {
+        Failure::usage("only a context has a certificate to renew; name one with --context")
+    })?;
+    let (context, ends) = renewed(global, context).await?;
+    let expiry = time::expiry(ends, console.now());
+    console.line(&format!("{}: {expiry}", context.name))
+}
+
+/// Renews the certificate of a context. Returns the new context, and the time when the new
+/// certificate expires, in nanoseconds since 1970.
+///
+/// If the root CA has changed, the certificate is renewed twice. The second request uses a
+/// connection with the new certificate. So the cluster sees that this operator no longer needs the
+/// previous CA.
+pub(super) async fn renewed(global: &Global, context: Context) -> Result<(Context, u64), Failure> {
+    let (now, ends) = renewed_once(global, &context).await?;
+    match now.bundle.is_of_ca_of(&context.bundle) {
+        true => Ok((now, ends)),
+        false => renewed_once(global, &now).await,
+    }
+}
+
+async fn renewed_once(global: &Global, context: &Context) -> Result<(Context, u64), Failure> {
+    let (context, ends) = renewed_bundle(context).await?;
+    Contexts::of(global)?.replace(&context)?;
+    Ok((context, ends))
+}
+
+/// The patterns for a table. No pattern means that all names are allowed.
+fn patterns(patterns: &[String]) -> String {
+    match patterns {
+        [] => "*".to_owned(),
+        some => some.join(","),
+    }
+}
+
+async fn list(
+    options: &ListOptions,
+    global: &Global,
+    console: &mut Console,
+) -> Result<(), Failure> {
+    let listing = Listing::new(&COLUMNS, options)?;
+    let mut manager = ManagerClient::connect(global).await?;
+    let found = manager.api.list_operators(v1::ListRequest {}).await?.into_inner();
+    let mut operators = found.operators;
+    operators.retain(|operator| {
+        let subject = Subject {
+            id: &operator.id,
+            name: &operator.name,
+            labels: None,
+            others: &[("role", role_word(operator.role()))],
+        };
+        Filter::admit(&options.filters, &subject)
+    });
+    operators.sort_by(|a, b| natural::compare(&a.name, &b.name));
+    let now = console.now();
+    let rows: Vec<_> = operators.iter().map(|operator| row(operator, now)).collect();
+    console.print(&listing.show(&rows)?)
+}
+
+fn row(operator: &v1::OperatorInfo, now: u64) -> Datum {
+    Datum::Record(vec![
+        ("ID", cell(&operator.id)),
+        ("Name", cell(&operator.name)),
+        ("Role", role_word(operator.role()).into()),
+        ("Secrets", cell(&patterns(&operator.secrets))),
+        ("Services", cell(&patterns(&operator.services))),
+        ("Expires", time::until(operator.expires_at, now).into()),
+        ("CreatedAt", time::ago(operator.created_at, now).into()),
+    ])
+}
+
+impl Inspect {
+    async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+        let inspection = Inspection::new(&self.options)?;
+        let mut manager = ManagerClient::connect(global).await?;
+        let fetch = async |_: &mut Console, name: &str| {
+            Ok(manager.api.inspect_operator(object(name)).await?.into_inner())
+        };
+        let (found, outcome) = for_each(console, &self.operators, fetch).await;
+        let now = console.now();
+        console.print(&inspection.show(&found, datum, |operator| pretty(operator, now))?)?;
+        outcome
+    }
+}
+
+fn datum(operator: &v1::OperatorInfo) -> Datum {
+    let list = |texts: &[String]| Datum::List(texts.iter().map(Into::into).collect());
+    Datum::Record(vec![
+        ("ID", (&operator.id).into()),
+        ("Name", (&operator.name).into()),
+        ("Role", role_word(operator.role()).into()),
+        ("Secrets", list(&operator.secrets)),
+        ("Services", list(&operator.services)),
+        ("CreatedAt", Datum::time(operator.created_at)),
+        ("ExpiresAt", Datum::time(operator.expires_at)),
+        ("CertificateSeconds", operator.seconds.into()),
+    ])
+}
+
+fn pretty(operator: &v1::OperatorInfo, now: u64) -> String {
+    let lifetime = Duration::from_secs(operator.seconds);
+    pretty_lines(&[
+        ("ID", operator.id.clone()),
+        ("Name", operator.name.clone()),
+        ("Role", role_word(operator.role()).to_owned()),
+        ("Secrets", patterns(&operator.secrets)),
+        ("Services", patterns(&operator.services)),
+        ("Created at", time::rfc3339(operator.created_at)),
+        ("Certificates", format!("live {}", humantime::format_duration(lifetime))),
+        ("Newest", time::expiry(operator.expires_at, now)),
+    ])
+}
+
+impl Rm {
+    async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+        let mut manager = ManagerClient::connect(global).await?;
+        let remove = async |console: &mut Console, name: &str| {
+            let removed = manager.api.remove_operator(object(name)).await?.into_inner();
+            console.line(&removed_name(removed, name))
+        };
+        for_each(console, &self.operators, remove).await.1
+    }
+}

@@ -1,0 +1,230 @@
+//! `keyhole rotator`: changes credentials at their source, such as a database.
+//!
+//! The rules and the sources are in the crate `keyhole-rotator`. This module connects them to the
+//! managers.
+
+mod add;
+mod cluster;
+mod list;
+
+use std::collections::BTreeMap;
+use std::os::unix::process::CommandExt;
+use std::path::PathBuf;
+use std::process::{Command, ExitCode};
+use std::sync::Arc;
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use keyhole_domain::SecretName;
+use keyhole_proto::v1::rotate_at_source_request::{Step, Watch};
+use keyhole_rotator::check::check;
+use keyhole_rotator::config::{self, Section};
+use keyhole_rotator::source::Places;
+use keyhole_rotator::sources;
+use keyhole_rotator::work::{self, Managers};
+use tokio::time::{Instant, sleep_until};
+
+use crate::options::global::Global;
+use crate::options::logs::LogOptions;
+use crate::terminal::console::Console;
+use crate::terminal::failure::Failure;
+use crate::terminal::render::listing::ListOptions;
+use crate::terminal::value;
+use cluster::Cluster;
+
+/// The time between two reports that the rotator runs.
+const REPORT_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The commands below `keyhole rotator`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum RotatorCommand {
+    /// Set up the rotation of a database's password, and print its SQL
+    #[command(after_help = "Examples:\n  \
+        keyhole rotator add db --source postgres --host db.example --like shop > roles.sql\n  \
+        keyhole rotator add db --source postgres --host pg-1,pg-2 --like shop --sslmode require")]
+    Add(add::Add),
+    /// Change credentials at their source, until it is stopped
+    #[command(after_help = "Examples:\n  \
+        keyhole rotator run\n  \
+        keyhole run --service rotator -- keyhole rotator run")]
+    Run(Run),
+    /// Try the sources without changing a secret in use
+    #[command(
+        after_help = "Examples:\n  keyhole rotator check\n  keyhole rotator check db\n  keyhole rotator check --adopt db"
+    )]
+    Check(Check),
+    /// List rotated secrets, with next time, old credentials and problems
+    #[command(
+        after_help = crate::terminal::help::list("Examples:\n  keyhole rotator ls\n  keyhole rotator ls --format '{{.Name}} {{.Problem}}'", &list::COLUMNS)
+    )]
+    Ls(Ls),
+    /// A source that comes with Keyhole; started by the rotator only
+    #[command(hide = true)]
+    Source(Source),
+}
+
+/// Where the rotator finds its settings and its certificate.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct Files {
+    /// File that says how each secret is made
+    #[arg(long, value_name = "FILE", default_value = "/etc/keyhole/rotator.toml")]
+    file: PathBuf,
+    /// Credentials file of the rotator [default: /etc/keyhole/rotator.operator, if it exists]
+    #[arg(long, value_name = "FILE")]
+    operator: Option<PathBuf>,
+}
+
+/// Arguments of `keyhole rotator run`.
+#[derive(Debug, Args)]
+pub(crate) struct Run {
+    #[command(flatten)]
+    files: Files,
+    #[command(flatten)]
+    logs: LogOptions,
+}
+
+/// Arguments of `keyhole rotator check`.
+#[derive(Debug, Args)]
+pub(crate) struct Check {
+    /// Secrets to try [default: all of the file]
+    #[arg(value_name = "SECRET")]
+    secrets: Vec<String>,
+    /// Take over roles and a secret that somebody else has made
+    #[arg(long, requires = "secrets")]
+    adopt: bool,
+    #[command(flatten)]
+    files: Files,
+    /// Whether this process already is a task of the service 'rotator'.
+    #[arg(long, hide = true)]
+    in_task: bool,
+}
+
+/// Arguments of `keyhole rotator ls`.
+#[derive(Debug, Args)]
+pub(crate) struct Ls {
+    #[command(flatten)]
+    files: Files,
+    #[command(flatten)]
+    options: ListOptions,
+}
+
+/// Arguments of `keyhole rotator source`.
+#[derive(Debug, Args)]
+pub(crate) struct Source {
+    name: String,
+    verb: String,
+}
+
+impl RotatorCommand {
+    pub(crate) async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+        match self {
+            Self::Add(add) => add.run(global, console).await,
+            Self::Run(run) => run.run(global).await,
+            Self::Check(check) => check.run(global, console).await,
+            Self::Ls(ls) => list::run(&ls.files, &ls.options, global, console).await,
+            Self::Source(source) => source.run().await,
+        }
+    }
+}
+
+impl Run {
+    async fn run(self, global: &Global) -> Result<(), Failure> {
+        value::protect_process()?;
+        self.logs.start()?;
+        let sections = config::read(&self.files.file).map_err(Failure::new)?;
+        let cluster = Cluster::new(global, self.files.operator)?.renewing();
+        cluster.list().await.map_err(Failure::new)?;
+        let secrets = sections.keys().map(ToString::to_string).collect::<Vec<_>>().join(" ");
+        tracing::info!(secrets, "ready");
+        let cluster = Arc::new(cluster);
+        tokio::join!(
+            report(&cluster, &sections),
+            work::run(cluster.clone(), Arc::new(Places::default()), sections.clone())
+        );
+        Ok(())
+    }
+}
+
+/// Tells the managers again and again that these secrets have a rotator. Otherwise `keyhole status` says that
+/// they have none.
+async fn report(cluster: &Cluster, sections: &BTreeMap<SecretName, Section>) {
+    loop {
+        let next = Instant::now() + REPORT_INTERVAL;
+        for (name, section) in sections {
+            let every_seconds = section.every.map_or(0, |every| every.as_secs().max(1));
+            if let Err(why) = cluster.step(name, Step::Watch(Watch { every_seconds })).await {
+                tracing::debug!(secret = %name, %why, "cannot report to the managers");
+            }
+        }
+        sleep_until(next).await;
+    }
+}
+
+impl Check {
+    async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+        value::protect_process()?;
+        let mut sections = config::read(&self.files.file).map_err(Failure::new)?;
+        for name in &self.secrets {
+            if !sections.keys().any(|known| known.as_str() == name) {
+                let file = self.files.file.display();
+                return Err(Failure::usage(format!("{file} has no section [{name}]")));
+            }
+        }
+        sections.retain(|name, _| {
+            self.secrets.is_empty() || self.secrets.iter().any(|wanted| wanted == name.as_str())
+        });
+        if sections.is_empty() {
+            let file = self.files.file.display();
+            return Err(Failure::new(format!(
+                "{file} has no section, so nothing was checked: see 'keyhole help rotator add'"
+            )));
+        }
+        let admin = |section: &Section| section.settings.get("admin")?.as_str().map(PathBuf::from);
+        if !self.in_task && sections.values().filter_map(admin).any(|file| !file.exists()) {
+            return Err(as_task(global));
+        }
+        let cluster = Cluster::new(global, self.files.operator)?;
+        let mut outcome = Ok(());
+        for (name, section) in &sections {
+            match check(&cluster, &Places::default(), name, section, self.adopt).await {
+                Ok(checked) => {
+                    checked
+                        .warnings
+                        .iter()
+                        .for_each(|text| console.warn(&format!("{name}: {text}")));
+                    console.line(&format!("{name}: ok, tried with {}", checked.id))?;
+                }
+                Err(why) => {
+                    console.report(&Failure::new(format!("{name}: {why}")).about(name.as_str()), 1);
+                    outcome = Err(Failure::reported());
+                }
+            }
+        }
+        outcome
+    }
+}
+
+/// Runs this command again as a task of the service `rotator`, which has the logins of administrators
+/// in its `/run/secrets`. Returns only if that fails.
+fn as_task(global: &Global) -> Failure {
+    let mut command = Command::new("/proc/self/exe");
+    command.arg("--node-socket").arg(&global.node_socket).args([
+        "run",
+        "--service",
+        "rotator",
+        "--",
+    ]);
+    command.arg("/proc/self/exe").args(std::env::args_os().skip(1)).arg("--in-task");
+    Failure::new(format!("cannot start a task of the service rotator: {}", command.exec()))
+}
+
+impl Source {
+    async fn run(self) -> Result<(), Failure> {
+        value::protect_process()?;
+        let (input, output) = (tokio::io::stdin(), tokio::io::stdout());
+        match sources::run(&self.name, &self.verb, input, output).await == ExitCode::SUCCESS {
+            true => Ok(()),
+            false => Err(Failure::reported()),
+        }
+    }
+}

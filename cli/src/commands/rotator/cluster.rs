@@ -1,0 +1,200 @@
+//! The rotator's connection to the managers.
+
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use keyhole_domain::SecretName;
+use keyhole_proto::v1;
+use keyhole_proto::v1::rotate_at_source_request::{Deliver, Step};
+use keyhole_rotator::contract::{Made, Run};
+use keyhole_rotator::work::{ManagerError, Managers};
+use tokio::sync::Mutex;
+use tokio::time::{Instant, timeout};
+use tonic::{Code, Status};
+
+use crate::client::bundle::Bundle;
+use crate::client::contexts::Context;
+use crate::client::manager::{ManagerClient, object, renewed_bundle};
+use crate::client::seal::Operation;
+use crate::options::global::Global;
+use crate::terminal::failure::Failure;
+
+/// The credentials file of a rotator, if no other one was named.
+pub(super) const OPERATOR: &str = "/etc/keyhole/rotator.operator";
+/// The certificate of a running rotator is renewed at least once in this time.
+const MAX_RENEWAL_INTERVAL: Duration = Duration::from_secs(6 * 60 * 60);
+/// How long a manager may take to answer. The rotator then asks another one.
+const PATIENCE: Duration = Duration::from_secs(20);
+
+/// The managers, as the rotator sees them.
+pub(super) struct Cluster {
+    global: Global,
+    operator: Option<PathBuf>,
+    connection: Mutex<Connection>,
+}
+
+struct Connection {
+    manager: Option<ManagerClient>,
+    /// When to renew the certificate.
+    renew_at: Instant,
+}
+
+impl Cluster {
+    /// Uses the credentials file of the rotator. Without such a file, the rotator connects as every
+    /// other command does.
+    pub(super) fn new(global: &Global, operator: Option<PathBuf>) -> Result<Self, Failure> {
+        let usual = || Some(PathBuf::from(OPERATOR)).filter(|path| path.exists());
+        let operator = operator.or_else(usual);
+        if let Some(path) = &operator {
+            Bundle::read(path)?;
+        }
+        let renew_at = Instant::now() + MAX_RENEWAL_INTERVAL;
+        let connection = Mutex::new(Connection { manager: None, renew_at });
+        Ok(Self { global: global.clone(), operator, connection })
+    }
+
+    /// Renews the rotator's certificate now, and whenever that is due.
+    pub(super) fn renewing(mut self) -> Self {
+        self.connection.get_mut().renew_at = Instant::now();
+        self
+    }
+
+    /// The open connection, or a new one. Many requests can use it at the same time.
+    async fn connect(&self) -> Result<ManagerClient, Failure> {
+        let mut kept = self.connection.lock().await;
+        let is_due = self.operator.is_some() && kept.renew_at <= Instant::now();
+        if let Some(manager) = kept.manager.as_ref().filter(|_| !is_due) {
+            return Ok(manager.clone());
+        }
+        let manager = match &self.operator {
+            Some(path) => {
+                let mut context = context(path)?;
+                if is_due {
+                    context = renewed(context, path).await?;
+                    kept.renew_at = Instant::now() + until_renewal(&context)?;
+                }
+                ManagerClient::of_context(&context).await?
+            }
+            None => ManagerClient::connect(&self.global).await?,
+        };
+        kept.manager = Some(manager.clone());
+        Ok(manager)
+    }
+
+    /// Sends a request. If no manager answers it, the next request uses a new connection.
+    async fn ask<T>(
+        &self,
+        request: impl AsyncFnOnce(&mut ManagerClient) -> Result<T, Status>,
+    ) -> Result<T, ManagerError> {
+        let answer = timeout(PATIENCE, async {
+            let mut manager = self.connect().await.map_err(|failure| failure.to_string())?;
+            Ok::<_, String>(request(&mut manager).await)
+        });
+        let late = |_| Err(format!("no manager answered in {} s", PATIENCE.as_secs()));
+        let answer = answer.await.unwrap_or_else(late);
+        let error = match answer {
+            Ok(Ok(answer)) => return Ok(answer),
+            Ok(Err(status)) if is_refusal(&status) => {
+                return Err(ManagerError::Refused(status.message().to_owned()));
+            }
+            // The file may have another operator by now.
+            Ok(Err(status)) if status.code() == Code::PermissionDenied => {
+                ManagerError::Refused(status.message().to_owned())
+            }
+            Ok(Err(status)) => ManagerError::Unreachable(status.message().to_owned()),
+            Err(why) => ManagerError::Unreachable(why),
+        };
+        self.connection.lock().await.manager = None;
+        Err(error)
+    }
+
+    /// Whether a secret with exactly this name exists.
+    pub(super) async fn has_secret(&self, name: &SecretName) -> bool {
+        let found =
+            self.ask(async |manager| manager.api.inspect_secret(object(name.as_str())).await).await;
+        found.is_ok_and(|found| found.get_ref().name == name.as_str())
+    }
+}
+
+/// Whether another manager would give the same answer.
+fn is_refusal(status: &Status) -> bool {
+    matches!(
+        status.code(),
+        Code::FailedPrecondition
+            | Code::Aborted
+            | Code::NotFound
+            | Code::InvalidArgument
+            | Code::ResourceExhausted
+    )
+}
+
+fn context(path: &Path) -> Result<Context, Failure> {
+    let folder = path.parent().map(Path::to_owned).unwrap_or_default();
+    Ok(Context { name: "rotator".to_owned(), folder, bundle: Bundle::read(path)? })
+}
+
+/// The time until the certificate has to be renewed. Half of its lifetime is left then, or more.
+fn until_renewal(context: &Context) -> Result<Duration, Failure> {
+    let identity = context.bundle.identity().map_err(Failure::new)?;
+    let end = UNIX_EPOCH + Duration::from_secs(identity.subject().not_after);
+    let left = end.duration_since(SystemTime::now()).unwrap_or_default();
+    Ok((left / 2).min(MAX_RENEWAL_INTERVAL))
+}
+
+/// The rotator's credentials with a new certificate. If there is none, the old one is used.
+async fn renewed(context: Context, path: &Path) -> Result<Context, Failure> {
+    match renewed_bundle(&context).await {
+        Ok((context, _)) => {
+            context.bundle.replace(path)?;
+            Ok(context)
+        }
+        Err(error) => {
+            tracing::warn!(%error, "cannot renew the rotator's certificate");
+            Ok(context)
+        }
+    }
+}
+
+impl Managers for Cluster {
+    async fn list(&self) -> Result<Vec<v1::RotationInfo>, ManagerError> {
+        self.ask(async |manager| {
+            Ok(manager.api.list_rotations(v1::ListRequest {}).await?.into_inner().rotations)
+        })
+        .await
+    }
+
+    async fn step(
+        &self,
+        secret: &SecretName,
+        step: Step,
+    ) -> Result<v1::RotateAtSourceReply, ManagerError> {
+        let request = v1::RotateAtSourceRequest { secret: secret.to_string(), step: Some(step) };
+        self.ask(async |manager| Ok(manager.api.rotate_at_source(request).await?.into_inner()))
+            .await
+    }
+
+    async fn deliver(
+        &self,
+        secret: &SecretName,
+        run: &Run,
+        made: &Made,
+    ) -> Result<u64, ManagerError> {
+        self.ask(async |manager| {
+            let unsealed = |failure: Failure| Status::unavailable(failure.to_string());
+            let receiver = manager.receiver().await.map_err(unsealed)?;
+            let value = receiver.seal(Operation::Rotate, secret.as_str(), &made.value);
+            let value = value.map_err(unsealed)?;
+            let step = Deliver {
+                run: run.to_string(),
+                credential: made.id.clone(),
+                value: Some(value),
+                expires_at: made.expires.unwrap_or(0).saturating_mul(1_000_000_000),
+            };
+            let step = Some(Step::Deliver(step));
+            let request = v1::RotateAtSourceRequest { secret: secret.to_string(), step };
+            let done = manager.api.rotate_at_source(request).await?.into_inner();
+            Ok(done.changed.unwrap_or_default().version)
+        })
+        .await
+    }
+}

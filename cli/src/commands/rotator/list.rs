@@ -1,0 +1,84 @@
+//! `keyhole rotator ls`.
+
+use keyhole_proto::v1;
+use keyhole_rotator::config;
+use keyhole_rotator::rules::next;
+use keyhole_rotator::work::Managers;
+
+use super::Files;
+use super::cluster::Cluster;
+use crate::options::global::Global;
+use crate::terminal::console::Console;
+use crate::terminal::failure::Failure;
+use crate::terminal::render::datum::Datum;
+use crate::terminal::render::filter::{Filter, Subject};
+use crate::terminal::render::listing::{Columns, ListOptions, Listing, cell};
+use crate::terminal::text::time;
+
+pub(super) static COLUMNS: Columns = Columns {
+    headings: &[
+        ("ID", "ID"),
+        ("Name", "NAME"),
+        ("Version", "VERSION"),
+        ("Credential", "CREDENTIAL"),
+        ("Next", "NEXT"),
+        ("Old", "OLD"),
+        ("Problem", "PROBLEM"),
+    ],
+    table: &["Name", "Version", "Credential", "Next", "Old", "Problem"],
+    filters: &["id", "name", "names"],
+};
+
+pub(super) async fn run(
+    files: &Files,
+    options: &ListOptions,
+    global: &Global,
+    console: &mut Console,
+) -> Result<(), Failure> {
+    let listing = Listing::new(&COLUMNS, options)?;
+    let sections = config::read(&files.file).map_err(Failure::new)?;
+    let cluster = Cluster::new(global, files.operator.clone())?;
+    let mut known = cluster.list().await.map_err(Failure::new)?;
+    // The managers keep a problem only from a secret's first run on.
+    for (name, section) in &sections {
+        if known.iter().any(|one| one.name == name.as_str()) {
+            continue;
+        }
+        let foreign = cluster.has_secret(name).await;
+        let foreign = foreign
+            .then(|| format!("somebody else has made it; see 'keyhole rotator check {name}'"));
+        if let Some(problem) = section.conflict.clone().or(foreign) {
+            known.push(v1::RotationInfo { name: name.to_string(), problem, ..Default::default() });
+        }
+    }
+    let now = console.now();
+    let row = |(name, section): (&_, &config::Section)| {
+        let name: &keyhole_domain::SecretName = name;
+        let known = known.iter().find(|one| one.name == name.as_str()).cloned().unwrap_or_default();
+        let subject = Subject { id: &known.secret, name: name.as_str(), labels: None, others: &[] };
+        let next = match section.every {
+            _ if known.asked_at != 0 || known.current == 0 => "now".to_owned(),
+            None => "on request".to_owned(),
+            Some(every) => time::until(next(name.as_str(), every, known.made_at), now),
+        };
+        let living = |one: &&v1::CredentialInfo| one.ended_at == 0;
+        let (current, old): (Vec<_>, Vec<_>) =
+            known.credentials.iter().filter(living).partition(|one| one.version == known.current);
+        let ids = |all: &[&v1::CredentialInfo]| {
+            all.iter().map(|one| one.id.clone()).collect::<Vec<_>>().join(",")
+        };
+        Filter::admit(&options.filters, &subject).then(|| {
+            Datum::Record(vec![
+                ("ID", cell(&known.secret)),
+                ("Name", cell(name.as_str())),
+                ("Version", cell(&known.current.to_string())),
+                ("Credential", cell(&ids(&current))),
+                ("Next", next.into()),
+                ("Old", cell(&ids(&old))),
+                ("Problem", cell(&known.problem)),
+            ])
+        })
+    };
+    let rows: Vec<_> = sections.iter().filter_map(row).collect();
+    console.print(&listing.show(&rows)?)
+}

@@ -1,0 +1,177 @@
+//! `keyhole secret`: the commands of `docker secret`, and more commands for versions.
+
+mod apply;
+mod change;
+mod delivery;
+mod readers;
+mod remove;
+mod renew;
+mod rotate;
+mod show;
+mod survival;
+mod values;
+
+pub(super) use delivery::Wait;
+
+use clap::{Args, Subcommand};
+use keyhole_domain::SecretName;
+use keyhole_proto::v1;
+
+use crate::client::manager::{ManagerClient, about};
+use crate::client::seal::Operation;
+use crate::options::global::Global;
+use crate::options::labels::{self, Label};
+use crate::terminal::console::Console;
+use crate::terminal::failure::Failure;
+use crate::terminal::value::{self, ValueOptions};
+
+/// The commands below `keyhole secret`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum SecretCommand {
+    /// Create a secret from a file or standard input
+    #[command(after_help = "Examples:\n  \
+        openssl rand -base64 32 | keyhole secret create --trim-newline db_password -\n  \
+        keyhole secret create -l env=prod tls_key ./key.pem\n  \
+        keyhole secret create --expires 2027-01-02 api_token ./token")]
+    Create(Create),
+    /// Replace the value of secrets; running tasks see it at their next open
+    #[command(after_help = "Examples:\n  \
+        keyhole secret rotate db_password ./new_password\n  \
+        openssl rand -base64 32 | keyhole secret rotate --trim-newline --wait db_password -\n  \
+        keyhole secret rotate tls_cert=cert.pem tls_key=key.pem     # both in one step")]
+    Rotate(rotate::Rotate),
+    /// Create secrets, or rotate those with another value
+    #[command(after_help = "Examples:\n  \
+        keyhole secret apply db_password ./password\n  \
+        keyhole secret apply -l env=prod tls_cert=cert.pem tls_key=key.pem\n\n\
+        It says what was done: created, rotated, new labels or unchanged.")]
+    Apply(apply::Apply),
+    /// Make an earlier version current again
+    #[command(after_help = "Examples:\n  \
+        keyhole secret rollback db_password            # the previous version\n  \
+        keyhole secret rollback db_password --to 3")]
+    Rollback(change::Rollback),
+    /// Change the labels of a secret
+    #[command(after_help = "Examples:\n  \
+        keyhole secret update --label-add env=prod --label-add owner=web db_password\n  \
+        keyhole secret update --label-rm owner db_password")]
+    Update(change::Update),
+    /// List secrets
+    #[command(
+        visible_alias = "list",
+        after_help = crate::terminal::help::list("Examples:\n  \
+        keyhole secret ls -f label=env=prod\n  \
+        keyhole secret ls -q -f name=db_\n  \
+        keyhole secret ls --format 'table {{.Name}}\\t{{.Version}}'", &show::COLUMNS)
+    )]
+    Ls(crate::terminal::render::listing::ListOptions),
+    /// Show everything about secrets except their values
+    #[command(after_help = crate::terminal::help::object("Examples:\n  \
+        keyhole secret inspect db_password\n  \
+        keyhole secret inspect --format '{{.CurrentVersion}}' db_password\n  \
+        keyhole secret inspect --format '{{json .Spec.Labels}}' db_password", show::datum))]
+    Inspect(show::Inspect),
+    /// Remove secrets that no service uses
+    #[command(
+        visible_alias = "remove",
+        after_help = "Examples:\n  \
+        keyhole secret rm old_password old_key\n  \
+        keyhole secret rm $(keyhole secret ls -q -f label=env=test)"
+    )]
+    Rm(remove::Rm),
+    /// List the versions of a secret
+    #[command(after_help = crate::terminal::help::list("Examples:\n  \
+        keyhole secret history db_password\n  \
+        keyhole secret history -f pinned=yes --format '{{.Version}} {{.CreatedAt}}' db_password", &show::HISTORY))]
+    History(show::History),
+    /// Show which task has which version of a secret
+    #[command(after_help = crate::terminal::help::list("Examples:\n  \
+        keyhole secret status db_password\n  \
+        keyhole secret status -q -f state=outdated db_password   # ids of tasks with an old version\n\n\
+        States: current, outdated, unknown, behind, pending, unreachable. Only current is good news.", &delivery::COLUMNS))]
+    Status(delivery::Status),
+}
+
+/// Arguments of `keyhole secret create`.
+#[derive(Debug, Args)]
+pub(crate) struct Create {
+    /// Add a label
+    #[arg(short, long = "label", value_name = "KEY[=VALUE]")]
+    label: Vec<Label>,
+    #[command(flatten)]
+    value: ValueOptions,
+    #[command(flatten)]
+    expiry: values::Expiry,
+    /// Name of the secret
+    name: String,
+    /// File with the value, or - for standard input
+    file: Option<std::path::PathBuf>,
+}
+
+impl SecretCommand {
+    /// Adds the verbs to `secret`. If `typed` is one of the two verbs that have to be fastest, only
+    /// this verb is added.
+    pub(crate) fn only(secret: clap::Command, typed: Option<&str>) -> clap::Command {
+        match typed {
+            Some("create") => secret.subcommand(Create::augment_args(clap::Command::new("create"))),
+            Some("rotate") => {
+                secret.subcommand(rotate::Rotate::augment_args(clap::Command::new("rotate")))
+            }
+            _ => Self::augment_subcommands(secret),
+        }
+    }
+
+    /// Whether the command reads all input before it connects, and prints only after its last
+    /// request.
+    pub(crate) fn is_brief(&self) -> bool {
+        match self {
+            Self::Create(_) => true,
+            Self::Rotate(rotate) => rotate.is_brief(),
+            _ => false,
+        }
+    }
+
+    pub(crate) async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+        match self {
+            Self::Create(create) => create.run(global, console).await,
+            Self::Rotate(rotate) => rotate.run(global, console).await,
+            Self::Apply(apply) => apply.run(global, console).await,
+            Self::Rollback(rollback) => rollback.run(global, console).await,
+            Self::Update(update) => update.run(global, console).await,
+            Self::Ls(options) => show::list(&options, global, console).await,
+            Self::Inspect(inspect) => inspect.run(global, console).await,
+            Self::Rm(rm) => rm.run(global, console).await,
+            Self::History(history) => history.run(global, console).await,
+            Self::Status(status) => status.run(global, console).await,
+        }
+    }
+}
+
+impl Create {
+    async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+        value::protect_process()?;
+        let name: SecretName =
+            self.name.parse().map_err(|error| Failure::new(error).about(&self.name))?;
+        let labels = labels::checked(&self.label)?;
+        let expires_at = self.expiry.checked(console)?;
+        let file = self.file.ok_or_else(|| {
+            Failure::usage("secret file is required: give a file name, or - for standard input")
+        })?;
+        let value = self.value.read(console, name.as_str(), &file)?;
+        let mut manager = ManagerClient::connect(global).await?;
+        let receiver = manager.receiver().await?;
+        let request = v1::CreateSecretRequest {
+            value: Some(receiver.seal(Operation::Create, name.as_str(), &value)?),
+            name: self.name,
+            labels,
+            expires_at,
+            allow_empty: self.value.allow_empty,
+        };
+        drop(value);
+        let made = manager.api.create_secret(request).await;
+        let made = made.map_err(about(name.as_str()))?.into_inner();
+        console.line(&made.id)?;
+        self.expiry.confirm(console, &[made]);
+        Ok(())
+    }
+}

@@ -1,0 +1,64 @@
+//! `keyhole secret apply`: gives secrets the values that they should have.
+
+use clap::Args;
+use keyhole_domain::SecretName;
+use keyhole_proto::v1;
+
+use super::delivery::Wait;
+use super::values;
+use crate::client::manager::ManagerClient;
+use crate::client::secrets::apply;
+use crate::options::global::Global;
+use crate::options::labels::{self, Label};
+use crate::terminal::console::Console;
+use crate::terminal::failure::Failure;
+use crate::terminal::value::{self, ValueOptions};
+
+/// Arguments of `keyhole secret apply`.
+#[derive(Debug, Args)]
+pub(crate) struct Apply {
+    /// A secret and its file (- for standard input), or NAME=FILE for several
+    #[arg(required = true, value_name = "NAME FILE|- or NAME=FILE")]
+    what: Vec<String>,
+    /// Add or replace a label; other labels stay
+    #[arg(short, long = "label", value_name = "KEY[=VALUE]")]
+    label: Vec<Label>,
+    /// Accept a certificate and a key that do not fit
+    #[arg(long)]
+    force: bool,
+    #[command(flatten)]
+    value: ValueOptions,
+    #[command(flatten)]
+    expiry: values::Expiry,
+    #[command(flatten)]
+    wait: Wait,
+}
+
+impl Apply {
+    pub(super) async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+        value::protect_process()?;
+        let items = values::items(&self.what)?;
+        for item in &items {
+            let name = item.name.parse::<SecretName>();
+            name.map_err(|error| Failure::new(error).about(&item.name))?;
+        }
+        let labels = labels::checked(&self.label)?;
+        let expires_at = self.expiry.checked(console)?;
+        let values = values::read(items, self.value, console)?;
+        let mut manager = ManagerClient::connect(global).await?;
+        let request = v1::ApplySecretsRequest {
+            labels,
+            expires_at,
+            force: self.force,
+            allow_empty: self.value.allow_empty,
+            ..Default::default()
+        };
+        let applied = apply(&mut manager, values, request).await?;
+        for secret in &applied {
+            console.line(&secret.to_string())?;
+        }
+        let changed: Vec<_> = applied.into_iter().map(|applied| applied.secret).collect();
+        self.expiry.confirm(console, &changed);
+        self.wait.run(&mut manager, console, &changed).await
+    }
+}

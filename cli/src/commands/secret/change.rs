@@ -1,0 +1,66 @@
+//! `keyhole secret rollback` and `update`: changes that need no new value.
+
+use clap::Args;
+use keyhole_proto::v1;
+
+use crate::client::manager::{ManagerClient, about};
+use crate::options::global::Global;
+use crate::options::labels::{self, Label};
+use crate::terminal::console::Console;
+use crate::terminal::failure::Failure;
+
+/// Arguments of `keyhole secret rollback`.
+#[derive(Debug, Args)]
+pub(crate) struct Rollback {
+    /// Name or id; the first 12 characters of the id are enough
+    secret: String,
+    /// Version to make current [default: the previous one]
+    #[arg(long, value_name = "VERSION", value_parser = clap::value_parser!(u64).range(1..))]
+    to: Option<u64>,
+    #[command(flatten)]
+    wait: super::delivery::Wait,
+}
+
+/// Arguments of `keyhole secret update`.
+#[derive(Debug, Args)]
+pub(crate) struct Update {
+    /// Add or replace a label
+    #[arg(long, value_name = "KEY[=VALUE]")]
+    label_add: Vec<Label>,
+    /// Remove a label
+    #[arg(long, value_name = "KEY")]
+    label_rm: Vec<String>,
+    /// Name or id; the first 12 characters of the id are enough
+    secret: String,
+}
+
+impl Rollback {
+    pub(super) async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+        let mut manager = ManagerClient::connect(global).await?;
+        let name = self.secret;
+        let request = v1::RollbackSecretRequest { secret: name.clone(), to: self.to.unwrap_or(0) };
+        let changed = manager.api.rollback_secret(request).await;
+        let changed = changed.map_err(about(&name))?.into_inner();
+        console.line(&format!("{}: version {}", changed.name, changed.version))?;
+        changed.warnings.iter().for_each(|text| console.warn(text));
+        self.wait.run(&mut manager, console, &[changed]).await
+    }
+}
+
+impl Update {
+    pub(super) async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+        if self.label_add.is_empty() && self.label_rm.is_empty() {
+            return Err(Failure::usage(
+                "nothing to update: give --label-add or --label-rm (a new value comes with 'keyhole secret rotate')",
+            ));
+        }
+        let label_add = labels::checked(&self.label_add)?;
+        let mut manager = ManagerClient::connect(global).await?;
+        let name = self.secret;
+        let request =
+            v1::UpdateSecretRequest { secret: name.clone(), label_add, label_rm: self.label_rm };
+        let changed = manager.api.update_secret(request).await;
+        let changed = changed.map_err(about(&name))?.into_inner();
+        console.line(&changed.name)
+    }
+}

@@ -1,0 +1,73 @@
+//! `keyhole secret rotate`: replaces the value of one secret, or of several secrets in one step.
+
+use clap::Args;
+use keyhole_proto::v1;
+
+use super::delivery::Wait;
+use super::{renew, values};
+use crate::client::manager::ManagerClient;
+use crate::client::seal::Operation;
+use crate::client::secrets;
+use crate::options::global::Global;
+use crate::terminal::console::Console;
+use crate::terminal::failure::Failure;
+use crate::terminal::value::{self, ValueOptions};
+
+/// Arguments of `keyhole secret rotate`.
+#[derive(Debug, Args)]
+pub(crate) struct Rotate {
+    /// A secret and its file (- for standard input), or NAME=FILE for several; without a file, the source
+    /// of the secret makes a new value
+    #[arg(required = true, value_name = "NAME FILE|- or NAME=FILE or NAME")]
+    what: Vec<String>,
+    /// End the old credential at once, whoever still has it; all arguments are secrets with a source
+    #[arg(long)]
+    now: bool,
+    /// Accept a certificate and a key that do not fit
+    #[arg(long)]
+    force: bool,
+    #[command(flatten)]
+    value: ValueOptions,
+    #[command(flatten)]
+    expiry: values::Expiry,
+    #[command(flatten)]
+    wait: Wait,
+}
+
+impl Rotate {
+    /// Whether this is `NAME FILE`, and nothing follows the request.
+    pub(super) fn is_brief(&self) -> bool {
+        matches!(self.what.as_slice(), [name, _] if !name.contains('='))
+            && !self.now
+            && !self.wait.is_on()
+    }
+
+    pub(super) async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+        value::protect_process()?;
+        let has_source = matches!(self.what.as_slice(), [name] if !name.contains('='));
+        if self.now || has_source {
+            let mut manager = ManagerClient::connect(global).await?;
+            return renew::run(self.what, self.now, &self.wait, &mut manager, console).await;
+        }
+        let expires_at = self.expiry.checked(console)?;
+        let values = values::read(values::items(&self.what)?, self.value, console)?;
+        let mut manager = ManagerClient::connect(global).await?;
+        let items = secrets::seal(&manager.receiver().await?, Operation::Rotate, values)?;
+        let refused = secrets::refused(&items);
+        let changed = manager
+            .api
+            .rotate_secrets(v1::RotateSecretsRequest {
+                items,
+                expires_at,
+                force: self.force,
+                allow_empty: self.value.allow_empty,
+            })
+            .await;
+        let changed = changed.map_err(refused)?.into_inner();
+        for secret in &changed.secrets {
+            console.line(&format!("{}: version {}", secret.name, secret.version))?;
+        }
+        self.expiry.confirm(console, &changed.secrets);
+        self.wait.run(&mut manager, console, &changed.secrets).await
+    }
+}

@@ -1,0 +1,228 @@
+//! `keyhole service`: gives secrets to the tasks of a service, as files. It also sets which nodes
+//! may run the service.
+
+mod change;
+mod show;
+
+use clap::{Args, Subcommand};
+use keyhole_domain::{Constraint, GrantSpec};
+use keyhole_proto::v1;
+
+use crate::client::manager::{ManagerClient, object, removed_name};
+use crate::options::global::Global;
+use crate::terminal::console::{Console, for_each};
+use crate::terminal::failure::Failure;
+use crate::terminal::prompt::confirm;
+use crate::terminal::task_table::{PsOptions, TaskTable};
+
+/// The commands below `keyhole service`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum ServiceCommand {
+    /// Create a service that may read secrets
+    #[command(after_help = "Examples:\n  \
+        keyhole service create web --secret db_password\n  \
+        keyhole service create --name web --constraint node.labels.zone==eu \\\n    \
+        --secret source=tls_key,target=tls/key.pem,uid=33,gid=33,mode=0400\n  \
+        keyhole service create proxy --secret tls_key --on-rotate signal:HUP\n  \
+        keyhole service create old --secret source=db_password,version=3     # stays at version 3")]
+    Create(change::Create),
+    /// Change a service; its running tasks see it at once
+    #[command(after_help = "Examples:\n  \
+        keyhole service update web --secret-add source=api_key,mode=0400\n  \
+        keyhole service update web --secret-rm api_key\n  \
+        keyhole service update web --constraint-add node.hostname!=test1\n  \
+        keyhole service update web --label-add tier=front --label-rm old")]
+    Update(change::Update),
+    /// Undo the last update of a service
+    #[command(after_help = "Examples:\n  \
+        keyhole service rollback web     # a second rollback undoes the first")]
+    Rollback(change::Rollback),
+    /// List services
+    #[command(
+        visible_alias = "list",
+        after_help = crate::terminal::help::list("Examples:\n  \
+        keyhole service ls\n  \
+        keyhole service ls -f label=tier=front --format 'table {{.Name}}\\t{{.Tasks}}'", &show::COLUMNS)
+    )]
+    Ls(crate::terminal::render::listing::ListOptions),
+    /// Show everything about services
+    #[command(after_help = crate::terminal::help::object("Examples:\n  \
+        keyhole service inspect --pretty web\n  \
+        keyhole service inspect \\\n    \
+        --format '{{range .Spec.Secrets}}{{println .SecretName .File.Name}}{{end}}' web", show::datum))]
+    Inspect(show::Inspect),
+    /// List the tasks of services
+    #[command(after_help = crate::terminal::help::list("Examples:\n  \
+        keyhole service ps web\n  \
+        keyhole service ps --no-trunc -f desired-state=running web api", &crate::terminal::task_table::COLUMNS))]
+    Ps(Ps),
+    /// Remove services; their tasks lose their files
+    #[command(visible_alias = "remove", after_help = "Examples:\n  keyhole service rm web api")]
+    Rm(Rm),
+}
+
+/// Arguments of `keyhole service ps`.
+#[derive(Debug, Args)]
+pub(crate) struct Ps {
+    #[command(flatten)]
+    options: PsOptions,
+    /// Names, ids or beginnings of ids
+    #[arg(required = true, value_name = "SERVICE")]
+    services: Vec<String>,
+}
+
+/// Arguments of `keyhole service rm`.
+#[derive(Debug, Args)]
+pub(crate) struct Rm {
+    /// Do not ask first when running tasks lose their files
+    #[arg(short, long)]
+    force: bool,
+    /// Names or ids; the first 12 characters of an id are enough
+    #[arg(required = true, value_name = "SERVICE")]
+    services: Vec<String>,
+}
+
+impl ServiceCommand {
+    pub(crate) async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+        match self {
+            Self::Create(create) => create.run(global, console).await,
+            Self::Update(update) => update.run(global, console).await,
+            Self::Rollback(rollback) => rollback.run(global, console).await,
+            Self::Ls(options) => show::list(&options, global, console).await,
+            Self::Inspect(inspect) => inspect.run(global, console).await,
+            Self::Ps(ps) => ps.run(global, console).await,
+            Self::Rm(rm) => rm.run(global, console).await,
+        }
+    }
+}
+
+impl Ps {
+    async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+        let table = TaskTable::new(&self.options)?;
+        let mut manager = ManagerClient::connect(global).await?;
+        let fetch = async |_: &mut Console, name: &str| {
+            Ok(manager.api.service_tasks(object(name)).await?.into_inner().tasks)
+        };
+        let (found, outcome) = for_each(console, &self.services, fetch).await;
+        if outcome.is_ok() || !found.is_empty() {
+            console.print(&table.show(found.concat(), console.now())?)?;
+        }
+        outcome
+    }
+}
+
+impl Rm {
+    async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+        if !self.force && console.can_ask() {
+            self.ask_first(global, console).await?;
+        }
+        let mut manager = ManagerClient::connect(global).await?;
+        let remove = async |console: &mut Console, name: &str| {
+            let removed = manager.api.remove_service(object(name)).await?.into_inner();
+            console.line(&removed_name(removed, name))
+        };
+        for_each(console, &self.services, remove).await.1
+    }
+
+    async fn ask_first(&self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+        let mut manager = ManagerClient::connect(global).await?;
+        let mut services: Vec<v1::ServiceInfo> = Vec::new();
+        for name in &self.services {
+            // The removal itself reports a service that does not exist.
+            if let Ok(found) = manager.api.inspect_service(object(name)).await {
+                services.push(found.into_inner());
+            }
+        }
+        services.sort_by(|a, b| a.id.cmp(&b.id));
+        services.dedup_by(|a, b| a.id == b.id);
+        losing_files(&services).map_or(Ok(()), |loss| confirm(console, &loss))
+    }
+}
+
+/// Says how many running tasks lose their files if none of these services gets any more. `None` if
+/// no task has files.
+pub(super) fn losing_files(services: &[v1::ServiceInfo]) -> Option<String> {
+    let has_files = |service: &&v1::ServiceInfo| {
+        service.running > 0 && service.spec.as_ref().is_some_and(|spec| !spec.grants.is_empty())
+    };
+    let losing: Vec<_> = services.iter().filter(has_files).collect();
+    let names: Vec<_> = losing.iter().map(|service| service.name.as_str()).collect();
+    let of = match names.len() {
+        0 => return None,
+        1 => "service",
+        _ => "services",
+    };
+    let tasks = losing.iter().map(|service| u64::from(service.running)).sum();
+    Some(tasks_lose_files(tasks, &format!("of {of} {}", names.join(", "))))
+}
+
+/// For example "2 tasks on node alpha lose their files now."
+pub(crate) fn tasks_lose_files(tasks: u64, which: &str) -> String {
+    match tasks {
+        1 => format!("1 task {which} loses its files now."),
+        _ => format!("{tasks} tasks {which} lose their files now."),
+    }
+}
+
+/// Parses the texts of `--secret`, and keeps their order.
+fn grants(specs: &[String]) -> Result<Vec<v1::GrantInput>, Failure> {
+    let parsed = specs.iter().map(|text| match text.parse::<GrantSpec>() {
+        Ok(spec) => Ok(v1::GrantInput {
+            source: spec.source.to_string(),
+            target: spec.target.to_string(),
+            uid: spec.uid,
+            gid: spec.gid,
+            mode: spec.mode.bits().into(),
+            pinned: spec.pinned.map_or(0, |version| version.get()),
+            reads: spec.reads.record(),
+        }),
+        Err(error) => Err(Failure::new(error)),
+    });
+    parsed.collect()
+}
+
+/// Parses constraints and writes each in one fixed form. So an operator can remove a constraint
+/// even if the spaces are typed differently.
+fn constraints(texts: &[String]) -> Result<Vec<String>, Failure> {
+    let parsed = texts.iter().map(|text| match text.parse::<Constraint>() {
+        Ok(constraint) => Ok(constraint.to_string()),
+        Err(error) => Err(Failure::new(error)),
+    });
+    parsed.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn grants_carry_every_field() {
+        let specs =
+            ["db".to_owned(), "source=k,target=a/b,uid=1,gid=2,mode=440,version=3".to_owned()];
+        let grants = grants(&specs).unwrap();
+        assert_eq!((grants[0].target.as_str(), grants[0].mode, grants[0].pinned), ("db", 0o444, 0));
+        let long = &grants[1];
+        assert_eq!((long.source.as_str(), long.target.as_str()), ("k", "a/b"));
+        assert_eq!((long.uid, long.gid, long.mode, long.pinned), (1, 2, 0o440, 3));
+    }
+
+    #[test]
+    fn mistakes_in_specs_are_refusals_with_the_field() {
+        for (spec, word) in [
+            ("source=db,colour=red", "colour"),
+            ("source=db,mode=1777", "mode"),
+            ("source=db,target=../x", ".."),
+            ("", "source is required"),
+        ] {
+            let failure = grants(&[spec.to_owned()]).unwrap_err();
+            assert!(failure.to_string().contains(word), "{spec}: {failure}");
+            assert_eq!(failure.exit_code(), 1);
+        }
+        let failure = constraints(&["node.role==x".to_owned()]).unwrap_err();
+        assert!(failure.to_string().contains("node.role"), "{failure}");
+        assert_eq!(
+            constraints(&["node.labels.zone == eu".to_owned()]).unwrap(),
+            ["node.labels.zone==eu"]
+        );
+    }
+}

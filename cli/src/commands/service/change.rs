@@ -1,0 +1,239 @@
+//! `keyhole service create`, `update` and `rollback`.
+
+use std::collections::BTreeMap;
+
+use clap::Args;
+use keyhole_domain::{OnRotate, OnRotateError};
+use keyhole_proto::v1;
+
+use super::{constraints, grants};
+use crate::client::manager::{ManagerClient, about, object};
+use crate::commands::secret::Wait;
+use crate::options::global::Global;
+use crate::options::labels::{self, Label};
+use crate::terminal::console::Console;
+use crate::terminal::failure::Failure;
+
+const SPEC_HELP: &str = "NAME, or source=,target=,uid=,gid=,mode=[,version=N,reads=]";
+
+/// Options that scripts for Docker have. They are about starting containers, so they change nothing
+/// here.
+#[derive(Debug, Args)]
+struct DockerOptions {
+    #[arg(short, long, hide = true, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    detach: Option<bool>,
+    #[arg(short, long, hide = true)]
+    quiet: bool,
+    #[arg(long, hide = true)]
+    force: bool,
+    #[arg(long, hide = true)]
+    with_registry_auth: bool,
+}
+
+/// Arguments of `keyhole service create`.
+#[derive(Debug, Args)]
+pub(crate) struct Create {
+    /// Name of the service; --name does the same
+    #[arg(required_unless_present = "name", conflicts_with = "name")]
+    service: Option<String>,
+    /// Name of the service, as Docker writes it
+    #[arg(long)]
+    name: Option<String>,
+    /// Grant a secret: NAME, or source=,target=,uid=,gid=,mode=[,version=N,reads=]
+    #[arg(long, value_name = "SPEC", long_help = format!("A secret for its tasks: {SPEC_HELP}\n\n\
+        target is below /run/secrets and the source's name by default; uid and gid are numbers and 0 by default;\n\
+        mode is octal and 0444 by default; version pins the grant to one version;\n\
+        reads says how programs use the file: once (the default), ignore-forks or each-use"))]
+    secret: Vec<String>,
+    /// Allow only nodes with this node.id, node.hostname or node.labels.KEY (== or !=)
+    #[arg(long, value_name = "EXPR")]
+    constraint: Vec<String>,
+    /// Add a label
+    #[arg(short, long = "label", value_name = "KEY[=VALUE]")]
+    label: Vec<Label>,
+    /// Tell programs of new versions: signal:HUP, or reload for units
+    #[arg(long, value_name = "HOW", value_parser = on_rotate)]
+    on_rotate: Option<Choice>,
+    #[command(flatten)]
+    _docker: DockerOptions,
+}
+
+/// Arguments of `keyhole service update`.
+#[derive(Debug, Args)]
+pub(crate) struct Update {
+    /// Grant a secret: NAME, or source=,target=,uid=,gid=,mode=[,version=N,reads=]
+    #[arg(long, value_name = "SPEC")]
+    secret_add: Vec<String>,
+    /// Revoke a secret, by name, id or target; before any --secret-add
+    #[arg(long, value_name = "SECRET|TARGET")]
+    secret_rm: Vec<String>,
+    /// Add a constraint
+    #[arg(long, value_name = "EXPR")]
+    constraint_add: Vec<String>,
+    /// Remove a constraint
+    #[arg(long, value_name = "EXPR")]
+    constraint_rm: Vec<String>,
+    /// Add or replace a label
+    #[arg(long, value_name = "KEY[=VALUE]")]
+    label_add: Vec<Label>,
+    /// Remove a label
+    #[arg(long, value_name = "KEY")]
+    label_rm: Vec<String>,
+    /// Tell programs of new versions: signal:HUP, reload for units, or none
+    #[arg(long, value_name = "HOW", value_parser = on_rotate)]
+    on_rotate: Option<Choice>,
+    #[command(flatten)]
+    wait: Wait,
+    #[command(flatten)]
+    docker: DockerOptions,
+    /// Name or id; the first 12 characters of the id are enough
+    service: String,
+}
+
+/// Arguments of `keyhole service rollback`.
+#[derive(Debug, Args)]
+pub(crate) struct Rollback {
+    #[command(flatten)]
+    wait: Wait,
+    #[command(flatten)]
+    _docker: DockerOptions,
+    /// Name or id; the first 12 characters of the id are enough
+    service: String,
+}
+
+/// What `--on-rotate` asks for. `None` stands for `none`.
+type Choice = Option<OnRotate>;
+
+fn on_rotate(text: &str) -> Result<Choice, String> {
+    match text {
+        "none" => Ok(None),
+        _ => text.parse().map(Some).map_err(|error: OnRotateError| match error {
+            OnRotateError::Kind(_) => format!("{error}, none"),
+            OnRotateError::Signal(_) => error.to_string(),
+        }),
+    }
+}
+
+/// Adds the label for `--on-rotate`.
+fn add_on_rotate(labels: &mut BTreeMap<String, String>, choice: Option<Choice>) {
+    if let Some(Some(how)) = choice {
+        labels.insert(OnRotate::LABEL.to_owned(), how.to_string());
+    }
+}
+
+impl Create {
+    pub(super) async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+        let name = self.service.or(self.name).unwrap_or_default();
+        let name: keyhole_domain::ServiceName =
+            name.parse().map_err(|error| Failure::new(error).about(&name))?;
+        let mut labels = labels::checked(&self.label)?;
+        add_on_rotate(&mut labels, self.on_rotate);
+        let request = v1::CreateServiceRequest {
+            name: name.to_string(),
+            labels,
+            grants: grants(&self.secret)?,
+            constraints: constraints(&self.constraint)?,
+        };
+        let mut manager = ManagerClient::connect(global).await?;
+        let has_reads = has_reads(&request.grants);
+        let made = manager.api.create_service(request).await;
+        let made = made.map_err(about(name.as_str()))?.into_inner();
+        warn(console, &made);
+        console.line(&made.id)?;
+        if has_reads { confirm_reads(&mut manager, &made).await } else { Ok(()) }
+    }
+}
+
+impl Update {
+    pub(super) async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+        self.wait.without_read()?;
+        let mut label_add = labels::checked(&self.label_add)?;
+        add_on_rotate(&mut label_add, self.on_rotate);
+        let mut request = v1::UpdateServiceRequest {
+            service: self.service,
+            secret_rm: self.secret_rm,
+            secret_add: grants(&self.secret_add)?,
+            constraint_rm: constraints(&self.constraint_rm)?,
+            constraint_add: constraints(&self.constraint_add)?,
+            label_rm: self.label_rm,
+            label_add,
+            ..Default::default()
+        };
+        let unchanged =
+            v1::UpdateServiceRequest { service: request.service.clone(), ..Default::default() };
+        let takes_label_away = self.on_rotate == Some(None);
+        if takes_label_away || (request == unchanged && self.docker.force) {
+            let mut manager = ManagerClient::connect(global).await?;
+            let found = manager.api.inspect_service(object(&request.service)).await;
+            let found = found.map_err(about(&request.service))?.into_inner();
+            let label = OnRotate::LABEL.to_owned();
+            let has_label = found.spec.is_some_and(|spec| spec.labels.contains_key(&label));
+            if takes_label_away && has_label && !request.label_rm.contains(&label) {
+                request.label_rm.push(label);
+            }
+            if request == unchanged {
+                // Docker restarts the containers with --force. Here, it is enough that the service exists.
+                return console.line(&found.name);
+            }
+        }
+        if request == unchanged {
+            return Err(Failure::usage(
+                "nothing to update: give --secret-add, --secret-rm, --constraint-add, --constraint-rm, --label-add, \
+                 --label-rm or --on-rotate",
+            ));
+        }
+        let mut manager = ManagerClient::connect(global).await?;
+        let name = request.service.clone();
+        let has_reads = has_reads(&request.secret_add);
+        let changed = manager.api.update_service(request).await;
+        let changed = changed.map_err(about(&name))?.into_inner();
+        warn(console, &changed);
+        console.line(&changed.name)?;
+        if has_reads {
+            confirm_reads(&mut manager, &changed).await?;
+        }
+        self.wait.until(&mut manager, console, everywhere(&changed)).await
+    }
+}
+
+impl Rollback {
+    pub(super) async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+        self.wait.without_read()?;
+        let mut manager = ManagerClient::connect(global).await?;
+        let changed = manager.api.rollback_service(object(&self.service)).await;
+        let changed = changed.map_err(about(&self.service))?.into_inner();
+        warn(console, &changed);
+        console.line(&changed.name)?;
+        self.wait.until(&mut manager, console, everywhere(&changed)).await
+    }
+}
+
+/// A request to wait for all nodes with tasks. The request does not name the service's secrets.
+/// Otherwise it would miss a node that has just lost its last secret.
+fn everywhere(changed: &v1::ServiceChanged) -> v1::WatchDeliveryRequest {
+    v1::WatchDeliveryRequest { revision: changed.revision, secrets: Vec::new() }
+}
+
+fn has_reads(grants: &[v1::GrantInput]) -> bool {
+    grants.iter().any(|grant| !grant.reads.is_empty())
+}
+
+/// A manager before 0.3 drops `reads=` without a word.
+async fn confirm_reads(
+    manager: &mut ManagerClient,
+    changed: &v1::ServiceChanged,
+) -> Result<(), Failure> {
+    let service = manager.api.inspect_service(object(&changed.id)).await?.into_inner();
+    if service.spec.unwrap_or_default().grants.iter().any(|grant| !grant.reads.is_empty()) {
+        return Ok(());
+    }
+    Err(Failure::new(
+        "the change is made without reads=, because this manager is older than 0.3; upgrade the managers, and set it again",
+    ))
+}
+
+fn warn(console: &mut Console, changed: &v1::ServiceChanged) {
+    for warning in &changed.warnings {
+        console.warn(warning);
+    }
+}

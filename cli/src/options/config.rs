@@ -1,0 +1,555 @@
+//! Reads options from a TOML file and from the environment. An option on the command line wins over
+//! a `KEYHOLE_*` variable, and a variable wins over the file.
+//!
+//! Each long option has a variable and a key in the file. Both are named after the option's
+//! command. For example, `keyhole manager run` has the option `--listen`. Its variable is
+//! `KEYHOLE_MANAGER_RUN_LISTEN`, and its key is `listen` in the table `[manager.run]`. An unknown
+//! key in the file is an error.
+//!
+//! docs/COMMANDS.md lists all options.
+
+mod file;
+mod table;
+
+use std::ffi::OsString;
+use std::path::PathBuf;
+
+use clap::builder::{BoolishValueParser, Resettable};
+use clap::error::{ContextKind, ContextValue};
+use clap::parser::ValueSource;
+use clap::{Arg, ArgAction, ArgMatches, Command};
+use toml::{Table, Value};
+
+use crate::terminal::failure::Failure;
+
+pub(crate) use file::Options;
+pub(crate) use table::mistyped_variables;
+
+/// Options that are ignored in the file and the environment when certain other options are typed.
+/// For example, `format` is ignored there when `--quiet` or `--pretty` is typed.
+const GIVES_WAY: [(&str, [&str; 2]); 1] = [("format", ["quiet", "pretty"])];
+
+/// Options that limit something. Without them, a command is about everything: an operator may use all
+/// secrets, a service may run on all nodes, a list has all objects, and a task has all rights of the
+/// caller. So an empty variable or list is an error here.
+const LIMITS: [&str; 6] = ["secrets", "services", "constraint", "constraint-add", "filter", "uid"];
+
+/// The typed value of a global option, found before clap parses the command line. If the option is
+/// typed twice, the last value counts.
+pub(crate) fn typed(argv: &[OsString], option: &str) -> Option<OsString> {
+    let words: Vec<_> = argv.iter().skip(1).take_while(|word| *word != "--").collect();
+    let mut found = None;
+    for (at, word) in words.iter().enumerate() {
+        match word.to_str().and_then(|word| word.strip_prefix(option)) {
+            Some("") => found = words.get(at + 1).map(|next| (*next).clone()).or(found),
+            Some(rest) => found = rest.strip_prefix('=').map(OsString::from).or(found),
+            None => {}
+        }
+    }
+    found
+}
+
+/// The options file that `--config` or `KEYHOLE_CONFIG` names.
+pub(crate) fn file_of(argv: &[OsString], environment: Option<OsString>) -> Option<PathBuf> {
+    let named = typed(argv, "--config").map(PathBuf::from);
+    named.or_else(|| environment.filter(|path| !path.is_empty()).map(PathBuf::from))
+}
+
+/// The long names of all typed options.
+fn typed_options(command: Command, argv: &[OsString]) -> Vec<String> {
+    let matches = command.ignore_errors(true).try_get_matches_from(argv);
+    let mut typed = Vec::new();
+    let mut level = matches.as_ref().ok();
+    while let Some(matches) = level {
+        let ids = matches.ids().filter(|id| is_typed(matches, id.as_str()));
+        typed.extend(ids.map(|id| id.as_str().replace('_', "-")));
+        level = matches.subcommand().map(|(_, matches)| matches);
+    }
+    typed
+}
+
+fn is_typed(matches: &ArgMatches, id: &str) -> bool {
+    matches.try_contains_id(id).is_ok()
+        && matches.value_source(id) == Some(ValueSource::CommandLine)
+}
+
+/// A command line whose options take defaults from the environment and the options file.
+pub(crate) struct Layered {
+    /// The command line with these defaults.
+    pub(crate) command: Command,
+    given: Vec<Given>,
+}
+
+/// A value from the environment or the file.
+struct Given {
+    long: String,
+    text: String,
+    /// The name of the variable, or the file and the line number.
+    place: String,
+}
+
+impl Layered {
+    /// Adds the defaults to `command`, the command line of `keyhole`. `argv` is used only to find the options file and the
+    /// typed options.
+    pub(crate) fn of(command: Command, argv: &[OsString]) -> Result<Self, Failure> {
+        let options = match file_of(argv, std::env::var_os("KEYHOLE_CONFIG")) {
+            Some(file) => Options::read(&file)?,
+            None => Options::default(),
+        };
+        let typed = typed_options(command.clone(), argv);
+        Self::new(command, &options, &typed, argv)
+    }
+
+    /// Gives each option of `command` its variable, and its default from `options`. `typed` has the
+    /// names of the options on the command line. For these options, the variable and the default
+    /// are ignored. To start fast, subcommands that `argv` does not name stay as they are.
+    pub(crate) fn new(
+        command: Command,
+        options: &Options,
+        typed: &[String],
+        argv: &[OsString],
+    ) -> Result<Self, Failure> {
+        let mut layers = Layers { options, typed, argv, given: Vec::new(), errors: Vec::new() };
+        let table = layers.normal(&[], options.table.clone());
+        let command = layers.command(command, &[], table);
+        match layers.errors.into_iter().next() {
+            None => Ok(Self { command, given: layers.given }),
+            Some(error) => Err(Failure::new(error)),
+        }
+    }
+
+    /// The place of a value that clap refuses: the name of a variable, or a line of the file.
+    /// `None` if the value was typed.
+    pub(crate) fn place_of(&self, error: &clap::Error) -> Option<String> {
+        let text = |kind| match error.get(kind) {
+            Some(ContextValue::String(text)) => Some(text.as_str()),
+            _ => None,
+        };
+        let long = text(ContextKind::InvalidArg)?.strip_prefix("--")?.split(' ').next()?;
+        let value = text(ContextKind::InvalidValue)?;
+        let found = self.given.iter().find(|given| given.long == long && given.text == value);
+        found.map(|given| given.place.clone())
+    }
+}
+
+struct Layers<'a> {
+    options: &'a Options,
+    typed: &'a [String],
+    argv: &'a [OsString],
+    given: Vec<Given>,
+    errors: Vec<String>,
+}
+
+impl Layers<'_> {
+    /// Replaces `_` by `-` in keys, so that `node_socket` and `node-socket` mean the same option.
+    fn normal(&mut self, path: &[String], table: Table) -> Table {
+        let mut normal = Table::new();
+        for (key, value) in table {
+            let key = key.replace('_', "-");
+            if normal.insert(key.clone(), value).is_some() {
+                self.wrong(path, &key, &format!("{key:?}{} is set twice", place(path)));
+            }
+        }
+        normal
+    }
+
+    fn wrong(&mut self, path: &[String], key: &str, why: &str) {
+        self.errors.push(format!("{}: {why}", self.options.place_of(path, key)));
+    }
+
+    fn command(&mut self, command: Command, path: &[String], mut options: Table) -> Command {
+        let known = keys(&command);
+        let outdone = self.outdone(&command);
+        let command = command.mut_args(|arg| {
+            let long = arg.get_long().filter(|long| in_file(&arg, long));
+            // The key `context` has two meanings. The table `[context.ls]` has options for a
+            // command. The text in `context = 'prod'` is the value of the option `--context`.
+            let value = long.and_then(|long| match options.get(long) {
+                Some(Value::Table(_)) => None,
+                _ => options.remove(long),
+            });
+            if arg.get_long().is_some_and(|long| outdone.iter().any(|name| name == long)) {
+                return arg.env(Resettable::Reset);
+            }
+            self.arg(arg, path, value)
+        });
+        let command = command.mut_subcommands(|sub| {
+            let name = sub.get_name().to_owned();
+            let path: Vec<_> = path.iter().cloned().chain([name.clone()]).collect();
+            let table = match options.remove(&name) {
+                None => Table::new(),
+                Some(Value::Table(table)) => self.normal(&path, table),
+                Some(_) => {
+                    let table = path.join(".");
+                    let above = &path[..path.len() - 1];
+                    self.wrong(above, &name, &format!("{name:?} must be a table: [{table}]"));
+                    Table::new()
+                }
+            };
+            // A table is always read, so that its mistakes are reported.
+            if table.is_empty() && !self.is_named(&sub) {
+                return sub;
+            }
+            self.command(sub, &path, table)
+        });
+        if let Some(key) = options.keys().next() {
+            let mend = match nearest(key, known.iter().map(String::as_str)) {
+                Some(meant) => format!("did you mean {meant:?}?"),
+                None if known.is_empty() => "nothing can be set here".to_owned(),
+                None => format!("known here are {}", known.join(", ")),
+            };
+            let why = format!("{key:?}{} is not an option or command; {mend}", place(path));
+            self.wrong(path, key, &why);
+        }
+        command
+    }
+
+    /// The options that a typed option excludes. Their variables and their keys in the file are
+    /// ignored.
+    fn outdone(&self, command: &Command) -> Vec<String> {
+        let is_typed = |arg: &&Arg| arg.get_long().is_some_and(|long| self.is_typed(long));
+        let own = command.get_arguments().filter(|arg| !arg.is_global_set());
+        let (typed, others): (Vec<&Arg>, Vec<&Arg>) = own.partition(is_typed);
+        let excludes = |one: &Arg, other: &Arg| {
+            let excluded = command.get_arg_conflicts_with(one);
+            excluded.iter().any(|arg| arg.get_id() == other.get_id())
+        };
+        let outdone = others.into_iter().filter(|arg| {
+            let by = |typed: &&Arg| {
+                excludes(typed, arg) || excludes(arg, typed) || gives_way(arg, typed)
+            };
+            typed.iter().any(by)
+        });
+        outdone.filter_map(|arg| arg.get_long().map(str::to_owned)).collect()
+    }
+
+    fn is_named(&self, command: &Command) -> bool {
+        let mut names = std::iter::once(command.get_name()).chain(command.get_all_aliases());
+        names.any(|name| self.argv.iter().any(|word| word == name))
+    }
+
+    fn is_typed(&self, long: &str) -> bool {
+        self.typed.iter().any(|typed| typed == long)
+    }
+
+    fn arg(&mut self, arg: Arg, path: &[String], value: Option<Value>) -> Arg {
+        let Some(long) = arg.get_long().filter(|_| is_option(&arg)).map(str::to_owned) else {
+            return arg;
+        };
+        let valued = arg.get_action().takes_values();
+        let arg = if valued { arg } else { arg.value_parser(BoolishValueParser::new()) };
+        let typed = self.is_typed(&long);
+        let (arg, name) = match arg.get_env().map(|name| name.to_string_lossy().into_owned()) {
+            Some(name) => (arg, name),
+            None => {
+                let name = variable(path, &long);
+                (arg.env(name.clone()).hide_env(true), name)
+            }
+        };
+        let limits = LIMITS.contains(&long.as_str()) && !typed;
+        let arg = match std::env::var_os(&name) {
+            Some(text) if text.is_empty() && limits => {
+                self.given.push(Given { long: long.clone(), text: String::new(), place: name });
+                arg.value_parser(refuse_empty)
+            }
+            // An empty variable counts as unset. Scripts often set a variable to an empty text when
+            // they mean to unset it.
+            Some(text) if text.is_empty() => arg.env(Resettable::Reset),
+            Some(text) if !typed => {
+                let text = text.to_string_lossy().into_owned();
+                self.given.push(Given { long: long.clone(), text, place: name });
+                arg
+            }
+            _ => arg,
+        };
+        match value.as_ref().map(texts) {
+            None => arg,
+            Some(Some(mut texts)) => {
+                let arg = match texts.is_empty() && limits {
+                    true => {
+                        texts.push(String::new());
+                        arg.value_parser(refuse_empty)
+                    }
+                    false => arg,
+                };
+                if !typed {
+                    let place = self.options.place_of(path, &long);
+                    let given = |text: &String| Given {
+                        long: long.clone(),
+                        text: text.clone(),
+                        place: place.clone(),
+                    };
+                    self.given.extend(texts.iter().map(given));
+                }
+                let arg = arg.default_values(texts).required(false);
+                if valued { arg.hide_default_value(true) } else { arg }
+            }
+            Some(None) => {
+                let why = format!("{long:?} must be a text, a number, true or false, or a list");
+                self.wrong(path, &long, &why);
+                arg
+            }
+        }
+    }
+}
+
+/// The parser for an option of [`LIMITS`] that is set, but empty.
+fn refuse_empty(_: &str) -> Result<String, &'static str> {
+    Err("empty would mean no limit; give a value, or do not set it at all")
+}
+
+fn gives_way(arg: &Arg, to: &Arg) -> bool {
+    let names = arg.get_long().zip(to.get_long());
+    names.is_some_and(|(arg, to)| {
+        GIVES_WAY.iter().any(|(name, all)| *name == arg && all.contains(&to))
+    })
+}
+
+/// Whether the argument is an option that a variable can set.
+fn is_option(arg: &Arg) -> bool {
+    arg.get_long().is_some() && !matches!(arg.get_action(), ArgAction::Help | ArgAction::Version)
+}
+
+/// Whether the options file can set this option. It cannot set `--config`, because a file cannot
+/// name another file.
+fn in_file(arg: &Arg, long: &str) -> bool {
+    is_option(arg) && long != "config"
+}
+
+/// The keys that a table of the file may have: options, and the names of subcommands.
+fn keys(command: &Command) -> Vec<String> {
+    let longs = command.get_arguments().filter_map(|arg| {
+        let long = arg.get_long()?;
+        in_file(arg, long).then(|| long.to_owned())
+    });
+    let subs = command.get_subcommands().filter(|sub| !sub.is_hide_set() && settable(sub));
+    longs.chain(subs.map(|sub| sub.get_name().to_owned())).collect()
+}
+
+fn settable(command: &Command) -> bool {
+    command.get_arguments().any(is_option) || command.get_subcommands().any(settable)
+}
+
+/// The words that name a table of the file in a message, for example ` in [manager.run]`. They are
+/// empty for the top level.
+fn place(path: &[String]) -> String {
+    if path.is_empty() { String::new() } else { format!(" in [{}]", path.join(".")) }
+}
+
+/// The known word that is most similar to the typed word. `None` if no known word is similar
+/// enough.
+fn nearest<'a>(typed: &str, known: impl Iterator<Item = &'a str>) -> Option<&'a str> {
+    let scored = known.map(|word| (strsim::jaro_winkler(typed, word), word));
+    let best = scored.max_by(|(a, _), (b, _)| a.total_cmp(b));
+    best.filter(|(score, _)| *score > 0.85).map(|(_, word)| word)
+}
+
+/// The name of an option's variable, for example `KEYHOLE_MANAGER_RUN_LISTEN`.
+fn variable(path: &[String], long: &str) -> String {
+    let words = ["keyhole"].into_iter().chain(path.iter().map(String::as_str)).chain([long]);
+    let words: Vec<_> = words.map(|word| word.replace('-', "_").to_uppercase()).collect();
+    words.join("_")
+}
+
+fn texts(value: &Value) -> Option<Vec<String>> {
+    Some(match value {
+        Value::String(text) => vec![text.clone()],
+        Value::Integer(number) => vec![number.to_string()],
+        Value::Boolean(flag) => vec![flag.to_string()],
+        Value::Array(items) => {
+            let items: Option<Vec<_>> = items.iter().map(texts).collect();
+            items?.concat()
+        }
+        _ => return None,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::{CommandFactory, FromArgMatches};
+
+    use super::*;
+    use crate::commands::manager::ManagerCommand;
+    use crate::commands::secret::SecretCommand;
+    use crate::parse::args::{Cli, Command as Verb};
+
+    fn layered(toml: &str, argv: &[&str]) -> Result<Layered, String> {
+        let argv: Vec<_> = argv.iter().map(OsString::from).collect();
+        let options = Options::parse("o.toml".to_owned(), toml).map_err(|e| e.to_string())?;
+        let typed = typed_options(Cli::command(), &argv);
+        Layered::new(Cli::command(), &options, &typed, &argv).map_err(|e| e.to_string())
+    }
+
+    fn parse(toml: &str, argv: &[&str]) -> Result<Cli, String> {
+        let layered = layered(toml, argv)?;
+        let matches = layered.command.clone().try_get_matches_from(argv).map_err(|error| {
+            format!("{}: {error}", layered.place_of(&error).unwrap_or_default())
+        })?;
+        Cli::from_arg_matches(&matches).map_err(|e| e.to_string())
+    }
+
+    #[test]
+    fn variables_work_with_an_alias_too() {
+        for verb in ["ls", "list"] {
+            let layered =
+                layered("", &["keyhole", "secret", verb]).unwrap_or_else(|e| panic!("{e}"));
+            let secret = layered.command.find_subcommand("secret");
+            let ls = secret.and_then(|secret| secret.find_subcommand("ls")).expect("it exists");
+            let mut names = ls.get_arguments().filter_map(Arg::get_env);
+            assert!(names.any(|name| name == "KEYHOLE_SECRET_LS_QUIET"), "{verb}");
+        }
+    }
+
+    #[test]
+    fn the_command_line_is_sound() {
+        layered("", &["keyhole"]).unwrap().command.debug_assert();
+    }
+
+    #[test]
+    fn a_bad_value_is_blamed_on_its_line() {
+        let argv = &["keyhole", "secret", "ls"];
+        let error = parse("[secret.ls]\n\nquiet = 'perhaps'", argv).unwrap_err();
+        assert!(error.starts_with("o.toml, line 3: ") && error.contains("perhaps"), "{error}");
+        let argv = &["keyhole", "secret", "rotate", "--wait-timeout", "x", "a", "-"];
+        let error = parse("[secret.rotate]\nwait-timeout = 'x'", argv).unwrap_err();
+        assert!(error.starts_with(": "), "it was typed: {error}");
+    }
+
+    #[test]
+    fn switches_are_1_and_0_too() {
+        for (value, quiet) in [("1", true), ("0", false), ("true", true), ("'0'", false)] {
+            let cli = parse(&format!("[secret.ls]\nquiet = {value}"), &["keyhole", "secret", "ls"]);
+            let Verb::Secret(SecretCommand::Ls(list)) = cli.unwrap().command else {
+                panic!("another command");
+            };
+            assert_eq!(list.quiet, quiet, "{value}");
+        }
+    }
+
+    #[test]
+    fn what_is_typed_outdoes_what_it_excludes() {
+        let toml = "[secret.ls]\nformat = '{{.Name}}'\n[secret.inspect]\nformat = 'x'\n[manager.run]\ninit = true";
+        let cli = parse(toml, &["keyhole", "secret", "ls", "-q"]).unwrap();
+        let Verb::Secret(SecretCommand::Ls(list)) = cli.command else { panic!("another command") };
+        assert!(list.quiet && list.format.is_none());
+        parse(toml, &["keyhole", "secret", "inspect", "--pretty", "x"]).unwrap();
+        let join = ["--data-dir", "d", "--listen", "a:1", "--join", "b:1", "--token-file", "t"];
+        let argv = [&["keyhole", "manager", "run"][..], &join].concat();
+        let Verb::Manager(ManagerCommand::Run(run)) = parse(toml, &argv).unwrap().command else {
+            panic!("another command");
+        };
+        assert!(!run.init);
+    }
+
+    #[test]
+    fn a_file_gives_options_and_the_command_line_wins() {
+        let toml = "host = 'tcp://a:1'\nnode_socket = '/n'\n[manager.run]\ndata-dir = '/d'\nlisten = '1.2.3.4:5'\n\
+                    init = true\n";
+        let cli = parse(toml, &["keyhole", "manager", "run", "--listen", "0.0.0.0:9"]).unwrap();
+        assert_eq!(cli.global.host.unwrap().to_string(), "tcp://a:1");
+        assert_eq!(cli.global.node_socket, PathBuf::from("/n"));
+        let Verb::Manager(ManagerCommand::Run(run)) = cli.command else {
+            panic!("another command");
+        };
+        assert_eq!(run.data_dir, PathBuf::from("/d"));
+        assert_eq!(run.listen.to_string(), "0.0.0.0:9");
+        assert!(run.init);
+    }
+
+    #[test]
+    fn an_empty_list_is_no_limit_by_accident() {
+        let toml = "[operator.create]\nrole = 'writer'\nsecrets = []\n[secret.ls]\nformat = []";
+        let create = ["keyhole", "operator", "create", "ci", "--out", "ci.toml"];
+        let error = parse(toml, &create).unwrap_err();
+        assert!(error.starts_with("o.toml, line 3: ") && error.contains("no limit"), "{error}");
+        parse(toml, &[&create[..], &["--secrets", "web-*"]].concat()).unwrap();
+        parse(toml, &["keyhole", "secret", "ls"]).unwrap();
+    }
+
+    #[test]
+    fn an_option_and_a_command_of_one_name_are_told_apart() {
+        let argv = &["keyhole", "context", "ls"];
+        let named = parse("context = 'prod'", argv).unwrap();
+        assert_eq!(named.global.context.as_deref(), Some("prod"));
+        let quiet = parse("[context.ls]\nquiet = true", argv).unwrap();
+        assert_eq!(quiet.global.context, None);
+    }
+
+    #[test]
+    fn unknown_keys_are_errors_that_name_their_place() {
+        let argv = &["keyhole", "secret", "ls"];
+        assert!(parse("hots = 'x'", argv).unwrap_err().contains("hots"));
+        let error = parse("[manager.run]\ncolour = 1", argv).unwrap_err();
+        assert!(error.contains("colour") && error.contains("[manager.run]"), "{error}");
+        assert!(parse("manager = 1", argv).unwrap_err().contains("manager"));
+        assert!(parse("host = 1.5", argv).unwrap_err().contains("host"));
+    }
+
+    #[test]
+    fn unknown_keys_are_met_with_the_nearest_name() {
+        let argv = &["keyhole", "secret", "ls"];
+        for (toml, line) in [
+            (
+                "hots = 'x'",
+                "o.toml, line 1: \"hots\" is not an option or command; did you mean \"host\"?",
+            ),
+            (
+                "[manager.run]\ndata_dri = '/d'",
+                "o.toml, line 2: \"data-dri\" in [manager.run] is not an option or command; did you mean \"data-dir\"?",
+            ),
+            (
+                "[sceret.ls]\nquiet = true",
+                "o.toml, line 1: \"sceret\" is not an option or command; did you mean \"secret\"?",
+            ),
+            (
+                "[cluster.join-token]\nzzz = 1",
+                "o.toml, line 2: \"zzz\" in [cluster.join-token] is not an option or command; known here \
+                 are quiet, rotate",
+            ),
+            (
+                "[secret.rm]\nforce = true",
+                "o.toml, line 2: \"force\" in [secret.rm] is not an option or command; nothing can be set here",
+            ),
+            (
+                "config = '/x'",
+                "o.toml, line 1: \"config\" is not an option or command; known here are host, context, context-dir, \
+                 cert, key, ca, node-socket, output, status, secret, service, node, cluster, operator, context, \
+                 manager, audit, run, task, rotator, docker, dev",
+            ),
+            (
+                "node-socket = '/a'\nnode_socket = '/b'",
+                "o.toml, line 2: \"node-socket\" is set twice",
+            ),
+        ] {
+            assert_eq!(parse(toml, argv).unwrap_err(), line, "{toml}");
+        }
+    }
+
+    #[test]
+    fn the_file_is_found_before_parsing() {
+        let argv = |words: &[&str]| words.iter().map(OsString::from).collect::<Vec<_>>();
+        let env = || Some(OsString::from("/env"));
+        let found = |words: &[&str]| file_of(&argv(words), env());
+        assert_eq!(found(&["keyhole", "--config", "/a", "run"]), Some("/a".into()));
+        assert_eq!(found(&["keyhole", "run", "--config=/b"]), Some("/b".into()));
+        assert_eq!(found(&["keyhole", "run", "--", "x", "--config", "/c"]), Some("/env".into()));
+        assert_eq!(file_of(&argv(&["keyhole"]), None), None);
+    }
+
+    #[test]
+    fn variables_are_named_by_their_place() {
+        let path = ["manager".to_owned(), "run".to_owned()];
+        assert_eq!(variable(&path, "data-dir"), "KEYHOLE_MANAGER_RUN_DATA_DIR");
+        assert_eq!(variable(&[], "host"), "KEYHOLE_HOST");
+    }
+
+    #[test]
+    fn a_broken_file_is_named_with_the_line() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(file.path(), "host = 'a'\nlisten =\n").unwrap();
+        let error = Options::read(file.path()).err().unwrap().to_string();
+        assert!(error.contains("line 2"), "{error}");
+        let error = Options::read("/nonexistent/x".as_ref()).err().unwrap().to_string();
+        assert!(error.contains("/nonexistent/x"), "{error}");
+    }
+}

@@ -1,0 +1,107 @@
+//! The global options, which every command has.
+
+use std::path::PathBuf;
+
+use clap::parser::ValueSource;
+use clap::{Arg, ArgMatches, Args, Command};
+
+use crate::options::host::{Host, NODE_SOCKET};
+use crate::terminal::console::Output;
+use crate::terminal::failure::Failure;
+
+/// The global options.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct Global {
+    /// Address of the manager: unix:///PATH or tcp://HOST:PORT
+    #[arg(
+        short = 'H',
+        long,
+        global = true,
+        hide_env = true,
+        env = "KEYHOLE_HOST",
+        value_name = "URL"
+    )]
+    pub(crate) host: Option<Host>,
+    /// Context to use ('keyhole context ls')
+    #[arg(
+        short = 'c',
+        long,
+        global = true,
+        hide_env = true,
+        env = "KEYHOLE_CONTEXT",
+        value_name = "CONTEXT"
+    )]
+    pub(crate) context: Option<String>,
+    /// Folder of contexts [default: ~/.keyhole/contexts]
+    #[arg(
+        long,
+        global = true,
+        hide_env = true,
+        env = "KEYHOLE_CONTEXT_DIR",
+        value_name = "FOLDER"
+    )]
+    pub(crate) context_dir: Option<PathBuf>,
+    /// Certificate of the operator, for tcp:// (PEM)
+    #[arg(long, global = true, value_name = "FILE")]
+    pub(crate) cert: Option<PathBuf>,
+    /// Private key of the certificate (PEM, PKCS #8)
+    #[arg(long, global = true, value_name = "FILE")]
+    pub(crate) key: Option<PathBuf>,
+    /// CA certificate of the cluster (PEM)
+    #[arg(long, global = true, value_name = "FILE")]
+    pub(crate) ca: Option<PathBuf>,
+    /// Socket of this machine's node
+    #[arg(long, global = true, hide_env = true, env = "KEYHOLE_NODE_SOCKET", value_name = "PATH", default_value = NODE_SOCKET)]
+    pub(crate) node_socket: PathBuf,
+    /// TOML file with options
+    #[arg(long, global = true, hide_env = true, env = "KEYHOLE_CONFIG", value_name = "FILE")]
+    pub(crate) config: Option<PathBuf>,
+    /// Format of errors and lists: text or json
+    #[arg(
+        long,
+        global = true,
+        value_enum,
+        hide_possible_values = true,
+        value_name = "FORMAT",
+        default_value = "text"
+    )]
+    pub(crate) output: Output,
+}
+
+/// Last line in the help of every command.
+const ELSEWHERE: &str = "Options of every command, such as --host and --output: keyhole --help";
+
+/// Shows the global options only in the help of `keyhole` itself, and not in the help of its
+/// commands.
+pub(crate) fn listed_once(command: Command) -> Command {
+    let global = command.get_arguments().filter(|arg| arg.is_global_set());
+    let hidden: Vec<Arg> = global.map(|arg| arg.clone().hide(true)).collect();
+    command.mut_subcommands(|noun| named(noun.args(&hidden)))
+}
+
+fn named(command: Command) -> Command {
+    let help = match command.get_after_help() {
+        Some(examples) => format!("{examples}\n\n{ELSEWHERE}"),
+        None => ELSEWHERE.to_owned(),
+    };
+    command.after_help(help).mut_subcommands(named)
+}
+
+impl Global {
+    /// Decides between `--host` and `--context`, which both say where the manager is. If only one
+    /// of the two options was typed, the typed option wins. If both come from variables or the
+    /// options file, `--host` wins. Typing both options is an error.
+    pub(crate) fn settle(&mut self, matches: &ArgMatches) -> Result<(), Failure> {
+        let typed = |id| matches.value_source(id) == Some(ValueSource::CommandLine);
+        match (typed("host"), typed("context")) {
+            (true, true) => Err(Failure::usage(
+                "give either --host or --context: both say where the manager is",
+            )),
+            (false, true) => {
+                self.host = None;
+                Ok(())
+            }
+            _ => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,113 @@
+//! The addresses of managers and nodes, as options give them.
+
+use std::fmt;
+use std::path::PathBuf;
+use std::str::FromStr;
+
+/// Default path of the manager's socket.
+pub(crate) const MANAGER_SOCKET: &str = "/run/keyhole/manager.sock";
+/// [`MANAGER_SOCKET`] in the form that `--host` takes.
+pub(crate) const MANAGER_HOST: &str = "unix:///run/keyhole/manager.sock";
+/// Default path of the node's socket.
+pub(crate) const NODE_SOCKET: &str = "/run/keyhole/node.sock";
+
+/// The address of a manager.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Host {
+    /// The manager's socket on this machine.
+    Unix(PathBuf),
+    /// The manager's port; it requires an operator's certificate.
+    Tcp(String),
+}
+
+impl FromStr for Host {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        if let Some(path) = text.strip_prefix("unix://") {
+            return match path {
+                "" => Err(format!(
+                    "{text:?} does not name a socket; write unix:///run/keyhole/manager.sock"
+                )),
+                path => Ok(Self::Unix(PathBuf::from(path))),
+            };
+        }
+        if let Some(address) = text.strip_prefix("tcp://") {
+            return match host_and_port(address) {
+                Ok(address) => Ok(Self::Tcp(address)),
+                Err(_) => Err(format!("{text:?} needs a host and a port: tcp://HOST:PORT")),
+            };
+        }
+        Err(format!("{text:?} is neither unix:///PATH nor tcp://HOST:PORT"))
+    }
+}
+
+/// Reads `HOST:PORT`, the address of a manager. An address without a port can never be reached, but the
+/// attempts look like those to a manager that is down. An IPv6 address may have no brackets.
+pub(crate) fn host_and_port(text: &str) -> Result<String, String> {
+    match text.rsplit_once(':') {
+        Some((host, port))
+            if !host.is_empty() && port.parse::<u16>().is_ok_and(|port| port > 0) =>
+        {
+            Ok(text.to_owned())
+        }
+        _ => {
+            Err("a host and a port are needed, such as 10.0.0.1:7070 or [fd00::1]:7070".to_owned())
+        }
+    }
+}
+
+impl fmt::Display for Host {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Unix(path) => write!(f, "unix://{}", path.display()),
+            Self::Tcp(address) => write!(f, "tcp://{address}"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    #[test]
+    fn hosts_are_sockets_or_ports() {
+        let unix: Host = MANAGER_HOST.parse().unwrap();
+        assert_eq!(unix, Host::Unix("/run/keyhole/manager.sock".into()));
+        assert_eq!(unix.to_string(), MANAGER_HOST);
+        let tcp: Host = "tcp://[::1]:4333".parse().unwrap();
+        assert_eq!(tcp, Host::Tcp("[::1]:4333".into()));
+        assert_eq!("tcp://::1:4333".parse(), Ok(Host::Tcp("::1:4333".into())));
+        for text in [
+            "",
+            "unix://",
+            "tcp://",
+            "tcp://host",
+            "tcp://:1",
+            "tcp://h:0",
+            "tcp://h:x",
+            "http://h:1",
+        ] {
+            assert!(text.parse::<Host>().is_err(), "{text:?}");
+        }
+    }
+
+    #[test]
+    fn every_address_of_a_manager_needs_a_port() {
+        let at = "10.0.0.1";
+        let file = ["--data-dir", "d", "--token-file", "t"];
+        for args in [
+            &[&["node", "run", "--join", at][..], &file].concat()[..],
+            &[&["manager", "run", "--listen", "a:1", "--join", at][..], &file].concat(),
+            &["manager", "run", "--data-dir", "d", "--listen", "a:1", "--advertise", at],
+            &["context", "create", "x", "--from", "f", "--managers", "10.0.0.2:7070,10.0.0.1"],
+            &["secret", "ls", "--host", "tcp://10.0.0.1"],
+        ] {
+            let args = [&["keyhole"], args].concat();
+            let error = crate::parse::args::Cli::try_parse_from(&args).unwrap_err().to_string();
+            assert!(error.contains("a host and a port"), "{args:?}: {error}");
+        }
+    }
+}

@@ -1,0 +1,108 @@
+//! The top level of the command line: the global options and all commands.
+
+use clap::{Args, Parser, Subcommand};
+
+use crate::commands::audit::AuditCommand;
+use crate::commands::cluster::ClusterCommand;
+use crate::commands::context::ContextCommand;
+use crate::commands::operator::OperatorCommand;
+use crate::commands::secret::SecretCommand;
+use crate::commands::service::ServiceCommand;
+use crate::commands::status;
+use crate::commands::{dev, docker, manager, node, rotator, run, task};
+use crate::options::global::Global;
+use crate::parse::{complete, man};
+
+/// Give secrets to applications as plain files
+#[derive(Debug, Parser)]
+#[command(
+    name = "keyhole",
+    version,
+    subcommand_required = true,
+    arg_required_else_help = true,
+    after_help = "Examples:\n  \
+        openssl rand -base64 32 | keyhole secret create --trim-newline db_password -\n  \
+        keyhole service create web --secret source=db_password,uid=33,mode=0400\n  \
+        keyhole run --service web -- ./app            # reads /run/secrets/db_password\n\n\
+        Options can also be environment variables (KEYHOLE_MANAGER_RUN_LISTEN) or stand in --config FILE.\n\
+        Exit codes: 0 done, 1 failed, 2 usage; 'run' has those of its command, and 125 to 127."
+)]
+pub(crate) struct Cli {
+    #[command(flatten)]
+    pub(crate) global: Global,
+    #[command(subcommand)]
+    pub(crate) command: Command,
+}
+
+impl Cli {
+    /// The command line with only one of the commands that scripts call most. To build all commands
+    /// takes longer than the rest of a rotation. clap's `defer` is no help, because it hides the options
+    /// that get defaults from the environment. `next` is the word after `name`.
+    pub(crate) fn only(name: &str, next: Option<&str>) -> Option<clap::Command> {
+        let command = clap::Command::new(name.to_owned());
+        let command = match name {
+            "secret" => SecretCommand::only(command, next),
+            "service" => ServiceCommand::augment_subcommands(command),
+            "task" => task::TaskCommand::augment_subcommands(command),
+            "run" => run::Run::augment_args(command),
+            _ => return None,
+        };
+        Some(Global::augment_args(clap::Command::new("keyhole")).subcommand(command))
+    }
+}
+
+/// The commands below `keyhole`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum Command {
+    /// Show what needs a person, the worst first
+    #[command(after_help = status::help())]
+    Status(status::Status),
+    /// Create, rotate and remove secrets
+    #[command(subcommand)]
+    Secret(SecretCommand),
+    /// Grant secrets to services
+    #[command(subcommand)]
+    Service(ServiceCommand),
+    /// Run this machine's node, and manage the nodes of the cluster
+    #[command(subcommand)]
+    Node(node::NodeCommand),
+    /// Show the cluster, let machines join, and change settings
+    #[command(subcommand)]
+    Cluster(ClusterCommand),
+    /// Create and remove operators with a certificate of their own
+    #[command(subcommand)]
+    Operator(OperatorCommand),
+    /// Switch between clusters
+    #[command(subcommand)]
+    Context(ContextCommand),
+    /// Run this machine's manager, and manage the managers of the cluster
+    #[command(subcommand)]
+    Manager(manager::ManagerCommand),
+    /// Verify and follow the audit of this machine's manager
+    #[command(subcommand)]
+    Audit(AuditCommand),
+    /// Run a command as a task of a service
+    #[command(after_help = run::EXAMPLES)]
+    Run(run::Run),
+    /// Make running processes tasks of a service
+    #[command(subcommand)]
+    Task(task::TaskCommand),
+    /// Change credentials at their source, such as a database
+    #[command(subcommand)]
+    Rotator(rotator::RotatorCommand),
+    /// Run Docker's own client, with Keyhole's secrets
+    #[command(after_help = docker::EXAMPLES)]
+    Docker(docker::Docker),
+    /// Try Keyhole: run a shell or a command with a manager and a node of its own
+    #[command(after_help = dev::EXAMPLES)]
+    Dev(dev::Dev),
+    /// A process of 'dev'; started by it only
+    #[command(hide = true)]
+    DevPart(dev::DevPart),
+    /// Print the script that completes commands in a shell
+    #[command(after_help = complete::EXAMPLES)]
+    Completion(complete::Completion),
+    /// Write the manual pages of all commands
+    #[command(after_help = man::EXAMPLES)]
+    Man(man::Manual),
+}

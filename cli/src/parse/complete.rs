@@ -1,0 +1,353 @@
+//! Shell completion. Commands and options come from clap. Names of objects, such as secrets and
+//! nodes, come from the running cluster.
+//!
+//! The shell's script calls this program with [`VARIABLE`] set and the typed words after `--`. The
+//! id of an argument in clap decides which kind of names the argument takes.
+//!
+//! Invariant: an error is never printed. The output has only candidates, the words that the shell
+//! proposes.
+
+use std::ffi::{OsStr, OsString};
+use std::io::Write;
+use std::sync::Arc;
+use std::time::Duration;
+
+use clap::{Args, Command, FromArgMatches, ValueEnum};
+use clap_complete::engine::{
+    ArgValueCompleter, CompletionCandidate, PathCompleter, ValueCompleter,
+};
+use clap_complete::env::{Bash, EnvCompleter, Fish, Zsh};
+use keyhole_proto::v1;
+
+use crate::client::connection;
+use crate::client::contexts::Contexts;
+use crate::client::manager::ManagerClient;
+use crate::options::config::Layered;
+use crate::options::global::Global;
+use crate::terminal::console::Console;
+use crate::terminal::failure::Failure;
+
+/// The environment variable with which the shell's script asks for candidates. Its value is the
+/// name of the shell, such as `bash`.
+pub(crate) const VARIABLE: &str = "KEYHOLE_COMPLETE";
+
+/// Examples at the end of `keyhole completion --help`.
+pub(crate) const EXAMPLES: &str = "Examples:\n  \
+    source <(keyhole completion bash)                                     # in this shell\n  \
+    keyhole completion bash > /etc/bash_completion.d/keyhole              # in every new shell\n  \
+    keyhole completion zsh > \"${fpath[1]}/_keyhole\"\n  \
+    keyhole completion fish > ~/.config/fish/completions/keyhole.fish\n\n\
+    Names come from the cluster of --host, KEYHOLE_HOST or the options file.";
+
+/// How long completion waits for the cluster. A person at a prompt does not want to wait longer.
+const CLUSTER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The supported shells.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Shell {
+    // Bash 4 or newer
+    Bash,
+    Zsh,
+    Fish,
+}
+
+/// Arguments of `keyhole completion`.
+#[derive(Debug, Args)]
+pub(crate) struct Completion {
+    /// Shell to complete for
+    shell: Shell,
+}
+
+impl Completion {
+    /// Prints the shell's script.
+    pub(crate) fn run(self, console: &mut Console) -> Result<(), Failure> {
+        let register = |shell: &dyn EnvCompleter| {
+            let mut script = Vec::new();
+            shell.write_registration(VARIABLE, "keyhole", "keyhole", "keyhole", &mut script)?;
+            Ok::<_, std::io::Error>(String::from_utf8_lossy(&script).into_owned())
+        };
+        let script = match self.shell {
+            Shell::Bash => include_str!("complete/keyhole.bash").to_owned(),
+            Shell::Zsh => register(&Zsh)?,
+            Shell::Fish => register(&Fish)?,
+        };
+        console.print(&script)
+    }
+}
+
+/// The words typed so far, and a function that builds the clap command of `keyhole`.
+#[derive(Clone)]
+struct Line {
+    typed: Arc<[OsString]>,
+    command: fn() -> Command,
+}
+
+/// Prints the candidates for the words in `argv`. Returns false if the shell is unknown, `--` is
+/// missing, or printing fails.
+pub(crate) fn answer(shell: &OsStr, argv: &[OsString], command: fn() -> Command) -> bool {
+    let Some(start) = argv.iter().position(|word| word == "--") else {
+        return false;
+    };
+    let shell: &dyn EnvCompleter = match shell.to_str() {
+        Some("bash") => &Bash,
+        Some("zsh") => &Zsh,
+        Some("fish") => &Fish,
+        _ => return false,
+    };
+    let words = argv[start + 1..].to_vec();
+    let line = Line { typed: words.clone().into(), command };
+    let mut command = equipped(command(), "", &line);
+    let mut candidates = Vec::new();
+    let folder = std::env::current_dir().ok();
+    shell.write_complete(&mut command, words, folder.as_deref(), &mut candidates).is_ok()
+        && std::io::stdout().write_all(&candidates).is_ok()
+}
+
+/// The kind of names that an argument takes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    Secret,
+    /// The arguments of `secret rotate` and `apply`: `NAME FILE` or `NAME=FILE`.
+    Rotation,
+    Service,
+    Node,
+    Manager,
+    Task,
+    Operator,
+    Context,
+}
+
+/// The kind of names that the argument `id` of the command `verb` takes. `None` if there is nothing
+/// to complete, for example for the name of a new service.
+fn kind(verb: &str, id: &str) -> Option<Kind> {
+    Some(match (verb, id) {
+        ("service create", "service") | ("dev", "secret") => return None,
+        // The arguments `secrets` and `services` of this command are patterns, not names.
+        ("operator create", _) => return None,
+        ("secret rotate" | "secret apply", "what") => Kind::Rotation,
+        (_, "secret" | "secrets" | "secret_add" | "secret_rm") => Kind::Secret,
+        (_, "service" | "services") => Kind::Service,
+        (_, "node" | "nodes") => Kind::Node,
+        (_, "manager" | "managers") => Kind::Manager,
+        (_, "tasks") => Kind::Task,
+        (_, "operators") => Kind::Operator,
+        (_, "context" | "contexts") | ("context use", "name") => Kind::Context,
+        _ => return None,
+    })
+}
+
+/// Adds a completer to each argument that takes names.
+fn equipped(command: Command, verb: &str, line: &Line) -> Command {
+    let command = command.mut_args(|arg| match kind(verb, arg.get_id().as_str()) {
+        Some(kind) => arg.add(ArgValueCompleter::new(Completer { kind, line: line.clone() })),
+        None => arg,
+    });
+    command.mut_subcommands(|sub| {
+        let verb = format!("{verb} {}", sub.get_name());
+        equipped(sub, verb.trim_start(), line)
+    })
+}
+
+/// Finds the candidates for one argument.
+struct Completer {
+    kind: Kind,
+    line: Line,
+}
+
+impl ValueCompleter for Completer {
+    fn complete(&self, current: &OsStr) -> Vec<CompletionCandidate> {
+        let Some(current) = current.to_str() else {
+            return Vec::new();
+        };
+        match self.kind {
+            Kind::Rotation => self.rotation(current),
+            Kind::Secret => {
+                // In `source=NAME,target=…` only the part after `source=` can be completed.
+                let head = ["source=", "src="].into_iter().find(|head| current.starts_with(head));
+                let head = head.unwrap_or_default();
+                let found = self.names(Kind::Secret, &current[head.len()..]);
+                found.into_iter().map(|name| name.add_prefix(head)).collect()
+            }
+            kind => self.names(kind, current),
+        }
+    }
+}
+
+impl Completer {
+    /// Completes `NAME FILE` or `NAME=FILE NAME=FILE …`. The first word shows which of these two
+    /// forms is being typed.
+    fn rotation(&self, current: &str) -> Vec<CompletionCandidate> {
+        let files = |text: &str| PathCompleter::any().stdio().complete(OsStr::new(text));
+        if let Some((name, file)) = current.split_once('=') {
+            let found = files(file).into_iter();
+            return found.map(|path| path.add_prefix(format!("{name}="))).collect();
+        }
+        match self.before(current).as_slice() {
+            [] => self.names(Kind::Secret, current),
+            [first, ..] if first.contains('=') => {
+                let found = self.names(Kind::Secret, current).into_iter();
+                let pair = |name: CompletionCandidate| {
+                    let mut name = name.get_value().to_owned();
+                    name.push("=");
+                    CompletionCandidate::new(name)
+                };
+                found.map(pair).collect()
+            }
+            [_] => files(current),
+            _ => Vec::new(),
+        }
+    }
+
+    /// The arguments of `secret rotate` or `apply` that were typed before the word `current`.
+    fn before(&self, current: &str) -> Vec<String> {
+        let at = self.line.typed.iter().rposition(|word| word == current);
+        let words = &self.line.typed[..at.unwrap_or(self.line.typed.len())];
+        let matches = (self.line.command)().ignore_errors(true).try_get_matches_from(words).ok();
+        let verb =
+            matches.as_ref().and_then(|matches| matches.subcommand_matches("secret")?.subcommand());
+        let given = verb.and_then(|(_, verb)| verb.try_get_many::<String>("what").ok().flatten());
+        given.into_iter().flatten().cloned().collect()
+    }
+
+    fn names(&self, kind: Kind, beginning: &str) -> Vec<CompletionCandidate> {
+        let mut names = names(&self.line, kind).unwrap_or_default();
+        names.retain(|(name, _)| name.starts_with(beginning));
+        names.sort_by(|(a, _), (b, _)| crate::terminal::text::natural::compare(a, b));
+        let candidate = |(name, about): (String, String)| {
+            CompletionCandidate::new(name).help(Some(about.into()))
+        };
+        names.into_iter().map(candidate).collect()
+    }
+}
+
+/// All names of this kind, each with a short description. `None` after an error, or if the cluster
+/// does not answer in time.
+fn names(line: &Line, kind: Kind) -> Option<Vec<(String, String)>> {
+    let global = global(line)?;
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().ok()?;
+    let asked = async { tokio::time::timeout(CLUSTER_TIMEOUT, ask(&global, kind)).await };
+    runtime.block_on(asked).ok()?.ok()
+}
+
+/// The global options among the words typed so far.
+fn global(Line { typed, command }: &Line) -> Option<Global> {
+    let command = Layered::of(command(), typed).ok()?.command.ignore_errors(true);
+    let matches = command.try_get_matches_from(typed.iter()).ok()?;
+    let mut global = Global::from_arg_matches(&matches).ok()?;
+    global.settle(&matches).ok()?;
+    Some(global)
+}
+
+async fn ask(global: &Global, kind: Kind) -> Result<Vec<(String, String)>, Failure> {
+    if kind == Kind::Task {
+        let mut node = connection::node(&global.node_socket).await?;
+        let tasks = node.list_tasks(v1::ListTasksRequest {}).await?.into_inner().tasks;
+        return Ok(tasks.into_iter().map(|task| (task.id, task.service)).collect());
+    }
+    if kind == Kind::Context {
+        let names = Contexts::of(global)?.names()?;
+        return Ok(names.into_iter().map(|name| (name, "context".to_owned())).collect());
+    }
+    let mut api = ManagerClient::connect(global).await?.api;
+    Ok(match kind {
+        Kind::Secret | Kind::Rotation => {
+            let secrets = api.list_secrets(v1::ListRequest {}).await?.into_inner().secrets;
+            let about = |secret: v1::SecretInfo| {
+                (secret.name, format!("secret, version {}", secret.current))
+            };
+            secrets.into_iter().map(about).collect()
+        }
+        Kind::Service | Kind::Task | Kind::Context => {
+            let services = api.list_services(v1::ListRequest {}).await?.into_inner().services;
+            let about = |service: v1::ServiceInfo| {
+                (service.name, format!("service, {} tasks", service.running))
+            };
+            services.into_iter().map(about).collect()
+        }
+        Kind::Node => {
+            let nodes = api.list_nodes(v1::ListRequest {}).await?.into_inner().nodes;
+            nodes.into_iter().map(|node| (node.hostname, format!("node {}", node.id))).collect()
+        }
+        Kind::Operator => {
+            let found = api.list_operators(v1::ListRequest {}).await?.into_inner().operators;
+            found.into_iter().map(|one| (one.name, format!("operator {}", one.id))).collect()
+        }
+        Kind::Manager => {
+            let managers = api.list_managers(v1::ListRequest {}).await?.into_inner().managers;
+            let about = |manager: v1::ManagerInfo| {
+                (manager.hostname, format!("manager {} at {}", manager.id, manager.address))
+            };
+            managers.into_iter().map(about).collect()
+        }
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::CommandFactory;
+
+    use super::*;
+    use crate::parse::args::Cli;
+
+    #[test]
+    fn every_argument_that_names_something_is_known() {
+        fn look(command: &Command, verb: &str, unknown: &mut Vec<String>) {
+            for arg in command.get_arguments() {
+                let id = arg.get_id().as_str();
+                let named = arg.get_value_names().unwrap_or_default().join(" ");
+                let names =
+                    ["SECRET", "SERVICE", "NODE", "MANAGER", "TASK", "SPEC", "OPERATOR", "CONTEXT"]
+                        .iter()
+                        .any(|word| named.starts_with(word));
+                if names && kind(verb, id).is_none() && verb != "service create" {
+                    unknown.push(format!("{verb}: {id}"));
+                }
+            }
+            for sub in command.get_subcommands() {
+                let verb = format!("{verb} {}", sub.get_name());
+                look(sub, verb.trim_start(), unknown);
+            }
+        }
+        let mut unknown = Vec::new();
+        look(&Cli::command(), "", &mut unknown);
+        assert!(unknown.is_empty(), "these are not completed: {unknown:?}");
+    }
+
+    #[test]
+    fn options_count_wherever_they_are_typed() {
+        let host = |words: &[&str]| {
+            let typed: Vec<_> = words.iter().map(OsString::from).collect();
+            global(&Line { typed: typed.into(), command: Cli::command })
+                .and_then(|global| global.host)
+                .map(|host| host.to_string())
+        };
+        let there = Some("unix:///x".to_owned());
+        assert_eq!(host(&["keyhole", "--host", "unix:///x", "secret", "rm", ""]), there);
+        assert_eq!(host(&["keyhole", "secret", "rm", "--host=unix:///x", "a"]), there);
+        assert_eq!(host(&["keyhole", "-Hunix:///x", "secret", "rotate", "--nonsense"]), there);
+    }
+
+    #[test]
+    fn a_rotation_takes_names_and_files_in_turn() {
+        let folder = tempfile::tempdir().unwrap();
+        std::fs::write(folder.path().join("value"), "x").unwrap();
+        let beginning = format!("{}/va", folder.path().display());
+        let complete = |typed: &[&str], current: &str| {
+            // Nothing listens on this socket, so there are no names to complete.
+            let host = ["keyhole", "--host", "unix:///nonexistent", "secret", "rotate"].iter();
+            let typed = host.chain(typed).chain(&[current]).map(OsString::from).collect();
+            let completer =
+                Completer { kind: Kind::Rotation, line: Line { typed, command: Cli::command } };
+            let found = completer.complete(OsStr::new(current));
+            let text = |c: &CompletionCandidate| c.get_value().to_string_lossy().into_owned();
+            found.iter().map(text).collect::<Vec<_>>()
+        };
+        let whole = format!("{}/value", folder.path().display());
+        assert_eq!(complete(&["db"], &beginning), [whole.as_str()]);
+        assert_eq!(complete(&["--wait", "db"], &beginning), [whole.as_str()]);
+        assert_eq!(complete(&[], &format!("db={beginning}")), [format!("db={whole}")]);
+        assert_eq!(complete(&["db=x"], &format!("k={beginning}")), [format!("k={whole}")]);
+        assert!(complete(&[], &beginning).is_empty());
+        assert!(complete(&["db", "x"], &beginning).is_empty());
+    }
+}

@@ -1,0 +1,177 @@
+//! Hints for commands and options that Keyhole does not have. A hint says what to use in their
+//! place, or why Keyhole does not have them.
+//!
+//! Clap proposes words that only look similar. For example, it proposes `rm` for `node promote`.
+//! This module proposes a word only if the typed word is probably a misspelling of it.
+
+use std::ffi::OsString;
+
+use clap::error::{ContextKind, ContextValue, ErrorKind};
+use clap::{Arg, Command, CommandFactory};
+
+use super::docker;
+use crate::parse::args::Cli;
+
+/// Commands of other tools. Each entry has a `keyhole` command, the words that somebody may type
+/// after it, and a hint.
+const COMMANDS: [(&str, &[&str], &str); 5] = [
+    (
+        "keyhole",
+        &["swarm"],
+        "'keyhole cluster init' creates a cluster, 'keyhole cluster join' adds a machine to it, 'keyhole cluster status' \
+         shows it",
+    ),
+    ("keyhole cluster", &["create"], "'keyhole cluster init' creates a cluster"),
+    (
+        "keyhole cluster",
+        &["leave"],
+        "'keyhole node rm' removes a node from the cluster, 'keyhole manager rm' a manager",
+    ),
+    (
+        "keyhole secret",
+        &["get", "show", "read", "cat", "view", "print"],
+        "no command prints a value; a task of a service that has the secret reads it as a file, as with 'keyhole run \
+         --service SERVICE -- cat /run/secrets/NAME'",
+    ),
+    (
+        "keyhole node",
+        &["promote", "demote"],
+        "managers are not nodes here; use 'keyhole manager promote' or 'keyhole manager demote'",
+    ),
+];
+
+/// Options that a command has under another name. Each entry has the command, the typed option, and
+/// the right option.
+const OPTIONS: [(&str, &str, &str); 6] = [
+    ("keyhole service update", "--secret", "--secret-add"),
+    ("keyhole service update", "--constraint", "--constraint-add"),
+    ("keyhole service update", "--label", "--label-add"),
+    ("keyhole secret update", "--label", "--label-add"),
+    ("keyhole node update", "--label", "--label-add"),
+    ("keyhole run", "--user", "--uid"),
+];
+
+/// Commands of Docker that are about containers. Each entry has a `keyhole` command, and the words that
+/// somebody may type after it. Words such as `start` are missing, because they can be about managers.
+const DOCKER_COMMANDS: [(&str, &[&str]); 2] = [
+    (
+        "keyhole",
+        &[
+            "stack",
+            "compose",
+            "build",
+            "container",
+            "exec",
+            "image",
+            "images",
+            "pull",
+            "push",
+            "volume",
+        ],
+    ),
+    ("keyhole service", &["logs", "scale"]),
+];
+
+const NO_CONTAINERS: &str = "keyhole itself starts no containers; use";
+
+/// Replaces clap's proposals by better proposals. Returns a hint if there is one for this mistake.
+pub(super) fn improve(error: &mut clap::Error, page: &str, argv: &[OsString]) -> Option<String> {
+    // Remove the tip "To pass '--env' as a value, use '-- --env'". This tip helps nobody.
+    error.remove(ContextKind::Suggested);
+    if let Some(word) = text(error, ContextKind::InvalidSubcommand) {
+        propose(error, ContextKind::SuggestedSubcommand, &word, commands(page));
+        let known = COMMANDS.iter().find(|(at, words, _)| *at == page && words.contains(&&*word));
+        let docker =
+            DOCKER_COMMANDS.iter().any(|(at, words)| *at == page && words.contains(&&*word));
+        let noun = page.strip_prefix("keyhole").unwrap_or_default();
+        let hint = match known {
+            Some((.., hint)) => Some((*hint).to_owned()),
+            None => docker.then(|| format!("{NO_CONTAINERS} 'keyhole docker{noun} {word}'")),
+        };
+        if hint.is_some() {
+            error.remove(ContextKind::SuggestedSubcommand);
+        }
+        return hint;
+    }
+    let word = text(error, ContextKind::InvalidArg)?;
+    let verb = page.strip_prefix("keyhole service ");
+    let verb = verb.filter(|verb| ["create", "update", "rollback"].contains(verb));
+    let with_docker = |verb| format!("{NO_CONTAINERS} '{}'", docker::same_command(argv, verb));
+    match error.kind() {
+        ErrorKind::UnknownArgument => {
+            propose(error, ContextKind::SuggestedArg, &word, options(page));
+            let other = OPTIONS.iter().find(|(at, typed, _)| *at == page && *typed == word);
+            if let Some((.., other)) = other {
+                let other = ContextValue::String((*other).to_owned());
+                error.insert(ContextKind::SuggestedArg, other);
+            }
+            // Only `create` has an image after the name of the service.
+            let about_containers = docker::is_about_containers(&word)
+                || verb == Some("create") && !word.starts_with('-');
+            let proposed = error.get(ContextKind::SuggestedArg).is_some();
+            verb.filter(|_| about_containers && !proposed).map(with_docker)
+        }
+        // Somebody may type `--name web nginx:latest`, as with Docker. Clap then takes the image
+        // `nginx:latest` for the name of the service.
+        // If an option is typed twice, it conflicts with itself.
+        ErrorKind::ArgumentConflict if text(error, ContextKind::PriorArg) != Some(word) => {
+            verb.map(with_docker)
+        }
+        _ => None,
+    }
+}
+
+fn text(error: &clap::Error, kind: ContextKind) -> Option<String> {
+    match error.get(kind)? {
+        ContextValue::String(text) => Some(text.clone()),
+        _ => None,
+    }
+}
+
+/// The clap command for the words in `page`, such as `keyhole secret ls`.
+fn command(page: &str) -> Command {
+    let mut command = Cli::command();
+    for word in page.split(' ').skip(1) {
+        match command.find_subcommand(word) {
+            Some(found) => command = found.clone(),
+            None => break,
+        }
+    }
+    command
+}
+
+fn commands(page: &str) -> Vec<String> {
+    let command = command(page);
+    let shown = command.get_subcommands().filter(|sub| !sub.is_hide_set());
+    shown.map(|sub| sub.get_name().to_owned()).collect()
+}
+
+fn options(page: &str) -> Vec<String> {
+    let (own, all) = (command(page), Cli::command());
+    let known = own.get_arguments().chain(all.get_arguments());
+    known.filter_map(Arg::get_long).map(|long| format!("--{long}")).collect()
+}
+
+/// Replaces clap's proposals by those known words that are similar to `typed`.
+fn propose(error: &mut clap::Error, kind: ContextKind, typed: &str, known: Vec<String>) {
+    error.remove(kind);
+    let mut meant: Vec<String> =
+        known.into_iter().filter(|word| is_misspelt(typed, word)).collect();
+    meant.dedup();
+    if meant.len() > 1 {
+        error.insert(kind, ContextValue::Strings(meant));
+    } else if let Some(one) = meant.pop() {
+        error.insert(kind, ContextValue::String(one));
+    }
+}
+
+/// Whether `typed` is probably `word` with typing errors. One error is allowed, or two in a longer
+/// word if the first letter is right. So `logs` is not a misspelt `ls`.
+fn is_misspelt(typed: &str, word: &str) -> bool {
+    let first = |word: &str| word.trim_start_matches('-').chars().next();
+    match strsim::damerau_levenshtein(typed, word) {
+        0 | 1 => true,
+        2 => word.trim_start_matches('-').len() > 3 && first(typed) == first(word),
+        _ => false,
+    }
+}

@@ -1,0 +1,98 @@
+//! A command that runs as a child of this process: its signals and its exit code.
+
+use std::os::unix::process::ExitStatusExt;
+use std::process::ExitStatus;
+
+use rustix::process::{Pid, Signal, kill_process};
+use tokio::process::Child;
+use tokio::signal::unix::{self, SignalKind};
+
+use crate::terminal::failure::Failure;
+
+/// Why a command should end.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Asked {
+    /// Ctrl-C or Ctrl-\ was typed.
+    Interrupt(Signal),
+    /// SIGTERM was sent, or the terminal was closed.
+    End(Signal),
+    /// The command did not end in time.
+    Now,
+}
+
+impl Asked {
+    /// The exit code for a command that a signal has ended, as in a shell.
+    pub(crate) fn exit_code(self) -> u8 {
+        let signal = match self {
+            Self::Interrupt(signal) | Self::End(signal) => signal,
+            Self::Now => Signal::KILL,
+        };
+        u8::try_from(128 + signal.as_raw()).unwrap_or(u8::MAX)
+    }
+}
+
+/// The signals that this process handles itself. Without such handling, each of them would end the
+/// process at once.
+pub(crate) struct Signals {
+    interrupt: unix::Signal,
+    quit: unix::Signal,
+    terminate: unix::Signal,
+    hangup: unix::Signal,
+}
+
+impl Signals {
+    pub(crate) fn take() -> Result<Self, Failure> {
+        let take = |kind| {
+            unix::signal(kind)
+                .map_err(|error| Failure::new(format!("cannot wait for signals: {error}")))
+        };
+        Ok(Self {
+            interrupt: take(SignalKind::interrupt())?,
+            quit: take(SignalKind::quit())?,
+            terminate: take(SignalKind::terminate())?,
+            hangup: take(SignalKind::hangup())?,
+        })
+    }
+
+    pub(crate) async fn next(&mut self) -> Asked {
+        tokio::select! {
+            _ = self.interrupt.recv() => Asked::Interrupt(Signal::INT),
+            _ = self.quit.recv() => Asked::Interrupt(Signal::QUIT),
+            _ = self.terminate.recv() => Asked::End(Signal::TERM),
+            _ = self.hangup.recv() => Asked::End(Signal::HUP),
+        }
+    }
+}
+
+/// Whether this is one of the signals in [`Signals`]. A terminal or a supervisor may send these
+/// signals to a whole process group.
+pub(crate) fn ends_a_group(signal: i32) -> bool {
+    [Signal::INT, Signal::QUIT, Signal::TERM, Signal::HUP].map(Signal::as_raw).contains(&signal)
+}
+
+/// The exit code as shells give it: 128 plus the signal's number if a signal ended the process.
+pub(crate) fn exit_code(status: ExitStatus) -> u8 {
+    let code = status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or(0));
+    u8::try_from(code).unwrap_or(u8::MAX)
+}
+
+/// Sends a signal to a child. Does nothing if the child was already waited for.
+pub(crate) fn signal(child: &Child, signal: Signal) {
+    let pid = child.id().and_then(|pid| i32::try_from(pid).ok()).and_then(Pid::from_raw);
+    if let Some(pid) = pid {
+        // An error means that the process is already dead.
+        let _ = kill_process(pid, signal);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn exit_codes_are_those_of_shells() {
+        assert_eq!(Asked::Interrupt(Signal::INT).exit_code(), 130);
+        assert_eq!(Asked::End(Signal::TERM).exit_code(), 143);
+        assert_eq!(Asked::Now.exit_code(), 137);
+    }
+}

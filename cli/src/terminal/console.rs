@@ -1,0 +1,207 @@
+//! The output streams and the clock of a command. Tests replace them.
+//!
+//! `println!` is never used. It panics if the reader of the output has closed the pipe. Progress
+//! and colours are only for terminals. `NO_COLOR` and `TERM=dumb` turn colours off.
+
+use std::io::{self, IsTerminal, Write};
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::terminal::failure::Failure;
+use crate::terminal::text::time;
+
+/// The format of error messages and of lists.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum)]
+pub(crate) enum Output {
+    // For people: `keyhole: what went wrong`
+    #[default]
+    Text,
+    // One JSON object on each line, also for warnings: `{"code":"NOT_FOUND","error":"what went
+    // wrong","exit":1,"name":"db"}`
+    Json,
+}
+
+/// A command's standard output, standard error and clock.
+pub(crate) struct Console {
+    out: Box<dyn Write>,
+    err: Box<dyn Write>,
+    terminal: bool,
+    colours: bool,
+    now: fn() -> u64,
+    /// The format of error messages and of lists.
+    pub(crate) output: Output,
+}
+
+impl Console {
+    /// The streams and the clock of this process.
+    pub(crate) fn process() -> Self {
+        Self {
+            out: Box::new(io::stdout()),
+            err: Box::new(io::stderr()),
+            terminal: io::stderr().is_terminal(),
+            colours: colours(&io::stderr()),
+            now: time::now,
+            output: Output::Text,
+        }
+    }
+
+    /// Streams and a clock for a test.
+    #[cfg(test)]
+    pub(crate) fn of(out: Box<dyn Write>, err: Box<dyn Write>, now: fn() -> u64) -> Self {
+        Self { out, err, terminal: false, colours: false, now, output: Output::Text }
+    }
+
+    /// The current time in nanoseconds since 1970-01-01 UTC.
+    pub(crate) fn now(&self) -> u64 {
+        (self.now)()
+    }
+
+    /// Writes text to standard output, without adding a newline.
+    pub(crate) fn print(&mut self, text: &str) -> Result<(), Failure> {
+        self.out.write_all(text.as_bytes())?;
+        Ok(self.out.flush()?)
+    }
+
+    /// Writes a line to standard output.
+    pub(crate) fn line(&mut self, text: &str) -> Result<(), Failure> {
+        self.print(&format!("{text}\n"))
+    }
+
+    /// Writes a warning to standard error.
+    pub(crate) fn warn(&mut self, text: &str) {
+        let text = crate::terminal::text::printable(text);
+        let line = match self.output {
+            Output::Text => {
+                format!("{}: {}: {text}", self.bold("keyhole"), self.painted(YELLOW, "warning"))
+            }
+            Output::Json => serde_json::json!({ "warning": text }).to_string(),
+        };
+        // Ignore an error: if standard error is closed, nobody can read the warning.
+        let _ = writeln!(self.err, "{line}");
+    }
+
+    /// Shows on a terminal what the command is waiting for. The next call overwrites the text.
+    pub(crate) fn progress(&mut self, text: &str) {
+        if self.terminal {
+            let text = crate::terminal::text::printable(text);
+            let _ = write!(self.err, "\r\x1b[K{text}");
+            let _ = self.err.flush();
+        }
+    }
+
+    /// Writes a question to standard error, without a newline. So the answer is typed on the same
+    /// line.
+    pub(crate) fn ask(&mut self, text: &str) {
+        let _ = self.err.write_all(text.as_bytes());
+        let _ = self.err.flush();
+    }
+
+    /// Whether a person can answer a question: standard input and standard error are terminals, and
+    /// the output is not meant for a program.
+    pub(crate) fn can_ask(&self) -> bool {
+        self.terminal && self.output == Output::Text && io::stdin().is_terminal()
+    }
+
+    /// Writes a line about the answer to standard error, so that programs do not read it. Programs that
+    /// expect JSON there get nothing.
+    pub(crate) fn note(&mut self, text: &str) {
+        if self.output == Output::Text {
+            let _ = writeln!(self.err, "{}", crate::terminal::text::printable(text));
+        }
+    }
+
+    /// Writes a hint to standard error, if it is a terminal.
+    pub(crate) fn hint(&mut self, text: &str) {
+        if self.terminal {
+            let _ = writeln!(self.err, "{text}");
+        }
+    }
+
+    /// Awaits `work`. If `work` takes longer than 500 ms, a terminal shows what the command waits
+    /// for. It also shows for how many seconds the command has waited.
+    pub(crate) async fn while_waiting<T>(
+        &mut self,
+        what: &str,
+        work: impl Future<Output = T>,
+    ) -> T {
+        if !self.terminal {
+            return work.await;
+        }
+        let mut work = std::pin::pin!(work);
+        let began = Instant::now();
+        let mut ticks = tokio::time::interval_at(began + MESSAGE_INTERVAL, MESSAGE_INTERVAL);
+        let mut told = false;
+        let done = loop {
+            tokio::select! {
+                done = &mut work => break done,
+                _ = ticks.tick() => {
+                    told = true;
+                    self.progress(&format!("waiting for {what} ({} s)", began.elapsed().as_secs()));
+                }
+            }
+        };
+        if told {
+            self.progress("");
+        }
+        done
+    }
+
+    /// Writes a failure to standard error. `exit` is the exit code for this failure.
+    pub(crate) fn report(&mut self, failure: &Failure, exit: u8) {
+        if !failure.has_message() {
+            return;
+        }
+        let line = match self.output {
+            Output::Text => format!("{}: {failure}", self.painted(RED, "keyhole")),
+            Output::Json => failure.json(exit).to_string(),
+        };
+        let _ = writeln!(self.err, "{line}");
+    }
+
+    fn bold(&self, text: &str) -> String {
+        self.painted(BOLD, text)
+    }
+
+    fn painted(&self, code: &str, text: &str) -> String {
+        match self.colours {
+            true => format!("\x1b[{code}m{text}\x1b[0m"),
+            false => text.to_owned(),
+        }
+    }
+}
+
+const BOLD: &str = "1";
+const RED: &str = "1;31";
+const YELLOW: &str = "33";
+
+/// Time until the first message about waiting, and between two messages.
+const MESSAGE_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Whether to write colours: the stream is a terminal, and neither `NO_COLOR` nor `TERM=dumb` is
+/// set.
+pub(crate) fn colours(stream: &impl IsTerminal) -> bool {
+    let said = |name: &str| std::env::var_os(name).unwrap_or_default();
+    stream.is_terminal() && said("NO_COLOR").is_empty() && said("TERM") != "dumb"
+}
+
+/// Calls `work` for each name, and returns the results. If a call fails, its error is printed, and
+/// the next call follows. After such an error, the second returned value is an error too.
+pub(crate) async fn for_each<T>(
+    console: &mut Console,
+    names: &[String],
+    mut work: impl AsyncFnMut(&mut Console, &str) -> Result<T, Failure>,
+) -> (Vec<T>, Result<(), Failure>) {
+    let mut done = Vec::new();
+    let mut outcome = Ok(());
+    for name in names {
+        match work(console, name).await {
+            Ok(result) => done.push(result),
+            Err(failure) => {
+                console.report(&failure.about(name), 1);
+                outcome = Err(Failure::reported());
+            }
+        }
+    }
+    (done, outcome)
+}

@@ -1,0 +1,281 @@
+//! The error of a command: a message and an exit code. It may also have the name of the object that
+//! the command was about.
+//!
+//! Invariant: a message never has a line break, a control character or a key in it. This also holds
+//! for messages from managers and libraries.
+
+use std::error::Error;
+use std::fmt;
+use std::io;
+
+use keyhole_wire::http2;
+use keyhole_wire::status::code_name;
+use tonic::{Code, Status};
+
+use crate::terminal::text::printable;
+use crate::terminal::text::redact::without_keys;
+
+/// Why a command failed.
+#[derive(Debug)]
+pub(crate) struct Failure {
+    kind: Kind,
+    message: String,
+    name: Option<String>,
+}
+
+/// The kind of a failure. It decides the exit code.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    /// The command line is wrong.
+    Usage,
+    /// The command was refused or did not work.
+    Failed,
+    /// The manager or the node refused the request with this status.
+    Status(Code),
+    /// All errors were already printed.
+    Reported,
+    /// The reader of the output has closed the pipe.
+    BrokenPipe,
+    /// `run`: the command exists but cannot be executed.
+    CannotExecute,
+    /// `run`: the command was not found.
+    CommandNotFound,
+    /// The command ended with this exit code, and has printed its own errors.
+    Ended(u8),
+}
+
+impl Failure {
+    /// The command line is wrong.
+    pub(crate) fn usage(message: impl fmt::Display) -> Self {
+        Self::of(Kind::Usage, message)
+    }
+
+    /// A request was refused, or something did not work.
+    pub(crate) fn new(message: impl fmt::Display) -> Self {
+        Self::of(Kind::Failed, message)
+    }
+
+    /// At least one of several operations failed, and each error was already printed.
+    pub(crate) fn reported() -> Self {
+        Self::of(Kind::Reported, "")
+    }
+
+    /// The command of `run` exists but cannot be executed.
+    pub(crate) fn cannot_execute(message: impl fmt::Display) -> Self {
+        Self::of(Kind::CannotExecute, message)
+    }
+
+    /// The command of `run` was not found.
+    pub(crate) fn command_not_found(message: impl fmt::Display) -> Self {
+        Self::of(Kind::CommandNotFound, message)
+    }
+
+    /// The command of `dev` ended with this exit code.
+    pub(crate) fn ended(code: u8) -> Self {
+        Self::of(Kind::Ended(code), "")
+    }
+
+    fn of(kind: Kind, message: impl fmt::Display) -> Self {
+        let message = printable(&message.to_string());
+        Self { kind, message: without_keys(&message), name: None }
+    }
+
+    /// Adds the name of the object that the failure is about. The name is part of the JSON output.
+    pub(crate) fn about(mut self, name: &str) -> Self {
+        self.name.get_or_insert_with(|| name.to_owned());
+        self
+    }
+
+    /// The failure as JSON: message, code, exit code, and the object's name if there is one.
+    pub(crate) fn json(&self, exit: u8) -> serde_json::Value {
+        let mut said =
+            serde_json::json!({"error": self.message, "code": self.code(), "exit": exit});
+        if let Some(name) = &self.name {
+            said["name"] = name.as_str().into();
+        }
+        said
+    }
+
+    /// The exit code of all commands except `run` and `dev`: 1 for a failure, 2 for a wrong command
+    /// line. It is 0 if the reader of the output has closed the pipe. `cluster status --check` has its
+    /// own codes.
+    pub(crate) fn exit_code(&self) -> u8 {
+        match self.kind {
+            Kind::BrokenPipe => 0,
+            Kind::Usage => 2,
+            Kind::Ended(code) => code,
+            _ => 1,
+        }
+    }
+
+    /// The exit code of `run` and `dev`. As with `docker run`, Keyhole's own failures give 125 to
+    /// 127, and all other codes come from the command.
+    pub(crate) fn exit_code_of_run(&self) -> u8 {
+        match self.kind {
+            Kind::CannotExecute => 126,
+            Kind::CommandNotFound => 127,
+            Kind::Ended(code) => code,
+            _ => 125,
+        }
+    }
+
+    /// Whether there is a message to print.
+    pub(crate) fn has_message(&self) -> bool {
+        !matches!(self.kind, Kind::Reported | Kind::BrokenPipe | Kind::Ended(_))
+    }
+
+    /// The status code, if a manager or the node refused the request.
+    pub(crate) fn grpc_code(&self) -> Option<Code> {
+        match self.kind {
+            Kind::Status(code) => Some(code),
+            _ => None,
+        }
+    }
+
+    /// The code in the JSON output.
+    fn code(&self) -> String {
+        match self.kind {
+            Kind::Usage => "USAGE".to_owned(),
+            Kind::Status(code) => code_name(code).to_owned(),
+            _ => "FAILED".to_owned(),
+        }
+    }
+}
+
+impl fmt::Display for Failure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.message)
+    }
+}
+
+impl Failure {
+    /// The failure of a request that only waits. The change itself was already made. So the message
+    /// must not make the operator repeat the change.
+    pub(crate) fn while_waiting(done: &str, look: &str, status: &Status) -> Self {
+        let message = format!(
+            "{done}; waiting for it failed ({}): see how far it is with 'keyhole {look}'",
+            why(status)
+        );
+        Self::of(Kind::Status(status.code()), message)
+    }
+
+    /// The failure to tell the managers that the operator has seen the unlock key.
+    pub(crate) fn unseen_unlock_key(status: &Status) -> Self {
+        let message = format!(
+            "the key was shown, but the managers could not be told ({}), so their stores keep the old keys: run \
+             'keyhole cluster unlock-key' again",
+            why(status)
+        );
+        Self::of(Kind::Status(status.code()), message)
+    }
+}
+
+/// The message from the manager or the node, or the name of the status code if there is no message.
+fn why(status: &Status) -> &str {
+    match status.message() {
+        "" => code_name(status.code()),
+        why => why,
+    }
+}
+
+impl From<Status> for Failure {
+    fn from(status: Status) -> Self {
+        Self::of(Kind::Status(status.code()), wording(&status))
+    }
+}
+
+/// The text of an error for the operator. It says what happened to the connection, or repeats the
+/// message from the manager or the node.
+fn wording(status: &Status) -> String {
+    if http2::never_sent(status) {
+        return "the other side closed the connection before the request was sent, perhaps because it is stopping; \
+                nothing was done: try again"
+            .to_owned();
+    }
+    if let Some(cause) = status.source() {
+        return format!(
+            "the connection was lost before an answer came ({}); the change may or may not have been made: \
+             check, then repeat it if necessary",
+            root(cause)
+        );
+    }
+    match (status.code(), status.message()) {
+        (Code::Unimplemented, _) => {
+            "the other side does not know this request; it runs another version of keyhole: update the older of the \
+             two"
+            .to_owned()
+        }
+        (Code::Cancelled, "Timeout expired") => {
+            "no answer came in time; the change may or may not have been made: check, then repeat it if necessary"
+                .to_owned()
+        }
+        (code, "") => format!("the request failed with {}, without a reason", code_name(code)),
+        (_, message) => message.to_owned(),
+    }
+}
+
+fn root<'a>(mut error: &'a (dyn Error + 'static)) -> &'a (dyn Error + 'static) {
+    while let Some(source) = error.source() {
+        error = source;
+    }
+    error
+}
+
+/// This conversion is used only for errors while writing to the standard streams. So the message
+/// can say that the answer could not be written.
+impl From<io::Error> for Failure {
+    fn from(error: io::Error) -> Self {
+        match error.kind() {
+            io::ErrorKind::BrokenPipe => Self::of(Kind::BrokenPipe, ""),
+            _ => Self::new(format!("cannot write the answer: {error}")),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn exit_codes_are_those_of_the_contract() {
+        assert_eq!(Failure::usage("x").exit_code(), 2);
+        assert_eq!(Failure::new("x").exit_code(), 1);
+        assert_eq!(Failure::reported().exit_code(), 1);
+        assert_eq!(Failure::from(Status::not_found("x")).exit_code(), 1);
+        assert_eq!(Failure::new("x").exit_code_of_run(), 125);
+        assert_eq!(Failure::usage("x").exit_code_of_run(), 125);
+        assert_eq!(Failure::cannot_execute("x").exit_code_of_run(), 126);
+        assert_eq!(Failure::command_not_found("x").exit_code_of_run(), 127);
+    }
+
+    #[test]
+    fn a_status_speaks_with_its_own_words_on_one_line() {
+        let failure = Failure::from(Status::not_found("secret\nx \x1b[31mnot found"));
+        assert_eq!(failure.to_string(), "secret x  [31mnot found");
+        assert_eq!(failure.code(), "NOT_FOUND");
+        let silent = Failure::from(Status::internal(""));
+        assert_eq!(silent.to_string(), "the request failed with INTERNAL, without a reason");
+    }
+
+    /// In this example, the root CA was already replaced. The message has to say so. Otherwise the
+    /// operator would repeat the command and replace the root CA again.
+    #[test]
+    fn what_ends_while_something_is_waited_for_does_not_undo_it() {
+        let gone = Status::unavailable("connection closed");
+        let failure = Failure::while_waiting("root CA 2 is made", "cluster status", &gone);
+        assert_eq!(
+            failure.to_string(),
+            "root CA 2 is made; waiting for it failed (connection closed): see how far it is with 'keyhole cluster \
+             status'"
+        );
+        assert_eq!(failure.code(), "UNAVAILABLE");
+        let silent = Failure::while_waiting("x", "y", &Status::internal(""));
+        assert!(silent.to_string().contains("(INTERNAL)"), "{silent}");
+    }
+
+    #[test]
+    fn a_reader_that_left_is_no_failure() {
+        let failure = Failure::from(io::Error::from(io::ErrorKind::BrokenPipe));
+        assert_eq!((failure.exit_code(), failure.has_message()), (0, false));
+    }
+}

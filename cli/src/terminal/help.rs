@@ -1,0 +1,31 @@
+//! The end of a command's help: its examples, and the fields and filters that it knows.
+//!
+//! Invariant: fields and filters come from the code that prints them, so the help has all of them.
+
+use crate::terminal::render::datum::Datum;
+use crate::terminal::render::listing::Columns;
+
+/// The end of the help of a list.
+pub(crate) fn list(examples: &str, columns: &Columns) -> String {
+    let field = |(name, _): &(&str, &str)| match *name {
+        "Label" => ".Label \"KEY\"".to_owned(),
+        name => format!(".{name}"),
+    };
+    let fields = Vec::from_iter(columns.headings.iter().map(field)).join(" ");
+    format!("{examples}\n\nFields: {fields}\nFilters: {}", columns.filters.join(" "))
+}
+
+/// The end of the help of a command that shows objects with `datum`.
+pub(crate) fn object<T: Default>(examples: &str, datum: fn(&T) -> Datum) -> String {
+    format!("{examples}\n\nFields: {}", fields("", &datum(&T::default())).join(" "))
+}
+
+fn fields(path: &str, datum: &Datum) -> Vec<String> {
+    match datum {
+        Datum::Record(all) => {
+            all.iter().flat_map(|(name, datum)| fields(&format!("{path}.{name}"), datum)).collect()
+        }
+        Datum::Unused => Vec::new(),
+        _ => vec![path.to_owned()],
+    }
+}

@@ -1,0 +1,249 @@
+//! Asks a person at a terminal: for a secret, without showing it, or whether to continue.
+//!
+//! Invariant: a typed secret goes directly into locked memory. Afterwards the terminal shows typed
+//! text again, even after Ctrl-C.
+//!
+//! For a secret, this module turns off the terminal's line buffer, which holds only 4,095 bytes and drops the
+//! rest. So the module itself has to handle the keys that correct a line, such as Backspace.
+
+use std::io;
+
+use keyhole_secmem::SecretBytes;
+use rustix::process::{Signal, kill_current_process_group};
+use rustix::termios::{
+    LocalModes, OptionalActions, QueueSelector, SpecialCodeIndex, Termios, tcflush, tcgetattr,
+    tcsetattr,
+};
+
+use crate::terminal::console::Console;
+use crate::terminal::failure::Failure;
+
+/// Says what a command is about to take away, and asks whether to continue. Enter alone means no.
+///
+/// The caller checks [`Console::can_ask`] first, because a script cannot answer.
+pub(crate) fn confirm(console: &mut Console, loss: &str) -> Result<(), Failure> {
+    console.ask(&format!("{} Continue? [y/N] ", crate::terminal::text::printable(loss)));
+    let mut answer = String::new();
+    let read = io::stdin().read_line(&mut answer);
+    if !answer.ends_with('\n') {
+        console.ask("\n");
+    }
+    match answer.trim().to_lowercase().as_str() {
+        "y" | "yes" if read.is_ok() => Ok(()),
+        _ => Err(Failure::new("nothing was changed")),
+    }
+}
+
+/// The key that ends an answer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Until {
+    /// Enter, for a passphrase or a key. Ctrl-D ends the answer too.
+    Enter,
+    /// Ctrl-D, for a value, which may have several lines.
+    CtrlD,
+}
+
+/// The effect of a key.
+#[derive(Debug, PartialEq, Eq)]
+enum Key {
+    Character,
+    EraseCharacter,
+    EraseWord,
+    EraseLine,
+    /// Ctrl-Z, which would suspend this process. It is ignored. Otherwise the shell would get a
+    /// terminal that does not show typed text.
+    Ignored,
+    End,
+    Interrupt(Signal),
+}
+
+/// Asks a question and reads at most `limit` bytes, until the key `until` is pressed. The terminal
+/// does not show the answer.
+pub(crate) fn hidden(
+    console: &mut Console,
+    question: &str,
+    limit: usize,
+    until: Until,
+) -> Result<SecretBytes, Failure> {
+    let odd = |error: &dyn std::fmt::Display| {
+        Failure::new(format!("cannot ask at the terminal: {error}; use standard input"))
+    };
+    let stdin = io::stdin();
+    let shown = tcgetattr(&stdin).map_err(|e| odd(&e))?;
+    let mut answer = Answer::new(limit).map_err(|e| odd(&e))?;
+    let mut hidden = shown.clone();
+    // Turn off ISIG too, so that keys such as Ctrl-C send no signal. A signal would end this
+    // process before it can restore the terminal.
+    hidden.local_modes.remove(LocalModes::ECHO | LocalModes::ISIG | LocalModes::ICANON);
+    hidden.special_codes[SpecialCodeIndex::VMIN] = 1;
+    hidden.special_codes[SpecialCodeIndex::VTIME] = 0;
+    tcsetattr(&stdin, OptionalActions::Drain, &hidden).map_err(|e| odd(&e))?;
+    // Print the question only now, so that even a very fast answer is hidden.
+    console.ask(question);
+    let ended = answer.read(&stdin, |byte| key(&shown, until, byte));
+    if !matches!(ended, Ok(Ended::Whole)) {
+        // Discard the rest of a long paste. Otherwise the shell would run this rest as commands,
+        // and store it in its history.
+        let _ = tcflush(&stdin, QueueSelector::IFlush);
+    }
+    tcsetattr(&stdin, OptionalActions::Now, &shown).map_err(|e| odd(&e))?;
+    console.ask("\n");
+    match ended.map_err(|e| odd(&e))? {
+        Ended::Whole => Ok(answer.taken()),
+        Ended::TooLong => Err(Failure::new(format!(
+            "more than {limit} bytes were typed or pasted, which is the limit; nothing was done"
+        ))),
+        Ended::Interrupted(signal) => {
+            // Send the signal to the whole process group, as the terminal does, so that a calling
+            // script ends too.
+            kill_current_process_group(signal).map_err(|e| odd(&e))?;
+            Err(Failure::new("no answer was given; nothing was done"))
+        }
+    }
+}
+
+fn key(terminal: &Termios, until: Until, byte: u8) -> Key {
+    // A code of 0 means that the terminal has no key for this function.
+    let is = |code| byte != 0 && terminal.special_codes[code] == byte;
+    if is(SpecialCodeIndex::VINTR) {
+        Key::Interrupt(Signal::INT)
+    } else if is(SpecialCodeIndex::VQUIT) {
+        Key::Interrupt(Signal::QUIT)
+    } else if is(SpecialCodeIndex::VEOF) || (until == Until::Enter && byte == b'\n') {
+        Key::End
+    } else if is(SpecialCodeIndex::VERASE) {
+        Key::EraseCharacter
+    } else if is(SpecialCodeIndex::VWERASE) {
+        Key::EraseWord
+    } else if is(SpecialCodeIndex::VKILL) {
+        Key::EraseLine
+    } else if is(SpecialCodeIndex::VSUSP) {
+        Key::Ignored
+    } else {
+        Key::Character
+    }
+}
+
+/// How reading an answer ended.
+enum Ended {
+    Whole,
+    TooLong,
+    Interrupted(Signal),
+}
+
+/// The text typed so far.
+struct Answer {
+    /// One byte longer than the longest answer, because the key that ends the answer is also stored
+    /// here.
+    bytes: SecretBytes,
+    length: usize,
+}
+
+impl Answer {
+    fn new(limit: usize) -> Result<Self, keyhole_secmem::LockError> {
+        Ok(Self { bytes: SecretBytes::zeroed(limit + 1)?, length: 0 })
+    }
+
+    /// Reads one byte at a time, because text after the answer belongs to the next question or to
+    /// the shell.
+    fn read(
+        &mut self,
+        from: &impl std::os::fd::AsFd,
+        key: impl Fn(u8) -> Key,
+    ) -> io::Result<Ended> {
+        while self.length < self.bytes.len() {
+            let place = &mut self.bytes.as_mut_slice()[self.length..=self.length];
+            if rustix::io::retry_on_intr(|| rustix::io::read(from, &mut *place))? == 0 {
+                return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "it was closed"));
+            }
+            match key(place[0]) {
+                Key::Character => self.length += 1,
+                Key::EraseCharacter => self.erase_character(),
+                Key::EraseWord => self.erase_word(),
+                Key::EraseLine => self.length = self.line(),
+                Key::Ignored => {}
+                Key::End => return Ok(Ended::Whole),
+                Key::Interrupt(signal) => return Ok(Ended::Interrupted(signal)),
+            }
+        }
+        Ok(Ended::TooLong)
+    }
+
+    /// The start of the last line. As in any terminal, keys cannot erase text in earlier lines.
+    fn line(&self) -> usize {
+        let typed = &self.bytes.as_slice()[..self.length];
+        typed.iter().rposition(|byte| *byte == b'\n').map_or(0, |end| end + 1)
+    }
+
+    fn erase_character(&mut self) {
+        let line = self.line();
+        let continues = |byte: u8| byte & 0xc0 == 0x80;
+        while self.length > line {
+            self.length -= 1;
+            if !continues(self.bytes.as_slice()[self.length]) {
+                return;
+            }
+        }
+    }
+
+    fn erase_word(&mut self) {
+        let line = self.line();
+        for blanks in [true, false] {
+            while self.length > line && (self.bytes.as_slice()[self.length - 1] == b' ') == blanks {
+                self.length -= 1;
+            }
+        }
+    }
+
+    fn taken(mut self) -> SecretBytes {
+        self.bytes.truncate(self.length);
+        self.bytes
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write;
+
+    use super::*;
+
+    fn typed(text: &str, limit: usize) -> (Option<String>, String) {
+        let (reader, mut writer) = io::pipe().unwrap();
+        writer.write_all(text.as_bytes()).unwrap();
+        drop(writer);
+        let mut answer = Answer::new(limit).unwrap();
+        let ended = answer.read(&reader, |byte| match byte {
+            b'<' => Key::EraseCharacter,
+            b'{' => Key::EraseWord,
+            b'[' => Key::EraseLine,
+            b'~' => Key::Ignored,
+            b'$' => Key::End,
+            _ => Key::Character,
+        });
+        let whole = matches!(ended, Ok(Ended::Whole))
+            .then(|| String::from_utf8(answer.taken().as_slice().to_vec()).unwrap());
+        (whole, io::read_to_string(reader).unwrap())
+    }
+
+    #[test]
+    fn a_line_can_be_corrected_and_nothing_after_the_end_is_taken() {
+        for (keys, answer) in [
+            ("abc$rest", "abc"),
+            ("abd<c$rest", "abc"),
+            ("a\u{e9}\u{20ac}<<b$rest", "ab"),
+            ("one two  {2$rest", "one 2"),
+            ("one[two~$rest", "two"),
+            ("one\nx<<<{[two$rest", "one\ntwo"),
+            ("$rest", ""),
+        ] {
+            assert_eq!(typed(keys, 20), (Some(answer.to_owned()), "rest".to_owned()), "{keys}");
+        }
+    }
+
+    #[test]
+    fn an_answer_may_be_as_long_as_the_limit() {
+        assert_eq!(typed("12345$", 5).0.as_deref(), Some("12345"));
+        assert_eq!(typed("123456$", 5).0, None);
+        assert_eq!(typed("123", 5).0, None, "the terminal was closed");
+    }
+}

@@ -1,0 +1,239 @@
+//! The output of `ls` and `ps`: a table like Docker's, or the format of `--format`.
+
+use super::datum::Datum;
+use super::filter::Filter;
+use super::table;
+use super::template::Template;
+use crate::terminal::console::Output;
+use crate::terminal::failure::Failure;
+use crate::terminal::text::printable;
+
+/// The options of all lists.
+#[derive(Debug, Clone, Default, clap::Args)]
+pub(crate) struct ListOptions {
+    /// Print ids only
+    #[arg(short, long)]
+    pub(crate) quiet: bool,
+    /// Show only matches: name=PREFIX, name=*-key, or another of the filters below
+    #[arg(short, long = "filter", value_name = "KEY=VALUE")]
+    pub(crate) filters: Vec<Filter>,
+    /// Format with fields: 'json', 'table {{.ID}}\t{{.Name}}' or any text with {{.Name}}
+    #[arg(long, value_name = "FORMAT")]
+    pub(crate) format: Option<String>,
+    /// `--output`, which every command has. With `json`, a list is JSON without `--format`, too.
+    #[arg(from_global)]
+    pub(crate) output: Output,
+}
+
+impl ListOptions {
+    /// The format for programs, or `None` for the table for people.
+    pub(crate) fn format(&self) -> Option<&str> {
+        match self.format.as_deref() {
+            None | Some("") if self.quiet => Some("{{.ID}}"),
+            None | Some("") => (self.output == Output::Json).then_some("json"),
+            Some(format) if self.quiet && format.starts_with("table") => Some("{{.ID}}"),
+            format => format,
+        }
+    }
+}
+
+/// The columns and filters of one kind of list.
+pub(crate) struct Columns {
+    /// All fields that `--format` can use, each with its heading.
+    pub(crate) headings: &'static [(&'static str, &'static str)],
+    /// The fields of the default table, in order.
+    pub(crate) table: &'static [&'static str],
+    /// The keys of `--filter`.
+    pub(crate) filters: &'static [&'static str],
+}
+
+/// A list whose options are already checked.
+pub(crate) struct Listing {
+    columns: &'static Columns,
+    style: Style,
+}
+
+enum Style {
+    Lines(Template),
+    Table(Template),
+    Json,
+}
+
+impl Listing {
+    /// Checks the options, before any request is sent.
+    pub(crate) fn new(columns: &'static Columns, options: &ListOptions) -> Result<Self, Failure> {
+        Filter::check(&options.filters, columns.filters).map_err(Failure::usage)?;
+        let parse = |format: &str| Template::parse(format).map_err(Failure::usage);
+        let default = || {
+            let fields: Vec<_> = columns.table.iter().map(|f| format!("{{{{.{f}}}}}")).collect();
+            parse(&fields.join("\t"))
+        };
+        let style = match options.format() {
+            None => Style::Table(default()?),
+            Some("json") => Style::Json,
+            Some(format) => match format.strip_prefix("table").map(str::trim) {
+                Some("") => Style::Table(default()?),
+                Some(format) => Style::Table(parse(format)?),
+                None => {
+                    Style::Lines(Template::typed(format, "json, table").map_err(Failure::usage)?)
+                }
+            },
+        };
+        let listing = Self { columns, style };
+        // Report an unknown field now, even if the list will be empty.
+        listing.heading()?;
+        Ok(listing)
+    }
+
+    /// Formats the rows.
+    pub(crate) fn show(&self, rows: &[Datum]) -> Result<String, Failure> {
+        let each = |template: &Template| -> Result<Vec<String>, Failure> {
+            let texts = rows.iter().map(|row| template.apply(row));
+            texts.collect::<Result<_, _>>().map_err(Failure::usage)
+        };
+        Ok(match &self.style {
+            Style::Json => rows.iter().map(|row| row.json() + "\n").collect(),
+            Style::Lines(template) => each(template)?.into_iter().map(|t| t + "\n").collect(),
+            Style::Table(template) => {
+                let mut lines = self.heading()?;
+                lines.extend(each(template)?);
+                table::align(&lines)
+            }
+        })
+    }
+
+    fn heading(&self) -> Result<Vec<String>, Failure> {
+        let template = match &self.style {
+            Style::Json => return Ok(Vec::new()),
+            Style::Lines(template) | Style::Table(template) => template,
+        };
+        let headings = self.columns.headings.iter();
+        let row = Datum::Record(headings.map(|(f, heading)| (*f, (*heading).into())).collect());
+        let line = template.apply_to_headings(&row).map_err(Failure::usage)?;
+        Ok(vec![line])
+    }
+}
+
+/// Makes a table cell. Control characters are replaced, because they could move the cursor.
+pub(crate) fn cell(text: &str) -> Datum {
+    Datum::Text(printable(text))
+}
+
+/// Shortens an id to its first twelve characters, as Docker does, unless `whole` is set.
+pub(crate) fn short(id: &str, whole: bool) -> &str {
+    if whole { id } else { id.get(..12).unwrap_or(id) }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use super::*;
+
+    static COLUMNS: Columns = Columns {
+        headings: &[("ID", "ID"), ("Name", "NAME"), ("CreatedAt", "CREATED"), ("Label", "")],
+        table: &["ID", "Name", "CreatedAt"],
+        filters: &["id", "name"],
+    };
+
+    fn show(format: Option<&str>, quiet: bool) -> Result<String, String> {
+        show_as(Output::Text, format, quiet)
+    }
+
+    fn show_as(output: Output, format: Option<&str>, quiet: bool) -> Result<String, String> {
+        let format = format.map(str::to_owned);
+        let options = ListOptions { quiet, format, filters: vec![], output };
+        let row = |id: &str, name: &str| {
+            let labels = BTreeMap::from([("com.x.my_env".to_owned(), "prod".to_owned())]);
+            Datum::Record(vec![
+                ("ID", id.into()),
+                ("Name", name.into()),
+                ("CreatedAt", "2 minutes ago".into()),
+                ("Label", Datum::Lookup(labels)),
+            ])
+        };
+        let rows = [row("aaa", "one"), row("bbb", "two")];
+        Listing::new(&COLUMNS, &options)
+            .and_then(|listing| listing.show(&rows))
+            .map_err(|failure| failure.to_string())
+    }
+
+    #[test]
+    fn the_default_is_dockers_table() {
+        assert_eq!(
+            show(None, false).unwrap(),
+            "ID        NAME      CREATED\n\
+             aaa       one       2 minutes ago\n\
+             bbb       two       2 minutes ago\n"
+        );
+        assert_eq!(show(Some("table"), false), show(None, false));
+        assert_eq!(show(Some(""), false), show(None, false));
+    }
+
+    #[test]
+    fn quiet_prints_ids_instead_of_any_table() {
+        for format in [None, Some(""), Some("table"), Some("table {{.Name}}")] {
+            assert_eq!(show(format, true).unwrap(), "aaa\nbbb\n", "{format:?}");
+        }
+        assert_eq!(show(Some("{{.Name}}"), true).unwrap(), "one\ntwo\n");
+    }
+
+    #[test]
+    fn lists_are_json_with_output_json() {
+        let json = |format, quiet| show_as(Output::Json, format, quiet);
+        assert_eq!(json(None, false), show(Some("json"), false));
+        assert_eq!(json(None, true), show(None, true));
+        assert_eq!(json(Some("table"), false), show(None, false), "the typed format wins");
+    }
+
+    #[test]
+    fn headings_stay_readable() {
+        for (format, heading) in [
+            ("table{{.Name}}", "NAME"),
+            ("table {{printf \"%-5s|%3d\" .Name .ID}}", "NAME | ID"),
+            ("table {{$n := .Name}}{{slice $n 0 1}}", "NAME"),
+            ("table {{range $i, $n := split .Name \"-\"}}{{$n}}{{end}}", "NAME"),
+            ("table {{if ge .Name \"p\"}}{{.Name}}{{else if .ID}}{{.ID}}{{end}}", "NAME"),
+        ] {
+            let columns = Listing::new(
+                &COLUMNS,
+                &ListOptions { format: Some(format.to_owned()), ..ListOptions::default() },
+            );
+            let shown = columns.unwrap().show(&[]).unwrap();
+            assert_eq!(shown, format!("{heading}\n"), "{format}");
+        }
+    }
+
+    #[test]
+    fn a_word_of_another_tool_is_no_format() {
+        let error = show(Some("yaml"), false).unwrap_err();
+        assert!(error.contains("yaml is no format here; write json, table or"), "{error}");
+    }
+
+    #[test]
+    fn formats_of_lists() {
+        assert_eq!(show(None, true).unwrap(), "aaa\nbbb\n");
+        assert_eq!(show(Some("{{.Name}}!"), false).unwrap(), "one!\ntwo!\n");
+        assert_eq!(
+            show(Some("table {{upper .Name}}\\t{{.Label \"com.x.my_env\"}}"), false).unwrap(),
+            "NAME      MY ENV\nONE       prod\nTWO       prod\n"
+        );
+        assert_eq!(
+            show(Some("json"), false).unwrap().lines().next().unwrap(),
+            r#"{"ID":"aaa","Name":"one","CreatedAt":"2 minutes ago"}"#
+        );
+    }
+
+    #[test]
+    fn unknown_fields_are_found_without_a_row() {
+        let options =
+            ListOptions { format: Some("{{.Value}}".to_owned()), ..ListOptions::default() };
+        let error = Listing::new(&COLUMNS, &options).err().unwrap().to_string();
+        assert!(error.contains("ID, Name, CreatedAt"), "{error}");
+    }
+
+    #[test]
+    fn cells_cannot_drive_the_terminal() {
+        assert_eq!(cell("a\x1b[2J\tb\n").to_string(), "a [2J b ");
+    }
+}

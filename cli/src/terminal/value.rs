@@ -1,0 +1,202 @@
+//! Reads the value of a secret from a file or standard input.
+//!
+//! Invariant: a value is in locked memory ([`SecretBytes`]). It is never in the program's
+//! arguments or in an ordinary buffer.
+
+use std::fs::File;
+use std::io::{self, IsTerminal};
+use std::os::fd::{AsFd, BorrowedFd};
+use std::path::Path;
+
+use clap::Args;
+use keyhole_domain::{MAX_SECRET_BYTES, ValueLenError};
+use keyhole_secmem::{ReadError, SecretBytes, harden};
+
+use crate::terminal::console::Console;
+use crate::terminal::failure::Failure;
+use crate::terminal::prompt::{Until, hidden};
+
+/// Forbids core dumps of this process. Also, other processes without privileges can no longer read
+/// its memory.
+pub(crate) fn protect_process() -> Result<(), Failure> {
+    harden::forbid_dumps().map_err(Failure::new)?;
+    harden::forbid_cores().map_err(Failure::new)
+}
+
+/// Options for reading a value from a file or a pipe.
+#[derive(Debug, Clone, Copy, Default, Args)]
+pub(crate) struct ValueOptions {
+    /// Remove one newline from the end of the value
+    #[arg(long)]
+    trim_newline: bool,
+    /// Accept an empty value
+    #[arg(long)]
+    pub(crate) allow_empty: bool,
+}
+
+impl ValueOptions {
+    /// Reads the value of the secret `name` from `source`, a file or `-`.
+    ///
+    /// All bytes of a file or a pipe are kept, unless the options say otherwise. At a terminal, the
+    /// last newline is removed, because a person ends the last line with Enter.
+    pub(crate) fn read(
+        self,
+        console: &mut Console,
+        name: &str,
+        source: &Path,
+    ) -> Result<SecretBytes, Failure> {
+        if source.as_os_str() == "-" && io::stdin().is_terminal() {
+            let question =
+                format!("Type or paste the value of {name} (it is not shown), then Ctrl-D: ");
+            let mut value = hidden(console, &question, MAX_SECRET_BYTES, Until::CtrlD)?;
+            trim_newline(&mut value);
+            return self.checked(name, value);
+        }
+        let mut value = self.read_bytes(name, source)?;
+        if self.trim_newline {
+            trim_newline(&mut value);
+        } else if value.as_slice().ends_with(b"\n") {
+            console.hint(&format!(
+                "The value of {name} ends with a newline, which is kept; --trim-newline leaves it out."
+            ));
+        }
+        self.checked(name, value)
+    }
+
+    /// An empty value usually comes from a pipe whose first command has failed.
+    fn checked(self, name: &str, value: SecretBytes) -> Result<SecretBytes, Failure> {
+        if value.is_empty() && !self.allow_empty {
+            return Err(Failure::new(format!("secret {name}: {}", empty_value())).about(name));
+        }
+        Ok(value)
+    }
+
+    fn read_bytes(self, name: &str, source: &Path) -> Result<SecretBytes, Failure> {
+        if source.as_os_str() == "-" {
+            return self.read_from(name, "standard input", io::stdin().as_fd());
+        }
+        // Do not repeat `source` before the file is open. Somebody may have typed the value itself.
+        let file = File::open(source).map_err(|error| {
+            Failure::new(format!(
+                "secret {name}: cannot open the file with its value: {error}; give the path of a readable file, not \
+                 the value, or - for standard input"
+            ))
+            .about(name)
+        })?;
+        self.read_from(name, &source.display().to_string(), file.as_fd())
+    }
+
+    fn read_from(
+        self,
+        name: &str,
+        source: &str,
+        fd: BorrowedFd<'_>,
+    ) -> Result<SecretBytes, Failure> {
+        let why = match read_value(fd) {
+            Ok(value) if value.is_empty() && !self.allow_empty => empty_value(),
+            Ok(value) => return Ok(value),
+            Err(ReadError::TooLarge { size, .. }) => ValueLenError::TooLarge { size }.to_string(),
+            Err(ReadError::Io(error)) => format!("cannot read it: {error}"),
+            Err(error) => error.to_string(),
+        };
+        Err(Failure::new(format!("secret {name}: value from {source}: {why}")).about(name))
+    }
+}
+
+/// Reads a value, which may be empty.
+pub(crate) fn read_value(fd: BorrowedFd<'_>) -> Result<SecretBytes, ReadError> {
+    match SecretBytes::read_from(fd, MAX_SECRET_BYTES) {
+        Err(ReadError::Empty) => Ok(SecretBytes::zeroed(0)?),
+        read => read,
+    }
+}
+
+fn empty_value() -> String {
+    format!("{}; if it is meant to be empty, add --allow-empty", ValueLenError::Empty)
+}
+
+fn trim_newline(value: &mut SecretBytes) {
+    let text = value.as_slice();
+    let text = text.strip_suffix(b"\n").map(|text| text.strip_suffix(b"\r").unwrap_or(text));
+    if let Some(length) = text.map(<[u8]>::len) {
+        value.truncate(length);
+    }
+}
+
+/// Reads a key or a token from the terminal, without showing it, or from standard input. `what` is its
+/// name in questions and errors.
+pub(crate) fn typed_secret(
+    console: &mut Console,
+    what: &str,
+    limit: usize,
+) -> Result<SecretBytes, Failure> {
+    if io::stdin().is_terminal() {
+        return hidden(console, &format!("Enter {what}: "), limit, Until::Enter);
+    }
+    SecretBytes::read_from(io::stdin().as_fd(), limit).map_err(|error| {
+        Failure::new(match error {
+            ReadError::Empty => format!("no {what}: give it on standard input"),
+            error => format!("cannot read the {what} from standard input: {error}"),
+        })
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write;
+
+    use super::*;
+
+    fn file_with(contents: &[u8]) -> tempfile::NamedTempFile {
+        let mut file = tempfile::NamedTempFile::new().unwrap();
+        file.write_all(contents).unwrap();
+        file
+    }
+
+    fn console() -> Console {
+        Console::of(Box::new(io::sink()), Box::new(io::sink()), || 0)
+    }
+
+    #[test]
+    fn values_are_exact_and_limits_are_named() {
+        let value: Vec<u8> = (0..512_000).map(|i| (i % 256) as u8).collect();
+        let read_it =
+            |bytes: &[u8]| ValueOptions::default().read_bytes("db", file_with(bytes).path());
+        assert!(read_it(&value).unwrap().as_slice() == value);
+        let error = read_it(&[7; 512_001]).unwrap_err().to_string();
+        assert!(error.contains("512001") && error.contains("512000"), "{error}");
+        let error = read_it(&[]).unwrap_err().to_string();
+        assert!(error.contains("empty"), "{error}");
+    }
+
+    #[test]
+    fn one_newline_at_the_end_is_left_out_on_request_only() {
+        for (value, trimmed) in
+            [("a\n", "a"), ("a\r\n", "a"), ("a\n\n", "a\n"), ("a\r", "a\r"), (" a ", " a ")]
+        {
+            let file = file_with(value.as_bytes());
+            let read = |trim_newline| {
+                ValueOptions { trim_newline, allow_empty: false }
+                    .read(&mut console(), "db", file.path())
+                    .unwrap()
+            };
+            assert_eq!(read(false).as_slice(), value.as_bytes());
+            assert_eq!(read(true).as_slice(), trimmed.as_bytes());
+        }
+        let file = file_with(b"\n");
+        let options = ValueOptions { trim_newline: true, allow_empty: false };
+        let error = options.read(&mut console(), "db", file.path()).unwrap_err().to_string();
+        assert!(error.contains("empty"), "{error}");
+    }
+
+    #[test]
+    fn unreadable_files_are_named_but_never_a_typed_value() {
+        let error =
+            ValueOptions::default().read_bytes("db", Path::new("hunter2")).unwrap_err().to_string();
+        assert!(error.contains("db") && error.contains("No such file"), "{error}");
+        assert!(!error.contains("hunter2"), "{error}");
+        let error =
+            ValueOptions::default().read_bytes("db", Path::new("/")).unwrap_err().to_string();
+        assert!(error.contains("from /:") && error.contains("directory"), "{error}");
+    }
+}
