@@ -2,9 +2,10 @@
 """Proves the dependency rule of docs/ARCHITECTURE.md from `cargo metadata --no-deps` on standard input.
 
 shell -> pure -> domain; never up, never sideways. Pure crates get no crate that does I/O, keeps time, makes randomness
-or brings a runtime. Unsafe code is allowed only where it is named here. No module of the manager or the node imports one
-of a higher layer. Exits 1 and names every breach.
+or brings a runtime. Unsafe code is allowed only where it is named here. No module of the manager, the node or the CLI
+imports one of a higher layer, and neighbours form no circle. Exits 1 and names every breach.
 """
+import graphlib
 import json
 import pathlib
 import re
@@ -39,7 +40,7 @@ LAYERS["manager"] = [
     {"app"},
     {"api"},
     {"background"},
-    {"manager", "other_managers", "reads", "rotators", "sessions"},
+    {"manager", "other_managers", "questions", "reads", "rotators", "sessions"},
     {"authz", "backup"},
     {"raft", "audit"},
     {"store", "ca", "certificates", "seal", "codec", "key_place", "keys", "labels", "status", "clock"},
@@ -53,7 +54,13 @@ LAYERS["node-fs"] = [
     {"memory"},
     {"kernel"},
 ]
-
+LAYERS["cli"] = [{"main", "testing"}, {"parse"}, {"commands"}, {"client"}, {"options"}, {"terminal"}]
+# The folders whose modules must not import each other in a circle.
+ACYCLIC = {
+    "cli": ["parse", "commands", "client", "options", "terminal"],
+    "manager": ["", "raft"],
+    "node-fs": [""],
+}
 
 # The modules of `keyhole docker`, the highest first.
 DOCKER = """client proxy compose services secrets spec reconcile session replay rehearsal plan record layout engine http
@@ -71,6 +78,38 @@ def imported(source: str) -> set[str]:
     return modules - {""}
 
 
+def product_code(source: pathlib.Path) -> str:
+    """A file without its comments and its unit tests, which may use any layer."""
+    if source.stem in ("tests", "testing", "reference") or "tests" in source.parts[-2:]:
+        return ""
+    return re.sub(r"//.*", "", source.read_text().split("#[cfg(test)]\nmod tests {")[0])
+
+
+def neighbours(source: pathlib.Path, root: pathlib.Path, path: str) -> set[str]:
+    """The modules of the folder `root` that a file below it imports. `path` names `root` in Rust."""
+    code = product_code(source)
+    up = "super::" * len(source.relative_to(root).parts)
+    code = re.sub(rf"(?<!:)\b{up}(?!super)", path, code)
+    code = re.sub(r"\bcrate::\w*", "", code.replace(path, "\0")).replace("\0", "crate::")
+    return imported(code)
+
+
+def circles(src: pathlib.Path, folder: str) -> list[str]:
+    """One circle between the modules of a folder, if there is any."""
+    root = src / folder
+    uses: dict[str, set[str]] = {}
+    for source in root.rglob("*.rs"):
+        module = source.relative_to(root).parts[0].removesuffix(".rs")
+        if module not in ("lib", "mod"):
+            path = f"crate::{folder}::" if folder else "crate::"
+            uses.setdefault(module, set()).update(neighbours(source, root, path) - {module})
+    try:
+        graphlib.TopologicalSorter(uses).prepare()
+    except graphlib.CycleError as error:
+        return [f"{root}: these modules import each other in a circle: {' <- '.join(error.args[1])}"]
+    return []
+
+
 def climbs(root: pathlib.Path, layers: list[set[str]], path: str = "crate::") -> list[str]:
     """Each import of a higher layer below `root`, and each module that has no layer. `path` names `root` in Rust."""
     layer = {module: number for number, modules in enumerate(layers) for module in modules}
@@ -82,11 +121,7 @@ def climbs(root: pathlib.Path, layers: list[set[str]], path: str = "crate::") ->
         if module not in layer:
             found.append(f"{source}: module {module} has no layer; give it one in scripts/dependency-rule.py")
             continue
-        code = source.read_text()
-        if path != "crate::":
-            code = code.replace("super::", path) if source.parent == root else code
-            code = re.sub(r"\bcrate::\w*", "", code.replace(path, "\0")).replace("\0", "crate::")
-        for other in sorted(imported(code)):
+        for other in sorted(neighbours(source, root, path)):
             if other in layer and layer[other] < layer[module]:
                 found.append(f"{source}: {module} must not import {other}, which is of a higher layer")
     return found
@@ -115,11 +150,16 @@ for member in members:
         breaches += climbs(root / "src", LAYERS[name])
     if name == "node-fs":
         for source in (root / "src").rglob("*.rs"):
-            code = re.sub(r"//.*", "", source.read_text().split("#[cfg(test)]\nmod tests {")[0])
-            if '"/proc' in code and "kernel" not in source.relative_to(root).parts and source.name != "tests.rs":
+            if '"/proc' in product_code(source) and "kernel" not in source.relative_to(root).parts:
                 breaches.append(f"{source}: only kernel/ may read /proc; add a function to kernel/processes.rs")
     if name == "cli":
-        breaches += climbs(root / "src/docker", [{module} for module in DOCKER.split()], "crate::docker::")
+        docker = [{module} for module in DOCKER.split()]
+        breaches += climbs(root / "src/commands/docker", docker, "crate::commands::docker::")
+        for source in (root / "src/client").rglob("*.rs"):
+            if re.search(r"\bterminal::(console|prompt|value)\b|\be?println!", product_code(source)):
+                breaches.append(f"{source}: client/ must not print or ask; return what a command can show")
+    for folder in ACYCLIC.get(name, []):
+        breaches += circles(root / "src", folder)
     if name in PURE:
         for source in (root / "src").rglob("*.rs"):
             for number, line in enumerate(source.read_text().splitlines(), 1):

@@ -19,6 +19,7 @@ pub mod keys;
 mod labels;
 pub mod manager;
 pub mod other_managers;
+mod questions;
 pub mod raft;
 mod reads;
 mod rotators;

@@ -25,11 +25,11 @@ use tonic::{Request, Status};
 
 use crate::audit::AuditLog;
 use crate::authz::{Action, Authorized, Gate, OperatorSubject, OwnWork, act};
+use crate::questions::Questions;
 use crate::raft::{
     self, Change, Peer, PeerCalls, Peers, Progress, ProposeError, RaftHandle, SnapshotData,
     StateDigest, Status as RaftStatus, unavailable,
 };
-use crate::reads::Questions;
 use crate::rotators::Rotators;
 use crate::seal::Keyring;
 use crate::sessions::Sessions;

@@ -9,9 +9,8 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use super::handle::OnStop;
 use super::live::Live;
-use super::types::{LogId, TypeConfig, Vote};
+use super::types::{LogId, OnStop, TypeConfig, Vote};
 
 /// Compares what a leader sends with what was applied here. Clones share the result.
 #[derive(Clone)]

@@ -15,7 +15,7 @@ use super::policy::{StartOptions, raft_config};
 use super::scan::Scan;
 use super::snapshot::SnapshotData;
 use super::status::{OUT_OF_REACH, Progress, Status, status};
-use super::types::{Command, LogId, Peer, TypeConfig, Vote, position};
+use super::types::{Command, LogId, OnStop, Peer, TypeConfig, Vote, position};
 use crate::store::{Load, OnFatal, Position, Store, StoreError, StoreIdentity};
 use keyhole_domain::ClusterId;
 use keyhole_secmem::SecretBytes;
@@ -36,10 +36,6 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{broadcast, watch};
 use tokio::time::{Instant, timeout};
-
-/// Gets the reason why this manager has to stop. Any thread may call this function, and more than
-/// once.
-pub type OnStop = Arc<dyn Fn(String) + Send + Sync>;
 
 /// Why Raft did not start.
 #[derive(Debug, thiserror::Error)]

@@ -5,9 +5,9 @@
 
 use super::digest::History;
 use super::outcomes::Outcomes;
-use super::scan::Tip;
+use super::types::SnapshotMeta;
 use keyhole_domain::NodeId;
-use keyhole_state::{AuditRecord, State};
+use keyhole_state::{AuditRecord, RowKey, State};
 use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -50,6 +50,16 @@ pub struct Change {
     pub callers: bool,
     /// Whether each entry has changed secrets, and nothing else.
     pub only_secrets: bool,
+}
+
+/// The position of the state. The state machine holds the lock of this while it applies entries.
+#[derive(Default)]
+pub(super) struct Tip {
+    pub(super) meta: SnapshotMeta,
+    /// The number of rows.
+    pub(super) rows: usize,
+    /// During a scan: the rows that it has to read again.
+    pub(super) changed: Option<BTreeSet<RowKey>>,
 }
 
 /// The replicated state and its subscribers. Clones share the same state.

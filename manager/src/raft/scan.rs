@@ -12,16 +12,6 @@ use tokio::sync::OwnedMutexGuard;
 /// How many keys are listed at once, and how many changed rows are read while changes wait.
 const AT_ONCE: usize = 256;
 
-/// The position of the state. The state machine holds the lock of this while it applies entries.
-#[derive(Default)]
-pub(super) struct Tip {
-    pub(super) meta: SnapshotMeta,
-    /// The number of rows.
-    pub(super) rows: usize,
-    /// During a scan: the rows that it has to read again.
-    pub(super) changed: Option<BTreeSet<RowKey>>,
-}
-
 /// The content of a row, or `None` if it was removed.
 pub(super) struct Scanned {
     pub(super) key: RowKey,

@@ -41,6 +41,10 @@ impl fmt::Display for Command {
     }
 }
 
+/// Gets the reason why this manager has to stop. Any thread may call this function, and more than
+/// once.
+pub type OnStop = Arc<dyn Fn(String) + Send + Sync>;
+
 /// The result of applying a command.
 pub(crate) type Answer = Result<Applied, Rejected>;
 /// The result of applying an entry. It is `None` if the entry is not a command.

@@ -13,7 +13,8 @@ use super::delivery;
 use crate::authz::{Authorized, act};
 use crate::manager::Manager;
 use crate::other_managers::ClusterSessions;
-use crate::reads::{self, Answers};
+use crate::questions::Answers;
+use crate::reads;
 
 /// So many names are given in one reason.
 const NAMED: usize = 5;

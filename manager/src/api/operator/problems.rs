@@ -17,7 +17,8 @@ use crate::clock;
 use crate::labels::expiry::Expiries;
 use crate::manager::{Manager, PIECE};
 use crate::other_managers::ClusterSessions;
-use crate::reads::{self, Answers};
+use crate::questions::Answers;
+use crate::reads;
 
 /// What a list is made for.
 #[derive(Debug, Clone, Copy)]

@@ -1,0 +1,128 @@
+//! Sends a question about reads to the nodes of this manager, and collects their answers.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use keyhole_domain::{NodeId, TaskId};
+use keyhole_proto::v1;
+use parking_lot::Mutex;
+use tokio::sync::mpsc;
+use tokio::time::timeout;
+use tonic::Status;
+
+/// How long a node may take to answer. Other managers wait for this one a little longer.
+const ANSWER_TIMEOUT: Duration = Duration::from_millis(800);
+
+type Parts = Result<v1::AssignmentPart, Status>;
+
+/// The nodes of this manager that answer questions, and the questions that wait for answers.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Questions(Arc<Mutex<Table>>);
+
+#[derive(Debug, Default)]
+struct Table {
+    nodes: HashMap<NodeId, mpsc::WeakSender<Parts>>,
+    asked: HashMap<u64, mpsc::UnboundedSender<(NodeId, v1::ReadsAnswer)>>,
+    next: u64,
+}
+
+impl Questions {
+    /// Sends questions to this node through its stream of assignments.
+    pub(crate) fn join(&self, node: NodeId, stream: &mpsc::Sender<Parts>) {
+        self.0.lock().nodes.insert(node, stream.downgrade());
+    }
+
+    /// Takes a node's answer in.
+    pub(crate) fn answered(&self, node: NodeId, answer: v1::ReadsAnswer) {
+        if let Some(asked) = self.0.lock().asked.get(&answer.question) {
+            // Nobody waits for a late answer.
+            let _late = asked.send((node, answer));
+        }
+    }
+
+    /// Asks those of the nodes that are connected to this manager.
+    pub(crate) async fn ask(&self, secret: String, nodes: &BTreeSet<NodeId>) -> Answers {
+        let (sender, mut answers) = mpsc::unbounded_channel();
+        let (number, streams) = {
+            let mut table = self.0.lock();
+            table.nodes.retain(|_, stream| stream.strong_count() > 0);
+            table.next += 1;
+            let number = table.next;
+            table.asked.insert(number, sender);
+            let asked = table.nodes.iter().filter(|(node, _)| nodes.contains(node));
+            (number, asked.filter_map(|(_, stream)| stream.upgrade()).collect::<Vec<_>>())
+        };
+        let question = Some(v1::ReadsQuestion { secret, number });
+        let part = v1::AssignmentPart { question, ..v1::AssignmentPart::default() };
+        let (mut told, count) = (Answers::default(), streams.len());
+        // A node whose stream is stuck must not hide the answers of the others.
+        let asked = join_all(streams.iter().map(|stream| stream.send(Ok(part.clone()))));
+        let heard = async {
+            while told.0.len() < count
+                && let Some((node, reads)) = answers.recv().await
+            {
+                told.0.insert(node, reads);
+            }
+        };
+        let _late = timeout(ANSWER_TIMEOUT, async { tokio::join!(asked, heard) }).await;
+        self.0.lock().asked.remove(&number);
+        told
+    }
+}
+
+/// The answers of the nodes that have answered.
+#[derive(Debug, Default)]
+pub(crate) struct Answers(pub(crate) BTreeMap<NodeId, v1::ReadsAnswer>);
+
+impl Answers {
+    pub(crate) fn all(&self) -> impl Iterator<Item = (NodeId, &v1::ReadsAnswer)> {
+        self.0.iter().map(|(node, answer)| (*node, answer))
+    }
+
+    pub(crate) fn of_node(&self, node: NodeId) -> Option<&v1::ReadsAnswer> {
+        self.0.get(&node)
+    }
+
+    /// What each task has read of the one secret of the question, by the task's node and id.
+    pub(crate) fn by_task(&self) -> HashMap<(NodeId, TaskId), &v1::SecretReads> {
+        let all = self.all().flat_map(|(node, it)| it.reads.iter().map(move |reads| (node, reads)));
+        all.filter_map(|(node, reads)| Some(((node, reads.task.parse().ok()?), reads))).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn node(number: u8) -> NodeId {
+        NodeId::from_entropy([number; 16])
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_silent_node_is_missing_in_the_result() {
+        let questions = Questions::default();
+        let (first, mut parts) = mpsc::channel(2);
+        let (second, _stuck) = mpsc::channel(1);
+        second.send(Ok(v1::AssignmentPart::default())).await.unwrap();
+        questions.join(node(1), &first);
+        questions.join(node(2), &second);
+        let answers = questions.clone();
+        tokio::spawn(async move {
+            let question = parts.recv().await.unwrap().unwrap().question.unwrap();
+            let reads = vec![v1::SecretReads { version: 7, ..Default::default() }];
+            answers.answered(
+                node(1),
+                v1::ReadsAnswer { question: question.number, reads, ..Default::default() },
+            );
+        });
+        let all = [node(1), node(2), node(3)].into();
+        let told = questions.ask("x".to_owned(), &all).await;
+        assert_eq!(told.0[&node(1)].reads[0].version, 7);
+        assert_eq!((told.of_node(node(2)), told.of_node(node(3))), (None, None));
+        // Its stream has ended.
+        drop(first);
+        assert!(questions.ask("x".to_owned(), &[node(1)].into()).await.0.is_empty());
+    }
+}
