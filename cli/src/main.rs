@@ -12,13 +12,13 @@ use keyhole_secmem::ZeroingAllocator;
 use tokio::runtime::Builder;
 
 use crate::commands::docker;
-use crate::options::config::{Layered, Options};
-use crate::options::global::Global;
+use crate::options::config::{LayeredCommand, OptionsFile};
+use crate::options::global::GlobalOptions;
 use crate::options::{config, global};
 use crate::parse::args::{Cli, Command};
-use crate::parse::usage::Ending;
+use crate::parse::usage::ParseEnding;
 use crate::parse::{complete, usage};
-use crate::terminal::console::{Console, Output};
+use crate::terminal::console::{Console, OutputFormat};
 use crate::terminal::failure::Failure;
 
 mod client;
@@ -65,18 +65,20 @@ fn main() -> ExitCode {
         Err(unparsed) => {
             console.output = output_of(&argv);
             match unparsed {
-                Unparsed::Clap { error, place } => match (usage::ending(&error), console.output) {
-                    (Ending::Answer, _) => {
-                        let _ = error.print();
-                        return ExitCode::SUCCESS;
+                ParseFailure::Clap { error, place } => {
+                    match (usage::ending(&error), console.output) {
+                        (ParseEnding::Answer, _) => {
+                            let _ = error.print();
+                            return ExitCode::SUCCESS;
+                        }
+                        (ParseEnding::HelpInstead, OutputFormat::Text) => {
+                            let _ = error.print();
+                            return ExitCode::from(2);
+                        }
+                        _ => usage::failure(*error, place.as_deref(), &argv),
                     }
-                    (Ending::HelpInstead, Output::Text) => {
-                        let _ = error.print();
-                        return ExitCode::from(2);
-                    }
-                    _ => usage::failure(*error, place.as_deref(), &argv),
-                },
-                Unparsed::Config(failure) => failure,
+                }
+                ParseFailure::Config(failure) => failure,
             }
         }
     };
@@ -89,19 +91,20 @@ fn main() -> ExitCode {
 }
 
 /// The value of `--output` when the command line cannot be parsed.
-fn output_of(argv: &[OsString]) -> Output {
+fn output_of(argv: &[OsString]) -> OutputFormat {
     if let Some(word) = config::typed(argv, "--output") {
-        return Output::from_str(&word.to_string_lossy(), true).unwrap_or_default();
+        return OutputFormat::from_str(&word.to_string_lossy(), true).unwrap_or_default();
     }
     let layered = layered(&argv[..1]).ok();
     let command = layered.map(|layered| layered.command.ignore_errors(true));
     let matches = command.and_then(|command| command.try_get_matches_from(&argv[..1]).ok());
-    let output = matches.as_ref().and_then(|m| m.try_get_one::<Output>("output").ok().flatten());
+    let output =
+        matches.as_ref().and_then(|m| m.try_get_one::<OutputFormat>("output").ok().flatten());
     output.copied().unwrap_or_default()
 }
 
 /// Why the command line gives no command to run.
-enum Unparsed {
+enum ParseFailure {
     /// Help was asked for, or the command line is wrong.
     Clap {
         /// The error from clap.
@@ -114,11 +117,11 @@ enum Unparsed {
     Config(Failure),
 }
 
-fn parse(argv: &[OsString]) -> Result<Cli, Unparsed> {
+fn parse(argv: &[OsString]) -> Result<Cli, ParseFailure> {
     if let Some(cli) = parse_quickly(argv) {
         return Ok(cli);
     }
-    let mut layered = layered(argv).map_err(Unparsed::Config)?;
+    let mut layered = layered(argv).map_err(ParseFailure::Config)?;
     layered.command = global::listed_once(layered.command);
     parse_with(layered, argv)
 }
@@ -130,30 +133,30 @@ fn parse_quickly(argv: &[OsString]) -> Option<Cli> {
     }
     let mut words = argv[command_at(argv)?..].iter().map(|word| word.to_str());
     let command = Cli::only(words.next()??, words.next().flatten())?;
-    parse_with(Layered::of(command, argv).ok()?, argv).ok()
+    parse_with(LayeredCommand::of(command, argv).ok()?, argv).ok()
 }
 
-fn parse_with(mut layered: Layered, argv: &[OsString]) -> Result<Cli, Unparsed> {
+fn parse_with(mut layered: LayeredCommand, argv: &[OsString]) -> Result<Cli, ParseFailure> {
     let parsed = layered.command.try_get_matches_from_mut(argv).and_then(|matches| {
         let cli = Cli::from_arg_matches(&matches)?;
         Ok((cli, matches))
     });
-    let (mut cli, matches) = parsed.map_err(|error| Unparsed::Clap {
+    let (mut cli, matches) = parsed.map_err(|error| ParseFailure::Clap {
         place: layered.place_of(&error),
         error: Box::new(error),
     })?;
-    cli.global.settle(&matches).map_err(Unparsed::Config)?;
+    cli.global.choose_manager(&matches).map_err(ParseFailure::Config)?;
     Ok(cli)
 }
 
 /// The command line with the defaults from the environment and the options file.
-fn layered(argv: &[OsString]) -> Result<Layered, Failure> {
+fn layered(argv: &[OsString]) -> Result<LayeredCommand, Failure> {
     // A node's worker gets all options from its supervisor, and does not read the options file.
     // Otherwise a mistake in this file could prevent a restart of the worker.
     if is_worker(argv) {
-        return Layered::new(Cli::command(), &Options::default(), &[], argv);
+        return LayeredCommand::new(Cli::command(), &OptionsFile::default(), &[], argv);
     }
-    Layered::of(Cli::command(), argv)
+    LayeredCommand::of(Cli::command(), argv)
 }
 
 /// Whether this process is a node's worker, which serves the files to tasks.
@@ -227,7 +230,11 @@ fn dispatch(cli: Cli, console: &mut Console) -> Result<(), Failure> {
 }
 
 /// Runs the commands that send requests and show the answers.
-async fn ask(command: Command, global: &Global, console: &mut Console) -> Result<(), Failure> {
+async fn ask(
+    command: Command,
+    global: &GlobalOptions,
+    console: &mut Console,
+) -> Result<(), Failure> {
     match command {
         Command::Status(status) => status.run(global, console).await,
         Command::Secret(secret) => secret.run(global, console).await,
@@ -262,7 +269,7 @@ mod tests {
         assert!(parse(&argv).is_ok());
         assert!(matches!(
             parse(&argv[..2].iter().cloned().chain(argv[3..5].iter().cloned()).collect::<Vec<_>>()),
-            Err(Unparsed::Config(_))
+            Err(ParseFailure::Config(_))
         ));
     }
 
@@ -283,12 +290,15 @@ mod tests {
     #[test]
     fn the_output_is_known_of_mistakes_too() {
         let of = |words: &[&str]| output_of(&words.iter().map(OsString::from).collect::<Vec<_>>());
-        assert_eq!(of(&["keyhole", "secret", "--output", "json", "ls", "--bad"]), Output::Json);
-        assert_eq!(of(&["keyhole", "secret", "ls", "--bad", "--output=json"]), Output::Json);
-        assert_eq!(of(&["keyhole", "--output", "json"]), Output::Json);
-        assert_eq!(of(&["keyhole", "--output", "json", "nothing"]), Output::Json);
-        assert_eq!(of(&["keyhole", "secret", "ls", "--output", "xml"]), Output::Text);
-        assert_eq!(of(&["keyhole", "run", "--", "x", "--output", "json"]), Output::Text);
+        assert_eq!(
+            of(&["keyhole", "secret", "--output", "json", "ls", "--bad"]),
+            OutputFormat::Json
+        );
+        assert_eq!(of(&["keyhole", "secret", "ls", "--bad", "--output=json"]), OutputFormat::Json);
+        assert_eq!(of(&["keyhole", "--output", "json"]), OutputFormat::Json);
+        assert_eq!(of(&["keyhole", "--output", "json", "nothing"]), OutputFormat::Json);
+        assert_eq!(of(&["keyhole", "secret", "ls", "--output", "xml"]), OutputFormat::Text);
+        assert_eq!(of(&["keyhole", "run", "--", "x", "--output", "json"]), OutputFormat::Text);
     }
 
     #[test]

@@ -16,7 +16,7 @@ mod restore;
 
 pub use config::{JoinManager, ManagerConfig};
 pub use error::StartError;
-pub use restore::{Restore, RestoreError, Restored, check, restore};
+pub use restore::{RestoreError, RestoreOptions, RestoreSummary, check, restore};
 
 use std::fs;
 use std::net::SocketAddr;
@@ -27,7 +27,7 @@ use std::time::Duration;
 use futures::FutureExt;
 use keyhole_secmem::harden;
 use keyhole_state::State;
-use keyhole_wire::metrics::Pages;
+use keyhole_wire::metrics::MetricsServer;
 use keyhole_wire::seal::EdgeKeyPair;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
@@ -37,8 +37,8 @@ use tokio::time::timeout;
 use crate::api::PeerApi;
 use crate::api::dispatch::DispatchApi;
 use crate::api::join::CaApi;
-use crate::api::listen::{OperatorSocket, Services, bind_port, refuse_all};
-use crate::api::metrics::{Refusing, Serving, requests};
+use crate::api::listen::{GrpcServices, OperatorSocket, bind_port, refuse_all};
+use crate::api::metrics::{RefusingReport, ServingReport, requests};
 use crate::api::operator::OperatorApi;
 use crate::audit::AuditLog;
 use crate::authz::Authorized;
@@ -51,22 +51,22 @@ use crate::background::state_digest::watch_states;
 use crate::background::store_keys::keep_store_keys;
 use crate::background::trust::keep_roots;
 use crate::background::value_keys::keep_keyring;
-use crate::key_place::KeyPlace;
+use crate::key_file::KeyFile;
 use crate::keys::Kek;
 use crate::manager::Manager;
 use crate::raft::{RaftHandle, keep_membership};
-use init::{Opened, announce_address, refuse_copy};
+use init::{OpenedStore, announce_address, refuse_copy};
 
 /// A removed manager leaves this file in its data folder, so that systemd does not start it again.
 const REMOVED: &str = "removed";
 /// How long each step of the shutdown may take. For example, one step waits for running calls.
-const GRACE: Duration = Duration::from_secs(1);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a removed manager keeps its vote after another manager has told it about the removal.
 /// The other managers may need this vote to commit the removal.
-const LAST_VOTE: Duration = Duration::from_secs(2);
+const LAST_VOTE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a removed manager keeps running after it has lost its vote. In this time, its last
 /// answer has to reach the leader. This takes one write to the disk and one message.
-const LAST_ANSWER: Duration = Duration::from_millis(250);
+const LAST_ANSWER_DELAY: Duration = Duration::from_millis(250);
 /// How often the audit retries lines that could not be written, and syncs its file to the disk.
 const AUDIT_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -82,7 +82,7 @@ pub async fn run(config: ManagerConfig) -> Result<(), StartError> {
         (signals(SignalKind::terminate())?, signals(SignalKind::interrupt())?);
     tokio::spawn(outlive_hangups(signals(SignalKind::hangup())?));
     config.check()?;
-    let pages = Pages::start(config.metrics.clone());
+    let pages = MetricsServer::start(config.metrics.clone());
     let unlocked = tokio::select! {
         unlocked = locked::unlocked(&config, &pages) => unlocked?,
         _ = term.recv() => return Ok(()),
@@ -116,8 +116,8 @@ pub async fn run(config: ManagerConfig) -> Result<(), StartError> {
         // After an exit, systemd would start this manager again and again, and operators would only
         // see that nobody answers.
         tracing::error!("{why}");
-        let pages = Pages::start(metrics);
-        pages.report(Refusing(why.to_string()));
+        let pages = MetricsServer::start(metrics);
+        pages.report(RefusingReport(why.to_string()));
         let served = refuse_all(why.to_string(), OperatorSocket::bind(&socket)?, signalled);
         return served.await.map_err(|e| StartError::serve("the operator socket", e));
     }
@@ -157,9 +157,9 @@ fn raise_descriptor_limit() {
 
 /// Starts a manager: opens or creates its store, and begins to serve requests. If the store is
 /// locked, the manager first waits for the unlock key.
-pub async fn start(config: ManagerConfig) -> Result<Running, StartError> {
+pub async fn start(config: ManagerConfig) -> Result<RunningManager, StartError> {
     config.check()?;
-    let pages = Pages::start(config.metrics.clone());
+    let pages = MetricsServer::start(config.metrics.clone());
     let unlocked = locked::unlocked(&config, &pages).await?;
     start_unlocked(config, unlocked, pages).await
 }
@@ -169,7 +169,7 @@ pub async fn start(config: ManagerConfig) -> Result<Running, StartError> {
 pub async fn prepare(config: ManagerConfig) -> Result<(), StartError> {
     config.check()?;
     let (_listener, address) = bind_port(&config.listen).await?;
-    let Opened { replica, audit, .. } = init::open(&config, address, None).await?;
+    let OpenedStore { replica, audit, .. } = init::open(&config, address, None).await?;
     replica.shutdown().await?;
     Ok(audit.close()?)
 }
@@ -177,8 +177,8 @@ pub async fn prepare(config: ManagerConfig) -> Result<(), StartError> {
 async fn start_unlocked(
     config: ManagerConfig,
     unlocked: Option<(Kek, Arc<AuditLog>)>,
-    pages: Pages,
-) -> Result<Running, StartError> {
+    pages: MetricsServer,
+) -> Result<RunningManager, StartError> {
     let (listener, address) = bind_port(&config.listen).await?;
     let opened = init::open(&config, address, unlocked).await?;
     if let Err(copy) = refuse_copy(&opened).await {
@@ -189,14 +189,14 @@ async fn start_unlocked(
     let socket = OperatorSocket::bind(&config.socket)?;
     let (replica, failed) = (opened.replica.clone(), opened.failed.clone());
     let manager = assemble(opened)?;
-    let services = Services {
+    let services = GrpcServices {
         ca: CaApi(manager.clone()),
         dispatch: DispatchApi(manager.clone()),
         operator: OperatorApi(manager.clone()),
         peer: PeerApi(manager.clone()),
         requests: requests(),
     };
-    pages.report(Serving::new(manager.clone(), services.requests.clone()));
+    pages.report(ServingReport::new(manager.clone(), services.requests.clone()));
     let (stop, stopped) = watch::channel(false);
     let mut tasks = JoinSet::new();
     tasks.spawn(manager.clone().follow_changes());
@@ -208,7 +208,7 @@ async fn start_unlocked(
     tasks.spawn(watch_states(manager.clone(), Authorized::of_member(manager.own.member)));
     tasks.spawn(log_contact(manager.clone(), Authorized::of_member(manager.own.member)));
     tasks.spawn(keep_keyring(manager.clone(), Authorized::of_member(manager.own.member)));
-    let (by, place) = (Authorized::of_member(manager.own.member), KeyPlace::new(config.kek()));
+    let (by, place) = (Authorized::of_member(manager.own.member), KeyFile::new(config.kek()));
     tasks.spawn(keep_store_keys(manager.clone(), by, place));
     tasks.spawn(keep_noted(manager.clone(), Authorized::of_member(manager.own.member)));
     tasks.spawn(keep_membership(replica.clone()));
@@ -226,7 +226,7 @@ async fn start_unlocked(
         manager = %manager.own.manager, "ready");
     let close = [close_socket, close_port];
     let life = Life { manager, pages, doors, close, tasks, stopped, replica, failed };
-    Ok(Running {
+    Ok(RunningManager {
         address,
         socket: config.socket,
         stop: Arc::new(stop),
@@ -235,9 +235,9 @@ async fn start_unlocked(
 }
 
 /// Makes the [`Manager`], which all gRPC services share.
-fn assemble(opened: Opened) -> Result<Arc<Manager>, StartError> {
+fn assemble(opened: OpenedStore) -> Result<Arc<Manager>, StartError> {
     let input = EdgeKeyPair::generate().map_err(|e| StartError::system("make the input key", e))?;
-    let Opened { replica, keyring, own, audit, tls, .. } = opened;
+    let OpenedStore { replica, keyring, own, audit, tls, .. } = opened;
     Ok(Arc::new(Manager::new(own, replica, audit, keyring, input, tls)))
 }
 
@@ -259,7 +259,7 @@ async fn tend_audit(audit: Arc<AuditLog>) {
 /// The tokio tasks of a running manager, and the channels that stop them.
 struct Life {
     manager: Arc<Manager>,
-    pages: Pages,
+    pages: MetricsServer,
     doors: JoinSet<Result<(), StartError>>,
     /// The first sender closes the operator socket, and the second closes the port. The port closes
     /// last, because running calls of operators may need other managers. These managers may call
@@ -294,7 +294,7 @@ impl Life {
             // Report the last line of the audit to the cluster. Otherwise, somebody could change
             // the newest lines while this manager is off, and nobody would notice.
             let by = Authorized::of_member(self.manager.own.member);
-            let _ = tokio::time::timeout(GRACE, note(&self.manager, &by)).await;
+            let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, note(&self.manager, &by)).await;
             // Transfer leadership, so that the other managers need not wait for an election
             // timeout. This fails if this manager does not lead, or if no other manager can lead.
             match self.replica.hand_over(None).await {
@@ -308,8 +308,8 @@ impl Life {
                 // The streams to nodes never end by themselves, so close their connections.
                 self.manager.connections.close_all();
             }
-            // Calls that take longer than `GRACE` are cut off.
-            let _ = tokio::time::timeout(GRACE, self.doors.join_next()).await;
+            // Calls that take longer than `SHUTDOWN_TIMEOUT` are cut off.
+            let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, self.doors.join_next()).await;
         }
         self.doors.shutdown().await;
         self.tasks.shutdown().await;
@@ -332,13 +332,13 @@ impl Life {
 ///
 /// Also waits until this manager has lost its vote. Until then, the other managers may need this
 /// vote to commit the removal. But after a report from another manager, this takes at most
-/// [`LAST_VOTE`]. The reason is that a removed manager may get no more log entries. Then it never
+/// [`LAST_VOTE_TIMEOUT`]. The reason is that a removed manager may get no more log entries. Then it never
 /// sees that it has lost its vote.
 async fn removal(member: u64, replica: RaftHandle) -> String {
     let mut told = replica.peers().removed();
     let told = async {
         let why = word(&mut told).await;
-        let _ = timeout(LAST_VOTE, replica.until_without_vote(|_| true)).await;
+        let _ = timeout(LAST_VOTE_TIMEOUT, replica.until_without_vote(|_| true)).await;
         why
     };
     let gone = async {
@@ -351,7 +351,7 @@ async fn removal(member: u64, replica: RaftHandle) -> String {
     };
     // The leader waits for this manager's last answer, or until this manager counts as unreachable.
     // This manager cannot see whether its answer has arrived, so it runs a moment longer.
-    tokio::time::sleep(LAST_ANSWER).await;
+    tokio::time::sleep(LAST_ANSWER_DELAY).await;
     why
 }
 
@@ -372,14 +372,14 @@ async fn word(reason: &mut watch::Receiver<Option<String>>) -> String {
 
 /// A running manager. It stops when this handle and all its [stoppers](Self::stopper) are dropped.
 #[derive(Debug)]
-pub struct Running {
+pub struct RunningManager {
     address: SocketAddr,
     socket: PathBuf,
     stop: Arc<watch::Sender<bool>>,
     ended: JoinHandle<Result<(), StartError>>,
 }
 
-impl Running {
+impl RunningManager {
     /// The address and port where the manager listens. If port 0 was configured, the kernel has
     /// chosen the port.
     #[must_use]

@@ -36,19 +36,19 @@ use keyhole_state::{Actor, AuditRecord, Envelope, State};
 use parking_lot::MutexGuard;
 
 use file::AuditFile;
-use keeper::Keeper;
+use keeper::AuditKeeper;
 use old::OldFiles;
-use queue::{Inner, Shared};
+use queue::{AuditQueue, QueueState};
 use syslog::Syslog;
 
 use crate::clock;
 use crate::store::StoreIdentity;
 
 pub use file::files;
-pub use keyhole_wire::chain::Head;
+pub use keyhole_wire::chain::ChainHead;
 pub use nodes::node_checkpoints;
 pub use read::{LONGEST_LINE, next_line, open};
-pub use verify::{Finding, Noted, Report, Verifier};
+pub use verify::{Checkpoint, Finding, Verifier, VerifyReport};
 
 /// The default size of an audit file, in bytes. When a file has reached this size, the next line
 /// begins a new file.
@@ -65,24 +65,24 @@ const WAITING: usize = 10_000;
 const DISK_TIMEOUT: Duration = Duration::from_secs(1);
 /// After this time without an answer from the disk, operators are told. A busy disk may need some
 /// seconds for a sync.
-const SILENT: Duration = Duration::from_secs(3);
+const DISK_WARNING_DELAY: Duration = Duration::from_secs(3);
 /// How long a manager that stops waits for a disk that does not answer.
-const CLOSING: Duration = Duration::from_secs(10);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// A manager that starts waits for the disk for ever. After each such period, the log says so.
-const START_PATIENCE: Duration = Duration::from_secs(10);
+const START_WARNING_INTERVAL: Duration = Duration::from_secs(10);
 /// How many refusals in a short time each get a line. Further refusals are only counted, and a
 /// later line has their number.
 const BURST: u32 = 50;
 /// After [`BURST`] refusals, only one refusal gets a line in each period of this length. This limit
 /// is for callers on this machine and for callers with a certificate.
-const KNOWN: Duration = Duration::from_millis(100);
-/// The same as [`KNOWN`], but for all other callers. Anybody who can reach the port can cause such
+const KNOWN_CALLER_INTERVAL: Duration = Duration::from_millis(100);
+/// The same as [`KNOWN_CALLER_INTERVAL`], but for all other callers. Anybody who can reach the port can cause such
 /// refusals, and must not fill the disk with them. With this limit, their lines take about 2 MB a
 /// day. The lines with the number of further refusals take more (docs/AUDIT.md).
-const STRANGERS: Duration = Duration::from_secs(10);
-/// The same as [`KNOWN`], for the lines about a node's audit. A node reports once an hour, and when it
+const STRANGER_INTERVAL: Duration = Duration::from_secs(10);
+/// The same as [`KNOWN_CALLER_INTERVAL`], for the lines about a node's audit. A node reports once an hour, and when it
 /// starts or ends.
-const NODES: Duration = Duration::from_secs(600);
+const NODE_LINE_INTERVAL: Duration = Duration::from_secs(600);
 
 /// The options of an audit.
 #[derive(Debug, Clone)]
@@ -118,7 +118,7 @@ pub enum Unwritten {
 /// The audit of one manager.
 #[derive(Debug)]
 pub struct AuditLog {
-    shared: Arc<Shared>,
+    shared: Arc<AuditQueue>,
     refused: AtomicU64,
 }
 
@@ -127,7 +127,7 @@ impl AuditLog {
     /// last line there. If the disk does not answer, this waits for it and says so in the log.
     pub fn open(folder: &Path, config: &AuditConfig) -> io::Result<Self> {
         let syslog = config.syslog.as_deref().map(Syslog::new).transpose()?;
-        let shared = Arc::new(Shared::new(folder.display().to_string(), syslog));
+        let shared = Arc::new(AuditQueue::new(folder.display().to_string(), syslog));
         let (sender, opened) = mpsc::channel();
         let (of_thread, place, limit) = (shared.clone(), folder.to_owned(), config.file_bytes);
         let old = OldFiles::new(config.keep);
@@ -135,13 +135,13 @@ impl AuditLog {
             Ok(file) => {
                 of_thread.lock().file = file.name();
                 let _ = sender.send(Ok(()));
-                Keeper::new(of_thread, file, old).run();
+                AuditKeeper::new(of_thread, file, old).run();
             }
             Err(error) => drop(sender.send(Err(error))),
         };
         std::thread::Builder::new().name("audit".to_owned()).spawn(work)?;
         loop {
-            match opened.recv_timeout(START_PATIENCE) {
+            match opened.recv_timeout(START_WARNING_INTERVAL) {
                 Ok(opened) => {
                     return opened.map(|()| Self { shared, refused: AtomicU64::new(0) });
                 }
@@ -155,7 +155,7 @@ impl AuditLog {
 
     /// Starts to write lines. Before this call, lines wait in memory, because the manager's
     /// identity is not known yet. `noted` is the last line that was reported to the cluster.
-    pub fn begin(&self, writer: StoreIdentity, noted: Head) {
+    pub fn begin(&self, writer: StoreIdentity, noted: ChainHead) {
         let mut inner = self.lock();
         inner.writer = Some(writer);
         inner.compare(noted);
@@ -170,8 +170,8 @@ impl AuditLog {
         inner.orders.changes_after = Some(inner.last);
         let mut inner = self.shared.ask(inner);
         while !inner.is_answered() {
-            inner = self.shared.wait(&self.shared.answered, inner, Some(START_PATIENCE));
-            if inner.silent_for() >= START_PATIENCE {
+            inner = self.shared.wait(&self.shared.answered, inner, Some(START_WARNING_INTERVAL));
+            if inner.silent_for() >= START_WARNING_INTERVAL {
                 let file = inner.file.clone();
                 drop(inner);
                 waits_for_disk(&file);
@@ -258,10 +258,11 @@ impl AuditLog {
 
     /// Writes the last line of a node's audit, so that nobody can later rewrite the node's file
     /// unnoticed. A node that reports too often gets no line, because it must not fill the disk.
-    pub(crate) fn node_reported(&self, node: NodeId, last: &Head) {
+    pub(crate) fn node_reported(&self, node: NodeId, last: &ChainHead) {
         let mut inner = self.lock();
         let now = Instant::now();
-        let bucket = inner.nodes.entry(node).or_insert_with(|| Bucket::new(now, NODES));
+        let bucket =
+            inner.nodes.entry(node).or_insert_with(|| Bucket::new(now, NODE_LINE_INTERVAL));
         if bucket.take(now).is_some() {
             self.shared.write(inner, [line::node_audit(node.as_str(), last)]);
         }
@@ -277,7 +278,7 @@ impl AuditLog {
     pub(crate) fn waits(&self) -> Option<String> {
         let inner = self.lock();
         let silent = inner.silent_for();
-        if silent < SILENT {
+        if silent < DISK_WARNING_DELAY {
             return inner.failing.as_ref().map(ToString::to_string);
         }
         let since = clock::beginning_of(silent);
@@ -302,9 +303,9 @@ impl AuditLog {
     }
 
     /// As [`Self::tend`], for the last time. Lines that cannot be written now are lost. If the disk
-    /// does not answer, this gives up after [`CLOSING`].
+    /// does not answer, this gives up after [`CLOSE_TIMEOUT`].
     pub(crate) fn close(&self) -> Result<(), Unwritten> {
-        let mut inner = self.shared.ask_within(self.ordered_to_tend(), CLOSING);
+        let mut inner = self.shared.ask_within(self.ordered_to_tend(), CLOSE_TIMEOUT);
         let (file, lines) = (inner.file.clone(), inner.waiting.len() as u64 + inner.lost);
         let (failing, unsynced) = (inner.failing.take(), inner.unsynced.take());
         if !inner.is_answered() {
@@ -321,7 +322,7 @@ impl AuditLog {
         }
     }
 
-    fn ordered_to_tend(&self) -> MutexGuard<'_, Inner> {
+    fn ordered_to_tend(&self) -> MutexGuard<'_, QueueState> {
         let mut inner = self.lock();
         inner.count_refusals();
         inner.orders.tend = true;
@@ -329,13 +330,13 @@ impl AuditLog {
     }
 
     /// The last line that is known to be on the disk.
-    pub(crate) fn synced(&self) -> Head {
+    pub(crate) fn synced(&self) -> ChainHead {
         self.lock().synced
     }
 
     /// Compares the files with `noted`, the last line that was reported to the cluster.
     /// [`Self::begin`] does this too.
-    pub(crate) fn go_on_after(&self, noted: Head) {
+    pub(crate) fn go_on_after(&self, noted: ChainHead) {
         let mut inner = self.lock();
         if inner.compare(noted) {
             drop(self.shared.ask(inner));
@@ -343,11 +344,11 @@ impl AuditLog {
     }
 
     /// Called when the line `head` was reported to the cluster.
-    pub(crate) fn told(&self, head: Head) {
+    pub(crate) fn told(&self, head: ChainHead) {
         self.lock().told = head;
     }
 
-    fn lock(&self) -> MutexGuard<'_, Inner> {
+    fn lock(&self) -> MutexGuard<'_, QueueState> {
         self.shared.lock()
     }
 
@@ -375,9 +376,9 @@ impl Drop for AuditLog {
 }
 
 /// The last line of a manager's audit that was reported to the cluster.
-pub(crate) fn noted(state: &State, member: u64) -> Head {
+pub(crate) fn noted(state: &State, member: u64) -> ChainHead {
     let last = state.audit_heads(member).last();
-    last.map_or_else(Head::default, |head| Head { seq: head.seq, hash: head.hash })
+    last.map_or_else(ChainHead::default, |head| ChainHead { seq: head.seq, hash: head.hash })
 }
 
 fn waits_for_disk(place: &impl std::fmt::Display) {

@@ -1,5 +1,5 @@
 //! Decides who may do what. Each RPC is one action, and its handler needs an [`Authorized`] for
-//! that action. Only [`Gate::authorize`] makes an [`Authorized`] for a caller.
+//! that action. Only [`AuthorizationGate::authorize`] makes an [`Authorized`] for a caller.
 //!
 //! Invariant: a certificate proves only the caller's id. At each call, the replicated state decides
 //! what this caller may do. Each refusal is recorded and counted.
@@ -11,13 +11,13 @@ mod subject;
 pub(crate) use body_filter::drop_unauthorized_body;
 pub use caller::{Caller, LocalPeer, operator_group};
 pub use subject::{
-    Denied, FellowManager, Holder, MemberNode, OperatorSubject, RaftPeer, Stranger, Subject,
+    Denial, FellowManager, MemberNode, OperatorSubject, RaftPeer, RenewalCaller, Stranger, Subject,
 };
 
 use std::sync::Arc;
 
 use keyhole_domain::NodeId;
-use keyhole_state::{Act, Actor, Rejected, Scope, State};
+use keyhole_state::{Act, Actor, Rejection, Scope, State};
 use tonic::{Code, Request, Status};
 
 use crate::audit::AuditLog;
@@ -61,25 +61,25 @@ pub struct OwnWork;
 
 impl Action for OwnWork {
     const NAME: &'static str = "manager.own";
-    type Subject = Itself;
+    type Subject = OwnManager;
     const NEEDS_KEYS: bool = false;
     const ACT: Option<Act> = None;
 }
 
 /// The subject of [`OwnWork`]: this manager itself. No caller can be this subject.
 #[derive(Debug)]
-pub struct Itself(());
+pub struct OwnManager(());
 
-impl Subject for Itself {
-    fn admit(_: &Caller, _: &State, _: Option<Act>) -> Result<Self, Denied> {
-        Err(Denied::new(Code::PermissionDenied, "only this manager itself may do this"))
+impl Subject for OwnManager {
+    fn admit(_: &Caller, _: &State, _: Option<Act>) -> Result<Self, Denial> {
+        Err(Denial::new(Code::PermissionDenied, "only this manager itself may do this"))
     }
 }
 
 impl Authorized<OwnWork> {
     /// The proof for this process's own work. `member` is this manager's Raft id.
     pub(crate) fn of_member(member: u64) -> Self {
-        Self { actor: Actor::Manager(member), subject: Itself(()) }
+        Self { actor: Actor::Manager(member), subject: OwnManager(()) }
     }
 }
 
@@ -122,7 +122,7 @@ macro_rules! act_of {
 /// One type for each action.
 pub mod act {
     use super::{
-        Act, Action, FellowManager, Holder, MemberNode, OperatorSubject, RaftPeer, Stranger,
+        Act, Action, FellowManager, MemberNode, OperatorSubject, RaftPeer, RenewalCaller, Stranger,
     };
 
     // `true` means that a manager needs the cluster's keys to do these actions.
@@ -188,7 +188,7 @@ pub mod act {
             Join "node.join";
         Stranger, false:
             GetRootCa "ca.root";
-        Holder, true:
+        RenewalCaller, true:
             Renew "ca.renew";
         RaftPeer, false:
             Raft "manager.raft";
@@ -198,12 +198,12 @@ pub mod act {
 }
 
 /// Checks who may do what, and records refusals.
-pub struct Gate {
+pub struct AuthorizationGate {
     replica: RaftHandle,
     audit: Arc<AuditLog>,
 }
 
-impl Gate {
+impl AuthorizationGate {
     pub(crate) fn new(replica: RaftHandle, audit: Arc<AuditLog>) -> Self {
         Self { replica, audit }
     }
@@ -235,10 +235,10 @@ impl Gate {
 
     /// Fails if the caller is an operator who was removed. Long calls of operators check this again
     /// and again, and end when the check fails.
-    pub(crate) fn still_operator(&self, by: &Actor) -> Result<(), Rejected> {
+    pub(crate) fn still_operator(&self, by: &Actor) -> Result<(), Rejection> {
         match by {
             Actor::Operator(id) if !self.replica.read(|s| s.operators().contains_key(id)) => {
-                Err(Rejected::UnknownOperator { id: *id })
+                Err(Rejection::UnknownOperator { id: *id })
             }
             _ => Ok(()),
         }

@@ -12,8 +12,8 @@ mod write;
 
 pub(crate) use parts::PartWriter;
 pub use passphrase::only_line;
-pub use read::{BackupError, BackupReader, Unlock};
-pub(crate) use write::{Backup, SealTo};
+pub use read::{BackupError, BackupKey, BackupReader};
+pub(crate) use write::{PendingBackup, SealTo};
 
 use std::io::{self, Read, Write};
 
@@ -36,12 +36,12 @@ const MAX_WORK_FACTOR: u8 = 22;
 const MAX_RECORD: u32 = 8 << 20;
 
 /// Hashes all bytes that are read or written through this value.
-struct Hashed<T> {
+struct HashingStream<T> {
     inner: T,
     hash: Sha256,
 }
 
-impl<T> Hashed<T> {
+impl<T> HashingStream<T> {
     fn new(inner: T) -> Self {
         Self { inner, hash: Sha256::new() }
     }
@@ -51,7 +51,7 @@ impl<T> Hashed<T> {
     }
 }
 
-impl<W: Write> Write for Hashed<W> {
+impl<W: Write> Write for HashingStream<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let written = self.inner.write(bytes)?;
         self.hash.update(bytes.get(..written).unwrap_or(bytes));
@@ -63,7 +63,7 @@ impl<W: Write> Write for Hashed<W> {
     }
 }
 
-impl<R: Read> Read for Hashed<R> {
+impl<R: Read> Read for HashingStream<R> {
     fn read(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
         let read = self.inner.read(bytes)?;
         self.hash.update(bytes.get(..read).unwrap_or(bytes));

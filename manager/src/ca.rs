@@ -30,7 +30,7 @@ use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer};
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use crate::clock;
-use crate::seal::{KeyringError, MemberKey, Purpose};
+use crate::seal::{KeyPurpose, KeyringError, MemberKey};
 
 /// The shortest lifetime of a leaf certificate, in seconds. Only tests need such a short lifetime.
 pub const MIN_CERTIFICATE_SECONDS: u64 = 10;
@@ -161,7 +161,7 @@ pub(crate) fn expires_at(der: &[u8]) -> u64 {
 
 /// The machine or operator that gets a leaf certificate.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Holder {
+pub(crate) struct CertificateHolder {
     pub(crate) id: NodeId,
     pub(crate) role: Role,
 }
@@ -171,7 +171,7 @@ pub(crate) struct Holder {
 pub(crate) fn issue(
     cluster: &Cluster,
     own: &MemberKey,
-    holder: Holder,
+    holder: CertificateHolder,
     csr: &[u8],
 ) -> Result<Vec<u8>, CaError> {
     let end = clock::unix_seconds().saturating_add(cluster.certificate_seconds);
@@ -183,7 +183,7 @@ pub(crate) fn issue(
 pub(crate) fn issue_until(
     cluster: &Cluster,
     own: &MemberKey,
-    holder: Holder,
+    holder: CertificateHolder,
     csr: &[u8],
     end: u64,
 ) -> Result<Vec<u8>, CaError> {
@@ -192,7 +192,7 @@ pub(crate) fn issue_until(
     let end = end.min(expires_at(&cluster.ca_certificate));
     let id = holder.id.to_string();
     let params = leaf_params(&cluster.id, holder.role, &id, backdated(now), end)?;
-    let key = own.open(&cluster.id, Purpose::Ca, &cluster.ca_key)?;
+    let key = own.open(&cluster.id, KeyPurpose::Ca, &cluster.ca_key)?;
     let issuer = issuer(&cluster.ca_certificate, &key)?;
     Ok(params.signed_by(&public_key, &issuer)?.der().to_vec())
 }

@@ -29,16 +29,16 @@ pub(crate) fn beginning_of(lasted: Duration) -> humantime::Rfc3339Timestamp {
 }
 
 /// How long the clock has to demand something that cannot be undone.
-pub(crate) const DOUBT: Duration = Duration::from_secs(3600);
+pub(crate) const CLOCK_DOUBT_DELAY: Duration = Duration::from_secs(3600);
 
 /// Something that becomes due at a date, and cannot be undone. A clock that is wrong for a moment must
 /// not cause it.
 #[derive(Debug, Default)]
-pub(crate) struct Overdue {
+pub(crate) struct DueDate {
     since: Option<Instant>,
 }
 
-impl Overdue {
+impl DueDate {
     /// Whether this has been due at each call for at least the time `doubt`. A new process begins
     /// again.
     pub(crate) fn is_certain(&mut self, is_due: bool, doubt: Duration) -> bool {

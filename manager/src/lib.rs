@@ -14,7 +14,7 @@ pub mod ca;
 mod certificates;
 mod clock;
 pub mod codec;
-pub mod key_place;
+pub mod key_file;
 pub mod keys;
 mod labels;
 pub mod manager;

@@ -9,13 +9,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use keyhole_domain::{ClusterId, NodeId, Revision, Timestamp, Which};
+use keyhole_domain::{ClusterId, NodeId, Revision, Selection, Timestamp};
 use keyhole_proto::v1;
 use keyhole_proto::v1::peer_client::PeerClient;
 use keyhole_secmem::Key32;
-use keyhole_state::{Cluster, Command, Envelope, Outcome, Rejected, ScopedState, State};
+use keyhole_state::{Cluster, Command, Envelope, Outcome, Rejection, ScopedState, State};
 use keyhole_wire::seal::EdgeKeyPair;
-use keyhole_wire::tls::{Chosen, Connections, LiveTls, Role};
+use keyhole_wire::tls::{ChosenConnections, Connections, LiveTls, Role};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::broadcast::Receiver;
 use tokio::sync::broadcast::error::RecvError;
@@ -24,16 +24,16 @@ use tonic::transport::Channel;
 use tonic::{Request, Status};
 
 use crate::audit::AuditLog;
-use crate::authz::{Action, Authorized, Gate, OperatorSubject, OwnWork, act};
-use crate::questions::Questions;
+use crate::authz::{Action, AuthorizationGate, Authorized, OperatorSubject, OwnWork, act};
+use crate::questions::NodeQuestions;
 use crate::raft::{
-    self, Change, Peer, PeerCalls, Peers, Progress, ProposeError, RaftHandle, SnapshotData,
-    StateDigest, Status as RaftStatus, unavailable,
+    self, FollowerProgress, Peer, PeerCalls, Peers, ProposeError, RaftHandle, RaftStatus,
+    SnapshotData, StateChange, StateDigest, unavailable,
 };
-use crate::rotators::Rotators;
+use crate::rotators::RotatorReports;
 use crate::seal::Keyring;
-use crate::sessions::Sessions;
-use crate::store::Position;
+use crate::sessions::NodeSessions;
+use crate::store::LogPosition;
 use crate::{clock, status};
 
 /// How many times a command is made and proposed at most. A command is made from the present state.
@@ -44,7 +44,7 @@ pub(crate) const ATTEMPTS: usize = 8;
 pub(crate) const PIECE: usize = 500;
 
 /// How long a removed caller may stay connected, so that it can read why it was removed.
-const MOMENT: Duration = Duration::from_secs(1);
+const REMOVED_CALLER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long a request that also answers without a quorum waits for the leader.
 const BRIEF_TIMEOUT: Duration = Duration::from_secs(3);
@@ -69,13 +69,13 @@ pub struct Manager {
     /// The key pair to which operators seal values. A manager makes a new pair at each start, and
     /// never stores it.
     pub(crate) input_key: EdgeKeyPair,
-    pub(crate) sessions: Sessions,
-    pub(crate) questions: Questions,
-    pub(crate) rotators: Rotators,
+    pub(crate) sessions: NodeSessions,
+    pub(crate) questions: NodeQuestions,
+    pub(crate) rotators: RotatorReports,
     pub(crate) audit: Arc<AuditLog>,
     pub(crate) tls: LiveTls,
     pub(crate) connections: Connections,
-    gate: Gate,
+    gate: AuthorizationGate,
     replica: RaftHandle,
     work_due: watch::Sender<()>,
     /// What is being done to the store, or why this work has to wait. Empty if there is nothing to
@@ -90,25 +90,25 @@ pub struct Manager {
 
 /// Why a command was not done.
 #[derive(Debug)]
-pub enum Refused {
+pub enum CommandRefusal {
     /// The replicated state refused the command.
-    Rejected(Rejected),
+    Rejected(Rejection),
     /// Raft did not confirm the command. The error says whether the command may still be applied.
     Unavailable(ProposeError),
 }
 
-impl From<Refused> for Status {
-    fn from(refused: Refused) -> Self {
+impl From<CommandRefusal> for Status {
+    fn from(refused: CommandRefusal) -> Self {
         match refused {
-            Refused::Rejected(reason) => status::rejected(&reason),
-            Refused::Unavailable(error) => unavailable(&error),
+            CommandRefusal::Rejected(reason) => status::rejected(&reason),
+            CommandRefusal::Unavailable(error) => unavailable(&error),
         }
     }
 }
 
 /// A command that was applied.
 #[derive(Debug)]
-pub struct Done {
+pub struct AppliedCommand {
     /// The revision that the command has made.
     pub revision: Revision,
     /// The command's result.
@@ -128,10 +128,10 @@ impl Manager {
             own,
             keyring,
             input_key,
-            sessions: Sessions::default(),
-            questions: Questions::default(),
-            rotators: Rotators::default(),
-            gate: Gate::new(replica.clone(), audit.clone()),
+            sessions: NodeSessions::default(),
+            questions: NodeQuestions::default(),
+            rotators: RotatorReports::default(),
+            gate: AuthorizationGate::new(replica.clone(), audit.clone()),
             audit,
             tls,
             connections: Connections::new(),
@@ -162,7 +162,7 @@ impl Manager {
         &self,
         by: &Authorized<A>,
         command: Command,
-    ) -> Result<Done, Refused> {
+    ) -> Result<AppliedCommand, CommandRefusal> {
         self.propose_of(by, clock::now(), command).await
     }
 
@@ -172,7 +172,7 @@ impl Manager {
         by: &Authorized<A>,
         at: Timestamp,
         command: Command,
-    ) -> Result<Done, Refused> {
+    ) -> Result<AppliedCommand, CommandRefusal> {
         let (actor, via) = (by.actor().clone(), self.keyring.own().member());
         let envelope = Envelope { at, actor, via, command };
         // Refuse the command now if the replicated state would refuse it later. This saves a log
@@ -181,16 +181,16 @@ impl Manager {
         let permitted = |state: &State| state.permit(&envelope);
         if self.replica.read(permitted).is_err()
             && let Err(refused) =
-                self.replica.read_latest(permitted).await.map_err(Refused::Unavailable)?
+                self.replica.read_latest(permitted).await.map_err(CommandRefusal::Unavailable)?
         {
             self.audit.refused(&envelope.actor, A::NAME, &refused.to_string());
-            return Err(Refused::Rejected(refused));
+            return Err(CommandRefusal::Rejected(refused));
         }
         let committed = self.replica.propose(envelope).await;
-        let committed = committed.map_err(Refused::Unavailable)?;
-        let applied = committed.result.map_err(Refused::Rejected)?;
+        let committed = committed.map_err(CommandRefusal::Unavailable)?;
+        let applied = committed.result.map_err(CommandRefusal::Rejected)?;
         let incarnation = self.replica.read(|state| state.revision().incarnation);
-        Ok(Done {
+        Ok(AppliedCommand {
             revision: Revision { incarnation, index: committed.index },
             outcome: applied.outcome,
         })
@@ -201,13 +201,13 @@ impl Manager {
         &self,
         by: &Authorized<A>,
         commands: Vec<Command>,
-    ) -> Result<Vec<Command>, Refused> {
+    ) -> Result<Vec<Command>, CommandRefusal> {
         let (at, via) = (clock::now(), self.keyring.own().member());
         let envelope = |command| Envelope { at, actor: by.actor().clone(), via, command };
         let envelopes: Vec<Envelope> = commands.into_iter().map(envelope).collect();
         if let Err(refused) = self.replica.read(|state| state.check_together(&envelopes)) {
             self.audit.refused(by.actor(), A::NAME, &refused.to_string());
-            return Err(Refused::Rejected(refused));
+            return Err(CommandRefusal::Rejected(refused));
         }
         Ok(envelopes.into_iter().map(|envelope| envelope.command).collect())
     }
@@ -230,8 +230,8 @@ impl Manager {
         command: Command,
     ) -> Result<(), String> {
         match self.propose(by, command).await {
-            Ok(_) | Err(Refused::Rejected(_)) => Ok(()),
-            Err(Refused::Unavailable(error)) => Err(error.to_string()),
+            Ok(_) | Err(CommandRefusal::Rejected(_)) => Ok(()),
+            Err(CommandRefusal::Unavailable(error)) => Err(error.to_string()),
         }
     }
 
@@ -242,13 +242,15 @@ impl Manager {
         &self,
         by: &Authorized<A>,
         make: impl Fn() -> Result<(I, Command), Status>,
-    ) -> Result<(I, Done), Status> {
+    ) -> Result<(I, AppliedCommand), Status> {
         let mut attempt = 1;
         loop {
             let (id, command) = make()?;
             match self.propose(by, command).await {
                 Ok(done) => return Ok((id, done)),
-                Err(Refused::Rejected(Rejected::OutOfSequence { .. })) if attempt < ATTEMPTS => {
+                Err(CommandRefusal::Rejected(Rejection::OutOfSequence { .. }))
+                    if attempt < ATTEMPTS =>
+                {
                     attempt += 1;
                 }
                 Err(refused) => return Err(refused.into()),
@@ -283,7 +285,7 @@ impl Manager {
     pub(crate) async fn propose_forwarded(
         &self,
         _by: &Authorized<act::Forward>,
-        command: raft::Command,
+        command: raft::LogCommand,
         term: u64,
     ) -> Result<u64, Status> {
         self.peer_calls().propose(command, term).await
@@ -319,7 +321,7 @@ impl Manager {
     }
 
     /// The index of the leader's last log entry, and how much of the log each other manager has.
-    pub(crate) async fn progress(&self) -> Result<(u64, BTreeMap<u64, Progress>), Status> {
+    pub(crate) async fn progress(&self) -> Result<(u64, BTreeMap<u64, FollowerProgress>), Status> {
         let reply = loop {
             let status = self.replica.status();
             if status.is_leader {
@@ -337,7 +339,7 @@ impl Manager {
             }
         };
         let progress = |member: v1::MemberProgress| {
-            let progress = Progress {
+            let progress = FollowerProgress {
                 matched: member.matched,
                 silent: member.silent_millis.map(Duration::from_millis),
                 went_back: member.went_back,
@@ -430,7 +432,7 @@ impl Manager {
                  reach it at {}, remove it there, empty its folder, and join it again with another --advertise",
                 self.own.address
             ))),
-            None => Err(status::rejected(&Rejected::NotInitialised)),
+            None => Err(status::rejected(&Rejection::NotInitialised)),
         })
     }
 
@@ -465,7 +467,7 @@ impl Manager {
     pub(crate) async fn rows(
         &self,
         _by: &Authorized<act::Backup>,
-    ) -> Result<(Position, SnapshotData), Status> {
+    ) -> Result<(LogPosition, SnapshotData), Status> {
         let rows = self.replica.rows().await;
         rows.map_err(|error| status::internal("cannot read the state", error))
     }
@@ -532,7 +534,7 @@ impl Manager {
     pub(crate) fn set_cut_off(&self, cut_off: bool) -> bool {
         let new = self.cut_off.swap(cut_off, Ordering::Relaxed) != cut_off;
         if new {
-            self.sessions.applied(self.replica.read(State::revision), Which::All);
+            self.sessions.applied(self.replica.read(State::revision), Selection::All);
         }
         new
     }
@@ -578,7 +580,7 @@ impl Manager {
     }
 
     /// Fails if the caller is an operator who was removed since the authorisation.
-    pub(crate) fn still_operator<A: Action>(&self, by: &Authorized<A>) -> Result<(), Rejected> {
+    pub(crate) fn still_operator<A: Action>(&self, by: &Authorized<A>) -> Result<(), Rejection> {
         self.gate.still_operator(by.actor())
     }
 
@@ -606,7 +608,7 @@ impl Manager {
         self.pass_on(changes)
     }
 
-    async fn pass_on(self: Arc<Self>, mut changes: Receiver<Change>) {
+    async fn pass_on(self: Arc<Self>, mut changes: Receiver<StateChange>) {
         self.drop_keys_and_wake_work(false);
         loop {
             match changes.recv().await {
@@ -614,7 +616,7 @@ impl Manager {
                 // This task was too slow and has missed some changes. They may concern any node.
                 Err(RecvError::Lagged(_)) => {
                     let revision = self.replica.read(State::revision);
-                    self.sessions.applied(revision, Which::All);
+                    self.sessions.applied(revision, Selection::All);
                     self.end_removed_callers();
                     self.drop_keys_and_wake_work(false);
                 }
@@ -634,14 +636,14 @@ impl Manager {
         self.work_due.send_if_modified(|()| !only_secrets || keys > Some(1));
     }
 
-    fn changed(&self, change: &Change) {
+    fn changed(&self, change: &StateChange) {
         self.drop_keys_and_wake_work(change.only_secrets);
         if change.callers {
             self.end_removed_callers();
         }
         let incarnation = self.replica.read(|state| state.revision().incarnation);
         let revision = Revision { incarnation, index: change.index };
-        self.sessions.applied(revision, Which::Only(&change.nodes));
+        self.sessions.applied(revision, Selection::Only(&change.nodes));
         for node in change.nodes.iter().filter(|node| !self.still_member(**node)) {
             self.sessions.forget(*node);
             close_soon(self.connections.of_peer(node.as_str()));
@@ -661,11 +663,11 @@ impl Manager {
     }
 }
 
-/// Closes connections after [`MOMENT`], so that the callers can first read the reason. Until then,
+/// Closes connections after [`REMOVED_CALLER_TIMEOUT`], so that the callers can first read the reason. Until then,
 /// their requests are refused.
-fn close_soon(connections: Chosen) {
+fn close_soon(connections: ChosenConnections) {
     tokio::spawn(async move {
-        tokio::time::sleep(MOMENT).await;
+        tokio::time::sleep(REMOVED_CALLER_TIMEOUT).await;
         connections.close();
     });
 }

@@ -25,7 +25,7 @@ use crate::authz::{Action, Authorized};
 use crate::codec::{revision_in, revision_out};
 use crate::manager::Manager;
 use crate::raft::{Peer, StateDigest};
-use crate::sessions::{self, Peer as NodePeer, SessionView, Sessions, Shown};
+use crate::sessions::{self, NodeSessions, Peer as NodePeer, SessionView, ShownSecrets};
 
 /// How long other managers may take to answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -41,7 +41,7 @@ const SILENT_VERSION: &str = "0.1.0";
 /// The nodes that are connected to any manager, as of the moment when the managers were asked.
 #[derive(Debug)]
 pub(crate) struct ClusterSessions {
-    here: Sessions,
+    here: NodeSessions,
     there: BTreeMap<NodeId, SessionView>,
     /// What else each manager has answered, by the manager's Raft id. The nodes from the answers
     /// are in `there`.
@@ -258,7 +258,7 @@ fn session_in(session: v1::NodeSession) -> Option<(NodeId, SessionView)> {
         connected: true,
         peer: NodePeer { address: session.address, version: session.version, run: 0 },
         revision: revision_in(session.revision),
-        shown: Shown::There(Arc::new(session.shown.into_iter().filter_map(task).collect())),
+        shown: ShownSecrets::There(Arc::new(session.shown.into_iter().filter_map(task).collect())),
     };
     Some((session.node.parse().ok()?, view))
 }
@@ -322,7 +322,7 @@ pub(crate) fn tell(manager: &Manager, request: &v1::SessionsRequest) -> v1::Sess
 
 /// Follows how far a change has been delivered to the nodes of the other managers.
 pub(crate) struct RemoteDelivery {
-    told: watch::Receiver<BTreeMap<u64, Told>>,
+    told: watch::Receiver<BTreeMap<u64, ManagerReport>>,
     others: usize,
     /// The first reports of the other managers are awaited only until this moment.
     until: Instant,
@@ -332,7 +332,7 @@ pub(crate) struct RemoteDelivery {
 /// The last report of one manager: for each node that is connected to it, whether the node has the
 /// change.
 #[derive(Debug, Default)]
-struct Told {
+struct ManagerReport {
     nodes: BTreeMap<NodeId, bool>,
 }
 
@@ -356,7 +356,7 @@ impl RemoteDelivery {
                 if let Err(why) = listen(&manager, member, &peer, request, &tell).await {
                     tracing::debug!(member, why, "a manager does not tell how far its nodes are");
                 }
-                tell.send_modify(|told| drop(told.insert(member, Told::default())));
+                tell.send_modify(|told| drop(told.insert(member, ManagerReport::default())));
             });
         }
         Self { told, others: count, until: Instant::now() + ANSWER_TIMEOUT, _watching: watching }
@@ -394,7 +394,7 @@ async fn listen(
     member: u64,
     peer: &Peer,
     request: v1::WatchSessionsRequest,
-    tell: &watch::Sender<BTreeMap<u64, Told>>,
+    tell: &watch::Sender<BTreeMap<u64, ManagerReport>>,
 ) -> Result<(), String> {
     let said = |status: Status| status.message().to_owned();
     let question = |mut client: PeerClient<Channel>| {
@@ -407,7 +407,7 @@ async fn listen(
             ids.into_iter().filter_map(move |id| Some((id.parse().ok()?, has)))
         };
         let nodes = parse(reply.delivered, true).chain(parse(reply.waiting, false)).collect();
-        tell.send_modify(|told| drop(told.insert(member, Told { nodes })));
+        tell.send_modify(|told| drop(told.insert(member, ManagerReport { nodes })));
     }
     Ok(())
 }
@@ -415,7 +415,7 @@ async fn listen(
 /// Answers another manager that wants to know how far a change has been delivered. Each message
 /// says which of the requested nodes are connected here, and whether they have the change.
 pub(crate) fn tell_progress(
-    sessions: Sessions,
+    sessions: NodeSessions,
     request: &v1::WatchSessionsRequest,
 ) -> ReceiverStream<Result<v1::WatchSessionsReply, Status>> {
     let revision = revision_in(request.revision);

@@ -19,7 +19,7 @@ type Parts = Result<v1::AssignmentPart, Status>;
 
 /// The nodes of this manager that answer questions, and the questions that wait for answers.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Questions(Arc<Mutex<Table>>);
+pub(crate) struct NodeQuestions(Arc<Mutex<Table>>);
 
 #[derive(Debug, Default)]
 struct Table {
@@ -28,7 +28,7 @@ struct Table {
     next: u64,
 }
 
-impl Questions {
+impl NodeQuestions {
     /// Sends questions to this node through its stream of assignments.
     pub(crate) fn join(&self, node: NodeId, stream: &mpsc::Sender<Parts>) {
         self.0.lock().nodes.insert(node, stream.downgrade());
@@ -43,7 +43,7 @@ impl Questions {
     }
 
     /// Asks those of the nodes that are connected to this manager.
-    pub(crate) async fn ask(&self, secret: String, nodes: &BTreeSet<NodeId>) -> Answers {
+    pub(crate) async fn ask(&self, secret: String, nodes: &BTreeSet<NodeId>) -> NodeAnswers {
         let (sender, mut answers) = mpsc::unbounded_channel();
         let (number, streams) = {
             let mut table = self.0.lock();
@@ -56,7 +56,7 @@ impl Questions {
         };
         let question = Some(v1::ReadsQuestion { secret, number });
         let part = v1::AssignmentPart { question, ..v1::AssignmentPart::default() };
-        let (mut told, count) = (Answers::default(), streams.len());
+        let (mut told, count) = (NodeAnswers::default(), streams.len());
         // A node whose stream is stuck must not hide the answers of the others.
         let asked = join_all(streams.iter().map(|stream| stream.send(Ok(part.clone()))));
         let heard = async {
@@ -74,9 +74,9 @@ impl Questions {
 
 /// The answers of the nodes that have answered.
 #[derive(Debug, Default)]
-pub(crate) struct Answers(pub(crate) BTreeMap<NodeId, v1::ReadsAnswer>);
+pub(crate) struct NodeAnswers(pub(crate) BTreeMap<NodeId, v1::ReadsAnswer>);
 
-impl Answers {
+impl NodeAnswers {
     pub(crate) fn all(&self) -> impl Iterator<Item = (NodeId, &v1::ReadsAnswer)> {
         self.0.iter().map(|(node, answer)| (*node, answer))
     }
@@ -102,7 +102,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_silent_node_is_missing_in_the_result() {
-        let questions = Questions::default();
+        let questions = NodeQuestions::default();
         let (first, mut parts) = mpsc::channel(2);
         let (second, _stuck) = mpsc::channel(1);
         second.send(Ok(v1::AssignmentPart::default())).await.unwrap();

@@ -13,7 +13,7 @@ use keyhole_wire::records::hold_kind_in;
 
 use crate::manager::Manager;
 use crate::other_managers;
-use crate::questions::Answers;
+use crate::questions::NodeAnswers;
 
 /// What a task has read, with only those holders that count for programs with this pattern.
 pub(crate) fn counted(reads: &v1::SecretReads, pattern: ReadPattern) -> v1::SecretReads {
@@ -64,7 +64,11 @@ pub(crate) fn current_ends(
 
 /// Asks these nodes, also those of other managers. `secret` is the secret's id, or empty for all secrets
 /// of which somebody has another version than the shown one.
-pub(crate) async fn gather(manager: &Manager, secret: String, nodes: &BTreeSet<NodeId>) -> Answers {
+pub(crate) async fn gather(
+    manager: &Manager,
+    secret: String,
+    nodes: &BTreeSet<NodeId>,
+) -> NodeAnswers {
     let request = v1::SessionsRequest {
         reads: Some(v1::ReadsQuestion { secret: secret.clone(), number: 0 }),
         shown_on: nodes.iter().map(ToString::to_string).collect(),

@@ -13,9 +13,9 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// When the last report came for each secret, and the seconds between its rotations.
 #[derive(Debug, Default)]
-pub(crate) struct Rotators(Mutex<BTreeMap<SecretName, (Instant, u64)>>);
+pub(crate) struct RotatorReports(Mutex<BTreeMap<SecretName, (Instant, u64)>>);
 
-impl Rotators {
+impl RotatorReports {
     /// `every` is 0 for a secret that is rotated only on request.
     pub(crate) fn note(&self, secret: SecretName, every: u64) {
         self.0.lock().insert(secret, (Instant::now(), every));

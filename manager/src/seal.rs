@@ -7,13 +7,15 @@
 mod keyring;
 mod value;
 
-pub use keyring::{Keyring, KeyringError, MemberKey, Purpose, seal_key_for_members, seal_keys_for};
+pub use keyring::{
+    KeyPurpose, Keyring, KeyringError, MemberKey, seal_key_for_members, seal_keys_for,
+};
 pub use value::{ValueError, open_value, seal_value};
 
 use keyhole_domain::ClusterId;
 use keyhole_proto::v1;
 use keyhole_secmem::SecretBytes;
-use keyhole_wire::seal::{Aad, EdgeKeyPair, Info, Protocol, SealError, StreamOpener};
+use keyhole_wire::seal::{Aad, EdgeKeyPair, Protocol, SealError, SealInfo, StreamOpener};
 
 /// What a value from an operator is for. The CLI binds the value to this purpose.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -51,8 +53,8 @@ const OPERATOR: &str = "operator";
 /// The HPKE info of a value that the CLI sends to a manager. If the value comes over TLS,
 /// `exporter` binds it to that connection, too.
 #[must_use]
-pub fn input_info(cluster: &ClusterId, manager: &str, exporter: Option<&[u8; 32]>) -> Info {
-    let info = Info::new(Protocol::CliToManager, cluster, OPERATOR, manager);
+pub fn input_info(cluster: &ClusterId, manager: &str, exporter: Option<&[u8; 32]>) -> SealInfo {
+    let info = SealInfo::new(Protocol::CliToManager, cluster, OPERATOR, manager);
     match exporter {
         Some(exporter) => info.exporter(exporter),
         None => info,
@@ -69,7 +71,7 @@ pub fn input_aad(operation: InputFor, typed: &str) -> Aad {
 /// Opens a value that an operator's CLI sealed to this process's key.
 pub fn open_input(
     key: &EdgeKeyPair,
-    info: &Info,
+    info: &SealInfo,
     aad: &Aad,
     sealed: &v1::SealedInput,
 ) -> Result<SecretBytes, SealError> {
@@ -80,14 +82,14 @@ pub fn open_input(
 /// first value needs a key agreement, which takes most of the time.
 pub struct InputOpener<'a> {
     key: &'a EdgeKeyPair,
-    info: &'a Info,
+    info: &'a SealInfo,
     context: Option<StreamOpener>,
 }
 
 impl<'a> InputOpener<'a> {
     /// `info` is the same for all values of the request.
     #[must_use]
-    pub fn new(key: &'a EdgeKeyPair, info: &'a Info) -> Self {
+    pub fn new(key: &'a EdgeKeyPair, info: &'a SealInfo) -> Self {
         Self { key, info, context: None }
     }
 
@@ -102,8 +104,8 @@ impl<'a> InputOpener<'a> {
 
 /// The HPKE info of all values in the stream from a manager to a node.
 #[must_use]
-pub fn stream_info(cluster: &ClusterId, manager: &str, node: &str, exporter: &[u8]) -> Info {
-    Info::new(Protocol::ManagerToNode, cluster, manager, node).exporter(exporter)
+pub fn stream_info(cluster: &ClusterId, manager: &str, node: &str, exporter: &[u8]) -> SealInfo {
+    SealInfo::new(Protocol::ManagerToNode, cluster, manager, node).exporter(exporter)
 }
 
 /// The associated data of one value in a stream: the secret, its version, and the revision of the

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use keyhole_domain::{Assignment, GrantId, NodeId, Revision, TaskId, Version, Which};
+use keyhole_domain::{Assignment, GrantId, NodeId, Revision, Selection, TaskId, Version};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, watch};
 
@@ -17,7 +17,7 @@ use tokio::sync::{Notify, watch};
 /// forgotten.
 const HISTORY: usize = 64;
 /// A copy of a node cannot take the place of the node until the node has been away for this time.
-const AWAY: Duration = Duration::from_secs(30);
+const TAKEOVER_DELAY: Duration = Duration::from_secs(30);
 
 /// Waits before the next look at this many nodes. Each node reports a change by itself, but 10,000 of
 /// them need not be looked at more than ten times a second.
@@ -31,12 +31,12 @@ pub(crate) async fn pause(nodes: usize) {
 
 /// The nodes that are connected to this manager now. Clones share one table.
 #[derive(Debug, Clone)]
-pub struct Sessions {
-    shared: Arc<Shared>,
+pub struct NodeSessions {
+    shared: Arc<SharedSessions>,
 }
 
 #[derive(Debug)]
-struct Shared {
+struct SharedSessions {
     since: Instant,
     table: Mutex<Table>,
     changed: watch::Sender<u64>,
@@ -130,26 +130,26 @@ pub struct SessionView {
     /// The revision that the node shows to its tasks, as far as the node has reported.
     pub revision: Revision,
     /// The secrets that the node shows to its tasks.
-    pub shown: Shown,
+    pub shown: ShownSecrets,
 }
 
 /// The secrets that a node shows to its tasks. The node has reported them to this manager or to
 /// another manager.
 #[derive(Debug, Clone)]
-pub enum Shown {
+pub enum ShownSecrets {
     /// Reported to this manager: the node's assignment.
     Here(Option<Arc<Assignment>>),
     /// Reported to another manager: the grants of each task, with their versions.
     There(Arc<BTreeMap<TaskId, Vec<(GrantId, Version)>>>),
 }
 
-impl Default for Shown {
+impl Default for ShownSecrets {
     fn default() -> Self {
         Self::Here(None)
     }
 }
 
-impl Shown {
+impl ShownSecrets {
     /// The grants of a task with their versions, in the order of the assignment. `None` if the node
     /// has not reported that task.
     pub fn task(&self, id: TaskId) -> Option<Vec<(GrantId, Version)>> {
@@ -175,17 +175,17 @@ impl Shown {
     }
 }
 
-impl Default for Sessions {
+impl Default for NodeSessions {
     fn default() -> Self {
         let (since, table, changed) = (Instant::now(), Mutex::default(), watch::channel(0).0);
-        Self { shared: Arc::new(Shared { since, table, changed }) }
+        Self { shared: Arc::new(SharedSessions { since, table, changed }) }
     }
 }
 
-impl Sessions {
+impl NodeSessions {
     /// Adds a new stream to a node that already has the revision `last`. The new stream replaces
     /// the node's previous stream.
-    pub fn open(&self, node: NodeId, peer: Peer, last: Revision) -> Ticket {
+    pub fn open(&self, node: NodeId, peer: Peer, last: Revision) -> SessionTicket {
         let wake = Arc::new(Notify::new());
         let mut table = self.table();
         table.next += 1;
@@ -212,11 +212,11 @@ impl Sessions {
         table.sessions.insert(node, session);
         drop(table);
         self.announce();
-        Ticket { sessions: self.clone(), node, stream, wake }
+        SessionTicket { sessions: self.clone(), node, stream, wake }
     }
 
     /// Called when a change was applied. `nodes` are those whose assignment it may have changed.
-    pub fn applied(&self, revision: Revision, nodes: Which<&BTreeSet<NodeId>>) {
+    pub fn applied(&self, revision: Revision, nodes: Selection<&BTreeSet<NodeId>>) {
         let mut table = self.table();
         let before = std::mem::replace(&mut table.latest, revision);
         let concern = |session: &mut Session| {
@@ -225,10 +225,10 @@ impl Sessions {
             session.wake.notify_one();
         };
         match nodes {
-            Which::Only(nodes) => nodes
+            Selection::Only(nodes) => nodes
                 .iter()
                 .for_each(|node| table.sessions.get_mut(node).into_iter().for_each(concern)),
-            Which::All => table.sessions.values_mut().for_each(concern),
+            Selection::All => table.sessions.values_mut().for_each(concern),
         }
         drop(table);
         self.announce();
@@ -268,7 +268,7 @@ impl Sessions {
             connected: session.stream != 0,
             peer: session.peer.clone(),
             revision: session.revision(table.latest),
-            shown: Shown::Here(session.delivered.clone()),
+            shown: ShownSecrets::Here(session.delivered.clone()),
         }
     }
 
@@ -279,14 +279,14 @@ impl Sessions {
         let table = self.table();
         let session = table.sessions.get(&node)?;
         let is_here = session.stream != 0
-            || suspected && session.left.is_some_and(|left| left.elapsed() < AWAY);
+            || suspected && session.left.is_some_and(|left| left.elapsed() < TAKEOVER_DELAY);
         let is_other = session.peer.run != 0 && session.peer.run != run;
         (is_here && is_other).then(|| session.peer.address.clone())
     }
 
     /// Whether this manager runs long enough to know which nodes were connected a short time ago.
     pub fn knows_who_left(&self) -> bool {
-        self.shared.since.elapsed() >= AWAY
+        self.shared.since.elapsed() >= TAKEOVER_DELAY
     }
 
     /// The nodes that were connected to this manager, with the time since their last stream ended.
@@ -330,14 +330,14 @@ impl Sessions {
 /// The entry of one stream in the table. When this value is dropped, the node counts as
 /// disconnected, unless it has a newer stream.
 #[derive(Debug)]
-pub struct Ticket {
-    sessions: Sessions,
+pub struct SessionTicket {
+    sessions: NodeSessions,
     node: NodeId,
     stream: u64,
     wake: Arc<Notify>,
 }
 
-impl Ticket {
+impl SessionTicket {
     /// Waits until a change concerns this node, or until another stream has replaced this one.
     pub async fn woken(&self) {
         self.wake.notified().await;
@@ -376,7 +376,7 @@ impl Ticket {
     }
 }
 
-impl Drop for Ticket {
+impl Drop for SessionTicket {
     fn drop(&mut self) {
         let leave = |session: &mut Session| {
             session.stream = 0;
@@ -400,14 +400,14 @@ mod tests {
         Revision { incarnation: 1, index }
     }
 
-    fn send(ticket: &Ticket, index: u64) {
+    fn send(ticket: &SessionTicket, index: u64) {
         let wanted = ticket.begin().unwrap();
         ticket.finish(wanted, at(index), Some(Arc::default()));
     }
 
     #[test]
     fn a_node_has_what_it_reported_and_what_did_not_concern_it_since() {
-        let sessions = Sessions::default();
+        let sessions = NodeSessions::default();
         assert_eq!(sessions.has(node(1), at(1)), None);
         let ticket = sessions.open(node(1), Peer::default(), Revision::default());
         send(&ticket, 5);
@@ -415,20 +415,20 @@ mod tests {
         sessions.reported(node(1), at(5));
         assert_eq!(sessions.has(node(1), at(5)), Some(true));
         assert_eq!(sessions.has(node(1), at(6)), Some(false));
-        sessions.applied(at(6), Which::Only(&BTreeSet::new()));
+        sessions.applied(at(6), Selection::Only(&BTreeSet::new()));
         assert_eq!(sessions.has(node(1), at(6)), Some(true));
         assert_eq!(sessions.view(node(1)).revision, at(6));
     }
 
     #[test]
     fn a_later_foreign_change_does_not_hide_one_that_is_still_to_be_sent() {
-        let sessions = Sessions::default();
+        let sessions = NodeSessions::default();
         let ticket = sessions.open(node(1), Peer::default(), Revision::default());
         send(&ticket, 5);
         sessions.reported(node(1), at(5));
-        sessions.applied(at(6), Which::All);
+        sessions.applied(at(6), Selection::All);
         let wanted = ticket.begin().unwrap();
-        sessions.applied(at(7), Which::Only(&BTreeSet::new()));
+        sessions.applied(at(7), Selection::Only(&BTreeSet::new()));
         assert_eq!(sessions.has(node(1), at(6)), Some(false));
         ticket.finish(wanted, at(7), Some(Arc::default()));
         assert_eq!(sessions.has(node(1), at(6)), Some(false), "sent, not reported");
@@ -441,39 +441,39 @@ mod tests {
     /// change is sent.
     #[test]
     fn a_foreign_change_while_something_is_sent_needs_no_message_of_its_own() {
-        let sessions = Sessions::default();
+        let sessions = NodeSessions::default();
         let ticket = sessions.open(node(1), Peer::default(), Revision::default());
         let wanted = ticket.begin().unwrap();
-        sessions.applied(at(6), Which::Only(&BTreeSet::new()));
+        sessions.applied(at(6), Selection::Only(&BTreeSet::new()));
         ticket.finish(wanted, at(5), Some(Arc::default()));
         sessions.reported(node(1), at(5));
         assert_eq!(sessions.has(node(1), at(6)), Some(true));
-        sessions.applied(at(7), Which::All);
+        sessions.applied(at(7), Selection::All);
         let wanted = ticket.begin().unwrap();
-        sessions.applied(at(8), Which::Only(&BTreeSet::new()));
-        sessions.applied(at(9), Which::All);
+        sessions.applied(at(8), Selection::Only(&BTreeSet::new()));
+        sessions.applied(at(9), Selection::All);
         ticket.finish(wanted, at(7), None);
         assert_eq!(sessions.has(node(1), at(8)), Some(false), "there is more to look at");
     }
 
     #[test]
     fn what_a_node_got_from_another_stream_is_shown_when_it_says_so() {
-        let sessions = Sessions::default();
+        let sessions = NodeSessions::default();
         let ticket = sessions.open(node(1), Peer::default(), at(5));
         assert_eq!(sessions.has(node(1), at(5)), Some(false), "its callers may not see it yet");
-        sessions.applied(at(6), Which::Only(&BTreeSet::new()));
+        sessions.applied(at(6), Selection::Only(&BTreeSet::new()));
         assert_eq!(sessions.has(node(1), at(6)), Some(false));
         sessions.reported(node(1), at(5));
         assert_eq!(sessions.has(node(1), at(5)), Some(true));
         send(&ticket, 5);
         assert_eq!(sessions.has(node(1), at(5)), Some(true));
         let shown = sessions.view(node(1)).shown;
-        assert!(matches!(shown, Shown::Here(Some(_))), "it was reported before it was sent");
+        assert!(matches!(shown, ShownSecrets::Here(Some(_))), "it was reported before it was sent");
     }
 
     #[test]
     fn a_copy_is_told_from_the_node_itself_even_while_the_node_changes_its_manager() {
-        let sessions = Sessions::default();
+        let sessions = NodeSessions::default();
         let peer = |run| Peer { address: "a:1".to_owned(), run, ..Peer::default() };
         assert_eq!(sessions.other_run(node(1), 7, true), None);
         let ticket = sessions.open(node(1), peer(5), Revision::default());
@@ -487,7 +487,7 @@ mod tests {
 
     #[test]
     fn the_second_stream_of_a_node_replaces_the_first() {
-        let sessions = Sessions::default();
+        let sessions = NodeSessions::default();
         let first = sessions.open(node(1), Peer::default(), Revision::default());
         let second = sessions.open(node(1), Peer::default(), Revision::default());
         assert!(first.begin().is_none());

@@ -1,26 +1,26 @@
 //! Turns refusals and failures into gRPC statuses.
 //!
-//! Invariant: each [`Rejected`], a refusal by the replicated state, has exactly one gRPC code. The
+//! Invariant: each [`Rejection`], a refusal by the replicated state, has exactly one gRPC code. The
 //! message is the text of the refusal.
 
-use keyhole_state::{Kind, Rejected};
+use keyhole_state::{Rejection, RejectionKind};
 use tonic::{Code, Status};
 
 /// The status for a command or a read that the replicated state refused.
 #[must_use]
-pub fn rejected(reason: &Rejected) -> Status {
+pub fn rejected(reason: &Rejection) -> Status {
     Status::new(code(reason.kind()), reason.to_string())
 }
 
-fn code(kind: Kind) -> Code {
+fn code(kind: RejectionKind) -> Code {
     match kind {
-        Kind::NotFound => Code::NotFound,
-        Kind::AlreadyExists => Code::AlreadyExists,
-        Kind::FailedPrecondition => Code::FailedPrecondition,
-        Kind::Aborted => Code::Aborted,
-        Kind::InvalidArgument => Code::InvalidArgument,
-        Kind::ResourceExhausted => Code::ResourceExhausted,
-        Kind::PermissionDenied => Code::PermissionDenied,
+        RejectionKind::NotFound => Code::NotFound,
+        RejectionKind::AlreadyExists => Code::AlreadyExists,
+        RejectionKind::FailedPrecondition => Code::FailedPrecondition,
+        RejectionKind::Aborted => Code::Aborted,
+        RejectionKind::InvalidArgument => Code::InvalidArgument,
+        RejectionKind::ResourceExhausted => Code::ResourceExhausted,
+        RejectionKind::PermissionDenied => Code::PermissionDenied,
     }
 }
 
@@ -43,13 +43,13 @@ mod tests {
     #[test]
     fn every_kind_has_the_code_of_its_name() {
         for (kind, expected) in [
-            (Kind::NotFound, Code::NotFound),
-            (Kind::AlreadyExists, Code::AlreadyExists),
-            (Kind::FailedPrecondition, Code::FailedPrecondition),
-            (Kind::Aborted, Code::Aborted),
-            (Kind::InvalidArgument, Code::InvalidArgument),
-            (Kind::ResourceExhausted, Code::ResourceExhausted),
-            (Kind::PermissionDenied, Code::PermissionDenied),
+            (RejectionKind::NotFound, Code::NotFound),
+            (RejectionKind::AlreadyExists, Code::AlreadyExists),
+            (RejectionKind::FailedPrecondition, Code::FailedPrecondition),
+            (RejectionKind::Aborted, Code::Aborted),
+            (RejectionKind::InvalidArgument, Code::InvalidArgument),
+            (RejectionKind::ResourceExhausted, Code::ResourceExhausted),
+            (RejectionKind::PermissionDenied, Code::PermissionDenied),
         ] {
             assert_eq!(code(kind), expected);
         }

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::kernel::cgroups::{CgroupError, CgroupRoot};
 use crate::process::supervisor::{self, SupervisorConfig, SupervisorError};
-use crate::serve::caller::{Callers, IdentitySource};
+use crate::serve::caller::{CallerResolver, IdentitySource};
 use crate::serve::requirements::{self, RequirementError};
 
 /// The settings of a node. They contain no secret, because the join token is in a separate file.
@@ -105,7 +105,7 @@ pub fn run(
     if !config.own_namespaces {
         requirements::check_namespaces()?;
     }
-    requirements::check_identity(&Callers::new(Arc::new(cgroups), config.identity))?;
+    requirements::check_identity(&CallerResolver::new(Arc::new(cgroups), config.identity))?;
     let config = config.absolute()?;
     supervisor::run(SupervisorConfig {
         mount_point: config.mount.clone(),

@@ -7,28 +7,28 @@ use std::time::Instant;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use keyhole_wire::metrics::{Page, Report};
+use keyhole_wire::metrics::{DaemonReport, MetricsPage};
 use keyhole_wire::tls::LiveTls;
 
 use crate::cluster::agent::AgentStatus;
-use crate::serve::audit::Counts;
+use crate::serve::audit::OpenCounts;
 use crate::serve::view_updater::standing;
-use crate::serve::waiting::Waiting;
-use crate::tasks::control::Tasks;
+use crate::serve::waiting::WaitingRequests;
+use crate::tasks::control::TaskControl;
 
 /// The report of a worker that serves the mount.
-pub(crate) struct Serving {
-    pub(crate) tasks: Arc<Tasks>,
-    pub(crate) waiting: Arc<Waiting>,
-    pub(crate) opens: Arc<Counts>,
+pub(crate) struct WorkerReport {
+    pub(crate) tasks: Arc<TaskControl>,
+    pub(crate) waiting: Arc<WaitingRequests>,
+    pub(crate) opens: Arc<OpenCounts>,
     pub(crate) tls: LiveTls,
     pub(crate) worker_starts: u64,
     /// When this worker started.
     pub(crate) since: Instant,
 }
 
-impl Report for Serving {
-    fn measure(&self, page: &mut Page) {
+impl DaemonReport for WorkerReport {
+    fn measure(&self, page: &mut MetricsPage) {
         let AgentStatus { manager, ended, .. } = self.tasks.agent().status();
         let silent = match &manager {
             Some(_) => 0.0,
@@ -66,7 +66,7 @@ impl Report for Serving {
     }
 }
 
-impl Serving {
+impl WorkerReport {
     fn count_tasks(&self) -> [(&'static str, f64); 3] {
         let updater = self.tasks.updater();
         let view = updater.published_view().view();

@@ -17,33 +17,33 @@ use std::time::Instant;
 use hkdf::Hkdf;
 use keyhole_domain::MAX_SECRET_BYTES;
 use keyhole_secmem::{MappedKey, harden};
-use keyhole_wire::metrics::Pages;
+use keyhole_wire::metrics::MetricsServer;
 use sha2::Sha256;
 
-use self::ending::Ends;
+use self::ending::FinalWork;
 use self::opens::ReadTracking;
-use self::parts::{Parts, Sockets};
+use self::parts::{AsyncParts, ListeningSockets};
 use self::resume::InheritedMemory;
 use crate::cluster::agent::{self};
-use crate::cluster::join::{JoinError, Membership, Renewal, StoreError};
+use crate::cluster::join::{CertificateRenewal, JoinError, Membership, StoreError};
 use crate::config::NodeConfig;
 use crate::kernel::cgroups::{AdoptError, CgroupError, CgroupRoot, TaskCgroups};
 use crate::kernel::handover::{self, HandoverError};
 use crate::memory::registry::RegistryError;
 use crate::memory::state_memfd::{StateError, StateMemory};
 use crate::memory::values::ValuesError;
-use crate::metrics::Serving;
-use crate::process::inheritance::{Inheritance, InheritanceError};
-use crate::process::meter::Meter;
+use crate::metrics::WorkerReport;
+use crate::process::inheritance::{InheritanceError, WorkerInheritance};
+use crate::process::meter::RequestMeter;
 use crate::process::report::Reporter;
 use crate::process::supervisor::{EXIT_CONNECTION_LOST, EXIT_HOPELESS};
 use crate::serve::audit::{self, Audit, AuditError};
-use crate::serve::caller::Callers;
-use crate::serve::containers::Containers;
-use crate::serve::fuse::Secrets;
+use crate::serve::caller::CallerResolver;
+use crate::serve::containers::VolumeUsers;
+use crate::serve::fuse::SecretsFilesystem;
 use crate::serve::mounter::{Mounter, MounterCommand};
-use crate::serve::waiting::Waiting;
-use crate::tasks::control::{NodeFacts, Tasks};
+use crate::serve::waiting::WaitingRequests;
+use crate::tasks::control::{NodeFacts, TaskControl};
 
 const _: () = assert!(MAX_SECRET_BYTES <= u32::MAX as usize);
 
@@ -134,7 +134,7 @@ enum Turn {
 }
 
 fn serve(config_fd: RawFd, mounter: MounterCommand) -> Result<(), WorkerError> {
-    let inherited = Inheritance::receive(config_fd)?;
+    let inherited = WorkerInheritance::receive(config_fd)?;
     protect()?;
     let config: NodeConfig = serde_json::from_value(inherited.app)?;
     let (state, found) = StateMemory::open(inherited.state, inherited.key.map()?)?;
@@ -150,9 +150,9 @@ fn serve(config_fd: RawFd, mounter: MounterCommand) -> Result<(), WorkerError> {
     let root = Arc::new(CgroupRoot::find()?);
     let cgroups =
         TaskCgroups::open(root.clone(), &config.cgroup_parent, config.allow_delegated_parent)?;
-    let callers = Arc::new(Callers::new(root.clone(), config.identity));
+    let callers = Arc::new(CallerResolver::new(root.clone(), config.identity));
     let audit = start_audit(&config, &membership, turn)?;
-    let Inheritance { values, readers, handles, key, .. } = inherited;
+    let WorkerInheritance { values, readers, handles, key, .. } = inherited;
     let memory = InheritedMemory { state, found, values, readers, handles, key };
     let view = resume::view(memory, &config, &membership, turn, &root, callers.clone())?;
     let tracking = ReadTracking::start(
@@ -164,11 +164,11 @@ fn serve(config_fd: RawFd, mounter: MounterCommand) -> Result<(), WorkerError> {
         runtime.handle(),
     );
 
-    let meter = Arc::new(Meter::default());
-    let containers = Arc::new(Containers::new(callers.clone(), root.clone()));
+    let meter = Arc::new(RequestMeter::default());
+    let containers = Arc::new(VolumeUsers::new(callers.clone(), root.clone()));
     let mounter = Mounter::new(mounter, inherited.mount);
-    let waiting = Arc::new(Waiting::default());
-    let secrets = Secrets::new(
+    let waiting = Arc::new(WaitingRequests::default());
+    let secrets = SecretsFilesystem::new(
         view.published.clone(),
         containers.clone(),
         mounter.clone(),
@@ -189,12 +189,16 @@ fn serve(config_fd: RawFd, mounter: MounterCommand) -> Result<(), WorkerError> {
         tracking.readers.clone(),
         audit.last_line(),
     );
-    let renewal =
-        Renewal::new(membership.clone(), store, agent_handle.managers(), agent_handle.ca());
+    let renewal = CertificateRenewal::new(
+        membership.clone(),
+        store,
+        agent_handle.managers(),
+        agent_handle.ca(),
+    );
     let knocker = (!adopted.resends()).then(|| mounter.clone());
-    let tasks = Tasks::new(root, cgroups, view.handle, agent_handle, mounter, containers);
+    let tasks = TaskControl::new(root, cgroups, view.handle, agent_handle, mounter, containers);
     let worker_starts = view.worker_starts;
-    let report = Serving {
+    let report = WorkerReport {
         tasks: tasks.clone(),
         waiting: waiting.clone(),
         opens: audit.counts(),
@@ -202,7 +206,7 @@ fn serve(config_fd: RawFd, mounter: MounterCommand) -> Result<(), WorkerError> {
         worker_starts,
         since: Instant::now(),
     };
-    let ends = Ends {
+    let ends = FinalWork {
         audit,
         readers: tracking.readers,
         trials: tracking.trials,
@@ -212,10 +216,18 @@ fn serve(config_fd: RawFd, mounter: MounterCommand) -> Result<(), WorkerError> {
         mounter: knocker,
     };
     let facts = NodeFacts { membership, mount: config.mount.clone(), worker_starts };
-    let Inheritance { listener: control, credentials, plugins, .. } = inherited;
-    let sockets = Sockets { control, credentials, plugins };
-    let parts =
-        Parts { agent, renewal, tasks, reloads: tracking.reloads, facts, sockets, config, ends };
+    let WorkerInheritance { listener: control, credentials, plugins, .. } = inherited;
+    let sockets = ListeningSockets { control, credentials, plugins };
+    let parts = AsyncParts {
+        agent,
+        renewal,
+        tasks,
+        reloads: tracking.reloads,
+        facts,
+        sockets,
+        config,
+        ends,
+    };
     runtime.block_on(async { parts.start() }).map_err(failed("start the thread for reloads"))?;
     report_ready(inherited.reporter, meter, waiting)?;
     pages.report(report);
@@ -224,13 +236,15 @@ fn serve(config_fd: RawFd, mounter: MounterCommand) -> Result<(), WorkerError> {
 }
 
 /// The runtime comes with the pages for metrics, because they say "starting" while the node joins.
-fn start_runtime(config: &NodeConfig) -> Result<(tokio::runtime::Runtime, Pages), WorkerError> {
+fn start_runtime(
+    config: &NodeConfig,
+) -> Result<(tokio::runtime::Runtime, MetricsServer), WorkerError> {
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     let runtime = builder.worker_threads(2).thread_name("agent").enable_all().build();
     let runtime = runtime.map_err(failed("start the runtime"))?;
     let pages = {
         let _entered = runtime.enter();
-        Pages::start(config.metrics.clone())
+        MetricsServer::start(config.metrics.clone())
     };
     Ok((runtime, pages))
 }
@@ -240,8 +254,10 @@ fn start_audit(
     membership: &Membership,
     turn: Turn,
 ) -> Result<Audit, AuditError> {
-    let writer =
-        audit::Node { cluster: membership.cluster.to_string(), id: membership.node.to_string() };
+    let writer = audit::AuditWriter {
+        cluster: membership.cluster.to_string(),
+        id: membership.node.to_string(),
+    };
     match turn {
         Turn::First => Audit::start(&config.data_dir, writer),
         Turn::Later => Audit::resume(&config.data_dir, writer),
@@ -250,8 +266,8 @@ fn start_audit(
 
 fn report_ready(
     reporter: Reporter,
-    meter: Arc<Meter>,
-    waiting: Arc<Waiting>,
+    meter: Arc<RequestMeter>,
+    waiting: Arc<WaitingRequests>,
 ) -> Result<(), WorkerError> {
     let reporter = Arc::new(reporter);
     reporter.ready().map_err(failed("report to the supervisor"))?;

@@ -8,7 +8,9 @@ use keyhole_domain::SecretName;
 use keyhole_proto::v1::rotate_at_source_request::{Begin, Step};
 
 use crate::config::Section;
-use crate::contract::{Adopt, End, List, Make, Run, Test, Used};
+use crate::contract::{
+    AdoptRequest, EndRequest, ListRequest, MakeRequest, RunNumber, TestRequest, UsedRequest,
+};
 use crate::rules;
 use crate::work::{Managers, Sources};
 
@@ -38,9 +40,10 @@ pub async fn check(
         let known = managers.known(name).await?.unwrap_or_default();
         let ids = || known.credentials.iter().map(|one| one.id.clone()).collect();
         if adopt {
-            sources.ask(section, &Adopt { known: ids(), settings: settings() }).await?;
+            sources.ask(section, &AdoptRequest { known: ids(), settings: settings() }).await?;
         }
-        let listed = sources.ask(section, &List { known: ids(), settings: settings() }).await?;
+        let listed =
+            sources.ask(section, &ListRequest { known: ids(), settings: settings() }).await?;
         let mut problems = listed.problems.clone();
         for difference in rules::differences(&known, &listed) {
             match difference {
@@ -58,8 +61,8 @@ pub async fn check(
         warnings.extend(listed.warnings);
     }
     let begun = managers.step(name, Step::Begin(Begin { adopt })).await?;
-    let run: Run = begun.run.parse()?;
-    let make = Make {
+    let run: RunNumber = begun.run.parse()?;
+    let make = MakeRequest {
         run: run.clone(),
         keep: begun.keep,
         known: begun.known,
@@ -67,14 +70,16 @@ pub async fn check(
         settings: settings(),
     };
     let made = sources.ask(section, &make).await?;
-    let test = Test { id: made.id, value: made.value, settings: settings() };
+    let test = TestRequest { id: made.id, value: made.value, settings: settings() };
     let tried = async {
         sources.ask(section, &test).await?;
-        sources.ask(section, &Used { id: test.id.clone(), watch: 0, settings: settings() }).await
+        sources
+            .ask(section, &UsedRequest { id: test.id.clone(), watch: 0, settings: settings() })
+            .await
     };
     let tried = tried.await;
     let ended = sources
-        .ask(section, &End { id: test.id.clone(), run, now: false, settings: settings() })
+        .ask(section, &EndRequest { id: test.id.clone(), run, now: false, settings: settings() })
         .await;
     tried.and(ended)?;
     Ok(CheckedSource { id: test.id, warnings })

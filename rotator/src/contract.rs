@@ -6,12 +6,12 @@
 //!
 //! | verb | asks | answers |
 //! |---|---|---|
-//! | `make` | [`Make`] | [`Made`] |
-//! | `test` | [`Test`] | [`Done`] |
-//! | `used` | [`Used`] | [`UsedBy`] |
-//! | `end` | [`End`] | [`Ended`] |
-//! | `list` | [`List`] | [`CredentialList`] |
-//! | `adopt` | [`Adopt`] | [`Done`] |
+//! | `make` | [`MakeRequest`] | [`NewCredential`] |
+//! | `test` | [`TestRequest`] | [`EmptyAnswer`] |
+//! | `used` | [`UsedRequest`] | [`UsedBy`] |
+//! | `end` | [`EndRequest`] | [`EndAnswer`] |
+//! | `list` | [`ListRequest`] | [`CredentialList`] |
+//! | `adopt` | [`AdoptRequest`] | [`EmptyAnswer`] |
 //!
 //! The rotator may kill a source at any moment, and ask again. So each verb can be repeated. A source of
 //! one's own gets `list` and `adopt` only if its section has `compare`.
@@ -90,14 +90,14 @@ impl FromStr for Verb {
 /// was asleep for an hour cannot do harm.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
-pub struct Run(String);
+pub struct RunNumber(String);
 
-/// A text that is not a [`Run`].
+/// A text that is not a [`RunNumber`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("invalid number of a run: only 1 to 64 characters of [a-zA-Z0-9-] are allowed")]
 pub struct RunError;
 
-impl Run {
+impl RunNumber {
     /// The number as text.
     pub fn as_str(&self) -> &str {
         &self.0
@@ -122,7 +122,7 @@ impl Run {
     }
 }
 
-impl TryFrom<String> for Run {
+impl TryFrom<String> for RunNumber {
     type Error = RunError;
 
     fn try_from(text: String) -> Result<Self, RunError> {
@@ -132,7 +132,7 @@ impl TryFrom<String> for Run {
     }
 }
 
-impl FromStr for Run {
+impl FromStr for RunNumber {
     type Err = RunError;
 
     fn from_str(text: &str) -> Result<Self, RunError> {
@@ -140,20 +140,20 @@ impl FromStr for Run {
     }
 }
 
-impl From<Run> for String {
-    fn from(run: Run) -> Self {
+impl From<RunNumber> for String {
+    fn from(run: RunNumber) -> Self {
         run.0
     }
 }
 
-impl fmt::Display for Run {
+impl fmt::Display for RunNumber {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)
     }
 }
 
 /// What is asked with a verb.
-pub trait Ask: Serialize {
+pub trait SourceRequest: Serialize {
     /// The verb.
     const VERB: Verb;
     /// What the source answers.
@@ -166,9 +166,9 @@ pub trait Ask: Serialize {
 /// restore of an old backup, the managers believe that such a credential lives. If there is nothing to
 /// take, the error begins with [`NONE_FREE`].
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Make {
+pub struct MakeRequest {
     /// The run that asks.
-    pub run: Run,
+    pub run: RunNumber,
     /// The ids of all credentials that somebody may still need.
     #[serde(default)]
     pub keep: Vec<String>,
@@ -182,14 +182,14 @@ pub struct Make {
     pub settings: Settings,
 }
 
-impl Ask for Make {
+impl SourceRequest for MakeRequest {
     const VERB: Verb = Verb::Make;
-    type Answer = Made;
+    type Answer = NewCredential;
 }
 
 /// A new credential.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct Made {
+pub struct NewCredential {
     /// The source's name for the credential, such as `shop_b`.
     pub id: String,
     /// The value of the secret, as the applications read it. It is UTF-8.
@@ -202,28 +202,28 @@ pub struct Made {
 
 /// Asks the source to log in as the applications do, and to check that the value belongs to `id`.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct Test {
+pub struct TestRequest {
     /// The credential.
     pub id: String,
-    /// The value from [`Made`].
+    /// The value from [`NewCredential`].
     #[serde(with = "text")]
     pub value: SecretBytes,
     /// The settings of the secret.
     pub settings: Settings,
 }
 
-impl Ask for Test {
+impl SourceRequest for TestRequest {
     const VERB: Verb = Verb::Test;
-    type Answer = Done;
+    type Answer = EmptyAnswer;
 }
 
 /// It worked, and there is nothing to say about it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Done {}
+pub struct EmptyAnswer {}
 
 /// Asks who uses a credential.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Used {
+pub struct UsedRequest {
     /// The credential.
     pub id: String,
     /// How long the source looks for logins, in seconds.
@@ -232,7 +232,7 @@ pub struct Used {
     pub settings: Settings,
 }
 
-impl Ask for Used {
+impl SourceRequest for UsedRequest {
     const VERB: Verb = Verb::Used;
     type Answer = UsedBy;
 }
@@ -241,7 +241,7 @@ impl Ask for Used {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UsedBy {
     /// One entry for each address and program. If it is empty, nobody was logged in at any time.
-    pub by: Vec<User>,
+    pub by: Vec<CredentialUser>,
     /// Whether the server counts all logins. Otherwise the source could only look again and again.
     #[serde(default)]
     pub exact: bool,
@@ -252,7 +252,7 @@ pub struct UsedBy {
 
 /// A program that was seen with a credential.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct User {
+pub struct CredentialUser {
     /// The address that it connects from, or `local` for a socket of the same machine.
     pub from: String,
     /// The name that the program gives itself. It may be empty.
@@ -273,11 +273,11 @@ fn one() -> u64 {
 
 /// Asks the source to refuse all further logins with a credential. To do this twice is no error.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct End {
+pub struct EndRequest {
     /// The credential.
     pub id: String,
     /// The run that asks.
-    pub run: Run,
+    pub run: RunNumber,
     /// Whether the open sessions are closed, too.
     #[serde(default)]
     pub now: bool,
@@ -285,14 +285,14 @@ pub struct End {
     pub settings: Settings,
 }
 
-impl Ask for End {
+impl SourceRequest for EndRequest {
     const VERB: Verb = Verb::End;
-    type Answer = Ended;
+    type Answer = EndAnswer;
 }
 
 /// The credential has ended.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Ended {
+pub struct EndAnswer {
     /// How many sessions were closed.
     #[serde(default)]
     pub closed: u64,
@@ -303,15 +303,15 @@ pub struct Ended {
 
 /// Asks which credentials of this secret can log in.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct List {
-    /// As in [`Make`].
+pub struct ListRequest {
+    /// As in [`MakeRequest`].
     #[serde(default)]
     pub known: Vec<String>,
     /// The settings of the secret.
     pub settings: Settings,
 }
 
-impl Ask for List {
+impl SourceRequest for ListRequest {
     const VERB: Verb = Verb::List;
     type Answer = CredentialList;
 }
@@ -335,26 +335,26 @@ pub struct CredentialList {
 /// A credential that can log in.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LivingCredential {
-    /// As in [`Made`].
+    /// As in [`NewCredential`].
     pub id: String,
     /// The run that has made it, if the source knows that.
     #[serde(default)]
-    pub run: Option<Run>,
+    pub run: Option<RunNumber>,
 }
 
 /// Asks the source to treat all credentials of the settings as this secret's. Their passwords stay.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Adopt {
-    /// As in [`Make`].
+pub struct AdoptRequest {
+    /// As in [`MakeRequest`].
     #[serde(default)]
     pub known: Vec<String>,
     /// The settings of the secret.
     pub settings: Settings,
 }
 
-impl Ask for Adopt {
+impl SourceRequest for AdoptRequest {
     const VERB: Verb = Verb::Adopt;
-    type Answer = Done;
+    type Answer = EmptyAnswer;
 }
 
 /// A value as text in JSON.
@@ -383,32 +383,33 @@ mod tests {
 
     #[test]
     fn a_greater_run_is_a_newer_one() {
-        let run = |text: &str| text.parse::<Run>().unwrap();
+        let run = |text: &str| text.parse::<RunNumber>().unwrap();
         assert!(run("1795623000-0000000000001207") > run("1795623000-0000000000000999"));
         assert!(run("1795623001-0000000000000001") > run("1795623000-0000000000001207"));
         for wrong in ["", "1 2", "1'", &"1".repeat(65)] {
-            assert_eq!(wrong.parse::<Run>(), Err(RunError), "{wrong}");
+            assert_eq!(wrong.parse::<RunNumber>(), Err(RunError), "{wrong}");
         }
     }
 
     #[test]
     fn the_json_is_that_of_the_manual() {
         let value = SecretBytes::copy_from(&mut b"a\"b\n".to_vec()).unwrap();
-        let made = serde_json::to_value(Made { id: "shop_b".into(), value, expires: None });
+        let made =
+            serde_json::to_value(NewCredential { id: "shop_b".into(), value, expires: None });
         assert_eq!(made.unwrap(), json!({"id": "shop_b", "value": "a\"b\n"}));
-        let made: Made =
+        let made: NewCredential =
             serde_json::from_str(r#"{"id":"x","value":"a\"b\n","expires":7}"#).unwrap();
         assert_eq!((made.value.as_slice(), made.expires), (&b"a\"b\n"[..], Some(7)));
-        let ask: Make =
+        let ask: MakeRequest =
             serde_json::from_value(json!({"run": "1-2", "keep": ["a"], "settings": {}})).unwrap();
         assert_eq!(ask.keep, ["a"]);
-        assert_eq!(serde_json::from_str::<Ended>("{}").unwrap(), Ended::default());
+        assert_eq!(serde_json::from_str::<EndAnswer>("{}").unwrap(), EndAnswer::default());
     }
 
     #[test]
     fn a_value_is_never_printed() {
         let value = SecretBytes::copy_from(&mut b"hunter2".to_vec()).unwrap();
-        let printed = format!("{:?}", Made { id: "a".into(), value, expires: None });
+        let printed = format!("{:?}", NewCredential { id: "a".into(), value, expires: None });
         assert!(printed.contains("7 bytes") && !printed.contains("hunter2"), "{printed}");
     }
 }

@@ -10,14 +10,14 @@ use std::time::Duration;
 
 use keyhole_proto::v1::{CredentialInfo, RotationInfo};
 
-use crate::contract::{CredentialList, LivingCredential, Run};
+use crate::contract::{CredentialList, LivingCredential, RunNumber};
 
 /// The rotations of many secrets with the same interval are spread over this time.
-const SPREAD: Duration = Duration::from_secs(24 * 60 * 60);
+const SPREAD_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// What is due for one secret.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Due {
+pub enum DueStep {
     /// A new credential.
     Make,
     /// The end of an old credential.
@@ -40,22 +40,22 @@ pub fn due(
     every: Option<Duration>,
     known: Option<&RotationInfo>,
     now: u64,
-) -> Vec<Due> {
+) -> Vec<DueStep> {
     let Some(known) = known else {
-        return vec![Due::Make];
+        return vec![DueStep::Make];
     };
     let leaked = known.asked_at != 0 && known.now;
     let old = |one: &&CredentialInfo| one.ended_at == 0 && one.version != known.current;
-    let end = |one: &CredentialInfo| Due::End {
+    let end = |one: &CredentialInfo| DueStep::End {
         version: one.version,
         id: one.id.clone(),
         decided: one.ending,
         now: one.now || leaked,
     };
-    let mut all: Vec<Due> = known.credentials.iter().filter(old).map(end).collect();
+    let mut all: Vec<DueStep> = known.credentials.iter().filter(old).map(end).collect();
     if is_new_due(name, every, known, now) {
         // After a leak, an older credential may have to end first, so that one is free.
-        all.push(Due::Make);
+        all.push(DueStep::Make);
     }
     all
 }
@@ -104,7 +104,7 @@ pub fn differences(known: &RotationInfo, listed: &CredentialList) -> Vec<Differe
     if !known.credentials.iter().any(|one| one.version == known.current) {
         return Vec::new();
     }
-    let newest = known.run.parse::<Run>().ok().filter(|_| !known.restored);
+    let newest = known.run.parse::<RunNumber>().ok().filter(|_| !known.restored);
     // After a restore of the cluster, a program may have a password that its managers have never seen.
     let is_of_history = |copy: &LivingCredential| {
         copy.run
@@ -144,7 +144,8 @@ pub fn differences(known: &RotationInfo, listed: &CredentialList) -> Vec<Differe
 
 /// Whether the run that has last changed a role may be the one that has made this credential.
 fn has_password_of(copy: &LivingCredential, credential: &CredentialInfo) -> bool {
-    let index = copy.run.as_ref().and_then(Run::index).filter(|_| credential.made_before != 0);
+    let index =
+        copy.run.as_ref().and_then(RunNumber::index).filter(|_| credential.made_before != 0);
     index.is_none_or(|index| (credential.made_after..credential.made_before).contains(&index))
 }
 
@@ -154,7 +155,7 @@ pub fn next(name: &str, every: Duration, last: u64) -> u64 {
     let mut hasher = DefaultHasher::new();
     name.hash(&mut hasher);
     let nanos = |time: Duration| u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
-    let spread = nanos(SPREAD.min(every / 10)).max(1);
+    let spread = nanos(SPREAD_INTERVAL.min(every / 10)).max(1);
     let due = last.saturating_add(nanos(every));
     // Go back to the secret's own place in the interval before `due`. So a rotation is never late.
     due - (due.wrapping_sub(hasher.finish() % spread) % spread)
@@ -179,30 +180,30 @@ mod tests {
         }
     }
 
-    fn end(now: bool) -> Due {
-        Due::End { version: 1, id: "a".to_owned(), decided: false, now }
+    fn end(now: bool) -> DueStep {
+        DueStep::End { version: 1, id: "a".to_owned(), decided: false, now }
     }
 
     #[test]
     fn an_old_credential_ends_and_a_new_one_is_made_on_request() {
         let mut known = known();
-        assert_eq!(due("db", None, None, 0), [Due::Make]);
+        assert_eq!(due("db", None, None, 0), [DueStep::Make]);
         assert_eq!(due("db", None, Some(&known), 9), [end(false)]);
         known.asked_at = 8;
-        assert_eq!(due("db", None, Some(&known), 9), [end(false), Due::Make]);
+        assert_eq!(due("db", None, Some(&known), 9), [end(false), DueStep::Make]);
         known.now = true;
-        assert_eq!(due("db", None, Some(&known), 9), [end(true), Due::Make]);
+        assert_eq!(due("db", None, Some(&known), 9), [end(true), DueStep::Make]);
         (known.asked_at, known.now) = (0, false);
         known.credentials[0].ended_at = 8;
         assert_eq!(due("db", None, Some(&known), 9), []);
         known.restored = true;
-        assert_eq!(due("db", None, Some(&known), 9), [Due::Make]);
+        assert_eq!(due("db", None, Some(&known), 9), [DueStep::Make]);
     }
 
     #[test]
     fn a_rollback_turns_the_new_credential_into_the_old_one() {
         let known = RotationInfo { current: 1, ..known() };
-        let new = Due::End { version: 2, id: "b".to_owned(), decided: false, now: false };
+        let new = DueStep::End { version: 2, id: "b".to_owned(), decided: false, now: false };
         assert_eq!(due("db", None, Some(&known), 9), [new]);
     }
 
@@ -267,7 +268,7 @@ mod tests {
         let known =
             RotationInfo { made_at: last, credentials: vec![credential(2, "b")], ..known() };
         let later = last + 7 * 24 * hour;
-        assert_eq!(due("db", Some(DAY), Some(&known), later), [Due::Make]);
+        assert_eq!(due("db", Some(DAY), Some(&known), later), [DueStep::Make]);
         let after = RotationInfo { made_at: later, ..known };
         assert_eq!(due("db", Some(DAY), Some(&after), later + hour), []);
     }

@@ -14,10 +14,10 @@ use serde::Deserialize;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::process::Command;
 
-use crate::contract::{Ask, NONE_FREE, Verb};
+use crate::contract::{NONE_FREE, SourceRequest, Verb};
 
 /// A source that needs longer for one verb is killed.
-pub const TIME_LIMIT: Duration = Duration::from_secs(30);
+pub const VERB_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Largest answer of a source, in bytes. JSON needs up to six bytes for one byte of a value, and a value
 /// has at most 512,000.
@@ -31,7 +31,7 @@ const MAX_MESSAGE: usize = 500;
 
 /// Where the sources are.
 #[derive(Debug, Clone)]
-pub struct Places {
+pub struct SourcePaths {
     /// The folder with the administrator's sources. A source there replaces the built-in source of the
     /// same name.
     pub folder: PathBuf,
@@ -40,7 +40,7 @@ pub struct Places {
     pub built_in: Vec<OsString>,
 }
 
-impl Default for Places {
+impl Default for SourcePaths {
     fn default() -> Self {
         Self {
             folder: "/etc/keyhole/sources".into(),
@@ -49,7 +49,7 @@ impl Default for Places {
     }
 }
 
-impl Places {
+impl SourcePaths {
     /// Whether the source of this name comes with Keyhole.
     pub fn is_built_in(&self, name: &str) -> bool {
         !self.folder.join(name).exists()
@@ -82,15 +82,19 @@ impl Error {
     }
 }
 
-/// Asks a source, and waits for its answer for at most [`TIME_LIMIT`]. If this future is dropped, the
+/// Asks a source, and waits for its answer for at most [`VERB_TIMEOUT`]. If this future is dropped, the
 /// source is killed.
-pub async fn call<A: Ask>(places: &Places, name: &str, ask: &A) -> Result<A::Answer, Error> {
-    call_within(TIME_LIMIT, places, name, ask).await
+pub async fn call<A: SourceRequest>(
+    places: &SourcePaths,
+    name: &str,
+    ask: &A,
+) -> Result<A::Answer, Error> {
+    call_within(VERB_TIMEOUT, places, name, ask).await
 }
 
-async fn call_within<A: Ask>(
+async fn call_within<A: SourceRequest>(
     limit: Duration,
-    places: &Places,
+    places: &SourcePaths,
     name: &str,
     ask: &A,
 ) -> Result<A::Answer, Error> {
@@ -116,7 +120,7 @@ async fn call_within<A: Ask>(
 }
 
 /// Finds the program of a source, with its first arguments.
-fn program(places: &Places, name: &str) -> Result<Vec<OsString>, Error> {
+fn program(places: &SourcePaths, name: &str) -> Result<Vec<OsString>, Error> {
     check_name(name)?;
     if places.is_built_in(name) {
         Ok(places.built_in.iter().cloned().chain([name.into()]).collect())
@@ -142,10 +146,11 @@ impl Output {
     /// What a source says about its failure: its answer's `error`, or the last line of its errors.
     fn message(&self, name: &str) -> String {
         #[derive(Deserialize)]
-        struct Failed {
+        struct ErrorAnswer {
             error: String,
         }
-        let said = serde_json::from_slice::<Failed>(&self.answer).map(|failed| failed.error).ok();
+        let said =
+            serde_json::from_slice::<ErrorAnswer>(&self.answer).map(|failed| failed.error).ok();
         let errors = String::from_utf8_lossy(&self.errors);
         let last = errors.lines().rev().find(|line| !line.trim().is_empty());
         let message = said.or_else(|| last.map(str::to_owned)).unwrap_or_else(|| {
@@ -219,7 +224,7 @@ mod tests {
     use tempfile::TempDir;
 
     use super::*;
-    use crate::contract::{Done, Make, Settings, Test};
+    use crate::contract::{EmptyAnswer, MakeRequest, Settings, TestRequest};
 
     /// A source that is a shell script.
     struct Script {
@@ -233,16 +238,16 @@ mod tests {
             Self { folder }
         }
 
-        fn places(&self) -> Places {
+        fn places(&self) -> SourcePaths {
             let script = self.folder.path().join("script");
-            Places {
+            SourcePaths {
                 folder: self.folder.path().join("none"),
                 built_in: vec!["/bin/sh".into(), script.into()],
             }
         }
 
-        async fn make(&self) -> Result<crate::contract::Made, Error> {
-            let ask = Make {
+        async fn make(&self) -> Result<crate::contract::NewCredential, Error> {
+            let ask = MakeRequest {
                 run: "1-1".parse().unwrap(),
                 keep: vec![],
                 known: vec![],
@@ -253,9 +258,9 @@ mod tests {
         }
     }
 
-    fn hunter() -> Test {
+    fn hunter() -> TestRequest {
         let value = SecretBytes::copy_from(&mut b"hunter2".to_vec()).unwrap();
-        Test { id: "shop_a".into(), value, settings: Settings::new() }
+        TestRequest { id: "shop_a".into(), value, settings: Settings::new() }
     }
 
     #[tokio::test]
@@ -263,14 +268,15 @@ mod tests {
         let script = Script::new(
             r#"read -r ask || :; test "$1 $2" = "mine test" && test "$ask" = '{"id":"shop_a","value":"hunter2","settings":{}}' && echo '{}'"#,
         );
-        assert_eq!(call(&script.places(), "mine", &hunter()).await.unwrap(), Done {});
+        assert_eq!(call(&script.places(), "mine", &hunter()).await.unwrap(), EmptyAnswer {});
     }
 
     #[tokio::test]
     async fn a_program_in_the_folder_replaces_a_built_in_source() {
         let folder = tempfile::tempdir().unwrap();
         std::os::unix::fs::symlink("/bin/false", folder.path().join("postgres")).unwrap();
-        let places = Places { folder: folder.path().into(), built_in: vec!["/bin/true".into()] };
+        let places =
+            SourcePaths { folder: folder.path().into(), built_in: vec!["/bin/true".into()] };
         let error = call(&places, "postgres", &hunter()).await.unwrap_err().to_string();
         assert!(error.contains("the source postgres failed without a message"), "{error}");
         let error = call(&places, "redis", &hunter()).await.unwrap_err().to_string();

@@ -18,10 +18,10 @@ use crate::wipe::memzero;
 /// Clones share the buffers.
 #[derive(Clone)]
 pub struct BouncePool {
-    shared: Arc<Shared>,
+    shared: Arc<SharedPool>,
 }
 
-struct Shared {
+struct SharedPool {
     mapping: LockedMapping,
     slot_len: usize,
     slots: usize,
@@ -33,7 +33,7 @@ impl BouncePool {
     /// Makes `slots` buffers of `slot_len` bytes each.
     pub fn new(slots: usize, slot_len: usize) -> Result<Self, LockError> {
         let len = slots.checked_mul(slot_len).ok_or(LockError::TooLong { len: usize::MAX })?;
-        let shared = Shared {
+        let shared = SharedPool {
             mapping: LockedMapping::new(len, Guards::None)?,
             slot_len,
             slots,
@@ -73,7 +73,7 @@ impl BouncePool {
     }
 }
 
-impl Shared {
+impl SharedPool {
     fn free(&self) -> MutexGuard<'_, Vec<usize>> {
         self.free.lock()
     }
@@ -88,7 +88,7 @@ impl fmt::Debug for BouncePool {
 /// One buffer of a [`BouncePool`]. It is all zero when taken. When dropped, it is wiped and given
 /// back.
 pub struct Slot {
-    shared: Arc<Shared>,
+    shared: Arc<SharedPool>,
     index: usize,
     used: usize,
 }

@@ -43,7 +43,7 @@ pub struct Cluster {
 }
 
 /// Where and how a manager runs.
-struct Place {
+struct ManagerPaths {
     /// The address that other managers and nodes use.
     address: SocketAddr,
     listen: SocketAddr,
@@ -53,7 +53,7 @@ struct Place {
     env: Vec<(String, String)>,
 }
 
-impl Place {
+impl ManagerPaths {
     fn here(env: Vec<(String, String)>) -> Self {
         let address = free_address();
         Self { address, listen: address, on: Vec::new(), env }
@@ -108,11 +108,11 @@ impl Cluster {
     /// As [`Cluster::start_with`], with more environment variables.
     pub fn start_in(ground: Arc<Ground>, args: &[&str], env: Vec<(String, String)>) -> Self {
         let args: Vec<String> = args.iter().map(|arg| (*arg).to_owned()).collect();
-        Self::found(ground, Place::here(env), &args)
+        Self::found(ground, ManagerPaths::here(env), &args)
     }
 
-    fn found(ground: Arc<Ground>, place: Place, args: &[String]) -> Self {
-        let Place { address, listen, on, env } = place;
+    fn found(ground: Arc<Ground>, place: ManagerPaths, args: &[String]) -> Self {
+        let ManagerPaths { address, listen, on, env } = place;
         let (socket, data) = (ground.folder().join("m.sock"), ground.folder().join("m"));
         let mut command = manager_command(&on, &data, (listen, address), &socket);
         command.arg("--init").args(args).envs(env.iter().cloned());
@@ -136,7 +136,7 @@ impl Cluster {
     /// Starts a cluster with as many managers as there are clocks. The first manager runs on the
     /// first host of the network with the first clock, and so on. Waits until all managers vote.
     pub fn on_network(ground: &Arc<Ground>, network: &Network, clocks: &[Clock]) -> Vec<Self> {
-        let place = |host: usize| Place {
+        let place = |host: usize| ManagerPaths {
             address: network.address(host),
             listen: network.address(host),
             on: network.on(host),
@@ -154,7 +154,7 @@ impl Cluster {
     /// Starts a cluster of this many managers with slow connections, and waits until all of them
     /// vote. Each message to another manager arrives after `delay`, and so does its answer.
     pub fn far_apart(managers: usize, delay: Duration) -> Vec<Self> {
-        let first = Place::behind(&Tap::far(delay));
+        let first = ManagerPaths::behind(&Tap::far(delay));
         let mut all = vec![Self::found(Arc::new(Ground::new()), first, &[])];
         while all.len() < managers {
             let next = all[0].join_behind(&Tap::far(delay));
@@ -177,23 +177,23 @@ impl Cluster {
 
     /// Starts another manager that joins this manager's cluster, and waits until it is ready.
     pub fn join(&self) -> Self {
-        self.join_at(Place { on: self.on.clone(), ..Place::here(self.env.clone()) })
+        self.join_at(ManagerPaths { on: self.on.clone(), ..ManagerPaths::here(self.env.clone()) })
     }
 
     /// As [`Cluster::join`], but nodes and other managers reach the new manager only through a
     /// relay.
     pub fn join_behind(&self, tap: &Tap) -> Self {
-        self.join_at(Place::behind(tap))
+        self.join_at(ManagerPaths::behind(tap))
     }
 
-    fn join_at(&self, place: Place) -> Self {
+    fn join_at(&self, place: ManagerPaths) -> Self {
         let number = MANAGERS.fetch_add(1, Ordering::Relaxed);
         let folder = self.ground.folder();
         let (socket, data) =
             (folder.join(format!("m{number}.sock")), folder.join(format!("m{number}")));
         let token = folder.join(format!("m{number}.token"));
         fs::write(&token, self.ok(["cluster", "join-token", "-q", "manager"])).expect("our folder");
-        let Place { address, listen, on, env } = place;
+        let ManagerPaths { address, listen, on, env } = place;
         let mut command = manager_command(&on, &data, (listen, address), &socket);
         command.args(["--join", &self.address.to_string(), "--token-file"]).arg(&token);
         command.args(&self.args).envs(env.iter().cloned());

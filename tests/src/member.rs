@@ -13,7 +13,7 @@ use keyhole_proto::v1;
 use keyhole_proto::v1::ca_client::CaClient;
 use keyhole_proto::v1::dispatch_client::DispatchClient;
 use keyhole_secmem::SecretBytes;
-use keyhole_wire::seal::{Aad, EdgeKeyPair, Info, Protocol, StreamOpener};
+use keyhole_wire::seal::{Aad, EdgeKeyPair, Protocol, SealInfo, StreamOpener};
 use keyhole_wire::tls::{Identity, LiveTls, certificate, connect, fetch_unpinned};
 use keyhole_wire::token::JoinToken;
 use tokio::sync::mpsc;
@@ -131,7 +131,7 @@ impl Member {
             ..Default::default()
         };
         let parts = api.assignments(request).await?.into_inner();
-        let info = Info::new(Protocol::ManagerToNode, &self.cluster, manager, &self.id);
+        let info = SealInfo::new(Protocol::ManagerToNode, &self.cluster, manager, &self.id);
         let info = info.exporter(&exporter);
         let (answers, told) = mpsc::channel(4);
         tokio::spawn(async move { api.tell_reads(ReceiverStream::new(told)).await.map(drop) });
@@ -156,7 +156,7 @@ pub struct Stream {
     parts: tonic::Streaming<v1::AssignmentPart>,
     answers: mpsc::Sender<v1::ReadsAnswer>,
     keys: EdgeKeyPair,
-    info: Info,
+    info: SealInfo,
     opener: Option<StreamOpener>,
     /// The ids of the node's tasks.
     live: Vec<String>,

@@ -9,7 +9,7 @@ use keyhole_domain::ClusterId;
 use keyhole_proto::v1;
 use keyhole_proto::v1::operator_client::OperatorClient;
 use keyhole_secmem::SecretBytes;
-use keyhole_wire::seal::{Aad, EdgePublicKey, Info, Protocol, seal_one};
+use keyhole_wire::seal::{Aad, EdgePublicKey, Protocol, SealInfo, seal_one};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
@@ -19,7 +19,7 @@ pub struct Operator {
     /// The gRPC client, for all requests that have no function here.
     pub api: OperatorClient<Channel>,
     key: EdgePublicKey,
-    info: Info,
+    info: SealInfo,
     manager: String,
 }
 
@@ -59,7 +59,7 @@ impl Operator {
         let cluster: ClusterId = key.cluster.parse().map_err(unavailable)?;
         Ok(Self {
             key: EdgePublicKey::try_from(key.public_key.as_ref()).map_err(unavailable)?,
-            info: Info::new(Protocol::CliToManager, &cluster, "operator", &key.manager),
+            info: SealInfo::new(Protocol::CliToManager, &cluster, "operator", &key.manager),
             manager: key.manager,
             api,
         })

@@ -13,7 +13,7 @@ use keyhole_proto::v1::ca_client::CaClient;
 use keyhole_tests::member::Member;
 use keyhole_tests::{Clock, Cluster, Ground, Node, NodeOptions, Probe, free_address, wait};
 use keyhole_wire::tls::certificate::ca_params;
-use keyhole_wire::tls::{EXPIRED_GRACE, LiveTls, connect};
+use keyhole_wire::tls::{EXPIRED_CERTIFICATE_TIMEOUT, LiveTls, connect};
 use prost::Message;
 use rustix::process::Signal;
 
@@ -180,7 +180,8 @@ fn a_root_ca_that_ends_soon_is_replaced_by_the_leader() {
         ["ca.pem", "ca.key"].map(|name| managers[0].ground().folder().join(name));
     // The CA expires soon, but just late enough for the managers to accept it.
     let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970").as_secs();
-    let (until, pair) = (now + EXPIRED_GRACE.as_secs() + 10 + 6, rcgen::KeyPair::generate());
+    let (until, pair) =
+        (now + EXPIRED_CERTIFICATE_TIMEOUT.as_secs() + 10 + 6, rcgen::KeyPair::generate());
     let (id, pair) = (managers[0].ok(["cluster", "status", "-f", "{{.ID}}"]), pair.expect("a key"));
     let params = ca_params(&id.trim().parse().expect("its id"), now - 60, until);
     let root = params.expect("a root's").self_signed(&pair).expect("a certificate");

@@ -9,7 +9,7 @@ use std::process::{Command, Stdio};
 
 use keyhole_node_fs::cluster::join::IdentityStore;
 use keyhole_node_fs::kernel::cgroups::CgroupRoot;
-use keyhole_node_fs::memory::registry::Registry;
+use keyhole_node_fs::memory::registry::TaskRegistry;
 use keyhole_tests::disk::{Disk, Fault, FaultKind, Left, Shim, WatchedFolder};
 use keyhole_tests::{Ground, node_files_binary};
 
@@ -34,7 +34,7 @@ fn found(data: &Path) -> Result<Found, String> {
     let stored = IdentityStore::open(data).and_then(|store| store.load());
     let stored = stored.map_err(|error| error.to_string())?;
     let root = CgroupRoot::find().expect("cgroup v2");
-    let tasks = Registry::restore(data, "boot".to_owned(), &root).map_err(|e| e.to_string())?;
+    let tasks = TaskRegistry::restore(data, "boot".to_owned(), &root).map_err(|e| e.to_string())?;
     Ok((stored.map(|stored| stored.managers.concat()), tasks.iter().count()))
 }
 

@@ -18,7 +18,7 @@ use keyhole_domain::{
 };
 use keyhole_manager::codec::encode_row;
 use keyhole_state::*;
-use keyhole_view::{Denied, Ino, Kind, MountFacts, Refusal, View};
+use keyhole_view::{Denial, Ino, InodeKind, MountFacts, TaskRefusal, View};
 use proptest::prelude::*;
 use prost::Message;
 
@@ -206,7 +206,11 @@ fn command(step: &Step, state: &State) -> Option<Command> {
         },
         Step::RemoveNode(n) => Command::RemoveNode { id: node(*n) },
         Step::Deny(deny) => Command::ChangeCluster(ClusterChange {
-            unconstrained: Some(if *deny { Unconstrained::Deny } else { Unconstrained::Allow }),
+            unconstrained: Some(if *deny {
+                UnconstrainedPolicy::Deny
+            } else {
+                UnconstrainedPolicy::Allow
+            }),
             ..ClusterChange::default()
         }),
         Step::Hold(..) | Step::Release(_) => return None,
@@ -262,7 +266,7 @@ struct Books {
 
 impl Books {
     /// Writes down what an accepted command has changed.
-    fn note(&mut self, step: &Step, applied: &Applied) {
+    fn note(&mut self, step: &Step, applied: &CommandEffects) {
         match step {
             Step::Create(n, len) => {
                 let sizes = [(1, *len)].into();
@@ -383,7 +387,7 @@ impl Machine {
         self.view = next;
         self.sweep();
         for (task, refusal) in self.view.refusals() {
-            let of_manager = matches!(refusal, Refusal::ByManager { .. });
+            let of_manager = matches!(refusal, TaskRefusal::ByManager { .. });
             assert!(of_manager, "the state assigned what the view refuses: {task} {refusal}");
         }
     }
@@ -431,7 +435,7 @@ impl Machine {
         let mut dirs = vec![(String::new(), Ino::ROOT)];
         while let Some((prefix, dir)) = dirs.pop() {
             assert_eq!(self.view.opendir(caller, dir), Ok(()));
-            let listed: BTreeMap<String, (Ino, Kind)> = self
+            let listed: BTreeMap<String, (Ino, InodeKind)> = self
                 .view
                 .readdir(caller, dir, 0)
                 .filter(|entry| !matches!(entry.name, "." | ".."))
@@ -444,14 +448,16 @@ impl Machine {
                         assert_eq!((entry.attr.ino, entry.attr.kind), (*ino, *kind));
                         assert!(entry.name_ttl.is_zero(), "a name of the shared root was cached");
                     }
-                    (None, Err(Denied::NoEntry)) => {}
+                    (None, Err(Denial::NoEntry)) => {}
                     (listed, looked) => panic!("{prefix}{name}: {listed:?} {looked:?}"),
                 }
             }
             for (name, (ino, kind)) in listed {
                 match kind {
-                    Kind::Directory => dirs.push((format!("{prefix}{name}/"), ino)),
-                    Kind::File => assert!(found.insert(format!("{prefix}{name}"), ino).is_none()),
+                    InodeKind::Directory => dirs.push((format!("{prefix}{name}/"), ino)),
+                    InodeKind::File => {
+                        assert!(found.insert(format!("{prefix}{name}"), ino).is_none())
+                    }
                 }
             }
         }
@@ -543,7 +549,7 @@ impl World {
         world
     }
 
-    fn apply(&mut self, envelope: &Envelope) -> Result<Applied, Rejected> {
+    fn apply(&mut self, envelope: &Envelope) -> Result<CommandEffects, Rejection> {
         let index = self.one.index() + 1;
         let result = self.one.apply(index, envelope);
         assert_eq!(result, self.two.apply(index, envelope), "two replicas answer differently");

@@ -6,7 +6,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use keyhole_tests::{Machine, Ran, run};
-use keyhole_wire::chain::{Chained, Head};
+use keyhole_wire::chain::{ChainHead, ChainedLine};
 use rustix::process::Signal;
 
 fn audit(machine: &Machine) -> PathBuf {
@@ -23,8 +23,8 @@ fn write(file: &Path, lines: &[String]) {
 }
 
 /// The line of the chain in this text.
-fn head(line: &str) -> Head {
-    Chained::parse(line.as_bytes()).unwrap().head
+fn head(line: &str) -> ChainHead {
+    ChainedLine::parse(line.as_bytes()).unwrap().head
 }
 
 /// Starts a task that opens the secret `pw` this many times, and waits for the lines about it.
@@ -181,7 +181,7 @@ fn the_managers_audit_shows_that_the_end_of_a_nodes_audit_was_cut_or_rewritten()
     let found = problem_after(&machine, "opens.jsonl", &checkpoints, |lines| {
         let mut before = head(&lines[0]);
         for line in &mut lines[1..] {
-            let record = Chained::parse(line.as_bytes()).unwrap().record();
+            let record = ChainedLine::parse(line.as_bytes()).unwrap().record();
             let record = String::from_utf8(record).unwrap().replace("\"pw\"", "\"px\"");
             (*line, before) = before.extend(&record);
         }

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
 
-use keyhole_manager::key_place::KeyPlace;
+use keyhole_manager::key_file::KeyFile;
 use keyhole_manager::keys::Kek;
 use keyhole_manager::store::{Store, StoreError};
 use keyhole_tests::{Cluster, Ground, wait};
@@ -294,13 +294,13 @@ fn a_key_file_that_is_mounted_by_itself_is_left_as_it_is() {
 fn key_files_follow_each_other() {
     let cluster = Cluster::start();
     let file = cluster.data().join("kek");
-    let place = KeyPlace::new(file.clone());
+    let place = KeyFile::new(file.clone());
     let old = fs::read(&file).unwrap();
     let said = cluster.ok(["cluster", "rotate-store-keys", "--wait"]);
     assert_eq!(said, "store keys 1\n");
     assert_ne!(fs::read(&file).unwrap(), old);
     let copied = copy(cluster.data(), &cluster.ground().folder().join("copy"));
     let sealed = Store::sealed(&copied).unwrap();
-    assert!(sealed.opens_with(&place.fitting(&sealed).unwrap()));
+    assert!(sealed.opens_with(&place.key_for(&sealed).unwrap()));
     assert!(!file.with_extension("next").exists());
 }

@@ -15,14 +15,14 @@ const HASH_DIGITS: usize = 64;
 
 /// The number and the hash of a line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Head {
+pub struct ChainHead {
     /// The first line has number 1. 0 means that there is no line yet.
     pub seq: u64,
     /// The line's SHA-256 hash, as the module describes it.
     pub hash: [u8; 32],
 }
 
-impl Head {
+impl ChainHead {
     /// Makes the next line of the chain from `record`, which is one JSON object. Returns the line
     /// without a line break, and its number and hash.
     #[must_use]
@@ -38,14 +38,14 @@ impl Head {
 
 /// A line that has the form of a line in the chain. Its number and hash may be wrong.
 #[derive(Debug, Clone, Copy)]
-pub struct Chained<'a> {
+pub struct ChainedLine<'a> {
     /// Everything before the hash.
     pub body: &'a [u8],
     /// The number and the hash that the line has.
-    pub head: Head,
+    pub head: ChainHead,
 }
 
-impl<'a> Chained<'a> {
+impl<'a> ChainedLine<'a> {
     /// Parses a line. `None` if it does not have the form of a line in the chain.
     #[must_use]
     pub fn parse(line: &'a [u8]) -> Option<Self> {
@@ -56,7 +56,7 @@ impl<'a> Chained<'a> {
         let (start, number) = body.split_at_checked(colon + 1)?;
         let seq = std::str::from_utf8(number).ok()?.parse().ok()?;
         let whole = start.ends_with(SEQ.as_bytes()) && body.starts_with(b"{");
-        whole.then_some(Self { body, head: Head { seq, hash: unhex(digits)? } })
+        whole.then_some(Self { body, head: ChainHead { seq, hash: unhex(digits)? } })
     }
 
     /// The record that the line was made from.
@@ -118,14 +118,14 @@ mod tests {
     /// The format must never change, so the test computes the hash without the code above.
     #[test]
     fn a_line_hashes_the_hash_before_it_and_all_of_its_bytes_before_its_own() {
-        let (first, head) = Head::default().extend("{\"index\":1}");
+        let (first, head) = ChainHead::default().extend("{\"index\":1}");
         let mut bytes = vec![0; 32];
         bytes.extend_from_slice(b"{\"index\":1,\"seq\":1");
         let wanted: [u8; 32] = Sha256::digest(&bytes).into();
         assert_eq!(first, format!("{{\"index\":1,\"seq\":1,\"hash\":\"{}\"}}", hex(&wanted)));
-        assert_eq!(head, Head { seq: 1, hash: wanted });
+        assert_eq!(head, ChainHead { seq: 1, hash: wanted });
         let (second, _) = head.extend("{\"x\":\",\\\"seq\\\":9\"}");
-        let line = Chained::parse(second.as_bytes()).unwrap();
+        let line = ChainedLine::parse(second.as_bytes()).unwrap();
         assert_eq!((line.head.seq, line.hash_after(&wanted)), (2, line.head.hash));
         assert_eq!(line.record(), b"{\"x\":\",\\\"seq\\\":9\"}");
     }
@@ -145,10 +145,10 @@ mod tests {
 
     #[test]
     fn other_bytes_are_no_line_of_a_chain() {
-        let (line, _) = Head::default().extend("{\"a\":1}");
-        assert!(Chained::parse(line.as_bytes()).is_some());
+        let (line, _) = ChainHead::default().extend("{\"a\":1}");
+        assert!(ChainedLine::parse(line.as_bytes()).is_some());
         for cut in 0..line.len() {
-            assert!(Chained::parse(&line.as_bytes()[..cut]).is_none(), "{cut}");
+            assert!(ChainedLine::parse(&line.as_bytes()[..cut]).is_none(), "{cut}");
         }
         for other in [
             "",
@@ -158,7 +158,7 @@ mod tests {
             &line.replace("seq\":1", "seq\":x"),
             &line.replace("seq", "sag"),
         ] {
-            assert!(Chained::parse(other.as_bytes()).is_none(), "{other}");
+            assert!(ChainedLine::parse(other.as_bytes()).is_none(), "{other}");
         }
         assert_eq!(unhex(hex(&[7; 32]).as_bytes()), Some([7; 32]));
         assert_eq!(unhex(b"0"), None);

@@ -37,7 +37,7 @@ pub enum SpeakError {
 /// The connection had already ended when a request was made on it.
 #[derive(Debug, thiserror::Error)]
 #[error("the connection ended")]
-struct Ended;
+struct ConnectionEnded;
 
 /// Whether a failed call was never sent, because its connection had already ended. Such a call can
 /// be repeated safely.
@@ -45,7 +45,7 @@ struct Ended;
 pub fn never_sent(failed: &Status) -> bool {
     let mut cause = failed.source();
     while let Some(error) = cause {
-        if error.is::<Ended>() {
+        if error.is::<ConnectionEnded>() {
             return true;
         }
         cause = error.source();
@@ -65,7 +65,7 @@ where
     let once = Arc::new(Mutex::new(Some(FirstRead { stream, tell: Some(tell) })));
     let connector = service_fn(move |_: Uri| {
         let stream = once.lock().take();
-        async move { stream.map(TokioIo::new).ok_or(Ended) }
+        async move { stream.map(TokioIo::new).ok_or(ConnectionEnded) }
     });
     let channel = endpoint.user_agent(USER_AGENT)?.connect_with_connector(connector).await?;
     match first.await {

@@ -3,7 +3,7 @@
 //!
 //! Anybody who reaches the address can read these pages. Invariant: the pages have no names of
 //! secrets, services, tasks or operators, and they change nothing. Such callers can hold only
-//! [`CONNECTIONS`] connections, each for [`LIMIT`].
+//! [`CONNECTIONS`] connections, each for [`CONNECTION_TIMEOUT`].
 
 mod page;
 
@@ -26,7 +26,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-pub use page::{Page, seconds};
+pub use page::{MetricsPage, seconds};
 pub use prometheus_client::metrics::counter::Counter;
 pub use prometheus_client::metrics::family::Family;
 pub use prometheus_client::metrics::histogram::Histogram;
@@ -34,16 +34,16 @@ pub use prometheus_client::metrics::histogram::Histogram;
 /// How many callers are served at the same time. Further callers wait.
 const CONNECTIONS: usize = 64;
 /// How long one connection may take, with its request and the answer.
-const LIMIT: Duration = Duration::from_secs(5);
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(5);
 /// The largest request, in bytes. This is the smallest limit that the library allows.
 const MAX_REQUEST: usize = 8 << 10;
 /// The pause before the next attempt to listen, or to accept a connection.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// What a daemon says about itself. Each request reads the current values.
-pub trait Report: Send + Sync + 'static {
+pub trait DaemonReport: Send + Sync + 'static {
     /// Adds the metrics to the page. This must not wait for a disk, a network or another process.
-    fn measure(&self, page: &mut Page);
+    fn measure(&self, page: &mut MetricsPage);
 
     /// Whether the daemon can do its work now. The error is one line with the reason.
     fn ready(&self) -> BoxFuture<'_, Result<(), String>>;
@@ -51,32 +51,32 @@ pub trait Report: Send + Sync + 'static {
 
 /// The report of a daemon that does not serve yet.
 #[derive(Debug, Clone, Copy)]
-pub struct Starting;
+pub struct StartingReport;
 
-impl Report for Starting {
-    fn measure(&self, _: &mut Page) {}
+impl DaemonReport for StartingReport {
+    fn measure(&self, _: &mut MetricsPage) {}
 
     fn ready(&self) -> BoxFuture<'_, Result<(), String>> {
         std::future::ready(Err("still starting; the log says what it waits for".to_owned())).boxed()
     }
 }
 
-type Current = watch::Receiver<Arc<dyn Report>>;
+type Current = watch::Receiver<Arc<dyn DaemonReport>>;
 
 /// Serves the pages until this value is dropped.
 #[derive(Debug)]
-pub struct Pages {
-    report: watch::Sender<Arc<dyn Report>>,
+pub struct MetricsServer {
+    report: watch::Sender<Arc<dyn DaemonReport>>,
     _serving: JoinSet<()>,
 }
 
-impl std::fmt::Debug for dyn Report {
+impl std::fmt::Debug for dyn DaemonReport {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Report")
     }
 }
 
-impl Pages {
+impl MetricsServer {
     /// Starts to listen on `address`, as `HOST:PORT`. Without an address, there are no pages. Until
     /// [`Self::report`] is called, the pages say that the daemon is starting. Must be called in a tokio
     /// runtime.
@@ -85,7 +85,7 @@ impl Pages {
     /// tries again until it can.
     #[must_use]
     pub fn start(address: Option<String>) -> Self {
-        let (report, current) = watch::channel(Arc::new(Starting) as Arc<dyn Report>);
+        let (report, current) = watch::channel(Arc::new(StartingReport) as Arc<dyn DaemonReport>);
         let mut serving = JoinSet::new();
         if let Some(address) = address {
             serving.spawn(async move { serve(&listen(&address).await, current).await });
@@ -94,7 +94,7 @@ impl Pages {
     }
 
     /// Answers all further requests from this report.
-    pub fn report(&self, report: impl Report) {
+    pub fn report(&self, report: impl DaemonReport) {
         self.report.send_replace(Arc::new(report));
     }
 }
@@ -131,7 +131,7 @@ async fn serve(listener: &TcpListener, current: Current) {
                     open.spawn(async move {
                         let answered = server.serve_connection(TokioIo::new(connection), routes);
                         // The caller is gone or was too slow. It asks again if it still wants to know.
-                        let _ = timeout(LIMIT, answered).await;
+                        let _ = timeout(CONNECTION_TIMEOUT, answered).await;
                     });
                 }
                 Err(error) => {
@@ -154,7 +154,7 @@ fn routes(current: Current) -> Router {
 
 async fn metrics(State(current): State<Current>) -> Response {
     let report = current.borrow().clone();
-    let mut page = Page::new();
+    let mut page = MetricsPage::new();
     report.measure(&mut page);
     ([(CONTENT_TYPE, page::CONTENT_TYPE)], page.text()).into_response()
 }

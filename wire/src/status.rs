@@ -21,7 +21,7 @@ pub fn cut(text: String) -> String {
 
 /// Cuts the message of a status if it is too long.
 #[must_use]
-pub fn fitting(status: Status) -> Status {
+pub fn with_short_message(status: Status) -> Status {
     if status.message().len() <= MAX_BYTES {
         return status;
     }
@@ -72,7 +72,7 @@ mod tests {
 
     #[test]
     fn the_code_stays() {
-        let status = fitting(Status::not_found("x".repeat(MAX_BYTES + 1)));
+        let status = with_short_message(Status::not_found("x".repeat(MAX_BYTES + 1)));
         assert_eq!(status.code(), tonic::Code::NotFound);
         assert!(status.message().len() <= MAX_BYTES, "{}", status.message().len());
     }

@@ -21,13 +21,13 @@ pub use client::{
     ConnectError, Exporter, ManagerConnection, Timeouts, claimed_cluster, connect, connect_manager,
     fetch_unpinned,
 };
-pub use connections::{Chosen, Connections};
+pub use connections::{ChosenConnections, Connections};
 pub use identity::{Identity, IdentityError};
 pub use live::LiveTls;
 pub use peer::{PeerIdentity, PeerIdentityError, key_id};
 pub use role::Role;
 pub use root::{MAX_ROOT_BYTES, RootError, check_chain, check_root, subject_of};
-pub use server::{Limits, PeerInfo, TlsConn, incoming};
+pub use server::{PeerInfo, ServerLimits, TlsConn, incoming};
 pub use trust::TlsError;
 
 use std::sync::Arc;
@@ -39,7 +39,7 @@ use rustls::crypto::{CryptoProvider, aws_lc_rs};
 /// still renew its certificate. A client with an expired certificate is marked as `expired`, and
 /// may only renew the certificate. The same holds for a certificate that is not valid yet, if it
 /// becomes valid within this time.
-pub const EXPIRED_GRACE: Duration = Duration::from_secs(30 * 24 * 3600);
+pub const EXPIRED_CERTIFICATE_TIMEOUT: Duration = Duration::from_secs(30 * 24 * 3600);
 
 const ALPN: &[u8] = b"h2";
 const EXPORTER_LABEL: &[u8] = b"EXPORTER-keyhole-v1";

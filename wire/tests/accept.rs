@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use keyhole_domain::ClusterId;
 use keyhole_wire::tls::certificate::{ca_params, csr_public_key, key_and_csr, leaf_params};
-use keyhole_wire::tls::{Connections, Identity, Limits, LiveTls, Role, incoming};
+use keyhole_wire::tls::{Connections, Identity, LiveTls, Role, ServerLimits, incoming};
 use rcgen::{Issuer, KeyPair};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use rustls::pki_types::ServerName;
@@ -60,7 +60,7 @@ async fn running_out_of_descriptors_does_not_end_the_stream() {
     let tls = manager();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let addr = listener.local_addr().unwrap();
-    let mut accepted = incoming(listener, tls.clone(), Limits::default(), Connections::new());
+    let mut accepted = incoming(listener, tls.clone(), ServerLimits::default(), Connections::new());
 
     let limit = getrlimit(Resource::Nofile);
     setrlimit(Resource::Nofile, Rlimit { current: Some(64), ..limit }).unwrap();

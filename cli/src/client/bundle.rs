@@ -36,7 +36,7 @@ pub(crate) fn role_word(role: v1::OperatorRole) -> &'static str {
 
 /// The content of the credentials file.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Bundle {
+pub(crate) struct CredentialBundle {
     format: u32,
     /// A description for people.
     #[serde(default)]
@@ -64,13 +64,13 @@ pub(crate) struct Bundle {
     key: String,
 }
 
-impl Drop for Bundle {
+impl Drop for CredentialBundle {
     fn drop(&mut self) {
         self.key.zeroize();
     }
 }
 
-impl Bundle {
+impl CredentialBundle {
     /// Combines a manager's answer with the operator's private key, which never left this machine.
     pub(crate) fn new(answer: &v1::OperatorCertificate, key: &SecretBytes) -> Self {
         let operator = answer.operator.clone().unwrap_or_default();
@@ -201,7 +201,7 @@ impl NewFile {
     }
 
     /// Writes the credentials and syncs them to the disk.
-    pub(crate) fn write(&mut self, bundle: &Bundle) -> Result<(), Failure> {
+    pub(crate) fn write(&mut self, bundle: &CredentialBundle) -> Result<(), Failure> {
         let shown = self.path.display().to_string();
         let mut text = toml::to_string_pretty(bundle).map_err(Failure::new)?;
         let written = self.file.write_all(text.as_bytes()).and_then(|()| self.file.sync_all());
@@ -236,7 +236,7 @@ pub(crate) mod tests {
     use super::*;
 
     /// An operator's credentials. The certificate expires at the given Unix time in seconds.
-    pub(crate) fn bundle(name: &str, not_after: u64) -> Bundle {
+    pub(crate) fn bundle(name: &str, not_after: u64) -> CredentialBundle {
         let cluster = ClusterId::from_entropy([7; 16]);
         let ca_key = rcgen::KeyPair::generate().unwrap();
         let ca = keyhole_wire::tls::certificate::ca_params(&cluster, 0, not_after).unwrap();
@@ -260,7 +260,7 @@ pub(crate) mod tests {
             roots: vec![root.der().to_vec().into()],
             managers: vec!["127.0.0.1:1".to_owned(), "127.0.0.1:2".to_owned()],
         };
-        Bundle::new(&answer, &key)
+        CredentialBundle::new(&answer, &key)
     }
 
     #[test]
@@ -272,7 +272,7 @@ pub(crate) mod tests {
         file.write(&made).unwrap();
         file.keep();
         assert_eq!(fs::metadata(&path).unwrap().mode() & 0o777, 0o600);
-        let read = Bundle::read(&path).unwrap();
+        let read = CredentialBundle::read(&path).unwrap();
         assert_eq!((&*read.operator, &*read.role), ("ann", "writer"));
         assert_eq!((&read.managers, &read.secrets), (&made.managers, &made.secrets));
         assert_eq!(read.identity().unwrap().subject().not_after, 4_000_000_000);
@@ -303,15 +303,15 @@ pub(crate) mod tests {
         let path = folder.path().join("x");
         fs::write(&path, "format = 1\nkey = \"canary").unwrap();
         fs::set_permissions(&path, fs::Permissions::from_mode(0o640)).unwrap();
-        let open = Bundle::read(&path).err().unwrap().to_string();
+        let open = CredentialBundle::read(&path).err().unwrap().to_string();
         assert!(open.contains("chmod 600"), "{open}");
         fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).unwrap();
-        let broken = Bundle::read(&path).err().unwrap().to_string();
+        let broken = CredentialBundle::read(&path).err().unwrap().to_string();
         assert!(broken.contains("line 2") && !broken.contains("canary"), "{broken}");
         let mut newer = bundle("ann", 4_000_000_000);
         newer.format = 2;
         newer.replace(&path).unwrap();
-        let newer = Bundle::read(&path).err().unwrap().to_string();
+        let newer = CredentialBundle::read(&path).err().unwrap().to_string();
         assert!(newer.contains("format 2"), "{newer}");
     }
 
@@ -327,7 +327,7 @@ pub(crate) mod tests {
         let secret = made.key.lines().nth(1).unwrap();
         let read = |bytes: &[u8]| {
             fs::write(&path, bytes).unwrap();
-            let read = Bundle::read(&path).map_err(|failure| failure.to_string());
+            let read = CredentialBundle::read(&path).map_err(|failure| failure.to_string());
             let used = read.and_then(|read| read.live().and(read.key()).map(drop));
             let error = used.err().unwrap_or_default();
             assert!(!error.contains(secret) && !error.contains(char::is_control), "{error:?}");

@@ -38,21 +38,21 @@ pub(crate) async fn manager_over_unix(path: &Path) -> Result<Channel, Failure> {
         Failure::new(format!(
             "cannot reach the manager at unix://{}: {}; {mend}",
             path.display(),
-            plain(&error)
+            without_error_number(&error)
         ))
     })
 }
 
 /// Why a manager cannot be used.
 #[derive(Debug)]
-pub(crate) enum Unfit {
+pub(crate) enum UnusableManager {
     /// The connection failed.
     Connect(ConnectError),
     /// The manager refuses all requests at the moment; the text is its message.
     Cannot(String),
 }
 
-impl fmt::Display for Unfit {
+impl fmt::Display for UnusableManager {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Connect(error) => error.fmt(f),
@@ -62,7 +62,7 @@ impl fmt::Display for Unfit {
 }
 
 /// A connection to a manager that accepts requests.
-pub(crate) struct Serving {
+pub(crate) struct ManagerConnection {
     /// The gRPC channel.
     pub(crate) channel: Channel,
     /// The TLS exporter: bytes that only the two ends of this connection know.
@@ -78,8 +78,8 @@ pub(crate) struct Serving {
 pub(crate) async fn manager_over_tls(
     addresses: &[String],
     live: &LiveTls,
-) -> Result<Serving, Vec<Unfit>> {
-    const HEAD_START: Duration = Duration::from_millis(300);
+) -> Result<ManagerConnection, Vec<UnusableManager>> {
+    const NEXT_MANAGER_DELAY: Duration = Duration::from_millis(300);
     let (mut trying, mut failed) = (JoinSet::new(), Vec::new());
     let mut next = addresses.iter().cloned();
     loop {
@@ -93,7 +93,7 @@ pub(crate) async fn manager_over_tls(
                 Some(Err(_)) => {}
                 None => return Err(failed),
             },
-            () = sleep(HEAD_START), if next.len() > 0 => {}
+            () = sleep(NEXT_MANAGER_DELAY), if next.len() > 0 => {}
         }
     }
 }
@@ -102,17 +102,18 @@ pub(crate) async fn manager_over_tls(
 /// manager refuses the call if it is cut off from the others, was demoted or is still joining.
 ///
 /// The real request must not be sent twice. So it is sent only to a manager that can answer.
-async fn serving(address: String, live: LiveTls) -> Result<Serving, Unfit> {
-    let (channel, exporter) = tls::connect(&address, &live).await.map_err(Unfit::Connect)?;
+async fn serving(address: String, live: LiveTls) -> Result<ManagerConnection, UnusableManager> {
+    let (channel, exporter) =
+        tls::connect(&address, &live).await.map_err(UnusableManager::Connect)?;
     let request = v1::FindManagersRequest {};
     match OperatorClient::new(channel.clone()).find_managers(request).await {
         Err(status) if status.code() == Code::Unavailable || status.source().is_some() => {
-            Err(Unfit::Cannot(format!("{address}: {}", Failure::from(status))))
+            Err(UnusableManager::Cannot(format!("{address}: {}", Failure::from(status))))
         }
         // Ignore any other refusal here. The real request will get the same refusal and report it.
         answer => {
             let managers = answer.map_or(Vec::new(), |found| found.into_inner().managers);
-            Ok(Serving { channel, exporter, managers })
+            Ok(ManagerConnection { channel, exporter, managers })
         }
     }
 }
@@ -136,7 +137,7 @@ pub(crate) async fn node_for(
         Failure::new(format!(
             "cannot reach the node at {}: {}; {mend}",
             path.display(),
-            plain(&error)
+            without_error_number(&error)
         ))
     })?;
     Ok(ControlClient::new(channel))
@@ -160,7 +161,7 @@ fn silence() -> io::Error {
 }
 
 /// The text of the error without the error number, for example "No such file or directory".
-fn plain(error: &io::Error) -> String {
+fn without_error_number(error: &io::Error) -> String {
     let text = error.to_string();
     match text.find(" (os error") {
         Some(end) => text[..end].to_owned(),

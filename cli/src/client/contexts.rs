@@ -14,10 +14,10 @@ use std::path::PathBuf;
 use keyhole_wire::tls::{ConnectError, Exporter};
 use tonic::transport::Channel;
 
-use crate::client::bundle::{Bundle, NewFile};
+use crate::client::bundle::{CredentialBundle, NewFile};
 use crate::client::connection;
-use crate::client::connection::Unfit;
-use crate::options::global::Global;
+use crate::client::connection::UnusableManager;
+use crate::options::global::GlobalOptions;
 use crate::terminal::failure::Failure;
 use crate::terminal::text::time;
 
@@ -32,16 +32,16 @@ const MANAGERS: &str = "managers";
 const CURRENT: &str = ".current";
 
 /// The folder of contexts, and the context that this command was told to use.
-pub(crate) struct Contexts {
+pub(crate) struct ContextStore {
     folder: PathBuf,
     /// The context that this command was told to use. `None` if this command uses the current
     /// context.
     meant: Option<String>,
 }
 
-impl Contexts {
+impl ContextStore {
     /// Finds the folder of contexts: `--context-dir`, or `.keyhole/contexts` in the home folder.
-    pub(crate) fn of(global: &Global) -> Result<Self, Failure> {
+    pub(crate) fn of(global: &GlobalOptions) -> Result<Self, Failure> {
         let meant = match &global.host {
             Some(_) => Some(DEFAULT.to_owned()),
             None => global.context.clone(),
@@ -57,7 +57,7 @@ impl Contexts {
 
     /// The context that this command uses. `None` if the command uses the socket on this machine,
     /// or if `--host` is given.
-    pub(crate) fn chosen(global: &Global) -> Result<Option<Context>, Failure> {
+    pub(crate) fn chosen(global: &GlobalOptions) -> Result<Option<Context>, Failure> {
         if global.host.is_some() {
             return Ok(None);
         }
@@ -132,7 +132,7 @@ impl Contexts {
             ));
             return Err(failure.about(name));
         }
-        let mut bundle = Bundle::read(&path)?;
+        let mut bundle = CredentialBundle::read(&path)?;
         // If the file `managers` cannot be read, use the addresses in the credentials file. The
         // next connection writes `managers` again if necessary.
         let learned = fs::read_to_string(folder.join(MANAGERS)).unwrap_or_default();
@@ -143,7 +143,7 @@ impl Contexts {
     }
 
     /// Stores a new context. Returns an error if the name is taken or not allowed.
-    pub(crate) fn create(&self, name: &str, bundle: &Bundle) -> Result<(), Failure> {
+    pub(crate) fn create(&self, name: &str, bundle: &CredentialBundle) -> Result<(), Failure> {
         check(name)?;
         let folder = self.folder.join(name);
         let made = DirBuilder::new().recursive(true).mode(0o700).create(&self.folder);
@@ -212,7 +212,7 @@ pub(crate) struct Context {
     /// The folder that has the context's files.
     pub(crate) folder: PathBuf,
     /// The operator's credentials.
-    pub(crate) bundle: Bundle,
+    pub(crate) bundle: CredentialBundle,
 }
 
 impl Context {
@@ -234,8 +234,8 @@ impl Context {
         }
         let serving = connection::manager_over_tls(&self.bundle.managers, &live).await;
         let serving = serving.map_err(|failed| {
-            let is_of_other_ca = |unfit: &Unfit| match unfit {
-                Unfit::Connect(why) => {
+            let is_of_other_ca = |unfit: &UnusableManager| match unfit {
+                UnusableManager::Connect(why) => {
                     matches!(why, ConnectError::Foreign { .. } | ConnectError::Forgotten { .. })
                 }
                 _ => false,

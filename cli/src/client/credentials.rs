@@ -7,11 +7,11 @@ use keyhole_wire::pem;
 use keyhole_wire::tls::{Identity, IdentityError, LiveTls};
 use zeroize::Zeroizing;
 
-use crate::options::global::Global;
+use crate::options::global::GlobalOptions;
 use crate::terminal::failure::Failure;
 
 /// Reads the files of `--cert`, `--key` and `--ca`. All three are required.
-pub(crate) fn load(global: &Global) -> Result<LiveTls, Failure> {
+pub(crate) fn load(global: &GlobalOptions) -> Result<LiveTls, Failure> {
     let cert_file = needed("cert", &global.cert)?;
     let chain = certificates(cert_file)?;
     let roots = certificates(needed("ca", &global.ca)?)?;

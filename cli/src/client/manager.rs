@@ -8,13 +8,13 @@ use keyhole_wire::tls;
 use keyhole_wire::tls::certificate::csr_of;
 use tonic::transport::Channel;
 
-use crate::client::bundle::Bundle;
+use crate::client::bundle::CredentialBundle;
 use crate::client::connection;
-use crate::client::contexts::{Context, Contexts};
+use crate::client::contexts::{Context, ContextStore};
 use crate::client::credentials;
-use crate::client::seal::Receiver;
-use crate::options::global::Global;
-use crate::options::host::{self, Host};
+use crate::client::seal::SealRecipient;
+use crate::options::global::GlobalOptions;
+use crate::options::host::{self, ManagerAddress};
 use crate::terminal::failure::Failure;
 
 /// Largest accepted answer, in bytes. Answers grow with the number of objects in the cluster.
@@ -30,14 +30,14 @@ pub(crate) struct ManagerClient {
 
 impl ManagerClient {
     /// Connects to the manager of the current context or of `--host`.
-    pub(crate) async fn connect(global: &Global) -> Result<Self, Failure> {
-        if let Some(context) = Contexts::chosen(global)? {
+    pub(crate) async fn connect(global: &GlobalOptions) -> Result<Self, Failure> {
+        if let Some(context) = ContextStore::chosen(global)? {
             return Self::of_context(&context).await;
         }
         let (channel, exporter) = match &global.host {
             None => (connection::manager_over_unix(Path::new(host::MANAGER_SOCKET)).await?, None),
-            Some(Host::Unix(path)) => (connection::manager_over_unix(path).await?, None),
-            Some(Host::Tcp(address)) => {
+            Some(ManagerAddress::Unix(path)) => (connection::manager_over_unix(path).await?, None),
+            Some(ManagerAddress::Tcp(address)) => {
                 let live = credentials::load(global)?;
                 let (channel, exporter) = tls::connect(address, &live).await.map_err(|error| {
                     Failure::new(format!("cannot reach the manager at tcp://{error}"))
@@ -60,9 +60,9 @@ impl ManagerClient {
     }
 
     /// Gets the public key with which values are sealed (encrypted) for this manager.
-    pub(crate) async fn receiver(&mut self) -> Result<Receiver, Failure> {
+    pub(crate) async fn receiver(&mut self) -> Result<SealRecipient, Failure> {
         let key = self.api.get_seal_key(v1::GetSealKeyRequest {}).await?;
-        Receiver::new(key.get_ref(), self.exporter.as_ref())
+        SealRecipient::new(key.get_ref(), self.exporter.as_ref())
     }
 }
 
@@ -90,7 +90,7 @@ pub(crate) async fn renewed_bundle(context: &Context) -> Result<(Context, u64), 
     let key = context.bundle.key().map_err(unusable)?;
     let request = v1::RenewOperatorRequest { csr: csr_of(&key).map_err(Failure::new)?.into() };
     let renewed = manager.api.renew_operator(request).await?.into_inner();
-    let mut bundle = Bundle::new(&renewed, &key);
+    let mut bundle = CredentialBundle::new(&renewed, &key);
     bundle.follow(&context.bundle);
     let (name, folder) = (context.name.clone(), context.folder.clone());
     let context = Context { name, folder, bundle };

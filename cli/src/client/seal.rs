@@ -5,14 +5,14 @@ use std::fmt;
 use keyhole_domain::ClusterId;
 use keyhole_proto::v1;
 use keyhole_secmem::SecretBytes;
-use keyhole_wire::seal::{Aad, EdgePublicKey, Info, Protocol, SealError, StreamSealer};
+use keyhole_wire::seal::{Aad, EdgePublicKey, Protocol, SealError, SealInfo, StreamSealer};
 
 use crate::terminal::failure::Failure;
 
 /// The kind of request for which a value is sealed. The manager refuses the value in any other kind
 /// of request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Operation {
+pub(crate) enum SealPurpose {
     /// `secret create`
     Create,
     /// `secret rotate`
@@ -27,7 +27,7 @@ pub(crate) enum Operation {
     RotateCa,
 }
 
-impl Operation {
+impl SealPurpose {
     fn label(self) -> &'static str {
         match self {
             Self::Create => "create",
@@ -40,7 +40,7 @@ impl Operation {
     }
 }
 
-impl fmt::Display for Operation {
+impl fmt::Display for SealPurpose {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.label())
     }
@@ -48,9 +48,9 @@ impl fmt::Display for Operation {
 
 /// The manager process that can open the sealed values. If the connection uses TLS, the values are
 /// valid only on this connection.
-pub(crate) struct Receiver {
+pub(crate) struct SealRecipient {
     key: EdgePublicKey,
-    info: Info,
+    info: SealInfo,
     sequences: bool,
     /// Whether the manager remembers from where a value was taken.
     pub(crate) knows_origins: bool,
@@ -58,7 +58,7 @@ pub(crate) struct Receiver {
     pub(crate) level: u32,
 }
 
-impl Receiver {
+impl SealRecipient {
     /// Makes a receiver from a manager's key. `exporter` has bytes that only the two ends of the
     /// TLS connection know. It is `None` on a unix socket.
     pub(crate) fn new(key: &v1::SealKey, exporter: Option<&[u8; 32]>) -> Result<Self, Failure> {
@@ -67,7 +67,7 @@ impl Receiver {
         let cluster: ClusterId = key.cluster.parse().map_err(|e| odd(format!("{e}")))?;
         let public =
             EdgePublicKey::try_from(key.public_key.as_ref()).map_err(|e| odd(e.to_string()))?;
-        let info = Info::new(Protocol::CliToManager, &cluster, "operator", &key.manager);
+        let info = SealInfo::new(Protocol::CliToManager, &cluster, "operator", &key.manager);
         Ok(Self {
             key: public,
             info: match exporter {
@@ -84,7 +84,7 @@ impl Receiver {
     /// the value is.
     pub(crate) fn seal(
         &self,
-        operation: Operation,
+        operation: SealPurpose,
         name: &str,
         value: &SecretBytes,
     ) -> Result<v1::SealedInput, Failure> {
@@ -92,20 +92,20 @@ impl Receiver {
     }
 
     /// Seals the values of one request, which has them in this order.
-    pub(crate) fn sequence(&self, operation: Operation) -> Sequence<'_> {
-        Sequence { receiver: self, operation, context: None }
+    pub(crate) fn sequence(&self, operation: SealPurpose) -> SealSequence<'_> {
+        SealSequence { receiver: self, operation, context: None }
     }
 }
 
 /// Seals several values with one key agreement, if the manager's version can open them.
-pub(crate) struct Sequence<'a> {
-    receiver: &'a Receiver,
-    operation: Operation,
+pub(crate) struct SealSequence<'a> {
+    receiver: &'a SealRecipient,
+    operation: SealPurpose,
     context: Option<StreamSealer>,
 }
 
-impl Sequence<'_> {
-    /// Seals the next value. `name` is as for [`Receiver::seal`].
+impl SealSequence<'_> {
+    /// Seals the next value. `name` is as for [`SealRecipient::seal`].
     pub(crate) fn seal(
         &mut self,
         name: &str,
@@ -114,10 +114,10 @@ impl Sequence<'_> {
         self.seal_next(name, value).map_err(|error| {
             let operation = self.operation;
             let what = match operation {
-                Operation::Create | Operation::Rotate | Operation::Apply => {
+                SealPurpose::Create | SealPurpose::Rotate | SealPurpose::Apply => {
                     format!("secret {name}: cannot seal its value")
                 }
-                Operation::Backup | Operation::Unlock | Operation::RotateCa => {
+                SealPurpose::Backup | SealPurpose::Unlock | SealPurpose::RotateCa => {
                     format!("cannot seal the {name}")
                 }
             };
@@ -127,7 +127,7 @@ impl Sequence<'_> {
 
     fn seal_next(&mut self, name: &str, value: &SecretBytes) -> Result<v1::SealedInput, SealError> {
         let aad = Aad::new().text(self.operation.label()).text(name);
-        let Receiver { key, info, sequences, .. } = self.receiver;
+        let SealRecipient { key, info, sequences, .. } = self.receiver;
         let (mut context, enc) = match self.context.take().filter(|_| *sequences) {
             Some(context) => (context, Vec::new()),
             None => StreamSealer::new(key, info)?,
@@ -157,9 +157,9 @@ mod tests {
             ..Default::default()
         };
         let value = SecretBytes::copy_from(&mut b"hunter2".to_vec()).unwrap();
-        let receiver = Receiver::new(&key, None).unwrap();
-        let sealed = receiver.seal(Operation::Rotate, "db", &value).unwrap();
-        let info = Info::new(Protocol::CliToManager, &cluster, "operator", "m");
+        let receiver = SealRecipient::new(&key, None).unwrap();
+        let sealed = receiver.seal(SealPurpose::Rotate, "db", &value).unwrap();
+        let info = SealInfo::new(Protocol::CliToManager, &cluster, "operator", "m");
         let open = |operation: &str, name: &str| {
             let aad = Aad::new().text(operation).text(name);
             pair.open_one(&sealed.enc, &info, &aad, &sealed.ciphertext)
@@ -182,8 +182,8 @@ mod tests {
                 sequences,
                 ..Default::default()
             };
-            let receiver = Receiver::new(&key, None).unwrap();
-            let mut sequence = receiver.sequence(Operation::Rotate);
+            let receiver = SealRecipient::new(&key, None).unwrap();
+            let mut sequence = receiver.sequence(SealPurpose::Rotate);
             let agreements =
                 ["a", "b", "c"].map(|name| !sequence.seal(name, &value).unwrap().enc.is_empty());
             assert_eq!(agreements, [true, !sequences, !sequences]);

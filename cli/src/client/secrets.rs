@@ -10,12 +10,12 @@ use keyhole_secmem::SecretBytes;
 use tonic::Status;
 
 use crate::client::manager::ManagerClient;
-use crate::client::seal::{Operation, Receiver};
+use crate::client::seal::{SealPurpose, SealRecipient};
 use crate::terminal::failure::Failure;
 
 /// What [`apply`] did to a secret.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Change {
+pub(crate) enum SecretChange {
     /// The secret is new.
     Created,
     /// The secret has a new value. Its labels may have changed, too.
@@ -30,34 +30,34 @@ pub(crate) enum Change {
 
 /// A secret that has the wanted value and labels now.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct Applied {
+pub(crate) struct AppliedSecret {
     /// The name, the id, the version with the value, and the revision to wait for.
     pub(crate) secret: v1::SecretChanged,
-    pub(crate) change: Change,
+    pub(crate) change: SecretChange,
 }
 
-impl From<v1::secrets_applied::Item> for Applied {
+impl From<v1::secrets_applied::Item> for AppliedSecret {
     fn from(item: v1::secrets_applied::Item) -> Self {
         let change = match (item.created, item.rotated, item.labelled) {
-            (true, ..) => Change::Created,
-            (_, true, _) => Change::Rotated,
-            _ if item.kept => Change::Kept,
-            (.., true) => Change::Labelled,
-            _ => Change::Nothing,
+            (true, ..) => SecretChange::Created,
+            (_, true, _) => SecretChange::Rotated,
+            _ if item.kept => SecretChange::Kept,
+            (.., true) => SecretChange::Labelled,
+            _ => SecretChange::Nothing,
         };
         Self { secret: item.secret.unwrap_or_default(), change }
     }
 }
 
-impl fmt::Display for Applied {
+impl fmt::Display for AppliedSecret {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let v1::SecretChanged { name, version, .. } = &self.secret;
         let change = match self.change {
-            Change::Created => "created",
-            Change::Rotated => "rotated",
-            Change::Labelled => "new labels",
-            Change::Kept => "not taken from its unchanged file",
-            Change::Nothing => "unchanged",
+            SecretChange::Created => "created",
+            SecretChange::Rotated => "rotated",
+            SecretChange::Labelled => "new labels",
+            SecretChange::Kept => "not taken from its unchanged file",
+            SecretChange::Nothing => "unchanged",
         };
         write!(f, "{name}: {change}, version {version}")
     }
@@ -70,18 +70,18 @@ pub(crate) async fn apply<V: Borrow<SecretBytes>>(
     manager: &mut ManagerClient,
     items: impl IntoIterator<Item = Result<(String, V), Failure>>,
     request: v1::ApplySecretsRequest,
-) -> Result<Vec<Applied>, Failure> {
-    let items = seal(&manager.receiver().await?, Operation::Apply, items)?;
+) -> Result<Vec<AppliedSecret>, Failure> {
+    let items = seal(&manager.receiver().await?, SealPurpose::Apply, items)?;
     let refused = refused(&items);
     let applied = manager.api.apply_secrets(v1::ApplySecretsRequest { items, ..request }).await;
-    Ok(applied.map_err(refused)?.into_inner().items.into_iter().map(Applied::from).collect())
+    Ok(applied.map_err(refused)?.into_inner().items.into_iter().map(AppliedSecret::from).collect())
 }
 
 /// Seals the values for one request. Each value is sealed before the next one is read, and none is read
 /// after the request is full.
 pub(crate) fn seal<V: Borrow<SecretBytes>>(
-    receiver: &Receiver,
-    operation: Operation,
+    receiver: &SealRecipient,
+    operation: SealPurpose,
     values: impl IntoIterator<Item = Result<(String, V), Failure>>,
 ) -> Result<Vec<SealedItem>, Failure> {
     // The encoding adds at most this many bytes to each item.

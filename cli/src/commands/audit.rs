@@ -12,12 +12,12 @@ use std::path::{Path, PathBuf};
 use clap::{Args, Subcommand};
 use keyhole_manager::audit::files;
 
-use crate::options::global::Global;
+use crate::options::global::GlobalOptions;
 use crate::terminal::console::Console;
 use crate::terminal::failure::Failure;
 pub(crate) use options::AuditOptions;
-use tail::Tail;
-use verify::Verify;
+use tail::AuditTailArgs;
+use verify::AuditVerifyArgs;
 
 /// The commands below `keyhole audit`.
 #[derive(Debug, Subcommand)]
@@ -29,24 +29,28 @@ pub(crate) enum AuditCommand {
         keyhole audit verify --data-dir /var/lib/keyhole/node # this machine's node\n  \
         keyhole audit verify --allow-removed                  # if the manager has --audit-keep\n  \
         keyhole audit verify --offline old/audit-*            # copies of the files")]
-    Verify(Verify),
+    Verify(AuditVerifyArgs),
     /// Print the last lines, and follow new ones
     #[command(after_help = "Examples:\n  \
         keyhole audit tail -n 100\n  \
         keyhole audit tail -f | grep --line-buffered '\"outcome\":\"refused\"'")]
-    Tail(Tail),
+    Tail(AuditTailArgs),
 }
 
 /// Selects the manager whose audit is read.
 #[derive(Debug, Args)]
-struct Place {
+struct AuditSource {
     /// Data folder of the manager
     #[arg(long, value_name = "DIR", default_value = "/var/lib/keyhole/manager")]
     data_dir: PathBuf,
 }
 
 impl AuditCommand {
-    pub(crate) async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+    pub(crate) async fn run(
+        self,
+        global: &GlobalOptions,
+        console: &mut Console,
+    ) -> Result<(), Failure> {
         match self {
             Self::Verify(verify) => verify.run(global, console).await,
             Self::Tail(tail) => tail.run(console).await,
@@ -54,7 +58,7 @@ impl AuditCommand {
     }
 }
 
-impl Place {
+impl AuditSource {
     /// The audit files and their numbers, oldest first. Returns an error if there are no files.
     fn files(&self) -> Result<Vec<(u32, PathBuf)>, Failure> {
         let folder = self.data_dir.join("audit");

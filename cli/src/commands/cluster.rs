@@ -12,18 +12,18 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand, ValueEnum};
 use keyhole_proto::v1;
 
-use crate::client::contexts::Contexts;
+use crate::client::contexts::ContextStore;
 use crate::client::manager::ManagerClient;
 use crate::commands::operator;
-use crate::options::global::Global;
+use crate::options::global::GlobalOptions;
 use crate::terminal::console::Console;
 use crate::terminal::failure::Failure;
-use backup::{Backup, Restore};
+use backup::{ClusterBackupArgs, ClusterRestoreArgs};
 use imported_ca::ImportedCa;
-use lock::{RotateStoreKeys, Shred, Unlock, UnlockKey};
-use setup::{Init, Join};
-use status::Status;
-use update::Update;
+use lock::{ClusterRotateStoreKeysArgs, ClusterShredArgs, ClusterUnlockArgs, ClusterUnlockKeyArgs};
+use setup::{ClusterInitArgs, ClusterJoinArgs};
+use status::ClusterStatusArgs;
+use update::ClusterUpdateArgs;
 
 /// The commands below `keyhole cluster`.
 #[derive(Debug, Subcommand)]
@@ -32,32 +32,32 @@ pub(crate) enum ClusterCommand {
     #[command(after_help = "Examples:\n  \
         keyhole cluster init\n  \
         keyhole cluster init --advertise 10.0.0.1:7070     # if the machine has several addresses")]
-    Init(Init),
+    Init(ClusterInitArgs),
     /// Add this machine to a cluster
     #[command(after_help = "Examples:\n  \
         keyhole cluster join 10.0.0.1:7070                # asks for the token\n  \
         keyhole cluster join --manager 10.0.0.1:7070\n  \
         keyhole cluster join-token -q worker | ssh root@node-2 keyhole cluster join 10.0.0.1:7070")]
-    Join(Join),
+    Join(ClusterJoinArgs),
     /// Show the state and the settings of the cluster
     #[command(after_help = crate::terminal::help::object("Examples:\n  \
         keyhole cluster status\n  \
         keyhole cluster status --wait     # after 'manager run ... &'\n  \
         keyhole cluster status --check || echo 'look after the cluster'     # in a cron job\n  \
         keyhole cluster status --format '{{.Secrets}} {{.ValueBytes}}'", status::datum))]
-    Status(Status),
+    Status(ClusterStatusArgs),
     /// Print the token with which machines join
     #[command(after_help = "Examples:\n  \
         keyhole cluster join-token worker                 # a command for the new machine\n  \
         (umask 077; keyhole cluster join-token -q worker > token)  # the token alone\n  \
         keyhole cluster join-token --rotate worker        # a new token; the old one stops working")]
-    JoinToken(JoinToken),
+    JoinToken(ClusterJoinTokenArgs),
     /// Create a new key for values, and encrypt all of them again
     #[command(after_help = "Examples:\n  \
         keyhole cluster rotate-keys\n  \
         keyhole cluster rotate-keys --wait     # until the old key is gone\n\n\
         Join tokens change too. The cluster does this itself when a manager is removed or demoted.")]
-    RotateKeys(RotateKeys),
+    RotateKeys(ClusterRotateKeysArgs),
     /// Print or replace the root CA
     #[command(after_help = "Examples:\n  \
         keyhole cluster ca                     # the certificate\n  \
@@ -65,36 +65,36 @@ pub(crate) enum ClusterCommand {
         keyhole cluster ca --rotate --ca-cert ca.pem --ca-key ca.key     # a root CA of your own\n\n\
         Tasks notice nothing. Join tokens change, because they name the CA. The cluster does this itself when \
         a manager is removed or demoted.")]
-    Ca(Ca),
+    Ca(ClusterCaArgs),
     /// Rewrite every manager's store under new keys
     #[command(after_help = "Examples:\n  \
         keyhole cluster rotate-store-keys --wait\n\n\
         With autolock, the unlock key changes too. A manager that is off does its part when it is back.")]
-    RotateStoreKeys(RotateStoreKeys),
+    RotateStoreKeys(ClusterRotateStoreKeysArgs),
     /// Make deleted secrets unreadable in old copies of managers' disks
     #[command(after_help = "Examples:\n  \
         keyhole secret rm db_password && keyhole cluster shred --wait\n\n\
         This replaces the keys of values and stores, and drops older logs. Backups stay readable, and so do \
         copies of a disk that include its key file.")]
-    Shred(Shred),
+    Shred(ClusterShredArgs),
     /// Unlock a manager that was started with autolock
     #[command(after_help = "Examples:\n  \
         keyhole cluster unlock                 # asks for the key and does not show it\n  \
         pass show keyhole | keyhole cluster unlock")]
-    Unlock(Unlock),
+    Unlock(ClusterUnlockArgs),
     /// Print or replace the key that unlocks managers
     #[command(after_help = "Examples:\n  \
         keyhole cluster unlock-key\n  \
         keyhole cluster unlock-key -q | pass insert -e keyhole\n  \
         keyhole cluster unlock-key --rotate    # a new key; every manager rewrites its store")]
-    UnlockKey(UnlockKey),
+    UnlockKey(ClusterUnlockKeyArgs),
     /// Change settings of the cluster
     #[command(after_help = "Examples:\n  \
         keyhole cluster update --unconstrained deny\n  \
         keyhole cluster update --quota 2GiB --cert-expiry 12h\n  \
         keyhole cluster update --autolock=true      # managers start locked\n  \
         keyhole cluster update --level 2            # after an upgrade of all managers")]
-    Update(Update),
+    Update(ClusterUpdateArgs),
     /// Back up the running cluster to one encrypted file
     #[command(after_help = "Examples:\n  \
         keyhole cluster backup --passphrase-file ./phrase /backup/keyhole.age\n  \
@@ -102,7 +102,7 @@ pub(crate) enum ClusterCommand {
         Without either option, the command asks for a passphrase. The backup is an age file, so 'age -d' \
         opens it too.\n\
         Whoever can open it has every secret.")]
-    Backup(Backup),
+    Backup(ClusterBackupArgs),
     /// Create a cluster with one manager from a backup
     #[command(after_help = "Examples:\n  \
         keyhole cluster restore --from /backup/keyhole.age --data-dir /var/lib/keyhole/manager\n  \
@@ -111,7 +111,7 @@ pub(crate) enum ClusterCommand {
         keyhole cluster restore --check --from /backup/keyhole.age     # writes nothing\n\n\
         Then start it with 'keyhole manager run --data-dir DIR' at the address of a previous manager, so that \
         nodes find it. Join tokens, the CA and the keys are new.")]
-    Restore(Restore),
+    Restore(ClusterRestoreArgs),
 }
 
 /// The kind of machine that joins with a token.
@@ -125,7 +125,7 @@ enum Role {
 
 /// Arguments of `keyhole cluster join-token`.
 #[derive(Debug, Args)]
-pub(crate) struct JoinToken {
+pub(crate) struct ClusterJoinTokenArgs {
     /// Print the token only
     #[arg(short, long)]
     quiet: bool,
@@ -138,7 +138,7 @@ pub(crate) struct JoinToken {
 
 /// Arguments of `keyhole cluster rotate-keys`.
 #[derive(Debug, Args)]
-pub(crate) struct RotateKeys {
+pub(crate) struct ClusterRotateKeysArgs {
     /// Wait until every value is encrypted with the new key
     #[arg(long)]
     wait: bool,
@@ -146,7 +146,7 @@ pub(crate) struct RotateKeys {
 
 /// Arguments of `keyhole cluster ca`.
 #[derive(Debug, Args)]
-pub(crate) struct Ca {
+pub(crate) struct ClusterCaArgs {
     /// Replace the root CA; the old one stays trusted until all certificates are renewed
     #[arg(long)]
     rotate: bool,
@@ -162,7 +162,11 @@ pub(crate) struct Ca {
 }
 
 impl ClusterCommand {
-    pub(crate) async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+    pub(crate) async fn run(
+        self,
+        global: &GlobalOptions,
+        console: &mut Console,
+    ) -> Result<(), Failure> {
         match self {
             Self::Init(init) => init.run(console).await,
             Self::Join(join) => join.run(console).await,
@@ -181,8 +185,8 @@ impl ClusterCommand {
     }
 }
 
-impl JoinToken {
-    async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+impl ClusterJoinTokenArgs {
+    async fn run(self, global: &GlobalOptions, console: &mut Console) -> Result<(), Failure> {
         let role = match self.role {
             Role::Worker => v1::TokenRole::Worker,
             Role::Manager => v1::TokenRole::Manager,
@@ -221,8 +225,8 @@ impl JoinToken {
     }
 }
 
-impl RotateKeys {
-    async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+impl ClusterRotateKeysArgs {
+    async fn run(self, global: &GlobalOptions, console: &mut Console) -> Result<(), Failure> {
         let mut manager = ManagerClient::connect(global).await?;
         let mut cluster = manager.api.rotate_keys(v1::RotateKeysRequest {}).await?.into_inner();
         let epoch = cluster.epoch;
@@ -234,8 +238,8 @@ impl RotateKeys {
     }
 }
 
-impl Ca {
-    async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+impl ClusterCaArgs {
+    async fn run(self, global: &GlobalOptions, console: &mut Console) -> Result<(), Failure> {
         let brought = match (&self.ca_cert, &self.ca_key) {
             (Some(certificate), Some(key)) => Some(ImportedCa::read(certificate, key)?),
             _ => None,
@@ -257,7 +261,7 @@ impl Ca {
         let number = cluster.ca_number;
         // Renew this operator's certificate too. Otherwise the cluster would have to trust the
         // previous CA until the old certificate expires.
-        if let Some(context) = Contexts::chosen(global)? {
+        if let Some(context) = ContextStore::chosen(global)? {
             let name = context.name.clone();
             operator::renewed(global, context).await.map_err(|failure| {
                 Failure::new(format!(

@@ -8,15 +8,15 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 
-use crate::client::bundle::Bundle;
-use crate::client::contexts::{Contexts, DEFAULT};
-use crate::options::global::Global;
+use crate::client::bundle::CredentialBundle;
+use crate::client::contexts::{ContextStore, DEFAULT};
+use crate::options::global::GlobalOptions;
 use crate::options::host::{MANAGER_HOST, host_and_port};
 use crate::terminal::console::Console;
 use crate::terminal::failure::Failure;
 use crate::terminal::render::datum::Datum;
-use crate::terminal::render::filter::{Filter, Subject};
-use crate::terminal::render::inspect::{InspectOptions, Inspection, pretty_lines};
+use crate::terminal::render::filter::{Filter, FilterSubject};
+use crate::terminal::render::inspect::{InspectFormat, InspectOptions, pretty_lines};
 use crate::terminal::render::listing::{Columns, ListOptions, Listing, cell};
 use crate::terminal::text::time;
 
@@ -50,7 +50,7 @@ pub(crate) enum ContextCommand {
         keyhole context create prod --from ann.toml\n  \
         keyhole context create prod --from ann.toml --managers 10.0.0.1:7070,10.0.0.2:7070 \\\n    \
         --description 'the shop'")]
-    Create(Create),
+    Create(ContextCreateArgs),
     /// List contexts; a star marks the current one
     #[command(
         visible_alias = "list",
@@ -68,10 +68,10 @@ pub(crate) enum ContextCommand {
         keyhole context use default          # the socket on this machine\n  \
         keyhole --context prod secret ls     # for one command\n\n\
         --host and KEYHOLE_HOST replace the current context.")]
-    Use(Use),
+    Use(ContextUseArgs),
     /// Show everything about contexts except their keys
     #[command(after_help = INSPECT_HELP)]
-    Inspect(Inspect),
+    Inspect(ContextInspectArgs),
     /// Remove contexts from this machine; the operators stay
     #[command(
         visible_alias = "remove",
@@ -79,12 +79,12 @@ pub(crate) enum ContextCommand {
         keyhole context rm prod\n  \
         keyhole context rm --force prod     # even if it is the current one"
     )]
-    Rm(Rm),
+    Rm(ContextRmArgs),
 }
 
 /// Arguments of `keyhole context create`.
 #[derive(Debug, Args)]
-pub(crate) struct Create {
+pub(crate) struct ContextCreateArgs {
     /// Name of the context on this machine
     name: String,
     /// File that 'keyhole operator create' wrote
@@ -105,7 +105,7 @@ pub(crate) struct Create {
 
 /// Arguments of `keyhole context use`.
 #[derive(Debug, Args)]
-pub(crate) struct Use {
+pub(crate) struct ContextUseArgs {
     // This field must not be called `context`. Otherwise clap would give this field the value of
     // the global option `--context`.
     /// Name of the context
@@ -115,7 +115,7 @@ pub(crate) struct Use {
 
 /// Arguments of `keyhole context inspect`.
 #[derive(Debug, Args)]
-pub(crate) struct Inspect {
+pub(crate) struct ContextInspectArgs {
     #[command(flatten)]
     options: InspectOptions,
     /// Names of contexts; default: the current one
@@ -125,7 +125,7 @@ pub(crate) struct Inspect {
 
 /// Arguments of `keyhole context rm`.
 #[derive(Debug, Args)]
-pub(crate) struct Rm {
+pub(crate) struct ContextRmArgs {
     /// Remove the current context too
     #[arg(short, long)]
     force: bool,
@@ -135,8 +135,8 @@ pub(crate) struct Rm {
 }
 
 impl ContextCommand {
-    pub(crate) fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
-        let contexts = Contexts::of(global)?;
+    pub(crate) fn run(self, global: &GlobalOptions, console: &mut Console) -> Result<(), Failure> {
+        let contexts = ContextStore::of(global)?;
         match self {
             Self::Create(create) => create.run(&contexts, console),
             Self::Ls(options) => list(&contexts, &options, console),
@@ -159,10 +159,10 @@ impl ContextCommand {
     }
 }
 
-impl Create {
-    fn run(self, contexts: &Contexts, console: &mut Console) -> Result<(), Failure> {
+impl ContextCreateArgs {
+    fn run(self, contexts: &ContextStore, console: &mut Console) -> Result<(), Failure> {
         crate::terminal::value::protect_process()?;
-        let mut bundle = Bundle::read(&self.from)?;
+        let mut bundle = CredentialBundle::read(&self.from)?;
         if !self.managers.is_empty() {
             bundle.managers = self.managers;
             bundle.managers_given = true;
@@ -178,26 +178,31 @@ impl Create {
 }
 
 /// One row of `keyhole context ls`.
-struct Line {
+struct ContextRow {
     name: String,
     current: bool,
     /// The context's file, or the error if the file cannot be read. `None` for the default context,
     /// which has no file.
-    bundle: Option<Result<Bundle, Failure>>,
+    bundle: Option<Result<CredentialBundle, Failure>>,
 }
 
-fn list(contexts: &Contexts, options: &ListOptions, console: &mut Console) -> Result<(), Failure> {
+fn list(
+    contexts: &ContextStore,
+    options: &ListOptions,
+    console: &mut Console,
+) -> Result<(), Failure> {
     let listing = Listing::new(&COLUMNS, options)?;
     let current = contexts.meant()?;
-    let default = Line { name: DEFAULT.to_owned(), current: current == DEFAULT, bundle: None };
-    let kept = contexts.names()?.into_iter().map(|name| Line {
+    let default =
+        ContextRow { name: DEFAULT.to_owned(), current: current == DEFAULT, bundle: None };
+    let kept = contexts.names()?.into_iter().map(|name| ContextRow {
         current: name == current,
         bundle: Some(contexts.read(&name).map(|context| context.bundle)),
         name,
     });
-    let mut lines: Vec<Line> = std::iter::once(default).chain(kept).collect();
+    let mut lines: Vec<ContextRow> = std::iter::once(default).chain(kept).collect();
     lines.retain(|line| {
-        let subject = Subject { id: &line.name, name: &line.name, labels: None, others: &[] };
+        let subject = FilterSubject { id: &line.name, name: &line.name, labels: None, others: &[] };
         Filter::admit(&options.filters, &subject)
     });
     let now = console.now();
@@ -205,7 +210,7 @@ fn list(contexts: &Contexts, options: &ListOptions, console: &mut Console) -> Re
     console.print(&listing.show(&rows)?)
 }
 
-fn row(line: &Line, now: u64) -> Datum {
+fn row(line: &ContextRow, now: u64) -> Datum {
     let star = if line.current { " *" } else { "" };
     let (known, error) = match &line.bundle {
         None => (None, String::new()),
@@ -217,7 +222,7 @@ fn row(line: &Line, now: u64) -> Datum {
         (_, Some(bundle)) => bundle.managers.join(","),
         _ => String::new(),
     };
-    let text = |of: fn(&Bundle) -> &str| known.map(of).unwrap_or_default();
+    let text = |of: fn(&CredentialBundle) -> &str| known.map(of).unwrap_or_default();
     let description = match &line.bundle {
         None => "This machine's manager",
         Some(_) => text(|bundle| &bundle.description),
@@ -238,13 +243,13 @@ fn row(line: &Line, now: u64) -> Datum {
 
 /// When the operator's certificate expires, in nanoseconds since 1970-01-01 UTC. 0 if the
 /// certificate cannot be read.
-fn ends(bundle: &Bundle) -> u64 {
+fn ends(bundle: &CredentialBundle) -> u64 {
     bundle.identity().map_or(0, |own| own.subject().not_after.saturating_mul(1_000_000_000))
 }
 
-impl Inspect {
-    fn run(self, contexts: &Contexts, console: &mut Console) -> Result<(), Failure> {
-        let inspection = Inspection::new(&self.options)?;
+impl ContextInspectArgs {
+    fn run(self, contexts: &ContextStore, console: &mut Console) -> Result<(), Failure> {
+        let inspection = InspectFormat::new(&self.options)?;
         let names = match self.contexts.is_empty() {
             true => vec![contexts.meant()?],
             false => self.contexts,
@@ -263,7 +268,7 @@ impl Inspect {
     }
 }
 
-type Found = (bool, String, Option<Bundle>);
+type Found = (bool, String, Option<CredentialBundle>);
 
 fn datum((current, name, bundle): &Found) -> Datum {
     let list = |texts: &[String]| Datum::List(texts.iter().map(Into::into).collect());
@@ -302,8 +307,8 @@ fn pretty((_, name, bundle): &Found, now: u64) -> String {
     ])
 }
 
-impl Rm {
-    fn run(self, contexts: &Contexts, console: &mut Console) -> Result<(), Failure> {
+impl ContextRmArgs {
+    fn run(self, contexts: &ContextStore, console: &mut Console) -> Result<(), Failure> {
         let (current, meant) = (contexts.current()?, contexts.meant()?);
         let mut outcome = Ok(());
         for name in &self.contexts {
@@ -369,7 +374,7 @@ mod tests {
         let argv = ["keyhole", "--context-dir", &folder].into_iter().chain(words.iter().copied());
         let matches = Cli::command().try_get_matches_from(argv).unwrap();
         let mut cli = Cli::from_arg_matches(&matches).unwrap();
-        cli.global.settle(&matches).map_err(|failure| failure.to_string())?;
+        cli.global.choose_manager(&matches).map_err(|failure| failure.to_string())?;
         let (out, err) = (Said::default(), Said::default());
         let now = || 4_000_000_000_000_000_000;
         let mut console = Console::of(Box::new(out.clone()), Box::new(err.clone()), now);

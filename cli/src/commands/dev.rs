@@ -11,8 +11,8 @@
 //! Invariant: nothing stays behind when `keyhole dev` ends. If it was killed with SIGKILL, the next
 //! `keyhole dev` removes what is left.
 
+mod environment;
 mod parts;
-mod place;
 mod terminal;
 
 use std::ffi::OsString;
@@ -28,14 +28,14 @@ use keyhole_node_fs::serve::requirements;
 use keyhole_proto::v1;
 
 use crate::client::manager::ManagerClient;
-use crate::options::global::Global;
-use crate::options::host::Host;
-use crate::terminal::child::{self, Asked, Signals, exit_code};
+use crate::options::global::GlobalOptions;
+use crate::options::host::ManagerAddress;
+use crate::terminal::child::{self, EndRequest, HandledSignals, exit_code};
 use crate::terminal::console::Console;
 use crate::terminal::failure::Failure;
-pub(crate) use parts::DevPart;
-use parts::{Parts, keyhole};
-use place::Place;
+use environment::DevEnvironment;
+pub(crate) use parts::DevPartArgs;
+use parts::{DevDaemons, keyhole};
 
 /// The shell or the command is a task of this service.
 const SERVICE: &str = "dev";
@@ -54,7 +54,7 @@ pub(crate) const EXAMPLES: &str = "Examples:\n  \
 
 /// Arguments of `keyhole dev`.
 #[derive(Debug, Args)]
-pub(crate) struct Dev {
+pub(crate) struct DevArgs {
     /// Where tasks find their secrets [default: a temporary folder]
     #[arg(long, value_name = "DIR")]
     mount: Option<PathBuf>,
@@ -75,9 +75,9 @@ fn named_file(text: &str) -> Result<(String, PathBuf), String> {
     }
 }
 
-impl Dev {
+impl DevArgs {
     /// Runs until the command, the shell or a signal ends it.
-    pub(crate) fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+    pub(crate) fn run(self, global: &GlobalOptions, console: &mut Console) -> Result<(), Failure> {
         requirements::check().map_err(Failure::new)?;
         // Use only one thread. Each child process asks the kernel for a signal when its parent
         // dies. The kernel already sends this signal when the thread that started the child ends.
@@ -88,15 +88,18 @@ impl Dev {
         runtime.block_on(self.live(global, console))
     }
 
-    async fn live(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+    async fn live(self, global: &GlobalOptions, console: &mut Console) -> Result<(), Failure> {
         // Handle signals first, so that no signal can end this process before it has cleaned up.
-        let mut signals = Signals::take()?;
-        let (place, left) = Place::make(self.mount.as_deref())?;
+        let mut signals = HandledSignals::take()?;
+        let (place, left) = DevEnvironment::make(self.mount.as_deref())?;
         for failure in left {
             console.warn(&failure.to_string());
         }
-        let global = Global { host: Some(Host::Unix(place.manager_socket())), ..global.clone() };
-        let mut parts = Parts::default();
+        let global = GlobalOptions {
+            host: Some(ManagerAddress::Unix(place.manager_socket())),
+            ..global.clone()
+        };
+        let mut parts = DevDaemons::default();
         let outcome = self.work(&global, &place, &mut parts, &mut signals, console).await;
         place.end_tasks();
         parts.end().await;
@@ -112,10 +115,10 @@ impl Dev {
 
     async fn work(
         &self,
-        global: &Global,
-        place: &Place,
-        parts: &mut Parts,
-        signals: &mut Signals,
+        global: &GlobalOptions,
+        place: &DevEnvironment,
+        parts: &mut DevDaemons,
+        signals: &mut HandledSignals,
         console: &mut Console,
     ) -> Result<(), Failure> {
         tokio::select! {
@@ -144,9 +147,9 @@ impl Dev {
 
     async fn start(
         &self,
-        global: &Global,
-        place: &Place,
-        parts: &mut Parts,
+        global: &GlobalOptions,
+        place: &DevEnvironment,
+        parts: &mut DevDaemons,
     ) -> Result<(), Failure> {
         let kek = place.private("kek");
         let mut manager = start_manager(global, place, &kek, parts).await?;
@@ -172,10 +175,10 @@ impl Dev {
 }
 
 async fn start_manager(
-    global: &Global,
-    place: &Place,
+    global: &GlobalOptions,
+    place: &DevEnvironment,
     kek: &Path,
-    parts: &mut Parts,
+    parts: &mut DevDaemons,
 ) -> Result<ManagerClient, Failure> {
     let mut words: Vec<OsString> =
         ["manager", "run", "--init", "--listen", "127.0.0.1:0"].map(Into::into).to_vec();
@@ -192,8 +195,8 @@ async fn start_manager(
 
 /// Starts the node and waits until its mount exists.
 async fn start_node(
-    place: &Place,
-    parts: &mut Parts,
+    place: &DevEnvironment,
+    parts: &mut DevDaemons,
     join: &v1::JoinTokenReply,
 ) -> Result<(), Failure> {
     let token = place.private("token");
@@ -236,7 +239,7 @@ async fn start_node(
 
 /// Runs a `keyhole` command as an operator would. The command prints its own errors.
 async fn operate(
-    place: &Place,
+    place: &DevEnvironment,
     words: impl Iterator<Item = OsString>,
     warnings: Stdio,
 ) -> Result<(), Failure> {
@@ -253,9 +256,9 @@ async fn operate(
 /// same exit code.
 async fn command(
     words: &[OsString],
-    place: &Place,
-    parts: &mut Parts,
-    signals: &mut Signals,
+    place: &DevEnvironment,
+    parts: &mut DevDaemons,
+    signals: &mut HandledSignals,
 ) -> Result<(), Failure> {
     let mut task = parts::task(place, SERVICE, words)?;
     let mut patience = None;
@@ -268,18 +271,18 @@ async fn command(
             },
             failure = parts.failed() => return Err(failure),
             asked = signals.next() => asked,
-            () = terminal::expired(patience) => Asked::Now,
+            () = terminal::expired(patience) => EndRequest::Now,
         };
         match asked {
             // The terminal has sent Ctrl-C to the command too. So the command itself decides
             // whether to end.
-            Asked::Interrupt(_) if io::stdin().is_terminal() => {}
-            Asked::Interrupt(signal) => child::signal(&task, signal),
-            Asked::End(signal) if patience.is_none() => {
+            EndRequest::Interrupt(_) if io::stdin().is_terminal() => {}
+            EndRequest::Interrupt(signal) => child::signal(&task, signal),
+            EndRequest::End(signal) if patience.is_none() => {
                 child::signal(&task, signal);
                 patience = Some(terminal::patience());
             }
-            Asked::End(_) | Asked::Now => return Err(Failure::ended(asked.exit_code())),
+            EndRequest::End(_) | EndRequest::Now => return Err(Failure::ended(asked.exit_code())),
         }
     }
 }

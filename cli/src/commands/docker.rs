@@ -40,7 +40,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 
-use crate::options::global::Global;
+use crate::options::global::GlobalOptions;
 use crate::terminal::failure::Failure;
 use crate::terminal::value;
 
@@ -56,7 +56,7 @@ pub(crate) const EXAMPLES: &str = "Examples:\n  \
 /// Arguments of `keyhole docker`.
 #[derive(Debug, Args)]
 #[command(args_conflicts_with_subcommands = true, disable_help_flag = true)]
-pub(crate) struct Docker {
+pub(crate) struct DockerArgs {
     #[command(subcommand)]
     serve: Option<DockerCommand>,
     /// Arguments of the docker command
@@ -71,19 +71,19 @@ pub(crate) enum DockerCommand {
     #[command(after_help = "Examples:\n  \
         keyhole docker serve --socket /run/keyhole/docker.sock\n  \
         DOCKER_HOST=unix:///run/keyhole/docker.sock terraform apply")]
-    Serve(Serve),
+    Serve(DockerServeArgs),
 }
 
 /// Arguments of `keyhole docker serve`.
 #[derive(Debug, Args)]
-pub(crate) struct Serve {
+pub(crate) struct DockerServeArgs {
     /// Path of the socket, which only its owner can use
     #[arg(long, value_name = "PATH")]
     socket: PathBuf,
 }
 
-impl Docker {
-    pub(crate) async fn run(self, global: &Global) -> Result<(), Failure> {
+impl DockerArgs {
+    pub(crate) async fn run(self, global: &GlobalOptions) -> Result<(), Failure> {
         value::protect_process()?;
         match self.serve {
             Some(DockerCommand::Serve(serve)) => client::serve(&serve.socket, global).await,

@@ -10,13 +10,13 @@ use clap::{Args, Subcommand};
 use keyhole_manager::app::{self, JoinManager, ManagerConfig};
 
 use crate::commands::audit::AuditOptions;
-use crate::options::global::Global;
+use crate::options::global::GlobalOptions;
 use crate::options::host::host_and_port;
 use crate::options::logs::LogOptions;
 use crate::options::metrics::MetricsOptions;
 use crate::terminal::console::Console;
 use crate::terminal::failure::Failure;
-use managed::{Managers, TransferLeader};
+use managed::{ManagerSelection, ManagerTransferLeaderArgs};
 
 /// The commands below `keyhole manager`.
 #[derive(Debug, Subcommand)]
@@ -27,7 +27,7 @@ pub(crate) enum ManagerCommand {
         keyhole manager run --join 10.0.0.1:7070 --token-file /run/keyhole-token \\\n    \
         --data-dir /var/lib/keyhole/manager --listen 10.0.0.2:7070     # on the next machine\n  \
         keyhole manager run --data-dir /var/lib/keyhole/manager --listen 10.0.0.1:7070  # at later starts")]
-    Run(Box<RunManager>),
+    Run(Box<ManagerRunArgs>),
     /// List the managers of the cluster
     #[command(
         visible_alias = "list",
@@ -36,27 +36,27 @@ pub(crate) enum ManagerCommand {
         keyhole manager ls -f status=unreachable --format '{{.Hostname}} {{.Trouble}}'\n  \
         keyhole manager ls --wait 3     # after a join or a restart", &managed::COLUMNS)
     )]
-    Ls(managed::List),
+    Ls(managed::ManagerLsArgs),
     /// Let managers vote again
     #[command(after_help = "Examples:\n  keyhole manager promote manager-3")]
-    Promote(Managers),
+    Promote(ManagerSelection),
     /// Take the vote from managers; they still follow the leader
     #[command(after_help = "Examples:\n  keyhole manager demote manager-3\n\n\
         All managers then rewrite their stores under new keys, as with 'keyhole cluster rotate-store-keys'.")]
-    Demote(Managers),
+    Demote(ManagerSelection),
     /// Remove managers from the cluster; each stops when it hears of it
     #[command(visible_alias = "remove", after_help = "Examples:\n  keyhole manager rm manager-3")]
-    Rm(Managers),
+    Rm(ManagerSelection),
     /// Transfer leadership to another manager
     #[command(after_help = "Examples:\n  \
         keyhole manager transfer-leader\n  \
         keyhole manager transfer-leader manager-2")]
-    TransferLeader(TransferLeader),
+    TransferLeader(ManagerTransferLeaderArgs),
 }
 
 /// Arguments of `keyhole manager run`.
 #[derive(Debug, Args)]
-pub(crate) struct RunManager {
+pub(crate) struct ManagerRunArgs {
     /// Folder for the store; created if missing
     #[arg(long, value_name = "DIR", default_value = "/var/lib/keyhole/manager")]
     pub(crate) data_dir: PathBuf,
@@ -109,7 +109,11 @@ impl ManagerCommand {
     }
 
     /// Runs the commands that send requests to the cluster.
-    pub(crate) async fn ask(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+    pub(crate) async fn ask(
+        self,
+        global: &GlobalOptions,
+        console: &mut Console,
+    ) -> Result<(), Failure> {
         match self {
             // `daemon` has already handled this command.
             Self::Run(_) => Ok(()),
@@ -122,7 +126,7 @@ impl ManagerCommand {
     }
 }
 
-impl RunManager {
+impl ManagerRunArgs {
     /// Runs the manager until it ends.
     fn run(self) -> Result<(), Failure> {
         let logs = self.logs.clone();

@@ -15,7 +15,7 @@ use keyhole_node_fs::serve::caller::IdentitySource;
 use keyhole_proto::v1;
 
 use crate::client::connection;
-use crate::options::global::Global;
+use crate::options::global::GlobalOptions;
 use crate::options::host;
 use crate::options::logs::LogOptions;
 use crate::options::metrics::MetricsOptions;
@@ -23,7 +23,7 @@ use crate::options::wait::WaitTimeout;
 use crate::terminal::console::Console;
 use crate::terminal::failure::Failure;
 use crate::terminal::render::datum::Datum;
-use crate::terminal::render::inspect::{Inspection, pretty_lines};
+use crate::terminal::render::inspect::{InspectFormat, pretty_lines};
 use crate::terminal::render::listing::ListOptions;
 use crate::terminal::text::time;
 
@@ -35,10 +35,10 @@ pub(crate) enum NodeCommand {
         keyhole node run --data-dir /var/lib/keyhole/node --mount /run/secrets \\\n    \
         --join 10.0.0.1:7070 --token-file /run/keyhole-token\n  \
         keyhole node run --data-dir /var/lib/keyhole/node --mount /run/secrets     # at later starts")]
-    Run(Box<RunNode>),
+    Run(Box<NodeRunArgs>),
     /// The serving process of a node; started by 'node run' only
     #[command(hide = true)]
-    Worker(Worker),
+    Worker(NodeWorkerArgs),
     /// The process that mounts the directories of tasks; started by the worker only
     #[command(hide = true)]
     Mounter(LogOptions),
@@ -47,7 +47,7 @@ pub(crate) enum NodeCommand {
         keyhole node status\n  \
         keyhole node status --wait     # after 'node run ... &'\n  \
         keyhole node status --format '{{.Manager}} {{.Trouble}}'", datum))]
-    Status(Status),
+    Status(NodeStatusArgs),
     /// Continue this machine's node with the program that is now installed
     #[command(after_help = "Examples:\n  \
         install target/release/keyhole /usr/local/bin/ && keyhole node reload\n\n\
@@ -65,17 +65,17 @@ pub(crate) enum NodeCommand {
     #[command(after_help = crate::terminal::help::object("Examples:\n  \
         keyhole node inspect --pretty alpha\n  \
         keyhole node inspect --format '{{json .Spec.Labels}}' alpha", managed::datum))]
-    Inspect(managed::Inspect),
+    Inspect(managed::NodeInspectArgs),
     /// Change the labels or the availability of a node
     #[command(after_help = "Examples:\n  \
         keyhole node update --label-add zone=eu alpha\n  \
         keyhole node update --availability pause alpha")]
-    Update(managed::Update),
+    Update(managed::NodeUpdateArgs),
     /// List the tasks of nodes
     #[command(after_help = crate::terminal::help::list("Examples:\n  \
         keyhole node ps alpha\n  \
         keyhole node ps -f service=web --format '{{.ID}} {{.CurrentState}}' alpha beta", &crate::terminal::task_table::COLUMNS))]
-    Ps(managed::Ps),
+    Ps(managed::NodePsArgs),
     /// Remove nodes from the cluster
     #[command(
         visible_alias = "remove",
@@ -83,12 +83,12 @@ pub(crate) enum NodeCommand {
         keyhole node rm alpha\n  \
         keyhole node rm --force alpha     # even if it is connected"
     )]
-    Rm(managed::Rm),
+    Rm(managed::NodeRmArgs),
 }
 
 /// Arguments of `keyhole node run`.
 #[derive(Debug, Args)]
-pub(crate) struct RunNode {
+pub(crate) struct NodeRunArgs {
     /// Folder for the node's identity; created if missing
     #[arg(long, value_name = "DIR", default_value = "/var/lib/keyhole/node")]
     pub(crate) data_dir: PathBuf,
@@ -121,7 +121,7 @@ pub(crate) struct RunNode {
     own_namespaces: bool,
     /// How to identify the reading process: the fastest way, or /proc
     #[arg(long, value_enum, default_value = "auto")]
-    pub(crate) identity: Identity,
+    pub(crate) identity: IdentityOption,
     /// Socket for Docker and Podman volumes; 'none' for no socket
     #[arg(long, value_name = "PATH", default_value = "/run/docker/plugins/keyhole.sock")]
     pub(crate) volume_plugin: PathBuf,
@@ -136,7 +136,7 @@ pub(crate) struct RunNode {
 
 /// How the node identifies the process that reads a secret.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Identity {
+pub(crate) enum IdentityOption {
     // By pidfd if the kernel supports it, otherwise by /proc
     Auto,
     // By /proc
@@ -145,7 +145,7 @@ pub(crate) enum Identity {
 
 /// Arguments of the internal command `keyhole node worker`.
 #[derive(Debug, Args)]
-pub(crate) struct Worker {
+pub(crate) struct NodeWorkerArgs {
     /// The inherited descriptor that says what else was handed over
     #[arg(long, value_name = "FD")]
     pub(crate) config_fd: RawFd,
@@ -155,7 +155,7 @@ pub(crate) struct Worker {
 
 /// Arguments of `keyhole node status`.
 #[derive(Debug, Args)]
-pub(crate) struct Status {
+pub(crate) struct NodeStatusArgs {
     /// Format with fields: 'json' or any text with {{.ID}}
     #[arg(short, long, value_name = "FORMAT")]
     format: Option<String>,
@@ -179,7 +179,11 @@ impl NodeCommand {
     }
 
     /// Runs the commands that send requests to the node or to the cluster.
-    pub(crate) async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+    pub(crate) async fn run(
+        self,
+        global: &GlobalOptions,
+        console: &mut Console,
+    ) -> Result<(), Failure> {
         match self {
             Self::Run(_) | Self::Worker(_) | Self::Mounter(_) => Ok(()),
             Self::Status(status) => status.run(global, console).await,
@@ -193,7 +197,7 @@ impl NodeCommand {
     }
 }
 
-fn start(options: RunNode) -> Result<(), Failure> {
+fn start(options: NodeRunArgs) -> Result<(), Failure> {
     if options.trial {
         return succession::try_state().map_err(Failure::new);
     }
@@ -211,7 +215,7 @@ fn start(options: RunNode) -> Result<(), Failure> {
     }
 }
 
-fn work(worker: Worker) -> ! {
+fn work(worker: NodeWorkerArgs) -> ! {
     // Serve the files even if the log cannot be started. In that case only log lines are lost.
     if let Err(failure) = worker.logs.start() {
         eprintln!("keyhole: {failure}");
@@ -230,7 +234,7 @@ fn mount_for_tasks() -> Result<(), Failure> {
     ended.map_err(|error| Failure::new(format!("the mounter ends: {error}")))
 }
 
-impl RunNode {
+impl NodeRunArgs {
     fn config(self) -> NodeConfig {
         let defaults = NodeConfig::default();
         NodeConfig {
@@ -242,8 +246,8 @@ impl RunNode {
             hostname: self.hostname,
             cgroup_parent: self.cgroup_parent.unwrap_or(defaults.cgroup_parent),
             identity: match self.identity {
-                Identity::Auto => IdentitySource::Auto,
-                Identity::Proc => IdentitySource::Proc,
+                IdentityOption::Auto => IdentitySource::Auto,
+                IdentityOption::Proc => IdentitySource::Proc,
             },
             allow_delegated_parent: self.allow_delegated_parent,
             own_namespaces: self.own_namespaces,
@@ -254,9 +258,9 @@ impl RunNode {
     }
 }
 
-impl Status {
-    async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
-        let inspection = Inspection::of_one(self.format.as_deref(), console.output)?;
+impl NodeStatusArgs {
+    async fn run(self, global: &GlobalOptions, console: &mut Console) -> Result<(), Failure> {
+        let inspection = InspectFormat::of_one(self.format.as_deref(), console.output)?;
         let status = if self.wait {
             let connected = async || connected(ask(global).await?);
             self.timeout.retry(console, "the node to reach a manager", connected).await?
@@ -269,9 +273,9 @@ impl Status {
 }
 
 /// How long the node may take to continue with another program.
-const RELOAD_LIMIT: Duration = Duration::from_secs(20);
+const RELOAD_TIMEOUT: Duration = Duration::from_secs(20);
 
-async fn reload(global: &Global, console: &mut Console) -> Result<(), Failure> {
+async fn reload(global: &GlobalOptions, console: &mut Console) -> Result<(), Failure> {
     let before = ask(global).await?.worker_starts;
     connection::node(&global.node_socket).await?.reload(v1::ReloadRequest {}).await?;
     let reloaded = async || {
@@ -281,13 +285,13 @@ async fn reload(global: &Global, console: &mut Console) -> Result<(), Failure> {
             false => Err(Failure::new("the old one still runs; the node's log says why")),
         }
     };
-    let wait = WaitTimeout::new(RELOAD_LIMIT);
+    let wait = WaitTimeout::new(RELOAD_TIMEOUT);
     let goal = "the node to continue with the new program";
     let version = wait.retry(console, goal, reloaded).await?;
     console.print(&format!("{version}\n"))
 }
 
-async fn ask(global: &Global) -> Result<v1::NodeStatusReply, Failure> {
+async fn ask(global: &GlobalOptions) -> Result<v1::NodeStatusReply, Failure> {
     let mut node = connection::node(&global.node_socket).await?;
     Ok(node.node_status(v1::NodeStatusRequest {}).await?.into_inner())
 }

@@ -11,15 +11,15 @@ use clap::{Args, Subcommand, ValueEnum};
 use keyhole_proto::v1;
 use keyhole_wire::tls::certificate::key_and_csr;
 
-use crate::client::bundle::{Bundle, NewFile, role_word};
-use crate::client::contexts::{Context, Contexts};
+use crate::client::bundle::{CredentialBundle, NewFile, role_word};
+use crate::client::contexts::{Context, ContextStore};
 use crate::client::manager::{ManagerClient, about, object, removed_name, renewed_bundle};
-use crate::options::global::Global;
+use crate::options::global::GlobalOptions;
 use crate::terminal::console::{Console, for_each};
 use crate::terminal::failure::Failure;
 use crate::terminal::render::datum::Datum;
-use crate::terminal::render::filter::{Filter, Subject};
-use crate::terminal::render::inspect::{InspectOptions, Inspection, pretty_lines};
+use crate::terminal::render::filter::{Filter, FilterSubject};
+use crate::terminal::render::inspect::{InspectFormat, InspectOptions, pretty_lines};
 use crate::terminal::render::listing::{Columns, ListOptions, Listing, cell};
 use crate::terminal::text::{natural, time};
 use crate::terminal::value;
@@ -49,7 +49,7 @@ pub(crate) enum OperatorCommand {
         keyhole operator create watch --role auditor --out watch.toml\n\n\
         Send the file to the operator over a private channel; the key in it is stored nowhere else. To import \
         it: keyhole context create NAME --from FILE")]
-    Create(Create),
+    Create(OperatorCreateArgs),
     /// Renew the certificate of a context
     #[command(after_help = "Examples:\n  \
         keyhole operator renew\n  \
@@ -68,14 +68,14 @@ pub(crate) enum OperatorCommand {
     #[command(after_help = crate::terminal::help::object("Examples:\n  \
         keyhole operator inspect ann\n  \
         keyhole operator inspect --format '{{.ExpiresAt}}' ann", datum))]
-    Inspect(Inspect),
+    Inspect(OperatorInspectArgs),
     /// Remove operators; their connections end at once
     #[command(
         visible_alias = "remove",
         after_help = "Examples:\n  \
         keyhole operator rm ann"
     )]
-    Rm(Rm),
+    Rm(OperatorRmArgs),
 }
 
 /// The role of an operator.
@@ -93,7 +93,7 @@ enum Role {
 
 /// Arguments of `keyhole operator create`.
 #[derive(Debug, Args)]
-pub(crate) struct Create {
+pub(crate) struct OperatorCreateArgs {
     /// Name of the operator
     name: String,
     /// Role: everything, change secrets and services, read only, or replace credentials at their source
@@ -115,7 +115,7 @@ pub(crate) struct Create {
 
 /// Arguments of `keyhole operator inspect`.
 #[derive(Debug, Args)]
-pub(crate) struct Inspect {
+pub(crate) struct OperatorInspectArgs {
     #[command(flatten)]
     options: InspectOptions,
     /// Names or ids
@@ -125,14 +125,18 @@ pub(crate) struct Inspect {
 
 /// Arguments of `keyhole operator rm`.
 #[derive(Debug, Args)]
-pub(crate) struct Rm {
+pub(crate) struct OperatorRmArgs {
     /// Names or ids
     #[arg(required = true, value_name = "OPERATOR")]
     operators: Vec<String>,
 }
 
 impl OperatorCommand {
-    pub(crate) async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+    pub(crate) async fn run(
+        self,
+        global: &GlobalOptions,
+        console: &mut Console,
+    ) -> Result<(), Failure> {
         match self {
             Self::Create(create) => create.run(global, console).await,
             Self::Renew => renew(global, console).await,
@@ -143,8 +147,8 @@ impl OperatorCommand {
     }
 }
 
-impl Create {
-    async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+impl OperatorCreateArgs {
+    async fn run(self, global: &GlobalOptions, console: &mut Console) -> Result<(), Failure> {
         value::protect_process()?;
         let role = match self.role {
             Role::Admin => v1::OperatorRole::Admin,
@@ -165,7 +169,7 @@ impl Create {
         };
         let made = manager.api.create_operator(request).await;
         let made = made.map_err(about(&self.name))?.into_inner();
-        file.write(&Bundle::new(&made, &key)).map_err(|failure| {
+        file.write(&CredentialBundle::new(&made, &key)).map_err(|failure| {
             Failure::new(format!(
                 "{failure}; operator {0} was created but cannot be used: remove it with 'keyhole operator rm {0}'",
                 self.name
@@ -181,9 +185,9 @@ impl Create {
     }
 }
 
-async fn renew(global: &Global, console: &mut Console) -> Result<(), Failure> {
+async fn renew(global: &GlobalOptions, console: &mut Console) -> Result<(), Failure> {
     value::protect_process()?;
-    let context = Contexts::chosen(global)?.ok_or_else(|| {
+    let context = ContextStore::chosen(global)?.ok_or_else(|| {
         Failure::usage("only a context has a certificate to renew; name one with --context")
     })?;
     let (context, ends) = renewed(global, context).await?;
@@ -197,7 +201,10 @@ async fn renew(global: &Global, console: &mut Console) -> Result<(), Failure> {
 /// If the root CA has changed, the certificate is renewed twice. The second request uses a
 /// connection with the new certificate. So the cluster sees that this operator no longer needs the
 /// previous CA.
-pub(super) async fn renewed(global: &Global, context: Context) -> Result<(Context, u64), Failure> {
+pub(super) async fn renewed(
+    global: &GlobalOptions,
+    context: Context,
+) -> Result<(Context, u64), Failure> {
     let (now, ends) = renewed_once(global, &context).await?;
     match now.bundle.is_of_ca_of(&context.bundle) {
         true => Ok((now, ends)),
@@ -205,9 +212,12 @@ pub(super) async fn renewed(global: &Global, context: Context) -> Result<(Contex
     }
 }
 
-async fn renewed_once(global: &Global, context: &Context) -> Result<(Context, u64), Failure> {
+async fn renewed_once(
+    global: &GlobalOptions,
+    context: &Context,
+) -> Result<(Context, u64), Failure> {
     let (context, ends) = renewed_bundle(context).await?;
-    Contexts::of(global)?.replace(&context)?;
+    ContextStore::of(global)?.replace(&context)?;
     Ok((context, ends))
 }
 
@@ -221,7 +231,7 @@ fn patterns(patterns: &[String]) -> String {
 
 async fn list(
     options: &ListOptions,
-    global: &Global,
+    global: &GlobalOptions,
     console: &mut Console,
 ) -> Result<(), Failure> {
     let listing = Listing::new(&COLUMNS, options)?;
@@ -229,7 +239,7 @@ async fn list(
     let found = manager.api.list_operators(v1::ListRequest {}).await?.into_inner();
     let mut operators = found.operators;
     operators.retain(|operator| {
-        let subject = Subject {
+        let subject = FilterSubject {
             id: &operator.id,
             name: &operator.name,
             labels: None,
@@ -255,9 +265,9 @@ fn row(operator: &v1::OperatorInfo, now: u64) -> Datum {
     ])
 }
 
-impl Inspect {
-    async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
-        let inspection = Inspection::new(&self.options)?;
+impl OperatorInspectArgs {
+    async fn run(self, global: &GlobalOptions, console: &mut Console) -> Result<(), Failure> {
+        let inspection = InspectFormat::new(&self.options)?;
         let mut manager = ManagerClient::connect(global).await?;
         let fetch = async |_: &mut Console, name: &str| {
             Ok(manager.api.inspect_operator(object(name)).await?.into_inner())
@@ -297,8 +307,8 @@ fn pretty(operator: &v1::OperatorInfo, now: u64) -> String {
     ])
 }
 
-impl Rm {
-    async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+impl OperatorRmArgs {
+    async fn run(self, global: &GlobalOptions, console: &mut Console) -> Result<(), Failure> {
         let mut manager = ManagerClient::connect(global).await?;
         let remove = async |console: &mut Console, name: &str| {
             let removed = manager.api.remove_operator(object(name)).await?.into_inner();

@@ -19,18 +19,18 @@ use keyhole_domain::SecretName;
 use keyhole_proto::v1::rotate_at_source_request::{Step, Watch};
 use keyhole_rotator::check::check;
 use keyhole_rotator::config::{self, Section};
-use keyhole_rotator::source::Places;
+use keyhole_rotator::source::SourcePaths;
 use keyhole_rotator::sources;
 use keyhole_rotator::work::{self, Managers};
 use tokio::time::{Instant, sleep_until};
 
-use crate::options::global::Global;
+use crate::options::global::GlobalOptions;
 use crate::options::logs::LogOptions;
 use crate::terminal::console::Console;
 use crate::terminal::failure::Failure;
 use crate::terminal::render::listing::ListOptions;
 use crate::terminal::value;
-use cluster::Cluster;
+use cluster::RotatorClient;
 
 /// The time between two reports that the rotator runs.
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
@@ -42,30 +42,30 @@ pub(crate) enum RotatorCommand {
     #[command(after_help = "Examples:\n  \
         keyhole rotator add db --source postgres --host db.example --like shop > roles.sql\n  \
         keyhole rotator add db --source postgres --host pg-1,pg-2 --like shop --sslmode require")]
-    Add(add::Add),
+    Add(add::RotatorAddArgs),
     /// Change credentials at their source, until it is stopped
     #[command(after_help = "Examples:\n  \
         keyhole rotator run\n  \
         keyhole run --service rotator -- keyhole rotator run")]
-    Run(Run),
+    Run(RotatorRunArgs),
     /// Try the sources without changing a secret in use
     #[command(
         after_help = "Examples:\n  keyhole rotator check\n  keyhole rotator check db\n  keyhole rotator check --adopt db"
     )]
-    Check(Check),
+    Check(RotatorCheckArgs),
     /// List rotated secrets, with next time, old credentials and problems
     #[command(
         after_help = crate::terminal::help::list("Examples:\n  keyhole rotator ls\n  keyhole rotator ls --format '{{.Name}} {{.Problem}}'", &list::COLUMNS)
     )]
-    Ls(Ls),
+    Ls(RotatorLsArgs),
     /// A source that comes with Keyhole; started by the rotator only
     #[command(hide = true)]
-    Source(Source),
+    Source(RotatorSourceArgs),
 }
 
 /// Where the rotator finds its settings and its certificate.
 #[derive(Debug, Clone, Args)]
-pub(crate) struct Files {
+pub(crate) struct RotatorFiles {
     /// File that says how each secret is made
     #[arg(long, value_name = "FILE", default_value = "/etc/keyhole/rotator.toml")]
     file: PathBuf,
@@ -76,16 +76,16 @@ pub(crate) struct Files {
 
 /// Arguments of `keyhole rotator run`.
 #[derive(Debug, Args)]
-pub(crate) struct Run {
+pub(crate) struct RotatorRunArgs {
     #[command(flatten)]
-    files: Files,
+    files: RotatorFiles,
     #[command(flatten)]
     logs: LogOptions,
 }
 
 /// Arguments of `keyhole rotator check`.
 #[derive(Debug, Args)]
-pub(crate) struct Check {
+pub(crate) struct RotatorCheckArgs {
     /// Secrets to try [default: all of the file]
     #[arg(value_name = "SECRET")]
     secrets: Vec<String>,
@@ -93,7 +93,7 @@ pub(crate) struct Check {
     #[arg(long, requires = "secrets")]
     adopt: bool,
     #[command(flatten)]
-    files: Files,
+    files: RotatorFiles,
     /// Whether this process already is a task of the service 'rotator'.
     #[arg(long, hide = true)]
     in_task: bool,
@@ -101,22 +101,26 @@ pub(crate) struct Check {
 
 /// Arguments of `keyhole rotator ls`.
 #[derive(Debug, Args)]
-pub(crate) struct Ls {
+pub(crate) struct RotatorLsArgs {
     #[command(flatten)]
-    files: Files,
+    files: RotatorFiles,
     #[command(flatten)]
     options: ListOptions,
 }
 
 /// Arguments of `keyhole rotator source`.
 #[derive(Debug, Args)]
-pub(crate) struct Source {
+pub(crate) struct RotatorSourceArgs {
     name: String,
     verb: String,
 }
 
 impl RotatorCommand {
-    pub(crate) async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+    pub(crate) async fn run(
+        self,
+        global: &GlobalOptions,
+        console: &mut Console,
+    ) -> Result<(), Failure> {
         match self {
             Self::Add(add) => add.run(global, console).await,
             Self::Run(run) => run.run(global).await,
@@ -127,19 +131,19 @@ impl RotatorCommand {
     }
 }
 
-impl Run {
-    async fn run(self, global: &Global) -> Result<(), Failure> {
+impl RotatorRunArgs {
+    async fn run(self, global: &GlobalOptions) -> Result<(), Failure> {
         value::protect_process()?;
         self.logs.start()?;
         let sections = config::read(&self.files.file).map_err(Failure::new)?;
-        let cluster = Cluster::new(global, self.files.operator)?.renewing();
+        let cluster = RotatorClient::new(global, self.files.operator)?.renewing();
         cluster.list().await.map_err(Failure::new)?;
         let secrets = sections.keys().map(ToString::to_string).collect::<Vec<_>>().join(" ");
         tracing::info!(secrets, "ready");
         let cluster = Arc::new(cluster);
         tokio::join!(
             report(&cluster, &sections),
-            work::run(cluster.clone(), Arc::new(Places::default()), sections.clone())
+            work::run(cluster.clone(), Arc::new(SourcePaths::default()), sections.clone())
         );
         Ok(())
     }
@@ -147,7 +151,7 @@ impl Run {
 
 /// Tells the managers again and again that these secrets have a rotator. Otherwise `keyhole status` says that
 /// they have none.
-async fn report(cluster: &Cluster, sections: &BTreeMap<SecretName, Section>) {
+async fn report(cluster: &RotatorClient, sections: &BTreeMap<SecretName, Section>) {
     loop {
         let next = Instant::now() + REPORT_INTERVAL;
         for (name, section) in sections {
@@ -160,8 +164,8 @@ async fn report(cluster: &Cluster, sections: &BTreeMap<SecretName, Section>) {
     }
 }
 
-impl Check {
-    async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+impl RotatorCheckArgs {
+    async fn run(self, global: &GlobalOptions, console: &mut Console) -> Result<(), Failure> {
         value::protect_process()?;
         let mut sections = config::read(&self.files.file).map_err(Failure::new)?;
         for name in &self.secrets {
@@ -183,10 +187,10 @@ impl Check {
         if !self.in_task && sections.values().filter_map(admin).any(|file| !file.exists()) {
             return Err(as_task(global));
         }
-        let cluster = Cluster::new(global, self.files.operator)?;
+        let cluster = RotatorClient::new(global, self.files.operator)?;
         let mut outcome = Ok(());
         for (name, section) in &sections {
-            match check(&cluster, &Places::default(), name, section, self.adopt).await {
+            match check(&cluster, &SourcePaths::default(), name, section, self.adopt).await {
                 Ok(checked) => {
                     checked
                         .warnings
@@ -206,7 +210,7 @@ impl Check {
 
 /// Runs this command again as a task of the service `rotator`, which has the logins of administrators
 /// in its `/run/secrets`. Returns only if that fails.
-fn as_task(global: &Global) -> Failure {
+fn as_task(global: &GlobalOptions) -> Failure {
     let mut command = Command::new("/proc/self/exe");
     command.arg("--node-socket").arg(&global.node_socket).args([
         "run",
@@ -218,7 +222,7 @@ fn as_task(global: &Global) -> Failure {
     Failure::new(format!("cannot start a task of the service rotator: {}", command.exec()))
 }
 
-impl Source {
+impl RotatorSourceArgs {
     async fn run(self) -> Result<(), Failure> {
         value::protect_process()?;
         let (input, output) = (tokio::io::stdin(), tokio::io::stdout());

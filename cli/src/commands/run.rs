@@ -22,7 +22,7 @@ use tonic::transport::Channel;
 
 use crate::client::connection;
 use crate::commands::task::{DEFAULT_WAIT, millis};
-use crate::options::global::Global;
+use crate::options::global::GlobalOptions;
 use crate::terminal::console::Console;
 use crate::terminal::failure::Failure;
 
@@ -35,7 +35,7 @@ pub(crate) const EXAMPLES: &str = "Examples:\n  \
 
 /// Arguments of `keyhole run`.
 #[derive(Debug, Args)]
-pub(crate) struct Run {
+pub(crate) struct RunArgs {
     /// Service of the task, by name or id
     #[arg(long, value_name = "SERVICE")]
     service: String,
@@ -53,9 +53,9 @@ pub(crate) struct Run {
     command: Vec<OsString>,
 }
 
-impl Run {
+impl RunArgs {
     /// Executes the command. Returns only if the command cannot be executed.
-    pub(crate) fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+    pub(crate) fn run(self, global: &GlobalOptions, console: &mut Console) -> Result<(), Failure> {
         let Some((program, arguments)) = self.command.split_first() else {
             return Err(Failure::usage("no command is given"));
         };
@@ -90,7 +90,7 @@ impl Run {
 
     async fn register(
         &self,
-        global: &Global,
+        global: &GlobalOptions,
         console: &mut Console,
     ) -> Result<(ControlClient<Channel>, v1::NodeTask), Failure> {
         let mut node = connection::node_for(&global.node_socket, self.wait).await?;

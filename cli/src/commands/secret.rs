@@ -11,15 +11,15 @@ mod show;
 mod survival;
 mod values;
 
-pub(super) use delivery::Wait;
+pub(super) use delivery::WaitOptions;
 
 use clap::{Args, Subcommand};
 use keyhole_domain::SecretName;
 use keyhole_proto::v1;
 
 use crate::client::manager::{ManagerClient, about};
-use crate::client::seal::Operation;
-use crate::options::global::Global;
+use crate::client::seal::SealPurpose;
+use crate::options::global::GlobalOptions;
 use crate::options::labels::{self, Label};
 use crate::terminal::console::Console;
 use crate::terminal::failure::Failure;
@@ -33,29 +33,29 @@ pub(crate) enum SecretCommand {
         openssl rand -base64 32 | keyhole secret create --trim-newline db_password -\n  \
         keyhole secret create -l env=prod tls_key ./key.pem\n  \
         keyhole secret create --expires 2027-01-02 api_token ./token")]
-    Create(Create),
+    Create(SecretCreateArgs),
     /// Replace the value of secrets; running tasks see it at their next open
     #[command(after_help = "Examples:\n  \
         keyhole secret rotate db_password ./new_password\n  \
         openssl rand -base64 32 | keyhole secret rotate --trim-newline --wait db_password -\n  \
         keyhole secret rotate tls_cert=cert.pem tls_key=key.pem     # both in one step")]
-    Rotate(rotate::Rotate),
+    Rotate(rotate::SecretRotateArgs),
     /// Create secrets, or rotate those with another value
     #[command(after_help = "Examples:\n  \
         keyhole secret apply db_password ./password\n  \
         keyhole secret apply -l env=prod tls_cert=cert.pem tls_key=key.pem\n\n\
         It says what was done: created, rotated, new labels or unchanged.")]
-    Apply(apply::Apply),
+    Apply(apply::SecretApplyArgs),
     /// Make an earlier version current again
     #[command(after_help = "Examples:\n  \
         keyhole secret rollback db_password            # the previous version\n  \
         keyhole secret rollback db_password --to 3")]
-    Rollback(change::Rollback),
+    Rollback(change::SecretRollbackArgs),
     /// Change the labels of a secret
     #[command(after_help = "Examples:\n  \
         keyhole secret update --label-add env=prod --label-add owner=web db_password\n  \
         keyhole secret update --label-rm owner db_password")]
-    Update(change::Update),
+    Update(change::SecretUpdateArgs),
     /// List secrets
     #[command(
         visible_alias = "list",
@@ -70,7 +70,7 @@ pub(crate) enum SecretCommand {
         keyhole secret inspect db_password\n  \
         keyhole secret inspect --format '{{.CurrentVersion}}' db_password\n  \
         keyhole secret inspect --format '{{json .Spec.Labels}}' db_password", show::datum))]
-    Inspect(show::Inspect),
+    Inspect(show::SecretInspectArgs),
     /// Remove secrets that no service uses
     #[command(
         visible_alias = "remove",
@@ -78,30 +78,30 @@ pub(crate) enum SecretCommand {
         keyhole secret rm old_password old_key\n  \
         keyhole secret rm $(keyhole secret ls -q -f label=env=test)"
     )]
-    Rm(remove::Rm),
+    Rm(remove::SecretRmArgs),
     /// List the versions of a secret
     #[command(after_help = crate::terminal::help::list("Examples:\n  \
         keyhole secret history db_password\n  \
         keyhole secret history -f pinned=yes --format '{{.Version}} {{.CreatedAt}}' db_password", &show::HISTORY))]
-    History(show::History),
+    History(show::SecretHistoryArgs),
     /// Show which task has which version of a secret
     #[command(after_help = crate::terminal::help::list("Examples:\n  \
         keyhole secret status db_password\n  \
         keyhole secret status -q -f state=outdated db_password   # ids of tasks with an old version\n\n\
         States: current, outdated, unknown, behind, pending, unreachable. Only current is good news.", &delivery::COLUMNS))]
-    Status(delivery::Status),
+    Status(delivery::SecretStatusArgs),
 }
 
 /// Arguments of `keyhole secret create`.
 #[derive(Debug, Args)]
-pub(crate) struct Create {
+pub(crate) struct SecretCreateArgs {
     /// Add a label
     #[arg(short, long = "label", value_name = "KEY[=VALUE]")]
     label: Vec<Label>,
     #[command(flatten)]
     value: ValueOptions,
     #[command(flatten)]
-    expiry: values::Expiry,
+    expiry: values::ExpiryOption,
     /// Name of the secret
     name: String,
     /// File with the value, or - for standard input
@@ -113,10 +113,11 @@ impl SecretCommand {
     /// this verb is added.
     pub(crate) fn only(secret: clap::Command, typed: Option<&str>) -> clap::Command {
         match typed {
-            Some("create") => secret.subcommand(Create::augment_args(clap::Command::new("create"))),
-            Some("rotate") => {
-                secret.subcommand(rotate::Rotate::augment_args(clap::Command::new("rotate")))
+            Some("create") => {
+                secret.subcommand(SecretCreateArgs::augment_args(clap::Command::new("create")))
             }
+            Some("rotate") => secret
+                .subcommand(rotate::SecretRotateArgs::augment_args(clap::Command::new("rotate"))),
             _ => Self::augment_subcommands(secret),
         }
     }
@@ -131,7 +132,11 @@ impl SecretCommand {
         }
     }
 
-    pub(crate) async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+    pub(crate) async fn run(
+        self,
+        global: &GlobalOptions,
+        console: &mut Console,
+    ) -> Result<(), Failure> {
         match self {
             Self::Create(create) => create.run(global, console).await,
             Self::Rotate(rotate) => rotate.run(global, console).await,
@@ -147,8 +152,8 @@ impl SecretCommand {
     }
 }
 
-impl Create {
-    async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+impl SecretCreateArgs {
+    async fn run(self, global: &GlobalOptions, console: &mut Console) -> Result<(), Failure> {
         value::protect_process()?;
         let name: SecretName =
             self.name.parse().map_err(|error| Failure::new(error).about(&self.name))?;
@@ -161,7 +166,7 @@ impl Create {
         let mut manager = ManagerClient::connect(global).await?;
         let receiver = manager.receiver().await?;
         let request = v1::CreateSecretRequest {
-            value: Some(receiver.seal(Operation::Create, name.as_str(), &value)?),
+            value: Some(receiver.seal(SealPurpose::Create, name.as_str(), &value)?),
             name: self.name,
             labels,
             expires_at,

@@ -9,7 +9,7 @@ use keyhole_domain::{Constraint, GrantSpec};
 use keyhole_proto::v1;
 
 use crate::client::manager::{ManagerClient, object, removed_name};
-use crate::options::global::Global;
+use crate::options::global::GlobalOptions;
 use crate::terminal::console::{Console, for_each};
 use crate::terminal::failure::Failure;
 use crate::terminal::prompt::confirm;
@@ -25,18 +25,18 @@ pub(crate) enum ServiceCommand {
         --secret source=tls_key,target=tls/key.pem,uid=33,gid=33,mode=0400\n  \
         keyhole service create proxy --secret tls_key --on-rotate signal:HUP\n  \
         keyhole service create old --secret source=db_password,version=3     # stays at version 3")]
-    Create(change::Create),
+    Create(change::ServiceCreateArgs),
     /// Change a service; its running tasks see it at once
     #[command(after_help = "Examples:\n  \
         keyhole service update web --secret-add source=api_key,mode=0400\n  \
         keyhole service update web --secret-rm api_key\n  \
         keyhole service update web --constraint-add node.hostname!=test1\n  \
         keyhole service update web --label-add tier=front --label-rm old")]
-    Update(change::Update),
+    Update(change::ServiceUpdateArgs),
     /// Undo the last update of a service
     #[command(after_help = "Examples:\n  \
         keyhole service rollback web     # a second rollback undoes the first")]
-    Rollback(change::Rollback),
+    Rollback(change::ServiceRollbackArgs),
     /// List services
     #[command(
         visible_alias = "list",
@@ -50,20 +50,20 @@ pub(crate) enum ServiceCommand {
         keyhole service inspect --pretty web\n  \
         keyhole service inspect \\\n    \
         --format '{{range .Spec.Secrets}}{{println .SecretName .File.Name}}{{end}}' web", show::datum))]
-    Inspect(show::Inspect),
+    Inspect(show::ServiceInspectArgs),
     /// List the tasks of services
     #[command(after_help = crate::terminal::help::list("Examples:\n  \
         keyhole service ps web\n  \
         keyhole service ps --no-trunc -f desired-state=running web api", &crate::terminal::task_table::COLUMNS))]
-    Ps(Ps),
+    Ps(ServicePsArgs),
     /// Remove services; their tasks lose their files
     #[command(visible_alias = "remove", after_help = "Examples:\n  keyhole service rm web api")]
-    Rm(Rm),
+    Rm(ServiceRmArgs),
 }
 
 /// Arguments of `keyhole service ps`.
 #[derive(Debug, Args)]
-pub(crate) struct Ps {
+pub(crate) struct ServicePsArgs {
     #[command(flatten)]
     options: PsOptions,
     /// Names, ids or beginnings of ids
@@ -73,7 +73,7 @@ pub(crate) struct Ps {
 
 /// Arguments of `keyhole service rm`.
 #[derive(Debug, Args)]
-pub(crate) struct Rm {
+pub(crate) struct ServiceRmArgs {
     /// Do not ask first when running tasks lose their files
     #[arg(short, long)]
     force: bool,
@@ -83,7 +83,11 @@ pub(crate) struct Rm {
 }
 
 impl ServiceCommand {
-    pub(crate) async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+    pub(crate) async fn run(
+        self,
+        global: &GlobalOptions,
+        console: &mut Console,
+    ) -> Result<(), Failure> {
         match self {
             Self::Create(create) => create.run(global, console).await,
             Self::Update(update) => update.run(global, console).await,
@@ -96,8 +100,8 @@ impl ServiceCommand {
     }
 }
 
-impl Ps {
-    async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+impl ServicePsArgs {
+    async fn run(self, global: &GlobalOptions, console: &mut Console) -> Result<(), Failure> {
         let table = TaskTable::new(&self.options)?;
         let mut manager = ManagerClient::connect(global).await?;
         let fetch = async |_: &mut Console, name: &str| {
@@ -111,8 +115,8 @@ impl Ps {
     }
 }
 
-impl Rm {
-    async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+impl ServiceRmArgs {
+    async fn run(self, global: &GlobalOptions, console: &mut Console) -> Result<(), Failure> {
         if !self.force && console.can_ask() {
             self.ask_first(global, console).await?;
         }
@@ -124,7 +128,11 @@ impl Rm {
         for_each(console, &self.services, remove).await.1
     }
 
-    async fn ask_first(&self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+    async fn ask_first(
+        &self,
+        global: &GlobalOptions,
+        console: &mut Console,
+    ) -> Result<(), Failure> {
         let mut manager = ManagerClient::connect(global).await?;
         let mut services: Vec<v1::ServiceInfo> = Vec::new();
         for name in &self.services {

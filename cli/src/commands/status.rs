@@ -12,12 +12,12 @@ use tonic::Code;
 
 use crate::client::manager::ManagerClient;
 use crate::commands::cluster::status::{NOTHING_CHANGES, checked, exit_code};
-use crate::options::global::Global;
+use crate::options::global::GlobalOptions;
 use crate::terminal::console::Console;
 use crate::terminal::failure::Failure;
 use crate::terminal::render::datum::Datum;
-use crate::terminal::render::inspect::Inspection;
-use crate::terminal::render::moment::Moment;
+use crate::terminal::render::inspect::InspectFormat;
+use crate::terminal::render::moment::TemplateTime;
 use crate::terminal::text::printable;
 
 /// The end of the help of `keyhole status`.
@@ -30,7 +30,7 @@ pub(crate) fn help() -> String {
 
 /// Arguments of `keyhole status`.
 #[derive(Debug, Args)]
-pub(crate) struct Status {
+pub(crate) struct StatusArgs {
     /// Format with fields: 'json' or any text with {{.Health}}
     #[arg(short, long, value_name = "FORMAT")]
     format: Option<String>,
@@ -67,15 +67,19 @@ struct Away {
 #[derive(Debug, Default)]
 struct Report(v1::ProblemList);
 
-impl Status {
-    pub(crate) async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+impl StatusArgs {
+    pub(crate) async fn run(
+        self,
+        global: &GlobalOptions,
+        console: &mut Console,
+    ) -> Result<(), Failure> {
         let exit = self.show(global, console).await;
         if self.check { checked(exit, console) } else { exit.map(drop) }
     }
 
     /// Returns the exit code for `--check`.
-    async fn show(&self, global: &Global, console: &mut Console) -> Result<u8, Failure> {
-        let inspection = Inspection::of_one(self.format.as_deref(), console.output)?;
+    async fn show(&self, global: &GlobalOptions, console: &mut Console) -> Result<u8, Failure> {
+        let inspection = InspectFormat::of_one(self.format.as_deref(), console.output)?;
         let report = Report(ask(&mut ManagerClient::connect(global).await?).await?);
         let worst = report.0.problems.iter().map(|problem| problem.exit_code).max();
         let now = console.now();
@@ -243,7 +247,7 @@ impl Away {
         };
         match self.since {
             0 => self.hostname.clone(),
-            since => format!("{} since {}", self.hostname, Moment(since).format(layout)),
+            since => format!("{} since {}", self.hostname, TemplateTime(since).format(layout)),
         }
     }
 }

@@ -8,11 +8,11 @@ use clap::{Args, Subcommand};
 use keyhole_proto::v1;
 
 use crate::client::connection;
-use crate::options::global::Global;
+use crate::options::global::GlobalOptions;
 use crate::terminal::console::Console;
 use crate::terminal::failure::Failure;
 use crate::terminal::render::datum::Datum;
-use crate::terminal::render::filter::{Filter, Subject};
+use crate::terminal::render::filter::{Filter, FilterSubject};
 use crate::terminal::render::listing::{Columns, ListOptions, Listing, cell, short};
 use crate::terminal::text::{natural, time};
 
@@ -26,7 +26,7 @@ pub(crate) enum TaskCommand {
     #[command(after_help = "Examples:\n  \
         keyhole task add --service web --pid $(pidof -s nginx)\n  \
         keyhole task add --service web --cgroup /sys/fs/cgroup/system.slice/nginx.service")]
-    Add(Add),
+    Add(TaskAddArgs),
     /// List the tasks of this node
     #[command(
         visible_alias = "list",
@@ -34,23 +34,23 @@ pub(crate) enum TaskCommand {
         keyhole task ls\n  \
         keyhole task ls -q -f service=web", &COLUMNS)
     )]
-    Ls(Ls),
+    Ls(TaskLsArgs),
     /// End tasks; their processes continue without their secrets
     #[command(
         visible_alias = "remove",
         after_help = "Examples:\n  keyhole task rm $(keyhole task ls -q -f service=web)"
     )]
-    Rm(Rm),
+    Rm(TaskRmArgs),
 }
 
 /// Arguments of `keyhole task add`.
 #[derive(Debug, Args)]
-pub(crate) struct Add {
+pub(crate) struct TaskAddArgs {
     /// Service of the task, by name or id
     #[arg(long, value_name = "SERVICE")]
     service: String,
     #[command(flatten)]
-    which: Which,
+    which: ProcessSelection,
     /// Allow a cgroup that a user other than root can move processes into
     #[arg(long)]
     allow_delegated: bool,
@@ -62,7 +62,7 @@ pub(crate) struct Add {
 /// Selects the processes of the new task.
 #[derive(Debug, Args)]
 #[group(required = true, multiple = false)]
-struct Which {
+struct ProcessSelection {
     /// Directory of the cgroup
     #[arg(long, value_name = "PATH")]
     cgroup: Option<PathBuf>,
@@ -73,7 +73,7 @@ struct Which {
 
 /// Arguments of `keyhole task ls`.
 #[derive(Debug, Args)]
-pub(crate) struct Ls {
+pub(crate) struct TaskLsArgs {
     #[command(flatten)]
     list: ListOptions,
     /// Print whole ids
@@ -83,7 +83,7 @@ pub(crate) struct Ls {
 
 /// Arguments of `keyhole task rm`.
 #[derive(Debug, Args)]
-pub(crate) struct Rm {
+pub(crate) struct TaskRmArgs {
     /// Ids of tasks; the first 12 characters are enough
     #[arg(required = true, value_name = "TASK")]
     tasks: Vec<String>,
@@ -95,7 +95,11 @@ pub(crate) fn millis(time: Duration) -> u32 {
 }
 
 impl TaskCommand {
-    pub(crate) async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+    pub(crate) async fn run(
+        self,
+        global: &GlobalOptions,
+        console: &mut Console,
+    ) -> Result<(), Failure> {
         match self {
             Self::Add(add) => add.run(global, console).await,
             Self::Ls(ls) => ls.run(global, console).await,
@@ -104,8 +108,8 @@ impl TaskCommand {
     }
 }
 
-impl Add {
-    async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+impl TaskAddArgs {
+    async fn run(self, global: &GlobalOptions, console: &mut Console) -> Result<(), Failure> {
         let request = v1::AddTaskRequest {
             service: self.service,
             which: self.which.wire()?,
@@ -122,7 +126,7 @@ impl Add {
     }
 }
 
-impl Which {
+impl ProcessSelection {
     fn wire(&self) -> Result<Option<v1::add_task_request::Which>, Failure> {
         use v1::add_task_request::Which as Wire;
         Ok(match (&self.cgroup, self.pid) {
@@ -156,13 +160,13 @@ static COLUMNS: Columns = Columns {
     filters: &["id", "service", "state"],
 };
 
-impl Ls {
-    async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+impl TaskLsArgs {
+    async fn run(self, global: &GlobalOptions, console: &mut Console) -> Result<(), Failure> {
         let listing = Listing::new(&COLUMNS, &self.list)?;
         let mut node = connection::node(&global.node_socket).await?;
         let mut tasks = node.list_tasks(v1::ListTasksRequest {}).await?.into_inner().tasks;
         tasks.retain(|task| {
-            let subject = Subject {
+            let subject = FilterSubject {
                 id: &task.id,
                 name: &task.service,
                 labels: None,
@@ -194,8 +198,8 @@ fn row(task: &v1::NodeTask, whole: bool, now: u64) -> Datum {
     ])
 }
 
-impl Rm {
-    async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+impl TaskRmArgs {
+    async fn run(self, global: &GlobalOptions, console: &mut Console) -> Result<(), Failure> {
         let mut node = connection::node(&global.node_socket).await?;
         let mut outcome = Ok(());
         for id in self.tasks {

@@ -22,7 +22,7 @@ use toml::{Table, Value};
 
 use crate::terminal::failure::Failure;
 
-pub(crate) use file::Options;
+pub(crate) use file::OptionsFile;
 pub(crate) use table::mistyped_variables;
 
 /// Options that are ignored in the file and the environment when certain other options are typed.
@@ -74,27 +74,27 @@ fn is_typed(matches: &ArgMatches, id: &str) -> bool {
 }
 
 /// A command line whose options take defaults from the environment and the options file.
-pub(crate) struct Layered {
+pub(crate) struct LayeredCommand {
     /// The command line with these defaults.
     pub(crate) command: Command,
-    given: Vec<Given>,
+    given: Vec<OptionDefault>,
 }
 
 /// A value from the environment or the file.
-struct Given {
+struct OptionDefault {
     long: String,
     text: String,
     /// The name of the variable, or the file and the line number.
     place: String,
 }
 
-impl Layered {
+impl LayeredCommand {
     /// Adds the defaults to `command`, the command line of `keyhole`. `argv` is used only to find the options file and the
     /// typed options.
     pub(crate) fn of(command: Command, argv: &[OsString]) -> Result<Self, Failure> {
         let options = match file_of(argv, std::env::var_os("KEYHOLE_CONFIG")) {
-            Some(file) => Options::read(&file)?,
-            None => Options::default(),
+            Some(file) => OptionsFile::read(&file)?,
+            None => OptionsFile::default(),
         };
         let typed = typed_options(command.clone(), argv);
         Self::new(command, &options, &typed, argv)
@@ -105,7 +105,7 @@ impl Layered {
     /// are ignored. To start fast, subcommands that `argv` does not name stay as they are.
     pub(crate) fn new(
         command: Command,
-        options: &Options,
+        options: &OptionsFile,
         typed: &[String],
         argv: &[OsString],
     ) -> Result<Self, Failure> {
@@ -133,10 +133,10 @@ impl Layered {
 }
 
 struct Layers<'a> {
-    options: &'a Options,
+    options: &'a OptionsFile,
     typed: &'a [String],
     argv: &'a [OsString],
-    given: Vec<Given>,
+    given: Vec<OptionDefault>,
     errors: Vec<String>,
 }
 
@@ -249,7 +249,11 @@ impl Layers<'_> {
         let limits = LIMITS.contains(&long.as_str()) && !typed;
         let arg = match std::env::var_os(&name) {
             Some(text) if text.is_empty() && limits => {
-                self.given.push(Given { long: long.clone(), text: String::new(), place: name });
+                self.given.push(OptionDefault {
+                    long: long.clone(),
+                    text: String::new(),
+                    place: name,
+                });
                 arg.value_parser(refuse_empty)
             }
             // An empty variable counts as unset. Scripts often set a variable to an empty text when
@@ -257,7 +261,7 @@ impl Layers<'_> {
             Some(text) if text.is_empty() => arg.env(Resettable::Reset),
             Some(text) if !typed => {
                 let text = text.to_string_lossy().into_owned();
-                self.given.push(Given { long: long.clone(), text, place: name });
+                self.given.push(OptionDefault { long: long.clone(), text, place: name });
                 arg
             }
             _ => arg,
@@ -274,7 +278,7 @@ impl Layers<'_> {
                 };
                 if !typed {
                     let place = self.options.place_of(path, &long);
-                    let given = |text: &String| Given {
+                    let given = |text: &String| OptionDefault {
                         long: long.clone(),
                         text: text.clone(),
                         place: place.clone(),
@@ -373,11 +377,11 @@ mod tests {
     use crate::commands::secret::SecretCommand;
     use crate::parse::args::{Cli, Command as Verb};
 
-    fn layered(toml: &str, argv: &[&str]) -> Result<Layered, String> {
+    fn layered(toml: &str, argv: &[&str]) -> Result<LayeredCommand, String> {
         let argv: Vec<_> = argv.iter().map(OsString::from).collect();
-        let options = Options::parse("o.toml".to_owned(), toml).map_err(|e| e.to_string())?;
+        let options = OptionsFile::parse("o.toml".to_owned(), toml).map_err(|e| e.to_string())?;
         let typed = typed_options(Cli::command(), &argv);
-        Layered::new(Cli::command(), &options, &typed, &argv).map_err(|e| e.to_string())
+        LayeredCommand::new(Cli::command(), &options, &typed, &argv).map_err(|e| e.to_string())
     }
 
     fn parse(toml: &str, argv: &[&str]) -> Result<Cli, String> {
@@ -547,9 +551,9 @@ mod tests {
     fn a_broken_file_is_named_with_the_line() {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(file.path(), "host = 'a'\nlisten =\n").unwrap();
-        let error = Options::read(file.path()).err().unwrap().to_string();
+        let error = OptionsFile::read(file.path()).err().unwrap().to_string();
         assert!(error.contains("line 2"), "{error}");
-        let error = Options::read("/nonexistent/x".as_ref()).err().unwrap().to_string();
+        let error = OptionsFile::read("/nonexistent/x".as_ref()).err().unwrap().to_string();
         assert!(error.contains("/nonexistent/x"), "{error}");
     }
 }

@@ -5,13 +5,13 @@ use std::path::PathBuf;
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Args, Command};
 
-use crate::options::host::{Host, NODE_SOCKET};
-use crate::terminal::console::Output;
+use crate::options::host::{ManagerAddress, NODE_SOCKET};
+use crate::terminal::console::OutputFormat;
 use crate::terminal::failure::Failure;
 
 /// The global options.
 #[derive(Debug, Clone, Args)]
-pub(crate) struct Global {
+pub(crate) struct GlobalOptions {
     /// Address of the manager: unix:///PATH or tcp://HOST:PORT
     #[arg(
         short = 'H',
@@ -21,7 +21,7 @@ pub(crate) struct Global {
         env = "KEYHOLE_HOST",
         value_name = "URL"
     )]
-    pub(crate) host: Option<Host>,
+    pub(crate) host: Option<ManagerAddress>,
     /// Context to use ('keyhole context ls')
     #[arg(
         short = 'c',
@@ -65,7 +65,7 @@ pub(crate) struct Global {
         value_name = "FORMAT",
         default_value = "text"
     )]
-    pub(crate) output: Output,
+    pub(crate) output: OutputFormat,
 }
 
 /// Last line in the help of every command.
@@ -87,11 +87,11 @@ fn named(command: Command) -> Command {
     command.after_help(help).mut_subcommands(named)
 }
 
-impl Global {
+impl GlobalOptions {
     /// Decides between `--host` and `--context`, which both say where the manager is. If only one
     /// of the two options was typed, the typed option wins. If both come from variables or the
     /// options file, `--host` wins. Typing both options is an error.
-    pub(crate) fn settle(&mut self, matches: &ArgMatches) -> Result<(), Failure> {
+    pub(crate) fn choose_manager(&mut self, matches: &ArgMatches) -> Result<(), Failure> {
         let typed = |id| matches.value_source(id) == Some(ValueSource::CommandLine);
         match (typed("host"), typed("context")) {
             (true, true) => Err(Failure::usage(

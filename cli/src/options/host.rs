@@ -13,14 +13,14 @@ pub(crate) const NODE_SOCKET: &str = "/run/keyhole/node.sock";
 
 /// The address of a manager.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Host {
+pub(crate) enum ManagerAddress {
     /// The manager's socket on this machine.
     Unix(PathBuf),
     /// The manager's port; it requires an operator's certificate.
     Tcp(String),
 }
 
-impl FromStr for Host {
+impl FromStr for ManagerAddress {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -57,7 +57,7 @@ pub(crate) fn host_and_port(text: &str) -> Result<String, String> {
     }
 }
 
-impl fmt::Display for Host {
+impl fmt::Display for ManagerAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Unix(path) => write!(f, "unix://{}", path.display()),
@@ -74,12 +74,12 @@ mod tests {
 
     #[test]
     fn hosts_are_sockets_or_ports() {
-        let unix: Host = MANAGER_HOST.parse().unwrap();
-        assert_eq!(unix, Host::Unix("/run/keyhole/manager.sock".into()));
+        let unix: ManagerAddress = MANAGER_HOST.parse().unwrap();
+        assert_eq!(unix, ManagerAddress::Unix("/run/keyhole/manager.sock".into()));
         assert_eq!(unix.to_string(), MANAGER_HOST);
-        let tcp: Host = "tcp://[::1]:4333".parse().unwrap();
-        assert_eq!(tcp, Host::Tcp("[::1]:4333".into()));
-        assert_eq!("tcp://::1:4333".parse(), Ok(Host::Tcp("::1:4333".into())));
+        let tcp: ManagerAddress = "tcp://[::1]:4333".parse().unwrap();
+        assert_eq!(tcp, ManagerAddress::Tcp("[::1]:4333".into()));
+        assert_eq!("tcp://::1:4333".parse(), Ok(ManagerAddress::Tcp("::1:4333".into())));
         for text in [
             "",
             "unix://",
@@ -90,7 +90,7 @@ mod tests {
             "tcp://h:x",
             "http://h:1",
         ] {
-            assert!(text.parse::<Host>().is_err(), "{text:?}");
+            assert!(text.parse::<ManagerAddress>().is_err(), "{text:?}");
         }
     }
 

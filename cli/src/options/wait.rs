@@ -11,7 +11,7 @@ use crate::terminal::failure::Failure;
 /// Time between two attempts to reach a daemon that is starting.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Time after which `--wait` tells a person why it still waits.
-const EXPLAIN_AFTER: Duration = Duration::from_secs(1);
+const EXPLAIN_DELAY: Duration = Duration::from_secs(1);
 
 /// How long `--wait` waits for a daemon. There is a default limit, because a daemon that failed to
 /// start never answers.
@@ -49,7 +49,7 @@ impl WaitTimeout {
                     Ok(answer) => return answer,
                     Err(failure) => reason = failure.to_string(),
                 }
-                if !explained && began.elapsed() >= EXPLAIN_AFTER {
+                if !explained && began.elapsed() >= EXPLAIN_DELAY {
                     console.hint(&format!("waiting for {goal}: {reason}"));
                     explained = true;
                 }

@@ -10,7 +10,7 @@ use crate::commands::secret::SecretCommand;
 use crate::commands::service::ServiceCommand;
 use crate::commands::status;
 use crate::commands::{dev, docker, manager, node, rotator, run, task};
-use crate::options::global::Global;
+use crate::options::global::GlobalOptions;
 use crate::parse::{complete, man};
 
 /// Give secrets to applications as plain files
@@ -29,7 +29,7 @@ use crate::parse::{complete, man};
 )]
 pub(crate) struct Cli {
     #[command(flatten)]
-    pub(crate) global: Global,
+    pub(crate) global: GlobalOptions,
     #[command(subcommand)]
     pub(crate) command: Command,
 }
@@ -44,10 +44,10 @@ impl Cli {
             "secret" => SecretCommand::only(command, next),
             "service" => ServiceCommand::augment_subcommands(command),
             "task" => task::TaskCommand::augment_subcommands(command),
-            "run" => run::Run::augment_args(command),
+            "run" => run::RunArgs::augment_args(command),
             _ => return None,
         };
-        Some(Global::augment_args(clap::Command::new("keyhole")).subcommand(command))
+        Some(GlobalOptions::augment_args(clap::Command::new("keyhole")).subcommand(command))
     }
 }
 
@@ -56,7 +56,7 @@ impl Cli {
 pub(crate) enum Command {
     /// Show what needs a person, the worst first
     #[command(after_help = status::help())]
-    Status(status::Status),
+    Status(status::StatusArgs),
     /// Create, rotate and remove secrets
     #[command(subcommand)]
     Secret(SecretCommand),
@@ -83,7 +83,7 @@ pub(crate) enum Command {
     Audit(AuditCommand),
     /// Run a command as a task of a service
     #[command(after_help = run::EXAMPLES)]
-    Run(run::Run),
+    Run(run::RunArgs),
     /// Make running processes tasks of a service
     #[command(subcommand)]
     Task(task::TaskCommand),
@@ -92,17 +92,17 @@ pub(crate) enum Command {
     Rotator(rotator::RotatorCommand),
     /// Run Docker's own client, with Keyhole's secrets
     #[command(after_help = docker::EXAMPLES)]
-    Docker(docker::Docker),
+    Docker(docker::DockerArgs),
     /// Try Keyhole: run a shell or a command with a manager and a node of its own
     #[command(after_help = dev::EXAMPLES)]
-    Dev(dev::Dev),
+    Dev(dev::DevArgs),
     /// A process of 'dev'; started by it only
     #[command(hide = true)]
-    DevPart(dev::DevPart),
+    DevPart(dev::DevPartArgs),
     /// Print the script that completes commands in a shell
     #[command(after_help = complete::EXAMPLES)]
-    Completion(complete::Completion),
+    Completion(complete::CompletionArgs),
     /// Write the manual pages of all commands
     #[command(after_help = man::EXAMPLES)]
-    Man(man::Manual),
+    Man(man::ManArgs),
 }

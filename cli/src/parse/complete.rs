@@ -20,10 +20,10 @@ use clap_complete::env::{Bash, EnvCompleter, Fish, Zsh};
 use keyhole_proto::v1;
 
 use crate::client::connection;
-use crate::client::contexts::Contexts;
+use crate::client::contexts::ContextStore;
 use crate::client::manager::ManagerClient;
-use crate::options::config::Layered;
-use crate::options::global::Global;
+use crate::options::config::LayeredCommand;
+use crate::options::global::GlobalOptions;
 use crate::terminal::console::Console;
 use crate::terminal::failure::Failure;
 
@@ -53,12 +53,12 @@ enum Shell {
 
 /// Arguments of `keyhole completion`.
 #[derive(Debug, Args)]
-pub(crate) struct Completion {
+pub(crate) struct CompletionArgs {
     /// Shell to complete for
     shell: Shell,
 }
 
-impl Completion {
+impl CompletionArgs {
     /// Prints the shell's script.
     pub(crate) fn run(self, console: &mut Console) -> Result<(), Failure> {
         let register = |shell: &dyn EnvCompleter| {
@@ -77,7 +77,7 @@ impl Completion {
 
 /// The words typed so far, and a function that builds the clap command of `keyhole`.
 #[derive(Clone)]
-struct Line {
+struct TypedLine {
     typed: Arc<[OsString]>,
     command: fn() -> Command,
 }
@@ -95,7 +95,7 @@ pub(crate) fn answer(shell: &OsStr, argv: &[OsString], command: fn() -> Command)
         _ => return false,
     };
     let words = argv[start + 1..].to_vec();
-    let line = Line { typed: words.clone().into(), command };
+    let line = TypedLine { typed: words.clone().into(), command };
     let mut command = equipped(command(), "", &line);
     let mut candidates = Vec::new();
     let folder = std::env::current_dir().ok();
@@ -137,7 +137,7 @@ fn kind(verb: &str, id: &str) -> Option<Kind> {
 }
 
 /// Adds a completer to each argument that takes names.
-fn equipped(command: Command, verb: &str, line: &Line) -> Command {
+fn equipped(command: Command, verb: &str, line: &TypedLine) -> Command {
     let command = command.mut_args(|arg| match kind(verb, arg.get_id().as_str()) {
         Some(kind) => arg.add(ArgValueCompleter::new(Completer { kind, line: line.clone() })),
         None => arg,
@@ -151,7 +151,7 @@ fn equipped(command: Command, verb: &str, line: &Line) -> Command {
 /// Finds the candidates for one argument.
 struct Completer {
     kind: Kind,
-    line: Line,
+    line: TypedLine,
 }
 
 impl ValueCompleter for Completer {
@@ -222,7 +222,7 @@ impl Completer {
 
 /// All names of this kind, each with a short description. `None` after an error, or if the cluster
 /// does not answer in time.
-fn names(line: &Line, kind: Kind) -> Option<Vec<(String, String)>> {
+fn names(line: &TypedLine, kind: Kind) -> Option<Vec<(String, String)>> {
     let global = global(line)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().ok()?;
     let asked = async { tokio::time::timeout(CLUSTER_TIMEOUT, ask(&global, kind)).await };
@@ -230,22 +230,22 @@ fn names(line: &Line, kind: Kind) -> Option<Vec<(String, String)>> {
 }
 
 /// The global options among the words typed so far.
-fn global(Line { typed, command }: &Line) -> Option<Global> {
-    let command = Layered::of(command(), typed).ok()?.command.ignore_errors(true);
+fn global(TypedLine { typed, command }: &TypedLine) -> Option<GlobalOptions> {
+    let command = LayeredCommand::of(command(), typed).ok()?.command.ignore_errors(true);
     let matches = command.try_get_matches_from(typed.iter()).ok()?;
-    let mut global = Global::from_arg_matches(&matches).ok()?;
-    global.settle(&matches).ok()?;
+    let mut global = GlobalOptions::from_arg_matches(&matches).ok()?;
+    global.choose_manager(&matches).ok()?;
     Some(global)
 }
 
-async fn ask(global: &Global, kind: Kind) -> Result<Vec<(String, String)>, Failure> {
+async fn ask(global: &GlobalOptions, kind: Kind) -> Result<Vec<(String, String)>, Failure> {
     if kind == Kind::Task {
         let mut node = connection::node(&global.node_socket).await?;
         let tasks = node.list_tasks(v1::ListTasksRequest {}).await?.into_inner().tasks;
         return Ok(tasks.into_iter().map(|task| (task.id, task.service)).collect());
     }
     if kind == Kind::Context {
-        let names = Contexts::of(global)?.names()?;
+        let names = ContextStore::of(global)?.names()?;
         return Ok(names.into_iter().map(|name| (name, "context".to_owned())).collect());
     }
     let mut api = ManagerClient::connect(global).await?.api;
@@ -317,7 +317,7 @@ mod tests {
     fn options_count_wherever_they_are_typed() {
         let host = |words: &[&str]| {
             let typed: Vec<_> = words.iter().map(OsString::from).collect();
-            global(&Line { typed: typed.into(), command: Cli::command })
+            global(&TypedLine { typed: typed.into(), command: Cli::command })
                 .and_then(|global| global.host)
                 .map(|host| host.to_string())
         };
@@ -336,8 +336,10 @@ mod tests {
             // Nothing listens on this socket, so there are no names to complete.
             let host = ["keyhole", "--host", "unix:///nonexistent", "secret", "rotate"].iter();
             let typed = host.chain(typed).chain(&[current]).map(OsString::from).collect();
-            let completer =
-                Completer { kind: Kind::Rotation, line: Line { typed, command: Cli::command } };
+            let completer = Completer {
+                kind: Kind::Rotation,
+                line: TypedLine { typed, command: Cli::command },
+            };
             let found = completer.complete(OsStr::new(current));
             let text = |c: &CompletionCandidate| c.get_value().to_string_lossy().into_owned();
             found.iter().map(text).collect::<Vec<_>>()

@@ -15,13 +15,13 @@ pub(crate) const EXAMPLES: &str = "Examples:\n  \
 
 /// Arguments of `keyhole man`.
 #[derive(Debug, Args)]
-pub(crate) struct Manual {
+pub(crate) struct ManArgs {
     /// Folder to write them to
     #[arg(value_name = "DIR")]
     folder: PathBuf,
 }
 
-impl Manual {
+impl ManArgs {
     /// Writes the pages of all commands and prints the paths of the files.
     pub(crate) fn run(self, line: Command, console: &mut Console) -> Result<(), Failure> {
         let Self { folder } = self;

@@ -14,7 +14,7 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 use crate::terminal::failure::Failure;
 
 /// What clap returned in place of a command to run.
-pub(crate) enum Ending {
+pub(crate) enum ParseEnding {
     /// Help or the version was asked for. It is printed to standard output.
     Answer,
     /// A command is incomplete, such as `keyhole secret`. Its help is the most useful answer.
@@ -24,11 +24,11 @@ pub(crate) enum Ending {
 }
 
 /// The kind of a clap error.
-pub(crate) fn ending(error: &clap::Error) -> Ending {
+pub(crate) fn ending(error: &clap::Error) -> ParseEnding {
     match error.kind() {
-        ErrorKind::DisplayHelp | ErrorKind::DisplayVersion => Ending::Answer,
-        ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => Ending::HelpInstead,
-        _ => Ending::Mistake,
+        ErrorKind::DisplayHelp | ErrorKind::DisplayVersion => ParseEnding::Answer,
+        ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => ParseEnding::HelpInstead,
+        _ => ParseEnding::Mistake,
     }
 }
 
@@ -36,7 +36,7 @@ pub(crate) fn ending(error: &clap::Error) -> Ending {
 /// comes from. It is `None` if the value was typed. `argv` is the whole command line.
 pub(crate) fn failure(mut error: clap::Error, place: Option<&str>, argv: &[OsString]) -> Failure {
     let page = page(&error.render().to_string()).unwrap_or_else(|| "keyhole".to_owned());
-    if !matches!(ending(&error), Ending::Mistake) {
+    if !matches!(ending(&error), ParseEnding::Mistake) {
         return Failure::usage(format!("'{page}' needs a command; see '{page} --help'"));
     }
     let hint = hints::improve(&mut error, &page, argv);

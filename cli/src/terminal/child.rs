@@ -11,7 +11,7 @@ use crate::terminal::failure::Failure;
 
 /// Why a command should end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Asked {
+pub(crate) enum EndRequest {
     /// Ctrl-C or Ctrl-\ was typed.
     Interrupt(Signal),
     /// SIGTERM was sent, or the terminal was closed.
@@ -20,7 +20,7 @@ pub(crate) enum Asked {
     Now,
 }
 
-impl Asked {
+impl EndRequest {
     /// The exit code for a command that a signal has ended, as in a shell.
     pub(crate) fn exit_code(self) -> u8 {
         let signal = match self {
@@ -33,14 +33,14 @@ impl Asked {
 
 /// The signals that this process handles itself. Without such handling, each of them would end the
 /// process at once.
-pub(crate) struct Signals {
+pub(crate) struct HandledSignals {
     interrupt: unix::Signal,
     quit: unix::Signal,
     terminate: unix::Signal,
     hangup: unix::Signal,
 }
 
-impl Signals {
+impl HandledSignals {
     pub(crate) fn take() -> Result<Self, Failure> {
         let take = |kind| {
             unix::signal(kind)
@@ -54,17 +54,17 @@ impl Signals {
         })
     }
 
-    pub(crate) async fn next(&mut self) -> Asked {
+    pub(crate) async fn next(&mut self) -> EndRequest {
         tokio::select! {
-            _ = self.interrupt.recv() => Asked::Interrupt(Signal::INT),
-            _ = self.quit.recv() => Asked::Interrupt(Signal::QUIT),
-            _ = self.terminate.recv() => Asked::End(Signal::TERM),
-            _ = self.hangup.recv() => Asked::End(Signal::HUP),
+            _ = self.interrupt.recv() => EndRequest::Interrupt(Signal::INT),
+            _ = self.quit.recv() => EndRequest::Interrupt(Signal::QUIT),
+            _ = self.terminate.recv() => EndRequest::End(Signal::TERM),
+            _ = self.hangup.recv() => EndRequest::End(Signal::HUP),
         }
     }
 }
 
-/// Whether this is one of the signals in [`Signals`]. A terminal or a supervisor may send these
+/// Whether this is one of the signals in [`HandledSignals`]. A terminal or a supervisor may send these
 /// signals to a whole process group.
 pub(crate) fn ends_a_group(signal: i32) -> bool {
     [Signal::INT, Signal::QUIT, Signal::TERM, Signal::HUP].map(Signal::as_raw).contains(&signal)
@@ -91,8 +91,8 @@ mod tests {
 
     #[test]
     fn exit_codes_are_those_of_shells() {
-        assert_eq!(Asked::Interrupt(Signal::INT).exit_code(), 130);
-        assert_eq!(Asked::End(Signal::TERM).exit_code(), 143);
-        assert_eq!(Asked::Now.exit_code(), 137);
+        assert_eq!(EndRequest::Interrupt(Signal::INT).exit_code(), 130);
+        assert_eq!(EndRequest::End(Signal::TERM).exit_code(), 143);
+        assert_eq!(EndRequest::Now.exit_code(), 137);
     }
 }

@@ -13,7 +13,7 @@ use crate::terminal::text::time;
 
 /// The format of error messages and of lists.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum)]
-pub(crate) enum Output {
+pub(crate) enum OutputFormat {
     // For people: `keyhole: what went wrong`
     #[default]
     Text,
@@ -30,7 +30,7 @@ pub(crate) struct Console {
     colours: bool,
     now: fn() -> u64,
     /// The format of error messages and of lists.
-    pub(crate) output: Output,
+    pub(crate) output: OutputFormat,
 }
 
 impl Console {
@@ -42,14 +42,14 @@ impl Console {
             terminal: io::stderr().is_terminal(),
             colours: colours(&io::stderr()),
             now: time::now,
-            output: Output::Text,
+            output: OutputFormat::Text,
         }
     }
 
     /// Streams and a clock for a test.
     #[cfg(test)]
     pub(crate) fn of(out: Box<dyn Write>, err: Box<dyn Write>, now: fn() -> u64) -> Self {
-        Self { out, err, terminal: false, colours: false, now, output: Output::Text }
+        Self { out, err, terminal: false, colours: false, now, output: OutputFormat::Text }
     }
 
     /// The current time in nanoseconds since 1970-01-01 UTC.
@@ -72,10 +72,10 @@ impl Console {
     pub(crate) fn warn(&mut self, text: &str) {
         let text = crate::terminal::text::printable(text);
         let line = match self.output {
-            Output::Text => {
+            OutputFormat::Text => {
                 format!("{}: {}: {text}", self.bold("keyhole"), self.painted(YELLOW, "warning"))
             }
-            Output::Json => serde_json::json!({ "warning": text }).to_string(),
+            OutputFormat::Json => serde_json::json!({ "warning": text }).to_string(),
         };
         // Ignore an error: if standard error is closed, nobody can read the warning.
         let _ = writeln!(self.err, "{line}");
@@ -100,13 +100,13 @@ impl Console {
     /// Whether a person can answer a question: standard input and standard error are terminals, and
     /// the output is not meant for a program.
     pub(crate) fn can_ask(&self) -> bool {
-        self.terminal && self.output == Output::Text && io::stdin().is_terminal()
+        self.terminal && self.output == OutputFormat::Text && io::stdin().is_terminal()
     }
 
     /// Writes a line about the answer to standard error, so that programs do not read it. Programs that
     /// expect JSON there get nothing.
     pub(crate) fn note(&mut self, text: &str) {
-        if self.output == Output::Text {
+        if self.output == OutputFormat::Text {
             let _ = writeln!(self.err, "{}", crate::terminal::text::printable(text));
         }
     }
@@ -153,8 +153,8 @@ impl Console {
             return;
         }
         let line = match self.output {
-            Output::Text => format!("{}: {failure}", self.painted(RED, "keyhole")),
-            Output::Json => failure.json(exit).to_string(),
+            OutputFormat::Text => format!("{}: {failure}", self.painted(RED, "keyhole")),
+            OutputFormat::Json => failure.json(exit).to_string(),
         };
         let _ = writeln!(self.err, "{line}");
     }

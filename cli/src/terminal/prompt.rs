@@ -36,7 +36,7 @@ pub(crate) fn confirm(console: &mut Console, loss: &str) -> Result<(), Failure> 
 
 /// The key that ends an answer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Until {
+pub(crate) enum EndKey {
     /// Enter, for a passphrase or a key. Ctrl-D ends the answer too.
     Enter,
     /// Ctrl-D, for a value, which may have several lines.
@@ -63,7 +63,7 @@ pub(crate) fn hidden(
     console: &mut Console,
     question: &str,
     limit: usize,
-    until: Until,
+    until: EndKey,
 ) -> Result<SecretBytes, Failure> {
     let odd = |error: &dyn std::fmt::Display| {
         Failure::new(format!("cannot ask at the terminal: {error}; use standard input"))
@@ -81,7 +81,7 @@ pub(crate) fn hidden(
     // Print the question only now, so that even a very fast answer is hidden.
     console.ask(question);
     let ended = answer.read(&stdin, |byte| key(&shown, until, byte));
-    if !matches!(ended, Ok(Ended::Whole)) {
+    if !matches!(ended, Ok(PromptEnd::Whole)) {
         // Discard the rest of a long paste. Otherwise the shell would run this rest as commands,
         // and store it in its history.
         let _ = tcflush(&stdin, QueueSelector::IFlush);
@@ -89,11 +89,11 @@ pub(crate) fn hidden(
     tcsetattr(&stdin, OptionalActions::Now, &shown).map_err(|e| odd(&e))?;
     console.ask("\n");
     match ended.map_err(|e| odd(&e))? {
-        Ended::Whole => Ok(answer.taken()),
-        Ended::TooLong => Err(Failure::new(format!(
+        PromptEnd::Whole => Ok(answer.taken()),
+        PromptEnd::TooLong => Err(Failure::new(format!(
             "more than {limit} bytes were typed or pasted, which is the limit; nothing was done"
         ))),
-        Ended::Interrupted(signal) => {
+        PromptEnd::Interrupted(signal) => {
             // Send the signal to the whole process group, as the terminal does, so that a calling
             // script ends too.
             kill_current_process_group(signal).map_err(|e| odd(&e))?;
@@ -102,14 +102,14 @@ pub(crate) fn hidden(
     }
 }
 
-fn key(terminal: &Termios, until: Until, byte: u8) -> Key {
+fn key(terminal: &Termios, until: EndKey, byte: u8) -> Key {
     // A code of 0 means that the terminal has no key for this function.
     let is = |code| byte != 0 && terminal.special_codes[code] == byte;
     if is(SpecialCodeIndex::VINTR) {
         Key::Interrupt(Signal::INT)
     } else if is(SpecialCodeIndex::VQUIT) {
         Key::Interrupt(Signal::QUIT)
-    } else if is(SpecialCodeIndex::VEOF) || (until == Until::Enter && byte == b'\n') {
+    } else if is(SpecialCodeIndex::VEOF) || (until == EndKey::Enter && byte == b'\n') {
         Key::End
     } else if is(SpecialCodeIndex::VERASE) {
         Key::EraseCharacter
@@ -125,7 +125,7 @@ fn key(terminal: &Termios, until: Until, byte: u8) -> Key {
 }
 
 /// How reading an answer ended.
-enum Ended {
+enum PromptEnd {
     Whole,
     TooLong,
     Interrupted(Signal),
@@ -150,7 +150,7 @@ impl Answer {
         &mut self,
         from: &impl std::os::fd::AsFd,
         key: impl Fn(u8) -> Key,
-    ) -> io::Result<Ended> {
+    ) -> io::Result<PromptEnd> {
         while self.length < self.bytes.len() {
             let place = &mut self.bytes.as_mut_slice()[self.length..=self.length];
             if rustix::io::retry_on_intr(|| rustix::io::read(from, &mut *place))? == 0 {
@@ -162,11 +162,11 @@ impl Answer {
                 Key::EraseWord => self.erase_word(),
                 Key::EraseLine => self.length = self.line(),
                 Key::Ignored => {}
-                Key::End => return Ok(Ended::Whole),
-                Key::Interrupt(signal) => return Ok(Ended::Interrupted(signal)),
+                Key::End => return Ok(PromptEnd::Whole),
+                Key::Interrupt(signal) => return Ok(PromptEnd::Interrupted(signal)),
             }
         }
-        Ok(Ended::TooLong)
+        Ok(PromptEnd::TooLong)
     }
 
     /// The start of the last line. As in any terminal, keys cannot erase text in earlier lines.
@@ -220,7 +220,7 @@ mod tests {
             b'$' => Key::End,
             _ => Key::Character,
         });
-        let whole = matches!(ended, Ok(Ended::Whole))
+        let whole = matches!(ended, Ok(PromptEnd::Whole))
             .then(|| String::from_utf8(answer.taken().as_slice().to_vec()).unwrap());
         (whole, io::read_to_string(reader).unwrap())
     }

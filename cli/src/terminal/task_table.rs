@@ -4,7 +4,7 @@ use keyhole_proto::v1;
 
 use crate::terminal::failure::Failure;
 use crate::terminal::render::datum::Datum;
-use crate::terminal::render::filter::{Filter, Subject};
+use crate::terminal::render::filter::{Filter, FilterSubject};
 use crate::terminal::render::listing::{Columns, ListOptions, Listing, cell, short};
 use crate::terminal::text::{natural, time};
 
@@ -74,7 +74,7 @@ impl<'a> TaskTable<'a> {
             ("desired-state", desired(task)),
             ("state", task.state.as_str()),
         ];
-        let subject = Subject {
+        let subject = FilterSubject {
             id: &task.id,
             name: &format!("{}.{}", task.service_name, task.id),
             labels: None,

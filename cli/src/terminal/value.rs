@@ -14,7 +14,7 @@ use keyhole_secmem::{ReadError, SecretBytes, harden};
 
 use crate::terminal::console::Console;
 use crate::terminal::failure::Failure;
-use crate::terminal::prompt::{Until, hidden};
+use crate::terminal::prompt::{EndKey, hidden};
 
 /// Forbids core dumps of this process. Also, other processes without privileges can no longer read
 /// its memory.
@@ -48,7 +48,7 @@ impl ValueOptions {
         if source.as_os_str() == "-" && io::stdin().is_terminal() {
             let question =
                 format!("Type or paste the value of {name} (it is not shown), then Ctrl-D: ");
-            let mut value = hidden(console, &question, MAX_SECRET_BYTES, Until::CtrlD)?;
+            let mut value = hidden(console, &question, MAX_SECRET_BYTES, EndKey::CtrlD)?;
             trim_newline(&mut value);
             return self.checked(name, value);
         }
@@ -131,7 +131,7 @@ pub(crate) fn typed_secret(
     limit: usize,
 ) -> Result<SecretBytes, Failure> {
     if io::stdin().is_terminal() {
-        return hidden(console, &format!("Enter {what}: "), limit, Until::Enter);
+        return hidden(console, &format!("Enter {what}: "), limit, EndKey::Enter);
     }
     SecretBytes::read_from(io::stdin().as_fd(), limit).map_err(|error| {
         Failure::new(match error {

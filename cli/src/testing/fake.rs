@@ -8,7 +8,7 @@ use keyhole_domain::ClusterId;
 use keyhole_proto::v1::operator_server::{Operator, OperatorServer};
 use keyhole_proto::v1::*;
 use keyhole_secmem::SecretBytes;
-use keyhole_wire::seal::{Aad, EdgeKeyPair, EdgePublicKey, Info, Protocol, seal_one};
+use keyhole_wire::seal::{Aad, EdgeKeyPair, EdgePublicKey, Protocol, SealInfo, seal_one};
 use tonic::{Request, Response, Status};
 
 use crate::testing::THEN;
@@ -55,7 +55,7 @@ impl Fake {
         sealed: Option<SealedInput>,
     ) -> Result<String, Status> {
         let sealed = sealed.ok_or_else(|| Status::invalid_argument("no value"))?;
-        let info = Info::new(Protocol::CliToManager, &self.cluster, "operator", "m1");
+        let info = SealInfo::new(Protocol::CliToManager, &self.cluster, "operator", "m1");
         let aad = Aad::new().text(operation).text(name);
         let value = self
             .key
@@ -655,7 +655,7 @@ impl Operator for Fake {
             return Ok(Response::new(UnlockKeyReply { key: None, number: request.seen }));
         }
         let to = EdgePublicKey::try_from(request.reply_key.as_ref()).unwrap();
-        let info = Info::new(Protocol::ManagerToCli, &self.cluster, "m1", "operator");
+        let info = SealInfo::new(Protocol::ManagerToCli, &self.cluster, "m1", "operator");
         let key = SecretBytes::copy_from(&mut b"KHKEY-1-key".to_vec()).unwrap();
         let sealed = seal_one(&to, &info, &Aad::new().text("unlock key"), &key).unwrap();
         let (enc, ciphertext) = (sealed.enc.into(), sealed.ciphertext.into());

@@ -12,14 +12,14 @@ use std::time::Duration;
 
 use keyhole_domain::{NodeId, Revision, ServiceId, TaskId};
 use keyhole_proto::v1;
-use keyhole_state::{Command, Intent, Outcome, Rejected};
+use keyhole_state::{Command, LookupIntent, Outcome, Rejection};
 use keyhole_wire::format;
 use keyhole_wire::seal::{EdgePublicKey, StreamSealer};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::audit::Head;
+use crate::audit::ChainHead;
 use crate::authz::{Action, Authorized, act};
 use crate::ca;
 use crate::codec::{revision_in, revision_out};
@@ -34,7 +34,7 @@ type Reply<T> = Result<Response<T>, Status>;
 
 /// A node may already have seen a newer revision than this manager has. Then the node waits at most
 /// this long for the manager to catch up.
-const CATCH_UP: Duration = Duration::from_secs(10);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 /// How many messages may wait to be sent to one node.
 const IN_FLIGHT: usize = 2;
 /// The longest text that a node may send about a task, in bytes.
@@ -99,7 +99,7 @@ impl v1::dispatch_server::Dispatch for DispatchApi {
         if let Some(last) = request.audit_head {
             let hash = last.hash.as_ref().try_into();
             let hash = hash.map_err(|_| invalid("the hash of the audit is not 32 bytes"))?;
-            self.0.audit.node_reported(node, &Head { seq: last.seq, hash });
+            self.0.audit.node_reported(node, &ChainHead { seq: last.seq, hash });
         }
         self.0.sessions.reported(node, revision);
         Ok(Response::new(v1::ReportReply {}))
@@ -214,7 +214,7 @@ async fn catch_up(
         )));
     }
     let behind = last.incarnation == own.incarnation && last.index > own.index;
-    if behind && !manager.wait_applied(by, last.index, CATCH_UP).await {
+    if behind && !manager.wait_applied(by, last.index, CATCH_UP_TIMEOUT).await {
         return Err(Status::unavailable(format!(
             "this manager is at revision {own} and has not caught up with the node's {last}; try again, or connect to \
              another manager"
@@ -254,10 +254,10 @@ fn service(
     text: &str,
 ) -> Result<ServiceId, Status> {
     let found = manager.view(by, |state| {
-        state.find_service(text, Intent::Grant).map(|service| service.id).map_err(drop)
+        state.find_service(text, LookupIntent::Grant).map(|service| service.id).map_err(drop)
     });
     found.map_err(|()| {
-        rejected(&Rejected::NotFound { kind: "service", name: text.chars().take(80).collect() })
+        rejected(&Rejection::NotFound { kind: "service", name: text.chars().take(80).collect() })
     })
 }
 

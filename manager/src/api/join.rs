@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use keyhole_domain::NodeId;
 use keyhole_proto::v1;
-use keyhole_state::{Command, Member, Rejected, State, TokenRole};
+use keyhole_state::{Command, Member, Rejection, State, TokenRole};
 use keyhole_wire::format;
 use keyhole_wire::tls::Role;
 use keyhole_wire::tls::certificate::csr_public_key;
@@ -18,14 +18,14 @@ use tonic::{Request, Response, Status};
 
 use crate::authz::{Action, Authorized, act};
 use crate::background::root_ca::succeeded;
-use crate::ca::{CaError, Holder, issue, number_of, token};
-use crate::manager::{ATTEMPTS, Manager, Refused, entropy};
-use crate::raft::OUT_OF_REACH;
+use crate::ca::{CaError, CertificateHolder, issue, number_of, token};
+use crate::manager::{ATTEMPTS, CommandRefusal, Manager, entropy};
+use crate::raft::REACH_TIMEOUT;
 use crate::seal::seal_keys_for;
 use crate::status::{internal, invalid};
 
 /// How long a joining manager may take to accept a connection.
-const CALLED_BACK: Duration = Duration::from_secs(3);
+const CALLBACK_TIMEOUT: Duration = Duration::from_secs(3);
 /// How often to check whether the manager at the same address still answers the leader.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -56,7 +56,7 @@ impl v1::ca_server::Ca for CaApi {
 
     async fn renew(&self, request: Request<v1::RenewRequest>) -> Reply<v1::Certificate> {
         let by = self.0.authorize_or_catch_up::<act::Renew, _>(&request).await?;
-        let holder = Holder { id: by.subject().id(), role: by.subject().role() };
+        let holder = CertificateHolder { id: by.subject().id(), role: by.subject().role() };
         let issues_its_own = self.0.view_cluster(&by, |state, cluster| {
             Ok(state.issues_its_own(holder.id, number_of(cluster, by.subject().authority())))
         })?;
@@ -91,7 +91,7 @@ async fn join(
         )),
         (TokenRole::Worker, true) => {
             let id = add_node(manager, by, hostname).await?;
-            certificate(manager, by, Holder { id, role: Role::Node }, &request.csr)
+            certificate(manager, by, CertificateHolder { id, role: Role::Node }, &request.csr)
         }
         (TokenRole::Manager, false) => {
             let needed = manager.view(by, State::level);
@@ -105,7 +105,7 @@ async fn join(
             let seal_key = <[u8; 32]>::try_from(request.seal_key.as_ref())
                 .map_err(|_| invalid("the X25519 key of a joining manager must have 32 bytes"))?;
             let member = add_member(manager, by, hostname, &request.address, seal_key).await?;
-            let holder = Holder { id: member.node, role: Role::Manager };
+            let holder = CertificateHolder { id: member.node, role: Role::Manager };
             let issued = certificate(manager, by, holder, &request.csr)?;
             Ok(v1::Certificate { member: member.id, ..issued })
         }
@@ -149,7 +149,9 @@ async fn add_member(
             Ok(_) => return Ok(member),
             // Another manager joined, or a key changed in the meantime. Try again with the next id
             // and the current keys.
-            Err(Refused::Rejected(Rejected::IdTaken { .. } | Rejected::KeysRaced { .. })) => {}
+            Err(CommandRefusal::Rejected(
+                Rejection::IdTaken { .. } | Rejection::KeysRaced { .. },
+            )) => {}
             Err(refused) => return Err(refused.into()),
         }
     }
@@ -180,7 +182,7 @@ async fn remove_former(
         let (_, progress) = manager.progress().await?;
         let silent = progress.get(&id).map(|former| former.silent.unwrap_or(since));
         match silent {
-            Some(silent) if silent >= OUT_OF_REACH => {
+            Some(silent) if silent >= REACH_TIMEOUT => {
                 tracing::warn!(
                     address,
                     manager = id,
@@ -207,7 +209,7 @@ async fn remove_former(
 /// wrong address, the new manager would get no calls from the other managers. It would not even
 /// learn of its own removal.
 async fn call_back(address: &str) -> Result<(), Status> {
-    let called = tokio::time::timeout(CALLED_BACK, TcpStream::connect(address)).await;
+    let called = tokio::time::timeout(CALLBACK_TIMEOUT, TcpStream::connect(address)).await;
     let called = called.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
     called.map(drop).map_err(|why| {
         Status::failed_precondition(format!(
@@ -260,7 +262,7 @@ async fn add_node(
         let hostname = hostname.to_owned();
         match manager.propose(by, Command::JoinNode { id, hostname }).await {
             Ok(_) => return Ok(id),
-            Err(Refused::Rejected(Rejected::IdTaken { .. })) => {}
+            Err(CommandRefusal::Rejected(Rejection::IdTaken { .. })) => {}
             Err(refused) => return Err(refused.into()),
         }
     }
@@ -269,7 +271,7 @@ async fn add_node(
 fn certificate<A: Action>(
     manager: &Manager,
     by: &Authorized<A>,
-    holder: Holder,
+    holder: CertificateHolder,
     csr: &[u8],
 ) -> Result<v1::Certificate, Status> {
     manager.view_cluster(by, |state, cluster| {

@@ -9,7 +9,7 @@ mod timing;
 
 use socket::OpenCount;
 pub use socket::{OperatorSocket, SocketError};
-use timing::Timing;
+use timing::TimingLayer;
 
 use std::convert::Infallible;
 use std::future::{Future, ready};
@@ -22,7 +22,7 @@ use keyhole_proto::v1::dispatch_server::DispatchServer;
 use keyhole_proto::v1::operator_server::{Operator, OperatorServer};
 use keyhole_proto::v1::peer_server::PeerServer;
 use keyhole_wire::format;
-use keyhole_wire::tls::{Limits, incoming};
+use keyhole_wire::tls::{ServerLimits, incoming};
 use tokio::net::TcpListener;
 use tonic::body::Body;
 use tonic::service::interceptor::InterceptorLayer;
@@ -34,7 +34,7 @@ use tower::util::MapRequestLayer;
 
 use super::dispatch::DispatchApi;
 use super::join::CaApi;
-use super::metrics::{Requests, requests};
+use super::metrics::{RequestDurations, requests};
 use super::operator::{LockedApi, OperatorApi};
 use super::peers::PeerApi;
 use crate::authz::drop_unauthorized_body;
@@ -47,9 +47,9 @@ pub const MAX_REQUEST: usize = 8 << 20;
 const MAX_JOIN: usize = 4 << 10;
 const MAX_STREAMS: u32 = 256;
 const MAX_HEADERS: u32 = 4 << 10;
-const KEEPALIVE: Duration = Duration::from_secs(5);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 /// When the manager stops, it waits this long for connected operators to disconnect.
-const LINGER: Duration = Duration::from_millis(300);
+const LINGER_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Why the manager cannot listen on its port.
 #[derive(Debug, thiserror::Error)]
@@ -81,14 +81,14 @@ pub async fn bind_port(address: &str) -> Result<(TcpListener, SocketAddr), PortE
 
 /// A gRPC server with the settings that the port and the socket share.
 fn server(
-    requests: &Requests,
-) -> Server<Stack<InterceptorLayer<CheckFormat>, Stack<Timing, Identity>>> {
+    requests: &RequestDurations,
+) -> Server<Stack<InterceptorLayer<CheckFormat>, Stack<TimingLayer, Identity>>> {
     Server::builder()
         .max_concurrent_streams(MAX_STREAMS)
         .http2_max_header_list_size(MAX_HEADERS)
-        .http2_keepalive_interval(Some(KEEPALIVE))
-        .http2_keepalive_timeout(Some(KEEPALIVE))
-        .layer(Timing(requests.clone()))
+        .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
+        .http2_keepalive_timeout(Some(KEEPALIVE_INTERVAL))
+        .layer(TimingLayer(requests.clone()))
         .layer(InterceptorLayer::new(format::check as CheckFormat))
 }
 
@@ -96,15 +96,15 @@ type CheckFormat = fn(Request<()>) -> Result<Request<()>, Status>;
 
 /// The gRPC services of one manager.
 #[derive(Clone)]
-pub(crate) struct Services {
+pub(crate) struct GrpcServices {
     pub(crate) ca: CaApi,
     pub(crate) dispatch: DispatchApi,
     pub(crate) operator: OperatorApi,
     pub(crate) peer: PeerApi,
-    pub(crate) requests: Requests,
+    pub(crate) requests: RequestDurations,
 }
 
-impl Services {
+impl GrpcServices {
     fn operator(&self) -> OperatorServer<OperatorApi> {
         OperatorServer::new(self.operator.clone()).max_decoding_message_size(MAX_REQUEST)
     }
@@ -117,7 +117,8 @@ impl Services {
     ) -> Result<(), Error> {
         let manager = &self.operator.0;
         let connections = manager.connections.clone();
-        let accepted = incoming(listener, manager.tls.clone(), Limits::default(), connections);
+        let accepted =
+            incoming(listener, manager.tls.clone(), ServerLimits::default(), connections);
         let dispatch = DispatchServer::new(self.dispatch.clone());
         let peer = PeerServer::new(self.peer.clone())
             .max_decoding_message_size(MAX_CALL)
@@ -168,7 +169,7 @@ pub(crate) async fn refuse_all(
 }
 
 async fn serve_socket<T: Operator>(
-    requests: &Requests,
+    requests: &RequestDurations,
     service: OperatorServer<T>,
     socket: OperatorSocket,
     stop: impl Future<Output = ()> + Clone + Send + 'static,
@@ -179,7 +180,7 @@ async fn serve_socket<T: Operator>(
         stop.await;
         // The CLI may send several requests on one connection. So give the CLI time to close the
         // connection itself.
-        let _ = tokio::time::timeout(LINGER, open.none()).await;
+        let _ = tokio::time::timeout(LINGER_TIMEOUT, open.none()).await;
     };
     let server = server(requests).add_service(service);
     server.serve_with_incoming_shutdown(Box::pin(accepted), leaving).await

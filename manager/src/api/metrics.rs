@@ -13,39 +13,40 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use keyhole_state::problems::ProblemKind;
 use keyhole_state::{Cluster, Scope, State};
-use keyhole_wire::metrics::{Family, Histogram, Page, Report, seconds};
+use keyhole_wire::metrics::{DaemonReport, Family, Histogram, MetricsPage, seconds};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::timeout;
 
 use super::operator::locked;
-use super::operator::problems::{self, Viewer};
+use super::operator::problems::{self, ProblemViewer};
 use crate::authz::{Authorized, OwnWork};
 use crate::ca;
 use crate::manager::Manager;
-use crate::raft::{Progress, Status as RaftStatus};
+use crate::raft::{FollowerProgress, RaftStatus};
 
 /// How long the leader may take to confirm that it reaches a majority. Many health checks wait only
 /// one second for the whole answer.
-const CONFIRMED: Duration = Duration::from_millis(800);
+const CONFIRM_TIMEOUT: Duration = Duration::from_millis(800);
 
 /// After this time, a list of problems says nothing any more.
-const MAX_PROBLEMS_AGE: Duration = Duration::from_secs(300);
+const PROBLEM_LIST_TIMEOUT: Duration = Duration::from_secs(300);
 /// A list asks all nodes. So the next one waits this many times as long as the last one took.
 const PROBLEMS_PAUSE_FACTOR: u32 = 20;
 
 /// How long gRPC requests have taken, by method and code.
-pub(crate) type Requests = Family<[(&'static str, &'static str); 2], Histogram, fn() -> Histogram>;
+pub(crate) type RequestDurations =
+    Family<[(&'static str, &'static str); 2], Histogram, fn() -> Histogram>;
 
 /// No requests yet.
-pub(crate) fn requests() -> Requests {
+pub(crate) fn requests() -> RequestDurations {
     Family::new_with_constructor(seconds)
 }
 
 /// The report of a manager that waits for its unlock key.
-pub(crate) struct Locked;
+pub(crate) struct LockedReport;
 
-impl Report for Locked {
-    fn measure(&self, page: &mut Page) {
+impl DaemonReport for LockedReport {
+    fn measure(&self, page: &mut MetricsPage) {
         is_locked(page, true);
         count_problems(page, &[(ProblemKind::Locked.word().to_owned(), 1)].into());
     }
@@ -55,16 +56,16 @@ impl Report for Locked {
     }
 }
 
-fn is_locked(page: &mut Page, locked: bool) {
+fn is_locked(page: &mut MetricsPage, locked: bool) {
     let help = "Whether this manager waits for its unlock key";
     page.gauge("manager_locked", help, locked.into());
 }
 
 /// The report of a manager that refuses all requests, with the reason.
-pub(crate) struct Refusing(pub(crate) String);
+pub(crate) struct RefusingReport(pub(crate) String);
 
-impl Report for Refusing {
-    fn measure(&self, page: &mut Page) {
+impl DaemonReport for RefusingReport {
+    fn measure(&self, page: &mut MetricsPage) {
         is_locked(page, false);
         has_leader(page, false);
         count_problems(page, &nothing_known());
@@ -76,10 +77,10 @@ impl Report for Refusing {
 }
 
 /// The report of a manager that serves requests.
-pub(crate) struct Serving {
+pub(crate) struct ServingReport {
     manager: Arc<Manager>,
     by: Authorized<OwnWork>,
-    requests: Requests,
+    requests: RequestDurations,
     problems: Arc<Mutex<KnownProblems>>,
 }
 
@@ -98,7 +99,7 @@ fn nothing_known() -> ProblemCounts {
     [(ProblemKind::NotKnown.word().to_owned(), 1)].into()
 }
 
-fn count_problems(page: &mut Page, counts: &ProblemCounts) {
+fn count_problems(page: &mut MetricsPage, counts: &ProblemCounts) {
     let kinds = ProblemKind::ALL.iter().filter(|kind| **kind != ProblemKind::NotShown);
     let count =
         |kind: &ProblemKind| (kind.word(), f64::from(*counts.get(kind.word()).unwrap_or(&0)));
@@ -115,7 +116,7 @@ async fn ask_for_problems(manager: Arc<Manager>, known: Arc<Mutex<KnownProblems>
     let began = Instant::now();
     let by = Authorized::of_member(manager.own.member);
     let is_current = manager.catch_up_briefly().await;
-    let viewer = Viewer { scope: &Scope::ALL, sees_cluster: true };
+    let viewer = ProblemViewer { scope: &Scope::ALL, sees_cluster: true };
     let list = problems::list(&manager, &by, viewer, is_current).await;
     let counts = list.map_or_else(
         |_| nothing_known(),
@@ -126,12 +127,12 @@ async fn ask_for_problems(manager: Arc<Manager>, known: Arc<Mutex<KnownProblems>
         },
     );
     let not_before =
-        Some(began + (began.elapsed() * PROBLEMS_PAUSE_FACTOR).min(MAX_PROBLEMS_AGE / 10));
+        Some(began + (began.elapsed() * PROBLEMS_PAUSE_FACTOR).min(PROBLEM_LIST_TIMEOUT / 10));
     *lock(&known) = KnownProblems { last: Some((began, counts)), is_asking: false, not_before };
 }
 
-impl Serving {
-    pub(crate) fn new(manager: Arc<Manager>, requests: Requests) -> Self {
+impl ServingReport {
+    pub(crate) fn new(manager: Arc<Manager>, requests: RequestDurations) -> Self {
         let by = Authorized::of_member(manager.own.member);
         Self { manager, by, requests, problems: Arc::default() }
     }
@@ -142,7 +143,7 @@ impl Serving {
             known.is_asking = true;
             tokio::spawn(ask_for_problems(self.manager.clone(), self.problems.clone()));
         }
-        let recent = known.last.as_ref().filter(|(at, _)| at.elapsed() < MAX_PROBLEMS_AGE);
+        let recent = known.last.as_ref().filter(|(at, _)| at.elapsed() < PROBLEM_LIST_TIMEOUT);
         recent.map_or_else(nothing_known, |(_, counts)| counts.clone())
     }
 
@@ -150,15 +151,15 @@ impl Serving {
         if let Some(why) = self.manager.without_keys() {
             return Err(why.message().to_owned());
         }
-        let confirmed = timeout(CONFIRMED, self.manager.catch_up(&self.by)).await;
+        let confirmed = timeout(CONFIRM_TIMEOUT, self.manager.catch_up(&self.by)).await;
         confirmed.unwrap_or_else(|_elapsed| {
             Err("no quorum: this manager finds no leader that reaches most managers".to_owned())
         })
     }
 }
 
-impl Report for Serving {
-    fn measure(&self, page: &mut Page) {
+impl DaemonReport for ServingReport {
+    fn measure(&self, page: &mut MetricsPage) {
         let (manager, by) = (&self.manager, &self.by);
         is_locked(page, false);
         let status = manager.replica_status(by);
@@ -202,11 +203,11 @@ impl Report for Serving {
     }
 }
 
-fn has_leader(page: &mut Page, led: bool) {
+fn has_leader(page: &mut MetricsPage, led: bool) {
     page.gauge("manager_has_leader", "Whether this manager knows a leader", led.into());
 }
 
-fn raft(page: &mut Page, raft: &RaftStatus, cut_off: bool) {
+fn raft(page: &mut MetricsPage, raft: &RaftStatus, cut_off: bool) {
     // A manager that is cut off still names the last leader.
     let led = raft.leader.is_some() && !cut_off;
     has_leader(page, led);
@@ -219,7 +220,7 @@ fn raft(page: &mut Page, raft: &RaftStatus, cut_off: bool) {
         let help = "How many more voting managers the cluster can lose; negative without a quorum";
         page.gauge("cluster_failure_tolerance", help, spare);
     }
-    let others = |value: fn(&RaftStatus, &Progress) -> f64| {
+    let others = |value: fn(&RaftStatus, &FollowerProgress) -> f64| {
         let others = raft.others.iter();
         others.map(move |(peer, progress)| (peer.to_string(), value(raft, progress)))
     };
@@ -241,13 +242,14 @@ fn raft(page: &mut Page, raft: &RaftStatus, cut_off: bool) {
 
 /// How many more voters may become unreachable until a majority is missing.
 fn spare(raft: &RaftStatus) -> f64 {
-    let reached =
-        |id: &&u64| **id == raft.member || raft.others.get(*id).is_some_and(Progress::is_reached);
+    let reached = |id: &&u64| {
+        **id == raft.member || raft.others.get(*id).is_some_and(FollowerProgress::is_reached)
+    };
     let needed = raft.voters.len() / 2 + 1;
     raft.voters.iter().filter(reached).count() as f64 - needed as f64
 }
 
-fn cluster(page: &mut Page, state: &State, cluster: &Cluster) {
+fn cluster(page: &mut MetricsPage, state: &State, cluster: &Cluster) {
     let used = state.value_bytes() as f64 / cluster.quota_bytes as f64;
     page.gauge("secret_quota_used_ratio", "Used part of the quota for secret values", used);
     let at = cluster.last_backup_at.unwrap_or_default().0 as f64 / 1e9;

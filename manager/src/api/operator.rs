@@ -27,7 +27,7 @@ use std::sync::Arc;
 
 use keyhole_proto::v1;
 use keyhole_state::Act;
-use keyhole_wire::status::fitting;
+use keyhole_wire::status::with_short_message;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Response, Status};
 
@@ -46,7 +46,7 @@ impl OperatorApi {
     ///
     /// A new secret needs no look-up. So it is enough if the state of this manager admits the
     /// caller: `State::apply` checks the caller's role and scope again, in the latest state.
-    async fn authorize<A: Asked, T: Send + Sync>(
+    async fn authorize<A: OperatorAction, T: Send + Sync>(
         &self,
         request: &Request<T>,
     ) -> Result<Authorized<A>, Status> {
@@ -59,7 +59,7 @@ impl OperatorApi {
     /// For the requests that show why there is no quorum. A local caller gets an answer without one, but a
     /// remote caller may have been removed through another manager. Also returns whether this manager has
     /// the latest state.
-    async fn authorize_without_quorum<A: Asked, T: Send + Sync>(
+    async fn authorize_without_quorum<A: OperatorAction, T: Send + Sync>(
         &self,
         request: &Request<T>,
     ) -> Result<(Authorized<A>, bool), Status> {
@@ -72,13 +72,13 @@ impl OperatorApi {
 }
 
 /// An action that operators can ask for.
-trait Asked: Action<Subject = OperatorSubject> {}
+trait OperatorAction: Action<Subject = OperatorSubject> {}
 
-impl<A: Action<Subject = OperatorSubject>> Asked for A {}
+impl<A: Action<Subject = OperatorSubject>> OperatorAction for A {}
 
 /// Writes a refusal to the audit if an operator with a limited scope gets the answer "not found".
 /// The object may exist, but outside the operator's scope.
-fn note_hidden<A: Asked>(manager: &Manager, by: &Authorized<A>, why: &Status) {
+fn note_hidden<A: OperatorAction>(manager: &Manager, by: &Authorized<A>, why: &Status) {
     if why.code() == Code::NotFound && by.scope().is_limited() {
         manager.audit.refused(by.actor(), A::NAME, why.message());
     }
@@ -94,7 +94,7 @@ macro_rules! operator_api {
             ) -> Result<Response<v1::$reply>, Status> {
                 let by = self.authorize::<act::$action, _>(&request).await?;
                 let done = $handler(&self.0, &by, request.into_inner()).await;
-                done.inspect_err(|why| note_hidden(&self.0, &by, why)).map(Response::new).map_err(fitting)
+                done.inspect_err(|why| note_hidden(&self.0, &by, why)).map(Response::new).map_err(with_short_message)
             })*
 
             async fn get_seal_key(
@@ -141,7 +141,7 @@ macro_rules! operator_api {
             ) -> Result<Response<v1::ProblemList>, Status> {
                 let (by, is_current) = self.authorize_without_quorum::<act::ListProblems, _>(&request).await?;
                 let sees_cluster = self.0.allows::<act::ClusterStatus, _>(&request);
-                let viewer = problems::Viewer { scope: by.scope(), sees_cluster };
+                let viewer = problems::ProblemViewer { scope: by.scope(), sees_cluster };
                 problems::list(&self.0, &by, viewer, is_current).await.map(Response::new)
             }
 

@@ -6,7 +6,7 @@ use crate::authz::{Action, act};
 use crate::codec::decode_envelope;
 use crate::manager::Manager;
 use crate::other_managers;
-use crate::raft::{Command, Progress};
+use crate::raft::{FollowerProgress, LogCommand};
 use crate::reads;
 use crate::status::invalid;
 use keyhole_proto::v1;
@@ -75,7 +75,7 @@ impl v1::peer_server::Peer for PeerApi {
             self.0.audit.refused_forwarded(&envelope, act::Forward::NAME, &refused);
             return Ok(Response::new(v1::ProposeReply { index: 0, refused }));
         }
-        let command = Command { envelope: Arc::new(envelope), proposal };
+        let command = LogCommand { envelope: Arc::new(envelope), proposal };
         let index = self.0.propose_forwarded(&by, command, term).await?;
         Ok(Response::new(v1::ProposeReply { index, refused: String::new() }))
     }
@@ -95,7 +95,7 @@ impl v1::peer_server::Peer for PeerApi {
         if !status.is_leader {
             return Err(Status::failed_precondition("this manager does not lead"));
         }
-        let progress = |(member, progress): (u64, Progress)| v1::MemberProgress {
+        let progress = |(member, progress): (u64, FollowerProgress)| v1::MemberProgress {
             member,
             matched: progress.matched,
             silent_millis: progress.silent.map(|silent| silent.as_millis() as u64),

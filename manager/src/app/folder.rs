@@ -12,7 +12,7 @@ use keyhole_state::Actor;
 
 use super::{ManagerConfig, StartError};
 use crate::audit::AuditLog;
-use crate::raft::{Observed, Observer};
+use crate::raft::{LogEvent, LogObserver};
 use crate::store::Store;
 
 /// The name of this manager's HPKE key in the manager's store.
@@ -82,11 +82,11 @@ pub(super) fn keep_audit(config: &ManagerConfig) -> Result<Arc<AuditLog>, StartE
 
 /// Makes a callback for Raft. It writes a line to the audit for each change that is applied from
 /// the log.
-pub(super) fn observer(audit: Arc<AuditLog>) -> Observer {
+pub(super) fn observer(audit: Arc<AuditLog>) -> LogObserver {
     Arc::new(move |observed| match observed {
-        Observed::Opened(index) => audit.resume_after(index),
-        Observed::Applied(records) => audit.applied(records),
-        Observed::Skipped { from, to } => audit.skipped(from, to),
+        LogEvent::Opened(index) => audit.resume_after(index),
+        LogEvent::Applied(records) => audit.applied(records),
+        LogEvent::Skipped { from, to } => audit.skipped(from, to),
     })
 }
 

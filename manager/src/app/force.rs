@@ -18,11 +18,11 @@ use super::folder::{observer, this_process};
 use crate::audit::AuditLog;
 use crate::clock;
 use crate::keys::Kek;
-use crate::raft::Offline;
+use crate::raft::OfflineStore;
 use crate::store::{Store, StoreError};
 
 /// How long another manager may take to accept a connection.
-pub(super) const ANSWERING: Duration = Duration::from_secs(2);
+pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Changes the store in `folder`, so that the cluster has only this manager. Every entry in this
 /// manager's log counts as committed. Fails if a majority of the managers may still exist.
@@ -35,7 +35,7 @@ pub(super) async fn alone(
         let folder = folder.display().to_string();
         return Err(StoreError::NotInitialised { folder }.into());
     }
-    let offline = Offline::open(folder, kek, observer(audit.clone()))?;
+    let offline = OfflineStore::open(folder, kek, observer(audit.clone()))?;
     let id = offline.member();
     let refused = |why: String| StartError::NotForced { folder: folder.display().to_string(), why };
     let (member, others) = offline.read(|state| {
@@ -76,13 +76,13 @@ pub(super) async fn alone(
 /// The other managers that accept a connection.
 async fn answering(others: &[(u64, String)]) -> Vec<(u64, String)> {
     let call = |other: (u64, String)| async move {
-        let called = timeout(ANSWERING, TcpStream::connect(other.1.clone())).await;
+        let called = timeout(CONNECT_TIMEOUT, TcpStream::connect(other.1.clone())).await;
         matches!(called, Ok(Ok(_))).then_some(other)
     };
     join_all(others.iter().cloned().map(call)).await.into_iter().flatten().collect()
 }
 
-fn health(offline: &Offline, answering: &[(u64, String)]) -> Health {
+fn health(offline: &OfflineStore, answering: &[(u64, String)]) -> Health {
     let reached = answering.iter().map(|(id, _)| *id).chain([offline.member()]).collect();
     offline.read(|state| Health::of(&state.voters(), &reached))
 }

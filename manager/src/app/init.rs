@@ -14,7 +14,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use keyhole_domain::{ClusterId, NEWEST_LEVEL, NodeId};
 use keyhole_secmem::{Key32, SecretBytes};
 use keyhole_state::{
-    Actor, Cluster, ClusterChange, Command, Envelope, InitCluster, Member, Rejected, State,
+    Actor, Cluster, ClusterChange, Command, Envelope, InitCluster, Member, Rejection, State,
     TokenRole,
 };
 use keyhole_wire::seal::EdgeKeyPair;
@@ -25,17 +25,17 @@ use tokio::time::timeout;
 use super::folder::{
     MEMBER_KEY, folder_error, keep_audit, observer, own_hostname, random, refuse_strangers,
 };
-use super::join::{self, Joined};
+use super::join::{self, JoinOutcome};
 use super::restore::refuse_beside_previous;
 use super::{JoinManager, ManagerConfig, StartError, force};
 use crate::audit::{self, AuditLog};
 use crate::background::certificate::own_identity;
-use crate::ca::certificate_record::{self, OWN_CERTIFICATE, Proof};
-use crate::key_place::KeyPlace;
+use crate::ca::certificate_record::{self, ManagerCredentials, OWN_CERTIFICATE};
+use crate::key_file::KeyFile;
 use crate::keys::Kek;
 use crate::manager::OwnIdentity;
 use crate::raft::{Peer, Peers, ProposeError, RaftHandle, StartOptions};
-use crate::seal::{Keyring, MemberKey, Purpose, seal_key_for_members};
+use crate::seal::{KeyPurpose, Keyring, MemberKey, seal_key_for_members};
 use crate::store::{Store, StoreError, StoreIdentity};
 use crate::{ca, clock};
 
@@ -43,11 +43,11 @@ use crate::{ca, clock};
 const FIRST: u64 = 1;
 /// How long to wait for a leader. If only one manager votes, it leads at once. Otherwise, an
 /// election takes two seconds.
-const LEADS_WITHIN: Duration = Duration::from_secs(20);
+const LEADER_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// An open store, and what else the manager needs to serve requests. A manager that has just joined
 /// gets the cluster's state later, from the leader.
-pub(super) struct Opened {
+pub(super) struct OpenedStore {
     pub(super) replica: RaftHandle,
     pub(super) keyring: Keyring,
     pub(super) own: OwnIdentity,
@@ -62,7 +62,7 @@ pub(super) async fn open(
     config: &ManagerConfig,
     bound: SocketAddr,
     unlocked: Option<(Kek, Arc<AuditLog>)>,
-) -> Result<Opened, StartError> {
+) -> Result<OpenedStore, StartError> {
     let address = config.advertise.clone().unwrap_or_else(|| reachable(bound));
     let (kek, audit) = unlocked.unzip();
     let kek = prepare(config, kek)?;
@@ -105,7 +105,7 @@ pub(super) async fn open(
     match entered {
         Ok((own, keyring, tls)) => {
             let replica = replica.with_peers(peers, own.cluster, tls.clone());
-            Ok(Opened { replica, keyring, own, audit, tls, failed })
+            Ok(OpenedStore { replica, keyring, own, audit, tls, failed })
         }
         Err(error) => {
             // If this fails too, `error` is still the failure to report.
@@ -137,7 +137,7 @@ fn prepare(config: &ManagerConfig, unlocked: Option<Kek>) -> Result<Kek, StartEr
         }
         Err(error) => return Err(folder_error("read", folder, error)),
     }
-    let place = KeyPlace::new(file.clone());
+    let place = KeyFile::new(file.clone());
     let present = Store::exists(folder).then(|| Store::sealed(folder)).transpose()?;
     // An interrupted change of keys may have left a new store that was never used. Then destroy the
     // key of that store. Do this now, because opening the present store removes the unused store.
@@ -155,7 +155,7 @@ fn prepare(config: &ManagerConfig, unlocked: Option<Kek>) -> Result<Kek, StartEr
             everything; keep it elsewhere with --kek-file");
     }
     if let Some(present) = &present {
-        return Ok(place.fitting(present)?);
+        return Ok(place.key_for(present)?);
     }
     if !config.init && config.join.is_none() {
         let folder = folder.display().to_string();
@@ -174,7 +174,7 @@ async fn make_store(
     config: &ManagerConfig,
     address: &str,
     kek: &Kek,
-) -> Result<Option<Joined>, StartError> {
+) -> Result<Option<JoinOutcome>, StartError> {
     let folder = &config.data_dir;
     if let Some(asked) = &config.join {
         let joined = join::join(asked, address, &own_hostname()).await?;
@@ -195,7 +195,7 @@ async fn make_store(
 async fn enter(
     config: &ManagerConfig,
     address: String,
-    joined: Option<Joined>,
+    joined: Option<JoinOutcome>,
     replica: &RaftHandle,
 ) -> Result<(OwnIdentity, Keyring, LiveTls), StartError> {
     let identity = replica.identity();
@@ -210,7 +210,7 @@ async fn enter(
     if let (None, Some(asked)) = (&joined, &config.join) {
         replica.read(|state| warn_of_other(state.cluster(), asked, &config.data_dir));
     }
-    if let Some(Joined { pair, proof, .. }) = joined {
+    if let Some(JoinOutcome { pair, proof, .. }) = joined {
         keep_member_key(replica, &pair).await?;
         keep(replica, &proof.identity, &proof.roots).await?;
     }
@@ -277,7 +277,7 @@ async fn lead(
     if replica.status().members.iter().any(|(id, (_, votes))| *votes && *id != own.member) {
         return Ok(());
     }
-    if !replica.wait_leader(LEADS_WITHIN).await {
+    if !replica.wait_leader(LEADER_TIMEOUT).await {
         return Err(StartError::system("lead the cluster", "no leader was elected in time"));
     }
     let known = replica.read_latest(|state| state.cluster().is_some()).await;
@@ -294,7 +294,7 @@ async fn prove(
     replica: &RaftHandle,
     own: &OwnIdentity,
     key: &MemberKey,
-    proof: Option<Proof>,
+    proof: Option<ManagerCredentials>,
 ) -> Result<LiveTls, StartError> {
     let issued = replica.read(|state| {
         let holds_keys = state.members().get(&own.member).is_some_and(|member| member.voter);
@@ -390,8 +390,8 @@ fn first_command(
     let token = |role| ca::new_token(&root, role, 1, value_key.clone()).map_err(|e| failed(&e));
     Ok(InitCluster {
         id: own.cluster,
-        ca_key: seal(Purpose::Ca, &ca_key)?,
-        value_key: seal(Purpose::Keyring(1), &copy)?,
+        ca_key: seal(KeyPurpose::Ca, &ca_key)?,
+        value_key: seal(KeyPurpose::Keyring(1), &copy)?,
         worker_token: token(TokenRole::Worker)?,
         manager_token: token(TokenRole::Manager)?,
         certificate_seconds: config.cert_expiry.as_secs(),
@@ -403,13 +403,13 @@ fn first_command(
 /// Fails if this manager has a new address, but still answers at its previous one. Then this process
 /// runs on a copy of its data folder. If it told the cluster the new address, nobody would reach the
 /// real manager any more.
-pub(super) async fn refuse_copy(opened: &Opened) -> Result<(), StartError> {
+pub(super) async fn refuse_copy(opened: &OpenedStore) -> Result<(), StartError> {
     let own = &opened.own;
     let known = |state: &State| state.members().get(&own.member).map(|m| m.address.clone());
     let previous = opened.replica.read(known).filter(|known| *known != own.address);
     let Some(address) = previous else { return Ok(()) };
     // This process does not answer yet, even if the previous address still leads to it.
-    let timeouts = Timeouts { connect: force::ANSWERING, ..Timeouts::default() };
+    let timeouts = Timeouts { connect: force::CONNECT_TIMEOUT, ..Timeouts::default() };
     match connect_manager(&address, &opened.tls, timeouts).await {
         Ok(found) if found.manager.id == own.manager.as_str() => Err(StartError::Copy { address }),
         _ => Ok(()),
@@ -487,6 +487,6 @@ async fn propose(
     command: Command,
 ) -> Result<(), StartError> {
     let committed = replica.propose(of_own(own, command)).await.map_err(unavailable)?;
-    let refused = |reason: Rejected| StartError::system("bring the cluster up to date", reason);
+    let refused = |reason: Rejection| StartError::system("bring the cluster up to date", reason);
     committed.result.map(drop).map_err(refused)
 }

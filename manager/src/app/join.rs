@@ -17,19 +17,19 @@ use keyhole_wire::token::JoinToken;
 use zeroize::Zeroizing;
 
 use super::{JoinManager, StartError};
-use crate::ca::certificate_record::Proof;
+use crate::ca::certificate_record::ManagerCredentials;
 use crate::store::StoreIdentity;
 
 /// How long the cluster may take to admit a manager. A majority of the managers has to agree.
-const LET_IN: Duration = Duration::from_secs(20);
+const ADMISSION_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// What a manager has after the cluster has admitted it. The manager does not take part in Raft
 /// yet.
-pub(super) struct Joined {
+pub(super) struct JoinOutcome {
     pub(super) identity: StoreIdentity,
     /// The manager's own HPKE key pair.
     pub(super) pair: EdgeKeyPair,
-    pub(super) proof: Proof,
+    pub(super) proof: ManagerCredentials,
 }
 
 /// Joins the cluster of the manager at `join.address`. `address` is where other machines reach the
@@ -38,7 +38,7 @@ pub(super) async fn join(
     join: &JoinManager,
     address: &str,
     hostname: &str,
-) -> Result<Joined, StartError> {
+) -> Result<JoinOutcome, StartError> {
     let failed = |why: String| StartError::Join { address: join.address.clone(), why };
     let odd = |e: &dyn std::fmt::Display| failed(e.to_string());
     let token = read_token(&join.token_file)?;
@@ -55,8 +55,9 @@ pub(super) async fn join(
         address: address.to_owned(),
     };
     let mut ca = CaClient::new(channel);
-    let reply = tokio::time::timeout(LET_IN, ca.join(request)).await;
-    let reply = reply.map_err(|_| failed(format!("no answer within {} s", LET_IN.as_secs())))?;
+    let reply = tokio::time::timeout(ADMISSION_TIMEOUT, ca.join(request)).await;
+    let reply =
+        reply.map_err(|_| failed(format!("no answer within {} s", ADMISSION_TIMEOUT.as_secs())))?;
     let reply = reply.map_err(|status| failed(status.message().to_owned()))?.into_inner();
     if reply.member == 0 {
         return Err(failed(
@@ -73,10 +74,10 @@ pub(super) async fn join(
     {
         return Err(failed("the certificate that it issued is not this manager's".to_owned()));
     }
-    Ok(Joined {
+    Ok(JoinOutcome {
         identity: StoreIdentity { cluster: reply.cluster, manager: reply.id, member: reply.member },
         pair,
-        proof: Proof { identity, roots: vec![root] },
+        proof: ManagerCredentials { identity, roots: vec![root] },
     })
 }
 

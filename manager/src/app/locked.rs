@@ -5,14 +5,14 @@
 
 use std::sync::Arc;
 
-use keyhole_wire::metrics::{Pages, Starting};
+use keyhole_wire::metrics::{MetricsServer, StartingReport};
 
 use super::folder::keep_audit;
 use super::{ManagerConfig, StartError};
 use crate::api::listen::{OperatorSocket, serve_locked};
-use crate::api::metrics::Locked;
+use crate::api::metrics::LockedReport;
 use crate::api::operator::LockedApi;
-use crate::audit::{AuditLog, Head};
+use crate::audit::{AuditLog, ChainHead};
 use crate::keys::Kek;
 use crate::store::Store;
 
@@ -20,7 +20,7 @@ use crate::store::Store;
 /// gave the key. Returns `None` at once if there is no store, or if the store is not locked.
 pub(super) async fn unlocked(
     config: &ManagerConfig,
-    pages: &Pages,
+    pages: &MetricsServer,
 ) -> Result<Option<(Kek, Arc<AuditLog>)>, StartError> {
     if !Store::exists(&config.data_dir) {
         return Ok(None);
@@ -32,16 +32,16 @@ pub(super) async fn unlocked(
     let audit = keep_audit(config)?;
     // The audit has to be compared with the last line that was reported to the cluster. But this
     // line is in the store, which is still locked. So compare them later.
-    audit.begin(sealed.identity().clone(), Head::default());
+    audit.begin(sealed.identity().clone(), ChainHead::default());
     let socket = OperatorSocket::bind(&config.socket)?;
     let api = LockedApi::new(sealed, audit.clone());
     let api = api.map_err(|e| StartError::system("wait for a key", e))?;
-    pages.report(Locked);
+    pages.report(LockedReport);
     tracing::warn!(socket = %config.socket.display(),
         "locked: this manager waits for 'keyhole cluster unlock' on its machine");
     let served = serve_locked(api.clone(), socket).await;
     served.map_err(|e| StartError::serve("the operator socket", e))?;
-    pages.report(Starting);
+    pages.report(StartingReport);
     tracing::info!("unlocked");
     Ok(api.into_key().await.map(|kek| (kek, audit)))
 }

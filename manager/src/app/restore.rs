@@ -25,13 +25,13 @@ use super::StartError;
 use super::folder::{
     MEMBER_KEY, folder_error, own_hostname, random, refuse_strangers, this_process,
 };
-use super::force::ANSWERING;
-use crate::audit::{AuditConfig, AuditLog, Head, Unwritten, files};
-use crate::backup::{BackupError, BackupReader, Unlock};
+use super::force::CONNECT_TIMEOUT;
+use crate::audit::{AuditConfig, AuditLog, ChainHead, Unwritten, files};
+use crate::backup::{BackupError, BackupKey, BackupReader};
 use crate::keys::Kek;
 use crate::raft::{RaftHandle, fill};
-use crate::seal::{Purpose, open_value, seal_key_for_members, seal_value};
-use crate::store::{self, Folder, Position, Store, StoreIdentity};
+use crate::seal::{KeyPurpose, open_value, seal_key_for_members, seal_value};
+use crate::store::{self, Folder, LogPosition, Store, StoreIdentity};
 use crate::{ca, clock};
 
 /// The name of a list in a restored store. It has the addresses of the managers in the backup, one on
@@ -40,13 +40,13 @@ const PREVIOUS_MANAGERS: &str = "previous managers";
 
 /// The options of `keyhole cluster restore`.
 #[derive(Debug)]
-pub struct Restore {
+pub struct RestoreOptions {
     /// The folder for the new store. It has to be empty or missing.
     pub data_dir: PathBuf,
     /// The backup's file.
     pub from: PathBuf,
     /// The passphrase or the age identities (private keys) that open the backup.
-    pub unlock: Unlock,
+    pub unlock: BackupKey,
     /// The key file, whose key encrypts the store's key. By default, this is `kek` in the data
     /// folder.
     pub kek_file: Option<PathBuf>,
@@ -54,7 +54,7 @@ pub struct Restore {
 
 /// What was restored.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Restored {
+pub struct RestoreSummary {
     /// The cluster's id, which is the same as before the restore.
     pub cluster: ClusterId,
     /// The cluster's new incarnation, which begins with this restore. Its number is higher than the
@@ -88,7 +88,7 @@ pub enum RestoreError {
 }
 
 /// Makes a store in the data folder from a backup. No manager may run on that folder.
-pub fn restore(options: Restore) -> Result<Restored, RestoreError> {
+pub fn restore(options: RestoreOptions) -> Result<RestoreSummary, RestoreError> {
     let folder = &options.data_dir;
     let new = !folder.exists();
     let made = DirBuilder::new().recursive(true).mode(0o700).create(folder);
@@ -109,10 +109,10 @@ pub fn restore(options: Restore) -> Result<Restored, RestoreError> {
     restored
 }
 
-fn restore_in(options: &Restore, kek_file: &Path) -> Result<Restored, RestoreError> {
+fn restore_in(options: &RestoreOptions, kek_file: &Path) -> Result<RestoreSummary, RestoreError> {
     let folder = &options.data_dir;
     check_empty(folder, kek_file)?;
-    let prepared = Prepared::from(&options.from, &options.unlock)?;
+    let prepared = PreparedRestore::from(&options.from, &options.unlock)?;
     let identity = StoreIdentity {
         cluster: prepared.restored.cluster.to_string(),
         manager: prepared.member.node.to_string(),
@@ -138,32 +138,32 @@ fn restore_in(options: &Restore, kek_file: &Path) -> Result<Restored, RestoreErr
 }
 
 /// Reads and checks a backup completely, as [`restore`] does, but writes nothing.
-pub fn check(from: &Path, unlock: &Unlock) -> Result<Restored, RestoreError> {
-    Prepared::from(from, unlock).map(|prepared| prepared.restored)
+pub fn check(from: &Path, unlock: &BackupKey) -> Result<RestoreSummary, RestoreError> {
+    PreparedRestore::from(from, unlock).map(|prepared| prepared.restored)
 }
 
 /// A checked backup, with everything that is new after its restore.
-struct Prepared {
+struct PreparedRestore {
     state: State,
-    at: Position,
+    at: LogPosition,
     member: Member,
     pair: EdgeKeyPair,
     /// The audit's record of the restore.
     record: Option<AuditRecord>,
     /// The addresses of the managers in the backup, one on each line.
     previous: String,
-    restored: Restored,
+    restored: RestoreSummary,
 }
 
-impl Prepared {
-    fn from(file: &Path, unlock: &Unlock) -> Result<Self, RestoreError> {
+impl PreparedRestore {
+    fn from(file: &Path, unlock: &BackupKey) -> Result<Self, RestoreError> {
         let bad = |source| RestoreError::Backup { file: file.display().to_string(), source };
         let opened = File::open(file).map_err(|e| bad(BackupError::Io(e)))?;
         let reader = BackupReader::open(io::BufReader::new(opened), unlock).map_err(bad)?;
         let (mut state, keys) = read(reader).map_err(bad)?;
         let managers = state.members().values();
         let previous = managers.flat_map(|manager| [manager.address.as_str(), "\n"]).collect();
-        let at = Position { term: keys.header.term + 1, index: keys.header.index + 1 };
+        let at = LogPosition { term: keys.header.term + 1, index: keys.header.index + 1 };
         let pair = EdgeKeyPair::generate().map_err(|e| failed(&e))?;
         let (member, restoration) = restoration(&state, &keys, &pair).map_err(bad)?;
         let command = Command::Restore(Box::new(restoration));
@@ -176,7 +176,7 @@ impl Prepared {
         let Some(cluster) = state.cluster() else {
             return Err(bad(BackupError::Damaged("it has no cluster".to_owned())));
         };
-        let restored = Restored {
+        let restored = RestoreSummary {
             cluster: cluster.id,
             incarnation: cluster.incarnation,
             taken_at: Timestamp(keys.header.at),
@@ -270,10 +270,10 @@ fn restoration(
     let token =
         |role| ca::new_token(&root, role, keys.epoch, keys.value_key.clone()).map_err(|e| odd(&e));
     let restoration = Restoration {
-        ca_key: seal(Purpose::Ca, &ca_key)?,
+        ca_key: seal(KeyPurpose::Ca, &ca_key)?,
         former,
         epoch: keys.epoch,
-        value_key: seal(Purpose::Keyring(keys.epoch), &value_key)?,
+        value_key: seal(KeyPurpose::Keyring(keys.epoch), &value_key)?,
         worker_token: token(TokenRole::Worker)?,
         manager_token: token(TokenRole::Manager)?,
         member: member.clone(),
@@ -287,8 +287,8 @@ fn make(
     folder: &Path,
     kek_file: &Path,
     identity: &StoreIdentity,
-    Prepared { state, at, member, pair, previous, .. }: &Prepared,
-) -> Result<store::Prepared, StartError> {
+    PreparedRestore { state, at, member, pair, previous, .. }: &PreparedRestore,
+) -> Result<store::PreparedGeneration, StartError> {
     let kek = Kek::open_or_create(kek_file)?;
     let draft = Store::first_draft(Folder::lock(folder)?, identity, &kek)?;
     let key = pair.secret().to_secret().map_err(|e| failed(&e))?;
@@ -305,7 +305,7 @@ fn begin_audit(
 ) -> Result<(), RestoreError> {
     let opened = AuditLog::open(folder, &AuditConfig::default());
     let lines = opened.map_err(|e| folder_error("keep the audit in", folder, e))?;
-    lines.begin(identity, Head::default());
+    lines.begin(identity, ChainHead::default());
     lines.applied(record);
     Ok(lines.close()?)
 }
@@ -321,7 +321,7 @@ pub(super) async fn refuse_beside_previous(
     let Some(previous) = replica.store().local_get(PREVIOUS_MANAGERS)? else { return Ok(()) };
     let previous = String::from_utf8_lossy(previous.as_slice());
     // This manager may have one of these addresses itself. It does not answer yet.
-    let ask = |address| async move { (address, claimed_cluster(address, ANSWERING).await) };
+    let ask = |address| async move { (address, claimed_cluster(address, CONNECT_TIMEOUT).await) };
     let asked = if forced { Vec::new() } else { join_all(previous.lines().map(ask)).await };
     let same = asked.into_iter().find(|(_, found)| found.as_ref().is_ok_and(|id| id == cluster));
     if let Some((address, _)) = same {

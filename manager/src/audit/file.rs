@@ -11,7 +11,7 @@ use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use keyhole_wire::chain::{Chained, Head};
+use keyhole_wire::chain::{ChainHead, ChainedLine};
 use rustix::fs::{AtFlags, StatxFlags, statx};
 
 use super::line::{self, OfItself};
@@ -32,7 +32,7 @@ pub(super) struct AuditFile {
     /// Whether the file may have a piece of a line after `whole` bytes.
     torn: bool,
     /// The number and the hash of the last line.
-    head: Head,
+    head: ChainHead,
 }
 
 impl AuditFile {
@@ -107,15 +107,15 @@ impl AuditFile {
     }
 
     /// The last line, and the file with this line. All earlier files are already synced to disk.
-    pub(super) fn end(&self) -> (Head, Arc<File>) {
+    pub(super) fn end(&self) -> (ChainHead, Arc<File>) {
         (self.head, self.file.clone())
     }
 
     /// Looks for line number `seq` in the files. `None` if they do not have it.
-    pub(super) fn line(&self, seq: u64) -> io::Result<Option<Head>> {
+    pub(super) fn line(&self, seq: u64) -> io::Result<Option<ChainHead>> {
         for (_, path) in files(&self.folder)?.iter().rev() {
             let (mut first, mut found) = (None, None);
-            each_line(path, |Chained { head, .. }, _| {
+            each_line(path, |ChainedLine { head, .. }, _| {
                 first = first.or(Some(head));
                 found = found.or(Some(head).filter(|head| head.seq == seq));
             })?;
@@ -294,7 +294,7 @@ fn append_to(folder: &Path, number: u32) -> io::Result<File> {
 #[derive(Default)]
 struct Ends {
     /// The last line of the chain.
-    head: Option<Head>,
+    head: Option<ChainHead>,
     /// Length of the file up to the end of that line.
     whole: u64,
     /// Whether a newer version of keyhole wrote the file.
@@ -319,11 +319,11 @@ impl Ends {
 }
 
 /// Calls `visit` with each line of the chain in a file, and with the offset of the line's end.
-fn each_line(path: &Path, mut visit: impl FnMut(Chained<'_>, u64)) -> io::Result<()> {
+fn each_line(path: &Path, mut visit: impl FnMut(ChainedLine<'_>, u64)) -> io::Result<()> {
     let (mut reader, mut line, mut end) = (read::open(path)?, Vec::new(), 0);
     while read::next_line(&mut reader, &mut line)? {
         end += line.len() as u64;
-        if let Some(chained) = line.strip_suffix(b"\n").and_then(Chained::parse) {
+        if let Some(chained) = line.strip_suffix(b"\n").and_then(ChainedLine::parse) {
             visit(chained, end);
         }
     }

@@ -1,6 +1,6 @@
 //! The thread that does all work on the audit's files.
 //!
-//! Invariant: this thread never holds the lock of [`Inner`] while it waits for the disk. So a disk that
+//! Invariant: this thread never holds the lock of [`QueueState`] while it waits for the disk. So a disk that
 //! hangs stops only this thread, and the new lines wait in memory.
 
 use std::fs::{self, File};
@@ -8,31 +8,31 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use keyhole_wire::chain::Head;
+use keyhole_wire::chain::ChainHead;
 
 use super::file::AuditFile;
-use super::old::{Expired, OldFiles};
-use super::queue::{Inner, Orders, Shared};
+use super::old::{ExpiredFiles, OldFiles};
+use super::queue::{AuditQueue, KeeperOrders, QueueState};
 use super::{WAITING, line};
 use crate::store::StoreIdentity;
 
 #[derive(Debug)]
-pub(super) struct Keeper {
-    shared: Arc<Shared>,
+pub(super) struct AuditKeeper {
+    shared: Arc<AuditQueue>,
     file: AuditFile,
     old: OldFiles,
 }
 
 /// What the thread does next.
-pub(super) enum Work {
+pub(super) enum KeeperWork {
     /// Somebody waits for this.
-    Asked(Orders),
+    Asked(KeeperOrders),
     /// Nobody waits, so there is time for the old files.
     OldFiles,
 }
 
-impl Keeper {
-    pub(super) fn new(shared: Arc<Shared>, file: AuditFile, old: OldFiles) -> Self {
+impl AuditKeeper {
+    pub(super) fn new(shared: Arc<AuditQueue>, file: AuditFile, old: OldFiles) -> Self {
         Self { shared, file, old }
     }
 
@@ -40,8 +40,8 @@ impl Keeper {
     pub(super) fn run(mut self) {
         while let Some(work) = self.shared.next(self.old.has_work(self.file.number())) {
             match work {
-                Work::Asked(orders) => self.serve(&orders),
-                Work::OldFiles => self.tend_old_files(),
+                KeeperWork::Asked(orders) => self.serve(&orders),
+                KeeperWork::OldFiles => self.tend_old_files(),
             }
         }
         drop(self.file);
@@ -49,7 +49,7 @@ impl Keeper {
         self.shared.answered.notify_all();
     }
 
-    fn serve(&mut self, orders: &Orders) {
+    fn serve(&mut self, orders: &KeeperOrders) {
         if let Some(index) = orders.changes_after {
             self.find_changes_after(index);
         }
@@ -86,7 +86,7 @@ impl Keeper {
     /// Compares the files with `noted`, the last line that was reported to the cluster. If this
     /// line has changed, or if lines are missing, a new line says so. The numbers of missing lines
     /// are not used again, so that the gap can still be seen later.
-    fn compare(&mut self, noted: Head) {
+    fn compare(&mut self, noted: ChainHead) {
         let (last, noted, hash) = (self.file.end().0.seq, noted.seq, noted.hash);
         if last < noted {
             tracing::error!(
@@ -200,7 +200,7 @@ impl Keeper {
 
     /// Removes files that are too old. Before that, a line says so. Otherwise it would look as if
     /// somebody else had removed them.
-    fn remove(&mut self, expired: &Expired) -> io::Result<()> {
+    fn remove(&mut self, expired: &ExpiredFiles) -> io::Result<()> {
         let Some(writer) = self.shared.lock().writer.clone() else { return Ok(()) };
         let lines = self.append(&writer, &line::removed(expired.last_line))?;
         self.shared.copy(&lines);
@@ -219,16 +219,19 @@ impl Keeper {
     }
 }
 
-impl Shared {
+impl AuditQueue {
     /// Waits until there is something to do. `None` when the audit is dropped and all lines were
     /// handled.
-    fn next(&self, old_files: bool) -> Option<Work> {
+    fn next(&self, old_files: bool) -> Option<KeeperWork> {
         let mut inner = self.lock();
         loop {
             if inner.answered < inner.asked {
                 inner.shows_life();
                 let ticket = inner.asked;
-                return Some(Work::Asked(Orders { ticket, ..std::mem::take(&mut inner.orders) }));
+                return Some(KeeperWork::Asked(KeeperOrders {
+                    ticket,
+                    ..std::mem::take(&mut inner.orders)
+                }));
             }
             if inner.closing {
                 return None;
@@ -236,7 +239,7 @@ impl Shared {
             // Removing files needs a line, which only a known manager can write.
             if old_files && inner.writer.is_some() {
                 inner.shows_life();
-                return Some(Work::OldFiles);
+                return Some(KeeperWork::OldFiles);
             }
             inner.busy_since = None;
             inner = self.wait(&self.asked, inner, None);
@@ -244,7 +247,7 @@ impl Shared {
     }
 }
 
-impl Inner {
+impl QueueState {
     /// Notes that the disk has just answered.
     fn shows_life(&mut self) {
         self.busy_since = Some(std::time::Instant::now());

@@ -8,18 +8,18 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use keyhole_domain::Timestamp;
 use keyhole_state::{Actor, AuditRecord};
-use keyhole_wire::chain::{Head, hex, unhex};
+use keyhole_wire::chain::{ChainHead, hex, unhex};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use super::Noted;
+use super::Checkpoint;
 use crate::clock;
 use crate::store::StoreIdentity;
 
 const CHANGE_START: &str = "{\"index\":";
 
 #[derive(Serialize)]
-struct Change<'a> {
+struct ChangeLine<'a> {
     index: u64,
     at: String,
     actor: Who,
@@ -77,13 +77,13 @@ struct NodeHead<'a> {
 }
 
 #[derive(Serialize)]
-struct Lost {
+struct LostLines {
     lost: u64,
     at: String,
 }
 
 #[derive(Serialize)]
-struct Suppressed {
+struct SuppressedLines {
     suppressed: u64,
     at: String,
 }
@@ -129,7 +129,7 @@ impl FileStart {
 /// Says that the bytes before this line are only a piece of a line. A crash has left this piece. It
 /// is not part of the chain.
 #[derive(Serialize, Deserialize, PartialEq, Eq)]
-pub(super) struct Unchained {
+pub(super) struct UnchainedLine {
     pub(super) bytes: u64,
     pub(super) sha256: String,
 }
@@ -137,7 +137,7 @@ pub(super) struct Unchained {
 /// Says that the lines `from` to `to` are missing. The cluster has a checkpoint of the last of
 /// them, so they existed once.
 #[derive(Serialize, Deserialize)]
-pub(super) struct Missing {
+pub(super) struct MissingLines {
     from: u64,
     to: u64,
     at: String,
@@ -146,7 +146,7 @@ pub(super) struct Missing {
 /// Says that the line with this number was changed, because it differs from its checkpoint in the
 /// cluster.
 #[derive(Serialize, Deserialize)]
-pub(super) struct Rewritten {
+pub(super) struct RewrittenLine {
     pub(super) line: u64,
     at: String,
 }
@@ -154,7 +154,7 @@ pub(super) struct Rewritten {
 /// Says that an earlier line does not match the store. That line has a change with this log index.
 /// The store has a different change at this index, or none.
 #[derive(Serialize, Deserialize)]
-pub(super) struct Unknown {
+pub(super) struct UnknownLine {
     pub(super) index: u64,
     at: String,
 }
@@ -162,7 +162,7 @@ pub(super) struct Unknown {
 /// Says that a snapshot has replaced the changes with these log indexes. So these changes have no
 /// lines here.
 #[derive(Serialize, Deserialize)]
-pub(super) struct Snapshot {
+pub(super) struct SnapshotLine {
     pub(super) from: u64,
     pub(super) to: u64,
     at: String,
@@ -171,7 +171,7 @@ pub(super) struct Snapshot {
 /// Says that the writer has removed the lines up to this number: a manager because they were older than
 /// `--audit-keep`, and a node because it keeps only a few files.
 #[derive(Serialize, Deserialize)]
-pub(super) struct Removed {
+pub(super) struct RemovedLines {
     pub(super) line: u64,
     at: String,
 }
@@ -181,12 +181,12 @@ pub(super) struct Removed {
 #[serde(rename_all = "lowercase")]
 pub(super) enum OfItself {
     File(FileStart),
-    Unchained(Unchained),
-    Missing(Missing),
-    Rewritten(Rewritten),
-    Unknown(Unknown),
-    Snapshot(Snapshot),
-    Removed(Removed),
+    Unchained(UnchainedLine),
+    Missing(MissingLines),
+    Rewritten(RewrittenLine),
+    Unknown(UnknownLine),
+    Snapshot(SnapshotLine),
+    Removed(RemovedLines),
 }
 
 #[derive(Serialize)]
@@ -233,7 +233,7 @@ fn json(value: &impl Serialize) -> String {
 }
 
 pub(super) fn change(record: &AuditRecord) -> String {
-    json(&Change {
+    json(&ChangeLine {
         index: record.index,
         at: time(record.at),
         actor: (&record.actor).into(),
@@ -262,13 +262,13 @@ pub(super) fn backup(actor: &Actor, recipients: &[String]) -> String {
     json(&Event::Backup { at: time(clock::now()), actor: actor.into(), recipients })
 }
 
-pub(super) fn node_audit(node: &str, head: &Head) -> String {
+pub(super) fn node_audit(node: &str, head: &ChainHead) -> String {
     let (at, hash) = (&time(clock::now()), &hex(&head.hash));
     json(&Event::NodeAudit(NodeHead { at, node, line: head.seq, hash }))
 }
 
 /// Reads a line that [`node_audit`] has written: the node's id, and the last line of its audit.
-pub(super) fn node_head(body: &[u8]) -> Option<(String, Noted)> {
+pub(super) fn node_head(body: &[u8]) -> Option<(String, Checkpoint)> {
     #[derive(Deserialize)]
     struct Line<'a> {
         #[serde(borrow)]
@@ -282,18 +282,21 @@ pub(super) fn node_head(body: &[u8]) -> Option<(String, Noted)> {
         serde_json::from_slice::<Line>(&line).ok()?.node_audit;
     let at = humantime::parse_rfc3339(at).ok()?.duration_since(UNIX_EPOCH).ok()?;
     let at = u64::try_from(at.as_nanos()).ok()?;
-    Some((node.to_owned(), Noted { head: Head { seq, hash: unhex(hash.as_bytes())? }, at }))
+    Some((
+        node.to_owned(),
+        Checkpoint { head: ChainHead { seq, hash: unhex(hash.as_bytes())? }, at },
+    ))
 }
 
 pub(super) fn lost(lines: u64) -> String {
-    json(&Lost { lost: lines, at: time(clock::now()) })
+    json(&LostLines { lost: lines, at: time(clock::now()) })
 }
 
 pub(super) fn suppressed(refusals: u64) -> String {
-    json(&Suppressed { suppressed: refusals, at: time(clock::now()) })
+    json(&SuppressedLines { suppressed: refusals, at: time(clock::now()) })
 }
 
-pub(super) fn file(number: u32, writer: &StoreIdentity, before: &Head) -> String {
+pub(super) fn file(number: u32, writer: &StoreIdentity, before: &ChainHead) -> String {
     json(&OfItself::File(FileStart {
         number,
         format: FORMAT,
@@ -306,30 +309,33 @@ pub(super) fn file(number: u32, writer: &StoreIdentity, before: &Head) -> String
 }
 
 pub(super) fn unchained(bytes: &[u8]) -> String {
-    json(&OfItself::Unchained(Unchained::new(bytes.len() as u64, Sha256::new_with_prefix(bytes))))
+    json(&OfItself::Unchained(UnchainedLine::new(
+        bytes.len() as u64,
+        Sha256::new_with_prefix(bytes),
+    )))
 }
 
 pub(super) fn missing(from: u64, to: u64) -> String {
-    json(&OfItself::Missing(Missing { from, to, at: time(clock::now()) }))
+    json(&OfItself::Missing(MissingLines { from, to, at: time(clock::now()) }))
 }
 
 pub(super) fn snapshot(from: u64, to: u64) -> String {
-    json(&OfItself::Snapshot(Snapshot { from, to, at: time(clock::now()) }))
+    json(&OfItself::Snapshot(SnapshotLine { from, to, at: time(clock::now()) }))
 }
 
 pub(super) fn rewritten(line: u64) -> String {
-    json(&OfItself::Rewritten(Rewritten { line, at: time(clock::now()) }))
+    json(&OfItself::Rewritten(RewrittenLine { line, at: time(clock::now()) }))
 }
 
 pub(super) fn unknown(index: u64) -> String {
-    json(&OfItself::Unknown(Unknown { index, at: time(clock::now()) }))
+    json(&OfItself::Unknown(UnknownLine { index, at: time(clock::now()) }))
 }
 
 pub(super) fn removed(line: u64) -> String {
-    json(&OfItself::Removed(Removed { line, at: time(clock::now()) }))
+    json(&OfItself::Removed(RemovedLines { line, at: time(clock::now()) }))
 }
 
-impl Unchained {
+impl UnchainedLine {
     pub(super) fn new(bytes: u64, hash: Sha256) -> Self {
         Self { bytes, sha256: hex(&hash.finalize().into()) }
     }

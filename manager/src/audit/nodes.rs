@@ -7,11 +7,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use keyhole_wire::chain::Chained;
+use keyhole_wire::chain::ChainedLine;
 
 use super::line::{self, OfItself};
 use super::read::{next_line, open};
-use super::verify::Noted;
+use super::verify::Checkpoint;
 
 /// The checkpoints of a node's audit, by the node's id. `files` are the files of this audit, and
 /// `managers` are files of managers' audits.
@@ -21,7 +21,7 @@ use super::verify::Noted;
 pub fn node_checkpoints(
     files: &[PathBuf],
     managers: &[PathBuf],
-) -> io::Result<BTreeMap<String, Vec<Noted>>> {
+) -> io::Result<BTreeMap<String, Vec<Checkpoint>>> {
     let mut nodes = BTreeSet::new();
     for file in files {
         each_line(file, |body| {
@@ -30,7 +30,7 @@ pub fn node_checkpoints(
             }
         })?;
     }
-    let mut found: BTreeMap<String, Vec<Noted>> = BTreeMap::new();
+    let mut found: BTreeMap<String, Vec<Checkpoint>> = BTreeMap::new();
     for file in managers {
         each_line(file, |body| {
             if let Some((node, noted)) =
@@ -49,7 +49,7 @@ fn each_line(file: &Path, mut take: impl FnMut(&[u8])) -> io::Result<()> {
     let mut reader = open(file).map_err(named)?;
     let mut line = Vec::new();
     while next_line(&mut reader, &mut line).map_err(named)? {
-        if let Some(chained) = line.strip_suffix(b"\n").and_then(Chained::parse) {
+        if let Some(chained) = line.strip_suffix(b"\n").and_then(ChainedLine::parse) {
             take(chained.body);
         }
     }

@@ -12,11 +12,11 @@ use std::time::{Duration, Instant, SystemTime};
 
 use flate2::Compression;
 use flate2::write::GzEncoder;
-use keyhole_wire::chain::Chained;
+use keyhole_wire::chain::ChainedLine;
 
 use super::file::{AuditFile, files};
 use super::read;
-use crate::clock::{DOUBT, Overdue};
+use crate::clock::{CLOCK_DOUBT_DELAY, DueDate};
 
 /// Smaller files stay as they are, because compressing them saves hardly any disk space.
 const LEAST_PACKED_BYTES: u64 = 64 << 10;
@@ -34,14 +34,14 @@ pub(super) struct OldFiles {
     /// When the folder was last read, and the number of the current file at that time.
     looked: Option<(Instant, u32)>,
     /// Whether there are files that are too old.
-    expired: Overdue,
+    expired: DueDate,
     to_pack: VecDeque<PathBuf>,
-    packing: Option<Packing>,
+    packing: Option<FileCompression>,
 }
 
 /// Files that are older than `--audit-keep`.
 #[derive(Debug)]
-pub(super) struct Expired {
+pub(super) struct ExpiredFiles {
     pub(super) files: Vec<PathBuf>,
     /// The number of the last line in these files.
     pub(super) last_line: u64,
@@ -62,19 +62,19 @@ impl OldFiles {
 
     /// How long files have to be too old before they are removed.
     fn doubt(&self) -> Duration {
-        self.keep.map_or(DOUBT, |keep| DOUBT.min(keep / 24))
+        self.keep.map_or(CLOCK_DOUBT_DELAY, |keep| CLOCK_DOUBT_DELAY.min(keep / 24))
     }
 
     /// Does a small part of the work. Returns the files that the caller has to remove. After an error,
     /// the work begins again with the next look at the folder.
-    pub(super) fn step(&mut self, current: &AuditFile) -> io::Result<Option<Expired>> {
+    pub(super) fn step(&mut self, current: &AuditFile) -> io::Result<Option<ExpiredFiles>> {
         let done = match self.packing.take() {
             Some(packing) => current.leave_room().and_then(|()| packing.step()).map(|left| {
                 self.packing = left;
                 None
             }),
             None => match self.to_pack.pop_front() {
-                Some(path) => Packing::begin(path).map(|begun| {
+                Some(path) => FileCompression::begin(path).map(|begun| {
                     self.packing = Some(begun);
                     None
                 }),
@@ -87,7 +87,7 @@ impl OldFiles {
         done
     }
 
-    fn look(&mut self, current: &AuditFile) -> io::Result<Option<Expired>> {
+    fn look(&mut self, current: &AuditFile) -> io::Result<Option<ExpiredFiles>> {
         self.looked = Some((Instant::now(), current.number()));
         // While the current file is empty, a start needs the last line of an older file. Earlier
         // versions find this line only if the file is not compressed.
@@ -124,7 +124,7 @@ impl OldFiles {
         let next = kept.first().map_or_else(|| current.path(), |(_, path)| path.clone());
         let files = files.into_iter().map(|(_, path)| path).collect();
         // Do not remove files if the next one does not continue them: somebody has changed the audit.
-        Ok(first_line(&next)?.map(|first| Expired { files, last_line: first - 1 }))
+        Ok(first_line(&next)?.map(|first| ExpiredFiles { files, last_line: first - 1 }))
     }
 }
 
@@ -132,13 +132,13 @@ impl OldFiles {
 fn first_line(path: &Path) -> io::Result<Option<u64>> {
     let mut line = Vec::new();
     read::next_line(&mut read::open(path)?, &mut line)?;
-    let first = line.strip_suffix(b"\n").and_then(Chained::parse).map(|line| line.head.seq);
+    let first = line.strip_suffix(b"\n").and_then(ChainedLine::parse).map(|line| line.head.seq);
     Ok(first.filter(|seq| *seq > 0))
 }
 
 /// A file that is being compressed.
 #[derive(Debug)]
-struct Packing {
+struct FileCompression {
     path: PathBuf,
     from: File,
     /// The compressed file, which does not have its name yet.
@@ -146,7 +146,7 @@ struct Packing {
     to: GzEncoder<File>,
 }
 
-impl Packing {
+impl FileCompression {
     fn begin(path: PathBuf) -> io::Result<Self> {
         let from = File::open(&path)?;
         let new = NewFile(path.with_added_extension("gz.new"));

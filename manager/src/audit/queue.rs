@@ -1,6 +1,6 @@
 //! The lines that wait for the audit's thread, and how their writers wait for it.
 //!
-//! Invariant: the lock of [`Inner`] is never held during I/O.
+//! Invariant: the lock of [`QueueState`] is never held during I/O.
 
 use std::collections::{HashMap, VecDeque};
 use std::io;
@@ -8,26 +8,26 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use keyhole_domain::NodeId;
-use keyhole_wire::chain::Head;
+use keyhole_wire::chain::ChainHead;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::syslog::Syslog;
-use super::{Bucket, DISK_TIMEOUT, KNOWN, STRANGERS, WAITING, line};
+use super::{Bucket, DISK_TIMEOUT, KNOWN_CALLER_INTERVAL, STRANGER_INTERVAL, WAITING, line};
 use crate::store::StoreIdentity;
 
 /// How long a writer spins before it sleeps. The audit's thread usually answers sooner than a sleeper wakes up.
-const SPIN: Duration = Duration::from_micros(80);
+const SPIN_TIMEOUT: Duration = Duration::from_micros(80);
 
-/// What the [`Keeper`](super::keeper::Keeper)'s thread shares with everybody who writes lines.
+/// What the [`AuditKeeper`](super::keeper::AuditKeeper)'s thread shares with everybody who writes lines.
 #[derive(Debug)]
-pub(super) struct Shared {
+pub(super) struct AuditQueue {
     /// Never locked during I/O.
-    pub(super) inner: Mutex<Inner>,
+    pub(super) inner: Mutex<QueueState>,
     /// Wakes the thread.
     pub(super) asked: Condvar,
     /// Wakes those who wait for the thread.
     pub(super) answered: Condvar,
-    /// A copy of `Inner::answered` that can be read without the lock.
+    /// A copy of `QueueState::answered` that can be read without the lock.
     pub(super) last_answer: AtomicU64,
     pub(super) syslog: Option<Mutex<Syslog>>,
     /// Whether the disk refuses lines. While a test holds the lock, the disk hangs.
@@ -36,24 +36,24 @@ pub(super) struct Shared {
 }
 
 #[derive(Debug)]
-pub(super) struct Inner {
+pub(super) struct QueueState {
     /// `None` until the manager's identity is known. Until then, lines wait in memory.
     pub(super) writer: Option<StoreIdentity>,
     /// The path of the file that is written now.
     pub(super) file: String,
     /// The last line that is known to be on the disk.
-    pub(super) synced: Head,
+    pub(super) synced: ChainHead,
     /// Why the last sync failed. `None` if it worked.
     pub(super) unsynced: Option<io::Error>,
     /// The last line that was reported to the cluster.
-    pub(super) told: Head,
+    pub(super) told: ChainHead,
     /// Changes up to this log index get no new line. They have a line already, or they were applied
     /// before this process started.
     pub(super) last: u64,
     /// After a crash, the store may lack changes that already have a line in the audit files. These
     /// are their lines. The changes are applied again, but must not get a second line.
     pub(super) again: VecDeque<Vec<u8>>,
-    pub(super) waiting: VecDeque<Waiting>,
+    pub(super) waiting: VecDeque<WaitingLine>,
     /// The lost lines that no line of the audit counts yet, and all of this process.
     pub(super) lost: u64,
     pub(super) lost_in_all: u64,
@@ -64,7 +64,7 @@ pub(super) struct Inner {
     /// Limits the lines about each node's audit.
     pub(super) nodes: HashMap<NodeId, Bucket>,
     /// What the thread has to do besides writing the waiting lines.
-    pub(super) orders: Orders,
+    pub(super) orders: KeeperOrders,
     /// How often the thread was asked to work, and how many of these requests it has handled.
     pub(super) asked: u64,
     pub(super) answered: u64,
@@ -77,52 +77,52 @@ pub(super) struct Inner {
 
 /// Work for the thread, besides writing the waiting lines.
 #[derive(Debug, Default)]
-pub(super) struct Orders {
-    /// The value of `Inner::asked` that this work answers.
+pub(super) struct KeeperOrders {
+    /// The value of `QueueState::asked` that this work answers.
     pub(super) ticket: u64,
-    /// Find the changes after this log index, for `Inner::again`.
+    /// Find the changes after this log index, for `QueueState::again`.
     pub(super) changes_after: Option<u64>,
     /// Compare the files with this line, which was reported to the cluster.
-    pub(super) compare: Option<Head>,
+    pub(super) compare: Option<ChainHead>,
     /// Check that the file is still there, and sync it.
     pub(super) tend: bool,
 }
 
 /// A line that is not in the file yet.
 #[derive(Debug)]
-pub(super) struct Waiting {
+pub(super) struct WaitingLine {
     pub(super) record: String,
     /// Whether syslog has a copy of this line already.
     pub(super) copied: bool,
 }
 
-impl From<String> for Waiting {
+impl From<String> for WaitingLine {
     fn from(record: String) -> Self {
         Self { record, copied: false }
     }
 }
 
-impl Shared {
+impl AuditQueue {
     /// `file` names the audit in messages until its thread has opened a file.
     pub(super) fn new(file: String, syslog: Option<Syslog>) -> Self {
         let now = Instant::now();
         Self {
-            inner: Mutex::new(Inner {
+            inner: Mutex::new(QueueState {
                 writer: None,
                 file,
-                synced: Head::default(),
+                synced: ChainHead::default(),
                 unsynced: None,
-                told: Head::default(),
+                told: ChainHead::default(),
                 last: 0,
                 again: VecDeque::new(),
                 waiting: VecDeque::new(),
                 lost: 0,
                 lost_in_all: 0,
                 failing: None,
-                known: Bucket::new(now, KNOWN),
-                strangers: Bucket::new(now, STRANGERS),
+                known: Bucket::new(now, KNOWN_CALLER_INTERVAL),
+                strangers: Bucket::new(now, STRANGER_INTERVAL),
                 nodes: HashMap::new(),
-                orders: Orders::default(),
+                orders: KeeperOrders::default(),
                 asked: 0,
                 answered: 0,
                 busy_since: None,
@@ -138,7 +138,7 @@ impl Shared {
         }
     }
 
-    pub(super) fn lock(&self) -> MutexGuard<'_, Inner> {
+    pub(super) fn lock(&self) -> MutexGuard<'_, QueueState> {
         self.inner.lock()
     }
 
@@ -151,9 +151,9 @@ impl Shared {
     pub(super) fn wait<'a>(
         &self,
         event: &Condvar,
-        mut inner: MutexGuard<'a, Inner>,
+        mut inner: MutexGuard<'a, QueueState>,
         limit: Option<Duration>,
-    ) -> MutexGuard<'a, Inner> {
+    ) -> MutexGuard<'a, QueueState> {
         match limit {
             None => event.wait(&mut inner),
             Some(limit) => drop(event.wait_for(&mut inner, limit)),
@@ -161,23 +161,26 @@ impl Shared {
         inner
     }
 
-    /// Asks the thread to write the waiting lines and to do `Inner::orders`, and waits for it. While
+    /// Asks the thread to write the waiting lines and to do `QueueState::orders`, and waits for it. While
     /// the disk does not answer, nobody waits.
-    pub(super) fn ask<'a>(&'a self, inner: MutexGuard<'a, Inner>) -> MutexGuard<'a, Inner> {
+    pub(super) fn ask<'a>(
+        &'a self,
+        inner: MutexGuard<'a, QueueState>,
+    ) -> MutexGuard<'a, QueueState> {
         self.ask_within(inner, DISK_TIMEOUT)
     }
 
     pub(super) fn ask_within<'a>(
         &'a self,
-        mut inner: MutexGuard<'a, Inner>,
+        mut inner: MutexGuard<'a, QueueState>,
         limit: Duration,
-    ) -> MutexGuard<'a, Inner> {
+    ) -> MutexGuard<'a, QueueState> {
         inner.asked += 1;
         let ticket = inner.asked;
         let began = *inner.busy_since.get_or_insert_with(Instant::now);
         drop(inner);
         self.asked.notify_one();
-        while self.last_answer.load(Ordering::Relaxed) < ticket && began.elapsed() < SPIN {
+        while self.last_answer.load(Ordering::Relaxed) < ticket && began.elapsed() < SPIN_TIMEOUT {
             std::hint::spin_loop();
         }
         let mut inner = self.lock();
@@ -193,7 +196,7 @@ impl Shared {
     /// each change in its store. Only if the disk fails or hangs, the lines wait in memory.
     pub(super) fn write<'a>(
         &'a self,
-        mut inner: MutexGuard<'a, Inner>,
+        mut inner: MutexGuard<'a, QueueState>,
         lines: impl Into<Vec<String>>,
     ) {
         let mut lines = lines.into();
@@ -201,7 +204,7 @@ impl Shared {
         inner.lost += lost.len() as u64;
         inner.lost_in_all += lost.len() as u64;
         if !lines.is_empty() {
-            inner.waiting.extend(lines.into_iter().map(Waiting::from));
+            inner.waiting.extend(lines.into_iter().map(WaitingLine::from));
             inner = self.ask(inner);
         }
         if inner.is_answered() {
@@ -222,7 +225,7 @@ impl Shared {
 
     /// Sends the waiting lines to syslog, which need not wait for the disk. These copies have no
     /// number and no hash, because the lines are not in the chain yet.
-    pub(super) fn copy_waiting(&self, mut inner: MutexGuard<'_, Inner>) {
+    pub(super) fn copy_waiting(&self, mut inner: MutexGuard<'_, QueueState>) {
         if self.syslog.is_none() {
             return;
         }
@@ -236,7 +239,7 @@ impl Shared {
     }
 }
 
-impl Inner {
+impl QueueState {
     /// How long the disk has not answered. Zero if nothing waits for it.
     pub(super) fn silent_for(&self) -> Duration {
         self.busy_since.map_or(Duration::ZERO, |since| since.elapsed())
@@ -248,7 +251,7 @@ impl Inner {
     }
 
     /// Orders to compare the files with `noted`, unless this was done already.
-    pub(super) fn compare(&mut self, noted: Head) -> bool {
+    pub(super) fn compare(&mut self, noted: ChainHead) -> bool {
         let is_new = std::mem::replace(&mut self.told, noted) != noted;
         if is_new {
             self.orders.compare = Some(noted);

@@ -30,7 +30,7 @@ pub fn open(path: &Path) -> io::Result<Box<dyn BufRead + Send>> {
     };
     let mut file = BufReader::with_capacity(BUFFER_BYTES, file);
     if file.fill_buf()?.starts_with(GZIP) {
-        let unpacked = Unpacked(MultiGzDecoder::new(file));
+        let unpacked = UnpackedFile(MultiGzDecoder::new(file));
         return Ok(Box::new(BufReader::with_capacity(BUFFER_BYTES, unpacked)));
     }
     Ok(Box::new(file))
@@ -46,9 +46,9 @@ pub fn next_line(reader: &mut impl BufRead, line: &mut Vec<u8>) -> io::Result<bo
     Ok(reader.take(LONGEST_LINE as u64).read_until(b'\n', line)? > 0)
 }
 
-struct Unpacked<R>(MultiGzDecoder<R>);
+struct UnpackedFile<R>(MultiGzDecoder<R>);
 
-impl<R: BufRead> Read for Unpacked<R> {
+impl<R: BufRead> Read for UnpackedFile<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         use io::ErrorKind::{InvalidData, InvalidInput, UnexpectedEof};
         self.0.read(buffer).map_err(|error| match error.kind() {

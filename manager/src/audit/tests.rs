@@ -31,7 +31,7 @@ fn opened(folder: &Path) -> AuditLog {
 
 fn opened_with(folder: &Path, config: &AuditConfig) -> AuditLog {
     let audit = AuditLog::open(folder, config).unwrap();
-    begin(&audit, Head::default());
+    begin(&audit, ChainHead::default());
     audit
 }
 
@@ -39,7 +39,7 @@ fn small() -> AuditConfig {
     AuditConfig { file_bytes: LEAST_FILE_BYTES, ..AuditConfig::default() }
 }
 
-fn begin(audit: &AuditLog, noted: Head) {
+fn begin(audit: &AuditLog, noted: ChainHead) {
     audit.begin(StoreIdentity { cluster: "c".into(), manager: "m".into(), member: 1 }, noted);
 }
 
@@ -53,13 +53,13 @@ fn lines(folder: &Path) -> Vec<serde_json::Value> {
 }
 
 /// Verifies the files. Returns the problems and the notes, each as `file:line: what`.
-fn verified(folder: &Path, noted: &[Noted]) -> (Vec<String>, Vec<String>) {
+fn verified(folder: &Path, noted: &[Checkpoint]) -> (Vec<String>, Vec<String>) {
     verified_with(folder, noted, |_| {})
 }
 
 fn verified_with(
     folder: &Path,
-    noted: &[Noted],
+    noted: &[Checkpoint],
     set: fn(&mut Verifier),
 ) -> (Vec<String>, Vec<String>) {
     let mut verifier = Verifier::new(Some([("m".to_owned(), noted.to_vec())].into()), true);
@@ -77,9 +77,9 @@ fn verified_with(
 
 const WHOLE: (Vec<String>, Vec<String>) = (Vec::new(), Vec::new());
 
-fn noted(audit: &AuditLog) -> Noted {
+fn noted(audit: &AuditLog) -> Checkpoint {
     audit.tend();
-    Noted { head: audit.synced(), at: 1_790_000_000_000_000_000 }
+    Checkpoint { head: audit.synced(), at: 1_790_000_000_000_000_000 }
 }
 
 #[test]
@@ -320,7 +320,7 @@ fn syslog_has_each_line_once_and_does_not_wait_for_the_disk() {
 
 #[test]
 fn the_first_refusal_after_a_flood_has_a_line_that_counts_the_others() {
-    let mut bucket = Bucket::new(Instant::now(), KNOWN);
+    let mut bucket = Bucket::new(Instant::now(), KNOWN_CALLER_INTERVAL);
     let flood = (0..1000).filter(|_| bucket.take(bucket.filled).is_none()).count();
     assert_eq!(flood, 1000 - BURST as usize);
     let later = bucket.filled + Duration::from_secs(1);
@@ -360,13 +360,13 @@ fn a_disk_that_hangs_delays_one_line_and_gets_all_lines_later() {
     let began = Instant::now();
     (2..1000).for_each(|index| audit.applied([&record(index)]));
     audit.tend();
-    audit.go_on_after(Head { seq: 1, hash: [0; 32] });
+    audit.go_on_after(ChainHead { seq: 1, hash: [0; 32] });
     assert!(began.elapsed() < DISK_TIMEOUT * 2, "only the first one waited");
     until("operators to be told", || audit.waits().is_some());
     let said = audit.waits().unwrap();
     assert!(said.contains("audit-000001.jsonl has not answered since 20"), "{said}");
     let lost = audit.close().unwrap_err().to_string();
-    assert!(began.elapsed() < CLOSING * 2 && lost.contains("audit (998) could"), "{lost}");
+    assert!(began.elapsed() < CLOSE_TIMEOUT * 2 && lost.contains("audit (998) could"), "{lost}");
     drop(hanging);
     until("the disk to answer", || audit.waits().is_none());
     audit.tend();
@@ -424,7 +424,7 @@ fn a_batch_is_split_where_the_queue_is_full() {
 
 /// Writes an audit of several files, and makes a checkpoint after every tenth change. Returns the
 /// checkpoints.
-fn history(folder: &Path) -> Vec<Noted> {
+fn history(folder: &Path) -> Vec<Checkpoint> {
     let audit = opened(folder);
     let mut heads = Vec::new();
     for index in 1..=60 {
@@ -535,7 +535,7 @@ fn a_new_chain_is_not_the_noted_one() {
 /// Changes lines like an attacker who knows the format. All hashes are computed again, so the chain
 /// looks correct.
 fn rewrite(folder: &Path, from: &str, to: &str) {
-    let mut head = Head::default();
+    let mut head = ChainHead::default();
     for (_, path) in files(folder).unwrap() {
         let text = fs::read_to_string(&path).unwrap();
         let lines = text.lines().map(|line| {
@@ -649,7 +649,7 @@ fn what_was_cut_before_a_start_stays_missing_for_ever() {
 /// A node keeps only five files. It says so before it removes the oldest one.
 #[test]
 fn a_node_may_remove_the_lines_that_it_has_named_and_no_others() {
-    let first = Head { seq: 10, hash: [7; 32] };
+    let first = ChainHead { seq: 10, hash: [7; 32] };
     let start = format!(
         "{{\"at\":\"x\",\"event\":\"file\",\"format\":1,\"cluster\":\"c\",\"node\":\"n\",\"follows\":\"{}\"}}",
         "07".repeat(32)
@@ -677,9 +677,9 @@ fn a_node_that_reports_all_the_time_gets_only_some_lines() {
     let audit = opened(folder.path());
     let [often, once] = [1, 2].map(|n| NodeId::from_entropy([n; 16]));
     for seq in 1..200 {
-        audit.node_reported(often, &Head { seq, hash: [1; 32] });
+        audit.node_reported(often, &ChainHead { seq, hash: [1; 32] });
     }
-    audit.node_reported(once, &Head { seq: 9, hash: [2; 32] });
+    audit.node_reported(once, &ChainHead { seq: 9, hash: [2; 32] });
     let lines = lines(folder.path());
     let of =
         |node: NodeId| lines.iter().filter(|l| l["node_audit"]["node"] == node.as_str()).count();

@@ -6,18 +6,18 @@
 use std::collections::BTreeMap;
 use std::io::{self, BufRead};
 
-use keyhole_wire::chain::{Chained, Head};
+use keyhole_wire::chain::{ChainHead, ChainedLine};
 use sha2::{Digest, Sha256};
 
 use super::file::file_name;
-use super::line::{FORMAT, FileStart, OfItself, Unchained};
+use super::line::{FORMAT, FileStart, OfItself, UnchainedLine};
 use super::read::next_line;
 
 /// A checkpoint: the last line that an audit had at a certain time, as reported to the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Noted {
+pub struct Checkpoint {
     /// The last line at that time.
-    pub head: Head,
+    pub head: ChainHead,
     /// The time, in nanoseconds since 1970.
     pub at: u64,
 }
@@ -35,7 +35,7 @@ pub struct Finding {
 
 /// The result of verifying an audit.
 #[derive(Debug, Default)]
-pub struct Report {
+pub struct VerifyReport {
     /// The id of the manager or node that wrote the audit.
     pub writer: String,
     /// How many files were read.
@@ -43,11 +43,11 @@ pub struct Report {
     /// How many lines of the chain the files have.
     pub lines: u64,
     /// The last line of the chain.
-    pub last: Head,
+    pub last: ChainHead,
     /// How many checkpoints match a line in the files.
     pub matching: usize,
     /// The newest checkpoint that matches.
-    pub newest: Option<Noted>,
+    pub newest: Option<Checkpoint>,
     /// What is wrong.
     pub problems: Vec<Finding>,
     /// What looks odd but is not wrong.
@@ -59,12 +59,12 @@ pub struct Verifier {
     /// "manager" or "node".
     kind: &'static str,
     /// The checkpoints by the id of the manager or node. `None` if only the chain itself is checked.
-    noted: Option<BTreeMap<String, Vec<Noted>>>,
+    noted: Option<BTreeMap<String, Vec<Checkpoint>>>,
     /// Whether the caller gives all files of the audit. If so, it is a problem when the first or
     /// the last lines are missing.
     all: bool,
     /// The checkpoints of this manager that were not compared with a line yet, by line number.
-    heads: BTreeMap<u64, Noted>,
+    heads: BTreeMap<u64, Checkpoint>,
     first: Option<u64>,
     /// The lines before the first one, if they are missing.
     gap: Option<Gap>,
@@ -81,7 +81,7 @@ pub struct Verifier {
     /// Whether the current file has a newer format, so that its lines are not checked.
     newer: bool,
     place: (String, u64),
-    report: Report,
+    report: VerifyReport,
 }
 
 /// The previous line.
@@ -116,7 +116,7 @@ impl Verifier {
     /// chain itself is checked. `all` says whether the caller gives all files of the audit. If so,
     /// it is a problem when the first or the last lines are missing.
     #[must_use]
-    pub fn new(noted: Option<BTreeMap<String, Vec<Noted>>>, all: bool) -> Self {
+    pub fn new(noted: Option<BTreeMap<String, Vec<Checkpoint>>>, all: bool) -> Self {
         Self {
             kind: "manager",
             noted,
@@ -132,14 +132,14 @@ impl Verifier {
             rewritten: false,
             newer: false,
             place: (String::new(), 0),
-            report: Report::default(),
+            report: VerifyReport::default(),
         }
     }
 
     /// As [`Self::new`], for the audit of a node. A node keeps only a few files, and says so when it
     /// removes one.
     #[must_use]
-    pub fn of_node(noted: Option<BTreeMap<String, Vec<Noted>>>, all: bool) -> Self {
+    pub fn of_node(noted: Option<BTreeMap<String, Vec<Checkpoint>>>, all: bool) -> Self {
         Self { kind: "node", allows_removal: true, ..Self::new(noted, all) }
     }
 
@@ -178,7 +178,7 @@ impl Verifier {
                 Err(error) => return Err(error),
             }
             self.place.1 += 1;
-            match line.strip_suffix(b"\n").and_then(Chained::parse) {
+            match line.strip_suffix(b"\n").and_then(ChainedLine::parse) {
                 Some(chained) => self.chained(&chained),
                 None if self.newer => {}
                 None => self.stray(&line),
@@ -188,7 +188,7 @@ impl Verifier {
 
     /// Compares the end of the files with the checkpoints, and returns the result.
     #[must_use]
-    pub fn finish(mut self) -> Report {
+    pub fn finish(mut self) -> VerifyReport {
         match &self.stray {
             Some(stray) if !stray.ended => {
                 let stray = self.stray.take();
@@ -272,7 +272,7 @@ impl Verifier {
         }));
     }
 
-    fn chained(&mut self, line: &Chained<'_>) {
+    fn chained(&mut self, line: &ChainedLine<'_>) {
         self.report.lines += 1;
         let of_itself = OfItself::read(line.body);
         if let Some(OfItself::File(start)) = of_itself.as_ref().filter(|_| !self.newer)
@@ -296,7 +296,7 @@ impl Verifier {
         }
         match &of_itself {
             Some(OfItself::Unchained(said)) => match self.stray.take() {
-                Some(stray) if Unchained::new(stray.bytes, stray.hash.clone()) == *said => {
+                Some(stray) if UnchainedLine::new(stray.bytes, stray.hash.clone()) == *said => {
                     self.note_stray(
                         Some(stray),
                         &format!(
@@ -398,8 +398,8 @@ impl Verifier {
     }
 
     /// Checks a line against the previous line.
-    fn follow(&mut self, line: &Chained<'_>, start: Option<&FileStart>) {
-        let Head { seq, hash } = line.head;
+    fn follow(&mut self, line: &ChainedLine<'_>, start: Option<&FileStart>) {
+        let ChainHead { seq, hash } = line.head;
         let mut computed = hash;
         match self.before.take() {
             None => {
@@ -452,7 +452,7 @@ impl Verifier {
     }
 
     /// Compares a line with its checkpoint, if it has one.
-    fn matches(&mut self, head: Head) {
+    fn matches(&mut self, head: ChainHead) {
         match self.heads.remove(&head.seq) {
             Some(noted) if noted.head == head => {
                 self.report.matching += 1;

@@ -13,7 +13,7 @@ use crate::clock;
 
 /// Why a caller was denied.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Denied {
+pub struct Denial {
     /// `Unauthenticated` if the caller did not prove an identity, else `PermissionDenied`.
     pub code: Code,
     /// The reason that the caller sees.
@@ -22,7 +22,7 @@ pub struct Denied {
     pub removed_manager: Option<String>,
 }
 
-impl Denied {
+impl Denial {
     pub(super) fn new(code: Code, why: impl Into<String>) -> Self {
         Self { code, why: why.into(), removed_manager: None }
     }
@@ -32,7 +32,7 @@ impl Denied {
 pub trait Subject: Sized + Send + Sync {
     /// Returns the caller as this kind of subject. Fails if the caller is of another kind, or may
     /// not call now. An operator also needs the right `act`.
-    fn admit(caller: &Caller, state: &State, act: Option<Act>) -> Result<Self, Denied>;
+    fn admit(caller: &Caller, state: &State, act: Option<Act>) -> Result<Self, Denial>;
 }
 
 /// An administrator of the cluster: a user on a manager's machine, or the holder of an operator's
@@ -69,12 +69,12 @@ impl OperatorSubject {
 }
 
 impl Subject for OperatorSubject {
-    fn admit(caller: &Caller, state: &State, act: Option<Act>) -> Result<Self, Denied> {
+    fn admit(caller: &Caller, state: &State, act: Option<Act>) -> Result<Self, Denial> {
         match caller {
             Caller::Local(peer) if peer.is_admin() => {
                 Ok(Self { id: None, scope: Scope::ALL, exporter: None, authority: Vec::new() })
             }
-            Caller::Local(LocalPeer { uid, .. }) => Err(Denied::new(
+            Caller::Local(LocalPeer { uid, .. }) => Err(Denial::new(
                 Code::PermissionDenied,
                 format!("user {uid} is neither root nor in the group 'keyhole'"),
             )),
@@ -95,8 +95,8 @@ fn remote_operator(
     caller: &Caller,
     state: &State,
     act: Option<Act>,
-) -> Result<(NodeId, Scope), Denied> {
-    let denied = |why: String| Denied::new(Code::PermissionDenied, why);
+) -> Result<(NodeId, Scope), Denial> {
+    let denied = |why: String| Denial::new(Code::PermissionDenied, why);
     let identity = valid(caller, state)?;
     if identity.role != Role::Operator {
         return Err(denied(format!("a {}'s certificate is not an operator's", identity.role)));
@@ -150,11 +150,11 @@ impl MemberNode {
 }
 
 impl Subject for MemberNode {
-    fn admit(caller: &Caller, state: &State, _: Option<Act>) -> Result<Self, Denied> {
+    fn admit(caller: &Caller, state: &State, _: Option<Act>) -> Result<Self, Denial> {
         let identity = valid(caller, state)?;
         if identity.role != Role::Node {
             let why = format!("a {}'s certificate is not a node's", identity.role);
-            return Err(Denied::new(Code::PermissionDenied, why));
+            return Err(Denial::new(Code::PermissionDenied, why));
         }
         let id = member(identity, state)?;
         match caller {
@@ -184,7 +184,7 @@ impl FellowManager {
 }
 
 impl Subject for FellowManager {
-    fn admit(caller: &Caller, state: &State, _: Option<Act>) -> Result<Self, Denied> {
+    fn admit(caller: &Caller, state: &State, _: Option<Act>) -> Result<Self, Denial> {
         let identity = manager(caller, state)?;
         if state.cluster().is_none() {
             return Ok(Self { member: 0 });
@@ -192,7 +192,7 @@ impl Subject for FellowManager {
         let known = state.members().values().find(|member| member.node.as_str() == identity.id);
         known.map(|member| Self { member: member.id }).ok_or_else(|| {
             let why = format!("manager {} is not a member of this cluster", identity.id);
-            Denied::new(Code::PermissionDenied, why)
+            Denial::new(Code::PermissionDenied, why)
         })
     }
 }
@@ -204,13 +204,13 @@ impl Subject for FellowManager {
 pub struct RaftPeer(());
 
 impl Subject for RaftPeer {
-    fn admit(caller: &Caller, state: &State, _: Option<Act>) -> Result<Self, Denied> {
+    fn admit(caller: &Caller, state: &State, _: Option<Act>) -> Result<Self, Denial> {
         manager(caller, state).map(|_| Self(()))
     }
 }
 
 /// The caller's certificate, if it belongs to a manager that was not removed.
-fn manager<'a>(caller: &'a Caller, state: &State) -> Result<&'a PeerIdentity, Denied> {
+fn manager<'a>(caller: &'a Caller, state: &State) -> Result<&'a PeerIdentity, Denial> {
     // If this manager has just joined, it does not have the cluster's state yet. But TLS has
     // already checked that the caller belongs to the same cluster.
     let identity = match (state.cluster(), caller) {
@@ -218,7 +218,7 @@ fn manager<'a>(caller: &'a Caller, state: &State) -> Result<&'a PeerIdentity, De
         _ => valid(caller, state)?,
     };
     match identity.role {
-        Role::Manager if state.was_removed(&identity.id) => Err(Denied {
+        Role::Manager if state.was_removed(&identity.id) => Err(Denial {
             code: Code::PermissionDenied,
             why: format!("manager {} was removed from this cluster", identity.id),
             removed_manager: Some(identity.id.clone()),
@@ -226,7 +226,7 @@ fn manager<'a>(caller: &'a Caller, state: &State) -> Result<&'a PeerIdentity, De
         Role::Manager => Ok(identity),
         role => {
             let why = format!("a {role}'s certificate is not a manager's");
-            Err(Denied::new(Code::PermissionDenied, why))
+            Err(Denial::new(Code::PermissionDenied, why))
         }
     }
 }
@@ -245,7 +245,7 @@ impl Stranger {
 }
 
 impl Subject for Stranger {
-    fn admit(caller: &Caller, _: &State, _: Option<Act>) -> Result<Self, Denied> {
+    fn admit(caller: &Caller, _: &State, _: Option<Act>) -> Result<Self, Denial> {
         match caller {
             Caller::Remote(peer) => Ok(Self { address: peer.addr.to_string() }),
             Caller::Local(_) | Caller::Unknown => Err(no_certificate()),
@@ -256,13 +256,13 @@ impl Subject for Stranger {
 /// The holder of a certificate that may be renewed. This is allowed even for some time after the
 /// certificate has expired.
 #[derive(Debug)]
-pub struct Holder {
+pub struct RenewalCaller {
     id: NodeId,
     role: Role,
     authority: Vec<u8>,
 }
 
-impl Holder {
+impl RenewalCaller {
     /// The id in the certificate.
     pub fn id(&self) -> NodeId {
         self.id
@@ -279,20 +279,20 @@ impl Holder {
     }
 }
 
-impl Subject for Holder {
-    fn admit(caller: &Caller, state: &State, _: Option<Act>) -> Result<Self, Denied> {
+impl Subject for RenewalCaller {
+    fn admit(caller: &Caller, state: &State, _: Option<Act>) -> Result<Self, Denial> {
         let identity = certificate(caller, state)?;
         let id = member(identity, state)?;
         Ok(Self { id, role: identity.role, authority: identity.authority.clone() })
     }
 }
 
-fn no_certificate() -> Denied {
-    Denied::new(Code::Unauthenticated, "no client certificate; join the cluster first")
+fn no_certificate() -> Denial {
+    Denial::new(Code::Unauthenticated, "no client certificate; join the cluster first")
 }
 
 /// The caller's certificate, if it is of this cluster. The certificate may have expired.
-fn certificate<'a>(caller: &'a Caller, state: &State) -> Result<&'a PeerIdentity, Denied> {
+fn certificate<'a>(caller: &'a Caller, state: &State) -> Result<&'a PeerIdentity, Denial> {
     let Caller::Remote(peer) = caller else {
         return Err(no_certificate());
     };
@@ -300,7 +300,7 @@ fn certificate<'a>(caller: &'a Caller, state: &State) -> Result<&'a PeerIdentity
     let ours = state.cluster().is_some_and(|c| c.id == identity.cluster);
     match ours {
         true => Ok(identity),
-        false => Err(Denied::new(
+        false => Err(Denial::new(
             Code::PermissionDenied,
             format!("the certificate is from another cluster ({})", identity.cluster),
         )),
@@ -309,12 +309,12 @@ fn certificate<'a>(caller: &'a Caller, state: &State) -> Result<&'a PeerIdentity
 
 /// The caller's certificate, if it is valid now. This is checked for each request, because a
 /// certificate can expire while its connection is open.
-fn valid<'a>(caller: &'a Caller, state: &State) -> Result<&'a PeerIdentity, Denied> {
+fn valid<'a>(caller: &'a Caller, state: &State) -> Result<&'a PeerIdentity, Denial> {
     let identity = certificate(caller, state)?;
     let expired = identity.expired || identity.not_after < clock::unix_seconds();
     match expired {
         false => Ok(identity),
-        true => Err(Denied::new(
+        true => Err(Denial::new(
             Code::Unauthenticated,
             match identity.role {
                 Role::Operator => {
@@ -330,7 +330,7 @@ fn valid<'a>(caller: &'a Caller, state: &State) -> Result<&'a PeerIdentity, Deni
 }
 
 /// The id in the certificate, if the cluster still has a machine with this id and role.
-fn member(identity: &PeerIdentity, state: &State) -> Result<NodeId, Denied> {
+fn member(identity: &PeerIdentity, state: &State) -> Result<NodeId, Denial> {
     let id: Option<NodeId> = identity.id.parse().ok();
     let known = |id: &NodeId| match identity.role {
         Role::Node => state.nodes().contains_key(id),
@@ -340,7 +340,7 @@ fn member(identity: &PeerIdentity, state: &State) -> Result<NodeId, Denied> {
     id.filter(known).ok_or_else(|| {
         let (role, id) = (identity.role, &identity.id);
         let why = format!("{role} {id} is not a member of this cluster (any more); join it again");
-        Denied::new(Code::PermissionDenied, why)
+        Denial::new(Code::PermissionDenied, why)
     })
 }
 

@@ -13,7 +13,7 @@ use keyhole_wire::tls::{Identity, Role, connect};
 use super::root_ca::until_succeeded;
 use crate::authz::{Authorized, OwnWork};
 use crate::ca::certificate_record::{self, OWN_CERTIFICATE};
-use crate::ca::{CaError, Holder, issue, renewal_at};
+use crate::ca::{CaError, CertificateHolder, issue, renewal_at};
 use crate::clock;
 use crate::manager::{Manager, OwnIdentity};
 use crate::seal::MemberKey;
@@ -32,7 +32,7 @@ pub(crate) fn own_identity(
     who: &OwnIdentity,
 ) -> Result<Identity, CaError> {
     let (key, csr) = key_and_csr()?;
-    let holder = Holder { id: who.manager, role: Role::Manager };
+    let holder = CertificateHolder { id: who.manager, role: Role::Manager };
     let leaf = issue(cluster, own, holder, &csr)?;
     let chain = std::iter::once(leaf).chain(cluster.crosses(clock::now())).collect();
     Ok(Identity::new(chain, key)?)
@@ -122,7 +122,7 @@ async fn ask_one(manager: &Manager, address: &str) -> Result<Identity, String> {
 
 fn issue_own(manager: &Manager, by: &Authorized<OwnWork>) -> Result<Identity, String> {
     manager.view(by, |state| {
-        let cluster = state.cluster().ok_or(keyhole_state::Rejected::NotInitialised);
+        let cluster = state.cluster().ok_or(keyhole_state::Rejection::NotInitialised);
         let cluster = cluster.map_err(|e| rejected(&e).message().to_owned())?;
         let own = own_identity(cluster, manager.keyring.own(), &manager.own);
         own.map_err(|e| e.to_string())

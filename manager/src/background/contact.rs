@@ -12,13 +12,13 @@ use tokio::time::{Instant, sleep};
 use crate::authz::{Authorized, OwnWork};
 use crate::clock;
 use crate::manager::Manager;
-use crate::raft::{OUT_OF_REACH, Progress};
+use crate::raft::{FollowerProgress, REACH_TIMEOUT};
 
 /// How often to look.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a manager has to answer until it counts as back. Otherwise, a bad network would fill the
 /// log.
-const BACK_AFTER: Duration = Duration::from_secs(10);
+const RETURN_DELAY: Duration = Duration::from_secs(10);
 
 /// A manager that was reported as out of reach.
 struct Away {
@@ -43,7 +43,7 @@ pub(crate) async fn log_contact(manager: Arc<Manager>, by: Authorized<OwnWork>) 
         }
         for (id, failure) in failures {
             let silent = failure.since.elapsed();
-            if silent < OUT_OF_REACH {
+            if silent < REACH_TIMEOUT {
                 continue;
             }
             let last_failure = Instant::now();
@@ -57,12 +57,12 @@ pub(crate) async fn log_contact(manager: Arc<Manager>, by: Authorized<OwnWork>) 
             }
         }
         away.retain(|id, known| {
-            if known.last_failure.elapsed() < BACK_AFTER {
+            if known.last_failure.elapsed() < RETURN_DELAY {
                 return true;
             }
             // A follower does not call the other followers, so it does not know whether they are back.
             let leads = status.leader == Some(*id);
-            if leads || status.others.get(id).is_some_and(Progress::is_reached) {
+            if leads || status.others.get(id).is_some_and(FollowerProgress::is_reached) {
                 tracing::info!("{} is back", known.name);
             }
             false

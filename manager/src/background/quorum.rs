@@ -2,7 +2,7 @@
 //! majority, this manager would not learn that a node has lost access to a secret.
 //!
 //! Invariant: nodes may stay connected only if this manager has reached a majority within the last
-//! [`CUT_OFF`].
+//! [`QUORUM_TIMEOUT`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use crate::manager::Manager;
 
 /// How long a manager may be without a majority. After that, its nodes have to connect to another
 /// manager.
-const CUT_OFF: Duration = Duration::from_secs(10);
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long to wait between two checks, and how long one check may take.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -29,7 +29,7 @@ pub(crate) async fn watch_quorum(manager: Arc<Manager>, by: Authorized<OwnWork>)
         if heard {
             heard_at = look;
         }
-        let cut_off = !heard && heard_at.elapsed() >= CUT_OFF - CHECK_INTERVAL;
+        let cut_off = !heard && heard_at.elapsed() >= QUORUM_TIMEOUT - CHECK_INTERVAL;
         if manager.set_cut_off(cut_off) {
             match cut_off {
                 true => tracing::error!("cut off from the other managers: sending the nodes away"),

@@ -3,7 +3,7 @@
 //! when it has a certificate of the new CA.
 //!
 //! Invariants: a new leader continues where the previous leader stopped. A clock that is wrong for
-//! less than an hour ([`DOUBT`]) neither replaces the root CA nor ends the trust in a previous one.
+//! less than an hour ([`CLOCK_DOUBT_DELAY`]) neither replaces the root CA nor ends the trust in a previous one.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use tonic::Status;
 use crate::authz::{Action, Authorized, OwnWork};
 use crate::ca::expires_at;
 use crate::ca::successor::{new_ca, renewable_until, seconds};
-use crate::clock::{self, DOUBT, Overdue};
+use crate::clock::{self, CLOCK_DOUBT_DELAY, DueDate};
 use crate::manager::Manager;
 use crate::other_managers::ClusterSessions;
 
@@ -49,7 +49,7 @@ pub(crate) async fn keep_ca(manager: Arc<Manager>, by: Authorized<OwnWork>) {
 }
 
 /// What has to be done next.
-enum Due {
+enum CaStep {
     Nothing,
     Told(Box<Command>),
     /// A new root CA, unless it would lock out connected nodes.
@@ -63,9 +63,9 @@ struct Dates {
     /// certificate is parsed only once.
     end: Option<(u32, u64)>,
     /// The current root CA expires soon.
-    new_ca: Overdue,
+    new_ca: DueDate,
     /// All previous root CAs have reached their time limit.
-    former_cas: Overdue,
+    former_cas: DueDate,
 }
 
 impl Dates {
@@ -86,18 +86,18 @@ async fn step(
     let leads = manager.replica_status(by).is_leader;
     let due = manager.view(by, |state| match state.cluster() {
         Some(cluster) => due(manager, leads, state, cluster, dates),
-        None => Due::Nothing,
+        None => CaStep::Nothing,
     });
     let command = match due {
-        Due::Nothing => return Ok(false),
-        Due::Told(command) => *command,
-        Due::NewCa if would_leave_behind(manager, by).await.is_some() => {
+        CaStep::Nothing => return Ok(false),
+        CaStep::Told(command) => *command,
+        CaStep::NewCa if would_leave_behind(manager, by).await.is_some() => {
             // This check asks all managers for their nodes. Without a pause, every change would
             // cause another check.
             tokio::time::sleep(RETRY_DELAY).await;
             return Ok(false);
         }
-        Due::NewCa => {
+        CaStep::NewCa => {
             tracing::info!(
                 "the root CA expires soon, or a manager that knew its key is gone: making a new CA"
             );
@@ -129,24 +129,30 @@ pub(crate) async fn would_leave_behind<A: Action>(
     })
 }
 
-fn due(manager: &Manager, leads: bool, state: &State, cluster: &Cluster, dates: &mut Dates) -> Due {
+fn due(
+    manager: &Manager,
+    leads: bool,
+    state: &State,
+    cluster: &Cluster,
+    dates: &mut Dates,
+) -> CaStep {
     let (own, now) = (manager.own.member, clock::now());
     if cluster.uncertified.contains(&own) && is_of(manager, cluster) {
         let ca_number = cluster.ca_number;
-        return Due::Told(Box::new(Command::NoteCertificate { member: own, ca_number }));
+        return CaStep::Told(Box::new(Command::NoteCertificate { member: own, ca_number }));
     }
     let ends_soon = state.new_ca_is_due(seconds(dates.end(cluster)), seconds(renewable_until()));
-    let new_ca = dates.new_ca.is_certain(ends_soon, DOUBT) || cluster.new_ca_due;
+    let new_ca = dates.new_ca.is_certain(ends_soon, CLOCK_DOUBT_DELAY) || cluster.new_ca_due;
     // Until this is certain, `keep_roots` ends the trust on each manager. That can be undone.
     let former_cas = &cluster.former_cas;
     let over = !former_cas.is_empty() && former_cas.iter().all(|former| former.until <= now);
-    let certain = dates.former_cas.is_certain(over, DOUBT) || !over;
+    let certain = dates.former_cas.is_certain(over, CLOCK_DOUBT_DELAY) || !over;
     match leads {
-        true if new_ca => Due::NewCa,
+        true if new_ca => CaStep::NewCa,
         true if certain && state.former_cas_are_done(now) => {
-            Due::Told(Box::new(Command::ForgetFormerCas))
+            CaStep::Told(Box::new(Command::ForgetFormerCas))
         }
-        _ => Due::Nothing,
+        _ => CaStep::Nothing,
     }
 }
 
@@ -162,17 +168,17 @@ pub(crate) async fn succeeded<A: Action>(
     manager: &Manager,
     by: &Authorized<A>,
 ) -> Result<(), Status> {
-    const LOOK: Duration = Duration::from_millis(10);
-    const PATIENCE: Duration = Duration::from_secs(5);
+    const POLL_INTERVAL: Duration = Duration::from_millis(10);
+    const SETTLE_TIMEOUT: Duration = Duration::from_secs(5);
     let settled = async {
         while manager.view(by, |state| state.cluster().is_some_and(|it| !is_of(manager, it))) {
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
     let late = |_| {
         Status::unavailable("this manager has no certificate of the new root CA yet; try again")
     };
-    tokio::time::timeout(PATIENCE, settled).await.map_err(late)
+    tokio::time::timeout(SETTLE_TIMEOUT, settled).await.map_err(late)
 }
 
 /// Waits until this manager needs a new certificate because the root CA has changed.

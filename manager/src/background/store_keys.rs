@@ -10,14 +10,15 @@ use std::time::Duration;
 
 use keyhole_secmem::Key32;
 use keyhole_state::{
-    Cluster, Command, Member, NewStoreKeys, Renewal, ShredStanding, State, StoreDue, StoreUnder,
+    Cluster, Command, Member, NewStoreKeys, RenewalReason, ShredStanding, State, StoreDue,
+    StoreUnder,
 };
 
 use crate::authz::{Authorized, OwnWork};
-use crate::key_place::KeyPlace;
+use crate::key_file::KeyFile;
 use crate::keys::Kek;
 use crate::manager::Manager;
-use crate::seal::{Purpose, seal_key_for_members};
+use crate::seal::{KeyPurpose, seal_key_for_members};
 use crate::store::{SealedFor, SealedStore};
 
 /// The name of the unlock key in error messages.
@@ -34,21 +35,21 @@ const RETRY_DELAYS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs
 pub(crate) fn new_store_keys(
     state: &State,
     cluster: &Cluster,
-    why: Renewal,
+    why: RenewalReason,
 ) -> Result<NewStoreKeys, String> {
     let failed = |e: &dyn std::fmt::Display| format!("cannot make an unlock key: {e}");
     let number = cluster.store_keys.number + 1;
     let locked = match why {
-        Renewal::Autolock => true,
-        Renewal::NoAutolock => false,
-        Renewal::UnlockKey | Renewal::Stores | Renewal::Shred => {
+        RenewalReason::Autolock => true,
+        RenewalReason::NoAutolock => false,
+        RenewalReason::UnlockKey | RenewalReason::Stores | RenewalReason::Shred => {
             cluster.store_keys.unlock.is_some()
         }
     };
     let sealed = || {
         let copy = Key32::generate().and_then(|key| key.to_secret()).map_err(|e| failed(&e))?;
         let holders = state.members().values().filter(|member: &&Member| member.voter);
-        seal_key_for_members(&cluster.id, Purpose::Unlock(number), &copy, holders)
+        seal_key_for_members(&cluster.id, KeyPurpose::Unlock(number), &copy, holders)
             .map_err(|e| failed(&e))
     };
     let unlock = locked.then(sealed).transpose()?;
@@ -60,7 +61,7 @@ pub(crate) fn new_store_keys(
 pub(crate) async fn keep_store_keys(
     manager: Arc<Manager>,
     by: Authorized<OwnWork>,
-    place: KeyPlace,
+    place: KeyFile,
 ) {
     let mut changes = manager.work_due(&by);
     let [first, longest] = RETRY_DELAYS;
@@ -100,7 +101,7 @@ enum Next {
 async fn step(
     manager: &Arc<Manager>,
     by: &Authorized<OwnWork>,
-    place: &KeyPlace,
+    place: &KeyFile,
 ) -> Result<Next, String> {
     if let Some(new) = next_request(manager, by)? {
         manager.propose_if_due(by, Command::RenewStoreKeys(Box::new(new))).await?;
@@ -128,14 +129,14 @@ async fn step(
     if told {
         return Ok(Next::Rest(if waits { UNSEEN } else { "" }));
     }
-    settle(&replica.store().as_sealed(), place)?;
+    settle_key_file(&replica.store().as_sealed(), place)?;
     manager.propose_if_due(by, Command::NoteStore { member, under: has }).await?;
     Ok(Next::More)
 }
 
 /// Moves the key that opens the store to the key file, and destroys the previous key. For a locked
 /// store, this destroys all key files.
-fn settle(sealed: &SealedStore, place: &KeyPlace) -> Result<(), String> {
+fn settle_key_file(sealed: &SealedStore, place: &KeyFile) -> Result<(), String> {
     place.settle(sealed).map_err(|error| {
         format!("the store is under new keys, but the previous key still exists: {error}")
     })
@@ -156,10 +157,10 @@ fn next_request(
     }
     let demand = manager.view(by, |state| match (state.shredding(), state.cluster()) {
         (Some(ShredStanding::Ready), Some(cluster)) => {
-            new_store_keys(state, cluster, Renewal::Shred).map(Some)
+            new_store_keys(state, cluster, RenewalReason::Shred).map(Some)
         }
         (_, Some(cluster)) if cluster.store_keys.renewal_due => {
-            new_store_keys(state, cluster, Renewal::Stores).map(Some)
+            new_store_keys(state, cluster, RenewalReason::Stores).map(Some)
         }
         _ => Ok(None),
     });
@@ -172,7 +173,7 @@ fn next_request(
 async fn write_anew(
     manager: &Arc<Manager>,
     by: &Authorized<OwnWork>,
-    place: &KeyPlace,
+    place: &KeyFile,
     due: StoreDue,
 ) -> Result<(), String> {
     let replica = manager.own_replica(by);
@@ -182,7 +183,7 @@ async fn write_anew(
         // The store may have been rewritten for another request just now. Then its key is still in
         // the file for the next key. Move this key to the key file first. Otherwise, the new store
         // would get the same key.
-        settle(&present, place)?;
+        settle_key_file(&present, place)?;
     }
     let kek = match locked {
         true => unlock_key(manager, by, number)?,
@@ -212,7 +213,7 @@ fn unlock_key(manager: &Manager, by: &Authorized<OwnWork>, number: u64) -> Resul
 pub(crate) fn open_unlock_key(manager: &Manager, cluster: &Cluster) -> Result<Key32, String> {
     let keys = &cluster.store_keys;
     let sealed = keys.unlock.as_ref().ok_or("there is no unlock key")?;
-    let opened = manager.keyring.own().open(&cluster.id, Purpose::Unlock(keys.number), sealed);
+    let opened = manager.keyring.own().open(&cluster.id, KeyPurpose::Unlock(keys.number), sealed);
     let opened = opened.map_err(|error| error.to_string())?;
     let key = Key32::from_secret(&opened).map_err(|error| error.to_string())?;
     Ok(key.ok_or("the unlock key is not 32 bytes long")?)

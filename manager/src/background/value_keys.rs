@@ -15,7 +15,7 @@ use keyhole_state::{Cluster, Command, Member, NewKey, PlacedValue, ResealItem, S
 use crate::authz::{Authorized, OwnWork};
 use crate::ca::new_token;
 use crate::manager::Manager;
-use crate::seal::{Purpose, open_value, seal_key_for_members, seal_value};
+use crate::seal::{KeyPurpose, open_value, seal_key_for_members, seal_value};
 
 /// How many values one command seals again. The number is small, so that other commands need not
 /// wait long.
@@ -33,7 +33,7 @@ pub(crate) fn new_key(state: &State, cluster: &Cluster) -> Result<NewKey, String
     let key = Key32::generate().map_err(|e| failed(&e))?;
     let copy = key.to_secret().map_err(|e| failed(&e))?;
     let holders = state.members().values().filter(|member: &&Member| member.voter);
-    let sealed = seal_key_for_members(&cluster.id, Purpose::Keyring(epoch), &copy, holders);
+    let sealed = seal_key_for_members(&cluster.id, KeyPurpose::Keyring(epoch), &copy, holders);
     let key = Arc::new(key);
     let token =
         |role| new_token(&cluster.ca_certificate, role, epoch, key.clone()).map_err(|e| failed(&e));
@@ -46,7 +46,7 @@ pub(crate) fn new_key(state: &State, cluster: &Cluster) -> Result<NewKey, String
 }
 
 /// What the leader has to do next.
-enum Due {
+enum ValueKeyStep {
     Nothing,
     Key(Box<NewKey>),
     Values(Vec<ResealItem>),
@@ -84,19 +84,19 @@ async fn step(
     }
     let due = manager.view_cluster(by, |state, cluster| Ok(due(manager, state, cluster, from)));
     let command = match due.map_err(|status| status.message().to_owned())?? {
-        Due::Nothing => return Ok(false),
+        ValueKeyStep::Nothing => return Ok(false),
         // A new key has to lock out managers that have lost their vote. If this leader is such a
         // manager, it makes no key. Instead, it transfers leadership, and the next leader makes the
         // key.
-        Due::Key(_) if manager.without_keys().is_some() => return Ok(false),
-        Due::Key(new) => {
+        ValueKeyStep::Key(_) if manager.without_keys().is_some() => return Ok(false),
+        ValueKeyStep::Key(new) => {
             tracing::info!(
                 epoch = new.epoch,
                 "a manager that knew the value keys is gone: making a new value key"
             );
             Command::RotateKeyring(new)
         }
-        Due::Values(items) => Command::Reseal { items },
+        ValueKeyStep::Values(items) => Command::Reseal { items },
     };
     manager.propose_if_due(by, command).await.map(|()| true)
 }
@@ -106,17 +106,17 @@ fn due(
     state: &State,
     cluster: &Cluster,
     from: &mut Option<SecretId>,
-) -> Result<Due, String> {
+) -> Result<ValueKeyStep, String> {
     if cluster.rekey {
-        return Ok(Due::Key(Box::new(new_key(state, cluster)?)));
+        return Ok(ValueKeyStep::Key(Box::new(new_key(state, cluster)?)));
     }
     if state.values_under_old_keys() == 0 {
         // An operator may have removed the last value under an old key. Then no value has to be
         // sealed again, but the old key still has to be removed. A command without values does
         // that.
         return Ok(match state.has_unused_keys() {
-            true => Due::Values(Vec::new()),
-            false => Due::Nothing,
+            true => ValueKeyStep::Values(Vec::new()),
+            false => ValueKeyStep::Nothing,
         });
     }
     let mut values = state.next_to_reseal(*from, BATCH, BATCH_BYTES);
@@ -131,7 +131,7 @@ fn due(
         let old = manager.keyring.key(cluster, value.epoch).map_err(|e| e.to_string())?;
         reseal(&cluster.id, &old, cluster.epoch, &current, (id, version, value))
     });
-    Ok(Due::Values(items.collect::<Result<_, String>>()?))
+    Ok(ValueKeyStep::Values(items.collect::<Result<_, String>>()?))
 }
 
 fn reseal(

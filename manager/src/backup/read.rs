@@ -19,12 +19,12 @@ use prost::Message;
 use zeroize::Zeroizing;
 
 use super::passphrase::{candidates, only_line};
-use super::{FORMAT, Hashed, MAGIC, MAX_RECORD, MAX_WORK_FACTOR};
+use super::{FORMAT, HashingStream, MAGIC, MAX_RECORD, MAX_WORK_FACTOR};
 use crate::codec::decode_row;
 
 /// The secret that opens a backup.
 #[derive(Debug)]
-pub enum Unlock {
+pub enum BackupKey {
     /// The passphrase of the backup, as the operator typed it, or the content of a passphrase file.
     Passphrase(SecretBytes),
     /// The content of an age identity file. One of its identities must belong to a recipient of the
@@ -79,7 +79,7 @@ impl BackupError {
 
 /// A backup that is being read.
 pub struct BackupReader<R: Read> {
-    input: Hashed<StreamReader<R>>,
+    input: HashingStream<StreamReader<R>>,
     header: v1::BackupHeader,
     keyring: BTreeMap<u32, Key32>,
     ca_key: SecretBytes,
@@ -87,8 +87,8 @@ pub struct BackupReader<R: Read> {
 
 impl<R: Read> BackupReader<R> {
     /// Decrypts the backup, and reads its header and the keys.
-    pub fn open(input: R, unlock: &Unlock) -> Result<Self, BackupError> {
-        let mut input = Hashed::new(decrypt(input, unlock)?);
+    pub fn open(input: R, unlock: &BackupKey) -> Result<Self, BackupError> {
+        let mut input = HashingStream::new(decrypt(input, unlock)?);
         let mut magic = [0; MAGIC.len()];
         input.read_exact(&mut magic).map_err(BackupError::io)?;
         if magic != MAGIC {
@@ -169,7 +169,7 @@ impl<R: Read> BackupReader<R> {
     }
 }
 
-fn decrypt<R: Read>(input: R, unlock: &Unlock) -> Result<StreamReader<R>, BackupError> {
+fn decrypt<R: Read>(input: R, unlock: &BackupKey) -> Result<StreamReader<R>, BackupError> {
     let file = Decryptor::new(input).map_err(|error| match error {
         DecryptError::Io(error) if error.kind() != io::ErrorKind::UnexpectedEof => {
             BackupError::io(error)
@@ -177,10 +177,10 @@ fn decrypt<R: Read>(input: R, unlock: &Unlock) -> Result<StreamReader<R>, Backup
         _ => BackupError::NotAge,
     })?;
     match unlock {
-        Unlock::Passphrase(_) if !file.is_scrypt() => Err(BackupError::Locked(
+        BackupKey::Passphrase(_) if !file.is_scrypt() => Err(BackupError::Locked(
             "it is encrypted to recipients, not to a passphrase; give --identity-file",
         )),
-        Unlock::Passphrase(text) => {
+        BackupKey::Passphrase(text) => {
             let all = candidates(text.as_slice()).map_err(BackupError::Locked)?;
             let any = AnyPassphrase(all.into_iter().map(with_limit).collect());
             let odd = only_line(text.as_slice()).err();
@@ -188,10 +188,10 @@ fn decrypt<R: Read>(input: R, unlock: &Unlock) -> Result<StreamReader<R>, Backup
             let any = std::iter::once(&any as &dyn Identity);
             file.decrypt(any).map_err(|error| opening(error, refused))
         }
-        Unlock::Identities(_) if file.is_scrypt() => Err(BackupError::Locked(
+        BackupKey::Identities(_) if file.is_scrypt() => Err(BackupError::Locked(
             "it is encrypted to a passphrase, not to recipients; give --passphrase-file",
         )),
-        Unlock::Identities(bytes) => {
+        BackupKey::Identities(bytes) => {
             let odd = "the identity file has a line that is not an identity: an identity begins with \
                        AGE-SECRET-KEY-1 or AGE-SECRET-KEY-PQ-1";
             // Identities may be written in lower case, but the library `age` reads only upper case.

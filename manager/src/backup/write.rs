@@ -16,11 +16,11 @@ use prost::Message;
 use zeroize::Zeroizing;
 
 use super::passphrase::whole;
-use super::{FORMAT, Hashed, MAGIC, MAX_RECORD, WORK_FACTOR};
+use super::{FORMAT, HashingStream, MAGIC, MAX_RECORD, WORK_FACTOR};
 use crate::codec::decode_row;
 use crate::raft::SnapshotData;
-use crate::seal::{MemberKey, Purpose};
-use crate::store::Position;
+use crate::seal::{KeyPurpose, MemberKey};
+use crate::store::LogPosition;
 
 /// Approximate size of a record with rows, in bytes.
 const BATCH_BYTES: usize = 1 << 20;
@@ -109,18 +109,18 @@ fn recipient(text: &str) -> Result<Box<dyn age::Recipient + Send>, String> {
 }
 
 /// A backup that is not written yet.
-pub(crate) struct Backup {
+pub(crate) struct PendingBackup {
     header: v1::BackupHeader,
     keys: v1::BackupKeys,
     rows: SnapshotData,
 }
 
-impl Backup {
+impl PendingBackup {
     /// Prepares a backup of `rows`, the rows of the replicated state at `position`. Also opens the
     /// keys that are sealed in these rows. This function blocks its thread, so do not call it in an
     /// async task.
     pub(crate) fn of(
-        (position, rows): (Position, SnapshotData),
+        (position, rows): (LogPosition, SnapshotData),
         own: &MemberKey,
         at: Timestamp,
     ) -> io::Result<Self> {
@@ -157,7 +157,7 @@ impl Backup {
     /// Writes the whole backup, encrypted. This function blocks its thread, so do not call it in an
     /// async task.
     pub(crate) fn write(self, to: Encryptor, out: impl Write) -> io::Result<()> {
-        let mut out = Hashed::new(to.wrap_output(out)?);
+        let mut out = HashingStream::new(to.wrap_output(out)?);
         out.write_all(MAGIC)?;
         put(&mut out, Record::Header(self.header))?;
         put(&mut out, Record::Keys(self.keys))?;
@@ -176,9 +176,9 @@ fn keys(cluster: &Cluster, own: &MemberKey) -> io::Result<v1::BackupKeys> {
     };
     let mut keyring = std::collections::BTreeMap::new();
     for (epoch, sealed) in &cluster.keyring {
-        keyring.insert(*epoch, open(&cluster.id, Purpose::Keyring(*epoch), sealed)?);
+        keyring.insert(*epoch, open(&cluster.id, KeyPurpose::Keyring(*epoch), sealed)?);
     }
-    Ok(v1::BackupKeys { keyring, ca_key: open(&cluster.id, Purpose::Ca, &cluster.ca_key)? })
+    Ok(v1::BackupKeys { keyring, ca_key: open(&cluster.id, KeyPurpose::Ca, &cluster.ca_key)? })
 }
 
 /// Writes a record, but refuses a record that is too large to be read again.
@@ -236,7 +236,7 @@ mod tests {
     use keyhole_state::{SealedValue, SecretVersion};
 
     use super::*;
-    use crate::backup::{BackupError, BackupReader, Unlock};
+    use crate::backup::{BackupError, BackupKey, BackupReader};
     use age::secrecy::ExposeSecret;
 
     #[test]
@@ -277,7 +277,7 @@ mod tests {
         let unlock = || {
             let text = identity.to_string();
             let mut text = text.expose_secret().as_bytes().to_vec();
-            Unlock::Identities(SecretBytes::copy_from(&mut text).unwrap())
+            BackupKey::Identities(SecretBytes::copy_from(&mut text).unwrap())
         };
         let opened = |format| {
             let to = SealTo::Recipients(vec![Box::new(identity.to_public())]);

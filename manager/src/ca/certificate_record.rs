@@ -16,7 +16,7 @@ pub(crate) const OWN_CERTIFICATE: &str = "own certificate";
 const FORMAT: u32 = 1;
 
 /// This manager's certificate with its private key, and the root CAs (DER) that the manager trusts.
-pub(crate) struct Proof {
+pub(crate) struct ManagerCredentials {
     pub(crate) identity: Identity,
     pub(crate) roots: Vec<Vec<u8>>,
 }
@@ -38,7 +38,7 @@ pub(crate) fn to_secret(identity: &Identity, roots: &[Vec<u8>]) -> Result<Secret
 }
 
 /// Decodes what [`to_secret`] encoded.
-pub(crate) fn from_secret(kept: &SecretBytes) -> Result<Proof, String> {
+pub(crate) fn from_secret(kept: &SecretBytes) -> Result<ManagerCredentials, String> {
     let record = v1::NodeIdentity::decode(kept.as_slice()).map_err(|e| e.to_string())?;
     if record.format != FORMAT {
         return Err(format!("it has format {}, this keyhole knows format {FORMAT}", record.format));
@@ -47,5 +47,5 @@ pub(crate) fn from_secret(kept: &SecretBytes) -> Result<Proof, String> {
     let chain = record.chain.iter().map(|der| der.to_vec()).collect();
     let identity = Identity::new(chain, key.map_err(|e| e.to_string())?);
     let roots = record.roots.iter().map(|der| der.to_vec()).collect();
-    Ok(Proof { identity: identity.map_err(|e| e.to_string())?, roots })
+    Ok(ManagerCredentials { identity: identity.map_err(|e| e.to_string())?, roots })
 }

@@ -9,7 +9,9 @@ use keyhole_secmem::{LockError, SecretBytes};
 use keyhole_state::{Cluster, NewCa, State};
 use keyhole_wire::pem;
 use keyhole_wire::tls::certificate::{backdated, leaf_params};
-use keyhole_wire::tls::{EXPIRED_GRACE, Role, RootError, check_chain, check_root, key_id};
+use keyhole_wire::tls::{
+    EXPIRED_CERTIFICATE_TIMEOUT, Role, RootError, check_chain, check_root, key_id,
+};
 use rcgen::{KeyPair, PublicKeyData};
 use x509_parser::prelude::{FromDer, X509Certificate};
 
@@ -86,7 +88,7 @@ impl ImportedCa {
         let now = clock::unix_seconds();
         // The previous CA stays trusted for EXPIRED_GRACE. The new CA has to be valid for that
         // time, and for one more lifetime of a certificate.
-        let until = now + EXPIRED_GRACE.as_secs() + cluster.certificate_seconds;
+        let until = now + EXPIRED_CERTIFICATE_TIMEOUT.as_secs() + cluster.certificate_seconds;
         check_root(&self.certificate, now..=until).map_err(ImportError::Root)?;
         let id = key_id(&self.certificate);
         if cluster.roots(clock::now()).iter().any(|root| key_id(root) == id) {

@@ -6,11 +6,11 @@
 use keyhole_domain::Timestamp;
 use keyhole_secmem::SecretBytes;
 use keyhole_state::{Cluster, FormerCa, Member, NewCa, State};
-use keyhole_wire::tls::EXPIRED_GRACE;
+use keyhole_wire::tls::EXPIRED_CERTIFICATE_TIMEOUT;
 
 use super::{CaError, RootCa, cross_sign, new_root, validity};
 use crate::clock;
-use crate::seal::{KeyringError, MemberKey, Purpose, seal_key_for_members};
+use crate::seal::{KeyPurpose, KeyringError, MemberKey, seal_key_for_members};
 
 /// Makes the record that keeps the current root CA of `cluster` as a previous CA.
 ///
@@ -31,7 +31,7 @@ pub(crate) fn former_ca(
 
 /// A node that is off now may renew its certificate until this time, in Unix seconds.
 pub(crate) fn renewable_until() -> u64 {
-    clock::unix_seconds() + EXPIRED_GRACE.as_secs()
+    clock::unix_seconds() + EXPIRED_CERTIFICATE_TIMEOUT.as_secs()
 }
 
 pub(crate) fn seconds(unix: u64) -> Timestamp {
@@ -52,9 +52,9 @@ pub(crate) fn new_ca_of(
     own: &MemberKey,
     new: RootCa<'_>,
 ) -> Result<NewCa, CaError> {
-    let old_key = own.open(&cluster.id, Purpose::Ca, &cluster.ca_key)?;
+    let old_key = own.open(&cluster.id, KeyPurpose::Ca, &cluster.ca_key)?;
     let holders = state.members().values().filter(|member: &&Member| member.voter);
-    let key = seal_key_for_members(&cluster.id, Purpose::Ca, new.key, holders);
+    let key = seal_key_for_members(&cluster.id, KeyPurpose::Ca, new.key, holders);
     let key = key.map_err(|error| KeyringError::Seal { key: "CA's key", error })?;
     let former = former_ca(cluster, new, &old_key)?;
     Ok(NewCa { number: cluster.ca_number + 1, certificate: new.certificate.to_vec(), key, former })

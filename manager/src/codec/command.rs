@@ -4,7 +4,7 @@ use keyhole_proto::v1::envelope::rotate_at_source as step;
 use keyhole_proto::v1::{self, actor, envelope};
 use keyhole_state::{
     Actor, ClusterChange, Command, Envelope, InitCluster, NewCa, NewKey, NewStoreKeys, NodeChange,
-    Renewal, ResealItem, Restoration, RotateItem, RunningTasks, SourceStep, StoreUnder,
+    RenewalReason, ResealItem, Restoration, RotateItem, RunningTasks, SourceStep, StoreUnder,
 };
 
 use super::wire::{WireForm, convert, enumeration, mandatory, oneof, record};
@@ -153,7 +153,7 @@ oneof!(SourceStep as step::Step,
     from_wire { step::Step::Failed(problem) => SourceStep::Failed { problem } }
 );
 
-enumeration!(Renewal as envelope::renew_store_keys::Why {
+enumeration!(RenewalReason as envelope::renew_store_keys::Why {
     Autolock, NoAutolock, UnlockKey, Stores, Shred
 });
 

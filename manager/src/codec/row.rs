@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 use keyhole_domain::{Timestamp, Version};
 use keyhole_proto::v1::{self, rotation_row, row, store_keys};
 use keyhole_state::{
-    Asked, AuditHead, Cluster, Credential, Life, Node, RetainedGrants, Rotation, Row, Secret,
-    SecretVersion, Service, Shred, StoreKeys, StoreUnder, StoreWritten, Task, TaskEnd,
+    AuditHead, Cluster, Credential, CredentialLife, Node, RetainedGrants, Rotation,
+    RotationRequest, Row, Secret, SecretVersion, Service, Shred, StoreKeys, StoreUnder,
+    StoreWritten, Task, TaskEnd,
 };
 use prost::Message;
 
@@ -62,7 +63,7 @@ oneof!(Row as row::Row,
     }
 );
 
-record!(Asked as rotation_row::Asked, "asked." { at, index, now });
+record!(RotationRequest as rotation_row::Asked, "asked." { at, index, now });
 record!(Cluster as v1::ClusterRow, "cluster." {
     id, incarnation, created_at, ca_certificate, ca_key, keyring, epoch, worker_token,
     manager_token, unconstrained, quota_bytes, certificate_seconds, next_grant, next_member, rekey,
@@ -145,11 +146,11 @@ impl WireForm<Vec<rotation_row::Credential>> for BTreeMap<Version, Credential> {
         let all = self.iter().map(|(version, credential)| rotation_row::Credential {
             version: version.get(),
             id: credential.id.clone(),
-            ending: matches!(credential.life, Life::Ending { .. }),
-            now: matches!(credential.life, Life::Ending { now: true }),
+            ending: matches!(credential.life, CredentialLife::Ending { .. }),
+            now: matches!(credential.life, CredentialLife::Ending { now: true }),
             ended: match credential.life {
-                Life::Ended(at) => at.0,
-                Life::Living | Life::Ending { .. } => 0,
+                CredentialLife::Ended(at) => at.0,
+                CredentialLife::Living | CredentialLife::Ending { .. } => 0,
             },
             warnings: credential.warnings.clone(),
         });
@@ -159,9 +160,9 @@ impl WireForm<Vec<rotation_row::Credential>> for BTreeMap<Version, Credential> {
     fn from_wire(all: Vec<rotation_row::Credential>, _: &'static str) -> Result<Self> {
         let all = all.into_iter().map(|one| {
             let life = match (one.ended, one.ending) {
-                (0, false) => Life::Living,
-                (0, true) => Life::Ending { now: one.now },
-                (at, _) => Life::Ended(Timestamp(at)),
+                (0, false) => CredentialLife::Living,
+                (0, true) => CredentialLife::Ending { now: one.now },
+                (at, _) => CredentialLife::Ended(Timestamp(at)),
             };
             let version = WireForm::from_wire(one.version, "credential.version")?;
             Ok((version, Credential { id: one.id, life, warnings: one.warnings }))

@@ -30,9 +30,9 @@ pub(crate) fn of_value(value: &[u8], typed: u64) -> Option<Timestamp> {
 
 /// When the versions of one secret expire. Versions without a time are left out.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(crate) struct Expiries(BTreeMap<Version, Timestamp>);
+pub(crate) struct VersionExpiries(BTreeMap<Version, Timestamp>);
 
-impl Expiries {
+impl VersionExpiries {
     /// The times of the versions that the secret still has.
     pub(crate) fn of(secret: &Secret) -> Self {
         let mut all = read(&secret.labels).unwrap_or_default();
@@ -65,14 +65,14 @@ impl Expiries {
 }
 
 /// Reads the label. `None` if there is none, or if an operator used its key for something else.
-fn read(labels: &Labels) -> Option<Expiries> {
+fn read(labels: &Labels) -> Option<VersionExpiries> {
     let pair = |text: &str| {
         let (version, at) = text.split_once('=')?;
         let at = humantime::parse_rfc3339(at).ok()?.duration_since(UNIX_EPOCH).ok()?;
         let at = u64::try_from(at.as_nanos()).unwrap_or(u64::MAX);
         Some((Version::new(version.parse().ok()?)?, Timestamp(at)))
     };
-    labels.value(LABEL)?.split(' ').map(pair).collect::<Option<_>>().map(Expiries)
+    labels.value(LABEL)?.split(' ').map(pair).collect::<Option<_>>().map(VersionExpiries)
 }
 
 /// The labels that operators gave a secret.
@@ -112,7 +112,7 @@ mod tests {
     fn each_version_has_its_own_time_and_operators_see_only_their_labels() {
         let own = labels(&[("env", "prod")]);
         let version = |number| Version::new(number).unwrap();
-        let one = Expiries::default().with(version(7), JANUARY_2, &own);
+        let one = VersionExpiries::default().with(version(7), JANUARY_2, &own);
         assert_eq!(one.value(LABEL), Some("7=2027-01-02T00:00:00Z"));
         let two = read(&one).unwrap().with(version(10), MARCH_1, &one);
         let times = read(&two).unwrap();
@@ -128,8 +128,8 @@ mod tests {
         let names: Vec<String> = (0..keyhole_domain::MAX_LABELS).map(|n| n.to_string()).collect();
         let pairs: Vec<(&str, &str)> = names.iter().map(|name| (name.as_str(), "")).collect();
         let full = labels(&pairs);
-        assert_eq!(Expiries::default().with(Version::FIRST, MARCH_1, &full), full);
-        let almost = Expiries::default().with(Version::FIRST, MARCH_1, &labels(&pairs[1..]));
+        assert_eq!(VersionExpiries::default().with(Version::FIRST, MARCH_1, &full), full);
+        let almost = VersionExpiries::default().with(Version::FIRST, MARCH_1, &labels(&pairs[1..]));
         let add = BTreeMap::from([("0".to_owned(), String::new())]);
         assert_eq!(super::super::changed(&almost, &[], &add).unwrap(), full);
     }

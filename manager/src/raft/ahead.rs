@@ -9,19 +9,19 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use super::live::Live;
+use super::shared_state::SharedState;
 use super::types::{LogId, OnStop, TypeConfig, Vote};
 
 /// Compares what a leader sends with what was applied here. Clones share the result.
 #[derive(Clone)]
 pub(super) struct AheadCheck {
-    live: Live,
+    live: SharedState,
     on_stop: OnStop,
     ahead: Arc<AtomicBool>,
 }
 
 impl AheadCheck {
-    pub(super) fn new(live: Live, on_stop: OnStop) -> Self {
+    pub(super) fn new(live: SharedState, on_stop: OnStop) -> Self {
         Self { live, on_stop, ahead: Arc::default() }
     }
 
@@ -78,11 +78,11 @@ fn contradicts(applied: &LogId, sent: &LogId) -> bool {
 mod tests {
     use super::super::types::log_id;
     use super::contradicts;
-    use crate::store::Position;
+    use crate::store::LogPosition;
 
     #[test]
     fn a_leader_without_an_applied_entry_is_noticed() {
-        let at = |term, index| log_id(Position { term, index });
+        let at = |term, index| log_id(LogPosition { term, index });
         let applied = at(3, 100);
         for (sent, lacks) in [
             (at(3, 100), false),

@@ -58,9 +58,9 @@ impl RowDigests {
 
 /// The digests after the last log entries, oldest first.
 #[derive(Debug, Default)]
-pub(super) struct History(VecDeque<StateDigest>);
+pub(super) struct DigestHistory(VecDeque<StateDigest>);
 
-impl History {
+impl DigestHistory {
     pub(super) fn beginning_with(digest: StateDigest) -> Self {
         Self([digest].into())
     }

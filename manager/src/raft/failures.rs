@@ -2,7 +2,7 @@
 //!
 //! Only managers that Raft calls are known here. A leader calls all others, and so does a manager
 //! without a leader. A follower calls nobody.
-use super::line::{PeerConnectError, PeerError};
+use super::peer_connection::{PeerConnectError, PeerError};
 use keyhole_wire::tls::ConnectError;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -12,11 +12,11 @@ use tokio::time::Instant;
 /// A failure without a new one for this long is out of date, because Raft no longer calls the
 /// manager. The longest time between two calls is 2.4 s (`quorum_loss_probe_interval`), and the time
 /// to connect.
-const CURRENT: Duration = Duration::from_secs(10);
+const FAILURE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Another manager that does not answer.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Failure {
+pub struct PeerFailure {
     /// When the first call failed after the last answer.
     pub since: Instant,
     /// Why the last call failed, and what to do.
@@ -26,9 +26,9 @@ pub struct Failure {
 
 /// The managers that do not answer, by Raft id.
 #[derive(Default)]
-pub(super) struct Failures(Mutex<BTreeMap<u64, Failure>>);
+pub(super) struct PeerFailures(Mutex<BTreeMap<u64, PeerFailure>>);
 
-impl Failures {
+impl PeerFailures {
     /// Remembers the result of a call to the manager at `address`.
     pub(super) fn note<T>(&self, member: u64, address: &str, answer: &Result<T, PeerError>) {
         let mut failures = self.0.lock();
@@ -39,19 +39,19 @@ impl Failures {
         let now = Instant::now();
         let known = failures.get(&member).filter(|known| known.is_current());
         let since = known.map_or(now, |known| known.since);
-        failures.insert(member, Failure { since, why: reason(address, error), last: now });
+        failures.insert(member, PeerFailure { since, why: reason(address, error), last: now });
     }
 
-    pub(super) fn all(&self) -> BTreeMap<u64, Failure> {
+    pub(super) fn all(&self) -> BTreeMap<u64, PeerFailure> {
         let mut failures = self.0.lock();
         failures.retain(|_, failure| failure.is_current());
         failures.clone()
     }
 }
 
-impl Failure {
+impl PeerFailure {
     fn is_current(&self) -> bool {
-        self.last.elapsed() < CURRENT
+        self.last.elapsed() < FAILURE_TIMEOUT
     }
 }
 

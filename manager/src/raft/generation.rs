@@ -2,14 +2,14 @@
 //!
 //! Invariant: only one generation is written at a time, and Raft learns of its snapshot only when it
 //! is on disk.
-use super::live::Live;
 use super::log::on_disk;
-use super::scan::{Scan, Scanned};
+use super::scan::{RowScan, ScannedRow};
+use super::shared_state::SharedState;
 use super::types::{SnapshotMeta, position};
 use super::wire::{meta_bytes, row_key_bytes};
 use crate::codec::encode_row;
 use crate::keys::Kek;
-use crate::store::{self, Draft, SealedFor, Store, StoreError};
+use crate::store::{self, DraftGeneration, SealedFor, Store, StoreError};
 use keyhole_state::{Row, RowKey};
 use prost::Message;
 use std::sync::Arc;
@@ -18,12 +18,12 @@ use std::sync::Arc;
 /// `progress` gets the number of written rows, and the number of all rows.
 pub(super) async fn renew(
     store: &Arc<Store>,
-    live: &Live,
+    live: &SharedState,
     keys: Option<(Kek, SealedFor)>,
     keep: u64,
     progress: impl Fn(usize, usize),
 ) -> Result<(), StoreError> {
-    let (mut scan, of) = (Scan::begin(live).await, store.clone());
+    let (mut scan, of) = (RowScan::begin(live).await, store.clone());
     let mut draft = store.blocking(move || of.draft(keys)).await?;
     let (mut written, all) = (0, live.tip().rows);
     loop {
@@ -40,10 +40,10 @@ pub(super) async fn renew(
 }
 
 /// Writes one piece, and returns the number of its rows. `None` at the end of the scan.
-fn piece(draft: &mut Draft, scan: &mut Scan) -> Result<Option<usize>, StoreError> {
+fn piece(draft: &mut DraftGeneration, scan: &mut RowScan) -> Result<Option<usize>, StoreError> {
     draft.leave_room()?;
-    for (count, Scanned { key, row, again }) in (1..).zip(scan) {
-        if draft.put(store::Row { again, ..stored(key, row.as_ref()) })? {
+    for (count, ScannedRow { key, row, again }) in (1..).zip(scan) {
+        if draft.put(store::EncodedRow { again, ..stored(key, row.as_ref()) })? {
             return Ok(Some(count));
         }
     }
@@ -69,7 +69,7 @@ pub(super) async fn replace(
 
 async fn finish(
     store: &Arc<Store>,
-    draft: Draft,
+    draft: DraftGeneration,
     meta: &SnapshotMeta,
     keep: u64,
 ) -> Result<(), StoreError> {
@@ -79,7 +79,7 @@ async fn finish(
     on_disk(|done| store.switch(next, done)).await
 }
 
-pub(super) fn stored(key: RowKey, row: Option<&Row>) -> store::Row {
+pub(super) fn stored(key: RowKey, row: Option<&Row>) -> store::EncodedRow {
     let value = row.map(|row| encode_row(row).encode_to_vec().into());
-    store::Row { key: row_key_bytes(&key).into(), value, again: false }
+    store::EncodedRow { key: row_key_bytes(&key).into(), value, again: false }
 }

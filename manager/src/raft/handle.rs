@@ -5,21 +5,21 @@
 //! manager has applied it. So the caller's next read sees the change.
 use super::ahead::AheadCheck;
 use super::digest::StateDigest;
-use super::line::Dial;
-use super::live::{Change, Live, Observer};
 use super::log::{LogStore, on_disk};
 use super::machine::StateMachine;
-use super::outcomes::{Fate, Sent};
+use super::outcomes::{ProposalFate, SentProposal};
+use super::peer_connection::PeerDialer;
 use super::peers::Peers;
 use super::policy::{StartOptions, raft_config};
-use super::scan::Scan;
+use super::scan::RowScan;
+use super::shared_state::{LogObserver, SharedState, StateChange};
 use super::snapshot::SnapshotData;
-use super::status::{OUT_OF_REACH, Progress, Status, status};
-use super::types::{Command, LogId, OnStop, Peer, TypeConfig, Vote, position};
-use crate::store::{Load, OnFatal, Position, Store, StoreError, StoreIdentity};
+use super::status::{FollowerProgress, REACH_TIMEOUT, RaftStatus, status};
+use super::types::{LogCommand, LogId, OnStop, Peer, TypeConfig, Vote, position};
+use crate::store::{LogPosition, OnFatal, RowLoader, Store, StoreError, StoreIdentity};
 use keyhole_domain::ClusterId;
 use keyhole_secmem::SecretBytes;
-use keyhole_state::{Applied, Envelope, Rejected, State};
+use keyhole_state::{CommandEffects, Envelope, Rejection, State};
 use keyhole_wire::metrics::Counter;
 use openraft::alias::{CommittedLeaderIdOf, WatchReceiverOf};
 use openraft::async_runtime::watch::WatchReceiver;
@@ -78,21 +78,21 @@ fn leader_hint(leader: &Option<(u64, Peer)>) -> String {
 const LEADER_TIMEOUT: Duration = Duration::from_secs(8);
 /// How long a leader waits until a majority has a command. Without this limit, a leader that has
 /// lost its connections to the other managers could wait for ever.
-const COMMITTED: Duration = Duration::from_secs(20);
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a transfer of leadership may take.
-const HANDED_OVER: Duration = Duration::from_secs(3);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a follower waits to apply the leader's entries before it asks the leader again.
-const CATCHING_UP: Duration = Duration::from_secs(2);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Delay between two attempts, for example to reach the leader.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// A command that is committed.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Committed {
+pub struct CommittedCommand {
     /// The command's index in the log.
     pub index: u64,
     /// The result of applying the command.
-    pub result: Result<Applied, Rejected>,
+    pub result: Result<CommandEffects, Rejection>,
 }
 
 /// Raft on this manager. All clones use the same Raft.
@@ -100,7 +100,7 @@ pub struct Committed {
 pub struct RaftHandle {
     raft: Raft<TypeConfig, StateMachine>,
     pub(super) store: Arc<Store>,
-    pub(super) live: Live,
+    pub(super) live: SharedState,
     pub(super) options: StartOptions,
     pub(super) trouble: watch::Sender<Option<String>>,
     /// The connections to the other managers.
@@ -116,10 +116,10 @@ impl RaftHandle {
     /// Loads the replicated state from the store that `open` returns, and starts Raft. Raft calls the
     /// other managers over `network`.
     pub async fn start<N>(
-        open: impl FnOnce(OnFatal, Load<'_>) -> Result<Arc<Store>, StoreError>,
+        open: impl FnOnce(OnFatal, RowLoader<'_>) -> Result<Arc<Store>, StoreError>,
         network: N,
         options: StartOptions,
-        observer: Observer,
+        observer: LogObserver,
         on_stop: OnStop,
     ) -> Result<Self, StartError>
     where
@@ -203,7 +203,7 @@ impl RaftHandle {
     /// Lets this manager call the other managers through `peers`. `dial` makes the connections.
     /// Raft must have been started with the same `peers` as its network.
     #[must_use]
-    pub fn with_peers(self, peers: Peers, cluster: ClusterId, dial: impl Dial) -> Self {
+    pub fn with_peers(self, peers: Peers, cluster: ClusterId, dial: impl PeerDialer) -> Self {
         peers.open(cluster, self.live.clone(), Arc::new(dial));
         Self { peers, ..self }
     }
@@ -217,9 +217,9 @@ impl RaftHandle {
     /// Proposes a command, and forwards it if another manager leads. Returns when the command is
     /// committed and this manager has applied it. The command is done only once, even if the leader
     /// changes while this function waits.
-    pub async fn propose(&self, envelope: Envelope) -> Result<Committed, ProposeError> {
+    pub async fn propose(&self, envelope: Envelope) -> Result<CommittedCommand, ProposeError> {
         let envelope = Arc::new(envelope);
-        let command = Command { envelope, proposal: fresh_proposal()? };
+        let command = LogCommand { envelope, proposal: fresh_proposal()? };
         let mut leader_retry = self.leader_retry();
         loop {
             match self.propose_once(&command).await {
@@ -240,7 +240,7 @@ impl RaftHandle {
         let metrics = self.raft.server_metrics();
         let peer =
             metrics.borrow_watched().membership_config.membership().get_node(&leader).cloned();
-        let command = Command { envelope: Arc::new(envelope), proposal: fresh_proposal()? };
+        let command = LogCommand { envelope: Arc::new(envelope), proposal: fresh_proposal()? };
         self.propose_there(term, leader, &peer.ok_or_else(unknown)?, &command).await
     }
 
@@ -252,15 +252,15 @@ impl RaftHandle {
 
     /// Tries once to propose a command. After [`ProposeError::NotLeader`], the command was not done
     /// and never will be, so the caller may propose it again.
-    async fn propose_once(&self, command: &Command) -> Result<Committed, ProposeError> {
+    async fn propose_once(&self, command: &LogCommand) -> Result<CommittedCommand, ProposeError> {
         let (term, leader, peer) =
             self.leading().ok_or(ProposeError::NotLeader { leader: None })?;
         let after = *self.live.applied().borrow();
-        let sent = Sent { proposal: command.proposal, term, after };
+        let sent = SentProposal { proposal: command.proposal, term, after };
         let told = if leader == self.identity().member {
             // Raft gives the result only to this call. After the timeout, nobody receives the
             // result any more, so `settle` would wait for it in vain.
-            let here = timeout(COMMITTED, self.propose_here(command.clone(), term)).await;
+            let here = timeout(COMMIT_TIMEOUT, self.propose_here(command.clone(), term)).await;
             here.map_err(|_elapsed| unknown("most managers did not confirm the command in time"))?
                 .map(Some)
         } else {
@@ -276,7 +276,7 @@ impl RaftHandle {
             // when its own state machine applies the command.
             Ok(None) | Err(ProposeError::Unknown { .. }) => {
                 let late = |_elapsed| unknown("the leader did not answer, and no new leader came");
-                timeout(LEADER_TIMEOUT, self.settle(sent)).await.map_err(late)?
+                timeout(LEADER_TIMEOUT, self.await_outcome(sent)).await.map_err(late)?
             }
             Err(error) => Err(error),
         }
@@ -285,9 +285,9 @@ impl RaftHandle {
     /// Proposes a command if this manager leads in `term`.
     pub(super) async fn propose_here(
         &self,
-        command: Command,
+        command: LogCommand,
         term: u64,
-    ) -> Result<Committed, ProposeError> {
+    ) -> Result<CommittedCommand, ProposeError> {
         let stopped =
             |fatal: Fatal<TypeConfig>| ProposeError::Stopped { reason: fatal.to_string() };
         // A change of the membership may be giving this member its vote. If that change came after
@@ -307,7 +307,7 @@ impl RaftHandle {
             Ok(Ok(written)) => {
                 let index = written.log_id.index;
                 let result = written.data.ok_or_else(changed)?;
-                Ok(Committed { index, result })
+                Ok(CommittedCommand { index, result })
             }
             Ok(Err(ClientWriteError::ForwardToLeader(to))) => Err(not_leader(to)),
             // The command may already be in the log, and another leader may still commit it.
@@ -321,7 +321,7 @@ impl RaftHandle {
         term: u64,
         leader: u64,
         peer: &Peer,
-        command: &Command,
+        command: &LogCommand,
     ) -> Result<(), ProposeError> {
         match self.peers.propose(leader, peer, command, term).await {
             Ok(reply) if reply.refused.is_empty() => Ok(()),
@@ -344,15 +344,17 @@ impl RaftHandle {
     }
 
     /// Waits until the entries that are applied here show what became of a command.
-    async fn settle(&self, sent: Sent) -> Result<Committed, ProposeError> {
+    async fn await_outcome(&self, sent: SentProposal) -> Result<CommittedCommand, ProposeError> {
         let (mut applied, mut metrics) = (self.live.applied(), self.raft.server_metrics());
         loop {
             applied.mark_unchanged();
             match self.live.outcomes().fate(sent) {
-                Fate::Applied(index, result) => return Ok(Committed { index, result }),
-                Fate::Discarded => return Err(ProposeError::NotLeader { leader: None }),
-                Fate::Forgotten => return Err(changed()),
-                Fate::Pending => {}
+                ProposalFate::Applied(index, result) => {
+                    return Ok(CommittedCommand { index, result });
+                }
+                ProposalFate::Discarded => return Err(ProposeError::NotLeader { leader: None }),
+                ProposalFate::Forgotten => return Err(changed()),
+                ProposalFate::Pending => {}
             }
             tokio::select! {
                 _ = applied.changed() => {}
@@ -411,7 +413,7 @@ impl RaftHandle {
             Ok(index) if index < before => {
                 return Err(ProposeError::Stopped { reason: self.stop_ahead() });
             }
-            Ok(index) if self.wait_applied(index, CATCHING_UP).await => return Ok(()),
+            Ok(index) if self.wait_applied(index, CATCH_UP_TIMEOUT).await => return Ok(()),
             Ok(index) => tracing::debug!(leader, index, "this manager is behind the leader"),
             Err(error) => tracing::debug!(leader, %error, "cannot ask the leader for its index"),
         }
@@ -440,7 +442,7 @@ impl RaftHandle {
 
     /// Subscribes to the changes that are applied from now on.
     #[must_use]
-    pub fn subscribe(&self) -> broadcast::Receiver<Change> {
+    pub fn subscribe(&self) -> broadcast::Receiver<StateChange> {
         self.live.changes()
     }
 
@@ -465,8 +467,8 @@ impl RaftHandle {
 
     /// The current rows of the state, and the position of the last log entry that was applied to
     /// them.
-    pub(crate) async fn rows(&self) -> std::io::Result<(Position, SnapshotData)> {
-        let scan = Scan::begin(&self.live).await;
+    pub(crate) async fn rows(&self) -> std::io::Result<(LogPosition, SnapshotData)> {
+        let scan = RowScan::begin(&self.live).await;
         let (meta, rows) = self.store.blocking(|| Ok(scan.into_rows())).await?;
         let last = meta.last_log_id.as_ref().map(position);
         Ok((last.unwrap_or_default(), SnapshotData::Rows(rows)))
@@ -481,9 +483,9 @@ impl RaftHandle {
         if !status.is_leader {
             return Err("this manager does not lead".to_owned());
         }
-        let ready = |(id, progress): &(&u64, &Progress)| {
+        let ready = |(id, progress): &(&u64, &FollowerProgress)| {
             let votes = status.members.get(id).is_some_and(|(_, voter)| *voter);
-            let reached = progress.silent.is_some_and(|silent| silent < OUT_OF_REACH);
+            let reached = progress.silent.is_some_and(|silent| silent < REACH_TIMEOUT);
             votes && reached && wanted.is_none_or(|to| to == **id)
         };
         let best = status.others.iter().filter(ready).max_by_key(|(_, progress)| progress.matched);
@@ -499,7 +501,7 @@ impl RaftHandle {
         let led = |metrics: &RaftMetrics<TypeConfig>| {
             metrics.current_leader.is_some_and(|leader| leader != own)
         };
-        let moved = self.raft.wait(Some(HANDED_OVER)).metrics(led, "another leader").await;
+        let moved = self.raft.wait(Some(TRANSFER_TIMEOUT)).metrics(led, "another leader").await;
         match moved.ok().and_then(|metrics| metrics.current_leader) {
             Some(leader) if leader == to || wanted.is_none() => Ok(leader),
             Some(leader) => Err(format!("manager {leader} became the leader, not {to}")),
@@ -509,13 +511,13 @@ impl RaftHandle {
 
     /// Waits until `is` returns `true` for Raft's status. Returns `false` if that takes longer than
     /// `within`.
-    pub async fn wait_status(&self, within: Duration, is: impl Fn(&Status) -> bool) -> bool {
+    pub async fn wait_status(&self, within: Duration, is: impl Fn(&RaftStatus) -> bool) -> bool {
         timeout(within, self.until_status(is)).await.is_ok()
     }
 
     /// Waits until `is` returns `true` for Raft's status. If Raft stops first, this function never
     /// returns.
-    pub async fn until_status(&self, is: impl Fn(&Status) -> bool) {
+    pub async fn until_status(&self, is: impl Fn(&RaftStatus) -> bool) {
         let mut metrics = self.raft.metrics();
         while !is(&status(&metrics.borrow_and_update())) {
             if metrics.changed().await.is_err() {
@@ -556,7 +558,7 @@ impl RaftHandle {
 
     /// Raft's status on this manager.
     #[must_use]
-    pub fn status(&self) -> Status {
+    pub fn status(&self) -> RaftStatus {
         let mut status = status(&self.raft.metrics().borrow_watched());
         for member in self.peers.went_back() {
             if let Some(progress) = status.others.get_mut(&member) {

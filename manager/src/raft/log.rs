@@ -5,7 +5,7 @@
 use super::ahead::AheadCheck;
 use super::types::{Entry, LogId, TypeConfig, Vote, log_id, position};
 use super::wire::{entry_bytes, entry_from, vote_bytes, vote_from};
-use crate::store::{Done, LogRow, Store, StoreError};
+use crate::store::{LogRow, OnWritten, Store, StoreError};
 use futures::Stream;
 use keyhole_wire::metrics::Counter;
 use openraft::storage::{IOFlushed, RaftLogStorage};
@@ -52,7 +52,7 @@ impl LogStore {
 }
 
 /// Gives the store a job, and waits until the job's changes are on disk.
-pub(crate) async fn on_disk(job: impl FnOnce(Done)) -> Result<(), StoreError> {
+pub(crate) async fn on_disk(job: impl FnOnce(OnWritten)) -> Result<(), StoreError> {
     let (sender, receiver) = oneshot::channel();
     job(Box::new(move |result| drop(sender.send(result))));
     receiver.await.unwrap_or(Err(StoreError::Stopped))

@@ -4,20 +4,20 @@
 //! Invariant: the state gets each entry exactly once, in the order of the log. If a task waits for
 //! an index, it continues only after the state has the entry at this index.
 use super::StartError;
-use super::digest::{History, RowDigests, StateDigest};
+use super::digest::{DigestHistory, RowDigests, StateDigest};
 use super::generation::replace;
-use super::live::{Change, Live, Observed, Observer};
 use super::log::{LogStore, READ_BYTES};
-use super::outcomes::Outcomes;
+use super::outcomes::ProposalOutcomes;
+use super::shared_state::{LogEvent, LogObserver, SharedState, StateChange};
 use super::snapshot::{SnapshotBuilder, SnapshotData, meta_of};
 use super::types::{
-    Command, Entry, LogId, Response, SnapshotMeta, StoredMembership, TypeConfig, position,
+    Entry, EntryResult, LogCommand, LogId, SnapshotMeta, StoredMembership, TypeConfig, position,
 };
 use crate::codec::row_from_bytes;
-use crate::store::{Load, Store, StoreError};
+use crate::store::{RowLoader, Store, StoreError};
 use futures::{Stream, TryStreamExt};
 use keyhole_secmem::give_back_free_memory;
-use keyhole_state::{Applied, RowKey, State, audit};
+use keyhole_state::{CommandEffects, RowKey, State, audit};
 use openraft::alias::SnapshotOf;
 use openraft::entry::RaftEntry;
 use openraft::storage::{EntryResponder, RaftStateMachine};
@@ -37,7 +37,7 @@ const AT_ONCE: usize = 32;
 /// The replicated state on this manager.
 pub struct StateMachine {
     pub(super) store: Arc<Store>,
-    pub(super) live: Live,
+    pub(super) live: SharedState,
     digests: RowDigests,
 }
 
@@ -46,17 +46,18 @@ impl StateMachine {
     pub fn open(
         folder: &std::path::Path,
         kek: &crate::keys::Kek,
-        observer: Observer,
+        observer: LogObserver,
     ) -> Result<(Arc<Store>, Self), StartError> {
-        let open = |load: Load<'_>| Store::open(folder, kek, Box::new(|_| ()), load).map(Arc::new);
+        let open =
+            |load: RowLoader<'_>| Store::open(folder, kek, Box::new(|_| ()), load).map(Arc::new);
         Self::load(open, observer).map(|machine| (machine.store.clone(), machine))
     }
 
     /// Builds the state that this manager had last. `observer` has seen these entries before the
     /// restart, and does not get them again.
     pub(super) fn load(
-        open: impl FnOnce(Load<'_>) -> Result<Arc<Store>, StoreError>,
-        observer: Observer,
+        open: impl FnOnce(RowLoader<'_>) -> Result<Arc<Store>, StoreError>,
+        observer: LogObserver,
     ) -> Result<Self, StartError> {
         let rows = Mutex::new(Vec::new());
         let store = open(&|_, value| {
@@ -71,7 +72,7 @@ impl StateMachine {
             each(&store, next(&meta)..=last, |entry| drop(advance(&mut state, &mut meta, &entry)))?;
         }
         let mut machine =
-            Self { store, live: Live::new(state, observer), digests: RowDigests::default() };
+            Self { store, live: SharedState::new(state, observer), digests: RowDigests::default() };
         machine.begin_at(meta);
         give_back_free_memory();
         Ok(machine)
@@ -79,9 +80,9 @@ impl StateMachine {
 
     /// Applies entries, each with whether a caller on this manager waits for its response. The audit
     /// gets all records at once, before a subscriber or a snapshot learns of these entries.
-    pub(super) fn apply_all(&mut self, entries: &[(Entry, bool)]) -> Vec<Response> {
+    pub(super) fn apply_all(&mut self, entries: &[(Entry, bool)]) -> Vec<EntryResult> {
         let (mut tip, mut records, mut responses) = (self.live.tip(), Vec::new(), Vec::new());
-        let mut change = Change { only_secrets: true, ..Change::default() };
+        let mut change = StateChange { only_secrets: true, ..StateChange::default() };
         for (entry, _) in entries {
             let (index, envelope) = (entry.index(), command_in(entry).map(|it| &it.envelope));
             let names = envelope.map(|it| self.live.state().audit_objects(&it.command));
@@ -89,7 +90,7 @@ impl StateMachine {
             if let (Some(envelope), Some(names), Some(result)) = (envelope, names, &response) {
                 records.extend(audit(index, envelope, names, result));
             }
-            if let Some(Ok(Applied { rows, nodes, .. })) = &response {
+            if let Some(Ok(CommandEffects { rows, nodes, .. })) = &response {
                 self.digests.update(&self.live.state(), rows.iter().copied());
                 tip.changed.iter_mut().for_each(|changed| changed.extend(rows));
                 Arc::make_mut(&mut change.nodes).extend(nodes);
@@ -103,7 +104,7 @@ impl StateMachine {
             self.live.digests().push(StateDigest { index, digest: self.digests.all() });
             responses.push(response);
         }
-        self.live.observe(Observed::Applied(&records));
+        self.live.observe(LogEvent::Applied(&records));
         (tip.rows, change.index) = (self.digests.rows(), index_of(&tip.meta));
         drop(tip);
         for ((entry, awaited), response) in entries.iter().zip(&responses) {
@@ -123,7 +124,7 @@ impl StateMachine {
     }
 
     /// What `entry` would do after all entries of the log. It is tried on a copy of the state.
-    pub(super) fn judge(&self, entry: &Entry) -> io::Result<Response> {
+    pub(super) fn judge(&self, entry: &Entry) -> io::Result<EntryResult> {
         let mut meta = self.live.tip().meta.clone();
         let mut state = self.live.state().clone();
         each(&self.store, next(&meta)..=u64::MAX, |old| {
@@ -139,15 +140,15 @@ impl StateMachine {
         self.digests.update(&state, state.row_keys_after(None));
         (tip.meta, tip.rows) = (meta, self.digests.rows());
         let digest = StateDigest { index: index_of(&tip.meta), digest: self.digests.all() };
-        *self.live.digests() = History::beginning_with(digest);
+        *self.live.digests() = DigestHistory::beginning_with(digest);
     }
 }
 
-fn command_in(entry: &Entry) -> Option<&Command> {
+fn command_in(entry: &Entry) -> Option<&LogCommand> {
     if let EntryPayload::Normal(command) = &entry.payload { Some(command) } else { None }
 }
 
-fn advance(state: &mut State, meta: &mut SnapshotMeta, entry: &Entry) -> Response {
+fn advance(state: &mut State, meta: &mut SnapshotMeta, entry: &Entry) -> EntryResult {
     let id = entry.log_id;
     meta.last_log_id = Some(id);
     match &entry.payload {
@@ -228,13 +229,13 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         meta: &SnapshotMeta,
         snapshot: SnapshotData,
     ) -> io::Result<()> {
-        let _alone = self.live.whole().await;
+        let _alone = self.live.lock_for_scan().await;
         let rows = snapshot.into_rows()?;
         let (from, index) = (index_of(&self.live.tip().meta) + 1, index_of(meta));
         // The audit learns of each change before the store does. If the manager crashes between the
         // two, the audit may get a line twice, but no line is missing.
         if from <= index {
-            self.live.observe(Observed::Skipped { from, to: index });
+            self.live.observe(LogEvent::Skipped { from, to: index });
         }
         let rows = replace(&self.store, rows, meta).await?;
         let nodes = self.live.change(|state| {
@@ -243,9 +244,9 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             nodes.extend(state.nodes().keys().copied());
             nodes
         });
-        *self.live.outcomes() = Outcomes::since(index);
+        *self.live.outcomes() = ProposalOutcomes::since(index);
         self.begin_at(meta.clone());
-        self.live.announce(Change {
+        self.live.announce(StateChange {
             index,
             nodes: nodes.into(),
             callers: true,

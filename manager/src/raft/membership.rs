@@ -4,7 +4,7 @@
 //! Invariant: the state decides which step is next. So a new leader continues where the previous
 //! leader stopped.
 use super::handle::RaftHandle;
-use super::status::{OUT_OF_REACH, Status};
+use super::status::{REACH_TIMEOUT, RaftStatus};
 use super::types::Peer;
 use keyhole_state::{MembershipStep, RaftMembers};
 use openraft::ChangeMembers;
@@ -68,7 +68,7 @@ pub async fn keep_membership(replica: RaftHandle) {
     }
 }
 
-fn members(status: &Status) -> RaftMembers {
+fn members(status: &RaftStatus) -> RaftMembers {
     let (leader, joint) = (status.member, status.joint);
     let mut members = RaftMembers { leader, joint, ..RaftMembers::default() };
     for (id, (_, votes)) in &status.members {
@@ -82,7 +82,7 @@ fn members(status: &Status) -> RaftMembers {
         progress.is_some_and(|other| {
             // An unreachable learner must not get a vote. With one more voter that does not answer,
             // a majority would be harder to reach.
-            let reached = other.silent.is_some_and(|silent| silent < OUT_OF_REACH);
+            let reached = other.silent.is_some_and(|silent| silent < REACH_TIMEOUT);
             let near = status.last_log.saturating_sub(other.matched) <= CAUGHT_UP_ENTRIES;
             other.matched > 0 && near && reached
         })
@@ -90,7 +90,7 @@ fn members(status: &Status) -> RaftMembers {
     members.caught_up = members.learners.iter().filter(caught_up).copied().collect();
     let silent = |id: &&u64| {
         let reached = status.others.get(*id).and_then(|other| other.silent);
-        **id != leader && reached.is_none_or(|silent| silent >= OUT_OF_REACH)
+        **id != leader && reached.is_none_or(|silent| silent >= REACH_TIMEOUT)
     };
     members.unreached = members.voters.iter().filter(silent).copied().collect();
     let untold = |id: &&u64| status.others[*id].matched < status.membership;

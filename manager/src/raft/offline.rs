@@ -4,18 +4,18 @@
 //! ever had. So no old entry is used again, even if this process is killed halfway.
 use super::generation::{replace, stored};
 use super::handle::StartError;
-use super::live::Observer;
 use super::log::on_disk;
 use super::machine::StateMachine;
-use super::scan::Scan;
+use super::scan::RowScan;
+use super::shared_state::LogObserver;
 use super::types::{
-    Command, Entry, Membership, Peer, SnapshotMeta, StoredMembership, Vote, log_id, position,
+    Entry, LogCommand, Membership, Peer, SnapshotMeta, StoredMembership, Vote, log_id, position,
 };
 use super::wire::{invalid, meta_bytes, vote_bytes, vote_from};
 use crate::keys::Kek;
-use crate::store::{Draft, Position, Prepared, Store};
+use crate::store::{DraftGeneration, LogPosition, PreparedGeneration, Store};
 use keyhole_secmem::SecretBytes;
-use keyhole_state::{Envelope, Member, Rejected, State};
+use keyhole_state::{Envelope, Member, Rejection, State};
 use openraft::EntryPayload;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -23,7 +23,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 /// The snapshot metadata of a state at log position `at`, with `member` as the only member of Raft.
-fn alone(at: Position, member: &Member) -> io::Result<SnapshotMeta> {
+fn alone(at: LogPosition, member: &Member) -> io::Result<SnapshotMeta> {
     let voters = vec![BTreeSet::from([member.id])];
     let membership = Membership::new(voters, BTreeMap::from([(member.id, Peer::from(member))]));
     let membership = membership.map_err(|e| invalid(format!("membership: {e}")))?;
@@ -34,12 +34,12 @@ fn alone(at: Position, member: &Member) -> io::Result<SnapshotMeta> {
 /// Fills the first generation of a store with `state` at log position `at`. `member` becomes the
 /// only member of Raft, and has the secrets `own`.
 pub(crate) fn fill(
-    mut draft: Draft,
+    mut draft: DraftGeneration,
     state: &State,
-    at: Position,
+    at: LogPosition,
     member: &Member,
     own: Vec<(&str, SecretBytes)>,
-) -> io::Result<Prepared> {
+) -> io::Result<PreparedGeneration> {
     for key in state.row_keys_after(None) {
         draft.put(stored(key, state.row(key).as_ref()))?;
     }
@@ -48,15 +48,19 @@ pub(crate) fn fill(
 }
 
 /// An existing store and its state, without Raft.
-pub(crate) struct Offline {
+pub(crate) struct OfflineStore {
     store: Arc<Store>,
     machine: StateMachine,
 }
 
-impl Offline {
+impl OfflineStore {
     /// Opens the store in `folder`, and applies the entries that are known to be committed. Raft
     /// does the same when it starts.
-    pub(crate) fn open(folder: &Path, kek: &Kek, observer: Observer) -> Result<Self, StartError> {
+    pub(crate) fn open(
+        folder: &Path,
+        kek: &Kek,
+        observer: LogObserver,
+    ) -> Result<Self, StartError> {
         let (store, mut machine) = StateMachine::open(folder, kek, observer)?;
         if let Some(committed) = store.committed() {
             machine.replay(committed.index)?;
@@ -82,14 +86,14 @@ impl Offline {
         mut self,
         envelope: Envelope,
         member: &Member,
-    ) -> Result<Result<(), Rejected>, StartError> {
+    ) -> Result<Result<(), Rejection>, StartError> {
         let vote = self.store.vote().as_deref().map(vote_from).transpose()?;
         let bounds = self.store.log_bounds();
         let applied = self.machine.live.tip().meta.last_log_id.as_ref().map(position);
         let last = bounds.last.max(applied).unwrap_or_default();
         let term = vote.map_or(0, |vote| vote.leader_id.term).max(last.term) + 1;
-        let at = Position { term, index: last.index + 1 };
-        let command = Command { envelope: Arc::new(envelope), proposal: 0 };
+        let at = LogPosition { term, index: last.index + 1 };
+        let command = LogCommand { envelope: Arc::new(envelope), proposal: 0 };
         let entry = Entry { log_id: log_id(at), payload: EntryPayload::Normal(command) };
         // Check first whether the command would be refused. In that case, uncommitted entries must
         // not be applied, because other managers may still discard them.
@@ -102,7 +106,7 @@ impl Offline {
         // The next election needs a later term than `at`. By itself, this vote does no harm.
         let vote = vote_bytes(&Vote::new(at.term, member.id));
         on_disk(|done| self.store.save_vote(vote, done)).await?;
-        let (_, rows) = Scan::begin(&self.machine.live).await.into_rows();
+        let (_, rows) = RowScan::begin(&self.machine.live).await.into_rows();
         replace(&self.store, rows, &alone(at, member)?).await?;
         Ok(Ok(()))
     }
@@ -142,11 +146,11 @@ mod tests {
             member: 1,
         };
         let draft = Store::first_draft(Folder::lock(folder).unwrap(), &identity, kek).unwrap();
-        let at = |index| Position { term: 1, index };
+        let at = |index| LogPosition { term: 1, index };
         fill(draft, &two_managers(), at(2), &member(1), Vec::new()).unwrap().begin_store().unwrap();
         let store = Store::open(folder, kek, Box::new(|_| ()), &|_, _| Ok(())).unwrap();
         let row = |(index, command)| {
-            let command = Command { envelope: Arc::new(envelope(command)), proposal: 0 };
+            let command = LogCommand { envelope: Arc::new(envelope(command)), proposal: 0 };
             let entry = Entry { log_id: log_id(at(index)), payload: EntryPayload::Normal(command) };
             LogRow { position: at(index), data: entry_bytes(&entry).into() }
         };
@@ -154,8 +158,8 @@ mod tests {
         on_disk(|done| store.append(rows, done)).await.unwrap();
     }
 
-    fn open(folder: &Path, kek: &Kek) -> Offline {
-        Offline::open(folder, kek, Arc::new(|_| ())).unwrap()
+    fn open(folder: &Path, kek: &Kek) -> OfflineStore {
+        OfflineStore::open(folder, kek, Arc::new(|_| ())).unwrap()
     }
 
     fn secret() -> keyhole_state::Command {
@@ -182,7 +186,7 @@ mod tests {
         with_tail(folder.path(), &kek, vec![secret(), demotion]).await;
         let offline = open(folder.path(), &kek);
         let refused = offline.begin(alone_by_force(), &member(1)).await.unwrap();
-        assert_eq!(refused, Err(Rejected::NoKeys { id: 1 }));
+        assert_eq!(refused, Err(Rejection::NoKeys { id: 1 }));
         let offline = open(folder.path(), &kek);
         offline.read(|state| {
             assert_eq!((state.index(), state.members().len()), (2, 2));

@@ -4,8 +4,8 @@
 //!
 //! Invariant: a command is reported as discarded only if it can never be applied. This is certain
 //! when an entry with a later term is applied, because terms in the log never decrease.
-use super::types::Answer;
-use crate::store::Position;
+use super::types::CommandResult;
+use crate::store::LogPosition;
 use std::collections::{HashMap, VecDeque};
 
 /// How many results are kept. When there are more, the oldest result is forgotten.
@@ -13,7 +13,7 @@ const KEPT: usize = 4096;
 
 /// A command that was sent to the leader of a term.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Sent {
+pub(super) struct SentProposal {
     /// The random number that identifies the command.
     pub(super) proposal: u64,
     /// The term of the leader that got the command. If the command gets into the log, its entry has
@@ -26,9 +26,9 @@ pub(super) struct Sent {
 
 /// What became of a command.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Fate {
+pub(super) enum ProposalFate {
     /// The command was applied at this index, with this result.
-    Applied(u64, Answer),
+    Applied(u64, CommandResult),
     /// The command was never committed, and never will be.
     Discarded,
     /// The command may still be applied.
@@ -40,25 +40,25 @@ pub(super) enum Fate {
 /// The results of the last commands that this manager applied. If a call in this manager waits for
 /// a result, Raft gives the result directly to that call, and it is not kept here.
 #[derive(Debug)]
-pub(super) struct Outcomes {
+pub(super) struct ProposalOutcomes {
     /// Index and result of each command, by proposal number.
-    kept: HashMap<u64, (u64, Answer)>,
+    kept: HashMap<u64, (u64, CommandResult)>,
     /// Index and proposal number of each kept command, oldest first.
     order: VecDeque<(u64, u64)>,
-    last: Position,
+    last: LogPosition,
     forgotten: u64,
 }
 
-impl Outcomes {
+impl ProposalOutcomes {
     /// Starts without results. The results of entries up to `index` cannot be known any more.
     pub(super) fn since(index: u64) -> Self {
         let (kept, order) = (HashMap::new(), VecDeque::new());
-        Self { kept, order, last: Position::default(), forgotten: index }
+        Self { kept, order, last: LogPosition::default(), forgotten: index }
     }
 
     /// Remembers that the entry at `at` was applied. If a call may ask for the result later,
     /// `outcome` has the proposal number and the result.
-    pub(super) fn applied(&mut self, at: Position, outcome: Option<(u64, Answer)>) {
+    pub(super) fn applied(&mut self, at: LogPosition, outcome: Option<(u64, CommandResult)>) {
         self.last = at;
         let Some((proposal, answer)) = outcome else { return };
         if self.order.len() == KEPT
@@ -72,14 +72,14 @@ impl Outcomes {
     }
 
     /// What became of a command, as far as this manager knows now.
-    pub(super) fn fate(&self, sent: Sent) -> Fate {
+    pub(super) fn fate(&self, sent: SentProposal) -> ProposalFate {
         if let Some((index, answer)) = self.kept.get(&sent.proposal) {
-            return Fate::Applied(*index, answer.clone());
+            return ProposalFate::Applied(*index, answer.clone());
         }
         match (self.forgotten > sent.after, self.last.term > sent.term) {
-            (true, _) => Fate::Forgotten,
-            (false, true) => Fate::Discarded,
-            (false, false) => Fate::Pending,
+            (true, _) => ProposalFate::Forgotten,
+            (false, true) => ProposalFate::Discarded,
+            (false, false) => ProposalFate::Pending,
         }
     }
 }
@@ -87,45 +87,53 @@ impl Outcomes {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use keyhole_state::Rejected;
+    use keyhole_state::Rejection;
 
-    const SENT: Sent = Sent { proposal: 7, term: 2, after: 10 };
+    const SENT: SentProposal = SentProposal { proposal: 7, term: 2, after: 10 };
 
-    fn answer() -> Answer {
-        Err(Rejected::NotInitialised)
+    fn answer() -> CommandResult {
+        Err(Rejection::NotInitialised)
     }
 
-    fn at(term: u64, index: u64) -> Position {
-        Position { term, index }
+    fn at(term: u64, index: u64) -> LogPosition {
+        LogPosition { term, index }
     }
 
     #[test]
     fn a_command_is_pending_until_it_or_a_later_term_is_applied() {
-        let mut outcomes = Outcomes::since(10);
-        assert_eq!(outcomes.fate(SENT), Fate::Pending);
+        let mut outcomes = ProposalOutcomes::since(10);
+        assert_eq!(outcomes.fate(SENT), ProposalFate::Pending);
         outcomes.applied(at(2, 11), Some((8, answer())));
         outcomes.applied(at(2, 12), None);
-        assert_eq!(outcomes.fate(SENT), Fate::Pending, "others of its term say nothing of it");
-        let mut found = Outcomes::since(10);
+        assert_eq!(
+            outcomes.fate(SENT),
+            ProposalFate::Pending,
+            "others of its term say nothing of it"
+        );
+        let mut found = ProposalOutcomes::since(10);
         found.applied(at(2, 11), Some((7, answer())));
         found.applied(at(3, 12), None);
-        assert_eq!(found.fate(SENT), Fate::Applied(11, answer()), "also once its term is over");
+        assert_eq!(
+            found.fate(SENT),
+            ProposalFate::Applied(11, answer()),
+            "also once its term is over"
+        );
         outcomes.applied(at(3, 13), None);
-        assert_eq!(outcomes.fate(SENT), Fate::Discarded);
+        assert_eq!(outcomes.fate(SENT), ProposalFate::Discarded);
     }
 
     #[test]
     fn what_is_not_known_is_not_said_to_be_discarded() {
-        let mut outcomes = Outcomes::since(11);
+        let mut outcomes = ProposalOutcomes::since(11);
         outcomes.applied(at(3, 12), None);
-        assert_eq!(outcomes.fate(SENT), Fate::Forgotten, "a snapshot covers 11");
-        let mut outcomes = Outcomes::since(10);
+        assert_eq!(outcomes.fate(SENT), ProposalFate::Forgotten, "a snapshot covers 11");
+        let mut outcomes = ProposalOutcomes::since(10);
         for index in 0..=KEPT as u64 {
             outcomes.applied(at(2, 11 + index), Some((100 + index, answer())));
         }
         outcomes.applied(at(3, 9999), None);
-        assert_eq!(outcomes.fate(SENT), Fate::Forgotten, "there were too many");
-        let later = Sent { after: 11, ..SENT };
-        assert_eq!(outcomes.fate(later), Fate::Discarded);
+        assert_eq!(outcomes.fate(SENT), ProposalFate::Forgotten, "there were too many");
+        let later = SentProposal { after: 11, ..SENT };
+        assert_eq!(outcomes.fate(later), ProposalFate::Discarded);
     }
 }

@@ -16,7 +16,7 @@ use tokio::time::{sleep, timeout};
 const SLOWEST: usize = 256 << 10;
 /// How long the transfer of a snapshot may make no progress. A part of a snapshot has 1 or 2 MiB.
 /// Even at the lowest bandwidth, such a part takes only 4 or 8 seconds.
-const RESTING: Duration = Duration::from_secs(30);
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The time limit of a call that sends this many bytes. `base` is the limit of an empty call.
 pub(super) fn carrying(base: Duration, bytes: usize) -> Duration {
@@ -31,12 +31,12 @@ pub(super) async fn after(within: Duration) -> Duration {
 
 /// How much of a snapshot the connection has taken.
 #[derive(Default)]
-struct Taken {
+struct SnapshotProgress {
     bytes: usize,
     all: bool,
 }
 
-impl Taken {
+impl SnapshotProgress {
     fn take(&mut self, part: Option<&impl Message>) {
         match part {
             Some(part) => self.bytes += part.encoded_len(),
@@ -47,7 +47,7 @@ impl Taken {
     /// How long the next progress may take. After the last part was taken, the other manager has to
     /// install the snapshot. So this limit then grows with the size of the snapshot.
     fn may_rest(&self) -> Duration {
-        carrying(RESTING, if self.all { self.bytes } else { 0 })
+        carrying(STALL_TIMEOUT, if self.all { self.bytes } else { 0 })
     }
 }
 
@@ -56,7 +56,7 @@ impl Taken {
 pub(super) fn watched<P: Message>(
     parts: impl Stream<Item = P>,
 ) -> (impl Stream<Item = P>, impl Future<Output = Duration>) {
-    let taken = Arc::new(watch::Sender::new(Taken::default()));
+    let taken = Arc::new(watch::Sender::new(SnapshotProgress::default()));
     let tell = taken.clone();
     let parts = parts.map(Some).chain(stream::once(ready(None))).filter_map(move |part| {
         tell.send_modify(|taken| taken.take(part.as_ref()));
@@ -95,7 +95,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_snapshot_takes_as_long_as_it_goes_on() {
-        let (parts, standstill) = watched(parts(100, RESTING - Duration::from_secs(1)));
+        let (parts, standstill) = watched(parts(100, STALL_TIMEOUT - Duration::from_secs(1)));
         tokio::select! {
             count = parts.count() => assert_eq!(count, 100),
             rested = standstill => panic!("given up after {rested:?}"),
@@ -109,9 +109,9 @@ mod tests {
         let (parts, standstill) = watched(some);
         tokio::select! {
             count = parts.count() => panic!("all {count} parts"),
-            rested = standstill => assert_eq!(rested, RESTING),
+            rested = standstill => assert_eq!(rested, STALL_TIMEOUT),
         }
-        assert_eq!(began.elapsed().as_secs(), 3 + RESTING.as_secs());
+        assert_eq!(began.elapsed().as_secs(), 3 + STALL_TIMEOUT.as_secs());
     }
 
     #[tokio::test(start_paused = true)]
@@ -120,6 +120,6 @@ mod tests {
         assert_eq!(parts.count().await, 8);
         // An encoded part is slightly larger than 1 MiB. So eight parts get one second more than 8
         // MiB would get.
-        assert_eq!(standstill.await, RESTING + Duration::from_secs(8 * 4 + 1));
+        assert_eq!(standstill.await, STALL_TIMEOUT + Duration::from_secs(8 * 4 + 1));
     }
 }

@@ -5,7 +5,7 @@
 use super::handle::{ProposeError, RaftHandle};
 use super::peer_codec as codec;
 use super::snapshot::SnapshotInput;
-use super::types::{Command, TypeConfig};
+use super::types::{LogCommand, TypeConfig};
 use super::wire::{vote_in, vote_out};
 use crate::status::invalid;
 use futures::{Stream, StreamExt};
@@ -142,7 +142,7 @@ impl PeerCalls {
     /// Returns the command's index when the command is committed.
     ///
     /// The caller has to check first whether the other manager may propose this command.
-    pub async fn propose(&self, command: Command, term: u64) -> Result<u64, Status> {
+    pub async fn propose(&self, command: LogCommand, term: u64) -> Result<u64, Status> {
         match self.0.propose_here(command, term).await {
             Ok(committed) => Ok(committed.index),
             Err(error @ ProposeError::NotLeader { .. }) => {

@@ -2,13 +2,13 @@
 //!
 //! Invariant: a call goes only to the member that it is meant for. A peer that was not reached is
 //! reported as unreachable, never as having agreed to anything.
-use super::failures::{Failure, Failures};
-use super::line::{Callee, Dial, PeerConnection, PeerError};
-use super::live::Live;
+use super::failures::{PeerFailure, PeerFailures};
 use super::pace::{after, carrying, watched};
 use super::peer_codec as codec;
+use super::peer_connection::{ExpectedPeer, PeerConnection, PeerDialer, PeerError};
+use super::shared_state::SharedState;
 use super::snapshot::SnapshotData;
-use super::types::{Command, Peer, TypeConfig, Vote};
+use super::types::{LogCommand, Peer, TypeConfig, Vote};
 use super::wire::{vote_in, vote_out};
 use crate::codec::encode_envelope;
 use bytes::Bytes;
@@ -39,10 +39,10 @@ use tonic::{Code, Response, Status};
 
 /// Timeout of a call with log entries. It is longer than the timeout of a heartbeat, because the
 /// follower writes the entries to its disk. The time to send the entries is added.
-const APPENDING: Duration = Duration::from_secs(2);
+const APPEND_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout of a command that is forwarded to the leader. The leader may have to wait for a
 /// majority. The time to connect and to send the command is added.
-const PROPOSING: Duration = Duration::from_secs(10);
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout of a question for the read index. The leader needs one round of heartbeats to answer it.
 const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout of [`Peers::ask`]. The slowest of these calls is a transfer of leadership, which may
@@ -79,20 +79,20 @@ struct Inner {
     /// answer a pre-vote.
     leader: Mutex<Option<(u64, u64)>>,
     /// How far each member has acknowledged the log, while this manager leads.
-    acknowledged: Mutex<BTreeMap<u64, Acknowledged>>,
-    failures: Failures,
+    acknowledged: Mutex<BTreeMap<u64, PeerAcknowledgement>>,
+    failures: PeerFailures,
 }
 
 /// What a member has acknowledged in one term, in which this manager led.
 #[derive(Debug, Clone, Copy, Default)]
-struct Acknowledged {
+struct PeerAcknowledgement {
     term: u64,
     index: u64,
     /// Whether the member lacks entries that it had acknowledged before.
     went_back: bool,
 }
 
-impl Acknowledged {
+impl PeerAcknowledgement {
     /// Evaluates a member's answer. `Ok(index)` means that the member has the leader's entries up
     /// to `index`. `Err(index)` means that the member does not have the leader's entry at `index`.
     fn hear(&mut self, term: u64, at: Result<u64, u64>) {
@@ -112,13 +112,13 @@ impl Acknowledged {
 /// What is needed to make connections.
 struct Dialer {
     cluster: ClusterId,
-    live: Live,
-    dial: Arc<dyn Dial>,
+    live: SharedState,
+    dial: Arc<dyn PeerDialer>,
 }
 
 impl Peers {
     /// Allows calls from now on. `dial` makes the connections.
-    pub(super) fn open(&self, cluster: ClusterId, live: Live, dial: Arc<dyn Dial>) {
+    pub(super) fn open(&self, cluster: ClusterId, live: SharedState, dial: Arc<dyn PeerDialer>) {
         // `set` fails only if `open` was called before. That call had the same arguments, so the
         // error does not matter.
         let _ = self.inner.dialer.set(Dialer { cluster, live, dial });
@@ -158,7 +158,7 @@ impl Peers {
 
     /// The managers that do not answer Raft's calls now, by Raft id.
     #[must_use]
-    pub fn failures(&self) -> BTreeMap<u64, Failure> {
+    pub fn failures(&self) -> BTreeMap<u64, PeerFailure> {
         self.inner.failures.all()
     }
 
@@ -167,12 +167,12 @@ impl Peers {
         &self,
         leader: u64,
         peer: &Peer,
-        command: &Command,
+        command: &LogCommand,
         term: u64,
     ) -> Result<v1::ProposeReply, PeerError> {
         let envelope = Some(encode_envelope(&command.envelope));
         let request = v1::ProposeRequest { envelope, proposal: command.proposal, term };
-        let limit = after(carrying(PROPOSING, request.encoded_len()));
+        let limit = after(carrying(PROPOSE_TIMEOUT, request.encoded_len()));
         let call = |mut client: PeerClient<Channel>| async move { client.propose(request).await };
         self.call(leader, peer, Lane::Log, limit, call).await
     }
@@ -244,7 +244,7 @@ impl Peers {
         if let Some(line) = kept.filter(|line| line.leads(&address, dial.identity().as_ref())) {
             return Ok(line.clone());
         }
-        let callee = Callee { cluster: *cluster, name: peer.name.clone(), address };
+        let callee = ExpectedPeer { cluster: *cluster, name: peer.name.clone(), address };
         let line = Arc::new(PeerConnection::open(dial.clone(), callee));
         lines.insert((member, lane), line.clone());
         Ok(line)
@@ -371,7 +371,7 @@ impl RaftNetworkV2<TypeConfig> for RaftPeer {
         let request = codec::append_out(self.target, rpc);
         let within = match request.entries.is_empty() {
             true => option.soft_ttl(),
-            false => carrying(APPENDING, request.encoded_len()),
+            false => carrying(APPEND_TIMEOUT, request.encoded_len()),
         };
         let call = |mut client: PeerClient<Channel>| async move { client.append(request).await };
         let reply = self.call((self.lane, after(within)), call, codec::appended_in).await?;

@@ -3,7 +3,7 @@
 //!
 //! Invariant: the last value that a scan returns for each row is its value at one and the same
 //! position of the log.
-use super::live::Live;
+use super::shared_state::SharedState;
 use super::types::SnapshotMeta;
 use keyhole_state::{Row, RowKey};
 use std::collections::BTreeSet;
@@ -13,7 +13,7 @@ use tokio::sync::OwnedMutexGuard;
 const AT_ONCE: usize = 256;
 
 /// The content of a row, or `None` if it was removed.
-pub(super) struct Scanned {
+pub(super) struct ScannedRow {
     pub(super) key: RowKey,
     pub(super) row: Option<Row>,
     /// Whether the scan may have returned this key before.
@@ -21,22 +21,22 @@ pub(super) struct Scanned {
 }
 
 /// An iterator over the rows. It blocks, so it must not run in an async task.
-pub(super) struct Scan {
-    live: Live,
+pub(super) struct RowScan {
+    live: SharedState,
     keys: std::vec::IntoIter<RowKey>,
     after: Option<RowKey>,
     /// How many rows the last round had to read again. `None` in the first round.
     again: Option<usize>,
-    last: Option<std::vec::IntoIter<Scanned>>,
+    last: Option<std::vec::IntoIter<ScannedRow>>,
     /// At the end: the position of the rows.
     pub(super) meta: SnapshotMeta,
     _alone: OwnedMutexGuard<()>,
 }
 
-impl Scan {
+impl RowScan {
     /// Waits until no other scan runs.
-    pub(super) async fn begin(live: &Live) -> Self {
-        let _alone = live.whole().await;
+    pub(super) async fn begin(live: &SharedState) -> Self {
+        let _alone = live.lock_for_scan().await;
         live.tip().changed = Some(BTreeSet::new());
         let (keys, meta) = Default::default();
         Self { live: live.clone(), keys, after: None, again: None, last: None, meta, _alone }
@@ -46,7 +46,7 @@ impl Scan {
     pub(super) fn into_rows(mut self) -> (SnapshotMeta, Vec<Row>) {
         let mut rows = Vec::with_capacity(self.live.tip().rows + AT_ONCE);
         let mut changed = std::collections::BTreeMap::new();
-        for Scanned { key, row, again } in &mut self {
+        for ScannedRow { key, row, again } in &mut self {
             if again { drop(changed.insert(key, row)) } else { rows.extend(row) }
         }
         rows.retain(|row| !changed.contains_key(&row.key()));
@@ -54,8 +54,8 @@ impl Scan {
         (self.meta.clone(), rows)
     }
 
-    fn read(&self, key: RowKey) -> Scanned {
-        Scanned { key, row: self.live.state().row(key), again: self.again.is_some() }
+    fn read(&self, key: RowKey) -> ScannedRow {
+        ScannedRow { key, row: self.live.state().row(key), again: self.again.is_some() }
     }
 
     fn next_round(&mut self) {
@@ -72,10 +72,10 @@ impl Scan {
     }
 }
 
-impl Iterator for Scan {
-    type Item = Scanned;
+impl Iterator for RowScan {
+    type Item = ScannedRow;
 
-    fn next(&mut self) -> Option<Scanned> {
+    fn next(&mut self) -> Option<ScannedRow> {
         while self.last.is_none() {
             if self.again.is_none() && self.keys.len() == 0 {
                 let state = self.live.state();
@@ -92,7 +92,7 @@ impl Iterator for Scan {
     }
 }
 
-impl Drop for Scan {
+impl Drop for RowScan {
     fn drop(&mut self) {
         self.live.tip().changed = None;
     }

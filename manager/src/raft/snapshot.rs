@@ -4,7 +4,7 @@
 //! Invariant: a snapshot has one log position and all rows of the state at that position. An
 //! incomplete snapshot is never installed.
 use super::generation::renew;
-use super::live::Live;
+use super::shared_state::SharedState;
 use super::types::{SnapshotMeta, TypeConfig};
 use super::wire::{header_in, header_out, invalid, meta_from};
 use crate::codec::{decode_row, encode_row};
@@ -142,7 +142,7 @@ impl SnapshotInput {
 pub struct SnapshotBuilder {
     pub(super) file: Arc<Snapshot>,
     /// Writes a new generation first. openraft insists on that only if there is no snapshot.
-    pub(super) forced: Option<(Arc<Store>, Live)>,
+    pub(super) forced: Option<(Arc<Store>, SharedState)>,
 }
 
 impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {

@@ -1,6 +1,6 @@
 //! Raft's status on this manager, read from openraft's metrics.
 //!
-//! Invariant: [`Status::voters`] has a new voter only after the change of the voters is completely
+//! Invariant: [`RaftStatus::voters`] has a new voter only after the change of the voters is completely
 //! committed.
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -11,7 +11,7 @@ use super::types::{LogId, Peer, TypeConfig};
 
 /// Raft's status on this manager.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Status {
+pub struct RaftStatus {
     /// The Raft id of this manager.
     pub member: u64,
     /// The current term.
@@ -37,12 +37,12 @@ pub struct Status {
     /// Whether a change of the voters has begun but not ended.
     pub joint: bool,
     /// On the leader: the progress of each other member.
-    pub others: BTreeMap<u64, Progress>,
+    pub others: BTreeMap<u64, FollowerProgress>,
 }
 
 /// How far a member follows the leader's log, as the leader sees it.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Progress {
+pub struct FollowerProgress {
     /// Index of the last entry that the member has on disk.
     pub matched: u64,
     /// How long ago the member last answered. `None` means that the member has never answered this
@@ -57,26 +57,26 @@ pub struct Progress {
     pub failing: Option<Duration>,
 }
 
-impl Progress {
+impl FollowerProgress {
     /// Whether the member answers the leader and can follow it.
     #[must_use]
     pub fn is_reached(&self) -> bool {
-        !self.went_back && self.silent.is_some_and(|silent| silent < OUT_OF_REACH)
+        !self.went_back && self.silent.is_some_and(|silent| silent < REACH_TIMEOUT)
     }
 }
 
 /// A member that has not answered for this long counts as unreachable. The leader sends a heartbeat
 /// five times a second.
-pub const OUT_OF_REACH: Duration = Duration::from_secs(2);
+pub const REACH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Reads the status from the metrics.
-pub(super) fn status(metrics: &RaftMetrics<TypeConfig>) -> Status {
+pub(super) fn status(metrics: &RaftMetrics<TypeConfig>) -> RaftStatus {
     let membership = &metrics.membership_config;
     let voting: BTreeSet<u64> = membership.voter_ids().collect();
     // During a change of the voters there are two sets of voters, and the old set is the first.
     // Each set needs its own majority.
     let agreed = metrics.committed_membership_config.membership().get_joint_config().first();
-    Status {
+    RaftStatus {
         member: metrics.id,
         term: metrics.current_term,
         leader: metrics.current_leader,
@@ -95,14 +95,21 @@ pub(super) fn status(metrics: &RaftMetrics<TypeConfig>) -> Status {
     }
 }
 
-fn others(metrics: &RaftMetrics<TypeConfig>) -> BTreeMap<u64, Progress> {
+fn others(metrics: &RaftMetrics<TypeConfig>) -> BTreeMap<u64, FollowerProgress> {
     let heard = metrics.heartbeat.iter().flatten();
     let heard: BTreeMap<u64, Duration> =
         heard.filter_map(|(id, at)| Some((*id, at.as_ref()?.elapsed()))).collect();
     let replication = metrics.replication.iter().flatten().filter(|(id, _)| **id != metrics.id);
     let progress = |(id, matched): (&u64, &Option<LogId>)| {
         let matched = matched.as_ref().map_or(0, |matched| matched.index);
-        (*id, Progress { matched, silent: heard.get(id).copied(), ..Progress::default() })
+        (
+            *id,
+            FollowerProgress {
+                matched,
+                silent: heard.get(id).copied(),
+                ..FollowerProgress::default()
+            },
+        )
     };
     replication.map(progress).collect()
 }
@@ -113,7 +120,7 @@ mod tests {
 
     use super::super::types::{Membership, StoredMembership, log_id};
     use super::*;
-    use crate::store::Position;
+    use crate::store::LogPosition;
 
     /// Operators look at the voters in `manager ls` to decide whether they can lose a manager. So a
     /// new voter must not count too early.
@@ -125,7 +132,7 @@ mod tests {
             let peers = three.iter().map(|id| (*id, Peer::default()));
             let peers: BTreeMap<u64, Peer> = peers.collect();
             let membership = Membership::new(sets, peers).expect("all are known");
-            let at = log_id(Position { term: 1, index });
+            let at = log_id(LogPosition { term: 1, index });
             Arc::new(StoredMembership::new(Some(at), membership))
         };
         let before = membership(1, vec![two.clone()]);

@@ -2,8 +2,8 @@
 //!
 //! Invariant: a term has at most one leader, as in standard Raft. So term and index together
 //! identify a log entry.
-use crate::store::Position;
-use keyhole_state::{Applied, Envelope, Member, Rejected};
+use crate::store::LogPosition;
+use keyhole_state::{CommandEffects, Envelope, Member, Rejection};
 use openraft::alias::{
     CommittedLeaderIdOf, EntryOf, LogIdOf, SnapshotMetaOf, StoredMembershipOf, VoteOf,
 };
@@ -27,7 +27,7 @@ impl From<&Member> for Peer {
 
 /// A command in the log.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Command {
+pub struct LogCommand {
     /// The command, with its actor and time.
     pub envelope: Arc<Envelope>,
     /// A random number that identifies the command. A manager that forwarded the command finds the
@@ -35,7 +35,7 @@ pub struct Command {
     pub proposal: u64,
 }
 
-impl fmt::Display for Command {
+impl fmt::Display for LogCommand {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("command")
     }
@@ -46,15 +46,15 @@ impl fmt::Display for Command {
 pub type OnStop = Arc<dyn Fn(String) + Send + Sync>;
 
 /// The result of applying a command.
-pub(crate) type Answer = Result<Applied, Rejected>;
+pub(crate) type CommandResult = Result<CommandEffects, Rejection>;
 /// The result of applying an entry. It is `None` if the entry is not a command.
-pub type Response = Option<Result<Applied, Rejected>>;
+pub type EntryResult = Option<Result<CommandEffects, Rejection>>;
 
 openraft::declare_raft_types!(
     /// Keyhole's types for the type parameters of openraft.
     pub TypeConfig:
-        D = Command,
-        R = Response,
+        D = LogCommand,
+        R = EntryResult,
         NodeId = u64,
         Node = Peer,
         Term = u64,
@@ -69,10 +69,10 @@ pub(crate) type Membership = openraft::Membership<u64, Peer>;
 pub(crate) type StoredMembership = StoredMembershipOf<TypeConfig>;
 pub(crate) type SnapshotMeta = SnapshotMetaOf<TypeConfig>;
 
-pub(crate) fn log_id(position: Position) -> LogId {
+pub(crate) fn log_id(position: LogPosition) -> LogId {
     LogId::new(CommittedLeaderIdOf::<TypeConfig>::new(position.term), position.index)
 }
 
-pub(crate) fn position(id: &LogId) -> Position {
-    Position { term: id.leader_id.term, index: id.index }
+pub(crate) fn position(id: &LogId) -> LogPosition {
+    LogPosition { term: id.leader_id.term, index: id.index }
 }

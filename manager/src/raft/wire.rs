@@ -3,10 +3,11 @@
 //! Invariant: every value can be encoded, and decoding checks the data. Data that cannot be decoded
 //! is damaged or has another format. Such data is an error, and is never skipped.
 use super::types::{
-    Command, Entry, LogId, Membership, Peer, SnapshotMeta, StoredMembership, Vote, log_id, position,
+    Entry, LogCommand, LogId, Membership, Peer, SnapshotMeta, StoredMembership, Vote, log_id,
+    position,
 };
 use crate::codec::{DecodeError, decode_envelope, encode_envelope, fields, first_field};
-use crate::store::Position;
+use crate::store::LogPosition;
 use keyhole_proto::v1;
 use keyhole_state::RowKey;
 use openraft::EntryPayload;
@@ -24,7 +25,7 @@ pub(super) fn entry_out(entry: &Entry) -> v1::LogEntry {
     use v1::log_entry::Payload;
     let (payload, proposal) = match &entry.payload {
         EntryPayload::Blank => (Payload::Blank(v1::Blank {}), 0),
-        EntryPayload::Normal(Command { envelope, proposal }) => {
+        EntryPayload::Normal(LogCommand { envelope, proposal }) => {
             (Payload::Command(encode_envelope(envelope)), *proposal)
         }
         EntryPayload::Membership(membership) => {
@@ -44,7 +45,7 @@ pub(super) fn entry_in(entry: v1::LogEntry) -> io::Result<Entry> {
         Some(Payload::Command(envelope)) => {
             let envelope = decode_envelope(envelope).map_err(bad)?;
             let envelope = Arc::new(envelope);
-            EntryPayload::Normal(Command { envelope, proposal: entry.proposal })
+            EntryPayload::Normal(LogCommand { envelope, proposal: entry.proposal })
         }
         Some(Payload::Membership(membership)) => {
             EntryPayload::Membership(membership_in(membership)?)
@@ -59,7 +60,7 @@ pub(crate) fn entry_bytes(entry: &Entry) -> Vec<u8> {
 }
 
 /// Decodes the entry in `bytes`, and checks that it belongs to the position `at`.
-pub(crate) fn entry_from(at: Position, bytes: bytes::Bytes) -> io::Result<Entry> {
+pub(crate) fn entry_from(at: LogPosition, bytes: bytes::Bytes) -> io::Result<Entry> {
     let bad = |why: &dyn std::fmt::Display| invalid(format!("log entry {}: {why}", at.index));
     // Decoding a slice copies the fields. Otherwise, the state could keep a whole frame of the log.
     let entry = v1::LogEntry::decode(&*bytes).map_err(|e| bad(&e))?;
@@ -163,13 +164,13 @@ pub(crate) fn row_key_bytes(key: &RowKey) -> Vec<u8> {
 }
 
 pub(super) fn log_out(id: &LogId) -> v1::LogRef {
-    let Position { term, index } = position(id);
+    let LogPosition { term, index } = position(id);
     v1::LogRef { leader: Some(v1::LeaderRef { term, member: 0 }), index }
 }
 
 pub(super) fn log_in(log: &v1::LogRef) -> LogId {
     let term = log.leader.as_ref().map_or(0, |leader| leader.term);
-    log_id(Position { term, index: log.index })
+    log_id(LogPosition { term, index: log.index })
 }
 
 fn membership_out(membership: &Membership) -> v1::Membership {
@@ -248,15 +249,15 @@ mod tests {
         for vote in [Vote::new(3, 2), Vote::new_committed(4, 1)] {
             assert_eq!(vote_from(&vote_bytes(&vote)).unwrap(), vote);
         }
-        let at = Position { term: 3, index: 9 };
+        let at = LogPosition { term: 3, index: 9 };
         let actor = Actor::Manager(2);
         let command = keyhole_state::Command::RemoveOperator { id: NodeId::from_entropy([4; 16]) };
         let envelope = Arc::new(Envelope { at: Timestamp(5), actor, via: 1, command });
-        let command = EntryPayload::Normal(Command { envelope, proposal: u64::MAX });
+        let command = EntryPayload::Normal(LogCommand { envelope, proposal: u64::MAX });
         for payload in [EntryPayload::Blank, command, EntryPayload::Membership(membership())] {
             let entry = Entry { log_id: log_id(at), payload };
             assert_eq!(entry_from(at, entry_bytes(&entry).into()).unwrap(), entry);
-            let elsewhere = Position { term: 3, index: 8 };
+            let elsewhere = LogPosition { term: 3, index: 8 };
             assert!(entry_from(elsewhere, entry_bytes(&entry).into()).is_err());
         }
         for meta in [
@@ -274,7 +275,7 @@ mod tests {
     fn a_newer_format_is_an_error() {
         let newer = v1::SnapshotHeader { format: 2, ..Default::default() };
         assert!(header_in(newer).unwrap_err().to_string().contains("format 2"));
-        let at = Position { term: 1, index: 1 };
+        let at = LogPosition { term: 1, index: 1 };
         let unknown = v1::LogEntry { log: Some(log_out(&log_id(at))), payload: None, proposal: 0 };
         assert!(entry_from(at, unknown.encode_to_vec().into()).is_err());
     }

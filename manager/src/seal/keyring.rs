@@ -11,13 +11,15 @@ use std::sync::Arc;
 use keyhole_domain::ClusterId;
 use keyhole_secmem::{Key32, LockError, SecretBytes};
 use keyhole_state::{Cluster, KeySeal, Member, MemberKeys, SealedKey, UnlockSeal};
-use keyhole_wire::seal::{Aad, EdgeKeyPair, EdgePublicKey, Info, Protocol, SealError, seal_one};
+use keyhole_wire::seal::{
+    Aad, EdgeKeyPair, EdgePublicKey, Protocol, SealError, SealInfo, seal_one,
+};
 use parking_lot::{Mutex, MutexGuard};
 
 /// What a sealed key is used for. The purpose is part of the seal's associated data, so a seal does
 /// not open for another purpose.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Purpose {
+pub enum KeyPurpose {
     /// The value key with this epoch.
     Keyring(u32),
     /// The root CA's private key.
@@ -27,7 +29,7 @@ pub enum Purpose {
     Unlock(u64),
 }
 
-impl Purpose {
+impl KeyPurpose {
     fn bind(self, cluster: &ClusterId, member: u64) -> Aad {
         let (word, number) = match self {
             Self::Keyring(epoch) => ("keyring", u64::from(epoch)),
@@ -57,24 +59,24 @@ pub enum KeyringError {
     Lock(#[from] LockError),
 }
 
-fn word(purpose: Purpose) -> &'static str {
+fn word(purpose: KeyPurpose) -> &'static str {
     match purpose {
-        Purpose::Keyring(_) => "keyring's key",
-        Purpose::Ca => "CA's key",
-        Purpose::Unlock(_) => "unlock key",
+        KeyPurpose::Keyring(_) => "keyring's key",
+        KeyPurpose::Ca => "CA's key",
+        KeyPurpose::Unlock(_) => "unlock key",
     }
 }
 
 /// HPKE's info for a key that is sealed for a member. The cluster is the sender, and the member is
 /// the receiver.
-fn info(cluster: &ClusterId, member: u64) -> Info {
-    Info::new(Protocol::MemberKey, cluster, "cluster", &member.to_string())
+fn info(cluster: &ClusterId, member: u64) -> SealInfo {
+    SealInfo::new(Protocol::MemberKey, cluster, "cluster", &member.to_string())
 }
 
 /// Seals a key for each of these members.
 pub fn seal_key_for_members<'a>(
     cluster: &ClusterId,
-    purpose: Purpose,
+    purpose: KeyPurpose,
     key: &SecretBytes,
     members: impl IntoIterator<Item = &'a Member>,
 ) -> Result<SealedKey, SealError> {
@@ -94,7 +96,7 @@ pub fn seal_keys_for(
     own: &MemberKey,
     to: &Member,
 ) -> Result<MemberKeys, KeyringError> {
-    let seal = |purpose: Purpose, sealed: &SealedKey| {
+    let seal = |purpose: KeyPurpose, sealed: &SealedKey| {
         let key = own.open(&cluster.id, purpose, sealed)?;
         let made = seal_key_for_members(&cluster.id, purpose, &key, [to]);
         let made = made.map_err(|error| KeyringError::Seal { key: word(purpose), error })?;
@@ -102,15 +104,15 @@ pub fn seal_keys_for(
         made.seals.get(&to.id).cloned().ok_or(none)
     };
     let keyring = cluster.keyring.iter();
-    let keyring = keyring.map(|(epoch, key)| Ok((*epoch, seal(Purpose::Keyring(*epoch), key)?)));
+    let keyring = keyring.map(|(epoch, key)| Ok((*epoch, seal(KeyPurpose::Keyring(*epoch), key)?)));
     let keys = &cluster.store_keys;
     let unlock = keys.unlock.as_ref().map(|key| {
-        let seal = seal(Purpose::Unlock(keys.number), key)?;
+        let seal = seal(KeyPurpose::Unlock(keys.number), key)?;
         Ok::<_, KeyringError>(UnlockSeal { number: keys.number, seal })
     });
     Ok(MemberKeys {
         unlock: unlock.transpose()?,
-        ca: seal(Purpose::Ca, &cluster.ca_key)?,
+        ca: seal(KeyPurpose::Ca, &cluster.ca_key)?,
         ca_number: cluster.ca_number,
         keyring: keyring.collect::<Result<_, KeyringError>>()?,
     })
@@ -140,7 +142,7 @@ impl MemberKey {
     pub fn open(
         &self,
         cluster: &ClusterId,
-        purpose: Purpose,
+        purpose: KeyPurpose,
         sealed: &SealedKey,
     ) -> Result<SecretBytes, KeyringError> {
         let key = word(purpose);
@@ -159,11 +161,11 @@ impl MemberKey {
 #[derive(Debug)]
 pub struct Keyring {
     own: MemberKey,
-    keys: Mutex<Kept>,
+    keys: Mutex<OpenKeys>,
 }
 
 #[derive(Debug, Default)]
-struct Kept {
+struct OpenKeys {
     /// The epochs of the value keys that the state had for this member at the last
     /// [`Keyring::follow`]. Only keys of these epochs are kept in `opened`.
     ///
@@ -194,12 +196,12 @@ impl Keyring {
         let has = cluster.keyring.iter().filter(|(_, sealed)| own(sealed)).map(|(epoch, _)| *epoch);
         if !has.clone().eq(kept.epochs.iter().copied()) {
             kept.epochs = has.collect();
-            let Kept { epochs, opened } = &mut *kept;
+            let OpenKeys { epochs, opened } = &mut *kept;
             opened.retain(|epoch, _| epochs.contains(epoch));
         }
     }
 
-    fn kept(&self) -> MutexGuard<'_, Kept> {
+    fn kept(&self) -> MutexGuard<'_, OpenKeys> {
         self.keys.lock()
     }
 
@@ -211,7 +213,7 @@ impl Keyring {
         }
         let sealed = cluster.keyring.get(&epoch);
         let sealed = sealed.ok_or(KeyringError::NoEpoch { epoch })?;
-        let purpose = Purpose::Keyring(epoch);
+        let purpose = KeyPurpose::Keyring(epoch);
         let opened = self.own.open(&cluster.id, purpose, sealed)?;
         let wrong = KeyringError::Length { key: word(purpose) };
         let key = Arc::new(Key32::from_secret(&opened)?.ok_or(wrong)?);
@@ -245,23 +247,24 @@ mod tests {
         let (first, second) = (EdgeKeyPair::generate().unwrap(), EdgeKeyPair::generate().unwrap());
         let members = [member(1, &first), member(2, &second)];
         let key = SecretBytes::copy_from(&mut [7; 32]).unwrap();
-        let sealed = seal_key_for_members(&cluster, Purpose::Keyring(1), &key, &members).unwrap();
+        let sealed =
+            seal_key_for_members(&cluster, KeyPurpose::Keyring(1), &key, &members).unwrap();
         let (first, second) = (MemberKey::new(1, first), MemberKey::new(2, second));
         for own in [&first, &second] {
-            assert!(own.open(&cluster, Purpose::Keyring(1), &sealed).unwrap() == key);
-            assert!(own.open(&cluster, Purpose::Keyring(2), &sealed).is_err());
-            assert!(own.open(&cluster, Purpose::Ca, &sealed).is_err());
+            assert!(own.open(&cluster, KeyPurpose::Keyring(1), &sealed).unwrap() == key);
+            assert!(own.open(&cluster, KeyPurpose::Keyring(2), &sealed).is_err());
+            assert!(own.open(&cluster, KeyPurpose::Ca, &sealed).is_err());
             let other = ClusterId::from_entropy([2; 16]);
-            assert!(own.open(&other, Purpose::Keyring(1), &sealed).is_err());
+            assert!(own.open(&other, KeyPurpose::Keyring(1), &sealed).is_err());
         }
         let stranger = MemberKey::new(3, EdgeKeyPair::generate().unwrap());
-        let error = stranger.open(&cluster, Purpose::Keyring(1), &sealed).unwrap_err();
+        let error = stranger.open(&cluster, KeyPurpose::Keyring(1), &sealed).unwrap_err();
         assert!(matches!(error, KeyringError::NoSeal { member: 3, .. }), "{error}");
         // A seal that was moved to another member's place does not open either.
         let mut moved = sealed.clone();
         let stolen = moved.seals[&1].clone();
         moved.seals.insert(2, stolen);
-        assert!(second.open(&cluster, Purpose::Keyring(1), &moved).is_err());
+        assert!(second.open(&cluster, KeyPurpose::Keyring(1), &moved).is_err());
     }
 
     /// A cluster with value keys of these epochs, sealed for member 1.
@@ -269,7 +272,7 @@ mod tests {
         let (id, member) = (ClusterId::from_entropy([1; 16]), member(1, own));
         let sealed = |epoch: u32| {
             let key = SecretBytes::copy_from(&mut [epoch as u8; 32]).unwrap();
-            seal_key_for_members(&id, Purpose::Keyring(epoch), &key, [&member]).unwrap()
+            seal_key_for_members(&id, KeyPurpose::Keyring(epoch), &key, [&member]).unwrap()
         };
         let command = Command::Init(Box::new(InitCluster {
             id,

@@ -10,7 +10,7 @@ use super::StoreError;
 use super::disk::{Disk, DiskFile};
 use super::header::SealedStore;
 use super::key::{GenerationKey, SALT_LEN};
-use super::names::{Kind, unfinished};
+use super::names::{FileKind, unfinished};
 use bytes::{Buf, Bytes};
 use keyhole_wire::seal::TAG_LEN;
 use prost::Message;
@@ -34,7 +34,7 @@ pub(super) struct FrameFile {
 
 /// The end of a frame: its offset, and the frame's number and tag. The header is number 0.
 #[derive(Clone, Copy)]
-pub(super) struct End {
+pub(super) struct FrameEnd {
     pub(super) at: u64,
     pub(super) number: u64,
     tag: [u8; TAG_LEN],
@@ -44,13 +44,13 @@ impl FrameFile {
     /// The header is written only by [`Self::finish`]. So no key opens a copy of an abandoned file.
     pub(super) fn create(
         disk: &dyn Disk,
-        kind: Kind,
+        kind: FileKind,
         key: &Arc<GenerationKey>,
     ) -> Result<Arc<Self>, StoreError> {
         let number = key.header.generation;
         let name = disk.name(&kind.name(number));
         let first_name =
-            if kind == Kind::Snapshot { unfinished(number) } else { kind.name(number) };
+            if kind == FileKind::Snapshot { unfinished(number) } else { kind.name(number) };
         let file = disk.open(&first_name, true).map_err(|e| StoreError::io("create", &name, &e))?;
         Ok(Arc::new(Self { file, name, key: key.clone(), header: key.header.bytes(kind) }))
     }
@@ -62,10 +62,11 @@ impl FrameFile {
 
     pub(super) fn open(
         disk: &dyn Disk,
-        kind: Kind,
+        kind: FileKind,
         key: &Arc<GenerationKey>,
     ) -> Result<Arc<Self>, StoreError> {
-        let [own, snapshot] = [kind, Kind::Snapshot].map(|kind| kind.name(key.header.generation));
+        let [own, snapshot] =
+            [kind, FileKind::Snapshot].map(|kind| kind.name(key.header.generation));
         let name = disk.name(&own);
         let file = disk.open(&own, false).map_err(|e| StoreError::io("open", &name, &e))?;
         if SealedStore::read(&*file, kind, &name)? != key.header {
@@ -75,12 +76,16 @@ impl FrameFile {
         Ok(Arc::new(Self { file, name, key: key.clone(), header: key.header.bytes(kind) }))
     }
 
-    pub(super) fn start(&self) -> End {
-        End { at: self.header.len() as u64, number: 0, tag: last_tag(&self.header) }
+    pub(super) fn start(&self) -> FrameEnd {
+        FrameEnd { at: self.header.len() as u64, number: 0, tag: last_tag(&self.header) }
     }
 
     /// Writes the frame that follows `end`, in one write and without a flush.
-    pub(super) fn append(&self, end: End, message: &impl Message) -> Result<End, StoreError> {
+    pub(super) fn append(
+        &self,
+        end: FrameEnd,
+        message: &impl Message,
+    ) -> Result<FrameEnd, StoreError> {
         let (len, number) = (MESSAGE_AT + message.encoded_len() + TAG_LEN, end.number + 1);
         let length = u32::try_from(len).map_err(|e| StoreError::keys("seal", e))?.to_le_bytes();
         let mut frame = Vec::with_capacity(len);
@@ -92,7 +97,7 @@ impl FrameFile {
         let (head, sealed) = frame.split_at_mut(HEAD_LEN);
         self.key.seal(&[&self.header, &*head].concat(), sealed)?;
         self.write(end.at, &frame)?;
-        Ok(End { at: end.at + len as u64, number, tag: last_tag(&frame) })
+        Ok(FrameEnd { at: end.at + len as u64, number, tag: last_tag(&frame) })
     }
 
     /// The place of the frame that seems to begin at `at`, in a file of `size` bytes.
@@ -111,11 +116,12 @@ impl FrameFile {
     pub(super) fn try_read<M: Message + Default>(
         &self,
         place: &Range<u64>,
-    ) -> Result<Option<(M, End)>, StoreError> {
+    ) -> Result<Option<(M, FrameEnd)>, StoreError> {
         let mut bytes = self.bytes(place.start - TAG_LEN as u64..place.end)?;
         let (previous, frame) = bytes.split_at_mut(TAG_LEN);
         let (head, sealed) = frame.split_at_mut(HEAD_LEN);
-        let end = End { at: place.end, number: (&head[8..]).get_u64_le(), tag: last_tag(sealed) };
+        let end =
+            FrameEnd { at: place.end, number: (&head[8..]).get_u64_le(), tag: last_tag(sealed) };
         let Some(content) = self.key.open(&[&self.header, &*head].concat(), sealed) else {
             return Ok(None);
         };

@@ -4,42 +4,42 @@
 //! Invariant: the new files are complete and flushed before one rename makes them the store. Until
 //! then, a failure or a crash harms nothing.
 use super::disk::Disk;
-use super::frames::{End, FRAME_BYTES, FrameFile};
+use super::frames::{FRAME_BYTES, FrameEnd, FrameFile};
 use super::key::{GenerationKey, OwnSecrets};
-use super::log::{Change, Frame, Log};
-use super::names::{Kind, remove_others, unfinished};
-use super::snapshot::{Piece, Row, Snapshot, Summary};
-use super::{Position, StoreError, old};
+use super::log::{Frame, Log, LogChange};
+use super::names::{FileKind, remove_others, unfinished};
+use super::snapshot::{EncodedRow, Snapshot, SnapshotPiece, SnapshotSummary};
+use super::{LogPosition, StoreError, old};
 use keyhole_secmem::SecretBytes;
 use prost::Message;
 use std::sync::Arc;
 use tokio::sync::OwnedMutexGuard;
 
 /// A generation that is not the store yet. If it is dropped, its files are removed.
-pub struct Draft {
-    files: Files,
+pub struct DraftGeneration {
+    files: DraftFiles,
     snapshot: Arc<FrameFile>,
-    end: End,
+    end: FrameEnd,
     /// The rows that are not written yet, and their size in bytes.
-    piece: Piece,
+    piece: SnapshotPiece,
     piece_bytes: usize,
     rows: u64,
 }
 
-/// A [`Draft`] with a complete snapshot, and with the beginning of its log.
-pub struct Prepared {
-    pub(super) files: Files,
+/// A [`DraftGeneration`] with a complete snapshot, and with the beginning of its log.
+pub struct PreparedGeneration {
+    pub(super) files: DraftFiles,
     pub(super) snapshot: Snapshot,
     pub(super) log: Log,
     pub(super) frames: Vec<Frame>,
     /// The last entry that the new log leaves out.
-    pub(super) purged: Option<Position>,
+    pub(super) purged: Option<LogPosition>,
     /// The first index that was not copied yet.
     pub(super) next: u64,
 }
 
 /// Removes the files of a generation that was given up.
-pub(super) struct Files {
+pub(super) struct DraftFiles {
     disk: Arc<dyn Disk>,
     number: u64,
     keep: bool,
@@ -47,7 +47,7 @@ pub(super) struct Files {
     _busy: Option<OwnedMutexGuard<()>>,
 }
 
-impl Draft {
+impl DraftGeneration {
     pub(super) fn new(
         disk: Arc<dyn Disk>,
         key: GenerationKey,
@@ -55,15 +55,15 @@ impl Draft {
     ) -> Result<Self, StoreError> {
         let number = key.header.generation;
         remove_others(&*disk, number - 1)?;
-        let files = Files { disk, number, keep: false, _busy: busy };
-        let snapshot = FrameFile::create(&*files.disk, Kind::Snapshot, &Arc::new(key))?;
+        let files = DraftFiles { disk, number, keep: false, _busy: busy };
+        let snapshot = FrameFile::create(&*files.disk, FileKind::Snapshot, &Arc::new(key))?;
         files.disk.flush()?;
         let end = snapshot.start();
-        Ok(Self { files, snapshot, end, piece: Piece::default(), piece_bytes: 0, rows: 0 })
+        Ok(Self { files, snapshot, end, piece: SnapshotPiece::default(), piece_bytes: 0, rows: 0 })
     }
 
     /// Adds a row to the snapshot. Returns whether a piece was written.
-    pub fn put(&mut self, row: Row) -> Result<bool, StoreError> {
+    pub fn put(&mut self, row: EncodedRow) -> Result<bool, StoreError> {
         self.rows += 1;
         self.piece_bytes += row.encoded_len();
         self.piece.rows.push(row);
@@ -85,12 +85,16 @@ impl Draft {
     pub(crate) fn restored(
         self,
         applied: Vec<u8>,
-        at: Position,
+        at: LogPosition,
         vote: Vec<u8>,
         own: Vec<(&str, SecretBytes)>,
-    ) -> Result<Prepared, StoreError> {
+    ) -> Result<PreparedGeneration, StoreError> {
         let own = own.into_iter().map(|(name, secret)| (name.to_owned(), Arc::new(secret)));
-        self.complete(Some(applied), &own.collect(), vec![Change::Purge(at), Change::Vote(vote)])
+        self.complete(
+            Some(applied),
+            &own.collect(),
+            vec![LogChange::Purge(at), LogChange::Vote(vote)],
+        )
     }
 
     /// Ends the snapshot, and begins the log with `changes`.
@@ -98,17 +102,18 @@ impl Draft {
         self,
         applied: Option<Vec<u8>>,
         own: &OwnSecrets,
-        changes: Vec<Change>,
-    ) -> Result<Prepared, StoreError> {
+        changes: Vec<LogChange>,
+    ) -> Result<PreparedGeneration, StoreError> {
         let Self { files, snapshot, end, piece, rows, .. } = self;
-        let summary = Some(Summary { rows, applied, own: snapshot.key.seal_secrets(own)? });
-        snapshot.append(snapshot.append(end, &piece)?, &Piece { rows: Vec::new(), summary })?;
+        let summary = Some(SnapshotSummary { rows, applied, own: snapshot.key.seal_secrets(own)? });
+        snapshot
+            .append(snapshot.append(end, &piece)?, &SnapshotPiece { rows: Vec::new(), summary })?;
         let create = |kind| FrameFile::create(&*files.disk, kind, &snapshot.key);
-        let mut log = Log::new(create(Kind::Log)?, create(Kind::Mark)?);
+        let mut log = Log::new(create(FileKind::Log)?, create(FileKind::Mark)?);
         let frames = log.commit(changes)?;
         [&snapshot, &log.file, &log.mark.0].into_iter().try_for_each(|file| file.finish())?;
         files.disk.flush()?;
-        Ok(Prepared {
+        Ok(PreparedGeneration {
             files,
             snapshot: Snapshot::open(snapshot)?,
             log,
@@ -119,7 +124,7 @@ impl Draft {
     }
 }
 
-impl Prepared {
+impl PreparedGeneration {
     /// Makes the first generation of a folder the store.
     pub(crate) fn begin_store(mut self) -> Result<(), StoreError> {
         old::write_notice(&*self.files.disk)?;
@@ -128,17 +133,17 @@ impl Prepared {
     }
 }
 
-impl Files {
+impl DraftFiles {
     /// Makes these files the store, and removes the previous generation. After an error, nobody
     /// knows which of the two the next start will find.
     pub(super) fn become_store(&mut self) -> Result<(), StoreError> {
         self.keep = true;
-        self.disk.replace(&unfinished(self.number), &Kind::Snapshot.name(self.number))?;
+        self.disk.replace(&unfinished(self.number), &FileKind::Snapshot.name(self.number))?;
         remove_others(&*self.disk, self.number)
     }
 }
 
-impl Drop for Files {
+impl Drop for DraftFiles {
     fn drop(&mut self) {
         if !self.keep {
             // What is left is removed by the next generation, or at the next start.

@@ -5,7 +5,7 @@
 //! tell a newer store from a damaged one.
 use super::StoreError;
 use super::disk::DiskFile;
-use super::names::Kind;
+use super::names::FileKind;
 use crate::keys::{Kek, KeyError};
 use keyhole_secmem::Key32;
 use keyhole_wire::seal::TAG_LEN;
@@ -90,11 +90,15 @@ impl SealedStore {
     }
 
     /// The first bytes of a file of this kind.
-    pub(super) fn bytes(&self, kind: Kind) -> Vec<u8> {
+    pub(super) fn bytes(&self, kind: FileKind) -> Vec<u8> {
         enclose(kind, &self.encode_to_vec())
     }
 
-    pub(super) fn read(file: &dyn DiskFile, kind: Kind, name: &str) -> Result<Self, StoreError> {
+    pub(super) fn read(
+        file: &dyn DiskFile,
+        kind: FileKind,
+        name: &str,
+    ) -> Result<Self, StoreError> {
         let failed = |e| StoreError::io("read", name, &e);
         let mut start = [0; MAGIC.len() + 3];
         file.read(0, &mut start).map_err(failed)?;
@@ -121,7 +125,7 @@ impl SealedStore {
     }
 }
 
-fn enclose(kind: Kind, message: &[u8]) -> Vec<u8> {
+fn enclose(kind: FileKind, message: &[u8]) -> Vec<u8> {
     let bytes =
         [&MAGIC[..], &[kind as u8], &(message.len() as u16).to_le_bytes(), message].concat();
     [&bytes, &Sha256::digest(&bytes)[..TAG_LEN]].concat()

@@ -3,7 +3,7 @@
 //! Invariant: a frame is flushed before the next one is written. So a power failure can harm only
 //! the last frame, which nobody has acknowledged.
 use super::StoreError;
-use super::frames::{End, FRAME_BYTES, FrameFile};
+use super::frames::{FRAME_BYTES, FrameEnd, FrameFile};
 use super::key::SealedSecrets;
 use super::log_index::LogIndex;
 use super::mark::Mark;
@@ -25,7 +25,7 @@ const PAGE: usize = 4096;
 
 /// The position of an entry in the Raft log.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Message)]
-pub struct Position {
+pub struct LogPosition {
     /// The term of the leader that wrote the entry.
     #[prost(uint64, tag = "1")]
     pub term: u64,
@@ -39,7 +39,7 @@ pub struct Position {
 pub struct LogRow {
     /// Term and index.
     #[prost(message, required, tag = "1")]
-    pub position: Position,
+    pub position: LogPosition,
     /// The entry, as the caller encoded it.
     #[prost(bytes = "bytes", tag = "2")]
     pub data: Bytes,
@@ -48,27 +48,27 @@ pub struct LogRow {
 /// How far the log is committed and applied. This needs no frame of its own, because Raft finds it
 /// out again after a crash.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
-pub(super) struct Reached {
+pub(super) struct LogProgress {
     #[prost(message, optional, tag = "1")]
-    pub(super) committed: Option<Position>,
+    pub(super) committed: Option<LogPosition>,
     #[prost(uint64, optional, tag = "2")]
     pub(super) applied: Option<u64>,
 }
 
 #[derive(Oneof)]
-pub(super) enum Change {
+pub(super) enum LogChange {
     #[prost(message, tag = "1")]
     Entry(LogRow),
     #[prost(bytes = "vec", tag = "2")]
     Vote(Vec<u8>),
     #[prost(message, tag = "3")]
-    Reached(Reached),
+    Reached(LogProgress),
     /// Removes the entry with this index, and all later ones.
     #[prost(uint64, tag = "4")]
     Truncate(u64),
     /// Removes this entry, and all earlier ones.
     #[prost(message, tag = "5")]
-    Purge(Position),
+    Purge(LogPosition),
     /// Replaces all of the manager's own secrets.
     #[prost(message, tag = "6")]
     Own(SealedSecrets),
@@ -76,8 +76,8 @@ pub(super) enum Change {
 
 #[derive(Message)]
 struct Record {
-    #[prost(oneof = "Change", tags = "1, 2, 3, 4, 5, 6")]
-    change: Option<Change>,
+    #[prost(oneof = "LogChange", tags = "1, 2, 3, 4, 5, 6")]
+    change: Option<LogChange>,
 }
 
 #[derive(Message)]
@@ -89,7 +89,7 @@ struct Batch {
 impl Batch {
     fn entries(&self) -> impl Iterator<Item = &LogRow> {
         self.records.iter().filter_map(|record| match &record.change {
-            Some(Change::Entry(row)) => Some(row),
+            Some(LogChange::Entry(row)) => Some(row),
             _ => None,
         })
     }
@@ -121,10 +121,10 @@ pub(super) fn read(frames: &[Frame], range: Range<u64>) -> Result<Vec<LogRow>, S
 
 /// The result of all changes in a log.
 #[derive(Default)]
-pub(super) struct Replayed {
+pub(super) struct ReplayedLog {
     pub(super) index: LogIndex,
     pub(super) vote: Option<Vec<u8>>,
-    pub(super) reached: Reached,
+    pub(super) reached: LogProgress,
     pub(super) own: Option<SealedSecrets>,
 }
 
@@ -132,7 +132,7 @@ pub(super) struct Replayed {
 pub(super) struct Log {
     pub(super) file: Arc<FrameFile>,
     pub(super) mark: Mark,
-    pub(super) end: End,
+    pub(super) end: FrameEnd,
     reserved: u64,
     /// How many frames in a row have had one entry at most.
     alone: u64,
@@ -144,28 +144,28 @@ impl Log {
     }
 
     /// Reads and checks all frames. A last frame that was cut short is left out.
-    pub(super) fn replay(&mut self) -> Result<Replayed, StoreError> {
+    pub(super) fn replay(&mut self) -> Result<ReplayedLog, StoreError> {
         let (file, size, acknowledged) = (&self.file, self.file.size()?, self.mark.read()?);
-        let (mut found, mut last) = (Replayed::default(), 0..0);
+        let (mut found, mut last) = (ReplayedLog::default(), 0..0);
         while let Some(place) = file.frame_at(self.end.at, size)?
             && let Some((batch, end)) = file.try_read::<Batch>(&place)?
         {
             found.index.written(batch.frame(file, place.clone()));
             for record in batch.records {
                 match record.change.ok_or_else(|| file.damaged("it has an unknown change"))? {
-                    Change::Entry(row) => {
+                    LogChange::Entry(row) => {
                         found.index.push(&row).map_err(|e| file.damaged(e.to_string()))?
                     }
-                    Change::Vote(vote) => found.vote = Some(vote),
-                    Change::Reached(reached) => found.reached = reached,
-                    Change::Truncate(from) => found.index.truncate(from),
-                    Change::Purge(upto) => found.index.purge(upto),
-                    Change::Own(own) => found.own = Some(own),
+                    LogChange::Vote(vote) => found.vote = Some(vote),
+                    LogChange::Reached(reached) => found.reached = reached,
+                    LogChange::Truncate(from) => found.index.truncate(from),
+                    LogChange::Purge(upto) => found.index.purge(upto),
+                    LogChange::Own(own) => found.own = Some(own),
                 }
             }
             (self.end, last) = (end, place);
         }
-        let End { at, number, .. } = self.end;
+        let FrameEnd { at, number, .. } = self.end;
         let is_short = number < acknowledged;
         if file.has_frame_in(at..size)? || is_short && file.frame_at(at, size)?.is_some() {
             return Err(file.broken_at(at));
@@ -188,7 +188,7 @@ impl Log {
     }
 
     /// Writes and flushes the changes, and then writes the mark. Returns the frames with entries.
-    pub(super) fn commit(&mut self, changes: Vec<Change>) -> Result<Vec<Frame>, StoreError> {
+    pub(super) fn commit(&mut self, changes: Vec<LogChange>) -> Result<Vec<Frame>, StoreError> {
         let (mut changes, mut frames) = (changes.into_iter(), Vec::new());
         while changes.len() > 0 {
             let (mut batch, mut bytes) = (Batch::default(), 0);

@@ -4,7 +4,7 @@
 //! Invariant: an entry can be read from the moment when it is appended until it is purged. For that,
 //! it may keep the deleted log of an earlier generation open.
 use super::log::{self, Frame};
-use super::{LogRow, Position, StoreError};
+use super::{LogPosition, LogRow, StoreError};
 use std::collections::VecDeque;
 use std::ops::Range;
 
@@ -20,7 +20,7 @@ struct Slot {
 
 #[derive(Default)]
 pub(super) struct LogIndex {
-    pub(super) purged: Option<Position>,
+    pub(super) purged: Option<LogPosition>,
     first: u64,
     slots: VecDeque<Slot>,
     /// The `end` of the last purged entry.
@@ -46,7 +46,7 @@ impl ReadPlan {
 impl LogIndex {
     /// Adds an entry that is in the file.
     pub(super) fn push(&mut self, row: &LogRow) -> Result<(), StoreError> {
-        let Position { term, index } = row.position;
+        let LogPosition { term, index } = row.position;
         let expected = self.last().map_or(index, |last| last.index + 1);
         if expected != index {
             return Err(StoreError::Hole { expected, found: index });
@@ -82,7 +82,7 @@ impl LogIndex {
     }
 
     /// Forgets the entries up to `upto`, inclusive.
-    pub(super) fn purge(&mut self, upto: Position) {
+    pub(super) fn purge(&mut self, upto: LogPosition) {
         let first = (upto.index + 1).clamp(self.first, self.end());
         self.base = self.bytes_before(first);
         self.slots.drain(..(first - self.first) as usize);
@@ -113,12 +113,12 @@ impl LogIndex {
     }
 
     /// The position of the entry before `index`. If the log lacks it, the last purged entry.
-    pub(super) fn before(&self, index: u64) -> Option<Position> {
+    pub(super) fn before(&self, index: u64) -> Option<LogPosition> {
         let slot = self.slot_before(index);
-        slot.map(|slot| Position { term: slot.term, index: index - 1 }).or(self.purged)
+        slot.map(|slot| LogPosition { term: slot.term, index: index - 1 }).or(self.purged)
     }
 
-    pub(super) fn last(&self) -> Option<Position> {
+    pub(super) fn last(&self) -> Option<LogPosition> {
         self.before(self.end())
     }
 

@@ -22,18 +22,18 @@ mod writer;
 pub(crate) use disk::leave_room;
 pub use disk::{Disk, DiskFile, Folder};
 pub use error::StoreError;
-pub use generation::{Draft, Prepared};
+pub use generation::{DraftGeneration, PreparedGeneration};
 pub use header::{FORMAT, SealedFor, SealedStore, StoreIdentity};
-pub use log::{LogRow, Position};
-pub use open::Load;
-pub use snapshot::{Row, Snapshot};
-pub use writer::Writer;
+pub use log::{LogPosition, LogRow};
+pub use open::RowLoader;
+pub use snapshot::{EncodedRow, Snapshot};
+pub use writer::StoreWriter;
 
 use crate::keys::Kek;
 use key::{GenerationKey, OwnSecrets, locked_copy};
 use keyhole_secmem::SecretBytes;
 use keyhole_wire::metrics::{self, Histogram};
-use log::{Change, Reached};
+use log::{LogChange, LogProgress};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use std::ops::Range;
 use std::sync::Arc;
@@ -41,7 +41,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 /// Called when a change is on disk, or with the reason why it never will be.
-pub type Done = Box<dyn FnOnce(Result<(), StoreError>) + Send>;
+pub type OnWritten = Box<dyn FnOnce(Result<(), StoreError>) + Send>;
 
 /// Called once, from the writer's thread, when the store has failed for good.
 pub type OnFatal = Box<dyn FnOnce(&StoreError) + Send>;
@@ -49,13 +49,13 @@ pub type OnFatal = Box<dyn FnOnce(&StoreError) + Send>;
 /// The open store. When it is dropped, it commits what is in the queue.
 pub struct Store {
     identity: StoreIdentity,
-    shared: Arc<Shared>,
+    shared: Arc<SharedStore>,
     /// `None` in a simulation, which has no threads.
     writer: Option<Mutex<Option<JoinHandle<()>>>>,
 }
 
 /// What the writer and the callers share.
-struct Shared {
+struct SharedStore {
     memory: Mutex<Memory>,
     /// Wakes the writer.
     work: Condvar,
@@ -72,16 +72,16 @@ struct Memory {
     snapshot: Arc<Snapshot>,
     log: log_index::LogIndex,
     log_size: u64,
-    dropped: Option<Position>,
+    dropped: Option<LogPosition>,
     /// Unlike the other fields, only what is on disk.
     vote: Option<Vec<u8>>,
-    reached: Reached,
+    reached: LogProgress,
     own: Arc<OwnSecrets>,
-    queue: writer::Queue,
+    queue: writer::WriteQueue,
     failure: Option<StoreError>,
 }
 
-impl Shared {
+impl SharedStore {
     fn new(memory: Memory) -> Self {
         let (work, busy, speed) = Default::default();
         Self { memory: Mutex::new(memory), work, busy, commits: metrics::seconds(), speed }
@@ -103,12 +103,12 @@ impl Memory {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LogBounds {
     /// The last entry that was purged.
-    pub purged: Option<Position>,
+    pub purged: Option<LogPosition>,
     /// The last entry that this generation has left out. Such entries can be read until they are
     /// purged, but not after a restart.
-    pub dropped: Option<Position>,
+    pub dropped: Option<LogPosition>,
     /// The last entry, or the last purged entry if the log is empty.
-    pub last: Option<Position>,
+    pub last: Option<LogPosition>,
     /// The used part of the log's file, in bytes.
     pub bytes: u64,
 }
@@ -150,19 +150,19 @@ impl Store {
     }
 
     /// Appends log entries. They can be read as soon as this function returns.
-    pub fn append(&self, rows: Vec<LogRow>, done: Done) {
+    pub fn append(&self, rows: Vec<LogRow>, done: OnWritten) {
         self.change(done, |memory| {
             for row in rows {
                 memory.log.append(&row)?;
-                memory.queue.changes.push(Change::Entry(row));
+                memory.queue.changes.push(LogChange::Entry(row));
             }
             Ok(())
         });
     }
 
     /// Saves the vote. The vote and changes of the log reach the disk in their order.
-    pub fn save_vote(&self, vote: Vec<u8>, done: Done) {
-        self.record(Change::Vote(vote), done, |_| ());
+    pub fn save_vote(&self, vote: Vec<u8>, done: OnWritten) {
+        self.record(LogChange::Vote(vote), done, |_| ());
     }
 
     /// The last vote that is on disk.
@@ -172,13 +172,13 @@ impl Store {
     }
 
     /// Notes how far the cluster has committed the log. This is written with the next change.
-    pub fn save_committed(&self, position: Option<Position>) {
+    pub fn save_committed(&self, position: Option<LogPosition>) {
         self.shared.lock().reached.committed = position;
     }
 
     /// The position up to which the log is known to be committed.
     #[must_use]
-    pub fn committed(&self) -> Option<Position> {
+    pub fn committed(&self) -> Option<LogPosition> {
         self.shared.lock().reached.committed
     }
 
@@ -195,14 +195,14 @@ impl Store {
 
     /// Removes the entries after `last`, or all entries. Readers no longer see them when this
     /// function returns.
-    pub fn truncate_after(&self, last: Option<u64>, done: Done) {
+    pub fn truncate_after(&self, last: Option<u64>, done: OnWritten) {
         let from = last.map_or(0, |index| index + 1);
-        self.record(Change::Truncate(from), done, |memory| memory.log.truncate(from));
+        self.record(LogChange::Truncate(from), done, |memory| memory.log.truncate(from));
     }
 
     /// Hides the entries up to `upto`, inclusive. They leave the disk with the next generation.
-    pub fn purge(&self, upto: Position) {
-        self.record(Change::Purge(upto), Box::new(drop), |memory| memory.log.purge(upto));
+    pub fn purge(&self, upto: LogPosition) {
+        self.record(LogChange::Purge(upto), Box::new(drop), |memory| memory.log.purge(upto));
     }
 
     /// The bounds of the log, with the changes that are still in the queue.
@@ -219,12 +219,12 @@ impl Store {
     }
 
     /// Commits everything in the queue.
-    pub fn flush(&self, done: Done) {
+    pub fn flush(&self, done: OnWritten) {
         self.change(done, |_| Ok(()));
     }
 
     /// Stores a secret that only this manager has, or removes it.
-    pub fn local_put(&self, name: &str, secret: Option<SecretBytes>, done: Done) {
+    pub fn local_put(&self, name: &str, secret: Option<SecretBytes>, done: OnWritten) {
         self.change(done, |memory| {
             let own = Arc::make_mut(&mut memory.own);
             own.remove(name);
@@ -242,26 +242,31 @@ impl Store {
 
     /// Begins the next generation, and blocks meanwhile. Without `keys`, the same key opens the
     /// store afterwards. Fails if another generation is under way.
-    pub fn draft(&self, keys: Option<(Kek, SealedFor)>) -> Result<Draft, StoreError> {
+    pub fn draft(&self, keys: Option<(Kek, SealedFor)>) -> Result<DraftGeneration, StoreError> {
         let running = |_| StoreError::keys("rewrite the store", "a rewrite is already running");
         let busy = Some(self.shared.busy.clone().try_lock_owned().map_err(running)?);
         let disk = self.shared.lock().disk()?;
         let now = &self.snapshot().file.key;
         let (kek, sealed_for) = keys.unwrap_or_else(|| (now.kek.clone(), now.header.sealed_for()));
         let number = now.header.generation + 1;
-        Draft::new(disk, GenerationKey::new(self.identity.clone(), number, &kek, sealed_for)?, busy)
+        DraftGeneration::new(
+            disk,
+            GenerationKey::new(self.identity.clone(), number, &kek, sealed_for)?,
+            busy,
+        )
     }
 
     /// Ends the snapshot of `draft`, whose rows have all entries up to `at`, and blocks meanwhile.
     /// Of these entries, the new log gets only those among the last `keep` bytes.
     pub fn prepare(
         &self,
-        draft: Draft,
+        draft: DraftGeneration,
         applied: Vec<u8>,
-        at: Option<Position>,
+        at: Option<LogPosition>,
         keep: u64,
-    ) -> Result<Prepared, StoreError> {
-        let after = |position: Option<Position>| position.map_or(0, |position| position.index + 1);
+    ) -> Result<PreparedGeneration, StoreError> {
+        let after =
+            |position: Option<LogPosition>| position.map_or(0, |position| position.index + 1);
         let memory = self.shared.lock();
         let log = &memory.log;
         // A snapshot from another manager is ahead of the log, or contradicts it.
@@ -271,13 +276,17 @@ impl Store {
         // Applied entries never change. So they are copied now, while no change has to wait.
         let (entries, own) = (log.plan(after(purged)..after(at), u64::MAX), memory.own.clone());
         drop(memory);
-        let entries = entries.read()?.into_iter().map(Change::Entry).collect();
-        Ok(Prepared { purged, next: after(at), ..draft.complete(Some(applied), &own, entries)? })
+        let entries = entries.read()?.into_iter().map(LogChange::Entry).collect();
+        Ok(PreparedGeneration {
+            purged,
+            next: after(at),
+            ..draft.complete(Some(applied), &own, entries)?
+        })
     }
 
     /// Makes `next` the store, and deletes the current generation. If `next` cannot be written, the
     /// store goes on as it is.
-    pub fn switch(&self, next: Prepared, done: Done) {
+    pub fn switch(&self, next: PreparedGeneration, done: OnWritten) {
         let mut next = Some((next, done));
         self.change(Box::new(drop), |memory| {
             memory.queue.next = next.take();
@@ -315,7 +324,7 @@ impl Store {
         drop(self.shared.busy.lock().await);
     }
 
-    fn record(&self, change: Change, done: Done, in_memory: impl FnOnce(&mut Memory)) {
+    fn record(&self, change: LogChange, done: OnWritten, in_memory: impl FnOnce(&mut Memory)) {
         self.change(done, |memory| {
             in_memory(memory);
             memory.queue.changes.push(change);
@@ -323,7 +332,7 @@ impl Store {
         });
     }
 
-    fn change(&self, done: Done, work: impl FnOnce(&mut Memory) -> Result<(), StoreError>) {
+    fn change(&self, done: OnWritten, work: impl FnOnce(&mut Memory) -> Result<(), StoreError>) {
         let mut memory = self.shared.lock();
         if let Err(error) = memory.disk().and_then(|_| work(&mut memory)) {
             drop(memory);

@@ -10,13 +10,13 @@ const UNFINISHED: &str = ".next";
 /// The three files of a generation. The letter stands in the file's header.
 #[derive(Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
-pub(super) enum Kind {
+pub(super) enum FileKind {
     Snapshot = b'S',
     Log = b'L',
     Mark = b'M',
 }
 
-impl Kind {
+impl FileKind {
     pub(super) fn name(self, generation: u64) -> String {
         match self {
             Self::Snapshot => format!("snapshot-{generation}"),
@@ -28,20 +28,21 @@ impl Kind {
 
 /// The name of a snapshot whose generation is not the store yet.
 pub(super) fn unfinished(generation: u64) -> String {
-    Kind::Snapshot.name(generation) + UNFINISHED
+    FileKind::Snapshot.name(generation) + UNFINISHED
 }
 
 /// The generation that a file belongs to. `None` if the store makes no such file.
 pub(super) fn generation_of(name: &str) -> Option<u64> {
     let number = name.split(['-', '.']).nth(1)?.parse().ok()?;
-    let ours = [Kind::Snapshot, Kind::Log, Kind::Mark].map(|kind| kind.name(number));
+    let ours = [FileKind::Snapshot, FileKind::Log, FileKind::Mark].map(|kind| kind.name(number));
     (ours.iter().any(|ours| ours == name) || name == unfinished(number)).then_some(number)
 }
 
 /// The number of the generation that is the store, and the name of one of its files.
 pub(super) fn current(names: &[String]) -> Option<(u64, &String)> {
     let files = names.iter().filter_map(|name| Some((generation_of(name)?, name)));
-    let finished = |n| names.contains(&Kind::Snapshot.name(n)) || !names.contains(&unfinished(n));
+    let finished =
+        |n| names.contains(&FileKind::Snapshot.name(n)) || !names.contains(&unfinished(n));
     files.filter(|(number, _)| finished(*number)).max()
 }
 

@@ -6,9 +6,11 @@ use super::disk::{Disk, Folder, names_in};
 use super::frames::FrameFile;
 use super::key::{GenerationKey, OwnSecrets};
 use super::log::Log;
-use super::names::{self, Kind};
-use super::{Draft, Memory, OnFatal, SealedFor, SealedStore, Shared, Snapshot, Store};
-use super::{StoreError, StoreIdentity, Writer, old};
+use super::names::{self, FileKind};
+use super::{
+    DraftGeneration, Memory, OnFatal, SealedFor, SealedStore, SharedStore, Snapshot, Store,
+};
+use super::{StoreError, StoreIdentity, StoreWriter, old};
 use crate::keys::Kek;
 use std::path::Path;
 use std::sync::Arc;
@@ -17,7 +19,7 @@ use parking_lot::Mutex;
 use std::{io, thread};
 
 /// Gets the key and the value of each row of the snapshot. If it fails, the store is refused.
-pub type Load<'l> = &'l (dyn Fn(&[u8], &[u8]) -> io::Result<()> + Sync);
+pub type RowLoader<'l> = &'l (dyn Fn(&[u8], &[u8]) -> io::Result<()> + Sync);
 
 impl Store {
     /// Whether `folder` holds a store, even a damaged one.
@@ -51,12 +53,12 @@ impl Store {
         disk: Arc<dyn Disk>,
         identity: &StoreIdentity,
         kek: &Kek,
-    ) -> Result<Draft, StoreError> {
+    ) -> Result<DraftGeneration, StoreError> {
         if has_store(&disk.names()?) {
             return Err(StoreError::AlreadyInitialised { folder: disk.folder() });
         }
         let key = GenerationKey::new(identity.clone(), 1, kek, SealedFor::default())?;
-        Draft::new(disk, key, None)
+        DraftGeneration::new(disk, key, None)
     }
 
     /// Reads the header of the store in `folder`.
@@ -80,7 +82,7 @@ impl Store {
         folder: &Path,
         kek: &Kek,
         on_fatal: OnFatal,
-        load: Load<'_>,
+        load: RowLoader<'_>,
     ) -> Result<Self, StoreError> {
         Self::open_on(Folder::lock(folder)?, kek, on_fatal, load)
     }
@@ -90,7 +92,7 @@ impl Store {
         disk: Arc<dyn Disk>,
         kek: &Kek,
         on_fatal: OnFatal,
-        load: Load<'_>,
+        load: RowLoader<'_>,
     ) -> Result<Self, StoreError> {
         let (mut store, writer) = Self::open_by_turns(disk.clone(), kek, on_fatal, load)?;
         let thread = thread::Builder::new().name("store-writer".to_owned()).spawn(|| writer.run());
@@ -106,8 +108,8 @@ impl Store {
         disk: Arc<dyn Disk>,
         kek: &Kek,
         on_fatal: OnFatal,
-        mut load: Load<'_>,
-    ) -> Result<(Self, Writer), StoreError> {
+        mut load: RowLoader<'_>,
+    ) -> Result<(Self, StoreWriter), StoreError> {
         if old::find(&*disk)?.is_some() {
             old::take_over(&disk, kek, load)?;
             load = &|_, _| Ok(());
@@ -115,10 +117,10 @@ impl Store {
         let header = current(&*disk)?;
         let (number, identity) = (header.generation, header.identity.clone());
         let key =
-            Arc::new(GenerationKey::of(header, kek, &disk.name(&Kind::Snapshot.name(number)))?);
+            Arc::new(GenerationKey::of(header, kek, &disk.name(&FileKind::Snapshot.name(number)))?);
         let open = |kind| FrameFile::open(&*disk, kind, &key);
-        let snapshot = Arc::new(Snapshot::open(open(Kind::Snapshot)?)?);
-        let mut log = Log::new(open(Kind::Log)?, open(Kind::Mark)?);
+        let snapshot = Arc::new(Snapshot::open(open(FileKind::Snapshot)?)?);
+        let mut log = Log::new(open(FileKind::Log)?, open(FileKind::Mark)?);
         let found = thread::scope(|scope| {
             let replay = thread::Builder::new().spawn_scoped(scope, || log.replay());
             let replay =
@@ -129,7 +131,7 @@ impl Store {
         // The last process may have been killed between its rename and its flush of the folder.
         disk.flush()?;
         names::remove_others(&*disk, number)?;
-        let shared = Arc::new(Shared::new(Memory {
+        let shared = Arc::new(SharedStore::new(Memory {
             disk: Some(disk),
             own: Arc::new(key.open_secrets(found.own.as_ref().unwrap_or(&snapshot.summary.own))?),
             snapshot,
@@ -143,7 +145,7 @@ impl Store {
         }));
         let store = Self { identity, shared: shared.clone(), writer: None };
         let (on_fatal, reached) = (Some(on_fatal), found.reached);
-        Ok((store, Writer { shared, log, on_fatal, reached, marked: None }))
+        Ok((store, StoreWriter { shared, log, on_fatal, reached, marked: None }))
     }
 }
 
@@ -157,7 +159,7 @@ fn current(disk: &dyn Disk) -> Result<SealedStore, StoreError> {
     let Some((number, other)) = names::current(&names) else {
         return Err(StoreError::NotInitialised { folder: disk.folder() });
     };
-    let files = [Kind::Snapshot, Kind::Log, Kind::Mark].map(|kind| kind.name(number));
+    let files = [FileKind::Snapshot, FileKind::Log, FileKind::Mark].map(|kind| kind.name(number));
     if let Some(file) = files.iter().find(|file| !names.contains(file)) {
         return Err(StoreError::Missing { file: disk.name(file), other: disk.name(other) });
     }
@@ -172,5 +174,5 @@ fn current(disk: &dyn Disk) -> Result<SealedStore, StoreError> {
 fn header(disk: &dyn Disk, snapshot: &str) -> Result<SealedStore, StoreError> {
     let name = disk.name(snapshot);
     let file = disk.open(snapshot, false).map_err(|e| StoreError::io("open", &name, &e))?;
-    SealedStore::read(&*file, Kind::Snapshot, &name)
+    SealedStore::read(&*file, FileKind::Snapshot, &name)
 }

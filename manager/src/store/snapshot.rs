@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 /// A row of the state, as the caller encoded it.
 #[derive(Clone, PartialEq, Eq, Message)]
-pub struct Row {
+pub struct EncodedRow {
     /// The row's key.
     #[prost(bytes = "bytes", tag = "1")]
     pub key: Bytes,
@@ -28,15 +28,15 @@ pub struct Row {
 
 /// One frame. Only the last one has a summary.
 #[derive(Message)]
-pub(super) struct Piece {
+pub(super) struct SnapshotPiece {
     #[prost(message, repeated, tag = "1")]
-    pub(super) rows: Vec<Row>,
+    pub(super) rows: Vec<EncodedRow>,
     #[prost(message, optional, tag = "2")]
-    pub(super) summary: Option<Summary>,
+    pub(super) summary: Option<SnapshotSummary>,
 }
 
 #[derive(Message)]
-pub(super) struct Summary {
+pub(super) struct SnapshotSummary {
     /// The number of rows in all pieces.
     #[prost(uint64, tag = "1")]
     pub(super) rows: u64,
@@ -49,7 +49,7 @@ pub(super) struct Summary {
 /// A snapshot on disk. It stays readable after a new generation has replaced it.
 pub struct Snapshot {
     pub(super) file: Arc<FrameFile>,
-    pub(super) summary: Summary,
+    pub(super) summary: SnapshotSummary,
     pieces: Vec<Range<u64>>,
     size: u64,
 }
@@ -63,7 +63,7 @@ impl Snapshot {
             at = place.end;
             pieces.push(place);
         }
-        let last = pieces.pop().map(|place| file.read::<Piece>(&place)).transpose()?;
+        let last = pieces.pop().map(|place| file.read::<SnapshotPiece>(&place)).transpose()?;
         let summary = last.and_then(|piece| piece.summary);
         let summary = summary.ok_or_else(|| file.damaged("its end is missing"))?;
         Ok(Self { file, summary, pieces, size })
@@ -89,7 +89,7 @@ impl Snapshot {
         // Read from the end, so that only the keys of repeated rows have to be remembered.
         let (mut replaced, mut count) = (BTreeSet::new(), 0);
         for place in self.pieces.iter().rev() {
-            for row in self.file.read::<Piece>(place)?.rows.into_iter().rev() {
+            for row in self.file.read::<SnapshotPiece>(place)?.rows.into_iter().rev() {
                 count += 1;
                 if let Some(value) = row.value.filter(|_| !replaced.contains(&*row.key))
                     && !visit(&row.key, &value)

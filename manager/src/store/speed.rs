@@ -5,14 +5,14 @@ use parking_lot::Mutex;
 
 /// A commit that takes this long is slow. A healthy disk needs a few milliseconds, and a busy hard disk
 /// a tenth of a second. After two seconds, the leader no longer counts on the manager.
-const SLOW: Duration = Duration::from_secs(1);
+const SLOW_COMMIT_DELAY: Duration = Duration::from_secs(1);
 /// So many commits in a row have to be slow. A single one may have had much to write, or may have
 /// waited for a backup of the machine.
 const IN_A_ROW: u32 = 3;
 /// A commit that is not done after this time counts as several slow ones.
-const STUCK: Duration = Duration::from_secs(5);
+const STUCK_COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// A disk that was slow this long ago may be fast again.
-const OUTDATED: Duration = Duration::from_secs(600);
+const SLOWNESS_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// How long the last commits have taken.
 #[derive(Debug, Default)]
@@ -36,7 +36,8 @@ impl DiskSpeed {
     pub(crate) fn commit_ends(&self) -> Duration {
         let mut commits = self.0.lock();
         let took = commits.begun.take().map_or(Duration::ZERO, |begun| begun.elapsed());
-        commits.slow_in_a_row = if took < SLOW { 0 } else { commits.slow_in_a_row + 1 };
+        commits.slow_in_a_row =
+            if took < SLOW_COMMIT_DELAY { 0 } else { commits.slow_in_a_row + 1 };
         commits.last = Some((Instant::now(), took));
         took
     }
@@ -44,8 +45,12 @@ impl DiskSpeed {
     /// How long a write takes, if the disk is slow.
     pub(crate) fn is_slow(&self) -> Option<Duration> {
         let commits = self.0.lock();
-        let stuck = commits.begun.map(|begun| begun.elapsed()).filter(|since| *since >= STUCK);
-        let last = commits.last.filter(|(at, _)| at.elapsed() < OUTDATED).map(|(_, took)| took);
+        let stuck = commits
+            .begun
+            .map(|begun| begun.elapsed())
+            .filter(|since| *since >= STUCK_COMMIT_TIMEOUT);
+        let last =
+            commits.last.filter(|(at, _)| at.elapsed() < SLOWNESS_TIMEOUT).map(|(_, took)| took);
         stuck.or(last.filter(|_| commits.slow_in_a_row >= IN_A_ROW))
     }
 }

@@ -3,41 +3,43 @@
 //!
 //! Invariant: a change is acknowledged only when it and all earlier changes are on disk. After a
 //! failed write or flush, nothing is written, flushed or acknowledged any more.
-use super::generation::Prepared;
+use super::generation::PreparedGeneration;
 use super::key::OwnSecrets;
-use super::log::{Change, Log, Reached};
+use super::log::{Log, LogChange, LogProgress};
 use super::log_index::ReadPlan;
-use super::{Done, OnFatal, Shared, StoreError};
+use super::{OnFatal, OnWritten, SharedStore, StoreError};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// The mark is flushed when nothing was written for this long.
-const IDLE: Duration = Duration::from_secs(1);
+const MARK_FLUSH_DELAY: Duration = Duration::from_secs(1);
 
 /// The work for the writer's next turn.
 #[derive(Default)]
-pub(super) struct Queue {
-    pub(super) changes: Vec<Change>,
+pub(super) struct WriteQueue {
+    pub(super) changes: Vec<LogChange>,
     pub(super) own_changed: bool,
-    pub(super) waiting: Vec<Done>,
-    pub(super) next: Option<(Prepared, Done)>,
+    pub(super) waiting: Vec<OnWritten>,
+    pub(super) next: Option<(PreparedGeneration, OnWritten)>,
 }
 
 /// The writer of a store. Normally, a thread runs it.
-pub struct Writer {
-    pub(super) shared: Arc<Shared>,
+pub struct StoreWriter {
+    pub(super) shared: Arc<SharedStore>,
     pub(super) log: Log,
     pub(super) on_fatal: Option<OnFatal>,
     /// What the log says.
-    pub(super) reached: Reached,
+    pub(super) reached: LogProgress,
     /// When the mark was written, unless it was flushed since.
     pub(super) marked: Option<Instant>,
 }
 
-impl Writer {
+impl StoreWriter {
     pub(super) fn run(mut self) {
         while self.turn() {
-            let limit = self.marked.map_or(Duration::MAX, |at| IDLE.saturating_sub(at.elapsed()));
+            let limit = self
+                .marked
+                .map_or(Duration::MAX, |at| MARK_FLUSH_DELAY.saturating_sub(at.elapsed()));
             let is_idle = |memory: &mut super::Memory| {
                 memory.queue.waiting.is_empty() && memory.disk.is_some()
             };
@@ -66,7 +68,7 @@ impl Writer {
     }
 
     /// After an error, `waiting` has the callers that got no answer.
-    fn try_turn(&mut self, waiting: &mut Vec<Done>) -> Result<bool, StoreError> {
+    fn try_turn(&mut self, waiting: &mut Vec<OnWritten>) -> Result<bool, StoreError> {
         let mut memory = self.shared.lock();
         let goes_on = memory.disk.is_some();
         if memory.failure.is_some() {
@@ -74,7 +76,7 @@ impl Writer {
         }
         if memory.queue.waiting.is_empty() && (goes_on || memory.reached == self.reached) {
             drop(memory);
-            if self.marked.take_if(|at| !goes_on || at.elapsed() >= IDLE).is_some() {
+            if self.marked.take_if(|at| !goes_on || at.elapsed() >= MARK_FLUSH_DELAY).is_some() {
                 self.log.mark.0.sync()?;
             }
             return Ok(goes_on);
@@ -92,7 +94,7 @@ impl Writer {
         self.reached = memory.reached;
         drop(memory);
         if queue.own_changed {
-            queue.changes.push(Change::Own(self.log.file.key.seal_secrets(&own)?));
+            queue.changes.push(LogChange::Own(self.log.file.key.seal_secrets(&own)?));
         }
         self.commit(queue.changes)?;
         waiting.drain(..callers).for_each(|done| done(Ok(())));
@@ -107,12 +109,12 @@ impl Writer {
         Ok(true)
     }
 
-    fn commit(&mut self, mut changes: Vec<Change>) -> Result<(), StoreError> {
+    fn commit(&mut self, mut changes: Vec<LogChange>) -> Result<(), StoreError> {
         let vote = changes.iter().rev().find_map(|change| match change {
-            Change::Vote(vote) => Some(vote.clone()),
+            LogChange::Vote(vote) => Some(vote.clone()),
             _ => None,
         });
-        changes.push(Change::Reached(self.reached));
+        changes.push(LogChange::Reached(self.reached));
         self.shared.speed.commit_begins();
         let frames = self.log.commit(changes)?;
         self.shared.commits.observe(self.shared.speed.commit_ends().as_secs_f64());
@@ -129,20 +131,20 @@ impl Writer {
     /// Gives the new log everything that only the current log has.
     fn catch_up(
         &self,
-        next: &mut Prepared,
+        next: &mut PreparedGeneration,
         entries: ReadPlan,
         own: &OwnSecrets,
     ) -> Result<(), StoreError> {
-        let mut changes = Vec::from_iter(next.purged.map(Change::Purge));
-        changes.extend(entries.read()?.into_iter().map(Change::Entry));
-        changes.extend(self.shared.lock().vote.clone().map(Change::Vote));
-        changes.push(Change::Own(next.log.file.key.seal_secrets(own)?));
-        changes.push(Change::Reached(self.reached));
+        let mut changes = Vec::from_iter(next.purged.map(LogChange::Purge));
+        changes.extend(entries.read()?.into_iter().map(LogChange::Entry));
+        changes.extend(self.shared.lock().vote.clone().map(LogChange::Vote));
+        changes.push(LogChange::Own(next.log.file.key.seal_secrets(own)?));
+        changes.push(LogChange::Reached(self.reached));
         next.frames.extend(next.log.commit(changes)?);
         next.log.mark.0.sync()
     }
 
-    fn switch_to(&mut self, mut next: Prepared) -> Result<(), StoreError> {
+    fn switch_to(&mut self, mut next: PreparedGeneration) -> Result<(), StoreError> {
         // `next.files` keeps other generations from beginning until the memory knows this one.
         next.files.become_store()?;
         (self.log, self.marked) = (next.log, None);

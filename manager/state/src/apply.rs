@@ -5,11 +5,11 @@ use std::collections::BTreeSet;
 
 use keyhole_domain::{NodeId, SecretId, ServiceId, Timestamp, Version};
 
-use crate::{AuditHead, Command, Envelope, Rejected, RowKey, State};
+use crate::{AuditHead, Command, Envelope, Rejection, RowKey, State};
 
 /// The effects of a command on the state.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Applied {
+pub struct CommandEffects {
     /// The rows that were added, changed or removed. The store writes only these.
     pub rows: BTreeSet<RowKey>,
     /// The nodes to notify, because their tasks, files or list of managers may have changed.
@@ -36,16 +36,16 @@ pub enum Outcome {
     },
 }
 
-pub(crate) type Change = Applied;
+pub(crate) type StateDelta = CommandEffects;
 
 /// When a command is applied: the time that the caller gave it, and its index in the log.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Moment {
+pub(crate) struct ApplyMoment {
     pub(crate) at: Timestamp,
     pub(crate) index: u64,
 }
 
-impl Applied {
+impl CommandEffects {
     pub(crate) fn rows(rows: impl IntoIterator<Item = RowKey>, outcome: Outcome) -> Self {
         Self { rows: rows.into_iter().collect(), nodes: BTreeSet::new(), outcome }
     }
@@ -56,18 +56,18 @@ impl State {
     ///
     /// All managers get the same result from the same state and command. A refused command changes
     /// only the log index of the state.
-    pub fn apply(&mut self, index: u64, envelope: &Envelope) -> Result<Applied, Rejected> {
+    pub fn apply(&mut self, index: u64, envelope: &Envelope) -> Result<CommandEffects, Rejection> {
         self.index = index;
         if self.cluster.is_none() && !matches!(envelope.command, Command::Init(_)) {
-            return Err(Rejected::NotInitialised);
+            return Err(Rejection::NotInitialised);
         }
         self.permit(envelope)?;
         self.run(index, envelope).map_err(|refused| self.in_words_for(&envelope.actor, refused))
     }
 
-    fn run(&mut self, index: u64, envelope: &Envelope) -> Result<Applied, Rejected> {
+    fn run(&mut self, index: u64, envelope: &Envelope) -> Result<CommandEffects, Rejection> {
         let at = envelope.at;
-        let moment = Moment { at, index };
+        let moment = ApplyMoment { at, index };
         match &envelope.command {
             Command::Init(init) => self.init(at, init),
             Command::CreateSecret { id, name, labels, value } => {
@@ -116,7 +116,7 @@ impl State {
             // These commands do not change the state. They are in the Raft log only so that they
             // get an audit record.
             Command::ShowToken { .. } | Command::TransferLeader { .. } => {
-                Ok(Applied::rows([], Outcome::Done))
+                Ok(CommandEffects::rows([], Outcome::Done))
             }
             Command::RotateToken { role, token } => self.rotate_token(*role, token),
             Command::ChangeCluster(change) => self.change_cluster(change),

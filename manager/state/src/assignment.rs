@@ -12,11 +12,11 @@ use keyhole_domain::{
 use parking_lot::Mutex;
 
 use crate::level::too_old;
-use crate::{Availability, Grant, Node, Service, State, Task, Unconstrained};
+use crate::{Availability, Grant, Node, Service, State, Task, UnconstrainedPolicy};
 
 /// Whether a task gets secrets now.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Standing {
+pub enum TaskStanding {
     /// The task gets the secrets of its service.
     Admitted,
     /// The task gets no secrets, because it may not run on its node. The text is the reason.
@@ -65,19 +65,19 @@ impl State {
     }
 
     /// Whether a task may get secrets on its node now.
-    pub fn standing(&self, task: &Task) -> Standing {
+    pub fn standing(&self, task: &Task) -> TaskStanding {
         if let Some(end) = &task.end {
             return match end.rejected {
-                true => Standing::Rejected(end.reason.clone()),
-                false => Standing::Ended,
+                true => TaskStanding::Rejected(end.reason.clone()),
+                false => TaskStanding::Ended,
             };
         }
         let (Some(service), Some(node)) =
             (self.services.get(&task.service), self.nodes.get(&task.node))
         else {
-            return Standing::Ended;
+            return TaskStanding::Ended;
         };
-        self.refusal(service, node).map_or(Standing::Admitted, Standing::Rejected)
+        self.refusal(service, node).map_or(TaskStanding::Admitted, TaskStanding::Rejected)
     }
 
     /// How many running tasks of a node would lose their files if the node had these labels.
@@ -105,7 +105,7 @@ impl State {
         let deny = self
             .cluster
             .as_ref()
-            .is_none_or(|cluster| cluster.unconstrained == Unconstrained::Deny);
+            .is_none_or(|cluster| cluster.unconstrained == UnconstrainedPolicy::Deny);
         if constraints.is_empty() && deny {
             return Some(format!(
                 "service {} has no constraint, and this cluster asks for one (unconstrained=deny)",
@@ -122,12 +122,12 @@ impl State {
     pub fn assigned(&self, task: &Task) -> Option<AssignedTask> {
         let service = self.services.get(&task.service)?;
         let resolved = match self.standing(task) {
-            Standing::Admitted => match service.retained_by(task.id) {
+            TaskStanding::Admitted => match service.retained_by(task.id) {
                 Some(grants) => grants.iter().map(|grant| self.resolve_grant(grant)).collect(),
                 None => self.resolved_grants(service),
             },
-            Standing::Rejected(reason) => Err(reason),
-            Standing::Ended => return None,
+            TaskStanding::Rejected(reason) => Err(reason),
+            TaskStanding::Ended => return None,
         };
         let (grants, rejected) = match resolved {
             Ok(grants) => (grants, None),

@@ -3,7 +3,9 @@
 
 use keyhole_domain::Timestamp;
 
-use crate::{Actor, Applied, Command, Envelope, Rejected, Renewal, SourceStep, State};
+use crate::{
+    Actor, Command, CommandEffects, Envelope, Rejection, RenewalReason, SourceStep, State,
+};
 
 /// One line of the audit.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -35,7 +37,7 @@ pub fn audit(
     index: u64,
     envelope: &Envelope,
     names: Vec<String>,
-    result: &Result<Applied, Rejected>,
+    result: &Result<CommandEffects, Rejection>,
 ) -> Option<AuditRecord> {
     Some(AuditRecord {
         index,
@@ -76,11 +78,11 @@ fn action(command: &Command) -> Option<&'static str> {
         Command::Reseal { .. } => "cluster.reseal",
         Command::RemoveMember { .. } => "manager.rm",
         Command::RenewStoreKeys(new) => match new.why {
-            Renewal::Autolock => "cluster.autolock.on",
-            Renewal::NoAutolock => "cluster.autolock.off",
-            Renewal::UnlockKey => "cluster.unlock-key.rotate",
-            Renewal::Stores => "cluster.rotate-store-keys",
-            Renewal::Shred => "cluster.shred.stores",
+            RenewalReason::Autolock => "cluster.autolock.on",
+            RenewalReason::NoAutolock => "cluster.autolock.off",
+            RenewalReason::UnlockKey => "cluster.unlock-key.rotate",
+            RenewalReason::Stores => "cluster.rotate-store-keys",
+            RenewalReason::Shred => "cluster.shred.stores",
         },
         Command::NoteStore { .. } => "manager.store-written",
         Command::Shred => "cluster.shred",

@@ -8,7 +8,7 @@
 
 use keyhole_domain::Timestamp;
 
-use crate::{Outcome, Rejected, RowKey, State, apply::Change};
+use crate::{Outcome, Rejection, RowKey, State, apply::StateDelta};
 
 /// How many reports are kept for each manager.
 const KEPT: usize = 64;
@@ -35,19 +35,19 @@ impl State {
         &mut self,
         member: u64,
         head: AuditHead,
-    ) -> Result<Change, Rejected> {
+    ) -> Result<StateDelta, Rejection> {
         if !self.members.contains_key(&member) {
-            return Err(Rejected::NoMember { id: member });
+            return Err(Rejection::NoMember { id: member });
         }
         let heads = self.cluster_mut()?.audit_heads.entry(member).or_default();
         if let Some(last) = heads.last().filter(|last| last.seq >= head.seq) {
-            return Err(Rejected::AuditWentBack { member, seq: head.seq, noted: last.seq });
+            return Err(Rejection::AuditWentBack { member, seq: head.seq, noted: last.seq });
         }
         heads.push(head);
         if heads.len() > KEPT {
             thin(heads);
         }
-        Ok(Change::rows([RowKey::Cluster], Outcome::Done))
+        Ok(StateDelta::rows([RowKey::Cluster], Outcome::Done))
     }
 }
 

@@ -9,9 +9,9 @@
 
 use keyhole_domain::{NodeId, Timestamp};
 
-use crate::apply::Change;
+use crate::apply::StateDelta;
 use crate::cluster::FORMER_CAS;
-use crate::{Cluster, FormerCa, Operator, Outcome, Rejected, RowKey, SealedKey, State};
+use crate::{Cluster, FormerCa, Operator, Outcome, Rejection, RowKey, SealedKey, State};
 
 /// How long the previous root CAs stay trusted after a manager was removed, in nanoseconds. The
 /// removed manager learns of its removal only if its old certificate is still accepted. This time
@@ -37,7 +37,11 @@ pub struct NewCa {
 }
 
 impl State {
-    pub(crate) fn rotate_ca(&mut self, at: Timestamp, new: &NewCa) -> Result<Change, Rejected> {
+    pub(crate) fn rotate_ca(
+        &mut self,
+        at: Timestamp,
+        new: &NewCa,
+    ) -> Result<StateDelta, Rejection> {
         let holders = self.voters();
         let members = self.members.keys().copied().collect();
         let cluster = self.cluster_mut()?;
@@ -45,7 +49,7 @@ impl State {
             && new.former.certificate == cluster.ca_certificate
             && new.key.seals.keys().eq(holders.iter());
         if !follows {
-            return Err(Rejected::CaRaced { given: new.number, current: cluster.ca_number });
+            return Err(Rejection::CaRaced { given: new.number, current: cluster.ca_number });
         }
         cluster.succeed(at, &new.certificate, &new.key, &new.former);
         cluster.uncertified = members;
@@ -56,7 +60,7 @@ impl State {
             rows.push(RowKey::Node(node.id));
         }
         let nodes = self.nodes.keys().copied().collect();
-        Ok(Change { nodes, ..Change::rows(rows, Outcome::Done) })
+        Ok(StateDelta { nodes, ..StateDelta::rows(rows, Outcome::Done) })
     }
 
     /// Marks the operators that need a certificate of the new root CA. Operators whose certificate
@@ -75,10 +79,10 @@ impl State {
         &mut self,
         member: u64,
         number: u32,
-    ) -> Result<Change, Rejected> {
+    ) -> Result<StateDelta, Rejection> {
         let cluster = self.cluster_mut()?;
         let news = number == cluster.ca_number && cluster.uncertified.remove(&member);
-        Ok(Change::rows(news.then_some(RowKey::Cluster), Outcome::Done))
+        Ok(StateDelta::rows(news.then_some(RowKey::Cluster), Outcome::Done))
     }
 
     /// Whether to refuse a new certificate to the caller with this id. `shown` is the number of the

@@ -7,8 +7,8 @@ use std::fmt;
 use keyhole_domain::{ClusterId, NodeId, Timestamp};
 
 use crate::{
-    AuditHead, ClusterChange, InitCluster, Outcome, Rejected, RowKey, State, StoreKeys,
-    apply::Change,
+    AuditHead, ClusterChange, InitCluster, Outcome, Rejection, RowKey, State, StoreKeys,
+    apply::StateDelta,
 };
 
 /// A key that is encrypted for one manager, with HPKE and the manager's public key.
@@ -42,7 +42,7 @@ impl fmt::Debug for KeySeal {
 
 /// Whether a service without constraints may run on any node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum Unconstrained {
+pub enum UnconstrainedPolicy {
     /// A service without constraints may run on any node. So any node can get the secrets of this
     /// service.
     #[default]
@@ -114,7 +114,7 @@ pub struct Cluster {
     /// The join token for managers.
     pub manager_token: TokenRecord,
     /// Whether a service without constraints may run on any node.
-    pub unconstrained: Unconstrained,
+    pub unconstrained: UnconstrainedPolicy,
     /// The limit for the size of all stored values together, in bytes.
     pub quota_bytes: u64,
     /// The lifetime of the certificates that the CA issues, in seconds.
@@ -221,9 +221,13 @@ impl Cluster {
 }
 
 impl State {
-    pub(crate) fn init(&mut self, at: Timestamp, init: &InitCluster) -> Result<Change, Rejected> {
+    pub(crate) fn init(
+        &mut self,
+        at: Timestamp,
+        init: &InitCluster,
+    ) -> Result<StateDelta, Rejection> {
         if let Some(cluster) = &self.cluster {
-            return Err(Rejected::AlreadyInitialised { cluster: cluster.id });
+            return Err(Rejection::AlreadyInitialised { cluster: cluster.id });
         }
         self.cluster = Some(Cluster {
             id: init.id,
@@ -236,7 +240,7 @@ impl State {
             keys_since: None,
             worker_token: init.worker_token.clone(),
             manager_token: init.manager_token.clone(),
-            unconstrained: Unconstrained::Allow,
+            unconstrained: UnconstrainedPolicy::Allow,
             quota_bytes: keyhole_domain::DEFAULT_QUOTA_BYTES,
             certificate_seconds: init.certificate_seconds,
             next_grant: 1,
@@ -257,36 +261,39 @@ impl State {
         });
         let key = RowKey::Member(init.member.id);
         self.members.insert(init.member.id, init.member.clone());
-        Ok(Change::rows([RowKey::Cluster, key], Outcome::Done))
+        Ok(StateDelta::rows([RowKey::Cluster, key], Outcome::Done))
     }
 
     pub(crate) fn rotate_token(
         &mut self,
         role: TokenRole,
         token: &TokenRecord,
-    ) -> Result<Change, Rejected> {
+    ) -> Result<StateDelta, Rejection> {
         let cluster = self.cluster_mut()?;
         // The token must be computed from the current value key. An older value key may already be
         // gone.
         if token.epoch != cluster.epoch {
-            return Err(Rejected::KeyringRaced { given: token.epoch, current: cluster.epoch });
+            return Err(Rejection::KeyringRaced { given: token.epoch, current: cluster.epoch });
         }
         match role {
             TokenRole::Worker => cluster.worker_token = token.clone(),
             TokenRole::Manager => cluster.manager_token = token.clone(),
         }
         self.drop_unused_keys();
-        Ok(Change::rows([RowKey::Cluster], Outcome::Done))
+        Ok(StateDelta::rows([RowKey::Cluster], Outcome::Done))
     }
 
-    pub(crate) fn change_cluster(&mut self, change: &ClusterChange) -> Result<Change, Rejected> {
+    pub(crate) fn change_cluster(
+        &mut self,
+        change: &ClusterChange,
+    ) -> Result<StateDelta, Rejection> {
         let used = self.values.bytes;
         if let Some(quota) = change.quota_bytes.filter(|quota| *quota < used) {
-            return Err(Rejected::QuotaBelowUse { quota, used });
+            return Err(Rejection::QuotaBelowUse { quota, used });
         }
         let mut rows = vec![RowKey::Cluster];
         if let Some((id, address)) = &change.address {
-            let member = self.members.get_mut(id).ok_or(Rejected::NoMember { id: *id })?;
+            let member = self.members.get_mut(id).ok_or(Rejection::NoMember { id: *id })?;
             member.address.clone_from(address);
             rows.push(RowKey::Member(*id));
         }
@@ -299,10 +306,10 @@ impl State {
             (None, None) => BTreeSet::new(),
             _ => self.nodes_to_tell(),
         };
-        Ok(Change { nodes, ..Change::rows(rows, Outcome::Done) })
+        Ok(StateDelta { nodes, ..StateDelta::rows(rows, Outcome::Done) })
     }
 
-    pub(crate) fn cluster_mut(&mut self) -> Result<&mut Cluster, Rejected> {
-        self.cluster.as_mut().ok_or(Rejected::NotInitialised)
+    pub(crate) fn cluster_mut(&mut self) -> Result<&mut Cluster, Rejection> {
+        self.cluster.as_mut().ok_or(Rejection::NotInitialised)
     }
 }

@@ -11,7 +11,7 @@ use keyhole_domain::{
 use crate::{
     Availability, Member, MemberKeys, NewCa, NewKey, NewStoreKeys, Operator, ResealItem,
     Restoration, SealedKey, SealedValue, SourceStep, StoreUnder, TokenRecord, TokenRole,
-    Unconstrained,
+    UnconstrainedPolicy,
 };
 
 /// The caller of a command, as identified by the manager that authorised the caller.
@@ -121,7 +121,7 @@ pub struct NodeChange {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ClusterChange {
     /// Whether a service without constraints may run on any node.
-    pub unconstrained: Option<Unconstrained>,
+    pub unconstrained: Option<UnconstrainedPolicy>,
     /// The limit for the size of all values together, in bytes.
     pub quota_bytes: Option<u64>,
     /// The lifetime of the certificates that the CA issues, in seconds.

@@ -3,7 +3,7 @@
 //! again.
 
 use crate::permit::act;
-use crate::{Actor, ClusterChange, Command, Envelope, Rejected, State};
+use crate::{Actor, ClusterChange, Command, Envelope, Rejection, State};
 
 const NOT_LOCAL: &str = "no caller on a manager's machine can request it";
 
@@ -11,11 +11,11 @@ impl State {
     /// Whether the leader may propose a command that manager `from` forwards on behalf of a caller.
     ///
     /// # Errors
-    /// [`Rejected::NotForwarded`] with the reason. For example, manager `from` has no vote, or this
+    /// [`Rejection::NotForwarded`] with the reason. For example, manager `from` has no vote, or this
     /// kind of caller may not request the command. For a command of an operator, also the errors of
     /// [`State::permit`].
-    pub fn admit_forwarded(&self, from: u64, envelope: &Envelope) -> Result<(), Rejected> {
-        let refuse = |why| Err(Rejected::NotForwarded { from, why });
+    pub fn admit_forwarded(&self, from: u64, envelope: &Envelope) -> Result<(), Rejection> {
+        let refuse = |why| Err(Rejection::NotForwarded { from, why });
         let command = &envelope.command;
         let votes = self.members.get(&from).is_some_and(|member| member.voter);
         match &envelope.actor {

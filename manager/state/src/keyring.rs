@@ -8,7 +8,9 @@ use std::sync::Arc;
 
 use keyhole_domain::{SecretId, Timestamp, Version};
 
-use crate::{Outcome, Rejected, RowKey, SealedKey, SealedValue, State, TokenRecord, apply::Change};
+use crate::{
+    Outcome, Rejection, RowKey, SealedKey, SealedValue, State, TokenRecord, apply::StateDelta,
+};
 
 /// A new value key with new join tokens. The tokens are computed from the new value key. So a
 /// manager that knows only the old key cannot compute them.
@@ -70,11 +72,11 @@ impl State {
         &mut self,
         at: Timestamp,
         new: &NewKey,
-    ) -> Result<Change, Rejected> {
+    ) -> Result<StateDelta, Rejection> {
         let holders = self.voters();
         let cluster = self.cluster_mut()?;
         if new.epoch != cluster.epoch + 1 || !new.key.seals.keys().eq(holders.iter()) {
-            return Err(Rejected::KeyringRaced { given: new.epoch, current: cluster.epoch });
+            return Err(Rejection::KeyringRaced { given: new.epoch, current: cluster.epoch });
         }
         cluster.keyring.insert(new.epoch, new.key.clone());
         cluster.epoch = new.epoch;
@@ -83,13 +85,13 @@ impl State {
         cluster.manager_token = new.manager_token.clone();
         cluster.rekey = false;
         self.drop_unused_keys();
-        Ok(Change::rows([RowKey::Cluster], Outcome::Done))
+        Ok(StateDelta::rows([RowKey::Cluster], Outcome::Done))
     }
 
     /// Replaces stored values by the same values, encrypted with the current value key. An item is
     /// skipped if the stored value is gone or no longer fits the item. It is also skipped if its
     /// new value is not encrypted with the current key.
-    pub(crate) fn reseal(&mut self, items: &[ResealItem]) -> Result<Change, Rejected> {
+    pub(crate) fn reseal(&mut self, items: &[ResealItem]) -> Result<StateDelta, Rejection> {
         let current = self.cluster_mut()?.epoch;
         let mut rows = vec![RowKey::Cluster];
         for item in items {
@@ -107,7 +109,7 @@ impl State {
             rows.push(RowKey::Version(item.id, item.version));
         }
         self.drop_unused_keys();
-        Ok(Change::rows(rows, Outcome::Done))
+        Ok(StateDelta::rows(rows, Outcome::Done))
     }
 
     /// The epochs of old keys that no value and no join token needs.

@@ -13,8 +13,8 @@ use std::collections::BTreeSet;
 use keyhole_domain::{NEWEST_LEVEL, NodeId, ReadPattern};
 
 use crate::{
-    Command, GrantRequest, Outcome, Rejected, Role, RowKey, RunningTasks, Service, SourceStep,
-    State, apply::Change,
+    Command, GrantRequest, Outcome, Rejection, Role, RowKey, RunningTasks, Service, SourceStep,
+    State, apply::StateDelta,
 };
 
 /// The first release whose managers know each level, beginning with level 1.
@@ -76,9 +76,9 @@ impl State {
     }
 
     /// Checks that all managers know what is in a command.
-    pub(crate) fn check_level(&self, command: &Command) -> Result<(), Rejected> {
+    pub(crate) fn check_level(&self, command: &Command) -> Result<(), Rejection> {
         match needs(command) {
-            Some((level, what)) if level > self.level => Err(Rejected::NeedsLevel { what, level }),
+            Some((level, what)) if level > self.level => Err(Rejection::NeedsLevel { what, level }),
             _ => Ok(()),
         }
     }
@@ -87,24 +87,24 @@ impl State {
         &mut self,
         level: u32,
         members: &BTreeSet<u64>,
-    ) -> Result<Change, Rejected> {
+    ) -> Result<StateDelta, Rejection> {
         if !self.members.keys().eq(members) {
-            return Err(Rejected::LevelRaced);
+            return Err(Rejection::LevelRaced);
         }
         if level < self.level {
-            return Err(Rejected::LevelFalls { level, current: self.level });
+            return Err(Rejection::LevelFalls { level, current: self.level });
         }
         self.level = level;
         // Wake the streams of all nodes, so that the managers note the nodes' levels.
         let nodes = self.nodes.keys().copied().collect();
-        Ok(Change { nodes, ..Change::rows([RowKey::Level], Outcome::Done) })
+        Ok(StateDelta { nodes, ..StateDelta::rows([RowKey::Level], Outcome::Done) })
     }
 
-    pub(crate) fn note_level(&mut self, id: NodeId, level: u32) -> Result<Change, Rejected> {
-        let node = self.nodes.get_mut(&id).ok_or(Rejected::NotAMember { node: id })?;
+    pub(crate) fn note_level(&mut self, id: NodeId, level: u32) -> Result<StateDelta, Rejection> {
+        let node = self.nodes.get_mut(&id).ok_or(Rejection::NotAMember { node: id })?;
         node.level = level;
         let nodes = [id].into();
-        Ok(Change { nodes, ..Change::rows([RowKey::Node(id)], Outcome::Node(id)) })
+        Ok(StateDelta { nodes, ..StateDelta::rows([RowKey::Node(id)], Outcome::Node(id)) })
     }
 }
 

@@ -27,7 +27,7 @@ mod node;
 mod operator;
 mod permit;
 pub mod problems;
-mod rejected;
+mod rejection;
 mod resolve;
 mod restore;
 mod retained;
@@ -43,12 +43,14 @@ mod task;
 mod tasks;
 mod versions;
 
-pub use apply::{Applied, Outcome};
-pub use assignment::Standing;
+pub use apply::{CommandEffects, Outcome};
+pub use assignment::TaskStanding;
 pub use audit::{AuditRecord, audit};
 pub use audit_head::AuditHead;
 pub use ca::NewCa;
-pub use cluster::{Cluster, FormerCa, KeySeal, SealedKey, TokenRecord, TokenRole, Unconstrained};
+pub use cluster::{
+    Cluster, FormerCa, KeySeal, SealedKey, TokenRecord, TokenRole, UnconstrainedPolicy,
+};
 pub use command::{
     Actor, ClusterChange, Command, Envelope, GrantRequest, InitCluster, NodeChange, RotateItem,
 };
@@ -57,19 +59,19 @@ pub use member::{Health, Member, MemberKeys, MembershipStep, RaftMembers};
 pub use node::{Availability, Node};
 pub use operator::{Operator, Role};
 pub use permit::Act;
-pub use rejected::{Kind, Rejected};
-pub use resolve::Intent;
+pub use rejection::{Rejection, RejectionKind};
+pub use resolve::LookupIntent;
 pub use restore::Restoration;
 pub use retained::{RetainedGrants, RunningTasks};
-pub use rotation::{Asked, Credential, Life, Rotation, SourceStep};
+pub use rotation::{Credential, CredentialLife, Rotation, RotationRequest, SourceStep};
 pub use row::{Row, RowKey};
 pub use scope::{Pattern, Scope, ScopeError, ScopedState};
 pub use secret::{SealedValue, Secret, SecretVersion};
 pub use service::{Grant, Service, ServiceRequest, ServiceSpec};
 pub use state::State;
 pub use store_keys::{
-    NewStoreKeys, Renewal, Shred, ShredStanding, StoreDue, StoreKeys, StoreUnder, StoreWritten,
-    UnlockSeal,
+    NewStoreKeys, RenewalReason, Shred, ShredStanding, StoreDue, StoreKeys, StoreUnder,
+    StoreWritten, UnlockSeal,
 };
 pub use task::{Task, TaskEnd};
 pub use versions::Versions;

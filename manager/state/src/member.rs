@@ -9,7 +9,8 @@ use keyhole_domain::{NodeId, Timestamp};
 
 use crate::resolve::only;
 use crate::{
-    Cluster, Intent, KeySeal, Outcome, Rejected, RowKey, State, UnlockSeal, apply::Change,
+    Cluster, KeySeal, LookupIntent, Outcome, Rejection, RowKey, State, UnlockSeal,
+    apply::StateDelta,
 };
 
 /// A manager that belongs to the cluster.
@@ -117,34 +118,34 @@ impl State {
         &mut self,
         member: &Member,
         keys: &MemberKeys,
-    ) -> Result<Change, Rejected> {
+    ) -> Result<StateDelta, Rejection> {
         let taken = self.nodes.contains_key(&member.node)
             || self.members.values().any(|known| known.node == member.node)
             || self.was_removed(member.node.as_str());
         if taken {
-            return Err(Rejected::IdTaken { kind: "manager", id: member.node.to_string() });
+            return Err(Rejection::IdTaken { kind: "manager", id: member.node.to_string() });
         }
         let cluster = self.cluster_mut()?;
         if member.id != cluster.next_member {
-            return Err(Rejected::IdTaken { kind: "member", id: member.id.to_string() });
+            return Err(Rejection::IdTaken { kind: "member", id: member.id.to_string() });
         }
         cluster.seal_for(member.id, keys)?;
         cluster.next_member += 1;
         self.members.insert(member.id, member.clone());
-        let change = Change::rows([RowKey::Cluster, RowKey::Member(member.id)], Outcome::Done);
-        Ok(Change { nodes: self.nodes_to_tell(), ..change })
+        let change = StateDelta::rows([RowKey::Cluster, RowKey::Member(member.id)], Outcome::Done);
+        Ok(StateDelta { nodes: self.nodes_to_tell(), ..change })
     }
 
     /// Gives a manager its vote, and the cluster's keys.
-    pub(crate) fn promote(&mut self, id: u64, keys: &MemberKeys) -> Result<Change, Rejected> {
-        let member = self.members.get_mut(&id).ok_or(Rejected::NoMember { id })?;
+    pub(crate) fn promote(&mut self, id: u64, keys: &MemberKeys) -> Result<StateDelta, Rejection> {
+        let member = self.members.get_mut(&id).ok_or(Rejection::NoMember { id })?;
         if member.voter {
-            return Ok(Change::rows([], Outcome::Done));
+            return Ok(StateDelta::rows([], Outcome::Done));
         }
-        let cluster = self.cluster.as_mut().ok_or(Rejected::NotInitialised)?;
+        let cluster = self.cluster.as_mut().ok_or(Rejection::NotInitialised)?;
         cluster.seal_for(id, keys)?;
         member.voter = true;
-        Ok(Change::rows([RowKey::Cluster, RowKey::Member(id)], Outcome::Done))
+        Ok(StateDelta::rows([RowKey::Cluster, RowKey::Member(id)], Outcome::Done))
     }
 
     /// Takes a manager's vote and its copies of the cluster's keys. The manager still knows these
@@ -153,17 +154,17 @@ impl State {
         &mut self,
         id: u64,
         decided_on: &BTreeSet<u64>,
-    ) -> Result<Change, Rejected> {
+    ) -> Result<StateDelta, Rejection> {
         self.still_vote(id, decided_on)?;
         self.someone_votes_without(id)?;
-        let member = self.members.get_mut(&id).ok_or(Rejected::NoMember { id })?;
+        let member = self.members.get_mut(&id).ok_or(Rejection::NoMember { id })?;
         member.voter = false;
         let cluster = self.cluster_mut()?;
         cluster.unseal_for(id);
         // The demoted manager's store on disk still contains the old keys. So the leader has to
         // demand that the managers rewrite their stores.
         cluster.store_keys.renewal_due = true;
-        Ok(Change::rows([RowKey::Cluster, RowKey::Member(id)], Outcome::Done))
+        Ok(StateDelta::rows([RowKey::Cluster, RowKey::Member(id)], Outcome::Done))
     }
 
     pub(crate) fn remove_member(
@@ -171,10 +172,10 @@ impl State {
         at: Timestamp,
         id: u64,
         decided_on: &BTreeSet<u64>,
-    ) -> Result<Change, Rejected> {
+    ) -> Result<StateDelta, Rejection> {
         self.still_vote(id, decided_on)?;
         self.someone_votes_without(id)?;
-        let removed = self.members.remove(&id).ok_or(Rejected::NoMember { id })?;
+        let removed = self.members.remove(&id).ok_or(Rejection::NoMember { id })?;
         let cluster = self.cluster_mut()?;
         cluster.removed_managers.insert(removed.node);
         cluster.removed_at = Some(at);
@@ -182,8 +183,8 @@ impl State {
         cluster.store_keys.forget(id);
         cluster.audit_heads.remove(&id);
         cluster.uncertified.remove(&id);
-        let change = Change::rows([RowKey::Cluster, RowKey::Member(id)], Outcome::Done);
-        Ok(Change { nodes: self.nodes_to_tell(), ..change })
+        let change = StateDelta::rows([RowKey::Cluster, RowKey::Member(id)], Outcome::Done);
+        Ok(StateDelta { nodes: self.nodes_to_tell(), ..change })
     }
 
     /// All nodes. Every node must be told when a manager joins, leaves or changes its address.
@@ -198,20 +199,20 @@ impl State {
         removed.is_some_and(|removed| removed.iter().any(|id| id.as_str() == manager))
     }
 
-    fn someone_votes_without(&self, id: u64) -> Result<(), Rejected> {
+    fn someone_votes_without(&self, id: u64) -> Result<(), Rejection> {
         match self.members.values().any(|member| member.voter && member.id != id) {
             true => Ok(()),
-            false => Err(Rejected::LastVoter { id }),
+            false => Err(Rejection::LastVoter { id }),
         }
     }
 
     /// Refuses a removal or demotion if the voters have changed since the caller's quorum check.
     /// Otherwise, two removals at the same time could both pass the check. Together, the two
     /// removals could lose the majority.
-    fn still_vote(&self, id: u64, decided_on: &BTreeSet<u64>) -> Result<(), Rejected> {
+    fn still_vote(&self, id: u64, decided_on: &BTreeSet<u64>) -> Result<(), Rejection> {
         match decided_on.is_empty() || *decided_on == self.voters() {
             true => Ok(()),
-            false => Err(Rejected::VotersChanged { id }),
+            false => Err(Rejection::VotersChanged { id }),
         }
     }
 
@@ -225,14 +226,14 @@ impl State {
     /// `reached` are the reachable members.
     ///
     /// # Errors
-    /// [`Rejected::QuorumLost`] with the numbers, or [`Rejected::LastVoter`] if no other manager
+    /// [`Rejection::QuorumLost`] with the numbers, or [`Rejection::LastVoter`] if no other manager
     /// votes.
     pub fn quorum_without(
         &self,
         id: u64,
         voting: &BTreeSet<u64>,
         reached: &BTreeSet<u64>,
-    ) -> Result<(), Rejected> {
+    ) -> Result<(), Rejection> {
         self.someone_votes_without(id)?;
         // Raft may not have carried out an earlier removal or demotion yet. So count only those
         // voters of Raft that should still vote.
@@ -243,7 +244,7 @@ impl State {
         let (needed, have) = (left.len() / 2 + 1, left.intersection(reached).count());
         match have >= needed {
             true => Ok(()),
-            false => Err(Rejected::QuorumLost { id, left: left.len(), needed, have }),
+            false => Err(Rejection::QuorumLost { id, left: left.len(), needed, have }),
         }
     }
 
@@ -285,7 +286,7 @@ impl State {
     /// Finds the manager that an operator wants to change. `text` is the manager's certificate id,
     /// Raft id, host name or address. The beginning of the certificate id is also enough, if it has
     /// at least 12 characters.
-    pub fn find_member(&self, text: &str) -> Result<&Member, Rejected> {
+    pub fn find_member(&self, text: &str) -> Result<&Member, Rejection> {
         let by = |fits: &dyn Fn(&Member) -> bool| -> Vec<&Member> {
             self.members.values().filter(|member| fits(member)).collect()
         };
@@ -297,11 +298,11 @@ impl State {
             Some([member]) => Ok(member),
             Some(several) => {
                 let (name, count) = (text.to_owned(), several.len());
-                Err(Rejected::Ambiguous { kind: "manager", name, count })
+                Err(Rejection::Ambiguous { kind: "manager", name, count })
             }
             None => {
                 let begin = |member: &&Member| member.node.as_str().starts_with(text);
-                only("manager", text, Intent::Change, self.members.values().filter(begin))
+                only("manager", text, LookupIntent::Change, self.members.values().filter(begin))
             }
         }
     }
@@ -321,9 +322,9 @@ impl Cluster {
 
     /// Adds a manager's copies of the cluster's keys to the state. This fails if the keys have
     /// changed since the copies were made.
-    fn seal_for(&mut self, id: u64, keys: &MemberKeys) -> Result<(), Rejected> {
+    fn seal_for(&mut self, id: u64, keys: &MemberKeys) -> Result<(), Rejection> {
         if !self.keyring.keys().eq(keys.keyring.keys()) || self.ca_number != keys.ca_number {
-            return Err(Rejected::KeysRaced { id });
+            return Err(Rejection::KeysRaced { id });
         }
         self.store_keys.seal_for(id, keys.unlock.as_ref())?;
         self.ca_key.seals.insert(id, keys.ca.clone());

@@ -5,8 +5,8 @@
 use keyhole_domain::{Labels, NodeFacts, NodeId, Timestamp};
 
 use crate::{
-    NodeChange, Outcome, Rejected, RowKey, State,
-    apply::{Change, Moment},
+    NodeChange, Outcome, Rejection, RowKey, State,
+    apply::{ApplyMoment, StateDelta},
 };
 
 /// Whether a node may run tasks.
@@ -52,12 +52,12 @@ impl Node {
 impl State {
     pub(crate) fn join_node(
         &mut self,
-        Moment { at, index }: Moment,
+        ApplyMoment { at, index }: ApplyMoment,
         id: NodeId,
         hostname: &str,
-    ) -> Result<Change, Rejected> {
+    ) -> Result<StateDelta, Rejection> {
         if self.nodes.contains_key(&id) {
-            return Err(Rejected::IdTaken { kind: "node", id: id.to_string() });
+            return Err(Rejection::IdTaken { kind: "node", id: id.to_string() });
         }
         let node = Node {
             id,
@@ -70,7 +70,7 @@ impl State {
             level: 0,
         };
         self.nodes.insert(id, node);
-        Ok(Change::rows([RowKey::Node(id)], Outcome::Node(id)))
+        Ok(StateDelta::rows([RowKey::Node(id)], Outcome::Node(id)))
     }
 
     pub(crate) fn change_node(
@@ -78,7 +78,7 @@ impl State {
         index: u64,
         id: NodeId,
         change: &NodeChange,
-    ) -> Result<Change, Rejected> {
+    ) -> Result<StateDelta, Rejection> {
         let Some(node) = self.nodes.get_mut(&id) else {
             return Err(not_found(id));
         };
@@ -86,7 +86,7 @@ impl State {
             let (expected, actual) = (change.expected, node.index);
             if expected != 0 && expected != actual {
                 let name = node.hostname.clone();
-                return Err(Rejected::OutOfSequence { kind: "node", name, expected, actual });
+                return Err(Rejection::OutOfSequence { kind: "node", name, expected, actual });
             }
             node.labels = labels.clone();
         }
@@ -95,14 +95,14 @@ impl State {
             node.availability = availability;
         }
         let nodes = [id].into();
-        Ok(Change { nodes, ..Change::rows([RowKey::Node(id)], Outcome::Node(id)) })
+        Ok(StateDelta { nodes, ..StateDelta::rows([RowKey::Node(id)], Outcome::Node(id)) })
     }
 
-    pub(crate) fn remove_node(&mut self, id: NodeId) -> Result<Change, Rejected> {
+    pub(crate) fn remove_node(&mut self, id: NodeId) -> Result<StateDelta, Rejection> {
         if self.nodes.remove(&id).is_none() {
             return Err(not_found(id));
         }
-        let mut change = Change::rows([RowKey::Node(id)], Outcome::Node(id));
+        let mut change = StateDelta::rows([RowKey::Node(id)], Outcome::Node(id));
         change.nodes.insert(id);
         let tasks: Vec<_> = self.tasks.of_node(id).map(|task| (task.id, task.service)).collect();
         for (task, service) in tasks {
@@ -114,6 +114,6 @@ impl State {
     }
 }
 
-fn not_found(id: NodeId) -> Rejected {
-    Rejected::NotFound { kind: "node", name: id.to_string() }
+fn not_found(id: NodeId) -> Rejection {
+    Rejection::NotFound { kind: "node", name: id.to_string() }
 }

@@ -8,7 +8,7 @@ use std::fmt;
 
 use keyhole_domain::{NodeId, OperatorName, Timestamp};
 
-use crate::{Cluster, Outcome, Rejected, RowKey, Scope, State, apply::Change};
+use crate::{Cluster, Outcome, Rejection, RowKey, Scope, State, apply::StateDelta};
 
 /// The kind of work that an operator may do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -77,25 +77,25 @@ impl State {
 
     /// Finds an operator by id, or else by name. The id is tried first, because a name may look
     /// like the id of another operator.
-    pub fn find_operator(&self, text: &str) -> Result<&Operator, Rejected> {
+    pub fn find_operator(&self, text: &str) -> Result<&Operator, Rejection> {
         let of_id = text.parse().ok().and_then(|id| self.operators.get(&id));
         let named = || self.operators.values().find(|operator| operator.name.as_str() == text);
         let not_found =
-            || Rejected::NotFound { kind: "operator", name: text.chars().take(80).collect() };
+            || Rejection::NotFound { kind: "operator", name: text.chars().take(80).collect() };
         of_id.or_else(named).ok_or_else(not_found)
     }
 
-    pub(crate) fn create_operator(&mut self, operator: &Operator) -> Result<Change, Rejected> {
+    pub(crate) fn create_operator(&mut self, operator: &Operator) -> Result<StateDelta, Rejection> {
         if self.operators.values().any(|known| known.name == operator.name) {
-            return Err(Rejected::Exists { kind: "operator", name: operator.name.to_string() });
+            return Err(Rejection::Exists { kind: "operator", name: operator.name.to_string() });
         }
         let id = operator.id;
         let taken = self.operators.contains_key(&id) || self.nodes.contains_key(&id);
         if taken || self.members.values().any(|member| member.node == id) {
-            return Err(Rejected::IdTaken { kind: "operator", id: id.to_string() });
+            return Err(Rejection::IdTaken { kind: "operator", id: id.to_string() });
         }
         self.operators.insert(id, operator.clone());
-        Ok(Change::rows([RowKey::Operator(id)], Outcome::Done))
+        Ok(StateDelta::rows([RowKey::Operator(id)], Outcome::Done))
     }
 
     pub(crate) fn renew_operator(
@@ -103,18 +103,18 @@ impl State {
         id: NodeId,
         not_after: u64,
         shown: u32,
-    ) -> Result<Change, Rejected> {
+    ) -> Result<StateDelta, Rejection> {
         let operator = self.operators.get_mut(&id).ok_or_else(|| not_found(id))?;
         operator.not_after = operator.not_after.max(not_after);
         // The new certificate may get lost on its way to the operator. So the previous root CAs
         // stay trusted until the operator uses a certificate of the current root CA.
         match self.cluster().is_some_and(|cluster| cluster.ca_number == shown) {
             true => Ok(self.operator_rows(id)),
-            false => Ok(Change::rows([RowKey::Operator(id)], Outcome::Done)),
+            false => Ok(StateDelta::rows([RowKey::Operator(id)], Outcome::Done)),
         }
     }
 
-    pub(crate) fn remove_operator(&mut self, id: NodeId) -> Result<Change, Rejected> {
+    pub(crate) fn remove_operator(&mut self, id: NodeId) -> Result<StateDelta, Rejection> {
         match self.operators.remove(&id) {
             Some(_) => Ok(self.operator_rows(id)),
             None => Err(not_found(id)),
@@ -125,14 +125,14 @@ impl State {
 impl State {
     /// Remembers that this operator no longer needs the previous root CAs. Returns the changed
     /// rows.
-    fn operator_rows(&mut self, id: NodeId) -> Change {
+    fn operator_rows(&mut self, id: NodeId) -> StateDelta {
         let waits = |cluster: &mut Cluster| cluster.uncertified_operators.remove(&id);
         let waited = self.cluster.as_mut().is_some_and(waits);
         let rows = waited.then_some(RowKey::Cluster).into_iter().chain([RowKey::Operator(id)]);
-        Change::rows(rows, Outcome::Done)
+        StateDelta::rows(rows, Outcome::Done)
     }
 }
 
-fn not_found(id: NodeId) -> Rejected {
-    Rejected::NotFound { kind: "operator", name: id.to_string() }
+fn not_found(id: NodeId) -> Rejection {
+    Rejection::NotFound { kind: "operator", name: id.to_string() }
 }

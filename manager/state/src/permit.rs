@@ -8,7 +8,7 @@
 use keyhole_domain::{NodeId, SecretId, ServiceId};
 
 use crate::{
-    Actor, Command, Envelope, Operator, Rejected, Renewal, Role, Service, SourceStep, State,
+    Actor, Command, Envelope, Operator, Rejection, RenewalReason, Role, Service, SourceStep, State,
 };
 
 /// What an operator's request reads or changes. This decides which roles may make the request.
@@ -112,11 +112,11 @@ pub(crate) fn act(command: &Command) -> Option<Act> {
         Command::TransferLeader { .. } => Act::TransferLeader,
         Command::ShowToken { .. } | Command::RotateToken { .. } => Act::JoinToken,
         Command::RenewStoreKeys(new) => match new.why {
-            Renewal::Autolock | Renewal::NoAutolock => Act::UpdateCluster,
-            Renewal::UnlockKey => Act::UnlockKey,
-            Renewal::Stores => Act::RotateStoreKeys,
+            RenewalReason::Autolock | RenewalReason::NoAutolock => Act::UpdateCluster,
+            RenewalReason::UnlockKey => Act::UnlockKey,
+            RenewalReason::Stores => Act::RotateStoreKeys,
             // Only the leader itself does this step of a shredding.
-            Renewal::Shred => return None,
+            RenewalReason::Shred => return None,
         },
         Command::ShowUnlockKey | Command::NoteUnlockKey { .. } => Act::UnlockKey,
         Command::Shred => Act::Shred,
@@ -149,13 +149,13 @@ impl State {
     /// The names in the request are not checked here.
     ///
     /// # Errors
-    /// [`Rejected::UnknownOperator`] or [`Rejected::NotYourRole`].
-    pub fn admit_operator(&self, id: NodeId, act: Act) -> Result<&Operator, Rejected> {
-        let operator = self.operators.get(&id).ok_or(Rejected::UnknownOperator { id })?;
+    /// [`Rejection::UnknownOperator`] or [`Rejection::NotYourRole`].
+    pub fn admit_operator(&self, id: NodeId, act: Act) -> Result<&Operator, Rejection> {
+        let operator = self.operators.get(&id).ok_or(Rejection::UnknownOperator { id })?;
         let limited = operator.scope.is_limited();
         match act.is_allowed(operator.role, limited) {
             true => Ok(operator),
-            false => Err(Rejected::NotYourRole {
+            false => Err(Rejection::NotYourRole {
                 name: operator.name.to_string(),
                 role: operator.role,
                 limited,
@@ -169,19 +169,19 @@ impl State {
     /// must know what is in the command.
     ///
     /// # Errors
-    /// [`Rejected::NeedsLevel`] if some managers may not know it.
-    /// [`Rejected::NotAnOperators`] if no operator may run this command, and the errors of
-    /// [`Self::admit_operator`]. [`Rejected::NotFound`] or [`Rejected::OutOfScope`] if an object is
+    /// [`Rejection::NeedsLevel`] if some managers may not know it.
+    /// [`Rejection::NotAnOperators`] if no operator may run this command, and the errors of
+    /// [`Self::admit_operator`]. [`Rejection::NotFound`] or [`Rejection::OutOfScope`] if an object is
     /// not in the operator's scope.
-    pub fn permit(&self, envelope: &Envelope) -> Result<(), Rejected> {
+    pub fn permit(&self, envelope: &Envelope) -> Result<(), Rejection> {
         self.check_level(&envelope.command)?;
         let Actor::Operator(id) = &envelope.actor else {
             return Ok(());
         };
         let Some(act) = act(&envelope.command) else {
-            return Err(Rejected::NotAnOperators);
+            return Err(Rejection::NotAnOperators);
         };
-        let by = Judged { state: self, operator: self.admit_operator(*id, act)? };
+        let by = PermissionCheck { state: self, operator: self.admit_operator(*id, act)? };
         match &envelope.command {
             Command::CreateSecret { name, .. } => {
                 let known = by.operator.scope.has_secret(name);
@@ -231,20 +231,20 @@ impl State {
     }
 
     /// Removes names from an error message if its reader may not see them.
-    pub(crate) fn in_words_for(&self, actor: &Actor, refused: Rejected) -> Rejected {
+    pub(crate) fn in_words_for(&self, actor: &Actor, refused: Rejection) -> Rejection {
         let operator = match actor {
             Actor::Operator(id) => self.operators.get(id),
             _ => None,
         };
         match (operator, refused) {
-            (Some(operator), Rejected::InUse { name, mut services }) => {
+            (Some(operator), Rejection::InUse { name, mut services }) => {
                 let seen = self.scoped_to(&operator.scope);
                 let all = services.len();
                 services.retain(|name| seen.has_service_named(name));
                 if services.len() < all {
                     services.push(format!("{} out of your scope", all - services.len()));
                 }
-                Rejected::InUse { name, services }
+                Rejection::InUse { name, services }
             }
             (_, refused) => refused,
         }
@@ -252,37 +252,37 @@ impl State {
 }
 
 /// The operator whose command is checked, and the state before this command.
-struct Judged<'a> {
+struct PermissionCheck<'a> {
     state: &'a State,
     operator: &'a Operator,
 }
 
-impl Judged<'_> {
-    fn within(&self, is: bool, what: impl FnOnce() -> String) -> Result<(), Rejected> {
+impl PermissionCheck<'_> {
+    fn within(&self, is: bool, what: impl FnOnce() -> String) -> Result<(), Rejection> {
         match is {
             true => Ok(()),
             false => {
-                Err(Rejected::OutOfScope { name: self.operator.name.to_string(), what: what() })
+                Err(Rejection::OutOfScope { name: self.operator.name.to_string(), what: what() })
             }
         }
     }
 
     /// Checks that a secret is in the operator's scope. If it is not, the error is the same as for
     /// a missing secret. So the operator cannot find out whether the secret exists.
-    fn secret(&self, id: SecretId) -> Result<(), Rejected> {
+    fn secret(&self, id: SecretId) -> Result<(), Rejection> {
         let known = self.state.scoped_to(&self.operator.scope).secret(id).is_some();
         match known || !self.operator.scope.is_limited() {
             true => Ok(()),
-            false => Err(Rejected::NotFound { kind: "secret", name: id.to_string() }),
+            false => Err(Rejection::NotFound { kind: "secret", name: id.to_string() }),
         }
     }
 
     fn service(
         &self,
         id: ServiceId,
-        then: impl FnOnce(&Service) -> Result<(), Rejected>,
-    ) -> Result<(), Rejected> {
-        let not_found = || Rejected::NotFound { kind: "service", name: id.to_string() };
+        then: impl FnOnce(&Service) -> Result<(), Rejection>,
+    ) -> Result<(), Rejection> {
+        let not_found = || Rejection::NotFound { kind: "service", name: id.to_string() };
         let service = self.state.scoped_to(&self.operator.scope).service(id);
         then(service.ok_or_else(not_found)?)
     }
@@ -295,7 +295,7 @@ impl Judged<'_> {
         &self,
         service: &str,
         mut secrets: impl Iterator<Item = SecretId>,
-    ) -> Result<(), Rejected> {
+    ) -> Result<(), Rejection> {
         let foreign = |id: SecretId| {
             let name = self.state.secrets.get(&id).map(|secret| &secret.name);
             name.is_some_and(|name| !self.operator.scope.has_secret(name))

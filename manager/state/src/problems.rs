@@ -6,13 +6,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use keyhole_domain::{NodeId, SecretId, ServiceId, Timestamp, Verdict, Version};
 
-use crate::{Life, Rotation, ScopedState, Secret, ShredStanding};
+use crate::{CredentialLife, Rotation, ScopedState, Secret, ShredStanding};
 
 mod facts;
 mod kind;
 
 pub use facts::{
-    Absence, ClusterFacts, DoubtfulUse, Facts, ManagerFacts, NodeAnswer, OldUse, ProgramEnd,
+    Absence, ClusterFacts, DoubtfulUse, ManagerFacts, NodeAnswer, OldUse, ProblemFacts, ProgramEnd,
     TaskWithoutFiles,
 };
 pub use kind::{Problem, ProblemKind};
@@ -38,7 +38,7 @@ const FAILED_STARTS: usize = 3;
 const SUSPICION: u64 = 7 * DAY;
 
 /// What needs a person, the worst first, as far as the scope shows it.
-pub fn problems(seen: ScopedState<'_>, facts: &Facts) -> Vec<Problem> {
+pub fn problems(seen: ScopedState<'_>, facts: &ProblemFacts) -> Vec<Problem> {
     let mut list = List { seen, facts, problems: Vec::new() };
     match &facts.cluster {
         Some(cluster) => list.cluster(cluster),
@@ -66,7 +66,7 @@ pub fn problems(seen: ScopedState<'_>, facts: &Facts) -> Vec<Problem> {
 
 struct List<'a> {
     seen: ScopedState<'a>,
-    facts: &'a Facts,
+    facts: &'a ProblemFacts,
     problems: Vec<Problem>,
 }
 
@@ -263,7 +263,7 @@ impl List<'_> {
             *groups.entry((service, *node, refusal)).or_default() += 1;
         }
         for ((service, node, refusal), count) in groups {
-            let known = self.seen.find_service(service, crate::Intent::Grant).ok();
+            let known = self.seen.find_service(service, crate::LookupIntent::Grant).ok();
             if known.is_none() && self.facts.cluster.is_none() {
                 continue;
             }
@@ -460,7 +460,8 @@ impl List<'_> {
                 .then(|| (text.to_owned(), "systemctl status keyhole-rotator".to_owned()));
         };
         let is_old = |(version, credential): (Version, &crate::Credential)| {
-            credential.life == Life::Living && secret.is_some_and(|it| it.current != version)
+            credential.life == CredentialLife::Living
+                && secret.is_some_and(|it| it.current != version)
         };
         let command = match secret {
             Some(secret) if rotation.living().any(is_old) => status_of(secret),

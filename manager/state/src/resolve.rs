@@ -9,12 +9,12 @@ use std::str::FromStr;
 
 use keyhole_domain::{ID_LEN, SHORT_ID_LEN};
 
-use crate::{Node, Rejected, Secret, Service, State};
+use crate::{Node, Rejection, Secret, Service, State};
 
 /// What the operator wants to do with the object. This decides how many characters of the id are
 /// needed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Intent {
+pub enum LookupIntent {
     /// Show the object. Any number of characters is enough, if only one id begins with them.
     Show,
     /// Change or remove the object. At least [`SHORT_ID_LEN`] characters of the id are needed.
@@ -23,7 +23,7 @@ pub enum Intent {
     Grant,
 }
 
-impl Intent {
+impl LookupIntent {
     /// Whether this many characters of an id are enough.
     pub(crate) fn accepts(self, length: usize) -> bool {
         match self {
@@ -50,40 +50,40 @@ pub(crate) fn beginning_with<'a, I: FromStr + Ord, V>(
 pub(crate) fn only<'a, V>(
     kind: &'static str,
     text: &str,
-    intent: Intent,
+    intent: LookupIntent,
     mut matches: impl Iterator<Item = &'a V>,
-) -> Result<&'a V, Rejected> {
+) -> Result<&'a V, Rejection> {
     // An empty text would match every id. It usually comes from a shell variable that was not set.
     if text.is_empty() {
-        return Err(Rejected::NotFound { kind, name: "''".to_owned() });
+        return Err(Rejection::NotFound { kind, name: "''".to_owned() });
     }
     let Some(found) = matches.next() else {
-        return Err(Rejected::NotFound { kind, name: text.chars().take(80).collect() });
+        return Err(Rejection::NotFound { kind, name: text.chars().take(80).collect() });
     };
     let name = text.to_owned();
     if !intent.accepts(text.len()) {
-        return Err(Rejected::BeginningOfId { kind, name, intent });
+        return Err(Rejection::BeginningOfId { kind, name, intent });
     }
     match matches.count() {
         0 => Ok(found),
-        more => Err(Rejected::Ambiguous { kind, name, count: more + 1 }),
+        more => Err(Rejection::Ambiguous { kind, name, count: more + 1 }),
     }
 }
 
 impl State {
     /// Finds the secret that an operator named.
-    pub fn find_secret(&self, text: &str, intent: Intent) -> Result<&Secret, Rejected> {
+    pub fn find_secret(&self, text: &str, intent: LookupIntent) -> Result<&Secret, Rejection> {
         self.unscoped().find_secret(text, intent)
     }
 
     /// Finds the service that an operator named.
-    pub fn find_service(&self, text: &str, intent: Intent) -> Result<&Service, Rejected> {
+    pub fn find_service(&self, text: &str, intent: LookupIntent) -> Result<&Service, Rejection> {
         self.unscoped().find_service(text, intent)
     }
 
     /// Finds the node that an operator named by id or host name. It is an error if several machines
     /// have this host name.
-    pub fn find_node(&self, text: &str, intent: Intent) -> Result<&Node, Rejected> {
+    pub fn find_node(&self, text: &str, intent: LookupIntent) -> Result<&Node, Rejection> {
         if let Some(node) = text.parse().ok().and_then(|id| self.nodes.get(&id)) {
             return Ok(node);
         }
@@ -91,7 +91,7 @@ impl State {
         match (named.next(), named.count()) {
             (Some(node), 0) => Ok(node),
             (Some(_), more) => {
-                Err(Rejected::Ambiguous { kind: "node", name: text.to_owned(), count: more + 1 })
+                Err(Rejection::Ambiguous { kind: "node", name: text.to_owned(), count: more + 1 })
             }
             (None, _) => only("node", text, intent, beginning_with(&self.nodes, text)),
         }

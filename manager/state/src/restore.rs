@@ -10,9 +10,9 @@ use std::collections::BTreeMap;
 
 use keyhole_domain::Timestamp;
 
-use crate::apply::Change;
+use crate::apply::StateDelta;
 use crate::{
-    Cluster, FormerCa, Member, Outcome, Rejected, RowKey, SealedKey, State, StoreKeys, TokenRecord,
+    Cluster, FormerCa, Member, Outcome, Rejection, RowKey, SealedKey, State, StoreKeys, TokenRecord,
 };
 
 /// The new keys, tokens and manager of a cluster that is restored from a backup.
@@ -48,12 +48,12 @@ impl Cluster {
 }
 
 impl State {
-    pub(crate) fn note_backup(&mut self, at: Timestamp) -> Result<Change, Rejected> {
+    pub(crate) fn note_backup(&mut self, at: Timestamp) -> Result<StateDelta, Rejection> {
         self.cluster_mut()?.last_backup_at = Some(at);
-        Ok(Change::rows([RowKey::Cluster], Outcome::Done))
+        Ok(StateDelta::rows([RowKey::Cluster], Outcome::Done))
     }
 
-    pub(crate) fn forget_former_cas(&mut self) -> Result<Change, Rejected> {
+    pub(crate) fn forget_former_cas(&mut self) -> Result<StateDelta, Rejection> {
         // A caller with a certificate of a forgotten root CA is told that it no longer belongs to
         // the cluster. But a node that was only slow to renew its certificate still belongs to the
         // cluster. So if there is such a node, do not remember the forgotten root CAs.
@@ -64,23 +64,27 @@ impl State {
             true => cluster.forgotten_cas.clear(),
             false => cluster.forgotten_cas.extend(forgotten),
         }
-        Ok(Change::rows([RowKey::Cluster], Outcome::Done))
+        Ok(StateDelta::rows([RowKey::Cluster], Outcome::Done))
     }
 
     /// Turns the state from a backup into the state of a new cluster. The new cluster has one
     /// manager, a new root CA, new join tokens and a new value key. All other objects keep their
     /// ids and versions.
-    pub(crate) fn restore(&mut self, at: Timestamp, new: &Restoration) -> Result<Change, Rejected> {
+    pub(crate) fn restore(
+        &mut self,
+        at: Timestamp,
+        new: &Restoration,
+    ) -> Result<StateDelta, Rejection> {
         for secret in self.secrets.values() {
             let mut epochs = secret.versions.iter().map(|(_, version)| version.value.epoch);
             if let Some(given) = epochs.find(|epoch| *epoch != new.epoch) {
-                return Err(Rejected::Epoch { name: secret.name.to_string(), given });
+                return Err(Rejection::Epoch { name: secret.name.to_string(), given });
             }
         }
         let id = new.member.id;
         let cluster = self.cluster_mut()?;
         if id != cluster.next_member {
-            return Err(Rejected::IdTaken { kind: "member", id: id.to_string() });
+            return Err(Rejection::IdTaken { kind: "member", id: id.to_string() });
         }
         cluster.next_member += 1;
         cluster.begin_history(at);
@@ -103,11 +107,15 @@ impl State {
     }
 
     /// Continues with one manager alone, after most other managers were lost for good.
-    pub(crate) fn force_new_cluster(&mut self, at: Timestamp, id: u64) -> Result<Change, Rejected> {
-        let member = self.members.get(&id).cloned().ok_or(Rejected::NoMember { id })?;
+    pub(crate) fn force_new_cluster(
+        &mut self,
+        at: Timestamp,
+        id: u64,
+    ) -> Result<StateDelta, Rejection> {
+        let member = self.members.get(&id).cloned().ok_or(Rejection::NoMember { id })?;
         let cluster = self.cluster_mut()?;
         if !cluster.ca_key.seals.contains_key(&id) {
-            return Err(Rejected::NoKeys { id });
+            return Err(Rejection::NoKeys { id });
         }
         cluster.begin_history(at);
         let others: Vec<u64> =
@@ -116,7 +124,7 @@ impl State {
         Ok(self.stand_alone(Member { voter: true, ..member }))
     }
 
-    fn stand_alone(&mut self, member: Member) -> Change {
+    fn stand_alone(&mut self, member: Member) -> StateDelta {
         let id = member.id;
         let before = std::mem::replace(&mut self.members, BTreeMap::from([(id, member)]));
         let others = before.values().filter(|other| other.id != id).map(|other| other.node);
@@ -130,6 +138,6 @@ impl State {
         let rows =
             members.chain(self.nodes.keys().copied().map(RowKey::Node)).chain([RowKey::Cluster]);
         let nodes = self.nodes.keys().copied().collect();
-        Change { nodes, ..Change::rows(rows, Outcome::Done) }
+        StateDelta { nodes, ..StateDelta::rows(rows, Outcome::Done) }
     }
 }

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use keyhole_domain::{GrantId, ServiceId, TaskId};
 
-use crate::{Grant, RowKey, Service, State, apply::Change};
+use crate::{Grant, RowKey, Service, State, apply::StateDelta};
 
 /// The grants that some running tasks have in place of those of their service's spec.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -105,7 +105,7 @@ impl RetainedGrants {
 
 impl State {
     /// Call this when a task has ended or is removed.
-    pub(crate) fn release_grants(&mut self, id: ServiceId, task: TaskId, change: &mut Change) {
+    pub(crate) fn release_grants(&mut self, id: ServiceId, task: TaskId, change: &mut StateDelta) {
         if self.services.get(&id).is_none_or(|service| service.retained_by(task).is_none()) {
             return;
         }

@@ -10,8 +10,8 @@ use keyhole_domain::{
     Labels, MAX_PROBLEM_BYTES, Revision, SecretId, SecretName, Timestamp, Version,
 };
 
-use crate::apply::{Change, Moment};
-use crate::{Outcome, Rejected, RotateItem, RowKey, SealedValue, State};
+use crate::apply::{ApplyMoment, StateDelta};
+use crate::{Outcome, Rejection, RotateItem, RowKey, SealedValue, State};
 
 /// The longest name that a source may give a credential, in bytes.
 const MAX_CREDENTIAL_BYTES: usize = 128;
@@ -30,7 +30,7 @@ pub struct Rotation {
     /// The name of the secret.
     pub name: SecretName,
     /// An operator's wish for a new credential, until it is delivered.
-    pub asked: Option<Asked>,
+    pub asked: Option<RotationRequest>,
     /// The revision at which the newest run of a rotator began. It is the number of this run.
     pub run: Revision,
     /// The credentials of the stored versions. A version with a value that an operator gave has none.
@@ -41,7 +41,7 @@ pub struct Rotation {
 
 /// An operator's wish for a new credential.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Asked {
+pub struct RotationRequest {
     /// When the operator asked.
     pub at: Timestamp,
     /// The log index of the request.
@@ -56,14 +56,14 @@ pub struct Credential {
     /// What the source calls it, for example the name of a database role.
     pub id: String,
     /// Whether the source still accepts it.
-    pub life: Life,
+    pub life: CredentialLife,
     /// What its end has left, such as open sessions. The operator who waits for it is on another machine.
     pub warnings: Vec<String>,
 }
 
 /// Whether a source accepts a credential.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Life {
+pub enum CredentialLife {
     /// The source accepts it.
     Living,
     /// The rotator has to end it. From now on, its version cannot become the current one again.
@@ -121,13 +121,14 @@ pub enum SourceStep {
 impl Rotation {
     /// The versions whose credentials the source may still accept.
     pub fn living(&self) -> impl Iterator<Item = (Version, &Credential)> {
-        let living = |(_, one): &(&Version, &Credential)| !matches!(one.life, Life::Ended(_));
+        let living =
+            |(_, one): &(&Version, &Credential)| !matches!(one.life, CredentialLife::Ended(_));
         self.credentials.iter().filter(living).map(|(version, one)| (*version, one))
     }
 
     /// Whether this version cannot be used any more.
     fn is_over(&self, version: Version) -> bool {
-        self.credentials.get(&version).is_some_and(|one| one.life != Life::Living)
+        self.credentials.get(&version).is_some_and(|one| one.life != CredentialLife::Living)
     }
 }
 
@@ -139,31 +140,31 @@ impl State {
 
     pub(crate) fn ask_rotation(
         &mut self,
-        Moment { at, index }: Moment,
+        ApplyMoment { at, index }: ApplyMoment,
         ids: &[SecretId],
         now: bool,
-    ) -> Result<Change, Rejected> {
+    ) -> Result<StateDelta, Rejection> {
         for id in ids {
             let secret = self.secret(*id)?;
             if !self.rotations.contains_key(id) {
-                return Err(Rejected::NoSource { name: secret.name.to_string() });
+                return Err(Rejection::NoSource { name: secret.name.to_string() });
             }
         }
         for id in ids {
             if let Some(rotation) = self.rotations.get_mut(id) {
                 let now = now || rotation.asked.is_some_and(|asked| asked.now);
-                rotation.asked = Some(Asked { at, index, now });
+                rotation.asked = Some(RotationRequest { at, index, now });
             }
         }
-        Ok(Change::rows(ids.iter().map(|id| RowKey::Rotation(*id)), Outcome::Done))
+        Ok(StateDelta::rows(ids.iter().map(|id| RowKey::Rotation(*id)), Outcome::Done))
     }
 
     pub(crate) fn source_step(
         &mut self,
-        moment: Moment,
+        moment: ApplyMoment,
         id: SecretId,
         step: &SourceStep,
-    ) -> Result<Change, Rejected> {
+    ) -> Result<StateDelta, Rejection> {
         match step {
             SourceStep::Begin { name } => self.begin_run(moment.at, id, name),
             SourceStep::Deliver { run, credential, version, value } => {
@@ -175,24 +176,24 @@ impl State {
                 let credential = self.rotation_mut(id)?.credentials.get_mut(version);
                 // A rotator may report this twice.
                 if let Some(credential) = credential
-                    && matches!(credential.life, Life::Ending { .. })
+                    && matches!(credential.life, CredentialLife::Ending { .. })
                 {
-                    credential.life = Life::Ended(moment.at);
+                    credential.life = CredentialLife::Ended(moment.at);
                     credential.warnings =
                         warnings.iter().take(MAX_WARNINGS).map(|it| shortened(it)).collect();
                 }
-                Ok(Change::rows([RowKey::Rotation(id)], Outcome::Done))
+                Ok(StateDelta::rows([RowKey::Rotation(id)], Outcome::Done))
             }
             SourceStep::Failed { problem } => {
                 self.rotation_mut(id)?.problem = shortened(problem);
-                Ok(Change::rows([RowKey::Rotation(id)], Outcome::Done))
+                Ok(StateDelta::rows([RowKey::Rotation(id)], Outcome::Done))
             }
         }
     }
 
-    fn rotation_mut(&mut self, id: SecretId) -> Result<&mut Rotation, Rejected> {
+    fn rotation_mut(&mut self, id: SecretId) -> Result<&mut Rotation, Rejection> {
         let name = self.secrets.get(&id).map_or_else(|| id.to_string(), |one| one.name.to_string());
-        self.rotations.get_mut(&id).ok_or(Rejected::NoSource { name })
+        self.rotations.get_mut(&id).ok_or(Rejection::NoSource { name })
     }
 
     fn begin_run(
@@ -200,7 +201,7 @@ impl State {
         at: Timestamp,
         id: SecretId,
         name: &SecretName,
-    ) -> Result<Change, Rejected> {
+    ) -> Result<StateDelta, Rejection> {
         let (run, known) = (self.revision(), self.secret_id(name));
         // An operator may have created the secret by hand while a first credential was made.
         let twins =
@@ -208,10 +209,10 @@ impl State {
         let twins: Vec<SecretId> = twins.map(|twin| twin.secret).collect();
         let is_free = || !self.secrets.contains_key(&id) && !self.rotations.contains_key(&id);
         if !known.map_or_else(is_free, |known| known == id) {
-            return Err(Rejected::IdTaken { kind: "secret", id: id.to_string() });
+            return Err(Rejection::IdTaken { kind: "secret", id: id.to_string() });
         }
         // A new credential stays due until one is delivered, also if this run fails.
-        let due = Asked { at, index: 0, now: false };
+        let due = RotationRequest { at, index: 0, now: false };
         let new = || Rotation {
             secret: id,
             name: name.clone(),
@@ -229,12 +230,12 @@ impl State {
             let current = self.secrets.get(&id).map(|secret| secret.current);
             let old =
                 rotation.credentials.iter_mut().filter(|(version, _)| Some(**version) != current);
-            old.for_each(|(_, credential)| credential.life = Life::Ended(at));
+            old.for_each(|(_, credential)| credential.life = CredentialLife::Ended(at));
         }
         rotation.run = run;
         self.rotations.retain(|id, _| !twins.contains(id));
         let changed = twins.into_iter().chain([id]);
-        Ok(Change::rows(changed.map(RowKey::Rotation), Outcome::Done))
+        Ok(StateDelta::rows(changed.map(RowKey::Rotation), Outcome::Done))
     }
 
     /// Whether a secret with this name exists, and no rotator has ever looked after it.
@@ -251,19 +252,19 @@ impl State {
 
     fn deliver(
         &mut self,
-        moment: Moment,
+        moment: ApplyMoment,
         run: Revision,
         credential: &str,
         item: &RotateItem,
-    ) -> Result<Change, Rejected> {
+    ) -> Result<StateDelta, Rejection> {
         let rotation = self.rotation_mut(item.id)?;
         let name = rotation.name.clone();
         if rotation.run != run {
-            return Err(Rejected::OlderRun { name: name.to_string() });
+            return Err(Rejection::OlderRun { name: name.to_string() });
         }
         let fits = (1..=MAX_CREDENTIAL_BYTES).contains(&credential.len());
         if !fits || credential.contains(char::is_control) {
-            return Err(Rejected::CredentialName { limit: MAX_CREDENTIAL_BYTES });
+            return Err(Rejection::CredentialName { limit: MAX_CREDENTIAL_BYTES });
         }
         let mut change = if self.secrets.contains_key(&item.id) {
             self.rotate_secrets(moment, std::slice::from_ref(item))?
@@ -271,7 +272,7 @@ impl State {
             self.create_secret(moment, item.id, &name, &Labels::default(), &item.value)?
         } else {
             let (name, given) = (name.to_string(), item.version);
-            return Err(Rejected::VersionRaced { name, given, next: Version::FIRST });
+            return Err(Rejection::VersionRaced { name, given, next: Version::FIRST });
         };
         self.rotation_mut(item.id)?.delivered(moment.at, run.index, item.version, credential);
         change.rows.insert(RowKey::Rotation(item.id));
@@ -285,37 +286,37 @@ impl State {
         id: SecretId,
         version: Version,
         now: bool,
-    ) -> Result<Change, Rejected> {
+    ) -> Result<StateDelta, Rejection> {
         let (run, known) = (self.revision(), self.rotations.get(&id));
         let life = known.and_then(|known| Some(known.credentials.get(&version)?.life));
         let now = match life {
-            Some(Life::Living) => {
+            Some(CredentialLife::Living) => {
                 self.may_end(id, version, now)?;
                 now
             }
             // The rotator that has begun this did not finish.
-            Some(Life::Ending { now: before }) => now || before,
-            Some(Life::Ended(_)) | None => {
+            Some(CredentialLife::Ending { now: before }) => now || before,
+            Some(CredentialLife::Ended(_)) | None => {
                 let name = self.rotation_mut(id)?.name.to_string();
-                return Err(Rejected::Ended { name, version });
+                return Err(Rejection::Ended { name, version });
             }
         };
         let rotation = self.rotation_mut(id)?;
         rotation.run = run;
         if let Some(credential) = rotation.credentials.get_mut(&version) {
-            credential.life = Life::Ending { now };
+            credential.life = CredentialLife::Ending { now };
         }
-        Ok(Change::rows([RowKey::Rotation(id)], Outcome::Done))
+        Ok(StateDelta::rows([RowKey::Rotation(id)], Outcome::Done))
     }
 
-    fn may_end(&self, id: SecretId, version: Version, now: bool) -> Result<(), Rejected> {
+    fn may_end(&self, id: SecretId, version: Version, now: bool) -> Result<(), Rejection> {
         let Some(secret) = self.secrets.get(&id) else { return Ok(()) };
         let name = || secret.name.to_string();
         if secret.current == version {
-            return Err(Rejected::StillCurrent { name: name(), version });
+            return Err(Rejection::StillCurrent { name: name(), version });
         }
         match !now && self.pinned_versions(id).contains(&version) {
-            true => Err(Rejected::StillPinned { name: name(), version }),
+            true => Err(Rejection::StillPinned { name: name(), version }),
             false => Ok(()),
         }
     }
@@ -335,10 +336,10 @@ impl State {
         &self,
         id: SecretId,
         pinned: Option<Version>,
-    ) -> Result<(), Rejected> {
+    ) -> Result<(), Rejection> {
         match pinned.filter(|version| self.versions_over(id).contains(version)) {
             Some(version) => {
-                Err(Rejected::Ended { name: self.secret(id)?.name.to_string(), version })
+                Err(Rejection::Ended { name: self.secret(id)?.name.to_string(), version })
             }
             None => Ok(()),
         }
@@ -358,19 +359,19 @@ impl State {
 
 impl Rotation {
     fn delivered(&mut self, at: Timestamp, run: u64, version: Version, id: &str) {
-        let answered = |asked: &Asked| asked.index < run;
+        let answered = |asked: &RotationRequest| asked.index < run;
         let now = self.asked.is_some_and(|asked| asked.now && answered(&asked));
         for credential in self.credentials.values_mut() {
             if credential.id == id {
                 // The source has given it a new password, so the older one no longer works.
-                credential.life = Life::Ended(at);
-            } else if now && credential.life == Life::Living {
-                credential.life = Life::Ending { now };
+                credential.life = CredentialLife::Ended(at);
+            } else if now && credential.life == CredentialLife::Living {
+                credential.life = CredentialLife::Ending { now };
             }
         }
         self.credentials.insert(
             version,
-            Credential { id: id.to_owned(), life: Life::Living, warnings: Vec::new() },
+            Credential { id: id.to_owned(), life: CredentialLife::Living, warnings: Vec::new() },
         );
         // An operator who has asked after the beginning of the run wants one more credential.
         self.asked = self.asked.filter(|asked| !answered(asked));

@@ -12,7 +12,7 @@ use std::str::FromStr;
 use keyhole_domain::{SecretId, SecretName, ServiceId, ServiceName};
 
 use crate::resolve::{beginning_with, only};
-use crate::{Intent, Rejected, Secret, Service, State};
+use crate::{LookupIntent, Rejection, Secret, Service, State};
 
 /// The greatest number of patterns for secrets in one scope. The same limit holds for services.
 const MAX_PATTERNS: usize = 64;
@@ -206,7 +206,7 @@ impl<'a> ScopedState<'a> {
 
     /// Finds the secret that an operator named. The whole id is tried first, then the name, then
     /// the beginning of an id. `intent` decides how long this beginning must be.
-    pub fn find_secret(self, text: &str, intent: Intent) -> Result<&'a Secret, Rejected> {
+    pub fn find_secret(self, text: &str, intent: LookupIntent) -> Result<&'a Secret, Rejection> {
         if let Some(secret) = text.parse().ok().and_then(|id| self.secret(id)) {
             return Ok(secret);
         }
@@ -222,7 +222,7 @@ impl<'a> ScopedState<'a> {
     }
 
     /// Finds the service that an operator named, in the same way as [`Self::find_secret`].
-    pub fn find_service(self, text: &str, intent: Intent) -> Result<&'a Service, Rejected> {
+    pub fn find_service(self, text: &str, intent: LookupIntent) -> Result<&'a Service, Rejection> {
         if let Some(service) = text.parse().ok().and_then(|id| self.service(id)) {
             return Ok(service);
         }

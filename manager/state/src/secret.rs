@@ -10,8 +10,8 @@ use keyhole_domain::{
 };
 
 use crate::{
-    Command, Envelope, Outcome, Rejected, RotateItem, Rotation, RowKey, State, Versions,
-    apply::{Change, Moment},
+    Command, Envelope, Outcome, Rejection, RotateItem, Rotation, RowKey, State, Versions,
+    apply::{ApplyMoment, StateDelta},
 };
 
 /// The length of the AES-GCM tag at the end of each ciphertext.
@@ -123,17 +123,17 @@ impl Secret {
 impl State {
     pub(crate) fn create_secret(
         &mut self,
-        Moment { at, index }: Moment,
+        ApplyMoment { at, index }: ApplyMoment,
         id: SecretId,
         name: &SecretName,
         labels: &Labels,
         value: &SealedValue,
-    ) -> Result<Change, Rejected> {
+    ) -> Result<StateDelta, Rejection> {
         if self.secret_names.contains_key(name) {
-            return Err(Rejected::Exists { kind: "secret", name: name.to_string() });
+            return Err(Rejection::Exists { kind: "secret", name: name.to_string() });
         }
         if self.secrets.contains_key(&id) {
-            return Err(Rejected::IdTaken { kind: "secret", id: id.to_string() });
+            return Err(Rejection::IdTaken { kind: "secret", id: id.to_string() });
         }
         self.check_value(name, value)?;
         self.check_quota(value.size(), 1)?;
@@ -160,34 +160,34 @@ impl State {
             },
         );
         let rows = [RowKey::Secret(id), RowKey::Version(id, Version::FIRST)];
-        Ok(Change::rows(rows, Outcome::Secrets(vec![(id, Version::FIRST)])))
+        Ok(StateDelta::rows(rows, Outcome::Secrets(vec![(id, Version::FIRST)])))
     }
 
     pub(crate) fn set_secret_labels(
         &mut self,
-        Moment { at, index }: Moment,
+        ApplyMoment { at, index }: ApplyMoment,
         id: SecretId,
         expected: u64,
         labels: &Labels,
-    ) -> Result<Change, Rejected> {
+    ) -> Result<StateDelta, Rejection> {
         let secret = self.secret_mut(id)?;
         if expected != 0 && expected != secret.index {
             let (name, actual) = (secret.name.to_string(), secret.index);
-            return Err(Rejected::OutOfSequence { kind: "secret", name, expected, actual });
+            return Err(Rejection::OutOfSequence { kind: "secret", name, expected, actual });
         }
         secret.labels = labels.clone();
         (secret.updated_at, secret.index) = (at, index);
         let outcome = Outcome::Secrets(vec![(id, secret.current)]);
-        Ok(Change::rows([RowKey::Secret(id)], outcome))
+        Ok(StateDelta::rows([RowKey::Secret(id)], outcome))
     }
 
     pub(crate) fn rotate_secrets(
         &mut self,
-        Moment { at, index }: Moment,
+        ApplyMoment { at, index }: ApplyMoment,
         items: &[RotateItem],
-    ) -> Result<Change, Rejected> {
+    ) -> Result<StateDelta, Rejection> {
         self.check_rotation(items, 0)?;
-        let mut change = Change::rows([], Outcome::Done);
+        let mut change = StateDelta::rows([], Outcome::Done);
         let mut made = Vec::new();
         for item in items {
             change.nodes.extend(self.secret_changes(item.id));
@@ -204,22 +204,22 @@ impl State {
             self.prune_versions([item.id].into(), &mut change);
             made.push((item.id, item.version));
         }
-        Ok(Change { outcome: Outcome::Secrets(made), ..change })
+        Ok(StateDelta { outcome: Outcome::Secrets(made), ..change })
     }
 
     /// Checks all items of a rotation before the first item is applied. So the rotation changes all
     /// of its secrets, or none. `added` is the number of bytes that other commands store first.
-    fn check_rotation(&self, items: &[RotateItem], added: u64) -> Result<(), Rejected> {
+    fn check_rotation(&self, items: &[RotateItem], added: u64) -> Result<(), Rejection> {
         let mut seen = BTreeSet::new();
         for item in items {
             let secret = self.secret(item.id)?;
             if !seen.insert(item.id) {
-                return Err(Rejected::Twice { name: secret.name.to_string() });
+                return Err(Rejection::Twice { name: secret.name.to_string() });
             }
             let next = secret.last.next();
             if item.version != next {
                 let name = secret.name.to_string();
-                return Err(Rejected::VersionRaced { name, given: item.version, next });
+                return Err(Rejection::VersionRaced { name, given: item.version, next });
             }
             self.check_value(&secret.name, &item.value)?;
         }
@@ -249,7 +249,7 @@ impl State {
     /// # Errors
     /// What [`Self::apply`] would answer to the first command that it refuses for its caller, its values or
     /// the quota.
-    pub fn check_together(&self, envelopes: &[Envelope]) -> Result<(), Rejected> {
+    pub fn check_together(&self, envelopes: &[Envelope]) -> Result<(), Rejection> {
         let mut added = 0;
         for envelope in envelopes {
             self.permit(envelope)?;
@@ -275,45 +275,45 @@ impl State {
 
     pub(crate) fn rollback_secret(
         &mut self,
-        Moment { at, index }: Moment,
+        ApplyMoment { at, index }: ApplyMoment,
         id: SecretId,
         to: Option<Version>,
-    ) -> Result<Change, Rejected> {
+    ) -> Result<StateDelta, Rejection> {
         let (nodes, over) = (self.secret_changes(id), self.versions_over(id));
         let secret = self.secret_mut(id)?;
         let (name, current) = (secret.name.to_string(), secret.current);
         let to = match to {
             Some(version) if over.contains(&version) => {
-                return Err(Rejected::Ended { name, version });
+                return Err(Rejection::Ended { name, version });
             }
             Some(version) if secret.versions.contains(version) => version,
             Some(version) => {
-                return Err(Rejected::NoVersion { name, version, kept: secret.kept() });
+                return Err(Rejection::NoVersion { name, version, kept: secret.kept() });
             }
             None => match secret.versions.numbers().rfind(|version| secret.is_before(*version)) {
                 Some(version) if over.contains(&version) => {
-                    return Err(Rejected::Ended { name, version });
+                    return Err(Rejection::Ended { name, version });
                 }
                 Some(version) => version,
                 None => {
-                    return Err(Rejected::NothingBefore { name, current, kept: secret.kept() });
+                    return Err(Rejection::NothingBefore { name, current, kept: secret.kept() });
                 }
             },
         };
         secret.current = to;
         (secret.updated_at, secret.index) = (at, index);
         let outcome = Outcome::Secrets(vec![(id, to)]);
-        Ok(Change { nodes, ..Change::rows([RowKey::Secret(id)], outcome) })
+        Ok(StateDelta { nodes, ..StateDelta::rows([RowKey::Secret(id)], outcome) })
     }
 
-    pub(crate) fn remove_secret(&mut self, id: SecretId) -> Result<Change, Rejected> {
+    pub(crate) fn remove_secret(&mut self, id: SecretId) -> Result<StateDelta, Rejection> {
         let secret = self.secret(id)?;
         let services = self.services_using(id);
         if !services.is_empty() {
-            return Err(Rejected::InUse { name: secret.name.to_string(), services });
+            return Err(Rejection::InUse { name: secret.name.to_string(), services });
         }
         let name = secret.name.clone();
-        let mut change = Change::rows([RowKey::Secret(id)], Outcome::Done);
+        let mut change = StateDelta::rows([RowKey::Secret(id)], Outcome::Done);
         if let Some(secret) = self.secrets.remove(&id) {
             for (version, kept) in secret.versions.iter() {
                 self.values.remove(&kept.value);
@@ -329,7 +329,7 @@ impl State {
 
     /// Drops those versions of these secrets that are no longer needed. Adds the rows of the
     /// dropped versions to `change`.
-    pub(crate) fn prune_versions(&mut self, secrets: BTreeSet<SecretId>, change: &mut Change) {
+    pub(crate) fn prune_versions(&mut self, secrets: BTreeSet<SecretId>, change: &mut StateDelta) {
         for id in secrets {
             let mut pinned = self.pinned_versions(id);
             // The rotator still has to end these credentials.
@@ -351,36 +351,36 @@ impl State {
         }
     }
 
-    pub(crate) fn secret(&self, id: SecretId) -> Result<&Secret, Rejected> {
+    pub(crate) fn secret(&self, id: SecretId) -> Result<&Secret, Rejection> {
         self.secrets.get(&id).ok_or_else(|| not_found(id))
     }
 
-    fn secret_mut(&mut self, id: SecretId) -> Result<&mut Secret, Rejected> {
+    fn secret_mut(&mut self, id: SecretId) -> Result<&mut Secret, Rejection> {
         self.secrets.get_mut(&id).ok_or_else(|| not_found(id))
     }
 
-    fn check_value(&self, name: &SecretName, value: &SealedValue) -> Result<(), Rejected> {
+    fn check_value(&self, name: &SecretName, value: &SealedValue) -> Result<(), Rejection> {
         if value.size() > 0 || self.level < 2 {
             check_value_len(value.size())
-                .map_err(|error| Rejected::Value { name: name.to_string(), error })?;
+                .map_err(|error| Rejection::Value { name: name.to_string(), error })?;
         }
-        let cluster = self.cluster.as_ref().ok_or(Rejected::NotInitialised)?;
+        let cluster = self.cluster.as_ref().ok_or(Rejection::NotInitialised)?;
         if value.epoch != cluster.epoch {
-            return Err(Rejected::Epoch { name: name.to_string(), given: value.epoch });
+            return Err(Rejection::Epoch { name: name.to_string(), given: value.epoch });
         }
         Ok(())
     }
 
     /// Checks that the quota, multiplied by `times`, has room for `wanted` more bytes.
-    fn check_quota(&self, wanted: u64, times: u64) -> Result<(), Rejected> {
-        let quota = self.cluster.as_ref().ok_or(Rejected::NotInitialised)?.quota_bytes;
+    fn check_quota(&self, wanted: u64, times: u64) -> Result<(), Rejection> {
+        let quota = self.cluster.as_ref().ok_or(Rejection::NotInitialised)?.quota_bytes;
         if self.values.bytes.saturating_add(wanted) > quota.saturating_mul(times) {
-            return Err(Rejected::Quota { quota, used: self.values.bytes, wanted });
+            return Err(Rejection::Quota { quota, used: self.values.bytes, wanted });
         }
         Ok(())
     }
 }
 
-fn not_found(id: SecretId) -> Rejected {
-    Rejected::NotFound { kind: "secret", name: id.to_string() }
+fn not_found(id: SecretId) -> Rejection {
+    Rejection::NotFound { kind: "secret", name: id.to_string() }
 }

@@ -9,8 +9,8 @@ use keyhole_domain::{
 };
 
 use crate::{
-    GrantRequest, Outcome, Rejected, RetainedGrants, RowKey, RunningTasks, State,
-    apply::{Change, Moment},
+    GrantRequest, Outcome, Rejection, RetainedGrants, RowKey, RunningTasks, State,
+    apply::{ApplyMoment, StateDelta},
 };
 
 /// A grant gives the tasks of a service one secret as a file.
@@ -121,16 +121,16 @@ impl ServiceSpec {
 impl State {
     pub(crate) fn create_service(
         &mut self,
-        Moment { at, index }: Moment,
+        ApplyMoment { at, index }: ApplyMoment,
         id: ServiceId,
         name: &ServiceName,
         request: &ServiceRequest,
-    ) -> Result<Change, Rejected> {
+    ) -> Result<StateDelta, Rejection> {
         if self.service_names.contains_key(name) {
-            return Err(Rejected::Exists { kind: "service", name: name.to_string() });
+            return Err(Rejection::Exists { kind: "service", name: name.to_string() });
         }
         if self.services.contains_key(&id) {
-            return Err(Rejected::IdTaken { kind: "service", id: id.to_string() });
+            return Err(Rejection::IdTaken { kind: "service", id: id.to_string() });
         }
         let spec = self.spec(request, &[])?;
         self.service_names.insert(name.clone(), id);
@@ -145,21 +145,21 @@ impl State {
             retained: Vec::new(),
         });
         // The cluster's row is written too, because it has the counter of grant ids.
-        Ok(Change::rows([RowKey::Cluster, RowKey::Service(id)], Outcome::Service(id)))
+        Ok(StateDelta::rows([RowKey::Cluster, RowKey::Service(id)], Outcome::Service(id)))
     }
 
     pub(crate) fn update_service(
         &mut self,
-        moment: Moment,
+        moment: ApplyMoment,
         id: ServiceId,
         expected: u64,
         request: &ServiceRequest,
         running: &RunningTasks,
-    ) -> Result<Change, Rejected> {
+    ) -> Result<StateDelta, Rejection> {
         let service = self.service(id)?;
         if service.index != expected {
             let (name, actual) = (service.name.to_string(), service.index);
-            return Err(Rejected::OutOfSequence { kind: "service", name, expected, actual });
+            return Err(Rejection::OutOfSequence { kind: "service", name, expected, actual });
         }
         let before: Vec<Grant> = service.live_grants().cloned().collect();
         let spec = self.spec(request, &before)?;
@@ -171,7 +171,7 @@ impl State {
         &mut self,
         request: &ServiceRequest,
         before: &[Grant],
-    ) -> Result<ServiceSpec, Rejected> {
+    ) -> Result<ServiceSpec, Rejection> {
         let ServiceRequest { labels, grants, constraints } = request.clone();
         Self::check_constraints(&constraints)?;
         let grants = self.number_grants(&grants, before)?;
@@ -180,12 +180,12 @@ impl State {
 
     pub(crate) fn rollback_service(
         &mut self,
-        moment: Moment,
+        moment: ApplyMoment,
         id: ServiceId,
-    ) -> Result<Change, Rejected> {
+    ) -> Result<StateDelta, Rejection> {
         let service = self.service(id)?;
         let Some(previous) = service.previous.clone() else {
-            return Err(Rejected::NoPreviousSpec { name: service.name.to_string() });
+            return Err(Rejection::NoPreviousSpec { name: service.name.to_string() });
         };
         for grant in &previous.grants {
             self.check_credential(grant.secret, grant.pinned)?;
@@ -193,11 +193,11 @@ impl State {
         self.replace_spec(moment, id, previous, &RunningTasks::default())
     }
 
-    pub(crate) fn remove_service(&mut self, id: ServiceId) -> Result<Change, Rejected> {
+    pub(crate) fn remove_service(&mut self, id: ServiceId) -> Result<StateDelta, Rejection> {
         let name = self.service(id)?.name.clone();
         let nodes = self.service_changes(id);
         let rows = [RowKey::Service(id)];
-        let mut change = Change { nodes, ..Change::rows(rows, Outcome::Service(id)) };
+        let mut change = StateDelta { nodes, ..StateDelta::rows(rows, Outcome::Service(id)) };
         let tasks: Vec<_> = self.tasks.of_service(id).map(|task| task.id).collect();
         for task in tasks {
             if let Some(task) = self.tasks.remove(&task) {
@@ -214,11 +214,11 @@ impl State {
 
     fn replace_spec(
         &mut self,
-        Moment { at, index }: Moment,
+        ApplyMoment { at, index }: ApplyMoment,
         id: ServiceId,
         spec: ServiceSpec,
         running: &RunningTasks,
-    ) -> Result<Change, Rejected> {
+    ) -> Result<StateDelta, Rejection> {
         let nodes = self.service_changes(id);
         let Some(mut service) = self.services.remove(id) else {
             return Err(not_found(id));
@@ -230,7 +230,7 @@ impl State {
         (service.updated_at, service.index) = (at, index);
         self.services.insert(service);
         let rows = [RowKey::Cluster, RowKey::Service(id)];
-        let mut change = Change { nodes, ..Change::rows(rows, Outcome::Service(id)) };
+        let mut change = StateDelta { nodes, ..StateDelta::rows(rows, Outcome::Service(id)) };
         // `dropped` is the spec before the previous one, which is gone now. Some versions were kept
         // only because this spec pinned them. Drop these versions.
         secrets.extend(dropped.iter().flat_map(|spec| &spec.grants).map(|g| g.secret));
@@ -244,7 +244,7 @@ impl State {
         &mut self,
         requests: &[GrantRequest],
         before: &[Grant],
-    ) -> Result<Vec<Grant>, Rejected> {
+    ) -> Result<Vec<Grant>, Rejection> {
         self.check_grants(requests)?;
         let mut next = self.cluster_mut()?.next_grant;
         let mut number = |request: &GrantRequest| {
@@ -261,18 +261,18 @@ impl State {
         Ok(grants)
     }
 
-    fn check_constraints(constraints: &[Constraint]) -> Result<(), Rejected> {
+    fn check_constraints(constraints: &[Constraint]) -> Result<(), Rejection> {
         let count = constraints.len();
         let bytes = constraints.iter().map(|constraint| constraint.to_string().len()).sum();
         match count > MAX_CONSTRAINTS || bytes > MAX_CONSTRAINT_BYTES {
-            true => Err(Rejected::TooManyConstraints { count, bytes }),
+            true => Err(Rejection::TooManyConstraints { count, bytes }),
             false => Ok(()),
         }
     }
 
-    fn check_grants(&self, requests: &[GrantRequest]) -> Result<(), Rejected> {
+    fn check_grants(&self, requests: &[GrantRequest]) -> Result<(), Rejection> {
         if requests.len() > MAX_GRANTS {
-            return Err(Rejected::TooManyGrants { count: requests.len() });
+            return Err(Rejection::TooManyGrants { count: requests.len() });
         }
         for request in requests {
             let secret = self.secret(request.secret)?;
@@ -280,7 +280,7 @@ impl State {
                 && !secret.versions.contains(version)
             {
                 let kept = secret.versions.numbers().collect();
-                return Err(Rejected::NoVersion { name: secret.name.to_string(), version, kept });
+                return Err(Rejection::NoVersion { name: secret.name.to_string(), version, kept });
             }
             self.check_credential(request.secret, request.pinned)?;
         }
@@ -292,7 +292,7 @@ impl State {
             if let [first, second] = pair
                 && first.target.conflicts_with(&second.target)
             {
-                return Err(Rejected::TargetConflict {
+                return Err(Rejection::TargetConflict {
                     first: self.secret(first.secret)?.name.to_string(),
                     second: self.secret(second.secret)?.name.to_string(),
                     target: second.target.clone(),
@@ -324,11 +324,11 @@ impl State {
         self.services.pinned_versions(secret)
     }
 
-    pub(crate) fn service(&self, id: ServiceId) -> Result<&Service, Rejected> {
+    pub(crate) fn service(&self, id: ServiceId) -> Result<&Service, Rejection> {
         self.services.get(&id).ok_or_else(|| not_found(id))
     }
 }
 
-fn not_found(id: ServiceId) -> Rejected {
-    Rejected::NotFound { kind: "service", name: id.to_string() }
+fn not_found(id: ServiceId) -> Rejection {
+    Rejection::NotFound { kind: "service", name: id.to_string() }
 }

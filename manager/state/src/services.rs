@@ -15,12 +15,12 @@ type Use = (SecretId, ServiceId, Option<Version>);
 
 /// The table of services. It can be read like a map by id.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(crate) struct Services {
+pub(crate) struct ServiceTable {
     by_id: BTreeMap<ServiceId, Service>,
     uses: BTreeSet<Use>,
 }
 
-impl Deref for Services {
+impl Deref for ServiceTable {
     type Target = BTreeMap<ServiceId, Service>;
 
     fn deref(&self) -> &Self::Target {
@@ -28,7 +28,7 @@ impl Deref for Services {
     }
 }
 
-impl FromIterator<Service> for Services {
+impl FromIterator<Service> for ServiceTable {
     fn from_iter<I: IntoIterator<Item = Service>>(services: I) -> Self {
         let by_id: BTreeMap<ServiceId, Service> =
             services.into_iter().map(|service| (service.id, service)).collect();
@@ -40,7 +40,7 @@ fn uses(service: &Service) -> impl Iterator<Item = Use> {
     service.all_grants().map(|grant| (grant.secret, service.id, grant.pinned))
 }
 
-impl Services {
+impl ServiceTable {
     pub(crate) fn insert(&mut self, service: Service) {
         self.uses.extend(uses(&service));
         self.by_id.insert(service.id, service);

@@ -7,8 +7,8 @@ use keyhole_domain::{NodeId, Revision, SecretId, SecretName, ServiceId, ServiceN
 
 use crate::assignment::ResolvedGrants;
 use crate::keyring::ValueCount;
-use crate::services::Services;
-use crate::tasks::Tasks;
+use crate::services::ServiceTable;
+use crate::tasks::TaskTable;
 use crate::{
     Cluster, Member, Node, Operator, Rotation, Row, RowKey, Secret, Service, Task, Versions,
 };
@@ -22,9 +22,9 @@ pub struct State {
     pub(crate) members: BTreeMap<u64, Member>,
     pub(crate) secrets: BTreeMap<SecretId, Secret>,
     pub(crate) secret_names: BTreeMap<SecretName, SecretId>,
-    pub(crate) services: Services,
+    pub(crate) services: ServiceTable,
     pub(crate) service_names: BTreeMap<ServiceName, ServiceId>,
-    pub(crate) tasks: Tasks,
+    pub(crate) tasks: TaskTable,
     pub(crate) nodes: BTreeMap<NodeId, Node>,
     pub(crate) operators: BTreeMap<NodeId, Operator>,
     pub(crate) rotations: BTreeMap<SecretId, Rotation>,

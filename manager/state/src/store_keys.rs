@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use keyhole_domain::Timestamp;
 
-use crate::{KeySeal, Outcome, Rejected, RowKey, SealedKey, State, apply::Change};
+use crate::{KeySeal, Outcome, Rejection, RowKey, SealedKey, State, apply::StateDelta};
 
 /// The last demand for new store keys, and the managers' reports about the keys of their stores.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -74,7 +74,7 @@ pub struct Shred {
 
 /// The reason for a demand for new store keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Renewal {
+pub enum RenewalReason {
     /// Autolock was turned on: from now on the unlock key opens the stores.
     Autolock,
     /// Autolock was turned off: from now on key files open the stores.
@@ -97,7 +97,7 @@ pub struct NewStoreKeys {
     /// A new unlock key, encrypted for each manager that votes. `None` if autolock is off.
     pub unlock: Option<SealedKey>,
     /// The reason for the demand.
-    pub why: Renewal,
+    pub why: RenewalReason,
 }
 
 /// The unlock key, encrypted for one manager.
@@ -135,65 +135,65 @@ pub enum ShredStanding {
 }
 
 impl State {
-    pub(crate) fn renew_store_keys(&mut self, new: &NewStoreKeys) -> Result<Change, Rejected> {
+    pub(crate) fn renew_store_keys(&mut self, new: &NewStoreKeys) -> Result<StateDelta, Rejection> {
         let (index, voters) = (self.index, self.voters());
         let ready = self.shredding() == Some(ShredStanding::Ready);
         let keys = &mut self.cluster_mut()?.store_keys;
         let locked = keys.unlock.is_some();
         let wanted = match new.why {
-            Renewal::Autolock if locked => return Err(Rejected::Autolock { on: true }),
-            Renewal::NoAutolock | Renewal::UnlockKey if !locked => {
-                return Err(Rejected::Autolock { on: false });
+            RenewalReason::Autolock if locked => return Err(Rejection::Autolock { on: true }),
+            RenewalReason::NoAutolock | RenewalReason::UnlockKey if !locked => {
+                return Err(Rejection::Autolock { on: false });
             }
-            Renewal::Autolock => true,
-            Renewal::NoAutolock => false,
-            Renewal::UnlockKey | Renewal::Stores | Renewal::Shred => locked,
+            RenewalReason::Autolock => true,
+            RenewalReason::NoAutolock => false,
+            RenewalReason::UnlockKey | RenewalReason::Stores | RenewalReason::Shred => locked,
         };
         let sealed = new.unlock.as_ref().is_none_or(|key| key.seals.keys().eq(voters.iter()));
-        let due = new.why != Renewal::Shred || ready;
+        let due = new.why != RenewalReason::Shred || ready;
         if new.number != keys.number + 1 || wanted != new.unlock.is_some() || !sealed || !due {
-            return Err(Rejected::StoreKeysRaced { given: new.number, current: keys.number });
+            return Err(Rejection::StoreKeysRaced { given: new.number, current: keys.number });
         }
         keys.number = new.number;
         keys.unlock.clone_from(&new.unlock);
         (keys.renewal_due, keys.index) = (false, index);
-        if let Some(shred) = keys.shred.as_mut().filter(|_| new.why == Renewal::Shred) {
+        if let Some(shred) = keys.shred.as_mut().filter(|_| new.why == RenewalReason::Shred) {
             shred.stores = Some((new.number, index));
         }
-        Ok(Change::rows([RowKey::Cluster], Outcome::Done))
+        Ok(StateDelta::rows([RowKey::Cluster], Outcome::Done))
     }
 
     /// Starts a shredding. First, the leader has to make a new value key. The stores are rewritten
     /// later.
-    pub(crate) fn shred(&mut self, at: Timestamp) -> Result<Change, Rejected> {
+    pub(crate) fn shred(&mut self, at: Timestamp) -> Result<StateDelta, Rejection> {
         let cluster = self.cluster_mut()?;
         cluster.rekey = true;
         let epoch = cluster.epoch + 1;
         cluster.store_keys.shred = Some(Shred { at, epoch, stores: None });
-        Ok(Change::rows([RowKey::Cluster], Outcome::Done))
+        Ok(StateDelta::rows([RowKey::Cluster], Outcome::Done))
     }
 
     /// Checks that there is an unlock key to show. The command changes nothing, but it is recorded
     /// in the audit.
-    pub(crate) fn show_unlock_key(&mut self) -> Result<Change, Rejected> {
+    pub(crate) fn show_unlock_key(&mut self) -> Result<StateDelta, Rejection> {
         match self.cluster_mut()?.store_keys.unlock {
-            Some(_) => Ok(Change::rows([], Outcome::Done)),
-            None => Err(Rejected::Autolock { on: false }),
+            Some(_) => Ok(StateDelta::rows([], Outcome::Done)),
+            None => Err(Rejection::Autolock { on: false }),
         }
     }
 
     /// Remembers that an operator has received the unlock key. From then on, managers may encrypt
     /// their stores with this key.
-    pub(crate) fn note_unlock_key(&mut self, number: u64) -> Result<Change, Rejected> {
+    pub(crate) fn note_unlock_key(&mut self, number: u64) -> Result<StateDelta, Rejection> {
         let keys = &mut self.cluster_mut()?.store_keys;
         if keys.unlock.is_none() {
-            return Err(Rejected::Autolock { on: false });
+            return Err(Rejection::Autolock { on: false });
         }
         if number != keys.number {
-            return Err(Rejected::StoreKeysRaced { given: number, current: keys.number });
+            return Err(Rejection::StoreKeysRaced { given: number, current: keys.number });
         }
         keys.seen = number;
-        Ok(Change::rows([RowKey::Cluster], Outcome::Done))
+        Ok(StateDelta::rows([RowKey::Cluster], Outcome::Done))
     }
 
     pub(crate) fn note_store(
@@ -201,16 +201,16 @@ impl State {
         at: Timestamp,
         member: u64,
         under: StoreUnder,
-    ) -> Result<Change, Rejected> {
+    ) -> Result<StateDelta, Rejection> {
         if !self.members.contains_key(&member) {
-            return Err(Rejected::NoMember { id: member });
+            return Err(Rejection::NoMember { id: member });
         }
         let keys = &mut self.cluster_mut()?.store_keys;
         if under.number > keys.number {
-            return Err(Rejected::StoreKeysRaced { given: under.number, current: keys.number });
+            return Err(Rejection::StoreKeysRaced { given: under.number, current: keys.number });
         }
         keys.written.insert(member, StoreWritten { under, at });
-        Ok(Change::rows([RowKey::Cluster], Outcome::Done))
+        Ok(StateDelta::rows([RowKey::Cluster], Outcome::Done))
     }
 
     /// The keys that a manager's store should be encrypted with. A manager without a vote has no
@@ -310,14 +310,14 @@ impl StoreKeys {
         &mut self,
         id: u64,
         unlock: Option<&UnlockSeal>,
-    ) -> Result<(), Rejected> {
+    ) -> Result<(), Rejection> {
         match (&mut self.unlock, unlock) {
             (None, None) => Ok(()),
             (Some(key), Some(sealed)) if sealed.number == self.number => {
                 key.seals.insert(id, sealed.seal.clone());
                 Ok(())
             }
-            _ => Err(Rejected::KeysRaced { id }),
+            _ => Err(Rejection::KeysRaced { id }),
         }
     }
 }

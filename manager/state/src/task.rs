@@ -6,8 +6,8 @@ use std::collections::BTreeSet;
 use keyhole_domain::{NodeId, Revision, ServiceId, TaskId, Timestamp};
 
 use crate::{
-    Availability, Node, Outcome, Rejected, RowKey, Service, Standing, State,
-    apply::{Change, Moment},
+    Availability, Node, Outcome, Rejection, RowKey, Service, State, TaskStanding,
+    apply::{ApplyMoment, StateDelta},
 };
 
 /// How many ended tasks are remembered for each service. This is also Docker's default.
@@ -53,15 +53,15 @@ pub struct Task {
 impl State {
     pub(crate) fn claim_task(
         &mut self,
-        Moment { at, index }: Moment,
+        ApplyMoment { at, index }: ApplyMoment,
         id: TaskId,
         service: ServiceId,
         node: NodeId,
         cgroup: &str,
-    ) -> Result<Change, Rejected> {
+    ) -> Result<StateDelta, Rejection> {
         self.service(service)?;
         let Some(claimant) = self.nodes.get(&node) else {
-            return Err(Rejected::NotAMember { node });
+            return Err(Rejection::NotAMember { node });
         };
         let paused = claimant.availability == Availability::Pause;
         // Counting takes long, and is needed only for a node with very many tasks.
@@ -72,14 +72,14 @@ impl State {
             // the task ended only because it was missing in the node's list.
             let lives = known.end.as_ref().is_none_or(|end| end.missed && !is_full);
             if known.node != node || known.service != service || !lives {
-                return Err(Rejected::IdTaken { kind: "task", id: id.to_string() });
+                return Err(Rejection::IdTaken { kind: "task", id: id.to_string() });
             }
             known.end = None;
             known.claimed_index = index;
             return Ok(self.claimed(id, None));
         }
         if is_full {
-            return Err(Rejected::TooManyTasks { node, limit: MAX_LIVE });
+            return Err(Rejection::TooManyTasks { node, limit: MAX_LIVE });
         }
         let task = Task {
             id,
@@ -91,7 +91,7 @@ impl State {
             end: None,
         };
         let reason = match self.standing(&task) {
-            Standing::Rejected(reason) => Some(reason),
+            TaskStanding::Rejected(reason) => Some(reason),
             _ if paused => Some("the node is paused and takes no new tasks".to_owned()),
             _ => None,
         };
@@ -103,9 +103,9 @@ impl State {
         Ok(change)
     }
 
-    fn claimed(&self, id: TaskId, rejected: Option<String>) -> Change {
+    fn claimed(&self, id: TaskId, rejected: Option<String>) -> StateDelta {
         let nodes = self.tasks.get(&id).map(|task| task.node).into_iter().collect();
-        Change { nodes, ..Change::rows([RowKey::Task(id)], Outcome::Claimed { rejected }) }
+        StateDelta { nodes, ..StateDelta::rows([RowKey::Task(id)], Outcome::Claimed { rejected }) }
     }
 
     pub(crate) fn end_task(
@@ -114,15 +114,15 @@ impl State {
         id: TaskId,
         node: NodeId,
         reason: &str,
-    ) -> Result<Change, Rejected> {
+    ) -> Result<StateDelta, Rejection> {
         match self.tasks.get(&id) {
             Some(task) if task.node != node => {
-                return Err(Rejected::NotYourTask { task: id.to_string() });
+                return Err(Rejection::NotYourTask { task: id.to_string() });
             }
             // The task has ended already. A node repeats its report if the answer to the first
             // report was lost.
-            Some(task) if task.end.is_some() => return Ok(Change::rows([], Outcome::Done)),
-            None => return Ok(Change::rows([], Outcome::Done)),
+            Some(task) if task.end.is_some() => return Ok(StateDelta::rows([], Outcome::Done)),
+            None => return Ok(StateDelta::rows([], Outcome::Done)),
             Some(_) => {}
         }
         Ok(self.end_tasks(at, [id], false, reason))
@@ -135,9 +135,9 @@ impl State {
         live: &[TaskId],
         seen: Option<Revision>,
         ca_number: u32,
-    ) -> Result<Change, Rejected> {
+    ) -> Result<StateDelta, Rejection> {
         if !self.nodes.contains_key(&node) {
-            return Err(Rejected::NotAMember { node });
+            return Err(Rejection::NotAMember { node });
         }
         let live: BTreeSet<&TaskId> = live.iter().collect();
         // The node's list may be applied late. By then, the node may have claimed more tasks
@@ -168,8 +168,8 @@ impl State {
         ids: impl IntoIterator<Item = TaskId>,
         missed: bool,
         reason: &str,
-    ) -> Change {
-        let mut change = Change::rows([], Outcome::Done);
+    ) -> StateDelta {
+        let mut change = StateDelta::rows([], Outcome::Done);
         for id in ids {
             let Some(task) = self.tasks.get_mut(&id) else {
                 continue;
@@ -184,7 +184,7 @@ impl State {
         change
     }
 
-    fn forget_history(&mut self, service: ServiceId, change: &mut Change) {
+    fn forget_history(&mut self, service: ServiceId, change: &mut StateDelta) {
         let mut ended: Vec<(Timestamp, TaskId)> = self
             .tasks
             .of_service(service)

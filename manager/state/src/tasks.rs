@@ -13,7 +13,7 @@ use crate::Task;
 
 /// The table of tasks. It can be read like a map by id.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(crate) struct Tasks {
+pub(crate) struct TaskTable {
     by_id: BTreeMap<TaskId, Task>,
     of_node: BTreeMap<NodeId, BTreeSet<TaskId>>,
     // One set for all services, because most services have few tasks. Separate sets would waste
@@ -21,7 +21,7 @@ pub(crate) struct Tasks {
     of_service: BTreeSet<(ServiceId, TaskId)>,
 }
 
-impl Deref for Tasks {
+impl Deref for TaskTable {
     type Target = BTreeMap<TaskId, Task>;
 
     fn deref(&self) -> &Self::Target {
@@ -29,7 +29,7 @@ impl Deref for Tasks {
     }
 }
 
-impl FromIterator<Task> for Tasks {
+impl FromIterator<Task> for TaskTable {
     fn from_iter<I: IntoIterator<Item = Task>>(tasks: I) -> Self {
         let by_id: BTreeMap<TaskId, Task> = tasks.into_iter().map(|task| (task.id, task)).collect();
         let mut of_node: BTreeMap<NodeId, BTreeSet<TaskId>> = BTreeMap::new();
@@ -41,7 +41,7 @@ impl FromIterator<Task> for Tasks {
     }
 }
 
-impl Tasks {
+impl TaskTable {
     /// Adds a task, or replaces the task with the same id. The replaced task must have the same
     /// node and service.
     pub(crate) fn insert(&mut self, task: Task) {

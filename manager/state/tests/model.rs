@@ -161,7 +161,7 @@ fn command() -> impl Strategy<Value = Command> {
         1 => (0..2u32).prop_map(|level| Command::RaiseLevel { level, members: [1].into() }),
         1 => (0..NODES, 0..2u32).prop_map(|(n, level)| Command::NoteLevel { node: node(n), level }),
         1 => any::<bool>().prop_map(|deny| Command::ChangeCluster(ClusterChange {
-            unconstrained: Some(if deny { Unconstrained::Deny } else { Unconstrained::Allow }),
+            unconstrained: Some(if deny { UnconstrainedPolicy::Deny } else { UnconstrainedPolicy::Allow }),
             ..ClusterChange::default()
         })),
     ]
@@ -175,7 +175,7 @@ fn oracle(state: &State, on: NodeId) -> Files {
     let Some(machine) = state.nodes().get(&on) else {
         return files;
     };
-    let deny = state.cluster().unwrap().unconstrained == Unconstrained::Deny;
+    let deny = state.cluster().unwrap().unconstrained == UnconstrainedPolicy::Deny;
     for one in state.tasks().values().filter(|t| t.node == on && t.end.is_none()) {
         let spec = &state.services()[&one.service].spec;
         let admitted = machine.availability != Availability::Drain
@@ -209,7 +209,7 @@ fn assigned(state: &State, on: NodeId) -> Files {
 }
 
 /// Updates a copy of the rows from the changes that a command reports, as the store does.
-fn mirror(rows: &mut BTreeMap<RowKey, Row>, state: &State, applied: &Applied) {
+fn mirror(rows: &mut BTreeMap<RowKey, Row>, state: &State, applied: &CommandEffects) {
     for key in &applied.rows {
         match state.row(*key) {
             Some(row) => rows.insert(*key, row),

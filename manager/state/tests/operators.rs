@@ -115,7 +115,7 @@ impl Cluster {
         cluster
     }
 
-    fn run(&mut self, actor: Actor, command: Command) -> Result<Applied, Rejected> {
+    fn run(&mut self, actor: Actor, command: Command) -> Result<CommandEffects, Rejection> {
         self.index += 1;
         let envelope = Envelope { at: Timestamp(self.index), actor, via: 1, command };
         let before = self.state.clone();
@@ -211,8 +211,8 @@ fn commands(cluster: &Cluster) -> Vec<(Act, Command)> {
     ]
 }
 
-fn denied(result: &Result<Applied, Rejected>) -> bool {
-    result.as_ref().is_err_and(|refused| refused.kind() == Kind::PermissionDenied)
+fn denied(result: &Result<CommandEffects, Rejection>) -> bool {
+    result.as_ref().is_err_and(|refused| refused.kind() == RejectionKind::PermissionDenied)
 }
 
 /// All secrets and services in the commands of this test are in the operators' scope. So only two
@@ -320,15 +320,15 @@ fn names_out_of_the_scope_are_neither_changed_nor_known() {
     assert_eq!(seen.secrets().map(|s| s.name.as_str()).collect::<Vec<_>>(), ["web-a", "web-b"]);
     assert_eq!(seen.services().map(|s| s.name.as_str()).collect::<Vec<_>>(), ["web"]);
     for text in ["db", secret(3).as_str(), &secret(3).as_str()[..20]] {
-        let unknown = seen.find_secret(text, Intent::Show).unwrap_err().to_string();
+        let unknown = seen.find_secret(text, LookupIntent::Show).unwrap_err().to_string();
         assert_eq!(unknown, format!("secret {text} not found"));
     }
     for text in ["api", service(2).as_str()] {
-        assert!(seen.find_service(text, Intent::Show).is_err(), "{text}");
+        assert!(seen.find_service(text, LookupIntent::Show).is_err(), "{text}");
     }
-    assert_eq!(seen.find_secret("web-a", Intent::Show).unwrap().id, secret(1));
+    assert_eq!(seen.find_secret("web-a", LookupIntent::Show).unwrap().id, secret(1));
     let web = service(1);
-    assert_eq!(seen.find_service(&web.as_str()[..20], Intent::Show).unwrap().id, web);
+    assert_eq!(seen.find_service(&web.as_str()[..20], LookupIntent::Show).unwrap().id, web);
 }
 
 #[test]
@@ -367,7 +367,7 @@ fn a_refusal_names_nothing_out_of_the_scope() {
     let refused = cluster.run(by(22), Command::RemoveSecret { id: secret(2) }).unwrap_err();
     assert_eq!(
         refused,
-        Rejected::InUse { name: "web-b".into(), services: vec!["1 out of your scope".into()] }
+        Rejection::InUse { name: "web-b".into(), services: vec!["1 out of your scope".into()] }
     );
 }
 

@@ -32,7 +32,7 @@ fn keys(unlock: Option<u64>) -> MemberKeys {
     MemberKeys { ca: seal(), keyring: [(1, seal())].into(), ca_number: 0, unlock }
 }
 
-fn renewal(number: u64, holders: &[u64], why: Renewal) -> Command {
+fn renewal(number: u64, holders: &[u64], why: RenewalReason) -> Command {
     let unlock = (!holders.is_empty()).then(|| sealed(holders));
     Command::RenewStoreKeys(Box::new(NewStoreKeys { number, unlock, why }))
 }
@@ -58,7 +58,7 @@ impl Cluster {
         cluster
     }
 
-    fn run(&mut self, command: Command) -> Result<Applied, Rejected> {
+    fn run(&mut self, command: Command) -> Result<CommandEffects, Rejection> {
         self.index += 1;
         let actor = Actor::Local { uid: 0, gid: 0, pid: 1 };
         let envelope = Envelope { at: Timestamp(self.index), actor, via: 1, command };
@@ -125,12 +125,12 @@ fn autolock_makes_every_voters_store_due_under_the_unlock_key_and_back() {
     let mut cluster = Cluster::new();
     assert_eq!(cluster.behind(), [0; 0]);
     assert_eq!(cluster.state.pending_rewrite(1, under(0, false)), None);
-    for why in [Renewal::NoAutolock, Renewal::UnlockKey] {
+    for why in [RenewalReason::NoAutolock, RenewalReason::UnlockKey] {
         let refused = cluster.run(renewal(1, &[1, 2, 3], why)).unwrap_err();
-        assert_eq!(refused, Rejected::Autolock { on: false });
+        assert_eq!(refused, Rejection::Autolock { on: false });
     }
-    assert_eq!(cluster.run(Command::ShowUnlockKey).unwrap_err(), Rejected::Autolock { on: false });
-    cluster.ok(renewal(1, &[1, 2, 3], Renewal::Autolock));
+    assert_eq!(cluster.run(Command::ShowUnlockKey).unwrap_err(), Rejection::Autolock { on: false });
+    cluster.ok(renewal(1, &[1, 2, 3], RenewalReason::Autolock));
     assert_eq!(cluster.behind(), [1, 2, 3]);
     cluster.see(1);
     let due = StoreDue { under: under(1, true), purge: None };
@@ -147,9 +147,9 @@ fn autolock_makes_every_voters_store_due_under_the_unlock_key_and_back() {
         StoreWritten { under: under(1, true), at: Timestamp(cluster.index) }
     );
     cluster.ok(Command::ShowUnlockKey);
-    let refused = cluster.run(renewal(2, &[1, 2, 3], Renewal::Autolock)).unwrap_err();
-    assert_eq!(refused, Rejected::Autolock { on: true });
-    cluster.ok(renewal(2, &[], Renewal::NoAutolock));
+    let refused = cluster.run(renewal(2, &[1, 2, 3], RenewalReason::Autolock)).unwrap_err();
+    assert_eq!(refused, Rejection::Autolock { on: true });
+    cluster.ok(renewal(2, &[], RenewalReason::NoAutolock));
     assert_eq!(cluster.behind(), [1, 2, 3]);
     cluster.write(&[1, 2, 3]);
     assert!(cluster.behind().is_empty() && !cluster.state.store_written(1).under.locked);
@@ -161,9 +161,9 @@ fn autolock_makes_every_voters_store_due_under_the_unlock_key_and_back() {
 fn no_store_is_due_under_an_unlock_key_that_no_operator_has() {
     let mut cluster = Cluster::new();
     let refused = cluster.run(Command::NoteUnlockKey { number: 0 }).unwrap_err();
-    assert_eq!(refused, Rejected::Autolock { on: false });
+    assert_eq!(refused, Rejection::Autolock { on: false });
     assert!(!cluster.state.unlock_key_is_unseen());
-    cluster.ok(renewal(1, &[1, 2, 3], Renewal::Autolock));
+    cluster.ok(renewal(1, &[1, 2, 3], RenewalReason::Autolock));
     cluster.ok(Command::ShowUnlockKey);
     let waits = |cluster: &Cluster, has| {
         let waits = cluster.state.store_waits_for_unlock_key(1, has);
@@ -173,7 +173,7 @@ fn no_store_is_due_under_an_unlock_key_that_no_operator_has() {
     assert!(cluster.state.unlock_key_is_unseen() && waits(&cluster, under(0, false)));
     for number in [0, 2] {
         let raced = cluster.run(Command::NoteUnlockKey { number }).unwrap_err();
-        assert_eq!(raced, Rejected::StoreKeysRaced { given: number, current: 1 });
+        assert_eq!(raced, Rejection::StoreKeysRaced { given: number, current: 1 });
     }
     cluster.see(1);
     assert!(!cluster.state.unlock_key_is_unseen() && !waits(&cluster, under(0, false)));
@@ -182,14 +182,14 @@ fn no_store_is_due_under_an_unlock_key_that_no_operator_has() {
     // There is a new unlock key, but no operator has received it yet. So the stores stay encrypted
     // with the previous unlock key. A manager without a vote does not wait, because a key file
     // opens its store.
-    cluster.ok(renewal(2, &[1, 2, 3], Renewal::Stores));
+    cluster.ok(renewal(2, &[1, 2, 3], RenewalReason::Stores));
     assert!(waits(&cluster, under(1, true)) && waits(&cluster, under(0, false)));
     assert!(!waits(&cluster, under(3, true)), "it knows more than this state");
     cluster.ok(Command::DemoteMember { id: 3, voters: [].into() });
     assert_eq!(cluster.state.pending_rewrite(3, under(1, true)).unwrap().under, under(2, false));
     cluster.see(2);
     cluster.write(&[1, 2, 3]);
-    cluster.ok(renewal(3, &[], Renewal::NoAutolock));
+    cluster.ok(renewal(3, &[], RenewalReason::NoAutolock));
     assert!(!cluster.state.unlock_key_is_unseen());
     cluster.write(&[1, 2, 3]);
 }
@@ -200,35 +200,35 @@ fn no_store_is_due_under_an_unlock_key_that_no_operator_has() {
 fn a_demand_must_follow_the_last_one_and_be_sealed_for_exactly_those_that_vote() {
     let mut cluster = Cluster::new();
     for command in [
-        renewal(2, &[1, 2, 3], Renewal::Autolock),
-        renewal(1, &[1, 2], Renewal::Autolock),
-        renewal(1, &[1, 2, 3, 4], Renewal::Autolock),
-        renewal(1, &[], Renewal::Autolock),
-        renewal(1, &[1, 2, 3], Renewal::Stores),
-        renewal(1, &[], Renewal::Shred),
+        renewal(2, &[1, 2, 3], RenewalReason::Autolock),
+        renewal(1, &[1, 2], RenewalReason::Autolock),
+        renewal(1, &[1, 2, 3, 4], RenewalReason::Autolock),
+        renewal(1, &[], RenewalReason::Autolock),
+        renewal(1, &[1, 2, 3], RenewalReason::Stores),
+        renewal(1, &[], RenewalReason::Shred),
     ] {
         let refused = cluster.run(command).unwrap_err();
-        assert!(matches!(refused, Rejected::StoreKeysRaced { current: 0, .. }), "{refused}");
+        assert!(matches!(refused, Rejection::StoreKeysRaced { current: 0, .. }), "{refused}");
     }
-    cluster.ok(renewal(1, &[1, 2, 3], Renewal::Autolock));
-    let refused = cluster.run(renewal(2, &[], Renewal::Stores)).unwrap_err();
-    assert!(matches!(refused, Rejected::StoreKeysRaced { .. }), "autolock would be off by it");
-    cluster.ok(renewal(2, &[1, 2, 3], Renewal::Stores));
+    cluster.ok(renewal(1, &[1, 2, 3], RenewalReason::Autolock));
+    let refused = cluster.run(renewal(2, &[], RenewalReason::Stores)).unwrap_err();
+    assert!(matches!(refused, Rejection::StoreKeysRaced { .. }), "autolock would be off by it");
+    cluster.ok(renewal(2, &[1, 2, 3], RenewalReason::Stores));
     let note = Command::NoteStore { member: 1, under: under(3, true) };
-    assert!(matches!(cluster.run(note), Err(Rejected::StoreKeysRaced { given: 3, current: 2 })));
+    assert!(matches!(cluster.run(note), Err(Rejection::StoreKeysRaced { given: 3, current: 2 })));
     let note = Command::NoteStore { member: 4, under: under(1, true) };
-    assert_eq!(cluster.run(note).unwrap_err(), Rejected::NoMember { id: 4 });
+    assert_eq!(cluster.run(note).unwrap_err(), Rejection::NoMember { id: 4 });
 }
 
 #[test]
 fn the_unlock_key_comes_and_goes_with_the_vote() {
     let mut cluster = Cluster::new();
-    cluster.ok(renewal(1, &[1, 2, 3], Renewal::Autolock));
+    cluster.ok(renewal(1, &[1, 2, 3], RenewalReason::Autolock));
     cluster.see(1);
     cluster.write(&[1, 2, 3]);
     for unlock in [None, Some(0), Some(2)] {
         let add = Command::AddMember { member: member(4), keys: keys(unlock) };
-        assert_eq!(cluster.run(add).unwrap_err(), Rejected::KeysRaced { id: 4 }, "{unlock:?}");
+        assert_eq!(cluster.run(add).unwrap_err(), Rejection::KeysRaced { id: 4 }, "{unlock:?}");
     }
     cluster.ok(Command::AddMember { member: member(4), keys: keys(Some(1)) });
     assert_eq!(cluster.behind(), [4]);
@@ -253,18 +253,18 @@ fn shredding_waits_for_values_then_for_the_stores_of_all_members() {
     assert_eq!(cluster.state.shredding(), Some(ShredStanding::Values));
     cluster.new_key(2);
     assert_eq!(cluster.state.shredding(), Some(ShredStanding::Values), "a value is under the old");
-    assert!(cluster.run(renewal(1, &[], Renewal::Shred)).is_err());
+    assert!(cluster.run(renewal(1, &[], RenewalReason::Shred)).is_err());
     cluster.reseal(2);
     assert_eq!(cluster.state.shredding(), Some(ShredStanding::Ready));
     assert_eq!(cluster.state.pending_rewrite(1, under(0, false)), None, "nobody asked for it yet");
-    cluster.ok(renewal(1, &[], Renewal::Shred));
+    cluster.ok(renewal(1, &[], RenewalReason::Shred));
     let (due, asked) = (cluster.state.pending_rewrite(1, under(0, false)).unwrap(), cluster.index);
     assert_eq!(due, StoreDue { under: under(1, false), purge: Some(asked) });
     assert_eq!(cluster.state.shredding(), Some(ShredStanding::Stores([1, 2, 3].into())));
     cluster.write(&[1]);
     // Another demand for new store keys comes before the shredding is complete. A manager that has
     // not rewritten its store yet must still delete its old log entries.
-    cluster.ok(renewal(2, &[], Renewal::Stores));
+    cluster.ok(renewal(2, &[], RenewalReason::Stores));
     let purge = |id, number| cluster.state.pending_rewrite(id, under(number, false)).unwrap().purge;
     assert_eq!((purge(1, 1), purge(2, 0)), (None, Some(asked)));
     cluster.write(&[2]);
@@ -285,7 +285,7 @@ fn shredding_waits_for_values_then_for_the_stores_of_all_members() {
 #[test]
 fn a_demoted_manager_rewrites_its_store_without_its_keys() {
     let mut cluster = Cluster::new();
-    cluster.ok(renewal(1, &[1, 2, 3], Renewal::Autolock));
+    cluster.ok(renewal(1, &[1, 2, 3], RenewalReason::Autolock));
     cluster.see(1);
     cluster.write(&[1, 2, 3]);
     let due = |cluster: &Cluster| cluster.state.cluster().unwrap().store_keys.renewal_due;
@@ -293,7 +293,7 @@ fn a_demoted_manager_rewrites_its_store_without_its_keys() {
     cluster.ok(Command::DemoteMember { id: 3, voters: [].into() });
     assert!(due(&cluster), "and it has known the unlock key");
     let demoted = cluster.index;
-    cluster.ok(renewal(2, &[1, 2], Renewal::Stores));
+    cluster.ok(renewal(2, &[1, 2], RenewalReason::Stores));
     cluster.see(2);
     assert!(!due(&cluster));
     let theirs = StoreDue { under: under(2, true), purge: None };
@@ -312,7 +312,7 @@ fn a_demotion_gives_every_member_a_new_key_file_without_autolock() {
     let mut cluster = Cluster::new();
     cluster.ok(Command::DemoteMember { id: 3, voters: [].into() });
     assert!(cluster.state.cluster().unwrap().store_keys.renewal_due);
-    cluster.ok(renewal(1, &[], Renewal::Stores));
+    cluster.ok(renewal(1, &[], RenewalReason::Stores));
     assert_eq!(cluster.behind(), [1, 2, 3]);
 }
 
@@ -337,13 +337,13 @@ fn a_key_whose_last_value_was_removed_is_known_to_be_of_no_use() {
 #[test]
 fn a_manager_that_goes_on_alone_keeps_its_lock_and_forgets_the_others() {
     let mut cluster = Cluster::new();
-    cluster.ok(renewal(1, &[1, 2, 3], Renewal::Autolock));
+    cluster.ok(renewal(1, &[1, 2, 3], RenewalReason::Autolock));
     cluster.see(1);
     cluster.write(&[1, 2, 3]);
     cluster.ok(Command::ForceNewCluster { member: 2 });
     let keys = &cluster.state.cluster().unwrap().store_keys;
     assert!(keys.written.keys().eq(&[2]) && cluster.behind().is_empty());
     assert!(keys.unlock.as_ref().unwrap().seals.keys().eq(&[2]));
-    cluster.ok(renewal(2, &[2], Renewal::UnlockKey));
+    cluster.ok(renewal(2, &[2], RenewalReason::UnlockKey));
     assert_eq!(cluster.behind(), [2]);
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
 use keyhole_domain::{ClusterId, Revision, TaskId};
-use keyhole_manager::app::{self, ManagerConfig, Running};
+use keyhole_manager::app::{self, ManagerConfig, RunningManager};
 use keyhole_manager::seal::{InputFor, input_aad, input_info, stream_aad, stream_info};
 use keyhole_proto::v1;
 use keyhole_proto::v1::ca_client::CaClient;
@@ -37,7 +37,7 @@ pub(crate) async fn soon<T>(what: &str, work: impl Future<Output = T>) -> T {
 /// One manager and its temporary folder.
 pub(crate) struct TestManager {
     pub(crate) folder: TempDir,
-    pub(crate) running: Option<Running>,
+    pub(crate) running: Option<RunningManager>,
     pub(crate) cert_expiry: Duration,
     pub(crate) listen: String,
 }
@@ -380,7 +380,7 @@ pub(crate) struct NodeStream {
     pub(crate) client: DispatchClient<Channel>,
     parts: Streaming<v1::AssignmentPart>,
     pair: EdgeKeyPair,
-    info: keyhole_wire::seal::Info,
+    info: keyhole_wire::seal::SealInfo,
     opener: Option<StreamOpener>,
     base: Received,
 }

@@ -3,12 +3,14 @@
 use crate::support::{MemDisk, identity, kek, names, new_disk, open_folder, renew};
 use keyhole_domain::{Labels, NodeId, SecretId, Timestamp, Version};
 use keyhole_manager::raft::{
-    LogStore, Observed, Observer, Peer, PeerCalls, Peers, ProposeError, RaftHandle, SnapshotData,
-    SnapshotInput, StartOptions, StateMachine, TypeConfig,
+    LogEvent, LogObserver, LogStore, Peer, PeerCalls, Peers, ProposeError, RaftHandle,
+    SnapshotData, SnapshotInput, StartOptions, StateMachine, TypeConfig,
 };
-use keyhole_manager::store::{Load, OnFatal, Store, StoreError};
+use keyhole_manager::store::{OnFatal, RowLoader, Store, StoreError};
 use keyhole_proto::v1;
-use keyhole_state::{Actor, Command, Envelope, InitCluster, Rejected, SealedValue, State, fixture};
+use keyhole_state::{
+    Actor, Command, Envelope, InitCluster, Rejection, SealedValue, State, fixture,
+};
 use openraft::alias::SnapshotMetaOf;
 use openraft::errors::RPCError;
 use openraft::network::RPCOption;
@@ -57,7 +59,7 @@ async fn a_commit_beyond_the_log_is_refused() {
 }
 
 /// An observer that ignores all events.
-fn nobody() -> Observer {
+fn nobody() -> LogObserver {
     Arc::new(|_| ())
 }
 
@@ -93,11 +95,11 @@ fn peer() -> Peer {
     Peer { address: "127.0.0.1:7000".into(), name: "manager".into() }
 }
 
-fn opener(folder: &Path) -> impl FnOnce(OnFatal, Load<'_>) -> Result<Arc<Store>, StoreError> {
+fn opener(folder: &Path) -> impl FnOnce(OnFatal, RowLoader<'_>) -> Result<Arc<Store>, StoreError> {
     |on_fatal, load| Store::open(folder, &kek(), on_fatal, load).map(Arc::new)
 }
 
-async fn start_with(folder: &Path, options: StartOptions, observer: Observer) -> RaftHandle {
+async fn start_with(folder: &Path, options: StartOptions, observer: LogObserver) -> RaftHandle {
     let on_stop = Arc::new(|reason: String| panic!("stopped: {reason}"));
     let raft = RaftHandle::start(opener(folder), Peers::default(), options, observer, on_stop)
         .await
@@ -108,8 +110,8 @@ async fn start_with(folder: &Path, options: StartOptions, observer: Observer) ->
 }
 
 /// A manager that writes a new generation for each 200,000 bytes of its log.
-async fn start_on(disk: &MemDisk, observer: Observer) -> RaftHandle {
-    let open = |on_fatal: OnFatal, load: Load<'_>| {
+async fn start_on(disk: &MemDisk, observer: LogObserver) -> RaftHandle {
+    let open = |on_fatal: OnFatal, load: RowLoader<'_>| {
         Store::open_on(disk.shared(), &kek(), on_fatal, load).map(Arc::new)
     };
     let options = StartOptions { log_limit: |_| 200_000, keep_log_bytes: 50_000 };
@@ -154,7 +156,7 @@ async fn what_was_proposed_is_there_after_a_restart() {
     let raft = start(folder.path()).await;
     fill(&raft, 20, 100).await;
     let refused = raft.propose(secret(3, 100)).await.unwrap();
-    assert!(matches!(refused.result, Err(Rejected::Exists { .. } | Rejected::IdTaken { .. })));
+    assert!(matches!(refused.result, Err(Rejection::Exists { .. } | Rejection::IdTaken { .. })));
     let before = state(&raft);
     assert_eq!(before.index(), refused.index);
     raft.shutdown().await.unwrap();
@@ -199,12 +201,12 @@ async fn concurrent_proposals_are_all_applied_once() {
     let folder = new_folder();
     let records = Arc::new(Mutex::new(Vec::new()));
     let seen = records.clone();
-    let observer: Observer = Arc::new(move |observed| match observed {
-        Observed::Opened(index) => assert_eq!(index, 0),
-        Observed::Applied(records) => {
+    let observer: LogObserver = Arc::new(move |observed| match observed {
+        LogEvent::Opened(index) => assert_eq!(index, 0),
+        LogEvent::Applied(records) => {
             seen.lock().unwrap().push(Vec::from_iter(records.iter().map(|it| it.index)))
         }
-        skipped @ Observed::Skipped { .. } => panic!("{skipped:?}"),
+        skipped @ LogEvent::Skipped { .. } => panic!("{skipped:?}"),
     });
     let raft = start_with(folder.path(), StartOptions::default(), observer).await;
     let mut changes = raft.subscribe();
@@ -247,8 +249,8 @@ async fn concurrent_proposals_are_all_applied_once() {
 async fn the_audit_gets_a_batch_at_once_and_before_subscribers() {
     let announced = Arc::new(OnceLock::<watch::Receiver<u64>>::new());
     let ((sender, batches), known) = (std::sync::mpsc::channel(), announced.clone());
-    let observer: Observer = Arc::new(move |event| {
-        if let (Observed::Applied([first, rest @ ..]), Some(known)) = (event, known.get()) {
+    let observer: LogObserver = Arc::new(move |event| {
+        if let (LogEvent::Applied([first, rest @ ..]), Some(known)) = (event, known.get()) {
             sender.send((1 + rest.len(), *known.borrow() < first.index)).unwrap();
         }
     });
@@ -408,8 +410,8 @@ async fn entries_of_before_a_restart_are_not_observed_again() {
     raft.shutdown().await.unwrap();
     for (disk, expected) in [(disk, vec![]), (killed, vec![last])] {
         let (sender, observed) = std::sync::mpsc::channel();
-        let observer: Observer = Arc::new(move |event| {
-            if let Observed::Applied(records) = event {
+        let observer: LogObserver = Arc::new(move |event| {
+            if let LogEvent::Applied(records) = event {
                 records.iter().for_each(|record| sender.send(record.index).unwrap());
             }
         });
@@ -478,10 +480,10 @@ async fn a_snapshot_travels_in_chunks_and_replaces_everything() {
     {
         let skipped = Arc::new(Mutex::new(Vec::new()));
         let told = skipped.clone();
-        let observer: Observer = Arc::new(move |observed| match observed {
-            Observed::Skipped { from, to } => told.lock().unwrap().push((from, to)),
-            Observed::Opened(index) => assert_eq!(index, 0),
-            applied @ Observed::Applied(_) => panic!("{applied:?}"),
+        let observer: LogObserver = Arc::new(move |observed| match observed {
+            LogEvent::Skipped { from, to } => told.lock().unwrap().push((from, to)),
+            LogEvent::Opened(index) => assert_eq!(index, 0),
+            applied @ LogEvent::Applied(_) => panic!("{applied:?}"),
         });
         let (_store, mut machine) = StateMachine::open(other.path(), &kek(), observer).unwrap();
         let (meta, data) = assemble(&chunks).unwrap();

@@ -2,7 +2,8 @@
 
 use keyhole_manager::keys::Kek;
 use keyhole_manager::store::{
-    Done, LogRow, Position, Prepared, Row, SealedFor, Store, StoreError, StoreIdentity,
+    EncodedRow, LogPosition, LogRow, OnWritten, PreparedGeneration, SealedFor, Store, StoreError,
+    StoreIdentity,
 };
 pub(crate) use keyhole_memdisk::{Fault, Files, MemDisk};
 use keyhole_secmem::{Key32, SecretBytes};
@@ -65,8 +66,8 @@ pub(crate) fn names(disk: &MemDisk) -> Vec<String> {
     disk.files().into_keys().collect()
 }
 
-pub(crate) fn at(term: u64, index: u64) -> Position {
-    Position { term, index }
+pub(crate) fn at(term: u64, index: u64) -> LogPosition {
+    LogPosition { term, index }
 }
 
 /// The places of the frames in a file. The format must not change, so this does not use the store's code.
@@ -81,8 +82,8 @@ pub(crate) fn frames(file: &[u8]) -> Vec<Range<usize>> {
     places
 }
 
-pub(crate) fn state_row(key: &[u8], value: Option<&[u8]>, again: bool) -> Row {
-    Row { key: key.to_vec().into(), value: value.map(|value| value.to_vec().into()), again }
+pub(crate) fn state_row(key: &[u8], value: Option<&[u8]>, again: bool) -> EncodedRow {
+    EncodedRow { key: key.to_vec().into(), value: value.map(|value| value.to_vec().into()), again }
 }
 
 pub(crate) const APPLIED: &[u8] = b"position and membership";
@@ -91,9 +92,9 @@ pub(crate) fn prepare(
     store: &Store,
     keys: Option<(Kek, SealedFor)>,
     rows: &Rows,
-    at: Option<Position>,
+    at: Option<LogPosition>,
     keep: u64,
-) -> Result<Prepared, StoreError> {
+) -> Result<PreparedGeneration, StoreError> {
     let mut draft = store.draft(keys)?;
     for (key, value) in rows {
         draft.put(state_row(key, Some(value), false))?;
@@ -102,7 +103,7 @@ pub(crate) fn prepare(
 }
 
 /// Writes a new generation whose log begins after `at`.
-pub(crate) fn renew(store: &Store, rows: &Rows, at: Option<Position>) -> Result<(), StoreError> {
+pub(crate) fn renew(store: &Store, rows: &Rows, at: Option<LogPosition>) -> Result<(), StoreError> {
     let next = prepare(store, None, rows, at, 0)?;
     wait(|done| store.switch(next, done))?;
     at.into_iter().for_each(|at| store.purge(at));
@@ -121,20 +122,20 @@ pub(crate) fn filled(disk: &MemDisk) -> Store {
     store
 }
 
-pub(crate) fn done() -> (Done, Receiver<Result<(), StoreError>>) {
+pub(crate) fn done() -> (OnWritten, Receiver<Result<(), StoreError>>) {
     let (sender, receiver) = channel();
     (Box::new(move |result| drop(sender.send(result))), receiver)
 }
 
 /// Gives the store a job and waits for the result.
-pub(crate) fn wait(job: impl FnOnce(Done)) -> Result<(), StoreError> {
+pub(crate) fn wait(job: impl FnOnce(OnWritten)) -> Result<(), StoreError> {
     let (done, answer) = done();
     job(done);
     answer.recv().unwrap()
 }
 
 pub(crate) fn row(term: u64, index: u64, data: &[u8]) -> LogRow {
-    LogRow { position: Position { term, index }, data: data.to_vec().into() }
+    LogRow { position: LogPosition { term, index }, data: data.to_vec().into() }
 }
 
 pub(crate) fn append(store: &Store, rows: Vec<LogRow>) -> Result<(), StoreError> {
@@ -149,9 +150,9 @@ pub(crate) fn secret(bytes: &[u8]) -> SecretBytes {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct Content {
     pub(crate) log: Vec<LogRow>,
-    pub(crate) purged: Option<Position>,
+    pub(crate) purged: Option<LogPosition>,
     pub(crate) vote: Option<Vec<u8>>,
-    pub(crate) committed: Option<Position>,
+    pub(crate) committed: Option<LogPosition>,
     pub(crate) rows: Rows,
     pub(crate) applied: Option<Vec<u8>>,
     pub(crate) local: Option<Vec<u8>>,

@@ -16,20 +16,20 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use keyhole_domain::{Revision, TaskId};
-use keyhole_wire::chain::Head;
+use keyhole_wire::chain::ChainHead;
 use keyhole_wire::seal::SealError;
 use keyhole_wire::tls::ConnectError;
 use tokio::sync::{mpsc, oneshot, watch};
 
 pub use assembly::{StreamError, follow};
 use backoff::Backoff;
-use choice::{Hearing, addresses};
+use choice::{SilenceLimits, addresses};
 use task_calls::PendingTaskCalls;
 
 use crate::cluster::join::Membership;
 use crate::memory::registry::Task;
 use crate::serve::readers::ReaderBook;
-use crate::serve::view_updater::{Change, Ending, UpdaterHandle};
+use crate::serve::view_updater::{AssignmentChange, UpdaterGone, UpdaterHandle};
 
 /// Why the node has no stream of assignments now.
 #[derive(Debug, thiserror::Error)]
@@ -60,7 +60,7 @@ pub enum AgentError {
     NoManagers,
     /// This worker is ending.
     #[error(transparent)]
-    Ending(#[from] Ending),
+    Ending(#[from] UpdaterGone),
 }
 
 impl AgentError {
@@ -80,7 +80,7 @@ pub enum ClaimError {
     UnknownService(String),
     /// This worker is ending.
     #[error(transparent)]
-    Ending(#[from] Ending),
+    Ending(#[from] UpdaterGone),
 }
 
 /// Whether the agent has an open stream of assignments now.
@@ -115,7 +115,7 @@ pub struct AgentHandle {
     status: watch::Receiver<AgentStatus>,
     managers: watch::Receiver<Vec<String>>,
     ca: watch::Receiver<Vec<u8>>,
-    audit_known: watch::Receiver<Head>,
+    audit_known: watch::Receiver<ChainHead>,
 }
 
 impl AgentHandle {
@@ -123,8 +123,8 @@ impl AgentHandle {
     /// registered on this node. Waits until a manager has answered, without a time limit.
     pub async fn claim(&self, task: Task) -> Result<(), ClaimError> {
         let (reply, answer) = oneshot::channel();
-        self.requests.send(Request::Claim { task, reply: Some(reply) }).map_err(|_| Ending)?;
-        answer.await.map_err(|_| Ending)?
+        self.requests.send(Request::Claim { task, reply: Some(reply) }).map_err(|_| UpdaterGone)?;
+        answer.await.map_err(|_| UpdaterGone)?
     }
 
     /// Claims a task that has its files already, as soon as a manager is in reach. If the managers
@@ -151,7 +151,7 @@ impl AgentHandle {
 
     /// Waits until a manager knows this line of the node's audit. Returns at once if no manager is in
     /// reach.
-    pub async fn audit_known(&self, line: Head) {
+    pub async fn audit_known(&self, line: ChainHead) {
         if self.status().manager.is_some() {
             let mut known = self.audit_known.clone();
             let _ending = known.wait_for(|known| *known == line).await;
@@ -184,16 +184,16 @@ pub struct Agent {
     run: u64,
     /// Whether a manager has said that another process with this identity is connected.
     suspected: bool,
-    hearing: Hearing,
+    hearing: SilenceLimits,
     task_calls: PendingTaskCalls,
     /// The last line of the node's audit, which a manager has to know.
-    audited: watch::Receiver<Head>,
+    audited: watch::Receiver<ChainHead>,
     /// The last line that a manager has.
-    audit_known: watch::Sender<Head>,
+    audit_known: watch::Sender<ChainHead>,
     /// A change that waits to be shown, and the time when the waiting began. After a restore of the
     /// cluster, the managers may lack tasks that run on this node. The change waits while the node
     /// claims these tasks again.
-    held: Option<(Instant, Change)>,
+    held: Option<(Instant, AssignmentChange)>,
     requests: mpsc::UnboundedReceiver<Request>,
     status: watch::Sender<AgentStatus>,
     managers: watch::Sender<Vec<String>>,
@@ -209,7 +209,7 @@ pub fn agent(
     run: u64,
     updater: UpdaterHandle,
     readers: ReaderBook,
-    audited: watch::Receiver<Head>,
+    audited: watch::Receiver<ChainHead>,
 ) -> (Agent, AgentHandle) {
     let (requests, receiver) = mpsc::unbounded_channel();
     let (status, status_out) = watch::channel(AgentStatus::default());
@@ -217,7 +217,7 @@ pub fn agent(
     let known = addresses(&membership.node, &membership.managers, &configured);
     let (managers, managers_out) = watch::channel(known);
     let (ca, ca_out) = watch::channel(Vec::new());
-    let (audit_known, audit_known_out) = watch::channel(Head::default());
+    let (audit_known, audit_known_out) = watch::channel(ChainHead::default());
     let seen = updater.revision();
     // The tasks of the previous worker count as claimed. But a claim may have been lost when that
     // worker ended. Then the task is missing in the next assignment, and the agent claims the task
@@ -231,7 +231,7 @@ pub fn agent(
         seen,
         run,
         suspected: false,
-        hearing: Hearing::default(),
+        hearing: SilenceLimits::default(),
         task_calls,
         audited,
         audit_known,
@@ -291,13 +291,13 @@ impl Agent {
     }
 
     /// Waits for the time `pause`, and accepts requests during this time.
-    async fn pause(&mut self, pause: std::time::Duration) -> Result<(), Ending> {
+    async fn pause(&mut self, pause: std::time::Duration) -> Result<(), UpdaterGone> {
         let sleep = tokio::time::sleep(pause);
         tokio::pin!(sleep);
         loop {
             tokio::select! {
                 () = &mut sleep => return Ok(()),
-                request = self.requests.recv() => self.task_calls.take(request.ok_or(Ending)?),
+                request = self.requests.recv() => self.task_calls.take(request.ok_or(UpdaterGone)?),
             }
         }
     }

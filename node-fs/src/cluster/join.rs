@@ -22,8 +22,8 @@ use keyhole_wire::token::{JoinToken, TokenError};
 use tonic::Code;
 use zeroize::Zeroizing;
 
-pub use renewal::Renewal;
-pub use store::{IdentityStore, StoreError, Stored};
+pub use renewal::CertificateRenewal;
+pub use store::{IdentityStore, StoreError, StoredIdentity};
 
 /// Why this node could not join a cluster or renew its certificate.
 #[derive(Debug, thiserror::Error)]
@@ -118,7 +118,7 @@ impl Membership {
         let (node, cluster) = subject(&stored.identity)?;
         let tls = LiveTls::new(Some(stored.identity), stored.roots)?;
         let file = store.path().to_owned();
-        let Stored { managers, join, .. } = stored;
+        let StoredIdentity { managers, join, .. } = stored;
         Ok(Some(Self { node, cluster, tls, managers, join, file }))
     }
 
@@ -127,7 +127,7 @@ impl Membership {
     pub fn check_age(&self) -> Result<(), JoinError> {
         let not_after = self.tls.identity().map_or(u64::MAX, |own| own.subject().not_after);
         let expired = now().saturating_sub(not_after);
-        match expired > keyhole_wire::tls::EXPIRED_GRACE.as_secs() {
+        match expired > keyhole_wire::tls::EXPIRED_CERTIFICATE_TIMEOUT.as_secs() {
             true => Err(JoinError::TooOld { days: expired / 86_400, identity: self.file.clone() }),
             false => Ok(()),
         }
@@ -155,7 +155,7 @@ impl Membership {
             .await
             .map_err(|status| refused(addr, &status))?
             .into_inner();
-        let issued = Issued::new(addr, reply, key, vec![root])?;
+        let issued = IssuedCertificate::new(addr, reply, key, vec![root])?;
         let (node, cluster) = subject(&issued.identity)?;
         let join = vec![addr.to_owned()];
         store.save(&issued.identity, &issued.roots, &issued.managers, &join)?;
@@ -166,13 +166,13 @@ impl Membership {
 }
 
 /// A certificate from the CA, after it was checked.
-struct Issued {
+struct IssuedCertificate {
     identity: Identity,
     roots: Vec<Vec<u8>>,
     managers: Vec<String>,
 }
 
-impl Issued {
+impl IssuedCertificate {
     /// Checks the CA's reply. If the reply names no root CAs, `roots` stay trusted.
     fn new(
         addr: &str,

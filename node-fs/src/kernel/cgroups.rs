@@ -19,12 +19,12 @@ use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 
-pub use adopt::{AdoptError, Adopted};
+pub use adopt::{AdoptError, AdoptedCgroup};
 pub use watch::{CgroupEnd, CgroupWatch, CgroupWatcher};
 
 pub use keyhole_view::cgroup::{CgroupId, CgroupPath};
 
-use crate::kernel::shortage::{explain, known};
+use crate::kernel::shortage::{explain, ok_unless_shortage};
 use crate::{kernel::mountinfo, kernel::sys};
 
 /// The largest depth of a cgroup below the root cgroup. Deeper cgroups are not supported. In
@@ -241,9 +241,10 @@ fn kill_each(cgroup: &Path) -> io::Result<()> {
 /// The processes in a cgroup and in all cgroups below it. A cgroup that is gone has none. It is an
 /// error if this process lacks descriptors.
 pub(crate) fn processes_below(cgroup: &Path) -> io::Result<Vec<u32>> {
-    let list = known(std::fs::read_to_string(cgroup.join("cgroup.procs")))?.unwrap_or_default();
+    let list = ok_unless_shortage(std::fs::read_to_string(cgroup.join("cgroup.procs")))?
+        .unwrap_or_default();
     let mut processes: Vec<u32> = list.lines().filter_map(|pid| pid.parse().ok()).collect();
-    for entry in known(std::fs::read_dir(cgroup))?.into_iter().flatten().flatten() {
+    for entry in ok_unless_shortage(std::fs::read_dir(cgroup))?.into_iter().flatten().flatten() {
         if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
             processes.extend(processes_below(&entry.path())?);
         }

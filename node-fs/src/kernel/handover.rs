@@ -17,7 +17,7 @@
 //! descriptor, which the supervisor keeps open, their callers would wait for ever.
 //!
 //! Invariant: no caller waits for a dead worker. From Linux 6.9 on, a request is lost only if the
-//! supervisor dies. If a request kills workers, [`Attempts`](crate::memory::attempts) and the supervisor's
+//! supervisor dies. If a request kills workers, [`ResendCounts`](crate::memory::attempts) and the supervisor's
 //! pauses limit the damage.
 
 use std::fs::File;
@@ -52,7 +52,7 @@ impl HandoverError {
 
 /// A session of fuser on the connection to the kernel. The session has not read any request yet.
 #[derive(Debug)]
-pub struct Adopted<F: Filesystem> {
+pub struct FuseSession<F: Filesystem> {
     session: Session<F>,
     resends: bool,
 }
@@ -66,7 +66,7 @@ pub fn adopt<F: Filesystem>(
     device: OwnedFd,
     init: &[u8],
     threads: usize,
-) -> Result<Adopted<F>, HandoverError> {
+) -> Result<FuseSession<F>, HandoverError> {
     let (ours, theirs) = rustix::net::socketpair(
         AddressFamily::UNIX,
         SocketType::SEQPACKET,
@@ -97,10 +97,10 @@ pub fn adopt<F: Filesystem>(
             .and_then(|own| sys::replace_fd(own.as_fd(), session.as_fd()))
             .map_err(HandoverError::at("open the connection again"))?;
     }
-    Ok(Adopted { session, resends })
+    Ok(FuseSession { session, resends })
 }
 
-impl<F: Filesystem> Adopted<F> {
+impl<F: Filesystem> FuseSession<F> {
     /// The notifier, which tells the kernel what has changed. Never use it on a thread that answers
     /// the kernel. The kernel first waits for the reads that are being served. So the thread would
     /// wait for itself.

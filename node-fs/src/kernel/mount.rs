@@ -22,9 +22,9 @@ use crate::kernel::mountinfo::{self, MountEntry};
 
 /// The type of all mounts of Keyhole nodes, as `/proc/self/mountinfo` shows it.
 pub(crate) const FS_TYPE: &str = "fuse.keyhole";
-const INIT_WAIT: Duration = Duration::from_secs(5);
+const INIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the supervisor may take to attach the mount after the worker is ready.
-const ATTACHED_WITHIN: Duration = Duration::from_millis(900);
+const ATTACH_TIMEOUT: Duration = Duration::from_millis(900);
 /// The largest number of mounts that are detached from one path. More stale mounts at one path
 /// cannot come from crashes.
 const MAX_STALE: usize = 64;
@@ -52,7 +52,7 @@ pub enum MountError {
         .path.display(), parent(.path), parent(.path)
     )]
     Hidden { path: PathBuf },
-    #[error("the kernel sent no FUSE_INIT within {} s", INIT_WAIT.as_secs())]
+    #[error("the kernel sent no FUSE_INIT within {} s", INIT_TIMEOUT.as_secs())]
     NoInit,
 }
 
@@ -383,7 +383,7 @@ fn configure(context: &OwnedFd, device: &OwnedFd, place: &str) -> Result<(), Mou
 }
 
 fn read_init(device: &OwnedFd) -> Result<Vec<u8>, MountError> {
-    let timeout = Timespec { tv_sec: INIT_WAIT.as_secs() as i64, tv_nsec: 0 };
+    let timeout = Timespec { tv_sec: INIT_TIMEOUT.as_secs() as i64, tv_nsec: 0 };
     let mut ready = [PollFd::new(device, PollFlags::IN)];
     rustix::event::poll(&mut ready, Some(&timeout)).map_err(failed("wait for FUSE_INIT"))?;
     if !ready.iter().any(|fd| fd.revents().contains(PollFlags::IN)) {
@@ -440,7 +440,7 @@ fn refuse_inside(directory: &Path, wanted: &Path) -> Result<(), MountError> {
 
 /// What is left of the mounts of earlier nodes.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Stale {
+pub enum StaleMounts {
     /// All were removed.
     Removed,
     /// One is still there, because a container has bound it.
@@ -475,7 +475,7 @@ pub(crate) fn is_bound(connection: u32, path: &Path) -> io::Result<bool> {
 pub(crate) fn attached(mount: &OwnedFd) -> io::Result<MountEntry> {
     let id = mountinfo::mount_id_of(mount)?;
     let changes = File::open("/proc/self/mountinfo")?;
-    let limit = Instant::now() + ATTACHED_WITHIN;
+    let limit = Instant::now() + ATTACH_TIMEOUT;
     loop {
         if let Some(own) = mountinfo::read()?.into_iter().find(|entry| entry.id == id) {
             return Ok(own);
@@ -508,28 +508,28 @@ pub(crate) fn covers_another(mount: &OwnedFd, path: &Path) -> io::Result<bool> {
 /// Detaches the mounts that a node left at `path`, until one is bound elsewhere. This path must be
 /// absolute and without symbolic links. It is an error if the node still runs, or if something else is
 /// mounted there.
-pub fn remove_stale(path: &Path) -> Result<Stale, MountError> {
+pub fn remove_stale(path: &Path) -> Result<StaleMounts, MountError> {
     let entries = mountinfo::read().map_err(failed_io("read /proc/self/mountinfo"))?;
     if mountinfo::top_mount_at(&entries, path).is_none() {
-        return Ok(Stale::Removed);
+        return Ok(StaleMounts::Removed);
     }
     let _lock = lock(path)?;
     detach_stale(path)
 }
 
 /// As [`remove_stale`], for the holder of the lock.
-fn detach_stale(path: &Path) -> Result<Stale, MountError> {
+fn detach_stale(path: &Path) -> Result<StaleMounts, MountError> {
     for _ in 0..MAX_STALE {
         let entries = mountinfo::read().map_err(failed_io("read /proc/self/mountinfo"))?;
         let Some(top) = mountinfo::top_mount_at(&entries, path) else {
-            return Ok(Stale::Removed);
+            return Ok(StaleMounts::Removed);
         };
         if top.fs_type != FS_TYPE {
             let fs_type = top.fs_type.clone();
             return Err(MountError::Occupied { path: path.to_owned(), fs_type });
         }
         if is_bound(top.minor, path).map_err(failed_io("read the mounts of other processes"))? {
-            return Ok(Stale::Bound);
+            return Ok(StaleMounts::Bound);
         }
         rustix::mount::unmount(path, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW)
             .map_err(failed(describe("remove the stale mount on", path)))?;

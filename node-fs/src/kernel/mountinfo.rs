@@ -51,7 +51,7 @@ pub fn parse(table: &[u8]) -> Vec<MountEntry> {
 
 /// Another mount namespace on this machine, such as that of a container.
 #[derive(Debug)]
-pub struct Namespace {
+pub struct MountNamespace {
     /// The number of the namespace, as [`number_of`] returns it.
     pub number: u64,
     /// A process in the namespace.
@@ -66,7 +66,7 @@ pub fn number_of(process: impl std::fmt::Display) -> Option<u64> {
 }
 
 /// All mount namespaces except that of this process. A namespace without a process is left out.
-pub fn other_namespaces() -> Vec<Namespace> {
+pub fn other_namespaces() -> Vec<MountNamespace> {
     let mut seen: BTreeSet<u64> = number_of("self").into_iter().collect();
     let mut found = Vec::new();
     for entry in std::fs::read_dir("/proc").into_iter().flatten().flatten() {
@@ -77,7 +77,7 @@ pub fn other_namespaces() -> Vec<Namespace> {
         };
         if let Some(number) = number_of(text).filter(|number| seen.insert(*number)) {
             let table = std::fs::read(entry.path().join("mountinfo")).unwrap_or_default();
-            found.push(Namespace { number, process, mounts: parse(&table) });
+            found.push(MountNamespace { number, process, mounts: parse(&table) });
         }
     }
     found

@@ -6,7 +6,7 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
-use keyhole_view::readers::{Moment, ProcessId};
+use keyhole_view::readers::{KernelMoment, ProcessId};
 use rustix::time::{ClockId, clock_gettime};
 
 /// The kernel counts the start times of processes in these units, on every processor that Keyhole
@@ -15,7 +15,7 @@ pub const TICKS_PER_SECOND: u64 = 100;
 
 /// A process, as `/proc/PID/stat` describes it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Stat {
+pub struct ProcessStat {
     /// The name of its program, with at most 15 bytes. The program can choose any bytes.
     pub program: String,
     /// The number of its parent. 0 if the parent is outside the pid namespace of this node.
@@ -131,7 +131,7 @@ pub fn tick() -> u64 {
 }
 
 /// Now. It costs one read of a file that stays open.
-pub fn moment() -> Moment {
+pub fn moment() -> KernelMoment {
     static LOAD: OnceLock<Option<File>> = OnceLock::new();
     let last_pid = || {
         let file = LOAD.get_or_init(|| File::open("/proc/loadavg").ok()).as_ref()?;
@@ -139,10 +139,10 @@ pub fn moment() -> Moment {
         let length = file.read_at(&mut text, 0).ok()?;
         std::str::from_utf8(&text[..length]).ok()?.split_whitespace().nth(4)?.parse().ok()
     };
-    Moment { last_pid: last_pid(), tick: tick() }
+    KernelMoment { last_pid: last_pid(), tick: tick() }
 }
 
-impl Stat {
+impl ProcessStat {
     /// Reads the file of a process. The error is `NotFound` if the process has ended.
     pub fn read(pid: u32) -> io::Result<Self> {
         Self::parse(&read_text(pid, "stat")?).ok_or_else(|| io::ErrorKind::InvalidData.into())
@@ -186,8 +186,8 @@ mod tests {
     #[test]
     fn names_may_have_parentheses() {
         let text = "7 (a) S (b) R 5 7 7 0 -1 4 0 0 0 0 0 0 0 0 20 0 1 0 1234 0 0";
-        let stat = Stat::parse(text).unwrap();
+        let stat = ProcessStat::parse(text).unwrap();
         assert_eq!((stat.program.as_str(), stat.parent, stat.start), ("a) S (b", 5, 1234));
-        assert_eq!(Stat::parse("7 (a) R"), None);
+        assert_eq!(ProcessStat::parse("7 (a) R"), None);
     }
 }

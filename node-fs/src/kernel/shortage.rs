@@ -11,7 +11,7 @@ pub fn is_shortage(error: &io::Error) -> bool {
 
 /// `None` for each error that says something about the thing that was asked for. A shortage stays an
 /// error, because the thing may well exist.
-pub fn known<T>(found: io::Result<T>) -> io::Result<Option<T>> {
+pub fn ok_unless_shortage<T>(found: io::Result<T>) -> io::Result<Option<T>> {
     match found {
         Err(error) if is_shortage(&error) => Err(error),
         found => Ok(found.ok()),
@@ -20,18 +20,18 @@ pub fn known<T>(found: io::Result<T>) -> io::Result<Option<T>> {
 
 /// An error with what to do about it.
 #[derive(Debug)]
-pub struct Explained<'a> {
+pub struct ExplainedError<'a> {
     error: &'a io::Error,
     otherwise: &'a str,
 }
 
 /// Shows an error, and how to raise the limit that has caused it. For an error with another cause,
 /// shows `otherwise` instead, which begins with its separator.
-pub fn explain<'a>(error: &'a io::Error, otherwise: &'a str) -> Explained<'a> {
-    Explained { error, otherwise }
+pub fn explain<'a>(error: &'a io::Error, otherwise: &'a str) -> ExplainedError<'a> {
+    ExplainedError { error, otherwise }
 }
 
-impl fmt::Display for Explained<'_> {
+impl fmt::Display for ExplainedError<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let advice = match self.error.raw_os_error() {
             Some(libc::EMFILE) => {

@@ -25,7 +25,7 @@ const ENTRY_LEN: usize = 16;
 
 /// The decision about a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Verdict {
+pub enum ResendVerdict {
     /// Serve the request.
     Serve,
     /// Too many workers have died while they were serving this request. Answer `EIO`, and do
@@ -35,14 +35,14 @@ pub enum Verdict {
 
 /// The counts of repeated requests, shared with earlier and later workers.
 #[derive(Debug)]
-pub struct Attempts {
+pub struct ResendCounts {
     file: File,
     /// Locked while a thread changes a count, because this worker has several threads. Two workers
     /// never run at the same time, so one lock in each worker is enough.
     writing: Mutex<()>,
 }
 
-impl Attempts {
+impl ResendCounts {
     /// Makes an empty table of counts in a new memfd.
     pub fn create() -> io::Result<Self> {
         let flags = rustix::fs::MemfdFlags::CLOEXEC;
@@ -53,18 +53,18 @@ impl Attempts {
 
     /// Decides whether to serve a request. `unique` is the number of the request, as the kernel
     /// sent it.
-    pub fn judge(&self, unique: u64) -> Verdict {
+    pub fn judge(&self, unique: u64) -> ResendVerdict {
         if unique & RESENT == 0 {
-            return Verdict::Serve;
+            return ResendVerdict::Serve;
         }
         // If the request cannot be counted, serve it anyway. If it kills one worker after the
         // other, the supervisor's pauses between workers still limit the damage.
         match self.count(unique & !RESENT) {
-            Ok(returns) if returns >= MAX_RETURNS => Verdict::GiveUp,
-            Ok(_) => Verdict::Serve,
+            Ok(returns) if returns >= MAX_RETURNS => ResendVerdict::GiveUp,
+            Ok(_) => ResendVerdict::Serve,
             Err(error) => {
                 tracing::warn!(%error, "cannot count a resent request");
-                Verdict::Serve
+                ResendVerdict::Serve
             }
         }
     }
@@ -113,13 +113,13 @@ impl Attempts {
     }
 }
 
-impl From<OwnedFd> for Attempts {
+impl From<OwnedFd> for ResendCounts {
     fn from(fd: OwnedFd) -> Self {
         Self { file: File::from(fd), writing: Mutex::new(()) }
     }
 }
 
-impl AsFd for Attempts {
+impl AsFd for ResendCounts {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.file.as_fd()
     }
@@ -131,29 +131,29 @@ mod tests {
 
     #[test]
     fn a_request_that_outlives_five_workers_is_given_up_by_the_next() {
-        let supervisor = Attempts::create().unwrap();
-        let worker = || Attempts::from(supervisor.as_fd().try_clone_to_owned().unwrap());
-        assert_eq!(worker().judge(42), Verdict::Serve);
+        let supervisor = ResendCounts::create().unwrap();
+        let worker = || ResendCounts::from(supervisor.as_fd().try_clone_to_owned().unwrap());
+        assert_eq!(worker().judge(42), ResendVerdict::Serve);
         for _ in 1..MAX_RETURNS {
-            assert_eq!(worker().judge(42 | RESENT), Verdict::Serve);
-            assert_eq!(worker().judge(43), Verdict::Serve);
+            assert_eq!(worker().judge(42 | RESENT), ResendVerdict::Serve);
+            assert_eq!(worker().judge(43), ResendVerdict::Serve);
         }
-        assert_eq!(worker().judge(42 | RESENT), Verdict::GiveUp);
-        assert_eq!(worker().judge(44 | RESENT), Verdict::Serve);
+        assert_eq!(worker().judge(42 | RESENT), ResendVerdict::GiveUp);
+        assert_eq!(worker().judge(44 | RESENT), ResendVerdict::Serve);
     }
 
     #[test]
     fn a_request_that_waits_for_files_is_never_given_up() {
-        let attempts = Attempts::create().unwrap();
+        let attempts = ResendCounts::create().unwrap();
         for _ in 0..3 * MAX_RETURNS {
-            assert_eq!(attempts.judge(42 | RESENT), Verdict::Serve);
+            assert_eq!(attempts.judge(42 | RESENT), ResendVerdict::Serve);
             attempts.forget(42 | RESENT);
         }
     }
 
     #[test]
     fn the_oldest_counts_are_overwritten() {
-        let attempts = Attempts::create().unwrap();
+        let attempts = ResendCounts::create().unwrap();
         for unique in 0..3 * ENTRIES as u64 {
             assert_eq!(attempts.count(unique + 1).unwrap(), 1);
         }
@@ -163,7 +163,7 @@ mod tests {
 
     #[test]
     fn a_broken_table_lets_requests_through() {
-        let attempts = Attempts::from(OwnedFd::from(File::open("/dev/null").unwrap()));
-        assert_eq!(attempts.judge(RESENT | 1), Verdict::Serve);
+        let attempts = ResendCounts::from(OwnedFd::from(File::open("/dev/null").unwrap()));
+        assert_eq!(attempts.judge(RESENT | 1), ResendVerdict::Serve);
     }
 }

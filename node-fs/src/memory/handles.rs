@@ -22,7 +22,7 @@ const ENTRIES: usize = 256;
 
 /// The counts of one FUSE connection.
 #[derive(Debug)]
-pub struct Handles {
+pub struct HandleCounts {
     table: Mutex<Table>,
 }
 
@@ -44,7 +44,7 @@ struct Entry {
     count: u64,
 }
 
-impl Handles {
+impl HandleCounts {
     /// Makes a memfd with an empty table.
     pub fn create() -> io::Result<OwnedFd> {
         SharedNumbers::create("keyhole-handles", 2 * ENTRIES)
@@ -68,7 +68,7 @@ impl Handles {
     }
 
     /// Counts one more reference to the inode. Call this before you ask the view whether the access
-    /// is allowed. If the view refuses, call [`Handles::remove`]. It is an error if there is no memory
+    /// is allowed. If the view refuses, call [`HandleCounts::remove`]. It is an error if there is no memory
     /// for a larger table.
     pub fn add(&self, ino: Ino) -> io::Result<()> {
         let mut table = self.table.lock();
@@ -142,7 +142,7 @@ mod tests {
 
     #[test]
     fn an_inode_is_held_until_its_last_reference_goes() {
-        let handles = Handles::load(Handles::create().unwrap()).unwrap();
+        let handles = HandleCounts::load(HandleCounts::create().unwrap()).unwrap();
         let ino = Ino(7);
         assert!(!handles.held(ino));
         handles.add(ino).unwrap();
@@ -154,8 +154,8 @@ mod tests {
 
     #[test]
     fn the_next_worker_finds_the_counts_and_reuses_free_entries() {
-        let memfd = Handles::create().unwrap();
-        let load = || Handles::load(memfd.try_clone().unwrap()).unwrap();
+        let memfd = HandleCounts::create().unwrap();
+        let load = || HandleCounts::load(memfd.try_clone().unwrap()).unwrap();
         let first = load();
         for ino in 1..=1000 {
             first.add(Ino(ino)).unwrap();

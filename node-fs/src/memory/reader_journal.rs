@@ -145,7 +145,7 @@ fn stamp(data_dir: &Path, node: &str, table: &[u8]) -> io::Result<[u8; 32]> {
 #[cfg(test)]
 mod tests {
     use keyhole_domain::TaskId;
-    use keyhole_view::readers::Moment;
+    use keyhole_view::readers::KernelMoment;
 
     use super::*;
 
@@ -154,7 +154,7 @@ mod tests {
     fn journal() -> JournaledReaders {
         let mut readers =
             JournaledReaders::new(Readers::default(), tempfile::tempfile().unwrap(), FIRST);
-        readers.apply(&ReadersChange::Lost(TaskId::MIN, Moment { tick: 1, last_pid: None }));
+        readers.apply(&ReadersChange::Lost(TaskId::MIN, KernelMoment { tick: 1, last_pid: None }));
         readers
     }
 

@@ -130,7 +130,7 @@ impl Task {
 }
 
 #[derive(Serialize, Deserialize)]
-struct Stored {
+struct TaskFile {
     format: u32,
     boot: String,
     tasks: Vec<StoredTask>,
@@ -145,7 +145,7 @@ struct Stored {
     service_id: Option<String>,
 }
 
-impl Stored {
+impl TaskFile {
     fn digest(&self) -> Result<String, serde_json::Error> {
         let fields = serde_json::to_vec(&(self.format, &self.boot, &self.tasks))?;
         Ok(Sha256::digest(fields).iter().map(|byte| format!("{byte:02x}")).collect())
@@ -181,7 +181,7 @@ pub type LiveTasks = SharedMap<TaskId, Arc<Task>>;
 
 /// The list of live tasks.
 #[derive(Debug)]
-pub struct Registry {
+pub struct TaskRegistry {
     folder: PathBuf,
     boot: String,
     tasks: LiveTasks,
@@ -210,7 +210,7 @@ pub fn boot_id() -> Result<String, RegistryError> {
     processes::boot_id().map_err(failed("read", Path::new(processes::BOOT_ID_FILE)))
 }
 
-impl Registry {
+impl TaskRegistry {
     /// An empty list, which will be stored in `folder`.
     pub fn empty(folder: &Path, boot: String) -> Self {
         Self {
@@ -257,7 +257,7 @@ impl Registry {
         Ok(registry)
     }
 
-    fn take(&mut self, stored: Stored, root: &CgroupRoot) {
+    fn take(&mut self, stored: TaskFile, root: &CgroupRoot) {
         if stored.boot != self.boot {
             tracing::info!(tasks = stored.tasks.len(), "the machine was rebooted: no task is left");
             return;
@@ -315,7 +315,7 @@ impl Registry {
         Ok(())
     }
 
-    /// Adds a task that could not be stored. [`Registry::store_next`] stores it later.
+    /// Adds a task that could not be stored. [`TaskRegistry::store_next`] stores it later.
     pub fn add_unstored(&mut self, task: Task) {
         self.unstored.insert(task.id);
         self.insert(task);
@@ -400,7 +400,7 @@ impl Registry {
     fn store(&self, task: &Task) -> Result<(), RegistryError> {
         let (boot, tasks) = (self.boot.clone(), vec![StoredTask::from(task)]);
         let service_id = task.service_id.map(|id| id.to_string());
-        let stored = Stored { format: FORMAT, boot, tasks, sha256: None, service_id };
+        let stored = TaskFile { format: FORMAT, boot, tasks, sha256: None, service_id };
         write(&self.file(task.id), stored)
     }
 }
@@ -411,7 +411,8 @@ impl Registry {
 pub fn leave_old_list(folder: &Path, tasks: &LiveTasks) -> Result<(), RegistryError> {
     let tasks = tasks.values().filter(|task| task.cgroup().is_some());
     let tasks = tasks.map(|task| StoredTask::from(&**task)).collect();
-    let stored = Stored { format: FORMAT, boot: boot_id()?, tasks, sha256: None, service_id: None };
+    let stored =
+        TaskFile { format: FORMAT, boot: boot_id()?, tasks, sha256: None, service_id: None };
     write(&folder.join(OLD_FILE), stored)
 }
 
@@ -436,7 +437,7 @@ fn files(folder: &Path) -> Result<Vec<PathBuf>, RegistryError> {
 }
 
 /// Reads a file. `None` if it is damaged or not complete.
-fn load(path: &Path) -> Result<Option<Stored>, RegistryError> {
+fn load(path: &Path) -> Result<Option<TaskFile>, RegistryError> {
     let text = std::fs::read(path).map_err(failed("read", path))?;
     // A file of a newer version may not even have the same fields, so look at the format first.
     if let Ok(FormatOnly { format: found }) = serde_json::from_slice(&text)
@@ -444,7 +445,7 @@ fn load(path: &Path) -> Result<Option<Stored>, RegistryError> {
     {
         return Err(RegistryError::NewerFormat { path: path.to_owned(), found });
     }
-    let why = match serde_json::from_slice::<Stored>(&text) {
+    let why = match serde_json::from_slice::<TaskFile>(&text) {
         Ok(stored) if stored.format == FORMAT && stored.is_whole() => return Ok(Some(stored)),
         Ok(stored) if stored.format == FORMAT => "its digest does not match".to_owned(),
         Ok(stored) => format!("it has the unknown format {}", stored.format),
@@ -461,7 +462,7 @@ pub fn renumber(folder: &Path) -> Result<(), RegistryError> {
     let mut new_ids = BTreeMap::new();
     // The services' ids belong to the previous cluster, too.
     for path in files(folder)? {
-        for task in load(&path)?.into_iter().flat_map(|Stored { boot, tasks, .. }| {
+        for task in load(&path)?.into_iter().flat_map(|TaskFile { boot, tasks, .. }| {
             tasks.into_iter().map(move |task| (boot.clone(), task))
         }) {
             let (boot, mut task) = task;
@@ -471,7 +472,7 @@ pub fn renumber(folder: &Path) -> Result<(), RegistryError> {
             task.id = new_ids.entry(task.id).or_insert(TaskId::from_entropy(entropy)).to_string();
             let new = folder.join(FOLDER).join(format!("{}.json", task.id));
             let tasks = vec![task];
-            let stored = Stored { format: FORMAT, boot, tasks, sha256: None, service_id: None };
+            let stored = TaskFile { format: FORMAT, boot, tasks, sha256: None, service_id: None };
             write(&new, stored)?;
         }
         remove(&path)?;
@@ -480,7 +481,7 @@ pub fn renumber(folder: &Path) -> Result<(), RegistryError> {
 }
 
 /// Writes a file, and its folder if that is missing.
-fn write(path: &Path, mut stored: Stored) -> Result<(), RegistryError> {
+fn write(path: &Path, mut stored: TaskFile) -> Result<(), RegistryError> {
     let odd = |error: serde_json::Error| failed("write", path)(error.into());
     stored.sha256 = Some(stored.digest().map_err(odd)?);
     let text = serde_json::to_vec_pretty(&stored).map_err(odd)?;

@@ -22,11 +22,11 @@ use keyhole_view::ShownValue;
 use keyhole_wire::seal::Aad;
 use prost::Message;
 
-use crate::memory::value_memory::{Held, Place, ValueMemory};
+use crate::memory::value_memory::{Extent, HeldBytes, ValueMemory};
 
 pub use record::{SavedState, SavedValues, TaskState};
 pub use seal::StateSealError;
-use seal::{Seal, StateSeal};
+use seal::{RecordSeal, StateSeal};
 
 const MAGIC: [u8; 8] = *b"keyhole\0";
 /// The format of the saved state. This number goes up when new builds cannot read the old format
@@ -34,7 +34,7 @@ const MAGIC: [u8; 8] = *b"keyhole\0";
 const FORMAT: u64 = 3;
 const HEADER_LEN: usize = 88;
 /// The place of the header in the memory. This place never changes.
-const HEADER: Place = Place { offset: 0, length: HEADER_LEN as u64 };
+const HEADER: Extent = Extent { offset: 0, length: HEADER_LEN as u64 };
 
 /// Why the state could not be saved or loaded.
 #[derive(Debug, thiserror::Error)]
@@ -59,7 +59,7 @@ fn failed(doing: &'static str) -> impl Fn(io::Error) -> StateError {
 
 /// The state that the last worker left, or the reason why this state cannot be read. `None` if no
 /// worker has saved a state yet.
-pub type Found = Result<Option<SavedState>, StateError>;
+pub type LoadedState = Result<Option<SavedState>, StateError>;
 
 /// The header says where the current record is, and how the record is sealed. The record is the
 /// state without the parts of the tasks. It also says where these parts are.
@@ -67,17 +67,17 @@ pub type Found = Result<Option<SavedState>, StateError>;
 struct Header {
     /// The number of the state. Each new state has the next number.
     number: u64,
-    record: Place,
-    seal: Seal,
+    record: Extent,
+    seal: RecordSeal,
 }
 
 impl Header {
     fn encode(&self) -> [u8; HEADER_LEN] {
         let mut bytes = [0; HEADER_LEN];
-        let Place { offset, length } = self.record;
+        let Extent { offset, length } = self.record;
         let [format, number, offset, length] =
             [FORMAT, self.number, offset, length].map(u64::to_le_bytes);
-        let Seal { salt, tag } = &self.seal;
+        let RecordSeal { salt, tag } = &self.seal;
         let fields: [&[u8]; 7] = [&MAGIC, &format, &number, &offset, &length, salt, tag];
         let mut rest = bytes.as_mut_slice();
         for field in fields {
@@ -99,9 +99,9 @@ impl Header {
         let mut number = || numbers.next().map_or(0, |bytes| u64::from_le_bytes(*bytes));
         let (format, sequence, offset, length) = (number(), number(), number(), number());
         let (salt, tag) = seal.split_at(32);
-        match Seal::from_parts(salt, tag) {
+        match RecordSeal::from_parts(salt, tag) {
             Some(seal) if magic == Some(&MAGIC) && format == FORMAT => {
-                Ok(Some(Self { number: sequence, record: Place { offset, length }, seal }))
+                Ok(Some(Self { number: sequence, record: Extent { offset, length }, seal }))
             }
             _ => Err(StateError::Format { found: format }),
         }
@@ -124,7 +124,7 @@ fn part_aad() -> Aad {
 #[derive(Debug)]
 struct Part {
     /// Keeps the place in the memory.
-    _held: Held,
+    _held: HeldBytes,
     /// The number of the first state that has this part.
     since: u64,
     /// The place and the seal, as the record names them.
@@ -148,9 +148,9 @@ fn group_of(task: TaskId) -> u8 {
 
 /// A state that is written, but not current yet.
 #[derive(Debug)]
-struct Written {
+struct WrittenState {
     header: Header,
-    record: Held,
+    record: HeldBytes,
 }
 
 /// The memory for the saved state, and what is known about its content.
@@ -163,7 +163,7 @@ pub struct StateMemory {
     number: u64,
     /// The places in the memory that the current state uses, apart from its parts. The first place is
     /// that of the header.
-    current: Vec<Held>,
+    current: Vec<HeldBytes>,
     /// Parts that the current state still uses, but the next one does not.
     replaced: Vec<Part>,
     /// The tasks that this worker has saved.
@@ -173,7 +173,7 @@ pub struct StateMemory {
 impl StateMemory {
     /// Opens the memory and loads the state that the last worker left. If that state cannot be
     /// read, the second result says why. The next saved state then replaces the old state.
-    pub fn open(file: File, key: MappedKey) -> Result<(Self, Found), StateError> {
+    pub fn open(file: File, key: MappedKey) -> Result<(Self, LoadedState), StateError> {
         let seal = StateSeal::new(key);
         let (number, places, found) = match load(&file, &seal) {
             Ok(Some((number, places, state))) => (number, places, Ok(Some(state))),
@@ -212,7 +212,7 @@ impl StateMemory {
         &mut self,
         rest: &SavedState,
         changed: BTreeMap<TaskId, Option<TaskState>>,
-        place: impl Fn(&ShownValue) -> Option<Place>,
+        place: impl Fn(&ShownValue) -> Option<Extent>,
     ) -> Result<(), StateError> {
         let ids: Vec<TaskId> = changed.keys().copied().collect();
         let written = self.write(rest, changed, place);
@@ -233,8 +233,8 @@ impl StateMemory {
         &mut self,
         rest: &SavedState,
         changed: BTreeMap<TaskId, Option<TaskState>>,
-        place: impl Fn(&ShownValue) -> Option<Place>,
-    ) -> Result<Written, StateError> {
+        place: impl Fn(&ShownValue) -> Option<Extent>,
+    ) -> Result<WrittenState, StateError> {
         for (id, task) in changed {
             let group = self.groups.entry(group_of(id)).or_default();
             if group.tasks.get(&id) == task.as_ref() {
@@ -263,7 +263,7 @@ impl StateMemory {
         let number = self.number + 1;
         let seal = self.seal.seal(&record_aad(number), &mut record)?;
         let record = self.memory.keep(&[&record]).map_err(failed("write"))?;
-        Ok(Written { header: Header { number, record: record.place(), seal }, record })
+        Ok(WrittenState { header: Header { number, record: record.place(), seal }, record })
     }
 
     /// Seals and writes a part.
@@ -284,8 +284,8 @@ impl StateMemory {
 
     /// Makes a written state current. This is a single write of the header, within one page. So it
     /// is never done only in part.
-    fn make_current(&mut self, written: Written) -> Result<(), StateError> {
-        let Written { header, record } = written;
+    fn make_current(&mut self, written: WrittenState) -> Result<(), StateError> {
+        let WrittenState { header, record } = written;
         self.file.write_all_at(&header.encode(), HEADER.offset).map_err(failed("write"))?;
         self.number = header.number;
         let head = self.current.first().cloned();
@@ -304,7 +304,7 @@ pub fn check(file: &File, key: MappedKey) -> Result<(), StateError> {
 fn load(
     file: &File,
     seal: &StateSeal,
-) -> Result<Option<(u64, Vec<Place>, SavedState)>, StateError> {
+) -> Result<Option<(u64, Vec<Extent>, SavedState)>, StateError> {
     let length = file.metadata().map_err(failed("look at"))?.len();
     if length < HEADER.length {
         return Ok(None);
@@ -312,7 +312,7 @@ fn load(
     let mut bytes = [0; HEADER_LEN];
     file.read_exact_at(&mut bytes, HEADER.offset).map_err(failed("read"))?;
     let Some(header) = Header::decode(&bytes)? else { return Ok(None) };
-    let open = |place: Place, aad: &Aad, sealed: &Seal| {
+    let open = |place: Extent, aad: &Aad, sealed: &RecordSeal| {
         if place.offset.checked_add(place.length).is_none_or(|end| end > length) {
             return Err(StateError::Senseless {
                 reason: "a part is outside the memory".to_owned(),

@@ -19,14 +19,14 @@ const UNIT: u64 = 64;
 
 /// A range of the memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Place {
+pub struct Extent {
     /// The offset of the first byte.
     pub offset: u64,
     /// The length in bytes.
     pub length: u64,
 }
 
-impl Place {
+impl Extent {
     /// The end of the range, rounded up to a multiple of [`UNIT`].
     fn end(self) -> u64 {
         self.offset.saturating_add(self.length).next_multiple_of(UNIT)
@@ -50,18 +50,18 @@ struct Space {
     free: BTreeMap<u64, u64>,
     by_length: BTreeSet<(u64, u64)>,
     /// Places that nobody holds any more. But the last saved state may still name them.
-    dropped: Vec<Place>,
+    dropped: Vec<Extent>,
 }
 
 /// Bytes in the memory. When the last clone of this value is dropped, the bytes are not needed any
 /// more. Their place is free for new data after the next state is saved.
 #[derive(Debug, Clone)]
-pub struct Held(Arc<Holder>);
+pub struct HeldBytes(Arc<Holder>);
 
 #[derive(Debug)]
 struct Holder {
     memory: Arc<ValueMemory>,
-    place: Place,
+    place: Extent,
 }
 
 impl Drop for Holder {
@@ -72,17 +72,17 @@ impl Drop for Holder {
 
 /// Two values are equal if they are the same bytes at the same place. Other bytes with the same
 /// content are not equal to them.
-impl PartialEq for Held {
+impl PartialEq for HeldBytes {
     fn eq(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
     }
 }
 
-impl Eq for Held {}
+impl Eq for HeldBytes {}
 
-impl Held {
+impl HeldBytes {
     /// The place of the bytes.
-    pub fn place(&self) -> Place {
+    pub fn place(&self) -> Extent {
         self.0.place
     }
 
@@ -103,10 +103,10 @@ impl ValueMemory {
     /// worker's state. Frees everything else.
     pub fn open<K: Ord>(
         file: File,
-        named: impl IntoIterator<Item = (K, Place)>,
-    ) -> io::Result<(Arc<Self>, BTreeMap<K, Held>)> {
-        let named: BTreeMap<K, Place> = named.into_iter().collect();
-        let places: BTreeSet<Place> = named.values().copied().collect();
+        named: impl IntoIterator<Item = (K, Extent)>,
+    ) -> io::Result<(Arc<Self>, BTreeMap<K, HeldBytes>)> {
+        let named: BTreeMap<K, Extent> = named.into_iter().collect();
+        let places: BTreeSet<Extent> = named.values().copied().collect();
         let mut space = Space::default();
         for place in places {
             space.add_free(space.end, place.offset);
@@ -117,17 +117,18 @@ impl ValueMemory {
             clear(&file, *offset, *length)?;
         }
         let memory = Arc::new(Self { file, space: Mutex::new(space) });
-        let hold = |place| Held(Arc::new(Holder { memory: memory.clone(), place }));
+        let hold = |place| HeldBytes(Arc::new(Holder { memory: memory.clone(), place }));
         let held = named.into_iter().map(|(key, place)| (key, hold(place))).collect();
         Ok((memory, held))
     }
 
     /// Stores the bytes of all `parts`, one part after the other.
-    pub fn keep(self: &Arc<Self>, parts: &[&[u8]]) -> io::Result<Held> {
+    pub fn keep(self: &Arc<Self>, parts: &[&[u8]]) -> io::Result<HeldBytes> {
         let length = parts.iter().map(|part| part.len() as u64).sum::<u64>();
         let offset = self.space.lock().take(length.next_multiple_of(UNIT));
         // If writing fails, `held` is dropped. This gives the place back.
-        let held = Held(Arc::new(Holder { memory: self.clone(), place: Place { offset, length } }));
+        let held =
+            HeldBytes(Arc::new(Holder { memory: self.clone(), place: Extent { offset, length } }));
         let mut at = offset;
         for part in parts {
             self.file.write_all_at(part, at)?;
@@ -138,7 +139,7 @@ impl ValueMemory {
 
     /// Returns the places that were dropped so far, and empties the list of them. Call this before
     /// you make the next state. Then the next state cannot name these places.
-    pub fn take_dropped(&self) -> Vec<Place> {
+    pub fn take_dropped(&self) -> Vec<Extent> {
         std::mem::take(&mut self.space.lock().dropped)
     }
 
@@ -149,7 +150,7 @@ impl ValueMemory {
 
     /// Frees the places in `dropped`. Before this call, a state that does not name these places
     /// must be saved.
-    pub fn reclaim(&self, dropped: Vec<Place>) -> io::Result<()> {
+    pub fn reclaim(&self, dropped: Vec<Extent>) -> io::Result<()> {
         let mut space = self.space.lock();
         for place in &dropped {
             space.give(place.offset, place.end() - place.offset);
@@ -171,7 +172,7 @@ impl ValueMemory {
 
     /// Puts the places back on the list of dropped places. Call this if the state could not be
     /// saved.
-    pub fn put_back(&self, dropped: Vec<Place>) {
+    pub fn put_back(&self, dropped: Vec<Extent>) {
         self.space.lock().dropped.extend(dropped);
     }
 }
@@ -250,7 +251,7 @@ mod tests {
         (file, memory)
     }
 
-    fn read(held: &Held) -> Vec<u8> {
+    fn read(held: &HeldBytes) -> Vec<u8> {
         let length = usize::try_from(held.place().length).unwrap();
         let (mut head, mut body) = (vec![0; 2], vec![0; length - 2]);
         held.read(&mut [&mut head, &mut body]).unwrap();
@@ -262,9 +263,9 @@ mod tests {
     #[test]
     fn nothing_that_is_held_or_may_be_named_is_written_over() {
         let (file, memory) = fresh();
-        let mut held: BTreeMap<u32, Held> = BTreeMap::new();
+        let mut held: BTreeMap<u32, HeldBytes> = BTreeMap::new();
         let bytes = |n: u32| n.to_le_bytes().repeat(1 + (n as usize * 7) % 300);
-        let mut named: BTreeMap<u32, Place> = BTreeMap::new();
+        let mut named: BTreeMap<u32, Extent> = BTreeMap::new();
         let mut seed = 1_u32;
         for n in 0..2000_u32 {
             seed = seed.wrapping_mul(1_103_515_245).wrapping_add(12345);
@@ -296,7 +297,7 @@ mod tests {
     fn what_is_given_back_is_used_again_and_its_pages_are_free() {
         let (file, memory) = fresh();
         let keep = || memory.keep(&[&[7; 100_000]]).unwrap();
-        let first: Vec<Held> = (0..10).map(|_| keep()).collect();
+        let first: Vec<HeldBytes> = (0..10).map(|_| keep()).collect();
         drop(first);
         assert!(memory.has_dropped());
         assert!(keep().place().offset >= 1_000_000, "a state may name the others");

@@ -19,7 +19,7 @@ use keyhole_view::ShownValue;
 use keyhole_wire::seal::{Aad, Cipher, NONCE_LEN, TAG_LEN};
 use parking_lot::RwLock;
 
-use crate::memory::value_memory::{Held, Place, ValueMemory};
+use crate::memory::value_memory::{Extent, HeldBytes, ValueMemory};
 
 /// The number of buffers for answers: one for each service thread, and a few more.
 const SLOTS: usize = 4;
@@ -52,18 +52,18 @@ pub enum ValuesError {
 /// A value that is sealed under the key of this run of the node: nonce, tag and ciphertext. Nobody
 /// can read the value without the key. So the value may lie in ordinary memory.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct SealedInMemory(Held);
+pub struct SealedInMemory(HeldBytes);
 
 impl SealedInMemory {
     /// The place of the value, for the saved state.
-    pub fn place(&self) -> Place {
+    pub fn place(&self) -> Extent {
         self.0.place()
     }
 }
 
 /// All values of the node.
 #[derive(Debug)]
-pub struct Values {
+pub struct SealedValues {
     key: MappedKey,
     pool: BouncePool,
     memory: Arc<ValueMemory>,
@@ -88,13 +88,13 @@ impl OpenValue {
     }
 }
 
-impl Values {
+impl SealedValues {
     /// Opens the values that an earlier worker left in `memory`. `left` says where these values
     /// are. `key` is the key of this run of the node.
     pub fn open_in(
         key: &SecretFd,
         memory: File,
-        left: impl IntoIterator<Item = (ShownValue, Place)>,
+        left: impl IntoIterator<Item = (ShownValue, Extent)>,
     ) -> Result<Self, ValuesError> {
         let (memory, held) = ValueMemory::open(memory, left)?;
         let sealed = held.into_iter().map(|(key, held)| (key, SealedInMemory(held))).collect();
@@ -129,7 +129,7 @@ impl Values {
     }
 
     /// The place of each value, for the saved state.
-    pub fn places(&self) -> Vec<(ShownValue, Place)> {
+    pub fn places(&self) -> Vec<(ShownValue, Extent)> {
         let all = self.sealed.read();
         all.iter().map(|(shown, sealed)| (*shown, sealed.place())).collect()
     }
@@ -224,8 +224,8 @@ mod tests {
         }
 
         /// Opens the values as a new worker does. `left` says where the values are.
-        fn worker(&self, left: Vec<(ShownValue, Place)>) -> Values {
-            Values::open_in(&self.0, self.1.try_clone().unwrap(), left).unwrap()
+        fn worker(&self, left: Vec<(ShownValue, Extent)>) -> SealedValues {
+            SealedValues::open_in(&self.0, self.1.try_clone().unwrap(), left).unwrap()
         }
 
         fn bytes(&self) -> Vec<u8> {
@@ -290,7 +290,7 @@ mod tests {
             run.1.write_all_at(&[byte], place.offset + at).unwrap();
         }
         assert_eq!(values.open(&key(1, 1)).unwrap().part(0, 99), b"s3cret");
-        let cut = Place { length: HEAD_LEN as u64 - 1, ..place };
+        let cut = Extent { length: HEAD_LEN as u64 - 1, ..place };
         let values = run.worker(vec![(key(1, 1), cut)]);
         assert!(matches!(values.open(&key(1, 1)), Err(ValuesError::NotAuthentic { .. })));
     }

@@ -17,8 +17,8 @@ use rustix::process::Signal;
 use serde::{Deserialize, Serialize};
 
 use crate::kernel::sys;
-use crate::memory::attempts::Attempts;
-use crate::memory::handles::Handles;
+use crate::memory::attempts::ResendCounts;
+use crate::memory::handles::HandleCounts;
 use crate::process::report::Reporter;
 
 /// The format of the manifest. This number goes up when a field changes its meaning. The worker
@@ -80,16 +80,16 @@ pub enum InheritanceError {
 }
 
 /// Descriptors for another process, each with its name.
-pub(crate) type Named<'a> = Vec<(String, BorrowedFd<'a>)>;
+pub(crate) type NamedFds<'a> = Vec<(String, BorrowedFd<'a>)>;
 
 /// While this value exists, new child processes and programs inherit the descriptors. Call
-/// [`Inheritable::set`] only in a process without other threads. Another thread could start a child
+/// [`InheritGuard::set`] only in a process without other threads. Another thread could start a child
 /// process, which would then inherit everything.
 #[derive(Debug)]
-pub(super) struct Inheritable<'a>(Named<'a>);
+pub(super) struct InheritGuard<'a>(NamedFds<'a>);
 
-impl<'a> Inheritable<'a> {
-    pub(super) fn set(descriptors: Named<'a>) -> io::Result<Self> {
+impl<'a> InheritGuard<'a> {
+    pub(super) fn set(descriptors: NamedFds<'a>) -> io::Result<Self> {
         let all = Self(descriptors);
         for (_, fd) in &all.0 {
             fcntl_setfd(fd, FdFlags::empty())?;
@@ -98,7 +98,7 @@ impl<'a> Inheritable<'a> {
     }
 }
 
-impl Drop for Inheritable<'_> {
+impl Drop for InheritGuard<'_> {
     fn drop(&mut self) {
         for (name, fd) in &self.0 {
             if let Err(error) = fcntl_setfd(fd, FdFlags::CLOEXEC) {
@@ -121,15 +121,15 @@ struct Manifest {
 /// The manifest and its descriptors. Until this value is dropped, every new child process inherits
 /// them.
 #[derive(Debug)]
-pub(crate) struct Bequest<'a> {
+pub(crate) struct OutgoingManifest<'a> {
     manifest: OwnedFd,
-    _inheritable: Inheritable<'a>,
+    _inheritable: InheritGuard<'a>,
 }
 
-impl<'a> Bequest<'a> {
+impl<'a> OutgoingManifest<'a> {
     /// Writes the manifest, and makes the descriptors inheritable.
     pub(crate) fn prepare(
-        descriptors: Named<'a>,
+        descriptors: NamedFds<'a>,
         mount_point: PathBuf,
         app: serde_json::Value,
     ) -> io::Result<Self> {
@@ -143,7 +143,7 @@ impl<'a> Bequest<'a> {
         };
         let manifest = memfd_with("keyhole-manifest", &serde_json::to_vec(&manifest)?)?;
         fcntl_setfd(&manifest, FdFlags::empty())?;
-        Ok(Self { manifest, _inheritable: Inheritable::set(descriptors)? })
+        Ok(Self { manifest, _inheritable: InheritGuard::set(descriptors)? })
     }
 
     /// The descriptor number of the manifest, for the worker's command line.
@@ -162,7 +162,7 @@ pub(crate) fn memfd_with(name: &str, content: &[u8]) -> io::Result<OwnedFd> {
 
 /// Everything that a worker starts with.
 #[derive(Debug)]
-pub struct Inheritance {
+pub struct WorkerInheritance {
     /// The FUSE connection to the kernel, for [`adopt`](crate::kernel::handover::adopt).
     pub device: OwnedFd,
     /// The node's mount, for the [`Mounter`](crate::serve::mounter::Mounter).
@@ -170,9 +170,9 @@ pub struct Inheritance {
     /// The kernel's `FUSE_INIT` request, for [`adopt`](crate::kernel::handover::adopt).
     pub init: Vec<u8>,
     /// The counts of resent requests.
-    pub attempts: Attempts,
+    pub attempts: ResendCounts,
     /// The counts of open handles.
-    pub handles: Handles,
+    pub handles: HandleCounts,
     /// The memory for the sealed state. This memory outlives the worker. It is empty in the node's
     /// first worker.
     pub state: File,
@@ -198,7 +198,7 @@ pub struct Inheritance {
     pub app: serde_json::Value,
 }
 
-impl Inheritance {
+impl WorkerInheritance {
     /// Takes over everything in the manifest. Also unblocks the signals that the supervisor had
     /// blocked. From now on, this process dies when the supervisor dies.
     ///
@@ -234,8 +234,8 @@ impl Inheritance {
             device: take(&[DEVICE])?,
             mount: take(&[MOUNT])?,
             init: read_whole(take(&[INIT])?).map_err(unusable(INIT))?,
-            attempts: Attempts::from(take(&[ATTEMPTS])?),
-            handles: Handles::load(take(&[HANDLES])?).map_err(unusable(HANDLES))?,
+            attempts: ResendCounts::from(take(&[ATTEMPTS])?),
+            handles: HandleCounts::load(take(&[HANDLES])?).map_err(unusable(HANDLES))?,
             state: File::from(take(&[STATE])?),
             values: File::from(take(&[VALUES])?),
             key: SecretFd::adopt(take(&[KEY])?)
@@ -321,11 +321,11 @@ mod tests {
 
     #[test]
     fn a_worker_started_by_hand_is_told_so() {
-        let error = Inheritance::receive(987_654).unwrap_err().to_string();
+        let error = WorkerInheritance::receive(987_654).unwrap_err().to_string();
         assert!(error.contains("keyhole node run"), "{error}");
         let junk = memfd_with("junk", b"{}").unwrap();
         let number = std::os::fd::IntoRawFd::into_raw_fd(junk);
-        let error = Inheritance::receive(number).unwrap_err().to_string();
+        let error = WorkerInheritance::receive(number).unwrap_err().to_string();
         assert!(error.contains("no manifest"), "{error}");
     }
 
@@ -334,9 +334,10 @@ mod tests {
         let fds: Vec<OwnedFd> = (0..3).map(|_| memfd_with("x", b"x").unwrap()).collect();
         let closes = |fd: &OwnedFd| fcntl_getfd(fd).unwrap().contains(FdFlags::CLOEXEC);
         let descriptors = fds.iter().map(|fd| ("x".to_owned(), fd.as_fd())).collect();
-        let bequest = Bequest::prepare(descriptors, "/m".into(), serde_json::Value::Null).unwrap();
+        let outgoing =
+            OutgoingManifest::prepare(descriptors, "/m".into(), serde_json::Value::Null).unwrap();
         assert!(!fds.iter().any(closes));
-        drop(bequest);
+        drop(outgoing);
         assert!(fds.iter().all(closes));
     }
 }

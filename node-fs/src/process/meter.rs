@@ -11,16 +11,16 @@ use parking_lot::Mutex;
 
 /// Counts the requests of the service threads.
 #[derive(Debug, Default)]
-pub struct Meter {
+pub struct RequestMeter {
     completed: AtomicU64,
     in_service: Mutex<Vec<Option<Instant>>>,
     ending: AtomicBool,
     stopped: AtomicUsize,
 }
 
-/// The numbers of a [`Meter`] at one moment.
+/// The numbers of a [`RequestMeter`] at one moment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Reading {
+pub struct MeterReading {
     /// The number of requests that are finished.
     pub completed: u64,
     /// How long the oldest unfinished request has been on a service thread.
@@ -29,10 +29,10 @@ pub struct Reading {
     pub held: u64,
 }
 
-impl Meter {
+impl RequestMeter {
     /// Must be called when a service thread has taken a request. When the request is answered, drop
     /// the returned guard.
-    pub fn serving(&self) -> Serving<'_> {
+    pub fn serving(&self) -> RequestGuard<'_> {
         let mut in_service = self.in_service.lock();
         let free = in_service.iter().position(Option::is_none);
         let slot = free.unwrap_or_else(|| {
@@ -42,7 +42,7 @@ impl Meter {
         if let Some(entry) = in_service.get_mut(slot) {
             *entry = Some(Instant::now());
         }
-        Serving { meter: self, slot }
+        RequestGuard { meter: self, slot }
     }
 
     /// From now on, each service thread stops when it has answered its request. Returns when no
@@ -62,19 +62,19 @@ impl Meter {
     }
 
     /// The number of service threads that have stopped for good. A thread that had nothing to do when
-    /// [`Meter::finish`] was called stops only after one more request.
+    /// [`RequestMeter::finish`] was called stops only after one more request.
     pub fn stopped(&self) -> usize {
         self.stopped.load(Ordering::Relaxed)
     }
 
     /// Reads the current numbers.
-    pub fn read(&self) -> Reading {
+    pub fn read(&self) -> MeterReading {
         // If the lock is held, a service thread is taking or finishing a request, so there is progress.
         let oldest = self
             .in_service
             .try_lock()
             .and_then(|all| all.iter().flatten().min().map(Instant::elapsed));
-        Reading {
+        MeterReading {
             completed: self.completed.load(Ordering::Relaxed),
             oldest: oldest.unwrap_or_default(),
             held: 0,
@@ -84,12 +84,12 @@ impl Meter {
 
 /// A request on a service thread.
 #[derive(Debug)]
-pub struct Serving<'a> {
-    meter: &'a Meter,
+pub struct RequestGuard<'a> {
+    meter: &'a RequestMeter,
     slot: usize,
 }
 
-impl Drop for Serving<'_> {
+impl Drop for RequestGuard<'_> {
     fn drop(&mut self) {
         let mut in_service = self.meter.in_service.lock();
         if let Some(entry) = in_service.get_mut(self.slot) {
@@ -114,8 +114,8 @@ mod tests {
 
     #[test]
     fn the_oldest_request_in_service_is_seen_and_finished_ones_are_counted() {
-        let meter = Meter::default();
-        assert_eq!(meter.read(), Reading::default());
+        let meter = RequestMeter::default();
+        assert_eq!(meter.read(), MeterReading::default());
         let stuck = meter.serving();
         drop(meter.serving());
         drop(meter.serving());
@@ -124,12 +124,12 @@ mod tests {
         assert_eq!(reading.completed, 2);
         assert!(reading.oldest >= Duration::from_millis(5));
         drop(stuck);
-        assert_eq!(meter.read(), Reading { completed: 3, ..Reading::default() });
+        assert_eq!(meter.read(), MeterReading { completed: 3, ..MeterReading::default() });
     }
 
     #[test]
     fn at_the_end_a_thread_finishes_its_request_and_takes_no_other() {
-        let meter = Arc::new(Meter::default());
+        let meter = Arc::new(RequestMeter::default());
         let (served, taken) = (meter.clone(), Arc::new(AtomicU64::new(0)));
         let count = taken.clone();
         std::thread::spawn(move || {
@@ -146,7 +146,7 @@ mod tests {
         meter.finish(Duration::from_secs(10));
         assert_eq!(meter.stopped(), 1);
         let last = taken.load(Ordering::Relaxed);
-        assert_eq!(meter.read(), Reading { completed: last, ..Reading::default() });
+        assert_eq!(meter.read(), MeterReading { completed: last, ..MeterReading::default() });
         std::thread::sleep(Duration::from_millis(50));
         assert_eq!(taken.load(Ordering::Relaxed), last);
     }

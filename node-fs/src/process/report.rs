@@ -10,10 +10,10 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::process::meter::{Meter, Reading};
+use crate::process::meter::{MeterReading, RequestMeter};
 
 /// The time between two reports that a worker is alive.
-pub const HEARTBEAT: Duration = Duration::from_secs(1);
+pub const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 const RECORD_LEN: usize = 32;
 const READY: u64 = 1;
 const ALIVE: u64 = 2;
@@ -24,7 +24,7 @@ pub enum Report {
     /// The worker serves the filesystem.
     Ready,
     /// The worker is alive. The numbers show its progress.
-    Alive(Reading),
+    Alive(MeterReading),
 }
 
 /// The worker's end of the pipe.
@@ -57,12 +57,12 @@ impl Reporter {
     /// meanwhile.
     pub async fn while_alive<T>(&self, work: impl Future<Output = T>) -> T {
         let mut work = std::pin::pin!(work);
-        let mut beat = tokio::time::interval(HEARTBEAT);
+        let mut beat = tokio::time::interval(HEARTBEAT_INTERVAL);
         loop {
             tokio::select! {
                 done = &mut work => return done,
                 _ = beat.tick() => {
-                    let _unread = self.send(Report::Alive(Reading::default()));
+                    let _unread = self.send(Report::Alive(MeterReading::default()));
                 }
             }
         }
@@ -72,7 +72,7 @@ impl Reporter {
     /// wait for the files of their task.
     pub fn start_heartbeat(
         self: Arc<Self>,
-        meter: Arc<Meter>,
+        meter: Arc<RequestMeter>,
         held: impl Fn() -> usize + Send + 'static,
     ) -> io::Result<()> {
         let beat = move || {
@@ -80,8 +80,8 @@ impl Reporter {
                 // If the pipe is full, the supervisor is not reading. Then this heartbeat is
                 // dropped, and the supervisor will read a later heartbeat.
                 let held = u64::try_from(held()).unwrap_or(u64::MAX);
-                let _unread = self.send(Report::Alive(Reading { held, ..meter.read() }));
-                std::thread::sleep(HEARTBEAT);
+                let _unread = self.send(Report::Alive(MeterReading { held, ..meter.read() }));
+                std::thread::sleep(HEARTBEAT_INTERVAL);
             }
         };
         std::thread::Builder::new().name("heartbeat".to_owned()).spawn(beat)?;
@@ -145,7 +145,7 @@ fn decode(record: &[u8; RECORD_LEN]) -> Option<Report> {
     let mut fields = record.as_chunks::<8>().0.iter().map(|bytes| u64::from_ne_bytes(*bytes));
     match fields.next()? {
         READY => Some(Report::Ready),
-        ALIVE => Some(Report::Alive(Reading {
+        ALIVE => Some(Report::Alive(MeterReading {
             completed: fields.next()?,
             held: fields.next()?,
             oldest: Duration::from_millis(fields.next()?),
@@ -162,7 +162,7 @@ mod tests {
     fn reports_arrive_whole_and_in_order() {
         let (reader, reporter) = channel().unwrap();
         assert!(reader.read().is_empty());
-        let alive = Reading { completed: 7, oldest: Duration::from_millis(1500), held: 2 };
+        let alive = MeterReading { completed: 7, oldest: Duration::from_millis(1500), held: 2 };
         reporter.ready().unwrap();
         reporter.send(Report::Alive(alive)).unwrap();
         assert_eq!(reader.read(), [Report::Ready, Report::Alive(alive)]);

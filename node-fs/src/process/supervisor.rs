@@ -8,7 +8,7 @@
 //! supervisor can start. Not even SIGKILL ends a process that waits for its own mount.
 
 mod connection;
-mod estate;
+mod inherited_fds;
 pub mod listener;
 mod pace;
 pub mod succession;
@@ -28,13 +28,13 @@ use rustix::process::Signal;
 
 use crate::kernel::mount::{self, FuseControl, MountError, MountPoint};
 use crate::kernel::sys;
-use crate::process::inheritance::{self, Bequest, Named};
+use crate::process::inheritance::{self, NamedFds, OutgoingManifest};
 use crate::process::report::{self, Report};
-use connection::Connection;
-use estate::Estate;
-use pace::Pace;
-use succession::{Inherited, Start};
-use systemd::Kept;
+use connection::FuseConnection;
+use inherited_fds::InheritedFds;
+use pace::RestartPace;
+use succession::{ReceivedFds, StartCommand};
+use systemd::StoredFdNames;
 use worker::Worker;
 
 /// The exit code of a worker that can never serve, for example because its token was refused. The
@@ -47,15 +47,15 @@ pub const EXIT_CONNECTION_LOST: u8 = 79;
 
 /// How long systemd may wait for the node when it starts other units. If the node takes longer, it waits
 /// for a manager, and so do the units that need secrets. The others must start.
-const START_LIMIT: Duration = Duration::from_secs(3);
+const START_TIMEOUT: Duration = Duration::from_secs(3);
 /// The time between two checks of the worker's health.
-const TICK: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a worker may take to end after the supervisor has asked it to. After this time, the
 /// worker is killed. A worker first answers the requests that it has begun, which takes up to 4.2 s.
 const END_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a killed worker may take to end. A busy machine needs some time to free its memory. After
 /// this time, the FUSE connection is aborted, and all open files with it.
-const DYING: Duration = Duration::from_secs(10);
+const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Why the supervisor ended.
 #[derive(Debug, thiserror::Error)]
@@ -112,21 +112,22 @@ pub fn run(config: SupervisorConfig) -> Result<(), SupervisorError> {
         .map_err(failed("block signals"))?;
     harden()?;
     let started = Instant::now();
-    let mut inherited = Inherited::receive();
-    let kept = Kept::new(inherited.names());
-    let start = Start::of_this_process().map_err(failed("find the working directory"))?;
+    let mut inherited = ReceivedFds::receive();
+    let kept = StoredFdNames::new(inherited.names());
+    let start = StartCommand::of_this_process().map_err(failed("find the working directory"))?;
     let mount_point = mount::resolve(&config.mount_point)?;
     let socket =
         std::path::absolute(&config.control_socket).map_err(failed("resolve --control-socket"))?;
-    let (mount_point, connection) = match Connection::inherit(&mut inherited, &mount_point)? {
+    let (mount_point, connection) = match FuseConnection::inherit(&mut inherited, &mount_point)? {
         Some(inherited) => inherited,
         None => {
             let mount_point = MountPoint::claim(&mount_point)?;
-            let connection = Connection::create(&mount_point)?;
+            let connection = FuseConnection::create(&mount_point)?;
             (mount_point, connection)
         }
     };
-    let estate = Estate::open(&mut inherited, &socket, config.volume_plugin.as_deref())?;
+    let inherited_fds =
+        InheritedFds::open(&mut inherited, &socket, config.volume_plugin.as_deref())?;
     drop(inherited);
     // A filesystem cannot be unmounted while a process has its working directory there.
     std::env::set_current_dir("/").map_err(failed("leave the working directory"))?;
@@ -135,12 +136,12 @@ pub fn run(config: SupervisorConfig) -> Result<(), SupervisorError> {
         control: FuseControl::open().map_err(failed("open the FUSE control filesystem"))?,
         connection,
         mount_point,
-        estate,
+        inherited_fds,
         config,
         start,
         signals,
         worker: None,
-        pace: Pace::default(),
+        pace: RestartPace::default(),
         restart_at: None,
         served: false,
         kept,
@@ -162,16 +163,16 @@ struct Supervisor {
     config: SupervisorConfig,
     signals: OwnedFd,
     control: FuseControl,
-    connection: Connection,
+    connection: FuseConnection,
     mount_point: MountPoint,
-    estate: Estate,
-    start: Start,
+    inherited_fds: InheritedFds,
+    start: StartCommand,
     worker: Option<Worker>,
-    pace: Pace,
+    pace: RestartPace,
     restart_at: Option<Instant>,
     /// Whether any worker has ever served.
     served: bool,
-    kept: Kept,
+    kept: StoredFdNames,
     /// When this process started. `None` after systemd has heard that it did.
     starting: Option<Instant>,
 }
@@ -204,8 +205,8 @@ impl Supervisor {
     fn wait(&self) -> Result<(), SupervisorError> {
         let now = Instant::now();
         let timeout = match self.restart_at {
-            Some(at) => at.saturating_duration_since(now).min(TICK),
-            None => TICK,
+            Some(at) => at.saturating_duration_since(now).min(CHECK_INTERVAL),
+            None => CHECK_INTERVAL,
         };
         let mut fds = vec![PollFd::new(&self.signals, PollFlags::IN)];
         if let Some(worker) = &self.worker {
@@ -225,9 +226,9 @@ impl Supervisor {
         let (reports, reporter) = report::channel()?;
         let descriptors = self.descriptors(reporter.as_fd());
         let settings = (self.mount_point.path().to_owned(), self.config.app.clone());
-        let bequest = Bequest::prepare(descriptors, settings.0, settings.1)?;
-        let worker = Worker::start((self.config.worker)(bequest.number()), reports)?;
-        drop(bequest);
+        let outgoing = OutgoingManifest::prepare(descriptors, settings.0, settings.1)?;
+        let worker = Worker::start((self.config.worker)(outgoing.number()), reports)?;
+        drop(outgoing);
         tracing::info!(pid = worker.pid(), "worker started");
         self.worker = Some(worker);
         self.restart_at = None;
@@ -235,8 +236,8 @@ impl Supervisor {
     }
 
     /// What a worker inherits.
-    fn descriptors<'a>(&'a self, report: BorrowedFd<'a>) -> Named<'a> {
-        let Self { connection, estate, .. } = self;
+    fn descriptors<'a>(&'a self, report: BorrowedFd<'a>) -> NamedFds<'a> {
+        let Self { connection, inherited_fds, .. } = self;
         let others = [
             (inheritance::DEVICE, connection.device.as_fd()),
             (inheritance::MOUNT, connection.shared_mount.as_fd()),
@@ -244,10 +245,10 @@ impl Supervisor {
             (inheritance::ATTEMPTS, connection.attempts.as_fd()),
             (inheritance::HANDLES, connection.handles.as_fd()),
             (inheritance::REPORT, report),
-            (inheritance::LIFE, estate.life.as_fd()),
+            (inheritance::LIFE, inherited_fds.life.as_fd()),
         ];
         let others = others.map(|(name, fd)| (name.to_owned(), fd));
-        estate.belongings().into_iter().chain(others).collect()
+        inherited_fds.named().into_iter().chain(others).collect()
     }
 
     fn read_reports(&mut self) -> Result<(), SupervisorError> {
@@ -263,7 +264,7 @@ impl Supervisor {
     fn worker_is_ready(&mut self) -> Result<(), SupervisorError> {
         if self.connection.attach(&self.mount_point)? || !self.served {
             let mut kept = std::mem::take(&mut self.kept);
-            kept.replace(&self.belongings());
+            kept.replace(&self.named_fds());
             self.kept = kept;
         }
         if !self.served {
@@ -277,7 +278,7 @@ impl Supervisor {
     }
 
     fn announce_when_due(&mut self) {
-        if self.starting.is_some_and(|at| self.served || at.elapsed() >= START_LIMIT) {
+        if self.starting.is_some_and(|at| self.served || at.elapsed() >= START_TIMEOUT) {
             systemd::ready();
             self.starting = None;
         }
@@ -285,9 +286,9 @@ impl Supervisor {
 
     /// The descriptors that the next supervisor needs, with their names. The next supervisor may be of
     /// another version. So if the content behind a descriptor changes its meaning, change the name too.
-    fn belongings(&self) -> Named<'_> {
-        let mut all = self.estate.belongings();
-        if let Some(connection) = self.connection.belongings() {
+    fn named_fds(&self) -> NamedFds<'_> {
+        let mut all = self.inherited_fds.named();
+        if let Some(connection) = self.connection.named_fds() {
             all.extend(connection);
             all.push((connection::LOCK.to_owned(), self.mount_point.as_fd()));
         }
@@ -317,7 +318,7 @@ impl Supervisor {
 
     fn mount_afresh(&mut self) -> Result<(), SupervisorError> {
         self.connection.detach()?;
-        self.connection = Connection::create(&self.mount_point)?;
+        self.connection = FuseConnection::create(&self.mount_point)?;
         Ok(())
     }
 
@@ -329,7 +330,7 @@ impl Supervisor {
         let Some(stuck) = worker.judge(waiting) else { return };
         match worker.kill() {
             None => tracing::error!(pid = worker.pid(), %stuck, "killing the worker"),
-            Some(ago) if ago >= DYING => self.connection.abort(&self.control),
+            Some(ago) if ago >= KILL_TIMEOUT => self.connection.abort(&self.control),
             Some(_) => {}
         }
     }
@@ -338,7 +339,7 @@ impl Supervisor {
     /// [`Worker::end_within`].
     fn end_worker(&mut self, signal: Signal) {
         let Some(mut worker) = self.worker.take() else { return };
-        if !worker.end_within(END_TIMEOUT, signal) && !worker.dies_within(DYING) {
+        if !worker.end_within(END_TIMEOUT, signal) && !worker.dies_within(KILL_TIMEOUT) {
             self.connection.abort(&self.control);
         }
         worker.wait();
@@ -352,7 +353,7 @@ impl Supervisor {
         if let Err(error) = self.start_worker() {
             // The machine may lack descriptors, memory or processes for a while. Processes that
             // read a secret then wait until a later attempt works.
-            let pause = self.pace.after_death(Instant::now()).max(TICK);
+            let pause = self.pace.after_death(Instant::now()).max(CHECK_INTERVAL);
             tracing::error!(%error, "cannot start a worker; trying again");
             self.restart_at = Some(Instant::now() + pause);
         }
@@ -361,13 +362,13 @@ impl Supervisor {
     /// Executes the program that is now at the path of this one. The new program goes on with
     /// everything that this process holds. If it cannot, the old one goes on.
     fn replace(&mut self) {
-        if let Err(error) = self.start.try_out(&self.belongings()) {
+        if let Err(error) = self.start.try_out(&self.named_fds()) {
             tracing::error!(%error, "the node goes on with the old program");
             return;
         }
         tracing::info!(program = %self.start.program().display(), "replacing the node's program");
         self.end_worker(Signal::TERM);
-        let error = self.start.execute(&self.belongings());
+        let error = self.start.execute(&self.named_fds());
         tracing::error!(%error, "the node goes on with the old program");
         self.restart_at = Some(Instant::now());
     }
@@ -381,14 +382,14 @@ impl Supervisor {
         if result.is_ok() && self.served && systemd::restarts() {
             tracing::info!("systemd starts the node again: the mount stays");
             self.end_worker(Signal::TERM);
-            self.estate.leave();
+            self.inherited_fds.leave();
             return Ok(());
         }
         // Detach the mount first. From then on, no new caller can enter the mount. The worker still
         // answers the callers that are already inside.
         let detached = self.connection.detach();
         self.end_worker(Signal::INT);
-        if let Err(error) = self.estate.key.erase() {
+        if let Err(error) = self.inherited_fds.key.erase() {
             tracing::warn!(%error, "the key of the node's memory may stay in free memory");
         }
         result.and(detached.map_err(Into::into))

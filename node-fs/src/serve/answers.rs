@@ -3,9 +3,9 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use fuser::{Errno, FileAttr, FileType, INodeNo};
-use keyhole_view::{Attr, Denied, Kind};
+use keyhole_view::{Attr, Denial, InodeKind};
 
-pub(crate) fn errno(denied: Denied) -> Errno {
+pub(crate) fn errno(denied: Denial) -> Errno {
     Errno::from_i32(denied.errno())
 }
 
@@ -30,9 +30,9 @@ pub(crate) fn attributes(attr: &Attr) -> FileAttr {
     }
 }
 
-pub(crate) fn file_type(kind: Kind) -> FileType {
+pub(crate) fn file_type(kind: InodeKind) -> FileType {
     match kind {
-        Kind::File => FileType::RegularFile,
-        Kind::Directory => FileType::Directory,
+        InodeKind::File => FileType::RegularFile,
+        InodeKind::Directory => FileType::Directory,
     }
 }

@@ -21,11 +21,11 @@ use std::time::{Duration, Instant};
 
 use keyhole_domain::{TaskId, Timestamp};
 use keyhole_view::cgroup::{CgroupPath, Runtime, identify};
-use keyhole_wire::chain::{Head, hex};
+use keyhole_wire::chain::{ChainHead, hex};
 use serde::Serialize;
 use tokio::sync::{oneshot, watch};
 
-use log::Log;
+use log::AuditLog;
 pub use log::files;
 
 use crate::serve::caller::Process;
@@ -36,7 +36,7 @@ const QUEUE: usize = 8192;
 /// How long the thread waits after the first record, so that it can write more lines together. To
 /// wake the thread for each open would take a third of the open's time. If the worker is killed, the
 /// lines of this time are lost.
-const BURST: Duration = Duration::from_millis(5);
+const BATCH_DELAY: Duration = Duration::from_millis(5);
 
 /// How often a manager is told the last line. Until then, somebody with access to the file can rewrite
 /// the lines since the last report.
@@ -52,7 +52,7 @@ pub struct AuditError {
 
 /// The node that writes the audit.
 #[derive(Debug, Clone)]
-pub struct Node {
+pub struct AuditWriter {
     /// The cluster's id.
     pub cluster: String,
     /// The node's id.
@@ -62,14 +62,14 @@ pub struct Node {
 /// What the audit's thread has to do.
 #[derive(Debug)]
 enum Order {
-    Write(Open),
+    Write(OpenAttempt),
     /// Let a manager know the last line, and return this line.
-    Report(Option<oneshot::Sender<Head>>),
+    Report(Option<oneshot::Sender<ChainHead>>),
 }
 
 /// An attempt to open a secret's file, allowed or refused.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Open {
+pub struct OpenAttempt {
     /// The time of the attempt.
     pub at: Timestamp,
     /// The task that owns the file.
@@ -95,7 +95,7 @@ pub struct Open {
 }
 
 #[derive(Serialize)]
-struct Line<'a> {
+struct AuditLine<'a> {
     at: String,
     event: &'static str,
     task: &'a str,
@@ -119,7 +119,7 @@ struct Line<'a> {
 }
 
 #[derive(Serialize)]
-struct Dropped {
+struct DroppedLines {
     at: String,
     event: &'static str,
     count: u64,
@@ -139,7 +139,7 @@ struct FileStart<'a> {
 
 /// Says that the bytes before this line are only a piece of a line.
 #[derive(Serialize)]
-struct Unchained {
+struct UnchainedLine {
     at: String,
     event: &'static str,
     bytes: usize,
@@ -148,26 +148,26 @@ struct Unchained {
 
 /// Says that the lines up to this number are about to be removed with the oldest file.
 #[derive(Serialize)]
-struct Removed {
+struct RemovedLines {
     at: String,
     event: &'static str,
     line: u64,
 }
 
 impl<'a> FileStart<'a> {
-    fn new(node: &'a Node, before: &Head) -> Self {
+    fn new(node: &'a AuditWriter, before: &ChainHead) -> Self {
         let (cluster, node, follows) = (&node.cluster, &node.id, hex(&before.hash));
         Self { at: this_moment(), event: "file", format: 1, cluster, node, follows }
     }
 }
 
-impl Unchained {
+impl UnchainedLine {
     fn new(bytes: usize, sha256: String) -> Self {
         Self { at: this_moment(), event: "unchained", bytes, sha256 }
     }
 }
 
-impl Removed {
+impl RemovedLines {
     fn new(line: u64) -> Self {
         Self { at: this_moment(), event: "removed", line }
     }
@@ -181,13 +181,13 @@ fn this_moment() -> String {
 #[derive(Debug, Clone)]
 pub struct Audit {
     queue: SyncSender<Order>,
-    counts: Arc<Counts>,
-    last_line: watch::Receiver<Head>,
+    counts: Arc<OpenCounts>,
+    last_line: watch::Receiver<ChainHead>,
 }
 
 /// What this worker has counted since it started.
 #[derive(Debug, Default)]
-pub struct Counts {
+pub struct OpenCounts {
     /// Opens that were allowed.
     pub allowed: AtomicU64,
     /// Opens that were refused.
@@ -198,26 +198,30 @@ pub struct Counts {
 
 impl Audit {
     /// Opens the log in the data folder, and starts the thread that writes the log.
-    pub fn start(data_dir: &Path, node: Node) -> Result<Self, AuditError> {
+    pub fn start(data_dir: &Path, node: AuditWriter) -> Result<Self, AuditError> {
         let folder = data_dir.join("audit");
-        let log = Log::open(&folder, &node).map_err(failed(&folder))?;
+        let log = AuditLog::open(&folder, &node).map_err(failed(&folder))?;
         Self::write_to(folder, node, Some(log))
     }
 
     /// Like [`Audit::start`], but starts even if the log cannot be opened. Processes may already be
     /// waiting for this worker, so the worker must not fail here. Until the log can be opened,
     /// lines are dropped and counted.
-    pub fn resume(data_dir: &Path, node: Node) -> Result<Self, AuditError> {
+    pub fn resume(data_dir: &Path, node: AuditWriter) -> Result<Self, AuditError> {
         Self::start(data_dir, node.clone()).or_else(|error| {
             tracing::error!(%error, "opens of files are not audited");
             Self::write_to(data_dir.join("audit"), node, None)
         })
     }
 
-    fn write_to(folder: PathBuf, node: Node, log: Option<Log>) -> Result<Self, AuditError> {
+    fn write_to(
+        folder: PathBuf,
+        node: AuditWriter,
+        log: Option<AuditLog>,
+    ) -> Result<Self, AuditError> {
         let (queue, orders) = sync_channel(QUEUE);
-        let (report, last_line) = watch::channel(Head::default());
-        let counts = Arc::new(Counts::default());
+        let (report, last_line) = watch::channel(ChainHead::default());
+        let counts = Arc::new(OpenCounts::default());
         let failed = failed(&folder);
         let (shared, noted) = (counts.clone(), 0);
         let writer = Writer { folder, node, log, counts: shared, noted, report };
@@ -230,26 +234,26 @@ impl Audit {
 
     /// The last line, as a manager has to know it. It changes at the start, every hour, and after
     /// [`Self::report`].
-    pub fn last_line(&self) -> watch::Receiver<Head> {
+    pub fn last_line(&self) -> watch::Receiver<ChainHead> {
         self.last_line.clone()
     }
 
     /// Changes [`Self::last_line`] to the present last line, and returns it. `None` if the disk or the
     /// queue is full.
-    pub async fn report(&self) -> Option<Head> {
+    pub async fn report(&self) -> Option<ChainHead> {
         let (reply, last) = oneshot::channel();
         self.queue.try_send(Order::Report(Some(reply))).ok()?;
         last.await.ok()
     }
 
     /// The numbers of opens so far.
-    pub fn counts(&self) -> Arc<Counts> {
+    pub fn counts(&self) -> Arc<OpenCounts> {
         self.counts.clone()
     }
 
     /// Puts the record of an open into the queue, and never blocks. If the queue is full, the open
     /// is only counted as dropped.
-    pub fn record(&self, open: Open) {
+    pub fn record(&self, open: OpenAttempt) {
         let outcome = match open.refused {
             None => &self.counts.allowed,
             Some(_) => &self.counts.refused,
@@ -271,13 +275,13 @@ fn failed(folder: &Path) -> impl FnOnce(io::Error) -> AuditError + use<> {
 /// The state of the audit's thread.
 struct Writer {
     folder: PathBuf,
-    node: Node,
+    node: AuditWriter,
     /// `None` until the log could be opened.
-    log: Option<Log>,
-    counts: Arc<Counts>,
+    log: Option<AuditLog>,
+    counts: Arc<OpenCounts>,
     /// How many of the dropped lines were counted in a line.
     noted: u64,
-    report: watch::Sender<Head>,
+    report: watch::Sender<ChainHead>,
 }
 
 impl Writer {
@@ -306,9 +310,9 @@ impl Writer {
         }
     }
 
-    fn write(&mut self, open: &Open) {
+    fn write(&mut self, open: &OpenAttempt) {
         if self.log.is_none() {
-            self.log = Log::open(&self.folder, &self.node).ok();
+            self.log = AuditLog::open(&self.folder, &self.node).ok();
         }
         self.note_dropped();
         if !self.log.as_mut().is_some_and(|log| log.write(&line(open))) {
@@ -321,7 +325,7 @@ impl Writer {
         let all = self.counts.dropped.load(Ordering::Relaxed);
         let count = all - self.noted;
         let Some(log) = self.log.as_mut().filter(|_| count > 0) else { return };
-        if log.write(&encode(&Dropped { at: this_moment(), event: "dropped", count })) {
+        if log.write(&encode(&DroppedLines { at: this_moment(), event: "dropped", count })) {
             self.noted = all;
         }
     }
@@ -333,9 +337,9 @@ impl Writer {
         }
     }
 
-    fn tell_last_line(&mut self, reply: Option<oneshot::Sender<Head>>) {
+    fn tell_last_line(&mut self, reply: Option<oneshot::Sender<ChainHead>>) {
         self.note_dropped();
-        let Some(last) = self.log.as_mut().and_then(Log::sync) else { return };
+        let Some(last) = self.log.as_mut().and_then(AuditLog::sync) else { return };
         self.report.send_if_modified(|told| std::mem::replace(told, last) != last);
         if let Some(reply) = reply {
             let _left = reply.send(last);
@@ -347,7 +351,7 @@ impl Writer {
 fn wait(orders: &Receiver<Order>, report_at: Instant) -> Option<Order> {
     match orders.recv_timeout(report_at.saturating_duration_since(Instant::now())) {
         Ok(order) => {
-            std::thread::sleep(BURST);
+            std::thread::sleep(BATCH_DELAY);
             Some(order)
         }
         Err(RecvTimeoutError::Timeout) => Some(Order::Report(None)),
@@ -371,10 +375,10 @@ fn workload(cgroup: &Path) -> Option<String> {
     })
 }
 
-fn line(open: &Open) -> String {
+fn line(open: &OpenAttempt) -> String {
     let workload = workload(&open.cgroup);
     let process = open.process.as_deref();
-    encode(&Line {
+    encode(&AuditLine {
         at: time::rfc3339(open.at),
         event: "open",
         task: open.task.as_str(),

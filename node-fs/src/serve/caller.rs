@@ -29,7 +29,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::kernel::cgroups::{CgroupRoot, unified_path};
 use crate::kernel::processes;
-use crate::kernel::shortage::{is_shortage, known};
+use crate::kernel::shortage::{is_shortage, ok_unless_shortage};
 use crate::kernel::sys;
 
 pub use keyhole_view::readers::{Process, ProcessId};
@@ -41,7 +41,7 @@ const KEPT_OPEN: usize = 512;
 /// The number of cgroups whose ancestors are remembered.
 const KEPT_LINEAGES: usize = 8192;
 /// How long a process's name and ancestors are taken to be the same.
-const PROCESS_AGE: Duration = Duration::from_secs(1);
+const PROCESS_CACHE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How the node finds the cgroup of a caller.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -56,11 +56,11 @@ pub enum IdentitySource {
 
 /// Finds the task of a caller. All threads that answer the kernel share this value.
 #[derive(Debug)]
-pub struct Callers {
+pub struct CallerResolver {
     root: Arc<CgroupRoot>,
     source: IdentitySource,
     open: Mutex<Open>,
-    lineages: Mutex<Bounded<CgroupId, Arc<[CgroupId]>>>,
+    lineages: Mutex<BoundedMap<CgroupId, Arc<[CgroupId]>>>,
     registered: ArcSwap<SharedMap<CgroupId, TaskId>>,
 }
 
@@ -69,11 +69,11 @@ pub struct Callers {
 struct Open {
     /// For each thread, its pidfd or its file `/proc/TID/cgroup`. Both belong to this thread for ever,
     /// also if another thread gets its id.
-    threads: Bounded<u32, File>,
+    threads: BoundedMap<u32, File>,
     /// For some of these threads, their process, and when it was read.
-    processes: Bounded<u32, (Instant, Arc<Process>)>,
+    processes: BoundedMap<u32, (Instant, Arc<Process>)>,
     /// The directories of cgroups, by the content of `/proc/TID/cgroup`.
-    directories: Bounded<Vec<u8>, (File, CgroupId)>,
+    directories: BoundedMap<Vec<u8>, (File, CgroupId)>,
 }
 
 impl Open {
@@ -82,14 +82,14 @@ impl Open {
         let limit = limit.and_then(|limit| usize::try_from(limit).ok()).unwrap_or(usize::MAX);
         let kept = KEPT_OPEN.min(limit / 4);
         Self {
-            threads: Bounded::new(kept),
-            processes: Bounded::new(kept),
-            directories: Bounded::new(kept),
+            threads: BoundedMap::new(kept),
+            processes: BoundedMap::new(kept),
+            directories: BoundedMap::new(kept),
         }
     }
 }
 
-impl Callers {
+impl CallerResolver {
     /// Chooses how to identify callers. The choice depends on `source` and on the kernel, and does
     /// not change later.
     pub fn new(root: Arc<CgroupRoot>, source: IdentitySource) -> Self {
@@ -98,7 +98,7 @@ impl Callers {
             root,
             source,
             open: Mutex::new(Open::nothing()),
-            lineages: Mutex::new(Bounded::new(KEPT_LINEAGES)),
+            lineages: Mutex::new(BoundedMap::new(KEPT_LINEAGES)),
             registered: ArcSwap::default(),
         }
     }
@@ -118,7 +118,7 @@ impl Callers {
             IdentitySource::Auto => cgroup_by_pidfd(&mut open.threads, tid, pid),
             IdentitySource::Proc => self.cgroup_by_proc(open, tid),
         };
-        known(match find(&mut open) {
+        ok_unless_shortage(match find(&mut open) {
             Err(error) if is_shortage(&error) => {
                 *open = Open::nothing();
                 find(&mut open)
@@ -156,7 +156,7 @@ impl Callers {
     /// or memory. Then the caller may well have a task.
     pub fn task_of(&self, tid: u32) -> io::Result<Option<TaskId>> {
         let Some(cgroup) = self.cgroup_of(tid)? else { return Ok(None) };
-        let lineage = known(self.lineage(cgroup))?;
+        let lineage = ok_unless_shortage(self.lineage(cgroup))?;
         Ok(lineage.and_then(|lineage| nearest(&lineage, &self.registered.load())))
     }
 
@@ -165,7 +165,8 @@ impl Callers {
     pub fn process_of(&self, tid: u32) -> Option<Arc<Process>> {
         let pid = {
             let mut open = self.open.lock();
-            let known = open.processes.get(&tid).filter(|(at, _)| at.elapsed() < PROCESS_AGE);
+            let known =
+                open.processes.get(&tid).filter(|(at, _)| at.elapsed() < PROCESS_CACHE_TIMEOUT);
             if let Some((_, process)) = known {
                 return Some(process.clone());
             }
@@ -223,7 +224,7 @@ fn read_table(file: &File) -> io::Result<Vec<u8>> {
     }
 }
 
-fn cgroup_by_pidfd(pidfds: &mut Bounded<u32, File>, tid: u32, pid: Pid) -> io::Result<CgroupId> {
+fn cgroup_by_pidfd(pidfds: &mut BoundedMap<u32, File>, tid: u32, pid: Pid) -> io::Result<CgroupId> {
     let gone = || io::Error::from(io::ErrorKind::NotFound);
     if let Some(pidfd) = pidfds.get(&tid) {
         match sys::pidfd_info(pidfd) {
@@ -257,13 +258,13 @@ fn kernel_has_pidfd_info() -> bool {
 /// entries in `recent` become the older entries. An older entry that is used again goes back to
 /// `recent`.
 #[derive(Debug)]
-struct Bounded<K, V> {
+struct BoundedMap<K, V> {
     recent: HashMap<K, V>,
     older: HashMap<K, V>,
     half: usize,
 }
 
-impl<K: Clone + Eq + Hash, V> Bounded<K, V> {
+impl<K: Clone + Eq + Hash, V> BoundedMap<K, V> {
     fn new(capacity: usize) -> Self {
         Self { recent: HashMap::new(), older: HashMap::new(), half: capacity / 2 }
     }

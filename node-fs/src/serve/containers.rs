@@ -15,43 +15,43 @@ use parking_lot::Mutex;
 
 use crate::kernel::cgroups::CgroupRoot;
 use crate::kernel::mountinfo;
-use crate::kernel::shortage::known;
-use crate::serve::caller::Callers;
+use crate::kernel::shortage::ok_unless_shortage;
+use crate::serve::caller::CallerResolver;
 
 /// How many containers are remembered. When there are more, all are forgotten and asked for again.
 const KEPT: usize = 8192;
 
 /// The containers that use volumes.
 #[derive(Debug)]
-pub struct Containers {
-    callers: Arc<Callers>,
+pub struct VolumeUsers {
+    callers: Arc<CallerResolver>,
     cgroups: Arc<CgroupRoot>,
     /// The mount namespace of this node.
     namespace: Option<u64>,
-    seen: Mutex<Seen>,
+    seen: Mutex<KnownContainers>,
 }
 
 #[derive(Debug, Default)]
-struct Seen {
+struct KnownContainers {
     admitted: HashMap<(TaskId, u64, CgroupId), Arc<str>>,
     /// The last container that opened a file of each volume.
     last: HashMap<TaskId, Arc<str>>,
 }
 
-impl Containers {
+impl VolumeUsers {
     /// Remembers no container yet.
-    pub fn new(callers: Arc<Callers>, cgroups: Arc<CgroupRoot>) -> Self {
+    pub fn new(callers: Arc<CallerResolver>, cgroups: Arc<CgroupRoot>) -> Self {
         Self { callers, cgroups, namespace: mountinfo::number_of("self"), seen: Mutex::default() }
     }
 
     /// Finds the callers outside volumes.
-    pub fn callers(&self) -> &Arc<Callers> {
+    pub fn callers(&self) -> &Arc<CallerResolver> {
         &self.callers
     }
 
     /// Whether a thread may open files of this volume. If so, returns the path of the container's
     /// cgroup, which has the container's id. The thread has to wait for the answer, as for
-    /// [`Callers::task_of`], and the errors are the same.
+    /// [`CallerResolver::task_of`], and the errors are the same.
     pub fn admit(&self, thread: u32, volume: TaskId) -> io::Result<Option<Arc<str>>> {
         let Some(cgroup) = self.callers.cgroup_of(thread)? else { return Ok(None) };
         let Some(namespace) =
@@ -63,12 +63,12 @@ impl Containers {
         if let Some(container) = self.seen.lock().admitted.get(&key) {
             return Ok(Some(container.clone()));
         }
-        let entries = known(mountinfo::of_process(thread))?.unwrap_or_default();
+        let entries = ok_unless_shortage(mountinfo::of_process(thread))?.unwrap_or_default();
         let mounts = entries.iter().map(|it| CallersMount { root: &it.root, at: &it.mount_point });
         if !mounts.into_iter().any(|mount| mounted_for(mount) == Some(volume)) {
             return Ok(None);
         }
-        let path = known(self.cgroups.path_of(cgroup))?;
+        let path = ok_unless_shortage(self.cgroups.path_of(cgroup))?;
         let path = path.as_deref().and_then(|path| path.strip_prefix(self.cgroups.path()).ok());
         let Some(path) = path else { return Ok(None) };
         let container: Arc<str> = Path::new("/").join(path).to_string_lossy().into();

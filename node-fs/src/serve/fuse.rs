@@ -22,22 +22,23 @@ use fuser::{
 };
 use keyhole_domain::TaskId;
 use keyhole_view::{
-    Denied, Entry, FileState, GENERATION, Ino, ShownFile, StatFs, XattrAnswer, prepares_a_task,
+    Denial, FileState, GENERATION, Ino, LookupEntry, ShownFile, StatFs, XattrAnswer,
+    prepares_a_task,
 };
 
 use crate::kernel::processes::read_text;
-use crate::memory::attempts::{Attempts, Verdict};
-use crate::process::meter::Meter;
+use crate::memory::attempts::{ResendCounts, ResendVerdict};
+use crate::process::meter::RequestMeter;
 use crate::serve::answers::{attributes, errno, file_type};
-use crate::serve::containers::Containers;
+use crate::serve::containers::VolumeUsers;
 use crate::serve::mounter::Mounter;
 use crate::serve::published_view::PublishedView;
 use crate::serve::second_looks::SecondLooks;
-use crate::serve::waiting::{Held, Waiting};
+use crate::serve::waiting::{HeldRequest, WaitingRequests};
 
 /// An open of a file, for the audit.
 #[derive(Debug, Clone, Copy)]
-pub struct Opened<'a> {
+pub struct OpenedFile<'a> {
     /// The file, with its task, secret and version.
     pub file: &'a ShownFile,
     /// The id of the thread that opened the file.
@@ -45,7 +46,7 @@ pub struct Opened<'a> {
     /// The user id of the thread that opened the file.
     pub uid: u32,
     /// Why the open was refused. `None` if the open was allowed.
-    pub refused: Option<Denied>,
+    pub refused: Option<Denial>,
     /// The cgroup of the container, if the file is in a volume and the open was allowed.
     pub container: Option<&'a str>,
 }
@@ -55,30 +56,30 @@ pub struct Opened<'a> {
 ///
 /// The function runs on a thread that answers the kernel. So it must not block, and must not use a
 /// path under the mount.
-pub type OnOpen = Box<dyn Fn(Opened<'_>) + Send + Sync>;
+pub type OnOpen = Box<dyn Fn(OpenedFile<'_>) + Send + Sync>;
 
 /// The filesystem of a node.
-pub struct Secrets {
+pub struct SecretsFilesystem {
     published_view: Arc<PublishedView>,
-    containers: Arc<Containers>,
+    containers: Arc<VolumeUsers>,
     mounter: Arc<Mounter>,
-    meter: Arc<Meter>,
-    attempts: Attempts,
+    meter: Arc<RequestMeter>,
+    attempts: ResendCounts,
     second_looks: SecondLooks,
-    waiting: Arc<Waiting>,
+    waiting: Arc<WaitingRequests>,
     on_open: OnOpen,
 }
 
-impl Secrets {
+impl SecretsFilesystem {
     /// Creates the filesystem. It shows `published_view`, and finds the task of each caller with
     /// `containers`. `mounter` may do more than other callers.
     pub fn new(
         published_view: Arc<PublishedView>,
-        containers: Arc<Containers>,
+        containers: Arc<VolumeUsers>,
         mounter: Arc<Mounter>,
-        meter: Arc<Meter>,
-        attempts: Attempts,
-        waiting: Arc<Waiting>,
+        meter: Arc<RequestMeter>,
+        attempts: ResendCounts,
+        waiting: Arc<WaitingRequests>,
         on_open: OnOpen,
     ) -> Self {
         let second_looks = SecondLooks::default();
@@ -101,8 +102,8 @@ impl Secrets {
         find: impl FnOnce() -> Result<T, Errno>,
     ) -> Result<T, Errno> {
         match self.attempts.judge(request.unique().0) {
-            Verdict::Serve => find(),
-            Verdict::GiveUp => Err(Errno::EIO),
+            ResendVerdict::Serve => find(),
+            ResendVerdict::GiveUp => Err(Errno::EIO),
         }
     }
 
@@ -138,7 +139,12 @@ impl Secrets {
             .filter(|task| view.is_awaited(*task) && !name().is_ok_and(|it| prepares_a_task(&it))))
     }
 
-    fn find_entry(&self, request: &Request, parent: Ino, name: &OsStr) -> Result<Entry, Errno> {
+    fn find_entry(
+        &self,
+        request: &Request,
+        parent: Ino,
+        name: &OsStr,
+    ) -> Result<LookupEntry, Errno> {
         let name = name.as_bytes();
         let is_mounter = self.mounter.is(request.pid());
         let caller = if is_mounter { None } else { self.caller(request)? };
@@ -191,17 +197,17 @@ impl Secrets {
             let note = |file, refused| {
                 let (tid, uid) = (request.pid(), request.uid());
                 let container = container.as_deref();
-                (self.on_open)(Opened { file, tid, uid, refused, container });
+                (self.on_open)(OpenedFile { file, tid, uid, refused, container });
             };
             let file = match (view.open(caller, ino, flags.0), view.file(ino)) {
                 (Ok(_), Some((_, FileState::Retired)))
                     if self.second_looks.is_due(request.pid()) =>
                 {
-                    return Err(errno(Denied::Stale));
+                    return Err(errno(Denial::Stale));
                 }
                 (Ok(file), _) => file,
                 (Err(denied), known) => {
-                    if let (Some((file, _)), true) = (known, denied != Denied::Stale) {
+                    if let (Some((file, _)), true) = (known, denied != Denial::Stale) {
                         note(file, Some(denied));
                     }
                     return Err(errno(denied));
@@ -254,7 +260,7 @@ fn reply_xattr(answer: Result<XattrAnswer, Errno>, reply: ReplyXattr) {
     }
 }
 
-impl Filesystem for Secrets {
+impl Filesystem for SecretsFilesystem {
     fn init(&mut self, _: &Request, config: &mut KernelConfig) -> io::Result<()> {
         // Without FUSE_PARALLEL_DIROPS, one blocked LOOKUP would block all other lookups in the
         // root directory. FUSE_NO_EXPORT_SUPPORT prevents access to inodes by file handle (S41).
@@ -270,7 +276,7 @@ impl Filesystem for Secrets {
     fn lookup(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         let _serving = self.meter.serving();
         match self.answer(request, || self.find_entry(request, Ino(parent.0), name)) {
-            Ok(Entry { attr, name_ttl }) => reply.entry_with_ttls(
+            Ok(LookupEntry { attr, name_ttl }) => reply.entry_with_ttls(
                 &attr.ttl,
                 &name_ttl,
                 &attributes(&attr),
@@ -298,7 +304,7 @@ impl Filesystem for Secrets {
             Ok(Ok(attr)) => reply.attr(&attr.ttl, &attributes(&attr)),
             Ok(Err(task)) => {
                 self.attempts.forget(request.unique().0);
-                self.waiting.hold(Held { task, ino, tid: request.pid(), reply });
+                self.waiting.hold(HeldRequest { task, ino, tid: request.pid(), reply });
             }
             Err(errno) => reply.error(errno),
         }

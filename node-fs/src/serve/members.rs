@@ -9,12 +9,12 @@ use std::io;
 use std::path::Path;
 
 use keyhole_domain::TaskId;
-use keyhole_view::readers::{Census, Lineage, ProcessId};
+use keyhole_view::readers::{Lineage, ProcessCensus, ProcessId};
 use keyhole_view::{CallersMount, mounted_for};
 
 use crate::kernel::cgroups::processes_below;
 use crate::kernel::mountinfo;
-use crate::kernel::processes::{self, Stat, is_gone};
+use crate::kernel::processes::{self, ProcessStat, is_gone};
 use crate::memory::registry::Task;
 
 /// How often a list is made again because one of its new processes has ended.
@@ -22,11 +22,11 @@ const ROUNDS: usize = 8;
 
 /// The processes of one task.
 #[derive(Debug, Clone, Default)]
-pub struct Members {
+pub struct TaskMembers {
     /// The clock tick at which the search began.
     began: u64,
     /// The processes by their numbers.
-    pub processes: BTreeMap<u32, Stat>,
+    pub processes: BTreeMap<u32, ProcessStat>,
     /// Whether no process can be missing.
     pub is_complete: bool,
     is_volume: bool,
@@ -36,14 +36,14 @@ pub struct Members {
 #[derive(Debug, Default)]
 pub struct MemberSearch {
     /// The members of each volume that has any, and those of all other volumes.
-    volumes: Option<(BTreeMap<TaskId, Members>, Members)>,
+    volumes: Option<(BTreeMap<TaskId, TaskMembers>, TaskMembers)>,
 }
 
 impl MemberSearch {
     /// The members of a task.
-    pub fn of(&mut self, task: &Task) -> Members {
+    pub fn of(&mut self, task: &Task) -> TaskMembers {
         if let Some(cgroup) = task.cgroup() {
-            return Members::of_cgroup(&cgroup.path);
+            return TaskMembers::of_cgroup(&cgroup.path);
         }
         let (used, unused) = self.volumes.get_or_insert_with(volumes);
         used.get(&task.id).unwrap_or(unused).clone()
@@ -54,7 +54,7 @@ impl MemberSearch {
     pub fn visit(
         &mut self,
         task: &Task,
-        members: &mut Members,
+        members: &mut TaskMembers,
         mut look: impl FnMut(ProcessId) -> io::Result<()>,
     ) -> io::Result<()> {
         let mut new = members.processes.clone();
@@ -62,7 +62,7 @@ impl MemberSearch {
             let mut has_one_ended = false;
             for (pid, stat) in &new {
                 look(stat.id(*pid))?;
-                has_one_ended |= task.volume().is_some() && Stat::of_living(*pid)?.is_none();
+                has_one_ended |= task.volume().is_some() && ProcessStat::of_living(*pid)?.is_none();
             }
             // The search for a volume's members is too long to be repeated without a reason.
             if task.volume().is_some() && !has_one_ended {
@@ -82,7 +82,7 @@ impl MemberSearch {
     }
 }
 
-impl Members {
+impl TaskMembers {
     /// The processes in a cgroup and below it.
     pub fn of_cgroup(cgroup: &Path) -> Self {
         Self::search(|| processes_below(cgroup), |_| Ok(true))
@@ -101,7 +101,7 @@ impl Members {
                 if members.processes.contains_key(&pid) || ended.contains(&pid) {
                     continue;
                 }
-                match Stat::of_living(pid)? {
+                match ProcessStat::of_living(pid)? {
                     Some(stat) if look(pid)? => drop(members.processes.insert(pid, stat)),
                     _ => drop(ended.insert(pid)),
                 }
@@ -122,7 +122,7 @@ impl Members {
             if self.processes.contains_key(&process.pid) {
                 continue;
             }
-            match Stat::of_living(process.pid) {
+            match ProcessStat::of_living(process.pid) {
                 Ok(stat) => {
                     let same = stat.filter(|stat| stat.start == process.start);
                     self.processes.extend(same.map(|stat| (process.pid, stat)));
@@ -133,19 +133,19 @@ impl Members {
     }
 
     /// The processes whose parents are not in the task.
-    pub fn tops(&self) -> impl Iterator<Item = (u32, &Stat)> {
+    pub fn tops(&self) -> impl Iterator<Item = (u32, &ProcessStat)> {
         let all = self.processes.iter().map(|(pid, stat)| (*pid, stat));
         all.filter(|(_, stat)| !self.processes.contains_key(&stat.parent))
     }
 
     /// The parent of each member, and whether the member may be an orphan.
-    pub fn census(&self) -> Census {
+    pub fn census(&self) -> ProcessCensus {
         let all = self.processes.iter();
         let living = all.map(|(pid, stat)| (stat.id(*pid), self.lineage(*pid, stat)));
-        Census { began: self.began, living: living.collect() }
+        ProcessCensus { began: self.began, living: living.collect() }
     }
 
-    fn lineage(&self, pid: u32, stat: &Stat) -> Lineage {
+    fn lineage(&self, pid: u32, stat: &ProcessStat) -> Lineage {
         let Some(parent) = self.processes.get(&stat.parent).filter(|it| it.start <= stat.start)
         else {
             return Lineage { parent: None, may_be_orphan: !self.is_started_by_engine(pid, stat) };
@@ -159,7 +159,7 @@ impl Members {
 
     /// An orphan stays in its pid namespace. So a process in a container whose parent is outside was put
     /// there from outside, as by `docker exec`.
-    fn is_started_by_engine(&self, pid: u32, stat: &Stat) -> bool {
+    fn is_started_by_engine(&self, pid: u32, stat: &ProcessStat) -> bool {
         let own = processes::numbers(pid).unwrap_or_default();
         // In a task that is no volume, the first process of a namespace may come from `unshare --fork`.
         own.len() > 1
@@ -177,7 +177,7 @@ pub fn volumes_of(pid: u32) -> io::Result<BTreeSet<TaskId>> {
 
 /// The members of each volume that has any, and those of all other volumes. A descendant is a member even
 /// if it has left the volume behind, as in a sandbox.
-fn volumes() -> (BTreeMap<TaskId, Members>, Members) {
+fn volumes() -> (BTreeMap<TaskId, TaskMembers>, TaskMembers) {
     let own = mountinfo::number_of("self");
     let mut of_namespace: BTreeMap<u64, BTreeSet<TaskId>> = BTreeMap::new();
     let mut holders: Vec<(TaskId, u32)> = Vec::new();
@@ -186,7 +186,7 @@ fn volumes() -> (BTreeMap<TaskId, Members>, Members) {
         // volume either.
         let Some(namespace) = mountinfo::number_of(pid).filter(|number| Some(*number) != own)
         else {
-            return Ok(Stat::of_living(pid)?.is_some());
+            return Ok(ProcessStat::of_living(pid)?.is_some());
         };
         if let Entry::Vacant(entry) = of_namespace.entry(namespace) {
             match volumes_of(pid) {
@@ -200,13 +200,13 @@ fn volumes() -> (BTreeMap<TaskId, Members>, Members) {
         holders.extend(of_namespace.get(&namespace).into_iter().flatten().map(|task| (*task, pid)));
         Ok(true)
     };
-    let machine = Members::search(processes::all, look);
+    let machine = TaskMembers::search(processes::all, look);
     let mut children: BTreeMap<u32, Vec<u32>> = BTreeMap::new();
     for (pid, stat) in &machine.processes {
         children.entry(stat.parent).or_default().push(*pid);
     }
-    let unused = Members { processes: BTreeMap::new(), is_volume: true, ..machine };
-    let mut used: BTreeMap<TaskId, Members> = BTreeMap::new();
+    let unused = TaskMembers { processes: BTreeMap::new(), is_volume: true, ..machine };
+    let mut used: BTreeMap<TaskId, TaskMembers> = BTreeMap::new();
     while let Some((task, pid)) = holders.pop() {
         let members = used.entry(task).or_insert_with(|| unused.clone());
         if let Some(stat) = machine.processes.get(&pid)

@@ -24,7 +24,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
 use keyhole_domain::TaskId;
-use keyhole_view::{Attr, Denied, Entry, FOREVER, HIDDEN, Ino, Move, View};
+use keyhole_view::{Attr, Denial, ENDLESS_CACHE_TIMEOUT, HIDDEN, Ino, LookupEntry, NameMove, View};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
@@ -82,7 +82,7 @@ type Outcome = Option<String>;
 pub struct Mounter {
     command: MounterCommand,
     mount: OwnedFd,
-    running: Mutex<Option<Running>>,
+    running: Mutex<Option<MounterProcess>>,
     /// The process id of the mounter, or 0.
     pid: AtomicU32,
     renaming: ArcSwapOption<Batch>,
@@ -91,7 +91,7 @@ pub struct Mounter {
 }
 
 #[derive(Debug)]
-struct Running {
+struct MounterProcess {
     child: Child,
     socket: BufReader<UnixStream>,
 }
@@ -102,29 +102,29 @@ struct Running {
 #[derive(Debug)]
 struct Batch {
     hidden: String,
-    moves: Vec<Move>,
+    moves: Vec<NameMove>,
     by_name: HashMap<(Ino, Box<str>), usize>,
 }
 
 impl Batch {
-    fn new(moves: Vec<Move>) -> Self {
-        let name = |(index, it): (usize, &Move)| ((it.directory, it.name().into()), index);
+    fn new(moves: Vec<NameMove>) -> Self {
+        let name = |(index, it): (usize, &NameMove)| ((it.directory, it.name().into()), index);
         let by_name = moves.iter().enumerate().map(name).collect();
         // A name that was used before could still lead to an older file.
         Self { hidden: format!("{HIDDEN}{}.", now().0), moves, by_name }
     }
 
-    fn hidden(&self, directory: Ino, name: &str) -> Option<&Move> {
+    fn hidden(&self, directory: Ino, name: &str) -> Option<&NameMove> {
         let index: usize = name.strip_prefix(&self.hidden)?.parse().ok()?;
         self.moves.get(index).filter(|it| it.directory == directory)
     }
 
-    fn named(&self, directory: Ino, name: &str) -> Option<&Move> {
+    fn named(&self, directory: Ino, name: &str) -> Option<&NameMove> {
         self.moves.get(*self.by_name.get(&(directory, name.into()))?)
     }
 
     fn renames(&self) -> Vec<Rename> {
-        let rename = |(index, it): (usize, &Move)| {
+        let rename = |(index, it): (usize, &NameMove)| {
             let to = Path::new(&directory_name(it.task)).join(&*it.path);
             match it.new {
                 Some(_) => {
@@ -218,9 +218,9 @@ impl Mounter {
     /// Changes names in task directories, so that the kernel knows the new files and tells the
     /// watchers. If this fails, the tasks get the new files all the same, by
     /// [`SecondLooks`](crate::serve::second_looks::SecondLooks).
-    pub(crate) fn rename(&self, moves: Vec<Move>) {
+    pub(crate) fn rename(&self, moves: Vec<NameMove>) {
         // A file may get the name of a directory, which has to go first.
-        let (gone, new): (Vec<Move>, Vec<Move>) =
+        let (gone, new): (Vec<NameMove>, Vec<NameMove>) =
             moves.into_iter().partition(|it| it.new.is_none());
         for moves in [gone, new] {
             if !moves.is_empty() {
@@ -229,7 +229,7 @@ impl Mounter {
         }
     }
 
-    fn rename_all(&self, moves: Vec<Move>) {
+    fn rename_all(&self, moves: Vec<NameMove>) {
         let batch = Arc::new(Batch::new(moves));
         self.renaming.store(Some(batch.clone()));
         let outcomes = self.order(&Order::Rename(batch.renames()));
@@ -281,7 +281,7 @@ impl Mounter {
 
     /// Kills a mounter. It may hang in the kernel until this worker answers it, so nobody waits for
     /// its end.
-    fn abandon(&self, Running { mut child, .. }: Running) {
+    fn abandon(&self, MounterProcess { mut child, .. }: MounterProcess) {
         self.pid.store(0, Ordering::Relaxed);
         let _dead = child.kill();
         let reap = move || child.wait();
@@ -290,7 +290,7 @@ impl Mounter {
         }
     }
 
-    fn start(&self) -> io::Result<Running> {
+    fn start(&self) -> io::Result<MounterProcess> {
         let (ours, theirs) = UnixStream::pair()?;
         ours.set_read_timeout(Some(SILENCE_TIMEOUT))?;
         ours.set_write_timeout(Some(SILENCE_TIMEOUT))?;
@@ -299,7 +299,7 @@ impl Mounter {
             .stdout(Stdio::from(self.mount.try_clone()?))
             .spawn()?;
         self.pid.store(child.id(), Ordering::Relaxed);
-        Ok(Running { child, socket: BufReader::new(ours) })
+        Ok(MounterProcess { child, socket: BufReader::new(ours) })
     }
 
     /// Whether a request to the filesystem comes from the mounter.
@@ -308,21 +308,26 @@ impl Mounter {
     }
 
     /// Answers a LOOKUP of the mounter.
-    pub(crate) fn lookup(&self, view: &View, directory: Ino, name: &[u8]) -> Result<Entry, Denied> {
+    pub(crate) fn lookup(
+        &self,
+        view: &View,
+        directory: Ino,
+        name: &[u8],
+    ) -> Result<LookupEntry, Denial> {
         let batch = self.renaming.load();
         let text = std::str::from_utf8(name).ok();
         if let (Some(batch), Some(name)) = (&*batch, text) {
-            let known = |ino: Option<Ino>, name_ttl| -> Result<Entry, Denied> {
-                let attr: Attr = view.attr(ino.ok_or(Denied::NoEntry)?)?;
-                Ok(Entry { attr, name_ttl })
+            let known = |ino: Option<Ino>, name_ttl| -> Result<LookupEntry, Denial> {
+                let attr: Attr = view.attr(ino.ok_or(Denial::NoEntry)?)?;
+                Ok(LookupEntry { attr, name_ttl })
             };
             if let Some(it) = batch.hidden(directory, name) {
-                return known(it.new, FOREVER);
+                return known(it.new, ENDLESS_CACHE_TIMEOUT);
             }
             if let Some(it) = batch.named(directory, name) {
                 // Only the mounter may get this answer: a task may have read the new file already.
                 // If the kernel never looked up the old file, it may be gone already.
-                return known(it.old, Duration::ZERO).map_err(|_gone| Denied::NoEntry);
+                return known(it.old, Duration::ZERO).map_err(|_gone| Denial::NoEntry);
             }
         }
         // The kernel asks twice for the directory of an ended task. First it checks the name that it
@@ -330,7 +335,7 @@ impl Mounter {
         // up again, and after ENOENT it would remember that the task has no directory.
         let is_first = || text.is_some_and(|name| self.forgetting.lock().remove(name));
         view.lookup_for_mounter(directory, name).map_err(|denied| match denied {
-            Denied::NoEntry if directory == Ino::ROOT && !is_first() => Denied::NotYours,
+            Denial::NoEntry if directory == Ino::ROOT && !is_first() => Denial::NotYours,
             denied => denied,
         })
     }
@@ -354,7 +359,7 @@ impl std::fmt::Debug for Mounter {
     }
 }
 
-impl Running {
+impl MounterProcess {
     fn ask(&mut self, order: &Order) -> io::Result<Vec<Outcome>> {
         let mut line = serde_json::to_vec(order)?;
         line.push(b'\n');

@@ -14,13 +14,13 @@ use std::sync::{Arc, OnceLock, Weak};
 
 use arc_swap::{ArcSwap, Guard};
 use fuser::{INodeNo, Notifier};
-use keyhole_domain::{Assignment, TaskId, Timestamp, ValueKey, Which};
-use keyhole_view::{Changes, FileState, Ino, ShownValue, View};
+use keyhole_domain::{Assignment, Selection, TaskId, Timestamp, ValueKey};
+use keyhole_view::{FileState, Ino, ShownValue, View, ViewChanges};
 use parking_lot::Mutex;
 
-use crate::memory::handles::Handles;
+use crate::memory::handles::HandleCounts;
 use crate::memory::registry::Task;
-use crate::memory::values::{SealedInMemory, Values};
+use crate::memory::values::{SealedInMemory, SealedValues};
 use crate::serve::mounter::Mounter;
 
 /// The published view of a worker. The filesystem and the view updater share it.
@@ -30,13 +30,13 @@ pub struct PublishedView {
     /// Locked while a thread makes a new view. Contains the assignment from which the last view was
     /// made, if there is one.
     making: Mutex<Option<Arc<Assignment>>>,
-    handles: Handles,
-    values: Values,
+    handles: HandleCounts,
+    values: SealedValues,
     kernel: OnceLock<Kernel>,
     sweep_wanted: OnceLock<SyncSender<()>>,
     /// The changes from before there was a connection to the kernel. The kernel still has to be
     /// told about these changes.
-    untold: Mutex<Changes>,
+    untold: Mutex<ViewChanges>,
     /// Values that stay although no task has them now.
     kept: Mutex<Kept>,
     /// The live tasks that are volumes.
@@ -59,7 +59,7 @@ struct Kernel {
 
 impl PublishedView {
     /// Begins with `view`: the empty view, or the view that an earlier worker left.
-    pub fn new(view: View, handles: Handles, values: Values) -> Arc<Self> {
+    pub fn new(view: View, handles: HandleCounts, values: SealedValues) -> Arc<Self> {
         Arc::new(Self {
             view: ArcSwap::from_pointee(view),
             making: Mutex::default(),
@@ -104,7 +104,7 @@ impl PublishedView {
 
     /// The values of the files. To publish an assignment, insert its values first. Only the thread
     /// that publishes may insert values.
-    pub fn values(&self) -> &Values {
+    pub fn values(&self) -> &SealedValues {
         &self.values
     }
 
@@ -137,8 +137,8 @@ impl PublishedView {
         assignment: &Assignment,
         live: &BTreeSet<TaskId>,
         now: Timestamp,
-    ) -> Changes {
-        self.publish_with([], Arc::new(assignment.clone()), live, now, Which::All)
+    ) -> ViewChanges {
+        self.publish_with([], Arc::new(assignment.clone()), live, now, Selection::All)
     }
 
     /// Like [`PublishedView::publish`], but also inserts the values that came with the assignment.
@@ -152,8 +152,8 @@ impl PublishedView {
         assignment: Arc<Assignment>,
         live: &BTreeSet<TaskId>,
         now: Timestamp,
-        changed: Which<&BTreeSet<TaskId>>,
-    ) -> Changes {
+        changed: Selection<&BTreeSet<TaskId>>,
+    ) -> ViewChanges {
         let mut last = self.making.lock();
         let incarnation = assignment.revision.incarnation;
         // At the end, this set has all values that may be unused after this change.
@@ -167,14 +167,14 @@ impl PublishedView {
         let before = last.replace(Arc::clone(&assignment));
         let (view, held) = (self.view(), |ino| self.handles.held(ino));
         let (next, mut changes) = match (before, changed) {
-            (Some(before), Which::Only(changed)) => {
+            (Some(before), Selection::Only(changed)) => {
                 let incarnation = before.revision.incarnation;
                 let entries = changed.iter().flat_map(|task| before.entries(*task));
                 let values = entries.flat_map(|task| task.grants.iter()).map(|grant| grant.value);
                 touched.extend(values.map(|key| ShownValue { incarnation, key }));
                 view.next_for(changed, &assignment, live, now, held)
             }
-            (None, _) | (_, Which::All) => {
+            (None, _) | (_, Selection::All) => {
                 touched.extend(self.values.places().into_iter().map(|(shown, _)| shown));
                 view.next(&assignment, live, now, held)
             }
@@ -203,7 +203,7 @@ impl PublishedView {
 
     /// Replaces the current view by a view without unused files. Returns the previous view and the
     /// changes. If nothing has changed, returns `None`.
-    fn sweep_in_place(&self) -> Option<(Arc<View>, Changes)> {
+    fn sweep_in_place(&self) -> Option<(Arc<View>, ViewChanges)> {
         let before = self.view.load_full();
         let (next, changes) = before.sweep(|ino| self.handles.held(ino))?;
         self.view.store(Arc::new(next));
@@ -216,7 +216,7 @@ impl PublishedView {
     /// Do not use FUSE_NOTIFY_INVAL_ENTRY to drop names. It waits for all lookups in the directory. If
     /// this worker is killed meanwhile, it cannot end before they are answered, and nobody answers
     /// them before it has ended.
-    fn tell_kernel(&self, changes: &Changes) {
+    fn tell_kernel(&self, changes: &ViewChanges) {
         let Some(kernel) = self.kernel.get() else {
             return merge(&mut self.untold.lock(), changes.clone());
         };
@@ -315,7 +315,7 @@ fn sweep_on_demand(wishes: &Receiver<()>, published_view: &Weak<PublishedView>) 
     }
 }
 
-fn merge(changes: &mut Changes, more: Changes) {
+fn merge(changes: &mut ViewChanges, more: ViewChanges) {
     changes.retired.extend(more.retired);
     changes.revoked.extend(more.revoked);
     changes.moves.extend(more.moves);

@@ -15,16 +15,16 @@ use std::time::Duration;
 
 use keyhole_domain::{SecretId, TaskId};
 use keyhole_view::ShownFile;
-use keyhole_view::readers::{Census, Process, Read, ReadersChange};
+use keyhole_view::readers::{Process, ProcessCensus, Read, ReadersChange};
 use parking_lot::Mutex;
 
 use crate::kernel::clock::now;
 use crate::kernel::processes::moment;
 use crate::memory::reader_journal::JournaledReaders;
 use crate::memory::registry::Task;
+use crate::memory::reload_history::ReloadHistory;
 use crate::memory::service_reads::{ServiceRead, ServiceReads};
-use crate::memory::told::ToldPrograms;
-use crate::serve::members::{MemberSearch, Members};
+use crate::serve::members::{MemberSearch, TaskMembers};
 use crate::serve::trials::Trials;
 use crate::serve::view_updater::UpdaterHandle;
 
@@ -35,7 +35,7 @@ const FORGET_INTERVAL: Duration = Duration::from_secs(60);
 #[derive(Debug, Clone)]
 pub struct ReaderBook {
     readers: Arc<Mutex<JournaledReaders>>,
-    programs: Arc<ToldPrograms>,
+    programs: Arc<ReloadHistory>,
     trials: Arc<Trials>,
     services: Arc<ServiceReads>,
     mount: PathBuf,
@@ -47,7 +47,7 @@ impl ReaderBook {
     /// `programs` says what the programs of the tasks were told, and `trials` which have survived that.
     pub fn new(
         readers: JournaledReaders,
-        programs: Arc<ToldPrograms>,
+        programs: Arc<ReloadHistory>,
         trials: Arc<Trials>,
         services: Arc<ServiceReads>,
         mount: PathBuf,
@@ -137,7 +137,7 @@ impl ReaderBook {
         task: &Task,
         secret: Option<SecretId>,
         search: &mut MemberSearch,
-    ) -> (Members, Census) {
+    ) -> (TaskMembers, ProcessCensus) {
         let mut members = search.of(task);
         let known = self.readers.lock().table().processes(task.id, secret);
         members.add_living(known);

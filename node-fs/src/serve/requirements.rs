@@ -6,7 +6,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use crate::kernel::processes;
-use crate::serve::caller::Callers;
+use crate::serve::caller::CallerResolver;
 
 /// The oldest kernel on which a node can run.
 pub const MINIMUM_KERNEL: (u32, u32) = (5, 10);
@@ -79,7 +79,7 @@ pub fn check_namespaces() -> Result<(), RequirementError> {
 }
 
 /// Checks that this process can find the cgroup of a caller. It tries this with itself.
-pub fn check_identity(callers: &Callers) -> Result<(), RequirementError> {
+pub fn check_identity(callers: &CallerResolver) -> Result<(), RequirementError> {
     let own = rustix::thread::gettid().as_raw_nonzero().get().cast_unsigned();
     let cgroup = callers.cgroup_of(own).ok().flatten().ok_or(RequirementError::NoIdentity)?;
     callers.lineage(cgroup).map(drop).map_err(|_| RequirementError::NoIdentity)

@@ -1,5 +1,5 @@
 //! Watches whether the main process of a task survives a new version. Its *trial* begins with its signal,
-//! or with the task's first read of the version, and lasts [`TRIAL_TIME`].
+//! or with the task's first read of the version, and lasts [`TRIAL_TIMEOUT`].
 //!
 //! Invariant: the end of a process is noted before its trial is over. So whoever sees no trial and then no
 //! end knows that the process has survived.
@@ -25,13 +25,13 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::kernel::cgroups::CgroupRoot;
 use crate::kernel::clock::now;
-use crate::kernel::processes::{Stat, TICKS_PER_SECOND, tick};
+use crate::kernel::processes::{ProcessStat, TICKS_PER_SECOND, tick};
 use crate::kernel::sys::pidfd_exit_status;
-use crate::serve::members::Members;
+use crate::serve::members::TaskMembers;
 use crate::serve::view_updater::UpdaterHandle;
 
 /// A process that ends within this time is taken to have died of the version.
-const TRIAL_TIME: Duration = Duration::from_secs(2);
+const TRIAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long an end is reported, in nanoseconds. Docker restarts a container at least once a minute.
 const KEPT_NANOS: u64 = 600 * 1_000_000_000;
 const TICK_NANOS: u64 = 1_000_000_000 / TICKS_PER_SECOND;
@@ -54,15 +54,16 @@ impl HeldProcess {
     pub fn hold(id: ProcessId) -> Option<Self> {
         let pidfd =
             pidfd_open(Pid::from_raw(id.pid.try_into().ok()?)?, PidfdFlags::empty()).ok()?;
-        let stat = Stat::read(id.pid).ok().filter(|stat| stat.start == id.start)?;
+        let stat = ProcessStat::read(id.pid).ok().filter(|stat| stat.start == id.start)?;
         Some(Self { pidfd, id, program: stat.program })
     }
 
     /// How the process has ended, as from wait(2). Older kernels tell this only until its parent has
     /// waited for it.
     fn exit_status(&self) -> Option<i32> {
-        let dead =
-            Stat::read(self.id.pid).ok().filter(|it| it.is_dead && it.start == self.id.start);
+        let dead = ProcessStat::read(self.id.pid)
+            .ok()
+            .filter(|it| it.is_dead && it.start == self.id.start);
         dead.and_then(|stat| stat.exit_status).or_else(|| pidfd_exit_status(&self.pidfd))
     }
 }
@@ -152,7 +153,7 @@ impl Trials {
         let (trials, task) = (self.clone(), file.task);
         self.runtime.spawn(async move {
             let search = move || {
-                let members = cgroup.map(|path| Members::of_cgroup(&path)).unwrap_or_default();
+                let members = cgroup.map(|path| TaskMembers::of_cgroup(&path)).unwrap_or_default();
                 let oldest = members
                     .tops()
                     .map(|(pid, stat)| stat.id(pid))
@@ -226,7 +227,7 @@ impl Trials {
         values: impl IntoIterator<Item = ValueKey>,
         shown: Timestamp,
     ) -> &'a mut Trial {
-        let until = Instant::now() + TRIAL_TIME;
+        let until = Instant::now() + TRIAL_TIMEOUT;
         let trial = table.running.entry(task).or_insert_with(|| {
             let service = self.updater.assignment().find(task).map(|it| it.service.to_string());
             Trial {

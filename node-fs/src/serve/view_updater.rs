@@ -16,32 +16,32 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, TryRecvError, channel};
 use std::time::{Duration, Instant};
 
-use keyhole_domain::{Assignment, Revision, ServiceId, TaskId, Timestamp, ValueKey, Which};
-use keyhole_view::{End, Offline, Refusal, ShownValue, View};
+use keyhole_domain::{Assignment, Revision, Selection, ServiceId, TaskId, Timestamp, ValueKey};
+use keyhole_view::{OfflineTasks, ShownValue, TaskEnd, TaskRefusal, View};
 use tokio::sync::{oneshot, watch};
 
 use crate::kernel::clock::now;
-use crate::memory::registry::{LiveTasks, Registry, RegistryError, Task};
+use crate::memory::registry::{LiveTasks, RegistryError, Task, TaskRegistry};
 use crate::memory::state_memfd::{SavedState, StateMemory, TaskState};
-use crate::memory::value_memory::Place;
+use crate::memory::value_memory::Extent;
 use crate::memory::values::SealedInMemory;
-use crate::serve::caller::Callers;
+use crate::serve::caller::CallerResolver;
 use crate::serve::published_view::PublishedView;
 
 /// The time between two checks whether the saved state is out of date. Only an idle view updater
 /// makes these checks. For example, a sweep may have dropped files that nobody uses any more.
-const TIDY: Duration = Duration::from_secs(1);
+const TIDY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A complete change of the node's assignment.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Change {
+pub struct AssignmentChange {
     /// The node's whole assignment from now on.
     pub assignment: Arc<Assignment>,
     /// The values that came with the assignment.
     pub values: Vec<(ValueKey, SealedInMemory)>,
 }
 
-impl Change {
+impl AssignmentChange {
     /// Merges this change with a newer change. The result has the newer assignment, and the values
     /// from both changes that this assignment needs. The older assignment need not be shown,
     /// because the newer assignment is complete.
@@ -63,7 +63,7 @@ impl Change {
 #[derive(Debug)]
 enum Event {
     /// The managers sent a change.
-    Assigned(Change),
+    Assigned(AssignmentChange),
     /// A task has to be registered. The result is sent through the `Sender`.
     Registered(Task, oneshot::Sender<Result<(), RegistryError>>),
     /// A registered task has to start although no manager is in reach. The answer says whether it has
@@ -87,12 +87,12 @@ enum Event {
 /// The view updater is gone. This happens only when the worker ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the node's worker is ending; try again")]
-pub struct Ending;
+pub struct UpdaterGone;
 
 /// The assignment and the tasks that are shown now. Other parts of the worker can wait until this
 /// value changes.
 #[derive(Debug, Clone, Default)]
-struct Published {
+struct PublishedState {
     /// The assignment that the view was made from.
     assignment: Arc<Assignment>,
     /// The live tasks.
@@ -105,7 +105,7 @@ struct Published {
 pub struct UpdaterHandle {
     events: Sender<Event>,
     published_view: Arc<PublishedView>,
-    published: watch::Receiver<Published>,
+    published: watch::Receiver<PublishedState>,
 }
 
 impl UpdaterHandle {
@@ -115,8 +115,8 @@ impl UpdaterHandle {
     }
 
     /// Sends a change to the updater. [`UpdaterHandle::shown`] says when the change is shown.
-    pub fn assign(&self, change: Change) -> Result<(), Ending> {
-        self.events.send(Event::Assigned(change)).map_err(|_| Ending)
+    pub fn assign(&self, change: AssignmentChange) -> Result<(), UpdaterGone> {
+        self.events.send(Event::Assigned(change)).map_err(|_| UpdaterGone)
     }
 
     /// Tells the updater that the stream of assignments has ended. The next change will come with
@@ -127,18 +127,18 @@ impl UpdaterHandle {
     }
 
     /// Registers a task. From now on, the processes in the task's cgroup belong to the task.
-    pub async fn register(&self, task: Task) -> Result<Result<(), RegistryError>, Ending> {
+    pub async fn register(&self, task: Task) -> Result<Result<(), RegistryError>, UpdaterGone> {
         let (done, answer) = oneshot::channel();
-        self.events.send(Event::Registered(task, done)).map_err(|_| Ending)?;
-        answer.await.map_err(|_| Ending)
+        self.events.send(Event::Registered(task, done)).map_err(|_| UpdaterGone)?;
+        answer.await.map_err(|_| UpdaterGone)
     }
 
     /// Ends a task. When this returns, the task sees no secrets any more. `None` if there was no
     /// such task.
-    pub async fn end(&self, task: TaskId) -> Result<Option<Arc<Task>>, Ending> {
+    pub async fn end(&self, task: TaskId) -> Result<Option<Arc<Task>>, UpdaterGone> {
         let (done, answer) = oneshot::channel();
-        self.events.send(Event::Ended(task, done)).map_err(|_| Ending)?;
-        answer.await.map_err(|_| Ending)
+        self.events.send(Event::Ended(task, done)).map_err(|_| UpdaterGone)?;
+        answer.await.map_err(|_| UpdaterGone)
     }
 
     /// Notes the id of a task's service.
@@ -157,10 +157,10 @@ impl UpdaterHandle {
 
     /// Gives a registered task the files that another task of its service has, or had until recently.
     /// Returns false if there is no such task.
-    pub async fn start_offline(&self, task: TaskId) -> Result<bool, Ending> {
+    pub async fn start_offline(&self, task: TaskId) -> Result<bool, UpdaterGone> {
         let (done, answer) = oneshot::channel();
-        self.events.send(Event::Offline(task, done)).map_err(|_| Ending)?;
-        answer.await.map_err(|_| Ending)
+        self.events.send(Event::Offline(task, done)).map_err(|_| UpdaterGone)?;
+        answer.await.map_err(|_| UpdaterGone)
     }
 
     /// Takes the files from all tasks for this reason, because the node was removed from its cluster.
@@ -201,39 +201,39 @@ impl UpdaterHandle {
     }
 
     /// Waits until a revision other than `than` is shown, and returns the shown revision.
-    pub async fn shown(&self, than: Option<Revision>) -> Result<Revision, Ending> {
+    pub async fn shown(&self, than: Option<Revision>) -> Result<Revision, UpdaterGone> {
         let mut published = self.published.clone();
-        let other = |now: &Published| Some(now.assignment.revision) != than;
-        published.wait_for(other).await.map(|now| now.assignment.revision).map_err(|_| Ending)
+        let other = |now: &PublishedState| Some(now.assignment.revision) != than;
+        published.wait_for(other).await.map(|now| now.assignment.revision).map_err(|_| UpdaterGone)
     }
 
     /// Waits until the task's files are shown, or until the task is refused with a reason.
-    pub async fn settled(&self, task: TaskId) -> Result<Result<(), Refusal>, Ending> {
+    pub async fn settled(&self, task: TaskId) -> Result<Result<(), TaskRefusal>, UpdaterGone> {
         let mut published = self.published.clone();
         loop {
             published.borrow_and_update();
             if let Some(standing) = standing(&self.published_view.view(), task) {
                 return Ok(standing);
             }
-            published.changed().await.map_err(|_| Ending)?;
+            published.changed().await.map_err(|_| UpdaterGone)?;
         }
     }
 }
 
 /// Reports each change of what callers see.
 #[derive(Debug)]
-pub struct ViewChanges(watch::Receiver<Published>);
+pub struct ViewChanges(watch::Receiver<PublishedState>);
 
 impl ViewChanges {
     /// Waits for the next change.
-    pub async fn next(&mut self) -> Result<(), Ending> {
-        self.0.changed().await.map_err(|_| Ending)
+    pub async fn next(&mut self) -> Result<(), UpdaterGone> {
+        self.0.changed().await.map_err(|_| UpdaterGone)
     }
 }
 
 /// Whether a task's files are shown, or why the task is refused. `None` while its files have not
 /// arrived.
-pub fn standing(view: &View, task: TaskId) -> Option<Result<(), Refusal>> {
+pub fn standing(view: &View, task: TaskId) -> Option<Result<(), TaskRefusal>> {
     match view.refusals().get(&task) {
         Some(refusal) => Some(Err(refusal.clone())),
         None => view.shows(task).then_some(Ok(())),
@@ -248,11 +248,11 @@ pub struct UpdaterStart {
     /// The memory in which the state is saved for the next worker.
     pub memory: StateMemory,
     /// The live tasks.
-    pub registry: Registry,
+    pub registry: TaskRegistry,
     /// The published view, which already shows `saved` with its values.
     pub published_view: Arc<PublishedView>,
     /// Identifies callers. The updater tells `callers` which cgroups are tasks.
-    pub callers: Arc<Callers>,
+    pub callers: Arc<CallerResolver>,
     /// How long after a task's end another task of its service can start without a manager.
     pub offline_grace: Duration,
 }
@@ -261,20 +261,20 @@ pub struct UpdaterStart {
 #[derive(Debug)]
 pub struct ViewUpdater {
     published_view: Arc<PublishedView>,
-    callers: Arc<Callers>,
+    callers: Arc<CallerResolver>,
     offline_grace: Duration,
     assignment: Arc<Assignment>,
-    offline: Offline,
-    registry: Registry,
+    offline: OfflineTasks,
+    registry: TaskRegistry,
     memory: StateMemory,
     mounted: Timestamp,
     worker_starts: u64,
     node: String,
-    refused: BTreeMap<TaskId, Refusal>,
+    refused: BTreeMap<TaskId, TaskRefusal>,
     events: Receiver<Event>,
     /// An event that was already taken out of `events`, but has to be handled later.
     waiting: Option<Event>,
-    published: watch::Sender<Published>,
+    published: watch::Sender<PublishedState>,
     /// The view that was saved last. `None` while the shown view is newer than the saved state.
     saved: Option<Arc<View>>,
     tidied: Instant,
@@ -283,7 +283,7 @@ pub struct ViewUpdater {
     /// The live tasks, for the other parts of the worker. `None` if they have changed.
     tasks: Option<Arc<LiveTasks>>,
     /// The tasks whose saved state may be out of date.
-    unsaved: Which<BTreeSet<TaskId>>,
+    unsaved: Selection<BTreeSet<TaskId>>,
     /// Gets each assignment that is shown.
     follower: Option<Sender<Arc<Assignment>>>,
 }
@@ -295,7 +295,7 @@ impl ViewUpdater {
         let UpdaterStart { saved, memory, registry, published_view, callers, offline_grace } =
             start;
         let (events, receiver) = channel();
-        let (published, published_out) = watch::channel(Published::default());
+        let (published, published_out) = watch::channel(PublishedState::default());
         let handle = UpdaterHandle {
             events,
             published_view: published_view.clone(),
@@ -321,12 +321,12 @@ impl ViewUpdater {
             tidied: Instant::now(),
             storing: true,
             tasks: None,
-            unsaved: Which::All,
+            unsaved: Selection::All,
             follower: None,
         };
         // Use the time of the saved state, because the last worker may already have shown this
         // view. The times of its files must not change.
-        updater.show_at(at, Vec::new(), Which::All);
+        updater.show_at(at, Vec::new(), Selection::All);
         (updater, handle)
     }
 
@@ -356,7 +356,7 @@ impl ViewUpdater {
         }
         loop {
             // Each check looks at all tasks. So if events come quickly, not every event has a check.
-            let left = TIDY.saturating_sub(self.tidied.elapsed());
+            let left = TIDY_INTERVAL.saturating_sub(self.tidied.elapsed());
             if left.is_zero() {
                 self.tidy();
                 self.tidied = Instant::now();
@@ -413,7 +413,7 @@ impl ViewUpdater {
                 let _gone = done.send(started);
             }
             Event::Removed(reason) => {
-                self.offline = Offline::default();
+                self.offline = OfflineTasks::default();
                 // All tasks lose their files at once. So no new task can get the files of another one.
                 for task in self.registry.ids().clone() {
                     self.refuse(task, reason.clone());
@@ -459,7 +459,7 @@ impl ViewUpdater {
             self.tasks = self.tasks.take().map(|_old| tasks.clone());
             self.published.send_modify(|now| now.tasks = tasks);
             self.saved = None;
-            if let Which::Only(unsaved) = &mut self.unsaved {
+            if let Selection::Only(unsaved) = &mut self.unsaved {
                 unsaved.insert(task);
             }
         }
@@ -498,7 +498,7 @@ impl ViewUpdater {
         let assigned = self.assignment.find(task);
         let Some(assigned) = assigned.or(self.offline.started(task)).cloned() else { return };
         if !self.offline_grace.is_zero() {
-            self.offline.ended(&assigned, End { at: now(), service });
+            self.offline.ended(&assigned, TaskEnd { at: now(), service });
         }
         self.tidy_offline();
     }
@@ -513,7 +513,7 @@ impl ViewUpdater {
     /// Merges `change` with the newer changes that already wait. Secrets may change faster than
     /// this node can show the changes. With merged changes, callers are then only one change
     /// behind, not many changes.
-    fn newest(&mut self, mut change: Change) -> Change {
+    fn newest(&mut self, mut change: AssignmentChange) -> AssignmentChange {
         while let Ok(event) = self.events.try_recv() {
             match event {
                 Event::Assigned(newer) if newer.is_of(change.assignment.revision.incarnation) => {
@@ -539,8 +539,8 @@ impl ViewUpdater {
     /// node stays. But a restore of the cluster from a backup begins a new incarnation. In a new
     /// incarnation, the same version may have other bytes. These bytes are shown in a new file,
     /// which replaces the old file in one step.
-    fn assign(&mut self, change: Change) {
-        let Change { assignment, mut values } = change;
+    fn assign(&mut self, change: AssignmentChange) {
+        let AssignmentChange { assignment, mut values } = change;
         let incarnation = assignment.revision.incarnation;
         for (key, value) in &mut values {
             if let Some(held) =
@@ -554,7 +554,7 @@ impl ViewUpdater {
         }
         if self.assignment.revision.incarnation != incarnation {
             // The same versions may have other values now.
-            self.offline = Offline::default();
+            self.offline = OfflineTasks::default();
         }
         self.assignment = assignment;
         self.offline.assigned(&self.assignment, self.registry.ids());
@@ -562,13 +562,13 @@ impl ViewUpdater {
     }
 
     fn show(&mut self, values: Vec<(ValueKey, SealedInMemory)>) {
-        self.show_at(now(), values, Which::Only(BTreeSet::new()));
+        self.show_at(now(), values, Selection::Only(BTreeSet::new()));
     }
 
     /// Shows a change of the registry: this task has started or ended.
     fn show_task(&mut self, task: TaskId) {
         self.tasks = None;
-        self.show_at(now(), Vec::new(), Which::Only(BTreeSet::from([task])));
+        self.show_at(now(), Vec::new(), Selection::Only(BTreeSet::from([task])));
     }
 
     /// Shows the current assignment to the registered tasks. `at` becomes the time of new files.
@@ -577,23 +577,23 @@ impl ViewUpdater {
         &mut self,
         at: Timestamp,
         values: Vec<(ValueKey, SealedInMemory)>,
-        registered: Which<BTreeSet<TaskId>>,
+        registered: Selection<BTreeSet<TaskId>>,
     ) {
         self.saved = None;
         let assignment = self.offline.add_to(&self.assignment);
         let shown = self.published_view.assignment();
         let touched = match (registered, shown) {
-            (Which::Only(mut touched), Some(shown)) => {
+            (Selection::Only(mut touched), Some(shown)) => {
                 touched.extend(shown.changed_tasks(&assignment));
-                Which::Only(touched)
+                Selection::Only(touched)
             }
-            (Which::All, _) | (_, None) => Which::All,
+            (Selection::All, _) | (_, None) => Selection::All,
         };
         // The saved state of these tasks has to change now. It has to change again when the new view is
         // there.
         match (&mut self.unsaved, &touched) {
-            (Which::Only(unsaved), Which::Only(touched)) => unsaved.extend(touched),
-            (unsaved, _) => *unsaved = Which::All,
+            (Selection::Only(unsaved), Selection::Only(touched)) => unsaved.extend(touched),
+            (unsaved, _) => *unsaved = Selection::All,
         }
         if self.save(at, &values) {
             self.unsaved.clone_from(&touched);
@@ -610,7 +610,7 @@ impl ViewUpdater {
         self.log_refusals();
         let tasks =
             self.tasks.get_or_insert_with(|| Arc::new(self.registry.tasks().clone())).clone();
-        self.published.send_replace(Published { assignment: self.assignment.clone(), tasks });
+        self.published.send_replace(PublishedState { assignment: self.assignment.clone(), tasks });
         self.tell_follower();
     }
 
@@ -663,7 +663,7 @@ impl ViewUpdater {
         let held = self.published_view.values();
         let dropped = held.memory().take_dropped();
         let incarnation = self.assignment.revision.incarnation;
-        let arriving: BTreeMap<ShownValue, Place> = arriving
+        let arriving: BTreeMap<ShownValue, Extent> = arriving
             .iter()
             .map(|(key, value)| (ShownValue { incarnation, key: *key }, value.place()))
             .collect();
@@ -671,8 +671,8 @@ impl ViewUpdater {
             arriving.get(value).copied().or_else(|| held.get(value).map(|held| held.place()))
         };
         let changed: BTreeSet<TaskId> = match &self.unsaved {
-            Which::Only(changed) => changed.clone(),
-            Which::All => {
+            Selection::Only(changed) => changed.clone(),
+            Selection::All => {
                 let assigned = self.assignment.tasks.iter().map(|task| task.id);
                 let known = self.memory.tasks().chain(assigned).chain(view.tasks());
                 known.chain(self.registry.ids().iter().copied()).collect()
@@ -696,7 +696,7 @@ impl ViewUpdater {
         // If saving fails, the change is shown anyway. A task that loses a secret has to lose it
         // now. The next worker may then learn of this only from a manager.
         if let Err(error) = self.memory.save(&rest, tasks, place) {
-            self.unsaved = Which::All;
+            self.unsaved = Selection::All;
             tracing::error!(%error, "cannot save the state for the next worker");
             held.memory().put_back(dropped);
             return false;
@@ -704,7 +704,7 @@ impl ViewUpdater {
         if let Err(error) = held.memory().reclaim(dropped) {
             tracing::error!(%error, "cannot free the memory of old values");
         }
-        self.unsaved = Which::Only(BTreeSet::new());
+        self.unsaved = Selection::Only(BTreeSet::new());
         true
     }
 }

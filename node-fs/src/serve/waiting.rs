@@ -15,22 +15,22 @@ use std::time::Duration;
 
 use fuser::{Errno, ReplyAttr};
 use keyhole_domain::TaskId;
-use keyhole_view::{Denied, Ino, View};
+use keyhole_view::{Denial, Ino, View};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
 use crate::kernel::processes::read_text;
-use crate::kernel::shortage::known;
+use crate::kernel::shortage::ok_unless_shortage;
 use crate::serve::answers::{attributes, errno};
-use crate::serve::view_updater::{Ending, UpdaterHandle};
+use crate::serve::view_updater::{UpdaterGone, UpdaterHandle};
 
 /// The time between two looks at the signals of the waiting threads.
 const SIGNAL_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A request for the attributes of a directory, which is not answered yet.
 #[derive(Debug)]
-pub struct Held {
+pub struct HeldRequest {
     /// The task whose files the thread waits for.
     pub task: TaskId,
     /// The directory.
@@ -41,12 +41,12 @@ pub struct Held {
     pub reply: ReplyAttr,
 }
 
-impl Held {
+impl HeldRequest {
     fn answer(self, view: &View) {
         let attr = match view.shows(self.task) {
             true => view.attr(self.ino),
             // The managers have refused the task, or it was removed.
-            false => Err(Denied::NotYours),
+            false => Err(Denial::NotYours),
         };
         match attr {
             Ok(attr) => self.reply.attr(&attr.ttl, &attributes(&attr)),
@@ -57,14 +57,14 @@ impl Held {
 
 /// All requests that wait for files.
 #[derive(Debug, Default)]
-pub struct Waiting {
-    held: Mutex<Vec<Held>>,
+pub struct WaitingRequests {
+    held: Mutex<Vec<HeldRequest>>,
     news: Notify,
 }
 
-impl Waiting {
+impl WaitingRequests {
     /// Answers the request when the files of its task are there.
-    pub fn hold(&self, request: Held) {
+    pub fn hold(&self, request: HeldRequest) {
         self.held.lock().push(request);
         self.news.notify_one();
     }
@@ -80,7 +80,7 @@ impl Waiting {
         self: Arc<Self>,
         updater: UpdaterHandle,
         why: impl Fn() -> String,
-    ) -> Result<(), Ending> {
+    ) -> Result<(), UpdaterGone> {
         let mut changes = updater.changes();
         let mut told = BTreeSet::new();
         loop {
@@ -102,10 +102,10 @@ impl Waiting {
     }
 
     fn answer(&self, view: &View) {
-        let is_due = |request: &mut Held| !view.is_awaited(request.task);
-        let due: Vec<Held> = self.held.lock().extract_if(.., is_due).collect();
+        let is_due = |request: &mut HeldRequest| !view.is_awaited(request.task);
+        let due: Vec<HeldRequest> = self.held.lock().extract_if(.., is_due).collect();
         due.into_iter().for_each(|request| request.answer(view));
-        let interrupted: Vec<Held> =
+        let interrupted: Vec<HeldRequest> =
             self.held.lock().extract_if(.., |request| is_interrupted(request.tid)).collect();
         interrupted.into_iter().for_each(|request| request.reply.error(Errno::EINTR));
     }
@@ -115,14 +115,14 @@ impl Waiting {
     pub fn give_back(&self) {
         // After ESTALE, the kernel looks up the whole path once more.
         let all = std::mem::take(&mut *self.held.lock());
-        all.into_iter().for_each(|request| request.reply.error(errno(Denied::Stale)));
+        all.into_iter().for_each(|request| request.reply.error(errno(Denial::Stale)));
     }
 }
 
 /// Whether a signal has to end or interrupt a waiting thread. If this process lacks descriptors, look
 /// again later.
 fn is_interrupted(tid: u32) -> bool {
-    match known(read_text(tid, "status")) {
+    match ok_unless_shortage(read_text(tid, "status")) {
         Ok(Some(status)) => ends_the_wait(&status),
         // Without the file, the thread is dead.
         Ok(None) => true,

@@ -24,19 +24,19 @@ use tonic::transport::server::UdsConnectInfo;
 use tonic::{Request, Response, Status};
 
 use keyhole_wire::records;
-pub use tasks::{TaskError, Tasks, Which};
+pub use tasks::{CgroupSelector, TaskControl, TaskError};
 pub(crate) use tasks::{age, check_service};
 
 use crate::cluster::join::Membership;
 use crate::memory::registry::{RegistryError, Task, TaskKind};
 use crate::serve::view_updater::standing;
-use crate::tasks::servers::End;
+use crate::tasks::servers::ShutdownSignal;
 
 /// How long `keyhole run` and `keyhole task add` wait for the task's files if the caller gives no
 /// time.
-const DEFAULT_WAIT: Duration = Duration::from_secs(10);
+const DEFAULT_FILES_TIMEOUT: Duration = Duration::from_secs(10);
 /// The longest time for which a caller can wait for the task's files.
-const MAX_WAIT: Duration = Duration::from_secs(600);
+const MAX_FILES_TIMEOUT: Duration = Duration::from_secs(600);
 /// The largest request in bytes.
 const MAX_REQUEST: usize = 64 << 10;
 
@@ -54,18 +54,22 @@ pub struct NodeFacts {
 /// The gRPC service `Control`. Its clones share the tasks and the facts.
 #[derive(Debug, Clone)]
 pub struct ControlApi {
-    tasks: Arc<Tasks>,
+    tasks: Arc<TaskControl>,
     facts: Arc<NodeFacts>,
 }
 
 impl ControlApi {
     /// Creates the gRPC service for the tasks of a node.
-    pub fn new(tasks: Arc<Tasks>, facts: NodeFacts) -> Self {
+    pub fn new(tasks: Arc<TaskControl>, facts: NodeFacts) -> Self {
         Self { tasks, facts: Arc::new(facts) }
     }
 
     /// Serves the control socket `listener`, which the supervisor has made, until this worker ends.
-    pub async fn serve(self, listener: UnixListener, end: End) -> Result<(), ServeError> {
+    pub async fn serve(
+        self,
+        listener: UnixListener,
+        end: ShutdownSignal,
+    ) -> Result<(), ServeError> {
         listener.set_nonblocking(true)?;
         let listener = tokio::net::UnixListener::from_std(listener)?;
         let service = ControlServer::new(self).max_decoding_message_size(MAX_REQUEST);
@@ -139,8 +143,8 @@ fn caller<T>(request: &Request<T>) -> Option<u32> {
 
 fn wait(millis: u32) -> Duration {
     match millis {
-        0 => DEFAULT_WAIT,
-        millis => Duration::from_millis(millis.into()).min(MAX_WAIT),
+        0 => DEFAULT_FILES_TIMEOUT,
+        millis => Duration::from_millis(millis.into()).min(MAX_FILES_TIMEOUT),
     }
 }
 
@@ -163,8 +167,8 @@ impl Control for ControlApi {
         use v1::add_task_request::Which as Wire;
         let request = request.into_inner();
         let which = match request.which {
-            Some(Wire::Cgroup(path)) => Which::Cgroup(path.into()),
-            Some(Wire::Pid(pid)) => Which::Process(pid),
+            Some(Wire::Cgroup(path)) => CgroupSelector::Cgroup(path.into()),
+            Some(Wire::Pid(pid)) => CgroupSelector::Process(pid),
             None => return Err(Status::invalid_argument("give a cgroup's directory or a pid")),
         };
         let (delegated, wait) = (request.allow_delegated, wait(request.wait_millis));

@@ -14,8 +14,8 @@ use std::sync::Arc;
 use tokio::io::AsyncWriteExt;
 use tokio::net::UnixStream;
 
-use crate::tasks::control::Tasks;
-use crate::tasks::servers::{End, answer_each};
+use crate::tasks::control::TaskControl;
+use crate::tasks::servers::{ShutdownSignal, answer_each};
 
 /// systemd refuses a credential of more than 1 MiB, and then does not start the unit. There is no other
 /// way to tell it that something is wrong.
@@ -24,9 +24,9 @@ const TOO_LONG: usize = (1 << 20) + 1;
 /// Serves the socket until this worker ends.
 pub async fn serve(
     listener: UnixListener,
-    tasks: Arc<Tasks>,
+    tasks: Arc<TaskControl>,
     mount: &Path,
-    end: End,
+    end: ShutdownSignal,
 ) -> io::Result<()> {
     let greeting = format!("The secrets are in {}.\n", mount.display());
     let answer = |connection| {
@@ -40,7 +40,11 @@ pub async fn serve(
     answer_each(listener, end, answer).await
 }
 
-async fn answer(connection: UnixStream, tasks: &Arc<Tasks>, greeting: &str) -> io::Result<()> {
+async fn answer(
+    connection: UnixStream,
+    tasks: &Arc<TaskControl>,
+    greeting: &str,
+) -> io::Result<()> {
     let pid = connection.peer_cred()?.pid().and_then(|pid| u32::try_from(pid).ok());
     let peer = connection.into_std()?;
     let address = peer.peer_addr()?;

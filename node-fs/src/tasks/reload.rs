@@ -3,7 +3,7 @@
 //!
 //! Invariants: a program is told after its task sees the new version, and once for each version. Of the
 //! tasks of one service, the next program is told only when the previous one has read the new version, or
-//! after [`PACE`]. So they do not all reload at the same moment. The node runs no command of a user:
+//! after [`READ_TIMEOUT`]. So they do not all reload at the same moment. The node runs no command of a user:
 //! it sends a signal, or asks systemd.
 
 mod program;
@@ -23,29 +23,29 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::kernel::cgroups::CgroupRoot;
 use crate::kernel::clock::now;
 use crate::memory::registry::Task;
-use crate::memory::told::{Told, ToldPrograms};
+use crate::memory::reload_history::{LastReload, ReloadHistory};
 use crate::serve::trials::{HeldProcess, Trials};
 use crate::serve::view_updater::UpdaterHandle;
 use program::ReloadError;
 
-pub use reads::Reads;
+pub use reads::AwaitedReads;
 
 /// How long the program of one task may take to read the new version before the next one of the same
 /// service is told.
-const PACE: Duration = Duration::from_secs(5);
+const READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a program that has just started may take until it handles the signal. Before that, most
 /// signals would end it.
-const START: Duration = Duration::from_secs(10);
+const START_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time between two looks at a program that has just started.
-const LOOK: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Tells programs of new versions.
 #[derive(Debug)]
-pub struct Reloads {
+pub struct Reloader {
     root: Arc<CgroupRoot>,
     updater: UpdaterHandle,
-    told: Arc<ToldPrograms>,
-    reads: Arc<Reads>,
+    told: Arc<ReloadHistory>,
+    reads: Arc<AwaitedReads>,
     trials: Arc<Trials>,
     /// The assignment that tasks see.
     shown: Mutex<Arc<Assignment>>,
@@ -54,13 +54,13 @@ pub struct Reloads {
     due: Mutex<BTreeMap<ServiceName, BTreeSet<TaskId>>>,
 }
 
-impl Reloads {
-    /// Nothing is told before [`Reloads::run`].
+impl Reloader {
+    /// Nothing is told before [`Reloader::run`].
     pub fn new(
         root: Arc<CgroupRoot>,
         updater: UpdaterHandle,
-        told: Arc<ToldPrograms>,
-        reads: Arc<Reads>,
+        told: Arc<ReloadHistory>,
+        reads: Arc<AwaitedReads>,
         trials: Arc<Trials>,
     ) -> Arc<Self> {
         let (shown, due) = (Mutex::default(), Mutex::default());
@@ -74,7 +74,7 @@ impl Reloads {
         let (shown, runtime) = (self.updater.follow(), Handle::current());
         let look = move || {
             // If this takes longer, something hangs. The other programs need not wait for it.
-            let _late = runtime.block_on(async { timeout(START, readable).await });
+            let _late = runtime.block_on(async { timeout(START_TIMEOUT, readable).await });
             shown.into_iter().for_each(|next| self.look(next, &runtime));
         };
         std::thread::Builder::new().name("reload".to_owned()).spawn(look)?;
@@ -126,7 +126,7 @@ impl Reloads {
 
     async fn tell(&self, id: TaskId) {
         let Some(task) = self.updater.tasks().get(&id).cloned() else { return };
-        let deadline = Instant::now() + START;
+        let deadline = Instant::now() + START_TIMEOUT;
         let (how, found) = loop {
             let Some(how) = self.assigned(id).and_then(|assigned| assigned.on_rotate) else {
                 return;
@@ -139,13 +139,13 @@ impl Reloads {
             if !found.iter().any(is_starting) || Instant::now() > deadline {
                 break (how, found);
             }
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         };
         // The files may have changed again meanwhile, and the program reads those of now.
         let Some(assigned) = self.assigned(id).filter(|task| self.told.is_outdated(task)) else {
             return;
         };
-        let news = self.told.news(&assigned);
+        let news = self.told.pending(&assigned);
         let is_restart =
             matches!(how, OnRotate::Signal(signal) if signal.number() == libc::SIGTERM);
         let watched = found.iter().filter_map(|process| HeldProcess::hold(process.id)).collect();
@@ -156,13 +156,13 @@ impl Reloads {
             OnRotate::Reload => self.reload_unit(&task).await,
         };
         // After a failure, too: the next attempt would fail in the same way.
-        self.told.note(&assigned, Told { how, at: now() });
+        self.told.note(&assigned, LastReload { how, at: now() });
         let service = &task.service;
         match done {
             Ok(whom) => {
                 tracing::info!(task = %id, service, %how, whom, "told a program of a new version");
-                if timeout(PACE, read).await.is_err() {
-                    let waited = PACE.as_secs();
+                if timeout(READ_TIMEOUT, read).await.is_err() {
+                    let waited = READ_TIMEOUT.as_secs();
                     tracing::warn!(task = %id, service, %how, whom, waited, "the program was told of a new version, and has not read it");
                 }
             }

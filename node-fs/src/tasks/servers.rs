@@ -22,7 +22,7 @@ pub struct Servers {
 impl Servers {
     /// Starts a server. It gets a future that is ready when the server has to accept no more
     /// connections. It then answers what it has begun, and returns.
-    pub fn start<F>(&mut self, serve: impl FnOnce(End) -> F)
+    pub fn start<F>(&mut self, serve: impl FnOnce(ShutdownSignal) -> F)
     where
         F: Future<Output = ()> + Send + 'static,
     {
@@ -38,12 +38,12 @@ impl Servers {
 }
 
 /// Is ready when a server has to end.
-pub type End = std::pin::Pin<Box<dyn Future<Output = ()> + Send>>;
+pub type ShutdownSignal = std::pin::Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// Accepts connections until `end`, and returns when all of them are answered.
 pub async fn answer_each<F>(
     listener: UnixListener,
-    mut end: End,
+    mut end: ShutdownSignal,
     answer: impl Fn(UnixStream) -> F,
 ) -> io::Result<()>
 where

@@ -24,16 +24,16 @@ use tokio::sync::{Mutex, Notify};
 use tokio::time::Instant;
 
 use crate::kernel::mountinfo;
-use crate::tasks::control::{TaskError, Tasks, age, check_service};
-use store::{Engine, Mount, Store};
+use crate::tasks::control::{TaskControl, TaskError, age, check_service};
+use store::{ContainerEngine, VolumeMount, VolumeStore};
 
 /// How long after an engine has freed a volume the node looks whether a container still has it.
 /// Until then, the engine may ask for the same volume again.
-const RELEASE: Duration = Duration::from_secs(2);
+const RELEASE_DELAY: Duration = Duration::from_secs(2);
 /// The time between two searches for volumes that no container has any more.
-const SEARCH: Duration = Duration::from_secs(60);
+const SEARCH_INTERVAL: Duration = Duration::from_secs(60);
 /// How long a volume may be mounted before a container has it.
-const START: Duration = Duration::from_secs(300);
+const START_TIMEOUT: Duration = Duration::from_secs(300);
 /// The time between two attempts to write the list of volumes.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -43,10 +43,10 @@ type Asked = HashMap<(String, String), Arc<Mutex<()>>>;
 /// The volumes of this node.
 #[derive(Debug)]
 pub struct Volumes {
-    tasks: Arc<Tasks>,
+    tasks: Arc<TaskControl>,
     /// Where the directories are mounted, each with its task's id as name.
     folder: PathBuf,
-    store: Mutex<Store>,
+    store: Mutex<VolumeStore>,
     times: Mutex<Times>,
     asked: Mutex<Asked>,
     look: Notify,
@@ -62,11 +62,15 @@ struct Times {
 
 impl Volumes {
     /// Opens the list in the data folder. The tasks' directories are mounted in `folder`.
-    pub fn open(data: &Path, folder: PathBuf, tasks: Arc<Tasks>) -> std::io::Result<Arc<Self>> {
+    pub fn open(
+        data: &Path,
+        folder: PathBuf,
+        tasks: Arc<TaskControl>,
+    ) -> std::io::Result<Arc<Self>> {
         Ok(Arc::new(Self {
             tasks,
             folder,
-            store: Mutex::new(Store::open(data)?),
+            store: Mutex::new(VolumeStore::open(data)?),
             times: Mutex::default(),
             asked: Mutex::default(),
             look: Notify::new(),
@@ -91,7 +95,8 @@ impl Volumes {
     async fn look_for_unused(&self) {
         loop {
             let released = self.times.lock().await.released.values().min().copied();
-            let next = released.map_or(Instant::now() + SEARCH, |since| since + RELEASE);
+            let next =
+                released.map_or(Instant::now() + SEARCH_INTERVAL, |since| since + RELEASE_DELAY);
             // Without a timeout, a released volume that is still in use would be looked at for ever.
             let _news = tokio::time::timeout_at(next, self.look.notified()).await;
             self.end_unused_once().await;
@@ -119,21 +124,24 @@ impl Volumes {
         let of_podman: BTreeSet<TaskId> = {
             let store = self.store.lock().await;
             // Podman does not ask for a volume again before the next boot.
-            let mounts = store.mounts().iter().filter(|mount| mount.engine() == Engine::Podman);
-            mounts.filter_map(Mount::task).collect()
+            let mounts =
+                store.mounts().iter().filter(|mount| mount.engine() == ContainerEngine::Podman);
+            mounts.filter_map(VolumeMount::task).collect()
         };
         let Ok(used) = tokio::task::spawn_blocking(in_containers).await else { return };
         let tasks = self.tasks.updater().tasks();
         for task in tasks.values().filter(|task| task.volume().is_some()) {
-            let (task, is_new) = (task.id, age(task) < START);
+            let (task, is_new) = (task.id, age(task) < START_TIMEOUT);
             let mut times = self.times.lock().await;
             let old = |at: Option<&Instant>, age| at.is_none_or(|at| at.elapsed() >= age);
-            let released = times.released.get(&task).is_some_and(|at| at.elapsed() >= RELEASE);
+            let released =
+                times.released.get(&task).is_some_and(|at| at.elapsed() >= RELEASE_DELAY);
             if released {
                 times.released.remove(&task);
             }
-            let given_up =
-                !is_new && !of_podman.contains(&task) && old(times.mounted.get(&task), START);
+            let given_up = !is_new
+                && !of_podman.contains(&task)
+                && old(times.mounted.get(&task), START_TIMEOUT);
             if !used.contains(&task) && (released || given_up) {
                 times.mounted.remove(&task);
                 self.tasks.end_volume(task, "no container uses it").await;
@@ -152,7 +160,7 @@ impl Volumes {
 
     async fn add(
         &self,
-        engine: Engine,
+        engine: ContainerEngine,
         name: String,
         service: String,
         file: Option<Target>,
@@ -163,7 +171,7 @@ impl Volumes {
     }
 
     /// Removes a volume. It is an error if a container uses the volume.
-    async fn delete(&self, engine: Engine, name: &str) -> Result<(), String> {
+    async fn delete(&self, engine: ContainerEngine, name: &str) -> Result<(), String> {
         let tasks: Vec<TaskId> = self.store.lock().await.tasks(engine, name).collect();
         if !tasks.is_empty() {
             let used = tokio::task::spawn_blocking(in_containers).await;
@@ -183,13 +191,13 @@ impl Volumes {
         Ok(())
     }
 
-    async fn names(&self, engine: Engine) -> Vec<String> {
+    async fn names(&self, engine: ContainerEngine) -> Vec<String> {
         self.store.lock().await.volumes(engine).map(|(name, _service)| name.clone()).collect()
     }
 
     /// Where a volume is mounted, or an empty path if it is not. It is an error if this engine has not
     /// created the volume.
-    async fn place(&self, engine: Engine, name: &str) -> Result<PathBuf, String> {
+    async fn place(&self, engine: ContainerEngine, name: &str) -> Result<PathBuf, String> {
         let store = self.store.lock().await;
         store.service(engine, name).ok_or_else(|| unknown(name))?;
         let task = store.tasks(engine, name).next();
@@ -205,7 +213,12 @@ impl Volumes {
 
     /// Starts a task for a container, and returns the path of its directory. If the engine has asked
     /// for the same mount before, it gets the same task again.
-    async fn mount(&self, engine: Engine, name: &str, number: &str) -> Result<PathBuf, String> {
+    async fn mount(
+        &self,
+        engine: ContainerEngine,
+        name: &str,
+        number: &str,
+    ) -> Result<PathBuf, String> {
         let key = (name.to_owned(), number.to_owned());
         let lock = self.asked.lock().await.entry(key.clone()).or_default().clone();
         let asking = lock.lock().await;
@@ -220,7 +233,7 @@ impl Volumes {
 
     async fn mount_alone(
         &self,
-        engine: Engine,
+        engine: ContainerEngine,
         name: &str,
         number: &str,
     ) -> Result<PathBuf, String> {
@@ -241,7 +254,7 @@ impl Volumes {
         let started = self.tasks.new_volume(service.clone(), &self.folder).await;
         let task = started.map_err(|error| refusal(name, &service, &error))?;
         let (volume, number) = (name.to_owned(), number.to_owned());
-        self.store.lock().await.mount(Mount { volume, number, task: task.to_string() });
+        self.store.lock().await.mount(VolumeMount { volume, number, task: task.to_string() });
         self.keep(task).await;
         Ok(self.path_of(task, file.as_deref()))
     }

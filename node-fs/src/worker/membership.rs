@@ -4,7 +4,7 @@ use std::os::unix::net::UnixListener;
 use std::path::Path;
 use std::time::Duration;
 
-use super::ending::LAST_REQUESTS;
+use super::ending::LAST_REQUESTS_TIMEOUT;
 use super::{Turn, WorkerError, failed};
 use crate::cluster::join::{IdentityStore, JoinError, Membership, StoreError};
 use crate::config::NodeConfig;
@@ -14,7 +14,7 @@ use crate::tasks::servers::Servers;
 use crate::tasks::volumes::socket;
 
 /// The pause between attempts to join.
-const JOIN_AGAIN: Duration = Duration::from_millis(500);
+const JOIN_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// The stored identity, or a new one. While this waits for a manager, container engines are told why.
 pub(super) async fn load_or_join(
@@ -32,7 +32,7 @@ pub(super) async fn load_or_join(
     let mut engines = Servers::default();
     socket::refuse(&mut engines, copies, "the node has not joined a cluster yet");
     let membership = join(config, store, reporter).await;
-    let _late = tokio::time::timeout(LAST_REQUESTS, engines.finish()).await;
+    let _late = tokio::time::timeout(LAST_REQUESTS_TIMEOUT, engines.finish()).await;
     membership
 }
 
@@ -65,7 +65,7 @@ pub(super) fn lock(data_dir: &Path) -> Result<std::fs::File, WorkerError> {
 /// Loads the stored identity. `None` if the node has not joined a cluster yet.
 ///
 /// With a stored identity, a worker starts without asking a manager, because engines and readers wait for
-/// it. [`Renewal`] renews an expired certificate. But if the certificate is too old for that, the first
+/// it. [`CertificateRenewal`] renews an expired certificate. But if the certificate is too old for that, the first
 /// worker of a node does not start.
 fn stored_membership(
     config: &NodeConfig,
@@ -106,7 +106,7 @@ async fn join(
                 }
                 joined => return joined,
             }
-            tokio::time::sleep(JOIN_AGAIN).await;
+            tokio::time::sleep(JOIN_RETRY_DELAY).await;
         }
         Err(JoinError::NotJoined { identity: store.path().to_owned() })
     };

@@ -10,23 +10,23 @@ use crate::config::NodeConfig;
 use crate::kernel::cgroups::CgroupRoot;
 use crate::kernel::clock::now;
 use crate::memory::reader_journal::JournaledReaders;
+use crate::memory::reload_history::ReloadHistory;
 use crate::memory::service_reads::ServiceReads;
-use crate::memory::told::ToldPrograms;
-use crate::serve::audit::{Audit, Open};
-use crate::serve::caller::Callers;
+use crate::serve::audit::{Audit, OpenAttempt};
+use crate::serve::caller::CallerResolver;
 use crate::serve::fuse::OnOpen;
-use crate::serve::fuse::Opened;
+use crate::serve::fuse::OpenedFile;
 use crate::serve::readers::ReaderBook;
 use crate::serve::trials::Trials;
 use crate::serve::view_updater::UpdaterHandle;
-use crate::tasks::reload::{Reads, Reloads};
+use crate::tasks::reload::{AwaitedReads, Reloader};
 
 /// The parts that know who has read what.
 pub(super) struct ReadTracking {
     pub(super) readers: ReaderBook,
     pub(super) trials: Arc<Trials>,
-    pub(super) reloads: Arc<Reloads>,
-    reads: Arc<Reads>,
+    pub(super) reloads: Arc<Reloader>,
+    reads: Arc<AwaitedReads>,
     updater: UpdaterHandle,
 }
 
@@ -39,8 +39,8 @@ impl ReadTracking {
         updater: &UpdaterHandle,
         runtime: &tokio::runtime::Handle,
     ) -> Self {
-        let told = Arc::new(ToldPrograms::open(&config.data_dir));
-        let reads = Arc::new(Reads::default());
+        let told = Arc::new(ReloadHistory::open(&config.data_dir));
+        let reads = Arc::new(AwaitedReads::default());
         let trials = Trials::new(root.clone(), updater.clone(), runtime.clone());
         trials.resume(&config.data_dir);
         runtime.spawn(trials.clone().keep_saved(config.data_dir.as_path().into()));
@@ -56,12 +56,12 @@ impl ReadTracking {
         );
         runtime.spawn(readers.clone().keep(updater.clone()));
         let reloads =
-            Reloads::new(root.clone(), updater.clone(), told, reads.clone(), trials.clone());
+            Reloader::new(root.clone(), updater.clone(), told, reads.clone(), trials.clone());
         Self { readers, trials, reloads, reads, updater: updater.clone() }
     }
 
     /// The function that the filesystem calls for each open.
-    pub(super) fn on_open(&self, audit: Audit, callers: Arc<Callers>) -> OnOpen {
+    pub(super) fn on_open(&self, audit: Audit, callers: Arc<CallerResolver>) -> OnOpen {
         Box::new(noted(
             audit,
             self.updater.clone(),
@@ -78,10 +78,10 @@ impl ReadTracking {
 fn noted(
     audit: Audit,
     updater: UpdaterHandle,
-    callers: Arc<Callers>,
+    callers: Arc<CallerResolver>,
     readers: ReaderBook,
-    reads: Arc<Reads>,
-) -> impl Fn(Opened<'_>) + Send + Sync {
+    reads: Arc<AwaitedReads>,
+) -> impl Fn(OpenedFile<'_>) + Send + Sync {
     move |opened| {
         let file = opened.file;
         let process = callers.process_of(opened.tid);
@@ -89,7 +89,7 @@ fn noted(
             readers.note(file, process.as_deref(), opened.container, &updater);
             reads.opened(file.task, file.value);
         }
-        audit.record(Open {
+        audit.record(OpenAttempt {
             at: now(),
             task: file.task,
             service: service_of(&updater, file.task),
@@ -106,7 +106,7 @@ fn noted(
 }
 
 /// The cgroup of the container or unit that has opened a file.
-fn cgroup_of(updater: &UpdaterHandle, opened: &Opened<'_>) -> PathBuf {
+fn cgroup_of(updater: &UpdaterHandle, opened: &OpenedFile<'_>) -> PathBuf {
     if let Some(container) = opened.container {
         return container.into();
     }

@@ -3,37 +3,37 @@
 use std::os::unix::net::UnixListener;
 use std::sync::Arc;
 
-use super::ending::{Ends, end_on_signal};
+use super::ending::{FinalWork, end_on_signal};
 use crate::cluster::agent::Agent;
-use crate::cluster::join::Renewal;
+use crate::cluster::join::CertificateRenewal;
 use crate::config::NodeConfig;
-use crate::tasks::control::{ControlApi, NodeFacts, Tasks};
+use crate::tasks::control::{ControlApi, NodeFacts, TaskControl};
 use crate::tasks::credentials;
-use crate::tasks::reload::Reloads;
+use crate::tasks::reload::Reloader;
 use crate::tasks::servers::Servers;
 use crate::tasks::volumes::{Volumes, engines, socket};
 
 /// The parts of the worker that run on the tokio runtime. The threads that answer the kernel do not
 /// run there.
-pub(super) struct Parts {
+pub(super) struct AsyncParts {
     pub(super) agent: Agent,
-    pub(super) renewal: Renewal,
-    pub(super) tasks: Arc<Tasks>,
-    pub(super) reloads: Arc<Reloads>,
+    pub(super) renewal: CertificateRenewal,
+    pub(super) tasks: Arc<TaskControl>,
+    pub(super) reloads: Arc<Reloader>,
     pub(super) facts: NodeFacts,
-    pub(super) sockets: Sockets,
+    pub(super) sockets: ListeningSockets,
     pub(super) config: NodeConfig,
-    pub(super) ends: Ends,
+    pub(super) ends: FinalWork,
 }
 
 /// The sockets that the supervisor holds.
-pub(super) struct Sockets {
+pub(super) struct ListeningSockets {
     pub(super) control: UnixListener,
     pub(super) credentials: UnixListener,
     pub(super) plugins: Vec<UnixListener>,
 }
 
-impl Parts {
+impl AsyncParts {
     pub(super) fn start(self) -> std::io::Result<()> {
         let mut servers = Servers::default();
         let volumes =
@@ -68,7 +68,7 @@ fn serve_volumes(
     servers: &mut Servers,
     config: &NodeConfig,
     sockets: Vec<UnixListener>,
-    tasks: Arc<Tasks>,
+    tasks: Arc<TaskControl>,
 ) -> Option<Arc<Volumes>> {
     let folder = config.control_socket.with_file_name("volumes");
     let volumes = match Volumes::open(&config.data_dir, folder, tasks) {

@@ -16,23 +16,23 @@ use crate::config::NodeConfig;
 use crate::kernel::cgroups::CgroupRoot;
 use crate::kernel::clock::now;
 use crate::kernel::processes::moment;
-use crate::memory::handles::Handles;
+use crate::memory::handles::HandleCounts;
 use crate::memory::reader_journal::{JournaledReaders, WorkerNumber};
-use crate::memory::registry::{Registry, RegistryError, boot_id};
-use crate::memory::state_memfd::Found;
+use crate::memory::registry::{RegistryError, TaskRegistry, boot_id};
+use crate::memory::state_memfd::LoadedState;
 use crate::memory::state_memfd::{SavedState, StateMemory};
-use crate::memory::values::Values;
-use crate::serve::caller::Callers;
+use crate::memory::values::SealedValues;
+use crate::serve::caller::CallerResolver;
 use crate::serve::published_view::PublishedView;
 use crate::serve::view_updater::{UpdaterHandle, UpdaterStart, ViewUpdater};
 
 /// What outlives a worker, in the memory of the supervisor.
 pub(super) struct InheritedMemory {
     pub(super) state: StateMemory,
-    pub(super) found: Found,
+    pub(super) found: LoadedState,
     pub(super) values: File,
     pub(super) readers: File,
-    pub(super) handles: Handles,
+    pub(super) handles: HandleCounts,
     pub(super) key: SecretFd,
 }
 
@@ -54,7 +54,7 @@ pub(super) fn view(
     membership: &Membership,
     turn: Turn,
     root: &CgroupRoot,
-    callers: Arc<Callers>,
+    callers: Arc<CallerResolver>,
 ) -> Result<ResumedView, WorkerError> {
     let found = memory.found.unwrap_or_else(|error| {
         tracing::error!(%error, "starting without the state of the last worker");
@@ -72,7 +72,7 @@ pub(super) fn view(
     let older_than_mount = older_than_mount.map(|task| task.id).collect();
     let worker_starts = saved.worker_starts;
     let held = saved.values.iter().map(|(key, place)| (*key, *place));
-    let values = Values::open_in(&memory.key, memory.values, held)?;
+    let values = SealedValues::open_in(&memory.key, memory.values, held)?;
     let facts = MountFacts { mounted: saved.mounted };
     let view = View::resume(facts, std::mem::take(&mut saved.record));
     let published = PublishedView::new(view, memory.handles, values);
@@ -93,11 +93,11 @@ fn registry(
     data_dir: &Path,
     found: Option<&SavedState>,
     root: &CgroupRoot,
-) -> Result<Registry, RegistryError> {
+) -> Result<TaskRegistry, RegistryError> {
     let boot = boot_id()?;
     match found {
-        Some(saved) => Ok(Registry::resume(data_dir, boot, saved.registered.iter().cloned())),
-        None => Registry::restore(data_dir, boot, root),
+        Some(saved) => Ok(TaskRegistry::resume(data_dir, boot, saved.registered.iter().cloned())),
+        None => TaskRegistry::restore(data_dir, boot, root),
     }
 }
 
@@ -118,7 +118,7 @@ fn resume_readers(
     memory: File,
     left: Option<Readers>,
     saved: &SavedState,
-    registry: &Registry,
+    registry: &TaskRegistry,
 ) -> JournaledReaders {
     let worker = WorkerNumber { run: saved.mounted.0, starts: saved.worker_starts };
     let table = left.or_else(|| JournaledReaders::of_previous_worker(&memory, worker));

@@ -13,12 +13,12 @@ use keyhole_domain::{
 };
 use keyhole_node_fs::kernel::cgroups::CgroupRoot;
 use keyhole_node_fs::kernel::handover;
-use keyhole_node_fs::memory::values::Values;
-use keyhole_node_fs::process::inheritance::Inheritance;
-use keyhole_node_fs::process::meter::Meter;
-use keyhole_node_fs::serve::caller::{Callers, IdentitySource};
-use keyhole_node_fs::serve::containers::Containers;
-use keyhole_node_fs::serve::fuse::Secrets;
+use keyhole_node_fs::memory::values::SealedValues;
+use keyhole_node_fs::process::inheritance::WorkerInheritance;
+use keyhole_node_fs::process::meter::RequestMeter;
+use keyhole_node_fs::serve::caller::{CallerResolver, IdentitySource};
+use keyhole_node_fs::serve::containers::VolumeUsers;
+use keyhole_node_fs::serve::fuse::SecretsFilesystem;
 use keyhole_node_fs::serve::mounter::Mounter;
 use keyhole_node_fs::serve::published_view::PublishedView;
 use keyhole_secmem::{SecretBytes, harden};
@@ -41,23 +41,23 @@ pub(crate) fn value(cgroup: u64, version: u64) -> Vec<u8> {
 }
 
 /// Runs the worker in tests that pass a [`Show`] in the supervisor's settings.
-pub(crate) fn serve(inheritance: Inheritance) -> ExitCode {
+pub(crate) fn serve(inheritance: WorkerInheritance) -> ExitCode {
     harden::install_panic_hook();
     harden::forbid_dumps().unwrap();
     let show: Show = serde_json::from_value(inheritance.app["show"].clone()).unwrap();
     let root = Arc::new(CgroupRoot::find().unwrap());
-    let callers = Callers::new(root.clone(), show.identity);
+    let callers = CallerResolver::new(root.clone(), show.identity);
     assert_eq!(callers.source(), show.identity);
     let callers = Arc::new(callers);
-    let values = Values::open_in(&inheritance.key, inheritance.values, []).unwrap();
+    let values = SealedValues::open_in(&inheritance.key, inheritance.values, []).unwrap();
     let view = View::empty(MountFacts { mounted: Timestamp(1) });
     let published_view = PublishedView::new(view, inheritance.handles, values);
-    let meter = Arc::new(Meter::default());
+    let meter = Arc::new(RequestMeter::default());
     // In these tests, no task has a directory of its own. So the mounter is never started.
     let mounter = Mounter::new(Box::new(|| Command::new("false")), inheritance.mount);
-    let secrets = Secrets::new(
+    let secrets = SecretsFilesystem::new(
         published_view.clone(),
-        Arc::new(Containers::new(callers.clone(), root)),
+        Arc::new(VolumeUsers::new(callers.clone(), root)),
         mounter.clone(),
         meter.clone(),
         inheritance.attempts,
@@ -102,7 +102,7 @@ fn obey(listener: &UnixListener, publish: impl Fn(&Show)) {
     }
 }
 
-fn publish(published_view: &PublishedView, callers: &Callers, show: &Show) {
+fn publish(published_view: &PublishedView, callers: &CallerResolver, show: &Show) {
     let tasks: Vec<AssignedTask> =
         show.tasks.iter().map(|(cgroup, version)| assigned(*cgroup, *version)).collect();
     for (cgroup, version) in &show.tasks {

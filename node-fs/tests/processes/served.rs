@@ -12,9 +12,9 @@ use fuser::{
     KernelConfig, LockOwner, Notifier, OpenFlags, ReplyAttr, ReplyData, ReplyEntry, ReplyOpen,
     Request,
 };
-use keyhole_node_fs::memory::attempts::{Attempts, Verdict};
-use keyhole_node_fs::process::inheritance::Inheritance;
-use keyhole_node_fs::process::meter::Meter;
+use keyhole_node_fs::memory::attempts::{ResendCounts, ResendVerdict};
+use keyhole_node_fs::process::inheritance::WorkerInheritance;
+use keyhole_node_fs::process::meter::RequestMeter;
 use keyhole_node_fs::{kernel::handover, process::supervisor};
 
 const RESENT: u64 = 1 << 63;
@@ -32,7 +32,7 @@ const JAMMED: u64 = 5;
 /// Runs the worker of a node. This binary does so if its first argument is `worker`. From the
 /// descriptor `manifest`, the worker reads what it inherits from the supervisor.
 pub(crate) fn work(manifest: i32) -> ExitCode {
-    let inheritance = Inheritance::receive(manifest).unwrap();
+    let inheritance = WorkerInheritance::receive(manifest).unwrap();
     if !inheritance.app["show"].is_null() {
         return crate::secrets::serve(inheritance);
     }
@@ -40,7 +40,7 @@ pub(crate) fn work(manifest: i32) -> ExitCode {
         eprintln!("keyhole: the join token was refused");
         return ExitCode::from(supervisor::EXIT_HOPELESS);
     }
-    let meter = Arc::new(Meter::default());
+    let meter = Arc::new(RequestMeter::default());
     let notifier = Arc::new(OnceLock::new());
     let served = Served {
         content: content(),
@@ -60,8 +60,8 @@ pub(crate) fn work(manifest: i32) -> ExitCode {
 
 struct Served {
     content: Vec<u8>,
-    attempts: Attempts,
-    meter: Arc<Meter>,
+    attempts: ResendCounts,
+    meter: Arc<RequestMeter>,
     notifier: Arc<OnceLock<Notifier>>,
 }
 
@@ -114,7 +114,7 @@ impl Filesystem for Served {
     fn open(&self, request: &Request, ino: INodeNo, _: OpenFlags, reply: ReplyOpen) {
         let _serving = self.meter.serving();
         let unique = request.unique().0;
-        if self.attempts.judge(unique) == Verdict::GiveUp {
+        if self.attempts.judge(unique) == ResendVerdict::GiveUp {
             return reply.error(Errno::EIO);
         }
         match ino.0 {

@@ -11,7 +11,7 @@ use crate::Ino;
 
 /// Cache timeout that means "for ever": ten years. If the kernel's maximum is shorter, the kernel
 /// uses its maximum.
-pub const FOREVER: Duration = Duration::from_secs(3_600 * 24 * 365 * 10);
+pub const ENDLESS_CACHE_TIMEOUT: Duration = Duration::from_secs(3_600 * 24 * 365 * 10);
 
 /// Block size that stat(2) and statfs(2) report, in bytes.
 pub const BLOCK_BYTES: u32 = 4096;
@@ -29,7 +29,7 @@ pub struct MountFacts {
 
 /// Type of an inode. The mount has no other types.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Kind {
+pub enum InodeKind {
     /// A file, which holds one version of a secret.
     File,
     /// A directory.
@@ -42,7 +42,7 @@ pub struct Attr {
     /// The inode number.
     pub ino: Ino,
     /// File or directory.
-    pub kind: Kind,
+    pub kind: InodeKind,
     /// Size of the file in bytes; 0 for a directory.
     pub size: u64,
     /// Permission bits, at most 0777.
@@ -74,7 +74,11 @@ impl Attr {
     /// The attributes of the root directory. They never change and are the same for all callers, so
     /// the kernel may cache them.
     pub(crate) const fn root(facts: &MountFacts) -> Self {
-        Self { ttl: FOREVER, nlink: 1, ..Self::directory(Ino::ROOT, 0, facts.mounted) }
+        Self {
+            ttl: ENDLESS_CACHE_TIMEOUT,
+            nlink: 1,
+            ..Self::directory(Ino::ROOT, 0, facts.mounted)
+        }
     }
 
     /// The attributes of a directory: mode 0755, owned by root:root. The kernel must not cache
@@ -82,7 +86,7 @@ impl Attr {
     pub(crate) const fn directory(ino: Ino, subdirs: u32, time: Timestamp) -> Self {
         Self {
             ino,
-            kind: Kind::Directory,
+            kind: InodeKind::Directory,
             size: 0,
             // Programs copy the mode together with the directory. With the bit for writing, the owner
             // of the copy can change it.

@@ -11,7 +11,7 @@ use keyhole_domain::{
 
 use crate::ino::FileKey;
 use crate::readers::HeldValue;
-use crate::{Attr, FOREVER, Ino, Kind};
+use crate::{Attr, ENDLESS_CACHE_TIMEOUT, Ino, InodeKind};
 
 /// A file with its attributes. It is plain data, so a node's worker process can save it for the
 /// next worker.
@@ -151,7 +151,7 @@ impl ShownFile {
     pub(crate) fn attr(&self, state: FileState) -> Attr {
         Attr {
             ino: self.ino,
-            kind: Kind::File,
+            kind: InodeKind::File,
             size: u64::from(self.size),
             mode: self.mode.bits(),
             nlink: match state {
@@ -162,7 +162,7 @@ impl ShownFile {
             gid: self.gid,
             time: self.shown,
             ttl: match state {
-                FileState::Current => FOREVER,
+                FileState::Current => ENDLESS_CACHE_TIMEOUT,
                 _ => Duration::ZERO,
             },
         }

@@ -50,7 +50,7 @@ pub(crate) struct FileKey {
 /// each has directories of its own. Otherwise a lookup in one tree could make the kernel drop a
 /// directory of the other tree, with everything that is mounted in it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Place {
+pub(crate) enum ViewKind {
     /// The mount's root, where each caller sees the files of its own task.
     CallerView,
     /// The directory that belongs to the task alone.
@@ -60,9 +60,9 @@ pub(crate) enum Place {
 /// The function that turns a hash into an inode number. To provoke collisions, tests use a function
 /// with few different results.
 #[derive(Clone, Copy)]
-pub(crate) struct Numbering(pub(crate) fn(Sha256) -> u64);
+pub(crate) struct InodeNumbering(pub(crate) fn(Sha256) -> u64);
 
-impl Numbering {
+impl InodeNumbering {
     pub(crate) const SHA256: Self = Self(first_eight);
 
     /// The inode number of a file. The file has the same number in `.set`.
@@ -78,11 +78,11 @@ impl Numbering {
 
     /// The inode number of a directory outside `.set`, for one task. An empty `path` means the root
     /// of the tree.
-    pub(crate) fn dir(self, place: Place, task: &TaskId, path: &str) -> Ino {
+    pub(crate) fn dir(self, place: ViewKind, task: &TaskId, path: &str) -> Ino {
         let prefix: &[u8] = match place {
-            Place::CallerView if path.is_empty() => return Ino::ROOT,
-            Place::CallerView => b"keyhole ino caller dir 1\0",
-            Place::TaskDirectory => b"keyhole ino task dir 1\0",
+            ViewKind::CallerView if path.is_empty() => return Ino::ROOT,
+            ViewKind::CallerView => b"keyhole ino caller dir 1\0",
+            ViewKind::TaskDirectory => b"keyhole ino task dir 1\0",
         };
         self.ino(Sha256::new_with_prefix(prefix).chain_update(task.as_str()).chain_update(path))
     }
@@ -91,14 +91,14 @@ impl Numbering {
     /// is a hash of all files in `.set`, so the number changes when one of these files changes.
     pub(crate) fn set_dir(
         self,
-        place: Place,
+        place: ViewKind,
         task: &TaskId,
         contents: &[u8; 32],
         path: &str,
     ) -> Ino {
         let prefix: &[u8] = match place {
-            Place::CallerView => b"keyhole ino set dir 1\0",
-            Place::TaskDirectory => b"keyhole ino task set dir 1\0",
+            ViewKind::CallerView => b"keyhole ino set dir 1\0",
+            ViewKind::TaskDirectory => b"keyhole ino task set dir 1\0",
         };
         self.ino(
             Sha256::new_with_prefix(prefix)
@@ -113,7 +113,7 @@ impl Numbering {
     }
 }
 
-impl fmt::Debug for Numbering {
+impl fmt::Debug for InodeNumbering {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Numbering")
     }
@@ -148,12 +148,12 @@ mod tests {
     fn file_ids_are_pinned_across_releases() {
         // After an upgrade, the new worker must compute the same numbers as the old one, because
         // the kernel remembers them.
-        assert_eq!(Numbering::SHA256.file(&key()), Ino(6_670_880_858_620_698_547));
+        assert_eq!(InodeNumbering::SHA256.file(&key()), Ino(6_670_880_858_620_698_547));
     }
 
     #[test]
     fn every_part_of_a_key_changes_the_id() {
-        let n = Numbering::SHA256;
+        let n = InodeNumbering::SHA256;
         let mut ids = vec![n.file(&key())];
         for other in [
             FileKey { task: TaskId::from_entropy([8; 16]), ..key() },
@@ -164,7 +164,7 @@ mod tests {
             ids.push(n.file(&other));
         }
         let task = key().task;
-        for place in [Place::CallerView, Place::TaskDirectory] {
+        for place in [ViewKind::CallerView, ViewKind::TaskDirectory] {
             ids.push(n.dir(place, &task, "tls"));
             ids.push(n.dir(place, &task, "tls/a"));
             ids.push(n.dir(place, &TaskId::from_entropy([8; 16]), "tls"));
@@ -172,7 +172,7 @@ mod tests {
             ids.push(n.set_dir(place, &task, &[1; 32], "tls"));
             ids.push(n.set_dir(place, &task, &[1; 32], ""));
         }
-        ids.push(n.dir(Place::TaskDirectory, &task, ""));
+        ids.push(n.dir(ViewKind::TaskDirectory, &task, ""));
         let count = ids.len();
         assert!(
             ids.iter().all(|id| id.0 >> 62 == 1),

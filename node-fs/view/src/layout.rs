@@ -11,20 +11,20 @@ use std::time::Duration;
 
 use keyhole_domain::{Target, Timestamp};
 
-use crate::ino::{Place, cookie};
-use crate::{Attr, FOREVER, Ino, ShownFile};
+use crate::ino::{ViewKind, cookie};
+use crate::{Attr, ENDLESS_CACHE_TIMEOUT, Ino, ShownFile};
 
 /// The inode that a name leads to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Node {
+pub(crate) enum LayoutNode {
     File(Ino),
     Dir(Ino),
 }
 
 #[derive(Debug)]
-pub(crate) struct Named {
+pub(crate) struct NamedNode {
     pub(crate) name: Box<str>,
-    pub(crate) node: Node,
+    pub(crate) node: LayoutNode,
 }
 
 /// One directory.
@@ -33,7 +33,7 @@ pub(crate) struct Directory {
     ino: Ino,
     pub(crate) parent: Ino,
     /// The entries, sorted by name so that a binary search finds them.
-    entries: Vec<Named>,
+    entries: Vec<NamedNode>,
     /// The order of a listing, as pairs of a cookie and an index into `entries`. The pairs are
     /// sorted by cookie. To continue a listing, a process passes the cookie of the last entry that
     /// it got.
@@ -46,13 +46,13 @@ pub(crate) struct Directory {
 
 impl Directory {
     /// Finds an entry by its name. Takes O(log n) time and allocates no memory.
-    pub(crate) fn find(&self, name: &[u8]) -> Option<Node> {
+    pub(crate) fn find(&self, name: &[u8]) -> Option<LayoutNode> {
         let at = self.entries.binary_search_by(|entry| entry.name.as_bytes().cmp(name)).ok()?;
         self.entries.get(at).map(|entry| entry.node)
     }
 
     /// The entries whose cookie is greater than `offset`, in the order of the listing.
-    pub(crate) fn after(&self, offset: u64) -> impl Iterator<Item = (u64, &Named)> {
+    pub(crate) fn after(&self, offset: u64) -> impl Iterator<Item = (u64, &NamedNode)> {
         let from = self.order.partition_point(|(cookie, _)| *cookie <= offset);
         self.order[from..]
             .iter()
@@ -151,34 +151,34 @@ impl Layouts {
     /// cache all names, because they lead every caller to the same file.
     pub(crate) fn of_tree(
         files: &[Arc<ShownFile>],
-        number: impl Fn(Place, &str) -> Ino,
+        number: impl Fn(ViewKind, &str) -> Ino,
     ) -> Result<Self, LayoutError> {
         let build =
             |place, ttl| Layout::build(files, number(place, ""), ttl, |path| number(place, path));
         Ok(Self {
-            caller_view: build(Place::CallerView, Duration::ZERO)?,
-            task_directory: build(Place::TaskDirectory, FOREVER)?,
+            caller_view: build(ViewKind::CallerView, Duration::ZERO)?,
+            task_directory: build(ViewKind::TaskDirectory, ENDLESS_CACHE_TIMEOUT)?,
         })
     }
 
     /// Arranges the files of a `.set` directory. `parent` returns the directory that contains it.
     pub(crate) fn of_set(
         files: &[Arc<ShownFile>],
-        parent: impl Fn(Place) -> Ino,
-        number: impl Fn(Place, &str) -> Ino,
+        parent: impl Fn(ViewKind) -> Ino,
+        number: impl Fn(ViewKind, &str) -> Ino,
     ) -> Result<Self, LayoutError> {
         let build =
             |place| Layout::build(files, parent(place), Duration::ZERO, |path| number(place, path));
         Ok(Self {
-            caller_view: build(Place::CallerView)?,
-            task_directory: build(Place::TaskDirectory)?,
+            caller_view: build(ViewKind::CallerView)?,
+            task_directory: build(ViewKind::TaskDirectory)?,
         })
     }
 
-    pub(crate) fn at(&self, place: Place) -> &Layout {
+    pub(crate) fn at(&self, place: ViewKind) -> &Layout {
         match place {
-            Place::CallerView => &self.caller_view,
-            Place::TaskDirectory => &self.task_directory,
+            ViewKind::CallerView => &self.caller_view,
+            ViewKind::TaskDirectory => &self.task_directory,
         }
     }
 
@@ -225,14 +225,14 @@ fn drafts(files: &[Arc<ShownFile>]) -> Result<BTreeMap<&str, DraftDir<'_>>, Layo
 fn finish(ino: Ino, parent: Ino, draft: &DraftDir<'_>, ino_of: impl Fn(&str) -> Ino) -> Directory {
     // `Directory::find` needs entries that are sorted by the bytes of their names. This `BTreeMap`
     // already has them in this order.
-    let entries: Vec<Named> = draft
+    let entries: Vec<NamedNode> = draft
         .entries
         .iter()
-        .map(|(name, draft)| Named {
+        .map(|(name, draft)| NamedNode {
             name: (*name).into(),
             node: match draft {
-                Draft::File(ino) => Node::File(*ino),
-                Draft::Dir(path) => Node::Dir(ino_of(path)),
+                Draft::File(ino) => LayoutNode::File(*ino),
+                Draft::Dir(path) => LayoutNode::Dir(ino_of(path)),
             },
         })
         .collect();
@@ -246,7 +246,7 @@ fn finish(ino: Ino, parent: Ino, draft: &DraftDir<'_>, ino_of: impl Fn(&str) -> 
         *cookie = (*cookie).max(last + 1);
         last = *cookie;
     }
-    let subdirs = entries.iter().filter(|entry| matches!(entry.node, Node::Dir(_))).count();
+    let subdirs = entries.iter().filter(|entry| matches!(entry.node, LayoutNode::Dir(_))).count();
     Directory {
         ino,
         parent,

@@ -6,7 +6,7 @@
 //!
 //! The crate `keyhole-node-fs` receives the FUSE requests. For each request, it first finds the
 //! caller's task by the rules in [`cgroup`]. Then it asks a [`View`]. It sends the kernel the
-//! view's answer, or the errno from [`Denied::errno`].
+//! view's answer, or the errno from [`Denial::errno`].
 //!
 //! Invariant: **a caller can list, look up and open only the files of its own task.** A caller that
 //! belongs to no task sees an empty directory.
@@ -15,7 +15,7 @@ pub mod cgroup;
 pub mod readers;
 
 mod attr;
-mod denied;
+mod denial;
 mod file;
 mod ino;
 mod layout;
@@ -27,16 +27,19 @@ mod view;
 mod volume;
 mod xattr;
 
-pub use attr::{Attr, BLOCK_BYTES, FOREVER, Kind, MountFacts, NAME_BYTES, StatFs};
-pub use denied::Denied;
+pub use attr::{
+    Attr, BLOCK_BYTES, ENDLESS_CACHE_TIMEOUT, InodeKind, MountFacts, NAME_BYTES, StatFs,
+};
+pub use denial::Denial;
 pub use file::{FileState, ShownFile, ShownValue};
 pub use ino::{GENERATION, Ino};
-pub use offline::{End, Offline};
+pub use offline::{OfflineTasks, TaskEnd};
 pub use open_flags::open_mutates;
 pub use shared::{Shard, SharedMap};
-pub use tree::Refusal;
+pub use tree::TaskRefusal;
 pub use view::{
-    Changes, Entry, HIDDEN, KeptSet, Listed, Move, Record, SET, TaskView, View, prepares_a_task,
+    DirectoryEntry, HIDDEN, KeptSet, LookupEntry, NameMove, SET, TaskView, View, ViewChanges,
+    ViewRecord, prepares_a_task,
 };
 pub use volume::{CallersMount, mounted_for};
 pub use xattr::{XATTR_SECRET, XATTR_VERSION, XattrAnswer};

@@ -13,7 +13,7 @@ use keyhole_domain::{
 
 /// The end of a task whose files may be needed again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct End {
+pub struct TaskEnd {
     /// When the task has ended.
     pub at: Timestamp,
     /// The id of the task's service, if a manager has told it. Another service may get the same name.
@@ -22,16 +22,16 @@ pub struct End {
 
 /// What the node shows beyond the managers' assignment.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Offline {
+pub struct OfflineTasks {
     /// For each service, the last task that has ended, and its end.
-    ended: BTreeMap<ServiceName, (AssignedTask, End)>,
+    ended: BTreeMap<ServiceName, (AssignedTask, TaskEnd)>,
     /// The tasks that no manager knows yet, and those that the managers have refused.
     started: BTreeMap<TaskId, AssignedTask>,
 }
 
-impl Offline {
-    /// Continues with what another [`Offline`] had. Each task comes with its end, if it has ended.
-    pub fn resume(tasks: impl IntoIterator<Item = (AssignedTask, Option<End>)>) -> Self {
+impl OfflineTasks {
+    /// Continues with what another [`OfflineTasks`] had. Each task comes with its end, if it has ended.
+    pub fn resume(tasks: impl IntoIterator<Item = (AssignedTask, Option<TaskEnd>)>) -> Self {
         let mut offline = Self::default();
         for (task, ended) in tasks {
             match ended {
@@ -42,14 +42,14 @@ impl Offline {
         offline
     }
 
-    /// All tasks, in the form that [`Offline::resume`] needs.
-    pub fn tasks(&self) -> impl Iterator<Item = (&AssignedTask, Option<End>)> {
+    /// All tasks, in the form that [`OfflineTasks::resume`] needs.
+    pub fn tasks(&self) -> impl Iterator<Item = (&AssignedTask, Option<TaskEnd>)> {
         let ended = self.ended.values().map(|(task, end)| (task, Some(*end)));
         ended.chain(self.started.values().map(|task| (task, None)))
     }
 
     /// Remembers the files of a task that has ended by itself.
-    pub fn ended(&mut self, task: &AssignedTask, end: End) {
+    pub fn ended(&mut self, task: &AssignedTask, end: TaskEnd) {
         if task.rejected.is_none() {
             self.ended.insert(task.service.clone(), (task.clone(), end));
         }
@@ -75,7 +75,7 @@ impl Offline {
         self.started.insert(id, refused);
     }
 
-    /// The task that was started with [`Offline::start`].
+    /// The task that was started with [`OfflineTasks::start`].
     pub fn started(&self, id: TaskId) -> Option<&AssignedTask> {
         self.started.get(&id)
     }
@@ -156,8 +156,8 @@ mod tests {
         }
     }
 
-    fn end(at: u64) -> End {
-        End { at: Timestamp(at), service: Some(ServiceId::from_entropy([7; 16])) }
+    fn end(at: u64) -> TaskEnd {
+        TaskEnd { at: Timestamp(at), service: Some(ServiceId::from_entropy([7; 16])) }
     }
 
     fn ids(tasks: &[&AssignedTask]) -> BTreeSet<TaskId> {
@@ -174,8 +174,8 @@ mod tests {
     fn a_new_task_gets_the_files_of_a_task_that_runs_or_ended_a_short_time_ago() {
         let (web, api, new) = (task(1, "web"), task(2, "api"), task(3, "web"));
         let assigned = assignment(&[&web, &api]);
-        let mut offline = Offline::default();
-        let start = |offline: &mut Offline, service| {
+        let mut offline = OfflineTasks::default();
+        let start = |offline: &mut OfflineTasks, service| {
             offline.start(new.id, service, &assigned, &ids(&[&web]))
         };
         assert_eq!(start(&mut offline, "web"), Some(web.id));
@@ -183,7 +183,7 @@ mod tests {
         let all = offline.add_to(&Arc::new(assigned.clone()));
         assert_eq!(*all, assignment(&[&web, &api, &new]));
 
-        let mut offline = Offline::default();
+        let mut offline = OfflineTasks::default();
         offline.ended(&api, end(10));
         assert!(!offline.tidy(&ids(&[]), Timestamp(9)));
         let source = offline.start(new.id, "api", &Assignment::default(), &ids(&[]));
@@ -192,25 +192,25 @@ mod tests {
         assert_eq!(offline.add_to(&Arc::new(assigned)).tasks.len(), 3, "each task once");
         assert!(offline.tidy(&ids(&[&new]), Timestamp(10)));
         assert!(offline.started(new.id).is_some());
-        assert!(offline.tidy(&ids(&[]), Timestamp(10)) && offline == Offline::default());
+        assert!(offline.tidy(&ids(&[]), Timestamp(10)) && offline == OfflineTasks::default());
     }
 
     #[test]
     fn the_managers_have_the_last_word() {
         let (web, old, new) = (task(1, "web"), task(2, "web"), task(3, "web"));
-        let mut offline = Offline::default();
+        let mut offline = OfflineTasks::default();
         offline.ended(&old, end(10));
         let rejected = AssignedTask { rejected: Some("why".to_owned()), ..task(4, "web") };
         offline.ended(&rejected, end(11));
         let source = offline.start(new.id, "web", &Assignment::default(), &ids(&[]));
         assert_eq!(source, Some(old.id));
-        let again = Offline::resume(offline.tasks().map(|(task, at)| (task.clone(), at)));
+        let again = OfflineTasks::resume(offline.tasks().map(|(task, at)| (task.clone(), at)));
         assert_eq!(again, offline);
 
         offline.assigned(&assignment(&[&old]), &ids(&[&new]));
         assert_eq!(again, offline, "a task that has ended says nothing new");
         offline.assigned(&assignment(&[&web, &new]), &ids(&[&web, &new]));
-        assert_eq!(offline, Offline::default());
+        assert_eq!(offline, OfflineTasks::default());
 
         let mut offline = again;
         offline.refuse(new.id, new.service.clone(), "removed".to_owned());
@@ -219,6 +219,6 @@ mod tests {
         assert_eq!(all.find(new.id).unwrap().rejected.as_deref(), Some("removed"));
         assert_eq!(offline.start(web.id, "web", &Assignment::default(), &ids(&[&new])), None);
         offline.assigned(&assignment(&[&new]), &ids(&[&new]));
-        assert_eq!(offline, Offline::default(), "the managers have it again");
+        assert_eq!(offline, OfflineTasks::default(), "the managers have it again");
     }
 }

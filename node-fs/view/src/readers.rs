@@ -1,7 +1,7 @@
 //! Who may have which version of a secret in memory.
 //!
 //! The node sees each open, but neither forks nor the ends of processes. So this table keeps who had
-//! what from when until when, and a [`Census`] of the task's processes says who descends from whom.
+//! what from when until when, and a [`ProcessCensus`] of the task's processes says who descends from whom.
 //!
 //! | a process has | until |
 //! |---|---|
@@ -23,8 +23,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use keyhole_domain::{HoldKind, SecretId, TaskId, Timestamp, Version};
 use serde::{Deserialize, Serialize};
 
-use history::{Family, SecretHistory};
-pub use process::{Census, Lineage, Moment, Process, ProcessId};
+use history::{SecretHistory, TaskFamily};
+pub use process::{KernelMoment, Lineage, Process, ProcessCensus, ProcessId};
 
 /// What a process has of a secret.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -83,11 +83,11 @@ pub struct Holder {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ReadersChange {
     /// A process waits for the answer to this open.
-    Read(Read, Process, Moment),
+    Read(Read, Process, KernelMoment),
     /// The record of this task's reads before this moment is lost.
-    Lost(TaskId, Moment),
+    Lost(TaskId, KernelMoment),
     /// A complete census of a task, for one secret or for all.
-    Counted(TaskId, Option<SecretId>, Census),
+    Counted(TaskId, Option<SecretId>, ProcessCensus),
     /// The task has ended.
     Ended(TaskId),
 }
@@ -98,7 +98,7 @@ pub struct Readers(BTreeMap<TaskId, TaskReads>);
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct TaskReads {
-    family: Family,
+    family: TaskFamily,
     secrets: BTreeMap<SecretId, SecretHistory>,
 }
 
@@ -154,7 +154,7 @@ impl Readers {
     }
 
     /// What the processes of the census may have of a secret. Apply the census first, if it is complete.
-    pub fn holders(&self, task: TaskId, secret: SecretId, census: &Census) -> Vec<Holder> {
+    pub fn holders(&self, task: TaskId, secret: SecretId, census: &ProcessCensus) -> Vec<Holder> {
         let Some(task) = self.0.get(&task) else { return Vec::new() };
         let unread = SecretHistory::default();
         task.secrets.get(&secret).unwrap_or(&unread).holders(&task.family, census)

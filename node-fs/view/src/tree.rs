@@ -1,7 +1,7 @@
 //! The part of a view that belongs to one task: its files, its directories and its current set.
 //!
 //! A set is the immutable directory that the task sees as `.set`. Invariant: a tree has all files
-//! of its task. If one of the files cannot be shown, the task gets a [`Refusal`] instead of a tree
+//! of its task. If one of the files cannot be shown, the task gets a [`TaskRefusal`] instead of a tree
 //! and sees nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,14 +10,14 @@ use std::sync::Arc;
 use keyhole_domain::{AssignedTask, GrantId, Target, TaskId, Timestamp, Version};
 use sha2::{Digest, Sha256};
 
-use crate::ino::{FileKey, Numbering, Place};
-use crate::layout::{Directory, LayoutError, Layouts, Node};
+use crate::ino::{FileKey, InodeNumbering, ViewKind};
+use crate::layout::{Directory, LayoutError, LayoutNode, Layouts};
 use crate::{Ino, ShownFile};
 
 /// Why a task sees nothing. The node logs the reason, and `keyhole task ls` shows it.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages say what the fields are")]
-pub enum Refusal {
+pub enum TaskRefusal {
     #[error("the manager refuses the task: {reason}")]
     ByManager { reason: String },
     #[error("the assignment lists the task twice; this is a fault of the manager")]
@@ -43,7 +43,7 @@ pub enum Refusal {
     Collision { ino: Ino },
 }
 
-impl From<LayoutError> for Refusal {
+impl From<LayoutError> for TaskRefusal {
     fn from(error: LayoutError) -> Self {
         match error {
             LayoutError::Conflict(target) => Self::TargetConflict { target },
@@ -66,7 +66,7 @@ impl FileSet {
     pub(crate) fn build(
         task: TaskId,
         mut files: Vec<Arc<ShownFile>>,
-        numbering: Numbering,
+        numbering: InodeNumbering,
     ) -> Result<Self, LayoutError> {
         files.sort_by(|a, b| a.target.cmp(&b.target));
         let mut hash = Sha256::new_with_prefix(b"keyhole set 1\0");
@@ -86,13 +86,13 @@ impl FileSet {
 
     /// The inode number of `.set` in the caller view. It is different for each set.
     pub(crate) fn id(&self) -> Ino {
-        self.layouts.at(Place::CallerView).root()
+        self.layouts.at(ViewKind::CallerView).root()
     }
 }
 
 /// The part of a view that belongs to one task.
 #[derive(Debug)]
-pub(crate) struct Tree {
+pub(crate) struct TaskTree {
     pub(crate) task: TaskId,
     source: AssignedTask,
     pub(crate) incarnation: u64,
@@ -105,25 +105,25 @@ pub(crate) struct Tree {
     pub(crate) set: Option<Arc<FileSet>>,
 }
 
-impl Tree {
+impl TaskTree {
     /// Makes the tree of a task. `prior` returns the file that already has an inode number, if
     /// there is one.
     pub(crate) fn build<'a>(
         source: &AssignedTask,
         incarnation: u64,
         now: Timestamp,
-        numbering: Numbering,
+        numbering: InodeNumbering,
         prior: impl Fn(Ino) -> Option<&'a ShownFile>,
-    ) -> Result<Self, Refusal> {
+    ) -> Result<Self, TaskRefusal> {
         if let Some(reason) = &source.rejected {
-            return Err(Refusal::ByManager { reason: reason.clone() });
+            return Err(TaskRefusal::ByManager { reason: reason.clone() });
         }
         let task = source.id;
         let mut grants = BTreeSet::new();
         let mut files = BTreeMap::new();
         for grant in source.grants.iter() {
             if !grants.insert(grant.id) {
-                return Err(Refusal::GrantTwice { grant: grant.id });
+                return Err(TaskRefusal::GrantTwice { grant: grant.id });
             }
             let version = grant.value.version;
             let key = FileKey { task, incarnation, grant: grant.id, version };
@@ -133,12 +133,12 @@ impl Tree {
                 None => {}
                 Some(before) if before.is_same(&file) => file.shown = before.shown,
                 Some(before) if before.key() == key => {
-                    return Err(Refusal::Changed { grant: grant.id, version });
+                    return Err(TaskRefusal::Changed { grant: grant.id, version });
                 }
-                Some(_) => return Err(Refusal::Collision { ino }),
+                Some(_) => return Err(TaskRefusal::Collision { ino }),
             }
             if files.insert(ino, Arc::new(file)).is_some() {
-                return Err(Refusal::Collision { ino });
+                return Err(TaskRefusal::Collision { ino });
             }
         }
         let all: Vec<Arc<ShownFile>> = files.values().cloned().collect();
@@ -170,15 +170,15 @@ impl Tree {
 
     /// Finds a file by its path.
     pub(crate) fn find(&self, target: &Target) -> Option<Ino> {
-        let layout = self.layouts.at(Place::CallerView);
-        let mut node = Node::Dir(layout.root());
+        let layout = self.layouts.at(ViewKind::CallerView);
+        let mut node = LayoutNode::Dir(layout.root());
         for name in target.as_str().split('/') {
-            let Node::Dir(directory) = node else { return None };
+            let LayoutNode::Dir(directory) = node else { return None };
             node = layout.dir(directory)?.find(name.as_bytes())?;
         }
         match node {
-            Node::File(ino) => Some(ino),
-            Node::Dir(_) => None,
+            LayoutNode::File(ino) => Some(ino),
+            LayoutNode::Dir(_) => None,
         }
     }
 }

@@ -38,20 +38,20 @@ use keyhole_domain::{Assignment, Revision, TaskId, Timestamp};
 
 use crate::SharedMap;
 use answer::PLACEHOLDER;
-pub use answer::{Entry, HIDDEN, Listed, SET};
+pub use answer::{DirectoryEntry, HIDDEN, LookupEntry, SET};
 pub use awaited::prepares_a_task;
-pub use names::Move;
-pub use saved::{KeptSet, Record, TaskView};
+pub use names::NameMove;
+pub use saved::{KeptSet, TaskView, ViewRecord};
 
-use crate::ino::{Numbering, Place};
-use crate::tree::{FileSet, Tree};
-use crate::{FileState, Ino, MountFacts, Refusal, ShownFile, ShownValue};
+use crate::ino::{InodeNumbering, ViewKind};
+use crate::tree::{FileSet, TaskTree};
+use crate::{FileState, Ino, MountFacts, ShownFile, ShownValue, TaskRefusal};
 
 /// The files of all tasks on this node. Each caller sees only those of its own task.
 #[derive(Debug, Clone)]
 pub struct View {
     facts: MountFacts,
-    numbering: Numbering,
+    numbering: InodeNumbering,
     revision: Revision,
     current: Arc<Current>,
     past: Past,
@@ -69,7 +69,7 @@ struct Volumes {
 /// The changes from one view to the next. After the new view is published, the kernel must drop
 /// what it cached of the changed files.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Changes {
+pub struct ViewChanges {
     /// Files that are now [`FileState::Retired`], because another version has replaced them. Their
     /// link count is now 0, so the kernel must drop their attributes. Open descriptors keep
     /// working.
@@ -78,13 +78,13 @@ pub struct Changes {
     /// must drop their attributes and pages, so that every read fails.
     pub revoked: BTreeSet<Ino>,
     /// Names in task directories that lead elsewhere from now on.
-    pub moves: Vec<Move>,
+    pub moves: Vec<NameMove>,
     /// Directories whose attributes the kernel must ask for again: those in task directories that may
     /// have changed, and those where processes have to wait from now on.
     pub directories: BTreeSet<Ino>,
 }
 
-impl Changes {
+impl ViewChanges {
     /// Whether nothing changed.
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
@@ -93,8 +93,8 @@ impl Changes {
 
 #[derive(Debug, Default)]
 struct Current {
-    trees: SharedMap<TaskId, Arc<Tree>>,
-    refused: BTreeMap<TaskId, Refusal>,
+    trees: SharedMap<TaskId, Arc<TaskTree>>,
+    refused: BTreeMap<TaskId, TaskRefusal>,
     /// For each inode number in the trees: the task that it belongs to.
     index: SharedMap<Ino, TaskId>,
     /// The task directories of all live tasks. A task that sees nothing has an empty directory.
@@ -106,9 +106,9 @@ struct Current {
 /// How one view differs from the next.
 struct Difference<'a> {
     /// The trees that the next view does not have. If a task changed, its old tree is here.
-    lost: Vec<&'a Arc<Tree>>,
+    lost: Vec<&'a Arc<TaskTree>>,
     /// The trees that only the next view has.
-    made: Vec<Arc<Tree>>,
+    made: Vec<Arc<TaskTree>>,
 }
 
 #[derive(Debug, Clone, Default)]
@@ -125,7 +125,7 @@ impl View {
     pub fn empty(facts: MountFacts) -> Self {
         Self {
             facts,
-            numbering: Numbering::SHA256,
+            numbering: InodeNumbering::SHA256,
             revision: Revision::default(),
             current: Arc::default(),
             past: Past::default(),
@@ -137,7 +137,7 @@ impl View {
     /// volume. Who may open its files is decided by [`mounted_for`](crate::mounted_for).
     pub fn with_volumes(mut self, tasks: BTreeSet<TaskId>) -> Self {
         if tasks != self.volumes.tasks {
-            let number = |task| self.numbering.dir(Place::TaskDirectory, task, PLACEHOLDER);
+            let number = |task| self.numbering.dir(ViewKind::TaskDirectory, task, PLACEHOLDER);
             let placeholders = tasks.iter().map(|task| (number(task), *task)).collect();
             self.volumes = Arc::new(Volumes { tasks, placeholders });
         }
@@ -166,7 +166,7 @@ impl View {
         live: &BTreeSet<TaskId>,
         now: Timestamp,
         held: impl Fn(Ino) -> bool,
-    ) -> (Self, Changes) {
+    ) -> (Self, ViewChanges) {
         let all = self.current.directories.iter().map(|(_, task)| task);
         let all = all.chain(live).chain(assignment.tasks.iter().map(|task| &task.id));
         self.next_for(&all.copied().collect(), assignment, live, now, held)
@@ -182,9 +182,9 @@ impl View {
         live: &BTreeSet<TaskId>,
         now: Timestamp,
         held: impl Fn(Ino) -> bool,
-    ) -> (Self, Changes) {
+    ) -> (Self, ViewChanges) {
         let (current, difference) = self.next_current(touched, assignment, live, now);
-        let mut changes = Changes::default();
+        let mut changes = ViewChanges::default();
         let past = self.next_past(&current, &difference, &held, &mut changes);
         changes.directories.extend(self.newly_awaited(&current));
         let next = Self {
@@ -220,7 +220,7 @@ impl View {
 
     /// The refused tasks, which see nothing although they are assigned and live. Each has the
     /// reason.
-    pub fn refusals(&self) -> &BTreeMap<TaskId, Refusal> {
+    pub fn refusals(&self) -> &BTreeMap<TaskId, TaskRefusal> {
         &self.current.refused
     }
 
@@ -296,7 +296,7 @@ impl View {
                 [] => {}
                 [source] if tree.is_some_and(|tree| tree.is_of(source, incarnation)) => continue,
                 [source] => others.push(source),
-                _ => drop(current.refused.insert(*id, Refusal::ListedTwice)),
+                _ => drop(current.refused.insert(*id, TaskRefusal::ListedTwice)),
             }
             lost.extend(tree);
         }
@@ -306,7 +306,7 @@ impl View {
         let mut made = Vec::new();
         for source in others {
             let prior = |ino| self.file(ino).map(|(file, _)| file);
-            let tree = Tree::build(source, incarnation, now, self.numbering, prior);
+            let tree = TaskTree::build(source, incarnation, now, self.numbering, prior);
             match tree.and_then(|tree| self.claim(&current.index, tree)) {
                 Ok(tree) => {
                     current.add(Arc::clone(&tree));
@@ -323,14 +323,18 @@ impl View {
     /// Refuses a new tree if one of its inode numbers already stands for something else. `taken`
     /// has the numbers in the next view so far. The numbers in this view count too. The older file
     /// or directory keeps its number.
-    fn claim(&self, taken: &SharedMap<Ino, TaskId>, tree: Tree) -> Result<Arc<Tree>, Refusal> {
+    fn claim(
+        &self,
+        taken: &SharedMap<Ino, TaskId>,
+        tree: TaskTree,
+    ) -> Result<Arc<TaskTree>, TaskRefusal> {
         let mut own = BTreeSet::new();
         for ino in tree.numbers() {
             let stands_for_other = self.owner(ino).is_some_and(|task| {
                 task != tree.task || self.file(ino).is_some() != tree.files.contains_key(&ino)
             });
             if !own.insert(ino) || stands_for_other || taken.contains_key(&ino) {
-                return Err(Refusal::Collision { ino });
+                return Err(TaskRefusal::Collision { ino });
             }
         }
         Ok(Arc::new(tree))
@@ -347,14 +351,14 @@ impl View {
 }
 
 impl Current {
-    fn add(&mut self, tree: Arc<Tree>) {
+    fn add(&mut self, tree: Arc<TaskTree>) {
         for ino in tree.numbers() {
             self.index.insert(ino, tree.task);
         }
         self.trees.insert(tree.task, tree);
     }
 
-    fn remove(&mut self, tree: &Tree) {
+    fn remove(&mut self, tree: &TaskTree) {
         for ino in tree.numbers() {
             self.index.remove(&ino);
         }

@@ -3,7 +3,7 @@
 //! Invariant: only the file's own task sees these attributes. For all other callers the file has
 //! none, even if they reach the file through `/proc/PID/fd`.
 
-use crate::{Denied, ShownFile};
+use crate::{Denial, ShownFile};
 
 /// Name of the attribute that holds the version as a decimal number.
 pub const XATTR_VERSION: &str = "user.keyhole.version";
@@ -22,12 +22,12 @@ pub enum XattrAnswer {
 impl XattrAnswer {
     /// Makes the answer for a caller whose buffer has `size` bytes. A caller with size 0 asks only
     /// for the size of the data.
-    pub(crate) fn new(data: Vec<u8>, size: u32) -> Result<Self, Denied> {
+    pub(crate) fn new(data: Vec<u8>, size: u32) -> Result<Self, Denial> {
         // The data is always much shorter than 4 GiB, so `u32::MAX` is never used.
         let len = u32::try_from(data.len()).unwrap_or(u32::MAX);
         match size {
             0 => Ok(Self::Size(len)),
-            size if size < len => Err(Denied::ShortBuffer),
+            size if size < len => Err(Denial::ShortBuffer),
             _ => Ok(Self::Data(data)),
         }
     }

@@ -23,10 +23,10 @@ pub(super) const END: &str = "keyhole-end";
 
 /// How long the server may take for one answer, also for the first one after the login. It is below the
 /// time after which the rotator kills a source without a message.
-const ANSWER_LIMIT: Duration = Duration::from_secs(12);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(12);
 
 /// How to start a client program, and what it understands.
-pub(super) struct Program {
+pub(super) struct ClientProgram {
     /// The names of the program. The first one that is installed is started.
     pub(super) names: &'static [&'static str],
     /// Debian's package with the program.
@@ -46,8 +46,8 @@ enum Until {
 }
 
 /// A running client program. It is killed when this is dropped.
-pub(super) struct Client {
-    program: &'static Program,
+pub(super) struct ClientProcess {
+    program: &'static ClientProgram,
     /// The server and its place, for messages.
     place: String,
     stdin: ChildStdin,
@@ -56,11 +56,11 @@ pub(super) struct Client {
     _child: Child,
 }
 
-impl Client {
+impl ClientProcess {
     /// Starts a client. `host` is for messages. The environment of this process is not passed on,
     /// because variables such as `PGUSER` could change who logs in.
     pub(super) fn start(
-        program: &'static Program,
+        program: &'static ClientProgram,
         host: &str,
         arguments: &[OsString],
         variables: &[(&str, OsString)],
@@ -110,9 +110,9 @@ impl Client {
     }
 
     async fn limited(&mut self, question: &str, until: Until) -> Result<Vec<String>, Failure> {
-        let Ok(answer) = tokio::time::timeout(ANSWER_LIMIT, self.answer(question, until)).await
+        let Ok(answer) = tokio::time::timeout(ANSWER_TIMEOUT, self.answer(question, until)).await
         else {
-            let limit = ANSWER_LIMIT.as_secs();
+            let limit = ANSWER_TIMEOUT.as_secs();
             return Err(Failure(format!("{} did not answer within {limit} s", self.place)));
         };
         answer.map_err(|why| Failure(format!("{}: {why}", self.place)))

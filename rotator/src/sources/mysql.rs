@@ -16,14 +16,14 @@ use tokio::time::sleep;
 use zeroize::Zeroizing;
 
 use super::admin::{self, AdminFile};
-use super::client::{Client, MemoryFile, Program};
+use super::client::{ClientProcess, ClientProgram, MemoryFile};
 use super::failure::Failure;
 use super::login::{Login, Password};
 use super::server::{LoginChange, Role, Server, ServerFacts, Session};
 use super::settings::{Address, Format, Settings, SslMode};
-use crate::contract::Run;
+use crate::contract::RunNumber;
 
-static MYSQL: Program = Program {
+static MYSQL: ClientProgram = ClientProgram {
     names: &["mariadb", "mysql"],
     package: "mariadb-client",
     server: "MySQL",
@@ -59,7 +59,7 @@ const PROGRAM: &str = "(SELECT ATTR_VALUE FROM performance_schema.session_connec
     WHERE PROCESSLIST_ID = ID AND ATTR_NAME = 'program_name')";
 
 pub(super) struct Mysql {
-    client: Client,
+    client: ClientProcess,
     settings: Settings,
     address: Address,
     is_mariadb: bool,
@@ -80,14 +80,18 @@ struct Account {
 }
 
 /// Starts the client with this configuration file.
-async fn start(settings: &Settings, address: &Address, text: &str) -> Result<Client, Failure> {
+async fn start(
+    settings: &Settings,
+    address: &Address,
+    text: &str,
+) -> Result<ClientProcess, Failure> {
     let file = MemoryFile::new(text.as_bytes())?;
     let mut defaults = OsString::from("--defaults-file=");
     defaults.push(file.path());
     // After a new connection, the lock would be missing.
     let others = ["--batch", "--skip-column-names", "--unbuffered", "--skip-reconnect"];
     let arguments: Vec<_> = std::iter::once(defaults).chain(others.map(OsString::from)).collect();
-    let mut client = Client::start(&MYSQL, &address.to_string(), &arguments, &[])?;
+    let mut client = ClientProcess::start(&MYSQL, &address.to_string(), &arguments, &[])?;
     // MariaDB's client goes on without TLS if the server has none. It has sent no password in clear text.
     let cipher = client.ask("SHOW SESSION STATUS LIKE 'Ssl_cipher';").await?.concat();
     if settings.has_tls() && cipher.trim_end() == "Ssl_cipher" {
@@ -180,7 +184,7 @@ fn admin_cnf(settings: &Settings, address: &Address) -> Result<Zeroizing<String>
 }
 
 impl Mysql {
-    async fn open(settings: &Settings, address: &Address) -> Result<Client, Failure> {
+    async fn open(settings: &Settings, address: &Address) -> Result<ClientProcess, Failure> {
         start(settings, address, &admin_cnf(settings, address)?).await
     }
 
@@ -378,7 +382,7 @@ impl Server for Mysql {
     async fn change(
         &mut self,
         role: &str,
-        run: &Run,
+        run: &RunNumber,
         login: LoginChange<'_>,
     ) -> Result<(), Failure> {
         let secret = &self.settings.name;

@@ -13,14 +13,14 @@ use std::time::Duration;
 use zeroize::Zeroizing;
 
 use super::admin::{self, AdminFile};
-use super::client::{Client, MemoryFile, Program};
+use super::client::{ClientProcess, ClientProgram, MemoryFile};
 use super::failure::Failure;
 use super::login::Login;
 use super::server::{LoginChange, Role, Server, ServerFacts, Session};
 use super::settings::{Address, Format, Settings};
-use crate::contract::Run;
+use crate::contract::RunNumber;
 
-static PSQL: Program = Program {
+static PSQL: ClientProgram = ClientProgram {
     names: &["psql"],
     package: "postgresql-client",
     server: "PostgreSQL",
@@ -47,7 +47,7 @@ SELECT session_user, pg_is_in_recovery(), current_setting('port'), (
         AND application_name NOT IN ('pg_basebackup', 'pg_receivewal', 'barman_receive_wal'));";
 
 pub(super) struct Postgres {
-    client: Client,
+    client: ClientProcess,
     settings: Settings,
 }
 
@@ -56,13 +56,13 @@ async fn start(
     address: &Address,
     lines: &str,
     first_question: &str,
-) -> Result<(Client, Vec<String>), Failure> {
+) -> Result<(ClientProcess, Vec<String>), Failure> {
     let file = MemoryFile::new(Zeroizing::new(format!("[login]\n{lines}")).as_bytes())?;
     let variables =
         [("PGSERVICEFILE", file.path().into_os_string()), ("PGAPPNAME", "keyhole rotator".into())];
     let options =
         ["-XqAtw", "-F", "\t", "-v", "ON_ERROR_STOP=1", "service=login"].map(OsString::from);
-    let mut client = Client::start(&PSQL, &address.to_string(), &options, &variables)?;
+    let mut client = ClientProcess::start(&PSQL, &address.to_string(), &options, &variables)?;
     let answer = client.ask(first_question).await?;
     Ok((client, answer))
 }
@@ -215,7 +215,7 @@ WHERE rolname IN ('{roles}') ORDER BY 1;"
     async fn change(
         &mut self,
         role: &str,
-        run: &Run,
+        run: &RunNumber,
         login: LoginChange<'_>,
     ) -> Result<(), Failure> {
         let login = match login {

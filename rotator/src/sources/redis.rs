@@ -19,14 +19,14 @@ use tokio::time::{Instant, sleep};
 use zeroize::Zeroizing;
 
 use super::admin::{self, AdminFile};
-use super::client::{Client, Program};
+use super::client::{ClientProcess, ClientProgram};
 use super::failure::Failure;
 use super::login::Login;
 use super::server::{LoginChange, Role, Server, ServerFacts, Session};
 use super::settings::{Address, Settings, SslMode};
-use crate::contract::Run;
+use crate::contract::RunNumber;
 
-static REDIS: Program = Program {
+static REDIS: ClientProgram = ClientProgram {
     names: &["redis-cli", "valkey-cli"],
     package: "redis-tools",
     server: "Redis",
@@ -45,7 +45,7 @@ const SECRET_KEY: &str = "~secret:";
 const LINES: usize = 5000;
 
 pub(super) struct Redis {
-    client: Client,
+    client: ClientProcess,
     settings: Settings,
     /// How many clients the server had at the last look, and how long this look took.
     clients: usize,
@@ -53,7 +53,11 @@ pub(super) struct Redis {
 }
 
 /// Connects, and logs in.
-async fn connect(settings: &Settings, address: &Address, login: &Login) -> Result<Client, Failure> {
+async fn connect(
+    settings: &Settings,
+    address: &Address,
+    login: &Login,
+) -> Result<ClientProcess, Failure> {
     let port = address.port.unwrap_or(DEFAULT_PORT).to_string();
     // The interval is for repeated commands, in seconds.
     let mut arguments = vec!["--no-raw", "-i", "0.0001"];
@@ -75,7 +79,7 @@ async fn connect(settings: &Settings, address: &Address, login: &Login) -> Resul
         );
     }
     let arguments: Vec<OsString> = arguments.into_iter().map(OsString::from).collect();
-    let mut client = Client::start(&REDIS, &address.to_string(), &arguments, &[])?;
+    let mut client = ClientProcess::start(&REDIS, &address.to_string(), &arguments, &[])?;
     let command =
         Zeroizing::new(format!("AUTH {} {}", *quoted(&login.user), *quoted(&login.password)));
     let answer = client.ask_line(&command).await?;
@@ -105,15 +109,15 @@ fn refused(line: &str) -> Result<(), Failure> {
     }
 }
 
-/// As [`Client::ask`], but an error of the server is an error.
-async fn ask(client: &mut Client, commands: &str) -> Result<Vec<String>, Failure> {
+/// As [`ClientProcess::ask`], but an error of the server is an error.
+async fn ask(client: &mut ClientProcess, commands: &str) -> Result<Vec<String>, Failure> {
     let answer = client.ask(commands).await?;
     answer.iter().try_for_each(|line| refused(line))?;
     Ok(answer)
 }
 
 /// Saves the access list. Otherwise the next start of the server would bring the old passwords back.
-async fn save(client: &mut Client) -> Result<(), Failure> {
+async fn save(client: &mut ClientProcess) -> Result<(), Failure> {
     if ask(client, "ACL SAVE").await.is_ok() {
         return Ok(());
     }
@@ -320,7 +324,7 @@ impl Server for Redis {
     async fn change(
         &mut self,
         role: &str,
-        run: &Run,
+        run: &RunNumber,
         login: LoginChange<'_>,
     ) -> Result<(), Failure> {
         let login = match login {

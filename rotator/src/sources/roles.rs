@@ -3,7 +3,7 @@
 use super::failure::Failure;
 use super::server::Role;
 use super::settings::Settings;
-use crate::contract::{Make, NONE_FREE, Run};
+use crate::contract::{MakeRequest, NONE_FREE, RunNumber};
 
 /// Whether a role may be changed for this secret. `known` has the roles that its versions have had.
 pub(super) fn is_own(role: &Role, settings: &Settings, known: &[String]) -> bool {
@@ -54,7 +54,7 @@ pub(super) fn require_all(
 }
 
 /// Only the newest run may change roles.
-pub(super) fn refuse_older(run: &Run, roles: &[Role]) -> Result<(), Failure> {
+pub(super) fn refuse_older(run: &RunNumber, roles: &[Role]) -> Result<(), Failure> {
     match roles
         .iter()
         .find_map(|role| Some((&role.name, role.run.as_ref().filter(|last| *last > run)?)))
@@ -68,7 +68,7 @@ pub(super) fn refuse_older(run: &Run, roles: &[Role]) -> Result<(), Failure> {
 
 /// The role for the next password. `roles` has those of all servers.
 pub(super) fn choose<'a>(
-    ask: &Make,
+    ask: &MakeRequest,
     settings: &'a Settings,
     roles: &[Role],
 ) -> Result<&'a String, Failure> {
@@ -116,7 +116,7 @@ mod tests {
 
     #[test]
     fn only_the_newest_run_may_change_a_role() {
-        let run = "1795623000-0000000000001207".parse::<Run>().unwrap();
+        let run = "1795623000-0000000000001207".parse::<RunNumber>().unwrap();
         refuse_older(&run, &[role("b", "", None), role("shop_a", run.as_str(), None)]).unwrap();
         let error = refuse_older(
             &run,
@@ -144,7 +144,7 @@ mod tests {
     #[test]
     fn a_password_that_the_managers_cannot_know_is_replaced_only_after_a_leak() {
         let chosen = |run_of_b: &str, now| {
-            let ask = Make {
+            let ask = MakeRequest {
                 run: "7-9".parse().unwrap(),
                 keep: vec!["a".into()],
                 known: vec![],

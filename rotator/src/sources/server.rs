@@ -9,7 +9,7 @@ use tokio::net::{TcpStream, UnixStream};
 use super::failure::Failure;
 use super::login::{Login, Password};
 use super::settings::{Address, Settings};
-use crate::contract::Run;
+use crate::contract::RunNumber;
 
 /// How long a server that has failed may take to accept or refuse a connection.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -21,7 +21,7 @@ pub(super) struct Role {
     /// Whether it can log in.
     pub(super) is_living: bool,
     /// The newest run that has changed it.
-    pub(super) run: Option<Run>,
+    pub(super) run: Option<RunNumber>,
     /// The secret for which it was changed. Keyhole 0.2 wrote only the run.
     pub(super) secret: Option<String>,
 }
@@ -85,7 +85,7 @@ pub(super) trait Server: Sized {
     async fn change(
         &mut self,
         role: &str,
-        run: &Run,
+        run: &RunNumber,
         login: LoginChange<'_>,
     ) -> Result<(), Failure>;
 
@@ -140,19 +140,19 @@ pub(super) struct ConnectedServer<S> {
 /// A server that has not answered.
 pub(super) struct MissingServer {
     pub(super) failure: Failure,
-    pub(super) reach: Reach,
+    pub(super) reach: Reachability,
 }
 
 /// What became of a plain connection to a server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Reach {
+pub(super) enum Reachability {
     Accepted,
     /// Its machine says that it does not run, so nobody can log in there.
     Down,
     NotKnown,
 }
 
-pub(super) async fn probe<S: Server>(address: &Address) -> Reach {
+pub(super) async fn probe<S: Server>(address: &Address) -> Reachability {
     let connect = async {
         if address.is_socket() {
             return UnixStream::connect(&address.host).await.map(drop);
@@ -162,13 +162,13 @@ pub(super) async fn probe<S: Server>(address: &Address) -> Reach {
             .map(drop)
     };
     match tokio::time::timeout(PROBE_TIMEOUT, connect).await {
-        Ok(Ok(())) => Reach::Accepted,
+        Ok(Ok(())) => Reachability::Accepted,
         Ok(Err(error))
             if error.kind() == io::ErrorKind::ConnectionRefused && !address.is_socket() =>
         {
-            Reach::Down
+            Reachability::Down
         }
-        _ => Reach::NotKnown,
+        _ => Reachability::NotKnown,
     }
 }
 

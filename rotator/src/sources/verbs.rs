@@ -10,11 +10,14 @@ use tokio::time::{Instant, sleep};
 use super::failure::Failure;
 use super::login::{Login, Password};
 use super::roles;
-use super::server::{ConnectedServer, LoginChange, Reach, Role, Server, Servers, Session, probe};
+use super::server::{
+    ConnectedServer, LoginChange, Reachability, Role, Server, Servers, Session, probe,
+};
 use super::settings::{Address, Settings};
 use crate::contract::{
-    self, Adopt, CredentialList, Done, End, Ended, List, LivingCredential, Made, Make, Run, Test,
-    Used, UsedBy, User,
+    self, AdoptRequest, CredentialList, CredentialUser, EmptyAnswer, EndAnswer, EndRequest,
+    ListRequest, LivingCredential, MakeRequest, NewCredential, RunNumber, TestRequest, UsedBy,
+    UsedRequest,
 };
 
 /// After this time without a session, all logins that had begun before the end are over.
@@ -45,7 +48,7 @@ async fn lock<S: Server>(
     Ok(all)
 }
 
-pub(super) async fn make<S: Server>(ask: Make) -> Result<Made, Failure> {
+pub(super) async fn make<S: Server>(ask: MakeRequest) -> Result<NewCredential, Failure> {
     let settings = settings::<S>(ask.settings.clone())?;
     let mut servers = Servers::<S>::connect(&settings).await?;
     let mut changed = servers.with_own_users()?;
@@ -78,10 +81,10 @@ pub(super) async fn make<S: Server>(ask: Make) -> Result<Made, Failure> {
     }
     let mut value = S::value(&settings, &Login::new(role, &password)).into_bytes();
     let value = SecretBytes::copy_from(&mut value).map_err(|error| Failure(error.to_string()))?;
-    Ok(Made { id: role.clone(), value, expires: None })
+    Ok(NewCredential { id: role.clone(), value, expires: None })
 }
 
-pub(super) async fn test<S: Server>(ask: Test) -> Result<Done, Failure> {
+pub(super) async fn test<S: Server>(ask: TestRequest) -> Result<EmptyAnswer, Failure> {
     let settings = settings::<S>(ask.settings)?;
     settings.check_role(&ask.id)?;
     let login = Login::from_value(&ask.value)?;
@@ -97,7 +100,7 @@ pub(super) async fn test<S: Server>(ask: Test) -> Result<Done, Failure> {
             Ok(seen) => {
                 return Err(Failure(format!("the value logs in as {seen}, not as {}", ask.id)));
             }
-            Err((failure, Reach::Accepted)) => {
+            Err((failure, Reachability::Accepted)) => {
                 return Err(explain::<S>(&settings, &ask.id, failure).await);
             }
             // A server that is away gets the password later.
@@ -105,7 +108,7 @@ pub(super) async fn test<S: Server>(ask: Test) -> Result<Done, Failure> {
             Err((failure, _)) => return Err(failure),
         }
     }
-    Ok(Done {})
+    Ok(EmptyAnswer {})
 }
 
 /// Logs in at one server, which may be a replica that is a little behind.
@@ -113,7 +116,7 @@ async fn log_in<S: Server>(
     settings: &Settings,
     address: &Address,
     login: &Login,
-) -> Result<String, (Failure, Reach)> {
+) -> Result<String, (Failure, Reachability)> {
     let began = Instant::now();
     let mut delay = Duration::from_millis(200);
     loop {
@@ -123,7 +126,7 @@ async fn log_in<S: Server>(
         };
         let reach = probe::<S>(address).await;
         if !S::USERS_REPLICATE
-            || reach == Reach::Down
+            || reach == Reachability::Down
             || began.elapsed() + delay > REPLICATION_TIMEOUT
         {
             return Err((failure, reach));
@@ -154,20 +157,20 @@ async fn explain<S: Server>(settings: &Settings, role: &str, failure: Failure) -
     }
 }
 
-async fn is_living<S: Server>(settings: &Settings, name: &str) -> Result<Done, Failure> {
+async fn is_living<S: Server>(settings: &Settings, name: &str) -> Result<EmptyAnswer, Failure> {
     for reached in Servers::<S>::connect(settings).await?.with_own_users()? {
         if !reached.server.roles().await?.iter().any(|role| role.name == name && role.is_living) {
             return Err(Failure(format!("{name} cannot log in at {}", reached.address)));
         }
     }
-    Ok(Done {})
+    Ok(EmptyAnswer {})
 }
 
-pub(super) async fn used<S: Server>(ask: Used) -> Result<UsedBy, Failure> {
+pub(super) async fn used<S: Server>(ask: UsedRequest) -> Result<UsedBy, Failure> {
     let settings = settings::<S>(ask.settings)?;
     settings.check_role(&ask.id)?;
     let Servers { mut reached, missed } = Servers::<S>::connect(&settings).await?;
-    if let Some(missed) = missed.iter().find(|missed| missed.reach != Reach::Down) {
+    if let Some(missed) = missed.iter().find(|missed| missed.reach != Reachability::Down) {
         return Err(Failure(format!("nobody knows who logs in at one server: {}", missed.failure)));
     }
     let time = Duration::from_secs(ask.watch);
@@ -198,7 +201,7 @@ async fn watch(server: &mut impl Server, role: &str, time: Duration) -> Result<U
         .zip(server.login_count(role).await?)
         .and_then(|(before, after)| after.checked_sub(before));
     if let Some(logins @ 1..) = counted.filter(|_| by.iter().all(|user| user.logins == 0)) {
-        by.push(User {
+        by.push(CredentialUser {
             from: "an unknown address".to_owned(),
             program: String::new(),
             logins,
@@ -208,7 +211,7 @@ async fn watch(server: &mut impl Server, role: &str, time: Duration) -> Result<U
     Ok(UsedBy { by, exact: counted.is_some(), unwatched: Vec::new() })
 }
 
-pub(super) async fn end<S: Server>(ask: End) -> Result<Ended, Failure> {
+pub(super) async fn end<S: Server>(ask: EndRequest) -> Result<EndAnswer, Failure> {
     let settings = settings::<S>(ask.settings)?;
     settings.check_role(&ask.id)?;
     let mut servers = Servers::<S>::connect(&settings).await?;
@@ -223,7 +226,7 @@ pub(super) async fn end<S: Server>(ask: End) -> Result<Ended, Failure> {
         }
         reached.server.finish().await?;
     }
-    let mut ended = Ended::default();
+    let mut ended = EndAnswer::default();
     if ask.now {
         wait_for_replicas(&mut servers, &ask.id, &mut ended.warnings).await;
         ended.closed = close_everywhere(&mut servers, &ask.id).await?;
@@ -301,7 +304,7 @@ async fn close_all(server: &mut impl Server, role: &str) -> Result<u64, Failure>
     Ok(closed.len() as u64)
 }
 
-pub(super) async fn list<S: Server>(ask: List) -> Result<CredentialList, Failure> {
+pub(super) async fn list<S: Server>(ask: ListRequest) -> Result<CredentialList, Failure> {
     let settings = settings::<S>(ask.settings)?;
     let mut servers = Servers::<S>::connect(&settings).await?;
     let mut listed = CredentialList { problems: servers.failures(), ..CredentialList::default() };
@@ -332,7 +335,7 @@ pub(super) async fn list<S: Server>(ask: List) -> Result<CredentialList, Failure
     Ok(listed)
 }
 
-pub(super) async fn adopt<S: Server>(ask: Adopt) -> Result<Done, Failure> {
+pub(super) async fn adopt<S: Server>(ask: AdoptRequest) -> Result<EmptyAnswer, Failure> {
     let settings = settings::<S>(ask.settings)?;
     let mut servers = Servers::<S>::connect(&settings).await?;
     let mut changed = servers.with_own_users()?;
@@ -340,11 +343,11 @@ pub(super) async fn adopt<S: Server>(ask: Adopt) -> Result<Done, Failure> {
     for (reached, roles) in changed.into_iter().zip(roles) {
         roles::require_all(&roles, &settings, &reached.facts.administrator)?;
         for role in roles.iter().filter(|role| !roles::is_own(role, &settings, &ask.known)) {
-            reached.server.change(&role.name, &Run::adopted(), LoginChange::Keep).await?;
+            reached.server.change(&role.name, &RunNumber::adopted(), LoginChange::Keep).await?;
         }
         reached.server.finish().await?;
     }
-    Ok(Done {})
+    Ok(EmptyAnswer {})
 }
 
 /// All sessions that were seen, by their ids, and when each was new.
@@ -357,11 +360,11 @@ impl SeenSessions {
         self.0.entry(session.id.clone()).or_insert((session, now));
     }
 
-    fn by(self) -> Vec<User> {
-        let mut by = BTreeMap::<(String, String), User>::new();
+    fn by(self) -> Vec<CredentialUser> {
+        let mut by = BTreeMap::<(String, String), CredentialUser>::new();
         for (session, new) in self.0.into_values() {
             let key = (session.from.clone(), session.program.clone());
-            let user = by.entry(key).or_insert_with(|| User {
+            let user = by.entry(key).or_insert_with(|| CredentialUser {
                 from: session.from,
                 program: session.program,
                 logins: 0,
@@ -391,7 +394,7 @@ mod tests {
         seen.note(session("1", "java", None), Some(70));
         seen.note(session("2", "psql", Some(50)), None);
         seen.note(session("3", "psql", Some(71)), Some(72));
-        let user = |program: &str, logins, last| User {
+        let user = |program: &str, logins, last| CredentialUser {
             from: "10.0.0.9".into(),
             program: program.into(),
             logins,

@@ -12,7 +12,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use super::parties::Sources;
 use crate::config::Section;
-use crate::contract::{Used, UsedBy};
+use crate::contract::{UsedBy, UsedRequest};
 
 /// How long one call watches, in seconds. A quarter of it overlaps with the next call.
 const WINDOW_SECONDS: std::ops::RangeInclusive<u64> = 4..=20;
@@ -34,7 +34,7 @@ impl LoginWatch {
         end_after: Duration,
     ) -> Self {
         let seconds = end_after.as_secs().clamp(*WINDOW_SECONDS.start(), *WINDOW_SECONDS.end());
-        let ask = Arc::new(Used {
+        let ask = Arc::new(UsedRequest {
             id: id.to_owned(),
             watch: seconds,
             settings: section.settings.clone(),
@@ -54,7 +54,7 @@ impl LoginWatch {
 async fn keep_watching<S: Sources>(
     sources: Arc<S>,
     section: Arc<Section>,
-    ask: Arc<Used>,
+    ask: Arc<UsedRequest>,
     quiet: watch::Sender<Duration>,
 ) {
     let window = Duration::from_secs(ask.watch);

@@ -7,7 +7,7 @@ use keyhole_proto::v1::rotate_at_source_request::Step;
 use keyhole_proto::v1::{RotateAtSourceReply, RotationInfo};
 
 use crate::config::Section;
-use crate::contract::{Ask, Made, Run};
+use crate::contract::{NewCredential, RunNumber, SourceRequest};
 use crate::source;
 
 /// The time between two comparisons with a built-in source, unless its section says otherwise.
@@ -38,8 +38,8 @@ pub trait Managers: Send + Sync + 'static {
     fn deliver(
         &self,
         secret: &SecretName,
-        run: &Run,
-        made: &Made,
+        run: &RunNumber,
+        made: &NewCredential,
     ) -> impl Future<Output = Result<u64, ManagerError>> + Send;
 
     /// What is known about one secret. `None` before its first run.
@@ -54,7 +54,7 @@ pub trait Managers: Send + Sync + 'static {
 /// The sources of credentials.
 pub trait Sources: Send + Sync + 'static {
     /// Asks the source of a secret.
-    fn ask<A: Ask + Send + Sync>(
+    fn ask<A: SourceRequest + Send + Sync>(
         &self,
         secret: &Section,
         ask: &A,
@@ -66,8 +66,8 @@ pub trait Sources: Send + Sync + 'static {
     }
 }
 
-impl Sources for source::Places {
-    async fn ask<A: Ask + Send + Sync>(
+impl Sources for source::SourcePaths {
+    async fn ask<A: SourceRequest + Send + Sync>(
         &self,
         secret: &Section,
         ask: &A,

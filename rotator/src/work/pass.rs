@@ -15,8 +15,11 @@ use tokio::time::Instant;
 use super::logins::LoginWatch;
 use super::parties::{ManagerError, Managers, Sources};
 use crate::config::Section;
-use crate::contract::{Ask, End, Ended, List, Made, Make, Run, Test, Used, User};
-use crate::rules::{self, Difference, Due};
+use crate::contract::{
+    CredentialUser, EndAnswer, EndRequest, ListRequest, MakeRequest, NewCredential, RunNumber,
+    SourceRequest, TestRequest, UsedRequest,
+};
+use crate::rules::{self, Difference, DueStep};
 use crate::source;
 
 /// The pauses before the next look at a secret with a problem. Each is twice as long as the one before it.
@@ -74,7 +77,7 @@ pub(super) struct SecretKeeper<M, S> {
     /// Those of the last comparison.
     reminders: Vec<String>,
     /// The last version that this rotator has made, so that it can try its login.
-    delivered: Option<(u64, Test)>,
+    delivered: Option<(u64, TestRequest)>,
     /// By the ids of their credentials.
     watches: BTreeMap<String, LoginWatch>,
     /// The problem that was reported last, and when.
@@ -167,16 +170,16 @@ impl<M: Managers, S: Sources> SecretKeeper<M, S> {
         let mut waiting: Vec<String> = due
             .iter()
             .filter_map(|due| match due {
-                Due::End { id, .. } => Some(id.clone()),
-                Due::Make => None,
+                DueStep::End { id, .. } => Some(id.clone()),
+                DueStep::Make => None,
             })
             .collect();
         let mut is_repair = false;
         // A new credential waits for a comparison only if that may free a role.
-        if self.lacks_role || !(due.contains(&Due::Make) && self.may_make(living)) {
+        if self.lacks_role || !(due.contains(&DueStep::Make) && self.may_make(living)) {
             for difference in self.compare(&known).await? {
                 match &difference {
-                    Difference::Refused { .. } => is_repair = !due.contains(&Due::Make),
+                    Difference::Refused { .. } => is_repair = !due.contains(&DueStep::Make),
                     Difference::Unknown { id } => waiting.push(id.clone()),
                     Difference::Revived { .. } | Difference::Lost { .. } => {}
                 }
@@ -184,15 +187,15 @@ impl<M: Managers, S: Sources> SecretKeeper<M, S> {
             }
         }
         self.watches.retain(|id, _| waiting.contains(id));
-        due.extend(is_repair.then_some(Due::Make));
+        due.extend(is_repair.then_some(DueStep::Make));
         for due in due {
             // What the managers know has changed, so the next pass decides the rest.
             if self.has_changed {
                 break;
             }
             match due {
-                Due::Make => self.make_if_allowed(living, is_leaked, is_repair).await?,
-                Due::End { version, id, decided, now } => {
+                DueStep::Make => self.make_if_allowed(living, is_leaked, is_repair).await?,
+                DueStep::End { version, id, decided, now } => {
                     let ended = self.end(version, &id, decided, now).await;
                     self.note(ended, format!("version {version} ({id}) stays valid"))?;
                 }
@@ -255,17 +258,19 @@ impl<M: Managers, S: Sources> SecretKeeper<M, S> {
             return Ok(Vec::new());
         };
         let ids = known.credentials.iter().map(|one| one.id.clone()).collect();
-        let listed =
-            match self.ask(&List { known: ids, settings: self.section.settings.clone() }).await {
-                Ok(listed) => listed,
-                Err(error) => {
-                    // It most likely has the same cause.
-                    if self.make_problem.is_none() || known.asked_at == 0 {
-                        self.problems.push(format!("cannot compare with the source: {error}"));
-                    }
-                    return Ok(Vec::new());
+        let listed = match self
+            .ask(&ListRequest { known: ids, settings: self.section.settings.clone() })
+            .await
+        {
+            Ok(listed) => listed,
+            Err(error) => {
+                // It most likely has the same cause.
+                if self.make_problem.is_none() || known.asked_at == 0 {
+                    self.problems.push(format!("cannot compare with the source: {error}"));
                 }
-            };
+                return Ok(Vec::new());
+            }
+        };
         let mut found = rules::differences(known, &listed);
         if let Some((version, login)) = self.delivered.as_ref().filter(|it| it.0 == known.current)
             && found.is_empty()
@@ -369,15 +374,15 @@ impl<M: Managers, S: Sources> SecretKeeper<M, S> {
         *begun = Some(reply.run.clone());
         let run = run_of(&reply)?;
         let settings = self.section.settings.clone();
-        let ask = Make {
+        let ask = MakeRequest {
             run: run.clone(),
             keep: reply.keep,
             known: reply.known,
             now,
             settings: settings.clone(),
         };
-        let Made { id, value, expires } = self.ask(&ask).await?;
-        let test = Test { id, value, settings };
+        let NewCredential { id, value, expires } = self.ask(&ask).await?;
+        let test = TestRequest { id, value, settings };
         if let Err(error) = self.ask(&test).await {
             // Nobody will get this credential. If it cannot end now, the next comparison finds it.
             if !ask.keep.contains(&test.id) {
@@ -385,13 +390,13 @@ impl<M: Managers, S: Sources> SecretKeeper<M, S> {
             }
             return Err(error.into());
         }
-        let Test { id, value, settings } = test;
-        let made = Made { id, value, expires };
+        let TestRequest { id, value, settings } = test;
+        let made = NewCredential { id, value, expires };
         let version = self.managers.deliver(&self.name, &run, &made).await?;
         tracing::info!(secret = %self.name, version, credential = made.id, "made, tested and delivered a credential");
         let is_compared = self.sources.compare_interval(&self.section).is_some();
-        self.delivered =
-            is_compared.then_some((version, Test { id: made.id, value: made.value, settings }));
+        self.delivered = is_compared
+            .then_some((version, TestRequest { id: made.id, value: made.value, settings }));
         Ok(())
     }
 
@@ -438,7 +443,7 @@ impl<M: Managers, S: Sources> SecretKeeper<M, S> {
             evidence.is_unused = true;
         }
         let used = self
-            .ask(&Used { id: id.to_owned(), watch, settings: self.section.settings.clone() })
+            .ask(&UsedRequest { id: id.to_owned(), watch, settings: self.section.settings.clone() })
             .await?;
         if let Some(user) = used.by.iter().find(|user| user.logins > 0) {
             return Err(Obstacle::Needed(format!("{} still logs in with it", user_name(user))));
@@ -526,25 +531,38 @@ impl<M: Managers, S: Sources> SecretKeeper<M, S> {
         Ok(true)
     }
 
-    async fn end_at_source(&self, id: &str, run: Run, now: bool) -> Result<Ended, source::Error> {
-        self.ask(&End { id: id.to_owned(), run, now, settings: self.section.settings.clone() })
-            .await
+    async fn end_at_source(
+        &self,
+        id: &str,
+        run: RunNumber,
+        now: bool,
+    ) -> Result<EndAnswer, source::Error> {
+        self.ask(&EndRequest {
+            id: id.to_owned(),
+            run,
+            now,
+            settings: self.section.settings.clone(),
+        })
+        .await
     }
 
     async fn step(&self, step: Step) -> Result<RotateAtSourceReply, ManagerError> {
         self.managers.step(&self.name, step).await
     }
 
-    async fn ask<A: Ask + Send + Sync>(&self, ask: &A) -> Result<A::Answer, source::Error> {
+    async fn ask<A: SourceRequest + Send + Sync>(
+        &self,
+        ask: &A,
+    ) -> Result<A::Answer, source::Error> {
         self.sources.ask(&self.section, ask).await
     }
 }
 
-fn run_of(reply: &RotateAtSourceReply) -> Result<Run, ManagerError> {
+fn run_of(reply: &RotateAtSourceReply) -> Result<RunNumber, ManagerError> {
     reply.run.parse().map_err(|error| ManagerError::Refused(format!("{error}")))
 }
 
-fn user_name(user: &User) -> String {
+fn user_name(user: &CredentialUser) -> String {
     let program = if user.program.is_empty() { "a program" } else { &user.program };
     format!("{program} from {}", user.from)
 }

@@ -7,8 +7,11 @@ use std::net::TcpListener;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use keyhole_rotator::contract::{Ask, End, Made, Make, Run, Settings, Test, Used, UsedBy};
-use keyhole_rotator::source::{self, Error, Places};
+use keyhole_rotator::contract::{
+    EndRequest, MakeRequest, NewCredential, RunNumber, Settings, SourceRequest, TestRequest,
+    UsedBy, UsedRequest,
+};
+use keyhole_rotator::source::{self, Error, SourcePaths};
 use keyhole_secmem::SecretBytes;
 use serde_json::json;
 
@@ -20,22 +23,22 @@ struct Source {
     settings: Settings,
 }
 
-fn run(number: u32) -> Run {
+fn run(number: u32) -> RunNumber {
     format!("1795623000-{number:016}").parse().unwrap()
 }
 
 impl Source {
-    async fn call<A: Ask>(&self, ask: &A) -> Result<A::Answer, Error> {
-        let places = Places {
+    async fn call<A: SourceRequest>(&self, ask: &A) -> Result<A::Answer, Error> {
+        let places = SourcePaths {
             folder: "/nonexistent".into(),
             built_in: vec![env!("CARGO_BIN_EXE_keyhole-source").into()],
         };
         source::call(&places, self.kind.source(), ask).await
     }
 
-    async fn make(&self, number: u32, keep: &[&str]) -> Result<Made, Error> {
+    async fn make(&self, number: u32, keep: &[&str]) -> Result<NewCredential, Error> {
         let keep = keep.iter().map(|&id| id.to_owned()).collect();
-        self.call(&Make {
+        self.call(&MakeRequest {
             run: run(number),
             keep,
             known: vec![],
@@ -47,17 +50,18 @@ impl Source {
 
     async fn test(&self, id: &str, value: &[u8]) -> Result<(), Error> {
         let value = SecretBytes::copy_from(&mut value.to_vec()).unwrap();
-        let ask = Test { id: id.into(), value, settings: self.settings.clone() };
+        let ask = TestRequest { id: id.into(), value, settings: self.settings.clone() };
         self.call(&ask).await.map(drop)
     }
 
     async fn used(&self, id: &str, watch: u64) -> Result<UsedBy, Error> {
-        self.call(&Used { id: id.into(), watch, settings: self.settings.clone() }).await
+        self.call(&UsedRequest { id: id.into(), watch, settings: self.settings.clone() }).await
     }
 
     /// Returns the number of closed sessions.
     async fn end(&self, number: u32, id: &str, now: bool) -> Result<u64, Error> {
-        let ask = End { id: id.into(), run: run(number), now, settings: self.settings.clone() };
+        let ask =
+            EndRequest { id: id.into(), run: run(number), now, settings: self.settings.clone() };
         self.call(&ask).await.map(|ended| ended.closed)
     }
 }
@@ -167,7 +171,7 @@ async fn keeps_the_contract(kind: Kind) {
     }
 }
 
-async fn sees_who_uses_a_credential(server: &Server, source: &Source, made: &Made) {
+async fn sees_who_uses_a_credential(server: &Server, source: &Source, made: &NewCredential) {
     assert_eq!(source.used("a", 0).await.unwrap().by, []);
     let session = server.session(made.value.as_slice());
     let [user] = <[_; 1]>::try_from(source.used("a", 0).await.unwrap().by).unwrap();

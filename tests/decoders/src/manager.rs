@@ -10,9 +10,10 @@ use age::pq::Identity;
 use age::secrecy::ExposeSecret;
 use keyhole_domain::Timestamp;
 use keyhole_manager::audit::{
-    AuditConfig, AuditLog, Head, LEAST_FILE_BYTES, Report, Verifier, files, node_checkpoints, open,
+    AuditConfig, AuditLog, ChainHead, LEAST_FILE_BYTES, Verifier, VerifyReport, files,
+    node_checkpoints, open,
 };
-use keyhole_manager::backup::{BackupReader, Unlock};
+use keyhole_manager::backup::{BackupKey, BackupReader};
 use keyhole_manager::codec::{
     decode_envelope, decode_row, encode_envelope, encode_row, row_from_bytes,
 };
@@ -87,7 +88,7 @@ pub(crate) fn backup(bytes: &[u8]) {
     let identity = RECIPIENT.to_string();
     let unlock = || {
         let copy = SecretBytes::copy_from(&mut identity.expose_secret().as_bytes().to_vec());
-        Unlock::Identities(copy.expect("there is memory"))
+        BackupKey::Identities(copy.expect("there is memory"))
     };
     read_backup(bytes, &unlock());
     let mut sealed = Vec::new();
@@ -99,7 +100,7 @@ pub(crate) fn backup(bytes: &[u8]) {
     read_backup(&sealed, &unlock());
 }
 
-fn read_backup(bytes: &[u8], unlock: &Unlock) {
+fn read_backup(bytes: &[u8], unlock: &BackupKey) {
     let Ok(mut reader) = BackupReader::open(bytes, unlock) else { return };
     let mut seen = 0;
     while let Ok(Some(rows)) = reader.rows(seen) {
@@ -141,7 +142,7 @@ fn verify_and_continue<'a>(files: impl IntoIterator<Item = (String, &'a [u8])>) 
     let config = AuditConfig { file_bytes: LEAST_FILE_BYTES, ..AuditConfig::default() };
     let audit = AuditLog::open(folder, &config).expect("any bytes are followed");
     let writer = StoreIdentity { cluster: "c".into(), manager: "m".into(), member: 1 };
-    audit.begin(writer, Head { seq: 3, hash: [7; 32] });
+    audit.begin(writer, ChainHead { seq: 3, hash: [7; 32] });
     audit.resume_after(7);
     audit.applied([&AuditRecord {
         index: LAST_INDEX,
@@ -162,7 +163,7 @@ fn written() -> Vec<PathBuf> {
     files.into_iter().map(|(_, path)| path).collect()
 }
 
-fn verify(mut verifier: Verifier) -> Report {
+fn verify(mut verifier: Verifier) -> VerifyReport {
     for path in written() {
         let file = open(&path).expect("it is there");
         verifier.file(&path.display().to_string(), file).expect("it is in memory");

@@ -12,15 +12,15 @@ use keyhole_node_fs::cluster::agent::follow;
 use keyhole_node_fs::cluster::join::IdentityStore;
 use keyhole_node_fs::kernel::cgroups::CgroupRoot;
 use keyhole_node_fs::kernel::mountinfo;
-use keyhole_node_fs::memory::handles::Handles;
-use keyhole_node_fs::memory::registry::Registry;
+use keyhole_node_fs::memory::handles::HandleCounts;
+use keyhole_node_fs::memory::registry::TaskRegistry;
 use keyhole_node_fs::memory::state_memfd::{SavedState, StateMemory};
-use keyhole_node_fs::memory::values::Values;
+use keyhole_node_fs::memory::values::SealedValues;
 use keyhole_proto::v1;
 use keyhole_secmem::{Key32, SecretBytes, SecretFd};
 use keyhole_view::Ino;
 use keyhole_view::cgroup::{CgroupPath, identify};
-use keyhole_wire::seal::{EdgeKeyPair, Info, Protocol};
+use keyhole_wire::seal::{EdgeKeyPair, Protocol, SealInfo};
 use prost::Message;
 use rustix::fs::{MemfdFlags, memfd_create};
 use tempfile::TempDir;
@@ -32,10 +32,10 @@ use crate::pieces;
 pub(crate) fn assignment(bytes: &[u8]) {
     let parts = pieces(bytes).map_while(|piece| v1::AssignmentPart::decode(piece).ok());
     let key = Key32::from_bytes(&mut [7; 32]).expect("there is memory");
-    let info = Info::new(Protocol::ManagerToNode, &ClusterId::from_entropy([1; 16]), "m", "n");
+    let info = SealInfo::new(Protocol::ManagerToNode, &ClusterId::from_entropy([1; 16]), "m", "n");
     let run = SecretFd::create().expect("there is memory");
     let memory = memfd_create("values", MemfdFlags::CLOEXEC).expect("there is memory");
-    let values = Values::open_in(&run, memory.into(), []).expect("there is memory");
+    let values = SealedValues::open_in(&run, memory.into(), []).expect("there is memory");
     // An error is a correct result. Only a panic is a fault.
     let _ = follow(parts, EdgeKeyPair::from_secret(key), info, &values);
 }
@@ -55,9 +55,9 @@ pub(crate) fn node_state(bytes: &[u8]) {
     memory.save(&SavedState::default(), BTreeMap::new(), |_| None).expect("there is memory");
     let found = StateMemory::open(again, key()).expect("there is memory").1;
     assert!(matches!(found, Ok(Some(_))), "what follows it does not open");
-    let table = File::from(Handles::create().expect("there is memory"));
+    let table = File::from(HandleCounts::create().expect("there is memory"));
     table.write_all_at(bytes, 0).expect("there is memory");
-    let handles = Handles::load(table.into()).expect("there is memory");
+    let handles = HandleCounts::load(table.into()).expect("there is memory");
     handles.add(Ino(1)).expect("there is memory");
     assert!(handles.held(Ino(1)));
 }
@@ -88,7 +88,7 @@ pub(crate) fn identity(bytes: &[u8]) {
     let kept = SecretBytes::copy_from(&mut bytes.to_vec()).expect("there is memory");
     let _ = ca::decoders::kept(&kept);
     fs::write(FOLDER.path().join("tasks.json"), bytes).expect("the folder is ours");
-    let _ = Registry::restore(FOLDER.path(), "boot".to_owned(), &CGROUPS);
+    let _ = TaskRegistry::restore(FOLDER.path(), "boot".to_owned(), &CGROUPS);
 }
 
 /// Reads the input as `/proc/PID/mountinfo`, the kernel's list of mounts, and as

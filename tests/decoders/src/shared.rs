@@ -15,7 +15,7 @@ use keyhole_manager::of_certificates;
 use keyhole_manager::seal::open_value;
 use keyhole_secmem::{Key32, SecretBytes};
 use keyhole_state::SealedValue;
-use keyhole_wire::seal::{Aad, EdgeKeyPair, EdgePublicKey, Info, Protocol};
+use keyhole_wire::seal::{Aad, EdgeKeyPair, EdgePublicKey, Protocol, SealInfo};
 use keyhole_wire::tls::certificate::csr_public_key;
 use keyhole_wire::tls::{Identity, LiveTls, PeerIdentity, key_id};
 use keyhole_wire::token::JoinToken;
@@ -45,7 +45,7 @@ pub(crate) fn seal(bytes: &[u8]) {
     let cluster = ClusterId::from_entropy([1; 16]);
     let mut parts = pieces(bytes);
     let (enc, ciphertext) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
-    let info = Info::new(Protocol::CliToManager, &cluster, "operator", "m");
+    let info = SealInfo::new(Protocol::CliToManager, &cluster, "operator", "m");
     let pair = EdgeKeyPair::from_secret(key());
     assert!(
         pair.open_one(enc, &info, &Aad::new().text("x"), ciphertext).is_err(),

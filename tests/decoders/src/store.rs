@@ -8,7 +8,7 @@ use std::process::Command;
 use std::sync::{Arc, LazyLock, Mutex};
 
 use keyhole_manager::keys::Kek;
-use keyhole_manager::store::{LogRow, Position, Store, StoreError};
+use keyhole_manager::store::{LogPosition, LogRow, Store, StoreError};
 use keyhole_memdisk::{Files, MemDisk};
 
 use crate::pieces;
@@ -24,8 +24,8 @@ struct Golden {
 #[derive(PartialEq, Eq)]
 struct Content {
     log: Vec<LogRow>,
-    purged: Option<Position>,
-    committed: Option<Position>,
+    purged: Option<LogPosition>,
+    committed: Option<LogPosition>,
     vote: Option<Vec<u8>>,
     /// Keys and values, sorted by key.
     rows: Vec<(Vec<u8>, Vec<u8>)>,

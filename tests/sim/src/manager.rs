@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use keyhole_manager::raft::{OUT_OF_REACH, Peers, RaftHandle, StartOptions, keep_membership};
-use keyhole_manager::store::{Load, OnFatal, Store, Writer};
+use keyhole_manager::raft::{Peers, REACH_TIMEOUT, RaftHandle, StartOptions, keep_membership};
+use keyhole_manager::store::{OnFatal, RowLoader, Store, StoreWriter};
 use keyhole_state::{Command, State};
 use tokio::time::{sleep, timeout};
 use turmoil::Sim;
@@ -62,7 +62,7 @@ pub(crate) async fn live(world: World, member: u64) -> turmoil::Result {
     let disk = world.lock().disks[&member].clone();
     let (writing, failed) = (Dice::new(dice.next()), world.clone());
     let mut opened = None;
-    let open = |on_fatal: OnFatal, load: Load<'_>| {
+    let open = |on_fatal: OnFatal, load: RowLoader<'_>| {
         let kek = cast::kek(member);
         let (store, turns) = Store::open_by_turns(disk.shared(), &kek, on_fatal, load)?;
         let store = Arc::new(store);
@@ -100,7 +100,7 @@ pub(crate) async fn live(world: World, member: u64) -> turmoil::Result {
 
 /// Commits the changes in the store's queue, again and again. Before each commit, the function
 /// sleeps as long as a real disk might take.
-async fn write(world: World, member: u64, mut turns: Writer, mut dice: Dice) {
+async fn write(world: World, member: u64, mut turns: StoreWriter, mut dice: Dice) {
     loop {
         let slow = world.lock().slow[&member];
         let millis = if slow { dice.between(50, 400) } else { dice.between(1, 9) };
@@ -172,7 +172,7 @@ async fn follow(world: &World, member: u64, replica: &RaftHandle, order: Order) 
         }
         Order::RemoveLost(id) => {
             let silent = replica.status().others.get(&id).map(|lost| lost.silent);
-            if silent.is_some_and(|silent| silent.is_none_or(|silent| silent >= OUT_OF_REACH)) {
+            if silent.is_some_and(|silent| silent.is_none_or(|silent| silent >= REACH_TIMEOUT)) {
                 propose(Command::RemoveMember { id, voters: BTreeSet::new() }).await;
             }
         }
@@ -193,7 +193,7 @@ fn can_spare(replica: &RaftHandle, id: u64) -> Option<BTreeSet<u64>> {
                 .others
                 .get(id)
                 .and_then(|other| other.silent)
-                .is_some_and(|silent| silent < OUT_OF_REACH)
+                .is_some_and(|silent| silent < REACH_TIMEOUT)
     };
     let reached = voting.iter().copied().filter(|id| reached(id)).collect();
     let spare =

@@ -15,7 +15,7 @@ use std::time::Duration;
 use futures::Stream;
 use keyhole_manager::codec::decode_envelope;
 use keyhole_manager::raft::{
-    Command, Dial, PeerCalls, Peers, RaftHandle, RaftPeer, SnapshotData, TypeConfig, Vote,
+    LogCommand, PeerCalls, PeerDialer, Peers, RaftHandle, RaftPeer, SnapshotData, TypeConfig, Vote,
 };
 use keyhole_proto::v1;
 use keyhole_proto::v1::peer_server::{Peer, PeerServer};
@@ -51,7 +51,7 @@ pub(crate) const PORT: u16 = 7000;
 pub(crate) struct SimDial;
 
 #[tonic::async_trait]
-impl Dial for SimDial {
+impl PeerDialer for SimDial {
     fn identity(&self) -> Option<Arc<Identity>> {
         None
     }
@@ -293,7 +293,7 @@ impl Peer for SimPeer {
         if let Err(why) = self.replica.read(|state| state.admit_forwarded(from, &envelope)) {
             return Ok(Response::new(v1::ProposeReply { index: 0, refused: why.to_string() }));
         }
-        let command = Command { envelope: Arc::new(envelope), proposal };
+        let command = LogCommand { envelope: Arc::new(envelope), proposal };
         let index = self.calls.propose(command, term).await?;
         Ok(Response::new(v1::ProposeReply { index, refused: String::new() }))
     }

@@ -98,7 +98,7 @@ async fn tell(world: World, replica: RaftHandle, mut stream: TcpStream) -> Optio
 }
 
 async fn next_change(
-    changes: &mut tokio::sync::broadcast::Receiver<keyhole_manager::raft::Change>,
+    changes: &mut tokio::sync::broadcast::Receiver<keyhole_manager::raft::StateChange>,
     node: NodeId,
 ) -> Option<()> {
     loop {

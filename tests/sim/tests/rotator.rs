@@ -12,11 +12,12 @@ use keyhole_domain::{SecretId, SecretName, Timestamp, Version};
 use keyhole_proto::v1::rotate_at_source_request::Step;
 use keyhole_proto::v1::{CredentialInfo, RotateAtSourceReply, RotationInfo};
 use keyhole_rotator::config::Section;
-use keyhole_rotator::contract::{Ask, Made, NONE_FREE, Run, Verb};
+use keyhole_rotator::contract::{NONE_FREE, NewCredential, RunNumber, SourceRequest, Verb};
 use keyhole_rotator::source::Error;
 use keyhole_rotator::work::{self, ManagerError, Managers, Sources};
 use keyhole_state::{
-    Actor, Applied, Command, Envelope, Life, Rejected, SealedValue, SourceStep, State, fixture,
+    Actor, Command, CommandEffects, CredentialLife, Envelope, Rejection, SealedValue, SourceStep,
+    State, fixture,
 };
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
@@ -53,13 +54,13 @@ impl Inner {
         self.dice % limit
     }
 
-    fn apply(&mut self, command: Command) -> Result<Applied, Rejected> {
+    fn apply(&mut self, command: Command) -> Result<CommandEffects, Rejection> {
         let (index, actor) = (self.state.index() + 1, Actor::Local { uid: 0, gid: 0, pid: 1 });
         let envelope = Envelope { at: Timestamp(index), actor, via: 1, command };
         self.state.apply(index, &envelope)
     }
 
-    fn source(&mut self, step: SourceStep) -> Result<Applied, String> {
+    fn source(&mut self, step: SourceStep) -> Result<CommandEffects, String> {
         let command = Command::RotateAtSource { id: db(), step };
         self.apply(command).map_err(|refused| refused.to_string())
     }
@@ -162,9 +163,9 @@ impl Managers for World {
             let credentials = rotation.credentials.iter().map(|(version, one)| CredentialInfo {
                 version: version.get(),
                 id: one.id.clone(),
-                ending: matches!(one.life, Life::Ending { .. }),
-                now: matches!(one.life, Life::Ending { now: true }),
-                ended_at: u64::from(matches!(one.life, Life::Ended(_))),
+                ending: matches!(one.life, CredentialLife::Ending { .. }),
+                now: matches!(one.life, CredentialLife::Ending { now: true }),
+                ended_at: u64::from(matches!(one.life, CredentialLife::Ended(_))),
                 ..CredentialInfo::default()
             });
             Some(RotationInfo {
@@ -196,7 +197,7 @@ impl Managers for World {
                 let rotation = inner.state.rotations().get(&db());
                 let credential = rotation.and_then(|rotation| rotation.credentials.get(&of));
                 let is_decided =
-                    credential.is_some_and(|one| matches!(one.life, Life::Ending { .. }));
+                    credential.is_some_and(|one| matches!(one.life, CredentialLife::Ending { .. }));
                 if users > 0 && !end.now && !is_decided {
                     let needed_by = format!("{users} programs still have it");
                     return Ok(RotateAtSourceReply { needed_by, ..Default::default() });
@@ -221,7 +222,12 @@ impl Managers for World {
         self.slowly(work).await.map_err(ManagerError::Refused)
     }
 
-    async fn deliver(&self, _: &SecretName, run: &Run, made: &Made) -> Result<u64, ManagerError> {
+    async fn deliver(
+        &self,
+        _: &SecretName,
+        run: &RunNumber,
+        made: &NewCredential,
+    ) -> Result<u64, ManagerError> {
         let work = |inner: &mut Inner| {
             let secret = inner.state.secrets().get(&db());
             let next = secret.map_or(Version::FIRST, |secret| secret.last.next());
@@ -240,7 +246,11 @@ impl Managers for World {
 }
 
 impl Sources for World {
-    async fn ask<A: Ask + Send + Sync>(&self, _: &Section, ask: &A) -> Result<A::Answer, Error> {
+    async fn ask<A: SourceRequest + Send + Sync>(
+        &self,
+        _: &Section,
+        ask: &A,
+    ) -> Result<A::Answer, Error> {
         let ask = serde_json::to_value(ask).unwrap();
         let answer = self.slowly(|inner| inner.answer(A::VERB, &ask)).await;
         let answer = answer.map_err(Error::Refused)?;

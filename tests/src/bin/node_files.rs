@@ -14,7 +14,7 @@ use anyhow::{Context, Result};
 use keyhole_domain::{TaskId, Timestamp};
 use keyhole_node_fs::cluster::join::IdentityStore;
 use keyhole_node_fs::kernel::cgroups::CgroupRoot;
-use keyhole_node_fs::memory::registry::{RegisteredCgroup, Registry, Task, TaskKind};
+use keyhole_node_fs::memory::registry::{RegisteredCgroup, Task, TaskKind, TaskRegistry};
 use keyhole_view::cgroup::CgroupId;
 
 fn main() -> Result<()> {
@@ -28,7 +28,7 @@ fn main() -> Result<()> {
         done()?;
     }
     let root = CgroupRoot::find()?;
-    let mut registry = Registry::restore(&data, "boot".to_owned(), &root)?;
+    let mut registry = TaskRegistry::restore(&data, "boot".to_owned(), &root)?;
     let cgroup = PathBuf::from(std::fs::read_to_string(folder.join("cgroup"))?);
     for (number, path) in [(1, root.path()), (2, &*cgroup)] {
         registry.add(task(number, path, root.id_of(path)?))?;

@@ -33,9 +33,9 @@ impl Protocol {
 /// What a sealed value is for: its purpose, cluster, sender and receiver, and the TLS connection if
 /// there is one. This is the `info` of HPKE.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Info(Fields);
+pub struct SealInfo(Fields);
 
-impl Info {
+impl SealInfo {
     /// Binds sealed values to a purpose, a cluster, a sender and a receiver.
     #[must_use]
     pub fn new(protocol: Protocol, cluster: &ClusterId, sender: &str, receiver: &str) -> Self {

@@ -6,7 +6,7 @@ use std::fmt;
 use hpke::{Deserializable, Kem, Serializable};
 use keyhole_secmem::{Key32, LockError, SecretBytes};
 
-use super::{Aad, Info, SealError, StreamOpener, Suite, key_error};
+use super::{Aad, SealError, SealInfo, StreamOpener, Suite, key_error};
 
 /// The X25519 public key of a receiver.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
@@ -78,7 +78,7 @@ impl EdgeKeyPair {
     pub fn open_one(
         &self,
         enc: &[u8],
-        info: &Info,
+        info: &SealInfo,
         aad: &Aad,
         ciphertext: &[u8],
     ) -> Result<SecretBytes, SealError> {
@@ -86,7 +86,7 @@ impl EdgeKeyPair {
     }
 
     /// Makes the opener for a [`StreamSealer`](crate::StreamSealer) that seals for this key pair.
-    pub fn stream_opener(&self, enc: &[u8], info: &Info) -> Result<StreamOpener, SealError> {
+    pub fn stream_opener(&self, enc: &[u8], info: &SealInfo) -> Result<StreamOpener, SealError> {
         StreamOpener::new(self.secret.expose(), enc, info)
     }
 }

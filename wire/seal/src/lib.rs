@@ -3,7 +3,7 @@
 //! HKDF-SHA256 and AES-256-GCM. If the reader already has the key, use [`Cipher`] instead.
 //!
 //! Invariants: the plaintext of a sealed value is only ever in [`SecretBytes`]. A sealed value can
-//! be opened (decrypted) only with the same [`Info`] and the same [`Aad`]. The [`Info`] names the
+//! be opened (decrypted) only with the same [`SealInfo`] and the same [`Aad`]. The [`SealInfo`] names the
 //! sender and the receiver, and the [`Aad`] names the record.
 
 mod cipher;
@@ -12,7 +12,7 @@ mod kem;
 mod keys;
 
 pub use cipher::{Cipher, NONCE_LEN};
-pub use context::{Aad, Info, Protocol};
+pub use context::{Aad, Protocol, SealInfo};
 pub use keys::{EdgeKeyPair, EdgePublicKey};
 
 use hpke::aead::{AeadCtxR, AeadCtxS, AeadTag, AesGcm256};
@@ -29,7 +29,7 @@ type Tag = AeadTag<AesGcm256>;
 /// much.
 pub const TAG_LEN: usize = 16;
 
-/// The longest [`Info`], in bytes. HPKE stores the length in 16 bits and adds some bytes of its
+/// The longest [`SealInfo`], in bytes. HPKE stores the length in 16 bits and adds some bytes of its
 /// own.
 const INFO_LIMIT: usize = 60_000;
 
@@ -69,7 +69,7 @@ pub struct SealedOne {
 /// Seals one value for the receiver `to`.
 pub fn seal_one(
     to: &EdgePublicKey,
-    info: &Info,
+    info: &SealInfo,
     aad: &Aad,
     plaintext: &SecretBytes,
 ) -> Result<SealedOne, SealError> {
@@ -85,7 +85,7 @@ pub struct StreamSealer {
 impl StreamSealer {
     /// Starts a sequence for the receiver `to`. Also returns the encapsulated key that the
     /// receiver's [`StreamOpener`] needs.
-    pub fn new(to: &EdgePublicKey, info: &Info) -> Result<(Self, Vec<u8>), SealError> {
+    pub fn new(to: &EdgePublicKey, info: &SealInfo) -> Result<(Self, Vec<u8>), SealError> {
         let key = <Suite as Kem>::PublicKey::from_bytes(to.as_bytes()).map_err(key_error)?;
         let info = bounded(info)?;
         let (enc, context) =
@@ -123,7 +123,7 @@ pub struct StreamOpener {
 }
 
 impl StreamOpener {
-    fn new(secret: &[u8; 32], enc: &[u8], info: &Info) -> Result<Self, SealError> {
+    fn new(secret: &[u8; 32], enc: &[u8], info: &SealInfo) -> Result<Self, SealError> {
         let secret = <Suite as Kem>::PrivateKey::from_bytes(secret).map_err(key_error)?;
         let enc = <Suite as Kem>::EncappedKey::from_bytes(enc).map_err(key_error)?;
         let info = bounded(info)?;
@@ -157,7 +157,7 @@ impl std::fmt::Debug for StreamOpener {
     }
 }
 
-fn bounded(info: &Info) -> Result<&[u8], SealError> {
+fn bounded(info: &SealInfo) -> Result<&[u8], SealError> {
     let bytes = info.as_bytes();
     if bytes.len() > INFO_LIMIT {
         return Err(SealError::InfoTooLong { len: bytes.len() });

@@ -8,8 +8,8 @@ fn cluster(n: u8) -> ClusterId {
     ClusterId::from_entropy([n; 16])
 }
 
-fn info() -> Info {
-    Info::new(Protocol::CliToManager, &cluster(1), "operator", "manager")
+fn info() -> SealInfo {
+    SealInfo::new(Protocol::CliToManager, &cluster(1), "operator", "manager")
 }
 
 fn aad() -> Aad {
@@ -45,16 +45,16 @@ fn two_seals_of_one_value_differ() {
 fn a_seal_opens_for_nobody_and_nothing_else() {
     let pair = EdgeKeyPair::generate().unwrap();
     let sealed = seal_one(&pair.public(), &info(), &aad(), &secret(b"hunter2")).unwrap();
-    let refused = |pair: &EdgeKeyPair, enc: &[u8], info: &Info, aad: &Aad, text: &[u8]| {
+    let refused = |pair: &EdgeKeyPair, enc: &[u8], info: &SealInfo, aad: &Aad, text: &[u8]| {
         assert!(matches!(pair.open_one(enc, info, aad, text), Err(SealError::NotAuthentic)));
     };
     let (enc, text) = (&sealed.enc, &sealed.ciphertext);
     refused(&EdgeKeyPair::generate().unwrap(), enc, &info(), &aad(), text);
     for other in [
-        Info::new(Protocol::ManagerToNode, &cluster(1), "operator", "manager"),
-        Info::new(Protocol::CliToManager, &cluster(2), "operator", "manager"),
-        Info::new(Protocol::CliToManager, &cluster(1), "operator2", "manager"),
-        Info::new(Protocol::CliToManager, &cluster(1), "operator", "manager2"),
+        SealInfo::new(Protocol::ManagerToNode, &cluster(1), "operator", "manager"),
+        SealInfo::new(Protocol::CliToManager, &cluster(2), "operator", "manager"),
+        SealInfo::new(Protocol::CliToManager, &cluster(1), "operator2", "manager"),
+        SealInfo::new(Protocol::CliToManager, &cluster(1), "operator", "manager2"),
         info().exporter(&[1; 32]),
     ] {
         refused(&pair, enc, &other, &aad(), text);
@@ -80,7 +80,7 @@ fn fields_cannot_be_shifted_into_each_other() {
     assert_ne!(Aad::new().text("a"), Aad::new().bytes(b"a"));
     assert_ne!(Aad::new().number(1), Aad::new().bytes(&1_u64.to_be_bytes()));
     assert_ne!(Aad::new().text("").text("a"), Aad::new().text("a").text(""));
-    let info = |a, b| Info::new(Protocol::MemberKey, &cluster(1), a, b);
+    let info = |a, b| SealInfo::new(Protocol::MemberKey, &cluster(1), a, b);
     assert_ne!(info("ab", "c"), info("a", "bc"));
 }
 
@@ -129,7 +129,7 @@ fn unusable_input_is_refused_without_panicking() {
     let (_, enc) = StreamSealer::new(&pair.public(), &info()).unwrap();
     let short = pair.open_one(&enc, &info(), &aad(), &[0; 15]);
     assert!(matches!(short, Err(SealError::TooShort { len: 15 })));
-    let long = Info::new(Protocol::MemberKey, &cluster(1), &"x".repeat(70_000), "b");
+    let long = SealInfo::new(Protocol::MemberKey, &cluster(1), &"x".repeat(70_000), "b");
     assert!(matches!(StreamSealer::new(&pair.public(), &long), Err(SealError::InfoTooLong { .. })));
 }
 

@@ -25,9 +25,9 @@ pub fn seconds() -> Histogram {
 
 /// The metrics of one scrape. The page adds `keyhole_` to each name, and `_total` to counters.
 #[derive(Debug)]
-pub struct Page(Registry);
+pub struct MetricsPage(Registry);
 
-impl Page {
+impl MetricsPage {
     pub(super) fn new() -> Self {
         let mut page = Self(Registry::with_prefix("keyhole"));
         let version = [(env!("CARGO_PKG_VERSION"), 1.0)];
@@ -49,7 +49,7 @@ impl Page {
         values: impl IntoIterator<Item = (V, f64)>,
     ) {
         let values = values.into_iter().map(|(key, value)| (key, ConstGauge::new(Value(value))));
-        self.add(name, help, Labelled { label, metrics: values.collect() });
+        self.add(name, help, LabelledMetric { label, metrics: values.collect() });
     }
 
     /// Adds a number that only rises while the daemon runs.
@@ -66,7 +66,7 @@ impl Page {
         values: impl IntoIterator<Item = (V, u64)>,
     ) {
         let values = values.into_iter().map(|(key, value)| (key, ConstCounter::new(value)));
-        self.add(name, help, Labelled { label, metrics: values.collect() });
+        self.add(name, help, LabelledMetric { label, metrics: values.collect() });
     }
 
     /// Adds a metric that is kept between the scrapes.
@@ -89,12 +89,12 @@ impl<V: EncodeLabelValue + Clone + fmt::Debug + Send + Sync + 'static> LabelValu
 
 /// One metric for each value of a label.
 #[derive(Debug)]
-struct Labelled<V, M> {
+struct LabelledMetric<V, M> {
     label: &'static str,
     metrics: Vec<(V, M)>,
 }
 
-impl<V: LabelValue, M: EncodeMetric + TypedMetric> EncodeMetric for Labelled<V, M> {
+impl<V: LabelValue, M: EncodeMetric + TypedMetric> EncodeMetric for LabelledMetric<V, M> {
     fn encode(&self, mut encoder: MetricEncoder) -> fmt::Result {
         for (value, metric) in &self.metrics {
             let labels = [(self.label, value.clone())];

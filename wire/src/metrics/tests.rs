@@ -9,8 +9,8 @@ use super::*;
 
 struct Fixed(Result<(), &'static str>);
 
-impl Report for Fixed {
-    fn measure(&self, page: &mut Page) {
+impl DaemonReport for Fixed {
+    fn measure(&self, page: &mut MetricsPage) {
         page.counter("things", "Things", 7);
         page.gauges("peers", "Peers", "peer", [("2", 0.5), ("3", f64::INFINITY), ("4", -1.0)]);
     }
@@ -54,7 +54,7 @@ async fn free() -> (TcpListener, String) {
 #[tokio::test]
 async fn a_taken_address_is_served_as_soon_as_it_is_free() {
     let (taken, address) = free().await;
-    let pages = Pages::start(Some(address.clone()));
+    let pages = MetricsServer::start(Some(address.clone()));
     // The first attempt fails, because the address is still taken.
     sleep(Duration::from_millis(50)).await;
     drop(taken);
@@ -87,7 +87,7 @@ async fn a_taken_address_is_served_as_soon_as_it_is_free() {
 async fn strangers_can_only_read_and_cannot_keep_others_out() {
     let (taken, address) = free().await;
     drop(taken);
-    let pages = Pages::start(Some(address.clone()));
+    let pages = MetricsServer::start(Some(address.clone()));
     pages.report(Fixed(Ok(())));
     assert!(get_page(&address, "/secrets").await.starts_with("HTTP/1.1 404 "));
     let post = "POST /metrics HTTP/1.1\r\nHost: x\r\nContent-Length: 1\r\n\r\nx";
@@ -98,6 +98,6 @@ async fn strangers_can_only_read_and_cannot_keep_others_out() {
     for _ in 0..CONNECTIONS {
         silent.push(connect(&address).await);
     }
-    let answer = timeout(4 * LIMIT, get_page(&address, "/healthz")).await.unwrap();
+    let answer = timeout(4 * CONNECTION_TIMEOUT, get_page(&address, "/healthz")).await.unwrap();
     assert!(answer.ends_with("\r\n\r\nok\n"), "{answer}");
 }

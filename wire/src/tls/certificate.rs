@@ -20,7 +20,7 @@ use super::Role;
 
 /// A certificate is valid from this long before its issue. So a machine whose clock is behind also
 /// accepts a new certificate.
-pub const BACKDATE: Duration = Duration::from_secs(3600);
+pub const BACKDATE_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// The last second of the year 9999, in Unix seconds. X.509 has no later time.
 const LAST_SECOND: u64 = 253_402_300_799;
@@ -48,7 +48,7 @@ pub enum CertificateError {
 /// The start of validity for a certificate that is issued at `now`. Both times are in Unix seconds.
 #[must_use]
 pub fn backdated(now: u64) -> u64 {
-    now.saturating_sub(BACKDATE.as_secs())
+    now.saturating_sub(BACKDATE_INTERVAL.as_secs())
 }
 
 /// The contents of a certificate for the holder `id` with this role. The certificate is valid from

@@ -26,18 +26,18 @@ pub struct Connections {
 struct List {
     next: u64,
     /// The connections by number, so the oldest is first.
-    live: BTreeMap<u64, Listed>,
+    live: BTreeMap<u64, ListedConnection>,
 }
 
 /// A connection in the list.
 #[derive(Clone)]
-struct Listed {
-    peer: Option<Arc<Presented>>,
+struct ListedConnection {
+    peer: Option<Arc<PresentedCertificate>>,
     switch: Arc<Switch>,
 }
 
 /// The certificate that a peer sent in the handshake.
-pub(super) struct Presented {
+pub(super) struct PresentedCertificate {
     pub(super) identity: PeerIdentity,
     /// The certificate chain. The peer's own certificate is first.
     pub(super) chain: Vec<CertificateDer<'static>>,
@@ -53,23 +53,23 @@ impl Connections {
     }
 
     /// The connections whose peer has this id in its certificate.
-    pub fn of_peer(&self, id: &str) -> Chosen {
+    pub fn of_peer(&self, id: &str) -> ChosenConnections {
         self.choose(|peer| peer.is_some_and(|peer| peer.id == id))
     }
 
     /// The connections whose client certificate `live` would no longer accept. Each certificate is
     /// verified again, which takes some time.
-    pub fn strange(&self, live: &LiveTls) -> Chosen {
+    pub fn strange(&self, live: &LiveTls) -> ChosenConnections {
         let clients = live.clients();
-        let all: Vec<Listed> = self.list().live.values().cloned().collect();
-        let strange = |listed: &Listed| {
+        let all: Vec<ListedConnection> = self.list().live.values().cloned().collect();
+        let strange = |listed: &ListedConnection| {
             listed.peer.as_ref().is_some_and(|it| !clients.believes(&it.chain, it.at))
         };
-        Chosen(all.into_iter().filter(strange).map(|listed| listed.switch).collect())
+        ChosenConnections(all.into_iter().filter(strange).map(|listed| listed.switch).collect())
     }
 
     /// The connections of all peers with this role, except peers whose id passes `stays`.
-    pub fn gone(&self, role: Role, stays: impl Fn(&str) -> bool) -> Chosen {
+    pub fn gone(&self, role: Role, stays: impl Fn(&str) -> bool) -> ChosenConnections {
         self.choose(|peer| peer.is_some_and(|peer| peer.role == role && !stays(&peer.id)))
     }
 
@@ -86,11 +86,15 @@ impl Connections {
 
     /// Adds a connection. At most `strangers` connections without a client certificate stay open.
     /// If there is one more, the oldest of them is closed.
-    pub(super) fn register(&self, peer: Option<Arc<Presented>>, strangers: usize) -> Registration {
+    pub(super) fn register(
+        &self,
+        peer: Option<Arc<PresentedCertificate>>,
+        strangers: usize,
+    ) -> Registration {
         let switch = Arc::new(Switch::default());
         let mut list = self.list();
         if peer.is_none() {
-            let open = |listed: &&Listed| {
+            let open = |listed: &&ListedConnection| {
                 listed.peer.is_none() && !listed.switch.off.load(Ordering::Acquire)
             };
             if list.live.values().filter(open).count() >= strangers.max(1)
@@ -101,17 +105,17 @@ impl Connections {
         }
         let key = list.next;
         list.next += 1;
-        list.live.insert(key, Listed { peer, switch: Arc::clone(&switch) });
+        list.live.insert(key, ListedConnection { peer, switch: Arc::clone(&switch) });
         Registration { connections: self.clone(), key, switch }
     }
 
-    fn choose(&self, wanted: impl Fn(Option<&PeerIdentity>) -> bool) -> Chosen {
+    fn choose(&self, wanted: impl Fn(Option<&PeerIdentity>) -> bool) -> ChosenConnections {
         let list = self.list();
         let wanted = list.live.values().filter(|listed| {
             let peer = listed.peer.as_ref();
             wanted(peer.map(|peer| &peer.identity))
         });
-        Chosen(wanted.map(|listed| Arc::clone(&listed.switch)).collect())
+        ChosenConnections(wanted.map(|listed| Arc::clone(&listed.switch)).collect())
     }
 
     fn list(&self) -> MutexGuard<'_, List> {
@@ -122,9 +126,9 @@ impl Connections {
 /// Connections that were chosen to be closed. Connections that are opened later are not included.
 /// So a refused peer can connect again and be told the reason.
 #[must_use = "they go on unless they are closed"]
-pub struct Chosen(Vec<Arc<Switch>>);
+pub struct ChosenConnections(Vec<Arc<Switch>>);
 
-impl Chosen {
+impl ChosenConnections {
     /// Closes these connections with all calls on them, and returns how many there were.
     pub fn close(self) -> usize {
         for switch in &self.0 {

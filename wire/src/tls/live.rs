@@ -22,10 +22,10 @@ use super::{ALPN, Identity, provider};
 /// connection uses the latest certificate and root CAs.
 #[derive(Clone)]
 pub struct LiveTls {
-    shared: Arc<Shared>,
+    shared: Arc<SharedTls>,
 }
 
-struct Shared {
+struct SharedTls {
     current: ArcSwap<Current>,
     changing: Mutex<()>,
 }
@@ -58,7 +58,8 @@ impl LiveTls {
     /// this side can connect to others but not accept connections.
     pub fn new(identity: Option<Identity>, roots: Vec<Vec<u8>>) -> Result<Self, TlsError> {
         let current = Current::new(identity.map(Arc::new), Trust::new(roots, Vec::new())?)?;
-        let shared = Shared { current: ArcSwap::from_pointee(current), changing: Mutex::new(()) };
+        let shared =
+            SharedTls { current: ArcSwap::from_pointee(current), changing: Mutex::new(()) };
         Ok(Self { shared: Arc::new(shared) })
     }
 

@@ -27,16 +27,16 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::server::Connected;
 use tracing::{debug, warn};
 
-use super::connections::{Presented, Registration};
+use super::connections::{PresentedCertificate, Registration};
 use super::{Connections, EXPORTER_LABEL, LiveTls, PeerIdentity, unix_now};
 
 /// How long to wait after a failed `accept`, for example because no file descriptor is free.
 /// Without a pause, the loop would use a whole CPU.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The limits for callers without a verified identity.
 #[derive(Debug, Clone, Copy)]
-pub struct Limits {
+pub struct ServerLimits {
     /// The longest time for a handshake.
     pub handshake_timeout: Duration,
     /// How many handshakes may run at the same time. If there is one more, the oldest is cancelled.
@@ -46,7 +46,7 @@ pub struct Limits {
     pub strangers: usize,
 }
 
-impl Default for Limits {
+impl Default for ServerLimits {
     fn default() -> Self {
         Self { handshake_timeout: Duration::from_secs(10), handshakes: 256, strangers: 256 }
     }
@@ -57,7 +57,7 @@ impl Default for Limits {
 pub fn incoming(
     listener: TcpListener,
     live: LiveTls,
-    limits: Limits,
+    limits: ServerLimits,
     connections: Connections,
 ) -> impl Stream<Item = io::Result<TlsConn>> + Send + Unpin + 'static {
     let (sender, receiver) = mpsc::channel(16);
@@ -69,7 +69,7 @@ pub fn incoming(
 #[derive(Clone)]
 struct Acceptor {
     live: LiveTls,
-    limits: Limits,
+    limits: ServerLimits,
     connections: Connections,
     sender: mpsc::Sender<io::Result<TlsConn>>,
 }
@@ -102,7 +102,7 @@ impl Acceptor {
                 }
                 Err(error) => {
                     warn!(%error, "cannot accept a connection");
-                    sleep(ACCEPT_PAUSE).await;
+                    sleep(ACCEPT_RETRY_DELAY).await;
                 }
             }
         }
@@ -179,10 +179,10 @@ impl PeerInfo {
         Ok(Self { addr, identity, exporter })
     }
 
-    fn presented(&self, connection: &ServerConnection) -> Option<Arc<Presented>> {
+    fn presented(&self, connection: &ServerConnection) -> Option<Arc<PresentedCertificate>> {
         let chain = connection.peer_certificates()?.to_vec();
         let identity = self.identity.clone()?;
-        Some(Arc::new(Presented { identity, chain, at: UnixTime::now() }))
+        Some(Arc::new(PresentedCertificate { identity, chain, at: UnixTime::now() }))
     }
 }
 

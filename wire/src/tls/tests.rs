@@ -56,7 +56,7 @@ async fn the_connection_is_tls_1_3_with_hybrid_key_exchange_and_http_2() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let addr = listener.local_addr().unwrap();
     let server = live(&ca, Role::Manager, ID);
-    let mut accepted = incoming(listener, server, Limits::default(), Connections::new());
+    let mut accepted = incoming(listener, server, ServerLimits::default(), Connections::new());
     let tcp = TcpStream::connect(addr).await.unwrap();
     let config = live(&ca, Role::Node, OTHER_ID).client_config();
     let name = ServerName::try_from("manager").unwrap();
@@ -367,7 +367,8 @@ async fn a_call_that_was_never_sent_is_told_from_one_that_was_lost() {
 #[tokio::test]
 async fn a_silent_caller_is_let_go() {
     let ca = TestCa::new();
-    let limits = Limits { handshake_timeout: Duration::from_millis(100), ..Limits::default() };
+    let limits =
+        ServerLimits { handshake_timeout: Duration::from_millis(100), ..ServerLimits::default() };
     let server = Server::start_with(live(&ca, Role::Manager, ID), limits).await;
     let mut silent = TcpStream::connect(&server.addr).await.unwrap();
     assert_eq!(silent.read(&mut [0; 1]).await.unwrap(), 0);
@@ -377,7 +378,7 @@ async fn a_silent_caller_is_let_go() {
 async fn silent_callers_keep_nobody_out() {
     let ca = TestCa::new();
     let handshake_timeout = Duration::from_secs(3600);
-    let limits = Limits { handshake_timeout, handshakes: 2, strangers: 2 };
+    let limits = ServerLimits { handshake_timeout, handshakes: 2, strangers: 2 };
     let server = Server::start_with(live(&ca, Role::Manager, ID), limits).await;
     let mut silent = Vec::new();
     for _ in 0..3 {

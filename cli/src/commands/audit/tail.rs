@@ -11,7 +11,7 @@ use std::time::Duration;
 use clap::Args;
 use keyhole_manager::audit::{LONGEST_LINE, next_line, open};
 
-use super::{Place, unreadable};
+use super::{AuditSource, unreadable};
 use crate::terminal::console::Console;
 use crate::terminal::failure::Failure;
 
@@ -20,9 +20,9 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Arguments of `keyhole audit tail`.
 #[derive(Debug, Args)]
-pub(crate) struct Tail {
+pub(crate) struct AuditTailArgs {
     #[command(flatten)]
-    place: Place,
+    place: AuditSource,
     /// Print new lines as they come, until interrupted
     #[arg(short, long)]
     follow: bool,
@@ -32,7 +32,7 @@ pub(crate) struct Tail {
 }
 
 /// An open audit file.
-struct Reading {
+struct OpenAuditFile {
     number: u32,
     path: PathBuf,
     reader: Box<dyn BufRead + Send>,
@@ -40,12 +40,12 @@ struct Reading {
     rest: Vec<u8>,
 }
 
-impl Tail {
+impl AuditTailArgs {
     pub(super) async fn run(self, console: &mut Console) -> Result<(), Failure> {
         let mut last = VecDeque::new();
         let mut newest = None;
         for (number, path) in self.place.files()?.iter().rev() {
-            let mut reading = Reading::open(*number, path)?;
+            let mut reading = OpenAuditFile::open(*number, path)?;
             let mut lines = VecDeque::new();
             while let Some(line) = reading.next()? {
                 lines.push_back(line);
@@ -69,7 +69,11 @@ impl Tail {
         }
     }
 
-    async fn follow(&self, mut reading: Reading, console: &mut Console) -> Result<(), Failure> {
+    async fn follow(
+        &self,
+        mut reading: OpenAuditFile,
+        console: &mut Console,
+    ) -> Result<(), Failure> {
         loop {
             // List the files first, then read the current file. The manager begins a new file only
             // when the previous file is complete. So if the list has a newer file, this read gets
@@ -79,14 +83,14 @@ impl Tail {
                 console.print(&line)?;
             }
             match files.iter().find(|(number, _)| *number > reading.number) {
-                Some((number, path)) => reading = Reading::open(*number, path)?,
+                Some((number, path)) => reading = OpenAuditFile::open(*number, path)?,
                 None => tokio::time::sleep(CHECK_INTERVAL).await,
             }
         }
     }
 }
 
-impl Reading {
+impl OpenAuditFile {
     fn open(number: u32, path: &Path) -> Result<Self, Failure> {
         let reader = open(path).map_err(|error| unreadable(path, &error))?;
         Ok(Self { number, path: path.to_owned(), reader, rest: Vec::new() })

@@ -5,23 +5,24 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use keyhole_manager::audit::{
-    Finding, Head, Noted, Report, Verifier, files as managers_files, node_checkpoints, open,
+    ChainHead, Checkpoint, Finding, Verifier, VerifyReport, files as managers_files,
+    node_checkpoints, open,
 };
 use keyhole_node_fs::serve::audit;
 use keyhole_proto::v1;
 
-use super::{Place, unreadable};
+use super::{AuditSource, unreadable};
 use crate::client::manager::ManagerClient;
-use crate::options::global::Global;
+use crate::options::global::GlobalOptions;
 use crate::terminal::console::Console;
 use crate::terminal::failure::Failure;
 use crate::terminal::text::time;
 
 /// Arguments of `keyhole audit verify`.
 #[derive(Debug, Args)]
-pub(crate) struct Verify {
+pub(crate) struct AuditVerifyArgs {
     #[command(flatten)]
-    place: Place,
+    place: AuditSource,
     /// Check the files without asking a manager; misses lines cut off at the end
     #[arg(long)]
     offline: bool,
@@ -36,8 +37,12 @@ pub(crate) struct Verify {
     files: Vec<PathBuf>,
 }
 
-impl Verify {
-    pub(super) async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+impl AuditVerifyArgs {
+    pub(super) async fn run(
+        self,
+        global: &GlobalOptions,
+        console: &mut Console,
+    ) -> Result<(), Failure> {
         let of_node = self.files_of_node()?;
         if !of_node.is_empty() {
             return self.verify_node(&of_node, console);
@@ -65,7 +70,7 @@ impl Verify {
             verifier.allow_removal();
         }
         read_all(&mut verifier, &files)?;
-        let heads = |report: &Report| match &report.newest {
+        let heads = |report: &VerifyReport| match &report.newest {
             _ if self.offline => "not compared with what the cluster noted (--offline)".to_owned(),
             None => "the cluster has noted none of them yet".to_owned(),
             Some(newest) => noted_by("the cluster", newest, report, now),
@@ -113,7 +118,7 @@ impl Verify {
         let now = console.now();
         let mut verifier = Verifier::of_node(noted, self.files.is_empty());
         read_all(&mut verifier, files)?;
-        let heads = |report: &Report| match &report.newest {
+        let heads = |report: &VerifyReport| match &report.newest {
             None => "not compared with what its managers noted (--checkpoints)".to_owned(),
             Some(newest) => noted_by("its managers", newest, report, now),
         };
@@ -129,15 +134,15 @@ fn is_of_node(file: &Path) -> bool {
 /// checkpoints.
 fn print(
     kind: &str,
-    report: &Report,
-    heads: impl FnOnce(&Report) -> String,
+    report: &VerifyReport,
+    heads: impl FnOnce(&VerifyReport) -> String,
     console: &mut Console,
 ) -> Result<(), Failure> {
     let notes = report.notes.iter().map(|note| format!("note: {}", text(note)));
     let said = notes
         .chain(report.problems.iter().map(text))
         .try_for_each(|finding| console.line(&finding));
-    let Report { writer, lines, files, .. } = report;
+    let VerifyReport { writer, lines, files, .. } = report;
     match report.problems.len() {
         // If there are problems, ignore an error while printing them. Such an error comes, for
         // example, if `head` has closed the pipe. The exit code must still report the problems.
@@ -155,7 +160,7 @@ fn print(
 
 /// The checkpoints of each manager's audit, by the manager's id. A checkpoint is the last line that
 /// an audit had at some time, as the cluster has recorded it.
-async fn noted(global: &Global) -> Result<BTreeMap<String, Vec<Noted>>, Failure> {
+async fn noted(global: &GlobalOptions) -> Result<BTreeMap<String, Vec<Checkpoint>>, Failure> {
     let mut manager = ManagerClient::connect(global).await.map_err(|failure| {
         Failure::new(format!("{failure}; --offline looks at the files alone"))
     })?;
@@ -167,11 +172,11 @@ async fn noted(global: &Global) -> Result<BTreeMap<String, Vec<Noted>>, Failure>
     reply.managers.into_iter().map(heads).collect()
 }
 
-fn head(head: &v1::AuditHead) -> Result<Noted, Failure> {
+fn head(head: &v1::AuditHead) -> Result<Checkpoint, Failure> {
     let hash = head.hash.as_ref().try_into();
     let hash =
         hash.map_err(|_| Failure::new("the manager answered with a hash that is not 32 bytes"))?;
-    Ok(Noted { head: Head { seq: head.seq, hash }, at: head.at })
+    Ok(Checkpoint { head: ChainHead { seq: head.seq, hash }, at: head.at })
 }
 
 fn read_all(verifier: &mut Verifier, files: &[PathBuf]) -> Result<(), Failure> {
@@ -188,7 +193,7 @@ fn text(finding: &Finding) -> String {
     format!("{}:{}: {}", finding.file, finding.line, finding.what)
 }
 
-fn noted_by(who: &str, newest: &Noted, report: &Report, now: u64) -> String {
+fn noted_by(who: &str, newest: &Checkpoint, report: &VerifyReport, now: u64) -> String {
     let (count, line) = (report.matching, newest.head.seq);
     let when = time::ago(newest.at, now).to_lowercase();
     format!("{who} noted {count} of them, last line {line}, {when}")

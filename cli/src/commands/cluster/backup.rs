@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 
 use clap::{ArgGroup, Args};
 use keyhole_manager::app;
-use keyhole_manager::backup::{Unlock, only_line};
+use keyhole_manager::backup::{BackupKey, only_line};
 use keyhole_proto::v1;
 use keyhole_secmem::SecretBytes;
 use rustix::fs::{AtFlags, CWD, OFlags, RenameFlags, fsync, linkat, renameat_with};
@@ -21,11 +21,11 @@ use tonic::Streaming;
 
 use crate::client::credentials::expect_file;
 use crate::client::manager::ManagerClient;
-use crate::client::seal::Operation;
-use crate::options::global::Global;
+use crate::client::seal::SealPurpose;
+use crate::options::global::GlobalOptions;
 use crate::terminal::console::Console;
 use crate::terminal::failure::Failure;
-use crate::terminal::prompt::{Until, hidden};
+use crate::terminal::prompt::{EndKey, hidden};
 use crate::terminal::text::{natural, time};
 use crate::terminal::value::protect_process;
 
@@ -35,7 +35,7 @@ const LONGEST_IDENTITIES: usize = 64 << 10;
 
 /// Arguments of `keyhole cluster backup`.
 #[derive(Debug, Args)]
-pub(crate) struct Backup {
+pub(crate) struct ClusterBackupArgs {
     /// Encrypt to this age recipient (age1...); can be repeated
     #[arg(short, long, value_name = "AGE1...", conflicts_with = "passphrase_file")]
     recipient: Vec<String>,
@@ -52,7 +52,7 @@ pub(crate) struct Backup {
 /// Arguments of `keyhole cluster restore`.
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("unlock"))]
-pub(crate) struct Restore {
+pub(crate) struct ClusterRestoreArgs {
     /// Backup to restore
     #[arg(long, value_name = "FILE")]
     from: PathBuf,
@@ -73,8 +73,12 @@ pub(crate) struct Restore {
     kek_file: Option<PathBuf>,
 }
 
-impl Backup {
-    pub(crate) async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+impl ClusterBackupArgs {
+    pub(crate) async fn run(
+        self,
+        global: &GlobalOptions,
+        console: &mut Console,
+    ) -> Result<(), Failure> {
         protect_process()?;
         let to_stdout = self.file.as_os_str() == "-";
         if to_stdout && io::stdout().is_terminal() {
@@ -91,7 +95,7 @@ impl Backup {
         let passphrase = match passphrase {
             Some(passphrase) => {
                 let receiver = manager.receiver().await?;
-                Some(receiver.seal(Operation::Backup, "passphrase", &passphrase)?)
+                Some(receiver.seal(SealPurpose::Backup, "passphrase", &passphrase)?)
             }
             None => None,
         };
@@ -262,24 +266,28 @@ fn failed(place: &Path, error: &io::Error) -> Failure {
     Failure::new(format!("cannot write {}: {error}{mend}", place.display()))
 }
 
-impl Restore {
-    pub(crate) async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+impl ClusterRestoreArgs {
+    pub(crate) async fn run(
+        self,
+        global: &GlobalOptions,
+        console: &mut Console,
+    ) -> Result<(), Failure> {
         protect_process()?;
         let unlock = match (&self.passphrase_file, &self.identity_file) {
             (_, Some(source)) => {
                 expect_file("identity-file", source)?;
                 let identities = read(source, "the identities", LONGEST_IDENTITIES)?;
-                Unlock::Identities(identities)
+                BackupKey::Identities(identities)
             }
-            (Some(source), None) => Unlock::Passphrase(passphrase_from(console, source)?),
-            (None, None) => Unlock::Passphrase(asked(console, "Passphrase of the backup: ")?),
+            (Some(source), None) => BackupKey::Passphrase(passphrase_from(console, source)?),
+            (None, None) => BackupKey::Passphrase(asked(console, "Passphrase of the backup: ")?),
         };
         let Some(data_dir) = self.data_dir else {
             return check(&self.from, &unlock, global, console).await;
         };
         let kek = self.kek_file.as_ref();
         let kek = kek.map_or_else(String::new, |file| format!(" --kek-file {}", file.display()));
-        let options = app::Restore {
+        let options = app::RestoreOptions {
             data_dir: data_dir.clone(),
             from: self.from,
             unlock,
@@ -287,7 +295,8 @@ impl Restore {
         };
         let restored = app::restore(options);
         let restored = restored.map_err(|error| Failure::new(error.to_string()))?;
-        let app::Restored { cluster, incarnation, taken_at, secrets, services, nodes } = restored;
+        let app::RestoreSummary { cluster, incarnation, taken_at, secrets, services, nodes } =
+            restored;
         console.line(&format!(
             "restored cluster {cluster} as of {}: incarnation {incarnation}, {} secrets, {services} services, {nodes} nodes",
             time::rfc3339(taken_at.0),
@@ -304,8 +313,8 @@ impl Restore {
 /// `keyhole cluster restore --check`: reads the whole backup, and writes nothing.
 async fn check(
     from: &Path,
-    unlock: &Unlock,
-    global: &Global,
+    unlock: &BackupKey,
+    global: &GlobalOptions,
     console: &mut Console,
 ) -> Result<(), Failure> {
     let backup = app::check(from, unlock).map_err(|error| Failure::new(error.to_string()))?;
@@ -329,7 +338,10 @@ async fn check(
 
 /// One line for each secret of the running cluster that is missing in the backup, or that has a newer
 /// version now.
-async fn newer_than(backup: &app::Restored, global: &Global) -> Result<Vec<String>, Failure> {
+async fn newer_than(
+    backup: &app::RestoreSummary,
+    global: &GlobalOptions,
+) -> Result<Vec<String>, Failure> {
     let mut manager = ManagerClient::connect(global).await?;
     let cluster = manager.api.cluster_status(v1::ClusterStatusRequest {}).await?.into_inner().id;
     if cluster != backup.cluster.as_str() {
@@ -399,7 +411,7 @@ fn asked(console: &mut Console, question: &str) -> Result<SecretBytes, Failure> 
             "no passphrase: give --passphrase-file FILE, or run this command at a terminal and type it",
         ));
     }
-    hidden(console, question, LONGEST_PASSPHRASE, Until::Enter)
+    hidden(console, question, LONGEST_PASSPHRASE, EndKey::Enter)
 }
 
 #[cfg(test)]

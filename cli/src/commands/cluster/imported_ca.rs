@@ -14,7 +14,7 @@ use keyhole_proto::v1;
 use keyhole_secmem::{ReadError, SecretBytes};
 
 use crate::client::credentials::expect_file;
-use crate::client::seal::{Operation, Receiver};
+use crate::client::seal::{SealPurpose, SealRecipient};
 use crate::terminal::failure::Failure;
 use crate::terminal::value::protect_process;
 
@@ -35,8 +35,8 @@ impl ImportedCa {
     }
 
     /// Encrypts the private key, so that only the receiving manager can read it.
-    pub(super) fn sealed_for(self, receiver: &Receiver) -> Result<v1::BroughtCa, Failure> {
-        let key = receiver.seal(Operation::RotateCa, "CA key", &self.key)?;
+    pub(super) fn sealed_for(self, receiver: &SealRecipient) -> Result<v1::BroughtCa, Failure> {
+        let key = receiver.seal(SealPurpose::RotateCa, "CA key", &self.key)?;
         Ok(v1::BroughtCa { certificate: self.certificate.into(), key: Some(key) })
     }
 }

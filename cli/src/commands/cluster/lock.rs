@@ -7,14 +7,14 @@ use std::time::Duration;
 use clap::Args;
 use keyhole_domain::ClusterId;
 use keyhole_proto::v1;
-use keyhole_wire::seal::{Aad, EdgeKeyPair, Info, Protocol};
+use keyhole_wire::seal::{Aad, EdgeKeyPair, Protocol, SealInfo};
 use keyhole_wire::unlock_key::UNLOCK_KEY_LEN;
 use tokio::time::Instant;
 use zeroize::Zeroizing;
 
 use crate::client::manager::ManagerClient;
-use crate::client::seal::Operation;
-use crate::options::global::Global;
+use crate::client::seal::SealPurpose;
+use crate::options::global::GlobalOptions;
 use crate::terminal::console::Console;
 use crate::terminal::failure::Failure;
 use crate::terminal::value::{protect_process, typed_secret};
@@ -22,17 +22,17 @@ use crate::terminal::value::{protect_process, typed_secret};
 /// Time between two requests for the progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a manager may take to accept requests after it was unlocked.
-const SERVING: Duration = Duration::from_secs(60);
+const SERVE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Longest input for an unlock key, with white space around the key.
 const LONGEST: usize = 2 * UNLOCK_KEY_LEN;
 
 /// Arguments of `keyhole cluster unlock`.
 #[derive(Debug, Args)]
-pub(crate) struct Unlock {}
+pub(crate) struct ClusterUnlockArgs {}
 
 /// Arguments of `keyhole cluster unlock-key`.
 #[derive(Debug, Args)]
-pub(crate) struct UnlockKey {
+pub(crate) struct ClusterUnlockKeyArgs {
     /// Print the key only
     #[arg(short, long)]
     quiet: bool,
@@ -43,7 +43,7 @@ pub(crate) struct UnlockKey {
 
 /// Arguments of `keyhole cluster rotate-store-keys`.
 #[derive(Debug, Args)]
-pub(crate) struct RotateStoreKeys {
+pub(crate) struct ClusterRotateStoreKeysArgs {
     /// Wait until every manager's store has new keys
     #[arg(long)]
     wait: bool,
@@ -51,14 +51,18 @@ pub(crate) struct RotateStoreKeys {
 
 /// Arguments of `keyhole cluster shred`.
 #[derive(Debug, Args)]
-pub(crate) struct Shred {
+pub(crate) struct ClusterShredArgs {
     /// Wait until every manager's disk is done
     #[arg(long)]
     wait: bool,
 }
 
-impl Unlock {
-    pub(crate) async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+impl ClusterUnlockArgs {
+    pub(crate) async fn run(
+        self,
+        global: &GlobalOptions,
+        console: &mut Console,
+    ) -> Result<(), Failure> {
         protect_process()?;
         let mut manager = ManagerClient::connect(global).await?;
         let status = manager.api.cluster_status(v1::ClusterStatusRequest {}).await;
@@ -67,15 +71,15 @@ impl Unlock {
         }
         let key = typed_secret(console, "unlock key", LONGEST)?;
         let receiver = manager.receiver().await?;
-        let key = receiver.seal(Operation::Unlock, "unlock key", &key)?;
+        let key = receiver.seal(SealPurpose::Unlock, "unlock key", &key)?;
         manager.api.unlock(v1::UnlockRequest { key: Some(key) }).await?;
         console.while_waiting("the manager to serve", serving(global)).await
     }
 }
 
 /// Waits until the manager has opened its store and accepts requests, for at most 60 s.
-async fn serving(global: &Global) -> Result<(), Failure> {
-    let until = Instant::now() + SERVING;
+async fn serving(global: &GlobalOptions) -> Result<(), Failure> {
+    let until = Instant::now() + SERVE_TIMEOUT;
     loop {
         let answer = async {
             let mut manager = ManagerClient::connect(global).await?;
@@ -107,7 +111,7 @@ async fn fetch(
     let reply = manager.api.unlock_key(request).await?.into_inner();
     let sealed = reply.key.unwrap_or_default();
     let cluster: ClusterId = sender.cluster.parse().map_err(Failure::new)?;
-    let info = Info::new(Protocol::ManagerToCli, &cluster, &sender.manager, "operator");
+    let info = SealInfo::new(Protocol::ManagerToCli, &cluster, &sender.manager, "operator");
     let aad = Aad::new().text("unlock key");
     let opened = pair.open_one(&sealed.enc, &info, &aad, &sealed.ciphertext);
     let opened = opened.map_err(|error| {
@@ -163,8 +167,12 @@ fn explain(console: &mut Console, key: &Zeroizing<String>) -> Result<(), Failure
     console.print(&text)
 }
 
-impl UnlockKey {
-    pub(crate) async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+impl ClusterUnlockKeyArgs {
+    pub(crate) async fn run(
+        self,
+        global: &GlobalOptions,
+        console: &mut Console,
+    ) -> Result<(), Failure> {
         let mut manager = ManagerClient::connect(global).await?;
         let (key, number) = fetch(&mut manager, self.rotate).await?;
         if self.quiet {
@@ -182,8 +190,12 @@ impl UnlockKey {
     }
 }
 
-impl RotateStoreKeys {
-    pub(crate) async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+impl ClusterRotateStoreKeysArgs {
+    pub(crate) async fn run(
+        self,
+        global: &GlobalOptions,
+        console: &mut Console,
+    ) -> Result<(), Failure> {
         let mut manager = ManagerClient::connect(global).await?;
         let request = v1::RotateStoreKeysRequest {};
         let mut cluster = manager.api.rotate_store_keys(request).await?.into_inner();
@@ -209,8 +221,12 @@ impl RotateStoreKeys {
     }
 }
 
-impl Shred {
-    pub(crate) async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+impl ClusterShredArgs {
+    pub(crate) async fn run(
+        self,
+        global: &GlobalOptions,
+        console: &mut Console,
+    ) -> Result<(), Failure> {
         let mut manager = ManagerClient::connect(global).await?;
         let mut cluster = manager.api.shred(v1::ShredRequest {}).await?.into_inner();
         if cluster.autolock {

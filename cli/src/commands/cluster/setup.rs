@@ -28,7 +28,7 @@ use crate::terminal::console::Console;
 use crate::terminal::failure::Failure;
 use crate::terminal::value::{protect_process, typed_secret};
 use services::{MANAGER, NODE};
-use settings::Settings;
+use settings::UnitVariables;
 
 const MANAGER_FOLDER: &str = "/var/lib/keyhole/manager";
 const NODE_FOLDER: &str = "/var/lib/keyhole/node";
@@ -37,7 +37,7 @@ const LONGEST_TOKEN: usize = 256;
 
 /// Arguments of `keyhole cluster init`.
 #[derive(Debug, Args)]
-pub(crate) struct Init {
+pub(crate) struct ClusterInitArgs {
     /// Address that other machines use [default: this machine's, port 7070]
     #[arg(long, value_name = "HOST:PORT", value_parser = host_and_port)]
     advertise: Option<String>,
@@ -45,7 +45,7 @@ pub(crate) struct Init {
 
 /// Arguments of `keyhole cluster join`.
 #[derive(Debug, Args)]
-pub(crate) struct Join {
+pub(crate) struct ClusterJoinArgs {
     /// Address of a manager
     #[arg(value_name = "HOST:PORT", value_parser = host_and_port)]
     address: String,
@@ -57,14 +57,15 @@ pub(crate) struct Join {
     advertise: Option<String>,
 }
 
-impl Init {
+impl ClusterInitArgs {
     pub(crate) async fn run(self, console: &mut Console) -> Result<(), Failure> {
         check_root()?;
         requirements::check().map_err(Failure::new)?;
         check_no_manager()?;
         check_no_node()?;
         let has_units = services::has_units();
-        let mut settings = if has_units { Settings::read()? } else { Settings::default() };
+        let mut settings =
+            if has_units { UnitVariables::read()? } else { UnitVariables::default() };
         let advertise = settings.advertise(self.advertise);
         let config = ManagerConfig { init: true, ..settings.manager(MANAGER_FOLDER)? };
         app::harden_process().map_err(Failure::new)?;
@@ -104,12 +105,13 @@ impl Init {
     }
 }
 
-impl Join {
+impl ClusterJoinArgs {
     pub(crate) async fn run(self, console: &mut Console) -> Result<(), Failure> {
         check_root()?;
         protect_process()?;
         let has_units = services::has_units();
-        let mut settings = if has_units { Settings::read()? } else { Settings::default() };
+        let mut settings =
+            if has_units { UnitVariables::read()? } else { UnitVariables::default() };
         let (unit, command) = if self.manager {
             check_no_manager()?;
             let advertise = settings.advertise(self.advertise);
@@ -176,7 +178,7 @@ fn belongs_to_cluster(unit: &str, folder: &str) -> Failure {
 
 /// Joins this machine's node to the manager that runs in this process.
 async fn join_own_node(
-    settings: &Settings,
+    settings: &UnitVariables,
     socket: &Path,
     mut address: SocketAddr,
 ) -> Result<(), Failure> {
@@ -191,7 +193,11 @@ async fn join_own_node(
 }
 
 /// Gets an identity for this machine's node, and stores it.
-async fn join_node(settings: &Settings, address: &str, token: &JoinToken) -> Result<(), Failure> {
+async fn join_node(
+    settings: &UnitVariables,
+    address: &str,
+    token: &JoinToken,
+) -> Result<(), Failure> {
     let folder = Path::new(NODE_FOLDER);
     let store = IdentityStore::open(folder).map_err(Failure::new)?;
     registry::renumber(folder).map_err(Failure::new)?;

@@ -8,17 +8,17 @@ use keyhole_proto::v1;
 
 use crate::client::manager::ManagerClient;
 use crate::commands::cluster::lock;
-use crate::options::global::Global;
+use crate::options::global::GlobalOptions;
 use crate::options::wait::WaitTimeout;
 use crate::terminal::console::Console;
 use crate::terminal::failure::Failure;
 use crate::terminal::render::datum::Datum;
-use crate::terminal::render::inspect::{Inspection, pretty_lines, pretty_list};
+use crate::terminal::render::inspect::{InspectFormat, pretty_lines, pretty_list};
 use crate::terminal::text::{manager_role, manager_status, size, time};
 
 /// Arguments of `keyhole cluster status`.
 #[derive(Debug, Args)]
-pub(crate) struct Status {
+pub(crate) struct ClusterStatusArgs {
     /// Format with fields: 'json' or any text with {{.ID}}
     #[arg(short, long, value_name = "FORMAT")]
     format: Option<String>,
@@ -32,8 +32,12 @@ pub(crate) struct Status {
     timeout: WaitTimeout,
 }
 
-impl Status {
-    pub(super) async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+impl ClusterStatusArgs {
+    pub(super) async fn run(
+        self,
+        global: &GlobalOptions,
+        console: &mut Console,
+    ) -> Result<(), Failure> {
         let check = self.check;
         let exit = self.show(global, console).await.map(|cluster| exit_code(&cluster));
         if check { checked(exit, console) } else { exit.map(drop) }
@@ -41,11 +45,11 @@ impl Status {
 
     async fn show(
         self,
-        global: &Global,
+        global: &GlobalOptions,
         console: &mut Console,
     ) -> Result<v1::ClusterInfo, Failure> {
         let brief = self.check && self.format.is_none();
-        let inspection = Inspection::of_one(self.format.as_deref(), console.output)?;
+        let inspection = InspectFormat::of_one(self.format.as_deref(), console.output)?;
         let cluster = if self.wait {
             let ready = async || ready(ask(global).await?);
             self.timeout.retry(console, "the manager", ready).await?
@@ -86,7 +90,7 @@ pub(in crate::commands) fn exit_code(cluster: &v1::ClusterInfo) -> u8 {
     }
 }
 
-async fn ask(global: &Global) -> Result<v1::ClusterInfo, Failure> {
+async fn ask(global: &GlobalOptions) -> Result<v1::ClusterInfo, Failure> {
     let mut manager = ManagerClient::connect(global).await?;
     Ok(manager.api.cluster_status(v1::ClusterStatusRequest {}).await?.into_inner())
 }

@@ -8,7 +8,7 @@ use keyhole_proto::v1;
 use crate::client::manager::ManagerClient;
 use crate::commands::cluster::lock;
 use crate::commands::service::losing_files;
-use crate::options::global::Global;
+use crate::options::global::GlobalOptions;
 use crate::terminal::console::Console;
 use crate::terminal::failure::Failure;
 use crate::terminal::prompt::confirm;
@@ -25,7 +25,7 @@ enum Unconstrained {
 
 /// Arguments of `keyhole cluster update`.
 #[derive(Debug, Args)]
-pub(crate) struct Update {
+pub(crate) struct ClusterUpdateArgs {
     /// Allow or deny services without constraints on every node
     #[arg(long, value_enum)]
     unconstrained: Option<Unconstrained>,
@@ -49,8 +49,12 @@ pub(crate) struct Update {
     force: bool,
 }
 
-impl Update {
-    pub(super) async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+impl ClusterUpdateArgs {
+    pub(super) async fn run(
+        self,
+        global: &GlobalOptions,
+        console: &mut Console,
+    ) -> Result<(), Failure> {
         let settings =
             [self.unconstrained.is_some(), self.quota.is_some(), self.cert_expiry.is_some()];
         let others = self.forget_former_ca || self.autolock.is_some() || self.level.is_some();
@@ -92,7 +96,11 @@ impl Update {
     }
 
     /// Asks whether to continue if the new settings take something from running tasks or members.
-    async fn ask_first(&self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+    async fn ask_first(
+        &self,
+        global: &GlobalOptions,
+        console: &mut Console,
+    ) -> Result<(), Failure> {
         let mut losses = Vec::new();
         if self.unconstrained == Some(Unconstrained::Deny) {
             let mut manager = ManagerClient::connect(global).await?;

@@ -22,22 +22,22 @@ use rustix::process::{Signal, set_parent_process_death_signal};
 use tokio::process::{Child, Command};
 use tokio::time::{sleep, timeout};
 
-use super::place::Place;
+use super::environment::DevEnvironment;
 use crate::terminal::child::{self, exit_code, signal};
 use crate::terminal::failure::Failure;
 
 const SELF: &str = "/proc/self/exe";
 /// How long the manager or the node may take to start.
-const START: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time between two checks whether the manager or the node has started.
 const CHECK_INTERVAL: Duration = Duration::from_millis(10);
 /// How long the manager or the node may take to end. After this time, all processes in their cgroup
 /// are killed.
-const END: Duration = Duration::from_secs(10);
+const END_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Arguments of the internal command `keyhole dev-part`.
 #[derive(Debug, Args)]
-pub(crate) struct DevPart {
+pub(crate) struct DevPartArgs {
     /// The dev
     #[arg(long)]
     parent: u32,
@@ -52,7 +52,7 @@ pub(crate) struct DevPart {
     words: Vec<OsString>,
 }
 
-impl DevPart {
+impl DevPartArgs {
     /// Executes the real command. Returns only if the command cannot be executed.
     pub(crate) fn run(self) -> Result<(), Failure> {
         let signal = if self.kill { Signal::KILL } else { Signal::TERM };
@@ -75,7 +75,10 @@ impl DevPart {
 
 /// A `keyhole` command that uses the manager and the node of `place`. It does not inherit the
 /// `KEYHOLE_*` variables of this process.
-pub(super) fn keyhole(place: &Place, words: impl IntoIterator<Item = OsString>) -> Command {
+pub(super) fn keyhole(
+    place: &DevEnvironment,
+    words: impl IntoIterator<Item = OsString>,
+) -> Command {
     let mut command = Command::new(SELF);
     for (name, _) in std::env::vars_os() {
         if name.as_encoded_bytes().starts_with(b"KEYHOLE_") {
@@ -86,14 +89,18 @@ pub(super) fn keyhole(place: &Place, words: impl IntoIterator<Item = OsString>) 
     command
 }
 
-fn part(place: &Place, how: &[&str]) -> Command {
+fn part(place: &DevEnvironment, how: &[&str]) -> Command {
     let mut command = keyhole(place, ["dev-part".into()]);
     command.args(["--parent", &std::process::id().to_string()]).args(how);
     command
 }
 
 /// Starts the command as a task of the service.
-pub(super) fn task(place: &Place, service: &str, words: &[OsString]) -> Result<Child, Failure> {
+pub(super) fn task(
+    place: &DevEnvironment,
+    service: &str,
+    words: &[OsString],
+) -> Result<Child, Failure> {
     let mut command = part(place, &["--kill", "--", "run", "--service", service, "--"]);
     command.args(words).env("PATH", path());
     command.spawn().map_err(|error| Failure::new(format!("cannot start the command: {error}")))
@@ -113,15 +120,15 @@ fn path() -> OsString {
 
 /// The manager and the node. Each is `None` until it is started.
 #[derive(Default)]
-pub(super) struct Parts {
+pub(super) struct DevDaemons {
     manager: Option<Daemon>,
     node: Option<Daemon>,
 }
 
-impl Parts {
+impl DevDaemons {
     pub(super) fn start_manager(
         &mut self,
-        place: &Place,
+        place: &DevEnvironment,
         words: Vec<OsString>,
     ) -> Result<(), Failure> {
         self.manager = Some(Daemon::start("manager", place, words)?);
@@ -131,7 +138,7 @@ impl Parts {
     /// Starts the node and returns its process id.
     pub(super) fn start_node(
         &mut self,
-        place: &Place,
+        place: &DevEnvironment,
         words: Vec<OsString>,
     ) -> Result<u32, Failure> {
         let node = self.node.insert(Daemon::start("node", place, words)?);
@@ -154,10 +161,10 @@ impl Parts {
         };
         tokio::select! {
             failure = self.failed() => Err(failure),
-            answer = timeout(START, asking) => answer.map_err(|_| {
+            answer = timeout(START_TIMEOUT, asking) => answer.map_err(|_| {
                 Failure::new(format!(
                     "the manager or the node did not start within {} s: is this machine overloaded?",
-                    START.as_secs()
+                    START_TIMEOUT.as_secs()
                 ))
             }),
         }
@@ -177,7 +184,7 @@ impl Parts {
     pub(super) async fn end(&mut self) {
         for daemon in [self.node.as_mut(), self.manager.as_mut()].into_iter().flatten() {
             signal(&daemon.child, Signal::TERM);
-            let _ = timeout(END, daemon.child.wait()).await;
+            let _ = timeout(END_TIMEOUT, daemon.child.wait()).await;
         }
     }
 }
@@ -197,7 +204,11 @@ struct Daemon {
 }
 
 impl Daemon {
-    fn start(name: &'static str, place: &Place, words: Vec<OsString>) -> Result<Self, Failure> {
+    fn start(
+        name: &'static str,
+        place: &DevEnvironment,
+        words: Vec<OsString>,
+    ) -> Result<Self, Failure> {
         let failed = |error: io::Error| Failure::new(format!("cannot start the {name}: {error}"));
         let log = place.private(&format!("{name}.log"));
         let file = OpenOptions::new().append(true).create(true).mode(0o600).open(&log);

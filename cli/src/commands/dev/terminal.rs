@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::place::Place;
+use super::environment::DevEnvironment;
 
 /// How long a command may take to end after SIGTERM or SIGHUP.
 const TERM_TIMEOUT: Duration = Duration::from_secs(10);
@@ -33,7 +33,7 @@ pub(super) async fn expired(deadline: Option<Instant>) {
 }
 
 /// The hint about what to type next. `more` has additional lines for the shell.
-pub(super) fn hint(place: &Place, more: &str) -> String {
+pub(super) fn hint(place: &DevEnvironment, more: &str) -> String {
     let exports = place.environment().map(|(name, value)| format!("{name}={}", quoted(&value)));
     let (mount, exports) = (place.mount(), exports.join(" "));
     format!(

@@ -14,16 +14,16 @@ use tokio::task::JoinHandle;
 
 use super::compose::line::ComposeLine;
 use super::compose::project::{self, ComposeProject};
-use super::compose::resolver::Resolver;
-use super::engine::Engine;
+use super::compose::resolver::ComposeResolver;
+use super::engine::DockerEngine;
 use super::program::{self, exec_docker, run_to_end};
 use super::proxy::Proxy;
 use super::rehearsal::Rehearsal;
 use super::replay::ReplayedFiles;
-use super::session::Session;
-use super::words::Words;
-use crate::options::global::Global;
-use crate::terminal::child::Signals;
+use super::session::DockerSession;
+use super::words::DockerArguments;
+use crate::options::global::GlobalOptions;
+use crate::terminal::child::HandledSignals;
 use crate::terminal::console::Console;
 use crate::terminal::failure::Failure;
 
@@ -32,12 +32,12 @@ const ENGINE_VARIABLES: [&str; 4] =
     ["DOCKER_HOST", "DOCKER_CONTEXT", "DOCKER_TLS_VERIFY", "DOCKER_CERT_PATH"];
 
 /// Runs a docker command with Keyhole's secrets.
-pub(super) async fn run(arguments: Vec<OsString>, global: &Global) -> Result<(), Failure> {
+pub(super) async fn run(arguments: Vec<OsString>, global: &GlobalOptions) -> Result<(), Failure> {
     if program::is_nested() {
         // The process above has done Keyhole's part.
         return Err(exec_docker(arguments));
     }
-    let words = Words::new(arguments);
+    let words = DockerArguments::new(arguments);
     match words.verb() {
         "compose" => run_compose(words, global).await,
         // These commands do not ask an engine, or say which one is used.
@@ -47,9 +47,12 @@ pub(super) async fn run(arguments: Vec<OsString>, global: &Global) -> Result<(),
 }
 
 /// Runs `keyhole docker serve` until a signal ends it.
-pub(super) async fn serve(socket: &Path, global: &Global) -> Result<(), Failure> {
-    let mut signals = Signals::take()?;
-    let proxy = Proxy::new(Session::new(Engine::find(&Words::default()).await?, global));
+pub(super) async fn serve(socket: &Path, global: &GlobalOptions) -> Result<(), Failure> {
+    let mut signals = HandledSignals::take()?;
+    let proxy = Proxy::new(DockerSession::new(
+        DockerEngine::find(&DockerArguments::default()).await?,
+        global,
+    ));
     let server = proxy.listen(socket)?;
     signals.next().await;
     server.abort();
@@ -60,7 +63,7 @@ pub(super) async fn serve(socket: &Path, global: &Global) -> Result<(), Failure>
     })
 }
 
-async fn run_docker(mut words: Words, global: &Global) -> Result<(), Failure> {
+async fn run_docker(mut words: DockerArguments, global: &GlobalOptions) -> Result<(), Failure> {
     let is_deploy =
         words.verb() == "stack" && words.rest.iter().any(|it| it == "deploy" || it == "up");
     let replayed = if is_deploy { ReplayedFiles::of(&mut words.rest)? } else { None };
@@ -75,16 +78,16 @@ async fn run_docker(mut words: Words, global: &Global) -> Result<(), Failure> {
         Ok::<_, Failure>(command)
     };
     // Handle signals first, so that the folder of the socket is removed in the end.
-    let mut signals = Signals::take()?;
-    let engine = Engine::find(&words).await?;
+    let mut signals = HandledSignals::take()?;
+    let engine = DockerEngine::find(&words).await?;
     if replayed.is_some() {
-        let mut session = Session::new(engine.clone(), global);
+        let mut session = DockerSession::new(engine.clone(), global);
         session.rehearsal = Some(Rehearsal::default());
         let proxy = Proxy::new(session);
         let socket = PrivateSocket::open(&proxy)?;
         rehearse(command(&socket, Stdio::null())?, &proxy.session, &mut signals).await?;
     }
-    let mut session = Session::new(engine, global);
+    let mut session = DockerSession::new(engine, global);
     session.takes_short_ids = ["secret", "inspect"].contains(&words.verb());
     let proxy = Proxy::new(session);
     let socket = PrivateSocket::open(&proxy)?;
@@ -96,8 +99,8 @@ async fn run_docker(mut words: Words, global: &Global) -> Result<(), Failure> {
 /// Fails if Keyhole would refuse a part of the command. Docker's own errors come in the real run.
 async fn rehearse(
     mut command: Command,
-    session: &Session,
-    signals: &mut Signals,
+    session: &DockerSession,
+    signals: &mut HandledSignals,
 ) -> Result<(), Failure> {
     command.stdout(Stdio::null()).stderr(Stdio::null()).kill_on_drop(true);
     tokio::select! {
@@ -112,19 +115,19 @@ async fn rehearse(
     Err(Failure::ended(1))
 }
 
-async fn run_compose(words: Words, global: &Global) -> Result<(), Failure> {
+async fn run_compose(words: DockerArguments, global: &GlobalOptions) -> Result<(), Failure> {
     let line = ComposeLine::parse(words.rest.get(1..).unwrap_or_default());
     let starts = ["start", "restart"].contains(&line.verb.as_str());
     if line.asks_for_help() || !(line.makes_containers() || starts || line.verb == "down") {
         return Err(exec_docker(words.all()));
     }
-    let mut proxy = Proxy::new(Session::new(Engine::find(&words).await?, global));
-    let resolver = Resolver::new(words.to_engine(), line)?;
+    let mut proxy = Proxy::new(DockerSession::new(DockerEngine::find(&words).await?, global));
+    let resolver = ComposeResolver::new(words.to_engine(), line)?;
     if starts {
         return run_through(&proxy, &words, |command| resolver.add_arguments(command, None)).await;
     }
     if resolver.line.verb == "down" {
-        run_to_end(&mut resolver.typed(), &mut Signals::take()?).await?;
+        run_to_end(&mut resolver.typed(), &mut HandledSignals::take()?).await?;
         // The containers are gone, which is what the command is for.
         proxy.session.warn_if_failed(project::after_down(&proxy.session, &resolver).await);
         return Ok(());
@@ -143,10 +146,10 @@ async fn run_compose(words: Words, global: &Global) -> Result<(), Failure> {
 /// Runs Docker Compose with the proxy as its engine.
 async fn run_through(
     proxy: &Proxy,
-    words: &Words,
+    words: &DockerArguments,
     add_arguments: impl FnOnce(&mut Command),
 ) -> Result<(), Failure> {
-    let mut signals = Signals::take()?;
+    let mut signals = HandledSignals::take()?;
     let socket = PrivateSocket::open(proxy)?;
     let mut command = program::docker();
     // A compose file may pass DOCKER_HOST on to a container, so this variable stays as it is.
@@ -159,7 +162,7 @@ async fn run_through(
 
 /// Waits until the last containers of removed services have stopped, because they may still need their
 /// files. A signal ends this.
-async fn wait_for_cleanups(session: &Session, signals: &mut Signals) {
+async fn wait_for_cleanups(session: &DockerSession, signals: &mut HandledSignals) {
     tokio::select! {
         () = session.cleanups.finished() => {}
         _ = signals.next() => session.warn(

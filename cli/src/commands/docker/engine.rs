@@ -19,21 +19,21 @@ use tokio::net::UnixStream;
 
 use super::http::read_json;
 use super::program;
-use super::words::Words;
+use super::words::DockerArguments;
 use crate::terminal::failure::Failure;
 
 /// The engine that the docker command would use without Keyhole.
 #[derive(Debug, Clone)]
-pub(super) enum Engine {
+pub(super) enum DockerEngine {
     /// It listens on this socket.
     Socket(PathBuf),
     /// It is on another machine, or uses TLS. The docker command with these options connects to it.
     Remote(Vec<OsString>),
 }
 
-impl Engine {
+impl DockerEngine {
     /// Finds the engine as the docker command does: by its options, its variables or its context.
-    pub(super) async fn find(words: &Words) -> Result<Self, Failure> {
+    pub(super) async fn find(words: &DockerArguments) -> Result<Self, Failure> {
         let mut host = std::env::var("DOCKER_HOST").unwrap_or_default();
         if !words.place.is_empty() || host.is_empty() {
             let question = ["context", "inspect", "--format", "{{.Endpoints.docker.Host}}"];

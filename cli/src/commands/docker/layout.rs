@@ -40,14 +40,14 @@ fn digest(text: &str) -> String {
 
 /// Where a secret's file is.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct FilePlace {
+pub(super) struct FileTarget {
     /// The target of its grant.
     pub(super) target: Target,
     /// Its path in the container.
     path: String,
 }
 
-impl FilePlace {
+impl FileTarget {
     /// Reads Docker's `target`, which is absolute or begins in `/run/secrets`.
     pub(super) fn of(text: &str) -> Result<Self, TargetError> {
         match text.parse::<Target>() {
@@ -95,11 +95,11 @@ impl VolumeMount {
 ///
 /// Only the folder follows a rotation. But the engine cannot mount anything into it, because it is
 /// read-only. In that case each file gets a volume of its own, as a file outside the folder always does.
-pub(super) fn volumes(volume: &str, files: &[&FilePlace], others: &[&str]) -> Vec<VolumeMount> {
+pub(super) fn volumes(volume: &str, files: &[&FileTarget], others: &[&str]) -> Vec<VolumeMount> {
     let mut others = others.iter().map(|path| clean(path));
     let is_shared = others.any(|path| is_in(FOLDER, &path) || is_in(LINKED_FOLDER, &path))
         || files.iter().any(|file| is_in(LINKED_FOLDER, &file.path));
-    let (in_folder, single): (Vec<&FilePlace>, Vec<&FilePlace>) =
+    let (in_folder, single): (Vec<&FileTarget>, Vec<&FileTarget>) =
         files.iter().partition(|file| !is_shared && is_in(FOLDER, &file.path));
     let folder = VolumeMount { name: volume.to_owned(), path: FOLDER.to_owned(), file: None };
     let single = single.into_iter().map(|file| VolumeMount {
@@ -117,7 +117,7 @@ mod tests {
     use super::*;
 
     fn mounted(targets: &[&str], others: &[&str]) -> Vec<String> {
-        let files: Vec<_> = targets.iter().map(|text| FilePlace::of(text).unwrap()).collect();
+        let files: Vec<_> = targets.iter().map(|text| FileTarget::of(text).unwrap()).collect();
         let line = |mount: VolumeMount| match mount.file {
             Some(file) => format!("{file} at {}", mount.path),
             None => mount.path,
@@ -134,7 +134,7 @@ mod tests {
             assert_eq!(mounted(&["a"], &[other]), ["a at /run/secrets/a"], "{other}");
         }
         for wrong in ["/", "/etc/", "/etc/../k", "../k", ""] {
-            assert!(FilePlace::of(wrong).is_err(), "{wrong}");
+            assert!(FileTarget::of(wrong).is_err(), "{wrong}");
         }
     }
 

@@ -19,14 +19,17 @@ pub(super) use services::{release_secret, restore};
 pub(super) use types::*;
 
 /// The changes that give Keyhole what Docker wants, in the order in which they have to be made.
-pub(super) fn plan(request: &DockerRequest, facts: &KeyholeFacts) -> Result<Vec<Change>, Refusal> {
+pub(super) fn plan(
+    request: &DockerRequest,
+    facts: &KeyholeFacts,
+) -> Result<Vec<PlanStep>, PlanRefusal> {
     let mut changes = Vec::new();
     let names = secrets::plan(request, facts, &mut changes)?;
     for service in &request.services {
         let mut service = service.clone();
         for file in &mut service.wanted.files {
             let Some(secret) = request.secrets.iter().find(|it| it.name == file.secret) else {
-                if service.stage != Stage::Removed {
+                if service.stage != ContainerStage::Removed {
                     secrets::check_external(&file.secret, facts)?;
                 }
                 continue;
@@ -37,6 +40,6 @@ pub(super) fn plan(request: &DockerRequest, facts: &KeyholeFacts) -> Result<Vec<
         services::plan(request, service, facts, &mut changes)?;
     }
     // The sort is stable. A comparison can still refuse the command, so all of them come first.
-    changes.sort_by_key(|change| !matches!(change, Change::RequireSameValue { .. }));
+    changes.sort_by_key(|change| !matches!(change, PlanStep::RequireSameValue { .. }));
     Ok(changes)
 }

@@ -10,7 +10,7 @@ use std::process::Stdio;
 use rustix::fs::{MemfdFlags, memfd_create};
 use tokio::process::Command;
 
-use crate::terminal::child::{Asked, Signals, exit_code, signal};
+use crate::terminal::child::{EndRequest, HandledSignals, exit_code, signal};
 use crate::terminal::failure::Failure;
 
 /// This variable is set for the docker command.
@@ -40,7 +40,7 @@ pub(super) fn exec_docker(arguments: Vec<OsString>) -> Failure {
 /// Runs a docker command as a child, and passes signals on to it. It is an error if the command fails.
 pub(super) async fn run_to_end(
     command: &mut Command,
-    signals: &mut Signals,
+    signals: &mut HandledSignals,
 ) -> Result<(), Failure> {
     let mut child = command.spawn().map_err(|error| not_started(&error))?;
     let status = loop {
@@ -48,9 +48,9 @@ pub(super) async fn run_to_end(
             status = child.wait() => break status,
             asked = signals.next() => match asked {
                 // The terminal has sent the signal to the docker command too.
-                Asked::Interrupt(_) if io::stdin().is_terminal() => {}
-                Asked::Interrupt(asked) | Asked::End(asked) => signal(&child, asked),
-                Asked::Now => {}
+                EndRequest::Interrupt(_) if io::stdin().is_terminal() => {}
+                EndRequest::Interrupt(asked) | EndRequest::End(asked) => signal(&child, asked),
+                EndRequest::Now => {}
             },
         }
     };

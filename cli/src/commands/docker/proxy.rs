@@ -17,20 +17,20 @@ use tonic::Code;
 use super::compose::containers;
 use super::compose::project::ComposeProject;
 use super::http::{reply, segments};
-use super::session::Session;
+use super::session::DockerSession;
 use super::{secrets, services};
 use crate::terminal::failure::Failure;
 
 /// What answers at the socket.
 #[derive(Debug, Clone)]
 pub(super) struct Proxy {
-    pub(super) session: Arc<Session>,
+    pub(super) session: Arc<DockerSession>,
     /// The project, if the client is Docker Compose and makes containers.
     pub(super) project: Option<Arc<ComposeProject>>,
 }
 
 impl Proxy {
-    pub(super) fn new(session: Session) -> Self {
+    pub(super) fn new(session: DockerSession) -> Self {
         Self { session: Arc::new(session), project: None }
     }
 

@@ -14,12 +14,12 @@ use tonic::{Code, Response, Status};
 use super::http::{items, refused, text};
 use super::layout::is_volume_of;
 use super::plan::{
-    self, Change, DockerRequest, EngineMachine, FILE_LABEL, KeyholeFacts, Owner, PROJECT_LABEL,
+    self, DockerRequest, EngineMachine, FILE_LABEL, KeyholeFacts, Owner, PROJECT_LABEL, PlanStep,
 };
-use super::session::Session;
+use super::session::DockerSession;
 use crate::client::manager::{ManagerClient, about, object};
-use crate::client::seal::Operation;
-use crate::client::secrets::{self, Applied, apply, lost_rollbacks, remove};
+use crate::client::seal::SealPurpose;
+use crate::client::secrets::{self, AppliedSecret, apply, lost_rollbacks, remove};
 use crate::terminal::failure::Failure;
 
 /// How often a plan is made if somebody else changes the same objects meanwhile.
@@ -34,7 +34,7 @@ pub(super) type SecretValues = BTreeMap<String, SecretBytes>;
 
 /// A connection to a manager, for the requests of one owner.
 pub(super) struct Reconciler<'a> {
-    session: &'a Session,
+    session: &'a DockerSession,
     pub(super) manager: ManagerClient,
     /// Without secrets and services, which each request asks for.
     facts: KeyholeFacts,
@@ -46,7 +46,7 @@ pub(super) struct ServicesBefore(BTreeMap<String, Option<v1::SpecInfo>>);
 
 impl<'a> Reconciler<'a> {
     /// Connects for a Swarm.
-    pub(super) async fn connect(session: &'a Session) -> Result<Self, Failure> {
+    pub(super) async fn connect(session: &'a DockerSession) -> Result<Self, Failure> {
         let mut manager = session.manager().await?;
         let mut facts = KeyholeFacts::default();
         match manager.receiver().await {
@@ -64,7 +64,7 @@ impl<'a> Reconciler<'a> {
     }
 
     /// Connects for a project, which runs on the machine of the engine.
-    pub(super) async fn for_project(session: &'a Session) -> Result<Self, Failure> {
+    pub(super) async fn for_project(session: &'a DockerSession) -> Result<Self, Failure> {
         let mut this = Self::connect(session).await?;
         let info = session.engine.get("/info").await?.unwrap_or_default();
         let name = text(&info["Name"]);
@@ -186,11 +186,12 @@ impl<'a> Reconciler<'a> {
     async fn make_all(
         &mut self,
         owner: &Owner,
-        changes: Vec<Change>,
+        changes: Vec<PlanStep>,
         values: &SecretValues,
     ) -> Result<(), Failure> {
         for change in changes {
-            if self.session.rehearsal.is_none() || matches!(change, Change::RequireSameValue { .. })
+            if self.session.rehearsal.is_none()
+                || matches!(change, PlanStep::RequireSameValue { .. })
             {
                 self.make(owner, change, values).await?;
             }
@@ -201,30 +202,33 @@ impl<'a> Reconciler<'a> {
     async fn make(
         &mut self,
         owner: &Owner,
-        change: Change,
+        change: PlanStep,
         values: &SecretValues,
     ) -> Result<(), Failure> {
         let api = &mut self.manager.api;
         match change {
-            Change::Warn(text) => self.session.warn(&text),
-            Change::RequireSameValue { value, secret, only_if_used, refusal } => {
+            PlanStep::Warn(text) => self.session.warn(&text),
+            PlanStep::RequireSameValue { value, secret, only_if_used, refusal } => {
                 let request = v1::ApplySecretsRequest { dry_run: true, ..self.taking() };
                 let item = (secret.id.clone(), value_of(values, &value)?);
                 let applied = apply(&mut self.manager, [Ok(item)], request).await?;
-                let has_changed = applied.iter().any(|it| it.change == secrets::Change::Rotated);
+                let has_changed =
+                    applied.iter().any(|it| it.change == secrets::SecretChange::Rotated);
                 if has_changed && (!only_if_used || self.is_used(owner, &secret).await?) {
                     return Err(refused(&refusal.0));
                 }
             }
-            Change::CreateSecret { value, name, labels } => {
+            PlanStep::CreateSecret { value, name, labels } => {
                 let secret = self.create_secret(&name, labels, value_of(values, &value)?).await?;
-                self.report(&Applied { secret, change: secrets::Change::Created });
+                self.report(&AppliedSecret { secret, change: secrets::SecretChange::Created });
             }
-            Change::LabelSecret(request) => drop(api.update_secret(request).await?),
-            Change::TakeValues(secrets) => self.take_values(secrets, values).await?,
-            Change::CreateService(request) => drop(api.create_service(request).await?),
-            Change::UpdateService(request) => drop(api.update_service(request).await?),
-            Change::RemoveService { id } => drop(if_found(api.remove_service(object(&id)).await)?),
+            PlanStep::LabelSecret(request) => drop(api.update_secret(request).await?),
+            PlanStep::TakeValues(secrets) => self.take_values(secrets, values).await?,
+            PlanStep::CreateService(request) => drop(api.create_service(request).await?),
+            PlanStep::UpdateService(request) => drop(api.update_service(request).await?),
+            PlanStep::RemoveService { id } => {
+                drop(if_found(api.remove_service(object(&id)).await)?)
+            }
         }
         Ok(())
     }
@@ -254,7 +258,7 @@ impl<'a> Reconciler<'a> {
                 TakenVersions::default().with(self.origin(), keyhole_domain::Version::FIRST);
             labels.insert(TakenVersions::LABEL.to_owned(), taken.to_string());
         }
-        let value = Some(self.manager.receiver().await?.seal(Operation::Create, name, value)?);
+        let value = Some(self.manager.receiver().await?.seal(SealPurpose::Create, name, value)?);
         let request = v1::CreateSecretRequest {
             name: name.to_owned(),
             labels,
@@ -285,16 +289,16 @@ impl<'a> Reconciler<'a> {
         Ok(())
     }
 
-    fn report(&self, applied: &Applied) {
+    fn report(&self, applied: &AppliedSecret) {
         let v1::SecretChanged { name, version, warnings, .. } = &applied.secret;
         warnings.iter().for_each(|warning| self.session.warn(warning));
         match applied.change {
-            secrets::Change::Nothing => {}
-            secrets::Change::Kept => self.session.warn(&format!(
+            secrets::SecretChange::Nothing => {}
+            secrets::SecretChange::Kept => self.session.warn(&format!(
                 "secret {name} keeps version {version}, which has another value than its file; the file counts again \
                  when it changes"
             )),
-            secrets::Change::Rotated if !self.facts.knows_origins => self.session.warn(&format!(
+            secrets::SecretChange::Rotated if !self.facts.knows_origins => self.session.warn(&format!(
                 "secret {name} has its file's value now, because a manager older than 0.3 cannot tell whether the file \
                  has changed; if that has undone a rotation, type 'keyhole secret rollback {name}'"
             )),

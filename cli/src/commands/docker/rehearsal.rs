@@ -7,16 +7,16 @@ use axum::response::Response;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
-use super::engine::Engine;
+use super::engine::DockerEngine;
 use super::http::{edit_answer, read_json, reply, segments};
 use crate::terminal::failure::Failure;
 
 /// What a rehearsal has pretended to make, and Keyhole's first refusal.
 #[derive(Debug, Default)]
-pub(super) struct Rehearsal(Mutex<Pretended>);
+pub(super) struct Rehearsal(Mutex<PretendedObjects>);
 
 #[derive(Debug, Default)]
-struct Pretended {
+struct PretendedObjects {
     /// Each object as the engine would describe it, with the first word of its path.
     objects: Vec<(String, Value)>,
     refusal: Option<String>,
@@ -48,7 +48,7 @@ impl Rehearsal {
     /// Answers in the place of the engine, which gets only requests that read.
     pub(super) async fn forward(
         &self,
-        engine: &Engine,
+        engine: &DockerEngine,
         request: Request,
     ) -> Result<Response, Failure> {
         let path = request.uri().path().to_owned();

@@ -19,18 +19,18 @@ use super::http::{empty_reply, read_json, refused, reply, text};
 use super::plan::{DockerRequest, Owner, ValueOccasion, WantedSecret};
 use super::reconcile::Reconciler;
 use super::record::FileAccess;
-use super::session::Session;
+use super::session::DockerSession;
 use super::spec;
 use crate::client::manager::{ManagerClient, about, object};
 use crate::client::secrets::apply;
 use crate::options::labels;
 use crate::terminal::failure::Failure;
-use crate::terminal::render::filter::{Filter, Subject};
+use crate::terminal::render::filter::{Filter, FilterSubject};
 use crate::terminal::text::time;
 
 /// Answers a request. `rest` is the path after `/secrets`.
 pub(super) async fn answer(
-    session: &Session,
+    session: &DockerSession,
     rest: &[&str],
     request: Request,
 ) -> Result<Response, Failure> {
@@ -75,12 +75,12 @@ async fn find(
     found.map_err(about(word))
 }
 
-async fn list(session: &Session, query: &str) -> Result<Response, Failure> {
+async fn list(session: &DockerSession, query: &str) -> Result<Response, Failure> {
     let filters = filters(query)?;
     let mut secrets =
         session.manager().await?.api.list_secrets(v1::ListRequest {}).await?.into_inner().secrets;
     secrets.retain(|secret| {
-        let subject = Subject {
+        let subject = FilterSubject {
             id: &secret.id,
             name: &secret.name,
             labels: Some(&secret.labels),
@@ -117,7 +117,7 @@ fn filters(query: &str) -> Result<Vec<Filter>, Failure> {
     Ok(filters)
 }
 
-async fn create(session: &Session, body: Body) -> Result<Response, Failure> {
+async fn create(session: &DockerSession, body: Body) -> Result<Response, Failure> {
     let mut spec = read_json(body).await?;
     let name = text(&spec["Name"]).to_owned();
     name.parse::<SecretName>().map_err(|error| refused(&error.to_string()))?;
@@ -135,7 +135,7 @@ async fn create(session: &Session, body: Body) -> Result<Response, Failure> {
 
 /// Changes the labels. A new value rotates the secret; Docker itself would refuse it. So the second
 /// `docker stack deploy` after a change of a secret's file works, and no container restarts.
-async fn update(session: &Session, secret: &str, body: Body) -> Result<Response, Failure> {
+async fn update(session: &DockerSession, secret: &str, body: Body) -> Result<Response, Failure> {
     let mut spec = read_json(body).await?;
     let labels = labels_of(&spec)?;
     let mut keyhole = Reconciler::connect(session).await?;

@@ -18,10 +18,10 @@ use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
 use super::http::{edit_answer, items, read_json, refused, replace_body, text};
-use super::plan::{DockerRequest, Stage, WantedService};
+use super::plan::{ContainerStage, DockerRequest, WantedService};
 use super::reconcile::{Reconciler, SecretValues};
 use super::record::ServiceRecord;
-use super::session::Session;
+use super::session::DockerSession;
 use super::spec;
 use crate::terminal::failure::Failure;
 
@@ -57,7 +57,7 @@ impl SwarmSpec {
         &self,
         name: &str,
         before: Option<ServiceRecord>,
-        stage: Stage,
+        stage: ContainerStage,
     ) -> Result<DockerRequest, Failure> {
         let service =
             WantedService { name: name.to_owned(), wanted: self.record()?, before, stage };
@@ -78,7 +78,7 @@ impl SwarmSpec {
 }
 
 /// Creates a service. It is refused if Keyhole does not have its secrets.
-pub(super) async fn create(session: &Session, request: Request) -> Result<Response, Failure> {
+pub(super) async fn create(session: &DockerSession, request: Request) -> Result<Response, Failure> {
     let (parts, body) = request.into_parts();
     let mut wanted = SwarmSpec::of(read_json(body).await?);
     if wanted.secrets.is_empty() {
@@ -99,13 +99,13 @@ pub(super) async fn create(session: &Session, request: Request) -> Result<Respon
         // The engine refuses the request, and the other service keeps its secrets.
         return session.forward(for_engine).await;
     }
-    let request = wanted.request(&name, None, Stage::Replacing)?;
+    let request = wanted.request(&name, None, ContainerStage::Replacing)?;
     change_both(session, keyhole, request, for_engine, warnings(&name, &wanted, None)).await
 }
 
 /// Changes a service, or rolls it back.
 pub(super) async fn update(
-    session: &Session,
+    session: &DockerSession,
     id: &str,
     request: Request,
 ) -> Result<Response, Failure> {
@@ -125,8 +125,11 @@ pub(super) async fn update(
     let _changing = session.changing.lock().await;
     let mut keyhole = Reconciler::connect(session).await?;
     check(session, &mut keyhole, next).await?;
-    let request =
-        next.request(old.name(), Some(old.record().unwrap_or_default()), Stage::Replacing)?;
+    let request = next.request(
+        old.name(),
+        Some(old.record().unwrap_or_default()),
+        ContainerStage::Replacing,
+    )?;
     let warnings = warnings(old.name(), next, Some(&old));
     if !is_rollback {
         session.may_roll_back.lock().await.insert(text(&service["ID"]).to_owned());
@@ -135,7 +138,7 @@ pub(super) async fn update(
 }
 
 /// The Swarm's service with exactly this name. The engine also finds one by the beginning of its id.
-async fn named(session: &Session, name: &str) -> Result<Option<Value>, Failure> {
+async fn named(session: &DockerSession, name: &str) -> Result<Option<Value>, Failure> {
     let all = session.engine.list("/services", &serde_json::json!({"name": [name]})).await?;
     Ok(items(&all).iter().find(|service| service["Spec"]["Name"] == name).cloned())
 }
@@ -143,7 +146,7 @@ async fn named(session: &Session, name: &str) -> Result<Option<Value>, Failure> 
 /// Refuses what Keyhole cannot deliver, and gives each secret the id and the name that it has in Keyhole.
 /// So a service whose secrets the Swarm had itself can move to Keyhole.
 async fn check(
-    session: &Session,
+    session: &DockerSession,
     keyhole: &mut Reconciler<'_>,
     wanted: &mut SwarmSpec,
 ) -> Result<(), Failure> {
@@ -219,7 +222,7 @@ fn warnings(name: &str, next: &SwarmSpec, old: Option<&SwarmSpec>) -> Vec<String
 
 /// Changes Keyhole's service, and then the Swarm's.
 async fn change_both(
-    session: &Session,
+    session: &DockerSession,
     mut keyhole: Reconciler<'_>,
     mut request: DockerRequest,
     for_engine: Request,
@@ -230,7 +233,7 @@ async fn change_both(
         Ok(answer) if answer.status().is_success() => answer,
         refused => return keyhole.undo(before).await.and(refused),
     };
-    request.services.iter_mut().for_each(|service| service.stage = Stage::Replaced);
+    request.services.iter_mut().for_each(|service| service.stage = ContainerStage::Replaced);
     keyhole.reconcile(&request, &SecretValues::new()).await?;
     if warnings.is_empty() {
         return Ok(answer);
@@ -243,7 +246,7 @@ async fn change_both(
 }
 
 /// Lets the engine describe services or tasks, and shows their secrets where Docker has them.
-pub(super) async fn show(session: &Session, request: Request) -> Result<Response, Failure> {
+pub(super) async fn show(session: &DockerSession, request: Request) -> Result<Response, Failure> {
     let mut rolled_back = None;
     let show = |value: &mut Value| {
         if text(&value["UpdateStatus"]["State"]).starts_with("rollback") {
@@ -264,7 +267,7 @@ pub(super) async fn show(session: &Session, request: Request) -> Result<Response
 
 /// Removes a service. Its containers keep their files until they have stopped.
 pub(super) async fn remove(
-    session: &Arc<Session>,
+    session: &Arc<DockerSession>,
     id: &str,
     request: Request,
 ) -> Result<Response, Failure> {
@@ -286,7 +289,7 @@ fn has_secrets(service: &Value) -> bool {
         .any(|key| !SwarmSpec::of(service[key].clone()).secrets.is_empty())
 }
 
-async fn remove_after_containers(session: &Session, service: &Value) -> Result<(), Failure> {
+async fn remove_after_containers(session: &DockerSession, service: &Value) -> Result<(), Failure> {
     let container = &service["Spec"]["TaskTemplate"]["ContainerSpec"];
     let grace = container["StopGracePeriod"].as_u64().map_or(STOP_TIMEOUT, Duration::from_nanos);
     let deadline = Instant::now() + grace + STOP_MARGIN_DELAY;
@@ -302,19 +305,19 @@ async fn remove_after_containers(session: &Session, service: &Value) -> Result<(
 
 /// Gives Keyhole's service what the Swarm's service of this name has now, which may be a successor of
 /// `last`. Another command may create one at any moment, so this asks again after a removal.
-async fn follow_engine(session: &Session, last: &SwarmSpec) -> Result<(), Failure> {
+async fn follow_engine(session: &DockerSession, last: &SwarmSpec) -> Result<(), Failure> {
     let _changing = session.changing.lock().await;
     let mut keyhole = Reconciler::connect(session).await?;
     let name = last.name();
     let mut service = named(session, name).await?.filter(has_secrets);
     if service.is_none() {
-        let request = last.request(name, last.record().ok(), Stage::Removed)?;
+        let request = last.request(name, last.record().ok(), ContainerStage::Removed)?;
         keyhole.reconcile(&request, &SecretValues::new()).await?;
         service = named(session, name).await?.filter(has_secrets);
     }
     if let Some(mut service) = service {
         let now = SwarmSpec::of(service["Spec"].take());
-        let request = now.request(name, last.record().ok(), Stage::Replaced)?;
+        let request = now.request(name, last.record().ok(), ContainerStage::Replaced)?;
         keyhole.reconcile(&request, &SecretValues::new()).await?;
     }
     Ok(())

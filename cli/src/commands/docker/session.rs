@@ -7,20 +7,20 @@ use axum::response::Response;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::engine::Engine;
+use super::engine::DockerEngine;
 use super::rehearsal::Rehearsal;
 use crate::client::manager::ManagerClient;
-use crate::options::global::Global;
+use crate::options::global::GlobalOptions;
 use crate::terminal::console::Console;
 use crate::terminal::failure::Failure;
 
 /// One `keyhole docker` command.
 #[derive(Debug)]
-pub(super) struct Session {
+pub(super) struct DockerSession {
     /// The engine, which answers whatever Keyhole does not.
-    pub(super) engine: Engine,
+    pub(super) engine: DockerEngine,
     /// How to connect to the manager. The caller's own rights count.
-    global: Global,
+    global: GlobalOptions,
     /// `Some` if nothing may be changed.
     pub(super) rehearsal: Option<Rehearsal>,
     /// Whether a few characters of an id find a secret, as a person at `docker secret inspect` expects.
@@ -30,12 +30,12 @@ pub(super) struct Session {
     /// Held from a change in Keyhole until the engine has answered its part.
     pub(super) changing: tokio::sync::Mutex<()>,
     /// Removed services whose containers are still stopping.
-    pub(super) cleanups: Cleanups,
+    pub(super) cleanups: PendingCleanups,
     warned: Mutex<BTreeSet<String>>,
 }
 
-impl Session {
-    pub(super) fn new(engine: Engine, global: &Global) -> Self {
+impl DockerSession {
+    pub(super) fn new(engine: DockerEngine, global: &GlobalOptions) -> Self {
         Self {
             engine,
             global: global.clone(),
@@ -43,7 +43,7 @@ impl Session {
             takes_short_ids: false,
             may_roll_back: tokio::sync::Mutex::default(),
             changing: tokio::sync::Mutex::default(),
-            cleanups: Cleanups::default(),
+            cleanups: PendingCleanups::default(),
             warned: Mutex::default(),
         }
     }
@@ -85,9 +85,9 @@ impl Session {
 
 /// Counts work that goes on after its request was answered.
 #[derive(Debug, Default)]
-pub(super) struct Cleanups(watch::Sender<usize>);
+pub(super) struct PendingCleanups(watch::Sender<usize>);
 
-impl Cleanups {
+impl PendingCleanups {
     /// Does the work in the background.
     pub(super) fn add(&self, work: impl Future<Output = ()> + Send + 'static) {
         self.0.send_modify(|count| *count += 1);

@@ -9,7 +9,7 @@ use keyhole_domain::{Constraint, OnRotate};
 use serde_json::{Map, Value, json};
 
 use super::http::{items, refused, text};
-use super::layout::{self, FilePlace, VolumeMount};
+use super::layout::{self, FileTarget, VolumeMount};
 use super::plan::{Owner, STACK_LABEL};
 use super::record::{FileAccess, ServiceRecord, WantedFile};
 use crate::terminal::failure::Failure;
@@ -58,7 +58,7 @@ pub(super) fn volumes(
     let container = &spec["TaskTemplate"]["ContainerSpec"];
     let mounts = items(&container["Mounts"]).iter().map(|mount| text(&mount["Target"]));
     let configs = items(&container["Configs"]).iter().map(|config| text(&config["File"]["Name"]));
-    let places: Vec<FilePlace> = secrets.iter().map(place).collect::<Result<_, _>>()?;
+    let places: Vec<FileTarget> = secrets.iter().map(place).collect::<Result<_, _>>()?;
     let others: Vec<&str> = mounts.chain(configs).collect();
     // A volume with the service's own name may have its data.
     Ok(layout::volumes(&format!("keyhole.{service}"), &Vec::from_iter(&places), &others))
@@ -148,9 +148,9 @@ fn hostname(text: &str) -> Option<String> {
     Some(constraint.to_string()).filter(|text| text.starts_with("node.hostname"))
 }
 
-fn place(secret: &Value) -> Result<FilePlace, Failure> {
+fn place(secret: &Value) -> Result<FileTarget, Failure> {
     let name = text(&secret["SecretName"]);
-    FilePlace::of(secret["File"]["Name"].as_str().unwrap_or(name))
+    FileTarget::of(secret["File"]["Name"].as_str().unwrap_or(name))
         .map_err(|error| refused(&format!("secret {name}: {error}")))
 }
 

@@ -31,7 +31,7 @@ const PLACE: [&str; 9] = [
 
 /// The arguments of a docker command.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Words {
+pub(super) struct DockerArguments {
     /// The options before the verb that say where the engine is.
     pub(super) place: Vec<OsString>,
     /// The other options before the verb.
@@ -40,7 +40,7 @@ pub(super) struct Words {
     pub(super) rest: Vec<OsString>,
 }
 
-impl Words {
+impl DockerArguments {
     /// Splits the arguments.
     pub(super) fn new(arguments: Vec<OsString>) -> Self {
         let mut words = Self::default();
@@ -88,7 +88,7 @@ mod tests {
     #[test]
     fn options_before_the_verb_are_told_apart() {
         let split = |text: &str| {
-            let words = Words::new(text.split_whitespace().map(OsString::from).collect());
+            let words = DockerArguments::new(text.split_whitespace().map(OsString::from).collect());
             let joined = |list: &[OsString]| list.join(" ".as_ref()).into_string().unwrap();
             [joined(&words.place), joined(&words.options), joined(&words.rest)]
         };

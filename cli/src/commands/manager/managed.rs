@@ -5,12 +5,12 @@ use clap::Args;
 use keyhole_proto::v1;
 
 use crate::client::manager::{ManagerClient, about, object, removed_name};
-use crate::options::global::Global;
+use crate::options::global::GlobalOptions;
 use crate::options::wait::WaitTimeout;
 use crate::terminal::console::{Console, for_each};
 use crate::terminal::failure::Failure;
 use crate::terminal::render::datum::Datum;
-use crate::terminal::render::filter::{Filter, Subject};
+use crate::terminal::render::filter::{Filter, FilterSubject};
 use crate::terminal::render::listing::{Columns, ListOptions, Listing, cell};
 use crate::terminal::text::{manager_role, manager_status, natural};
 
@@ -32,7 +32,7 @@ pub(super) static COLUMNS: Columns = Columns {
 
 /// Arguments of `keyhole manager ls`.
 #[derive(Debug, Args)]
-pub(crate) struct List {
+pub(crate) struct ManagerLsArgs {
     #[command(flatten)]
     options: ListOptions,
     /// Wait until this many managers vote and are in reach
@@ -43,7 +43,7 @@ pub(crate) struct List {
 }
 
 /// All managers. Fails if fewer than `needed` vote and are in reach of a leader.
-async fn ask(global: &Global, needed: usize) -> Result<Vec<v1::ManagerInfo>, Failure> {
+async fn ask(global: &GlobalOptions, needed: usize) -> Result<Vec<v1::ManagerInfo>, Failure> {
     let mut manager = ManagerClient::connect(global).await?;
     let managers = manager.api.list_managers(v1::ListRequest {}).await?.into_inner().managers;
     let is_led = managers.iter().any(|manager| manager.leader);
@@ -57,8 +57,8 @@ async fn ask(global: &Global, needed: usize) -> Result<Vec<v1::ManagerInfo>, Fai
 
 /// Runs `keyhole manager ls`.
 pub(crate) async fn list(
-    List { options, wait, timeout }: &List,
-    global: &Global,
+    ManagerLsArgs { options, wait, timeout }: &ManagerLsArgs,
+    global: &GlobalOptions,
     console: &mut Console,
 ) -> Result<(), Failure> {
     let listing = Listing::new(&COLUMNS, options)?;
@@ -69,7 +69,7 @@ pub(crate) async fn list(
         None => ask(global, 0).await?,
     };
     managers.retain(|manager| {
-        let subject = Subject {
+        let subject = FilterSubject {
             id: &manager.id,
             name: &manager.hostname,
             labels: None,
@@ -100,16 +100,16 @@ fn row(manager: &v1::ManagerInfo) -> Datum {
 
 /// The managers that a command is about.
 #[derive(Debug, Args)]
-pub(crate) struct Managers {
+pub(crate) struct ManagerSelection {
     /// Host names, addresses or ids; the first 12 characters of an id are enough
     #[arg(required = true, value_name = "MANAGER")]
     managers: Vec<String>,
 }
 
-impl Managers {
+impl ManagerSelection {
     pub(crate) async fn promote(
         self,
-        global: &Global,
+        global: &GlobalOptions,
         console: &mut Console,
     ) -> Result<(), Failure> {
         let mut manager = ManagerClient::connect(global).await?;
@@ -122,7 +122,7 @@ impl Managers {
 
     pub(crate) async fn demote(
         self,
-        global: &Global,
+        global: &GlobalOptions,
         console: &mut Console,
     ) -> Result<(), Failure> {
         let mut manager = ManagerClient::connect(global).await?;
@@ -135,7 +135,7 @@ impl Managers {
 
     pub(crate) async fn remove(
         self,
-        global: &Global,
+        global: &GlobalOptions,
         console: &mut Console,
     ) -> Result<(), Failure> {
         let mut manager = ManagerClient::connect(global).await?;
@@ -157,14 +157,18 @@ fn tell(console: &mut Console, manager: &v1::ManagerInfo) -> Result<(), Failure>
 
 /// Arguments of `keyhole manager transfer-leader`.
 #[derive(Debug, Args)]
-pub(crate) struct TransferLeader {
+pub(crate) struct ManagerTransferLeaderArgs {
     /// Manager to lead next; default: the most up-to-date one
     #[arg(value_name = "MANAGER")]
     manager: Option<String>,
 }
 
-impl TransferLeader {
-    pub(crate) async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+impl ManagerTransferLeaderArgs {
+    pub(crate) async fn run(
+        self,
+        global: &GlobalOptions,
+        console: &mut Console,
+    ) -> Result<(), Failure> {
         let mut manager = ManagerClient::connect(global).await?;
         let to = self.manager.unwrap_or_default();
         let request = v1::TransferRequest { to: to.clone() };

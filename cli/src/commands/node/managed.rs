@@ -5,14 +5,14 @@ use keyhole_proto::v1;
 
 use crate::client::manager::{ManagerClient, about, object, removed_name};
 use crate::commands::service::tasks_lose_files;
-use crate::options::global::Global;
+use crate::options::global::GlobalOptions;
 use crate::options::labels::{self, Label};
 use crate::terminal::console::{Console, for_each};
 use crate::terminal::failure::Failure;
 use crate::terminal::prompt::confirm;
 use crate::terminal::render::datum::Datum;
-use crate::terminal::render::filter::{Filter, Subject};
-use crate::terminal::render::inspect::{InspectOptions, Inspection, pretty_lines, pretty_list};
+use crate::terminal::render::filter::{Filter, FilterSubject};
+use crate::terminal::render::inspect::{InspectFormat, InspectOptions, pretty_lines, pretty_list};
 use crate::terminal::render::listing::{Columns, ListOptions, Listing, cell};
 use crate::terminal::task_table::{PsOptions, TaskTable};
 use crate::terminal::text::{natural, time};
@@ -47,14 +47,14 @@ pub(super) static COLUMNS: Columns = Columns {
 /// Runs `keyhole node ls`.
 pub(crate) async fn list(
     options: &ListOptions,
-    global: &Global,
+    global: &GlobalOptions,
     console: &mut Console,
 ) -> Result<(), Failure> {
     let listing = Listing::new(&COLUMNS, options)?;
     let mut manager = ManagerClient::connect(global).await?;
     let mut nodes = manager.api.list_nodes(v1::ListRequest {}).await?.into_inner().nodes;
     nodes.retain(|node| {
-        let subject = Subject {
+        let subject = FilterSubject {
             id: &node.id,
             name: &node.hostname,
             labels: Some(&node.labels),
@@ -111,7 +111,7 @@ fn row(node: &v1::NodeInfo, now: u64) -> Datum {
 
 /// Arguments of `keyhole node inspect`.
 #[derive(Debug, Args)]
-pub(crate) struct Inspect {
+pub(crate) struct NodeInspectArgs {
     #[command(flatten)]
     options: InspectOptions,
     /// Host names, ids or beginnings of ids
@@ -119,9 +119,13 @@ pub(crate) struct Inspect {
     nodes: Vec<String>,
 }
 
-impl Inspect {
-    pub(crate) async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
-        let inspection = Inspection::new(&self.options)?;
+impl NodeInspectArgs {
+    pub(crate) async fn run(
+        self,
+        global: &GlobalOptions,
+        console: &mut Console,
+    ) -> Result<(), Failure> {
+        let inspection = InspectFormat::new(&self.options)?;
         let mut manager = ManagerClient::connect(global).await?;
         let fetch = async |_: &mut Console, name: &str| {
             Ok(manager.api.inspect_node(object(name)).await?.into_inner())
@@ -196,7 +200,7 @@ impl Availability {
 
 /// Arguments of `keyhole node update`.
 #[derive(Debug, Args)]
-pub(crate) struct Update {
+pub(crate) struct NodeUpdateArgs {
     /// Add or replace a label; constraints can use it
     #[arg(long, value_name = "KEY[=VALUE]")]
     label_add: Vec<Label>,
@@ -213,8 +217,12 @@ pub(crate) struct Update {
     node: String,
 }
 
-impl Update {
-    pub(crate) async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+impl NodeUpdateArgs {
+    pub(crate) async fn run(
+        self,
+        global: &GlobalOptions,
+        console: &mut Console,
+    ) -> Result<(), Failure> {
         if self.label_add.is_empty() && self.label_rm.is_empty() && self.availability.is_none() {
             return Err(Failure::usage(
                 "nothing to update: give --label-add, --label-rm or --availability",
@@ -247,7 +255,7 @@ impl Update {
 /// Asks whether to continue if running tasks of the node have files.
 async fn ask_before_drain(
     node: &str,
-    global: &Global,
+    global: &GlobalOptions,
     console: &mut Console,
 ) -> Result<(), Failure> {
     let mut manager = ManagerClient::connect(global).await?;
@@ -268,7 +276,7 @@ async fn ask_before_drain(
 
 /// Arguments of `keyhole node rm`.
 #[derive(Debug, Args)]
-pub(crate) struct Rm {
+pub(crate) struct NodeRmArgs {
     /// Remove connected nodes too; their tasks lose their files at once
     #[arg(short, long)]
     force: bool,
@@ -277,8 +285,12 @@ pub(crate) struct Rm {
     nodes: Vec<String>,
 }
 
-impl Rm {
-    pub(crate) async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+impl NodeRmArgs {
+    pub(crate) async fn run(
+        self,
+        global: &GlobalOptions,
+        console: &mut Console,
+    ) -> Result<(), Failure> {
         let mut manager = ManagerClient::connect(global).await?;
         let force = self.force;
         let remove = async |console: &mut Console, name: &str| {
@@ -292,7 +304,7 @@ impl Rm {
 
 /// Arguments of `keyhole node ps`.
 #[derive(Debug, Args)]
-pub(crate) struct Ps {
+pub(crate) struct NodePsArgs {
     #[command(flatten)]
     options: PsOptions,
     /// Host names, ids or beginnings of ids
@@ -300,8 +312,12 @@ pub(crate) struct Ps {
     nodes: Vec<String>,
 }
 
-impl Ps {
-    pub(crate) async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+impl NodePsArgs {
+    pub(crate) async fn run(
+        self,
+        global: &GlobalOptions,
+        console: &mut Console,
+    ) -> Result<(), Failure> {
         let table = TaskTable::new(&self.options)?;
         let mut manager = ManagerClient::connect(global).await?;
         let fetch = async |_: &mut Console, name: &str| {

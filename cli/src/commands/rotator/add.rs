@@ -16,14 +16,14 @@ use keyhole_rotator::sources::setup::{self, PostgresSetup};
 use keyhole_wire::tls::certificate::key_and_csr;
 use tonic::Code;
 
-use super::Files;
+use super::RotatorFiles;
 use super::cluster::OPERATOR;
-use crate::client::bundle::{Bundle, NewFile};
+use crate::client::bundle::{CredentialBundle, NewFile};
 use crate::client::connection;
 use crate::client::manager::{ManagerClient, about, object};
 use crate::client::secrets::apply;
-use crate::options::global::Global;
-use crate::options::host::Host;
+use crate::options::global::GlobalOptions;
+use crate::options::host::ManagerAddress;
 use crate::terminal::console::Console;
 use crate::terminal::failure::Failure;
 use crate::terminal::value;
@@ -43,7 +43,7 @@ enum Source {
 
 /// Arguments of `keyhole rotator add`.
 #[derive(Debug, Args)]
-pub(crate) struct Add {
+pub(crate) struct RotatorAddArgs {
     /// Name of the secret that the programs get
     secret: SecretName,
     /// Kind of server; others need a section written by hand
@@ -55,7 +55,7 @@ pub(crate) struct Add {
     /// Address of the manager: unix:///PATH or tcp://HOST:PORT
     // With its id, this takes the place of the global option, whose long name is needed above.
     #[arg(id = "host", short = 'H', hide_env = true, env = "KEYHOLE_HOST", value_name = "URL")]
-    _manager: Option<Host>,
+    _manager: Option<ManagerAddress>,
     /// The role that the programs use today
     #[arg(long, value_name = "ROLE")]
     like: String,
@@ -81,11 +81,15 @@ pub(crate) struct Add {
     #[arg(long)]
     adopt: bool,
     #[command(flatten)]
-    files: Files,
+    files: RotatorFiles,
 }
 
-impl Add {
-    pub(super) async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+impl RotatorAddArgs {
+    pub(super) async fn run(
+        self,
+        global: &GlobalOptions,
+        console: &mut Console,
+    ) -> Result<(), Failure> {
         value::protect_process()?;
         let admin = format!("rotator-{}", self.secret);
         admin.parse::<SecretName>().map_err(Failure::usage)?;
@@ -237,7 +241,7 @@ impl Add {
         path: &Path,
         hostname: &str,
     ) -> Result<(), Failure> {
-        let old = path.exists().then(|| Bundle::read(path)).transpose()?;
+        let old = path.exists().then(|| CredentialBundle::read(path)).transpose()?;
         let all = manager.api.list_operators(v1::ListRequest {}).await?.into_inner().operators;
         let known = old.as_ref().and_then(|old| all.iter().find(|operator| operator.id == old.id));
         let secret = self.secret.to_string();
@@ -278,7 +282,7 @@ impl Add {
             seconds: known.map_or(CERTIFICATE_SECONDS, |known| known.seconds),
             csr: csr.into(),
         };
-        let mut bundle = Bundle::new(
+        let mut bundle = CredentialBundle::new(
             manager.api.create_operator(request).await.map_err(about(&name))?.get_ref(),
             &key,
         );

@@ -6,17 +6,17 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use keyhole_domain::SecretName;
 use keyhole_proto::v1;
 use keyhole_proto::v1::rotate_at_source_request::{Deliver, Step};
-use keyhole_rotator::contract::{Made, Run};
+use keyhole_rotator::contract::{NewCredential, RunNumber};
 use keyhole_rotator::work::{ManagerError, Managers};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
 use tonic::{Code, Status};
 
-use crate::client::bundle::Bundle;
+use crate::client::bundle::CredentialBundle;
 use crate::client::contexts::Context;
 use crate::client::manager::{ManagerClient, object, renewed_bundle};
-use crate::client::seal::Operation;
-use crate::options::global::Global;
+use crate::client::seal::SealPurpose;
+use crate::options::global::GlobalOptions;
 use crate::terminal::failure::Failure;
 
 /// The credentials file of a rotator, if no other one was named.
@@ -24,11 +24,11 @@ pub(super) const OPERATOR: &str = "/etc/keyhole/rotator.operator";
 /// The certificate of a running rotator is renewed at least once in this time.
 const MAX_RENEWAL_INTERVAL: Duration = Duration::from_secs(6 * 60 * 60);
 /// How long a manager may take to answer. The rotator then asks another one.
-const PATIENCE: Duration = Duration::from_secs(20);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The managers, as the rotator sees them.
-pub(super) struct Cluster {
-    global: Global,
+pub(super) struct RotatorClient {
+    global: GlobalOptions,
     operator: Option<PathBuf>,
     connection: Mutex<Connection>,
 }
@@ -39,14 +39,14 @@ struct Connection {
     renew_at: Instant,
 }
 
-impl Cluster {
+impl RotatorClient {
     /// Uses the credentials file of the rotator. Without such a file, the rotator connects as every
     /// other command does.
-    pub(super) fn new(global: &Global, operator: Option<PathBuf>) -> Result<Self, Failure> {
+    pub(super) fn new(global: &GlobalOptions, operator: Option<PathBuf>) -> Result<Self, Failure> {
         let usual = || Some(PathBuf::from(OPERATOR)).filter(|path| path.exists());
         let operator = operator.or_else(usual);
         if let Some(path) = &operator {
-            Bundle::read(path)?;
+            CredentialBundle::read(path)?;
         }
         let renew_at = Instant::now() + MAX_RENEWAL_INTERVAL;
         let connection = Mutex::new(Connection { manager: None, renew_at });
@@ -86,11 +86,11 @@ impl Cluster {
         &self,
         request: impl AsyncFnOnce(&mut ManagerClient) -> Result<T, Status>,
     ) -> Result<T, ManagerError> {
-        let answer = timeout(PATIENCE, async {
+        let answer = timeout(ANSWER_TIMEOUT, async {
             let mut manager = self.connect().await.map_err(|failure| failure.to_string())?;
             Ok::<_, String>(request(&mut manager).await)
         });
-        let late = |_| Err(format!("no manager answered in {} s", PATIENCE.as_secs()));
+        let late = |_| Err(format!("no manager answered in {} s", ANSWER_TIMEOUT.as_secs()));
         let answer = answer.await.unwrap_or_else(late);
         let error = match answer {
             Ok(Ok(answer)) => return Ok(answer),
@@ -130,7 +130,7 @@ fn is_refusal(status: &Status) -> bool {
 
 fn context(path: &Path) -> Result<Context, Failure> {
     let folder = path.parent().map(Path::to_owned).unwrap_or_default();
-    Ok(Context { name: "rotator".to_owned(), folder, bundle: Bundle::read(path)? })
+    Ok(Context { name: "rotator".to_owned(), folder, bundle: CredentialBundle::read(path)? })
 }
 
 /// The time until the certificate has to be renewed. Half of its lifetime is left then, or more.
@@ -155,7 +155,7 @@ async fn renewed(context: Context, path: &Path) -> Result<Context, Failure> {
     }
 }
 
-impl Managers for Cluster {
+impl Managers for RotatorClient {
     async fn list(&self) -> Result<Vec<v1::RotationInfo>, ManagerError> {
         self.ask(async |manager| {
             Ok(manager.api.list_rotations(v1::ListRequest {}).await?.into_inner().rotations)
@@ -176,13 +176,13 @@ impl Managers for Cluster {
     async fn deliver(
         &self,
         secret: &SecretName,
-        run: &Run,
-        made: &Made,
+        run: &RunNumber,
+        made: &NewCredential,
     ) -> Result<u64, ManagerError> {
         self.ask(async |manager| {
             let unsealed = |failure: Failure| Status::unavailable(failure.to_string());
             let receiver = manager.receiver().await.map_err(unsealed)?;
-            let value = receiver.seal(Operation::Rotate, secret.as_str(), &made.value);
+            let value = receiver.seal(SealPurpose::Rotate, secret.as_str(), &made.value);
             let value = value.map_err(unsealed)?;
             let step = Deliver {
                 run: run.to_string(),

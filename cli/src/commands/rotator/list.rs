@@ -5,13 +5,13 @@ use keyhole_rotator::config;
 use keyhole_rotator::rules::next;
 use keyhole_rotator::work::Managers;
 
-use super::Files;
-use super::cluster::Cluster;
-use crate::options::global::Global;
+use super::RotatorFiles;
+use super::cluster::RotatorClient;
+use crate::options::global::GlobalOptions;
 use crate::terminal::console::Console;
 use crate::terminal::failure::Failure;
 use crate::terminal::render::datum::Datum;
-use crate::terminal::render::filter::{Filter, Subject};
+use crate::terminal::render::filter::{Filter, FilterSubject};
 use crate::terminal::render::listing::{Columns, ListOptions, Listing, cell};
 use crate::terminal::text::time;
 
@@ -30,14 +30,14 @@ pub(super) static COLUMNS: Columns = Columns {
 };
 
 pub(super) async fn run(
-    files: &Files,
+    files: &RotatorFiles,
     options: &ListOptions,
-    global: &Global,
+    global: &GlobalOptions,
     console: &mut Console,
 ) -> Result<(), Failure> {
     let listing = Listing::new(&COLUMNS, options)?;
     let sections = config::read(&files.file).map_err(Failure::new)?;
-    let cluster = Cluster::new(global, files.operator.clone())?;
+    let cluster = RotatorClient::new(global, files.operator.clone())?;
     let mut known = cluster.list().await.map_err(Failure::new)?;
     // The managers keep a problem only from a secret's first run on.
     for (name, section) in &sections {
@@ -55,7 +55,8 @@ pub(super) async fn run(
     let row = |(name, section): (&_, &config::Section)| {
         let name: &keyhole_domain::SecretName = name;
         let known = known.iter().find(|one| one.name == name.as_str()).cloned().unwrap_or_default();
-        let subject = Subject { id: &known.secret, name: name.as_str(), labels: None, others: &[] };
+        let subject =
+            FilterSubject { id: &known.secret, name: name.as_str(), labels: None, others: &[] };
         let next = match section.every {
             _ if known.asked_at != 0 || known.current == 0 => "now".to_owned(),
             None => "on request".to_owned(),

@@ -4,11 +4,11 @@ use clap::Args;
 use keyhole_domain::SecretName;
 use keyhole_proto::v1;
 
-use super::delivery::Wait;
+use super::delivery::WaitOptions;
 use super::values;
 use crate::client::manager::ManagerClient;
 use crate::client::secrets::apply;
-use crate::options::global::Global;
+use crate::options::global::GlobalOptions;
 use crate::options::labels::{self, Label};
 use crate::terminal::console::Console;
 use crate::terminal::failure::Failure;
@@ -16,7 +16,7 @@ use crate::terminal::value::{self, ValueOptions};
 
 /// Arguments of `keyhole secret apply`.
 #[derive(Debug, Args)]
-pub(crate) struct Apply {
+pub(crate) struct SecretApplyArgs {
     /// A secret and its file (- for standard input), or NAME=FILE for several
     #[arg(required = true, value_name = "NAME FILE|- or NAME=FILE")]
     what: Vec<String>,
@@ -29,13 +29,17 @@ pub(crate) struct Apply {
     #[command(flatten)]
     value: ValueOptions,
     #[command(flatten)]
-    expiry: values::Expiry,
+    expiry: values::ExpiryOption,
     #[command(flatten)]
-    wait: Wait,
+    wait: WaitOptions,
 }
 
-impl Apply {
-    pub(super) async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+impl SecretApplyArgs {
+    pub(super) async fn run(
+        self,
+        global: &GlobalOptions,
+        console: &mut Console,
+    ) -> Result<(), Failure> {
         value::protect_process()?;
         let items = values::items(&self.what)?;
         for item in &items {

@@ -4,26 +4,26 @@ use clap::Args;
 use keyhole_proto::v1;
 
 use crate::client::manager::{ManagerClient, about};
-use crate::options::global::Global;
+use crate::options::global::GlobalOptions;
 use crate::options::labels::{self, Label};
 use crate::terminal::console::Console;
 use crate::terminal::failure::Failure;
 
 /// Arguments of `keyhole secret rollback`.
 #[derive(Debug, Args)]
-pub(crate) struct Rollback {
+pub(crate) struct SecretRollbackArgs {
     /// Name or id; the first 12 characters of the id are enough
     secret: String,
     /// Version to make current [default: the previous one]
     #[arg(long, value_name = "VERSION", value_parser = clap::value_parser!(u64).range(1..))]
     to: Option<u64>,
     #[command(flatten)]
-    wait: super::delivery::Wait,
+    wait: super::delivery::WaitOptions,
 }
 
 /// Arguments of `keyhole secret update`.
 #[derive(Debug, Args)]
-pub(crate) struct Update {
+pub(crate) struct SecretUpdateArgs {
     /// Add or replace a label
     #[arg(long, value_name = "KEY[=VALUE]")]
     label_add: Vec<Label>,
@@ -34,8 +34,12 @@ pub(crate) struct Update {
     secret: String,
 }
 
-impl Rollback {
-    pub(super) async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+impl SecretRollbackArgs {
+    pub(super) async fn run(
+        self,
+        global: &GlobalOptions,
+        console: &mut Console,
+    ) -> Result<(), Failure> {
         let mut manager = ManagerClient::connect(global).await?;
         let name = self.secret;
         let request = v1::RollbackSecretRequest { secret: name.clone(), to: self.to.unwrap_or(0) };
@@ -47,8 +51,12 @@ impl Rollback {
     }
 }
 
-impl Update {
-    pub(super) async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+impl SecretUpdateArgs {
+    pub(super) async fn run(
+        self,
+        global: &GlobalOptions,
+        console: &mut Console,
+    ) -> Result<(), Failure> {
         if self.label_add.is_empty() && self.label_rm.is_empty() {
             return Err(Failure::usage(
                 "nothing to update: give --label-add or --label-rm (a new value comes with 'keyhole secret rotate')",

@@ -11,17 +11,17 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::{readers, survival};
 use crate::client::manager::{ManagerClient, about, object};
-use crate::options::global::Global;
+use crate::options::global::GlobalOptions;
 use crate::terminal::console::Console;
 use crate::terminal::failure::Failure;
 use crate::terminal::render::datum::Datum;
-use crate::terminal::render::filter::{Filter, Subject};
+use crate::terminal::render::filter::{Filter, FilterSubject};
 use crate::terminal::render::listing::{Columns, ListOptions, Listing, cell, short};
 use crate::terminal::text::natural;
 
 /// Options for waiting until a change has reached the nodes.
 #[derive(Debug, Args)]
-pub(crate) struct Wait {
+pub(crate) struct WaitOptions {
     /// Wait until all nodes show the change; with =read, until nobody has an old version
     #[arg(long, value_name = "read", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     wait: Option<WaitFor>,
@@ -60,13 +60,13 @@ const LOOK_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a restarted program may take to read the new version, without `--wait-timeout`.
 const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(60);
 /// How much longer than `--wait-timeout` the command waits to see that programs survive.
-const TRIAL_GRACE: Duration = Duration::from_secs(3);
+const TRIAL_TIMEOUT: Duration = Duration::from_secs(3);
 /// How many programs an error names.
 const NAMED: usize = 20;
 /// The longest wait is 100 years. The sum of a larger limit and the current time could overflow.
-const CENTURY: Duration = Duration::from_secs(3_600 * 24 * 36_500);
+const MAX_WAIT_TIMEOUT: Duration = Duration::from_secs(3_600 * 24 * 36_500);
 
-impl Wait {
+impl WaitOptions {
     /// Whether `--wait=false` was given.
     pub(super) fn is_off(&self) -> bool {
         self.wait == Some(WaitFor::Nothing)
@@ -132,7 +132,7 @@ impl Wait {
             let is_only_lacking = open.len() == look.lacking.len();
             let limit = self.wait_timeout.or(is_only_lacking.then_some(SUCCESSOR_TIMEOUT));
             // A short limit must not fail only because the last program has to be watched for a moment.
-            let grace = if look.users.is_empty() { TRIAL_GRACE } else { Duration::ZERO };
+            let grace = if look.users.is_empty() { TRIAL_TIMEOUT } else { Duration::ZERO };
             let is_late = limit.is_some_and(|limit| began.elapsed() >= limit.saturating_add(grace));
             if let (Some(first), true) = (open.first(), look.deaths.is_empty() && !is_late) {
                 console.progress(&format!("{} left, such as {first}", open.len()));
@@ -160,7 +160,7 @@ impl Wait {
             Failure::while_waiting("the change is made", "secret status", &status)
         };
         let mut stream = manager.api.watch_delivery(request).await.map_err(failed)?.into_inner();
-        let patience = self.wait_timeout.unwrap_or(CENTURY).min(CENTURY);
+        let patience = self.wait_timeout.unwrap_or(MAX_WAIT_TIMEOUT).min(MAX_WAIT_TIMEOUT);
         let deadline = Instant::now() + patience;
         let mut last = v1::DeliveryProgress::default();
         let ended = loop {
@@ -289,7 +289,7 @@ fn late(last: &v1::DeliveryProgress, patience: Duration) -> String {
 
 /// Arguments of `keyhole secret status`.
 #[derive(Debug, Args)]
-pub(crate) struct Status {
+pub(crate) struct SecretStatusArgs {
     /// Name, id or beginning of the id
     secret: String,
     /// Print whole ids
@@ -314,8 +314,12 @@ pub(super) static COLUMNS: Columns = Columns {
     filters: &["id", "service", "node", "state"],
 };
 
-impl Status {
-    pub(super) async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+impl SecretStatusArgs {
+    pub(super) async fn run(
+        self,
+        global: &GlobalOptions,
+        console: &mut Console,
+    ) -> Result<(), Failure> {
         let listing = Listing::new(&COLUMNS, &self.list)?;
         // An empty list would look like good news.
         Filter::check_values(&self.list.filters, "state", &STATES).map_err(Failure::usage)?;
@@ -337,8 +341,12 @@ impl Status {
                 ("node", &task.hostname),
                 ("state", state(task)),
             ];
-            let subject =
-                Subject { id: &task.task, name: &task.service, labels: None, others: &others };
+            let subject = FilterSubject {
+                id: &task.task,
+                name: &task.service,
+                labels: None,
+                others: &others,
+            };
             Filter::admit(&self.list.filters, &subject)
         });
         let now = console.now();

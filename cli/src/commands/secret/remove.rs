@@ -4,20 +4,24 @@ use clap::Args;
 
 use crate::client::manager::ManagerClient;
 use crate::client::secrets::{lost_rollbacks, remove};
-use crate::options::global::Global;
+use crate::options::global::GlobalOptions;
 use crate::terminal::console::{Console, for_each};
 use crate::terminal::failure::Failure;
 
 /// Arguments of `keyhole secret rm`.
 #[derive(Debug, Args)]
-pub(crate) struct Rm {
+pub(crate) struct SecretRmArgs {
     /// Names or ids; the first 12 characters of an id are enough
     #[arg(required = true, value_name = "SECRET")]
     secrets: Vec<String>,
 }
 
-impl Rm {
-    pub(super) async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+impl SecretRmArgs {
+    pub(super) async fn run(
+        self,
+        global: &GlobalOptions,
+        console: &mut Console,
+    ) -> Result<(), Failure> {
         let mut manager = ManagerClient::connect(global).await?;
         let remove = async |console: &mut Console, name: &str| {
             let removed = remove(&mut manager, name).await?;

@@ -8,7 +8,7 @@ use keyhole_proto::v1;
 use tokio::time::{Instant, sleep};
 use tonic::Code;
 
-use super::delivery::Wait;
+use super::delivery::WaitOptions;
 use super::readers;
 use crate::client::manager::{ManagerClient, object};
 use crate::terminal::console::Console;
@@ -25,7 +25,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(15);
 pub(super) async fn run(
     names: Vec<String>,
     now: bool,
-    wait: &Wait,
+    wait: &WaitOptions,
     manager: &mut ManagerClient,
     console: &mut Console,
 ) -> Result<(), Failure> {
@@ -42,8 +42,10 @@ pub(super) async fn run(
     if wait.is_off() {
         return Ok(());
     }
-    let mut following: BTreeMap<String, Following> =
-        asked.into_iter().map(|one| (one.secret.clone(), Following::new(one, now))).collect();
+    let mut following: BTreeMap<String, FollowedRotation> = asked
+        .into_iter()
+        .map(|one| (one.secret.clone(), FollowedRotation::new(one, now)))
+        .collect();
     while !following.is_empty() {
         let known = manager.api.list_rotations(v1::ListRequest {}).await?.into_inner().rotations;
         let mut known: BTreeMap<String, v1::RotationInfo> =
@@ -75,7 +77,7 @@ pub(super) async fn run(
 }
 
 /// A secret whose rotation the operator follows.
-struct Following {
+struct FollowedRotation {
     name: String,
     now: bool,
     begun: Instant,
@@ -95,7 +97,7 @@ struct Following {
     lost: Vec<String>,
 }
 
-impl Following {
+impl FollowedRotation {
     fn new(before: v1::RotationInfo, now: bool) -> Self {
         let old = before.credentials.iter().filter(|one| one.ended_at == 0);
         Self {

@@ -3,19 +3,19 @@
 use clap::Args;
 use keyhole_proto::v1;
 
-use super::delivery::Wait;
+use super::delivery::WaitOptions;
 use super::{renew, values};
 use crate::client::manager::ManagerClient;
-use crate::client::seal::Operation;
+use crate::client::seal::SealPurpose;
 use crate::client::secrets;
-use crate::options::global::Global;
+use crate::options::global::GlobalOptions;
 use crate::terminal::console::Console;
 use crate::terminal::failure::Failure;
 use crate::terminal::value::{self, ValueOptions};
 
 /// Arguments of `keyhole secret rotate`.
 #[derive(Debug, Args)]
-pub(crate) struct Rotate {
+pub(crate) struct SecretRotateArgs {
     /// A secret and its file (- for standard input), or NAME=FILE for several; without a file, the source
     /// of the secret makes a new value
     #[arg(required = true, value_name = "NAME FILE|- or NAME=FILE or NAME")]
@@ -29,12 +29,12 @@ pub(crate) struct Rotate {
     #[command(flatten)]
     value: ValueOptions,
     #[command(flatten)]
-    expiry: values::Expiry,
+    expiry: values::ExpiryOption,
     #[command(flatten)]
-    wait: Wait,
+    wait: WaitOptions,
 }
 
-impl Rotate {
+impl SecretRotateArgs {
     /// Whether this is `NAME FILE`, and nothing follows the request.
     pub(super) fn is_brief(&self) -> bool {
         matches!(self.what.as_slice(), [name, _] if !name.contains('='))
@@ -42,7 +42,11 @@ impl Rotate {
             && !self.wait.is_on()
     }
 
-    pub(super) async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+    pub(super) async fn run(
+        self,
+        global: &GlobalOptions,
+        console: &mut Console,
+    ) -> Result<(), Failure> {
         value::protect_process()?;
         let has_source = matches!(self.what.as_slice(), [name] if !name.contains('='));
         if self.now || has_source {
@@ -52,7 +56,7 @@ impl Rotate {
         let expires_at = self.expiry.checked(console)?;
         let values = values::read(values::items(&self.what)?, self.value, console)?;
         let mut manager = ManagerClient::connect(global).await?;
-        let items = secrets::seal(&manager.receiver().await?, Operation::Rotate, values)?;
+        let items = secrets::seal(&manager.receiver().await?, SealPurpose::Rotate, values)?;
         let refused = secrets::refused(&items);
         let changed = manager
             .api

@@ -4,13 +4,13 @@ use clap::Args;
 use keyhole_proto::v1;
 
 use crate::client::manager::{ManagerClient, about, object};
-use crate::options::global::Global;
+use crate::options::global::GlobalOptions;
 use crate::options::labels;
 use crate::terminal::console::{Console, for_each};
 use crate::terminal::failure::Failure;
 use crate::terminal::render::datum::Datum;
-use crate::terminal::render::filter::{Filter, Subject};
-use crate::terminal::render::inspect::{InspectOptions, Inspection, pretty_lines, pretty_list};
+use crate::terminal::render::filter::{Filter, FilterSubject};
+use crate::terminal::render::inspect::{InspectFormat, InspectOptions, pretty_lines, pretty_list};
 use crate::terminal::render::listing::{Columns, ListOptions, Listing, cell};
 use crate::terminal::text::{natural, size, time};
 
@@ -33,14 +33,14 @@ pub(super) static COLUMNS: Columns = Columns {
 /// Runs `keyhole secret ls`.
 pub(super) async fn list(
     options: &ListOptions,
-    global: &Global,
+    global: &GlobalOptions,
     console: &mut Console,
 ) -> Result<(), Failure> {
     let listing = Listing::new(&COLUMNS, options)?;
     let mut manager = ManagerClient::connect(global).await?;
     let mut secrets = manager.api.list_secrets(v1::ListRequest {}).await?.into_inner().secrets;
     secrets.retain(|secret| {
-        let subject = Subject {
+        let subject = FilterSubject {
             id: &secret.id,
             name: &secret.name,
             labels: Some(&secret.labels),
@@ -71,7 +71,7 @@ fn row(secret: &v1::SecretInfo, now: u64) -> Datum {
 
 /// Arguments of `keyhole secret inspect`.
 #[derive(Debug, Args)]
-pub(crate) struct Inspect {
+pub(crate) struct SecretInspectArgs {
     #[command(flatten)]
     options: InspectOptions,
     /// Names, ids or beginnings of ids
@@ -79,9 +79,13 @@ pub(crate) struct Inspect {
     secrets: Vec<String>,
 }
 
-impl Inspect {
-    pub(super) async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
-        let inspection = Inspection::new(&self.options)?;
+impl SecretInspectArgs {
+    pub(super) async fn run(
+        self,
+        global: &GlobalOptions,
+        console: &mut Console,
+    ) -> Result<(), Failure> {
+        let inspection = InspectFormat::new(&self.options)?;
         let mut manager = ManagerClient::connect(global).await?;
         let fetch = async |_: &mut Console, name: &str| {
             Ok(manager.api.inspect_secret(object(name)).await?.into_inner())
@@ -149,7 +153,7 @@ fn pretty(secret: &v1::SecretInfo) -> String {
 
 /// Arguments of `keyhole secret history`.
 #[derive(Debug, Args)]
-pub(crate) struct History {
+pub(crate) struct SecretHistoryArgs {
     #[command(flatten)]
     list: ListOptions,
     /// Name, id or beginning of the id
@@ -169,8 +173,12 @@ pub(super) static HISTORY: Columns = Columns {
     filters: &["id", "current", "pinned"],
 };
 
-impl History {
-    pub(super) async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+impl SecretHistoryArgs {
+    pub(super) async fn run(
+        self,
+        global: &GlobalOptions,
+        console: &mut Console,
+    ) -> Result<(), Failure> {
         let listing = Listing::new(&HISTORY, &self.list)?;
         let mut manager = ManagerClient::connect(global).await?;
         let secret = manager.api.inspect_secret(object(&self.secret)).await;
@@ -183,7 +191,7 @@ impl History {
             let number = version.version.to_string();
             let others = [("current", yes(version.current)), ("pinned", yes(version.pinned))];
             let subject =
-                Subject { id: &number, name: &secret.name, labels: None, others: &others };
+                FilterSubject { id: &number, name: &secret.name, labels: None, others: &others };
             if Filter::admit(&self.list.filters, &subject) {
                 rows.push(version_row(version, now));
             }

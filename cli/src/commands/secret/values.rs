@@ -15,7 +15,7 @@ use crate::terminal::value::ValueOptions;
 
 /// The option that says when a value expires.
 #[derive(Debug, Clone, Copy, Default, Args)]
-pub(super) struct Expiry {
+pub(super) struct ExpiryOption {
     /// When the value expires; certificates say it themselves
     #[arg(long, value_name = "DATE")]
     expires: Option<Date>,
@@ -38,7 +38,7 @@ impl FromStr for Date {
     }
 }
 
-impl Expiry {
+impl ExpiryOption {
     /// The date for the request. 0 if none was typed.
     pub(super) fn checked(self, console: &Console) -> Result<u64, Failure> {
         match self.expires {
@@ -68,22 +68,22 @@ impl Expiry {
 
 /// A secret and the file with its value.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Item {
+pub(super) struct ValueSource {
     pub(super) name: String,
     source: PathBuf,
 }
 
 /// Parses `NAME FILE` or `NAME=FILE …`. A name has no `=`, so the first word shows which of these
 /// two forms was typed.
-pub(super) fn items(words: &[String]) -> Result<Vec<Item>, Failure> {
+pub(super) fn items(words: &[String]) -> Result<Vec<ValueSource>, Failure> {
     parse(words).map_err(Failure::usage)
 }
 
-fn parse(words: &[String]) -> Result<Vec<Item>, String> {
+fn parse(words: &[String]) -> Result<Vec<ValueSource>, String> {
     let first = words.first().map_or("", String::as_str);
     if !first.contains('=') {
         return match words {
-            [name, source] => Ok(vec![Item { name: name.clone(), source: source.into() }]),
+            [name, source] => Ok(vec![ValueSource { name: name.clone(), source: source.into() }]),
             [_] => Err("secret file is required: give a file name, or - for standard input".into()),
             _ => Err("several secrets are written NAME=FILE each".into()),
         };
@@ -92,7 +92,7 @@ fn parse(words: &[String]) -> Result<Vec<Item>, String> {
     for (at, word) in words.iter().enumerate() {
         match word.split_once('=') {
             Some((name, source)) if !name.is_empty() && !source.is_empty() => {
-                items.push(Item { name: name.to_owned(), source: source.into() })
+                items.push(ValueSource { name: name.to_owned(), source: source.into() })
             }
             // The word may be a value, so the error has only its position.
             _ => return Err(format!("argument {} is not NAME=FILE", at + 1)),
@@ -108,12 +108,12 @@ fn parse(words: &[String]) -> Result<Vec<Item>, String> {
 /// value takes long, so the value from standard input is read at once. So is a single value, because
 /// its file may be a slow pipe.
 pub(super) fn read(
-    items: Vec<Item>,
+    items: Vec<ValueSource>,
     options: ValueOptions,
     console: &mut Console,
 ) -> Result<impl Iterator<Item = Result<(String, SecretBytes), Failure>>, Failure> {
     let is_single = items.len() == 1;
-    let is_early = move |item: &Item| is_single || item.source.as_os_str() == "-";
+    let is_early = move |item: &ValueSource| is_single || item.source.as_os_str() == "-";
     let mut early = match items.iter().find(|item| is_early(item)) {
         Some(item) => Some(options.read(console, &item.name, &item.source)?),
         None => None,
@@ -133,7 +133,7 @@ mod tests {
 
     fn parse(words: &[&str]) -> Result<Vec<(String, String)>, String> {
         let words: Vec<_> = words.iter().map(|w| (*w).to_owned()).collect();
-        let pair = |i: Item| (i.name, i.source.display().to_string());
+        let pair = |i: ValueSource| (i.name, i.source.display().to_string());
         super::parse(&words).map(|list| list.into_iter().map(pair).collect())
     }
 

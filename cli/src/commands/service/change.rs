@@ -8,8 +8,8 @@ use keyhole_proto::v1;
 
 use super::{constraints, grants};
 use crate::client::manager::{ManagerClient, about, object};
-use crate::commands::secret::Wait;
-use crate::options::global::Global;
+use crate::commands::secret::WaitOptions;
+use crate::options::global::GlobalOptions;
 use crate::options::labels::{self, Label};
 use crate::terminal::console::Console;
 use crate::terminal::failure::Failure;
@@ -32,7 +32,7 @@ struct DockerOptions {
 
 /// Arguments of `keyhole service create`.
 #[derive(Debug, Args)]
-pub(crate) struct Create {
+pub(crate) struct ServiceCreateArgs {
     /// Name of the service; --name does the same
     #[arg(required_unless_present = "name", conflicts_with = "name")]
     service: Option<String>,
@@ -60,7 +60,7 @@ pub(crate) struct Create {
 
 /// Arguments of `keyhole service update`.
 #[derive(Debug, Args)]
-pub(crate) struct Update {
+pub(crate) struct ServiceUpdateArgs {
     /// Grant a secret: NAME, or source=,target=,uid=,gid=,mode=[,version=N,reads=]
     #[arg(long, value_name = "SPEC")]
     secret_add: Vec<String>,
@@ -83,7 +83,7 @@ pub(crate) struct Update {
     #[arg(long, value_name = "HOW", value_parser = on_rotate)]
     on_rotate: Option<Choice>,
     #[command(flatten)]
-    wait: Wait,
+    wait: WaitOptions,
     #[command(flatten)]
     docker: DockerOptions,
     /// Name or id; the first 12 characters of the id are enough
@@ -92,9 +92,9 @@ pub(crate) struct Update {
 
 /// Arguments of `keyhole service rollback`.
 #[derive(Debug, Args)]
-pub(crate) struct Rollback {
+pub(crate) struct ServiceRollbackArgs {
     #[command(flatten)]
-    wait: Wait,
+    wait: WaitOptions,
     #[command(flatten)]
     _docker: DockerOptions,
     /// Name or id; the first 12 characters of the id are enough
@@ -121,8 +121,12 @@ fn add_on_rotate(labels: &mut BTreeMap<String, String>, choice: Option<Choice>) 
     }
 }
 
-impl Create {
-    pub(super) async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+impl ServiceCreateArgs {
+    pub(super) async fn run(
+        self,
+        global: &GlobalOptions,
+        console: &mut Console,
+    ) -> Result<(), Failure> {
         let name = self.service.or(self.name).unwrap_or_default();
         let name: keyhole_domain::ServiceName =
             name.parse().map_err(|error| Failure::new(error).about(&name))?;
@@ -144,8 +148,12 @@ impl Create {
     }
 }
 
-impl Update {
-    pub(super) async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+impl ServiceUpdateArgs {
+    pub(super) async fn run(
+        self,
+        global: &GlobalOptions,
+        console: &mut Console,
+    ) -> Result<(), Failure> {
         self.wait.without_read()?;
         let mut label_add = labels::checked(&self.label_add)?;
         add_on_rotate(&mut label_add, self.on_rotate);
@@ -196,8 +204,12 @@ impl Update {
     }
 }
 
-impl Rollback {
-    pub(super) async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
+impl ServiceRollbackArgs {
+    pub(super) async fn run(
+        self,
+        global: &GlobalOptions,
+        console: &mut Console,
+    ) -> Result<(), Failure> {
         self.wait.without_read()?;
         let mut manager = ManagerClient::connect(global).await?;
         let changed = manager.api.rollback_service(object(&self.service)).await;

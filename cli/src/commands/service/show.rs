@@ -4,13 +4,13 @@ use clap::Args;
 use keyhole_proto::v1;
 
 use crate::client::manager::{ManagerClient, object};
-use crate::options::global::Global;
+use crate::options::global::GlobalOptions;
 use crate::options::labels;
 use crate::terminal::console::{Console, for_each};
 use crate::terminal::failure::Failure;
 use crate::terminal::render::datum::Datum;
-use crate::terminal::render::filter::{Filter, Subject};
-use crate::terminal::render::inspect::{InspectOptions, Inspection, pretty_lines, pretty_list};
+use crate::terminal::render::filter::{Filter, FilterSubject};
+use crate::terminal::render::inspect::{InspectFormat, InspectOptions, pretty_lines, pretty_list};
 use crate::terminal::render::listing::{Columns, ListOptions, Listing, cell, short};
 use crate::terminal::text::{natural, time};
 
@@ -33,14 +33,14 @@ pub(super) static COLUMNS: Columns = Columns {
 /// Runs `keyhole service ls`.
 pub(super) async fn list(
     options: &ListOptions,
-    global: &Global,
+    global: &GlobalOptions,
     console: &mut Console,
 ) -> Result<(), Failure> {
     let listing = Listing::new(&COLUMNS, options)?;
     let mut manager = ManagerClient::connect(global).await?;
     let mut services = manager.api.list_services(v1::ListRequest {}).await?.into_inner().services;
     services.retain(|service| {
-        let subject = Subject {
+        let subject = FilterSubject {
             id: &service.id,
             name: &service.name,
             labels: service.spec.as_ref().map(|spec| &spec.labels),
@@ -73,7 +73,7 @@ fn row(service: &v1::ServiceInfo, whole: bool, now: u64) -> Datum {
 
 /// Arguments of `keyhole service inspect`.
 #[derive(Debug, Args)]
-pub(crate) struct Inspect {
+pub(crate) struct ServiceInspectArgs {
     #[command(flatten)]
     options: InspectOptions,
     /// Names, ids or beginnings of ids
@@ -81,9 +81,13 @@ pub(crate) struct Inspect {
     services: Vec<String>,
 }
 
-impl Inspect {
-    pub(super) async fn run(self, global: &Global, console: &mut Console) -> Result<(), Failure> {
-        let inspection = Inspection::new(&self.options)?;
+impl ServiceInspectArgs {
+    pub(super) async fn run(
+        self,
+        global: &GlobalOptions,
+        console: &mut Console,
+    ) -> Result<(), Failure> {
+        let inspection = InspectFormat::new(&self.options)?;
         let mut manager = ManagerClient::connect(global).await?;
         let fetch = async |_: &mut Console, name: &str| {
             Ok(manager.api.inspect_service(object(name)).await?.into_inner())

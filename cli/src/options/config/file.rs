@@ -10,7 +10,7 @@ use crate::terminal::failure::Failure;
 
 /// The content of an options file.
 #[derive(Default)]
-pub(crate) struct Options {
+pub(crate) struct OptionsFile {
     /// The values by their keys. The keys are spelled as in the file.
     pub(super) table: Table,
     name: String,
@@ -18,7 +18,7 @@ pub(crate) struct Options {
     lines: BTreeMap<String, usize>,
 }
 
-impl Options {
+impl OptionsFile {
     /// Reads the options file at `path`.
     pub(crate) fn read(path: &Path) -> Result<Self, Failure> {
         let name = path.display().to_string();

@@ -5,7 +5,7 @@
 use clap::{Arg, Args, Command};
 
 use super::{is_option, variable};
-use crate::options::global::Global;
+use crate::options::global::GlobalOptions;
 
 /// Finds mistyped variables, and returns each with the known name that is similar. A variable
 /// counts as mistyped if it differs from a known name in one or two letters. Only names that begin
@@ -15,7 +15,7 @@ pub(crate) fn mistyped_variables(line: fn() -> Command) -> Vec<(String, String)>
     let set: Vec<String> = set.filter(|name| name.starts_with("KEYHOLE_")).collect();
     let mut known = Vec::new();
     // Most people set only global options, and `line` takes long.
-    let global = Global::augment_args(Command::new("keyhole"));
+    let global = GlobalOptions::augment_args(Command::new("keyhole"));
     each(&global, &[], &mut |path, arg, long| known.push(variable_of(path, arg, long)));
     if set.iter().all(|name| known.contains(name)) {
         return Vec::new();

@@ -6,7 +6,7 @@ use std::fmt;
 use serde::Serialize;
 use serde::ser::{SerializeMap, Serializer};
 
-use super::moment::Moment;
+use super::moment::TemplateTime;
 
 /// A value in an answer.
 #[derive(Debug, Clone, PartialEq)]
@@ -20,7 +20,7 @@ pub(crate) enum Datum {
     /// Text.
     Text(String),
     /// A time.
-    Time(Moment),
+    Time(TemplateTime),
     /// A list of values.
     List(Vec<Datum>),
     /// Values with keys that users chose. An unknown key is no error.
@@ -30,7 +30,7 @@ pub(crate) enum Datum {
     /// Texts that a template gets by a key, as in `{{.Label "key"}}`. JSON leaves them out.
     Lookup(BTreeMap<String, String>),
     /// A time that still needs a layout, as in `{{.CreatedAt.Format "2006-01-02"}}`.
-    Layout(Moment),
+    Layout(TemplateTime),
     /// The value of a field that Docker has and Keyhole does not need. JSON leaves it out.
     Unused,
 }
@@ -48,7 +48,7 @@ impl Datum {
 
     /// Makes a time from nanoseconds since 1970-01-01 UTC.
     pub(crate) fn time(nanos: u64) -> Self {
-        Self::Time(Moment(nanos))
+        Self::Time(TemplateTime(nanos))
     }
 
     /// Whether a Go template treats the value as true.

@@ -42,7 +42,7 @@ impl FromStr for Filter {
 }
 
 /// The properties of an object that filters compare.
-pub(crate) struct Subject<'a> {
+pub(crate) struct FilterSubject<'a> {
     /// The object's id.
     pub(crate) id: &'a str,
     /// The object's name.
@@ -72,7 +72,8 @@ impl Filter {
     ) -> Result<(), String> {
         for filter in filters.iter().filter(|filter| filter.key == key) {
             let matches = |value: &&str| {
-                let subject = Subject { id: "", name: "", labels: None, others: &[(key, value)] };
+                let subject =
+                    FilterSubject { id: "", name: "", labels: None, others: &[(key, value)] };
                 Self::admit(std::slice::from_ref(filter), &subject)
             };
             if !known.iter().any(matches) {
@@ -87,7 +88,7 @@ impl Filter {
     }
 
     /// Whether `subject` passes the filters.
-    pub(crate) fn admit(filters: &[Self], subject: &Subject<'_>) -> bool {
+    pub(crate) fn admit(filters: &[Self], subject: &FilterSubject<'_>) -> bool {
         let mut naming = filters.iter().filter(|f| f.is_naming()).peekable();
         let named = naming.peek().is_none() || naming.any(|f| f.names(subject));
         named && filters.iter().filter(|f| !f.is_naming()).all(|f| f.narrows_to(subject, filters))
@@ -97,7 +98,7 @@ impl Filter {
         matches!(self.key.as_str(), "id" | "name" | "names")
     }
 
-    fn names(&self, subject: &Subject<'_>) -> bool {
+    fn names(&self, subject: &FilterSubject<'_>) -> bool {
         if let Some(pattern) = &self.pattern {
             return pattern.matches(if self.key == "id" { subject.id } else { subject.name });
         }
@@ -110,7 +111,7 @@ impl Filter {
         }
     }
 
-    fn narrows_to(&self, subject: &Subject<'_>, all: &[Self]) -> bool {
+    fn narrows_to(&self, subject: &FilterSubject<'_>, all: &[Self]) -> bool {
         if self.key == "label" || self.key == "node.label" {
             let (key, wanted) = match self.value.split_once('=') {
                 Some((key, value)) => (key, Some(value)),
@@ -141,7 +142,7 @@ mod tests {
         let labels = BTreeMap::from([("env".into(), "prod".into()), ("bare".into(), "".into())]);
         Filter::admit(
             &filters,
-            &Subject {
+            &FilterSubject {
                 id: "abc123",
                 name: "db_password",
                 labels: Some(&labels),
@@ -178,7 +179,7 @@ mod tests {
     fn a_version_is_no_beginning_of_another() {
         let filter = ["id=1".parse().unwrap()];
         let admits =
-            |id| Filter::admit(&filter, &Subject { id, name: "", labels: None, others: &[] });
+            |id| Filter::admit(&filter, &FilterSubject { id, name: "", labels: None, others: &[] });
         assert!(admits("1") && !admits("10") && admits("1234567890123456789012345"));
     }
 

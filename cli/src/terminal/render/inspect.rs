@@ -6,7 +6,7 @@ use serde_json::ser::{PrettyFormatter, Serializer};
 
 use super::datum::Datum;
 use super::template::Template;
-use crate::terminal::console::Output;
+use crate::terminal::console::OutputFormat;
 use crate::terminal::failure::Failure;
 use crate::terminal::text::printable;
 
@@ -22,7 +22,7 @@ pub(crate) struct InspectOptions {
 }
 
 /// The output format of `inspect`. The options for it are already checked.
-pub(crate) enum Inspection {
+pub(crate) enum InspectFormat {
     /// A JSON array of all objects.
     Array,
     /// The same array on one line.
@@ -33,7 +33,7 @@ pub(crate) enum Inspection {
     Pretty,
 }
 
-impl Inspection {
+impl InspectFormat {
     /// Checks the options, before any request is sent.
     pub(crate) fn new(options: &InspectOptions) -> Result<Self, Failure> {
         match options.format.as_deref() {
@@ -46,9 +46,9 @@ impl Inspection {
     }
 
     /// Checks the format of a command that shows one object. Without a format, it is for people.
-    pub(crate) fn of_one(format: Option<&str>, output: Output) -> Result<Self, Failure> {
+    pub(crate) fn of_one(format: Option<&str>, output: OutputFormat) -> Result<Self, Failure> {
         match format {
-            None | Some("") if output == Output::Json => Self::lines("{{json .}}", ""),
+            None | Some("") if output == OutputFormat::Json => Self::lines("{{json .}}", ""),
             None | Some("" | "pretty") => Ok(Self::Pretty),
             Some("json") => Self::lines("{{json .}}", ""),
             Some(format) => Self::lines(format, "json, pretty"),
@@ -126,7 +126,7 @@ mod tests {
         };
         let pretty =
             |name: &&str| pretty_lines(&[("Name", (*name).to_owned()), ("Long", "x".into())]);
-        Inspection::new(&options)?.show(&["a", "b"], datum, pretty)
+        InspectFormat::new(&options)?.show(&["a", "b"], datum, pretty)
     }
 
     #[test]
@@ -158,14 +158,14 @@ mod tests {
         let show = |format, output| {
             let datum = |name: &&str| Datum::Record(vec![("Name", (*name).into())]);
             let pretty = |name: &&str| format!("pretty {name}\n");
-            Inspection::of_one(format, output).unwrap().show(&["a"], datum, pretty).unwrap()
+            InspectFormat::of_one(format, output).unwrap().show(&["a"], datum, pretty).unwrap()
         };
         for (format, output, text) in [
-            (None, Output::Text, "pretty a\n"),
-            (Some("pretty"), Output::Json, "pretty a\n"),
-            (None, Output::Json, "{\"Name\":\"a\"}\n"),
-            (Some("json"), Output::Text, "{\"Name\":\"a\"}\n"),
-            (Some("{{.Name}}"), Output::Json, "a\n"),
+            (None, OutputFormat::Text, "pretty a\n"),
+            (Some("pretty"), OutputFormat::Json, "pretty a\n"),
+            (None, OutputFormat::Json, "{\"Name\":\"a\"}\n"),
+            (Some("json"), OutputFormat::Text, "{\"Name\":\"a\"}\n"),
+            (Some("{{.Name}}"), OutputFormat::Json, "a\n"),
         ] {
             assert_eq!(show(format, output), text, "{format:?} {output:?}");
         }

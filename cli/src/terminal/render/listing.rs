@@ -4,7 +4,7 @@ use super::datum::Datum;
 use super::filter::Filter;
 use super::table;
 use super::template::Template;
-use crate::terminal::console::Output;
+use crate::terminal::console::OutputFormat;
 use crate::terminal::failure::Failure;
 use crate::terminal::text::printable;
 
@@ -22,7 +22,7 @@ pub(crate) struct ListOptions {
     pub(crate) format: Option<String>,
     /// `--output`, which every command has. With `json`, a list is JSON without `--format`, too.
     #[arg(from_global)]
-    pub(crate) output: Output,
+    pub(crate) output: OutputFormat,
 }
 
 impl ListOptions {
@@ -30,7 +30,7 @@ impl ListOptions {
     pub(crate) fn format(&self) -> Option<&str> {
         match self.format.as_deref() {
             None | Some("") if self.quiet => Some("{{.ID}}"),
-            None | Some("") => (self.output == Output::Json).then_some("json"),
+            None | Some("") => (self.output == OutputFormat::Json).then_some("json"),
             Some(format) if self.quiet && format.starts_with("table") => Some("{{.ID}}"),
             format => format,
         }
@@ -137,10 +137,10 @@ mod tests {
     };
 
     fn show(format: Option<&str>, quiet: bool) -> Result<String, String> {
-        show_as(Output::Text, format, quiet)
+        show_as(OutputFormat::Text, format, quiet)
     }
 
-    fn show_as(output: Output, format: Option<&str>, quiet: bool) -> Result<String, String> {
+    fn show_as(output: OutputFormat, format: Option<&str>, quiet: bool) -> Result<String, String> {
         let format = format.map(str::to_owned);
         let options = ListOptions { quiet, format, filters: vec![], output };
         let row = |id: &str, name: &str| {
@@ -180,7 +180,7 @@ mod tests {
 
     #[test]
     fn lists_are_json_with_output_json() {
-        let json = |format, quiet| show_as(Output::Json, format, quiet);
+        let json = |format, quiet| show_as(OutputFormat::Json, format, quiet);
         assert_eq!(json(None, false), show(Some("json"), false));
         assert_eq!(json(None, true), show(None, true));
         assert_eq!(json(Some("table"), false), show(None, false), "the typed format wins");

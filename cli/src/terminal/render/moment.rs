@@ -1,4 +1,4 @@
-//! `Moment`: a time whose parts templates can use, as with Docker: `{{.CreatedAt.Year}}`.
+//! `TemplateTime`: a time whose parts templates can use, as with Docker: `{{.CreatedAt.Year}}`.
 
 use std::fmt;
 
@@ -6,7 +6,7 @@ use crate::terminal::text::time;
 
 /// A time in nanoseconds since 1970-01-01 UTC. It is printed as RFC 3339.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Moment(pub(crate) u64);
+pub(crate) struct TemplateTime(pub(crate) u64);
 
 /// The names that a template can put after a time, such as `.CreatedAt.Year`.
 pub(crate) const PARTS: &str =
@@ -39,7 +39,7 @@ const MONTHS: [&str; 12] = [
 const WEEKDAYS: [&str; 7] =
     ["Thursday", "Friday", "Saturday", "Sunday", "Monday", "Tuesday", "Wednesday"];
 
-impl Moment {
+impl TemplateTime {
     /// A part of the time that is a number, such as `Year`.
     pub(crate) fn number(self, part: &str) -> Option<u64> {
         let layout = match part {
@@ -134,7 +134,7 @@ fn fraction(layout: &str, exact: &str) -> Option<(String, usize)> {
     Some((shown.to_owned(), 1 + count))
 }
 
-impl fmt::Display for Moment {
+impl fmt::Display for TemplateTime {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&time::rfc3339(self.0))
     }
@@ -145,7 +145,7 @@ mod tests {
     use super::*;
 
     /// 2023-11-04T22:03:07.120Z, a Saturday
-    const EVENING: Moment = Moment(1_699_135_387_120_000_000);
+    const EVENING: TemplateTime = TemplateTime(1_699_135_387_120_000_000);
 
     #[test]
     fn layouts_are_those_of_go() {
@@ -161,8 +161,8 @@ mod tests {
         ] {
             assert_eq!(EVENING.format(layout), text, "{layout}");
         }
-        assert_eq!(Moment(0).format("3PM 1/2 Mon .999"), "12AM 1/1 Thu ");
-        assert_eq!(Moment(12 * 3_600_000_000_000).format("03 PM"), "12 PM");
+        assert_eq!(TemplateTime(0).format("3PM 1/2 Mon .999"), "12AM 1/1 Thu ");
+        assert_eq!(TemplateTime(12 * 3_600_000_000_000).format("03 PM"), "12 PM");
     }
 
     #[test]
@@ -192,6 +192,6 @@ mod tests {
         ] {
             assert_eq!(EVENING.format(layout), text, "{layout}");
         }
-        assert_eq!(Moment(u64::MAX).format("2006 Monday"), "2554 Sunday");
+        assert_eq!(TemplateTime(u64::MAX).format("2006 Monday"), "2554 Sunday");
     }
 }

@@ -116,12 +116,12 @@ impl Template {
 
     /// Formats `value`.
     pub(crate) fn apply(&self, value: &Datum) -> Result<String, TemplateError> {
-        eval::apply(&self.nodes, value, eval::Mode::Values)
+        eval::apply(&self.nodes, value, eval::TemplateMode::Values)
     }
 
     /// Formats the headings of a table. Functions leave headings unchanged.
     pub(crate) fn apply_to_headings(&self, headings: &Datum) -> Result<String, TemplateError> {
-        eval::apply(&self.nodes, headings, eval::Mode::Headings)
+        eval::apply(&self.nodes, headings, eval::TemplateMode::Headings)
     }
 }
 

@@ -22,7 +22,7 @@ use crate::status::internal;
 const PART_BYTES: usize = 1 << 20;
 
 /// The data for the messages of one change.
-pub(super) struct Sources {
+pub(super) struct PartSources {
     pub(super) assignment: Arc<Assignment>,
     pub(super) delta: AssignmentDelta,
     cluster: Cluster,
@@ -32,7 +32,7 @@ pub(super) struct Sources {
     pub(super) ca: Vec<u8>,
 }
 
-impl Sources {
+impl PartSources {
     /// Finds what has changed since `before`, the assignment that was sent last. Without `before`,
     /// the whole assignment counts as changed.
     pub(super) fn read(
@@ -60,16 +60,16 @@ impl Sources {
 }
 
 /// Makes the messages of one change, one after the other.
-pub(super) struct Parts {
-    sources: Sources,
+pub(super) struct AssignmentParts {
+    sources: PartSources,
     tasks: VecDeque<v1::AssignedTaskRecord>,
     grants: VecDeque<v1::ChangedGrantsRecord>,
     enc: Vec<u8>,
     done: bool,
 }
 
-impl Parts {
-    pub(super) fn new(sources: Sources, enc: Vec<u8>) -> Self {
+impl AssignmentParts {
+    pub(super) fn new(sources: PartSources, enc: Vec<u8>) -> Self {
         Self {
             tasks: sources.delta.tasks.iter().map(task_record).collect(),
             grants: sources.delta.grants.iter().map(changed_out).collect(),
@@ -88,7 +88,7 @@ impl Parts {
         if self.done {
             return Ok(None);
         }
-        let Sources { delta, managers, ca, .. } = &mut self.sources;
+        let PartSources { delta, managers, ca, .. } = &mut self.sources;
         let mut part = v1::AssignmentPart {
             applies_to: delta.applies_to.map(revision_out),
             results_in: Some(revision_out(delta.results_in)),
@@ -135,7 +135,7 @@ impl Parts {
         key: ValueKey,
         value: &SealedValue,
     ) -> Result<v1::ValueRecord, Status> {
-        let Sources { cluster, assignment, .. } = &self.sources;
+        let PartSources { cluster, assignment, .. } = &self.sources;
         let failed = |error: &dyn std::fmt::Display| internal("cannot hand out a value", error);
         let value_key = keyring.key(cluster, value.epoch).map_err(|e| failed(&e))?;
         let opened = open_value(&value_key, &cluster.id, key, value).map_err(|e| failed(&e))?;

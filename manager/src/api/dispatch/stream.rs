@@ -17,14 +17,14 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tonic::Status;
 
 use super::note_level;
-use super::part::{Parts, Sources};
+use super::part::{AssignmentParts, PartSources};
 use crate::authz::{Authorized, act};
 use crate::clock;
 use crate::manager::Manager;
-use crate::sessions::Ticket;
+use crate::sessions::SessionTicket;
 
 /// The first change is sent at once. Changes that follow within this time are sent together.
-const COALESCE: Duration = Duration::from_millis(5);
+const COALESCE_INTERVAL: Duration = Duration::from_millis(5);
 
 type Sender = mpsc::Sender<Result<v1::AssignmentPart, Status>>;
 
@@ -33,7 +33,7 @@ pub(super) struct NodeStream {
     by: Authorized<act::Assignments>,
     /// The newest cluster level that the node knows.
     level: u32,
-    ticket: Ticket,
+    ticket: SessionTicket,
     sealer: StreamSealer,
     /// HPKE's encapsulated key. It is sent with the first message.
     enc: Vec<u8>,
@@ -45,14 +45,14 @@ pub(super) struct NodeStream {
 }
 
 /// Why a stream ends.
-enum End {
+enum StreamEnd {
     /// The node has disconnected.
     Left,
     /// The manager ends the stream and sends the node this status.
     Told(Status),
 }
 
-impl From<Status> for End {
+impl From<Status> for StreamEnd {
     fn from(status: Status) -> Self {
         Self::Told(status)
     }
@@ -63,7 +63,7 @@ impl NodeStream {
         manager: Arc<Manager>,
         by: Authorized<act::Assignments>,
         level: u32,
-        ticket: Ticket,
+        ticket: SessionTicket,
         sealer: StreamSealer,
         enc: Vec<u8>,
     ) -> Self {
@@ -75,13 +75,13 @@ impl NodeStream {
     /// or when this manager can no longer serve nodes.
     pub(super) async fn run(mut self, sender: Sender) {
         let ended = tokio::select! {
-            () = sender.closed() => End::Left,
+            () = sender.closed() => StreamEnd::Left,
             end = self.follow(&sender) => end,
         };
         let node = self.by.subject().id();
         match ended {
-            End::Left => tracing::debug!(%node, "a node's stream ended"),
-            End::Told(status) => {
+            StreamEnd::Left => tracing::debug!(%node, "a node's stream ended"),
+            StreamEnd::Told(status) => {
                 tracing::info!(%node, reason = status.message(), "ended a node's stream");
                 // If the node has disconnected by now, nobody needs this status.
                 let _ = sender.send(Err(status)).await;
@@ -89,7 +89,7 @@ impl NodeStream {
         }
     }
 
-    async fn follow(&mut self, sender: &Sender) -> End {
+    async fn follow(&mut self, sender: &Sender) -> StreamEnd {
         let left = self.by.subject().not_after().saturating_sub(clock::unix_seconds()) + 1;
         let expiry = sleep(Duration::from_secs(left));
         tokio::pin!(expiry);
@@ -97,10 +97,10 @@ impl NodeStream {
             if let Err(end) = self.look(sender).await {
                 return end;
             }
-            let next = Instant::now() + COALESCE;
+            let next = Instant::now() + COALESCE_INTERVAL;
             tokio::select! {
                 () = self.ticket.woken() => sleep_until(next).await,
-                () = &mut expiry => return End::Told(Status::unauthenticated(
+                () = &mut expiry => return StreamEnd::Told(Status::unauthenticated(
                     "the certificate of this connection has expired; connect again with the renewed one",
                 )),
             }
@@ -109,23 +109,23 @@ impl NodeStream {
 
     /// Sends the node what has changed since the last call. Returns an error if the stream has to
     /// end.
-    async fn look(&mut self, sender: &Sender) -> Result<(), End> {
+    async fn look(&mut self, sender: &Sender) -> Result<(), StreamEnd> {
         let node = self.by.subject().id();
         if !self.manager.still_member(node) {
             let why = format!("node {node} was removed from this cluster; join it again");
-            return Err(End::Told(Status::permission_denied(why)));
+            return Err(StreamEnd::Told(Status::permission_denied(why)));
         }
         if let Some(why) = self.manager.without_nodes() {
-            return Err(End::Told(why));
+            return Err(StreamEnd::Told(why));
         }
         let Some(wanted) = self.ticket.begin() else {
             let why = "another stream of this node has replaced this stream";
-            return Err(End::Told(Status::aborted(why)));
+            return Err(StreamEnd::Told(Status::aborted(why)));
         };
         note_level(&self.manager, &self.by, node, self.level).await?;
         let before = self.sent.as_deref();
         let mut sources = self.manager.view_cluster(&self.by, |state, cluster| {
-            let mut sources = Sources::read(state, cluster, node, before);
+            let mut sources = PartSources::read(state, cluster, node, before);
             if self.ca.replace(cluster.ca_number) != Some(cluster.ca_number) {
                 sources.ca = key_id(&cluster.ca_certificate);
             }
@@ -148,10 +148,10 @@ impl NodeStream {
         Ok(())
     }
 
-    async fn send(&mut self, sender: &Sender, sources: Sources) -> Result<(), End> {
-        let mut parts = Parts::new(sources, std::mem::take(&mut self.enc));
+    async fn send(&mut self, sender: &Sender, sources: PartSources) -> Result<(), StreamEnd> {
+        let mut parts = AssignmentParts::new(sources, std::mem::take(&mut self.enc));
         while let Some(part) = parts.next(&self.manager.keyring, &mut self.sealer)? {
-            sender.send(Ok(part)).await.map_err(|_| End::Left)?;
+            sender.send(Ok(part)).await.map_err(|_| StreamEnd::Left)?;
         }
         Ok(())
     }

@@ -13,28 +13,28 @@ use tonic::codegen::http;
 use tonic::{Code, Status};
 use tower::{Layer, Service};
 
-use crate::api::metrics::Requests;
+use crate::api::metrics::RequestDurations;
 
 /// Adds the time of each request to these histograms.
 #[derive(Clone)]
-pub(super) struct Timing(pub(super) Requests);
+pub(super) struct TimingLayer(pub(super) RequestDurations);
 
-impl<S> Layer<S> for Timing {
-    type Service = Timed<S>;
+impl<S> Layer<S> for TimingLayer {
+    type Service = TimedService<S>;
 
-    fn layer(&self, inner: S) -> Timed<S> {
-        Timed { inner, requests: self.0.clone() }
+    fn layer(&self, inner: S) -> TimedService<S> {
+        TimedService { inner, requests: self.0.clone() }
     }
 }
 
 /// A service with measured requests.
 #[derive(Clone)]
-pub(super) struct Timed<S> {
+pub(super) struct TimedService<S> {
     inner: S,
-    requests: Requests,
+    requests: RequestDurations,
 }
 
-impl<S, B, R> Service<http::Request<B>> for Timed<S>
+impl<S, B, R> Service<http::Request<B>> for TimedService<S>
 where
     S: Service<http::Request<B>, Response = http::Response<R>>,
     S::Future: Send + 'static,

@@ -13,20 +13,20 @@ use keyhole_domain::{
 };
 use keyhole_proto::v1;
 use keyhole_secmem::SecretBytes;
-use keyhole_state::{Command, Intent, Rejected, RotateItem, ScopedState, Secret};
+use keyhole_state::{Command, LookupIntent, Rejection, RotateItem, ScopedState, Secret};
 use tonic::Status;
 
 use super::key_pairs::KeyPairs;
 use super::origins::{FileState, OriginHistory, note_taken, with_taken};
 use super::secrets::{
-    EmptyValue, Expiring, SealingKey, Warnings, all_changed, first_labels, info_of, note_expiries,
-    open, stored_value,
+    EmptyValue, ExpiringVersion, SealingKey, ValueWarnings, all_changed, first_labels, info_of,
+    note_expiries, open, stored_value,
 };
 use crate::authz::{Action, Authorized, act};
 use crate::codec::revision_out;
 use crate::labels;
-use crate::labels::expiry::Expiries;
-use crate::manager::{ATTEMPTS, Manager, Refused, entropy};
+use crate::labels::expiry::VersionExpiries;
+use crate::manager::{ATTEMPTS, CommandRefusal, Manager, entropy};
 use crate::seal::{InputFor, InputOpener};
 use crate::status::{invalid, rejected};
 
@@ -38,7 +38,7 @@ type Applied = v1::secrets_applied::Item;
 const CONCURRENT_COMMANDS: usize = 256;
 
 /// A secret of the request that exists already.
-struct Existing {
+struct ExistingSecret {
     id: SecretId,
     name: SecretName,
     /// The revision of the last change. Nodes that have it show the present value.
@@ -54,36 +54,36 @@ struct Existing {
 }
 
 /// Why an attempt to apply the request ended.
-enum Stopped {
+enum ApplyStop {
     /// The replicated state refused a command.
-    Refused(Refused),
+    Refused(CommandRefusal),
     /// The request cannot be done.
     Failed(Status),
 }
 
-impl From<Refused> for Stopped {
-    fn from(refused: Refused) -> Self {
+impl From<CommandRefusal> for ApplyStop {
+    fn from(refused: CommandRefusal) -> Self {
         Self::Refused(refused)
     }
 }
 
-impl From<Status> for Stopped {
+impl From<Status> for ApplyStop {
     fn from(status: Status) -> Self {
         Self::Failed(status)
     }
 }
 
-impl Stopped {
+impl ApplyStop {
     /// Whether somebody else changed the secrets or the value key after this attempt had looked.
     fn was_overtaken(&self) -> bool {
-        let Self::Refused(Refused::Rejected(reason)) = self else { return false };
+        let Self::Refused(CommandRefusal::Rejected(reason)) = self else { return false };
         matches!(
             reason,
-            Rejected::VersionRaced { .. }
-                | Rejected::Epoch { .. }
-                | Rejected::OutOfSequence { .. }
-                | Rejected::Exists { .. }
-                | Rejected::NotFound { .. }
+            Rejection::VersionRaced { .. }
+                | Rejection::Epoch { .. }
+                | Rejection::OutOfSequence { .. }
+                | Rejection::Exists { .. }
+                | Rejection::NotFound { .. }
         )
     }
 }
@@ -123,15 +123,15 @@ pub(super) async fn apply(
         labels,
         empty,
         done: vec![Applied::default(); items.len()],
-        warnings: Warnings::default(),
+        warnings: ValueWarnings::default(),
     };
     let mut attempt = 1;
     loop {
         match work.attempt().await {
             Ok(()) => return Ok(work.answer()),
             Err(stopped) if stopped.was_overtaken() && attempt < ATTEMPTS => attempt += 1,
-            Err(Stopped::Refused(refused)) => return Err(work.explain(refused.into())),
-            Err(Stopped::Failed(status)) => return Err(work.explain(status)),
+            Err(ApplyStop::Refused(refused)) => return Err(work.explain(refused.into())),
+            Err(ApplyStop::Failed(status)) => return Err(work.explain(status)),
         }
     }
 }
@@ -147,7 +147,7 @@ struct Work<'a> {
     /// The answer. As soon as the value of an item is as wanted, the item has its `secret`, and later
     /// attempts leave it alone.
     done: Vec<Applied>,
-    warnings: Warnings,
+    warnings: ValueWarnings,
 }
 
 /// What is still to do after the comparison, with the places in the request.
@@ -155,7 +155,7 @@ struct Work<'a> {
 struct ToDo {
     rotations: Vec<(usize, RotateItem)>,
     /// The new versions that expire at a known time.
-    expiring: Vec<Expiring>,
+    expiring: Vec<ExpiringVersion>,
     new: Vec<(usize, Command)>,
     /// The secrets that have their values already.
     unchanged: Vec<(usize, v1::SecretChanged)>,
@@ -165,7 +165,7 @@ struct ToDo {
     kept: Vec<usize>,
     /// The versions with the values of the files, where the secret does not know this yet.
     taken: Vec<(SecretId, Version)>,
-    warnings: Warnings,
+    warnings: ValueWarnings,
 }
 
 /// The items of the request whose values are equal to the present ones.
@@ -174,13 +174,13 @@ struct Same {
     /// Their names and versions, for the audit.
     versions: Vec<String>,
     /// Those whose expiry is not noted yet.
-    expiring: Vec<Expiring>,
+    expiring: Vec<ExpiringVersion>,
 }
 
 impl Work<'_> {
     /// Does what is still missing. Fails if somebody else is faster; then the next attempt looks at
     /// the secrets again.
-    async fn attempt(&mut self) -> Result<(), Stopped> {
+    async fn attempt(&mut self) -> Result<(), ApplyStop> {
         let Self { manager, by, .. } = *self;
         let key = SealingKey::of(manager, by)?;
         let found = manager.read_scoped(by, |seen| self.look(seen))?;
@@ -242,7 +242,7 @@ impl Work<'_> {
         &mut self,
         places: Vec<usize>,
         commands: Vec<Command>,
-    ) -> Result<(), Stopped> {
+    ) -> Result<(), ApplyStop> {
         let Self { manager, by, .. } = *self;
         let mut rest = places.into_iter().zip(commands).peekable();
         while rest.peek().is_some() {
@@ -262,7 +262,7 @@ impl Work<'_> {
                     }
                     Ok(_) => item.labelled = true,
                     // That a command may have been done matters more than a refusal.
-                    Err(unknown @ Refused::Unavailable(_)) => failure = Some(unknown),
+                    Err(unknown @ CommandRefusal::Unavailable(_)) => failure = Some(unknown),
                     Err(refused) => failure = failure.or(Some(refused)),
                 }
             }
@@ -296,13 +296,15 @@ impl Work<'_> {
     }
 
     /// Finds the secrets of the request. `None` stands for a secret that does not exist.
-    fn look(&self, seen: ScopedState<'_>) -> Result<Vec<Option<Existing>>, Status> {
+    fn look(&self, seen: ScopedState<'_>) -> Result<Vec<Option<ExistingSecret>>, Status> {
         let mut ids = BTreeSet::new();
         let incarnation = seen.state.revision().incarnation;
         let items = self.request.items.iter();
         let look = |item: &Item| {
             // The beginning of an id may be the name of a new secret.
-            let Ok(secret) = seen.find_secret(&item.secret, Intent::Grant) else { return Ok(None) };
+            let Ok(secret) = seen.find_secret(&item.secret, LookupIntent::Grant) else {
+                return Ok(None);
+            };
             match ids.insert(secret.id) {
                 true => self.existing(incarnation, secret).map(Some),
                 false => Err(twice(secret.name.as_str())),
@@ -311,25 +313,28 @@ impl Work<'_> {
         items.map(look).collect()
     }
 
-    fn existing(&self, incarnation: u64, secret: &Secret) -> Result<Existing, Status> {
+    fn existing(&self, incarnation: u64, secret: &Secret) -> Result<ExistingSecret, Status> {
         let labels = labels::changed(&secret.labels, &[], &self.request.labels)?;
-        Ok(Existing {
+        Ok(ExistingSecret {
             id: secret.id,
             name: secret.name.clone(),
             changed: Revision { incarnation, index: secret.index },
             labels: (labels != secret.labels).then_some(labels),
             current: secret.current,
-            expires_at: Expiries::of(secret).at(secret.current),
+            expires_at: VersionExpiries::of(secret).at(secret.current),
             next: secret.last.next(),
             history: self.origin().map(|origin| OriginHistory::of(secret, origin)),
         })
     }
 
     /// The commands for the secrets that lack labels, with their places in the request.
-    fn label_changes(&self, found: &[Option<Existing>]) -> impl Iterator<Item = (usize, Command)> {
+    fn label_changes(
+        &self,
+        found: &[Option<ExistingSecret>],
+    ) -> impl Iterator<Item = (usize, Command)> {
         let open = found.iter().enumerate().filter(|(place, _)| self.done[*place].secret.is_none());
         open.filter_map(|(place, secret)| {
-            let Existing { id, changed, labels, .. } = secret.as_ref()?;
+            let ExistingSecret { id, changed, labels, .. } = secret.as_ref()?;
             let (id, expected, labels) = (*id, changed.index, labels.clone()?);
             Some((place, Command::SetSecretLabels { id, expected, labels }))
         })
@@ -339,7 +344,7 @@ impl Work<'_> {
     fn compare(
         &self,
         key: &SealingKey,
-        found: &[Option<Existing>],
+        found: &[Option<ExistingSecret>],
         same: &mut Same,
     ) -> Result<ToDo, Status> {
         let request = self.request;
@@ -396,7 +401,7 @@ impl Work<'_> {
                     to_do.unchanged.push((place, secret.unchanged()));
                 }
                 Some(secret) if is_same => {
-                    let Existing { id, current: version, .. } = *secret;
+                    let ExistingSecret { id, current: version, .. } = *secret;
                     same.versions.push(format!("{} v{version}", secret.name));
                     let mut unchanged = secret.unchanged();
                     // Without --expires, an earlier --expires stays.
@@ -405,7 +410,7 @@ impl Work<'_> {
                         _ => secret.expires_at != at.0,
                     };
                     if let Some(at) = expires.filter(is_new) {
-                        same.expiring.push(Expiring { id, version, at });
+                        same.expiring.push(ExpiringVersion { id, version, at });
                         unchanged.expires_at = at.0;
                         to_do.dated.extend((request.expires_at != 0).then_some(place));
                     }
@@ -414,10 +419,10 @@ impl Work<'_> {
                     }
                     to_do.unchanged.push((place, unchanged));
                 }
-                Some(Existing { id, next, .. }) => {
+                Some(ExistingSecret { id, next, .. }) => {
                     let (id, version) = (*id, *next);
                     let value = key.seal(ValueKey { secret: id, version }, value)?;
-                    to_do.expiring.extend(expires.map(|at| Expiring { id, version, at }));
+                    to_do.expiring.extend(expires.map(|at| ExpiringVersion { id, version, at }));
                     to_do.rotations.push((place, RotateItem { id, version, value }));
                 }
             }
@@ -427,7 +432,11 @@ impl Work<'_> {
     }
 
     /// Without an origin, each value but the current one counts as changed.
-    fn file_state(&self, secret: &Existing, value: &SecretBytes) -> Result<FileState, Status> {
+    fn file_state(
+        &self,
+        secret: &ExistingSecret,
+        value: &SecretBytes,
+    ) -> Result<FileState, Status> {
         let current = stored_value(self.manager, self.by, secret.id, secret.current)?;
         match &secret.history {
             _ if current.is_some_and(|current| current == *value) => {
@@ -439,7 +448,7 @@ impl Work<'_> {
     }
 }
 
-impl Existing {
+impl ExistingSecret {
     fn doubt(&self) -> String {
         format!(
             "secret {0} keeps its value: it was rotated so often that Keyhole cannot tell whether its file has \
@@ -462,5 +471,5 @@ impl Existing {
 }
 
 fn twice(name: &str) -> Status {
-    rejected(&Rejected::Twice { name: name.to_owned() })
+    rejected(&Rejection::Twice { name: name.to_owned() })
 }

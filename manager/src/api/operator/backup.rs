@@ -16,7 +16,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
 use crate::authz::{Authorized, act};
-use crate::backup::{Backup, PartWriter, SealTo};
+use crate::backup::{PartWriter, PendingBackup, SealTo};
 use crate::clock;
 use crate::manager::Manager;
 use crate::seal::{InputFor, input_aad, input_info, open_input};
@@ -58,7 +58,7 @@ pub(super) async fn start(
     let rows = manager.rows(&by).await?;
     tokio::task::spawn_blocking(move || {
         let written = to.and_then(|to| {
-            let backup = Backup::of(rows, manager.keyring.own(), at)?;
+            let backup = PendingBackup::of(rows, manager.keyring.own(), at)?;
             let first = v1::BackupPart {
                 header: Some(backup.header().clone()),
                 data: Vec::new().into(),

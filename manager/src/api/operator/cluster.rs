@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use keyhole_proto::v1;
-use keyhole_state::{ClusterChange, Command, Member, Rejected, TokenRole, Unconstrained};
+use keyhole_state::{ClusterChange, Command, Member, Rejection, TokenRole, UnconstrainedPolicy};
 use tonic::Status;
 
 use super::cluster_info::describe;
@@ -13,7 +13,7 @@ use crate::authz::{Authorized, act};
 use crate::background::root_ca::would_leave_behind;
 use crate::background::value_keys::new_key;
 use crate::ca::{self, CaError, ImportedCa};
-use crate::manager::{ATTEMPTS, Manager, Refused};
+use crate::manager::{ATTEMPTS, CommandRefusal, Manager};
 use crate::other_managers::ClusterSessions;
 use crate::seal::{InputFor, input_aad, input_info, open_input};
 use crate::status::{internal, invalid};
@@ -37,8 +37,8 @@ pub(super) async fn update(
     }
     let unconstrained = match v1::Unconstrained::try_from(request.unconstrained) {
         Ok(v1::Unconstrained::Unspecified) => None,
-        Ok(v1::Unconstrained::Allow) => Some(Unconstrained::Allow),
-        Ok(v1::Unconstrained::Deny) => Some(Unconstrained::Deny),
+        Ok(v1::Unconstrained::Allow) => Some(UnconstrainedPolicy::Allow),
+        Ok(v1::Unconstrained::Deny) => Some(UnconstrainedPolicy::Deny),
         Err(_) => return Err(invalid("unconstrained must be allow or deny")),
     };
     if request.level > 0 {
@@ -108,7 +108,8 @@ pub(super) async fn rotate_keys(
         })?;
         match manager.propose(by, Command::RotateKeyring(Box::new(new))).await {
             Ok(_) => break,
-            Err(Refused::Rejected(Rejected::KeyringRaced { .. })) if attempt < ATTEMPTS => {}
+            Err(CommandRefusal::Rejected(Rejection::KeyringRaced { .. })) if attempt < ATTEMPTS => {
+            }
             Err(refused) => return Err(refused.into()),
         }
     }
@@ -139,7 +140,7 @@ pub(super) async fn rotate_ca(
         })?;
         match manager.propose(by, Command::RotateCa(Box::new(new))).await {
             Ok(_) => break,
-            Err(Refused::Rejected(Rejected::CaRaced { .. })) if attempt < ATTEMPTS => {}
+            Err(CommandRefusal::Rejected(Rejection::CaRaced { .. })) if attempt < ATTEMPTS => {}
             Err(refused) => return Err(refused.into()),
         }
     }
@@ -189,7 +190,8 @@ pub(super) async fn join_token(
         })?;
         match manager.propose(by, Command::RotateToken { role, token }).await {
             Ok(_) => break,
-            Err(Refused::Rejected(Rejected::KeyringRaced { .. })) if attempt < ATTEMPTS => {}
+            Err(CommandRefusal::Rejected(Rejection::KeyringRaced { .. })) if attempt < ATTEMPTS => {
+            }
             Err(refused) => return Err(refused.into()),
         }
     }

@@ -13,7 +13,7 @@ use crate::ca;
 use crate::codec::WireForm;
 use crate::manager::Manager;
 use crate::other_managers::ClusterSessions;
-use crate::raft::Status as RaftStatus;
+use crate::raft::RaftStatus;
 
 pub(super) async fn describe<A: Action>(
     manager: &Manager,

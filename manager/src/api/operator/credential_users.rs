@@ -7,13 +7,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use keyhole_domain::{NodeId, ReadPattern, SecretId, Version};
 use keyhole_proto::v1;
-use keyhole_state::{Intent, ScopedState, Secret, Service};
+use keyhole_state::{LookupIntent, ScopedState, Secret, Service};
 
 use super::delivery;
 use crate::authz::{Authorized, act};
 use crate::manager::Manager;
 use crate::other_managers::ClusterSessions;
-use crate::questions::Answers;
+use crate::questions::NodeAnswers;
 use crate::reads;
 
 /// So many names are given in one reason.
@@ -69,7 +69,7 @@ struct Inquiry<'a> {
     seen: ScopedState<'a>,
     secret: &'a Secret,
     version: Option<Version>,
-    answers: &'a Answers,
+    answers: &'a NodeAnswers,
     users: Users,
 }
 
@@ -120,7 +120,8 @@ impl Inquiry<'_> {
     fn look_for_copies(&mut self) {
         let mut last: BTreeMap<_, (&Service, &v1::ServiceRead)> = BTreeMap::new();
         for read in self.answers.all().flat_map(|(_, answer)| &answer.service_reads) {
-            let Ok(service) = self.seen.state.find_service(&read.service, Intent::Grant) else {
+            let Ok(service) = self.seen.state.find_service(&read.service, LookupIntent::Grant)
+            else {
                 continue;
             };
             let newest = last.entry(service.id).or_insert((service, read));

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use keyhole_domain::{NodeId, Revision, SecretId, ServiceId, Verdict, Version};
 use keyhole_proto::v1;
-use keyhole_state::{Intent, Node, Secret, Service, Standing, State, Task};
+use keyhole_state::{LookupIntent, Node, Secret, Service, State, Task, TaskStanding};
 use keyhole_wire::records::verdict_out;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
@@ -27,7 +27,7 @@ use crate::{clock, reads, sessions};
 /// The shortest time between two reports to the operator, except for the last one.
 const REPORT_INTERVAL: Duration = Duration::from_millis(100);
 /// A node that has lost its manager normally finds another one in this time.
-const RECONNECTS: Duration = Duration::from_secs(3);
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long nodes remember the ends of programs.
 const ENDS_KEPT_NANOS: u64 = 600 * 1_000_000_000;
@@ -41,7 +41,7 @@ pub(super) async fn secret_status(
     request: v1::ObjectRequest,
 ) -> Reply<v1::SecretDelivery> {
     let (secret, users) = manager.read_scoped(by, |known| {
-        let secret = known.find_secret(&request.object, Intent::Show);
+        let secret = known.find_secret(&request.object, LookupIntent::Show);
         let secret = secret.map_err(|e| rejected(&e))?;
         let ended = recently_ended(known.state, secret).map(|task| task.node);
         Ok::<_, Status>((
@@ -54,7 +54,7 @@ pub(super) async fn secret_status(
     let answers = reads::gather(manager, secret.to_string(), &users).await;
     manager.read_scoped(by, |known| {
         let state = known.state;
-        let secret = known.find_secret(&request.object, Intent::Show);
+        let secret = known.find_secret(&request.object, LookupIntent::Show);
         let secret = secret.map_err(|e| rejected(&e))?;
         let by_task = answers.by_task();
         let (mut tasks, mut hidden) = (Vec::new(), 0);
@@ -74,7 +74,7 @@ pub(super) async fn secret_status(
             }
         }
         let is_visible =
-            |end: &v1::ProgramEnd| known.find_service(&end.service, Intent::Grant).is_ok();
+            |end: &v1::ProgramEnd| known.find_service(&end.service, LookupIntent::Grant).is_ok();
         let ends =
             answers.all().flat_map(|(node, answer)| reads::current_ends(state, node, answer));
         let (ends, hidden_ends): (Vec<_>, Vec<_>) = ends.partition(is_visible);
@@ -158,7 +158,7 @@ pub(super) async fn old_versions(
     manager.read_scoped(by, |known| {
         let old = |(node, reads): (NodeId, &v1::SecretReads)| {
             let task = known.state.tasks().get(&reads.task.parse().ok()?)?;
-            let secret = known.find_secret(&reads.secret, Intent::Show).ok()?;
+            let secret = known.find_secret(&reads.secret, LookupIntent::Show).ok()?;
             let pattern = known.state.read_patterns(task.service).remove(&secret.id);
             let holders = reads::counted(reads, pattern.unwrap_or_default()).holders;
             let version = holders.iter().map(|holder| holder.version);
@@ -202,7 +202,7 @@ pub(super) fn deliveries(
         let own = grants_shown.iter().find(|(own, _)| *own == grant);
         own.map_or(0, |(_, version)| version.get())
     };
-    let admitted = state.standing(task) == Standing::Admitted;
+    let admitted = state.standing(task) == TaskStanding::Admitted;
     let pairs: BTreeSet<(u64, u64)> = grants
         .map(|grant| {
             let entitled = grant.pinned.unwrap_or(secret.current).get();
@@ -230,7 +230,8 @@ pub(super) fn watch(
     request: v1::WatchDeliveryRequest,
 ) -> Reply<Progress> {
     let secrets = manager.read_scoped(&by, |known| {
-        let find = |text: &String| known.find_secret(text, Intent::Show).map(|secret| secret.id);
+        let find =
+            |text: &String| known.find_secret(text, LookupIntent::Show).map(|secret| secret.id);
         let found: Result<BTreeSet<SecretId>, _> = request.secrets.iter().map(find).collect();
         found.map_err(|e| rejected(&e))
     })?;
@@ -258,7 +259,7 @@ async fn follow(
     let mut count = without.len();
     let mut remote =
         RemoteDelivery::watch(manager, revision, without.iter().map(|(node, _)| *node));
-    let (patient_until, mut next) = (Instant::now() + RECONNECTS, Instant::now());
+    let (patient_until, mut next) = (Instant::now() + RECONNECT_TIMEOUT, Instant::now());
     let mut last = None;
     loop {
         moves.borrow_and_update();
@@ -324,7 +325,7 @@ pub(super) fn nodes_with_tasks(state: &State, secret: SecretId) -> BTreeSet<Node
 /// The nodes that run a task with access to one of `secrets`. If `secrets` is empty, these are all
 /// nodes that run an admitted task.
 pub(super) fn concerned(state: &State, secrets: &BTreeSet<SecretId>) -> BTreeSet<(NodeId, String)> {
-    let admitted = |task: &&Task| state.standing(task) == Standing::Admitted;
+    let admitted = |task: &&Task| state.standing(task) == TaskStanding::Admitted;
     let named = |node: &Node| (node.id, node.hostname.clone());
     if secrets.is_empty() {
         let runs = |node: &&Node| state.tasks_of_node(node.id).any(|task| admitted(&task));

@@ -8,7 +8,7 @@ use keyhole_domain::{SecretId, Version};
 use keyhole_secmem::SecretBytes;
 use tonic::Status;
 
-use super::Asked;
+use super::OperatorAction;
 use super::secrets::stored_value;
 use crate::authz::Authorized;
 use crate::certificates::PublicKeys;
@@ -18,7 +18,7 @@ use crate::manager::Manager;
 const MIN_KEY_BYTES: u64 = 48;
 
 /// The secrets of one command that had a certificate or a key.
-pub(super) struct KeyPairs<'a, A: Asked> {
+pub(super) struct KeyPairs<'a, A: OperatorAction> {
     manager: &'a Manager,
     by: &'a Authorized<A>,
     /// What each has now.
@@ -27,7 +27,7 @@ pub(super) struct KeyPairs<'a, A: Asked> {
     after: BTreeMap<SecretId, PublicKeys>,
 }
 
-impl<'a, A: Asked> KeyPairs<'a, A> {
+impl<'a, A: OperatorAction> KeyPairs<'a, A> {
     pub(super) fn new(manager: &'a Manager, by: &'a Authorized<A>) -> Self {
         Self { manager, by, before: BTreeMap::new(), after: BTreeMap::new() }
     }

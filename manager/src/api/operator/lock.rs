@@ -3,15 +3,15 @@
 //! disks of all managers.
 
 use keyhole_proto::v1;
-use keyhole_state::{Command, Rejected, Renewal};
-use keyhole_wire::seal::{Aad, EdgePublicKey, Info, Protocol, seal_one};
+use keyhole_state::{Command, Rejection, RenewalReason};
+use keyhole_wire::seal::{Aad, EdgePublicKey, Protocol, SealInfo, seal_one};
 use keyhole_wire::unlock_key::unlock_key_text;
 use tonic::Status;
 
 use super::cluster_info::describe;
 use crate::authz::{Action, Authorized, act};
 use crate::background::store_keys::{new_store_keys, open_unlock_key};
-use crate::manager::{ATTEMPTS, Manager, Refused};
+use crate::manager::{ATTEMPTS, CommandRefusal, Manager};
 use crate::status::{internal, invalid};
 
 type Reply<T> = Result<T, Status>;
@@ -24,8 +24,8 @@ pub(super) async fn set_autolock(
 ) -> Reply<()> {
     let is = manager.view_cluster(by, |_, cluster| Ok(cluster.store_keys.unlock.is_some()))?;
     match (is, on) {
-        (false, true) => renew(manager, by, Renewal::Autolock).await,
-        (true, false) => renew(manager, by, Renewal::NoAutolock).await,
+        (false, true) => renew(manager, by, RenewalReason::Autolock).await,
+        (true, false) => renew(manager, by, RenewalReason::NoAutolock).await,
         (true, true) | (false, false) => Ok(()),
     }
 }
@@ -35,7 +35,7 @@ pub(super) async fn rotate_store_keys(
     by: &Authorized<act::RotateStoreKeys>,
     _: v1::RotateStoreKeysRequest,
 ) -> Reply<v1::ClusterInfo> {
-    renew(manager, by, Renewal::Stores).await?;
+    renew(manager, by, RenewalReason::Stores).await?;
     describe(manager, by).await
 }
 
@@ -67,7 +67,7 @@ pub(super) async fn unlock_key(
     }
     let to = EdgePublicKey::try_from(reply_key.as_ref()).map_err(invalid)?;
     if rotate {
-        renew(manager, by, Renewal::UnlockKey).await?;
+        renew(manager, by, RenewalReason::UnlockKey).await?;
     }
     manager.propose(by, Command::ShowUnlockKey).await?;
     let failed = |error: &dyn std::fmt::Display| internal("cannot open the unlock key", error);
@@ -77,14 +77,15 @@ pub(super) async fn unlock_key(
     })?;
     let text = unlock_key_text(&key).map_err(|error| failed(&error))?;
     let own = &manager.own;
-    let info = Info::new(Protocol::ManagerToCli, &own.cluster, own.manager.as_str(), "operator");
+    let info =
+        SealInfo::new(Protocol::ManagerToCli, &own.cluster, own.manager.as_str(), "operator");
     let sealed = seal_one(&to, &info, &Aad::new().text("unlock key"), &text);
     let sealed = sealed.map_err(|error| failed(&error))?;
     let key = v1::SealedInput { enc: sealed.enc.into(), ciphertext: sealed.ciphertext.into() };
     Ok(v1::UnlockKeyReply { key: Some(key), number })
 }
 
-async fn renew<A: Action>(manager: &Manager, by: &Authorized<A>, why: Renewal) -> Reply<()> {
+async fn renew<A: Action>(manager: &Manager, by: &Authorized<A>, why: RenewalReason) -> Reply<()> {
     for attempt in 1.. {
         let new = manager.view_cluster(by, |state, cluster| {
             let new = new_store_keys(state, cluster, why);
@@ -92,7 +93,8 @@ async fn renew<A: Action>(manager: &Manager, by: &Authorized<A>, why: Renewal) -
         })?;
         match manager.propose(by, Command::RenewStoreKeys(Box::new(new))).await {
             Ok(_) => break,
-            Err(Refused::Rejected(Rejected::StoreKeysRaced { .. })) if attempt < ATTEMPTS => {}
+            Err(CommandRefusal::Rejected(Rejection::StoreKeysRaced { .. }))
+                if attempt < ATTEMPTS => {}
             Err(refused) => return Err(refused.into()),
         }
     }

@@ -30,9 +30,9 @@ type Reply<T> = Result<T, Status>;
 
 /// The gRPC service `Operator` of a locked manager. Its clones share the same data.
 #[derive(Clone)]
-pub(crate) struct LockedApi(Arc<Locked>);
+pub(crate) struct LockedApi(Arc<UnlockProgress>);
 
-struct Locked {
+struct UnlockProgress {
     sealed: SealedStore,
     cluster: ClusterId,
     /// The HPKE key pair of this process. The CLI seals the unlock key to the public key of this
@@ -58,7 +58,7 @@ impl LockedApi {
         let cluster = sealed.identity().cluster.parse();
         let cluster: ClusterId = cluster.map_err(|e: keyhole_domain::IdError| e.to_string())?;
         let input = EdgeKeyPair::generate().map_err(|e| e.to_string())?;
-        Ok(Self(Arc::new(Locked {
+        Ok(Self(Arc::new(UnlockProgress {
             sealed,
             cluster,
             input,

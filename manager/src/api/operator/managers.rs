@@ -7,21 +7,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use keyhole_proto::v1;
-use keyhole_state::{Command, Member, Rejected, State};
+use keyhole_state::{Command, Member, Rejection, State};
 use tonic::Status;
 
 use crate::authz::{Action, Authorized, act};
 use crate::clock;
 use crate::manager::Manager;
 use crate::other_managers::ClusterSessions;
-use crate::raft::{Failure, OUT_OF_REACH, Progress, Status as RaftStatus};
+use crate::raft::{FollowerProgress, PeerFailure, REACH_TIMEOUT, RaftStatus};
 use crate::seal::seal_keys_for;
 use crate::status::{internal, rejected};
 
 type Reply<T> = Result<T, Status>;
 
 /// How long to wait at most until Raft has completed a change of its members.
-const SETTLED: Duration = Duration::from_secs(5);
+const MEMBERSHIP_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often to check which managers have answered the leader. This is four times as often as the
 /// leader sends heartbeats.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
@@ -59,7 +59,7 @@ pub(super) async fn promote(
 ) -> Reply<v1::ManagerInfo> {
     let id = find(manager, by, &request.object)?;
     let keys = manager.view_cluster(by, |state, cluster| {
-        let none = || rejected(&Rejected::NoMember { id });
+        let none = || rejected(&Rejection::NoMember { id });
         let member = state.members().get(&id).ok_or_else(none)?;
         let keys = seal_keys_for(cluster, manager.keyring.own(), member);
         keys.map_err(|e| internal("cannot seal the cluster's keys", e))
@@ -67,7 +67,7 @@ pub(super) async fn promote(
     manager.propose(by, Command::PromoteMember { id, keys }).await?;
     // The promoted manager may have to catch up first. Then the answer shows that it does not vote
     // yet.
-    manager.wait_raft(by, SETTLED, |raft| raft.voters.contains(&id)).await;
+    manager.wait_raft(by, MEMBERSHIP_TIMEOUT, |raft| raft.voters.contains(&id)).await;
     one(manager, by, id).await
 }
 
@@ -162,7 +162,7 @@ async fn spare<A: Action>(manager: &Manager, by: &Authorized<A>, id: u64) -> Rep
                 return Ok(voters);
             }
             Err(refused) => {
-                let awaited = |id: &u64| !reached.contains(id) && silent(id) < OUT_OF_REACH;
+                let awaited = |id: &u64| !reached.contains(id) && silent(id) < REACH_TIMEOUT;
                 if !voting.iter().any(awaited) {
                     return Err(rejected(&refused));
                 }
@@ -184,7 +184,7 @@ async fn unneeded<A: Action>(
     until: &str,
 ) -> Reply<()> {
     let begins = |raft: &RaftStatus| raft.members.get(&id).is_some_and(|(_, votes)| *votes);
-    if manager.wait_raft(by, SETTLED, |raft| !counts(raft) && !begins(raft)).await {
+    if manager.wait_raft(by, MEMBERSHIP_TIMEOUT, |raft| !counts(raft) && !begins(raft)).await {
         return Ok(());
     }
     Err(Status::deadline_exceeded(format!(
@@ -208,22 +208,22 @@ pub(super) async fn seen<A: Action>(
 ) -> Vec<v1::ManagerInfo> {
     let progress = manager.progress().await.ok();
     let (raft, failures) = (manager.replica_status(by), manager.peers().failures());
-    let seen = Seen { raft, progress, failures, said };
+    let seen = ManagerFacts { raft, progress, failures, said };
     manager
         .view(by, |state| state.members().values().map(|member| seen.info(state, member)).collect())
 }
 
 /// What is known about the managers, apart from the replicated state.
-struct Seen<'a> {
+struct ManagerFacts<'a> {
     raft: RaftStatus,
     /// The leader's last log entry, and how far the others follow. `None` without a leader.
-    progress: Option<(u64, BTreeMap<u64, Progress>)>,
+    progress: Option<(u64, BTreeMap<u64, FollowerProgress>)>,
     /// Which managers this manager does not reach.
-    failures: BTreeMap<u64, Failure>,
+    failures: BTreeMap<u64, PeerFailure>,
     said: Option<&'a ClusterSessions>,
 }
 
-impl Seen<'_> {
+impl ManagerFacts<'_> {
     fn info(&self, state: &State, member: &Member) -> v1::ManagerInfo {
         let store = state.store_written(member.id);
         // Without the leader's word, a manager is reached if it has answered this one.
@@ -236,7 +236,8 @@ impl Seen<'_> {
             (false, Some(progress)) => last.saturating_sub(progress.matched),
             _ => 0,
         };
-        let reached = leader || answers == Some(true) || progress.is_some_and(Progress::is_reached);
+        let reached =
+            leader || answers == Some(true) || progress.is_some_and(FollowerProgress::is_reached);
         let said = |what: fn(&ClusterSessions, u64) -> &str| {
             self.said.map_or("", |said| what(said, member.id)).to_owned()
         };
@@ -262,7 +263,7 @@ impl Seen<'_> {
     }
 
     /// When a manager stopped answering, in nanoseconds since 1970. 0 if this is not known.
-    fn away_since(&self, member: &Member, progress: Option<&Progress>) -> u64 {
+    fn away_since(&self, member: &Member, progress: Option<&FollowerProgress>) -> u64 {
         // A new leader has never had an answer from a manager that was away before.
         let silent = progress.and_then(|progress| progress.silent.or(progress.failing));
         let failing = || Some(self.failures.get(&member.id)?.since.elapsed());

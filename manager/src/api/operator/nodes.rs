@@ -7,7 +7,7 @@ use std::ops::Bound;
 
 use keyhole_domain::NodeId;
 use keyhole_proto::v1;
-use keyhole_state::{Availability, Command, Intent, Node, NodeChange, ScopedState, State};
+use keyhole_state::{Availability, Command, LookupIntent, Node, NodeChange, ScopedState, State};
 use tonic::Status;
 
 use crate::authz::{Action, Authorized, act};
@@ -41,7 +41,7 @@ pub(super) async fn inspect(
 ) -> Reply<v1::NodeInfo> {
     let seen = ClusterSessions::gather_with_away(manager).await;
     manager.view(by, |state| {
-        let node = state.find_node(&request.object, Intent::Show);
+        let node = state.find_node(&request.object, LookupIntent::Show);
         node.map(|node| info(&seen, state, node)).map_err(|e| rejected(&e))
     })
 }
@@ -54,8 +54,10 @@ pub(super) async fn update(
     let availability = availability(request.availability)?;
     let touched = !request.label_add.is_empty() || !request.label_rm.is_empty();
     let spared = manager.view(by, |state| {
-        let node =
-            state.find_node(&request.node, Intent::Change).ok().filter(|_| request.spare_tasks)?;
+        let node = state
+            .find_node(&request.node, LookupIntent::Change)
+            .ok()
+            .filter(|_| request.spare_tasks)?;
         let labels = labels::changed(&node.labels, &request.label_rm, &request.label_add).ok()?;
         u32::try_from(state.tasks_losing_files(node, &labels)).ok()
     });
@@ -64,7 +66,7 @@ pub(super) async fn update(
     }
     let change = || {
         manager.view(by, |state| {
-            let node = state.find_node(&request.node, Intent::Change);
+            let node = state.find_node(&request.node, LookupIntent::Change);
             let node = node.map_err(|e| rejected(&e))?;
             let labels = labels::changed(&node.labels, &request.label_rm, &request.label_add)?;
             let labels = touched.then_some(labels);
@@ -110,7 +112,7 @@ pub(super) async fn remove(
 
 fn find<A: Action>(manager: &Manager, by: &Authorized<A>, text: &str) -> Reply<(NodeId, String)> {
     manager.view(by, |state| {
-        let node = state.find_node(text, Intent::Change);
+        let node = state.find_node(text, LookupIntent::Change);
         node.map(|node| (node.id, node.hostname.clone())).map_err(|e| rejected(&e))
     })
 }

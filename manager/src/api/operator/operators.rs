@@ -5,16 +5,16 @@
 
 use keyhole_domain::{NodeId, OperatorName};
 use keyhole_proto::v1;
-use keyhole_state::{Command, Operator, Rejected, Scope, State};
+use keyhole_state::{Command, Operator, Rejection, Scope, State};
 use keyhole_wire::tls::Role;
 use keyhole_wire::tls::certificate::{csr_public_key, digest_of};
 use tonic::Status;
 
-use super::Asked;
+use super::OperatorAction;
 use super::managers::addresses;
 use crate::authz::{Authorized, act};
 use crate::background::root_ca::succeeded;
-use crate::ca::{self, Holder, issue_until, number_of};
+use crate::ca::{self, CertificateHolder, issue_until, number_of};
 use crate::clock;
 use crate::codec::WireForm;
 use crate::manager::{Manager, entropy};
@@ -60,7 +60,7 @@ pub(super) async fn renew(
         )
     })?;
     let operator = manager.view(by, |state| state.operators().get(&id).cloned());
-    let operator = operator.ok_or_else(|| rejected(&Rejected::UnknownOperator { id }))?;
+    let operator = operator.ok_or_else(|| rejected(&Rejection::UnknownOperator { id }))?;
     let public_key = csr_public_key(&request.csr).map_err(invalid)?;
     if digest_of(&public_key) != operator.public_key {
         return Err(invalid("the request is for another key than the operator's"));
@@ -80,16 +80,16 @@ pub(super) async fn renew(
 ///
 /// Call this only after the command that creates or renews the operator. If the root CA changes
 /// later, the replicated state then knows that this operator needs another certificate.
-fn certificate<A: Asked>(
+fn certificate<A: OperatorAction>(
     manager: &Manager,
     by: &Authorized<A>,
     id: NodeId,
     csr: &[u8],
 ) -> Reply<v1::OperatorCertificate> {
-    let holder = Holder { id, role: Role::Operator };
+    let holder = CertificateHolder { id, role: Role::Operator };
     manager.view_cluster(by, |state, cluster| {
         let operator = state.operators().get(&id);
-        let operator = operator.ok_or_else(|| rejected(&Rejected::UnknownOperator { id }))?;
+        let operator = operator.ok_or_else(|| rejected(&Rejection::UnknownOperator { id }))?;
         let leaf = issue_until(cluster, manager.keyring.own(), holder, csr, operator.not_after);
         let leaf = leaf.map_err(|error| internal("cannot issue a certificate", error))?;
         Ok(v1::OperatorCertificate {

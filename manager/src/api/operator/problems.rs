@@ -5,24 +5,24 @@ use std::collections::{BTreeMap, BTreeSet};
 use keyhole_domain::{NodeId, SecretId, Timestamp, ValueKey, Verdict, Version};
 use keyhole_proto::v1;
 use keyhole_state::problems::{
-    Absence, ClusterFacts, DoubtfulUse, Facts, ManagerFacts, NodeAnswer, OldUse, Problem,
+    Absence, ClusterFacts, DoubtfulUse, ManagerFacts, NodeAnswer, OldUse, Problem, ProblemFacts,
     ProblemKind, ProgramEnd, SOON, TaskWithoutFiles, problems,
 };
-use keyhole_state::{Intent, Scope, State};
+use keyhole_state::{LookupIntent, Scope, State};
 use tonic::Status;
 
 use super::cluster_info::{self, can_change};
 use crate::authz::{Action, Authorized};
 use crate::clock;
-use crate::labels::expiry::Expiries;
+use crate::labels::expiry::VersionExpiries;
 use crate::manager::{Manager, PIECE};
 use crate::other_managers::ClusterSessions;
-use crate::questions::Answers;
+use crate::questions::NodeAnswers;
 use crate::reads;
 
 /// What a list is made for.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Viewer<'a> {
+pub(crate) struct ProblemViewer<'a> {
     pub(crate) scope: &'a Scope,
     /// Whether the cluster as a whole may be shown.
     pub(crate) sees_cluster: bool,
@@ -32,7 +32,7 @@ pub(crate) struct Viewer<'a> {
 pub(crate) async fn list<A: Action>(
     manager: &Manager,
     by: &Authorized<A>,
-    viewer: Viewer<'_>,
+    viewer: ProblemViewer<'_>,
     is_current: bool,
 ) -> Result<v1::ProblemList, Status> {
     let nodes: BTreeSet<NodeId> = manager.view(by, |state| state.nodes().keys().copied().collect());
@@ -48,12 +48,12 @@ pub(crate) async fn list<A: Action>(
         reads::gather(manager, String::new(), &nodes)
     );
     let cluster = cluster?;
-    let mut facts = Facts {
+    let mut facts = ProblemFacts {
         now: clock::now(),
         cluster: cluster.as_ref().map(|cluster| cluster_facts(cluster, is_current)),
         nodes: nodes.iter().map(|node| (*node, answer_of(*node, &sessions, &answers))).collect(),
         rotators: sessions.rotators(),
-        ..Facts::default()
+        ..ProblemFacts::default()
     };
     add_secrets(manager, by, viewer.scope, &mut facts).await;
     let problems = manager.view(by, |state| {
@@ -112,7 +112,7 @@ fn cluster_facts(cluster: &v1::ClusterInfo, is_current: bool) -> ClusterFacts {
     }
 }
 
-fn answer_of(node: NodeId, sessions: &ClusterSessions, answers: &Answers) -> NodeAnswer {
+fn answer_of(node: NodeId, sessions: &ClusterSessions, answers: &NodeAnswers) -> NodeAnswer {
     match answers.of_node(node) {
         Some(answer) if answer.complete => NodeAnswer::Complete,
         Some(answer) if answer.reads.iter().any(|reads| reads.checked) => NodeAnswer::Cut,
@@ -130,7 +130,7 @@ async fn add_secrets<A: Action>(
     manager: &Manager,
     by: &Authorized<A>,
     scope: &Scope,
-    facts: &mut Facts,
+    facts: &mut ProblemFacts,
 ) {
     let soon = facts.now.0.saturating_add(SOON);
     let mut unused = Vec::new();
@@ -139,7 +139,7 @@ async fn add_secrets<A: Action>(
         last = manager.view(by, |state| {
             let seen = state.scoped_to(scope);
             let piece = seen.secrets_after(last).take(PIECE).inspect(|secret| {
-                let ending = Expiries::of(secret).all().filter(|(_, at)| at.0 <= soon);
+                let ending = VersionExpiries::of(secret).all().filter(|(_, at)| at.0 <= soon);
                 let key = |version| ValueKey { secret: secret.id, version };
                 facts.expiries.extend(ending.map(|(version, at)| (key(version), at)));
                 if seen.users_of(secret.id).is_empty() {
@@ -157,7 +157,7 @@ async fn add_secrets<A: Action>(
     facts.unused = unused.into_iter().map(|(_, name)| name).collect();
 }
 
-fn add_answers(state: &State, answers: &Answers, facts: &mut Facts) {
+fn add_answers(state: &State, answers: &NodeAnswers, facts: &mut ProblemFacts) {
     let mut patterns = BTreeMap::new();
     for (node, answer) in answers.all() {
         facts.without_files.extend(answer.without_files.iter().map(|task| TaskWithoutFiles {
@@ -187,7 +187,7 @@ fn add_answers(state: &State, answers: &Answers, facts: &mut Facts) {
         }
         let end = |end: v1::ProgramEnd| {
             Some(ProgramEnd {
-                service: state.find_service(&end.service, Intent::Grant).ok()?.id,
+                service: state.find_service(&end.service, LookupIntent::Grant).ok()?.id,
                 secret: end.secret.parse().ok()?,
                 has_failed: match end.status {
                     Some(0) => Verdict::No,

@@ -8,15 +8,17 @@ use std::collections::BTreeSet;
 use keyhole_domain::{Revision, SecretId, SecretName, ValueKey, Version};
 use keyhole_proto::v1;
 use keyhole_proto::v1::rotate_at_source_request::{Begin, Deliver, End, Ended, Step};
-use keyhole_state::{Command, Intent, Life, Rejected, Rotation, ScopedState, SourceStep, State};
+use keyhole_state::{
+    Command, CredentialLife, LookupIntent, Rejection, Rotation, ScopedState, SourceStep, State,
+};
 use tonic::Status;
 
-use super::Asked;
+use super::OperatorAction;
 use super::credential_users::needed_by;
 use super::secrets::{self, SealingKey};
 use crate::authz::{Authorized, act};
 use crate::labels::expiry;
-use crate::manager::{ATTEMPTS, Manager, Refused, entropy};
+use crate::manager::{ATTEMPTS, CommandRefusal, Manager, entropy};
 use crate::seal::{InputFor, InputOpener};
 use crate::status::{invalid, rejected};
 
@@ -28,8 +30,9 @@ pub(super) async fn ask(
     request: v1::AskRotationRequest,
 ) -> Reply<v1::RotationList> {
     let ids: BTreeSet<SecretId> = manager.read_scoped(by, |seen| {
-        let find = |text: &String| seen.find_secret(text, Intent::Change).map(|secret| secret.id);
-        let found: Result<_, Rejected> = request.secrets.iter().map(find).collect();
+        let find =
+            |text: &String| seen.find_secret(text, LookupIntent::Change).map(|secret| secret.id);
+        let found: Result<_, Rejection> = request.secrets.iter().map(find).collect();
         found.map_err(|reason| rejected(&reason))
     })?;
     let all = ids.iter().copied().collect();
@@ -47,7 +50,7 @@ pub(super) async fn list(
     Ok(known(manager, by))
 }
 
-fn known<A: Asked>(manager: &Manager, by: &Authorized<A>) -> v1::RotationList {
+fn known<A: OperatorAction>(manager: &Manager, by: &Authorized<A>) -> v1::RotationList {
     manager.read_scoped(by, |seen| {
         let visible = |rotation: &&Rotation| by.scope().has_secret(&rotation.name);
         let rotations = seen.state.rotations().values().filter(visible);
@@ -67,11 +70,11 @@ fn info(seen: ScopedState<'_>, rotation: &Rotation) -> v1::RotationInfo {
     let credentials = rotation.credentials.iter().map(|(version, one)| v1::CredentialInfo {
         version: version.get(),
         id: one.id.clone(),
-        ending: matches!(one.life, Life::Ending { .. }),
-        now: matches!(one.life, Life::Ending { now: true }),
+        ending: matches!(one.life, CredentialLife::Ending { .. }),
+        now: matches!(one.life, CredentialLife::Ending { now: true }),
         ended_at: match one.life {
-            Life::Ended(at) => at.0,
-            Life::Living | Life::Ending { .. } => 0,
+            CredentialLife::Ended(at) => at.0,
+            CredentialLife::Living | CredentialLife::Ending { .. } => 0,
         },
         made_after: made_after(version).unwrap_or(0),
         made_before: index(version).unwrap_or(0),
@@ -140,7 +143,7 @@ pub(super) async fn step(
             let version = version_in(version)?;
             let is_decided = manager.view(by, |state| {
                 let credential = state.rotations().get(&id)?.credentials.get(&version)?;
-                Some(matches!(credential.life, Life::Ending { .. }))
+                Some(matches!(credential.life, CredentialLife::Ending { .. }))
             });
             if !now && !unused && is_decided != Some(true) {
                 let needed_by = needed_by(manager, by, id, Some(version)).await;
@@ -177,7 +180,11 @@ pub(super) async fn step(
 }
 
 /// The id of the secret with this name, or a new id if the secret does not exist yet.
-fn id_of<A: Asked>(manager: &Manager, by: &Authorized<A>, name: &SecretName) -> Reply<SecretId> {
+fn id_of<A: OperatorAction>(
+    manager: &Manager,
+    by: &Authorized<A>,
+    name: &SecretName,
+) -> Reply<SecretId> {
     let known = manager.view(by, |state| state.secret_id(name));
     known.map_or_else(|| Ok(SecretId::from_entropy(entropy()?)), Ok)
 }
@@ -213,15 +220,15 @@ async fn deliver(
         let step = SourceStep::Deliver { run, credential, version: next, value };
         match manager.propose(by, Command::RotateAtSource { id, step }).await {
             Ok(done) => {
-                let expiring = expires.map(|at| secrets::Expiring { id, version: next, at });
+                let expiring = expires.map(|at| secrets::ExpiringVersion { id, version: next, at });
                 // The role `rotator` may not change labels.
                 let own = Authorized::of_member(manager.own.member);
                 secrets::note_expiries(manager, &own, expiring.into_iter().collect()).await;
                 return secrets::changed(manager, by, &done);
             }
-            Err(Refused::Rejected(Rejected::VersionRaced { .. } | Rejected::Epoch { .. }))
-                if attempt < ATTEMPTS =>
-            {
+            Err(CommandRefusal::Rejected(
+                Rejection::VersionRaced { .. } | Rejection::Epoch { .. },
+            )) if attempt < ATTEMPTS => {
                 attempt += 1;
             }
             Err(refused) => return Err(refused.into()),

@@ -15,20 +15,20 @@ use keyhole_domain::{
 use keyhole_proto::v1;
 use keyhole_secmem::{Key32, SecretBytes};
 use keyhole_state::{
-    Command, Intent, Outcome, Rejected, RotateItem, ScopedState, SealedValue, Secret,
+    Command, LookupIntent, Outcome, Rejection, RotateItem, ScopedState, SealedValue, Secret,
     SecretVersion, State,
 };
-use keyhole_wire::seal::Info;
+use keyhole_wire::seal::SealInfo;
 use tonic::Status;
 
 use super::key_pairs::KeyPairs;
-use super::{Asked, services};
+use super::{OperatorAction, services};
 use crate::authz::{Action, Authorized, act};
 use crate::certificates::hides_certificate;
 use crate::codec::revision_out;
 use crate::labels;
-use crate::labels::expiry::{self, Expiries};
-use crate::manager::{ATTEMPTS, Done, Manager, PIECE, Refused, entropy};
+use crate::labels::expiry::{self, VersionExpiries};
+use crate::manager::{ATTEMPTS, AppliedCommand, CommandRefusal, Manager, PIECE, entropy};
 use crate::seal::{InputFor, InputOpener, input_aad, input_info, open_value, seal_value};
 use crate::status::{internal, invalid, rejected};
 
@@ -57,7 +57,7 @@ pub(super) struct SealingKey {
 }
 
 impl SealingKey {
-    pub(super) fn of<A: Asked>(manager: &Manager, by: &Authorized<A>) -> Reply<Self> {
+    pub(super) fn of<A: OperatorAction>(manager: &Manager, by: &Authorized<A>) -> Reply<Self> {
         manager.view_cluster(by, |_, cluster| {
             let (epoch, key) = manager.value_key(cluster)?;
             Ok(Self { cluster: cluster.id, epoch, key })
@@ -90,7 +90,7 @@ pub(super) fn open(
         (Ok(()), _) | (Err(ValueLenError::Empty), EmptyValue::Allowed) => Ok(opened),
         (Err(ValueLenError::Empty), EmptyValue::NeedsLevel) => {
             let what = format!("the empty value of secret {typed}");
-            Err(rejected(&Rejected::NeedsLevel { what, level: 2 }))
+            Err(rejected(&Rejection::NeedsLevel { what, level: 2 }))
         }
         (Err(error), _) => Err(invalid(format!("secret {typed}: {error}"))),
     }
@@ -106,7 +106,11 @@ pub(super) enum EmptyValue {
 }
 
 impl EmptyValue {
-    pub(super) fn of<A: Asked>(manager: &Manager, by: &Authorized<A>, allow_empty: bool) -> Self {
+    pub(super) fn of<A: OperatorAction>(
+        manager: &Manager,
+        by: &Authorized<A>,
+        allow_empty: bool,
+    ) -> Self {
         match allow_empty.then(|| manager.view(by, State::level)) {
             None => Self::Refused,
             Some(..2) => Self::NeedsLevel,
@@ -116,7 +120,7 @@ impl EmptyValue {
 }
 
 /// What the values of this caller's request are bound to.
-pub(super) fn info_of<A: Asked>(manager: &Manager, by: &Authorized<A>) -> Info {
+pub(super) fn info_of<A: OperatorAction>(manager: &Manager, by: &Authorized<A>) -> SealInfo {
     input_info(&manager.own.cluster, manager.own.manager.as_str(), by.subject().exporter())
 }
 
@@ -137,14 +141,16 @@ pub(super) async fn create(
             let empty = EmptyValue::of(manager, by, request.allow_empty);
             open(opener, InputFor::Create, &request.name, request.value.as_ref(), empty)?
         };
-        let mut warnings = Warnings::default();
+        let mut warnings = ValueWarnings::default();
         let expires = warnings.expiry(id, &request.name, &value, request.expires_at);
         let value = key.seal(ValueKey { secret: id, version: Version::FIRST }, value)?;
         let (name, labels) = (name.clone(), first_labels(&labels, expires));
         match manager.propose(by, Command::CreateSecret { id, name, labels, value }).await {
             Ok(done) => return Ok(warnings.add_to(changed(manager, by, &done)?)),
             // The value key was replaced in the meantime, so seal the value again.
-            Err(Refused::Rejected(Rejected::Epoch { .. })) if attempt < ATTEMPTS => attempt += 1,
+            Err(CommandRefusal::Rejected(Rejection::Epoch { .. })) if attempt < ATTEMPTS => {
+                attempt += 1
+            }
             Err(refused) => return Err(refused.into()),
         }
     }
@@ -171,9 +177,9 @@ pub(super) async fn rotate(
             }
             // Another rotation was faster, or the value key was replaced. Each value is sealed for
             // one version and under one key. So seal all values again.
-            Err(Refused::Rejected(Rejected::VersionRaced { .. } | Rejected::Epoch { .. }))
-                if attempt < ATTEMPTS =>
-            {
+            Err(CommandRefusal::Rejected(
+                Rejection::VersionRaced { .. } | Rejection::Epoch { .. },
+            )) if attempt < ATTEMPTS => {
                 attempt += 1;
             }
             Err(refused) => return Err(refused.into()),
@@ -183,9 +189,9 @@ pub(super) async fn rotate(
 
 /// What an operator should know about new values, by the ids of their secrets.
 #[derive(Debug, Default)]
-pub(super) struct Warnings(BTreeMap<String, Vec<String>>);
+pub(super) struct ValueWarnings(BTreeMap<String, Vec<String>>);
 
-impl Warnings {
+impl ValueWarnings {
     /// When a value expires. Warns if it seems to have a certificate whose end cannot be read. `typed` is
     /// what the operator said, or 0.
     pub(super) fn expiry(
@@ -223,7 +229,7 @@ impl Warnings {
 }
 
 /// A stored value. `None` if the version is gone.
-pub(super) fn stored_value<A: Asked>(
+pub(super) fn stored_value<A: OperatorAction>(
     manager: &Manager,
     by: &Authorized<A>,
     secret: SecretId,
@@ -246,13 +252,13 @@ pub(super) fn stored_value<A: Asked>(
 /// The labels of a new secret whose value expires at this time.
 pub(super) fn first_labels(labels: &Labels, expires: Option<Timestamp>) -> Labels {
     match expires {
-        Some(at) => Expiries::default().with(Version::FIRST, at, labels),
+        Some(at) => VersionExpiries::default().with(Version::FIRST, at, labels),
         None => labels.clone(),
     }
 }
 
 /// A version that expires at a known time.
-pub(super) struct Expiring {
+pub(super) struct ExpiringVersion {
     pub(super) id: SecretId,
     pub(super) version: Version,
     pub(super) at: Timestamp,
@@ -263,14 +269,14 @@ pub(super) struct Expiring {
 pub(super) async fn note_expiries<A: Action>(
     manager: &Manager,
     by: &Authorized<A>,
-    all: Vec<Expiring>,
+    all: Vec<ExpiringVersion>,
 ) {
-    let note = async |Expiring { id, version, at }| {
+    let note = async |ExpiringVersion { id, version, at }| {
         let change = || {
             manager.view(by, |state| {
                 let gone = || Status::not_found(format!("secret {id} not found"));
                 let secret = state.secrets().get(&id).ok_or_else(gone)?;
-                let labels = Expiries::of(secret).with(version, at, &secret.labels);
+                let labels = VersionExpiries::of(secret).with(version, at, &secret.labels);
                 Ok(((), Command::SetSecretLabels { id, expected: secret.index, labels }))
             })
         };
@@ -288,21 +294,21 @@ fn rotation(
     manager: &Manager,
     by: &Authorized<act::RotateSecrets>,
     request: &v1::RotateSecretsRequest,
-) -> Reply<(Vec<RotateItem>, Vec<Expiring>, Warnings)> {
+) -> Reply<(Vec<RotateItem>, Vec<ExpiringVersion>, ValueWarnings)> {
     let items = &request.items;
     let key = SealingKey::of(manager, by)?;
     let next: Vec<(SecretId, Version)> = manager.read_scoped(by, |seen| {
         let place = |item: &v1::rotate_secrets_request::Item| {
-            let secret = seen.find_secret(&item.secret, Intent::Change)?;
+            let secret = seen.find_secret(&item.secret, LookupIntent::Change)?;
             Ok((secret.id, secret.last.next()))
         };
-        let places: Result<_, Rejected> = items.iter().map(place).collect();
+        let places: Result<_, Rejection> = items.iter().map(place).collect();
         places.map_err(|reason| rejected(&reason))
     })?;
     let info = info_of(manager, by);
     let mut opener = InputOpener::new(&manager.input_key, &info);
     let mut expiring = Vec::new();
-    let mut warnings = Warnings::default();
+    let mut warnings = ValueWarnings::default();
     let mut pairs = KeyPairs::new(manager, by);
     let empty = EmptyValue::of(manager, by, request.allow_empty);
     let sealed = items.iter().zip(next).map(|(item, (id, version))| {
@@ -310,7 +316,7 @@ fn rotation(
         let expires = warnings.expiry(id, &item.secret, &value, request.expires_at);
         pairs.bring(id, &value)?;
         let value = key.seal(ValueKey { secret: id, version }, value)?;
-        expiring.extend(expires.map(|at| Expiring { id, version, at }));
+        expiring.extend(expires.map(|at| ExpiringVersion { id, version, at }));
         Ok(RotateItem { id, version, value })
     });
     let sealed = sealed.collect::<Reply<_>>()?;
@@ -331,7 +337,7 @@ pub(super) async fn rollback(
     {
         pairs.bring(id, &value)?;
     }
-    let mut warnings = Warnings::default();
+    let mut warnings = ValueWarnings::default();
     warnings.extend(pairs.check(true)?);
     let done = manager.propose(by, Command::RollbackSecret { id, to }).await?;
     Ok(warnings.add_to(changed(manager, by, &done)?))
@@ -344,8 +350,9 @@ pub(super) async fn update(
 ) -> Reply<v1::SecretChanged> {
     let change = || {
         manager.read_scoped(by, |seen| {
-            let secret =
-                seen.find_secret(&request.secret, Intent::Change).map_err(|e| rejected(&e))?;
+            let secret = seen
+                .find_secret(&request.secret, LookupIntent::Change)
+                .map_err(|e| rejected(&e))?;
             let labels = labels::changed(&secret.labels, &request.label_rm, &request.label_add)?;
             let (id, expected) = (secret.id, secret.index);
             Ok((id, Command::SetSecretLabels { id, expected, labels }))
@@ -388,15 +395,19 @@ pub(super) async fn inspect(
     request: v1::ObjectRequest,
 ) -> Reply<v1::SecretInfo> {
     manager.read_scoped(by, |seen| {
-        let secret = seen.find_secret(&request.object, Intent::Show);
+        let secret = seen.find_secret(&request.object, LookupIntent::Show);
         secret.map(|secret| info(seen, secret)).map_err(|e| rejected(&e))
     })
 }
 
 /// The id and the name of the secret to change.
-fn find<A: Asked>(manager: &Manager, by: &Authorized<A>, text: &str) -> Reply<(SecretId, String)> {
+fn find<A: OperatorAction>(
+    manager: &Manager,
+    by: &Authorized<A>,
+    text: &str,
+) -> Reply<(SecretId, String)> {
     manager.read_scoped(by, |seen| {
-        let secret = seen.find_secret(text, Intent::Change).map_err(|e| rejected(&e))?;
+        let secret = seen.find_secret(text, LookupIntent::Change).map_err(|e| rejected(&e))?;
         Ok((secret.id, secret.name.to_string()))
     })
 }
@@ -405,7 +416,7 @@ fn find<A: Asked>(manager: &Manager, by: &Authorized<A>, text: &str) -> Reply<(S
 pub(super) fn changed<A: Action>(
     manager: &Manager,
     by: &Authorized<A>,
-    done: &Done,
+    done: &AppliedCommand,
 ) -> Reply<v1::SecretChanged> {
     let changed = all_changed(manager, by, done)?.pop();
     changed.ok_or_else(|| internal("a change returned no secret", format!("{:?}", done.outcome)))
@@ -416,7 +427,7 @@ pub(super) fn changed<A: Action>(
 pub(super) fn all_changed<A: Action>(
     manager: &Manager,
     by: &Authorized<A>,
-    done: &Done,
+    done: &AppliedCommand,
 ) -> Reply<Vec<v1::SecretChanged>> {
     let Outcome::Secrets(made) = &done.outcome else {
         return Err(internal("a change returned no versions", format!("{:?}", done.outcome)));
@@ -428,7 +439,7 @@ pub(super) fn all_changed<A: Action>(
             name: secret.map(|secret| secret.name.to_string()).unwrap_or_default(),
             version: version.get(),
             revision: Some(revision_out(done.revision)),
-            expires_at: secret.map_or(0, |secret| Expiries::of(secret).at(*version)),
+            expires_at: secret.map_or(0, |secret| VersionExpiries::of(secret).at(*version)),
             warnings: Vec::new(),
         }
     };
@@ -439,7 +450,7 @@ pub(super) fn all_changed<A: Action>(
 
 fn info(seen: ScopedState<'_>, secret: &Secret) -> v1::SecretInfo {
     let pinned = seen.state.pinned_versions(secret.id);
-    let expiries = Expiries::of(secret);
+    let expiries = VersionExpiries::of(secret);
     let versions = secret.versions.iter().map(|(version, kept)| v1::VersionInfo {
         version: version.get(),
         created_at: kept.created_at.0,

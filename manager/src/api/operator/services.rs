@@ -12,16 +12,16 @@ use keyhole_domain::{
 };
 use keyhole_proto::v1;
 use keyhole_state::{
-    Command, Grant, GrantRequest, Intent, Node, Rejected, RunningTasks, ScopedState, Service,
-    ServiceRequest, ServiceSpec, Standing, State, Task, Unconstrained,
+    Command, Grant, GrantRequest, LookupIntent, Node, Rejection, RunningTasks, ScopedState,
+    Service, ServiceRequest, ServiceSpec, State, Task, TaskStanding, UnconstrainedPolicy,
 };
 use tonic::Status;
 
-use super::Asked;
+use super::OperatorAction;
 use crate::authz::{Action, Authorized, act};
 use crate::codec::revision_out;
 use crate::labels;
-use crate::manager::{ATTEMPTS, Done, Manager, PIECE, Refused, entropy};
+use crate::manager::{ATTEMPTS, AppliedCommand, CommandRefusal, Manager, PIECE, entropy};
 use crate::status::{invalid, rejected};
 
 type Reply<T> = Result<T, Status>;
@@ -53,10 +53,11 @@ pub(super) async fn update(
     check_on_rotate(&request.label_add)?;
     let update = || {
         manager.read_scoped(by, |seen| {
-            let service =
-                seen.find_service(&request.service, Intent::Change).map_err(|e| rejected(&e))?;
+            let service = seen
+                .find_service(&request.service, LookupIntent::Change)
+                .map_err(|e| rejected(&e))?;
             if ![0, service.index].contains(&request.expected) {
-                return Err(rejected(&Rejected::OutOfSequence {
+                return Err(rejected(&Rejection::OutOfSequence {
                     kind: "service",
                     name: service.name.to_string(),
                     expected: request.expected,
@@ -108,7 +109,9 @@ pub(super) async fn forget_previous(
         match manager.propose(by, update).await {
             Ok(_) => names.push(name),
             // Somebody else has changed the service. The secret may have to stay now.
-            Err(Refused::Rejected(Rejected::OutOfSequence { .. })) if attempt < ATTEMPTS => {
+            Err(CommandRefusal::Rejected(Rejection::OutOfSequence { .. }))
+                if attempt < ATTEMPTS =>
+            {
                 attempt += 1;
             }
             Err(refused) => return Err(refused.into()),
@@ -122,10 +125,12 @@ pub(super) fn in_use(
     manager: &Manager,
     by: &Authorized<act::RemoveSecret>,
     secret: SecretId,
-    refused: Refused,
+    refused: CommandRefusal,
 ) -> Status {
     let without_previous = match &refused {
-        Refused::Rejected(Rejected::InUse { name, services }) => Rejected::in_use(name, services),
+        CommandRefusal::Rejected(Rejection::InUse { name, services }) => {
+            Rejection::in_use(name, services)
+        }
         _ => return refused.into(),
     };
     let refused = Status::from(refused);
@@ -191,15 +196,19 @@ pub(super) async fn inspect(
     request: v1::ObjectRequest,
 ) -> Reply<v1::ServiceInfo> {
     manager.read_scoped(by, |seen| {
-        let service = seen.find_service(&request.object, Intent::Show);
+        let service = seen.find_service(&request.object, LookupIntent::Show);
         service.map(|service| info(seen, service)).map_err(|e| rejected(&e))
     })
 }
 
 /// The id and the name of the service to change.
-fn find<A: Asked>(manager: &Manager, by: &Authorized<A>, text: &str) -> Reply<(ServiceId, String)> {
+fn find<A: OperatorAction>(
+    manager: &Manager,
+    by: &Authorized<A>,
+    text: &str,
+) -> Reply<(ServiceId, String)> {
     manager.read_scoped(by, |seen| {
-        let service = seen.find_service(text, Intent::Change).map_err(|e| rejected(&e))?;
+        let service = seen.find_service(text, LookupIntent::Change).map_err(|e| rejected(&e))?;
         Ok((service.id, service.name.to_string()))
     })
 }
@@ -259,7 +268,7 @@ fn named_grants<'a>(
     text: &str,
 ) -> BTreeSet<GrantId> {
     let secret: Option<SecretId> =
-        seen.find_secret(text, Intent::Change).ok().map(|secret| secret.id);
+        seen.find_secret(text, LookupIntent::Change).ok().map(|secret| secret.id);
     let target: Option<Target> = text.parse().ok();
     let (mut named, others): (Vec<&Grant>, Vec<&Grant>) =
         grants.partition(|grant| Some(grant.secret) == secret);
@@ -307,7 +316,7 @@ fn grants(seen: ScopedState<'_>, inputs: &[v1::GrantInput]) -> Reply<Vec<GrantRe
 }
 
 fn grant(seen: ScopedState<'_>, input: &v1::GrantInput) -> Reply<GrantRequest> {
-    let secret = seen.find_secret(&input.source, Intent::Grant).map_err(|e| rejected(&e))?;
+    let secret = seen.find_secret(&input.source, LookupIntent::Grant).map_err(|e| rejected(&e))?;
     let target = match input.target.as_str() {
         "" => secret.name.as_str(),
         target => target,
@@ -333,7 +342,7 @@ fn grant(seen: ScopedState<'_>, input: &v1::GrantInput) -> Reply<GrantRequest> {
 fn changed<A: Action>(
     manager: &Manager,
     by: &Authorized<A>,
-    done: &Done,
+    done: &AppliedCommand,
     id: ServiceId,
 ) -> Reply<v1::ServiceChanged> {
     let (name, warnings) = manager.view(by, |state| {
@@ -386,12 +395,12 @@ fn unconstrained(state: &State, service: &Service) -> Option<String> {
     let open = service.spec.constraints.is_empty() && !service.spec.grants.is_empty();
     let setting = state.cluster().map(|cluster| cluster.unconstrained)?;
     open.then(|| match setting {
-        Unconstrained::Allow => format!(
+        UnconstrainedPolicy::Allow => format!(
             "service {} has no constraint: any node of the cluster may run it and read its secrets; \
              add --constraint to name the nodes",
             service.name
         ),
-        Unconstrained::Deny => format!(
+        UnconstrainedPolicy::Deny => format!(
             "service {} has no constraint, so no node may run it (unconstrained=deny); add --constraint",
             service.name
         ),
@@ -400,7 +409,7 @@ fn unconstrained(state: &State, service: &Service) -> Option<String> {
 
 fn info(seen: ScopedState<'_>, service: &Service) -> v1::ServiceInfo {
     let state = seen.state;
-    let admitted = |task: &&Task| state.standing(task) == Standing::Admitted;
+    let admitted = |task: &&Task| state.standing(task) == TaskStanding::Admitted;
     let running = state.tasks_of_service(service.id).filter(admitted).count();
     let retained = service.retained.iter().map(|retained| v1::RetainedInfo {
         tasks: retained.tasks.iter().map(ToString::to_string).collect(),

@@ -3,7 +3,7 @@
 //! Invariant: a task that was rejected is still shown, with the reason.
 
 use keyhole_proto::v1;
-use keyhole_state::{Intent, ScopedState, Standing, State, Task};
+use keyhole_state::{LookupIntent, ScopedState, State, Task, TaskStanding};
 use tonic::Status;
 
 use crate::authz::{Authorized, act};
@@ -19,7 +19,7 @@ pub(super) async fn of_service(
     request: v1::ObjectRequest,
 ) -> Reply<v1::TaskList> {
     let find = |seen: ScopedState<'_>| {
-        let service = seen.find_service(&request.object, Intent::Show);
+        let service = seen.find_service(&request.object, LookupIntent::Show);
         service.map(|service| service.id).map_err(|e| rejected(&e))
     };
     let nodes = manager.read_scoped(by, |known| {
@@ -39,7 +39,7 @@ pub(super) async fn of_node(
     request: v1::ObjectRequest,
 ) -> Reply<v1::TaskList> {
     let node = manager.view(by, |state| {
-        let node = state.find_node(&request.object, Intent::Show);
+        let node = state.find_node(&request.object, LookupIntent::Show);
         node.map(|node| node.id).map_err(|e| rejected(&e))
     })?;
     let seen = ClusterSessions::gather(manager, [node].into()).await;
@@ -71,12 +71,12 @@ fn info(seen: &ClusterSessions, state: &State, task: &Task) -> v1::TaskInfo {
 /// The task's state in the same words as in Docker, with the reason.
 fn standing(seen: &ClusterSessions, state: &State, task: &Task) -> (&'static str, String) {
     match state.standing(task) {
-        Standing::Rejected(reason) => ("Rejected", reason),
-        Standing::Ended => {
+        TaskStanding::Rejected(reason) => ("Rejected", reason),
+        TaskStanding::Ended => {
             let reason = task.end.as_ref().map(|end| end.reason.clone());
             ("Complete", reason.unwrap_or_default())
         }
-        Standing::Admitted => admitted(seen, state, task),
+        TaskStanding::Admitted => admitted(seen, state, task),
     }
 }
 

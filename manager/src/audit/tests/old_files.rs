@@ -13,7 +13,7 @@ fn config(keep: Option<Duration>) -> AuditConfig {
 }
 
 /// Writes an audit of three files, the last of which is current.
-fn three_files(audit: &AuditLog, folder: &Path) -> Vec<Noted> {
+fn three_files(audit: &AuditLog, folder: &Path) -> Vec<Checkpoint> {
     let (mut index, mut heads) = (0, Vec::new());
     while !folder.join(file::file_name(3)).exists() {
         index += 1;
@@ -40,7 +40,7 @@ fn until_packed(folder: &Path) {
     until("two compressed files", || names(folder) == PACKED);
 }
 
-fn packed() -> (tempfile::TempDir, Vec<Noted>) {
+fn packed() -> (tempfile::TempDir, Vec<Checkpoint>) {
     let folder = tempfile::tempdir().unwrap();
     let audit = opened_with(folder.path(), &config(None));
     let heads = three_files(&audit, folder.path());

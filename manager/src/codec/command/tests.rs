@@ -9,7 +9,7 @@ use keyhole_domain::{Labels, NodeId, Revision, SecretId, ServiceId, TaskId, Time
 use keyhole_state::{
     Availability, FormerCa, GrantRequest, KeySeal, Member, MemberKeys, Operator, Role,
     RunningTasks, Scope, SealedKey, SealedValue, ServiceRequest, SourceStep, State, TokenRecord,
-    TokenRole, Unconstrained, UnlockSeal,
+    TokenRole, UnconstrainedPolicy, UnlockSeal,
 };
 use prost::Message;
 
@@ -136,7 +136,7 @@ fn history() -> Vec<Command> {
         Command::EndTask { id: task, node, reason: "gone".into() },
         Command::RotateToken { role: TokenRole::Manager, token },
         Command::ChangeCluster(ClusterChange {
-            unconstrained: Some(Unconstrained::Deny),
+            unconstrained: Some(UnconstrainedPolicy::Deny),
             quota_bytes: Some(1 << 20),
             certificate_seconds: Some(60),
             address: Some((1, "b:2".into())),
@@ -213,7 +213,7 @@ fn history() -> Vec<Command> {
         Command::RenewStoreKeys(Box::new(NewStoreKeys {
             number: 1,
             unlock: Some(third_key()),
-            why: Renewal::Autolock,
+            why: RenewalReason::Autolock,
         })),
         Command::NoteStore { member: 3, under: StoreUnder { number: 1, locked: true } },
         Command::AddMember {
@@ -275,7 +275,7 @@ fn history() -> Vec<Command> {
     let task = TaskId::from_entropy([14; 16]);
     all.extend([
         Command::ChangeCluster(ClusterChange {
-            unconstrained: Some(Unconstrained::Allow),
+            unconstrained: Some(UnconstrainedPolicy::Allow),
             ..ClusterChange::default()
         }),
         Command::ClaimTask { id: task, service: client, node, cgroup: "/x".into() },

@@ -18,7 +18,7 @@ fn cluster() -> ClusterId {
 
 #[test]
 fn a_member_without_its_acknowledged_entries_has_gone_back() {
-    let mut said = Acknowledged::default();
+    let mut said = PeerAcknowledgement::default();
     said.hear(2, Err(40));
     assert!(!said.went_back, "it has never had it");
     said.hear(2, Ok(41));
@@ -65,14 +65,14 @@ impl Other {
     /// Makes a [`Peers`] whose connections all lead to this simulated manager.
     fn peers(&self) -> Peers {
         let peers = Peers::default();
-        let live = Live::new(State::default(), Arc::new(|_| {}));
+        let live = SharedState::new(State::default(), Arc::new(|_| {}));
         peers.open(cluster(), live, Arc::new(self.clone()));
         peers
     }
 }
 
 #[tonic::async_trait]
-impl Dial for Other {
+impl PeerDialer for Other {
     fn identity(&self) -> Option<Arc<Identity>> {
         None
     }

@@ -12,7 +12,7 @@ mod reader;
 pub(super) use reader::take_over;
 
 use super::disk::Disk;
-use super::names::{self, Kind};
+use super::names::{self, FileKind};
 use super::{FORMAT, SealedStore, StoreError};
 use database::{OldDatabase, guard};
 
@@ -100,5 +100,5 @@ fn finish(disk: &dyn Disk) -> Result<(), StoreError> {
             disk.flush()?;
         }
     }
-    disk.replace(&names::unfinished(1), &Kind::Snapshot.name(1))
+    disk.replace(&names::unfinished(1), &FileKind::Snapshot.name(1))
 }

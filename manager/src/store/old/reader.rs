@@ -7,8 +7,11 @@ use super::database::{OldDatabase, Table, guard};
 use super::{MARK, NEXT_MARK, STORE};
 use crate::keys::Kek;
 use crate::store::key::{GenerationKey, OwnSecrets, locked_copy};
-use crate::store::log::{Change, Reached};
-use crate::store::{Disk, Draft, Load, LogRow, Position, Prepared, Row, SealedFor, StoreError};
+use crate::store::log::{LogChange, LogProgress};
+use crate::store::{
+    Disk, DraftGeneration, EncodedRow, LogPosition, LogRow, PreparedGeneration, RowLoader,
+    SealedFor, StoreError,
+};
 use bytes::Bytes;
 use prost::Message;
 use std::sync::Arc;
@@ -27,7 +30,7 @@ struct Tip {
     #[prost(uint64, tag = "3")]
     log_len: u64,
     #[prost(message, optional, tag = "4")]
-    purged: Option<Position>,
+    purged: Option<LogPosition>,
     #[prost(uint64, tag = "5")]
     rows: u64,
     #[prost(uint64, tag = "6")]
@@ -35,7 +38,7 @@ struct Tip {
     #[prost(bytes = "vec", optional, tag = "7")]
     vote: Option<Vec<u8>>,
     #[prost(message, optional, tag = "8")]
-    committed: Option<Position>,
+    committed: Option<LogPosition>,
     #[prost(bytes = "vec", optional, tag = "9")]
     applied: Option<Vec<u8>>,
     #[prost(uint64, tag = "10")]
@@ -46,7 +49,7 @@ struct Tip {
 pub(in crate::store) fn take_over(
     disk: &Arc<dyn Disk>,
     kek: &Kek,
-    load: Load<'_>,
+    load: RowLoader<'_>,
 ) -> Result<(), StoreError> {
     guard(&disk.name(STORE), || copy(disk, kek, load))?.begin_store()?;
     tracing::info!(
@@ -56,7 +59,11 @@ pub(in crate::store) fn take_over(
     Ok(())
 }
 
-fn copy(disk: &Arc<dyn Disk>, kek: &Kek, load: Load<'_>) -> Result<Prepared, StoreError> {
+fn copy(
+    disk: &Arc<dyn Disk>,
+    kek: &Kek,
+    load: RowLoader<'_>,
+) -> Result<PreparedGeneration, StoreError> {
     let db = OldDatabase::open(&**disk, STORE, true)?;
     let header = db.header()?;
     let cipher =
@@ -73,14 +80,14 @@ fn copy(disk: &Arc<dyn Disk>, kek: &Kek, load: Load<'_>) -> Result<Prepared, Sto
     let (changes, own) = (read_log(&db, &cipher, &tip)?, read_own(&db, &cipher, &tip)?);
     let sealed_for = SealedFor { number: tip.key_number, locked: header.locked };
     let key = GenerationKey::new(header.identity, 1, kek, sealed_for)?;
-    let mut draft = Draft::new(disk.clone(), key, None)?;
+    let mut draft = DraftGeneration::new(disk.clone(), key, None)?;
     db.each(ROWS, tip.rows, |hash, sealed| {
         let mut sealed = sealed.to_vec();
         let opened = cipher.open_named("row", &hash, &mut sealed);
         let (key, value) = opened.ok_or_else(|| db.damaged("a state row does not open"))?;
         load(key, value).map_err(|error| StoreError::io("read", &db.name, &error))?;
         let [key, value] = [key, value].map(Bytes::copy_from_slice);
-        draft.put(Row { key, value: Some(value), again: false }).map(drop)
+        draft.put(EncodedRow { key, value: Some(value), again: false }).map(drop)
     })?;
     draft.complete(tip.applied, &own, changes)
 }
@@ -96,8 +103,8 @@ fn read_mark(disk: &dyn Disk, file: &str, cipher: &OldCipher) -> Result<u64, Sto
         .ok_or_else(|| StoreError::damaged(&name, "its number is not authentic"))
 }
 
-fn read_log(db: &OldDatabase, cipher: &OldCipher, tip: &Tip) -> Result<Vec<Change>, StoreError> {
-    let mut changes = Vec::from_iter(tip.purged.map(Change::Purge));
+fn read_log(db: &OldDatabase, cipher: &OldCipher, tip: &Tip) -> Result<Vec<LogChange>, StoreError> {
+    let mut changes = Vec::from_iter(tip.purged.map(LogChange::Purge));
     let mut expected = tip.log_first..;
     db.each(LOG, tip.log_len, |index, sealed| {
         let mut sealed = sealed.to_vec();
@@ -107,12 +114,12 @@ fn read_log(db: &OldDatabase, cipher: &OldCipher, tip: &Tip) -> Result<Vec<Chang
         if expected.next() != Some(index) {
             return Err(db.damaged(format!("log entry {index} is out of place")));
         }
-        let (position, data) = (Position { term, index }, Bytes::copy_from_slice(data));
-        changes.push(Change::Entry(LogRow { position, data }));
+        let (position, data) = (LogPosition { term, index }, Bytes::copy_from_slice(data));
+        changes.push(LogChange::Entry(LogRow { position, data }));
         Ok(())
     })?;
-    changes.extend(tip.vote.clone().map(Change::Vote));
-    changes.push(Change::Reached(Reached { committed: tip.committed, applied: None }));
+    changes.extend(tip.vote.clone().map(LogChange::Vote));
+    changes.push(LogChange::Reached(LogProgress { committed: tip.committed, applied: None }));
     Ok(changes)
 }
 

@@ -9,7 +9,7 @@ use keyhole_domain::{
 
 /// All that was found out for one list.
 #[derive(Debug, Clone, Default)]
-pub struct Facts {
+pub struct ProblemFacts {
     /// The time of the list.
     pub now: Timestamp,
     /// `None` if the caller may not see the cluster as a whole.

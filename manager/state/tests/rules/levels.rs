@@ -7,11 +7,11 @@ use keyhole_domain::{
 
 use super::*;
 
-fn raise(cluster: &mut Cluster, level: u32, members: &[u64]) -> Result<Applied, Rejected> {
+fn raise(cluster: &mut Cluster, level: u32, members: &[u64]) -> Result<CommandEffects, Rejection> {
     cluster.run(Command::RaiseLevel { level, members: members.iter().copied().collect() })
 }
 
-fn note(cluster: &mut Cluster, node: u8, level: u32) -> Result<Applied, Rejected> {
+fn note(cluster: &mut Cluster, node: u8, level: u32) -> Result<CommandEffects, Rejection> {
     cluster.run(Command::NoteLevel { node: NodeId::from_entropy(id(node)), level })
 }
 
@@ -27,11 +27,11 @@ fn the_level_rises_only_with_all_members_and_never_falls() {
     let mut cluster = Cluster::new();
     assert_eq!(cluster.state.level(), 0, "older managers have created the cluster");
     cluster.manager(2, &[1]).unwrap();
-    assert_eq!(raise(&mut cluster, 1, &[1]), Err(Rejected::LevelRaced));
-    assert_eq!(raise(&mut cluster, 1, &[1, 2, 3]), Err(Rejected::LevelRaced));
+    assert_eq!(raise(&mut cluster, 1, &[1]), Err(Rejection::LevelRaced));
+    assert_eq!(raise(&mut cluster, 1, &[1, 2, 3]), Err(Rejection::LevelRaced));
     raise(&mut cluster, 1, &[1, 2]).unwrap();
     raise(&mut cluster, 1, &[1, 2]).unwrap();
-    let falls = Rejected::LevelFalls { level: 0, current: 1 };
+    let falls = Rejection::LevelFalls { level: 0, current: 1 };
     assert_eq!(raise(&mut cluster, 0, &[1, 2]), Err(falls));
     assert_eq!(cluster.state.level(), 1);
 }
@@ -102,7 +102,7 @@ fn a_rollback_goes_back_to_the_version_that_was_current_before() {
                 cluster.rotate(1, version).unwrap();
                 assert_eq!(to(&mut cluster), Ok(1), "from {version}");
             }
-            assert!(matches!(to(&mut cluster), Err(Rejected::NothingBefore { .. })));
+            assert!(matches!(to(&mut cluster), Err(Rejection::NothingBefore { .. })));
         }
     }
 }
@@ -170,10 +170,10 @@ fn at_the_quota_a_value_can_be_rotated_to_one_that_is_not_larger() {
             value: value(size),
         }],
     };
-    assert!(matches!(cluster.run(rotate(2, 1)), Err(Rejected::Quota { .. })));
+    assert!(matches!(cluster.run(rotate(2, 1)), Err(Rejection::Quota { .. })));
     raise(&mut cluster, 1, &[1]).unwrap();
-    assert!(matches!(cluster.run(rotate(2, 2)), Err(Rejected::Quota { .. })));
+    assert!(matches!(cluster.run(rotate(2, 2)), Err(Rejection::Quota { .. })));
     cluster.run(rotate(2, 1)).unwrap();
     // Pinned versions are never dropped, so there is a limit here, too.
-    assert!(matches!(cluster.run(rotate(3, 1)), Err(Rejected::Quota { .. })));
+    assert!(matches!(cluster.run(rotate(3, 1)), Err(Rejection::Quota { .. })));
 }

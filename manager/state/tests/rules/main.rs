@@ -60,7 +60,7 @@ impl Cluster {
         cluster
     }
 
-    fn run(&mut self, command: Command) -> Result<Applied, Rejected> {
+    fn run(&mut self, command: Command) -> Result<CommandEffects, Rejection> {
         let result = self.run_unchecked(command);
         self.state.invariants().unwrap();
         result
@@ -68,24 +68,24 @@ impl Cluster {
 
     /// Runs a command without checking the invariants. A test with thousands of commands needs
     /// this, because each check goes through the whole state.
-    fn run_unchecked(&mut self, command: Command) -> Result<Applied, Rejected> {
+    fn run_unchecked(&mut self, command: Command) -> Result<CommandEffects, Rejection> {
         self.index += 1;
         let actor = Actor::Local { uid: 0, gid: 0, pid: 1 };
         self.state
             .apply(self.index, &Envelope { at: Timestamp(self.index), actor, via: 1, command })
     }
 
-    fn manager(&mut self, number: u64, epochs: &[u32]) -> Result<Applied, Rejected> {
+    fn manager(&mut self, number: u64, epochs: &[u32]) -> Result<CommandEffects, Rejection> {
         let member = fixture::member(u8::try_from(number).unwrap());
         self.run(Command::AddMember { member, keys: keys(epochs) })
     }
 
-    fn create(&mut self, n: u8, name: &str) -> Result<Applied, Rejected> {
+    fn create(&mut self, n: u8, name: &str) -> Result<CommandEffects, Rejection> {
         let (id, name) = (SecretId::from_entropy(id(n)), name.parse().unwrap());
         self.run(Command::CreateSecret { id, name, labels: Labels::default(), value: value(1) })
     }
 
-    fn rotate(&mut self, n: u8, to: u64) -> Result<Applied, Rejected> {
+    fn rotate(&mut self, n: u8, to: u64) -> Result<CommandEffects, Rejection> {
         let item = RotateItem {
             id: SecretId::from_entropy(id(n)),
             version: Version::new(to).unwrap(),
@@ -99,7 +99,7 @@ impl Cluster {
         n: u8,
         grants: Vec<GrantRequest>,
         on: &[&str],
-    ) -> Result<Applied, Rejected> {
+    ) -> Result<CommandEffects, Rejection> {
         self.run(Command::CreateService {
             id: ServiceId::from_entropy(id(n)),
             name: format!("service{n}").parse().unwrap(),
@@ -111,7 +111,7 @@ impl Cluster {
         })
     }
 
-    fn update(&mut self, n: u8, grants: Vec<GrantRequest>) -> Result<Applied, Rejected> {
+    fn update(&mut self, n: u8, grants: Vec<GrantRequest>) -> Result<CommandEffects, Rejection> {
         let id = ServiceId::from_entropy(id(n));
         let expected = self.state.services()[&id].index;
         let labels = Labels::default();
@@ -123,7 +123,7 @@ impl Cluster {
         })
     }
 
-    fn claim(&mut self, task: u8, service: u8, node: u8) -> Result<Applied, Rejected> {
+    fn claim(&mut self, task: u8, service: u8, node: u8) -> Result<CommandEffects, Rejection> {
         self.run(Command::ClaimTask {
             id: TaskId::from_entropy(id(task)),
             service: ServiceId::from_entropy(id(service)),
@@ -137,7 +137,7 @@ impl Cluster {
         self.run(Command::JoinNode { id, hostname: format!("host{n}") }).unwrap();
     }
 
-    fn remove(&mut self, n: u8) -> Result<Applied, Rejected> {
+    fn remove(&mut self, n: u8) -> Result<CommandEffects, Rejection> {
         self.run(Command::RemoveSecret { id: SecretId::from_entropy(id(n)) })
     }
 
@@ -153,7 +153,7 @@ fn a_secret_in_use_cannot_be_removed_and_the_error_names_the_services() {
     cluster.serve(1, vec![grant(1, "a", None)], &[]).unwrap();
     cluster.serve(2, vec![grant(1, "b", None)], &[]).unwrap();
     let error = cluster.remove(1).unwrap_err();
-    assert_eq!(error.kind(), Kind::FailedPrecondition);
+    assert_eq!(error.kind(), RejectionKind::FailedPrecondition);
     let text = error.to_string();
     assert!(text.contains("'db'") && text.contains("service1, service2"), "{text}");
 }
@@ -164,7 +164,7 @@ fn the_previous_spec_keeps_a_secret_in_use_so_that_rollback_never_breaks() {
     cluster.create(1, "db").unwrap();
     cluster.serve(1, vec![grant(1, "a", None)], &[]).unwrap();
     cluster.update(1, vec![]).unwrap();
-    assert!(matches!(cluster.remove(1), Err(Rejected::InUse { .. })));
+    assert!(matches!(cluster.remove(1), Err(Rejection::InUse { .. })));
     cluster.run(Command::RollbackService { id: ServiceId::from_entropy(id(1)) }).unwrap();
     cluster.update(1, vec![]).unwrap();
     cluster.update(1, vec![]).unwrap();
@@ -175,7 +175,7 @@ fn the_previous_spec_keeps_a_secret_in_use_so_that_rollback_never_breaks() {
 fn names_are_unique_and_case_sensitive() {
     let mut cluster = Cluster::new();
     cluster.create(1, "db").unwrap();
-    assert_eq!(cluster.create(2, "db").unwrap_err().kind(), Kind::AlreadyExists);
+    assert_eq!(cluster.create(2, "db").unwrap_err().kind(), RejectionKind::AlreadyExists);
     cluster.create(2, "DB").unwrap();
 }
 
@@ -183,8 +183,8 @@ fn names_are_unique_and_case_sensitive() {
 fn a_value_sealed_for_another_version_is_refused() {
     let mut cluster = Cluster::new();
     cluster.create(1, "db").unwrap();
-    assert!(matches!(cluster.rotate(1, 3), Err(Rejected::VersionRaced { .. })));
-    assert!(matches!(cluster.rotate(1, 1), Err(Rejected::VersionRaced { .. })));
+    assert!(matches!(cluster.rotate(1, 3), Err(Rejection::VersionRaced { .. })));
+    assert!(matches!(cluster.rotate(1, 1), Err(Rejection::VersionRaced { .. })));
     cluster.rotate(1, 2).unwrap();
     assert_eq!(cluster.secret(1).current.get(), 2);
 }
@@ -214,10 +214,10 @@ fn rollback_moves_current_and_numbers_are_never_reused() {
     let back = |to| Command::RollbackSecret { id: SecretId::from_entropy(id(1)), to };
     cluster.run(back(None)).unwrap();
     assert_eq!(cluster.secret(1).current, Version::FIRST);
-    assert!(matches!(cluster.run(back(None)), Err(Rejected::NothingBefore { .. })));
+    assert!(matches!(cluster.run(back(None)), Err(Rejection::NothingBefore { .. })));
     let missing = cluster.run(back(Version::new(7))).unwrap_err();
     assert!(missing.to_string().contains("kept versions: 1, 2"), "{missing}");
-    assert!(matches!(cluster.rotate(1, 2), Err(Rejected::VersionRaced { .. })));
+    assert!(matches!(cluster.rotate(1, 2), Err(Rejection::VersionRaced { .. })));
     cluster.rotate(1, 3).unwrap();
     assert_eq!(cluster.secret(1).current.get(), 3);
 }
@@ -262,7 +262,7 @@ fn targets_conflict_after_normalising() {
     cluster.create(1, "db").unwrap();
     for (a, b) in [("foo", "/run/secrets/foo"), ("a//b", "a/b"), ("a", "a/b")] {
         let result = cluster.serve(1, vec![grant(1, a, None), grant(1, b, None)], &[]);
-        assert!(matches!(result, Err(Rejected::TargetConflict { .. })), "{a} {b}");
+        assert!(matches!(result, Err(Rejection::TargetConflict { .. })), "{a} {b}");
     }
     cluster.serve(1, vec![grant(1, "a", None), grant(1, "b", None)], &[]).unwrap();
 }
@@ -278,7 +278,7 @@ fn constraints_have_a_limit_in_number_and_in_bytes() {
     for (n, texts) in (1..).zip([&numbered[..], &[long][..]]) {
         let texts: Vec<_> = texts.iter().map(String::as_str).collect();
         let refused = cluster.serve(n, vec![], &texts).unwrap_err();
-        assert!(matches!(refused, Rejected::TooManyConstraints { .. }), "{refused}");
+        assert!(matches!(refused, Rejection::TooManyConstraints { .. }), "{refused}");
     }
     let texts: Vec<_> = numbered[..128].iter().map(String::as_str).collect();
     cluster.serve(1, vec![], &texts).unwrap();
@@ -293,7 +293,7 @@ fn constraints_have_a_limit_in_number_and_in_bytes() {
             constraints: of(&numbered),
         },
     });
-    assert!(matches!(refused, Err(Rejected::TooManyConstraints { count: 129, .. })));
+    assert!(matches!(refused, Err(Rejection::TooManyConstraints { count: 129, .. })));
 }
 
 #[test]
@@ -307,7 +307,7 @@ fn a_node_that_may_not_hold_a_service_gets_nothing_and_its_task_says_why() {
     assert!(reason.contains("host1") && reason.contains("node.hostname==other"), "{reason}");
     assert!(cluster.state.assignment(NodeId::from_entropy(id(1))).tasks.is_empty());
     let task = &cluster.state.tasks()[&TaskId::from_entropy(id(1))];
-    assert_eq!(cluster.state.standing(task), Standing::Rejected(reason));
+    assert_eq!(cluster.state.standing(task), TaskStanding::Rejected(reason));
 }
 
 #[test]
@@ -367,7 +367,7 @@ fn labels_and_specs_made_of_what_is_no_more_are_refused() {
     {
         cluster.run(first).unwrap();
         let refused = cluster.run(second).unwrap_err();
-        assert!(matches!(refused, Rejected::OutOfSequence { .. }), "{refused}");
+        assert!(matches!(refused, Rejection::OutOfSequence { .. }), "{refused}");
         assert!(refused.to_string().contains(kind), "{refused}");
     }
     let state = &cluster.state;
@@ -391,7 +391,7 @@ fn a_removed_node_gets_nothing() {
     let applied = cluster.run(Command::RemoveNode { id: on }).unwrap();
     assert!(applied.nodes.contains(&on));
     assert!(cluster.state.assignment(on).tasks.is_empty());
-    assert!(matches!(cluster.claim(2, 1, 1), Err(Rejected::NotAMember { .. })));
+    assert!(matches!(cluster.claim(2, 1, 1), Err(Rejection::NotAMember { .. })));
 }
 
 #[test]
@@ -403,8 +403,8 @@ fn nobody_ends_or_takes_over_another_nodes_task() {
     cluster.claim(1, 1, 1).unwrap();
     let (task, other) = (TaskId::from_entropy(id(1)), NodeId::from_entropy(id(2)));
     let end = Command::EndTask { id: task, node: other, reason: "mine".into() };
-    assert!(matches!(cluster.run(end), Err(Rejected::NotYourTask { .. })));
-    assert!(matches!(cluster.claim(1, 1, 2), Err(Rejected::IdTaken { .. })));
+    assert!(matches!(cluster.run(end), Err(Rejection::NotYourTask { .. })));
+    assert!(matches!(cluster.claim(1, 1, 2), Err(Rejection::IdTaken { .. })));
 }
 
 /// A node's list of its tasks may be applied late. By then, the node may have claimed more tasks.
@@ -458,10 +458,10 @@ fn a_task_that_was_only_missed_is_taken_up_again_and_one_that_ended_is_not() {
     assert_eq!(cluster.state.assignment(node).tasks.len(), 1);
     cluster.run(late).unwrap();
     cluster.join(2);
-    assert!(matches!(cluster.claim(1, 1, 2), Err(Rejected::IdTaken { .. })), "it is not theirs");
+    assert!(matches!(cluster.claim(1, 1, 2), Err(Rejection::IdTaken { .. })), "it is not theirs");
     cluster.claim(1, 1, 1).unwrap();
     cluster.run(Command::EndTask { id: one, node, reason: "it is over".into() }).unwrap();
-    assert!(matches!(cluster.claim(1, 1, 1), Err(Rejected::IdTaken { .. })));
+    assert!(matches!(cluster.claim(1, 1, 1), Err(Rejection::IdTaken { .. })));
 }
 
 /// Without a limit, somebody with a stolen node key could claim any number of tasks. All managers
@@ -479,7 +479,7 @@ fn a_node_has_so_many_tasks_at_a_time_and_no_more() {
         cluster.run_unchecked(claim(n)).unwrap();
     }
     let error = cluster.run(claim(4096)).unwrap_err();
-    assert!(matches!(error, Rejected::TooManyTasks { limit: 4096, .. }), "{error}");
+    assert!(matches!(error, Rejection::TooManyTasks { limit: 4096, .. }), "{error}");
     cluster.run(claim(0)).expect("it has that one");
     let end = Command::EndTask { id: number(0), node, reason: String::new() };
     cluster.run(end).unwrap();
@@ -496,8 +496,8 @@ fn the_quota_counts_every_kept_version() {
     cluster.run(quota(2)).unwrap();
     cluster.rotate(1, 2).unwrap();
     let error = cluster.rotate(1, 3).unwrap_err();
-    assert_eq!(error.kind(), Kind::ResourceExhausted);
-    assert!(matches!(cluster.run(quota(1)), Err(Rejected::QuotaBelowUse { .. })));
+    assert_eq!(error.kind(), RejectionKind::ResourceExhausted);
+    assert!(matches!(cluster.run(quota(1)), Err(Rejection::QuotaBelowUse { .. })));
 }
 
 #[test]

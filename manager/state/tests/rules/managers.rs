@@ -6,15 +6,15 @@ use super::*;
 fn a_manager_gets_the_next_number_and_seals_of_all_keys() {
     let mut cluster = Cluster::new();
     cluster.manager(2, &[1]).unwrap();
-    assert!(matches!(cluster.manager(2, &[1]), Err(Rejected::IdTaken { .. })), "the same one");
-    assert!(matches!(cluster.manager(4, &[1]), Err(Rejected::IdTaken { .. })), "not the next");
+    assert!(matches!(cluster.manager(2, &[1]), Err(Rejection::IdTaken { .. })), "the same one");
+    assert!(matches!(cluster.manager(4, &[1]), Err(Rejection::IdTaken { .. })), "not the next");
     for epochs in [&[][..], &[2], &[1, 2]] {
-        assert!(matches!(cluster.manager(3, epochs), Err(Rejected::KeysRaced { id: 3 })));
+        assert!(matches!(cluster.manager(3, epochs), Err(Rejection::KeysRaced { id: 3 })));
     }
     assert_eq!(cluster.state.voters(), [1, 2].into());
     // The Raft id of a removed manager is never reused.
     cluster.run(Command::RemoveMember { id: 2, voters: [].into() }).unwrap();
-    assert!(matches!(cluster.manager(2, &[1]), Err(Rejected::IdTaken { .. })));
+    assert!(matches!(cluster.manager(2, &[1]), Err(Rejection::IdTaken { .. })));
     cluster.manager(3, &[1]).unwrap();
     assert_eq!(cluster.state.voters(), [1, 3].into());
 }
@@ -35,7 +35,7 @@ fn removed_managers_are_remembered_and_never_come_back() {
     back.id = 3;
     let refused = cluster.run(Command::AddMember { member: back, keys: keys(&[1]) });
     assert!(
-        matches!(refused, Err(Rejected::IdTaken { .. })),
+        matches!(refused, Err(Rejection::IdTaken { .. })),
         "its certificate is refused everywhere"
     );
 }
@@ -45,20 +45,20 @@ fn the_last_vote_is_never_given_away() {
     let mut cluster = Cluster::new();
     assert!(matches!(
         cluster.run(Command::RemoveMember { id: 1, voters: [].into() }),
-        Err(Rejected::LastVoter { id: 1 })
+        Err(Rejection::LastVoter { id: 1 })
     ));
     cluster.manager(2, &[1]).unwrap();
     cluster.run(Command::DemoteMember { id: 2, voters: [].into() }).unwrap();
     let demote = Command::DemoteMember { id: 1, voters: [].into() };
-    assert!(matches!(cluster.run(demote.clone()), Err(Rejected::LastVoter { id: 1 })));
+    assert!(matches!(cluster.run(demote.clone()), Err(Rejection::LastVoter { id: 1 })));
     cluster.run(Command::PromoteMember { id: 2, keys: keys(&[1]) }).unwrap();
     cluster.run(demote).unwrap();
     assert_eq!(cluster.state.voters(), [2].into());
     let unknown = Command::PromoteMember { id: 9, keys: keys(&[1]) };
-    assert!(matches!(cluster.run(unknown), Err(Rejected::NoMember { id: 9 })));
+    assert!(matches!(cluster.run(unknown), Err(Rejection::NoMember { id: 9 })));
     assert!(matches!(
         cluster.run(Command::RemoveMember { id: 9, voters: [].into() }),
-        Err(Rejected::NoMember { id: 9 })
+        Err(Rejection::NoMember { id: 9 })
     ));
 }
 
@@ -74,7 +74,7 @@ fn a_removal_that_would_lose_the_quorum_is_refused_with_the_numbers() {
     // Without manager 5 there are four voters. Three of them must be reachable.
     state.quorum_without(5, &all, &set(&[1, 2, 3])).unwrap();
     let refused = state.quorum_without(1, &all, &set(&[1, 2, 3])).unwrap_err();
-    assert_eq!(refused, Rejected::QuorumLost { id: 1, left: 4, needed: 3, have: 2 });
+    assert_eq!(refused, Rejection::QuorumLost { id: 1, left: 4, needed: 3, have: 2 });
     // Manager 5 does not vote in Raft yet, so it is not needed for the quorum.
     state.quorum_without(5, &set(&[1, 2]), &set(&[1])).unwrap();
     // The state now removes managers 1 and 2, but Raft still counts them as voters.
@@ -82,7 +82,7 @@ fn a_removal_that_would_lose_the_quorum_is_refused_with_the_numbers() {
         cluster.run(Command::RemoveMember { id, voters: [].into() }).unwrap();
     }
     let refused = cluster.state.quorum_without(3, &all, &set(&[1, 2, 3, 4])).unwrap_err();
-    assert_eq!(refused, Rejected::QuorumLost { id: 3, left: 2, needed: 2, have: 1 });
+    assert_eq!(refused, Rejection::QuorumLost { id: 3, left: 2, needed: 2, have: 1 });
 }
 
 /// Two removals are checked against the same five voters. After the first removal, the check for
@@ -105,7 +105,7 @@ fn two_removals_that_were_decided_on_the_same_voters_are_not_both_done() {
         }
         cluster.run(without(3)).unwrap();
         let before = cluster.state.clone();
-        assert_eq!(cluster.run(without(4)).unwrap_err(), Rejected::VotersChanged { id: 4 });
+        assert_eq!(cluster.run(without(4)).unwrap_err(), Rejection::VotersChanged { id: 4 });
         assert_eq!(cluster.state.voters(), before.voters());
         // With the new set of voters, the command passes. An empty set skips the check.
         let voters = cluster.state.voters();
@@ -210,9 +210,9 @@ fn a_restored_cluster_has_its_data_and_new_keys() {
     cluster.create(1, "a").unwrap();
     let before = cluster.state.clone();
     let error = cluster.run(restoration(2, 1, 1000)).unwrap_err();
-    assert!(matches!(error, Rejected::IdTaken { .. }), "{error}");
+    assert!(matches!(error, Rejection::IdTaken { .. }), "{error}");
     let error = cluster.run(restoration(3, 2, 1000)).unwrap_err();
-    assert!(matches!(error, Rejected::Epoch { given: 1, .. }), "its value is under another key");
+    assert!(matches!(error, Rejection::Epoch { given: 1, .. }), "its value is under another key");
     cluster.run(restoration(3, 1, 1000)).unwrap();
     assert_eq!(cluster.state.secrets(), before.secrets());
     assert!(cluster.state.members().keys().eq(&[3]));
@@ -313,11 +313,11 @@ fn a_forced_cluster_has_one_member_and_no_seals_for_others() {
     cluster.manager(2, &[1]).unwrap();
     cluster.manager(3, &[1]).unwrap();
     let error = cluster.run(Command::ForceNewCluster { member: 4 }).unwrap_err();
-    assert!(matches!(error, Rejected::NoMember { id: 4 }), "{error}");
+    assert!(matches!(error, Rejection::NoMember { id: 4 }), "{error}");
     cluster.run(Command::NoteAuditHead { member: 1, seq: 1, hash: [1; 32] }).unwrap();
     cluster.run(Command::DemoteMember { id: 3, voters: [].into() }).unwrap();
     let error = cluster.run(Command::ForceNewCluster { member: 3 }).unwrap_err();
-    assert!(matches!(error, Rejected::NoKeys { id: 3 }), "who does not vote has no keys: {error}");
+    assert!(matches!(error, Rejection::NoKeys { id: 3 }), "who does not vote has no keys: {error}");
     cluster.run(Command::PromoteMember { id: 3, keys: keys(&[1]) }).unwrap();
     let applied = cluster.run(Command::ForceNewCluster { member: 3 }).unwrap();
     assert!(cluster.state.members().keys().eq(&[3]) && cluster.state.members()[&3].voter);
@@ -404,7 +404,7 @@ fn a_new_ca_follows_the_one_before_and_ends_it_when_all_have_its_certificates() 
         new_ca(1, first, &[1, 2, 3]),
     ] {
         let error = cluster.run(raced).unwrap_err();
-        assert!(matches!(error, Rejected::CaRaced { current: 0, .. }), "{error}");
+        assert!(matches!(error, Rejection::CaRaced { current: 0, .. }), "{error}");
     }
     let sync = |ca_number| Command::SyncTasks { node, live: vec![], seen: None, ca_number };
     cluster.run(sync(0)).unwrap();
@@ -428,7 +428,7 @@ fn a_new_ca_follows_the_one_before_and_ends_it_when_all_have_its_certificates() 
     // A joining manager needs the key of the current root CA. Copies of the previous CA's key are
     // refused.
     let raced = cluster.manager(3, &[1]);
-    assert!(matches!(raced, Err(Rejected::KeysRaced { id: 3 })), "those are of the CA before");
+    assert!(matches!(raced, Err(Rejection::KeysRaced { id: 3 })), "those are of the CA before");
     cluster.run(sync(0)).unwrap();
     cluster.run(Command::NoteCertificate { member: 1, ca_number: 0 }).unwrap();
     assert_eq!(cluster.state.former_certificates(), 3, "those were of the CA before");
@@ -460,7 +460,7 @@ fn a_manager_is_named_by_id_host_address_or_number() {
     }
     for text in ["", "m9", "9"] {
         let missing = cluster.state.find_member(text).unwrap_err();
-        assert!(matches!(missing, Rejected::NotFound { .. }), "{text:?}: {missing}");
+        assert!(matches!(missing, Rejection::NotFound { .. }), "{text:?}: {missing}");
     }
 }
 
@@ -494,7 +494,7 @@ fn a_manager_passes_on_only_what_its_caller_may() {
     };
     let address = |id| change(id, ClusterChange::default());
     let settings = [
-        ClusterChange { unconstrained: Some(Unconstrained::Allow), ..Default::default() },
+        ClusterChange { unconstrained: Some(UnconstrainedPolicy::Allow), ..Default::default() },
         ClusterChange { quota_bytes: Some(1), ..Default::default() },
         ClusterChange { certificate_seconds: Some(1), ..Default::default() },
     ];
@@ -563,7 +563,7 @@ fn an_old_key_goes_with_its_last_value() {
     cluster.rotate(2, 2).unwrap();
     for (epoch, holders) in [(1, &[1][..]), (3, &[1]), (2, &[]), (2, &[1, 2])] {
         let raced = cluster.run(new_key(epoch, holders)).unwrap_err();
-        assert!(matches!(raced, Rejected::KeyringRaced { current: 1, .. }), "{epoch} {holders:?}");
+        assert!(matches!(raced, Rejection::KeyringRaced { current: 1, .. }), "{epoch} {holders:?}");
     }
     let since = |cluster: &Cluster| cluster.state.cluster().unwrap().keys_since;
     assert_eq!(since(&cluster), None, "from the beginning");
@@ -573,7 +573,7 @@ fn an_old_key_goes_with_its_last_value() {
     // have to stay as long as the token.
     let token = TokenRecord { hash: [7; 32], salt: [0; 32], epoch: 1 };
     let raced = cluster.run(Command::RotateToken { role: TokenRole::Worker, token }).unwrap_err();
-    assert_eq!(raced, Rejected::KeyringRaced { given: 1, current: 2 });
+    assert_eq!(raced, Rejection::KeyringRaced { given: 1, current: 2 });
     assert_eq!(cluster.state.values_under_old_keys(), 3);
     assert!(cluster.create(3, "c").is_err(), "what is sealed under the old key comes too late");
     let next = |cluster: &Cluster| cluster.state.next_to_reseal(None, 2, 1 << 20);
@@ -637,15 +637,15 @@ fn heads_of_the_audit_rise_and_old_ones_are_thinned() {
     assert!(gap < Some(100), "and old ones in between: {kept:?}");
     for seq in [1000, 7] {
         let refused = cluster.run(note(seq)).unwrap_err();
-        assert_eq!(refused, Rejected::AuditWentBack { member: 1, seq, noted: 1000 });
+        assert_eq!(refused, Rejection::AuditWentBack { member: 1, seq, noted: 1000 });
     }
     for seq in 1..=1000 {
         cluster.run(note((1 << 60) + seq)).unwrap();
     }
     let kept = cluster.state.audit_heads(1);
     assert!((0..10).all(|bit| kept.iter().any(|head| head.seq == 1 << bit)), "a flood: {kept:?}");
-    assert_eq!(cluster.run(head(2)).unwrap_err(), Rejected::NoMember { id: 2 });
+    assert_eq!(cluster.run(head(2)).unwrap_err(), Rejection::NoMember { id: 2 });
     let envelope =
         Envelope { at: Timestamp(1), actor: Actor::Manager(1), via: 1, command: note(1001) };
-    assert_eq!(audit(1, &envelope, Vec::new(), &Err(Rejected::NotInitialised)), None);
+    assert_eq!(audit(1, &envelope, Vec::new(), &Err(Rejection::NotInitialised)), None);
 }

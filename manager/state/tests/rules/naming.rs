@@ -9,7 +9,7 @@ fn objects_are_found_by_id_then_name_then_unique_prefix() {
     cluster.create(1, "db").unwrap();
     cluster.create(2, "other").unwrap();
     let first = cluster.secret(1).id;
-    let find = |text: &str| cluster.state.find_secret(text, Intent::Show);
+    let find = |text: &str| cluster.state.find_secret(text, LookupIntent::Show);
     assert_eq!(find("db").unwrap().id, first);
     assert_eq!(find(first.as_str()).unwrap().id, first);
     let ids: Vec<String> = cluster.state.secrets().keys().map(ToString::to_string).collect();
@@ -18,10 +18,10 @@ fn objects_are_found_by_id_then_name_then_unique_prefix() {
     assert_eq!(find(&ids[0][..=shared]).unwrap().id.to_string(), ids[0]);
     assert_eq!(find(&ids[1][..=shared]).unwrap().id.to_string(), ids[1]);
     let error = find(&ids[0][..shared]).unwrap_err();
-    assert!(matches!(error, Rejected::Ambiguous { count: 2, .. }), "{error}");
+    assert!(matches!(error, Rejection::Ambiguous { count: 2, .. }), "{error}");
     let longer = format!("{first}0");
     for text in ["", "d", "no such", "\0", "é", "A", &longer] {
-        assert_eq!(find(text).unwrap_err().kind(), Kind::NotFound, "{text:?}");
+        assert_eq!(find(text).unwrap_err().kind(), RejectionKind::NotFound, "{text:?}");
     }
 }
 
@@ -35,7 +35,7 @@ fn a_word_that_begins_an_id_changes_and_grants_nothing() {
     let node = NodeId::from_entropy(id(1));
     cluster.run(Command::JoinNode { id: node, hostname: "alpha".into() }).unwrap();
     let state = &cluster.state;
-    let found = |kind: &str, text: &str, intent: Intent| match kind {
+    let found = |kind: &str, text: &str, intent: LookupIntent| match kind {
         "secret" => state.find_secret(text, intent).map(|found| found.id.to_string()),
         "service" => state.find_service(text, intent).map(|found| found.id.to_string()),
         "node" => state.find_node(text, intent).map(|found| found.id.to_string()),
@@ -48,11 +48,11 @@ fn a_word_that_begins_an_id_changes_and_grants_nothing() {
         ("manager", "m2", state.members()[&2].node.as_str()),
     ] {
         for text in [name, id, &id[..12]] {
-            assert_eq!(found(kind, text, Intent::Change).unwrap(), id, "{kind} {text}");
+            assert_eq!(found(kind, text, LookupIntent::Change).unwrap(), id, "{kind} {text}");
         }
         for text in [&id[..1], &id[..11]] {
-            let refused = found(kind, text, Intent::Change).unwrap_err();
-            assert_eq!(refused.kind(), Kind::NotFound, "{kind} {text}");
+            let refused = found(kind, text, LookupIntent::Change).unwrap_err();
+            assert_eq!(refused.kind(), RejectionKind::NotFound, "{kind} {text}");
             let told = format!(
                 "{kind} {text} not found: it is only the beginning of an id; give the name, or at least 12 characters \
                  of the id"
@@ -60,10 +60,10 @@ fn a_word_that_begins_an_id_changes_and_grants_nothing() {
             assert_eq!(refused.to_string(), told);
         }
         if kind != "manager" {
-            assert_eq!(found(kind, &id[..1], Intent::Show).unwrap(), id, "{kind}");
-            assert_eq!(found(kind, name, Intent::Grant).unwrap(), id, "{kind}");
-            assert_eq!(found(kind, id, Intent::Grant).unwrap(), id, "{kind}");
-            let refused = found(kind, &id[..24], Intent::Grant).unwrap_err().to_string();
+            assert_eq!(found(kind, &id[..1], LookupIntent::Show).unwrap(), id, "{kind}");
+            assert_eq!(found(kind, name, LookupIntent::Grant).unwrap(), id, "{kind}");
+            assert_eq!(found(kind, id, LookupIntent::Grant).unwrap(), id, "{kind}");
+            let refused = found(kind, &id[..24], LookupIntent::Grant).unwrap_err().to_string();
             assert!(refused.ends_with("give the name, or the whole id"), "{refused}");
         }
     }

@@ -29,7 +29,7 @@ fn update(
     cluster: &mut Cluster,
     grants: Vec<GrantRequest>,
     running: RunningTasks,
-) -> Result<Applied, Rejected> {
+) -> Result<CommandEffects, Rejection> {
     let Service { id, index: expected, .. } = *service(cluster);
     let labels = Labels::default();
     cluster.run(Command::UpdateService {
@@ -40,7 +40,7 @@ fn update(
     })
 }
 
-fn end(cluster: &mut Cluster, task: u8, node: u8) -> Result<Applied, Rejected> {
+fn end(cluster: &mut Cluster, task: u8, node: u8) -> Result<CommandEffects, Rejection> {
     let node = NodeId::from_entropy(id(node));
     cluster.run(Command::EndTask { id: TaskId::from_entropy(id(task)), node, reason: "end".into() })
 }
@@ -67,7 +67,7 @@ fn a_running_task_keeps_its_grants_and_their_secrets_until_it_ends() {
         [1, 2, 3].map(|task| files(&cluster, task)),
         [["key=s0:2"], ["key=s1:1"], ["key=s2:1"]]
     );
-    assert!(matches!(cluster.remove(0), Err(Rejected::InUse { .. })));
+    assert!(matches!(cluster.remove(0), Err(Rejection::InUse { .. })));
     end(&mut cluster, 1, 1).unwrap();
     cluster.remove(0).unwrap();
     cluster.run(Command::RemoveNode { id: NodeId::from_entropy(id(2)) }).unwrap();

@@ -18,7 +18,7 @@ fn version(number: u64) -> Version {
 }
 
 impl Cluster {
-    fn source(&mut self, step: SourceStep) -> Result<Applied, Rejected> {
+    fn source(&mut self, step: SourceStep) -> Result<CommandEffects, Rejection> {
         self.run(Command::RotateAtSource { id: db(), step })
     }
 
@@ -27,7 +27,12 @@ impl Cluster {
         self.state.revision()
     }
 
-    fn deliver(&mut self, run: Revision, credential: &str, to: u64) -> Result<Applied, Rejected> {
+    fn deliver(
+        &mut self,
+        run: Revision,
+        credential: &str,
+        to: u64,
+    ) -> Result<CommandEffects, Rejection> {
         let credential = credential.to_owned();
         self.source(SourceStep::Deliver { run, credential, version: version(to), value: value(1) })
     }
@@ -38,7 +43,7 @@ impl Cluster {
         self.deliver(run, credential, to).unwrap();
     }
 
-    fn end(&mut self, number: u64) -> Result<Applied, Rejected> {
+    fn end(&mut self, number: u64) -> Result<CommandEffects, Rejection> {
         self.source(SourceStep::Ending { version: version(number), now: false })?;
         self.source(SourceStep::Ended {
             version: version(number),
@@ -47,7 +52,7 @@ impl Cluster {
         })
     }
 
-    fn back(&mut self, to: Option<u64>) -> Result<Applied, Rejected> {
+    fn back(&mut self, to: Option<u64>) -> Result<CommandEffects, Rejection> {
         self.run(Command::RollbackSecret { id: db(), to: to.map(version) })
     }
 
@@ -63,7 +68,7 @@ fn only_the_newest_run_delivers_a_credential() {
     let slept = cluster.begin();
     cluster.renew("shop_a", 1);
     let refused = cluster.deliver(slept, "shop_a", 2);
-    assert_eq!(refused, Err(Rejected::OlderRun { name: "db".to_owned() }));
+    assert_eq!(refused, Err(Rejection::OlderRun { name: "db".to_owned() }));
     assert_eq!((cluster.secret(1).current, cluster.living()), (version(1), vec![(1, "shop_a")]));
 }
 
@@ -72,7 +77,7 @@ fn an_ended_credential_never_comes_back() {
     let mut cluster = new();
     cluster.renew("shop_a", 1);
     cluster.renew("shop_b", 2);
-    let ended = Err(Rejected::Ended { name: "db".to_owned(), version: version(1) });
+    let ended = Err(Rejection::Ended { name: "db".to_owned(), version: version(1) });
     // From the moment on in which the source may have ended it.
     cluster.source(SourceStep::Ending { version: version(1), now: false }).unwrap();
     assert_eq!((cluster.back(None), cluster.back(Some(1))), (ended.clone(), ended.clone()));
@@ -92,10 +97,10 @@ fn a_credential_is_not_delivered_while_it_ends() {
     cluster.source(SourceStep::Ending { version: version(1), now: false }).unwrap();
     let run = cluster.begin();
     cluster.source(SourceStep::Ending { version: version(1), now: false }).unwrap();
-    assert!(matches!(cluster.deliver(run, "shop_a", 3), Err(Rejected::OlderRun { .. })));
+    assert!(matches!(cluster.deliver(run, "shop_a", 3), Err(Rejection::OlderRun { .. })));
     // The other way round, the new password is safe from the rotator that comes too late.
     cluster.renew("shop_a", 3);
-    assert!(matches!(cluster.end(1), Err(Rejected::Ended { .. })));
+    assert!(matches!(cluster.end(1), Err(Rejection::Ended { .. })));
 }
 
 #[test]
@@ -104,7 +109,7 @@ fn a_rollback_in_the_middle_makes_the_new_credential_the_old_one() {
     cluster.renew("shop_a", 1);
     cluster.renew("shop_b", 2);
     cluster.back(None).unwrap();
-    assert!(matches!(cluster.end(1), Err(Rejected::StillCurrent { .. })));
+    assert!(matches!(cluster.end(1), Err(Rejection::StillCurrent { .. })));
     cluster.end(2).unwrap();
     assert_eq!(cluster.living(), [(1, "shop_a")]);
 }
@@ -115,7 +120,7 @@ fn a_pin_keeps_a_credential_unless_an_operator_wants_its_end() {
     cluster.renew("shop_a", 1);
     cluster.serve(1, vec![grant(1, "pw", Some(1))], &[]).unwrap();
     cluster.renew("shop_b", 2);
-    assert!(matches!(cluster.end(1), Err(Rejected::StillPinned { .. })));
+    assert!(matches!(cluster.end(1), Err(Rejection::StillPinned { .. })));
     cluster.source(SourceStep::Ending { version: version(1), now: true }).unwrap();
 }
 
@@ -126,7 +131,7 @@ fn after_a_leak_the_delivery_of_the_new_credential_ends_the_old_one() {
     cluster.run(Command::AskRotation { ids: vec![db()], now: true }).unwrap();
     cluster.renew("shop_b", 2);
     let life = |number| cluster.state.rotations()[&db()].credentials[&version(number)].life;
-    assert_eq!((life(1), life(2)), (Life::Ending { now: true }, Life::Living));
+    assert_eq!((life(1), life(2)), (CredentialLife::Ending { now: true }, CredentialLife::Living));
 }
 
 #[test]

@@ -12,10 +12,10 @@ use std::sync::Arc;
 use keyhole_domain::{Assignment, AssignmentDelta, DeltaError, Revision, TaskId, ValueKey};
 use keyhole_proto::v1;
 use keyhole_wire::records::{self, RecordError};
-use keyhole_wire::seal::{Aad, EdgeKeyPair, Info, SealError, StreamOpener};
+use keyhole_wire::seal::{Aad, EdgeKeyPair, SealError, SealInfo, StreamOpener};
 
-use crate::memory::values::{SealedInMemory, Values, ValuesError};
-use crate::serve::view_updater::Change;
+use crate::memory::values::{SealedInMemory, SealedValues, ValuesError};
+use crate::serve::view_updater::AssignmentChange;
 
 /// Why the node cannot use the rest of a stream. The node then opens another stream.
 #[derive(Debug, thiserror::Error)]
@@ -58,18 +58,18 @@ pub enum StreamError {
 pub fn follow(
     parts: impl IntoIterator<Item = v1::AssignmentPart>,
     keys: EdgeKeyPair,
-    info: Info,
-    values: &Values,
+    info: SealInfo,
+    values: &SealedValues,
 ) -> Result<(), StreamError> {
-    let mut assembly = Assembly::new(keys, info, Revision::default(), Arc::default());
+    let mut assembly = ChangeAssembly::new(keys, info, Revision::default(), Arc::default());
     parts.into_iter().try_for_each(|part| assembly.take(part, values).map(drop))
 }
 
 /// Builds complete changes from the parts of one stream.
 #[derive(Debug)]
-pub(super) struct Assembly {
+pub(super) struct ChangeAssembly {
     keys: EdgeKeyPair,
-    info: Info,
+    info: SealInfo,
     opener: Option<StreamOpener>,
     /// The assignment after the last complete change of this stream.
     base: Option<Arc<Assignment>>,
@@ -88,10 +88,15 @@ struct Partial {
     values: BTreeMap<ValueKey, (SealedInMemory, usize)>,
 }
 
-impl Assembly {
+impl ChangeAssembly {
     /// `seen` is the newest revision that this node has ever seen. `had` is the assignment that the
     /// node shows now.
-    pub(super) fn new(keys: EdgeKeyPair, info: Info, seen: Revision, had: Arc<Assignment>) -> Self {
+    pub(super) fn new(
+        keys: EdgeKeyPair,
+        info: SealInfo,
+        seen: Revision,
+        had: Arc<Assignment>,
+    ) -> Self {
         Self { keys, info, opener: None, base: None, had, seen, partial: None }
     }
 
@@ -99,8 +104,8 @@ impl Assembly {
     pub(super) fn take(
         &mut self,
         part: v1::AssignmentPart,
-        values: &Values,
-    ) -> Result<Option<Change>, StreamError> {
+        values: &SealedValues,
+    ) -> Result<Option<AssignmentChange>, StreamError> {
         self.take_key(&part.enc)?;
         let mut partial = self.partial_for(&part)?;
         for record in &part.tasks {
@@ -172,7 +177,7 @@ impl Assembly {
         Ok(Partial { delta, values: BTreeMap::new() })
     }
 
-    fn finish(&mut self, partial: Partial) -> Result<Change, StreamError> {
+    fn finish(&mut self, partial: Partial) -> Result<AssignmentChange, StreamError> {
         let Partial { delta, values } = partial;
         let base = self.base.as_deref().filter(|_| delta.applies_to.is_some());
         let mut absent = BTreeMap::new();
@@ -196,7 +201,7 @@ impl Assembly {
         self.seen = assignment.revision;
         self.base = Some(Arc::clone(&assignment));
         let values = values.into_iter().map(|(key, (sealed, _))| (key, sealed)).collect();
-        Ok(Change { assignment, values })
+        Ok(AssignmentChange { assignment, values })
     }
 }
 

@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-const FIRST: Duration = Duration::from_millis(100);
-const LONGEST: Duration = Duration::from_secs(5);
+const FIRST_DELAY: Duration = Duration::from_millis(100);
+const MAX_DELAY: Duration = Duration::from_secs(5);
 
 /// The pauses between attempts to connect. The longest possible pause doubles with each attempt, up
 /// to 5 s.
@@ -15,14 +15,14 @@ pub(super) struct Backoff {
 
 impl Default for Backoff {
     fn default() -> Self {
-        Self { next: FIRST }
+        Self { next: FIRST_DELAY }
     }
 }
 
 impl Backoff {
     /// Goes back to the shortest pause. The agent calls this after a success.
     pub(super) fn reset(&mut self) {
-        self.next = FIRST;
+        self.next = FIRST_DELAY;
     }
 
     /// The next pause. Half of its length is fixed, and the rest is random.
@@ -31,7 +31,7 @@ impl Backoff {
         // If the kernel gives no random bytes, take the longest possible pause.
         let part = getrandom::fill(&mut random).map_or(255, |()| u32::from(random[0]));
         let pause = self.next / 2 + self.next * part / 510;
-        self.next = (self.next * 2).min(LONGEST);
+        self.next = (self.next * 2).min(MAX_DELAY);
         pause
     }
 }
@@ -48,6 +48,6 @@ mod tests {
             assert!(within(backoff.next(), Duration::from_millis(whole)));
         }
         backoff.reset();
-        assert!(within(backoff.next(), FIRST));
+        assert!(within(backoff.next(), FIRST_DELAY));
     }
 }

@@ -13,13 +13,13 @@ use keyhole_wire::tls::Timeouts;
 
 /// How long a manager may be silent if the node knows other managers. With this limit, a node
 /// connects to another manager about one second after it has lost a manager.
-const QUICK: Duration = Duration::from_millis(500);
+const QUICK_SILENCE_TIMEOUT: Duration = Duration::from_millis(500);
 /// The longest time that a manager may be silent. This limit applies if the node knows only one
 /// manager. It also applies to a manager whose streams have ended early several times.
-const SLOW: Duration = Duration::from_secs(5);
+const MAX_SILENCE_TIMEOUT: Duration = Duration::from_secs(5);
 /// If a stream lasts less than this time, the node doubles the limit for the silence of its
 /// manager. Perhaps the manager was not lost, but only slow.
-const LASTED: Duration = Duration::from_secs(60);
+const STABLE_STREAM_DELAY: Duration = Duration::from_secs(60);
 
 /// The managers' addresses, in the order in which this node prefers them. The addresses from the
 /// node's settings come last, because they may be out of date.
@@ -52,43 +52,43 @@ pub(super) fn better<'a>(known: &'a [String], now: &str) -> &'a [String] {
 /// How long each manager may be silent. Each manager has its own limit. So a long limit for a slow
 /// manager does not apply to the other managers.
 #[derive(Debug, Default)]
-pub(super) struct Hearing {
+pub(super) struct SilenceLimits {
     /// The limit for each manager, by the manager's address. A manager without an entry has the
-    /// limit [`QUICK`].
+    /// limit [`QUICK_SILENCE_TIMEOUT`].
     silence: BTreeMap<String, Duration>,
 }
 
-impl Hearing {
+impl SilenceLimits {
     /// Must be called when a stream with `manager` has ended, or when it could not be opened.
     /// `lasted` is the time since the node called the manager.
     pub(super) fn ended(&mut self, manager: &str, lasted: Duration) {
-        let longer = (self.silence(manager) * 2).min(SLOW);
+        let longer = (self.silence(manager) * 2).min(MAX_SILENCE_TIMEOUT);
         self.silence.insert(manager.to_owned(), longer);
         self.lasts(manager, lasted);
     }
 
     /// Must be called while a stream with `manager` is open. `lasted` is the time since the stream
-    /// was opened. When this time reaches [`LASTED`], the manager has the limit [`QUICK`] again.
+    /// was opened. When this time reaches [`STABLE_STREAM_DELAY`], the manager has the limit [`QUICK_SILENCE_TIMEOUT`] again.
     pub(super) fn lasts(&mut self, manager: &str, lasted: Duration) {
-        if lasted >= LASTED {
+        if lasted >= STABLE_STREAM_DELAY {
             self.silence.remove(manager);
         }
     }
 
     fn silence(&self, manager: &str) -> Duration {
-        self.silence.get(manager).copied().unwrap_or(QUICK)
+        self.silence.get(manager).copied().unwrap_or(QUICK_SILENCE_TIMEOUT)
     }
 
     /// The timeouts for a connection to `manager`. `managers` is the number of managers that the
     /// node knows. If the node knows only one manager, the timeouts are long, because the node
     /// cannot go to another manager.
     pub(super) fn timeouts(&self, manager: &str, managers: usize) -> Timeouts {
-        let silence = if managers > 1 { self.silence(manager) } else { SLOW };
+        let silence = if managers > 1 { self.silence(manager) } else { MAX_SILENCE_TIMEOUT };
         // When a manager has been silent for the time `ask`, the node pings the manager. Then the
         // node waits for the time `answer`. It notices a loss only after both times, so `ask` is
         // shorter than `silence`.
         let ask = silence * 3 / 5;
-        Timeouts { connect: (silence * 2).min(SLOW), ask, answer: silence }
+        Timeouts { connect: (silence * 2).min(MAX_SILENCE_TIMEOUT), ask, answer: silence }
     }
 }
 
@@ -148,32 +148,36 @@ mod tests {
 
     #[test]
     fn a_lost_manager_is_left_within_a_second_unless_that_was_too_soon() {
-        let mut hearing = Hearing::default();
+        let mut hearing = SilenceLimits::default();
         let timeouts = hearing.timeouts("a:1", 3);
         assert!(timeouts.ask + timeouts.answer <= Duration::from_millis(800));
-        assert_eq!(hearing.timeouts("a:1", 1).answer, SLOW, "there is no other");
+        assert_eq!(hearing.timeouts("a:1", 1).answer, MAX_SILENCE_TIMEOUT, "there is no other");
         for wanted in [1_000, 2_000, 4_000, 5_000, 5_000] {
             hearing.ended("a:1", Duration::from_secs(59));
             let timeouts = hearing.timeouts("a:1", 3);
             assert_eq!(timeouts.answer, Duration::from_millis(wanted));
-            assert!(timeouts.connect <= SLOW);
+            assert!(timeouts.connect <= MAX_SILENCE_TIMEOUT);
         }
         hearing.lasts("a:1", Duration::from_secs(59));
-        assert_eq!(hearing.timeouts("a:1", 2).answer, SLOW);
-        hearing.lasts("a:1", LASTED);
-        assert_eq!(hearing.timeouts("a:1", 2).answer, QUICK);
-        hearing.ended("a:1", LASTED);
-        assert_eq!(hearing.timeouts("a:1", 2).answer, QUICK, "it was lost, but had lasted");
+        assert_eq!(hearing.timeouts("a:1", 2).answer, MAX_SILENCE_TIMEOUT);
+        hearing.lasts("a:1", STABLE_STREAM_DELAY);
+        assert_eq!(hearing.timeouts("a:1", 2).answer, QUICK_SILENCE_TIMEOUT);
+        hearing.ended("a:1", STABLE_STREAM_DELAY);
+        assert_eq!(
+            hearing.timeouts("a:1", 2).answer,
+            QUICK_SILENCE_TIMEOUT,
+            "it was lost, but had lasted"
+        );
     }
 
     #[test]
     fn a_second_manager_is_left_as_soon_as_the_first() {
-        let mut hearing = Hearing::default();
+        let mut hearing = SilenceLimits::default();
         hearing.ended("a:1", Duration::from_secs(3));
-        assert_eq!(hearing.timeouts("b:1", 3).answer, QUICK);
+        assert_eq!(hearing.timeouts("b:1", 3).answer, QUICK_SILENCE_TIMEOUT);
         hearing.ended("b:1", Duration::from_secs(3));
-        hearing.lasts("c:1", LASTED);
+        hearing.lasts("c:1", STABLE_STREAM_DELAY);
         let slower = ["a:1", "b:1"].map(|addr| hearing.timeouts(addr, 3).answer);
-        assert_eq!(slower, [QUICK * 2; 2], "each until a stream with it lasts");
+        assert_eq!(slower, [QUICK_SILENCE_TIMEOUT * 2; 2], "each until a stream with it lasts");
     }
 }

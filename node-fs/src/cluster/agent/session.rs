@@ -13,9 +13,9 @@ use std::time::{Duration, Instant};
 use keyhole_domain::Revision;
 use keyhole_proto::v1;
 use keyhole_proto::v1::dispatch_client::DispatchClient;
-use keyhole_wire::chain::Head;
+use keyhole_wire::chain::ChainHead;
 use keyhole_wire::records;
-use keyhole_wire::seal::{EdgeKeyPair, Info, Protocol};
+use keyhole_wire::seal::{EdgeKeyPair, Protocol, SealInfo};
 use keyhole_wire::tls::{
     ConnectError, Identity, ManagerConnection, Role, Timeouts, connect_manager,
 };
@@ -27,11 +27,11 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
 
-use super::assembly::Assembly;
-use super::task_calls::{Answer, Outcome, TaskCall, claimed_in};
+use super::assembly::ChangeAssembly;
+use super::task_calls::{CallAnswer, CallOutcome, TaskCall, claimed_in};
 use super::{Agent, AgentError, AgentStatus, addresses, choice};
 use crate::cluster::join::Membership;
-use crate::serve::view_updater::{Ending, UpdaterHandle};
+use crate::serve::view_updater::{UpdaterGone, UpdaterHandle};
 
 /// The largest message in bytes that the node accepts. The managers cut changes into parts of about
 /// 1 MiB. A single value has at most 500 KiB.
@@ -59,7 +59,7 @@ type Client = DispatchClient<Channel>;
 
 /// A connection to a manager of this node's cluster.
 #[derive(Debug)]
-struct Reached {
+struct ReachedManager {
     addr: String,
     connection: ManagerConnection,
     /// The node's certificate with which the connection was made.
@@ -75,7 +75,7 @@ struct Link {
     /// Answers to the manager's questions.
     answers: mpsc::Sender<v1::ReadsAnswer>,
     parts: Streaming<v1::AssignmentPart>,
-    assembly: Assembly,
+    assembly: ChangeAssembly,
     /// The node's certificate with which the stream was opened.
     identity: Option<Arc<Identity>>,
     timeouts: Timeouts,
@@ -83,15 +83,15 @@ struct Link {
 }
 
 /// The result of a call that the node made while it was reading the stream.
-enum Done {
-    TaskCall(Answer),
+enum FinishedCall {
+    TaskCall(CallAnswer),
     /// A report of the revision that the node shows. The fields are the number of the stream and
     /// the reported revision. The revision is `None` if the report failed.
     Reported(u64, Option<Revision>),
     /// A report of the audit's last line. `None` if the report failed.
-    Audited(Option<Head>),
+    Audited(Option<ChainHead>),
     /// The connection for another stream.
-    Reached(Box<Result<Reached, AgentError>>),
+    Reached(Box<Result<ReachedManager, AgentError>>),
 }
 
 impl Agent {
@@ -140,7 +140,7 @@ impl Agent {
                     Ok(Some(part)) => *served |= self.take(&mut link, part)?,
                     over => return Err(end(&link.addr, over)),
                 },
-                request = self.requests.recv() => self.task_calls.take(request.ok_or(Ending)?),
+                request = self.requests.recv() => self.task_calls.take(request.ok_or(UpdaterGone)?),
                 shown = updater.shown(reported), if *served && !reporting => {
                     reporting = true;
                     work.spawn(report(link.client.clone(), stream, shown?));
@@ -150,19 +150,19 @@ impl Agent {
                     work.spawn(report_audit(link.client.clone(), updater.revision(), last));
                 }
                 Some(done) = work.join_next(), if !work.is_empty() => match done {
-                    Ok(Done::TaskCall(answer)) => {
-                        self.settle(answer);
+                    Ok(FinishedCall::TaskCall(answer)) => {
+                        self.take_answer(answer);
                         *served |= self.show()?;
                     }
-                    Ok(Done::Reported(to, revision)) => if to == stream {
+                    Ok(FinishedCall::Reported(to, revision)) => if to == stream {
                         reporting = false;
                         reported = revision.or(reported);
                     },
-                    Ok(Done::Audited(known)) => {
+                    Ok(FinishedCall::Audited(known)) => {
                         reporting_audit = false;
                         known.map(|known| self.audit_known.send_replace(known));
                     }
-                    Ok(Done::Reached(reached)) => {
+                    Ok(FinishedCall::Reached(reached)) => {
                         calls_another = false;
                         let next = match *reached {
                             Ok(reached) => self.open(reached, MOVE_TIMEOUT).await,
@@ -184,7 +184,7 @@ impl Agent {
                     *served |= self.show()?;
                     if !calls_another && !self.uses(link.identity.as_ref()) {
                         let call = self.call(vec![link.addr.clone()]);
-                        work.spawn(async { Done::Reached(Box::new(call.run().await)) });
+                        work.spawn(async { FinishedCall::Reached(Box::new(call.run().await)) });
                         calls_another = true;
                     }
                 }
@@ -193,7 +193,7 @@ impl Agent {
                     let better = self.better(&link);
                     if !calls_another && *served && !better.is_empty() {
                         let call = self.call(better);
-                        work.spawn(async { Done::Reached(Box::new(call.run().await)) });
+                        work.spawn(async { FinishedCall::Reached(Box::new(call.run().await)) });
                         calls_another = true;
                     }
                 }
@@ -233,12 +233,12 @@ impl Agent {
 
     /// Opens a stream on a connection. After a success, the manager knows which tasks are live on this
     /// node.
-    async fn open(&self, reached: Reached, within: Duration) -> Result<Link, AgentError> {
-        let Reached { addr, connection, identity, timeouts } = reached;
+    async fn open(&self, reached: ReachedManager, within: Duration) -> Result<Link, AgentError> {
+        let ReachedManager { addr, connection, identity, timeouts } = reached;
         let ManagerConnection { channel, exporter, manager } = connection;
         let keys = EdgeKeyPair::generate()?;
         let (node, cluster) = (&self.membership.node, &self.membership.cluster);
-        let info = Info::new(Protocol::ManagerToNode, cluster, &manager.id, node.as_str());
+        let info = SealInfo::new(Protocol::ManagerToNode, cluster, &manager.id, node.as_str());
         let request = v1::AssignmentsRequest {
             stream_key: keys.public().as_bytes().to_vec().into(),
             last: Some(records::revision_ref(self.seen)),
@@ -256,8 +256,12 @@ impl Agent {
             .map_err(|_elapsed| ended(&addr, &late()))?
             .map_err(|status| ended(&addr, &status))?
             .into_inner();
-        let assembly =
-            Assembly::new(keys, info.exporter(&exporter), self.seen, self.updater.assignment());
+        let assembly = ChangeAssembly::new(
+            keys,
+            info.exporter(&exporter),
+            self.seen,
+            self.updater.assignment(),
+        );
         let since = Instant::now();
         let answers = open_answers(client.clone());
         Ok(Link { addr, client, answers, parts, assembly, identity, timeouts, since })
@@ -330,7 +334,7 @@ impl Agent {
         });
     }
 
-    fn settle(&mut self, answer: Answer) {
+    fn take_answer(&mut self, answer: CallAnswer) {
         if let Some((task, reason)) = self.task_calls.answered(answer) {
             self.drop_task(task, reason);
         }
@@ -344,7 +348,7 @@ impl Agent {
     }
 
     /// Starts all calls in `task_calls` that have to be made now.
-    fn send_off(&mut self, client: &Client, work: &mut JoinSet<Done>) {
+    fn send_off(&mut self, client: &Client, work: &mut JoinSet<FinishedCall>) {
         for task_call in self.task_calls.due() {
             work.spawn(run_task_call(client.clone(), self.updater.clone(), task_call));
         }
@@ -390,7 +394,7 @@ struct Call {
 
 impl Call {
     /// Connects to the first manager that answers.
-    async fn run(self) -> Result<Reached, AgentError> {
+    async fn run(self) -> Result<ReachedManager, AgentError> {
         let mut failed = AgentError::NoManagers;
         for (addr, timeouts) in &self.addrs {
             match self.reach(addr, *timeouts).await {
@@ -401,7 +405,7 @@ impl Call {
         Err(failed)
     }
 
-    async fn reach(&self, addr: &str, timeouts: Timeouts) -> Result<Reached, AgentError> {
+    async fn reach(&self, addr: &str, timeouts: Timeouts) -> Result<ReachedManager, AgentError> {
         let addr = addr.to_owned();
         let identity = self.membership.tls.identity();
         let connected = connect_manager(&addr, &self.membership.tls, timeouts).await;
@@ -416,7 +420,7 @@ impl Call {
             let found = format!("{} {} of {}", manager.role.word(), manager.id, manager.cluster);
             return Err(AgentError::NotOurs { addr, found });
         }
-        Ok(Reached { addr, connection, identity, timeouts })
+        Ok(ReachedManager { addr, connection, identity, timeouts })
     }
 }
 
@@ -443,40 +447,47 @@ fn ended(addr: &str, status: &Status) -> AgentError {
     }
 }
 
-async fn report(mut client: Client, stream: u64, revision: Revision) -> Done {
+async fn report(mut client: Client, stream: u64, revision: Revision) -> FinishedCall {
     let request =
         v1::ReportRequest { revision: Some(records::revision_ref(revision)), ..Default::default() };
     match timeout(CALL_TIMEOUT, client.report(request)).await {
-        Ok(Ok(_)) => Done::Reported(stream, Some(revision)),
+        Ok(Ok(_)) => FinishedCall::Reported(stream, Some(revision)),
         Ok(Err(status)) => {
             tracing::debug!(%revision, message = status.message(), "a report was not taken");
             tokio::time::sleep(RETRY_DELAY).await;
-            Done::Reported(stream, None)
+            FinishedCall::Reported(stream, None)
         }
-        Err(_elapsed) => Done::Reported(stream, None),
+        Err(_elapsed) => FinishedCall::Reported(stream, None),
     }
 }
 
 /// Waits until the last line of the node's audit is another one than `known`, which a manager has.
-async fn unknown(audited: &mut watch::Receiver<Head>, known: Head) -> Result<Head, RecvError> {
+async fn unknown(
+    audited: &mut watch::Receiver<ChainHead>,
+    known: ChainHead,
+) -> Result<ChainHead, RecvError> {
     audited.wait_for(|last| *last != known).await.map(|last| *last)
 }
 
 /// Tells a manager the last line of the node's audit. Managers of earlier versions ignore it.
-async fn report_audit(mut client: Client, shown: Revision, last: Head) -> Done {
+async fn report_audit(mut client: Client, shown: Revision, last: ChainHead) -> FinishedCall {
     let hash = last.hash.to_vec().into();
     let request = v1::ReportRequest {
         revision: Some(records::revision_ref(shown)),
         audit_head: Some(v1::AuditHead { seq: last.seq, hash, at: 0 }),
     };
     if let Ok(Ok(_)) = timeout(CALL_TIMEOUT, client.report(request)).await {
-        return Done::Audited(Some(last));
+        return FinishedCall::Audited(Some(last));
     }
     sleep(RETRY_DELAY).await;
-    Done::Audited(None)
+    FinishedCall::Audited(None)
 }
 
-async fn run_task_call(mut client: Client, updater: UpdaterHandle, task_call: TaskCall) -> Done {
+async fn run_task_call(
+    mut client: Client,
+    updater: UpdaterHandle,
+    task_call: TaskCall,
+) -> FinishedCall {
     let answer = match task_call {
         TaskCall::Claim(task, request) => {
             let call = timeout(CALL_TIMEOUT, client.claim_task(request)).await;
@@ -486,37 +497,42 @@ async fn run_task_call(mut client: Client, updater: UpdaterHandle, task_call: Ta
                 }
                 judge_claim(&reply)
             };
-            Answer::Claim(task, judge(call, accepted))
+            CallAnswer::Claim(task, judge(call, accepted))
         }
         TaskCall::End(task, request) => {
             let call = timeout(CALL_TIMEOUT, client.end_task(request)).await;
-            Answer::End(task, judge(call, |_| Outcome::Done(())))
+            CallAnswer::End(task, judge(call, |_| CallOutcome::Done(())))
         }
     };
-    if matches!(answer, Answer::Claim(_, Outcome::Lost) | Answer::End(_, Outcome::Lost)) {
+    if matches!(
+        answer,
+        CallAnswer::Claim(_, CallOutcome::Lost) | CallAnswer::End(_, CallOutcome::Lost)
+    ) {
         tokio::time::sleep(RETRY_DELAY).await;
     }
-    Done::TaskCall(answer)
+    FinishedCall::TaskCall(answer)
 }
 
-fn judge_claim(reply: &v1::ClaimTaskReply) -> Outcome<Revision> {
+fn judge_claim(reply: &v1::ClaimTaskReply) -> CallOutcome<Revision> {
     match reply.rejected.is_empty() {
-        true => Outcome::Done(claimed_in(reply)),
-        false => Outcome::Refused(reply.rejected.clone()),
+        true => CallOutcome::Done(claimed_in(reply)),
+        false => CallOutcome::Refused(reply.rejected.clone()),
     }
 }
 
 fn judge<R, T>(
     call: Result<Result<tonic::Response<R>, Status>, tokio::time::error::Elapsed>,
-    accepted: impl FnOnce(R) -> Outcome<T>,
-) -> Outcome<T> {
+    accepted: impl FnOnce(R) -> CallOutcome<T>,
+) -> CallOutcome<T> {
     match call {
         Ok(Ok(reply)) => accepted(reply.into_inner()),
         Ok(Err(status)) if status.code() == Code::NotFound => {
-            Outcome::NotFound(status.message().to_owned())
+            CallOutcome::NotFound(status.message().to_owned())
         }
-        Ok(Err(status)) if is_final(status.code()) => Outcome::Refused(status.message().to_owned()),
-        Ok(Err(_)) | Err(_) => Outcome::Lost,
+        Ok(Err(status)) if is_final(status.code()) => {
+            CallOutcome::Refused(status.message().to_owned())
+        }
+        Ok(Err(_)) | Err(_) => CallOutcome::Lost,
     }
 }
 

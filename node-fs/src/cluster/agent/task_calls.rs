@@ -22,12 +22,12 @@ const NO_SERVICE: &str = "its service does not exist (any more); to use a new on
 
 /// The result of a call.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Outcome<T> {
+pub(super) enum CallOutcome<T> {
     /// The manager accepted the call.
     Done(T),
     /// The manager refused the call, and would refuse it again.
     Refused(String),
-    /// As [`Outcome::Refused`], because the managers do not know the task's service.
+    /// As [`CallOutcome::Refused`], because the managers do not know the task's service.
     NotFound(String),
     /// No answer came, or the answer was a temporary error. The call has to be repeated.
     Lost,
@@ -42,9 +42,9 @@ pub(super) enum TaskCall {
 
 /// A call that was made, with its result.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Answer {
-    Claim(TaskId, Outcome<Revision>),
-    End(TaskId, Outcome<()>),
+pub(super) enum CallAnswer {
+    Claim(TaskId, CallOutcome<Revision>),
+    End(TaskId, CallOutcome<()>),
 }
 
 #[derive(Debug)]
@@ -57,7 +57,7 @@ struct Claim {
 }
 
 #[derive(Debug)]
-struct End {
+struct PendingEnd {
     reason: String,
     on_its_way: bool,
 }
@@ -66,7 +66,7 @@ struct End {
 #[derive(Debug, Default)]
 pub(super) struct PendingTaskCalls {
     claims: BTreeMap<TaskId, Claim>,
-    ends: BTreeMap<TaskId, End>,
+    ends: BTreeMap<TaskId, PendingEnd>,
     /// The claimed tasks. Each has the revision in which the managers recorded its claim.
     claimed: HashMap<TaskId, Revision>,
     /// Tasks that the managers did not have. The node is claiming these tasks a second time.
@@ -115,7 +115,7 @@ impl PendingTaskCalls {
                     self.claims.remove(&task);
                 }
                 self.again.remove(&task);
-                self.ends.insert(task, End { reason, on_its_way: false });
+                self.ends.insert(task, PendingEnd { reason, on_its_way: false });
             }
         }
     }
@@ -150,34 +150,34 @@ impl PendingTaskCalls {
 
     /// Takes in the result of a call. Sometimes the managers have lost a task and refuse to accept
     /// it again. Such a task has to end, so it is returned with the managers' reason.
-    pub(super) fn answered(&mut self, answer: Answer) -> Option<(TaskId, String)> {
+    pub(super) fn answered(&mut self, answer: CallAnswer) -> Option<(TaskId, String)> {
         match answer {
-            Answer::Claim(task, Outcome::Lost) => {
+            CallAnswer::Claim(task, CallOutcome::Lost) => {
                 if let Some(claim) = self.claims.get_mut(&task) {
                     claim.on_its_way = false;
                 }
                 None
             }
-            Answer::Claim(task, Outcome::Done(revision)) => {
+            CallAnswer::Claim(task, CallOutcome::Done(revision)) => {
                 let claim = self.claims.remove(&task)?;
                 self.claimed.insert(task, revision);
                 answer_claim(claim, Ok(()));
                 None
             }
-            Answer::Claim(task, Outcome::Refused(reason)) => {
+            CallAnswer::Claim(task, CallOutcome::Refused(reason)) => {
                 self.refused(task, ClaimError::Refused(reason.clone()))?.then_some((task, reason))
             }
-            Answer::Claim(task, Outcome::NotFound(reason)) => self
+            CallAnswer::Claim(task, CallOutcome::NotFound(reason)) => self
                 .refused(task, ClaimError::UnknownService(reason))?
                 .then(|| (task, NO_SERVICE.to_owned())),
-            Answer::End(task, Outcome::Lost) => {
+            CallAnswer::End(task, CallOutcome::Lost) => {
                 if let Some(end) = self.ends.get_mut(&task) {
                     end.on_its_way = false;
                 }
                 None
             }
-            Answer::End(task, answer) => {
-                if let Outcome::Refused(reason) | Outcome::NotFound(reason) = answer {
+            CallAnswer::End(task, answer) => {
+                if let CallOutcome::Refused(reason) | CallOutcome::NotFound(reason) = answer {
                     tracing::warn!(%task, reason, "the managers did not record a task's end");
                 }
                 self.ends.remove(&task);
@@ -239,7 +239,7 @@ impl PendingTaskCalls {
                 || self.over.contains_key(task);
             if !known {
                 let reason = "the node no longer has it".to_owned();
-                self.ends.entry(*task).or_insert(End { reason, on_its_way: false });
+                self.ends.entry(*task).or_insert(PendingEnd { reason, on_its_way: false });
             }
         }
         let mut lost = Vec::new();
@@ -336,11 +336,11 @@ mod tests {
         let first = task_calls.due();
         assert!(matches!(first.as_slice(), [TaskCall::Claim(..)]));
         assert_eq!(task_calls.due(), [], "not twice at a time");
-        task_calls.answered(Answer::Claim(task(1).id, Outcome::Lost));
+        task_calls.answered(CallAnswer::Claim(task(1).id, CallOutcome::Lost));
         assert_eq!(task_calls.due(), first);
         task_calls.recall();
         assert_eq!(task_calls.due(), first, "the session ended");
-        task_calls.answered(Answer::Claim(task(1).id, Outcome::Done(at(3))));
+        task_calls.answered(CallAnswer::Claim(task(1).id, CallOutcome::Done(at(3))));
         assert_eq!(answer.try_recv().unwrap(), Ok(()));
         assert_eq!(task_calls.due(), []);
     }
@@ -350,8 +350,8 @@ mod tests {
         let mut task_calls = PendingTaskCalls::default();
         let mut answer = claim(&mut task_calls, 1);
         task_calls.due();
-        let ended =
-            task_calls.answered(Answer::Claim(task(1).id, Outcome::Refused("no".to_owned())));
+        let ended = task_calls
+            .answered(CallAnswer::Claim(task(1).id, CallOutcome::Refused("no".to_owned())));
         assert_eq!(ended, None, "who asked for it undoes it");
         assert_eq!(answer.try_recv().unwrap(), Err(ClaimError::Refused("no".to_owned())));
     }
@@ -361,8 +361,8 @@ mod tests {
         let mut task_calls = PendingTaskCalls::new([task(1).id]);
         task_calls.compare(&assignment(6, &[]), &live(&[1]));
         assert_eq!(task_calls.due().len(), 1);
-        let unknown = Outcome::NotFound("service x not found".to_owned());
-        let (lost, reason) = task_calls.answered(Answer::Claim(task(1).id, unknown)).unwrap();
+        let unknown = CallOutcome::NotFound("service x not found".to_owned());
+        let (lost, reason) = task_calls.answered(CallAnswer::Claim(task(1).id, unknown)).unwrap();
         assert_eq!(lost, task(1).id);
         assert!(reason.contains("restart"), "{reason}");
     }
@@ -374,11 +374,11 @@ mod tests {
         task_calls.due();
         end(&mut task_calls, 1);
         assert_eq!(task_calls.due(), []);
-        task_calls.answered(Answer::Claim(task(1).id, Outcome::Done(at(3))));
+        task_calls.answered(CallAnswer::Claim(task(1).id, CallOutcome::Done(at(3))));
         assert!(matches!(task_calls.due().as_slice(), [TaskCall::End(..)]));
-        task_calls.answered(Answer::End(task(1).id, Outcome::Lost));
+        task_calls.answered(CallAnswer::End(task(1).id, CallOutcome::Lost));
         assert!(matches!(task_calls.due().as_slice(), [TaskCall::End(..)]), "until acknowledged");
-        task_calls.answered(Answer::End(task(1).id, Outcome::Done(())));
+        task_calls.answered(CallAnswer::End(task(1).id, CallOutcome::Done(())));
         assert_eq!(task_calls.due(), []);
     }
 
@@ -398,15 +398,15 @@ mod tests {
         assert_eq!(task_calls.compare(&assignment(6, &[]), &live), []);
         assert!(matches!(task_calls.due().as_slice(), [TaskCall::Claim(..)]));
         assert_eq!(task_calls.compare(&assignment(7, &[]), &live), [], "its claim is on its way");
-        task_calls.answered(Answer::Claim(task(1).id, Outcome::Done(at(8))));
+        task_calls.answered(CallAnswer::Claim(task(1).id, CallOutcome::Done(at(8))));
         assert_eq!(task_calls.compare(&assignment(7, &[]), &live), [], "older than the claim");
         assert_eq!(task_calls.compare(&assignment(9, &[]), &live), [task(1).id]);
         // The managers can also refuse the second claim.
         let mut task_calls = PendingTaskCalls::new([task(1).id]);
         task_calls.compare(&assignment(6, &[]), &live);
         task_calls.due();
-        let ended =
-            task_calls.answered(Answer::Claim(task(1).id, Outcome::Refused("no".to_owned())));
+        let ended = task_calls
+            .answered(CallAnswer::Claim(task(1).id, CallOutcome::Refused("no".to_owned())));
         assert_eq!(ended, Some((task(1).id, "no".to_owned())));
     }
 
@@ -427,7 +427,7 @@ mod tests {
         assert_eq!(task_calls.due(), [], "it is on its way");
         // This worker has claimed task 1 itself. So `compare` does not report the end of task 1.
         // Only `end` reports it, with the real reason.
-        task_calls.answered(Answer::Claim(task(1).id, Outcome::Done(at(7))));
+        task_calls.answered(CallAnswer::Claim(task(1).id, CallOutcome::Done(at(7))));
         task_calls.compare(&assignment(7, &[1, 3]), &live(&[3]));
         assert_eq!(task_calls.due(), []);
         end(&mut task_calls, 1);
@@ -444,11 +444,11 @@ mod tests {
         let mut task_calls = PendingTaskCalls::default();
         let _answer = claim(&mut task_calls, 1);
         task_calls.due();
-        task_calls.answered(Answer::Claim(task(1).id, Outcome::Done(at(5))));
+        task_calls.answered(CallAnswer::Claim(task(1).id, CallOutcome::Done(at(5))));
         end(&mut task_calls, 1);
         assert_eq!(task_calls.due().len(), 1);
         task_calls.compare(&assignment(3, &[]), &live(&[]));
-        task_calls.answered(Answer::End(task(1).id, Outcome::Done(())));
+        task_calls.answered(CallAnswer::End(task(1).id, CallOutcome::Done(())));
         for (index, tasks) in [(4, [].as_slice()), (5, &[1]), (6, &[1]), (7, &[])] {
             task_calls.compare(&assignment(index, tasks), &live(&[]));
             assert_eq!(task_calls.due(), [], "revision {index}");

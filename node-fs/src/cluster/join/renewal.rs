@@ -5,25 +5,25 @@ use std::time::Duration;
 
 use keyhole_proto::v1;
 use keyhole_proto::v1::ca_client::CaClient;
-use keyhole_wire::tls::certificate::{BACKDATE, key_and_csr};
+use keyhole_wire::tls::certificate::{BACKDATE_INTERVAL, key_and_csr};
 use keyhole_wire::tls::{PeerIdentity, connect};
 use tokio::sync::watch;
 
-use super::{IdentityStore, Issued, JoinError, Membership, failed, now};
+use super::{IdentityStore, IssuedCertificate, JoinError, Membership, failed, now};
 
 /// The longest sleep between two looks at the clock. Somebody may have set the clock during the
 /// sleep.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// When the root CA changes, each node renews its certificate at a random moment within this time.
 /// For a certificate with a short life, the time is a tenth of this life.
-const SPREAD: Duration = Duration::from_secs(60);
+const SPREAD_INTERVAL: Duration = Duration::from_secs(60);
 /// The shortest and the longest pause after a failed renewal. Between these limits, the pause is a
 /// tenth of the time until the certificate expires.
 const RETRY: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(300));
 
 /// Renews a node's certificate as long as the node's worker runs.
 #[derive(Debug)]
-pub struct Renewal {
+pub struct CertificateRenewal {
     membership: Membership,
     store: IdentityStore,
     /// The managers' addresses, as the agent knows them.
@@ -32,7 +32,7 @@ pub struct Renewal {
     ca: watch::Receiver<Vec<u8>>,
 }
 
-impl Renewal {
+impl CertificateRenewal {
     /// Creates the renewal for a node that has joined a cluster.
     pub fn new(
         membership: Membership,
@@ -57,8 +57,10 @@ impl Renewal {
             if stale && !succeeded {
                 // Wait for a random time, so that not all nodes renew their certificates at the
                 // same moment.
-                due =
-                    Some(now() + SPREAD.min(life(&subject) / 10).mul_f64(random_part()).as_secs());
+                due = Some(
+                    now()
+                        + SPREAD_INTERVAL.min(life(&subject) / 10).mul_f64(random_part()).as_secs(),
+                );
             }
             succeeded = stale;
             let mut at = *due.get_or_insert_with(|| renew_at(&subject, random_part()));
@@ -137,7 +139,7 @@ async fn renew_once(
         .await
         .map_err(|status| failed(addr, &status))?
         .into_inner();
-    let issued = Issued::new(addr, reply, key, membership.tls.roots())?;
+    let issued = IssuedCertificate::new(addr, reply, key, membership.tls.roots())?;
     let found = issued.identity.subject().id.clone();
     if found != membership.node.as_str() {
         return Err(JoinError::NotOurs { addr: addr.to_owned(), found: format!("node {found}") });
@@ -163,7 +165,7 @@ fn life(subject: &PeerIdentity) -> Duration {
     // The validity of a certificate begins before the certificate was issued, because some
     // machines' clocks are behind. Without this correction, a certificate with a short life would
     // be due for renewal at once.
-    Duration::from_secs(whole.saturating_sub(BACKDATE.as_secs()))
+    Duration::from_secs(whole.saturating_sub(BACKDATE_INTERVAL.as_secs()))
 }
 
 /// The time when the certificate has to be renewed, in Unix seconds. This is after 50 to 80 % of

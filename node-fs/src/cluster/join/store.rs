@@ -40,7 +40,7 @@ pub enum StoreError {
 
 /// The content of the identity file.
 #[derive(Debug)]
-pub struct Stored {
+pub struct StoredIdentity {
     /// The node's certificate and its key.
     pub identity: Identity,
     /// The certificates of the trusted root CAs, in DER.
@@ -83,7 +83,7 @@ impl IdentityStore {
     }
 
     /// Reads the identity. `None` if this node has no identity yet.
-    pub fn load(&self) -> Result<Option<Stored>, StoreError> {
+    pub fn load(&self) -> Result<Option<StoredIdentity>, StoreError> {
         let failed = |doing| file_error(doing, &self.path);
         let file = match std::fs::File::open(&self.path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -99,7 +99,7 @@ impl IdentityStore {
         self.decode(&bytes).map(Some)
     }
 
-    fn decode(&self, bytes: &[u8]) -> Result<Stored, StoreError> {
+    fn decode(&self, bytes: &[u8]) -> Result<StoredIdentity, StoreError> {
         let stored =
             v1::NodeIdentity::decode(bytes).map_err(|error| self.damaged(error.to_string()))?;
         match stored.format {
@@ -117,7 +117,7 @@ impl IdentityStore {
         let identity = Identity::new(chain, key)
             .map_err(|error: IdentityError| self.damaged(error.to_string()))?;
         let roots = stored.roots.iter().map(|der| der.to_vec()).collect();
-        Ok(Stored { identity, roots, managers: stored.managers, join: stored.join })
+        Ok(StoredIdentity { identity, roots, managers: stored.managers, join: stored.join })
     }
 
     /// Stores an identity in place of the previous identity.

@@ -9,7 +9,7 @@ use keyhole_domain::TaskId;
 use keyhole_view::cgroup::{self, CgroupId, CgroupPath};
 
 use super::{CgroupError, CgroupRoot};
-use crate::kernel::shortage::known;
+use crate::kernel::shortage::ok_unless_shortage;
 
 /// The kernel's overflow uid. The rules need the uid of a user who may move processes. If a group
 /// or all users may move processes, this uid stands for them.
@@ -28,7 +28,7 @@ pub enum AdoptError {
 
 /// An existing cgroup that may become a task.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Adopted {
+pub struct AdoptedCgroup {
     /// The directory of the cgroup, without symbolic links.
     pub directory: PathBuf,
     /// The path of the cgroup below the root of the hierarchy.
@@ -48,12 +48,12 @@ impl CgroupRoot {
         tasks: &[(TaskId, CgroupId)],
         runtimes: &[(String, CgroupPath)],
         allow_delegated: bool,
-    ) -> Result<Adopted, AdoptError> {
+    ) -> Result<AdoptedCgroup, AdoptError> {
         let directory = directory.canonicalize().map_err(CgroupError::system("open", directory))?;
         let id = self.id_of(&directory)?;
         let path = self.cgroup_of(&directory)?;
         judge(self, &path, id, tasks, runtimes, allow_delegated)?;
-        Ok(Adopted { directory, path, id })
+        Ok(AdoptedCgroup { directory, path, id })
     }
 }
 
@@ -111,7 +111,8 @@ fn existing<T>(
     root: &CgroupRoot,
     found: Result<T, impl Into<io::Error>>,
 ) -> Result<Option<T>, CgroupError> {
-    known(found.map_err(Into::into)).map_err(CgroupError::system("search", root.path()))
+    ok_unless_shortage(found.map_err(Into::into))
+        .map_err(CgroupError::system("search", root.path()))
 }
 
 fn non_root_writer(uid: u32, gid: u32, mode: u32) -> Option<u32> {

@@ -28,11 +28,11 @@ use tokio::time::Instant;
 use super::{CgroupError, CgroupRoot};
 
 /// How long a new cgroup may stay empty before its task ends.
-const UNPOPULATED_LIMIT: Duration = Duration::from_secs(30);
+const UNPOPULATED_TIMEOUT: Duration = Duration::from_secs(30);
 /// The limits for which the kernel refuses an inotify descriptor with the same error.
 const INSTANCES: &str = "fs.inotify.max_user_instances or the node's LimitNOFILE=";
 /// The pause before the node tries again to watch a cgroup or to look at it.
-const TRY_AGAIN: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Why a task's cgroup has ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -58,13 +58,13 @@ enum Signal {
 #[derive(Debug)]
 pub struct CgroupWatcher {
     root: Arc<CgroupRoot>,
-    watched: Arc<Mutex<Watched>>,
+    watched: Arc<Mutex<WatchTable>>,
 }
 
 /// The inotify descriptor, and who wants to know what it reports. The first watch makes the
 /// descriptor, because the machine may have reached its limit of them.
 #[derive(Debug, Default)]
-struct Watched {
+struct WatchTable {
     inotify: Option<Arc<OwnedFd>>,
     /// By the number of the kernel's watch, and the name that it reports. This name is empty for a
     /// `cgroup.events`, and that of a cgroup for its parent.
@@ -132,11 +132,11 @@ async fn end_of(
             Err(error) if error.is_gone() => return CgroupEnd::Removed,
             Err(error) => tracing::error!(%error, "cannot watch a task's cgroup; trying again"),
         }
-        tokio::time::sleep(TRY_AGAIN).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 
-impl Watched {
+impl WatchTable {
     /// The inotify descriptor. `this` is the mutex around this value.
     fn inotify(&mut self, this: &Arc<Mutex<Self>>) -> Result<Arc<OwnedFd>, Errno> {
         if let Some(inotify) = &self.inotify {
@@ -175,7 +175,7 @@ impl Watched {
 }
 
 /// Passes each report of the kernel on to the watches.
-fn pass_on(inotify: &OwnedFd, watched: &Mutex<Watched>) {
+fn pass_on(inotify: &OwnedFd, watched: &Mutex<WatchTable>) {
     let mut buffer = [MaybeUninit::uninit(); 16 << 10];
     let mut reports = inotify::Reader::new(inotify, &mut buffer);
     loop {
@@ -188,7 +188,7 @@ fn pass_on(inotify: &OwnedFd, watched: &Mutex<Watched>) {
     }
 }
 
-fn lock(watched: &Mutex<Watched>) -> MutexGuard<'_, Watched> {
+fn lock(watched: &Mutex<WatchTable>) -> MutexGuard<'_, WatchTable> {
     watched.lock()
 }
 
@@ -196,9 +196,9 @@ fn lock(watched: &Mutex<Watched>) -> MutexGuard<'_, Watched> {
 #[derive(Debug)]
 pub struct CgroupWatch {
     root: Arc<CgroupRoot>,
-    watched: Arc<Mutex<Watched>>,
+    watched: Arc<Mutex<WatchTable>>,
     signals: UnboundedReceiver<Signal>,
-    /// Where this watch is in [`Watched::wanted`].
+    /// Where this watch is in [`WatchTable::wanted`].
     places: Vec<(i32, OsString)>,
     path: PathBuf,
     id: CgroupId,
@@ -224,7 +224,7 @@ impl CgroupWatch {
     /// become empty while no worker is watching it. For an old task, the time limit is then already
     /// over, so the task soon ends.
     pub async fn ended(mut self, age: Duration) -> CgroupEnd {
-        let deadline = Instant::now() + UNPOPULATED_LIMIT.saturating_sub(age);
+        let deadline = Instant::now() + UNPOPULATED_TIMEOUT.saturating_sub(age);
         self.ended_by(deadline).await
     }
 
@@ -243,7 +243,7 @@ impl CgroupWatch {
                     Err(error) if error.is_gone() => return CgroupEnd::Removed,
                     Err(error) => tracing::error!(%error, "cannot look at a task's cgroup"),
                 }
-                tokio::time::sleep(TRY_AGAIN).await;
+                tokio::time::sleep(RETRY_DELAY).await;
             };
             if self.is_over(now, signal == Some(Signal::Changed)) {
                 return CgroupEnd::Emptied;

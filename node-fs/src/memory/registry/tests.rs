@@ -16,7 +16,7 @@ fn task(n: u8, scratch: &Scratch) -> Task {
     }
 }
 
-fn ids(registry: &Registry) -> Vec<TaskId> {
+fn ids(registry: &TaskRegistry) -> Vec<TaskId> {
     registry.iter().map(|task| task.id).collect()
 }
 
@@ -24,14 +24,14 @@ fn ids(registry: &Registry) -> Vec<TaskId> {
 fn a_restart_in_the_same_boot_restores_what_lives() {
     let (folder, scratch) = (tempfile::tempdir().unwrap(), scratch());
     let boot = boot_id().unwrap();
-    let mut registry = Registry::restore(folder.path(), boot.clone(), &scratch.root).unwrap();
+    let mut registry = TaskRegistry::restore(folder.path(), boot.clone(), &scratch.root).unwrap();
     let (one, two, three) = (task(1, &scratch), task(2, &scratch), task(3, &scratch));
     for task in [&one, &two, &three] {
         registry.add(task.clone()).unwrap();
     }
     registry.remove(three.id);
     std::fs::remove_dir(&two.location()).unwrap();
-    let again = Registry::restore(folder.path(), boot, &scratch.root).unwrap();
+    let again = TaskRegistry::restore(folder.path(), boot, &scratch.root).unwrap();
     assert_eq!(again.iter().collect::<Vec<_>>(), [&one]);
     assert_eq!(again.by_cgroup().get(&one.cgroup().unwrap().id), Some(&one.id));
     let mode = std::fs::metadata(again.file(one.id)).unwrap().permissions().mode();
@@ -64,10 +64,10 @@ fn a_list_of_format_1_is_restored() {
     );
     let file = folder.path().join(OLD_FILE);
     std::fs::write(&file, &text).unwrap();
-    let restored = Registry::restore(folder.path(), boot.clone(), &scratch.root).unwrap();
+    let restored = TaskRegistry::restore(folder.path(), boot.clone(), &scratch.root).unwrap();
     assert_eq!(restored.iter().collect::<Vec<_>>(), [&one]);
     assert!(!file.exists(), "the task has a file of its own now");
-    let again = Registry::restore(folder.path(), boot, &scratch.root).unwrap();
+    let again = TaskRegistry::restore(folder.path(), boot, &scratch.root).unwrap();
     assert_eq!(again.iter().collect::<Vec<_>>(), [&one]);
     let written = std::fs::read_to_string(again.file(one.id)).unwrap();
     let (before, digest) = written.split_once(",\n  \"sha256\": \"").unwrap();
@@ -79,7 +79,8 @@ fn a_list_of_format_1_is_restored() {
 #[test]
 fn the_way_back_and_forth_keeps_the_tasks() {
     let (folder, scratch) = (tempfile::tempdir().unwrap(), scratch());
-    let restore = || Registry::restore(folder.path(), boot_id().unwrap(), &scratch.root).unwrap();
+    let restore =
+        || TaskRegistry::restore(folder.path(), boot_id().unwrap(), &scratch.root).unwrap();
     let mut registry = restore();
     let (one, two) = (task(1, &scratch), task(2, &scratch));
     let volume = Task { kind: TaskKind::Volume("/volume".into()), ..task(3, &scratch) };
@@ -102,12 +103,12 @@ fn the_way_back_and_forth_keeps_the_tasks() {
 fn a_new_cgroup_under_the_old_name_is_not_the_task() {
     let (folder, scratch) = (tempfile::tempdir().unwrap(), scratch());
     let boot = boot_id().unwrap();
-    let mut registry = Registry::empty(folder.path(), boot.clone());
+    let mut registry = TaskRegistry::empty(folder.path(), boot.clone());
     let one = task(1, &scratch);
     registry.add(one.clone()).unwrap();
     std::fs::remove_dir(one.location()).unwrap();
     std::fs::create_dir(one.location()).unwrap();
-    let again = Registry::restore(folder.path(), boot, &scratch.root).unwrap();
+    let again = TaskRegistry::restore(folder.path(), boot, &scratch.root).unwrap();
     assert_eq!(ids(&again), []);
 }
 
@@ -117,22 +118,22 @@ fn a_new_cgroup_under_the_old_name_is_not_the_task() {
 fn a_task_whose_cgroup_cannot_be_looked_at_is_restored() {
     let (folder, scratch) = (tempfile::tempdir().unwrap(), scratch());
     let boot = boot_id().unwrap();
-    let mut registry = Registry::empty(folder.path(), boot.clone());
+    let mut registry = TaskRegistry::empty(folder.path(), boot.clone());
     let endless = folder.path().join("endless");
     std::os::unix::fs::symlink(&endless, &endless).unwrap();
     let one =
         Task { kind: TaskKind::from_stored(1, endless.join("task"), true), ..task(1, &scratch) };
     registry.add(one.clone()).unwrap();
-    let again = Registry::restore(folder.path(), boot, &scratch.root).unwrap();
+    let again = TaskRegistry::restore(folder.path(), boot, &scratch.root).unwrap();
     assert_eq!(ids(&again), [one.id]);
 }
 
 #[test]
 fn another_boots_tasks_are_not_restored() {
     let (folder, scratch) = (tempfile::tempdir().unwrap(), scratch());
-    let mut registry = Registry::empty(folder.path(), "an earlier boot".to_owned());
+    let mut registry = TaskRegistry::empty(folder.path(), "an earlier boot".to_owned());
     registry.add(task(1, &scratch)).unwrap();
-    let again = Registry::restore(folder.path(), boot_id().unwrap(), &scratch.root).unwrap();
+    let again = TaskRegistry::restore(folder.path(), boot_id().unwrap(), &scratch.root).unwrap();
     assert_eq!(ids(&again), []);
 }
 
@@ -142,7 +143,7 @@ fn a_list_that_cannot_be_read_restores_nothing() {
     for text in ["", "{", "[]", r#"{"format":0,"boot":"x","tasks":[]}"#, r#"{"format":1}"#] {
         std::fs::write(folder.path().join(OLD_FILE), text).unwrap();
         let boot = boot_id().unwrap();
-        assert_eq!(ids(&Registry::restore(folder.path(), boot, &scratch.root).unwrap()), []);
+        assert_eq!(ids(&TaskRegistry::restore(folder.path(), boot, &scratch.root).unwrap()), []);
     }
 }
 
@@ -152,7 +153,7 @@ fn a_flipped_bit_restores_the_same_tasks_or_none() {
     let (folder, scratch) = (tempfile::tempdir().unwrap(), scratch());
     let boot = boot_id().unwrap();
     let one = task(1, &scratch);
-    let mut registry = Registry::empty(folder.path(), boot.clone());
+    let mut registry = TaskRegistry::empty(folder.path(), boot.clone());
     registry.add(one.clone()).unwrap();
     let file = registry.file(one.id);
     let text = std::fs::read(&file).unwrap();
@@ -162,7 +163,7 @@ fn a_flipped_bit_restores_the_same_tasks_or_none() {
         bad[bit / 8] ^= 1 << (bit % 8);
         std::fs::write(&file, bad).unwrap();
         // If the flipped bit makes the format number higher, the file is refused.
-        let Ok(found) = Registry::restore(folder.path(), boot.clone(), &scratch.root) else {
+        let Ok(found) = TaskRegistry::restore(folder.path(), boot.clone(), &scratch.root) else {
             continue;
         };
         assert!(found.iter().all(|found| *found == one), "bit {bit}: {:?}", found.iter().next());
@@ -178,7 +179,7 @@ fn a_list_of_a_newer_format_is_refused_and_stays() {
     for text in [r#"{"format":9,"boot":"x","tasks":[]}"#, r#"{"format":9,"tasks":{"new":1}}"#] {
         std::fs::write(&file, text).unwrap();
         let boot = boot_id().unwrap();
-        let refused = Registry::restore(folder.path(), boot, &scratch.root).unwrap_err();
+        let refused = TaskRegistry::restore(folder.path(), boot, &scratch.root).unwrap_err();
         let refused = refused.to_string();
         for part in ["tasks.json", "format 9", "format 1 only"] {
             assert!(refused.contains(part), "{part:?} in {refused}");
@@ -191,20 +192,20 @@ fn a_list_of_a_newer_format_is_refused_and_stays() {
 fn a_task_that_cannot_be_stored_is_stored_later() {
     let (folder, scratch) = (tempfile::tempdir().unwrap(), scratch());
     let data = folder.path().join("late");
-    let mut registry = Registry::empty(&data, "boot".to_owned());
+    let mut registry = TaskRegistry::empty(&data, "boot".to_owned());
     let one = task(1, &scratch);
     assert!(registry.add(one.clone()).is_err());
     assert_eq!(ids(&registry), []);
     registry.add_unstored(one.clone());
     assert!(registry.store_next().is_err());
     std::fs::create_dir(&data).unwrap();
-    let mut registry = Registry::resume(&data, "boot".to_owned(), [one.clone()]);
+    let mut registry = TaskRegistry::resume(&data, "boot".to_owned(), [one.clone()]);
     assert!(registry.store_next().unwrap(), "the next worker stores it, too");
     assert!(!registry.store_next().unwrap());
     let service = keyhole_domain::ServiceId::from_entropy([7; 16]);
     assert!(registry.identify(one.id, service) && !registry.identify(one.id, service));
     assert!(registry.store_next().unwrap());
-    let again = Registry::restore(&data, "boot".to_owned(), &scratch.root).unwrap();
+    let again = TaskRegistry::restore(&data, "boot".to_owned(), &scratch.root).unwrap();
     let wanted = Task { service_id: Some(service), ..one };
     assert_eq!(again.iter().collect::<Vec<_>>(), [&wanted]);
 }
@@ -217,9 +218,9 @@ fn a_node_that_joins_again_has_its_tasks_under_other_ids() {
     let boot = boot_id().unwrap();
     renumber(folder.path()).unwrap();
     let one = task(1, &scratch);
-    Registry::empty(folder.path(), boot.clone()).add(one.clone()).unwrap();
+    TaskRegistry::empty(folder.path(), boot.clone()).add(one.clone()).unwrap();
     renumber(folder.path()).unwrap();
-    let again = Registry::restore(folder.path(), boot, &scratch.root).unwrap();
+    let again = TaskRegistry::restore(folder.path(), boot, &scratch.root).unwrap();
     let renamed = again.iter().next().unwrap();
     assert_ne!(renamed.id, one.id);
     assert_eq!(*renamed, Task { id: renamed.id, ..one });
@@ -230,7 +231,7 @@ fn a_node_that_joins_again_has_its_tasks_under_other_ids() {
 #[test]
 fn a_cgroup_is_one_tasks() {
     let (folder, scratch) = (tempfile::tempdir().unwrap(), scratch());
-    let mut registry = Registry::empty(folder.path(), boot_id().unwrap());
+    let mut registry = TaskRegistry::empty(folder.path(), boot_id().unwrap());
     let one = task(1, &scratch);
     let other = Task { id: TaskId::from_entropy([2; 16]), ..one.clone() };
     registry.add(one.clone()).unwrap();

@@ -10,18 +10,18 @@ use std::sync::Arc;
 use keyhole_domain::{AssignedGrant, AssignedTask, Assignment, ServiceId, TaskId, Timestamp};
 use keyhole_proto::v1;
 use keyhole_view::{
-    End, FileState, Ino, KeptSet, Offline, Record, ShownFile, ShownValue, TaskView,
+    FileState, Ino, KeptSet, OfflineTasks, ShownFile, ShownValue, TaskEnd, TaskView, ViewRecord,
 };
 use keyhole_wire::records::{self, RecordError};
 use prost::Message;
 
 use crate::memory::registry::{Task, TaskKind};
-use crate::memory::value_memory::Place;
+use crate::memory::value_memory::Extent;
 
-use super::seal::Seal;
+use super::seal::RecordSeal;
 
 /// The place of each sealed value.
-pub type SavedValues = BTreeMap<ShownValue, Place>;
+pub type SavedValues = BTreeMap<ShownValue, Extent>;
 
 /// Everything that the next worker needs. The saved part of a single task has the same type, but
 /// uses only some of the fields.
@@ -34,7 +34,7 @@ pub struct SavedState {
     /// The live tasks.
     pub registered: Vec<Task>,
     /// The files and directories that the kernel may still refer to.
-    pub record: Record,
+    pub record: ViewRecord,
     /// The time when the filesystem was mounted. The root directory shows this time.
     pub mounted: Timestamp,
     /// The time for files that are assigned, but are not in `record` yet.
@@ -44,7 +44,7 @@ pub struct SavedState {
     /// The id of the node. Empty in states of earlier versions.
     pub node: String,
     /// The tasks that the managers' assignment does not have.
-    pub offline: Offline,
+    pub offline: OfflineTasks,
 }
 
 /// Everything that is saved about one task. If this value has not changed since the last saved
@@ -65,7 +65,7 @@ pub struct TaskState {
 
 impl TaskState {
     /// The task's part of the state, with the places of its values.
-    pub(super) fn state(&self, place: impl Fn(&ShownValue) -> Option<Place>) -> SavedState {
+    pub(super) fn state(&self, place: impl Fn(&ShownValue) -> Option<Extent>) -> SavedState {
         let record = self.shown.as_ref().map(TaskView::record).unwrap_or_default();
         let incarnation = self.incarnation;
         let granted = self.assigned.iter().flat_map(|task| task.grants.iter());
@@ -83,16 +83,17 @@ impl TaskState {
     }
 }
 
-pub(super) fn sealed_part(place: Place, seal: &Seal) -> v1::SealedPart {
-    let Place { offset, length } = place;
-    let Seal { salt, tag } = seal;
+pub(super) fn sealed_part(place: Extent, seal: &RecordSeal) -> v1::SealedPart {
+    let Extent { offset, length } = place;
+    let RecordSeal { salt, tag } = seal;
     v1::SealedPart { offset, length, salt: salt.to_vec().into(), tag: tag.to_vec().into() }
 }
 
-pub(super) fn place_and_seal(part: &v1::SealedPart) -> Result<(Place, Seal), RecordError> {
+pub(super) fn place_and_seal(part: &v1::SealedPart) -> Result<(Extent, RecordSeal), RecordError> {
     let v1::SealedPart { offset, length, salt, tag } = part;
-    let seal = Seal::from_parts(salt, tag).ok_or_else(|| RecordError::new("seal", "(cut)"))?;
-    Ok((Place { offset: *offset, length: *length }, seal))
+    let seal =
+        RecordSeal::from_parts(salt, tag).ok_or_else(|| RecordError::new("seal", "(cut)"))?;
+    Ok((Extent { offset: *offset, length: *length }, seal))
 }
 
 impl SavedState {
@@ -149,9 +150,9 @@ impl SavedState {
     }
 }
 
-fn held_value(value: ShownValue, place: Place) -> v1::HeldValue {
+fn held_value(value: ShownValue, place: Extent) -> v1::HeldValue {
     let ShownValue { incarnation, key } = value;
-    let Place { offset, length } = place;
+    let Extent { offset, length } = place;
     v1::HeldValue { key: Some(records::value_ref(key)), incarnation, offset, length }
 }
 
@@ -213,7 +214,7 @@ impl TryFrom<v1::NodeState> for SavedState {
             };
             Ok((
                 ShownValue { incarnation, key },
-                Place { offset: held.offset, length: held.length },
+                Extent { offset: held.offset, length: held.length },
             ))
         };
         let set = |set: v1::KnownSet| {
@@ -224,7 +225,7 @@ impl TryFrom<v1::NodeState> for SavedState {
             assignment: Assignment { revision, tasks },
             values: state.values.into_iter().map(value).collect::<Result<_, RecordError>>()?,
             registered: state.registered.into_iter().map(task).collect::<Result<_, _>>()?,
-            record: Record {
+            record: ViewRecord {
                 files: state.files.into_iter().map(file).collect::<Result<_, _>>()?,
                 sets: state.sets.into_iter().map(set).collect::<Result<_, RecordError>>()?,
             },
@@ -232,7 +233,7 @@ impl TryFrom<v1::NodeState> for SavedState {
             at: Timestamp(state.at),
             worker_starts: state.worker_starts,
             node: state.node,
-            offline: Offline::resume(
+            offline: OfflineTasks::resume(
                 state.offline.iter().map(offline_task).collect::<Result<Vec<_>, _>>()?,
             ),
         })
@@ -260,9 +261,9 @@ fn service_id(text: &str) -> Result<Option<ServiceId>, RecordError> {
     }
 }
 
-fn offline_task(known: &v1::OfflineTask) -> Result<(AssignedTask, Option<End>), RecordError> {
+fn offline_task(known: &v1::OfflineTask) -> Result<(AssignedTask, Option<TaskEnd>), RecordError> {
     let task = known.task.as_ref().ok_or_else(|| RecordError::new("task", "(missing)"))?;
-    let end = End { at: Timestamp(known.ended), service: service_id(&known.service_id)? };
+    let end = TaskEnd { at: Timestamp(known.ended), service: service_id(&known.service_id)? };
     Ok((records::task(task)?, (known.ended != 0).then_some(end)))
 }
 

@@ -29,12 +29,12 @@ pub enum StateSealError {
 /// The salt and the tag of a sealed record. With these two and the key of this run of the node, the
 /// record can be opened again.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Seal {
+pub(super) struct RecordSeal {
     pub(super) salt: [u8; 32],
     pub(super) tag: [u8; 16],
 }
 
-impl Seal {
+impl RecordSeal {
     /// `None` if one of the lengths is wrong.
     pub(super) fn from_parts(salt: &[u8], tag: &[u8]) -> Option<Self> {
         Some(Self { salt: salt.try_into().ok()?, tag: tag.try_into().ok()? })
@@ -58,7 +58,7 @@ impl StateSeal {
     }
 
     /// Encrypts `record` in place.
-    pub(super) fn seal(&self, aad: &Aad, record: &mut [u8]) -> Result<Seal, StateSealError> {
+    pub(super) fn seal(&self, aad: &Aad, record: &mut [u8]) -> Result<RecordSeal, StateSealError> {
         let mut salt = [0; 32];
         getrandom::fill(&mut salt)?;
         let len = record.len();
@@ -66,13 +66,13 @@ impl StateSeal {
             .cipher(&salt)?
             .seal(&[0; NONCE_LEN], aad.as_bytes(), record)
             .map_err(|_| StateSealError::TooLong { len })?;
-        Ok(Seal { salt, tag })
+        Ok(RecordSeal { salt, tag })
     }
 
     /// Decrypts `record` in place. After an error, the content of `record` is meaningless.
     pub(super) fn open(
         &self,
-        seal: &Seal,
+        seal: &RecordSeal,
         aad: &Aad,
         record: &mut [u8],
     ) -> Result<(), StateSealError> {

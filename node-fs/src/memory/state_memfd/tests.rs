@@ -7,14 +7,14 @@ use keyhole_domain::{
 };
 use keyhole_domain::{SecretId, ServiceId, Timestamp, ValueKey, Version};
 use keyhole_secmem::{SecretBytes, SecretFd};
-use keyhole_view::{MountFacts, Record, ShownValue, View};
+use keyhole_view::{MountFacts, ShownValue, View, ViewRecord};
 use rustix::fs::{Mode, OFlags};
 use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags};
 
 use super::*;
 use crate::memory::registry::Task;
-use crate::memory::value_memory::Place;
-use crate::memory::values::Values;
+use crate::memory::value_memory::Extent;
+use crate::memory::values::SealedValues;
 
 fn name(secret: u8, version: u64) -> ValueKey {
     let version = Version::new(version).unwrap();
@@ -25,7 +25,7 @@ fn key() -> SecretFd {
     SecretFd::create().unwrap()
 }
 
-fn open(file: &File, key: &SecretFd) -> (StateMemory, Found) {
+fn open(file: &File, key: &SecretFd) -> (StateMemory, LoadedState) {
     StateMemory::open(file.try_clone().unwrap(), key.map().unwrap()).unwrap()
 }
 
@@ -59,7 +59,7 @@ impl Left {
         memory.save(&self.rest, self.changes(memory), |value| self.place(value)).unwrap();
     }
 
-    fn write(&self, memory: &mut StateMemory) -> Written {
+    fn write(&self, memory: &mut StateMemory) -> WrittenState {
         memory.write(&self.rest, self.changes(memory), |value| self.place(value)).unwrap()
     }
 
@@ -69,7 +69,7 @@ impl Left {
         gone.chain(self.tasks.iter().map(|(id, task)| (*id, Some(task.clone())))).collect()
     }
 
-    fn place(&self, value: &ShownValue) -> Option<Place> {
+    fn place(&self, value: &ShownValue) -> Option<Extent> {
         self.values.get(value).copied()
     }
 
@@ -78,7 +78,7 @@ impl Left {
         let mut whole = SavedState { values: self.values.clone(), ..self.rest.clone() };
         for task in self.tasks.values() {
             whole.assignment.tasks.extend(task.assigned.clone());
-            let Record { files, sets } = task.shown.as_ref().unwrap().record();
+            let ViewRecord { files, sets } = task.shown.as_ref().unwrap().record();
             whole.record.files.extend(files);
             whole.record.sets.extend(sets);
         }
@@ -118,7 +118,7 @@ fn state(n: u8) -> Left {
     let (view, _) = view.next(&assignment, &live, Timestamp(78), |_| false);
     let value = |n: u8| {
         let shown = ShownValue { incarnation: 1, key: key(n) };
-        (shown, Place { offset: u64::from(n) << 40, length: n.into() })
+        (shown, Extent { offset: u64::from(n) << 40, length: n.into() })
     };
     let registered = |n: u8| Task {
         id: task(n),
@@ -154,7 +154,7 @@ fn state(n: u8) -> Left {
 }
 
 /// The place of each task's part, in the order of the tasks.
-fn places(memory: &StateMemory) -> Vec<Place> {
+fn places(memory: &StateMemory) -> Vec<Extent> {
     let tasks: BTreeSet<TaskId> = memory.tasks().collect();
     let group = |task: &TaskId| memory.groups.get(&group_of(*task)).unwrap();
     tasks.iter().map(|task| group(task).part.as_ref().unwrap()._held.place()).collect()
@@ -224,7 +224,7 @@ fn a_worker_killed_at_any_moment_leaves_the_old_state_or_the_new_one() {
             // used.
             second.save(&mut memory);
             first.save(&mut memory);
-            let before: Vec<Place> = places(&memory);
+            let before: Vec<Extent> = places(&memory);
             let next = second.write(&mut memory);
             if !written {
                 // A worker that is killed while it writes may leave the new state incomplete. So
@@ -350,7 +350,7 @@ fn the_state_and_the_values_of_the_previous_version_are_read() {
             Ok(())
         });
         let (key, values, file) = (key.unwrap(), memory(), memory());
-        let sealed = Values::open_in(&key, values.try_clone().unwrap(), []).unwrap();
+        let sealed = SealedValues::open_in(&key, values.try_clone().unwrap(), []).unwrap();
         sealed.insert(held, SecretBytes::copy_from(&mut b"s3cret".to_vec()).unwrap()).unwrap();
         left.values = sealed.places().into_iter().collect();
         left.save(&mut open(&file, &key).0);
@@ -377,6 +377,6 @@ fn the_state_and_the_values_of_the_previous_version_are_read() {
     let found = open(&file, &key).1.unwrap().unwrap();
     left.values = found.values.clone();
     assert_eq!(found, left.whole());
-    let values = Values::open_in(&key, values, found.values).unwrap();
+    let values = SealedValues::open_in(&key, values, found.values).unwrap();
     assert_eq!(values.open(&held).unwrap().part(0, 99), b"s3cret");
 }

@@ -3,13 +3,13 @@
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::Path;
 
-use super::succession::Inherited;
+use super::succession::ReceivedFds;
 use super::{SupervisorError, failed};
 use crate::kernel::mount::{
     AttachedMount, FuseControl, MountError, MountPoint, Superblock, is_bound,
 };
-use crate::memory::attempts::Attempts;
-use crate::memory::handles::Handles;
+use crate::memory::attempts::ResendCounts;
+use crate::memory::handles::HandleCounts;
 use crate::process::inheritance::{ATTEMPTS, HANDLES, INIT, memfd_with};
 
 /// The name of the descriptor that has the mount point locked.
@@ -20,10 +20,10 @@ pub(super) const LOCK: &str = "lock";
 const DEVICE: &str = "fuse-1-";
 
 /// A FUSE connection, with everything that is replaced together with it.
-pub(super) struct Connection {
+pub(super) struct FuseConnection {
     pub(super) device: OwnedFd,
     pub(super) init: OwnedFd,
-    pub(super) attempts: Attempts,
+    pub(super) attempts: ResendCounts,
     pub(super) handles: OwnedFd,
     mount: Mount,
     /// The same mount, for the workers.
@@ -38,7 +38,7 @@ enum Mount {
     Gone,
 }
 
-impl Connection {
+impl FuseConnection {
     pub(super) fn create(at: &MountPoint) -> Result<Self, SupervisorError> {
         let superblock = Superblock::create(at)?;
         let device = superblock.device().try_clone_to_owned();
@@ -47,8 +47,8 @@ impl Connection {
             device: device.map_err(failed("share the FUSE device"))?,
             init: memfd_with("keyhole-init", superblock.init())
                 .map_err(failed("keep FUSE_INIT"))?,
-            attempts: Attempts::create().map_err(failed("make the resend counts"))?,
-            handles: Handles::create().map_err(failed("make the handle counts"))?,
+            attempts: ResendCounts::create().map_err(failed("make the resend counts"))?,
+            handles: HandleCounts::create().map_err(failed("make the handle counts"))?,
             mount: Mount::Detached(superblock),
             shared_mount: mount.map_err(failed("share the FUSE mount"))?,
             aborted: false,
@@ -58,7 +58,7 @@ impl Connection {
     /// The connection and the mount point of the last supervisor. `None` if there was none, or if its
     /// mount is not at `path`. In this case, its mount is removed.
     pub(super) fn inherit(
-        inherited: &mut Inherited,
+        inherited: &mut ReceivedFds,
         path: &Path,
     ) -> Result<Option<(MountPoint, Self)>, SupervisorError> {
         let Some((number, device)) = inherited.take_numbered(DEVICE) else { return Ok(None) };
@@ -78,7 +78,7 @@ impl Connection {
         let connection = Self {
             device,
             init,
-            attempts: Attempts::from(attempts),
+            attempts: ResendCounts::from(attempts),
             handles,
             mount: Mount::Attached(mount),
             shared_mount: shared_mount.map_err(failed("share the FUSE mount"))?,
@@ -88,7 +88,7 @@ impl Connection {
     }
 
     /// The descriptors for the next supervisor, unless nobody can see the mount yet.
-    pub(super) fn belongings(&self) -> Option<[(String, BorrowedFd<'_>); 4]> {
+    pub(super) fn named_fds(&self) -> Option<[(String, BorrowedFd<'_>); 4]> {
         let Mount::Attached(mount) = &self.mount else { return None };
         Some([
             (format!("{DEVICE}{}", mount.connection()?), self.device.as_fd()),
@@ -148,7 +148,7 @@ impl Connection {
         );
     }
 
-    /// Whether [`Connection::abort`] has ended the connection.
+    /// Whether [`FuseConnection::abort`] has ended the connection.
     pub(super) fn is_aborted(&self) -> bool {
         self.aborted
     }

@@ -10,23 +10,27 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 const MANY: usize = 10;
-const SHORT_TIME: Duration = Duration::from_secs(10);
-const RESTART_PAUSE: Duration = Duration::from_millis(100);
+const CRASH_LOOP_INTERVAL: Duration = Duration::from_secs(10);
+const RESTART_DELAY: Duration = Duration::from_millis(100);
 
 /// The times when workers died recently.
 #[derive(Debug, Default)]
-pub(super) struct Pace {
+pub(super) struct RestartPace {
     deaths: VecDeque<Instant>,
 }
 
-impl Pace {
+impl RestartPace {
     /// The pause before the next worker is started. The last worker died at `now`.
     pub(super) fn after_death(&mut self, now: Instant) -> Duration {
         self.deaths.push_back(now);
-        while self.deaths.front().is_some_and(|death| now.duration_since(*death) > SHORT_TIME) {
+        while self
+            .deaths
+            .front()
+            .is_some_and(|death| now.duration_since(*death) > CRASH_LOOP_INTERVAL)
+        {
             self.deaths.pop_front();
         }
-        if self.deaths.len() >= MANY { RESTART_PAUSE } else { Duration::ZERO }
+        if self.deaths.len() >= MANY { RESTART_DELAY } else { Duration::ZERO }
     }
 }
 
@@ -37,13 +41,13 @@ mod tests {
     #[test]
     fn the_tenth_death_within_ten_seconds_brings_a_pause_until_they_are_past() {
         let start = Instant::now();
-        let mut pace = Pace::default();
+        let mut pace = RestartPace::default();
         for death in 0..9 {
             let now = start + Duration::from_millis(100 * death);
             assert_eq!(pace.after_death(now), Duration::ZERO);
         }
-        assert_eq!(pace.after_death(start + Duration::from_secs(1)), RESTART_PAUSE);
-        assert_eq!(pace.after_death(start + Duration::from_secs(2)), RESTART_PAUSE);
+        assert_eq!(pace.after_death(start + Duration::from_secs(1)), RESTART_DELAY);
+        assert_eq!(pace.after_death(start + Duration::from_secs(2)), RESTART_DELAY);
         assert_eq!(pace.after_death(start + Duration::from_secs(30)), Duration::ZERO);
     }
 }

@@ -22,20 +22,20 @@ use rustix::process::{Pid, PidfdFlags};
 use crate::kernel::processes;
 use crate::kernel::sys;
 use crate::memory::state_memfd;
-use crate::process::inheritance::Inheritable;
+use crate::process::inheritance::InheritGuard;
 
 /// The last argument of a trial run. The program must then call [`try_state`], and do nothing else.
 pub const TRIAL: &str = "--trial";
 /// How long a trial run may take.
-const TRIAL_LIMIT: Duration = Duration::from_secs(10);
+const TRIAL_TIMEOUT: Duration = Duration::from_secs(10);
 /// The number of the first descriptor in `LISTEN_FDNAMES`.
 const FIRST: RawFd = 3;
 
 /// Descriptors that this process got from the last supervisor or from systemd, by name.
 #[derive(Debug, Default)]
-pub(super) struct Inherited(BTreeMap<String, OwnedFd>);
+pub(super) struct ReceivedFds(BTreeMap<String, OwnedFd>);
 
-impl Inherited {
+impl ReceivedFds {
     /// Takes the descriptors that were meant for this process. Call this once, before this process
     /// opens any file.
     pub(super) fn receive() -> Self {
@@ -74,13 +74,13 @@ impl Inherited {
 
 /// How this process was started. The next program is started in the same way.
 #[derive(Debug)]
-pub(super) struct Start {
+pub(super) struct StartCommand {
     program: PathBuf,
     arguments: Vec<OsString>,
     folder: PathBuf,
 }
 
-impl Start {
+impl StartCommand {
     pub(super) fn of_this_process() -> io::Result<Self> {
         let folder = env::current_dir()?;
         let mut arguments = env::args_os();
@@ -102,12 +102,12 @@ impl Start {
 
     /// Starts the program that is now at the same path, and lets it read the node's state. It is an
     /// error if it cannot continue the node.
-    pub(super) fn try_out(&self, belongings: &[(String, BorrowedFd<'_>)]) -> io::Result<()> {
-        let _inheritable = Inheritable::set(belongings.to_vec())?;
-        let mut command = self.command(belongings, "trial");
+    pub(super) fn try_out(&self, fds: &[(String, BorrowedFd<'_>)]) -> io::Result<()> {
+        let _inheritable = InheritGuard::set(fds.to_vec())?;
+        let mut command = self.command(fds, "trial");
         let mut child = command.arg(TRIAL).stdin(Stdio::null()).stdout(Stdio::null()).spawn()?;
         let pidfd = rustix::process::pidfd_open(Pid::from_child(&child), PidfdFlags::empty())?;
-        let limit = Timespec { tv_sec: TRIAL_LIMIT.as_secs().cast_signed(), tv_nsec: 0 };
+        let limit = Timespec { tv_sec: TRIAL_TIMEOUT.as_secs().cast_signed(), tv_nsec: 0 };
         if rustix::event::poll(&mut [PollFd::new(&pidfd, PollFlags::IN)], Some(&limit))? == 0 {
             child.kill()?;
         }
@@ -121,20 +121,20 @@ impl Start {
     }
 
     /// Executes the program that is now at the same path, in this process. Returns only if that fails.
-    pub(super) fn execute(&self, belongings: &[(String, BorrowedFd<'_>)]) -> io::Error {
-        let _inheritable = match Inheritable::set(belongings.to_vec()) {
+    pub(super) fn execute(&self, fds: &[(String, BorrowedFd<'_>)]) -> io::Error {
+        let _inheritable = match InheritGuard::set(fds.to_vec()) {
             Ok(inheritable) => inheritable,
             Err(error) => return error,
         };
-        let error = self.command(belongings, &std::process::id().to_string()).exec();
+        let error = self.command(fds, &std::process::id().to_string()).exec();
         let _unchanged = env::set_current_dir("/");
         error
     }
 
-    fn command(&self, belongings: &[(String, BorrowedFd<'_>)], process: &str) -> Command {
+    fn command(&self, fds: &[(String, BorrowedFd<'_>)], process: &str) -> Command {
         // A descriptor keeps its number. Numbers in between that mean nothing have no name.
         let named: BTreeMap<RawFd, &str> =
-            belongings.iter().map(|(name, fd)| (fd.as_raw_fd(), name.as_str())).collect();
+            fds.iter().map(|(name, fd)| (fd.as_raw_fd(), name.as_str())).collect();
         let last = named.keys().next_back().copied().unwrap_or(FIRST);
         let names = (FIRST..=last).map(|fd| named.get(&fd).copied().unwrap_or_default());
         let mut command = Command::new(&self.program);
@@ -148,7 +148,7 @@ impl Start {
 /// Whether this program can continue the node that started it for a trial. Changes nothing.
 pub fn try_state() -> Result<(), String> {
     super::harden().map_err(|error| error.to_string())?;
-    let mut inherited = Inherited::meant_for("trial");
+    let mut inherited = ReceivedFds::meant_for("trial");
     let (Some(state), Some(key)) = (inherited.take("state"), inherited.take("key")) else {
         return Err("this version finds no state of the running node".to_owned());
     };

@@ -7,7 +7,7 @@ use std::process::Command;
 
 use sd_notify::NotifyState::{Custom, FdName, FdStore, FdStoreRemove, Ready};
 
-use super::estate::FROM_SYSTEMD;
+use super::inherited_fds::FROM_SYSTEMD;
 
 use crate::kernel::processes;
 
@@ -18,17 +18,17 @@ const UNWATCHED: &str = "FDPOLL=0";
 /// The names of the descriptors that systemd keeps when this process ends, and gives to the next one,
 /// unless the service is stopped. The unit needs `FileDescriptorStoreMax=`.
 #[derive(Debug, Default)]
-pub(super) struct Kept(BTreeSet<String>);
+pub(super) struct StoredFdNames(BTreeSet<String>);
 
-impl Kept {
+impl StoredFdNames {
     /// `inherited` are the names of all descriptors that this process got.
     pub(super) fn new(inherited: BTreeSet<String>) -> Self {
         Self(inherited)
     }
 
     /// Makes systemd keep these descriptors, and no others.
-    pub(super) fn replace(&mut self, belongings: &[(String, BorrowedFd<'_>)]) {
-        let stored = belongings.iter().filter(|(name, _)| !FROM_SYSTEMD.contains(&name.as_str()));
+    pub(super) fn replace(&mut self, fds: &[(String, BorrowedFd<'_>)]) {
+        let stored = fds.iter().filter(|(name, _)| !FROM_SYSTEMD.contains(&name.as_str()));
         if let Err(error) = self.try_replace(stored) {
             tracing::warn!(%error, "systemd cannot keep the mount when the node restarts");
         }

@@ -6,17 +6,17 @@
 use std::fmt;
 use std::time::{Duration, Instant};
 
-use crate::process::meter::Reading;
+use crate::process::meter::MeterReading;
 
 /// The longest time that a worker may work on one request. The time without a heartbeat has the
 /// same limit. If requests wait, the time without any answer has this limit too.
-const LIMIT: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a worker may take until its first heartbeat.
-const START_LIMIT: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Why a worker counts as stuck.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Stuck {
+pub(super) enum StuckReason {
     /// The worker never sent a heartbeat.
     Silent,
     /// The worker's heartbeat stopped.
@@ -27,7 +27,7 @@ pub(super) enum Stuck {
     NoProgress,
 }
 
-impl fmt::Display for Stuck {
+impl fmt::Display for StuckReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Silent => "it did not report within 60 s of its start",
@@ -43,17 +43,17 @@ impl fmt::Display for Stuck {
 pub(super) struct Watchdog {
     started: Instant,
     heartbeat: Option<Instant>,
-    reading: Reading,
+    reading: MeterReading,
     progress: Instant,
 }
 
 impl Watchdog {
     pub(super) fn new(now: Instant) -> Self {
-        Self { started: now, heartbeat: None, reading: Reading::default(), progress: now }
+        Self { started: now, heartbeat: None, reading: MeterReading::default(), progress: now }
     }
 
     /// Must be called for each heartbeat, with the numbers in it.
-    pub(super) fn alive(&mut self, reading: Reading, now: Instant) {
+    pub(super) fn alive(&mut self, reading: MeterReading, now: Instant) {
         if reading.completed != self.reading.completed {
             self.progress = now;
         }
@@ -63,20 +63,21 @@ impl Watchdog {
 
     /// Decides whether the worker is stuck. First call [`Watchdog::alive`] for all heartbeats that
     /// have arrived. `waiting` is the number of requests that wait in the kernel for an answer.
-    pub(super) fn judge(&mut self, waiting: u64, now: Instant) -> Option<Stuck> {
+    pub(super) fn judge(&mut self, waiting: u64, now: Instant) -> Option<StuckReason> {
         let Some(heartbeat) = self.heartbeat else {
-            return (now.duration_since(self.started) > START_LIMIT).then_some(Stuck::Silent);
+            return (now.duration_since(self.started) > START_TIMEOUT)
+                .then_some(StuckReason::Silent);
         };
         // A request that waits for files may wait for ever.
         if waiting <= self.reading.held {
             self.progress = now;
         }
-        if now.duration_since(heartbeat) > LIMIT {
-            Some(Stuck::NoHeartbeat)
-        } else if self.reading.oldest > LIMIT {
-            Some(Stuck::OldRequest)
-        } else if now.duration_since(self.progress) > LIMIT {
-            Some(Stuck::NoProgress)
+        if now.duration_since(heartbeat) > REQUEST_TIMEOUT {
+            Some(StuckReason::NoHeartbeat)
+        } else if self.reading.oldest > REQUEST_TIMEOUT {
+            Some(StuckReason::OldRequest)
+        } else if now.duration_since(self.progress) > REQUEST_TIMEOUT {
+            Some(StuckReason::NoProgress)
         } else {
             None
         }
@@ -94,8 +95,8 @@ mod tests {
         Duration::from_secs(count)
     }
 
-    fn reading(completed: u64, oldest: u64) -> Reading {
-        Reading { completed, oldest: seconds(oldest), held: 0 }
+    fn reading(completed: u64, oldest: u64) -> MeterReading {
+        MeterReading { completed, oldest: seconds(oldest), held: 0 }
     }
 
     #[test]
@@ -103,10 +104,10 @@ mod tests {
         let start = Instant::now();
         let mut dog = Watchdog::new(start);
         assert_eq!(dog.judge(BUSY, start + seconds(59)), None);
-        assert_eq!(dog.judge(IDLE, start + seconds(61)), Some(Stuck::Silent));
-        dog.alive(Reading::default(), start + seconds(61));
+        assert_eq!(dog.judge(IDLE, start + seconds(61)), Some(StuckReason::Silent));
+        dog.alive(MeterReading::default(), start + seconds(61));
         assert_eq!(dog.judge(IDLE, start + seconds(70)), None);
-        assert_eq!(dog.judge(IDLE, start + seconds(72)), Some(Stuck::NoHeartbeat));
+        assert_eq!(dog.judge(IDLE, start + seconds(72)), Some(StuckReason::NoHeartbeat));
     }
 
     #[test]
@@ -116,7 +117,7 @@ mod tests {
         dog.alive(reading(5, 9), start);
         assert_eq!(dog.judge(BUSY, start), None);
         dog.alive(reading(50, 11), start + seconds(1));
-        assert_eq!(dog.judge(BUSY, start + seconds(1)), Some(Stuck::OldRequest));
+        assert_eq!(dog.judge(BUSY, start + seconds(1)), Some(StuckReason::OldRequest));
     }
 
     #[test]
@@ -128,7 +129,7 @@ mod tests {
             assert_eq!(dog.judge(BUSY, start + seconds(second)), None);
         }
         dog.alive(reading(5, 0), start + seconds(11));
-        assert_eq!(dog.judge(BUSY, start + seconds(11)), Some(Stuck::NoProgress));
+        assert_eq!(dog.judge(BUSY, start + seconds(11)), Some(StuckReason::NoProgress));
 
         let mut dog = Watchdog::new(start);
         for second in 0..60 {
@@ -138,7 +139,7 @@ mod tests {
 
         let mut dog = Watchdog::new(start);
         for second in 0..60 {
-            dog.alive(Reading { held: BUSY, ..reading(5, 0) }, start + seconds(second));
+            dog.alive(MeterReading { held: BUSY, ..reading(5, 0) }, start + seconds(second));
             assert_eq!(dog.judge(BUSY, start + seconds(second)), None, "they wait for files");
         }
     }

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::process::{Pid, PidfdFlags, Signal};
 
-use super::watchdog::{Stuck, Watchdog};
+use super::watchdog::{StuckReason, Watchdog};
 use crate::process::report::{Report, ReportReader};
 
 /// A running worker.
@@ -59,7 +59,7 @@ impl Worker {
         reports
     }
 
-    pub(super) fn judge(&mut self, waiting: u64) -> Option<Stuck> {
+    pub(super) fn judge(&mut self, waiting: u64) -> Option<StuckReason> {
         self.watchdog.judge(waiting, Instant::now())
     }
 
@@ -71,7 +71,7 @@ impl Worker {
     /// Kills the worker. Returns how long ago it was killed before, if it was.
     ///
     /// A killed worker cannot end while one of its threads waits in the kernel for an answer that this
-    /// worker should have given. Only [`Connection::abort`](super::Connection::abort) helps then.
+    /// worker should have given. Only [`FuseConnection::abort`](super::FuseConnection::abort) helps then.
     pub(super) fn kill(&mut self) -> Option<Duration> {
         // This fails only if the worker is already dead.
         let _dead = self.child.kill();

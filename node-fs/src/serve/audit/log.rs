@@ -9,10 +9,10 @@ use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-use keyhole_wire::chain::{Chained, Head, hex};
+use keyhole_wire::chain::{ChainHead, ChainedLine, hex};
 use sha2::{Digest, Sha256};
 
-use super::{FileStart, Node, Removed, Unchained, encode};
+use super::{AuditWriter, FileStart, RemovedLines, UnchainedLine, encode};
 
 const ROTATE_AT: u64 = 64 << 20;
 const KEPT: u32 = 4;
@@ -24,9 +24,9 @@ const TAIL_BYTES: u64 = 64 << 10;
 
 /// The current file of the audit.
 #[derive(Debug)]
-pub(super) struct Log {
+pub(super) struct AuditLog {
     folder: PathBuf,
-    node: Node,
+    node: AuditWriter,
     file: File,
     /// Length of the file with the lines that wait.
     length: u64,
@@ -34,22 +34,26 @@ pub(super) struct Log {
     /// Complete lines that are not in the file yet. The first may be written in part.
     waiting: Vec<u8>,
     /// The last line. `None` until the files were read.
-    head: Option<Head>,
+    head: Option<ChainHead>,
     /// Whether this worker has written a line about the current file.
     begun: bool,
     /// Whether the last write failed. A repeated failure is logged only once.
     failing: bool,
 }
 
-impl Log {
+impl AuditLog {
     /// Opens the current file, or creates it.
-    pub(super) fn open(folder: &Path, node: &Node) -> io::Result<Self> {
+    pub(super) fn open(folder: &Path, node: &AuditWriter) -> io::Result<Self> {
         fs::DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
         fs::set_permissions(folder, fs::Permissions::from_mode(0o700))?;
         Self::open_rotating_at(folder, node, ROTATE_AT)
     }
 
-    pub(super) fn open_rotating_at(folder: &Path, node: &Node, rotate_at: u64) -> io::Result<Self> {
+    pub(super) fn open_rotating_at(
+        folder: &Path,
+        node: &AuditWriter,
+        rotate_at: u64,
+    ) -> io::Result<Self> {
         let file = open(&path(folder, 0))?;
         let length = file.metadata()?.len();
         Ok(Self {
@@ -85,7 +89,7 @@ impl Log {
     }
 
     /// Saves all lines to the disk, and returns the last one.
-    pub(super) fn sync(&mut self) -> Option<Head> {
+    pub(super) fn sync(&mut self) -> Option<ChainHead> {
         let synced = self.try_flush().and_then(|()| self.file.sync_data());
         self.head.filter(|_| self.judge(synced))
     }
@@ -132,9 +136,9 @@ impl Log {
         self.head = Some(head);
         self.chain(&encode(&FileStart::new(&self.node, &head)));
         // Before the first line of the chain, no line has to explain anything.
-        if let Some(piece) = piece.filter(|_| head != Head::default()) {
+        if let Some(piece) = piece.filter(|_| head != ChainHead::default()) {
             let sha256 = hex(&Sha256::digest(&piece).into());
-            self.chain(&encode(&Unchained::new(piece.len(), sha256)));
+            self.chain(&encode(&UnchainedLine::new(piece.len(), sha256)));
         }
         self.begun = true;
         Ok(())
@@ -153,19 +157,19 @@ impl Log {
         }
         self.file.write_all(b"\n")?;
         self.length += 1;
-        let is_whole = Chained::parse(&piece).is_some();
+        let is_whole = ChainedLine::parse(&piece).is_some();
         piece.push(b'\n');
         Ok(Some(piece).filter(|_| !is_whole))
     }
 
     /// The last line of the chain, in the newest file that has one.
-    fn last_line(&self) -> io::Result<Head> {
+    fn last_line(&self) -> io::Result<ChainHead> {
         for path in files(&self.folder)?.iter().rev() {
             if let Some(head) = last_line(path)? {
                 return Ok(head);
             }
         }
-        Ok(Head::default())
+        Ok(ChainHead::default())
     }
 
     fn chain(&mut self, record: &str) {
@@ -194,7 +198,7 @@ impl Log {
         self.try_flush()?;
         let oldest = path(&self.folder, KEPT);
         if let Some(last) = oldest.exists().then(|| last_line(&oldest)).transpose()?.flatten() {
-            self.chain(&encode(&Removed::new(last.seq)));
+            self.chain(&encode(&RemovedLines::new(last.seq)));
         }
         self.try_flush()?;
         for n in (0..KEPT).rev() {
@@ -249,14 +253,14 @@ fn path(folder: &Path, n: u32) -> PathBuf {
 }
 
 /// The last line of the chain in a file.
-fn last_line(path: &Path) -> io::Result<Option<Head>> {
+fn last_line(path: &Path) -> io::Result<Option<ChainHead>> {
     let mut file = File::open(path)?;
     let tail = file.metadata()?.len().saturating_sub(TAIL_BYTES);
     for start in [tail, 0] {
         file.seek(SeekFrom::Start(start))?;
         let (mut reader, mut line, mut last) = (BufReader::new(&file), Vec::new(), None);
         while reader.by_ref().take(TAIL_BYTES).read_until(b'\n', &mut line)? > 0 {
-            let chained = line.strip_suffix(b"\n").and_then(Chained::parse);
+            let chained = line.strip_suffix(b"\n").and_then(ChainedLine::parse);
             last = chained.map(|line| line.head).or(last);
             line.clear();
         }

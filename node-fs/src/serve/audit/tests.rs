@@ -4,13 +4,13 @@
 use std::os::unix::fs::PermissionsExt;
 use std::time::{Duration, Instant};
 
-use keyhole_wire::chain::Chained;
+use keyhole_wire::chain::ChainedLine;
 
 use super::*;
 use crate::serve::caller::ProcessId;
 
-fn open(version: u64) -> Open {
-    Open {
+fn open(version: u64) -> OpenAttempt {
+    OpenAttempt {
         at: Timestamp(0),
         task: TaskId::from_entropy([1; 16]),
         service: "web".to_owned(),
@@ -29,8 +29,8 @@ fn open(version: u64) -> Open {
     }
 }
 
-fn node() -> Node {
-    Node { cluster: "c".to_owned(), id: "n".to_owned() }
+fn node() -> AuditWriter {
+    AuditWriter { cluster: "c".to_owned(), id: "n".to_owned() }
 }
 
 fn lines(path: &Path) -> Vec<serde_json::Value> {
@@ -47,10 +47,10 @@ fn opens(path: &Path) -> Vec<serde_json::Value> {
 
 /// Checks the hashes and numbers of all lines, and returns the number of the last.
 fn last_of_chain(folder: &Path) -> u64 {
-    let mut last: Option<Head> = None;
+    let mut last: Option<ChainHead> = None;
     for file in files(folder).unwrap() {
         for line in std::fs::read_to_string(file).unwrap().lines() {
-            let line = Chained::parse(line.as_bytes()).unwrap();
+            let line = ChainedLine::parse(line.as_bytes()).unwrap();
             if let Some(before) = last {
                 assert_eq!(line.head.seq, before.seq + 1);
                 assert_eq!(line.head.hash, line.hash_after(&before.hash));
@@ -93,15 +93,15 @@ fn each_open_is_a_line_that_says_all_but_the_value() {
 fn lines_that_do_not_fit_the_queue_are_counted() {
     let folder = tempfile::tempdir().unwrap();
     let (queue, opens) = sync_channel(2);
-    let counts = Arc::new(Counts::default());
-    let (report, last_line) = watch::channel(Head::default());
+    let counts = Arc::new(OpenCounts::default());
+    let (report, last_line) = watch::channel(ChainHead::default());
     let audit = Audit { queue, counts: counts.clone(), last_line };
     for version in 1..=7 {
         audit.record(open(version));
     }
     drop(audit);
     let folder = folder.path().to_owned();
-    let log = Some(Log::open(&folder, &node()).unwrap());
+    let log = Some(AuditLog::open(&folder, &node()).unwrap());
     let path = folder.join("opens.jsonl");
     Writer { folder, node: node(), log, counts, noted: 0, report }.run(&opens);
     let lines = lines(&path);
@@ -112,13 +112,13 @@ fn lines_that_do_not_fit_the_queue_are_counted() {
 #[test]
 fn old_files_are_kept_four_deep_and_no_line_is_cut() {
     let folder = tempfile::tempdir().unwrap();
-    let mut log = Log::open_rotating_at(folder.path(), &node(), 1000).unwrap();
+    let mut log = AuditLog::open_rotating_at(folder.path(), &node(), 1000).unwrap();
     for version in 1..100 {
         assert!(log.write(&line(&open(version))));
         // A new worker continues the chain.
         if version % 7 == 0 {
             log.flush();
-            log = Log::open_rotating_at(folder.path(), &node(), 1000).unwrap();
+            log = AuditLog::open_rotating_at(folder.path(), &node(), 1000).unwrap();
         }
     }
     log.flush();
@@ -153,7 +153,7 @@ fn half_a_line_of_a_killed_worker_does_not_spoil_the_next() {
     std::fs::write(&path, "{\"half").unwrap();
     let text = || std::fs::read_to_string(&path).unwrap();
     let write = || {
-        let mut log = Log::open(folder.path(), &node()).unwrap();
+        let mut log = AuditLog::open(folder.path(), &node()).unwrap();
         log.write(&line(&open(1)));
         log.flush();
         let text = text();

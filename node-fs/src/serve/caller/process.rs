@@ -8,21 +8,22 @@ use std::io;
 
 use keyhole_view::readers::{Process, ProcessId};
 
-use crate::kernel::processes::{Stat, read, read_text};
+use crate::kernel::processes::{ProcessStat, read, read_text};
 
 /// How many ancestors are noted. In `PW=$(cat pw | tr -d ' ')`, the shell is the second one.
 const ANCESTORS: usize = 16;
 
 /// Finds out about a process. `pid` is its number, not that of one of its threads.
 pub fn process_now(pid: u32) -> io::Result<Process> {
-    let Stat { program, mut parent, start, .. } = Stat::read(pid)?;
+    let ProcessStat { program, mut parent, start, .. } = ProcessStat::read(pid)?;
     let cgroup = |pid: u32| read(pid, "cgroup");
     let own = cgroup(pid)?;
     let mut ancestors = Vec::new();
     while parent != 0 && ancestors.len() < ANCESTORS {
         // If the parent has just ended, its parent is unknown. Outside the cgroup is no task of this one,
         // but for example the program that runs `docker exec`.
-        let (Ok(found), Ok(true)) = (Stat::read(parent), cgroup(parent).map(|other| other == own))
+        let (Ok(found), Ok(true)) =
+            (ProcessStat::read(parent), cgroup(parent).map(|other| other == own))
         else {
             break;
         };
@@ -34,7 +35,7 @@ pub fn process_now(pid: u32) -> io::Result<Process> {
 
 /// The name of the program that a process runs now. `None` if the process has ended.
 pub fn program_of(id: ProcessId) -> Option<String> {
-    let found = Stat::read(id.pid).ok()?;
+    let found = ProcessStat::read(id.pid).ok()?;
     (found.start == id.start && !found.is_dead).then_some(found.program)
 }
 

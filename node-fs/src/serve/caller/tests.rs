@@ -6,8 +6,9 @@ use super::*;
 use crate::kernel::cgroups::remove_with_children;
 use crate::kernel::cgroups::testing::{Sleeper, scratch};
 
-fn both(root: &Arc<CgroupRoot>) -> [Callers; 2] {
-    let both = [IdentitySource::Auto, IdentitySource::Proc].map(|s| Callers::new(root.clone(), s));
+fn both(root: &Arc<CgroupRoot>) -> [CallerResolver; 2] {
+    let both =
+        [IdentitySource::Auto, IdentitySource::Proc].map(|s| CallerResolver::new(root.clone(), s));
     assert_eq!(both[1].source(), IdentitySource::Proc);
     both
 }
@@ -16,7 +17,7 @@ fn both(root: &Arc<CgroupRoot>) -> [Callers; 2] {
 fn this_kernel_uses_pidfds() {
     let root = Arc::new(CgroupRoot::find().unwrap());
     let wanted = crate::serve::requirements::kernel_is_at_least((6, 13));
-    let source = Callers::new(root, IdentitySource::Auto).source();
+    let source = CallerResolver::new(root, IdentitySource::Auto).source();
     assert_eq!(source == IdentitySource::Auto, wanted);
 }
 
@@ -97,7 +98,7 @@ fn a_known_caller_is_found_through_the_descriptor_that_was_kept() {
     let scratch = scratch();
     let cgroup = scratch.create("task");
     let sleeper = Sleeper::inside(cgroup.path());
-    let callers = Callers::new(scratch.root.clone(), IdentitySource::Proc);
+    let callers = CallerResolver::new(scratch.root.clone(), IdentitySource::Proc);
     let process = format!("/proc/{}", sleeper.pid());
     let kept_after_a_look = || {
         assert_eq!(callers.cgroup_of(sleeper.pid()).unwrap(), Some(cgroup.id()));
@@ -169,7 +170,7 @@ impl Drop for Killed {
 
 #[test]
 fn the_maps_stay_within_their_bounds_and_keep_what_is_used() {
-    let mut map = Bounded::new(8);
+    let mut map = BoundedMap::new(8);
     map.insert(0, 'a');
     for key in 1..100 {
         map.insert(key, 'b');

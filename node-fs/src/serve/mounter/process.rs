@@ -30,7 +30,7 @@ use crate::kernel::processes;
 use crate::kernel::sys;
 
 /// The time between two signs of life during a long order.
-const SIGN_OF_LIFE: Duration = Duration::from_millis(200);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(200);
 /// How often a repair may begin again. It enters each namespace through one of its processes, and this
 /// process can end meanwhile.
 const REPAIRS: usize = 3;
@@ -138,7 +138,7 @@ impl Process {
 
     /// Tells the worker that this process does not hang. A long order would otherwise take too long.
     fn show_life(&mut self) {
-        if self.heard.elapsed() >= SIGN_OF_LIFE {
+        if self.heard.elapsed() >= HEARTBEAT_INTERVAL {
             // If the worker has ended, the answer to the order fails, too.
             let _ended = self.answers.write_all(b"\n");
             self.heard = Instant::now();

@@ -21,7 +21,7 @@ use crate::kernel::mountinfo::MountEntry;
 
 /// A path in a mount namespace where a dead filesystem is visible.
 #[derive(Debug)]
-pub(super) struct Dead<'a> {
+pub(super) struct DeadMount<'a> {
     pub(super) at: &'a Path,
     /// The dead mounts at this path, from the top to the bottom.
     stack: Vec<&'a MountEntry>,
@@ -38,7 +38,7 @@ pub(super) fn dead<'a>(
     machine: &[MountEntry],
     tasks: &BTreeSet<&str>,
     has_task: &dyn Fn() -> bool,
-) -> Vec<Dead<'a>> {
+) -> Vec<DeadMount<'a>> {
     let is_dead = |entry: &MountEntry| {
         entry.fs_type == FS_TYPE
             && entry.minor != own.minor
@@ -77,7 +77,7 @@ pub(super) fn dead<'a>(
             stack.push(entry);
             next = below(entry);
         }
-        Dead { at: &top.mount_point, stack, below: next }
+        DeadMount { at: &top.mount_point, stack, below: next }
     };
     visible.map(stack).collect()
 }
@@ -92,7 +92,7 @@ fn task_of(directory: &str) -> &str {
     directory.split('/').next().unwrap_or_default()
 }
 
-impl Dead<'_> {
+impl DeadMount<'_> {
     /// What belongs here: a path below the root of the filesystem. `None` if its task has ended.
     pub(super) fn wanted(&self, tasks: &BTreeSet<&str>) -> Option<&str> {
         let root = directory(self.stack.first()?)?;

@@ -46,8 +46,9 @@ fn assignment(version: u64) -> Assignment {
 }
 
 fn published_view() -> Arc<PublishedView> {
-    let handles = Handles::load(Handles::create().unwrap()).unwrap();
-    let values = Values::open_in(&SecretFd::create().unwrap(), value_memory::memfd(), []).unwrap();
+    let handles = HandleCounts::load(HandleCounts::create().unwrap()).unwrap();
+    let values =
+        SealedValues::open_in(&SecretFd::create().unwrap(), value_memory::memfd(), []).unwrap();
     PublishedView::new(View::empty(MountFacts { mounted: NOW }), handles, values)
 }
 
@@ -56,7 +57,7 @@ fn insert(published_view: &PublishedView, version: u64) {
     published_view.values().insert(shown(version), value).unwrap();
 }
 
-fn show(published_view: &PublishedView, version: u64) -> Changes {
+fn show(published_view: &PublishedView, version: u64) -> ViewChanges {
     insert(published_view, version);
     published_view.publish(&assignment(version), &BTreeSet::from([task()]), NOW)
 }
@@ -123,7 +124,7 @@ fn a_revoked_file_is_unreadable_at_once_although_it_is_open() {
     let empty = Assignment { revision: Revision { incarnation: 1, index: 2 }, tasks: vec![] };
     let changes = published_view.publish(&empty, &BTreeSet::new(), NOW);
     assert_eq!(changes.revoked, BTreeSet::from([first]));
-    assert_eq!(published_view.view().readable(first), Err(keyhole_view::Denied::Revoked));
+    assert_eq!(published_view.view().readable(first), Err(keyhole_view::Denial::Revoked));
     assert!(kept(&published_view).is_empty());
 }
 
@@ -181,7 +182,7 @@ fn session() -> (fuser::Session<Nothing>, std::os::fd::OwnedFd) {
 
 /// In these tests, no task has a directory of its own. So the mounter is never started.
 fn no_mounter() -> Arc<Mounter> {
-    let fd = Handles::create().unwrap();
+    let fd = HandleCounts::create().unwrap();
     Mounter::new(Box::new(|| std::process::Command::new("false")), fd)
 }
 

@@ -9,17 +9,17 @@ use std::sync::Arc;
 use keyhole_domain::{HoldKind, SecretId, TaskId, ValueKey};
 use keyhole_proto::v1;
 use keyhole_view::readers::{HeldValue, Holder};
-use keyhole_view::{FileState, Refusal, ShownFile, View};
+use keyhole_view::{FileState, ShownFile, TaskRefusal, View};
 use keyhole_wire::records::hold_kind_out;
 use prost::Message;
 
 use super::ReaderBook;
 use super::dead::has_dead_file;
-use super::open::{self, References};
+use super::open::{self, FileReferences};
 use crate::kernel::clock::now;
 use crate::kernel::mountinfo;
 use crate::memory::registry::{LiveTasks, Task};
-use crate::serve::members::{MemberSearch, Members};
+use crate::serve::members::{MemberSearch, TaskMembers};
 use crate::serve::view_updater::{UpdaterHandle, standing};
 
 /// A manager takes messages of 1 MiB. The rest is for the ends of programs, and for tasks without files.
@@ -72,7 +72,7 @@ impl ReaderBook {
                 if let Some(secret) = secret {
                     // In this order, because a trial begins before its signal is noted.
                     let assigned = assignment.find(task.id).filter(|it| it.on_rotate.is_some());
-                    let news = assigned.map(|it| self.programs.news(it)).unwrap_or_default();
+                    let news = assigned.map(|it| self.programs.pending(it)).unwrap_or_default();
                     let is_due = news.iter().any(|value: &ValueKey| value.secret == secret);
                     let trial =
                         if is_due { v1::Trial::OfOldProcess } else { self.trials.of(task.id) };
@@ -136,7 +136,7 @@ impl<'a> Inquiry<'a> {
         let is_older = self.book.older_than_mount.lock().contains(&task.id);
         doubtful.extend(shown.keys().filter(|_| is_older));
 
-        let mut members = Members::default();
+        let mut members = TaskMembers::default();
         let mut holders: BTreeMap<SecretId, Vec<Holder>> = BTreeMap::new();
         if !doubtful.is_empty() {
             let census;
@@ -175,7 +175,7 @@ impl<'a> Inquiry<'a> {
         task: &Task,
         past: &PastFiles<'a>,
         is_older: bool,
-        members: &mut Members,
+        members: &mut TaskMembers,
         holders: &mut BTreeMap<SecretId, Vec<Holder>>,
     ) -> std::io::Result<()> {
         if past.is_empty() && !is_older {
@@ -193,7 +193,7 @@ impl<'a> Inquiry<'a> {
                 let holder = Holder { process, value, kind, at: file.shown };
                 holders.entry(file.value.secret).or_default().push(holder);
             };
-            let mut references = References::of(process.pid, &past_names)?;
+            let mut references = FileReferences::of(process.pid, &past_names)?;
             if namespaces.insert(mountinfo::number_of(process.pid)) {
                 references.add_mounts(process.pid)?;
             }
@@ -252,7 +252,7 @@ impl<'a> Inquiry<'a> {
         }
     }
 
-    fn named(&self, holders: Vec<Holder>, members: &Members) -> Vec<v1::Holder> {
+    fn named(&self, holders: Vec<Holder>, members: &TaskMembers) -> Vec<v1::Holder> {
         let mut groups: BTreeMap<(HoldKind, HeldValue), Vec<v1::Holder>> = BTreeMap::new();
         for Holder { process, value, kind, at } in holders {
             let group = groups.entry((kind, value)).or_default();
@@ -283,7 +283,7 @@ fn without_files(view: &View, tasks: &LiveTasks) -> Vec<v1::TaskWithoutFiles> {
     let describe = |task: &Arc<Task>| {
         let refusal = match standing(view, task.id) {
             Some(Ok(())) => return None,
-            Some(Err(Refusal::ByManager { reason })) => Some(reason),
+            Some(Err(TaskRefusal::ByManager { reason })) => Some(reason),
             Some(Err(refusal)) => Some(refusal.to_string()),
             None if now().0.saturating_sub(task.since.0) < USUAL_WAIT_NANOS => return None,
             None => None,

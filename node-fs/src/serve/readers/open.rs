@@ -20,7 +20,7 @@ const DELETED: [&[u8]; 2] = [b" (deleted)", b"//deleted"];
 
 /// What one process refers to.
 #[derive(Debug, Default)]
-pub(super) struct References {
+pub(super) struct FileReferences {
     /// The inode numbers of open and mapped files.
     inodes: BTreeSet<u64>,
     /// The names of open files whose inode numbers the kernel does not tell, before Linux 5.14.
@@ -31,7 +31,7 @@ pub(super) struct References {
     mounted: BTreeSet<Vec<u8>>,
 }
 
-impl References {
+impl FileReferences {
     /// Looks for descriptors only of files with these names. A process that has ended refers to nothing.
     pub(super) fn of(pid: u32, names: &BTreeSet<&[u8]>) -> io::Result<Self> {
         let mut found = Self::default();

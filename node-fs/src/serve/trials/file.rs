@@ -18,7 +18,7 @@ use super::{HeldProcess, KEPT_NANOS, Trials};
 use crate::kernel::clock::now;
 
 const FILE: &str = "trials";
-/// The format has no names of fields. So raise this number with each change of [`Saved`].
+/// The format has no names of fields. So raise this number with each change of [`SavedTrials`].
 const FORMAT: u32 = 1;
 /// Changes within this time are written together.
 const SAVE_DELAY: Duration = Duration::from_millis(50);
@@ -26,7 +26,7 @@ const SAVE_DELAY: Duration = Duration::from_millis(50);
 type Values = BTreeMap<SecretId, Version>;
 
 #[derive(Debug, Serialize, Deserialize)]
-struct Saved {
+struct SavedTrials {
     format: u32,
     at: Timestamp,
     running: Vec<SavedTrial>,
@@ -49,7 +49,7 @@ impl Trials {
     pub fn resume(self: &Arc<Self>, data_dir: &Path) {
         let bytes = std::fs::read(data_dir.join(FILE)).unwrap_or_default();
         let is_usable =
-            |it: &Saved| it.format == FORMAT && now().0.saturating_sub(it.at.0) < KEPT_NANOS;
+            |it: &SavedTrials| it.format == FORMAT && now().0.saturating_sub(it.at.0) < KEPT_NANOS;
         let Some(saved) = postcard::from_bytes(&bytes).ok().filter(is_usable) else { return };
         let mut table = self.table.lock();
         for (end, values) in saved.ends {
@@ -98,8 +98,12 @@ impl Trials {
             processes: trial.processes.clone(),
         });
         let ends = table.ends.iter().map(|(end, values)| (end.encode_to_vec(), values.clone()));
-        let saved =
-            Saved { format: FORMAT, at: now(), running: running.collect(), ends: ends.collect() };
+        let saved = SavedTrials {
+            format: FORMAT,
+            at: now(),
+            running: running.collect(),
+            ends: ends.collect(),
+        };
         drop(table);
         if let Err(error) = write(&data_dir.join(FILE), &saved) {
             tracing::warn!(%error, "the next worker would not know which programs have ended of a version");
@@ -108,7 +112,7 @@ impl Trials {
 }
 
 /// Needs no flush, because no process outlives a power failure.
-fn write(path: &Path, saved: &Saved) -> io::Result<()> {
+fn write(path: &Path, saved: &SavedTrials) -> io::Result<()> {
     if saved.running.is_empty() && saved.ends.is_empty() {
         return if path.exists() { std::fs::remove_file(path) } else { Ok(()) };
     }

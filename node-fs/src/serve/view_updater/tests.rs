@@ -10,12 +10,12 @@ use keyhole_view::{FileState, Ino, MountFacts, ShownValue};
 
 use super::*;
 use crate::kernel::cgroups::CgroupRoot;
-use crate::memory::handles::Handles;
-use crate::memory::values::Values;
+use crate::memory::handles::HandleCounts;
+use crate::memory::values::SealedValues;
 use crate::serve::caller::IdentitySource;
 
 /// Everything that outlives a worker.
-struct Estate {
+struct SupervisorMemory {
     state: OwnedFd,
     handles: OwnedFd,
     values: OwnedFd,
@@ -27,11 +27,17 @@ fn memfd() -> OwnedFd {
     rustix::fs::memfd_create("keyhole-core-test", rustix::fs::MemfdFlags::CLOEXEC).unwrap()
 }
 
-impl Estate {
+impl SupervisorMemory {
     fn new() -> Self {
         let folder = tempfile::tempdir().unwrap();
         let key = SecretFd::create().unwrap();
-        Self { state: memfd(), handles: Handles::create().unwrap(), values: memfd(), key, folder }
+        Self {
+            state: memfd(),
+            handles: HandleCounts::create().unwrap(),
+            values: memfd(),
+            key,
+            folder,
+        }
     }
 
     /// Starts a worker that takes over from the last worker, in the same way as `worker.rs` does.
@@ -40,15 +46,15 @@ impl Estate {
         let (memory, found) = StateMemory::open(state, self.key.map().unwrap()).unwrap();
         let saved = found.unwrap().unwrap_or_default();
         let tasks = saved.registered.clone();
-        let registry = Registry::resume(self.folder.path(), "boot".to_owned(), tasks);
+        let registry = TaskRegistry::resume(self.folder.path(), "boot".to_owned(), tasks);
         let values = File::from(self.values.try_clone().unwrap());
         let held = saved.values.iter().map(|(key, place)| (*key, *place));
-        let values = Values::open_in(&self.key, values, held).unwrap();
+        let values = SealedValues::open_in(&self.key, values, held).unwrap();
         let view = View::resume(MountFacts { mounted: saved.mounted }, saved.record.clone());
-        let handles = Handles::load(self.handles.try_clone().unwrap()).unwrap();
+        let handles = HandleCounts::load(self.handles.try_clone().unwrap()).unwrap();
         let published_view = PublishedView::new(view, handles, values);
         let root = Arc::new(CgroupRoot::find().unwrap());
-        let callers = Arc::new(Callers::new(root, IdentitySource::Auto));
+        let callers = Arc::new(CallerResolver::new(root, IdentitySource::Auto));
         ViewUpdater::resume(UpdaterStart {
             saved,
             memory,
@@ -105,11 +111,16 @@ fn assigned(n: u8, version: u64, size: usize) -> AssignedTask {
     }
 }
 
-fn change(updater: &UpdaterHandle, revision: Revision, version: u64, bytes: &[u8]) -> Change {
+fn change(
+    updater: &UpdaterHandle,
+    revision: Revision,
+    version: u64,
+    bytes: &[u8],
+) -> AssignmentChange {
     let plain = SecretBytes::copy_from(&mut bytes.to_vec()).unwrap();
     let sealed = updater.published_view().values().seal(key(version), plain).unwrap();
     let tasks = vec![assigned(1, version, bytes.len())];
-    Change {
+    AssignmentChange {
         assignment: Arc::new(Assignment { revision, tasks }),
         values: vec![(key(version), sealed)],
     }
@@ -134,8 +145,8 @@ fn register(updater: &mut ViewUpdater, n: u8) {
 
 #[test]
 fn a_task_sees_its_files_when_it_is_both_registered_and_assigned() {
-    let estate = Estate::new();
-    let (mut updater, handle) = estate.worker();
+    let memory_of_node = SupervisorMemory::new();
+    let (mut updater, handle) = memory_of_node.worker();
     updater.step(Event::Assigned(change(&handle, at(1, 3), 1, b"one")));
     assert_eq!(file(&handle, 1), None, "assigned only");
     register(&mut updater, 1);
@@ -151,8 +162,8 @@ fn a_task_sees_its_files_when_it_is_both_registered_and_assigned() {
 #[test]
 fn the_values_of_an_ended_task_stay_only_as_long_as_a_change_may_build_on_them() {
     for by_change in [true, false] {
-        let estate = Estate::new();
-        let (mut updater, handle) = estate.worker();
+        let memory_of_node = SupervisorMemory::new();
+        let (mut updater, handle) = memory_of_node.worker();
         register(&mut updater, 1);
         updater.step(Event::Assigned(change(&handle, at(1, 3), 1, b"one")));
         updater.step(Event::Ended(task(1).id, oneshot::channel().0));
@@ -162,14 +173,14 @@ fn the_values_of_an_ended_task_stay_only_as_long_as_a_change_may_build_on_them()
             register(&mut updater, 2);
             let tasks = vec![assigned(1, 1, 3), assigned(2, 1, 3)];
             let assignment = Assignment { revision: at(1, 4), tasks };
-            updater.step(Event::Assigned(Change {
+            updater.step(Event::Assigned(AssignmentChange {
                 assignment: Arc::new(assignment),
                 values: Vec::new(),
             }));
             let ino = file(&handle, 2).unwrap();
             assert_eq!(read(&handle, ino).unwrap(), b"one");
             let assignment = Assignment { revision: at(1, 5), tasks: Vec::new() };
-            updater.step(Event::Assigned(Change {
+            updater.step(Event::Assigned(AssignmentChange {
                 assignment: Arc::new(assignment),
                 values: Vec::new(),
             }));
@@ -182,9 +193,9 @@ fn the_values_of_an_ended_task_stay_only_as_long_as_a_change_may_build_on_them()
 
 #[test]
 fn the_memory_of_values_that_are_gone_is_given_back_with_the_next_state() {
-    let estate = Estate::new();
-    let (mut updater, handle) = estate.worker();
-    let memory = File::from(estate.values.try_clone().unwrap());
+    let memory_of_node = SupervisorMemory::new();
+    let (mut updater, handle) = memory_of_node.worker();
+    let memory = File::from(memory_of_node.values.try_clone().unwrap());
     let kept = || std::os::unix::fs::MetadataExt::blocks(&memory.metadata().unwrap()) * 512;
     register(&mut updater, 1);
     for version in 1..=20 {
@@ -206,8 +217,8 @@ fn the_memory_of_values_that_are_gone_is_given_back_with_the_next_state() {
 
 #[test]
 fn the_next_worker_shows_the_same_inodes_and_open_files_go_on() {
-    let estate = Estate::new();
-    let (mut updater, handle) = estate.worker();
+    let memory_of_node = SupervisorMemory::new();
+    let (mut updater, handle) = memory_of_node.worker();
     register(&mut updater, 1);
     updater.step(Event::Assigned(change(&handle, at(1, 3), 1, b"one")));
     let old = file(&handle, 1).unwrap();
@@ -217,7 +228,7 @@ fn the_next_worker_shows_the_same_inodes_and_open_files_go_on() {
     updater.tidy();
     let attr = handle.published_view().view().attr(new).unwrap();
     drop((updater, handle));
-    let (_core, handle) = estate.worker();
+    let (_core, handle) = memory_of_node.worker();
     assert_eq!(file(&handle, 1), Some(new));
     assert_eq!(handle.published_view().view().attr(new).unwrap(), attr);
     assert_eq!(read(&handle, new).unwrap(), b"second");
@@ -225,15 +236,15 @@ fn the_next_worker_shows_the_same_inodes_and_open_files_go_on() {
     assert_eq!(handle.revision(), at(1, 4));
     handle.published_view().release(old, 1);
     drop(handle);
-    let (mut updater, handle) = estate.worker();
+    let (mut updater, handle) = memory_of_node.worker();
     updater.tidy();
     assert_eq!(read(&handle, old), None, "closed, and gone");
 }
 
 #[test]
 fn a_worker_killed_between_leaving_a_change_and_showing_it_is_followed_by_one_that_shows_it() {
-    let estate = Estate::new();
-    let (mut updater, handle) = estate.worker();
+    let memory_of_node = SupervisorMemory::new();
+    let (mut updater, handle) = memory_of_node.worker();
     register(&mut updater, 1);
     updater.step(Event::Assigned(change(&handle, at(1, 3), 1, b"one")));
     let old = file(&handle, 1).unwrap();
@@ -242,9 +253,9 @@ fn a_worker_killed_between_leaving_a_change_and_showing_it_is_followed_by_one_th
     let change = change(&handle, at(1, 4), 2, b"second");
     updater.assignment = change.assignment.clone();
     assert!(updater.save(Timestamp(777), &change.values));
-    let estate_after_kill = estate;
+    let estate_after_kill = memory_of_node;
     // This is what the killed worker would have shown.
-    updater.show_at(Timestamp(777), change.values, Which::All);
+    updater.show_at(Timestamp(777), change.values, Selection::All);
     let shown = file(&handle, 1).unwrap();
     let attr = handle.published_view().view().attr(shown).unwrap();
     drop((updater, handle));
@@ -257,17 +268,20 @@ fn a_worker_killed_between_leaving_a_change_and_showing_it_is_followed_by_one_th
 
 #[test]
 fn what_was_revoked_stays_revoked_for_the_next_worker() {
-    let estate = Estate::new();
-    let (mut updater, handle) = estate.worker();
+    let memory_of_node = SupervisorMemory::new();
+    let (mut updater, handle) = memory_of_node.worker();
     register(&mut updater, 1);
     updater.step(Event::Assigned(change(&handle, at(1, 3), 1, b"one")));
     let ino = file(&handle, 1).unwrap();
     handle.published_view().hold(ino).unwrap();
     let revoked = Assignment { revision: at(1, 4), tasks: Vec::new() };
-    updater.step(Event::Assigned(Change { assignment: Arc::new(revoked), values: Vec::new() }));
+    updater.step(Event::Assigned(AssignmentChange {
+        assignment: Arc::new(revoked),
+        values: Vec::new(),
+    }));
     assert_eq!(read(&handle, ino), None);
     drop((updater, handle));
-    let (_core, handle) = estate.worker();
+    let (_core, handle) = memory_of_node.worker();
     assert_eq!(read(&handle, ino), None);
     let view = handle.published_view().view();
     assert!(matches!(view.file(ino), Some((_, FileState::Revoked))));
@@ -275,8 +289,8 @@ fn what_was_revoked_stays_revoked_for_the_next_worker() {
 
 #[test]
 fn another_incarnations_version_is_another_value() {
-    let estate = Estate::new();
-    let (mut updater, handle) = estate.worker();
+    let memory_of_node = SupervisorMemory::new();
+    let (mut updater, handle) = memory_of_node.worker();
     register(&mut updater, 1);
     updater.step(Event::Assigned(change(&handle, at(1, 3), 1, b"before")));
     let before = file(&handle, 1).unwrap();
@@ -300,15 +314,15 @@ fn another_incarnations_version_is_another_value() {
     assert_eq!(left.len(), 2, "both, while the old one is open");
     // The next worker can tell the two values apart.
     drop((updater, handle));
-    let (_core, handle) = estate.worker();
+    let (_core, handle) = memory_of_node.worker();
     assert_eq!(read(&handle, before).unwrap(), b"before");
     assert_eq!(handle.published_view().values().places().len(), 2);
 }
 
 #[tokio::test]
 async fn waiting_for_a_task_ends_with_its_files_or_with_the_reason() {
-    let estate = Estate::new();
-    let (updater, handle) = estate.worker();
+    let memory_of_node = SupervisorMemory::new();
+    let (updater, handle) = memory_of_node.worker();
     updater.start().unwrap();
     handle.register(task(1)).await.unwrap().unwrap();
     let (waiter, id) = (handle.clone(), task(1).id);
@@ -321,7 +335,9 @@ async fn waiting_for_a_task_ends_with_its_files_or_with_the_reason() {
     refused.grants = [].into();
     refused.rejected = Some("not here".to_owned());
     let assignment = Assignment { revision: at(1, 4), tasks: vec![refused] };
-    handle.assign(Change { assignment: Arc::new(assignment), values: Vec::new() }).unwrap();
+    handle
+        .assign(AssignmentChange { assignment: Arc::new(assignment), values: Vec::new() })
+        .unwrap();
     assert_eq!(handle.shown(Some(at(1, 3))).await, Ok(at(1, 4)));
     let refusal = handle.settled(id).await.unwrap().unwrap_err();
     assert!(refusal.to_string().contains("not here"));
@@ -329,8 +345,8 @@ async fn waiting_for_a_task_ends_with_its_files_or_with_the_reason() {
 
 #[test]
 fn changes_that_wait_are_shown_as_one_and_overtake_nothing_else() {
-    let estate = Estate::new();
-    let (mut updater, handle) = estate.worker();
+    let memory_of_node = SupervisorMemory::new();
+    let (mut updater, handle) = memory_of_node.worker();
     register(&mut updater, 1);
     let assign = |revision, version, bytes: &[u8]| {
         handle.assign(change(&handle, revision, version, bytes)).unwrap();

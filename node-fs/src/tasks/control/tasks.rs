@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use keyhole_domain::{SHORT_ID_LEN, ServiceName, TaskId};
-use keyhole_view::Refusal;
+use keyhole_view::TaskRefusal;
 use keyhole_view::cgroup::{CgroupId, CgroupPath, Runtime, identify};
 use rustix::process::{Pid, PidfdFlags};
 use tokio::task::JoinHandle;
@@ -23,15 +23,15 @@ use crate::kernel::cgroups::{
 };
 use crate::kernel::clock::now;
 use crate::memory::registry::{self, LiveTasks, RegisteredCgroup, RegistryError, Task, TaskKind};
-use crate::serve::containers::Containers;
+use crate::serve::containers::VolumeUsers;
 use crate::serve::mounter::Mounter;
-use crate::serve::view_updater::{Ending, UpdaterHandle};
+use crate::serve::view_updater::{UpdaterGone, UpdaterHandle};
 
 /// How long a new task waits for a manager before the node looks for files that it has already.
-const OFFLINE_AFTER: Duration = Duration::from_secs(1);
+const OFFLINE_DELAY: Duration = Duration::from_secs(1);
 /// How long a container engine or systemd waits for the files of a new task. After this time, the task
 /// begins without them, and its own processes wait. Podman gives up after 5 s.
-const ENGINES_WAIT: Duration = Duration::from_secs(3);
+const ENGINE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Why a task cannot be started, added or removed.
 #[derive(Debug, thiserror::Error)]
@@ -70,7 +70,7 @@ pub enum TaskError {
     Directory(std::io::Error),
     /// This worker is ending.
     #[error(transparent)]
-    Ending(#[from] Ending),
+    Ending(#[from] UpdaterGone),
     #[error("the kernel gave no random bytes: {0}")]
     Random(#[from] getrandom::Error),
     #[error("the task could not be made; the node's log says more")]
@@ -87,15 +87,15 @@ impl From<ClaimError> for TaskError {
     }
 }
 
-impl From<Refusal> for TaskError {
-    fn from(refusal: Refusal) -> Self {
+impl From<TaskRefusal> for TaskError {
+    fn from(refusal: TaskRefusal) -> Self {
         Self::Refused(refusal.to_string())
     }
 }
 
 /// The cgroup that is to become a task.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Which {
+pub enum CgroupSelector {
     /// The cgroup with this directory.
     Cgroup(PathBuf),
     /// The cgroup of the process with this id.
@@ -108,7 +108,7 @@ pub enum Which {
 
 /// What happens if the files of a new task do not come in time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Late {
+enum OnTimeout {
     /// The task is not started.
     Fails(Duration),
     /// The task begins, and its processes wait for the files.
@@ -117,17 +117,17 @@ enum Late {
 
 /// The tasks of the node.
 #[derive(Debug)]
-pub struct Tasks {
+pub struct TaskControl {
     root: Arc<CgroupRoot>,
     cgroups: TaskCgroups,
     watcher: CgroupWatcher,
     updater: UpdaterHandle,
     agent: AgentHandle,
     mounter: Arc<Mounter>,
-    containers: Arc<Containers>,
+    containers: Arc<VolumeUsers>,
 }
 
-impl Tasks {
+impl TaskControl {
     /// Creates the value that manages the node's tasks. The cgroups of new tasks are made in
     /// `cgroups`.
     pub fn new(
@@ -136,7 +136,7 @@ impl Tasks {
         updater: UpdaterHandle,
         agent: AgentHandle,
         mounter: Arc<Mounter>,
-        containers: Arc<Containers>,
+        containers: Arc<VolumeUsers>,
     ) -> Arc<Self> {
         let watcher = CgroupWatcher::new(root.clone());
         Arc::new(Self { root, cgroups, watcher, updater, agent, mounter, containers })
@@ -153,7 +153,7 @@ impl Tasks {
     }
 
     /// The containers that use volumes.
-    pub fn containers(&self) -> &Containers {
+    pub fn containers(&self) -> &VolumeUsers {
         &self.containers
     }
 
@@ -193,7 +193,7 @@ impl Tasks {
                 kind: TaskKind::Cgroup(RegisteredCgroup { id: cgroup.id(), path, own: true }),
                 since: now(),
             };
-            let introduced = tasks.introduce(&task, Late::Fails(wait)).await;
+            let introduced = tasks.introduce(&task, OnTimeout::Fails(wait)).await;
             if let Err(error) = introduced {
                 tasks.undo(&task, &error).await;
                 if let Err(error) = cgroup.remove() {
@@ -212,19 +212,19 @@ impl Tasks {
     pub async fn add(
         self: &Arc<Self>,
         service: String,
-        which: Which,
+        which: CgroupSelector,
         allow_delegated: bool,
         wait: Duration,
     ) -> Result<Task, TaskError> {
-        self.add_or_wait(service, which, allow_delegated, Late::Fails(wait)).await
+        self.add_or_wait(service, which, allow_delegated, OnTimeout::Fails(wait)).await
     }
 
     async fn add_or_wait(
         self: &Arc<Self>,
         service: String,
-        which: Which,
+        which: CgroupSelector,
         allow_delegated: bool,
-        late: Late,
+        late: OnTimeout,
     ) -> Result<Task, TaskError> {
         check_service(&service)?;
         let (path, cgroup) = adopt(&self.root, &self.updater.tasks(), &which, allow_delegated)?;
@@ -262,12 +262,13 @@ impl Tasks {
             Some(task) if task.service != service => {
                 Err(TaskError::SecondService(task.service.clone()))
             }
-            Some(task) => match timeout(ENGINES_WAIT, self.updater.settled(task.id)).await {
+            Some(task) => match timeout(ENGINE_TIMEOUT, self.updater.settled(task.id)).await {
                 Ok(settled) => Ok(settled??),
                 Err(_elapsed) => Ok(()),
             },
             None => {
-                let added = self.add_or_wait(service, Which::Unit(pid), false, Late::Begins);
+                let added =
+                    self.add_or_wait(service, CgroupSelector::Unit(pid), false, OnTimeout::Begins);
                 added.await.map(|_task| ())
             }
         }
@@ -293,7 +294,7 @@ impl Tasks {
         let tasks = self.clone();
         // As in `run`, the work continues if the caller goes away.
         let work = async move {
-            let mut started = tasks.introduce(&task, Late::Begins).await;
+            let mut started = tasks.introduce(&task, OnTimeout::Begins).await;
             if started.is_ok() {
                 let mounter = tasks.mounter.clone();
                 let mounted = tokio::task::spawn_blocking(move || mounter.publish(id, path)).await;
@@ -374,7 +375,7 @@ impl Tasks {
     }
 
     /// Registers a task, claims it, and waits for its files.
-    async fn introduce(self: &Arc<Self>, task: &Task, late: Late) -> Result<(), TaskError> {
+    async fn introduce(self: &Arc<Self>, task: &Task, late: OnTimeout) -> Result<(), TaskError> {
         // At the limit of watches, a new task is refused, and the others go on.
         let watch =
             task.cgroup().map(|cgroup| self.watcher.open(&cgroup.path, cgroup.id)).transpose()?;
@@ -387,17 +388,17 @@ impl Tasks {
             Ok(())
         };
         let wait = match late {
-            Late::Fails(wait) => wait,
-            Late::Begins => ENGINES_WAIT,
+            OnTimeout::Fails(wait) => wait,
+            OnTimeout::Begins => ENGINE_TIMEOUT,
         };
         tokio::select! {
             result = timeout(wait, files) => match (result, late) {
                 (Ok(result), _) => result,
-                (Err(_elapsed), Late::Begins) => {
+                (Err(_elapsed), OnTimeout::Begins) => {
                     self.agent.claim_later(task.clone());
                     Ok(())
                 }
-                (Err(_elapsed), Late::Fails(waited)) => {
+                (Err(_elapsed), OnTimeout::Fails(waited)) => {
                     Err(TaskError::TimedOut { waited, why: self.why_pending() })
                 }
             },
@@ -406,9 +407,9 @@ impl Tasks {
     }
 
     /// Starts a registered task without a manager. Does not return as long as that is impossible.
-    async fn start_offline(&self, task: &Task) -> Result<(), Ending> {
+    async fn start_offline(&self, task: &Task) -> Result<(), UpdaterGone> {
         loop {
-            sleep(OFFLINE_AFTER).await;
+            sleep(OFFLINE_DELAY).await;
             if self.agent.status().manager.is_none() && self.updater.start_offline(task.id).await? {
                 tracing::warn!(task = %task.id, "no manager is in reach: the task gets the files that its service had");
                 // The registered task may know the id of its service by now.
@@ -484,7 +485,7 @@ fn to_remove(tasks: &LiveTasks, prefix: &str) -> Result<TaskId, TaskError> {
 fn adopt(
     root: &CgroupRoot,
     tasks: &LiveTasks,
-    which: &Which,
+    which: &CgroupSelector,
     allow_delegated: bool,
 ) -> Result<(PathBuf, CgroupId), TaskError> {
     let adopt = |path: &Path| {
@@ -500,15 +501,17 @@ fn adopt(
             tasks.values().filter_map(|task| Some((task.id, task.cgroup().filter(is_inside)?.id)));
         let inside: Vec<(TaskId, CgroupId)> = inside.collect();
         let runtimes = match which {
-            Which::Unit(_) => Ok(Vec::new()),
-            Which::Cgroup(_) | Which::Process(_) => runtimes::inside(root, &directory),
+            CgroupSelector::Unit(_) => Ok(Vec::new()),
+            CgroupSelector::Cgroup(_) | CgroupSelector::Process(_) => {
+                runtimes::inside(root, &directory)
+            }
         };
         let runtimes = runtimes.map_err(CgroupError::system("search", &directory))?;
         root.adopt(&directory, &inside, &runtimes, allow_delegated)
     };
     let adopted = match which {
-        Which::Cgroup(path) => adopt(path)?,
-        Which::Process(pid) | Which::Unit(pid) => {
+        CgroupSelector::Cgroup(path) => adopt(path)?,
+        CgroupSelector::Process(pid) | CgroupSelector::Unit(pid) => {
             // When a process ends, the kernel may give its id to another process. So check at the
             // end that the process still runs. If it does, the id has meant the same process all
             // the time.

@@ -22,7 +22,7 @@ async fn root_is_served_by_what_the_kernel_says_of_the_peer() {
 
 #[test]
 fn waiting_has_a_default_and_an_end() {
-    assert_eq!(wait(0), DEFAULT_WAIT);
+    assert_eq!(wait(0), DEFAULT_FILES_TIMEOUT);
     assert_eq!(wait(1500), Duration::from_millis(1500));
-    assert_eq!(wait(u32::MAX), MAX_WAIT);
+    assert_eq!(wait(u32::MAX), MAX_FILES_TIMEOUT);
 }

@@ -12,9 +12,9 @@ use rustix::process::{Signal, pidfd_send_signal};
 
 use crate::kernel::cgroups::CgroupRoot;
 use crate::kernel::mountinfo;
-use crate::kernel::processes::{Stat, TICKS_PER_SECOND, numbers, read_text, tick};
+use crate::kernel::processes::{ProcessStat, TICKS_PER_SECOND, numbers, read_text, tick};
 use crate::memory::registry::{Task, TaskKind};
-use crate::serve::members::{MemberSearch, Members, volumes_of};
+use crate::serve::members::{MemberSearch, TaskMembers, volumes_of};
 use crate::serve::trials::HeldProcess;
 
 /// The name of a container's first process until the container runtime executes the application there.
@@ -108,7 +108,7 @@ fn unit_of(root: &CgroupRoot, task: &Task) -> Option<String> {
 
 /// The process that systemd takes for the unit's main one, if it is in the task. A helper that
 /// `ExecStartPre=` or a start script has left may be older.
-fn main_of_unit(root: &CgroupRoot, task: &Task, members: &Members) -> Option<u32> {
+fn main_of_unit(root: &CgroupRoot, task: &Task, members: &TaskMembers) -> Option<u32> {
     let unit = unit_of(root, task).filter(|_| members.processes.len() > 1)?;
     let mut systemctl = Command::new("systemctl");
     systemctl.args(["show", "--property=MainPID", "--value", "--", &unit]).stdin(Stdio::null());
@@ -118,11 +118,11 @@ fn main_of_unit(root: &CgroupRoot, task: &Task, members: &Members) -> Option<u32
 
 /// A process whose parent has the volume is no container of its own, also if it is in a sandbox. Nor is
 /// one that `docker exec` has put into a container's cgroup.
-fn first_of_each_container(members: &Members) -> Vec<u32> {
+fn first_of_each_container(members: &TaskMembers) -> Vec<u32> {
     let cgroup = |pid: u32| read_text(pid, "cgroup").ok();
     let of_number_one: BTreeSet<_> =
         members.tops().filter(|(pid, _)| is_number_one(*pid)).map(|(pid, _)| cgroup(pid)).collect();
-    let mut namespaces: BTreeMap<Option<u64>, Vec<(u32, &Stat)>> = BTreeMap::new();
+    let mut namespaces: BTreeMap<Option<u64>, Vec<(u32, &ProcessStat)>> = BTreeMap::new();
     for (pid, stat) in members.tops() {
         if is_number_one(pid) || !of_number_one.contains(&cgroup(pid)) {
             namespaces.entry(mountinfo::number_of(pid)).or_default().push((pid, stat));
@@ -133,7 +133,7 @@ fn first_of_each_container(members: &Members) -> Vec<u32> {
 
 /// Number 1 in a pid namespace of their own, or else the oldest. `keyhole run` becomes this process. If it
 /// has ended, it is what it has left, such as a daemon.
-fn first<'a>(tops: impl IntoIterator<Item = (u32, &'a Stat)>) -> Option<u32> {
+fn first<'a>(tops: impl IntoIterator<Item = (u32, &'a ProcessStat)>) -> Option<u32> {
     let first = tops.into_iter().min_by_key(|(pid, stat)| (!is_number_one(*pid), stat.start, *pid));
     first.map(|(pid, _)| pid)
 }
@@ -151,7 +151,7 @@ fn is_runtime(process: &HeldProcess) -> bool {
 /// still the container runtime.
 pub(super) fn is_starting(process: &HeldProcess, signal: SignalName) -> bool {
     let is_young =
-        tick().saturating_sub(process.id.start) < super::START.as_secs() * TICKS_PER_SECOND;
+        tick().saturating_sub(process.id.start) < super::START_TIMEOUT.as_secs() * TICKS_PER_SECOND;
     let can_handle = to_kernel(signal).is_some_and(|signal| !NOT_HANDLED.contains(&signal));
     let handles =
         || read_text(process.id.pid, "status").is_ok_and(|status| handles(&status, signal));

@@ -11,18 +11,18 @@ use tokio::sync::oneshot;
 
 /// The reads that somebody waits for.
 #[derive(Debug, Default)]
-pub struct Reads {
+pub struct AwaitedReads {
     count: AtomicUsize,
-    awaited: Mutex<HashMap<TaskId, Awaited>>,
+    awaited: Mutex<HashMap<TaskId, AwaitedRead>>,
 }
 
 #[derive(Debug)]
-struct Awaited {
+struct AwaitedRead {
     values: Vec<ValueKey>,
     reader: oneshot::Sender<()>,
 }
 
-impl Reads {
+impl AwaitedReads {
     /// Call this when a process of the task has opened a file with this value.
     pub fn opened(&self, task: TaskId, value: ValueKey) {
         if self.count.load(Ordering::Relaxed) == 0 {
@@ -30,7 +30,7 @@ impl Reads {
         }
         let mut awaited = self.awaited.lock();
         if awaited.get(&task).is_some_and(|it| it.values.contains(&value))
-            && let Some(Awaited { reader, .. }) = awaited.remove(&task)
+            && let Some(AwaitedRead { reader, .. }) = awaited.remove(&task)
         {
             // The receiver may have given up.
             let _late = reader.send(());
@@ -47,7 +47,7 @@ impl Reads {
         let (reader, read) = oneshot::channel();
         let mut awaited = self.awaited.lock();
         awaited.retain(|_, it| !it.reader.is_closed());
-        awaited.insert(task, Awaited { values, reader });
+        awaited.insert(task, AwaitedRead { values, reader });
         self.count.store(awaited.len(), Ordering::Relaxed);
         async move {
             let _read = read.await;

@@ -18,9 +18,9 @@ use tokio::net::UnixStream;
 use crate::kernel::processes;
 
 /// The time between two searches for new engines.
-const SEARCH: Duration = Duration::from_secs(10);
+const SEARCH_INTERVAL: Duration = Duration::from_secs(10);
 /// How long an engine may take to answer. It asks all its plugins, and those of other vendors may be slow.
-const ANSWER: Duration = Duration::from_secs(20);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
 /// The folder in which engines look for sockets of plugins.
 const PLUGINS: &str = "run/docker/plugins";
 /// The flags of a socket that listens, in `/proc/PID/net/unix`.
@@ -39,14 +39,14 @@ pub async fn introduce(plugin: PathBuf) {
             if asked.get(&pid) == Some(&true) {
                 continue;
             }
-            let answer = tokio::time::timeout(ANSWER, ask(&socket)).await;
+            let answer = tokio::time::timeout(ANSWER_TIMEOUT, ask(&socket)).await;
             let answer = answer.unwrap_or_else(|_late| Err(io::ErrorKind::TimedOut.into()));
             let is_first = asked.insert(pid, answer.is_ok()).is_none();
             if let (Err(error), true) = (answer, is_first) {
                 tracing::warn!(%error, pid, "a Docker engine does not list its volumes; until it does, a Swarm may start no service with secrets here");
             }
         }
-        tokio::time::sleep(SEARCH).await;
+        tokio::time::sleep(SEARCH_INTERVAL).await;
     }
 }
 

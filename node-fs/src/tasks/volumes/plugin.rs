@@ -16,7 +16,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::Volumes;
-use super::store::Engine;
+use super::store::ContainerEngine;
 
 /// The fields of all requests. Each request uses only some of them.
 #[derive(Debug, Default, Deserialize)]
@@ -57,11 +57,11 @@ fn read(body: &Bytes) -> Result<Call, String> {
 /// The engine that asks. Podman names the type of what it sends, and Docker only the type that it
 /// accepts. The process at the other end would not tell it to a node in a container, which does not see
 /// the machine's processes.
-fn engine(headers: &HeaderMap) -> Engine {
+fn engine(headers: &HeaderMap) -> ContainerEngine {
     let sent = headers.get(CONTENT_TYPE).map(|value| value.as_bytes());
     match sent.is_some_and(|sent| sent.starts_with(b"application/vnd.docker.plugins")) {
-        true => Engine::Podman,
-        false => Engine::Docker,
+        true => ContainerEngine::Podman,
+        false => ContainerEngine::Docker,
     }
 }
 
@@ -151,7 +151,7 @@ async fn list(State(volumes): State<Arc<Volumes>>, headers: HeaderMap) -> Answer
 }
 
 impl Volumes {
-    async fn create(&self, engine: Engine, call: Call) -> Result<Value, String> {
+    async fn create(&self, engine: ContainerEngine, call: Call) -> Result<Value, String> {
         let opts = call.opts.unwrap_or_default();
         if let Some(other) = opts.keys().find(|key| !["service", "file"].contains(&key.as_str())) {
             return Err(format!(

@@ -11,7 +11,7 @@ use hyper_util::server::conn::auto::Builder;
 use hyper_util::service::TowerToHyperService;
 
 use super::{Volumes, plugin};
-use crate::tasks::servers::{End, Servers, answer_each};
+use crate::tasks::servers::{Servers, ShutdownSignal, answer_each};
 
 /// Starts to serve the sockets.
 pub fn serve(servers: &mut Servers, sockets: Vec<UnixListener>, volumes: Arc<Volumes>) {
@@ -37,7 +37,7 @@ fn answer(servers: &mut Servers, sockets: Vec<UnixListener>, routes: &Router) {
 
 /// Answers one request on each connection. On a second one, the request could arrive just when this worker
 /// ends.
-async fn answer_on(socket: UnixListener, routes: Router, end: End) -> io::Result<()> {
+async fn answer_on(socket: UnixListener, routes: Router, end: ShutdownSignal) -> io::Result<()> {
     let mut server = Builder::new(TokioExecutor::new()).http1_only();
     server.http1().keep_alive(false);
     let answer = |connection| {

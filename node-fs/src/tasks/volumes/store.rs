@@ -25,7 +25,7 @@ const PODMAN: &str = "2f73349cfc4630255319c6c8dfc1b46a8996ace9d14d8e07563b165915
 /// A program that uses volumes. All engines of one kind share their volumes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(super) enum Engine {
+pub(super) enum ContainerEngine {
     Docker,
     Podman,
 }
@@ -41,19 +41,19 @@ pub(super) fn content(service: String, file: Option<Target>) -> String {
 
 /// The content of the file.
 #[derive(Debug, Default, Serialize, Deserialize)]
-struct Stored {
+struct VolumeFile {
     format: u32,
     /// The volumes of all engines. The first versions read and write only this list.
     volumes: Services,
     /// The volumes of each engine, or nothing in a file of the first versions.
     #[serde(default)]
-    engines: BTreeMap<Engine, Services>,
-    mounts: Vec<Mount>,
+    engines: BTreeMap<ContainerEngine, Services>,
+    mounts: Vec<VolumeMount>,
 }
 
 /// A volume that an engine has mounted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Mount {
+pub(super) struct VolumeMount {
     /// The name of the volume.
     pub(super) volume: String,
     /// The engine's number for this mount. It is unique only together with the volume's name.
@@ -63,13 +63,13 @@ pub(super) struct Mount {
     pub(super) task: String,
 }
 
-impl Mount {
+impl VolumeMount {
     pub(super) fn task(&self) -> Option<TaskId> {
         self.task.parse().ok()
     }
 
-    pub(super) fn engine(&self) -> Engine {
-        if self.number == PODMAN { Engine::Podman } else { Engine::Docker }
+    pub(super) fn engine(&self) -> ContainerEngine {
+        if self.number == PODMAN { ContainerEngine::Podman } else { ContainerEngine::Docker }
     }
 }
 
@@ -78,22 +78,22 @@ impl Mount {
 /// Only the node's next start needs the file. So a change also counts if it cannot be written, for
 /// example because the disk is full.
 #[derive(Debug)]
-pub(super) struct Store {
+pub(super) struct VolumeStore {
     path: PathBuf,
-    stored: Stored,
+    stored: VolumeFile,
     /// Whether the file lacks a change.
     is_behind: bool,
-    /// Told when a change could not be written. Call [`Store::save`] a little later then.
+    /// Told when a change could not be written. Call [`VolumeStore::save`] a little later then.
     pub(super) behind: Arc<Notify>,
 }
 
-impl Store {
+impl VolumeStore {
     /// Reads the list. If there is no file yet, the list is empty. A file that cannot be read is an
     /// error, and stays as it is.
     pub(super) fn open(folder: &Path) -> io::Result<Self> {
         let path = folder.join(FILE);
         let mut stored = match std::fs::read(&path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Stored::default(),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => VolumeFile::default(),
             text => serde_json::from_slice(&text?)?,
         };
         if stored.format > FORMAT {
@@ -101,58 +101,65 @@ impl Store {
         }
         if stored.engines.is_empty() {
             // Nobody knows which engine created them.
-            let each = [Engine::Docker, Engine::Podman];
+            let each = [ContainerEngine::Docker, ContainerEngine::Podman];
             stored.engines = each.map(|engine| (engine, stored.volumes.clone())).into();
         }
         Ok(Self { path, stored, is_behind: false, behind: Arc::default() })
     }
 
     /// The names of an engine's volumes, and their services.
-    pub(super) fn volumes(&self, engine: Engine) -> impl Iterator<Item = (&String, &String)> {
+    pub(super) fn volumes(
+        &self,
+        engine: ContainerEngine,
+    ) -> impl Iterator<Item = (&String, &String)> {
         self.stored.engines.get(&engine).into_iter().flatten()
     }
 
     /// The service of a volume, or `None` if this engine has not created the volume.
-    pub(super) fn service(&self, engine: Engine, volume: &str) -> Option<&str> {
+    pub(super) fn service(&self, engine: ContainerEngine, volume: &str) -> Option<&str> {
         self.stored.engines.get(&engine)?.get(volume)?.split('/').next()
     }
 
     /// The file that a volume is. `None` if the volume has all files of its service.
-    pub(super) fn file(&self, engine: Engine, volume: &str) -> Option<&str> {
+    pub(super) fn file(&self, engine: ContainerEngine, volume: &str) -> Option<&str> {
         Some(self.stored.engines.get(&engine)?.get(volume)?.split_once('/')?.1)
     }
 
-    pub(super) fn mounts(&self) -> &[Mount] {
+    pub(super) fn mounts(&self) -> &[VolumeMount] {
         &self.stored.mounts
     }
 
     /// The tasks that have this volume.
-    pub(super) fn tasks(&self, engine: Engine, volume: &str) -> impl Iterator<Item = TaskId> {
+    pub(super) fn tasks(
+        &self,
+        engine: ContainerEngine,
+        volume: &str,
+    ) -> impl Iterator<Item = TaskId> {
         let mounts = self.stored.mounts.iter();
         let mounts = mounts.filter(move |it| it.engine() == engine && it.volume == volume);
-        mounts.filter_map(Mount::task)
+        mounts.filter_map(VolumeMount::task)
     }
 
     pub(super) fn find(&self, volume: &str, number: &str) -> Option<TaskId> {
-        let same = |it: &&Mount| (it.volume.as_str(), it.number.as_str()) == (volume, number);
+        let same = |it: &&VolumeMount| (it.volume.as_str(), it.number.as_str()) == (volume, number);
         self.stored.mounts.iter().find(same)?.task()
     }
 
-    pub(super) fn create(&mut self, engine: Engine, volume: String, content: String) {
+    pub(super) fn create(&mut self, engine: ContainerEngine, volume: String, content: String) {
         self.stored.engines.entry(engine).or_default().insert(volume, content);
         self.save();
     }
 
     /// Removes a volume, and forgets its mounts. So a later volume of this name gets a new task.
-    pub(super) fn remove(&mut self, engine: Engine, volume: &str) {
+    pub(super) fn remove(&mut self, engine: ContainerEngine, volume: &str) {
         self.stored.engines.entry(engine).or_default().remove(volume);
         self.stored.mounts.retain(|it| it.engine() != engine || it.volume != volume);
         self.save();
     }
 
     /// Adds a mount, in place of an older one with the same names.
-    pub(super) fn mount(&mut self, mount: Mount) {
-        let same = |it: &Mount| it.volume == mount.volume && it.number == mount.number;
+    pub(super) fn mount(&mut self, mount: VolumeMount) {
+        let same = |it: &VolumeMount| it.volume == mount.volume && it.number == mount.number;
         self.stored.mounts.retain(|it| !same(it));
         self.stored.mounts.push(mount);
         self.save();
@@ -188,39 +195,41 @@ impl Store {
 
 #[cfg(test)]
 mod tests {
-    use super::Engine::{Docker, Podman};
+    use super::ContainerEngine::{Docker, Podman};
     use super::*;
 
-    fn mount(number: &str, task: TaskId) -> Mount {
-        Mount { volume: "web".to_owned(), number: number.to_owned(), task: task.to_string() }
+    fn mount(number: &str, task: TaskId) -> VolumeMount {
+        VolumeMount { volume: "web".to_owned(), number: number.to_owned(), task: task.to_string() }
     }
 
     #[test]
     fn the_list_is_found_again_and_a_newer_one_is_refused() {
         let folder = tempfile::tempdir().unwrap();
-        let mut store = Store::open(folder.path()).unwrap();
+        let mut store = VolumeStore::open(folder.path()).unwrap();
         store.create(Docker, "web".to_owned(), "frontend".to_owned());
         let task = TaskId::from_entropy([1; 16]);
         for number in ["a", "b", "a"] {
             store.mount(mount(number, task));
         }
-        let mut again = Store::open(folder.path()).unwrap();
+        let mut again = VolumeStore::open(folder.path()).unwrap();
         assert_eq!(again.service(Docker, "web").unwrap(), "frontend");
         assert_eq!((again.mounts().len(), again.find("web", "a")), (2, Some(task)));
         assert_eq!(again.find("other", "a"), None);
         again.keep_mounts(|_| false);
-        assert!(Store::open(folder.path()).unwrap().mounts().is_empty());
+        assert!(VolumeStore::open(folder.path()).unwrap().mounts().is_empty());
 
         let path = folder.path().join(FILE);
         std::fs::write(&path, r#"{"format":2,"volumes":{},"mounts":[]}"#).unwrap();
-        assert!(Store::open(folder.path()).unwrap_err().to_string().contains("newer format 2"));
+        assert!(
+            VolumeStore::open(folder.path()).unwrap_err().to_string().contains("newer format 2")
+        );
         assert!(std::fs::read_to_string(&path).unwrap().contains("2"), "it stays");
     }
 
     #[test]
     fn each_engine_has_its_own_volumes() {
         let folder = tempfile::tempdir().unwrap();
-        let mut store = Store::open(folder.path()).unwrap();
+        let mut store = VolumeStore::open(folder.path()).unwrap();
         for engine in [Docker, Podman] {
             store.create(engine, "web".to_owned(), format!("{engine:?}"));
         }
@@ -228,7 +237,7 @@ mod tests {
         store.mount(mount("a", task));
         store.mount(mount(PODMAN, task));
         store.remove(Podman, "web");
-        let store = Store::open(folder.path()).unwrap();
+        let store = VolumeStore::open(folder.path()).unwrap();
         assert_eq!(store.service(Docker, "web").unwrap(), "Docker");
         assert_eq!((store.volumes(Podman).count(), store.tasks(Podman, "web").count()), (0, 0));
         assert_eq!(store.tasks(Docker, "web").collect::<Vec<_>>(), [task]);
@@ -247,7 +256,7 @@ mod tests {
         let path = folder.path().join(FILE);
         let first = r#"{"format":1,"volumes":{"web":"web","db":"sql"},"mounts":[{"volume":"web","engine":"a","task":"x"}]}"#;
         std::fs::write(&path, first).unwrap();
-        let mut store = Store::open(folder.path()).unwrap();
+        let mut store = VolumeStore::open(folder.path()).unwrap();
         for engine in [Docker, Podman] {
             assert_eq!(store.volumes(engine).count(), 2, "nobody knows who created them");
         }
@@ -264,11 +273,13 @@ mod tests {
     fn a_change_counts_while_the_disk_is_full_and_is_written_later() {
         let folder = tempfile::tempdir().unwrap();
         let full = folder.path().join("full");
-        let mut store = Store::open(&full).unwrap();
+        let mut store = VolumeStore::open(&full).unwrap();
         store.create(Docker, "web".to_owned(), "web".to_owned());
         assert!(store.is_behind && store.service(Docker, "web").is_some());
         std::fs::create_dir(&full).unwrap();
         store.save();
-        assert!(!store.is_behind && Store::open(&full).unwrap().service(Docker, "web").is_some());
+        assert!(
+            !store.is_behind && VolumeStore::open(&full).unwrap().service(Docker, "web").is_some()
+        );
     }
 }

@@ -8,24 +8,26 @@ use std::collections::{BTreeMap, BTreeSet};
 use keyhole_domain::{HoldKind, Timestamp};
 use serde::{Deserialize, Serialize};
 
-use super::{Census, HeldValue, Holder, LastRead, Lineage, Moment, Process, ProcessId, Read};
+use super::{
+    HeldValue, Holder, KernelMoment, LastRead, Lineage, Process, ProcessCensus, ProcessId, Read,
+};
 
 /// For this many nanoseconds, the same read by the same process changes nothing.
 const REPEAT_NANOS: u64 = 1_000_000_000;
 
 /// What holds for all secrets of a task.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Family {
+pub(super) struct TaskFamily {
     /// A process that is older may have read anything.
-    pub(super) unrecorded_until: Option<Moment>,
+    pub(super) unrecorded_until: Option<KernelMoment>,
     /// The living processes and their ancestors, as the first census found them. A later census may no
     /// longer find the parent.
     lineages: BTreeMap<ProcessId, Lineage>,
 }
 
-impl Family {
+impl TaskFamily {
     /// Returns whether something has changed.
-    pub(super) fn update(&mut self, census: &Census) -> bool {
+    pub(super) fn update(&mut self, census: &ProcessCensus) -> bool {
         let before = self.clone();
         for (process, lineage) in &census.living {
             self.lineages.entry(*process).or_insert(*lineage);
@@ -50,7 +52,7 @@ impl Family {
         self.lineages.keys().copied()
     }
 
-    fn lineage(&self, process: ProcessId, census: &Census) -> Lineage {
+    fn lineage(&self, process: ProcessId, census: &ProcessCensus) -> Lineage {
         let known = self.lineages.get(&process).or_else(|| census.living.get(&process));
         known.copied().unwrap_or(Lineage::UNKNOWN)
     }
@@ -66,14 +68,14 @@ enum When {
 }
 
 impl When {
-    fn is_surely_after(self, moment: Moment) -> bool {
+    fn is_surely_after(self, moment: KernelMoment) -> bool {
         match self {
             Self::Since(tick) => moment.tick < tick,
             Self::Fork(child) => moment.follows(child) == Some(false),
         }
     }
 
-    fn is_surely_before(self, moment: Moment) -> bool {
+    fn is_surely_before(self, moment: KernelMoment) -> bool {
         matches!(self, Self::Fork(child) if moment.follows(child) == Some(true))
     }
 }
@@ -83,8 +85,8 @@ struct Period {
     value: HeldValue,
     /// When the value was last read.
     at: Timestamp,
-    from: Moment,
-    until: Option<Moment>,
+    from: KernelMoment,
+    until: Option<KernelMoment>,
     /// The children that bring the value when one of them ends. Empty if the process has the value.
     children: BTreeSet<ProcessId>,
     /// The youngest child that has ever brought it.
@@ -96,7 +98,7 @@ struct Period {
 struct Periods(Vec<Period>);
 
 impl Periods {
-    fn begin(&mut self, read: &Read, from: Moment, child: Option<ProcessId>) {
+    fn begin(&mut self, read: &Read, from: KernelMoment, child: Option<ProcessId>) {
         let Some(period) = self.0.iter_mut().find(|period| period.value == read.value) else {
             let children = child.into_iter().collect();
             self.0.reserve_exact(1);
@@ -121,14 +123,14 @@ impl Periods {
         }
     }
 
-    fn end_all(&mut self, moment: Moment) {
+    fn end_all(&mut self, moment: KernelMoment) {
         for period in &mut self.0 {
             period.until.get_or_insert(moment);
         }
     }
 
     /// Ends what has come from this child and from earlier ones.
-    fn end_up_to(&mut self, child: ProcessId, moment: Moment) {
+    fn end_up_to(&mut self, child: ProcessId, moment: KernelMoment) {
         for period in &mut self.0 {
             if period.youngest.is_none_or(|it| it.birth_order() <= child.birth_order()) {
                 period.until.get_or_insert(moment);
@@ -140,7 +142,11 @@ impl Periods {
         self.0.iter().filter(|period| period.until.is_none())
     }
 
-    fn held(&self, when: When, census: &Census) -> impl Iterator<Item = (HeldValue, Timestamp)> {
+    fn held(
+        &self,
+        when: When,
+        census: &ProcessCensus,
+    ) -> impl Iterator<Item = (HeldValue, Timestamp)> {
         let is_held = move |period: &&Period| {
             !when.is_surely_before(period.from)
                 && !period.until.is_some_and(|until| when.is_surely_after(until))
@@ -151,7 +157,7 @@ impl Periods {
 }
 
 impl Period {
-    fn has_arrived(&self, census: &Census) -> bool {
+    fn has_arrived(&self, census: &ProcessCensus) -> bool {
         self.children.is_empty() || self.children.iter().any(|child| !census.may_live(*child))
     }
 }
@@ -162,10 +168,10 @@ struct Memory {
     own: Periods,
     from_children: Periods,
     /// From then on, it has nothing that it inherited.
-    first_read: Option<Moment>,
+    first_read: Option<KernelMoment>,
     /// From then on, it has nothing that its ancestors got from their children. So a start script that is
     /// started again by its supervisor has only what its own `cat` has read.
-    first_child_read: Option<Moment>,
+    first_child_read: Option<KernelMoment>,
 }
 
 /// The reads of one secret in one task.
@@ -181,7 +187,7 @@ pub(super) struct SecretHistory {
 }
 
 impl SecretHistory {
-    pub(super) fn read(&mut self, read: &Read, process: &Process, moment: Moment) {
+    pub(super) fn read(&mut self, read: &Read, process: &Process, moment: KernelMoment) {
         let program = process.program.clone();
         self.last = Some(LastRead { value: read.value, at: read.at, program });
         self.newest_shown = self.newest_shown.max(read.shown);
@@ -237,7 +243,7 @@ impl SecretHistory {
 
     /// Forgets ended processes without living descendants, and values that nobody has. Returns whether
     /// there were any.
-    pub(super) fn forget_ended(&mut self, family: &Family, census: &Census) -> bool {
+    pub(super) fn forget_ended(&mut self, family: &TaskFamily, census: &ProcessCensus) -> bool {
         let before = self.memories.len() + self.circulating.0.len();
         let holders = self.holders(family, census);
         let held: BTreeSet<HeldValue> = holders.iter().map(|holder| holder.value).collect();
@@ -257,7 +263,7 @@ impl SecretHistory {
         before != self.memories.len() + self.circulating.0.len()
     }
 
-    pub(super) fn holders(&self, family: &Family, census: &Census) -> Vec<Holder> {
+    pub(super) fn holders(&self, family: &TaskFamily, census: &ProcessCensus) -> Vec<Holder> {
         let young = self.processes().filter(|process| census.may_live(*process));
         let living: BTreeSet<ProcessId> = census.living.keys().copied().chain(young).collect();
         let mut holders = Vec::new();
@@ -276,8 +282,8 @@ impl SecretHistory {
     fn trace(
         &self,
         mut process: ProcessId,
-        family: &Family,
-        census: &Census,
+        family: &TaskFamily,
+        census: &ProcessCensus,
         mut found: impl FnMut((HeldValue, Timestamp), HoldKind),
     ) {
         const UNRECORDED: (HeldValue, Timestamp) = (HeldValue::Unrecorded, Timestamp(0));
@@ -294,7 +300,7 @@ impl SecretHistory {
                 if has_childrens_values {
                     memory.from_children.held(when, census).for_each(|value| found(value, kind));
                 }
-                let has_passed = |moment: Option<Moment>| {
+                let has_passed = |moment: Option<KernelMoment>| {
                     moment.is_some_and(|moment| when.is_surely_after(moment))
                 };
                 if has_passed(memory.first_read) {

@@ -28,8 +28,8 @@ impl ProcessId {
     }
 
     /// The moment just after the process was started.
-    pub fn birth(self) -> Moment {
-        Moment { tick: self.start, last_pid: Some(self.pid) }
+    pub fn birth(self) -> KernelMoment {
+        KernelMoment { tick: self.start, last_pid: Some(self.pid) }
     }
 }
 
@@ -53,14 +53,14 @@ impl Process {
 /// A point in time that can be compared with the starts of processes. A tick lasts 10 ms, in which nginx
 /// reads a certificate and forks its workers. But the kernel gives out the numbers of processes in order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Moment {
+pub struct KernelMoment {
     /// Clock ticks since the boot.
     pub tick: u64,
     /// The number of the newest process or thread, if the kernel has told it.
     pub last_pid: Option<u32>,
 }
 
-impl Moment {
+impl KernelMoment {
     /// Whether the process was started before this moment. `None` if that cannot be told.
     pub(super) fn follows(self, process: ProcessId) -> Option<bool> {
         let is_close = |last: &u32| {
@@ -89,14 +89,14 @@ impl Lineage {
 
 /// The processes of a task.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Census {
+pub struct ProcessCensus {
     /// The clock tick at which the search began.
     pub began: u64,
     /// The processes that were found.
     pub living: BTreeMap<ProcessId, Lineage>,
 }
 
-impl Census {
+impl ProcessCensus {
     /// Whether a process may still run. One that is younger than the census may be missing in it.
     pub(super) fn may_live(&self, process: ProcessId) -> bool {
         process == ProcessId::UNKNOWN

@@ -29,8 +29,8 @@ impl Scene {
         Self { readers: Readers::default(), parents: [(MAIN, None)].into(), last_pid: MAIN, at: 0 }
     }
 
-    fn moment(&self) -> Moment {
-        Moment { tick: 7, last_pid: Some(self.last_pid) }
+    fn moment(&self) -> KernelMoment {
+        KernelMoment { tick: 7, last_pid: Some(self.last_pid) }
     }
 
     fn fork(&mut self, parent: u32) -> u32 {
@@ -73,7 +73,7 @@ impl Scene {
             may_be_orphan: parent.is_none(),
         };
         let living = self.parents.iter().map(|(pid, parent)| (id(*pid), lineage(*parent)));
-        let census = Census { began: 8, living: living.collect() };
+        let census = ProcessCensus { began: 8, living: living.collect() };
         self.readers.apply(&ReadersChange::Counted(TASK, Some(SECRET), census.clone()));
         let holders = self.readers.holders(TASK, SECRET, &census).into_iter();
         holders.filter(|it| it.value == value).map(|it| (it.process.pid, it.kind)).collect()
@@ -198,7 +198,7 @@ fn what_happens_during_a_census_is_not_forgotten() {
     let mut scene = Scene::new();
     scene.read(MAIN, 1);
     // The census has found only the first process. Then that one forks, and reads again.
-    let census = Census { began: 7, living: [(id(MAIN), Lineage::UNKNOWN)].into() };
+    let census = ProcessCensus { began: 7, living: [(id(MAIN), Lineage::UNKNOWN)].into() };
     let child = scene.fork(MAIN);
     scene.read(MAIN, 2);
     scene.readers.apply(&ReadersChange::Counted(TASK, None, census));
@@ -207,7 +207,7 @@ fn what_happens_during_a_census_is_not_forgotten() {
 
 #[test]
 fn a_start_is_not_guessed_when_the_numbers_wrap_around() {
-    let moment = Moment { tick: 7, last_pid: Some(32_767) };
+    let moment = KernelMoment { tick: 7, last_pid: Some(32_767) };
     assert_eq!(moment.follows(ProcessId { pid: 301, start: 7 }), None);
     assert_eq!(moment.follows(ProcessId { pid: 301, start: 8 }), Some(false));
     assert_eq!(moment.follows(ProcessId { pid: 32_767, start: 8 }), Some(true));

@@ -12,12 +12,13 @@ use std::time::Duration;
 use keyhole_domain::TaskId;
 
 use super::View;
-use crate::ino::Place;
-use crate::layout::{Directory, Node};
-use crate::tree::Tree;
+use crate::ino::ViewKind;
+use crate::layout::{Directory, LayoutNode};
+use crate::tree::TaskTree;
 use crate::xattr;
 use crate::{
-    Attr, Denied, FileState, Ino, Kind, ShownFile, ShownValue, StatFs, XattrAnswer, open_mutates,
+    Attr, Denial, FileState, Ino, InodeKind, ShownFile, ShownValue, StatFs, XattrAnswer,
+    open_mutates,
 };
 
 /// The name of a directory with all files of the caller, as they are at the moment of the lookup.
@@ -40,7 +41,7 @@ const AFTER_PLACEHOLDER: u64 = 3;
 
 /// The answer to LOOKUP.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Entry {
+pub struct LookupEntry {
     /// The attributes, with the inode number and the time for which they may be cached.
     pub attr: Attr,
     /// How long the kernel may cache the name. In the caller view it is 0, because for the next
@@ -50,11 +51,11 @@ pub struct Entry {
 
 /// One entry of a listing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Listed<'a> {
+pub struct DirectoryEntry<'a> {
     /// The inode number.
     pub ino: Ino,
     /// File or directory.
-    pub kind: Kind,
+    pub kind: InodeKind,
     /// The name.
     pub name: &'a str,
     /// The offset at which the listing continues after this entry.
@@ -71,50 +72,51 @@ impl View {
         caller: Option<TaskId>,
         parent: Ino,
         name: &[u8],
-    ) -> Result<Entry, Denied> {
+    ) -> Result<LookupEntry, Denial> {
         if parent == Ino::ROOT && name.starts_with(HIDDEN.as_bytes()) {
-            return Err(Denied::Reserved);
+            return Err(Denial::Reserved);
         }
         let caller = self.volume_of(parent).or(caller);
         if let Some(attr) = self.placeholder(parent).filter(|_| name == PLACEHOLDER.as_bytes()) {
-            return Ok(Entry { attr, name_ttl: Duration::ZERO });
+            return Ok(LookupEntry { attr, name_ttl: Duration::ZERO });
         }
-        let tree = self.own_tree(caller).ok_or(Denied::NoEntry)?;
+        let tree = self.own_tree(caller).ok_or(Denial::NoEntry)?;
         let in_root = |place| tree.layouts.at(place).root() == parent;
-        let root = [Place::CallerView, Place::TaskDirectory].into_iter().find(|it| in_root(*it));
+        let root =
+            [ViewKind::CallerView, ViewKind::TaskDirectory].into_iter().find(|it| in_root(*it));
         if let (Some(place), true) = (root, name == SET.as_bytes()) {
-            let attr = current_set(tree, place).ok_or(Denied::NoEntry)?;
-            return Ok(Entry { attr, name_ttl: Duration::ZERO });
+            let attr = current_set(tree, place).ok_or(Denial::NoEntry)?;
+            return Ok(LookupEntry { attr, name_ttl: Duration::ZERO });
         }
-        let directory = self.own_dir(tree, parent).ok_or(Denied::NoEntry)?;
-        let node = directory.find(name).ok_or(Denied::NoEntry)?;
-        let attr = self.node_attr(tree, node).ok_or(Denied::NoEntry)?;
-        Ok(Entry { attr, name_ttl: directory.name_ttl() })
+        let directory = self.own_dir(tree, parent).ok_or(Denial::NoEntry)?;
+        let node = directory.find(name).ok_or(Denial::NoEntry)?;
+        let attr = self.node_attr(tree, node).ok_or(Denial::NoEntry)?;
+        Ok(LookupEntry { attr, name_ttl: directory.name_ttl() })
     }
 
     /// Answers LOOKUP for the node's mounter, which finds the directory of every task, and all names
     /// in it.
-    pub fn lookup_for_mounter(&self, parent: Ino, name: &[u8]) -> Result<Entry, Denied> {
+    pub fn lookup_for_mounter(&self, parent: Ino, name: &[u8]) -> Result<LookupEntry, Denial> {
         if parent != Ino::ROOT {
             return self.lookup(self.owner(parent), parent, name);
         }
         let id = name.strip_prefix(HIDDEN.as_bytes()).and_then(|id| std::str::from_utf8(id).ok());
-        let task = id.and_then(|id| id.parse().ok()).ok_or(Denied::NoEntry)?;
-        let attr = self.task_directory(self.directory_of(task)).ok_or(Denied::NoEntry)?;
+        let task = id.and_then(|id| id.parse().ok()).ok_or(Denial::NoEntry)?;
+        let attr = self.task_directory(self.directory_of(task)).ok_or(Denial::NoEntry)?;
         // The name is not cached, so that everybody else who uses it gets an error each time.
-        Ok(Entry { attr, name_ttl: Duration::ZERO })
+        Ok(LookupEntry { attr, name_ttl: Duration::ZERO })
     }
 
     /// The inode number of a task's own directory.
     pub fn directory_of(&self, task: TaskId) -> Ino {
-        self.numbering.dir(Place::TaskDirectory, &task, "")
+        self.numbering.dir(ViewKind::TaskDirectory, &task, "")
     }
 
     /// Answers GETATTR. An unknown inode is ESTALE.
     ///
     /// The kernel does not say reliably which process asks. So every process that has reached the
     /// inode may stat it.
-    pub fn attr(&self, ino: Ino) -> Result<Attr, Denied> {
+    pub fn attr(&self, ino: Ino) -> Result<Attr, Denial> {
         if ino == Ino::ROOT {
             return Ok(self.root_attr(ino));
         }
@@ -130,7 +132,7 @@ impl View {
         let tree = self.current.index.get(&ino).and_then(|task| self.current.trees.get(task));
         let current = tree.and_then(|tree| tree.dir(ino));
         let past = || self.past.set_dirs.get(&ino).and_then(|set| set.layouts.dir(ino));
-        current.or_else(past).map(Directory::attr).ok_or(Denied::Stale)
+        current.or_else(past).map(Directory::attr).ok_or(Denial::Stale)
     }
 
     /// Answers OPEN: whether the caller may read the file from now on. `flags` are those of
@@ -147,19 +149,19 @@ impl View {
     ///
     /// Owner and mode are not checked here. The kernel checks them (`default_permissions`), because
     /// only the kernel knows the caller's supplementary groups.
-    pub fn open(&self, caller: Option<TaskId>, ino: Ino, flags: i32) -> Result<&ShownFile, Denied> {
+    pub fn open(&self, caller: Option<TaskId>, ino: Ino, flags: i32) -> Result<&ShownFile, Denial> {
         let Some((file, state)) = self.file(ino) else {
-            return Err(if self.is_dir(ino) { Denied::IsADirectory } else { Denied::Stale });
+            return Err(if self.is_dir(ino) { Denial::IsADirectory } else { Denial::Stale });
         };
         if caller != Some(file.task) {
-            return Err(Denied::NotYours);
+            return Err(Denial::NotYours);
         }
         if open_mutates(flags) {
-            return Err(Denied::ReadOnly);
+            return Err(Denial::ReadOnly);
         }
         match state {
             FileState::Current | FileState::Pinned | FileState::Retired => Ok(file),
-            FileState::Revoked => Err(Denied::Stale),
+            FileState::Revoked => Err(Denial::Stale),
         }
     }
 
@@ -168,18 +170,18 @@ impl View {
     ///
     /// The caller is not checked, because it may have ended before a buffered READ arrives. The
     /// right to read comes from the open descriptor.
-    pub fn readable(&self, ino: Ino) -> Result<ShownValue, Denied> {
+    pub fn readable(&self, ino: Ino) -> Result<ShownValue, Denial> {
         match self.file(ino) {
-            Some((_, FileState::Revoked)) => Err(Denied::Revoked),
+            Some((_, FileState::Revoked)) => Err(Denial::Revoked),
             Some((file, _)) => Ok(file.shown_value()),
-            None if self.is_dir(ino) => Err(Denied::IsADirectory),
-            None => Err(Denied::Stale),
+            None if self.is_dir(ino) => Err(Denial::IsADirectory),
+            None => Err(Denial::Stale),
         }
     }
 
     /// Answers OPENDIR. Everybody may open the root and the tasks' own directories. Any other directory can be opened only by its
     /// own task. For everybody else it is EACCES. A directory that no longer exists is ESTALE.
-    pub fn opendir(&self, caller: Option<TaskId>, ino: Ino) -> Result<(), Denied> {
+    pub fn opendir(&self, caller: Option<TaskId>, ino: Ino) -> Result<(), Denial> {
         let caller = self.volume_of(ino).or(caller);
         if ino == Ino::ROOT
             || self.current.directories.contains_key(&ino)
@@ -191,10 +193,10 @@ impl View {
             return Ok(());
         }
         match (self.owner(ino), self.file(ino)) {
-            (None, _) => Err(Denied::Stale),
-            (Some(task), _) if caller != Some(task) => Err(Denied::NotYours),
-            (Some(_), Some(_)) => Err(Denied::NotADirectory),
-            (Some(_), None) => Err(Denied::Stale),
+            (None, _) => Err(Denial::Stale),
+            (Some(task), _) if caller != Some(task) => Err(Denial::NotYours),
+            (Some(_), Some(_)) => Err(Denial::NotADirectory),
+            (Some(_), None) => Err(Denial::Stale),
         }
     }
 
@@ -209,26 +211,30 @@ impl View {
         caller: Option<TaskId>,
         ino: Ino,
         offset: u64,
-    ) -> impl Iterator<Item = Listed<'_>> {
+    ) -> impl Iterator<Item = DirectoryEntry<'_>> {
         let tree = self.own_tree(self.volume_of(ino).or(caller));
         let dir = tree.and_then(|tree| self.own_dir(tree, ino));
         let placeholder = self.placeholder(ino).filter(|_| offset <= AFTER_DOT_DOT).map(|attr| {
             let (ino, kind) = (attr.ino, attr.kind);
-            Listed { ino, kind, name: PLACEHOLDER, offset: AFTER_PLACEHOLDER }
+            DirectoryEntry { ino, kind, name: PLACEHOLDER, offset: AFTER_PLACEHOLDER }
         });
         let parent = dir.map_or(Ino::ROOT, |dir| dir.parent);
         let dots = [(".", ino, AFTER_DOT), ("..", parent, AFTER_DOT_DOT)];
         let dots = dots.into_iter().filter(move |(_, _, after)| *after > offset);
-        let dots =
-            dots.map(|(name, ino, offset)| Listed { ino, kind: Kind::Directory, name, offset });
+        let dots = dots.map(|(name, ino, offset)| DirectoryEntry {
+            ino,
+            kind: InodeKind::Directory,
+            name,
+            offset,
+        });
         let entries = dir.into_iter().flat_map(move |dir| dir.after(offset));
         dots.chain(placeholder).chain(entries.filter_map(move |(offset, entry)| {
             let (ino, kind) = match entry.node {
-                Node::Dir(ino) => (ino, Kind::Directory),
-                Node::File(ino) if self.has_name(ino) => (ino, Kind::File),
-                Node::File(_) => return None,
+                LayoutNode::Dir(ino) => (ino, InodeKind::Directory),
+                LayoutNode::File(ino) if self.has_name(ino) => (ino, InodeKind::File),
+                LayoutNode::File(_) => return None,
             };
-            Some(Listed { ino, kind, name: &entry.name, offset })
+            Some(DirectoryEntry { ino, kind, name: &entry.name, offset })
         }))
     }
 
@@ -241,9 +247,9 @@ impl View {
         ino: Ino,
         name: &[u8],
         size: u32,
-    ) -> Result<XattrAnswer, Denied> {
-        let file = self.own_file(caller, ino).ok_or(Denied::NoAttribute)?;
-        let data = xattr::value(file, name).ok_or(Denied::NoAttribute)?;
+    ) -> Result<XattrAnswer, Denial> {
+        let file = self.own_file(caller, ino).ok_or(Denial::NoAttribute)?;
+        let data = xattr::value(file, name).ok_or(Denial::NoAttribute)?;
         XattrAnswer::new(data, size)
     }
 
@@ -254,7 +260,7 @@ impl View {
         caller: Option<TaskId>,
         ino: Ino,
         size: u32,
-    ) -> Result<XattrAnswer, Denied> {
+    ) -> Result<XattrAnswer, Denial> {
         let own = self.own_file(caller, ino);
         XattrAnswer::new(own.map(|_| xattr::names()).unwrap_or_default(), size)
     }
@@ -264,13 +270,13 @@ impl View {
         StatFs::CONSTANT
     }
 
-    fn own_tree(&self, caller: Option<TaskId>) -> Option<&Tree> {
+    fn own_tree(&self, caller: Option<TaskId>) -> Option<&TaskTree> {
         caller.and_then(|task| self.current.trees.get(&task)).map(AsRef::as_ref)
     }
 
     /// Finds a directory of the task that `tree` belongs to. This includes older `.set` directories
     /// that are still open.
-    fn own_dir<'a>(&'a self, tree: &'a Tree, ino: Ino) -> Option<&'a Directory> {
+    fn own_dir<'a>(&'a self, tree: &'a TaskTree, ino: Ino) -> Option<&'a Directory> {
         let past = || self.past.set_dirs.get(&ino).filter(|set| set.task == tree.task);
         tree.dir(ino).or_else(|| past().and_then(|set| set.layouts.dir(ino)))
     }
@@ -286,7 +292,7 @@ impl View {
         let task =
             self.volume_of(directory).filter(|task| self.directory_of(*task) == directory)?;
         let is_empty = self.own_tree(Some(task)).is_none_or(|tree| tree.files.is_empty());
-        let ino = self.numbering.dir(Place::TaskDirectory, &task, PLACEHOLDER);
+        let ino = self.numbering.dir(ViewKind::TaskDirectory, &task, PLACEHOLDER);
         is_empty.then(|| Attr::directory(ino, 0, self.facts.mounted))
     }
 
@@ -305,13 +311,13 @@ impl View {
         }
     }
 
-    fn node_attr(&self, tree: &Tree, node: Node) -> Option<Attr> {
+    fn node_attr(&self, tree: &TaskTree, node: LayoutNode) -> Option<Attr> {
         match node {
-            Node::Dir(ino) => self.own_dir(tree, ino).map(Directory::attr),
-            Node::File(ino) if self.has_name(ino) => {
+            LayoutNode::Dir(ino) => self.own_dir(tree, ino).map(Directory::attr),
+            LayoutNode::File(ino) if self.has_name(ino) => {
                 self.file(ino).map(|(file, state)| file.attr(state))
             }
-            Node::File(_) => None,
+            LayoutNode::File(_) => None,
         }
     }
 
@@ -324,7 +330,7 @@ impl View {
     }
 }
 
-fn current_set(tree: &Tree, place: Place) -> Option<Attr> {
+fn current_set(tree: &TaskTree, place: ViewKind) -> Option<Attr> {
     let layout = tree.set.as_ref()?.layouts.at(place);
     layout.dir(layout.root()).map(Directory::attr)
 }

@@ -7,7 +7,7 @@ use keyhole_domain::{
     ValueKey, Version,
 };
 
-use super::{Record, View};
+use super::{View, ViewRecord};
 use crate::MountFacts;
 
 pub(super) const FACTS: MountFacts = MountFacts { mounted: Timestamp(5) };
@@ -61,10 +61,10 @@ pub(super) fn first(tasks: Vec<AssignedTask>) -> View {
 }
 
 /// Everything that a worker saves of a view for the next worker.
-pub(super) fn record(view: &View) -> Record {
+pub(super) fn record(view: &View) -> ViewRecord {
     let mut whole = view.past_record();
     for (_, shown) in view.task_views() {
-        let Record { files, sets } = shown.record();
+        let ViewRecord { files, sets } = shown.record();
         whole.files.extend(files);
         whole.sets.extend(sets);
     }

@@ -11,10 +11,10 @@ use keyhole_domain::{AssignedTask, GrantId, TaskId, Timestamp, ValueKey, Version
 use proptest::prelude::*;
 
 use super::fixture::{FACTS, assigned, assignment, grant, record, task};
-use super::{Changes, HIDDEN, Move, SET, View};
-use crate::ino::Place;
-use crate::tree::Tree;
-use crate::{Attr, Denied, Ino, Kind, ShownValue};
+use super::{HIDDEN, NameMove, SET, View, ViewChanges};
+use crate::ino::ViewKind;
+use crate::tree::TaskTree;
+use crate::{Attr, Denial, Ino, InodeKind, ShownValue};
 
 const TASKS: u8 = 3;
 /// The target of each grant. `tls` conflicts with `tls/key` and `tls/cert`. The second `a`
@@ -268,7 +268,7 @@ impl Node {
     }
 
     /// Checks that `changes` names all differences between the current view and `next`.
-    fn check_changes(&self, next: &View, changes: &Changes, was: &BTreeSet<Ino>) {
+    fn check_changes(&self, next: &View, changes: &ViewChanges, was: &BTreeSet<Ino>) {
         for ino in was {
             let key = self.files[ino];
             let current = self.oracle.is_current(key);
@@ -286,14 +286,15 @@ impl Node {
                     entry.ok().map(|entry| entry.attr.ino)
                 };
                 let before = ino(&self.view);
-                let own =
-                    |tree: &Arc<Tree>| tree.layouts.at(Place::TaskDirectory).dir(dir).is_some();
+                let own = |tree: &Arc<TaskTree>| {
+                    tree.layouts.at(ViewKind::TaskDirectory).dir(dir).is_some()
+                };
                 let is_live = next.current.directories.iter().any(|(_, it)| *it == task(n));
                 let is_remembered = is_live
                     && name != SET
                     && self.view.current.trees.get(&task(n)).is_some_and(own);
                 if is_remembered && before.is_some() && before != ino(next) {
-                    let moved = |it: &Move| (it.directory, it.name()) == (dir, name);
+                    let moved = |it: &NameMove| (it.directory, it.name()) == (dir, name);
                     assert!(changes.moves.iter().any(moved), "{dir} {name}");
                 }
             }
@@ -315,7 +316,7 @@ impl Node {
         let entry = self.view.lookup(Some(task), Ino::ROOT, SET.as_bytes());
         let files = self.oracle.sees.get(&task).filter(|files| !files.is_empty());
         let Some(files) = files else {
-            assert_eq!(entry, Err(Denied::NoEntry));
+            assert_eq!(entry, Err(Denial::NoEntry));
             return;
         };
         let root = entry.unwrap().attr.ino;
@@ -368,7 +369,7 @@ impl Node {
     /// The directory of a task, as the mounter finds it. Only live tasks have one.
     fn directory(&self, task: TaskId) -> Option<Ino> {
         let name = format!("{HIDDEN}{task}");
-        assert_eq!(self.view.lookup(Some(task), Ino::ROOT, name.as_bytes()), Err(Denied::Reserved));
+        assert_eq!(self.view.lookup(Some(task), Ino::ROOT, name.as_bytes()), Err(Denial::Reserved));
         let found = self.view.lookup_for_mounter(Ino::ROOT, name.as_bytes());
         assert_eq!(found.is_ok(), self.view.current.directories.iter().any(|(_, it)| *it == task));
         found.ok().map(|entry| entry.attr.ino)
@@ -379,7 +380,7 @@ impl Node {
         let mut found = BTreeMap::new();
         let mut dirs = vec![(String::new(), root)];
         while let Some((path, dir)) = dirs.pop() {
-            let listed: BTreeMap<&str, (Ino, Kind)> = self
+            let listed: BTreeMap<&str, (Ino, InodeKind)> = self
                 .view
                 .readdir(caller, dir, 2)
                 .map(|entry| (entry.name, (entry.ino, entry.kind)))
@@ -393,10 +394,10 @@ impl Node {
                 assert_eq!(self.view.attr(ino).unwrap().kind, kind);
                 let path = format!("{path}{name}");
                 match kind {
-                    Kind::File => {
+                    InodeKind::File => {
                         assert!(found.insert(path, ino).is_none());
                     }
-                    Kind::Directory => {
+                    InodeKind::Directory => {
                         let owner = *self.dirs.entry(ino).or_insert(caller.unwrap());
                         assert_eq!(Some(owner), caller, "a directory is of one task");
                         dirs.push((format!("{path}/"), ino));
@@ -452,7 +453,7 @@ impl Node {
                 assert_eq!(self.view.readdir(caller, *dir, 2).count(), 0);
                 for name in NAMES {
                     let looked = self.view.lookup(caller, *dir, name.as_bytes());
-                    assert_eq!(looked, Err(Denied::NoEntry));
+                    assert_eq!(looked, Err(Denial::NoEntry));
                 }
             }
         }
@@ -465,7 +466,7 @@ impl Node {
     fn check_handles(&self) {
         let assignment = assignment(self.oracle.incarnation, self.oracle.tasks());
         for handle in &self.handles {
-            let expected = if handle.revoked { Err(Denied::Revoked) } else { Ok(handle.value) };
+            let expected = if handle.revoked { Err(Denial::Revoked) } else { Ok(handle.value) };
             assert_eq!(self.view.readable(handle.ino), expected, "{:?}", handle.key);
             let unread = self.view.without_readers(&assignment, &[handle.value].into());
             assert!(handle.revoked || unread.is_empty(), "{:?} has a reader", handle.key);

@@ -9,14 +9,14 @@ use std::sync::Arc;
 
 use keyhole_domain::TaskId;
 
-use super::{Changes, Current, View};
-use crate::ino::Place;
-use crate::tree::Tree;
+use super::{Current, View, ViewChanges};
+use crate::ino::ViewKind;
+use crate::tree::TaskTree;
 use crate::{Ino, ShownFile};
 
 /// A name in a task directory that leads elsewhere from now on.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Move {
+pub struct NameMove {
     /// The task that the directory belongs to.
     pub task: TaskId,
     /// The path below the task directory.
@@ -31,7 +31,7 @@ pub struct Move {
     pub was_directory: bool,
 }
 
-impl Move {
+impl NameMove {
     /// The last part of the path.
     pub fn name(&self) -> &str {
         split(&self.path).1
@@ -50,8 +50,8 @@ impl View {
         &self,
         next: &Current,
         replaced: &[Arc<ShownFile>],
-        made: &[Arc<Tree>],
-        changes: &mut Changes,
+        made: &[Arc<TaskTree>],
+        changes: &mut ViewChanges,
     ) {
         let mut emptied = BTreeSet::new();
         let is_live = |task| next.directories.contains_key(&self.directory_of(task));
@@ -61,7 +61,7 @@ impl View {
             let new = tree.and_then(|tree| tree.find(&file.target));
             changes.moves.push(self.name_moves(task, path, Some(file.ino), new));
             let (mut folder, _) = split(path);
-            let ino = |path: &str| self.numbering.dir(Place::TaskDirectory, &task, path);
+            let ino = |path: &str| self.numbering.dir(ViewKind::TaskDirectory, &task, path);
             while !folder.is_empty() && tree.is_none_or(|tree| tree.dir(ino(folder)).is_none()) {
                 emptied.insert((task, folder));
                 folder = split(folder).0;
@@ -69,12 +69,12 @@ impl View {
         }
         // In this order, a directory comes after the directories in it.
         for (task, path) in emptied.into_iter().rev() {
-            let old = self.numbering.dir(Place::TaskDirectory, &task, path);
+            let old = self.numbering.dir(ViewKind::TaskDirectory, &task, path);
             let gone = self.name_moves(task, path, Some(old), None);
-            changes.moves.push(Move { was_directory: true, ..gone });
+            changes.moves.push(NameMove { was_directory: true, ..gone });
         }
         for tree in made {
-            changes.directories.extend(tree.layouts.at(Place::TaskDirectory).subdirectories());
+            changes.directories.extend(tree.layouts.at(ViewKind::TaskDirectory).subdirectories());
             let Some(before) = self.current.trees.get(&tree.task) else { continue };
             let added = tree.files.values().filter(|file| before.find(&file.target).is_none());
             let added = added
@@ -83,8 +83,8 @@ impl View {
         }
     }
 
-    fn name_moves(&self, task: TaskId, path: &str, old: Option<Ino>, new: Option<Ino>) -> Move {
-        let directory = self.numbering.dir(Place::TaskDirectory, &task, split(path).0);
-        Move { task, path: path.into(), directory, old, new, was_directory: false }
+    fn name_moves(&self, task: TaskId, path: &str, old: Option<Ino>, new: Option<Ino>) -> NameMove {
+        let directory = self.numbering.dir(ViewKind::TaskDirectory, &task, split(path).0);
+        NameMove { task, path: path.into(), directory, old, new, was_directory: false }
     }
 }

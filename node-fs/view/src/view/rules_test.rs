@@ -7,11 +7,11 @@ use keyhole_domain::{AssignedGrant, AssignedTask, GrantId, TaskId, Timestamp, Va
 use sha2::Digest;
 
 use super::fixture::{FACTS, assigned, assignment, first, grant, record, task, then, version};
-use super::{Listed, SET, View, prepares_a_task};
-use crate::ino::Numbering;
-use crate::{Denied, FOREVER, FileState, Ino, Kind, Refusal, XattrAnswer};
+use super::{DirectoryEntry, SET, View, prepares_a_task};
+use crate::ino::InodeNumbering;
+use crate::{Denial, ENDLESS_CACHE_TIMEOUT, FileState, Ino, InodeKind, TaskRefusal, XattrAnswer};
 
-fn look(view: &View, n: u8, dir: Ino, name: &str) -> Result<Ino, Denied> {
+fn look(view: &View, n: u8, dir: Ino, name: &str) -> Result<Ino, Denial> {
     view.lookup(Some(task(n)), dir, name.as_bytes()).map(|entry| entry.attr.ino)
 }
 
@@ -22,7 +22,7 @@ fn names(view: &View, caller: Option<TaskId>, dir: Ino) -> Vec<String> {
     names
 }
 
-fn next_held(view: &View, tasks: Vec<AssignedTask>, held: &[Ino]) -> (View, super::Changes) {
+fn next_held(view: &View, tasks: Vec<AssignedTask>, held: &[Ino]) -> (View, super::ViewChanges) {
     let live = tasks.iter().map(|task| task.id).collect();
     view.next(&assignment(1, tasks), &live, Timestamp(20), |ino| held.contains(&ino))
 }
@@ -45,8 +45,8 @@ fn tasks_of_one_service_share_no_inode() {
     }
     let tls = look(&view, 1, Ino::ROOT, "tls").unwrap();
     assert!(look(&view, 1, tls, "key").is_ok());
-    assert_eq!(look(&view, 2, tls, "key"), Err(Denied::NoEntry));
-    assert_eq!(view.opendir(Some(task(2)), tls), Err(Denied::NotYours));
+    assert_eq!(look(&view, 2, tls, "key"), Err(Denial::NoEntry));
+    assert_eq!(view.opendir(Some(task(2)), tls), Err(Denial::NotYours));
     assert_eq!(names(&view, Some(task(2)), tls), [".", ".."]);
 }
 
@@ -55,13 +55,13 @@ fn a_caller_that_is_no_task_sees_an_empty_directory() {
     let view = two();
     for caller in [None, Some(task(9))] {
         for name in [&b"pw"[..], b"tls", b".set", b".", b"..", b"", b"\xff"] {
-            assert_eq!(view.lookup(caller, Ino::ROOT, name), Err(Denied::NoEntry));
+            assert_eq!(view.lookup(caller, Ino::ROOT, name), Err(Denial::NoEntry));
         }
         assert_eq!(view.opendir(caller, Ino::ROOT), Ok(()));
         assert_eq!(names(&view, caller, Ino::ROOT), [".", ".."]);
         let pw = look(&view, 1, Ino::ROOT, "pw").unwrap();
-        assert_eq!(view.open(caller, pw, 0), Err(Denied::NotYours));
-        assert_eq!(view.open(caller, pw, 1), Err(Denied::NotYours), "before the flags");
+        assert_eq!(view.open(caller, pw, 0), Err(Denial::NotYours));
+        assert_eq!(view.open(caller, pw, 1), Err(Denial::NotYours), "before the flags");
     }
 }
 
@@ -70,7 +70,7 @@ fn a_task_that_is_not_live_is_not_shown() {
     let tasks = vec![assigned(1, vec![grant(1, "pw", 1)])];
     let view = View::empty(FACTS);
     let (view, _) = view.next(&assignment(1, tasks), &BTreeSet::new(), Timestamp(1), |_| true);
-    assert_eq!(look(&view, 1, Ino::ROOT, "pw"), Err(Denied::NoEntry));
+    assert_eq!(look(&view, 1, Ino::ROOT, "pw"), Err(Denial::NoEntry));
 }
 
 #[test]
@@ -82,13 +82,16 @@ fn attributes_are_the_grants_and_directories_are_roots() {
     let attr = pw.attr;
     assert_eq!((attr.size, attr.mode, attr.nlink), (1001, 0o440, 1));
     assert_eq!((attr.uid, attr.gid, attr.blocks()), (1001, 100, 2));
-    assert_eq!((attr.time, attr.ttl, attr.kind), (Timestamp(10), FOREVER, Kind::File));
+    assert_eq!(
+        (attr.time, attr.ttl, attr.kind),
+        (Timestamp(10), ENDLESS_CACHE_TIMEOUT, InodeKind::File)
+    );
     let tls = view.lookup(caller, Ino::ROOT, b"tls").unwrap().attr;
     assert_eq!((tls.size, tls.mode, tls.nlink), (0, 0o755, 2));
     assert_eq!((tls.uid, tls.gid, tls.time, tls.ttl), (0, 0, Timestamp(10), Duration::ZERO));
     let root = view.attr(Ino::ROOT).unwrap();
     assert_eq!((root.nlink, root.size, root.time), (1, 0, FACTS.mounted), "also with tls/ in it");
-    assert_eq!(view.attr(Ino(77)), Err(Denied::Stale));
+    assert_eq!(view.attr(Ino(77)), Err(Denial::Stale));
     assert_eq!(view.attr(attr.ino), Ok(attr));
 }
 
@@ -100,14 +103,14 @@ fn only_reading_opens() {
     let caller = Some(task(1));
     assert_eq!(view.open(caller, pw, 0).unwrap().secret.as_str(), "secret1");
     for flags in [1, 2, 0o100, 0o1000, 0o2000] {
-        assert_eq!(view.open(caller, pw, flags), Err(Denied::ReadOnly), "{flags:o}");
+        assert_eq!(view.open(caller, pw, flags), Err(Denial::ReadOnly), "{flags:o}");
     }
-    assert_eq!(view.open(caller, tls, 0), Err(Denied::IsADirectory));
-    assert_eq!(view.open(caller, Ino::ROOT, 0), Err(Denied::IsADirectory));
-    assert_eq!(view.opendir(caller, pw), Err(Denied::NotADirectory));
-    assert_eq!(view.open(caller, Ino(77), 0), Err(Denied::Stale));
-    assert_eq!(view.opendir(caller, Ino(77)), Err(Denied::Stale));
-    assert_eq!(view.readable(Ino(77)), Err(Denied::Stale));
+    assert_eq!(view.open(caller, tls, 0), Err(Denial::IsADirectory));
+    assert_eq!(view.open(caller, Ino::ROOT, 0), Err(Denial::IsADirectory));
+    assert_eq!(view.opendir(caller, pw), Err(Denial::NotADirectory));
+    assert_eq!(view.open(caller, Ino(77), 0), Err(Denial::Stale));
+    assert_eq!(view.opendir(caller, Ino(77)), Err(Denial::Stale));
+    assert_eq!(view.readable(Ino(77)), Err(Denial::Stale));
 }
 
 #[test]
@@ -128,7 +131,7 @@ fn a_rotation_retires_the_inode_and_open_files_keep_it() {
     assert_eq!(view.attr(new).unwrap().time, Timestamp(20));
     assert!(view.sweep(|ino| ino == pw).is_none());
     let swept = view.sweep(|_| false).unwrap().0;
-    assert_eq!(swept.readable(pw), Err(Denied::Stale));
+    assert_eq!(swept.readable(pw), Err(Denial::Stale));
     assert!(swept.file(pw).is_none());
 }
 
@@ -161,10 +164,10 @@ fn a_replaced_version_is_opened_by_its_own_task_to_read_until_it_is_revoked() {
     let (view, _) = next_held(&old, vec![assigned(1, vec![grant(1, "pw", 2)])], &[]);
     let open = |by: u8, flags| view.open(Some(task(by)), pw, flags).map(|file| file.ino);
     assert_eq!(open(1, 0), Ok(pw));
-    assert_eq!(open(2, 0), Err(Denied::NotYours));
-    assert_eq!(open(1, 1), Err(Denied::ReadOnly));
+    assert_eq!(open(2, 0), Err(Denial::NotYours));
+    assert_eq!(open(1, 1), Err(Denial::ReadOnly));
     let (view, _) = next_held(&view, vec![assigned(1, vec![grant(2, "tls/key", 2)])], &[pw]);
-    assert_eq!(view.open(Some(task(1)), pw, 0), Err(Denied::Stale));
+    assert_eq!(view.open(Some(task(1)), pw, 0), Err(Denial::Stale));
 }
 
 #[test]
@@ -190,9 +193,9 @@ fn a_revoked_grant_ends_reads_of_open_files_and_other_grants_stay() {
     let left = vec![assigned(1, vec![grant(2, "tls/key", 1)]), assigned(2, grants())];
     let (view, changes) = next_held(&old, left, &[pw]);
     assert_eq!(changes.revoked, BTreeSet::from([pw]));
-    assert_eq!(view.readable(pw), Err(Denied::Revoked));
-    assert_eq!(view.open(Some(task(1)), pw, 0), Err(Denied::Stale));
-    assert_eq!(look(&view, 1, Ino::ROOT, "pw"), Err(Denied::NoEntry));
+    assert_eq!(view.readable(pw), Err(Denial::Revoked));
+    assert_eq!(view.open(Some(task(1)), pw, 0), Err(Denial::Stale));
+    assert_eq!(look(&view, 1, Ino::ROOT, "pw"), Err(Denial::NoEntry));
     assert!(view.readable(others).is_ok(), "another task's same grant is another file");
 }
 
@@ -205,9 +208,9 @@ fn an_ended_task_loses_everything() {
     let others = || vec![assigned(3, vec![grant(1, "pw", 1)])];
     let (view, changes) = next_held(&old, vec![], &[pw, tls, set]);
     assert_eq!(changes.revoked.len(), 4);
-    assert_eq!(view.readable(pw), Err(Denied::Revoked));
-    assert_eq!(view.opendir(Some(task(1)), set), Err(Denied::Stale));
-    assert_eq!(view.opendir(Some(task(1)), tls), Err(Denied::Stale));
+    assert_eq!(view.readable(pw), Err(Denial::Revoked));
+    assert_eq!(view.opendir(Some(task(1)), set), Err(Denial::Stale));
+    assert_eq!(view.opendir(Some(task(1)), tls), Err(Denial::Stale));
     assert_eq!(names(&view, Some(task(1)), Ino::ROOT), [".", ".."]);
     let values = record(&old).files.iter().map(|(file, _)| file.shown_value()).collect();
     assert_eq!(view.without_readers(&assignment(1, vec![]), &values), values);
@@ -220,7 +223,7 @@ fn revoking_is_never_undone_by_a_newer_version() {
     let pw = look(&old, 1, Ino::ROOT, "pw").unwrap();
     let (view, _) = next_held(&old, vec![], &[pw]);
     let (view, _) = next_held(&view, vec![assigned(1, vec![grant(1, "pw", 2)])], &[pw]);
-    assert_eq!(view.readable(pw), Err(Denied::Revoked));
+    assert_eq!(view.readable(pw), Err(Denial::Revoked));
 }
 
 #[test]
@@ -257,7 +260,7 @@ fn a_grant_whose_number_is_given_again_after_a_restore_is_another_one() {
     for other in others {
         let restored = assignment(2, vec![assigned(1, vec![other.clone()])]);
         let (view, changes) = old.next(&restored, &live, Timestamp(9), |_| true);
-        assert_eq!(view.readable(pw), Err(Denied::Revoked), "{other:?}");
+        assert_eq!(view.readable(pw), Err(Denial::Revoked), "{other:?}");
         assert!(changes.revoked.contains(&pw));
     }
 }
@@ -279,7 +282,7 @@ fn a_faulty_task_is_refused_whole_and_says_why() {
     {
         assert!(refusal(&view, n).contains(why), "{}", refusal(&view, n));
         assert_eq!(names(&view, Some(task(n)), Ino::ROOT), [".", ".."]);
-        assert_eq!(look(&view, n, Ino::ROOT, "pw"), Err(Denied::NoEntry));
+        assert_eq!(look(&view, n, Ino::ROOT, "pw"), Err(Denial::NoEntry));
     }
     assert!(look(&view, 5, Ino::ROOT, "pw").is_ok(), "others are not hurt");
     assert_eq!(view.refusals().len(), 4);
@@ -301,14 +304,17 @@ fn a_file_that_changes_without_a_new_number_is_refused() {
         let mut changed = grant(1, "pw", 1);
         change(&mut changed);
         let view = then(&old, vec![assigned(1, vec![changed])]);
-        let wanted = Refusal::Changed { grant: GrantId(1), version: version(1) };
+        let wanted = TaskRefusal::Changed { grant: GrantId(1), version: version(1) };
         assert_eq!(view.refusals().get(&task(1)), Some(&wanted), "change {at}");
     }
 }
 
 /// A view with only 32 inode numbers, so that collisions are frequent.
 fn crowded() -> View {
-    View { numbering: Numbering(|hash| u64::from(hash.finalize()[0] & 31)), ..View::empty(FACTS) }
+    View {
+        numbering: InodeNumbering(|hash| u64::from(hash.finalize()[0] & 31)),
+        ..View::empty(FACTS)
+    }
 }
 
 #[test]
@@ -331,7 +337,7 @@ fn a_collision_refuses_the_newcomer_and_never_shares() {
         refused += usize::from(!after.contains(&task(n)));
         if !after.contains(&task(n)) {
             assert!(refusal(&view, n).contains("inode number"));
-            assert_eq!(look(&view, n, Ino::ROOT, "pw"), Err(Denied::NoEntry));
+            assert_eq!(look(&view, n, Ino::ROOT, "pw"), Err(Denial::NoEntry));
         }
     }
     assert!(refused > 20, "eight numbers cannot hold more than four tasks with their sets");
@@ -355,7 +361,7 @@ fn a_number_that_a_past_file_holds_is_not_given_away() {
         let (view, _) = next_held(&view, vec![], &[ino]);
         let (view, _) = next_held(&view, one(b), &[ino]);
         assert!(refusal(&view, b).contains("inode number"));
-        assert_eq!(view.readable(ino), Err(Denied::Revoked));
+        assert_eq!(view.readable(ino), Err(Denial::Revoked));
         let (view, _) = next_held(&view, vec![], &[]);
         let (view, _) = next_held(&view, one(b), &[]);
         assert_eq!(look(&view, b, Ino::ROOT, "pw"), Ok(ino), "when nothing holds it, it is free");
@@ -387,8 +393,8 @@ fn a_set_is_immutable_pinned_and_never_listed() {
     }
     let (view, changes) = view.sweep(|_| false).unwrap();
     assert!(changes.retired.contains(&pw), "its link count is 0 now");
-    assert_eq!(look(&view, 1, set, "pw"), Err(Denied::NoEntry));
-    assert_eq!(view.attr(set), Err(Denied::Stale));
+    assert_eq!(look(&view, 1, set, "pw"), Err(Denial::NoEntry));
+    assert_eq!(view.attr(set), Err(Denial::Stale));
 }
 
 #[test]
@@ -396,7 +402,7 @@ fn a_set_has_no_file_whose_grant_was_revoked() {
     let old = two();
     let set = look(&old, 1, Ino::ROOT, SET).unwrap();
     let (view, _) = next_held(&old, vec![assigned(1, vec![grant(2, "tls/key", 2)])], &[set]);
-    assert_eq!(look(&view, 1, set, "pw"), Err(Denied::NoEntry));
+    assert_eq!(look(&view, 1, set, "pw"), Err(Denial::NoEntry));
     assert_eq!(names(&view, Some(task(1)), set), [".", "..", "tls"]);
     let tls = look(&view, 1, set, "tls").unwrap();
     assert!(look(&view, 1, tls, "key").is_ok());
@@ -413,7 +419,7 @@ fn regression_a_set_outlives_a_sweep_and_a_change_of_worker() {
     let view = view.sweep(|ino| ino == set).map_or(view, |(view, _)| view);
     let (view, _) = next_held(&View::resume(FACTS, record(&view)), left(), &[set]);
     assert!(look(&view, 1, set, "tls").is_ok());
-    assert_eq!(look(&view, 1, set, "pw"), Err(Denied::NoEntry));
+    assert_eq!(look(&view, 1, set, "pw"), Err(Denial::NoEntry));
 }
 
 #[test]
@@ -433,7 +439,7 @@ fn a_listing_goes_on_where_it_was_while_others_come_and_go() {
     let all: Vec<u64> = (1..60).collect();
     let view = first(files(&all));
     let caller = Some(task(1));
-    let entries: Vec<Listed<'_>> = view.readdir(caller, Ino::ROOT, 0).collect();
+    let entries: Vec<DirectoryEntry<'_>> = view.readdir(caller, Ino::ROOT, 0).collect();
     assert_eq!((entries[0].name, entries[1].name), (".", ".."));
     assert!(entries.is_sorted_by(|a, b| a.offset < b.offset));
     let stay: Vec<u64> = (1..60).filter(|id| id % 3 != 0).collect();
@@ -460,18 +466,18 @@ fn xattrs_are_for_the_files_own_task() {
     let data = |text: &str| Ok(XattrAnswer::Data(text.as_bytes().to_vec()));
     assert_eq!(get(own, pw, "user.keyhole.version", 100), data("1"));
     assert_eq!(get(own, pw, "user.keyhole.secret", 7), data("secret1"));
-    assert_eq!(get(own, pw, "user.keyhole.secret", 6), Err(Denied::ShortBuffer));
+    assert_eq!(get(own, pw, "user.keyhole.secret", 6), Err(Denial::ShortBuffer));
     assert_eq!(get(own, pw, "user.keyhole.secret", 0), Ok(XattrAnswer::Size(7)));
-    assert_eq!(get(own, pw, "security.capability", 100), Err(Denied::NoAttribute));
-    assert_eq!(get(own, tls, "user.keyhole.secret", 100), Err(Denied::NoAttribute));
+    assert_eq!(get(own, pw, "security.capability", 100), Err(Denial::NoAttribute));
+    assert_eq!(get(own, tls, "user.keyhole.secret", 100), Err(Denial::NoAttribute));
     let list = "user.keyhole.secret\0user.keyhole.version\0";
     assert_eq!(view.listxattr(own, pw, 100), data(list));
-    assert_eq!(view.listxattr(own, pw, 5), Err(Denied::ShortBuffer));
+    assert_eq!(view.listxattr(own, pw, 5), Err(Denial::ShortBuffer));
     assert_eq!(view.listxattr(own, tls, 100), data(""));
     for caller in [None, Some(task(2))] {
         for size in [0, 1, 100] {
             let denied = get(caller, pw, "user.keyhole.secret", size);
-            assert_eq!(denied, Err(Denied::NoAttribute), "not even that the buffer is short");
+            assert_eq!(denied, Err(Denial::NoAttribute), "not even that the buffer is short");
         }
         assert_eq!(view.listxattr(caller, pw, 0), Ok(XattrAnswer::Size(0)));
     }
@@ -480,22 +486,22 @@ fn xattrs_are_for_the_files_own_task() {
 #[test]
 fn a_task_without_grants_is_as_an_outsider() {
     let view = first(vec![assigned(1, vec![])]);
-    assert_eq!(look(&view, 1, Ino::ROOT, SET), Err(Denied::NoEntry));
+    assert_eq!(look(&view, 1, Ino::ROOT, SET), Err(Denial::NoEntry));
     assert_eq!(names(&view, Some(task(1)), Ino::ROOT), [".", ".."]);
 }
 
 #[test]
 fn errnos_are_as_documented() {
     for (denied, errno) in [
-        (Denied::NoEntry, 2),
-        (Denied::NotYours, 13),
-        (Denied::NotADirectory, 20),
-        (Denied::IsADirectory, 21),
-        (Denied::ReadOnly, 30),
-        (Denied::ShortBuffer, 34),
-        (Denied::NoAttribute, 61),
-        (Denied::Stale, 116),
-        (Denied::Revoked, 128),
+        (Denial::NoEntry, 2),
+        (Denial::NotYours, 13),
+        (Denial::NotADirectory, 20),
+        (Denial::IsADirectory, 21),
+        (Denial::ReadOnly, 30),
+        (Denial::ShortBuffer, 34),
+        (Denial::NoAttribute, 61),
+        (Denial::Stale, 116),
+        (Denial::Revoked, 128),
     ] {
         assert_eq!(denied.errno(), errno, "{denied}");
     }
@@ -507,7 +513,7 @@ fn a_record_that_does_not_fit_is_not_believed() {
     let ino = record.files[0].0.ino;
     record.files[0].0.task = task(2);
     let view = View::resume(FACTS, record);
-    assert_eq!(view.readable(ino), Err(Denied::Stale), "its number is another task's");
+    assert_eq!(view.readable(ino), Err(Denial::Stale), "its number is another task's");
 }
 
 #[test]
@@ -516,7 +522,7 @@ fn a_task_directory_has_the_files_of_one_task_and_directories_of_its_own() {
     let directory = view.directory_of(task(1));
     let pw = view.lookup(Some(task(1)), directory, b"pw").unwrap();
     assert_eq!(Ok(pw.attr.ino), look(&view, 1, Ino::ROOT, "pw"));
-    assert_eq!(pw.name_ttl, FOREVER, "the name leads every caller to this file");
+    assert_eq!(pw.name_ttl, ENDLESS_CACHE_TIMEOUT, "the name leads every caller to this file");
     let tls = look(&view, 1, directory, "tls").unwrap();
     assert_ne!(Ok(tls), look(&view, 1, Ino::ROOT, "tls"));
     assert_eq!(
@@ -524,7 +530,7 @@ fn a_task_directory_has_the_files_of_one_task_and_directories_of_its_own() {
         look(&view, 1, look(&view, 1, Ino::ROOT, "tls").unwrap(), "key")
     );
     for caller in [None, Some(task(2))] {
-        assert_eq!(view.lookup(caller, directory, b"pw"), Err(Denied::NoEntry));
+        assert_eq!(view.lookup(caller, directory, b"pw"), Err(Denial::NoEntry));
         assert_eq!(names(&view, caller, directory), [".", ".."]);
     }
     let root = view.attr(Ino::ROOT).unwrap();
@@ -537,7 +543,7 @@ fn the_names_that_change_in_a_task_directory_are_said() {
     let ino = |view: &View, path: &str| {
         path.split('/').try_fold(Ino::ROOT, |dir, name| look(view, 1, dir, name)).ok()
     };
-    let moves = |changes: &super::Changes, old: &View, new: &View| {
+    let moves = |changes: &super::ViewChanges, old: &View, new: &View| {
         let mut paths = Vec::new();
         for it in &changes.moves {
             assert_eq!(it.new, ino(new, &it.path));

@@ -9,8 +9,8 @@ use std::sync::Arc;
 
 use keyhole_domain::TaskId;
 
-use super::{Changes, Current, Difference, Past, View};
-use crate::tree::{FileSet, Tree};
+use super::{Current, Difference, Past, View, ViewChanges};
+use crate::tree::{FileSet, TaskTree};
 use crate::{FileState, Ino, MountFacts, ShownFile};
 
 /// A set: files that a task saw together in `.set`.
@@ -25,7 +25,7 @@ pub struct KeptSet {
 /// A view, or a part of it, in the form in which a worker saves it for the next worker. The
 /// assignment and the open handles are saved separately.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Record {
+pub struct ViewRecord {
     /// The files that exist, with their state.
     pub files: Vec<(ShownFile, FileState)>,
     /// The sets that exist.
@@ -35,7 +35,7 @@ pub struct Record {
 /// Everything that one task sees in a view. Two of these values are equal if they share one tree,
 /// so a comparison is cheap. A new view shares the trees of all tasks that did not change.
 #[derive(Debug, Clone)]
-pub struct TaskView(Arc<Tree>);
+pub struct TaskView(Arc<TaskTree>);
 
 impl PartialEq for TaskView {
     fn eq(&self, other: &Self) -> bool {
@@ -47,9 +47,9 @@ impl Eq for TaskView {}
 
 impl TaskView {
     /// The part of the record that belongs to this task.
-    pub fn record(&self) -> Record {
+    pub fn record(&self) -> ViewRecord {
         let files = self.0.files.values();
-        Record {
+        ViewRecord {
             files: files.map(|file| (file.as_ref().clone(), FileState::Current)).collect(),
             sets: self.0.set.iter().map(|set| set.kept()).collect(),
         }
@@ -69,9 +69,9 @@ impl View {
     }
 
     /// The part of the record for past files and sets.
-    pub fn past_record(&self) -> Record {
+    pub fn past_record(&self) -> ViewRecord {
         let files = self.past.files.values();
-        Record {
+        ViewRecord {
             files: files.map(|(file, state)| (file.as_ref().clone(), *state)).collect(),
             sets: self.past.sets().map(|set| set.kept()).collect(),
         }
@@ -82,7 +82,7 @@ impl View {
     /// Files that were open can be read at once. Names and tasks appear only after [`View::next`],
     /// so call `next` before you serve any request. A file whose inode number does not match its
     /// identity is left out. Sets that contain such a file are left out too.
-    pub fn resume(facts: MountFacts, record: Record) -> Self {
+    pub fn resume(facts: MountFacts, record: ViewRecord) -> Self {
         let mut view = Self::empty(facts);
         for (file, state) in record.files {
             if view.numbering.file(&file.key()) == file.ino {
@@ -113,13 +113,13 @@ impl View {
     ///   made;
     /// - after the last handle of a past file or set is closed, so that unused values are wiped at
     ///   once.
-    pub fn sweep(&self, held: impl Fn(Ino) -> bool) -> Option<(Self, Changes)> {
+    pub fn sweep(&self, held: impl Fn(Ino) -> bool) -> Option<(Self, ViewChanges)> {
         let mut past = Past::default();
         for set in self.past.sets().filter(|set| set.is_held(&held)) {
             past.add_set(set);
         }
         let pinned = past.members(&held);
-        let mut changes = Changes::default();
+        let mut changes = ViewChanges::default();
         for (ino, (file, was)) in &self.past.files {
             let state = past_state(*was, true, pinned.contains(ino));
             changes.note(*ino, *was, state);
@@ -139,7 +139,7 @@ impl View {
         current: &Current,
         difference: &Difference<'_>,
         held: &impl Fn(Ino) -> bool,
-        changes: &mut Changes,
+        changes: &mut ViewChanges,
     ) -> Past {
         let mut past = Past::default();
         let mut replaced = Vec::new();
@@ -178,7 +178,7 @@ fn past_state(was: FileState, granted: bool, pinned: bool) -> FileState {
     }
 }
 
-impl Changes {
+impl ViewChanges {
     fn note(&mut self, ino: Ino, was: FileState, is: FileState) {
         match (was, is) {
             (FileState::Current | FileState::Pinned, FileState::Retired) => {

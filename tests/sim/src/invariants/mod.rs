@@ -19,7 +19,7 @@ use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hasher};
 
 use keyhole_manager::codec::encode_row;
-use keyhole_manager::store::{LogBounds, LogRow, Position, Store};
+use keyhole_manager::store::{LogBounds, LogPosition, LogRow, Store};
 use keyhole_proto::v1;
 use keyhole_state::State;
 use openraft::async_runtime::watch::WatchReceiver;
@@ -36,7 +36,7 @@ const COMPARED: u64 = 4;
 /// `entries` has all later entries.
 #[derive(Debug, Default, Clone)]
 pub(crate) struct Log {
-    purged: Option<Position>,
+    purged: Option<LogPosition>,
     entries: BTreeMap<u64, Entry>,
 }
 
@@ -54,9 +54,9 @@ impl Log {
         self.entries.get(&index).map(|entry| entry.term).or(purged)
     }
 
-    fn last(&self) -> Option<Position> {
+    fn last(&self) -> Option<LogPosition> {
         let last = self.entries.last_key_value();
-        last.map(|(index, entry)| Position { term: entry.term, index: *index }).or(self.purged)
+        last.map(|(index, entry)| LogPosition { term: entry.term, index: *index }).or(self.purged)
     }
 }
 
@@ -222,7 +222,7 @@ fn digest(state: &State) -> u64 {
 #[cfg(test)]
 pub(crate) fn log_of(purged: Option<(u64, u64)>, entries: &[(u64, u64, u64)]) -> Log {
     Log {
-        purged: purged.map(|(term, index)| Position { term, index }),
+        purged: purged.map(|(term, index)| LogPosition { term, index }),
         entries: entries
             .iter()
             .map(|(term, index, digest)| (*index, Entry { term: *term, digest: *digest }))

@@ -18,7 +18,7 @@ use tonic::transport::{Channel, Server as TonicServer};
 use tower::{Service, ServiceExt};
 
 use crate::tls::certificate::{ca_params, csr_public_key, key_and_csr, leaf_params};
-use crate::tls::{Connections, Identity, Limits, LiveTls, PeerInfo, Role, incoming, key_id};
+use crate::tls::{Connections, Identity, LiveTls, PeerInfo, Role, ServerLimits, incoming, key_id};
 
 pub(super) const ID: &str = "aaaaaaaaaaaaaaaaaaaaaaaa1";
 pub(super) const OTHER_ID: &str = "bbbbbbbbbbbbbbbbbbbbbbbb2";
@@ -101,10 +101,10 @@ pub(super) struct Server {
 
 impl Server {
     pub(super) async fn start(live: LiveTls) -> Self {
-        Self::start_with(live, Limits::default()).await
+        Self::start_with(live, ServerLimits::default()).await
     }
 
-    pub(super) async fn start_with(live: LiveTls, limits: Limits) -> Self {
+    pub(super) async fn start_with(live: LiveTls, limits: ServerLimits) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let addr = listener.local_addr().unwrap().to_string();
         let (connections, hung) = (Connections::new(), Arc::new(Notify::new()));

@@ -17,7 +17,7 @@ pub(super) const MANAGER: &str = "keyhole-manager";
 /// The unit of this machine's node.
 pub(super) const NODE: &str = "keyhole-node";
 /// How long a service may take to start.
-const START_LIMIT: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Whether systemd runs on this machine, and has the units of Keyhole.
 pub(super) fn has_units() -> bool {
@@ -58,7 +58,7 @@ pub(super) async fn wait_for_manager(console: &mut Console, socket: &Path) -> Re
             false => Err(Failure::new(cluster.health)),
         }
     };
-    let waited = WaitTimeout::new(START_LIMIT).retry(console, "the manager", ready).await;
+    let waited = WaitTimeout::new(START_TIMEOUT).retry(console, "the manager", ready).await;
     waited.map_err(|failure| with_log(MANAGER, &failure))
 }
 
@@ -72,7 +72,7 @@ pub(super) async fn wait_for_node(console: &mut Console, socket: &Path) -> Resul
             false => Ok(()),
         }
     };
-    let waited = WaitTimeout::new(START_LIMIT).retry(console, "the node", ready).await;
+    let waited = WaitTimeout::new(START_TIMEOUT).retry(console, "the node", ready).await;
     waited.map_err(|failure| with_log(NODE, &failure))
 }
 

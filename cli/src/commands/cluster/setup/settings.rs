@@ -19,12 +19,12 @@ const PORT: u16 = 7070;
 
 /// The variables of a file, and those that will be added to it.
 #[derive(Debug, Default)]
-pub(super) struct Settings {
+pub(super) struct UnitVariables {
     known: Vec<(String, String)>,
     added: Vec<(&'static str, String)>,
 }
 
-impl Settings {
+impl UnitVariables {
     /// Reads the file of this machine's units.
     pub(super) fn read() -> Result<Self, Failure> {
         match std::fs::read_to_string(FILE) {
@@ -144,7 +144,7 @@ mod tests {
 
     #[test]
     fn settings_are_read_as_systemd_reads_them() {
-        let settings = Settings::of(
+        let settings = UnitVariables::of(
             "# A comment=1\n; B=2\nKEYHOLE_NODE_RUN_HOSTNAME=one\n\n KEYHOLE_NODE_RUN_HOSTNAME = \"two x\" \n\
              KEYHOLE_MANAGER_RUN_KEK_FILE='/k'\nKEYHOLE_MANAGER_RUN_SOCKET=\nnothing",
         );
@@ -152,14 +152,14 @@ mod tests {
         let config = settings.manager("/m").unwrap();
         assert_eq!(config.kek_file.as_deref(), Some(Path::new("/k")));
         assert_eq!(config.socket, ManagerConfig::new("/m").socket);
-        let wrong = Settings::of("KEYHOLE_MANAGER_RUN_CERT_EXPIRY=soon").manager("/m");
+        let wrong = UnitVariables::of("KEYHOLE_MANAGER_RUN_CERT_EXPIRY=soon").manager("/m");
         assert!(wrong.unwrap_err().to_string().contains("CERT_EXPIRY=soon"));
     }
 
     #[test]
     fn an_address_that_is_set_already_stays() {
         let advertised = |text: &str, typed: Option<&str>| {
-            let mut settings = Settings::of(text);
+            let mut settings = UnitVariables::of(text);
             let address = settings.advertise(typed.map(str::to_owned)).unwrap();
             (address, settings.manager("/m").unwrap().advertise, settings.added.len())
         };

@@ -15,12 +15,12 @@ use super::values;
 use crate::commands::docker::http::{items, read_json, refused, replace_body, text};
 use crate::commands::docker::layout::is_volume_of;
 use crate::commands::docker::plan::{
-    DockerRequest, FILE_LABEL, Owner, PROJECT_LABEL, Stage, ValueOccasion, WantedSecret,
+    ContainerStage, DockerRequest, FILE_LABEL, Owner, PROJECT_LABEL, ValueOccasion, WantedSecret,
     WantedService, owns_secret,
 };
 use crate::commands::docker::reconcile::{Reconciler, SecretValues};
 use crate::commands::docker::record::ServiceRecord;
-use crate::commands::docker::session::Session;
+use crate::commands::docker::session::DockerSession;
 use crate::terminal::failure::Failure;
 
 /// The label of a container with the paths of its secrets' files, as JSON.
@@ -30,7 +30,7 @@ const FOLDER_LABEL: &str = "com.docker.compose.project.working_dir";
 
 /// Creates a container. If the engine refuses it, the service gets its grants back.
 pub(in crate::commands::docker) async fn create(
-    session: &Session,
+    session: &DockerSession,
     project: &ComposeProject,
     request: Request,
 ) -> Result<Response, Failure> {
@@ -99,7 +99,7 @@ fn check_override(name: &str, service: &ComposeService, container: &Value) -> Re
 /// Starts or restarts a container, with the values that its files have now. `project` is `None` for
 /// commands that work without a manager, so the container then starts with the stored values in any case.
 pub(in crate::commands::docker) async fn start(
-    session: &Session,
+    session: &DockerSession,
     project: Option<&ComposeProject>,
     id: &str,
     request: Request,
@@ -125,7 +125,7 @@ pub(in crate::commands::docker) async fn start(
     let wanted = project.and_then(|project| project.model.services.get(name)?.as_ref().ok());
     let is_current =
         wanted.is_some_and(|it| labels[FILES_LABEL] == it.files_label()) && !is_one_off(labels);
-    let stage = if is_current { Stage::Replaced } else { Stage::Replacing };
+    let stage = if is_current { ContainerStage::Replaced } else { ContainerStage::Replacing };
     match (refresh(session, &service, labels, stage).await, project) {
         (Ok(()), _) => {}
         (Err(failure), Some(_)) => return Err(failure),
@@ -144,10 +144,10 @@ pub(in crate::commands::docker) async fn start(
 
 /// Takes the values, owners and modes that the files of a service's secrets have now.
 async fn refresh(
-    session: &Session,
+    session: &DockerSession,
     service: &str,
     labels: &Value,
-    stage: Stage,
+    stage: ContainerStage,
 ) -> Result<(), Failure> {
     let _changing = session.changing.lock().await;
     let mut keyhole = Reconciler::for_project(session).await?;
@@ -204,7 +204,7 @@ fn is_confirmed(path: &str, labels: &Value) -> bool {
 
 /// Removes a container. It may have been the last one that had the secrets of a service.
 pub(in crate::commands::docker) async fn remove(
-    session: &Arc<Session>,
+    session: &Arc<DockerSession>,
     project: &Arc<ComposeProject>,
     request: Request,
 ) -> Result<Response, Failure> {

@@ -10,7 +10,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::commands::docker::http::{items, text};
-use crate::commands::docker::layout::{self, FilePlace, VolumeMount, project_volume, unique_name};
+use crate::commands::docker::layout::{self, FileTarget, VolumeMount, project_volume, unique_name};
 use crate::commands::docker::record::{FileAccess, ServiceRecord, WantedFile};
 
 /// The label of a container with the list of its files. It makes Docker Compose replace the containers if
@@ -127,7 +127,7 @@ impl ComposeService {
             if let Some(source) = source(secret, defined).map_err(about)? {
                 sources.insert(name.to_owned(), source);
             }
-            let place = FilePlace::of(used.target.as_ref().unwrap_or(&used.source));
+            let place = FileTarget::of(used.target.as_ref().unwrap_or(&used.source));
             let place = place.map_err(|error| about(error.to_string()))?;
             record.files.push(used.file(name, &place).map_err(about)?);
             places.push(place);
@@ -201,7 +201,7 @@ fn source(secret: &Value, defined: &Value) -> Result<Option<ValueSource>, String
 }
 
 impl SecretUse {
-    fn file(&self, secret: &str, place: &FilePlace) -> Result<WantedFile, String> {
+    fn file(&self, secret: &str, place: &FileTarget) -> Result<WantedFile, String> {
         let owner = |id: &Option<String>| {
             let id = id.as_deref().filter(|id| !id.is_empty());
             id.map(|id| id.parse().map_err(|_| format!("the owner {id:?} is not a number")))

@@ -9,18 +9,18 @@ use tokio::sync::Mutex;
 
 use super::line::PROJECT;
 use super::model::{ComposeService, FILES_LABEL, ProjectModel, ValueSource};
-use super::resolver::{Resolver, parse};
+use super::resolver::{ComposeResolver, parse};
 use super::values;
 use crate::commands::docker::http::{items, refused, text};
 use crate::commands::docker::layout::{is_volume_of, project_volume};
 use crate::commands::docker::plan::{
-    DockerRequest, FILE_LABEL, Owner, PROJECT_LABEL, Stage, ValueOccasion, WantedSecret,
+    ContainerStage, DockerRequest, FILE_LABEL, Owner, PROJECT_LABEL, ValueOccasion, WantedSecret,
     WantedService,
 };
 use crate::commands::docker::program::MemoryFile;
 use crate::commands::docker::reconcile::{Reconciler, SecretValues, ServicesBefore};
 use crate::commands::docker::record::ServiceRecord;
-use crate::commands::docker::session::Session;
+use crate::commands::docker::session::DockerSession;
 use crate::terminal::failure::Failure;
 
 /// The label of a container with the name of its service in the compose file.
@@ -34,19 +34,21 @@ pub(super) fn is_one_off(labels: &Value) -> bool {
 /// A project for which a command makes containers.
 #[derive(Debug)]
 pub(in crate::commands::docker) struct ComposeProject {
-    pub(in crate::commands::docker) resolver: Resolver,
+    pub(in crate::commands::docker) resolver: ComposeResolver,
     pub(super) model: ProjectModel,
     /// `None` if the project has no secrets.
     pub(super) override_file: Option<MemoryFile>,
     /// How far this command has brought each service.
-    stages: Mutex<BTreeMap<String, Stage>>,
+    stages: Mutex<BTreeMap<String, ContainerStage>>,
     /// The services that have other grants only until their one-off container has started.
     pub(super) borrowed: Mutex<BTreeMap<String, ServicesBefore>>,
 }
 
 impl ComposeProject {
     /// Reads the project. If Docker Compose cannot print it, the command ends, because it may have secrets.
-    pub(in crate::commands::docker) async fn open(mut resolver: Resolver) -> Result<Self, Failure> {
+    pub(in crate::commands::docker) async fn open(
+        mut resolver: ComposeResolver,
+    ) -> Result<Self, Failure> {
         let whole = resolver.whole().await??;
         let model = ProjectModel::of(&parse(&whole)?);
         let mut override_file = None;
@@ -64,7 +66,7 @@ impl ComposeProject {
     }
 
     /// Whether the project has secrets, or its containers still have some.
-    pub(in crate::commands::docker) async fn needs_keyhole(&self, session: &Session) -> bool {
+    pub(in crate::commands::docker) async fn needs_keyhole(&self, session: &DockerSession) -> bool {
         // Docker Compose says itself that it cannot reach the engine.
         self.override_file.is_some()
             || volumes(session, &self.model.name).await.is_ok_and(|it| !it.is_empty())
@@ -84,7 +86,7 @@ impl ComposeProject {
     /// Prepares the services that the command starts.
     pub(in crate::commands::docker) async fn prepare_selected(
         &self,
-        session: &Session,
+        session: &DockerSession,
     ) -> Result<(), Failure> {
         let line = &self.resolver.line;
         if line.has_flag(&["--dry-run"]) {
@@ -103,7 +105,7 @@ impl ComposeProject {
 
     /// Gives Keyhole the values of these services. A service gets other grants now only if no container has
     /// the present ones, because Docker Compose may leave such a container as it is.
-    async fn prepare(&self, session: &Session, names: &[&String]) -> Result<(), Failure> {
+    async fn prepare(&self, session: &DockerSession, names: &[&String]) -> Result<(), Failure> {
         let is_run = self.resolver.line.verb == "run";
         let filters =
             json!({"label": [format!("{PROJECT_LABEL}={}", self.model.name), FILES_LABEL]});
@@ -119,9 +121,9 @@ impl ComposeProject {
                     && labels[FILES_LABEL] != service.files_label()
             };
             let stage = match items(&containers).iter().any(|it| is_outdated(&it["Labels"])) {
-                true => Stage::Undecided,
-                false if is_run => Stage::Replacing,
-                false => Stage::Replaced,
+                true => ContainerStage::Undecided,
+                false if is_run => ContainerStage::Replacing,
+                false => ContainerStage::Replaced,
             };
             for (secret, source) in &service.sources {
                 if !values.contains_key(secret) {
@@ -153,25 +155,25 @@ impl ComposeProject {
     pub(super) async fn before_create(
         &self,
         keyhole: &mut Reconciler<'_>,
-        session: &Session,
+        session: &DockerSession,
         name: &String,
     ) -> Result<Option<ServicesBefore>, Failure> {
         let Some(service) = self.service(name)? else { return Ok(None) };
         if !self.stages.lock().await.contains_key(name) {
             self.prepare(session, &[name]).await?;
         }
-        if self.stages.lock().await.get(name) != Some(&Stage::Undecided) {
+        if self.stages.lock().await.get(name) != Some(&ContainerStage::Undecided) {
             return Ok(None);
         }
         let values = SecretValues::new();
         let request =
-            self.request(&[(service, Stage::Replacing)], &values, ValueOccasion::Taken)?;
+            self.request(&[(service, ContainerStage::Replacing)], &values, ValueOccasion::Taken)?;
         keyhole.reconcile(&request, &values).await.map(Some)
     }
 
     fn request(
         &self,
-        services: &[(&ComposeService, Stage)],
+        services: &[(&ComposeService, ContainerStage)],
         values: &SecretValues,
         occasion: ValueOccasion,
     ) -> Result<DockerRequest, Failure> {
@@ -190,7 +192,7 @@ impl ComposeProject {
                 occasion,
             })
         };
-        let service = |(service, stage): &(&ComposeService, Stage)| WantedService {
+        let service = |(service, stage): &(&ComposeService, ContainerStage)| WantedService {
             name: service.keyhole.clone(),
             wanted: service.record.clone(),
             before: None,
@@ -206,7 +208,7 @@ impl ComposeProject {
     /// Gives the services that a one-off container has borrowed their own grants back.
     pub(in crate::commands::docker) async fn restore_all(
         &self,
-        session: &Session,
+        session: &DockerSession,
     ) -> Result<(), Failure> {
         let borrowed = std::mem::take(&mut *self.borrowed.lock().await);
         for before in borrowed.into_values() {
@@ -216,7 +218,7 @@ impl ComposeProject {
     }
 
     /// Removes the services that have no secrets in the files any more, and no container that has some.
-    pub(super) async fn retire_others(&self, session: &Session) -> Result<(), Failure> {
+    pub(super) async fn retire_others(&self, session: &DockerSession) -> Result<(), Failure> {
         let project = &self.model.name;
         let kept: Vec<String> = self
             .model
@@ -239,8 +241,8 @@ impl ComposeProject {
 
 /// Removes the project's services from Keyhole after `down`, and with `-v` also its secrets.
 pub(in crate::commands::docker) async fn after_down(
-    session: &Session,
-    resolver: &Resolver,
+    session: &DockerSession,
+    resolver: &ComposeResolver,
 ) -> Result<(), Failure> {
     let line = &resolver.line;
     let config = resolver.whole().await?.ok().map(|text| parse(&text)).transpose()?;
@@ -277,7 +279,7 @@ pub(in crate::commands::docker) async fn after_down(
 }
 
 /// The volumes that Keyhole has added to a project.
-async fn volumes(session: &Session, project: &str) -> Result<Vec<String>, Failure> {
+async fn volumes(session: &DockerSession, project: &str) -> Result<Vec<String>, Failure> {
     let filters = json!({"driver": ["keyhole"], "label": [format!("{PROJECT_LABEL}={project}")]});
     let found = session.engine.list("/volumes", &filters).await?;
     let names = items(&found["Volumes"]).iter().map(|volume| text(&volume["Name"]).to_owned());
@@ -285,7 +287,10 @@ async fn volumes(session: &Session, project: &str) -> Result<Vec<String>, Failur
 }
 
 /// Returns the volumes that stay, because a container has them.
-async fn remove_volumes(session: &Session, volumes: &[String]) -> Result<Vec<String>, Failure> {
+async fn remove_volumes(
+    session: &DockerSession,
+    volumes: &[String],
+) -> Result<Vec<String>, Failure> {
     let mut used = Vec::new();
     for volume in volumes {
         if !session.engine.remove_volume(volume).await? {
@@ -314,7 +319,7 @@ async fn retire(
             name,
             wanted: ServiceRecord::default(),
             before: None,
-            stage: Stage::Removed,
+            stage: ContainerStage::Removed,
         });
     }
     let request =

@@ -42,7 +42,7 @@ impl From<ComposeError> for Failure {
 
 /// A command line of Docker Compose, whose files can be read several times.
 #[derive(Debug)]
-pub(in crate::commands::docker) struct Resolver {
+pub(in crate::commands::docker) struct ComposeResolver {
     /// The options of docker before the word `compose`.
     engine: Vec<OsString>,
     pub(in crate::commands::docker) line: ComposeLine,
@@ -52,7 +52,7 @@ pub(in crate::commands::docker) struct Resolver {
     _copies: Vec<MemoryFile>,
 }
 
-impl Resolver {
+impl ComposeResolver {
     pub(in crate::commands::docker) fn new(
         engine: Vec<OsString>,
         mut line: ComposeLine,

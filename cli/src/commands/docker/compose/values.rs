@@ -9,14 +9,14 @@ use keyhole_domain::check_value_len;
 use keyhole_secmem::SecretBytes;
 
 use super::model::ValueSource;
-use super::resolver::Resolver;
+use super::resolver::ComposeResolver;
 use crate::commands::docker::record::FileAccess;
 use crate::terminal::failure::Failure;
 use crate::terminal::value::read_value;
 
 /// Reads the value of the secret `name`.
 pub(super) async fn read(
-    resolver: &Resolver,
+    resolver: &ComposeResolver,
     name: &str,
     source: &ValueSource,
 ) -> Result<SecretBytes, Failure> {

@@ -35,13 +35,13 @@ pub(in crate::commands::docker) fn owns_secret(owner: &Owner, secret: &v1::Secre
 pub(super) fn plan(
     request: &DockerRequest,
     facts: &KeyholeFacts,
-    changes: &mut Vec<Change>,
-) -> Result<BTreeMap<String, String>, Refusal> {
+    changes: &mut Vec<PlanStep>,
+) -> Result<BTreeMap<String, String>, PlanRefusal> {
     let mut names = BTreeMap::new();
     let mut taken = BTreeMap::new();
     for wanted in &request.secrets {
         if wanted.is_empty && facts.level < 2 {
-            return Err(Refusal(format!(
+            return Err(PlanRefusal(format!(
                 "secret {} is empty, which needs cluster level 2: give it a value, or upgrade all managers and type \
                  'keyhole cluster update --level 2'",
                 wanted.name
@@ -71,15 +71,15 @@ pub(super) fn plan(
         };
         names.insert(wanted.name.clone(), name.clone());
     }
-    changes.extend((!taken.is_empty()).then_some(Change::TakeValues(taken)));
+    changes.extend((!taken.is_empty()).then_some(PlanStep::TakeValues(taken)));
     Ok(names)
 }
 
-pub(super) fn check_external(name: &str, facts: &KeyholeFacts) -> Result<(), Refusal> {
+pub(super) fn check_external(name: &str, facts: &KeyholeFacts) -> Result<(), PlanRefusal> {
     if facts.secrets.contains_key(name) {
         return Ok(());
     }
-    Err(Refusal(format!(
+    Err(PlanRefusal(format!(
         "secret {name} not found: create it with 'keyhole secret create {name} FILE'"
     )))
 }
@@ -109,21 +109,21 @@ fn create(
     wanted: &WantedSecret,
     name: &str,
     facts: &KeyholeFacts,
-    changes: &mut Vec<Change>,
+    changes: &mut Vec<PlanStep>,
 ) {
     let mut labels = wanted.labels.clone();
     if let Owner::Project(project) = owner {
         labels.insert(PROJECT_LABEL.to_owned(), project.clone());
     }
     if let Some(other) = facts.secrets.get(&wanted.name) {
-        changes.push(Change::Warn(format!(
+        changes.push(PlanStep::Warn(format!(
             "secret {} belongs to {}, so this project's value is in {name}; to use the other one, write \
              'external: true'",
             wanted.name,
             owner_of(other).unwrap_or_else(|| "an operator".to_owned())
         )));
     }
-    changes.push(Change::CreateSecret {
+    changes.push(PlanStep::CreateSecret {
         value: wanted.name.clone(),
         name: name.to_owned(),
         labels,
@@ -136,7 +136,7 @@ fn update(
     wanted: &WantedSecret,
     secret: &v1::SecretInfo,
     facts: &KeyholeFacts,
-    changes: &mut Vec<Change>,
+    changes: &mut Vec<PlanStep>,
 ) -> bool {
     let mut label_add = wanted.labels.clone();
     if let (Owner::Project(project), false) = (owner, owns_secret(owner, secret)) {
@@ -146,7 +146,7 @@ fn update(
     if !label_add.is_empty() {
         let request =
             v1::UpdateSecretRequest { secret: secret.id.clone(), label_add, label_rm: vec![] };
-        changes.push(Change::LabelSecret(request));
+        changes.push(PlanStep::LabelSecret(request));
     }
     let name = &secret.name;
     match wanted.occasion {
@@ -158,32 +158,36 @@ fn update(
             } else {
                 "the manager is older than 0.3 and cannot tell whether it has changed"
             };
-            changes.push(Change::Warn(format!(
+            changes.push(PlanStep::Warn(format!(
                 "secret {name} keeps its value until the next 'up', because {why}"
             )));
             false
         }
         ValueOccasion::Start => true,
         ValueOccasion::OneOff => {
-            let refusal = Refusal(format!(
+            let refusal = PlanRefusal(format!(
                 "secret {name} has another value now, and 'run' would give it to the other containers, too: type \
                  'keyhole docker compose up -d' if they should get it, or run it in a project of its own with -p NAME"
             ));
             let value = wanted.name.clone();
             let secret = Box::new(secret.clone());
-            changes.push(Change::RequireSameValue { value, secret, only_if_used: true, refusal });
+            changes.push(PlanStep::RequireSameValue { value, secret, only_if_used: true, refusal });
             true
         }
     }
 }
 
 /// A stack may use an operator's secret with the same value, as under Docker, but never changes it.
-fn share(owner: &Owner, wanted: &WantedSecret, facts: &KeyholeFacts) -> Result<Change, Refusal> {
+fn share(
+    owner: &Owner,
+    wanted: &WantedSecret,
+    facts: &KeyholeFacts,
+) -> Result<PlanStep, PlanRefusal> {
     let name = &wanted.name;
     let secret = facts.secrets.get(name).filter(|secret| secret.name == *name);
     match (owner, secret, secret.and_then(owner_of)) {
         (Owner::Stack(stack), Some(secret), None) => {
-            let refusal = Refusal(format!(
+            let refusal = PlanRefusal(format!(
                 "secret {name} was not made by stack {stack}, and may have another value: write 'external: true', or \
                  give it to the stack with 'keyhole secret update {name} --label-add {STACK_LABEL}={stack}'"
             ));
@@ -191,14 +195,14 @@ fn share(owner: &Owner, wanted: &WantedSecret, facts: &KeyholeFacts) -> Result<C
                 return Err(refusal);
             }
             let secret = Box::new(secret.clone());
-            Ok(Change::RequireSameValue {
+            Ok(PlanStep::RequireSameValue {
                 value: name.clone(),
                 secret,
                 only_if_used: false,
                 refusal,
             })
         }
-        (_, _, other) => Err(Refusal(format!(
+        (_, _, other) => Err(PlanRefusal(format!(
             "secret {name} belongs to {}: choose another name, or write 'external: true' to use that one",
             other.unwrap_or_else(|| "an operator".to_owned())
         ))),

@@ -20,22 +20,22 @@ pub(super) fn plan(
     request: &DockerRequest,
     mut service: WantedService,
     facts: &KeyholeFacts,
-    changes: &mut Vec<Change>,
-) -> Result<(), Refusal> {
+    changes: &mut Vec<PlanStep>,
+) -> Result<(), PlanRefusal> {
     check_wanted(&service)?;
     let Some(found) = facts.services.get(&service.name) else {
-        if service.stage != Stage::Removed {
+        if service.stage != ContainerStage::Removed {
             create(&request.owner, service, facts, changes);
         }
         return Ok(());
     };
     let mut spec = found.spec.clone().unwrap_or_default();
     check_owner(&request.owner, &service, &spec)?;
-    if service.stage != Stage::Removed {
+    if service.stage != ContainerStage::Removed {
         check_machine(found, facts)?;
     }
     if ServiceRecord::of(found).is_none()
-        && service.stage != Stage::Removed
+        && service.stage != ContainerStage::Removed
         && service.before.as_ref() == Some(&service.wanted)
     {
         // Docker changes something else, for example the number of replicas.
@@ -48,15 +48,15 @@ pub(super) fn plan(
             ..ServiceRecord::default()
         });
     match service.stage {
-        Stage::Undecided => {}
-        Stage::Removed => retire(&request.owner, found, before, facts, changes),
-        Stage::Replacing | Stage::Replaced => {
+        ContainerStage::Undecided => {}
+        ContainerStage::Removed => retire(&request.owner, found, before, facts, changes),
+        ContainerStage::Replacing | ContainerStage::Replaced => {
             if let Owner::Project(_) = request.owner {
                 service.wanted.constraints = with_machine(&before, &spec, &facts.machine);
             }
             spec.labels.extend(marks(&request.owner, &service.name));
             changes
-                .extend(merge(&service, &before, &mut spec, facts).into_iter().map(Change::Warn));
+                .extend(merge(&service, &before, &mut spec, facts).into_iter().map(PlanStep::Warn));
             changes.extend(update(found, &spec, facts.can_retain()));
         }
     }
@@ -64,8 +64,8 @@ pub(super) fn plan(
 }
 
 /// Refuses what the manager would refuse, because that would come after other changes.
-fn check_wanted(service: &WantedService) -> Result<(), Refusal> {
-    let refuse = |why: String| Err(Refusal(format!("service {}: {why}", service.name)));
+fn check_wanted(service: &WantedService) -> Result<(), PlanRefusal> {
+    let refuse = |why: String| Err(PlanRefusal(format!("service {}: {why}", service.name)));
     if let Some(Err(error)) = service.wanted.on_rotate.as_ref().map(|it| it.parse::<OnRotate>()) {
         return refuse(format!("label {}: {error}", OnRotate::LABEL));
     }
@@ -94,7 +94,7 @@ fn check_wanted(service: &WantedService) -> Result<(), Refusal> {
 }
 
 /// Refuses a project whose machine an operator has excluded. Docker would stop the old container first.
-fn check_machine(service: &v1::ServiceInfo, facts: &KeyholeFacts) -> Result<(), Refusal> {
+fn check_machine(service: &v1::ServiceInfo, facts: &KeyholeFacts) -> Result<(), PlanRefusal> {
     let Some(hostname) = &facts.machine.node else { return Ok(()) };
     let node =
         NodeFacts { id: NodeId::from_entropy([0; 16]), hostname, labels: &Labels::default() };
@@ -103,7 +103,7 @@ fn check_machine(service: &v1::ServiceInfo, facts: &KeyholeFacts) -> Result<(), 
     let mut constraints = service.spec.iter().flat_map(|spec| &spec.constraints);
     match constraints.find(|it| !dockers.contains(it) && it.parse().is_ok_and(excludes)) {
         None => Ok(()),
-        Some(constraint) => Err(Refusal(format!(
+        Some(constraint) => Err(PlanRefusal(format!(
             "service {0} gets no secrets on {hostname}, because of its constraint {constraint}: run it elsewhere, or type \
              \"keyhole service update {0} --constraint-rm '{constraint}'\"",
             service.name
@@ -121,7 +121,11 @@ fn marks(owner: &Owner, service: &str) -> Vec<(String, String)> {
     }
 }
 
-fn check_owner(owner: &Owner, service: &WantedService, spec: &v1::SpecInfo) -> Result<(), Refusal> {
+fn check_owner(
+    owner: &Owner,
+    service: &WantedService,
+    spec: &v1::SpecInfo,
+) -> Result<(), PlanRefusal> {
     let name = &service.name;
     let marks = marks(owner, name);
     let is_marked = marks.first().is_some_and(|(key, value)| spec.labels.get(key) == Some(value));
@@ -135,7 +139,7 @@ fn check_owner(owner: &Owner, service: &WantedService, spec: &v1::SpecInfo) -> R
         Some(other) => format!("belongs to {other}"),
         None => "was not made by 'keyhole docker'".to_owned(),
     };
-    Err(Refusal(format!(
+    Err(PlanRefusal(format!(
         "Keyhole's service {name} {whose}: choose another name, or remove it with 'keyhole service rm {name}'"
     )))
 }
@@ -144,11 +148,11 @@ fn create(
     owner: &Owner,
     mut service: WantedService,
     facts: &KeyholeFacts,
-    changes: &mut Vec<Change>,
+    changes: &mut Vec<PlanStep>,
 ) {
     if let Owner::Project(project) = owner {
         let open = |why: &str| {
-            Change::Warn(format!(
+            PlanStep::Warn(format!(
                 "each node can get the secrets of project {project}, because {why}"
             ))
         };
@@ -168,7 +172,7 @@ fn create(
     let labels = marks(owner, &service.name).into_iter().collect();
     let mut spec = v1::SpecInfo { labels, ..v1::SpecInfo::default() };
     merge(&service, &ServiceRecord::default(), &mut spec, facts);
-    changes.push(Change::CreateService(v1::CreateServiceRequest {
+    changes.push(PlanStep::CreateService(v1::CreateServiceRequest {
         name: service.name,
         labels: spec.labels,
         grants: spec.grants.iter().map(input_of).collect(),
@@ -211,7 +215,7 @@ fn merge(
     let MergedGrants { mut grants, dropped, warnings } =
         grants::merge(&service.name, &files, &record.files, &present);
     record.leaving.clear();
-    if service.stage == Stage::Replacing && !facts.can_retain() {
+    if service.stage == ContainerStage::Replacing && !facts.can_retain() {
         record.leaving = dropped.iter().map(file_of).collect();
         grants.extend(dropped);
     }
@@ -242,7 +246,7 @@ fn retire(
     found: &v1::ServiceInfo,
     mut record: ServiceRecord,
     facts: &KeyholeFacts,
-    changes: &mut Vec<Change>,
+    changes: &mut Vec<PlanStep>,
 ) {
     let mut spec = found.spec.clone().unwrap_or_default();
     let mut others = machines(&record, &spec).unwrap_or_default();
@@ -257,15 +261,15 @@ fn retire(
         let why = format!(
             "service {name} stays in Keyhole, because it still has tasks; see 'keyhole service ps {name}'"
         );
-        return changes.push(Change::Warn(why));
+        return changes.push(PlanStep::Warn(why));
     } else {
         let was_retired = std::mem::replace(&mut record.is_retired, true);
         drop_dockers_grants(&mut record, &mut spec);
         if !has_operators_settings(&record, &spec) {
-            return changes.push(Change::RemoveService { id: found.id.clone() });
+            return changes.push(PlanStep::RemoveService { id: found.id.clone() });
         }
         changes.extend((!was_retired).then(|| {
-            Change::Warn(format!(
+            PlanStep::Warn(format!(
                 "service {0} stays in Keyhole with what an operator has set; 'keyhole service rm {0}' removes it",
                 found.name
             ))
@@ -307,7 +311,7 @@ fn has_operators_settings(record: &ServiceRecord, spec: &v1::SpecInfo) -> bool {
 pub(in crate::commands::docker) fn release_secret(
     service: &v1::ServiceInfo,
     secret: &str,
-) -> Vec<Change> {
+) -> Vec<PlanStep> {
     let Some(mut record) = ServiceRecord::of(service).filter(|record| record.is_retired) else {
         return Vec::new();
     };
@@ -316,8 +320,9 @@ pub(in crate::commands::docker) fn release_secret(
     for grant in spec.grants.extract_if(.., |grant| grant.secret_name == secret) {
         if grant.pinned != 0 {
             let name = &service.name;
-            changes
-                .push(Change::Warn(format!("the pin of service {name} goes with secret {secret}")));
+            changes.push(PlanStep::Warn(format!(
+                "the pin of service {name} goes with secret {secret}"
+            )));
         }
         let differs =
             |file: &WantedFile| file.access != FileAccess::of(&grant) || !grant.reads.is_empty();
@@ -328,14 +333,14 @@ pub(in crate::commands::docker) fn release_secret(
     let is_saved = |file: &WantedFile| record.saved.iter().any(|it| file.is_at(&it.grant()));
     record.files.retain(|file| file.secret != secret || is_saved(file));
     if !has_operators_settings(&record, &spec) {
-        changes.push(Change::RemoveService { id: service.id.clone() });
+        changes.push(PlanStep::RemoveService { id: service.id.clone() });
         return changes;
     }
     set_label(&mut spec, RECORD_LABEL, record.label());
     // The second update makes the previous spec forget the secret, even if it was pinned.
     let again = v1::UpdateServiceRequest { service: service.id.clone(), ..Default::default() };
     changes.extend(update(service, &spec, false));
-    changes.push(Change::UpdateService(again));
+    changes.push(PlanStep::UpdateService(again));
     changes
 }
 
@@ -344,15 +349,15 @@ pub(in crate::commands::docker) fn restore(
     now: &v1::ServiceInfo,
     before: Option<&v1::SpecInfo>,
     can_retain: bool,
-) -> Option<Change> {
+) -> Option<PlanStep> {
     match before {
         Some(spec) => update(now, spec, can_retain),
-        None => Some(Change::RemoveService { id: now.id.clone() }),
+        None => Some(PlanStep::RemoveService { id: now.id.clone() }),
     }
 }
 
 /// The change that gives a service exactly this spec. `None` if it has it.
-fn update(service: &v1::ServiceInfo, next: &v1::SpecInfo, can_retain: bool) -> Option<Change> {
+fn update(service: &v1::ServiceInfo, next: &v1::SpecInfo, can_retain: bool) -> Option<PlanStep> {
     let spec = service.spec.clone().unwrap_or_default();
     let missing = |all: &[String], there: &[String]| {
         all.iter().filter(|it| !there.contains(it)).cloned().collect()
@@ -389,5 +394,5 @@ fn update(service: &v1::ServiceInfo, next: &v1::SpecInfo, can_retain: bool) -> O
         request.secret_add.retain(|grant| !hidden.iter().any(|it| input_of(it) == *grant));
         request.keep_running = can_retain;
     }
-    (request != unchanged).then_some(Change::UpdateService(request))
+    (request != unchanged).then_some(PlanStep::UpdateService(request))
 }

@@ -48,19 +48,19 @@ impl Keyhole {
     }
 
     /// Returns the changes that are no warnings.
-    fn run(&mut self, request: &DockerRequest) -> Vec<Change> {
+    fn run(&mut self, request: &DockerRequest) -> Vec<PlanStep> {
         let mut changes = plan(request, &self.facts).unwrap();
         self.warnings.clear();
         changes.iter().cloned().for_each(|change| self.make(change));
-        changes.retain(|change| !matches!(change, Change::Warn(_)));
+        changes.retain(|change| !matches!(change, PlanStep::Warn(_)));
         changes
     }
 
-    fn make(&mut self, change: Change) {
+    fn make(&mut self, change: PlanStep) {
         match change {
-            Change::Warn(text) => self.warnings.push(text),
-            Change::CreateSecret { name, labels, .. } => self.secret(&name, labels),
-            Change::LabelSecret(request) => {
+            PlanStep::Warn(text) => self.warnings.push(text),
+            PlanStep::CreateSecret { name, labels, .. } => self.secret(&name, labels),
+            PlanStep::LabelSecret(request) => {
                 self.facts
                     .secrets
                     .get_mut(&request.secret)
@@ -68,7 +68,7 @@ impl Keyhole {
                     .labels
                     .extend(request.label_add);
             }
-            Change::CreateService(v1::CreateServiceRequest {
+            PlanStep::CreateService(v1::CreateServiceRequest {
                 name,
                 labels,
                 grants,
@@ -87,7 +87,7 @@ impl Keyhole {
                 };
                 self.facts.services.insert(name, service);
             }
-            Change::UpdateService(request) => {
+            PlanStep::UpdateService(request) => {
                 let spec = self.spec();
                 spec.grants.retain(|it| !request.secret_rm.contains(&it.secret_id));
                 spec.grants.extend(request.secret_add.into_iter().map(grant));
@@ -96,8 +96,8 @@ impl Keyhole {
                 spec.labels.retain(|key, _| !request.label_rm.contains(key));
                 spec.labels.extend(request.label_add);
             }
-            Change::RemoveService { id } => drop(self.facts.services.remove(&id)),
-            Change::RequireSameValue { .. } | Change::TakeValues(_) => {}
+            PlanStep::RemoveService { id } => drop(self.facts.services.remove(&id)),
+            PlanStep::RequireSameValue { .. } | PlanStep::TakeValues(_) => {}
         }
     }
 
@@ -115,7 +115,7 @@ impl Keyhole {
             grants,
             constraints: vec![],
         };
-        self.make(Change::CreateService(request));
+        self.make(PlanStep::CreateService(request));
     }
 }
 
@@ -139,7 +139,7 @@ fn grant(input: v1::GrantInput) -> v1::GrantInfo {
 }
 
 /// The project `shop`, whose service `web` has these secrets from private files.
-fn shop(secrets: &[&str], stage: Stage) -> DockerRequest {
+fn shop(secrets: &[&str], stage: ContainerStage) -> DockerRequest {
     let secret = |name: &&str| WantedSecret {
         name: (*name).to_owned(),
         labels: [].into(),
@@ -163,11 +163,11 @@ fn shop(secrets: &[&str], stage: Stage) -> DockerRequest {
 }
 
 fn up(secrets: &[&str]) -> DockerRequest {
-    shop(secrets, Stage::Replaced)
+    shop(secrets, ContainerStage::Replaced)
 }
 
 fn down() -> DockerRequest {
-    shop(&[], Stage::Removed)
+    shop(&[], ContainerStage::Removed)
 }
 
 #[test]
@@ -218,7 +218,7 @@ fn a_project_of_0_2_keeps_its_objects_and_modes_until_it_is_down() {
     for _ in 0..2 {
         let changes = keyhole.run(&up(&["pw"]));
         assert!(
-            changes.contains(&Change::TakeValues([("pw".into(), "pw".into())].into())),
+            changes.contains(&PlanStep::TakeValues([("pw".into(), "pw".into())].into())),
             "{changes:?}"
         );
         assert_eq!(keyhole.grants(), ["pw=pw 0 444"]);
@@ -237,7 +237,7 @@ fn a_secret_of_another_project_is_never_adopted() {
     keyhole.secret("pw", of("blog"));
     keyhole.made_by_0_2("pw");
     let changes = keyhole.run(&up(&["pw"]));
-    let [Change::CreateSecret { name, .. }, Change::UpdateService(_)] = &changes[..] else {
+    let [PlanStep::CreateSecret { name, .. }, PlanStep::UpdateService(_)] = &changes[..] else {
         panic!("{changes:?}")
     };
     assert_eq!(keyhole.grants(), [format!("pw={name} 999 600")]);
@@ -245,7 +245,7 @@ fn a_secret_of_another_project_is_never_adopted() {
     keyhole.facts.secrets.remove("pw");
     assert_eq!(
         keyhole.run(&up(&["pw"])),
-        [Change::TakeValues([("pw".into(), name.clone())].into())]
+        [PlanStep::TakeValues([("pw".into(), name.clone())].into())]
     );
 }
 
@@ -265,14 +265,14 @@ fn where_tasks_cannot_keep_their_grants_old_files_stay_until_the_containers_are_
     podman.facts.machine.shares_tasks = true;
     for mut keyhole in [Keyhole::new(1), podman] {
         keyhole.run(&up(&["old"]));
-        keyhole.run(&shop(&["new"], Stage::Undecided));
+        keyhole.run(&shop(&["new"], ContainerStage::Undecided));
         assert_eq!(keyhole.grants(), ["old=old 999 600"]);
         for _ in 0..2 {
-            keyhole.run(&shop(&["new"], Stage::Replacing));
+            keyhole.run(&shop(&["new"], ContainerStage::Replacing));
             assert_eq!(keyhole.grants(), ["new=new 999 600", "old=old 999 600"]);
         }
         let changes = keyhole.run(&up(&["new"]));
-        assert!(matches!(changes.last(), Some(Change::UpdateService(it)) if !it.keep_running));
+        assert!(matches!(changes.last(), Some(PlanStep::UpdateService(it)) if !it.keep_running));
         assert_eq!(keyhole.grants(), ["new=new 999 600"]);
     }
 }
@@ -297,7 +297,7 @@ fn an_operators_owner_and_mode_outlive_the_secret() {
     grant.uid = 33;
     grant.mode = 0o400;
     grant.pinned = 1;
-    keyhole.run(&shop(&[], Stage::Removed));
+    keyhole.run(&shop(&[], ContainerStage::Removed));
     let changes = release_secret(&keyhole.facts.services["shop_web"], "pw");
     changes.into_iter().for_each(|change| keyhole.make(change));
     assert_eq!(keyhole.grants(), [""; 0]);
@@ -316,5 +316,5 @@ fn a_machine_that_an_operator_has_excluded_is_refused_before_any_change() {
     keyhole.run(&up(&["pw"]));
     let refusal = plan(&up(&["pw"]), &keyhole.on("b").facts).unwrap_err();
     assert!(refusal.0.contains("gets no secrets on b"), "{refusal:?}");
-    plan(&shop(&[], Stage::Removed), &keyhole.facts).unwrap();
+    plan(&shop(&[], ContainerStage::Removed), &keyhole.facts).unwrap();
 }

@@ -65,12 +65,12 @@ pub(in crate::commands::docker) struct WantedService {
     pub(in crate::commands::docker) wanted: ServiceRecord,
     /// What a Swarm's service has said until now. `None` for a new one, and for Compose.
     pub(in crate::commands::docker) before: Option<ServiceRecord>,
-    pub(in crate::commands::docker) stage: Stage,
+    pub(in crate::commands::docker) stage: ContainerStage,
 }
 
 /// How far Docker is with the containers of a service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::commands::docker) enum Stage {
+pub(in crate::commands::docker) enum ContainerStage {
     /// They are outdated, and Docker may or may not replace them.
     Undecided,
     /// New ones are coming, and the old ones still run.
@@ -115,14 +115,14 @@ impl KeyholeFacts {
 
 /// One step of a plan. `value` is Docker's name of the secret whose value the step needs.
 #[derive(Debug, Clone, PartialEq)]
-pub(in crate::commands::docker) enum Change {
+pub(in crate::commands::docker) enum PlanStep {
     Warn(String),
     /// Refuses the command if the value has changed, and if `only_if_used` is false or a container has it.
     RequireSameValue {
         value: String,
         secret: Box<v1::SecretInfo>,
         only_if_used: bool,
-        refusal: Refusal,
+        refusal: PlanRefusal,
     },
     CreateSecret {
         value: String,
@@ -141,7 +141,7 @@ pub(in crate::commands::docker) enum Change {
 
 /// Why a command is refused, and what to do.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(in crate::commands::docker) struct Refusal(pub(in crate::commands::docker) String);
+pub(in crate::commands::docker) struct PlanRefusal(pub(in crate::commands::docker) String);
 
 /// The owner that these labels name, in words.
 pub(in crate::commands::docker) fn named_owner(

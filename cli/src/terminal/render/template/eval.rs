@@ -6,11 +6,11 @@ use super::function::{Function, call, kind};
 use super::printf::printf;
 use super::{Branch, Command, Node, Operand, Pipeline, TemplateError, fail};
 use crate::terminal::render::datum::Datum;
-use crate::terminal::render::moment::{self, Moment};
+use crate::terminal::render::moment::{self, TemplateTime};
 
 /// What a template is applied to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Mode {
+pub(super) enum TemplateMode {
     /// Values. Functions work on them.
     Values,
     /// The headings of a table. All functions except `printf` return them unchanged.
@@ -18,7 +18,11 @@ pub(super) enum Mode {
 }
 
 /// Formats `value` with a template's nodes.
-pub(super) fn apply(nodes: &[Node], value: &Datum, mode: Mode) -> Result<String, TemplateError> {
+pub(super) fn apply(
+    nodes: &[Node],
+    value: &Datum,
+    mode: TemplateMode,
+) -> Result<String, TemplateError> {
     let mut text = String::new();
     let mut scope = Scope { variables: vec![value.clone()], mode };
     scope.write(nodes, value, &mut text)?;
@@ -28,7 +32,7 @@ pub(super) fn apply(nodes: &[Node], value: &Datum, mode: Mode) -> Result<String,
 struct Scope {
     /// The values of all variables that exist now. The first one is `$`, the outermost value.
     variables: Vec<Datum>,
-    mode: Mode,
+    mode: TemplateMode,
 }
 
 impl Scope {
@@ -80,7 +84,7 @@ impl Scope {
             Datum::List(items) => Ok((0_u64..).map(Datum::Number).zip(items).collect()),
             Datum::Map(map) => Ok(map.into_iter().map(|(k, v)| (k.into(), v)).collect()),
             // A heading is always a text, even if the field's values are lists.
-            heading if self.mode == Mode::Headings => Ok(vec![("".into(), heading)]),
+            heading if self.mode == TemplateMode::Headings => Ok(vec![("".into(), heading)]),
             other => fail(format!("range needs a list, not {}", kind(&other))),
         }
     }
@@ -118,11 +122,13 @@ impl Scope {
         arguments.extend(piped);
         if let Operand::Function(function) = first {
             return match (self.mode, function, arguments.as_slice()) {
-                (Mode::Values, ..) => call(*function, arguments),
-                (Mode::Headings, Function::Printf, [Datum::Text(format), headings @ ..]) => {
-                    Ok(printf(format, headings, Mode::Headings)?.into())
-                }
-                (Mode::Headings, ..) => Ok(heading(rest, arguments)),
+                (TemplateMode::Values, ..) => call(*function, arguments),
+                (
+                    TemplateMode::Headings,
+                    Function::Printf,
+                    [Datum::Text(format), headings @ ..],
+                ) => Ok(printf(format, headings, TemplateMode::Headings)?.into()),
+                (TemplateMode::Headings, ..) => Ok(heading(rest, arguments)),
             };
         }
         let value = self.operand(first, dot)?;
@@ -136,7 +142,7 @@ impl Scope {
             (value, []) => Ok(value),
             // The argument of this field also gives the heading. For example, the label `zone`
             // gives ZONE.
-            (_, [argument]) if self.mode == Mode::Headings => Ok(label_heading(argument)),
+            (_, [argument]) if self.mode == TemplateMode::Headings => Ok(label_heading(argument)),
             (value, _) => fail(format!("{} takes no argument", kind(&value))),
         }
     }
@@ -150,8 +156,8 @@ impl Scope {
             Operand::Group { pipeline, path } => self.follow(&self.pipeline(pipeline, dot)?, path),
             Operand::Literal(value) => Ok(value.clone()),
             Operand::Function(function) => match self.mode {
-                Mode::Values => call(*function, Vec::new()),
-                Mode::Headings => Ok(Datum::Null),
+                TemplateMode::Values => call(*function, Vec::new()),
+                TemplateMode::Headings => Ok(Datum::Null),
             },
         }
     }
@@ -167,7 +173,7 @@ impl Scope {
                 Datum::Map(map) => map.get(name).unwrap_or(&Datum::Null),
                 Datum::Null | Datum::Unused => &Datum::Null,
                 Datum::Time(moment) => return self.follow(&part(*moment, name)?, &path[at + 1..]),
-                heading @ Datum::Text(_) if self.mode == Mode::Headings => heading,
+                heading @ Datum::Text(_) if self.mode == TemplateMode::Headings => heading,
                 other => return fail(format!("{} has no field {name:?}", kind(other))),
             };
         }
@@ -176,7 +182,7 @@ impl Scope {
 }
 
 /// What a name after a time means, such as `Year` in `.CreatedAt.Year`.
-fn part(moment: Moment, name: &str) -> Result<Datum, TemplateError> {
+fn part(moment: TemplateTime, name: &str) -> Result<Datum, TemplateError> {
     Ok(match name {
         // All times are in UTC.
         "UTC" => Datum::Time(moment),

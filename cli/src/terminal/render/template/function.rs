@@ -2,7 +2,7 @@
 
 use std::cmp::Ordering;
 
-use super::eval::Mode;
+use super::eval::TemplateMode;
 use super::printf::printf;
 use super::{TemplateError, fail};
 use crate::terminal::render::datum::Datum;
@@ -87,7 +87,7 @@ pub(super) fn call(function: Function, mut arguments: Vec<Datum>) -> Result<Datu
         }
         (Function::Print, values) => Datum::Text(print(values)),
         (Function::Printf, [Datum::Text(format), values @ ..]) => {
-            printf(format, values, Mode::Values)?.into()
+            printf(format, values, TemplateMode::Values)?.into()
         }
         (Function::Println, values) => {
             let values: Vec<_> = values.iter().map(text).collect();

@@ -1,6 +1,6 @@
 //! `printf` of templates: the verbs of Go's `fmt` for texts, numbers and true or false.
 
-use super::eval::Mode;
+use super::eval::TemplateMode;
 use super::function::kind;
 use super::{TemplateError, fail};
 use crate::terminal::render::datum::Datum;
@@ -19,7 +19,11 @@ struct Form {
 
 /// Formats `values`, one for each verb. The headings of a table are always texts, also those of
 /// numbers.
-pub(super) fn printf(format: &str, values: &[Datum], mode: Mode) -> Result<String, TemplateError> {
+pub(super) fn printf(
+    format: &str,
+    values: &[Datum],
+    mode: TemplateMode,
+) -> Result<String, TemplateError> {
     let mut text = String::new();
     let mut rest = format;
     let mut values = values.iter();
@@ -30,7 +34,7 @@ pub(super) fn printf(format: &str, values: &[Datum], mode: Mode) -> Result<Strin
         match chars.next() {
             Some('%') => text.push('%'),
             Some(verb) => match values.next() {
-                Some(heading) if mode == Mode::Headings => {
+                Some(heading) if mode == TemplateMode::Headings => {
                     text.push_str(&form.fill(&heading.to_string()));
                 }
                 Some(value) => text.push_str(&form.fill(&written(verb, value, form.precision)?)),
@@ -128,9 +132,13 @@ mod tests {
             ("%x", "hi".into(), "6869"),
             ("%t", true.into(), "true"),
         ] {
-            assert_eq!(printf(format, &[value], Mode::Values).as_deref(), Ok(text), "{format}");
+            assert_eq!(
+                printf(format, &[value], TemplateMode::Values).as_deref(),
+                Ok(text),
+                "{format}"
+            );
         }
-        assert_eq!(printf("100%%", &[], Mode::Values).as_deref(), Ok("100%"));
+        assert_eq!(printf("100%%", &[], TemplateMode::Values).as_deref(), Ok("100%"));
     }
 
     #[test]
@@ -143,14 +151,14 @@ mod tests {
             ("%", vec!["a".into()], "open %"),
             ("%-5", vec!["a".into()], "open %"),
         ] {
-            let error = printf(format, &values, Mode::Values).unwrap_err().to_string();
+            let error = printf(format, &values, TemplateMode::Values).unwrap_err().to_string();
             assert!(error.contains(words), "{format}: {error}");
         }
     }
 
     #[test]
     fn a_huge_width_uses_no_memory() {
-        let text = printf("%99999999999999999999s", &["a".into()], Mode::Values).unwrap();
+        let text = printf("%99999999999999999999s", &["a".into()], TemplateMode::Values).unwrap();
         assert_eq!(text.len(), MAX_WIDTH);
     }
 }

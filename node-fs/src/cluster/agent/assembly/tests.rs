@@ -12,8 +12,8 @@ use crate::memory::value_memory;
 struct Stream {
     sealer: StreamSealer,
     enc: Vec<u8>,
-    assembly: Assembly,
-    values: Values,
+    assembly: ChangeAssembly,
+    values: SealedValues,
 }
 
 fn revision(index: u64) -> Revision {
@@ -61,14 +61,14 @@ fn part(applies_to: u64, results_in: u64) -> v1::AssignmentPart {
 impl Stream {
     fn new(seen: Revision) -> Self {
         let info = |id: &str| {
-            Info::new(Protocol::ManagerToNode, &ClusterId::from_entropy([1; 16]), "m", id)
+            SealInfo::new(Protocol::ManagerToNode, &ClusterId::from_entropy([1; 16]), "m", id)
                 .exporter(&[7; 32])
         };
         let keys = EdgeKeyPair::generate().unwrap();
         let (sealer, enc) = StreamSealer::new(&keys.public(), &info("n")).unwrap();
-        let assembly = Assembly::new(keys, info("n"), seen, Arc::default());
+        let assembly = ChangeAssembly::new(keys, info("n"), seen, Arc::default());
         let values =
-            Values::open_in(&SecretFd::create().unwrap(), value_memory::memfd(), []).unwrap();
+            SealedValues::open_in(&SecretFd::create().unwrap(), value_memory::memfd(), []).unwrap();
         Self { sealer, enc, assembly, values }
     }
 
@@ -97,12 +97,15 @@ impl Stream {
         self.mislabelled(key, revision(at), key, bytes)
     }
 
-    fn take(&mut self, mut part: v1::AssignmentPart) -> Result<Option<Change>, StreamError> {
+    fn take(
+        &mut self,
+        mut part: v1::AssignmentPart,
+    ) -> Result<Option<AssignmentChange>, StreamError> {
         part.enc = std::mem::take(&mut self.enc).into();
         self.assembly.take(part, &self.values)
     }
 
-    fn read(&self, change: Change, key: ValueKey) -> Vec<u8> {
+    fn read(&self, change: AssignmentChange, key: ValueKey) -> Vec<u8> {
         let shown = |key| ShownValue { incarnation: 1, key };
         for (key, sealed) in change.values {
             self.values.insert_sealed(shown(key), sealed);

@@ -8,7 +8,7 @@ use crate::kernel::cgroups::testing::{Scratch, Sleeper, scratch};
 fn judge(
     scratch: &Scratch,
     tasks: &[Arc<Task>],
-    which: &Which,
+    which: &CgroupSelector,
     allow_delegated: bool,
 ) -> Result<CgroupId, String> {
     let tasks = tasks.iter().map(|task| (task.id, task.clone())).collect();
@@ -41,11 +41,15 @@ fn cgroups_that_hold_more_than_one_workload_are_refused() {
         (one.location().to_owned(), "already"),
         (scratch.path().to_owned(), "holds task"),
     ] {
-        let error = judge(&scratch, std::slice::from_ref(&one), &Which::Cgroup(path), true);
+        let error =
+            judge(&scratch, std::slice::from_ref(&one), &CgroupSelector::Cgroup(path), true);
         assert!(error.as_ref().unwrap_err().contains(why), "{error:?}");
     }
     for path in ["/tmp", "/nonexistent"] {
-        assert!(judge(&scratch, &[], &Which::Cgroup(path.into()), true).is_err(), "{path}");
+        assert!(
+            judge(&scratch, &[], &CgroupSelector::Cgroup(path.into()), true).is_err(),
+            "{path}"
+        );
     }
 }
 
@@ -56,7 +60,7 @@ fn a_cgroup_in_a_delegated_one_needs_a_word() {
     std::fs::create_dir(&inner).unwrap();
     let procs = outer.path().join("cgroup.procs");
     std::os::unix::fs::chown(&procs, Some(1000), None).unwrap();
-    let which = Which::Cgroup(inner);
+    let which = CgroupSelector::Cgroup(inner);
     let error = judge(&scratch, &[], &which, false).unwrap_err();
     assert!(error.contains("uid 1000") && error.contains("--allow-delegated"), "{error}");
     assert!(judge(&scratch, &[], &which, true).is_ok());
@@ -67,13 +71,13 @@ fn a_process_stands_for_the_cgroup_it_is_in() {
     let scratch = scratch();
     let cgroup = scratch.create("workload");
     let sleeper = Sleeper::inside(cgroup.path());
-    let which = Which::Process(sleeper.pid());
+    let which = CgroupSelector::Process(sleeper.pid());
     assert_eq!(judge(&scratch, &[], &which, false), Ok(cgroup.id()));
     drop(sleeper);
     let error = judge(&scratch, &[], &which, false).unwrap_err();
     assert!(error.contains("no process"), "{error}");
     for pid in [0, u32::MAX] {
-        assert!(judge(&scratch, &[], &Which::Process(pid), false).is_err());
+        assert!(judge(&scratch, &[], &CgroupSelector::Process(pid), false).is_err());
     }
 }
 

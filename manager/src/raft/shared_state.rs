@@ -3,8 +3,8 @@
 //!
 //! Invariant: subscribers learn of an entry only after the state has this entry.
 
-use super::digest::History;
-use super::outcomes::Outcomes;
+use super::digest::DigestHistory;
+use super::outcomes::ProposalOutcomes;
 use super::types::SnapshotMeta;
 use keyhole_domain::NodeId;
 use keyhole_state::{AuditRecord, RowKey, State};
@@ -15,7 +15,7 @@ use tokio::sync::{OwnedMutexGuard, broadcast, watch};
 
 /// What has happened to entries of the Raft log on this manager. The audit gets these events.
 #[derive(Debug, Clone, Copy)]
-pub enum Observed<'a> {
+pub enum LogEvent<'a> {
     /// The store was opened, and its state has all entries up to this index. The later entries are
     /// applied next. Some of them may already have been applied before the restart.
     Opened(u64),
@@ -33,7 +33,7 @@ pub enum Observed<'a> {
 
 /// Each manager calls its observer for every event, in the order of the log. After a crash, the
 /// last commands may be reported again, with the same indexes.
-pub type Observer = Arc<dyn Fn(Observed<'_>) + Send + Sync>;
+pub type LogObserver = Arc<dyn Fn(LogEvent<'_>) + Send + Sync>;
 
 /// Number of changes that a subscriber may be behind. A subscriber that is further behind misses
 /// changes, and has to read the whole state again.
@@ -41,7 +41,7 @@ const CHANGES: usize = 1024;
 
 /// Tells subscribers that entries were applied to the state.
 #[derive(Debug, Clone, Default)]
-pub struct Change {
+pub struct StateChange {
     /// Index of the last applied entry.
     pub index: u64,
     /// The nodes whose assignment (their tasks and secrets) may have changed.
@@ -54,7 +54,7 @@ pub struct Change {
 
 /// The position of the state. The state machine holds the lock of this while it applies entries.
 #[derive(Default)]
-pub(super) struct Tip {
+pub(super) struct StateTip {
     pub(super) meta: SnapshotMeta,
     /// The number of rows.
     pub(super) rows: usize,
@@ -64,28 +64,28 @@ pub(super) struct Tip {
 
 /// The replicated state and its subscribers. Clones share the same state.
 #[derive(Clone)]
-pub(crate) struct Live {
+pub(crate) struct SharedState {
     inner: Arc<LiveInner>,
 }
 
 struct LiveInner {
     state: RwLock<State>,
-    changes: broadcast::Sender<Change>,
+    changes: broadcast::Sender<StateChange>,
     applied: watch::Sender<u64>,
-    observer: Observer,
+    observer: LogObserver,
     /// The results of the last commands that this manager applied. A task that has forwarded a
     /// command to the leader finds the result here.
-    outcomes: Mutex<Outcomes>,
-    digests: Mutex<History>,
-    tip: Mutex<Tip>,
+    outcomes: Mutex<ProposalOutcomes>,
+    digests: Mutex<DigestHistory>,
+    tip: Mutex<StateTip>,
     whole: Arc<tokio::sync::Mutex<()>>,
 }
 
-impl Live {
-    pub(crate) fn new(state: State, observer: Observer) -> Self {
-        observer(Observed::Opened(state.index()));
+impl SharedState {
+    pub(crate) fn new(state: State, observer: LogObserver) -> Self {
+        observer(LogEvent::Opened(state.index()));
         let applied = watch::channel(state.index()).0;
-        let outcomes = Mutex::new(Outcomes::since(state.index()));
+        let outcomes = Mutex::new(ProposalOutcomes::since(state.index()));
         let changes = broadcast::channel(CHANGES).0;
         Self {
             inner: Arc::new(LiveInner {
@@ -105,16 +105,16 @@ impl Live {
         self.inner.state.read()
     }
 
-    pub(super) fn tip(&self) -> MutexGuard<'_, Tip> {
+    pub(super) fn tip(&self) -> MutexGuard<'_, StateTip> {
         self.inner.tip.lock()
     }
 
     /// Waits until nobody else scans or replaces the whole state.
-    pub(super) async fn whole(&self) -> OwnedMutexGuard<()> {
+    pub(super) async fn lock_for_scan(&self) -> OwnedMutexGuard<()> {
         self.inner.whole.clone().lock_owned().await
     }
 
-    pub(crate) fn changes(&self) -> broadcast::Receiver<Change> {
+    pub(crate) fn changes(&self) -> broadcast::Receiver<StateChange> {
         self.inner.changes.subscribe()
     }
 
@@ -122,7 +122,7 @@ impl Live {
         self.inner.applied.subscribe()
     }
 
-    pub(super) fn outcomes(&self) -> MutexGuard<'_, Outcomes> {
+    pub(super) fn outcomes(&self) -> MutexGuard<'_, ProposalOutcomes> {
         self.inner.outcomes.lock()
     }
 
@@ -130,16 +130,16 @@ impl Live {
         work(&mut self.inner.state.write())
     }
 
-    pub(super) fn observe(&self, observed: Observed<'_>) {
+    pub(super) fn observe(&self, observed: LogEvent<'_>) {
         (self.inner.observer)(observed);
     }
 
     /// The digests of the state after the last entries. After a snapshot, they begin again.
-    pub(super) fn digests(&self) -> MutexGuard<'_, History> {
+    pub(super) fn digests(&self) -> MutexGuard<'_, DigestHistory> {
         self.inner.digests.lock()
     }
 
-    pub(super) fn announce(&self, change: Change) {
+    pub(super) fn announce(&self, change: StateChange) {
         self.inner.applied.send_replace(change.index);
         // An error only means that there are no subscribers.
         let _ = self.inner.changes.send(change);

@@ -19,7 +19,7 @@ const FOLDER: &str = "told";
 
 /// What a program was told last.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Told {
+pub struct LastReload {
     /// What the node did.
     pub how: OnRotate,
     /// When that was.
@@ -37,12 +37,12 @@ struct Entry {
 
 /// What each program was told.
 #[derive(Debug)]
-pub struct ToldPrograms {
+pub struct ReloadHistory {
     folder: PathBuf,
     entries: Mutex<BTreeMap<TaskId, Entry>>,
 }
 
-impl ToldPrograms {
+impl ReloadHistory {
     /// Reads the files in the data folder. A file that cannot be read is left out. Then its program is not
     /// told of the versions that came while no node was running.
     pub fn open(data_dir: &Path) -> Self {
@@ -84,7 +84,7 @@ impl ToldPrograms {
     }
 
     /// The versions of the task's files of which its program was not told.
-    pub fn news(&self, task: &AssignedTask) -> Vec<ValueKey> {
+    pub fn pending(&self, task: &AssignedTask) -> Vec<ValueKey> {
         let entries = self.entries.lock();
         let known = entries.get(&task.id);
         let is_new = |value: &ValueKey| {
@@ -95,7 +95,7 @@ impl ToldPrograms {
     }
 
     /// Notes that the program of a task was told of these files.
-    pub fn note(&self, task: &AssignedTask, told: Told) {
+    pub fn note(&self, task: &AssignedTask, told: LastReload) {
         let mut entries = self.entries.lock();
         let entry = entries.entry(task.id).or_default();
         entry.files.extend(files(task));
@@ -104,10 +104,10 @@ impl ToldPrograms {
     }
 
     /// What the program of a task was told last. `None` if it was never told anything.
-    pub fn last(&self, task: TaskId) -> Option<Told> {
+    pub fn last(&self, task: TaskId) -> Option<LastReload> {
         let entries = self.entries.lock();
         let (how, at) = entries.get(&task)?.last.as_ref()?;
-        Some(Told { how: how.parse().ok()?, at: Timestamp(*at) })
+        Some(LastReload { how: how.parse().ok()?, at: Timestamp(*at) })
     }
 
     /// Forgets the tasks for which `keep` is false.
@@ -179,15 +179,15 @@ mod tests {
     #[test]
     fn a_program_is_told_once_of_each_other_version_also_after_a_restart() {
         let folder = tempfile::tempdir().unwrap();
-        let told = Told { how: OnRotate::Reload, at: Timestamp(7) };
-        let open = || ToldPrograms::open(folder.path());
+        let told = LastReload { how: OnRotate::Reload, at: Timestamp(7) };
+        let open = || ReloadHistory::open(folder.path());
         assert!(!open().is_outdated(&task(&[("a", 1)])), "it starts with this version");
         assert!(!open().is_outdated(&task(&[("a", 1), ("bb", 4)])), "a file that it never had");
         let next = task(&[("a", 2), ("bb", 4)]);
         for _ in 0..2 {
             assert!(open().is_outdated(&next), "it was not told yet");
         }
-        let news: Vec<u64> = open().news(&next).iter().map(|it| it.version.get()).collect();
+        let news: Vec<u64> = open().pending(&next).iter().map(|it| it.version.get()).collect();
         assert_eq!(news, [2]);
         open().note(&next, told);
         assert!(!open().is_outdated(&next));
@@ -202,10 +202,10 @@ mod tests {
     fn a_damaged_file_or_a_full_disk_stops_nothing() {
         let folder = tempfile::tempdir().unwrap();
         let one = task(&[("a", 1)]);
-        assert!(!ToldPrograms::open(folder.path()).is_outdated(&one));
+        assert!(!ReloadHistory::open(folder.path()).is_outdated(&one));
         std::fs::write(folder.path().join(FOLDER).join(one.id.as_str()), "{").unwrap();
-        assert!(!ToldPrograms::open(folder.path()).is_outdated(&one));
-        let told = ToldPrograms::open(&folder.path().join("missing"));
+        assert!(!ReloadHistory::open(folder.path()).is_outdated(&one));
+        let told = ReloadHistory::open(&folder.path().join("missing"));
         assert!(!told.is_outdated(&one) && told.is_outdated(&task(&[("a", 2)])));
     }
 }

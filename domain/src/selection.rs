@@ -2,19 +2,19 @@
 
 /// All objects, or only those in a set. An `Option` could mean either "all" or "none" by `None`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Which<S> {
+pub enum Selection<S> {
     /// Every object, also those that are not known yet.
     All,
     /// Only the objects in this set, which may be empty.
     Only(S),
 }
 
-impl<S> Which<S> {
+impl<S> Selection<S> {
     /// The same, with a reference to the set.
-    pub const fn as_ref(&self) -> Which<&S> {
+    pub const fn as_ref(&self) -> Selection<&S> {
         match self {
-            Self::All => Which::All,
-            Self::Only(set) => Which::Only(set),
+            Self::All => Selection::All,
+            Self::Only(set) => Selection::Only(set),
         }
     }
 }

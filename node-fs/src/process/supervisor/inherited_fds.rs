@@ -10,29 +10,29 @@ use std::time::{Duration, Instant};
 use keyhole_secmem::SecretFd;
 
 use super::listener::{ControlListener, ListenerError};
-use super::succession::Inherited;
+use super::succession::ReceivedFds;
 use super::{SupervisorError, failed};
 use crate::process::inheritance::{
-    CONTROL, CREDENTIALS, KEY, Named, OWN_CREDENTIALS, OWN_PLUGIN, PLUGIN, READERS, STATE, VALUES,
-    memfd_with,
+    CONTROL, CREDENTIALS, KEY, NamedFds, OWN_CREDENTIALS, OWN_PLUGIN, PLUGIN, READERS, STATE,
+    VALUES, memfd_with,
 };
 
 /// The descriptors that systemd gives to each process of the node, so that it need not store them.
 pub(super) const FROM_SYSTEMD: [&str; 2] = [CREDENTIALS, PLUGIN];
 
 /// How long the worker of a killed supervisor may take to end.
-const WORKER_ENDS: Duration = Duration::from_secs(1);
+const WORKER_END_TIMEOUT: Duration = Duration::from_secs(1);
 const CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
-pub(super) struct Estate {
+pub(super) struct InheritedFds {
     pub(super) state: OwnedFd,
     pub(super) values: OwnedFd,
     pub(super) readers: OwnedFd,
     pub(super) key: SecretFd,
     pub(super) listener: ControlListener,
-    pub(super) credentials: Socket,
+    pub(super) credentials: HeldSocket,
     /// The sockets for container engines.
-    pub(super) plugins: Vec<Socket>,
+    pub(super) plugins: Vec<HeldSocket>,
     pub(super) life: OwnedFd,
     /// Nothing is written to this pipe. The pipe closes when the supervisor ends. So the worker
     /// notices the supervisor's end.
@@ -40,13 +40,13 @@ pub(super) struct Estate {
 }
 
 /// A socket that a systemd unit can hold for the node.
-pub(super) enum Socket {
+pub(super) enum HeldSocket {
     /// systemd made it, and removes it.
     FromSystemd(OwnedFd),
     Own(ControlListener),
 }
 
-impl AsFd for Socket {
+impl AsFd for HeldSocket {
     fn as_fd(&self) -> BorrowedFd<'_> {
         match self {
             Self::FromSystemd(fd) => fd.as_fd(),
@@ -55,17 +55,17 @@ impl AsFd for Socket {
     }
 }
 
-impl Socket {
+impl HeldSocket {
     fn is_systemds(&self) -> bool {
         matches!(self, Self::FromSystemd(_))
     }
 }
 
-impl Estate {
+impl InheritedFds {
     /// Takes over what the last supervisor has left, and makes what is missing. `plugin` is the path of
     /// the socket for container engines.
     pub(super) fn open(
-        inherited: &mut Inherited,
+        inherited: &mut ReceivedFds,
         control_socket: &Path,
         plugin: Option<&Path>,
     ) -> Result<Self, SupervisorError> {
@@ -85,8 +85,10 @@ impl Estate {
         let readers = readers.map_err(failed("make the memory of readers"))?;
         let listener = control(control_socket, inherited.take(CONTROL))?;
         let credentials = match inherited.take(CREDENTIALS) {
-            Some(socket) => Socket::FromSystemd(socket),
-            None => Socket::Own(own_credentials(control_socket, inherited.take(OWN_CREDENTIALS))?),
+            Some(socket) => HeldSocket::FromSystemd(socket),
+            None => {
+                HeldSocket::Own(own_credentials(control_socket, inherited.take(OWN_CREDENTIALS))?)
+            }
         };
         Ok(Self {
             state,
@@ -102,7 +104,7 @@ impl Estate {
     }
 
     /// The descriptors for the next supervisor.
-    pub(super) fn belongings(&self) -> Named<'_> {
+    pub(super) fn named(&self) -> NamedFds<'_> {
         let credentials =
             if self.credentials.is_systemds() { CREDENTIALS } else { OWN_CREDENTIALS };
         let plugins = self
@@ -124,7 +126,7 @@ impl Estate {
     pub(super) fn leave(self) {
         self.listener.leave();
         for socket in self.plugins.into_iter().chain([self.credentials]) {
-            if let Socket::Own(listener) = socket {
+            if let HeldSocket::Own(listener) = socket {
                 listener.leave();
             }
         }
@@ -137,7 +139,7 @@ fn control(path: &Path, mut own: Option<OwnedFd>) -> Result<ControlListener, Lis
     let begin = Instant::now();
     loop {
         match ControlListener::open(path, own.take()) {
-            Err(ListenerError::InUse { .. }) if begin.elapsed() < WORKER_ENDS => {
+            Err(ListenerError::InUse { .. }) if begin.elapsed() < WORKER_END_TIMEOUT => {
                 std::thread::sleep(CHECK_INTERVAL);
             }
             opened => return opened,
@@ -171,13 +173,13 @@ fn own_credentials(
 
 /// The socket that systemd holds for container engines, and one at `path` if that is another path. A
 /// node without such a socket still serves its other tasks.
-fn plugins(inherited: &mut Inherited, path: Option<&Path>) -> Vec<Socket> {
+fn plugins(inherited: &mut ReceivedFds, path: Option<&Path>) -> Vec<HeldSocket> {
     let from_systemd = inherited.take(PLUGIN).map(UnixListener::from);
     let address = from_systemd.as_ref().and_then(|listener| listener.local_addr().ok());
     let is_there = |path: &&Path| address.as_ref().and_then(|it| it.as_pathname()) == Some(*path);
     let own = path.filter(|path| !is_there(path)).and_then(|path| {
         match ControlListener::open(path, inherited.take(OWN_PLUGIN)) {
-            Ok(listener) => Some(Socket::Own(listener)),
+            Ok(listener) => Some(HeldSocket::Own(listener)),
             // This happens if several nodes run on one machine.
             Err(ListenerError::InUse { path }) => {
                 tracing::warn!(path = %path.display(), "another process serves the socket for container engines");
@@ -189,7 +191,7 @@ fn plugins(inherited: &mut Inherited, path: Option<&Path>) -> Vec<Socket> {
             }
         }
     });
-    let from_systemd = from_systemd.map(|listener| Socket::FromSystemd(listener.into()));
+    let from_systemd = from_systemd.map(|listener| HeldSocket::FromSystemd(listener.into()));
     from_systemd.into_iter().chain(own).collect()
 }
 
@@ -235,7 +237,7 @@ mod tests {
     fn the_first_node_keeps_the_socket_for_engines_and_removes_it_at_its_end() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("plugins/keyhole.sock");
-        let open = || plugins(&mut Inherited::default(), Some(&path));
+        let open = || plugins(&mut ReceivedFds::default(), Some(&path));
         let first = open();
         assert_eq!((first.len(), open().len()), (1, 0));
         assert!(path.exists());

@@ -7,11 +7,11 @@ use keyhole_domain::{
 };
 
 use crate::level::release_of;
-use crate::{Intent, Role};
+use crate::{LookupIntent, Role};
 
 /// The kind of a refusal. It decides the gRPC status code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
+pub enum RejectionKind {
     /// The object does not exist.
     NotFound,
     /// The name is already in use.
@@ -31,7 +31,7 @@ pub enum Kind {
 /// Why a command was refused. The text is the error message for the operator.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages say what the fields are")]
-pub enum Rejected {
+pub enum Rejection {
     #[error("this cluster is not initialised; start its first manager with --init")]
     NotInitialised,
     #[error("this cluster is already initialised, as {cluster}")]
@@ -42,7 +42,7 @@ pub enum Rejected {
         "{kind} {name} not found: it is only the beginning of an id; give the name, or {}",
         enough(intent)
     )]
-    BeginningOfId { kind: &'static str, name: String, intent: Intent },
+    BeginningOfId { kind: &'static str, name: String, intent: LookupIntent },
     #[error("{kind} {name} is ambiguous ({count} matches found); give more of the id")]
     Ambiguous { kind: &'static str, name: String, count: usize },
     #[error("{kind} {name} already exists")]
@@ -206,10 +206,10 @@ fn list<T: ToString>(all: &[T]) -> String {
     text
 }
 
-fn enough(intent: &Intent) -> String {
+fn enough(intent: &LookupIntent) -> String {
     match intent {
-        Intent::Grant => "the whole id".to_owned(),
-        Intent::Show | Intent::Change => {
+        LookupIntent::Grant => "the whole id".to_owned(),
+        LookupIntent::Show | LookupIntent::Change => {
             format!("at least {SHORT_ID_LEN} characters of the id")
         }
     }
@@ -229,7 +229,7 @@ fn limit(limited: &bool) -> &'static str {
     }
 }
 
-impl Rejected {
+impl Rejection {
     /// The text of [`Self::InUse`], for when no previous spec is a reason.
     pub fn in_use(name: &str, services: &[String]) -> String {
         let services = list(services);
@@ -239,13 +239,13 @@ impl Rejected {
     }
 
     /// The kind of this refusal.
-    pub fn kind(&self) -> Kind {
+    pub fn kind(&self) -> RejectionKind {
         match self {
             Self::NotFound { .. }
             | Self::BeginningOfId { .. }
             | Self::NoVersion { .. }
-            | Self::NoMember { .. } => Kind::NotFound,
-            Self::Exists { .. } => Kind::AlreadyExists,
+            | Self::NoMember { .. } => RejectionKind::NotFound,
+            Self::Exists { .. } => RejectionKind::AlreadyExists,
             Self::NotInitialised
             | Self::AlreadyInitialised { .. }
             | Self::InUse { .. }
@@ -265,7 +265,7 @@ impl Rejected {
             | Self::NoSource { .. }
             | Self::StillCurrent { .. }
             | Self::StillPinned { .. }
-            | Self::Ended { .. } => Kind::FailedPrecondition,
+            | Self::Ended { .. } => RejectionKind::FailedPrecondition,
             Self::VersionRaced { .. }
             | Self::OlderRun { .. }
             | Self::OutOfSequence { .. }
@@ -276,7 +276,7 @@ impl Rejected {
             | Self::KeyringRaced { .. }
             | Self::CaRaced { .. }
             | Self::StoreKeysRaced { .. }
-            | Self::Epoch { .. } => Kind::Aborted,
+            | Self::Epoch { .. } => RejectionKind::Aborted,
             Self::Ambiguous { .. }
             | Self::Twice { .. }
             | Self::CredentialName { .. }
@@ -284,12 +284,12 @@ impl Rejected {
             | Self::TargetConflict { .. }
             | Self::TooManyGrants { .. }
             | Self::TooManyConstraints { .. }
-            | Self::Labels(_) => Kind::InvalidArgument,
+            | Self::Labels(_) => RejectionKind::InvalidArgument,
             Self::UnknownOperator { .. }
             | Self::NotYourRole { .. }
             | Self::OutOfScope { .. }
-            | Self::NotAnOperators => Kind::PermissionDenied,
-            Self::Quota { .. } | Self::TooManyTasks { .. } => Kind::ResourceExhausted,
+            | Self::NotAnOperators => RejectionKind::PermissionDenied,
+            Self::Quota { .. } | Self::TooManyTasks { .. } => RejectionKind::ResourceExhausted,
         }
     }
 }

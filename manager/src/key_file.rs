@@ -12,12 +12,12 @@ use std::path::{Path, PathBuf};
 
 /// The path of a manager's key file, and the path of the file for the next key.
 #[derive(Debug, Clone)]
-pub struct KeyPlace {
+pub struct KeyFile {
     file: PathBuf,
     next: PathBuf,
 }
 
-impl KeyPlace {
+impl KeyFile {
     /// `file` is the path of the key file. The file for the next key is in the same folder.
     #[must_use]
     pub fn new(file: PathBuf) -> Self {
@@ -34,7 +34,7 @@ impl KeyPlace {
 
     /// The key that opens this store. If a change of keys was interrupted, this may be the next
     /// key.
-    pub fn fitting(&self, sealed: &SealedStore) -> Result<Kek, KeyError> {
+    pub fn key_for(&self, sealed: &SealedStore) -> Result<Kek, KeyError> {
         let present = Kek::open(&self.file);
         if present.as_ref().is_ok_and(|kek| sealed.opens_with(kek)) || !self.next.exists() {
             return present;
@@ -164,7 +164,7 @@ mod tests {
     #[test]
     fn the_key_that_fits_is_found_and_put_in_its_place() {
         let folder = tempfile::tempdir().unwrap();
-        let place = KeyPlace::new(folder.path().join("kek"));
+        let place = KeyFile::new(folder.path().join("kek"));
         let first = Kek::create(&place.file).unwrap();
         let next = place.next().unwrap();
         let again = place.next().unwrap();
@@ -176,14 +176,14 @@ mod tests {
         let (old, new) = (store(&first), store(&next));
         assert!(new.opens_with(&again), "the key that is there is kept");
         assert!(!new.opens_with(&first) && !old.opens_with(&next) && !old.is_locked());
-        assert!(old.opens_with(&place.fitting(&old).unwrap()));
+        assert!(old.opens_with(&place.key_for(&old).unwrap()));
         assert!(place.next.exists(), "nothing has changed yet");
         // The crash may have come after the present key was overwritten.
         fs::write(&place.file, [0; 74]).unwrap();
-        assert!(new.opens_with(&place.fitting(&new).unwrap()));
+        assert!(new.opens_with(&place.key_for(&new).unwrap()));
         assert!(!place.next.exists());
         assert!(new.opens_with(&Kek::open(&place.file).unwrap()));
-        let error = place.fitting(&old).map(|kek| old.opens_with(&kek));
+        let error = place.key_for(&old).map(|kek| old.opens_with(&kek));
         assert!(matches!(error, Ok(false)), "the store names the file that does not open it");
         place.next().unwrap();
         place.settle(&new).unwrap();
@@ -201,7 +201,7 @@ mod tests {
         let [link, real] = [&folder, &elsewhere].map(|folder| folder.path().join("kek"));
         Kek::create(&real).unwrap();
         std::os::unix::fs::symlink(&real, &link).unwrap();
-        let place = KeyPlace::new(link.clone());
+        let place = KeyFile::new(link.clone());
         let next = place.next().unwrap();
         assert!(elsewhere.path().join("kek.next").exists());
         let store = tempfile::tempdir().unwrap();
@@ -212,8 +212,8 @@ mod tests {
         // While the store is locked, there is no key file. After a crash, there may be only the
         // file with the next key.
         fs::rename(&real, elsewhere.path().join("kek.next")).unwrap();
-        let again = KeyPlace::new(link.clone());
-        assert!(sealed.opens_with(&again.fitting(&sealed).unwrap()));
+        let again = KeyFile::new(link.clone());
+        assert!(sealed.opens_with(&again.key_for(&sealed).unwrap()));
         assert!(link.is_symlink() && real.exists());
     }
 
@@ -225,15 +225,15 @@ mod tests {
         for (link, target) in [("kek", "usb/first"), ("usb/first", "second"), ("loop", "loop")] {
             std::os::unix::fs::symlink(target, at(link)).unwrap();
         }
-        assert_eq!(KeyPlace::new(at("kek")).file, at("usb/second"));
-        assert_eq!(KeyPlace::new(at("none")).file, at("none"));
-        assert_eq!(KeyPlace::new(at("loop")).file, at("loop"));
+        assert_eq!(KeyFile::new(at("kek")).file, at("usb/second"));
+        assert_eq!(KeyFile::new(at("none")).file, at("none"));
+        assert_eq!(KeyFile::new(at("loop")).file, at("loop"));
     }
 
     #[test]
     fn a_next_key_that_others_can_read_is_refused_by_name() {
         let folder = tempfile::tempdir().unwrap();
-        let place = KeyPlace::new(folder.path().join("kek"));
+        let place = KeyFile::new(folder.path().join("kek"));
         place.next().unwrap();
         fs::set_permissions(&place.next, fs::Permissions::from_mode(0o644)).unwrap();
         let error = place.next().map(drop).unwrap_err().to_string();
@@ -244,7 +244,7 @@ mod tests {
     #[test]
     fn a_key_is_overwritten_before_its_file_is_gone() {
         let folder = tempfile::tempdir().unwrap();
-        let place = KeyPlace::new(folder.path().join("kek"));
+        let place = KeyFile::new(folder.path().join("kek"));
         Kek::create(&place.file).unwrap();
         let kept = folder.path().join("kept");
         let zeroed = || fs::read(&kept).unwrap().iter().all(|byte| *byte == 0);

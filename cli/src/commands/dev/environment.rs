@@ -32,9 +32,9 @@ use serde::{Deserialize, Serialize};
 use crate::terminal::failure::Failure;
 
 /// How long killed processes may take to disappear.
-const GONE: Duration = Duration::from_secs(10);
+const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time until processes that have survived are killed again.
-const KILL_AGAIN: Duration = Duration::from_secs(1);
+const KILL_INTERVAL: Duration = Duration::from_secs(1);
 const TMPFS: rustix::fs::FsWord = 0x0102_1994;
 /// The number of a folder is at least 1 and lower than this limit.
 const MAX: u32 = 10_000;
@@ -227,10 +227,10 @@ impl Claim {
 
 /// Kills all processes in the cgroup, waits until they are gone, and removes the cgroup.
 fn end_cgroup(path: &Path) -> io::Result<()> {
-    let deadline = Instant::now() + GONE;
+    let deadline = Instant::now() + KILL_TIMEOUT;
     loop {
         kill_processes(path)?;
-        match wait_until_empty(path, deadline.min(Instant::now() + KILL_AGAIN)) {
+        match wait_until_empty(path, deadline.min(Instant::now() + KILL_INTERVAL)) {
             Err(error) if error.kind() == io::ErrorKind::TimedOut && Instant::now() < deadline => {
                 continue;
             }
@@ -280,13 +280,13 @@ fn is_same(one: &Metadata, other: &Metadata) -> bool {
 }
 
 /// The folder, cgroup and mount of this `keyhole dev`.
-pub(super) struct Place {
+pub(super) struct DevEnvironment {
     claim: Claim,
     cgroup: PathBuf,
     mount: PathBuf,
 }
 
-impl Place {
+impl DevEnvironment {
     /// Removes what killed `keyhole dev` processes left behind. Then makes the folder and the
     /// cgroup of this `keyhole dev`. Also returns the errors of the removal.
     pub(super) fn make(mount: Option<&Path>) -> Result<(Self, Vec<Failure>), Failure> {

@@ -35,7 +35,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 ///
 /// On a connection without calls, a keepalive finds out that the connection is dead. The keepalive
 /// takes [`Timeouts::ask`] plus [`Timeouts::answer`].
-const DEAD_AFTER: Duration = Duration::from_secs(1);
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Largest message between managers, in bytes. Entries are sent in batches of up to 2 MiB, but a
 /// single entry may be larger.
@@ -88,7 +88,7 @@ impl PeerError {
 /// Makes connections to other managers. A real manager uses TLS. The simulation has its own
 /// implementation.
 #[tonic::async_trait]
-pub trait Dial: Send + Sync + 'static {
+pub trait PeerDialer: Send + Sync + 'static {
     /// The certificate and key that new connections use now. A connection that was made with
     /// another certificate is replaced.
     fn identity(&self) -> Option<Arc<Identity>>;
@@ -99,7 +99,7 @@ pub trait Dial: Send + Sync + 'static {
 }
 
 #[tonic::async_trait]
-impl Dial for LiveTls {
+impl PeerDialer for LiveTls {
     fn identity(&self) -> Option<Arc<Identity>> {
         Self::identity(self)
     }
@@ -112,15 +112,15 @@ impl Dial for LiveTls {
 
 /// The manager that has to be at the other end of a connection.
 #[derive(Debug, Clone)]
-pub(super) struct Callee {
+pub(super) struct ExpectedPeer {
     pub(super) cluster: ClusterId,
     /// The id in the manager's certificate.
     pub(super) name: String,
     pub(super) address: String,
 }
 
-impl Callee {
-    async fn called(self, dial: &dyn Dial) -> Result<PeerClient<Channel>, PeerConnectError> {
+impl ExpectedPeer {
+    async fn called(self, dial: &dyn PeerDialer) -> Result<PeerClient<Channel>, PeerConnectError> {
         let Self { cluster, name, address } = self;
         let connection = dial.dial(&address).await?;
         let found = connection.manager;
@@ -149,7 +149,7 @@ pub(super) struct PeerConnection {
 
 impl PeerConnection {
     /// Starts to make a connection.
-    pub(super) fn open(dial: Arc<dyn Dial>, callee: Callee) -> Self {
+    pub(super) fn open(dial: Arc<dyn PeerDialer>, callee: ExpectedPeer) -> Self {
         let (address, identity) = (callee.address.clone(), dial.identity());
         let (tell, made) = watch::channel(None);
         // Connect in a separate task. Connecting takes a few round trips, and a caller's timeout
@@ -203,6 +203,6 @@ impl PeerConnection {
 
     /// Whether the connection counts as dead, because its calls have had no answer for too long.
     pub(super) fn is_silent(&self) -> bool {
-        self.unanswered.lock().is_some_and(|since| since.elapsed() >= DEAD_AFTER)
+        self.unanswered.lock().is_some_and(|since| since.elapsed() >= SILENCE_TIMEOUT)
     }
 }

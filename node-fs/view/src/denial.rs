@@ -7,7 +7,7 @@
 /// The reason why a request is refused. It never reveals which names exist for other tasks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages say what the fields are")]
-pub enum Denied {
+pub enum Denial {
     #[error("no such file for this caller")]
     NoEntry,
     #[error("this name is reserved")]
@@ -32,7 +32,7 @@ pub enum Denied {
     IsADirectory,
 }
 
-impl Denied {
+impl Denial {
     /// The errno for the kernel, as a positive number.
     pub const fn errno(self) -> i32 {
         match self {
