@@ -82,10 +82,7 @@ fn main() -> ExitCode {
             }
         }
     };
-    let exit = match is_run {
-        true => failure.exit_code_of_run(),
-        false => failure.exit_code(),
-    };
+    let exit = if is_run { failure.exit_code_of_run() } else { failure.exit_code() };
     console.report(&failure, exit);
     ExitCode::from(exit)
 }

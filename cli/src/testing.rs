@@ -71,7 +71,8 @@ fn keyhole_at(fake: &Fake, words: &[&str]) -> Ran {
     let matches =
         Cli::command().try_get_matches_from(argv).unwrap_or_else(|error| panic!("{error}"));
     let cli = Cli::from_arg_matches(&matches).unwrap();
-    let (out, err) = (Buffer::default(), Buffer::default());
+    let out = Buffer::default();
+    let err = Buffer::default();
     let mut console = Console::of(Box::new(out.clone()), Box::new(err.clone()), now);
     console.output = cli.global.output;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();

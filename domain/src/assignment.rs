@@ -109,7 +109,8 @@ impl Assignment {
     /// all tasks: after a restore, the same version of the same secret may have another value.
     pub fn changed_tasks(&self, next: &Self) -> BTreeSet<TaskId> {
         let same_history = self.revision.incarnation == next.revision.incarnation;
-        let (mut changed, mut after) = (BTreeSet::new(), next.tasks.iter().peekable());
+        let mut changed = BTreeSet::new();
+        let mut after = next.tasks.iter().peekable();
         for task in &self.tasks {
             while let Some(new) = after.next_if(|new| new.id < task.id) {
                 changed.insert(new.id);

@@ -52,7 +52,9 @@ impl FileMode {
 
     /// Whether the owner can read the file, and nobody has a right that the owner lacks.
     fn owner_has_most(self) -> bool {
-        let (owner, group, others) = (self.0 >> 6, self.0 >> 3 & 7, self.0 & 7);
+        let owner = self.0 >> 6;
+        let group = self.0 >> 3 & 7;
+        let others = self.0 & 7;
         owner & 4 != 0 && (group | others) & !owner == 0
     }
 }

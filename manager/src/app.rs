@@ -78,8 +78,8 @@ pub async fn run(config: ManagerConfig) -> Result<(), StartError> {
     harden_process()?;
     raise_descriptor_limit();
     let signals = |kind| signal(kind).map_err(|e| StartError::system("wait for signals", e));
-    let (mut term, mut int) =
-        (signals(SignalKind::terminate())?, signals(SignalKind::interrupt())?);
+    let mut term = signals(SignalKind::terminate())?;
+    let mut int = signals(SignalKind::interrupt())?;
     tokio::spawn(outlive_hangups(signals(SignalKind::hangup())?));
     config.check()?;
     let pages = MetricsServer::start(config.metrics.clone());
@@ -91,7 +91,8 @@ pub async fn run(config: ManagerConfig) -> Result<(), StartError> {
     let note = config.data_dir.join(REMOVED);
     // An operator starts this manager again, so it may be a member after all.
     let _ = fs::remove_file(&note);
-    let (metrics, socket) = (config.metrics.clone(), config.socket.clone());
+    let metrics = config.metrics.clone();
+    let socket = config.socket.clone();
     let signalled = async move {
         tokio::select! {
             _ = term.recv() => tracing::info!("SIGTERM: stopping"),
@@ -101,7 +102,8 @@ pub async fn run(config: ManagerConfig) -> Result<(), StartError> {
     let signalled = signalled.boxed().shared();
     let ended = match start_unlocked(config, unlocked, pages).await {
         Ok(running) => {
-            let (stop, signalled) = (running.stopper(), signalled.clone());
+            let stop = running.stopper();
+            let signalled = signalled.clone();
             let stopping = tokio::spawn(async move {
                 signalled.await;
                 stop.send_replace(true);
@@ -187,7 +189,8 @@ async fn start_unlocked(
         return Err(copy);
     }
     let socket = OperatorSocket::bind(&config.socket)?;
-    let (replica, failed) = (opened.replica.clone(), opened.failed.clone());
+    let replica = opened.replica.clone();
+    let failed = opened.failed.clone();
     let manager = assemble(opened)?;
     let services = GrpcServices {
         ca: CaApi(manager.clone()),
@@ -208,7 +211,8 @@ async fn start_unlocked(
     tasks.spawn(watch_states(manager.clone(), Authorized::of_member(manager.own.member)));
     tasks.spawn(log_contact(manager.clone(), Authorized::of_member(manager.own.member)));
     tasks.spawn(keep_keyring(manager.clone(), Authorized::of_member(manager.own.member)));
-    let (by, place) = (Authorized::of_member(manager.own.member), KeyFile::new(config.kek()));
+    let by = Authorized::of_member(manager.own.member);
+    let place = KeyFile::new(config.kek());
     tasks.spawn(keep_store_keys(manager.clone(), by, place));
     tasks.spawn(keep_noted(manager.clone(), Authorized::of_member(manager.own.member)));
     tasks.spawn(keep_membership(replica.clone()));
@@ -275,9 +279,10 @@ impl Life {
     async fn run(mut self) -> Result<(), StartError> {
         let ended = tokio::select! {
             () = until(self.stopped.clone()) => Ok(()),
-            why = word(&mut self.failed) => Err(match self.replica.is_ahead() {
-                true => StartError::Ahead(why),
-                false => StartError::Failed(why),
+            why = word(&mut self.failed) => Err(if self.replica.is_ahead() {
+                StartError::Ahead(why)
+            } else {
+                StartError::Failed(why)
             }),
             why = removal(self.manager.own.member, self.replica.clone()) => Err(StartError::Removed {
                 manager: self.manager.own.manager.to_string(),

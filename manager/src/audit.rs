@@ -129,7 +129,9 @@ impl AuditLog {
         let syslog = config.syslog.as_deref().map(Syslog::new).transpose()?;
         let shared = Arc::new(AuditQueue::new(folder.display().to_string(), syslog));
         let (sender, opened) = mpsc::channel();
-        let (of_thread, place, limit) = (shared.clone(), folder.to_owned(), config.file_bytes);
+        let of_thread = shared.clone();
+        let place = folder.to_owned();
+        let limit = config.file_bytes;
         let old = OldFiles::new(config.keep);
         let work = move || match AuditFile::open(&place, limit) {
             Ok(file) => {
@@ -182,7 +184,8 @@ impl AuditLog {
 
     /// Writes a line for each applied command that has no line yet, and waits for the disk only once.
     pub fn applied<'r>(&self, records: impl IntoIterator<Item = &'r AuditRecord>) {
-        let (mut inner, mut lines) = (self.lock(), Vec::new());
+        let mut inner = self.lock();
+        let mut lines = Vec::new();
         for record in records {
             if record.index <= inner.last {
                 continue;
@@ -306,8 +309,10 @@ impl AuditLog {
     /// does not answer, this gives up after [`CLOSE_TIMEOUT`].
     pub(crate) fn close(&self) -> Result<(), Unwritten> {
         let mut inner = self.shared.ask_within(self.ordered_to_tend(), CLOSE_TIMEOUT);
-        let (file, lines) = (inner.file.clone(), inner.waiting.len() as u64 + inner.lost);
-        let (failing, unsynced) = (inner.failing.take(), inner.unsynced.take());
+        let file = inner.file.clone();
+        let lines = inner.waiting.len() as u64 + inner.lost;
+        let failing = inner.failing.take();
+        let unsynced = inner.unsynced.take();
         if !inner.is_answered() {
             let why = io::Error::new(io::ErrorKind::TimedOut, "the disk does not answer");
             return Err(match lines {

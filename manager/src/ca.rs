@@ -53,9 +53,10 @@ pub struct LifetimeError {
 
 /// Checks the lifetime of a leaf certificate, in seconds.
 pub fn check_lifetime(seconds: u64) -> Result<(), LifetimeError> {
-    match (MIN_CERTIFICATE_SECONDS..=MAX_CERTIFICATE_SECONDS).contains(&seconds) {
-        true => Ok(()),
-        false => Err(LifetimeError { seconds }),
+    if (MIN_CERTIFICATE_SECONDS..=MAX_CERTIFICATE_SECONDS).contains(&seconds) {
+        Ok(())
+    } else {
+        Err(LifetimeError { seconds })
     }
 }
 

@@ -84,9 +84,10 @@ impl PublicKeys {
 /// The public key that belongs to the first private key in a value.
 fn of_private_key(value: &[u8]) -> Option<Vec<u8>> {
     // The parsers copy the key into ordinary memory, which the allocator overwrites when it is freed.
-    let key = match has(value, b"PRIVATE KEY-----") {
-        true => PrivateKeyDer::from_pem_slice(without_mark(value)).ok()?,
-        false => PrivateKeyDer::try_from(value).ok()?,
+    let key = if has(value, b"PRIVATE KEY-----") {
+        PrivateKeyDer::from_pem_slice(without_mark(value)).ok()?
+    } else {
+        PrivateKeyDer::try_from(value).ok()?
     };
     Some(any_supported_type(&key).ok()?.public_key()?.to_vec())
 }
@@ -155,7 +156,8 @@ impl Search {
 /// take neither what follows, nor line ends as JSON writes them.
 fn decode(text: &[u8]) -> (Zeroizing<Vec<u8>>, usize) {
     let mut decoded = Zeroizing::new(Vec::new());
-    let (mut bits, mut count) = (0_u32, 0);
+    let mut bits = 0_u32;
+    let mut count = 0;
     for (at, byte) in text.iter().enumerate() {
         let is_escaped = at > 0 && text[at - 1] == b'\\';
         let digit = match byte {
@@ -221,7 +223,8 @@ mod tests {
     #[test]
     fn the_end_is_found_in_each_form() {
         let (certificate, key) = certificate(3, 1, IsCa::NoCa);
-        let (pem, der) = (certificate.pem(), certificate.der().to_vec());
+        let pem = certificate.pem();
+        let der = certificate.der().to_vec();
         let utf_16 =
             [0xff, 0xfe].into_iter().chain(pem.bytes().flat_map(|byte| [byte, 0])).collect();
         let texts = [
@@ -247,7 +250,8 @@ mod tests {
     fn what_is_broken_does_not_hide_what_follows() {
         let (good, key) = certificate(3, 1, IsCa::NoCa);
         let good = good.pem();
-        let (head, end) = ("-----BEGIN CERTIFICATE-----", "-----END CERTIFICATE-----");
+        let head = "-----BEGIN CERTIFICATE-----";
+        let end = "-----END CERTIFICATE-----";
         for broken in [
             head.to_owned(),
             format!("{head}\nAAAA\n{end}\n"),
@@ -264,7 +268,8 @@ mod tests {
 
     #[test]
     fn a_certificate_fits_only_its_own_key() {
-        let ((one, key), (_, other)) = (certificate(1, 2, CA), certificate(1, 2, CA));
+        let (one, key) = certificate(1, 2, CA);
+        let (_, other) = certificate(1, 2, CA);
         let [one, key, other] = [one.pem(), key, other].map(|text| PublicKeys::of(text.as_bytes()));
         assert!(one.fits(&key) && !one.fits(&other) && !key.fits(&one));
     }

@@ -23,10 +23,7 @@ impl KeyFile {
     pub fn new(file: PathBuf) -> Self {
         // Follow a symbolic link here. A new key has to replace the file to which the link points,
         // and the link has to stay.
-        let file = match file.exists() {
-            true => file.canonicalize().unwrap_or(file),
-            false => followed(file),
-        };
+        let file = if file.exists() { file.canonicalize().unwrap_or(file) } else { followed(file) };
         let mut next = file.clone().into_os_string();
         next.push(".next");
         Self { file, next: next.into() }
@@ -129,12 +126,13 @@ fn replaceable(file: &Path) -> io::Result<()> {
         found.map(|found| found.stx_mnt_id)
     };
     let (Ok(own), Ok(around)) = (mount(file), mount(folder_of(file))) else { return Ok(()) };
-    match own == around {
-        true => Ok(()),
-        false => Err(io::Error::new(
+    if own == around {
+        Ok(())
+    } else {
+        Err(io::Error::new(
             io::ErrorKind::ResourceBusy,
             "the file itself is a mount point, so it cannot be replaced: mount its folder instead",
-        )),
+        ))
     }
 }
 
@@ -173,7 +171,8 @@ mod tests {
             Store::create(folder.path(), &identity(), kek).unwrap();
             Store::sealed(folder.path()).unwrap()
         };
-        let (old, new) = (store(&first), store(&next));
+        let old = store(&first);
+        let new = store(&next);
         assert!(new.opens_with(&again), "the key that is there is kept");
         assert!(!new.opens_with(&first) && !old.opens_with(&next) && !old.is_locked());
         assert!(old.opens_with(&place.key_for(&old).unwrap()));
@@ -197,7 +196,8 @@ mod tests {
     /// replace the file on that disk, and not the link.
     #[test]
     fn a_key_behind_a_link_stays_where_the_link_leads() {
-        let (folder, elsewhere) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let folder = tempfile::tempdir().unwrap();
+        let elsewhere = tempfile::tempdir().unwrap();
         let [link, real] = [&folder, &elsewhere].map(|folder| folder.path().join("kek"));
         Kek::create(&real).unwrap();
         std::os::unix::fs::symlink(&real, &link).unwrap();

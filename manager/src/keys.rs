@@ -65,7 +65,8 @@ impl Kek {
         let io = |source| KeyError::Io { doing: "open", file: name.clone(), source };
         let handle = File::open(file).map_err(io)?;
         let meta = handle.metadata().map_err(io)?;
-        let (mode, uid) = (meta.mode() & 0o7777, meta.uid());
+        let mode = meta.mode() & 0o7777;
+        let uid = meta.uid();
         if mode & 0o077 != 0 || (uid != 0 && uid != rustix::process::geteuid().as_raw()) {
             return Err(KeyError::Exposed { file: name, mode, uid });
         }

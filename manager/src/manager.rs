@@ -173,7 +173,8 @@ impl Manager {
         at: Timestamp,
         command: Command,
     ) -> Result<AppliedCommand, CommandRefusal> {
-        let (actor, via) = (by.actor().clone(), self.keyring.own().member());
+        let actor = by.actor().clone();
+        let via = self.keyring.own().member();
         let envelope = Envelope { at, actor, via, command };
         // Refuse the command now if the replicated state would refuse it later. This saves a log
         // entry. Also, the audit limits how many refusals of this kind get a line. The state checks
@@ -202,7 +203,8 @@ impl Manager {
         by: &Authorized<A>,
         commands: Vec<Command>,
     ) -> Result<Vec<Command>, CommandRefusal> {
-        let (at, via) = (clock::now(), self.keyring.own().member());
+        let at = clock::now();
+        let via = self.keyring.own().member();
         let envelope = |command| Envelope { at, actor: by.actor().clone(), via, command };
         let envelopes: Vec<Envelope> = commands.into_iter().map(envelope).collect();
         if let Err(refused) = self.replica.read(|state| state.check_together(&envelopes)) {
@@ -274,9 +276,10 @@ impl Manager {
         &self,
         request: &Request<T>,
     ) -> Result<Authorized<A>, Status> {
-        match self.gate.refuses::<A, T>(request) {
-            true => self.authorize_latest(request).await,
-            false => self.authorize(request),
+        if self.gate.refuses::<A, T>(request) {
+            self.authorize_latest(request).await
+        } else {
+            self.authorize(request)
         }
     }
 
@@ -405,7 +408,8 @@ impl Manager {
         by: &Authorized<A>,
         piece: impl Fn(ScopedState<'_>, Option<I>) -> Vec<(I, R)>,
     ) -> Vec<R> {
-        let (mut all, mut last) = (Vec::new(), None);
+        let mut all = Vec::new();
+        let mut last = None;
         loop {
             let next = self.read_scoped(by, |seen| piece(seen, last));
             let Some((id, _)) = next.last() else { return all };
@@ -482,7 +486,8 @@ impl Manager {
     /// Closes the connections whose certificates are no longer trusted, and returns how many were
     /// closed.
     pub(crate) async fn end_strange<A: Action>(&self, _by: &Authorized<A>) -> usize {
-        let (connections, tls) = (self.connections.clone(), self.tls.clone());
+        let connections = self.connections.clone();
+        let tls = self.tls.clone();
         let ended = tokio::task::spawn_blocking(move || connections.strange(&tls).close()).await;
         // If the check has panicked, close all connections. The machines at the other ends may
         // connect again.
@@ -546,11 +551,12 @@ impl Manager {
 
     /// Why this manager cannot serve nodes now; `None` if it can.
     pub(crate) fn without_nodes(&self) -> Option<Status> {
-        match self.is_cut_off() {
-            true => Some(Status::unavailable(
+        if self.is_cut_off() {
+            Some(Status::unavailable(
                 "this manager is cut off from the other managers; connect to another one",
-            )),
-            false => self.without_keys(),
+            ))
+        } else {
+            self.without_keys()
         }
     }
 

@@ -138,7 +138,8 @@ impl ClusterSessions {
         // Others may have applied entries that this manager gets in a moment.
         manager.wait_applied(by, self.newest(), CATCH_UP_TIMEOUT).await;
         let differs = |said: &v1::SessionsReply| {
-            let (index, digest) = (said.state_index, said.state_digest);
+            let index = said.state_index;
+            let digest = said.state_digest;
             digest != 0 && manager.differs(by, StateDigest { index, digest }) == Some(true)
         };
         let all = self.said.iter().filter(|(_, said)| differs(said));
@@ -167,7 +168,8 @@ impl ClusterSessions {
                 |said: &v1::SessionsReply| said.state_digest != 0 && said.state_index < known;
             all.said.iter().filter(|(_, said)| lags(said)).map(|(member, _)| *member).collect()
         };
-        let (begin, mut found) = (Instant::now(), lagging(self));
+        let begin = Instant::now();
+        let mut found = lagging(self);
         while !found.is_empty() && begin.elapsed() < CATCH_UP_TIMEOUT {
             sleep(ASK_INTERVAL).await;
             found = lagging(&Self::gather(manager, BTreeSet::new()).await);
@@ -351,7 +353,9 @@ impl RemoteDelivery {
         let count = others.len();
         let mut watching = JoinSet::new();
         for (member, peer) in others {
-            let (manager, request, tell) = (manager.clone(), request.clone(), tell.clone());
+            let manager = manager.clone();
+            let request = request.clone();
+            let tell = tell.clone();
             watching.spawn(async move {
                 if let Err(why) = listen(&manager, member, &peer, request, &tell).await {
                     tracing::debug!(member, why, "a manager does not tell how far its nodes are");
@@ -378,7 +382,8 @@ impl RemoteDelivery {
     /// Waits for the next report. If a manager has not sent its first report yet, this returns at
     /// `until` at the latest.
     pub(crate) async fn moved(&mut self) {
-        let (until, awaited) = (self.until, self.is_awaited());
+        let until = self.until;
+        let awaited = self.is_awaited();
         tokio::select! {
             moved = self.told.changed() => if moved.is_err() {
                 // No other manager will send another report.

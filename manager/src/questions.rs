@@ -56,7 +56,8 @@ impl NodeQuestions {
         };
         let question = Some(v1::ReadsQuestion { secret, number });
         let part = v1::AssignmentPart { question, ..v1::AssignmentPart::default() };
-        let (mut told, count) = (NodeAnswers::default(), streams.len());
+        let mut told = NodeAnswers::default();
+        let count = streams.len();
         // A node whose stream is stuck must not hide the answers of the others.
         let asked = join_all(streams.iter().map(|stream| stream.send(Ok(part.clone()))));
         let heard = async {

@@ -25,9 +25,10 @@ pub(crate) fn counted(reads: &v1::SecretReads, pattern: ReadPattern) -> v1::Secr
 /// Why processes may have versions that the holders do not name. `None` if they cannot.
 pub(crate) fn doubt(reads: &v1::SecretReads) -> Option<String> {
     let Some(holder) = reads.holders.iter().find(|holder| holder.version == 0) else {
-        let why = match reads.shown.is_empty() && reads.version != 0 {
-            true => "its node is too old to find all processes",
-            false => "its node could not look at all processes",
+        let why = if reads.shown.is_empty() && reads.version != 0 {
+            "its node is too old to find all processes"
+        } else {
+            "its node could not look at all processes"
         };
         return (!reads.checked).then(|| why.to_owned());
     };

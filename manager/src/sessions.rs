@@ -97,10 +97,7 @@ impl Session {
     /// change. If every change that concerns the node was handled, nothing up to `latest` is left to be
     /// sent. So most changes touch no session, however many nodes there are.
     fn covered(&self, latest: Revision) -> Revision {
-        match self.done == self.wanted {
-            true => self.covered.max(latest),
-            false => self.covered,
-        }
+        if self.done == self.wanted { self.covered.max(latest) } else { self.covered }
     }
 
     /// Moves the assignments that the node has reported from `waiting` to `delivered`.
@@ -113,9 +110,10 @@ impl Session {
     }
 
     fn revision(&self, latest: Revision) -> Revision {
-        match self.reported >= self.sent {
-            true => self.covered(latest).max(self.reported),
-            false => self.reported,
+        if self.reported >= self.sent {
+            self.covered(latest).max(self.reported)
+        } else {
+            self.reported
         }
     }
 }
@@ -177,7 +175,9 @@ impl ShownSecrets {
 
 impl Default for NodeSessions {
     fn default() -> Self {
-        let (since, table, changed) = (Instant::now(), Mutex::default(), watch::channel(0).0);
+        let since = Instant::now();
+        let table = Mutex::default();
+        let changed = watch::channel(0).0;
         Self { shared: Arc::new(SharedSessions { since, table, changed }) }
     }
 }

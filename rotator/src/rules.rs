@@ -193,7 +193,8 @@ mod tests {
         assert_eq!(due("db", None, Some(&known), 9), [end(false), DueStep::Make]);
         known.now = true;
         assert_eq!(due("db", None, Some(&known), 9), [end(true), DueStep::Make]);
-        (known.asked_at, known.now) = (0, false);
+        known.asked_at = 0;
+        known.now = false;
         known.credentials[0].ended_at = 8;
         assert_eq!(due("db", None, Some(&known), 9), []);
         known.restored = true;

@@ -92,7 +92,8 @@ async fn answer_by<S: Server>(verb: Verb, question: &[u8]) -> Result<Vec<u8>, Fa
 fn read<A: DeserializeOwned>(question: &[u8]) -> Result<A, Failure> {
     // The text of the library's error can quote a value.
     serde_json::from_slice(question).map_err(|error| {
-        let (line, column) = (error.line(), error.column());
+        let line = error.line();
+        let column = error.column();
         Failure(format!("the question is not what the contract says, line {line}, column {column}"))
     })
 }

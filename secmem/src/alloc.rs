@@ -87,7 +87,8 @@ unsafe fn wipe_large(block: *mut u8, len: usize) {
                 break;
             }
             for run in resident[..pages].chunk_by(|a, b| a & 1 == b & 1) {
-                let (run_start, run_len) = (block.add(at), run.len() * page);
+                let run_start = block.add(at);
+                let run_len = run.len() * page;
                 let dropped = run[0] & 1 == 0
                     && libc::madvise(run_start.cast(), run_len, libc::MADV_DONTNEED) == 0;
                 if !dropped {

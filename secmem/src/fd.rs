@@ -247,7 +247,8 @@ fn unmounted_file() -> Result<OwnedFd, SecretFdError> {
     let make = || {
         let context = rustix::mount::fsopen("ramfs", FsOpenFlags::FSOPEN_CLOEXEC)?;
         rustix::mount::fsconfig_create(&context)?;
-        let (flags, attributes) = (FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::empty());
+        let flags = FsMountFlags::FSMOUNT_CLOEXEC;
+        let attributes = MountAttrFlags::empty();
         let root = rustix::mount::fsmount(&context, flags, attributes)?;
         let flags = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
         let file = rustix::fs::openat(&root, "key", flags, Mode::RUSR | Mode::WUSR)?;
@@ -276,7 +277,8 @@ mod tests {
 
     #[test]
     fn every_map_of_one_descriptor_shows_one_random_key() {
-        let (one, other) = (SecretFd::create().unwrap(), SecretFd::create().unwrap());
+        let one = SecretFd::create().unwrap();
+        let other = SecretFd::create().unwrap();
         assert!(one.map().unwrap() == one.map().unwrap());
         assert!(one.map().unwrap() != other.map().unwrap());
         assert_ne!(one.map().unwrap().expose(), &[0; 32]);

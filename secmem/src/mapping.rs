@@ -172,11 +172,10 @@ impl Pages {
 
     fn lock(&self) -> Result<(), LockError> {
         // SAFETY: the range is exactly this mapping's data.
-        match unsafe { memsec::mlock(self.data.as_ptr(), self.capacity) } {
-            true => Ok(()),
-            false => {
-                Err(LockError::Lock { len: self.capacity, source: io::Error::last_os_error() })
-            }
+        if unsafe { memsec::mlock(self.data.as_ptr(), self.capacity) } {
+            Ok(())
+        } else {
+            Err(LockError::Lock { len: self.capacity, source: io::Error::last_os_error() })
         }
     }
 
@@ -235,7 +234,8 @@ mod tests {
     #[test]
     fn guard_pages_stand_on_both_sides() {
         let mapping = LockedMapping::new(32, Guards::Both).unwrap();
-        let (start, end) = (mapping.data().as_ptr() as usize, mapping.capacity());
+        let start = mapping.data().as_ptr() as usize;
+        let end = mapping.capacity();
         for beyond in [start - 1, start + end] {
             let flags = smaps_flags(beyond);
             let open = flags.iter().any(|f| f == "rd" || f == "wr");

@@ -70,10 +70,7 @@ impl ManagerPaths {
 fn all_vote(managers: &[Cluster]) {
     wait::until("all managers to vote", || {
         let roles = managers[0].ok(["manager", "ls", "--format", "{{.Role}}"]);
-        match roles == "Voter\n".repeat(managers.len()) {
-            true => Ok(()),
-            false => Err(roles),
-        }
+        if roles == "Voter\n".repeat(managers.len()) { Ok(()) } else { Err(roles) }
     });
 }
 
@@ -113,7 +110,8 @@ impl Cluster {
 
     fn found(ground: Arc<Ground>, place: ManagerPaths, args: &[String]) -> Self {
         let ManagerPaths { address, listen, on, env } = place;
-        let (socket, data) = (ground.folder().join("m.sock"), ground.folder().join("m"));
+        let socket = ground.folder().join("m.sock");
+        let data = ground.folder().join("m");
         let mut command = manager_command(&on, &data, (listen, address), &socket);
         command.arg("--init").args(args).envs(env.iter().cloned());
         let mut manager = Daemon::start(&ground, "manager", command);
@@ -189,8 +187,8 @@ impl Cluster {
     fn join_at(&self, place: ManagerPaths) -> Self {
         let number = MANAGERS.fetch_add(1, Ordering::Relaxed);
         let folder = self.ground.folder();
-        let (socket, data) =
-            (folder.join(format!("m{number}.sock")), folder.join(format!("m{number}")));
+        let socket = folder.join(format!("m{number}.sock"));
+        let data = folder.join(format!("m{number}"));
         let token = folder.join(format!("m{number}.token"));
         fs::write(&token, self.ok(["cluster", "join-token", "-q", "manager"])).expect("our folder");
         let ManagerPaths { address, listen, on, env } = place;
@@ -199,7 +197,8 @@ impl Cluster {
         command.args(&self.args).envs(env.iter().cloned());
         let mut manager = Daemon::start(&self.ground, "manager", command);
         manager.wait_for_word("ready");
-        let (args, ground) = (self.args.clone(), self.ground.clone());
+        let args = self.args.clone();
+        let ground = self.ground.clone();
         Self { manager, address, listen, socket, data, args, env, on, days: 0, ground }
     }
 
@@ -243,7 +242,8 @@ impl Cluster {
     /// Changes the address for later starts. After the next start, nodes and managers that know
     /// only the old address do not find this manager.
     pub fn set_address(&mut self, address: SocketAddr) {
-        (self.listen, self.address) = (address, address);
+        self.listen = address;
+        self.address = address;
     }
 
     /// Sets the manager's clock to this many days after today, for later starts.

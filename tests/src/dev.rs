@@ -47,7 +47,8 @@ impl Traces {
         let folder = node_socket.parent().expect("it is in the dev's folder").to_owned();
         let number = folder.file_name().expect("it has a name").to_string_lossy();
         let cgroup = cgroup_root().join(format!("keyhole-dev-{number}"));
-        let (inodes, pids) = ([inode(&folder), inode(&cgroup)], processes(&cgroup));
+        let inodes = [inode(&folder), inode(&cgroup)];
+        let pids = processes(&cgroup);
         Self { folder, cgroup, mount: mount.to_owned(), inodes, pids }
     }
 

@@ -55,7 +55,9 @@ impl FaultKind {
     /// [`Fault::at`]). Writes, resizes and syncs are left out if the name of the file begins with
     /// one of `files`.
     pub fn apart_from(self, files: &[&str], trace: &[Operation]) -> Vec<u64> {
-        let (mut these, mut found, mut at) = (BTreeSet::new(), Vec::new(), 0);
+        let mut these = BTreeSet::new();
+        let mut found = Vec::new();
+        let mut at = 0;
         for operation in trace {
             let made = operation.paths().0;
             let name = made.file_name().unwrap_or_default().to_string_lossy();
@@ -139,7 +141,8 @@ impl WatchedFolder {
     /// `ground`.
     pub fn new(shim: &Shim, ground: &Ground, folder: &Path) -> Self {
         let at = |name| ground.folder().join(name);
-        let (trace, count) = (at("trace"), at("count"));
+        let trace = at("trace");
+        let count = at("count");
         fs::write(&trace, "").expect("the ground is ours");
         fs::write(&count, [0; 24]).expect("the ground is ours");
         Self { folder: folder.to_owned(), library: shim.library(), trace, count }
@@ -259,7 +262,8 @@ impl Change {
         match self {
             Self::Resize(length) => resize(bytes, *length as usize),
             Self::Write(at, data) => {
-                let (at, end) = (*at as usize, *at as usize + data.len());
+                let end = *at as usize + data.len();
+                let at = *at as usize;
                 resize(bytes, bytes.len().max(end));
                 bytes[at..end].copy_from_slice(data);
             }

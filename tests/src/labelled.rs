@@ -50,7 +50,8 @@ pub fn read(bytes: &[u8]) -> Result<Label, String> {
         return Ok(label);
     }
     let same = bytes.iter().zip(&expected).take_while(|(a, b)| a == b).count();
-    let (got, wanted) = (bytes.len(), expected.len());
+    let got = bytes.len();
+    let wanted = expected.len();
     Err(format!(
         "begins as {label:?}, but is {got} bytes instead of {wanted}, other from byte {same}"
     ))

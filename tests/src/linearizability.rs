@@ -117,15 +117,16 @@ pub fn check(history: &[Operation]) -> Result<(), String> {
         deepest: 0,
         stuck: Vec::new(),
     };
-    match search.from(&Model::default(), 0) {
-        true => Ok(()),
-        false => Err(format!(
+    if search.from(&Model::default(), 0) {
+        Ok(())
+    } else {
+        Err(format!(
             "no order explains these {} operations; the longest one that does explains {}, and none of these may come \
-             next: {:?}",
+         next: {:?}",
             history.len(),
             search.deepest,
             search.stuck
-        )),
+        ))
     }
 }
 

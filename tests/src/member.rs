@@ -243,7 +243,8 @@ fn collect(
         }
         for grant in task.grants {
             let key = grant.value.context("a grant without a value")?;
-            let (secret, version) = (key.secret, key.version);
+            let secret = key.secret;
+            let version = key.version;
             let bytes = values.get(&(secret, version)).context("a grant whose value is missing")?;
             ensure!(bytes.len() == grant.size as usize, "{}: size {}", grant.target, grant.size);
             let file = AssignedFile { name: grant.name, version, bytes: bytes.clone() };

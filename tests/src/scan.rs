@@ -95,7 +95,8 @@ pub fn memory(pid: i32, needles: &[Needle]) -> MemoryScan {
         let (range, _) = line.split_once(' ').expect("a line of maps");
         let (start, end) = range.split_once('-').expect("a range");
         let bound = |text| u64::from_str_radix(text, 16).expect("hexadecimal");
-        let (start, end) = (bound(start), bound(end));
+        let start = bound(start);
+        let end = bound(end);
         let name = line.split_whitespace().nth(5).unwrap_or("anonymous");
         let mut at = start;
         while at < end {

@@ -113,7 +113,8 @@ impl Systemd {
 
     /// Connects two machines, which get the addresses 10.0.0.1 and 10.0.0.2.
     pub fn connect(&self, other: &Self) {
-        let (one, two) = (self.first, other.first);
+        let one = self.first;
+        let two = other.first;
         let link = format!("ip link add eth0 netns {one} type veth peer name eth0 netns {two}");
         let mut command = Command::new("sh");
         command.args(["-c", &link]);

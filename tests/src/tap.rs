@@ -73,7 +73,8 @@ impl Tap {
     /// From now on, forwards each new connection to `target`.
     pub fn pass_to(&self, target: SocketAddr) {
         let listener = self.listener.try_clone().expect("a descriptor is left");
-        let (count, way) = (Arc::clone(&self.bytes), self.way);
+        let count = Arc::clone(&self.bytes);
+        let way = self.way;
         thread::spawn(move || {
             for near in listener.incoming().flatten() {
                 let count = Arc::clone(&count);

@@ -130,9 +130,10 @@ fn the_last_lines_before_a_clean_stop_are_noted() {
         assert!(found.contains("cut off: the files end at line "), "{found}");
         managers[of].resume();
         wait::until("it to say so", || {
-            match lines(managers[of].data()).iter().any(|line| !line["missing"].is_null()) {
-                true => Ok(()),
-                false => Err(managers[of].manager().log()),
+            if lines(managers[of].data()).iter().any(|line| !line["missing"].is_null()) {
+                Ok(())
+            } else {
+                Err(managers[of].manager().log())
             }
         });
     }
@@ -172,9 +173,10 @@ fn what_is_done_to_the_files_of_any_manager_is_found_and_named() {
         for part in wanted {
             assert!(found.contains(part), "{part:?} in {found}");
         }
-        match offline {
-            true => drop(problem(by, &copy, &["--offline"])),
-            false => assert_eq!(verify(by, &copy, &["--offline"]).code, 0),
+        if offline {
+            drop(problem(by, &copy, &["--offline"]))
+        } else {
+            assert_eq!(verify(by, &copy, &["--offline"]).code, 0)
         }
     };
     let second = "audit-000002.jsonl";
@@ -338,7 +340,8 @@ struct HangingDisk {
 
 impl HangingDisk {
     fn mount(ground: &Ground, name: &str) -> Self {
-        let (image, at) = (ground.folder().join("disk.img"), ground.folder().join(name));
+        let image = ground.folder().join("disk.img");
+        let at = ground.folder().join(name);
         fs::create_dir_all(&at).unwrap();
         fs::File::create(&image).unwrap().set_len(16 << 20).unwrap();
         run_ok(Command::new("mkfs.ext4").arg("-q").arg(&image));

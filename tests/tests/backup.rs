@@ -62,7 +62,8 @@ fn a_node_of_a_newer_ca_does_not_follow_what_is_restored_from_before_it() {
     cluster.ok(["service", "create", "web", "--secret", "pw"]);
     let node = cluster.node();
     let task = node.task("web");
-    let (phrase, file) = (passphrase(&cluster), cluster.ground().folder().join("backup.age"));
+    let phrase = passphrase(&cluster);
+    let file = cluster.ground().folder().join("backup.age");
     cluster.ok(["cluster", "backup", "--passphrase-file", text(&phrase), text(&file)]);
     let outdated = |of: &Cluster| of.ok(["cluster", "status", "-f", "{{.BackupOfFormerCA}}"]);
     assert_eq!(outdated(&cluster), "false\n");
@@ -77,9 +78,10 @@ fn a_node_of_a_newer_ca_does_not_follow_what_is_restored_from_before_it() {
     cluster.resume();
     wait::until("the node to say what is wrong", || {
         let status = node.keyhole(["node", "status", "--format", "{{.Trouble}}"]);
-        match status.stdout.contains("not signed by this cluster's CA") {
-            true => Ok(()),
-            false => Err(status.stdout + &status.stderr),
+        if status.stdout.contains("not signed by this cluster's CA") {
+            Ok(())
+        } else {
+            Err(status.stdout + &status.stderr)
         }
     });
     assert_eq!(task.text(node.path("pw")).as_deref(), Ok("first"), "its tasks read on");
@@ -151,7 +153,8 @@ fn a_cluster_is_restored_and_its_nodes_follow_by_themselves() {
     let stranger = block_on(Member::join(first.address(), &first.node_token(), "stranger"));
     let stranger = stranger.expect("it joins");
     connected(first, 1);
-    let (old_worker, phrase) = (first.node_token(), passphrase(first));
+    let old_worker = first.node_token();
+    let phrase = passphrase(first);
     let file = first.ground().folder().join("backup.age");
     let said =
         managers[1].ok(["cluster", "backup", "--passphrase-file", text(&phrase), text(&file)]);
@@ -160,9 +163,11 @@ fn a_cluster_is_restored_and_its_nodes_follow_by_themselves() {
     // This task is newer than the backup. It keeps its files too.
     let later = node.task("web");
 
-    let (stop, paths) = (AtomicBool::new(false), [node.path("pw"), node.path("old")]);
+    let stop = AtomicBool::new(false);
+    let paths = [node.path("pw"), node.path("old")];
     let said = std::thread::scope(|scope| {
-        let (stopping, read) = (&stop, paths.clone());
+        let stopping = &stop;
+        let read = paths.clone();
         let reader = scope.spawn(move || {
             while !stopping.load(Ordering::Relaxed) {
                 assert_eq!(
@@ -174,7 +179,8 @@ fn a_cluster_is_restored_and_its_nodes_follow_by_themselves() {
             }
             task
         });
-        let (stopping, read) = (&stop, paths.clone());
+        let stopping = &stop;
+        let read = paths.clone();
         let younger = scope.spawn(move || {
             while !stopping.load(Ordering::Relaxed) {
                 assert!(["second", "third"].contains(&later.text(&read[0]).unwrap().as_str()));
@@ -251,7 +257,8 @@ fn everything_that_is_shown_is_the_same_after_a_restore() {
     cluster.ok(["service", "create", "web", "--secret", "source=pw,target=t,uid=7,version=1"]);
     let mut node = cluster.node();
     let task = node.task("web");
-    let (file, phrase) = (cluster.ground().folder().join("b.age"), passphrase(&cluster));
+    let file = cluster.ground().folder().join("b.age");
+    let phrase = passphrase(&cluster);
     cluster.ok(["cluster", "backup", "--passphrase-file", text(&phrase), text(&file)]);
     let before = facts(&cluster);
     cluster.stop(Signal::KILL);
@@ -289,7 +296,8 @@ fn nodes_leave_the_former_ca_with_their_next_renewal() {
     let mut cluster = Cluster::start_with(ground, &[]);
     cluster.ok(["cluster", "update", "--cert-expiry", "10s"]);
     let node = cluster.node();
-    let (file, phrase) = (cluster.ground().folder().join("b.age"), passphrase(&cluster));
+    let file = cluster.ground().folder().join("b.age");
+    let phrase = passphrase(&cluster);
     cluster.ok(["cluster", "backup", "--passphrase-file", text(&phrase), text(&file)]);
     let former = roots(&node);
     cluster.stop(Signal::KILL);
@@ -392,17 +400,16 @@ fn a_backup_can_be_checked_beside_its_cluster() {
     cluster.ok_with(["secret", "create", "pw", "-"], CANARY);
     cluster.ok_with(["secret", "create", "other", "-"], CANARY);
     cluster.ok(["service", "create", "web", "--secret", "pw"]);
-    let (file, phrase) = (cluster.ground().folder().join("b.age"), passphrase(&cluster));
+    let file = cluster.ground().folder().join("b.age");
+    let phrase = passphrase(&cluster);
     cluster.ok(["cluster", "backup", "--passphrase-file", text(&phrase), text(&file)]);
     let from = ["cluster", "restore", "--check", "--from", text(&file)];
     let check = [&from[..], &["--passphrase-file", text(&phrase)]].concat();
     let files = || fs::read_dir(cluster.ground().folder()).unwrap().count();
     let before = files();
     let said = cluster.ok(&check);
-    let (id, at) = (
-        cluster.ok(["cluster", "status", "-f", "{{.ID}}"]),
-        cluster.ok(["cluster", "status", "-f", "{{.LastBackupAt}}"]),
-    );
+    let id = cluster.ok(["cluster", "status", "-f", "{{.ID}}"]);
+    let at = cluster.ok(["cluster", "status", "-f", "{{.LastBackupAt}}"]);
     let found = format!(
         "can be restored: cluster {} as of {}, 2 secrets, 1 services, 0 nodes\n",
         id.trim(),
@@ -431,10 +438,12 @@ fn a_backup_can_be_checked_beside_its_cluster() {
 #[test]
 fn a_restored_manager_does_not_start_beside_its_cluster() {
     let mut managers = Cluster::of(2);
-    let (file, phrase) = (managers[0].ground().folder().join("b.age"), passphrase(&managers[0]));
+    let file = managers[0].ground().folder().join("b.age");
+    let phrase = passphrase(&managers[0]);
     managers[0].ok(["cluster", "backup", "--passphrase-file", text(&phrase), text(&file)]);
     let (first, restored) = managers.split_at_mut(1);
-    let (first, restored) = (&mut first[0], &mut restored[0]);
+    let first = &mut first[0];
+    let restored = &mut restored[0];
     restored.stop(Signal::KILL);
     fs::remove_dir_all(restored.data()).expect("our folder");
     let data = restored.data().to_owned();
@@ -488,8 +497,9 @@ fn a_damaged_backup_is_refused_and_leaves_nothing() {
     cluster.ok_with(["secret", "create", "pw", "-"], &[7; 200_000]);
     let (key, recipient, _) = identity(&cluster, "identity");
     let folder = cluster.ground().folder();
-    let (file, damaged, data) =
-        (folder.join("b.age"), folder.join("d.age"), folder.join("restored"));
+    let file = folder.join("b.age");
+    let damaged = folder.join("d.age");
+    let data = folder.join("restored");
     cluster.ok(["cluster", "backup", "--recipient", &recipient, text(&file)]);
     let whole = fs::read(&file).unwrap();
     let args = [
@@ -542,7 +552,8 @@ fn a_backup_waits_for_its_reader() {
     backup.stdout.take().unwrap().read_to_end(&mut bytes).unwrap();
     assert!(backup.wait().unwrap().success(), "{} bytes", bytes.len());
     let folder = cluster.ground().folder();
-    let (file, data) = (folder.join("b.age"), folder.join("restored"));
+    let file = folder.join("b.age");
+    let data = folder.join("restored");
     fs::write(&file, bytes).unwrap();
     let from = ["cluster", "restore", "--from", text(&file), "--identity-file", text(&key)];
     cluster.ok(from.iter().chain(&["--data-dir", text(&data)]));
@@ -555,7 +566,8 @@ fn a_restore_that_the_audit_cannot_tell_of_makes_nothing() {
     let cluster = Cluster::start();
     let (key, recipient, _) = identity(&cluster, "identity");
     let folder = cluster.ground().folder();
-    let (file, data) = (folder.join("b.age"), folder.join("restored"));
+    let file = folder.join("b.age");
+    let data = folder.join("restored");
     cluster.ok(["cluster", "backup", "--recipient", &recipient, text(&file)]);
     fs::create_dir(&data).unwrap();
     let disk = cluster.ground().small_disk("restored/audit", 1);
@@ -601,7 +613,8 @@ fn one_of_three_managers_goes_on_alone_by_force() {
     // While the other two managers still run, `--force-new-cluster` is refused, because the cluster
     // still works.
     managers[2].stop(Signal::TERM);
-    let (address, socket) = (managers[2].address().to_string(), managers[2].socket().to_owned());
+    let address = managers[2].address().to_string();
+    let socket = managers[2].socket().to_owned();
     let data = managers[2].data().to_owned();
     let run = ["manager", "run", "--force-new-cluster", "--listen", &address];
     let folders = ["--socket", text(&socket), "--data-dir", text(&data)];
@@ -643,9 +656,10 @@ fn one_of_three_managers_goes_on_alone_by_force() {
     }
     wait::until("the node to say what is wrong", || {
         let status = node.keyhole(["node", "status", "--format", "{{.Trouble}}"]);
-        match told.iter().any(|why| status.stdout.contains(why)) {
-            true => Ok(()),
-            false => Err(status.stdout + &status.stderr),
+        if told.iter().any(|why| status.stdout.contains(why)) {
+            Ok(())
+        } else {
+            Err(status.stdout + &status.stderr)
         }
     });
     assert_eq!(task.text(node.path("pw")).as_deref(), Ok("third"));

@@ -51,7 +51,8 @@ fn a_backup_opens_with_the_passphrase_however_its_file_was_saved() {
     let cluster = Cluster::start();
     cluster.ok_with(["secret", "create", "pw", "-"], b"value");
     let ground = cluster.ground();
-    let (typed, backup) = (written(ground, "typed", PHRASE), ground.folder().join("b.age"));
+    let typed = written(ground, "typed", PHRASE);
+    let backup = ground.folder().join("b.age");
     let make = |file: &Path| {
         ["cluster", "backup", "--overwrite", "--passphrase-file", text(file), text(&backup)]
             .map(str::to_owned)
@@ -139,7 +140,8 @@ fn a_manager_grows_by_less_than_150_mb_during_a_backup() {
     fs::write(format!("/proc/{process}/clear_refs"), "5").expect("root may");
     let before = memory(process, "VmRSS:");
     let ground = cluster.ground();
-    let (phrase, backup) = (written(ground, "phrase", PHRASE), ground.folder().join("b.age"));
+    let phrase = written(ground, "phrase", PHRASE);
+    let backup = ground.folder().join("b.age");
     cluster.ok(["cluster", "backup", "--passphrase-file", text(&phrase), text(&backup)]);
     let grown = memory(process, "VmHWM:") - before;
     assert!(grown < 150_000_000, "by {grown} bytes");
@@ -155,8 +157,10 @@ const CLASSIC: [&str; 2] = [
 fn a_backup_opens_with_the_identity_of_its_recipient_of_either_kind() {
     let cluster = Cluster::start();
     cluster.ok_with(["secret", "create", "pw", "-"], b"value");
-    let (ground, key) = (cluster.ground(), age::pq::Identity::generate());
-    let (identity, recipient) = (key.to_string(), key.to_public().to_string());
+    let ground = cluster.ground();
+    let key = age::pq::Identity::generate();
+    let identity = key.to_string();
+    let recipient = key.to_public().to_string();
     assert!(recipient.starts_with("age1pq"));
     let backup = ground.folder().join("b.age");
     let make = |recipients: [&str; 2]| {

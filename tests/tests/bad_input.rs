@@ -125,7 +125,8 @@ fn garbage_and_half_open_connections() {
     let mut open = Vec::new();
     for door in Door::all(&scene.machine) {
         for bytes in garbage() {
-            let (mut left, mut held) = (door.knock(), door.knock());
+            let mut left = door.knock();
+            let mut held = door.knock();
             // Ignore errors: the daemon may close the connection before everything is written.
             let _ = left.write_all(&bytes);
             let _ = held.write_all(&bytes);
@@ -199,7 +200,8 @@ fn messages_of_five_megabytes() {
     let huge = "x".repeat(5 << 20);
     let bytes: Vec<u8> = huge.clone().into();
     let machine = &scene.machine;
-    let (address, token) = (machine.cluster.address(), machine.cluster.node_token());
+    let address = machine.cluster.address();
+    let token = machine.cluster.node_token();
     runtime().block_on(async {
         let mut operator = OperatorClient::new(local(machine.cluster.socket()).await);
         let value = v1::SealedInput { enc: vec![7; 32].into(), ciphertext: bytes.into() };
@@ -263,8 +265,10 @@ fn requests_of_a_newer_format() {
 
 #[test]
 fn certificates_of_others_and_rights_that_a_node_has_not() {
-    let (ours, theirs) = (Cluster::start(), Cluster::start());
-    let (token, other_token) = (ours.node_token(), theirs.node_token());
+    let ours = Cluster::start();
+    let theirs = Cluster::start();
+    let token = ours.node_token();
+    let other_token = theirs.node_token();
     let address = ours.address().to_string();
     runtime().block_on(async {
         let member = Member::join(ours.address(), &token, "ours").await.unwrap();
@@ -393,7 +397,8 @@ fn a_full_or_read_only_disk_under_a_node() {
     disk.make_read_only();
     let mut command = plain_command();
     let address = scene.machine.cluster.address().to_string();
-    let (token, new) = (ground.folder().join("token"), disk.at().join("new"));
+    let token = ground.folder().join("token");
+    let new = disk.at().join("new");
     std::fs::write(&token, scene.machine.cluster.node_token()).unwrap();
     command.args(["node", "run", "--join", &address, "--token-file"]).arg(&token);
     command.arg("--data-dir").arg(&new).arg("--mount").arg(ground.folder().join("mount"));

@@ -59,7 +59,8 @@ fn a_new_ca_takes_over_under_tasks_that_read() {
     let mut managers = three_managers();
     let nodes = [managers[0].node(), managers[1].node()];
     let tasks = nodes.each_ref().map(|node| node.task("web"));
-    let (before, token) = (managers[0].ok(["cluster", "ca"]), managers[0].node_token());
+    let before = managers[0].ok(["cluster", "ca"]);
+    let token = managers[0].node_token();
     assert!(before.starts_with("-----BEGIN CERTIFICATE-----\n"), "{before}");
     let former = roots(&nodes[0]);
     while_they_read(tasks.into_iter().zip(&nodes), || {
@@ -89,7 +90,8 @@ fn while_they_read<'a>(tasks: impl Iterator<Item = (Probe, &'a Node)>, work: imp
     let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
         let read = |(task, node): (Probe, &'a Node)| {
-            let (path, stop) = (node.path("pw"), &stop);
+            let path = node.path("pw");
+            let stop = &stop;
             scope.spawn(move || {
                 while !stop.load(Ordering::Relaxed) {
                     assert_eq!(task.text(&path).as_deref(), Ok("v"));
@@ -180,9 +182,10 @@ fn a_root_ca_that_ends_soon_is_replaced_by_the_leader() {
         ["ca.pem", "ca.key"].map(|name| managers[0].ground().folder().join(name));
     // The CA expires soon, but just late enough for the managers to accept it.
     let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970").as_secs();
-    let (until, pair) =
-        (now + EXPIRED_CERTIFICATE_TIMEOUT.as_secs() + 10 + 6, rcgen::KeyPair::generate());
-    let (id, pair) = (managers[0].ok(["cluster", "status", "-f", "{{.ID}}"]), pair.expect("a key"));
+    let until = now + EXPIRED_CERTIFICATE_TIMEOUT.as_secs() + 10 + 6;
+    let pair = rcgen::KeyPair::generate();
+    let id = managers[0].ok(["cluster", "status", "-f", "{{.ID}}"]);
+    let pair = pair.expect("a key");
     let params = ca_params(&id.trim().parse().expect("its id"), now - 60, until);
     let root = params.expect("a root's").self_signed(&pair).expect("a certificate");
     fs::write(&certificate, root.pem()).expect("our file");
@@ -194,7 +197,8 @@ fn a_root_ca_that_ends_soon_is_replaced_by_the_leader() {
         assert_eq!(managers[1].ok(bring), "root CA 1\n");
         // The leader replaces the CA when the clock has demanded this for an hour. A manager that
         // becomes the leader meanwhile may have missed some of these hours, and needs more of them.
-        let (mut hours, mut last) = (0, Instant::now());
+        let mut hours = 0;
+        let mut last = Instant::now();
         wait::until_within(Duration::from_secs(60), "a root CA of the cluster's own", || {
             if (hours < 3 || last.elapsed() > Duration::from_secs(5))
                 && managers[2].keyhole_with(["secret", "rotate", "pw", "-"], b"v").code == 0
@@ -219,7 +223,8 @@ fn a_root_ca_that_ends_soon_is_replaced_by_the_leader() {
 #[test]
 fn a_node_that_was_off_comes_back_by_the_former_ca() {
     let mut managers = three_managers();
-    let (mut off, stays) = (managers[0].node(), managers[0].node());
+    let mut off = managers[0].node();
+    let stays = managers[0].node();
     let task = stays.task("web");
     off.stop(Signal::TERM);
     managers[2].stop(Signal::TERM);
@@ -343,7 +348,8 @@ fn a_connection_ends_when_the_ca_of_its_certificate_is_forgotten() {
     let mut managers = three_managers();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     runtime.expect("a runtime").block_on(async {
-        let (address, token) = (managers[0].address(), managers[0].node_token());
+        let address = managers[0].address();
+        let token = managers[0].node_token();
         let member = Member::join(address, &token, "late").await.expect("it joins");
         let tls = LiveTls::new(Some(member.identity()), member.roots()).expect("it fits");
         let (channel, _) = connect(&address.to_string(), &tls).await.expect("it is let in");

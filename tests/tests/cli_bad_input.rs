@@ -372,7 +372,9 @@ fn traces() -> Vec<String> {
 fn a_certificate_that_is_no_operators_is_named() {
     let cluster = cluster();
     let path = |name: &str| cluster.ground().folder().join(name).display().to_string();
-    let (bundle, ca, key) = (path("ann.toml"), path("ca.pem"), path("key.pem"));
+    let bundle = path("ann.toml");
+    let ca = path("ca.pem");
+    let key = path("key.pem");
     cluster.ok(["operator", "create", "--role", "admin", "--out", &bundle, "ann"]);
     let bundle: toml::Table = std::fs::read_to_string(&bundle).unwrap().parse().unwrap();
     std::fs::write(&ca, bundle["ca"].as_str().unwrap()).unwrap();
@@ -389,14 +391,19 @@ fn no_error_and_no_log_shows_any_of_a_damaged_key() {
     let cluster = cluster();
     let folder = cluster.ground().folder();
     let path = |name: &str| folder.join(name).display().to_string();
-    let (bundle, key, toml) = (path("ann.toml"), path("damaged"), path("damaged.toml"));
+    let bundle = path("ann.toml");
+    let key = path("damaged");
+    let toml = path("damaged.toml");
     cluster.ok(["operator", "create", "--role", "admin", "--out", &bundle, "ann"]);
     let mut bundle: toml::Table = std::fs::read_to_string(&bundle).unwrap().parse().unwrap();
-    let (ca, backup, data) = (path("ca.pem"), path("b.age"), path("new"));
+    let ca = path("ca.pem");
+    let backup = path("b.age");
+    let data = path("new");
     std::fs::write(&ca, bundle["ca"].as_str().unwrap()).unwrap();
     let age = age::pq::Identity::generate().to_public().to_string();
     cluster.ok(["cluster", "backup", "--recipient", &age, &backup]);
-    let (port, contexts) = (format!("tcp://{}", cluster.address()), path("contexts"));
+    let port = format!("tcp://{}", cluster.address());
+    let contexts = path("contexts");
     let manager = ["manager", "run", "--data-dir", &data, "--listen", "127.0.0.1:0"];
     let restore = ["cluster", "restore", "--data-dir", &data, "--from", &backup];
     let host = ["--host", &port];
@@ -465,7 +472,9 @@ fn certificates_and_keys_are_read_as_editors_save_them() {
         write_private(&path(name), format!("\u{feff}{text}").as_bytes());
     }
     let host = format!("tcp://{}", cluster.address());
-    let (certificate, key, ca) = (path("certificate"), path("key"), path("ca"));
+    let certificate = path("certificate");
+    let key = path("key");
+    let ca = path("ca");
     let mut command = plain_command();
     command.args(["--host", &host, "--cert", &certificate, "--key", &key, "--ca", &ca]);
     command.args(["secret", "ls", "--format", "{{.Name}}"]);

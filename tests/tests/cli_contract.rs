@@ -77,7 +77,9 @@ fn a_rotation_of_several_is_all_or_none() {
         std::fs::write(&path, value).unwrap();
         format!("{name}={}", path.display())
     };
-    let (a, b, none) = (file("a", "a2"), file("b", "b2"), file("none", "value"));
+    let a = file("a", "a2");
+    let b = file("b", "b2");
+    let none = file("none", "value");
     let refused = cluster.refused(["secret", "rotate", &a, &none, &b]);
     assert!(refused.contains("none not found"), "{refused}");
     let refused = cluster.refused(["secret", "rotate", &a, &file("a", "a3")]);
@@ -110,7 +112,8 @@ fn a_service_goes_back_to_its_spec_before_and_forth_again() {
         let format = format!("{{{{json .{which}}}}}");
         json(&cluster.ok(["service", "inspect", "--format", &format, "web"]))
     };
-    let (new, old) = (spec("Spec"), spec("PreviousSpec"));
+    let new = spec("Spec");
+    let old = spec("PreviousSpec");
     assert_eq!(old["Secrets"][0]["SecretName"], "pw");
     assert_eq!(cluster.ok(["service", "rollback", "web"]), "web\n");
     assert_eq!((spec("Spec"), spec("PreviousSpec")), (old.clone(), new.clone()), "swapped");
@@ -181,7 +184,8 @@ fn a_flag_beats_the_environment_and_that_the_file() {
         }
         run(command, b"").stderr
     };
-    let (ls, flag) = (&["node", "ls"][..], &["node", "ls", "--host", "unix:///by-flag"][..]);
+    let flag = &["node", "ls", "--host", "unix:///by-flag"][..];
+    let ls = &["node", "ls"][..];
     let environment = Some("unix:///by-environment");
     for (typed, variable, config, place) in [
         (flag, environment, true, "unix:///by-flag"),

@@ -38,8 +38,10 @@ fn terminal(shell: &str, environment: &[(&str, &str)]) -> Command {
 fn answered(shell: &str, environment: &[(&str, &str)], question: &str, answer: &str) -> String {
     let mut command = terminal(shell, environment);
     let mut ran = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-    let (mut keys, mut screen) = (ran.stdin.take().unwrap(), ran.stdout.take().unwrap());
-    let (mut shown, mut byte) = (Vec::new(), [0]);
+    let mut keys = ran.stdin.take().unwrap();
+    let mut screen = ran.stdout.take().unwrap();
+    let mut shown = Vec::new();
+    let mut byte = [0];
     while !shown.ends_with(question.as_bytes()) {
         let read = screen.read(&mut byte).unwrap();
         assert_eq!(read, 1, "it ended with {}", String::from_utf8_lossy(&shown));
@@ -137,7 +139,8 @@ fn a_backups_passphrase_is_asked_for_at_a_terminal() {
     assert!(ran.stdout.contains("the two passphrases differ") && !file.exists(), "{ran:?}");
     let ran = at_terminal(&backup, &environment, "one horse\none horse\n");
     assert_eq!(ran.code, 0, "{ran:?}");
-    let (data, file) = (file.with_extension("restored"), file.display().to_string());
+    let data = file.with_extension("restored");
+    let file = file.display().to_string();
     let data = data.display().to_string();
     let restore = ["cluster", "restore", "--from", &file, "--data-dir", &data];
     cluster.ok_with(restore.iter().chain(&["--passphrase-file", "-"]), b"one horse");

@@ -202,7 +202,8 @@ fn application(machine: &Machine, docker: &Docker, name: &str, user: &str, scrip
 /// Rotates certificate and key together. The node tells the application.
 fn rotate_certificate(machine: &Machine, name: &str, to: &str, wait: &str) {
     let [crt, key] = certificate(machine, to);
-    let (crt, key) = (format!("{name}_crt={crt}"), format!("{name}_key={key}"));
+    let crt = format!("{name}_crt={crt}");
+    let key = format!("{name}_key={key}");
     machine.cluster.ok(["secret", "rotate", wait, "--wait-timeout=20s", &crt, &key]);
 }
 

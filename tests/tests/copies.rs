@@ -40,7 +40,9 @@ fn a_copy_of_a_node_takes_nothing_from_its_tasks() {
     };
     managers.iter().for_each(asked);
 
-    let (start, mut reads, mut moved) = (Instant::now(), 0, false);
+    let start = Instant::now();
+    let mut reads = 0;
+    let mut moved = false;
     while start.elapsed() < 2 * LIFE {
         assert_eq!(task.text(node.path("pw")).as_deref(), Ok("v"), "after {:?}", start.elapsed());
         reads += 1;

@@ -14,7 +14,8 @@ use rustix::process::{Pid, Signal, kill_process_group};
 /// mount, and the inodes of the folder and the cgroup.
 fn say_where() -> String {
     let cgroup = cgroup_root().join("keyhole-dev-");
-    let (folder, cgroup) = ("${KEYHOLE_NODE_SOCKET%/*}", cgroup.display());
+    let folder = "${KEYHOLE_NODE_SOCKET%/*}";
+    let cgroup = cgroup.display();
     format!(
         "echo started $KEYHOLE_NODE_SOCKET $KEYHOLE_SECRETS $(stat -c %i {folder} {cgroup}$(basename {folder}))"
     )

@@ -52,7 +52,8 @@ impl Leader {
     /// Makes a new folder for a manager, and gives this manager a valid join token.
     fn case(&self, address: SocketAddr, what: &str) -> Case {
         self.admit();
-        let (to, token) = (self.cluster.address().to_string(), self.token.to_str());
+        let to = self.cluster.address().to_string();
+        let token = self.token.to_str();
         let args = ["--join", &to, "--token-file", token.expect("our paths are UTF-8")];
         Case::new("disk_join", address, what, &args)
     }
@@ -117,10 +118,12 @@ fn one_fails(shim: &Shim, leader: &Leader, fault: Fault, address: SocketAddr) {
     let what = &case.what;
     let watched = WatchedFolder::new(shim, &case.ground, &case.data);
     let (mut joiner, ready) = case.start(watched.environment(Some(fault)));
-    wait::until("the fault", || match watched.has_failed(fault) || joiner.ended().is_some() {
-        true => Ok(()),
+    wait::until("the fault", || {
+        if watched.has_failed(fault) || joiner.ended().is_some() {
+            return Ok(());
+        }
         // The number of operations varies, so this run may end before it reaches the fault.
-        false => leader.is_all_at(&case),
+        leader.is_all_at(&case)
     });
     if fault.kind == FaultKind::Kill {
         joiner.kill();
@@ -156,7 +159,9 @@ fn one_fails(shim: &Shim, leader: &Leader, fault: Fault, address: SocketAddr) {
 }
 
 fn each_fails(kind: FaultKind, some: usize) {
-    let (shim, leader, address) = (Shim::build(), Leader::new(), free_address());
+    let shim = Shim::build();
+    let leader = Leader::new();
+    let address = free_address();
     let count = recorded(&shim, &leader, kind);
     let faults = faults(kind, count, some);
     println!("{} of {count} operations: {kind:?}", faults.len());

@@ -18,7 +18,8 @@ type Found = (Option<String>, usize);
 
 /// What the files contain after each change of the program `node_files`.
 fn states() -> [Found; 6] {
-    let (first, second) = (Some("first:1".to_owned()), Some("second:2".to_owned()));
+    let first = Some("first:1".to_owned());
+    let second = Some("second:2".to_owned());
     [
         (None, 0),
         (first, 0),

@@ -32,7 +32,8 @@ impl Source {
         }
         cluster.ok_with(["secret", "rotate", "b", "-"], &vec![b'y'; 100_000]);
         let key = age::pq::Identity::generate();
-        let (identity, backup) = (ground.folder().join("key"), ground.folder().join("backup.age"));
+        let identity = ground.folder().join("key");
+        let backup = ground.folder().join("backup.age");
         fs::write(&identity, key.to_string().expose_secret()).expect("the ground is ours");
         let recipient = key.to_public().to_string();
         let file = backup.to_str().expect("our paths are UTF-8");
@@ -87,7 +88,8 @@ fn recorded(shim: &Shim, source: &Source, kind: Option<FaultKind>) -> (Case, Wat
 
 #[test]
 fn a_restore_whose_disk_fails_can_be_repeated() {
-    let (shim, source) = (Shim::build(), Source::new());
+    let shim = Shim::build();
+    let source = Source::new();
     for (kind, some) in [(FaultKind::Io, 6), (FaultKind::Full, 4), (FaultKind::Half, 3)] {
         let (_case, watched) = recorded(&shim, &source, Some(kind));
         each(faults_of(kind, &watched, some), |fault, address| {
@@ -104,7 +106,8 @@ fn a_restore_whose_disk_fails_can_be_repeated() {
 
 #[test]
 fn a_restore_whose_power_is_lost_is_whole_or_is_repeated() {
-    let (shim, source) = (Shim::build(), Source::new());
+    let shim = Shim::build();
+    let source = Source::new();
     let (recorded, watched) = recorded(&shim, &source, None);
     let trace = watched.trace();
     each(losses(&trace, 5), |(moment, left), address| {

@@ -41,7 +41,8 @@ fn scene(name: &str, page: &str) -> Vec<(usize, Action)> {
     let name = Path::new(name).with_extension("txt");
     let path = root().join("tests/manual").join(name.file_name().unwrap());
     let scene = format!("\n{}", fs::read_to_string(path).unwrap_or_default());
-    let (mut actions, mut at) = (Vec::new(), 0);
+    let mut actions = Vec::new();
+    let mut at = 0;
     for part in scene.split("\n@").skip(1) {
         let (mark, text) = part.split_once('\n').unwrap();
         at = match mark.trim() {
@@ -71,7 +72,8 @@ fn check(name: &str) {
         }
     }
     actions.sort_by_key(|(line, _)| *line);
-    let (mut machines, mut host) = (Machines::default(), HOST_NAME.to_owned());
+    let mut machines = Machines::default();
+    let mut host = HOST_NAME.to_owned();
     for (line, action) in actions {
         match action {
             Action::Save { file, text } => machines.append(&host, &file, &text),
@@ -96,7 +98,8 @@ fn type_step(machines: &mut Machines, step: &Step, place: &str) {
             return println!("{:5.1} s {host}# {command}", start.elapsed().as_secs_f32());
         }
         if !looks || start.elapsed() > Duration::from_secs(30) {
-            let (logs, expected) = (machines.logs(), output.join("\n"));
+            let logs = machines.logs();
+            let expected = output.join("\n");
             panic!(
                 "{place}: {host}# {command}\n{}{}--- exit code {}; expected:\n{expected}\n--- logs:\n{logs}",
                 ran.stdout, ran.stderr, ran.code

@@ -77,7 +77,8 @@ fn a_manager_that_falls_silent_is_left_within_a_second_and_gone_back_to() {
             continue;
         }
         managers[silent].manager().signal(Signal::STOP);
-        let (started, mut left) = (Instant::now(), Vec::new());
+        let started = Instant::now();
+        let mut left = Vec::new();
         wait::until("its nodes to leave it", || {
             for at in &its {
                 let now = on(*at);
@@ -92,10 +93,11 @@ fn a_manager_that_falls_silent_is_left_within_a_second_and_gone_back_to() {
             if leads { ", when there was a leader again" } else { "" }
         );
         let slowest = left.last().expect("it has some").1;
-        match leads {
+        if leads {
             // Two seconds are for the election of a leader, and one second is for the node itself.
-            true => assert!(slowest < Duration::from_secs(3), "{left:?}"),
-            false => all.extend(left.iter().map(|(_, after)| *after)),
+            assert!(slowest < Duration::from_secs(3), "{left:?}");
+        } else {
+            all.extend(left.iter().map(|(_, after)| *after));
         }
         let other = &managers[(silent + 1) % 3];
         let value = silent.to_string();

@@ -70,7 +70,8 @@ fn a_folder_of_format_1_that_was_killed_during_a_rewrite_is_opened() {
 
 #[test]
 fn a_nodes_identity_of_format_1_is_read_and_a_newer_one_is_refused() {
-    let (file, facts) = (golden("node.identity"), golden("node.txt"));
+    let file = golden("node.identity");
+    let facts = golden("node.txt");
     if is_writing() {
         std::fs::copy(Cluster::start().node().data().join("identity"), &file).unwrap();
     }

@@ -54,7 +54,8 @@ fn what_is_refused_in_the_mount_works_elsewhere() {
     assert_eq!(probe.number(Ask::CopyRange(fd.0, second.0)), Ok(10));
     assert!(probe.open(ground.folder(), libc::O_TMPFILE | libc::O_RDWR).is_ok());
     assert!(probe.number(Ask::GetFlags(fd.0)).is_ok());
-    let (stat, statx) = (probe.stat(at("file")).unwrap(), probe.statx(at("file")).unwrap());
+    let stat = probe.stat(at("file")).unwrap();
+    let statx = probe.statx(at("file")).unwrap();
     assert_eq!((stat.uid, stat.mode), (1000, libc::S_IFREG | 0o600));
     assert_ne!(statx.0 & libc::STATX_BTIME, 0, "an ordinary file has a birth time");
     assert_eq!(probe.bytes(Ask::Readlink(at("link"))), Ok(b"file".to_vec()));
@@ -136,7 +137,8 @@ fn a_node_that_hangs_is_torn_down() {
     let task = machine.web("hunter2");
     let worker = machine.node.worker().expect("it has a worker");
     let Machine { mut node, cluster } = machine;
-    let (mount, cgroup) = (node.mount(), node.ground().cgroup().path().to_owned());
+    let mount = node.mount();
+    let cgroup = node.ground().cgroup().path().to_owned();
     let pids = [node.supervisor().pid(), worker, task.pid()];
     node.supervisor().signal(Signal::STOP);
     kill_process(Pid::from_raw(worker).unwrap(), Signal::STOP).unwrap();

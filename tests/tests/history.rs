@@ -135,7 +135,8 @@ fn refused(input: Input, status: &Status) -> Output {
 
 /// Sends random requests to random managers until the test stops it.
 async fn client(shared: Arc<Shared>, seed: u64) -> History {
-    let (mut choices, mut history) = (Choices(seed), History::new());
+    let mut choices = Choices(seed);
+    let mut history = History::new();
     let mut operators: BTreeMap<usize, Operator> = BTreeMap::new();
     while !shared.stop.load(Ordering::Relaxed) {
         let manager = choices.below(shared.sockets.len());
@@ -340,7 +341,8 @@ fn run(hosts: usize) {
             }
         }
     }
-    let (mut operations, mut lost) = (0, 0);
+    let mut operations = 0;
+    let mut lost = 0;
     for (name, history) in &mut history {
         history.sort_by_key(|operation| operation.called);
         operations += history.len();

@@ -252,7 +252,8 @@ struct Rotated {
 impl Rotation {
     fn start(socket: &Path, board: Arc<Board>) -> Self {
         let ending = Arc::new(AtomicBool::new(false));
-        let (socket, end) = (socket.to_owned(), Arc::clone(&ending));
+        let socket = socket.to_owned();
+        let end = Arc::clone(&ending);
         let thread = std::thread::spawn(move || {
             rustix::process::nice(-STAND_BACK).expect("root may come forward");
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
@@ -273,13 +274,16 @@ type Acknowledged = Mutex<Vec<(u64, keyhole_proto::v1::RevisionRef)>>;
 async fn rotate(socket: &Path, board: &Board, end: &AtomicBool) -> Rotated {
     let operator = Operator::connect(socket).await.expect("the manager runs");
     let acknowledged: Acknowledged = Mutex::new(vec![Default::default(); SECRETS.len()]);
-    let (rotations, deliveries) = (AtomicU64::new(0), AtomicU64::new(0));
+    let rotations = AtomicU64::new(0);
+    let deliveries = AtomicU64::new(0);
     let another = tokio::sync::Notify::new();
     let start = Instant::now();
     // Rotates these four secrets at a fixed rate. Each command rotates all four or none.
     let rotate = |four: [usize; 4]| {
-        let (operator, acknowledged) = (&operator, &acknowledged);
-        let (rotations, another) = (&rotations, &another);
+        let operator = &operator;
+        let acknowledged = &acknowledged;
+        let rotations = &rotations;
+        let another = &another;
         async move {
             let mut turn = tokio::time::interval(PACE * SECRETS.len() as u32);
             for sequence in 2.. {

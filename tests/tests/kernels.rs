@@ -43,7 +43,9 @@ fn tasks_read_on_after_a_rotation_a_restart_a_reload_and_each_death_of_the_worke
     let longest = std::thread::scope(|scope| {
         let _stop = StopAtEnd(&stop);
         for (task, reads) in tasks.into_iter().zip(&reads) {
-            let (pw, errors, stop) = (&pw, &errors, &stop);
+            let pw = &pw;
+            let errors = &errors;
+            let stop = &stop;
             scope.spawn(move || {
                 while !stop.load(Ordering::Relaxed) {
                     match task.text(pw) {

@@ -37,7 +37,8 @@ impl Watch {
         let ending = Arc::new(AtomicBool::new(false));
         let end = Arc::clone(&ending);
         let thread = std::thread::spawn(move || {
-            let (mut looks, mut hits) = (0, Vec::new());
+            let mut looks = 0;
+            let mut hits = Vec::new();
             while !end.load(Ordering::Relaxed) && hits.is_empty() {
                 hits = scan::arguments(&needles);
                 looks += 1;

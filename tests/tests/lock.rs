@@ -143,9 +143,10 @@ fn no_store_is_under_an_unlock_key_that_nobody_has_seen() {
         wait::until("all three to wait", || {
             let told = of.ok(["cluster", "status"]);
             let waits = told.contains("stores keep their old keys until you have seen");
-            match waits && told.matches("waits for an operator to see").count() == 3 {
-                true => Ok(()),
-                false => Err(told),
+            if waits && told.matches("waits for an operator to see").count() == 3 {
+                Ok(())
+            } else {
+                Err(told)
             }
         });
     };

@@ -162,10 +162,12 @@ fn rotating_and_rolling_back() {
 
     machine.secret("key", "key 1");
     machine.update("web", &["--secret-add", "key"]);
-    let (a, b) = (task.scratch().join("a"), task.scratch().join("b"));
+    let a = task.scratch().join("a");
+    let b = task.scratch().join("b");
     std::fs::write(&a, "five").unwrap();
     std::fs::write(&b, "key 2").unwrap();
-    let (a, b) = (format!("pw={}", a.display()), format!("key={}", b.display()));
+    let a = format!("pw={}", a.display());
+    let b = format!("key={}", b.display());
     cluster.ok(["secret", "rotate", "--wait", &a, &b]);
     assert_eq!(task.text(&pw), Ok("five".into()));
     assert_eq!(task.text(machine.at("key")), Ok("key 2".into()));
@@ -309,10 +311,12 @@ fn cgroups_that_run_already_become_tasks() {
     machine.secret("pw", "hunter2");
     machine.service("web", &["pw"]);
     let ground = machine.node.ground();
-    let (by_path, by_pid) = (ground.cgroup().child("path"), ground.cgroup().child("pid"));
+    let by_path = ground.cgroup().child("path");
+    let by_pid = ground.cgroup().child("pid");
     let first = keyhole_tests::Probe::in_cgroup(ground, &by_path);
     let second = keyhole_tests::Probe::in_cgroup(ground, &by_pid);
-    let (path, pid) = (by_path.display().to_string(), second.pid().to_string());
+    let path = by_path.display().to_string();
+    let pid = second.pid().to_string();
     assert_eq!(first.slurp(machine.at("pw")), Err(ENOENT));
     let id = machine.node.ok(add(&["--cgroup", &path]));
     assert!(is_id(id.trim_end()), "{id:?}");

@@ -209,7 +209,8 @@ fn a_damaged_store_and_a_wrong_key() {
     cluster.ok_with(["secret", "create", "pw", "-"], b"v");
     cluster.stop(Signal::TERM);
     let ground = Arc::clone(cluster.ground());
-    let (listen, data) = (cluster.address().to_string(), cluster.data().to_owned());
+    let listen = cluster.address().to_string();
+    let data = cluster.data().to_owned();
     let store = data.join("snapshot-1");
     let whole = std::fs::read(&store).unwrap();
     std::fs::write(&store, &whole[..whole.len() / 2]).unwrap();

@@ -63,7 +63,8 @@ fn a_restarted_node_keeps_the_tasks_whose_cgroup_lives() {
 #[test]
 fn a_task_that_ended_while_its_node_was_down_is_dropped() {
     let mut machine = Machine::start();
-    let (lives, ended) = (machine.web("one"), machine.task("web"));
+    let lives = machine.web("one");
+    let ended = machine.task("web");
     let cgroup = ended.cgroup();
     machine.node.stop(Signal::TERM);
     ended.end();
@@ -193,7 +194,8 @@ fn two_nodes_each_hold_their_own_tasks() {
         args: vec!["--hostname".into(), name.into()],
         ..NodeOptions::default()
     };
-    let (alpha, beta) = (cluster.node_with(named("alpha")), cluster.node_with(named("beta")));
+    let alpha = cluster.node_with(named("alpha"));
+    let beta = cluster.node_with(named("beta"));
     // A node says that it is ready as soon as its mount is there. It may connect to the manager
     // later.
     keyhole_tests::wait::until("both nodes to be connected", || {

@@ -35,7 +35,8 @@ fn create(by: &Cluster, name: &str) -> i32 {
 fn every_manager_takes_every_request_and_shows_one_history() {
     let managers = Cluster::of(3);
     for round in 0..6 {
-        let (writer, reader) = (&managers[round % 3], &managers[(round + 1) % 3]);
+        let writer = &managers[round % 3];
+        let reader = &managers[(round + 1) % 3];
         let name = format!("s{round}");
         writer.ok_with(["secret", "create", &name, "-"], b"one");
         assert!(reader.ok(["secret", "ls", "--format", "{{.Name}}"]).contains(&name));
@@ -145,7 +146,8 @@ fn a_change_reaches_tasks_whichever_manager_it_and_its_node_are_on() {
 #[test]
 fn managers_are_demoted_promoted_and_removed_and_numbers_are_not_given_again() {
     let mut managers = Cluster::of(3);
-    let (gone, address) = (managers.pop().unwrap(), |m: &Cluster| m.address().to_string());
+    let gone = managers.pop().unwrap();
+    let address = |m: &Cluster| m.address().to_string();
     let [first, second] = &managers[..] else { unreachable!() };
     first.ok(["manager", "demote", &address(&gone)]);
     comes_to(second, &gone, "{{.Role}}", "Learner");
@@ -277,7 +279,8 @@ fn a_killed_leader_leaves_nobody_in_doubt() {
         let hosts: Vec<_> = (0..WRITERS).map(host).collect();
         std::thread::scope(|scope| {
             for (writer, host) in hosts.iter().enumerate() {
-                let (stop, written) = (&stop, &written);
+                let stop = &stop;
+                let written = &written;
                 scope.spawn(move || {
                     while !stop.load(Ordering::Relaxed) {
                         let mut command = keyhole_tests::plain_command();
@@ -316,7 +319,8 @@ fn a_rolling_restart_loses_no_write_and_no_read() {
     let node = managers[0].node();
     let task = node.task("web");
     let sockets: Vec<_> = managers.iter().map(|m| m.socket().to_owned()).collect();
-    let (stop, path) = (AtomicBool::new(false), node.path("pw"));
+    let stop = AtomicBool::new(false);
+    let path = node.path("pw");
     let (written, task) = std::thread::scope(|scope| {
         let writer = scope.spawn(|| {
             let mut written = 0;
@@ -340,7 +344,8 @@ fn a_rolling_restart_loses_no_write_and_no_read() {
             }
             written
         });
-        let (stopping, read) = (&stop, path.clone());
+        let stopping = &stop;
+        let read = path.clone();
         let reader = scope.spawn(move || {
             let mut last = 0;
             while !stopping.load(Ordering::Relaxed) {
@@ -436,7 +441,8 @@ fn led(by: &Cluster) -> String {
 #[test]
 fn managers_far_apart_keep_their_leader_and_take_every_write() {
     let managers = Cluster::far_apart(3, HALF_WAY);
-    let (before, mut written) = (led(&managers[Cluster::leader(&managers)]), 0);
+    let before = led(&managers[Cluster::leader(&managers)]);
+    let mut written = 0;
     assert!(before.ends_with(" ok\n"), "{before}");
     for silence in [QUIET, Duration::ZERO] {
         for by in &managers {
@@ -474,7 +480,8 @@ fn managers_far_apart_follow_another_leader_and_catch_up_by_entries_and_by_a_sna
         std::thread::scope(|scope| {
             for several in 0..4 {
                 let names = (several * 15..(several + 1) * 15).map(|at| format!("s{kib}-{at}"));
-                let (socket, value) = (by.socket(), &value);
+                let socket = by.socket();
+                let value = &value;
                 scope.spawn(move || fill(socket, names, value));
             }
         });
@@ -610,7 +617,8 @@ fn a_manager_asks_one_that_was_restarted_on_a_new_connection() {
         managers.iter().position(|m| m.address().to_string() == home).ok_or(home)
     });
     let home = managers[at].address().to_string();
-    let (asked, leads) = ((at + 1) % 3, (at + 2) % 3);
+    let asked = (at + 1) % 3;
+    let leads = (at + 2) % 3;
     let lead = managers[leads].address().to_string();
     managers[asked].ok(["manager", "transfer-leader", &lead]);
     let said = |by: &Cluster| by.ok(["node", "ls", "--format", "{{.Status}}"]);
@@ -675,7 +683,8 @@ fn a_manager_whose_certificate_ended_before_it_heard_of_its_promotion_votes_when
 fn a_leader_that_stops_has_another_one_lead_first() {
     let args = ["--log-level", "info,openraft=info"];
     let first = Cluster::start_with(Arc::new(Ground::new()), &args);
-    let (second, third) = (first.join(), first.join());
+    let second = first.join();
+    let third = first.join();
     let mut managers = vec![first, second, third];
     for at in 0..3 {
         comes_to(&managers[0], &managers[at], "{{.Role}}", "Voter");

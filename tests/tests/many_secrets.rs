@@ -56,7 +56,8 @@ fn a_rotation_among_thousands_of_secrets_moves_under_two_kilobytes() {
         .map(|service| {
             let cgroup = node.ground().cgroup().child(&format!("t{service}"));
             let probe = Probe::in_cgroup(node.ground(), &cgroup);
-            let (name, cgroup) = (format!("service{service}"), cgroup.display().to_string());
+            let name = format!("service{service}");
+            let cgroup = cgroup.display().to_string();
             node.ok(["task", "add", "--wait", "60s", "--service", &name, "--cgroup", &cgroup]);
             probe
         })

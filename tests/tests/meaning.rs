@@ -21,7 +21,9 @@ fn a_word_that_begins_an_id_changes_removes_and_grants_nothing() {
         assert!(refused.contains("beginning of an id"), "{args:?}: {refused}");
     };
     for length in [1, 11] {
-        let (s, w, n) = (&secret[..length], &service[..length], &node[..length]);
+        let s = &secret[..length];
+        let w = &service[..length];
+        let n = &node[..length];
         refused(&["secret", "rotate", s, "-"], "secret", s);
         refused(&["secret", "rollback", s], "secret", s);
         refused(&["secret", "update", "--label-add", "a=b", s], "secret", s);

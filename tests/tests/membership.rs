@@ -155,7 +155,8 @@ fn until_reached_by(leader: &Cluster) {
 fn a_manager_that_moves_while_the_lead_changes_is_found_again() {
     let mut managers = Cluster::of(3);
     let leads = Cluster::leader(&managers);
-    let (moves, next) = ((leads + 1) % 3, (leads + 2) % 3);
+    let moves = (leads + 1) % 3;
+    let next = (leads + 2) % 3;
     managers[moves].stop(Signal::KILL);
     let next = managers[next].address().to_string();
     managers[leads].ok(["manager", "transfer-leader", &next]);
@@ -173,7 +174,8 @@ fn a_manager_that_was_where_nobody_reaches_it_is_found_again_where_it_was_before
     let mut managers = Cluster::of(3);
     let leads = Cluster::leader(&managers);
     let moves = (leads + 1) % 3;
-    let (before, nowhere) = (managers[moves].address(), free_address().to_string());
+    let before = managers[moves].address();
+    let nowhere = free_address().to_string();
     managers[moves].stop(Signal::KILL);
     managers[moves].set_address(free_address());
     managers[moves].resume_with(&["--advertise", &nowhere]);

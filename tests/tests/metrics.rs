@@ -150,9 +150,8 @@ fn a_manager_says_whether_it_can_make_changes() {
     let tolerance = |addresses: &[SocketAddr], spare: i32| {
         let line = format!("keyhole_cluster_failure_tolerance {spare}");
         let leader = |address: &SocketAddr| metrics(*address).lines().any(|it| it == line);
-        wait::until(&line, || match addresses.iter().any(leader) {
-            true => Ok(()),
-            false => Err(metrics(addresses[0])),
+        wait::until(&line, || {
+            if addresses.iter().any(leader) { Ok(()) } else { Err(metrics(addresses[0])) }
         });
     };
     tolerance(&addresses, 1);
@@ -178,9 +177,10 @@ fn a_locked_manager_and_none_at_all_are_reported() {
     let told = manager.ok(["cluster", "update", "--autolock=true"]);
     let key = told.lines().map(str::trim).find(|line| line.starts_with("KHKEY-1-")).unwrap();
     wait::until("the store to be under the new key", || {
-        match manager.data().join("kek").exists() {
-            true => Err("there is still a key file".to_owned()),
-            false => Ok(()),
+        if manager.data().join("kek").exists() {
+            Err("there is still a key file".to_owned())
+        } else {
+            Ok(())
         }
     });
     manager.stop(Signal::TERM);

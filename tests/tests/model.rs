@@ -539,7 +539,8 @@ struct World {
 
 impl World {
     fn new() -> Self {
-        let (one, two) = (State::default(), State::default());
+        let one = State::default();
+        let two = State::default();
         let machines = (0..NODES).map(Machine::new).collect();
         let mut world = Self { one, two, books: Books::default(), machines };
         world.apply(&envelope(init())).unwrap();

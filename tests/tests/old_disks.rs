@@ -89,9 +89,11 @@ fn a_manager_that_comes_back_empty_replaces_itself() {
 #[test]
 fn a_copy_of_a_manager_takes_nothing_from_it() {
     let managers = Cluster::of(3);
-    let (data, real) = (managers[2].data().with_extension("copy"), managers[2].address());
+    let data = managers[2].data().with_extension("copy");
+    let real = managers[2].address();
     copy(managers[2].data(), &data);
-    let (socket, listen) = (data.with_extension("copy.sock"), free_address().to_string());
+    let socket = data.with_extension("copy.sock");
+    let listen = free_address().to_string();
     let [data, at] = [&data, &socket].map(|path| path.to_str().unwrap());
     let run = ["manager", "run", "--data-dir", data, "--listen", &listen, "--socket", at];
     let mut process = managers[2].command(run).spawn().unwrap();

@@ -102,7 +102,8 @@ fn audit(of: &Cluster) -> Vec<Value> {
 #[test]
 fn each_role_does_its_part_through_a_follower_and_nothing_else() {
     let managers = Cluster::of(3);
-    let (root, at) = (&managers[0], Some(follower(&managers)));
+    let root = &managers[0];
+    let at = Some(follower(&managers));
     root.ok_with(["secret", "create", "db", "-"], b"value");
     let scope = ["--role", "writer", "--secrets", "web-*", "--services", "web-*"];
     let writer = Person::new(root, "ci", &scope, at);
@@ -252,9 +253,11 @@ fn a_backup_to_a_passphrase_is_taken_from_elsewhere_and_opens() {
     machine.ok_with(["secret", "create", "pw", "-"], b"one");
     let ann = Person::new(&machine, "ann", &["--role", "admin"], None);
     let auditor = Person::new(&machine, "bob", &["--role", "auditor"], None);
-    let (phrase, file) = (ann.home.join("phrase"), ann.home.join("backup.age"));
+    let phrase = ann.home.join("phrase");
+    let file = ann.home.join("backup.age");
     fs::write(&phrase, "correct horse battery staple").unwrap();
-    let (phrase, out) = (phrase.to_str().unwrap(), file.to_str().unwrap());
+    let phrase = phrase.to_str().unwrap();
+    let out = file.to_str().unwrap();
     let words = ["cluster", "backup", "--passphrase-file", phrase, out];
     auditor.refused(&words, "operator bob is an auditor, which may not do this");
     assert!(!file.exists(), "nothing is left of it");

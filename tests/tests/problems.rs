@@ -221,7 +221,8 @@ fn a_rotation_that_is_late_or_has_no_rotator_and_a_token_that_ends() {
 fn a_shred_that_waits_for_a_person() {
     let ground = std::sync::Arc::new(keyhole_tests::Ground::new());
     let keys = ground.small_disk("keys", 1);
-    let (metrics, key) = (free_address(), keys.at().join("kek").display().to_string());
+    let metrics = free_address();
+    let key = keys.at().join("kek").display().to_string();
     let manager =
         Cluster::start_with(ground, &["--metrics", &metrics.to_string(), "--kek-file", &key]);
     keys.make_read_only();

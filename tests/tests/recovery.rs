@@ -71,9 +71,10 @@ async fn client(number: u32, socket: &std::path::Path, books: &Shared) -> u64 {
             books.begin(&name, label);
             (name, label)
         };
-        let outcome = match create {
-            true => operator.create(&name, &value(label)).await,
-            false => operator.rotate(&name, &value(label)).await,
+        let outcome = if create {
+            operator.create(&name, &value(label)).await
+        } else {
+            operator.rotate(&name, &value(label)).await
         };
         let acked = match outcome {
             Ok(acked) => acked,
@@ -208,7 +209,8 @@ fn kill_again_and_again(rounds: u64) {
     locked(&books).begin("shared", first);
     cluster.ok_with(["secret", "create", "shared", "-"], &value(first));
     locked(&books).acknowledge("shared", first, 1);
-    let (mut acknowledged, mut read_back) = (0, 0);
+    let mut acknowledged = 0;
+    let mut read_back = 0;
     for round in 0..rounds {
         // The kill may come right after the start, or in the middle of many writes.
         let mut random = [0; 2];

@@ -213,7 +213,8 @@ fn postgresql_below_keyhole_run_takes_a_new_certificate_and_no_login_fails() {
     let pem = |name: &str| certificate(folder, name).display().to_string();
     machine.cluster.ok(["secret", "create", "pem", &pem("first")]);
     machine.cluster.ok(["service", "create", "db", "--secret", &grant, "--on-rotate=signal:HUP"]);
-    let (port, data) = (free_address().port(), folder.join("x/db"));
+    let port = free_address().port();
+    let data = folder.join("x/db");
     let script = r#"export PATH=$(echo /usr/lib/postgresql/*/bin):$PATH; cd /; initdb -A trust -U postgres -D "$0" >/dev/null
         exec postgres -D "$0" -k "$0" -p $1 -c fsync=off -c ssl=on -c ssl_cert_file="$2" -c ssl_key_file="$2""#;
     let mut command = machine.node.command(["run", "--service", "db", "--uid", id.trim(), "--"]);

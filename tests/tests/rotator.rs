@@ -197,7 +197,8 @@ fn no_login_fails_while_a_password_rotates_and_the_old_one_is_refused() {
 #[test]
 fn rotators_that_die_or_work_at_the_same_time_harm_nobody() {
     let shop = Shop::open();
-    let (mut first, second) = (shop.rotator(), shop.rotator());
+    let mut first = shop.rotator();
+    let second = shop.rotator();
     let clients = shop.clients(5);
     let asked = || {
         let asked = shop.machine.cluster.keyhole(["secret", "rotate", "--wait=false", "db"]);
@@ -267,7 +268,8 @@ fn a_leak_a_removal_and_a_restored_backup_leave_working_passwords() {
         }
     };
     both(&shop);
-    let (phrase, backup) = (shop.at("phrase"), shop.at("backup.age"));
+    let phrase = shop.at("phrase");
+    let backup = shop.at("backup.age");
     fs::write(&phrase, "correct horse battery staple").unwrap();
     shop.machine.cluster.ok(["cluster", "backup", "--passphrase-file", &phrase, &backup]);
 

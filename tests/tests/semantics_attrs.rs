@@ -93,7 +93,8 @@ fn s34() {
     let machine = Machine::start();
     machine.secret("pw", "hunter2");
     machine.service("web", &["pw", "source=pw,target=twin", "source=pw,target=a/key"]);
-    let (first, second) = (machine.task("web"), machine.task("web"));
+    let first = machine.task("web");
+    let second = machine.task("web");
     let mut seen = std::collections::BTreeSet::new();
     let root = first.stat(machine.node.mount()).unwrap();
     for task in [&first, &second] {
@@ -159,9 +160,12 @@ fn s37() {
     machine.secret("pw", "hunter2");
     let grants = ["pw", "source=pw,target=locked,mode=0400", "source=pw,target=wide,mode=0777"];
     machine.service("web", &grants);
-    let (root, user) = (machine.task("web"), machine.task("web"));
+    let root = machine.task("web");
+    let user = machine.task("web");
     user.become_user(1000, 1000, &[]);
-    let (read, write, execute) = (libc::R_OK, libc::W_OK, libc::X_OK);
+    let read = libc::R_OK;
+    let write = libc::W_OK;
+    let execute = libc::X_OK;
     for (name, mode, as_root, as_user) in [
         ("pw", libc::F_OK, Ok(()), Ok(())),
         ("pw", read, Ok(()), Ok(())),
@@ -190,7 +194,8 @@ fn s38() {
     machine.service("web", &["source=db.password,target=tls/pw"]);
     let task = machine.task("web");
     let pw = machine.at("tls/pw");
-    let (secret, version) = ("user.keyhole.secret", "user.keyhole.version");
+    let secret = "user.keyhole.secret";
+    let version = "user.keyhole.version";
     assert_eq!(task.xattrs(&pw), Ok(vec![secret.into(), version.into()]));
     assert_eq!(task.xattr(&pw, secret), Ok("db.password".into()));
     assert_eq!(task.xattr(&pw, version), Ok("1".into()));

@@ -32,7 +32,8 @@ fn s28() {
     machine.web("hunter2");
     let grants = ["pw", "source=pw,target=tls/key", "source=pw,target=tls/old/key"];
     machine.service("deep", &grants);
-    let (web, deep) = (machine.task("web"), machine.task("deep"));
+    let web = machine.task("web");
+    let deep = machine.task("deep");
     assert_eq!(web.names(machine.node.mount()), Ok(vec!["pw".into()]));
     for (folder, want) in [("", ["pw", "tls"]), ("tls", ["key", "old"])] {
         let entries = deep.entries(machine.at(folder)).unwrap();

@@ -171,7 +171,8 @@ fn s50_a_descriptor_for_reading_does_not_write() {
 
 fn s50() {
     let stand = Stand::new();
-    let (fd, second) = (stand.open(), stand.open());
+    let fd = stand.open();
+    let second = stand.open();
     stand.fails(Ask::Write(fd.0, b"x".to_vec()), EBADF);
     stand.fails(Ask::Fallocate(fd.0), EBADF);
     stand.fails(Ask::CopyRange(second.0, fd.0), EBADF);

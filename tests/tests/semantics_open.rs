@@ -59,7 +59,8 @@ fn s19_open_never_creates() {
 fn s19() {
     let machine = Machine::start();
     let task = machine.web("hunter2");
-    let (pw, new) = (machine.at("pw"), machine.at("new"));
+    let pw = machine.at("pw");
+    let new = machine.at("new");
     let fd = task.open(&pw, libc::O_CREAT).unwrap();
     assert_eq!(task.read(fd, 100), Ok(b"hunter2".to_vec()));
     assert_eq!(task.open(&pw, libc::O_CREAT | libc::O_EXCL), Err(EEXIST));
@@ -137,7 +138,8 @@ fn s22() {
     let machine = Machine::start();
     let web = machine.web("hunter2");
     machine.service("api", &["pw"]);
-    let (api, outsider) = (machine.task("api"), machine.node.outsider());
+    let api = machine.task("api");
+    let outsider = machine.node.outsider();
     let held = web.open(machine.at("pw"), libc::O_PATH).unwrap();
     for other in [&api, &outsider, &machine.task("web")] {
         let passed = web.pass(held, other);

@@ -38,7 +38,8 @@ fn s24() {
         }
         assert!(read == want, "{size}: in pieces");
         assert_eq!(task.read(fd, 10), Ok(vec![]), "{size}: at the end");
-        let (middle, end) = (size / 2, size as u64);
+        let middle = size / 2;
+        let end = size as u64;
         let piece = task.pread(fd, 5000, middle as u64).unwrap();
         assert!(piece == want[middle..size.min(middle + 5000)], "{size}: pread");
         assert_eq!(task.pread(fd, 10, end), Ok(vec![]));
@@ -93,7 +94,8 @@ fn s26() {
     }
     assert!(spliced == want);
     assert_eq!(task.number(Ask::Poll(fd.0)), Ok(i64::from(libc::POLLIN)));
-    let (first, second) = (open(), open());
+    let first = open();
+    let second = open();
     assert_eq!(task.call(Ask::Flock(first.0, libc::LOCK_EX)), Ok(()));
     assert_eq!(task.call(Ask::Flock(second.0, libc::LOCK_SH)), Err(keyhole_tests::Errno(11)));
     assert_eq!(task.call(Ask::Flock(first.0, libc::LOCK_UN)), Ok(()));

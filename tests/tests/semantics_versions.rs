@@ -148,7 +148,8 @@ fn s60() {
 fn stat_is_never_older_than_the_last_read() {
     in_both_views(|| {
         let machine = Machine::start();
-        let (task, pw) = (machine.web("x"), machine.at("pw"));
+        let task = machine.web("x");
+        let pw = machine.at("pw");
         let file = machine.node.ground().folder().join("value");
         for version in 2..60 {
             // The size of each version is its number.

@@ -17,7 +17,8 @@ fn init(machine: &Systemd) -> String {
 
 #[test]
 fn one_command_creates_a_cluster_and_another_adds_a_machine() {
-    let (first, second) = (Ground::new(), Ground::new());
+    let first = Ground::new();
+    let second = Ground::new();
     let one = Systemd::boot(&first, &[]);
     let two = Systemd::boot(&second, &[]);
     one.connect(&two);

@@ -17,13 +17,14 @@ use rustix::process::Signal;
 fn copy(folder: &Path, to: &Path) -> PathBuf {
     fs::create_dir_all(to).unwrap();
     for entry in fs::read_dir(folder).unwrap().map(Result::unwrap) {
-        match entry.file_type().unwrap().is_dir() {
-            true => drop(copy(&entry.path(), &to.join(entry.file_name()))),
-            false => match fs::copy(entry.path(), to.join(entry.file_name())) {
+        if entry.file_type().unwrap().is_dir() {
+            drop(copy(&entry.path(), &to.join(entry.file_name())))
+        } else {
+            match fs::copy(entry.path(), to.join(entry.file_name())) {
                 // The running manager has removed or renamed this file since the folder was listed.
                 Err(gone) if gone.kind() == ErrorKind::NotFound => {}
                 copied => drop(copied.unwrap()),
-            },
+            }
         }
     }
     to.to_owned()
@@ -139,7 +140,8 @@ fn with_autolock_todays_unlock_key_opens_no_older_copy() {
         Ok(sealed) if sealed.is_locked() => Ok(()),
         _ => Err("not yet".to_owned()),
     });
-    let (then, copied) = (key(), copies(&managers, "before"));
+    let then = key();
+    let copied = copies(&managers, "before");
     let ran = cluster.keyhole(["cluster", "shred"]);
     assert!(ran.code == 0 && ran.stderr.contains("unlock key changes too"), "{ran:?}");
     let status =
@@ -205,9 +207,8 @@ fn a_key_that_was_the_next_one_is_not_the_next_again() {
     let mut second = Vec::new();
     while second.is_empty() {
         cluster.ok(["cluster", "rotate-store-keys"]);
-        wait::until("the store to be written", || match is_writing() {
-            true => Ok(()),
-            false => Err("not yet".to_owned()),
+        wait::until("the store to be written", || {
+            if is_writing() { Ok(()) } else { Err("not yet".to_owned()) }
         });
         let key = fs::read(&next).unwrap_or_default();
         cluster.ok(["cluster", "rotate-store-keys"]);

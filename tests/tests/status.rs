@@ -136,7 +136,8 @@ fn an_operator_with_a_scope_is_told_that_there_is_more() {
         cluster.ok_with(["secret", "create", name, "-"], b"x");
     }
     let folder = cluster.ground().folder();
-    let (file, contexts) = (folder.join("ci.toml"), folder.join("contexts"));
+    let file = folder.join("ci.toml");
+    let contexts = folder.join("contexts");
     let file = file.to_str().unwrap();
     cluster.ok([
         "operator",

@@ -47,7 +47,8 @@ fn all_other_mounts_are_shared_with_the_host() {
     in_task_directories(|| {
         let machine = Machine::start();
         let task = machine.web("hunter2");
-        let (ours, theirs) = (task.scratch().join("ours"), task.scratch().join("theirs"));
+        let ours = task.scratch().join("ours");
+        let theirs = task.scratch().join("theirs");
         for folder in [&ours, &theirs] {
             std::fs::create_dir(folder).unwrap();
         }

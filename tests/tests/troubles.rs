@@ -100,7 +100,8 @@ fn clocks_that_differ_are_named() {
 /// A slow disk looks like a bad network, so its manager reports it.
 #[test]
 fn a_slow_disk_is_named() {
-    let (shim, ground) = (Shim::build(), Arc::new(Ground::new()));
+    let shim = Shim::build();
+    let ground = Arc::new(Ground::new());
     let disk = WatchedFolder::new(&shim, &ground, &ground.folder().join("m"));
     let first = Cluster::start_in(ground, &[], disk.environment(None));
     let others = [first.join(), first.join()];

@@ -53,7 +53,8 @@ impl Volumes {
     /// Starts a container, which has the volume at the returned path. As in a systemd unit, its mounts are
     /// shared, but not with the machine.
     fn container(&self, id: &str) -> (Probe, PathBuf) {
-        let (volume, ground) = (self.mount(id), self.machine.node.ground());
+        let volume = self.mount(id);
+        let ground = self.machine.node.ground();
         let at = ground.folder().join(id);
         std::fs::create_dir(&at).unwrap();
         let mut command = Command::new("unshare");
@@ -178,7 +179,8 @@ fn the_mount_table_is_not_read_again_for_each_volume() {
         let io = std::fs::read_to_string(io).unwrap();
         let read = io.lines().find_map(|line| line.strip_prefix("rchar: ")).unwrap();
         let own = std::fs::read("/proc/thread-self/mountinfo").unwrap().len();
-        let (read, limit) = (read.parse::<usize>().unwrap(), 2 * tables() + 10 * own);
+        let read = read.parse::<usize>().unwrap();
+        let limit = 2 * tables() + 10 * own;
         assert!(read < limit, "{read} bytes, and the limit is {limit}");
     });
 }

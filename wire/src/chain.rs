@@ -95,7 +95,8 @@ pub fn unhex(digits: &[u8]) -> Option<[u8; 32]> {
     // A starting manager decodes the hashes of 64 MiB of lines. With a branch for each digit, the
     // processor would guess wrong half of the time.
     const VALUES: [u8; 256] = {
-        let (mut values, mut value) = ([u8::MAX; 256], 0);
+        let mut values = [u8::MAX; 256];
+        let mut value = 0;
         while value < 16 {
             values[b"0123456789abcdef"[value] as usize] = value as u8;
             value += 1;
@@ -103,10 +104,12 @@ pub fn unhex(digits: &[u8]) -> Option<[u8; 32]> {
         values
     };
     let digits: &[u8; HASH_DIGITS] = digits.try_into().ok()?;
-    let (mut bytes, mut all) = ([0; 32], 0);
+    let mut bytes = [0; 32];
+    let mut all = 0;
     for (byte, pair) in bytes.iter_mut().zip(digits.as_chunks::<2>().0) {
         let [high, low] = pair.map(|digit| VALUES[usize::from(digit)]);
-        (*byte, all) = (high << 4 | low, all | high | low);
+        *byte = high << 4 | low;
+        all = all | high | low;
     }
     (all < 16).then_some(bytes)
 }

@@ -127,7 +127,8 @@ async fn serve(listener: &TcpListener, current: Current) {
         tokio::select! {
             accepted = listener.accept(), if open.len() < CONNECTIONS => match accepted {
                 Ok((connection, _)) => {
-                    let (server, routes) = (server.clone(), routes.clone());
+                    let server = server.clone();
+                    let routes = routes.clone();
                     open.spawn(async move {
                         let answered = server.serve_connection(TokioIo::new(connection), routes);
                         // The caller is gone or was too slow. It asks again if it still wants to know.

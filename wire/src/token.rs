@@ -193,7 +193,8 @@ mod tests {
 
     #[test]
     fn only_the_right_secret_verifies() {
-        let (token, other) = (JoinToken::generate(CA).unwrap(), JoinToken::generate(CA).unwrap());
+        let token = JoinToken::generate(CA).unwrap();
+        let other = JoinToken::generate(CA).unwrap();
         assert!(token.verify(&token.hash()));
         assert!(!token.verify(&other.hash()));
     }

@@ -39,7 +39,8 @@ impl Subscriber for Warnings {
 
 fn manager() -> LiveTls {
     let cluster = ClusterId::from_entropy([5; 16]);
-    let (from, to) = (0, 4_000_000_000);
+    let from = 0;
+    let to = 4_000_000_000;
     let root_key = KeyPair::generate().unwrap();
     let root = ca_params(&cluster, from, to).unwrap();
     let root_der = root.self_signed(&root_key).unwrap().der().to_vec();

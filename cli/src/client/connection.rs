@@ -80,7 +80,8 @@ pub(crate) async fn manager_over_tls(
     live: &LiveTls,
 ) -> Result<ManagerConnection, Vec<UnusableManager>> {
     const NEXT_MANAGER_DELAY: Duration = Duration::from_millis(300);
-    let (mut trying, mut failed) = (JoinSet::new(), Vec::new());
+    let mut trying = JoinSet::new();
+    let mut failed = Vec::new();
     let mut next = addresses.iter().cloned();
     loop {
         if let Some(address) = next.next() {

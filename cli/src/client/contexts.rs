@@ -240,11 +240,10 @@ impl Context {
                 }
                 _ => false,
             };
-            let mend = match failed.iter().any(is_of_other_ca) {
-                true => {
-                    "; if the cluster's root CA has changed, ask an administrator for a new file"
-                }
-                false => "",
+            let mend = if failed.iter().any(is_of_other_ca) {
+                "; if the cluster's root CA has changed, ask an administrator for a new file"
+            } else {
+                ""
             };
             let each: Vec<_> = failed.iter().map(ToString::to_string).collect();
             let each = each.join("; ");

@@ -35,11 +35,12 @@ fn needed<'a>(option: &str, path: &'a Option<PathBuf>) -> Result<&'a Path, Failu
 /// Refuses a path that is neither `-` nor an existing file. The message does not repeat the path.
 /// Somebody may have typed a key or a passphrase where a path should be.
 pub(crate) fn expect_file(option: &str, path: &Path) -> Result<(), Failure> {
-    match path.as_os_str() == "-" || path.exists() {
-        true => Ok(()),
-        false => Err(Failure::new(format!(
+    if path.as_os_str() == "-" || path.exists() {
+        Ok(())
+    } else {
+        Err(Failure::new(format!(
             "cannot find the file that --{option} names; give the path of a file, not the file's content"
-        ))),
+        )))
     }
 }
 

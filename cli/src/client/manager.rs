@@ -92,7 +92,8 @@ pub(crate) async fn renewed_bundle(context: &Context) -> Result<(Context, u64), 
     let renewed = manager.api.renew_operator(request).await?.into_inner();
     let mut bundle = CredentialBundle::new(&renewed, &key);
     bundle.follow(&context.bundle);
-    let (name, folder) = (context.name.clone(), context.folder.clone());
+    let name = context.name.clone();
+    let folder = context.folder.clone();
     let context = Context { name, folder, bundle };
     Ok((context, renewed.operator.unwrap_or_default().expires_at))
 }

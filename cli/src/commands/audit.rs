@@ -63,12 +63,13 @@ impl AuditSource {
     fn files(&self) -> Result<Vec<(u32, PathBuf)>, Failure> {
         let folder = self.data_dir.join("audit");
         let files = files(&folder).map_err(|error| unreadable(&folder, &error))?;
-        match files.is_empty() {
-            false => Ok(files),
-            true => Err(Failure::new(format!(
+        if !files.is_empty() {
+            Ok(files)
+        } else {
+            Err(Failure::new(format!(
                 "there are no audit files in {}; give the manager's data folder with --data-dir",
                 folder.display()
-            ))),
+            )))
         }
     }
 }

@@ -250,10 +250,7 @@ fn ends(bundle: &CredentialBundle) -> u64 {
 impl ContextInspectArgs {
     fn run(self, contexts: &ContextStore, console: &mut Console) -> Result<(), Failure> {
         let inspection = InspectFormat::new(&self.options)?;
-        let names = match self.contexts.is_empty() {
-            true => vec![contexts.meant()?],
-            false => self.contexts,
-        };
+        let names = if self.contexts.is_empty() { vec![contexts.meant()?] } else { self.contexts };
         let current = contexts.meant()?;
         let read = |name: String| {
             let bundle = match name.as_str() {
@@ -309,14 +306,16 @@ fn pretty((_, name, bundle): &Found, now: u64) -> String {
 
 impl ContextRmArgs {
     fn run(self, contexts: &ContextStore, console: &mut Console) -> Result<(), Failure> {
-        let (current, meant) = (contexts.current()?, contexts.meant()?);
+        let current = contexts.current()?;
+        let meant = contexts.meant()?;
         let mut outcome = Ok(());
         for name in &self.contexts {
-            let removed = match [&current, &meant].contains(&name) && !self.force {
-                true => Err(Failure::new(format!(
+            let removed = if [&current, &meant].contains(&name) && !self.force {
+                Err(Failure::new(format!(
                     "context {name} is in use; select another context first, or give --force"
-                ))),
-                false => contexts.remove(name),
+                )))
+            } else {
+                contexts.remove(name)
             };
             match removed {
                 Ok(()) if *name == current => contexts.choose(DEFAULT).and(console.line(name))?,
@@ -375,7 +374,8 @@ mod tests {
         let matches = Cli::command().try_get_matches_from(argv).unwrap();
         let mut cli = Cli::from_arg_matches(&matches).unwrap();
         cli.global.choose_manager(&matches).map_err(|failure| failure.to_string())?;
-        let (out, err) = (Said::default(), Said::default());
+        let out = Said::default();
+        let err = Said::default();
         let now = || 4_000_000_000_000_000_000;
         let mut console = Console::of(Box::new(out.clone()), Box::new(err.clone()), now);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();

@@ -280,9 +280,10 @@ async fn reload(global: &GlobalOptions, console: &mut Console) -> Result<(), Fai
     connection::node(&global.node_socket).await?.reload(v1::ReloadRequest {}).await?;
     let reloaded = async || {
         let status = ask(global).await?;
-        match status.worker_starts > before {
-            true => Ok(status.version),
-            false => Err(Failure::new("the old one still runs; the node's log says why")),
+        if status.worker_starts > before {
+            Ok(status.version)
+        } else {
+            Err(Failure::new("the old one still runs; the node's log says why"))
         }
     };
     let wait = WaitTimeout::new(RELOAD_TIMEOUT);

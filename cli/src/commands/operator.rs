@@ -206,9 +206,10 @@ pub(super) async fn renewed(
     context: Context,
 ) -> Result<(Context, u64), Failure> {
     let (now, ends) = renewed_once(global, &context).await?;
-    match now.bundle.is_of_ca_of(&context.bundle) {
-        true => Ok((now, ends)),
-        false => renewed_once(global, &now).await,
+    if now.bundle.is_of_ca_of(&context.bundle) {
+        Ok((now, ends))
+    } else {
+        renewed_once(global, &now).await
     }
 }
 

@@ -225,10 +225,12 @@ fn as_task(global: &GlobalOptions) -> Failure {
 impl RotatorSourceArgs {
     async fn run(self) -> Result<(), Failure> {
         value::protect_process()?;
-        let (input, output) = (tokio::io::stdin(), tokio::io::stdout());
-        match sources::run(&self.name, &self.verb, input, output).await == ExitCode::SUCCESS {
-            true => Ok(()),
-            false => Err(Failure::reported()),
+        let input = tokio::io::stdin();
+        let output = tokio::io::stdout();
+        if sources::run(&self.name, &self.verb, input, output).await == ExitCode::SUCCESS {
+            Ok(())
+        } else {
+            Err(Failure::reported())
         }
     }
 }

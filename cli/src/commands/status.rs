@@ -241,10 +241,7 @@ fn is_of(problem: &v1::Problem, kinds: &[ProblemKind]) -> bool {
 impl Away {
     /// The host name, and since when it is away. For the last day, this is the time of day.
     fn text(&self, now: u64) -> String {
-        let layout = match now.saturating_sub(self.since) < DAY {
-            true => "15:04Z",
-            false => "2006-01-02",
-        };
+        let layout = if now.saturating_sub(self.since) < DAY { "15:04Z" } else { "2006-01-02" };
         match self.since {
             0 => self.hostname.clone(),
             since => format!("{} since {}", self.hostname, TemplateTime(since).format(layout)),
@@ -326,7 +323,8 @@ fn wrapped(start: &str, text: &str, indent: usize) -> String {
         if !is_empty && line.chars().count() + 1 + word.chars().count() > WIDTH {
             lines += &line;
             lines.push('\n');
-            (line, is_empty) = (" ".repeat(indent), true);
+            line = " ".repeat(indent);
+            is_empty = true;
         }
         if !std::mem::take(&mut is_empty) {
             line.push(' ');

@@ -269,12 +269,11 @@ impl Layers<'_> {
         match value.as_ref().map(texts) {
             None => arg,
             Some(Some(mut texts)) => {
-                let arg = match texts.is_empty() && limits {
-                    true => {
-                        texts.push(String::new());
-                        arg.value_parser(refuse_empty)
-                    }
-                    false => arg,
+                let arg = if texts.is_empty() && limits {
+                    texts.push(String::new());
+                    arg.value_parser(refuse_empty)
+                } else {
+                    arg
                 };
                 if !typed {
                     let place = self.options.place_of(path, &long);

@@ -256,7 +256,8 @@ impl Operator for Fake {
         for item in items {
             let value = self.open("apply", &item.secret, item.value)?;
             self.see(format!("apply {} {labels:?} {value}", item.secret));
-            let (created, same) = (item.secret == "new", item.secret == "same");
+            let created = item.secret == "new";
+            let same = item.secret == "same";
             applied.push(secrets_applied::Item {
                 secret: Some(changed(&item.secret, if created { 1 } else { 2 })),
                 created,
@@ -349,7 +350,8 @@ impl Operator for Fake {
             ..Default::default()
         };
         // A program chooses its own name, and must not control the operator's terminal with it.
-        let (at, program) = (THEN, "ja\x1bva".to_owned());
+        let at = THEN;
+        let program = "ja\x1bva".to_owned();
         let holder = Holder { version: 1, at, program, pid: 7, ..Default::default() };
         let reads = Some(SecretReads { version: 1, holders: vec![holder], ..Default::default() });
         let old = TaskDelivery { reads, ..delivery('y', 2, true) };
@@ -658,7 +660,8 @@ impl Operator for Fake {
         let info = SealInfo::new(Protocol::ManagerToCli, &self.cluster, "m1", "operator");
         let key = SecretBytes::copy_from(&mut b"KHKEY-1-key".to_vec()).unwrap();
         let sealed = seal_one(&to, &info, &Aad::new().text("unlock key"), &key).unwrap();
-        let (enc, ciphertext) = (sealed.enc.into(), sealed.ciphertext.into());
+        let enc = sealed.enc.into();
+        let ciphertext = sealed.ciphertext.into();
         Ok(Response::new(UnlockKeyReply { key: Some(SealedInput { enc, ciphertext }), number: 3 }))
     }
 

@@ -144,7 +144,8 @@ fn several_are_rotated_at_once_and_waited_for() {
         unreachable: vec!["gamma".to_owned()],
     };
     fake.progress = vec![progress(1, &["beta"]), progress(2, &[])];
-    let (one, two) = (file_with("first"), file_with("second"));
+    let one = file_with("first");
+    let two = file_with("second");
     let argument =
         |name: &str, file: &tempfile::NamedTempFile| format!("{name}={}", file.path().display());
     let words = ["secret", "rotate", "--wait", &argument("a", &one), &argument("b", &two)];

@@ -55,7 +55,8 @@ impl v1::dispatch_server::Dispatch for DispatchApi {
         let by = self.0.authorize_or_catch_up::<act::Assignments, _>(&request).await?;
         let version = format::version(request.metadata()).to_owned();
         let level = format::level(request.metadata());
-        let (node, answers) = (by.subject().id(), request.get_ref().answers);
+        let node = by.subject().id();
+        let answers = request.get_ref().answers;
         let stream = open(&self.0, by, version, level, request.into_inner()).await?;
         let (sender, receiver) = mpsc::channel(IN_FLIGHT);
         if answers {
@@ -136,14 +137,16 @@ async fn open(
     let live = live.map_err(invalid)?;
     let last = revision_in(request.last);
     catch_up(manager, &by, last).await?;
-    let (run, suspected) = (request.run, request.suspected);
+    let run = request.run;
+    let suspected = request.suspected;
     let run = v1::NodeRun { node: node.to_string(), run, suspected };
     refuse_copy(manager, &by, run, &live, last).await?;
     let ca_number = manager
         .view_cluster(&by, |_, cluster| Ok(ca::number_of(cluster, by.subject().authority())))?;
     let command = Command::SyncTasks { node, live, seen: Some(last), ca_number };
     manager.propose(&by, command).await?;
-    let (own, exporter) = (&manager.own, by.subject().exporter());
+    let own = &manager.own;
+    let exporter = by.subject().exporter();
     let info = stream_info(&own.cluster, own.manager.as_str(), node.as_str(), exporter);
     let (sealer, enc) = StreamSealer::new(&key, &info).map_err(invalid)?;
     let peer = Peer { address: by.subject().address().to_owned(), version, run: request.run };
@@ -262,10 +265,11 @@ fn service(
 }
 
 fn text(field: &str, text: String) -> Result<String, Status> {
-    match text.len() <= MAX_TEXT && !text.contains(char::is_control) {
-        true => Ok(text),
-        false => Err(invalid(format!(
+    if text.len() <= MAX_TEXT && !text.contains(char::is_control) {
+        Ok(text)
+    } else {
+        Err(invalid(format!(
             "the {field} is longer than {MAX_TEXT} bytes, or has control characters"
-        ))),
+        )))
     }
 }

@@ -221,9 +221,10 @@ async fn call_back(address: &str) -> Result<(), Status> {
 
 fn hostname(text: &str) -> Result<&str, Status> {
     let fits = !text.is_empty() && text.len() <= 253 && !text.contains(char::is_control);
-    match fits && !text.contains(char::is_whitespace) {
-        true => Ok(text),
-        false => Err(invalid("the host name must have 1 to 253 characters without white space")),
+    if fits && !text.contains(char::is_whitespace) {
+        Ok(text)
+    } else {
+        Err(invalid("the host name must have 1 to 253 characters without white space"))
     }
 }
 

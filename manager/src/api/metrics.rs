@@ -160,7 +160,8 @@ impl ServingReport {
 
 impl DaemonReport for ServingReport {
     fn measure(&self, page: &mut MetricsPage) {
-        let (manager, by) = (&self.manager, &self.by);
+        let manager = &self.manager;
+        let by = &self.by;
         is_locked(page, false);
         let status = manager.replica_status(by);
         raft(page, &status, manager.is_cut_off());

@@ -30,10 +30,7 @@ pub(super) fn refuse_strangers(folder: &Path, kek: &Path) -> Result<(), StartErr
         let ours = OURS.iter().any(|known| name == *known)
             || entry.path() == kek
             || !has_store && name.to_str().is_some_and(Store::is_leftover);
-        let inside = match name == "audit" {
-            true => lines_in(&entry.path()).map_err(failed)?,
-            false => None,
-        };
+        let inside = if name == "audit" { lines_in(&entry.path()).map_err(failed)? } else { None };
         let found = match inside {
             Some(file) => Path::new(&name).join(file),
             None if ours => continue,

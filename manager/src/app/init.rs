@@ -67,9 +67,10 @@ pub(super) async fn open(
     let (kek, audit) = unlocked.unzip();
     let kek = prepare(config, kek)?;
     let audit = audit.map_or_else(|| keep_audit(config), Ok)?;
-    let joined = match Store::exists(&config.data_dir) {
-        true => None,
-        false => make_store(config, &address, &kek).await?,
+    let joined = if Store::exists(&config.data_dir) {
+        None
+    } else {
+        make_store(config, &address, &kek).await?
     };
     if config.force_new_cluster {
         force::alone(&config.data_dir, &kek, audit.clone()).await?;
@@ -121,7 +122,8 @@ pub(super) async fn open(
 /// Returns the key that opens the store. For a new store, this first makes the data folder and the
 /// key file.
 fn prepare(config: &ManagerConfig, unlocked: Option<Kek>) -> Result<Kek, StartError> {
-    let (folder, file) = (&config.data_dir, config.kek());
+    let folder = &config.data_dir;
+    let file = config.kek();
     if config.init || config.join.is_some() {
         let made = DirBuilder::new().recursive(true).mode(0o700).create(folder);
         // If the path exists but is not a folder, ignore this error. The check below returns a
@@ -323,9 +325,10 @@ fn unavailable(error: ProposeError) -> StartError {
 
 /// The address where other machines reach this manager, if the operator has set no address.
 fn reachable(bound: SocketAddr) -> String {
-    match bound.ip().is_unspecified() {
-        false => bound.to_string(),
-        true => format!("{}:{}", own_hostname(), bound.port()),
+    if !bound.ip().is_unspecified() {
+        bound.to_string()
+    } else {
+        format!("{}:{}", own_hostname(), bound.port())
     }
 }
 
@@ -435,14 +438,13 @@ pub(super) async fn announce_address(replica: RaftHandle, own: OwnIdentity) {
             }
             let address = Some((own.member, own.address.clone()));
             let command = Command::ChangeCluster(ClusterChange { address, ..Default::default() });
-            let told = match heard {
-                true => propose(&replica, &own, command).await.map_err(|error| error.to_string()),
+            let told = if heard {
+                propose(&replica, &own, command).await.map_err(|error| error.to_string())
+            } else {
                 // This manager hears from no leader. The leader may still be calling this manager's
                 // old address. So propose the command to the leader that other managers name.
-                false => {
-                    let told = replica.propose_unheard(of_own(&own, command)).await;
-                    told.map_err(|error| error.to_string())
-                }
+                let told = replica.propose_unheard(of_own(&own, command)).await;
+                told.map_err(|error| error.to_string())
             };
             match told {
                 Ok(()) if heard => continue,
@@ -477,7 +479,8 @@ fn check_clock(state: &State) -> Result<(), StartError> {
 
 /// A command that this manager proposes in its own name.
 fn of_own(own: &OwnIdentity, command: Command) -> Envelope {
-    let (actor, via) = (Actor::Manager(own.member), own.member);
+    let actor = Actor::Manager(own.member);
+    let via = own.member;
     Envelope { at: clock::now(), actor, via, command }
 }
 

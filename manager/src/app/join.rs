@@ -93,11 +93,12 @@ async fn pinned_root(address: &str, token: &JoinToken) -> Result<Vec<u8>, String
     let channel = fetch_unpinned(address).await.map_err(|e| e.to_string())?;
     let root = CaClient::new(channel).get_root_ca(v1::GetRootCaRequest {}).await;
     let root = root.map_err(|status| status.message().to_owned())?.into_inner().certificate;
-    match token.pins(&root) {
-        true => Ok(root.to_vec()),
-        false => Err("it is not of the cluster that the join token is for, because its root CA does not match; check \
-                      the address, and print the token again ('keyhole cluster join-token'), which changes \
-                      with the root CA"
-            .to_owned()),
+    if token.pins(&root) {
+        Ok(root.to_vec())
+    } else {
+        Err("it is not of the cluster that the join token is for, because its root CA does not match; check \
+              the address, and print the token again ('keyhole cluster join-token'), which changes \
+              with the root CA"
+    .to_owned())
     }
 }

@@ -167,7 +167,8 @@ impl PreparedRestore {
         let pair = EdgeKeyPair::generate().map_err(|e| failed(&e))?;
         let (member, restoration) = restoration(&state, &keys, &pair).map_err(bad)?;
         let command = Command::Restore(Box::new(restoration));
-        let (actor, via) = (this_process(), member.id);
+        let actor = this_process();
+        let via = member.id;
         let envelope = Envelope { at: clock::now(), actor, via, command };
         let names = state.audit_objects(&envelope.command);
         let result = state.apply(at.index, &envelope);

@@ -40,7 +40,8 @@ impl AuditFile {
     pub(super) fn open(folder: &Path, limit: u64) -> io::Result<Self> {
         DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
         let files = files(folder)?;
-        let (mut newest, mut head) = (None, None);
+        let mut newest = None;
+        let mut head = None;
         for (_, path) in files.iter().rev() {
             let found = Ends::of(path)?;
             head = found.head;
@@ -114,7 +115,8 @@ impl AuditFile {
     /// Looks for line number `seq` in the files. `None` if they do not have it.
     pub(super) fn line(&self, seq: u64) -> io::Result<Option<ChainHead>> {
         for (_, path) in files(&self.folder)?.iter().rev() {
-            let (mut first, mut found) = (None, None);
+            let mut first = None;
+            let mut found = None;
             each_line(path, |ChainedLine { head, .. }, _| {
                 first = first.or(Some(head));
                 found = found.or(Some(head).filter(|head| head.seq == seq));
@@ -131,7 +133,8 @@ impl AuditFile {
     pub(super) fn changes_after(&self, index: u64, most: usize) -> io::Result<VecDeque<Vec<u8>>> {
         let mut changes = VecDeque::new();
         for (_, path) in files(&self.folder)?.iter().rev() {
-            let (mut after, mut reached) = (VecDeque::new(), false);
+            let mut after = VecDeque::new();
+            let mut reached = false;
             each_line(path, |line, _| match line::index(line.body) {
                 Some(found) if found <= index => {
                     after.clear();
@@ -181,7 +184,9 @@ impl AuditFile {
         }
         records.push(record.to_owned());
         let start = if piece.is_empty() { "" } else { "\n" };
-        let (mut text, mut head, mut lines) = (start.to_owned(), self.head, Vec::new());
+        let mut text = start.to_owned();
+        let mut head = self.head;
+        let mut lines = Vec::new();
         for record in &records {
             let (line, extended) = head.extend(record);
             text.push_str(&line);
@@ -196,7 +201,8 @@ impl AuditFile {
             self.torn = self.file.set_len(before).is_err() || self.torn;
             return Err(error);
         }
-        (self.head, self.torn) = (head, false);
+        self.head = head;
+        self.torn = false;
         self.whole = before + text.len() as u64;
         Ok(lines)
     }
@@ -246,7 +252,8 @@ impl AuditFile {
         // The new file may exist already, if an earlier write to it failed or the folder could not
         // be synced. Then it may have a piece of a line.
         self.torn = file.metadata()?.len() > 0;
-        (self.file, self.whole) = (Arc::new(file), 0);
+        self.file = Arc::new(file);
+        self.whole = 0;
         Ok(())
     }
 }
@@ -305,7 +312,8 @@ impl Ends {
     fn of(path: &Path) -> io::Result<Self> {
         let mut ends = Self::default();
         let read = each_line(path, |line, end| {
-            (ends.head, ends.whole) = (Some(line.head), end);
+            ends.head = Some(line.head);
+            ends.whole = end;
             if let Some(OfItself::File(start)) = OfItself::read(line.body) {
                 ends.newer |= start.is_newer();
             }
@@ -320,7 +328,9 @@ impl Ends {
 
 /// Calls `visit` with each line of the chain in a file, and with the offset of the line's end.
 fn each_line(path: &Path, mut visit: impl FnMut(ChainedLine<'_>, u64)) -> io::Result<()> {
-    let (mut reader, mut line, mut end) = (read::open(path)?, Vec::new(), 0);
+    let mut reader = read::open(path)?;
+    let mut line = Vec::new();
+    let mut end = 0;
     while read::next_line(&mut reader, &mut line)? {
         end += line.len() as u64;
         if let Some(chained) = line.strip_suffix(b"\n").and_then(ChainedLine::parse) {

@@ -87,7 +87,9 @@ impl AuditKeeper {
     /// line has changed, or if lines are missing, a new line says so. The numbers of missing lines
     /// are not used again, so that the gap can still be seen later.
     fn compare(&mut self, noted: ChainHead) {
-        let (last, noted, hash) = (self.file.end().0.seq, noted.seq, noted.hash);
+        let hash = noted.hash;
+        let noted = noted.seq;
+        let last = self.file.end().0.seq;
         if last < noted {
             tracing::error!(
                 last,
@@ -209,7 +211,8 @@ impl AuditKeeper {
             fs::remove_file(file)?;
         }
         File::open(self.file.folder())?.sync_all()?;
-        let (files, line) = (expired.files.len(), expired.last_line);
+        let files = expired.files.len();
+        let line = expired.last_line;
         tracing::info!(
             files,
             line,

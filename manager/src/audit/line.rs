@@ -246,7 +246,9 @@ pub(super) fn change(record: &AuditRecord) -> String {
 }
 
 pub(super) fn refusal(actor: &Actor, via: u64, action: &str, why: &str, suppressed: u64) -> String {
-    let (at, actor, why) = (time(clock::now()), actor.into(), &beginning(why));
+    let at = time(clock::now());
+    let actor = actor.into();
+    let why = &beginning(why);
     json(&Event::Refused { at, actor, via: NonZero::new(via), action, why, suppressed })
 }
 
@@ -263,7 +265,8 @@ pub(super) fn backup(actor: &Actor, recipients: &[String]) -> String {
 }
 
 pub(super) fn node_audit(node: &str, head: &ChainHead) -> String {
-    let (at, hash) = (&time(clock::now()), &hex(&head.hash));
+    let at = &time(clock::now());
+    let hash = &hex(&head.hash);
     json(&Event::NodeAudit(NodeHead { at, node, line: head.seq, hash }))
 }
 

@@ -49,8 +49,13 @@ pub(super) struct ExpiredFiles {
 
 impl OldFiles {
     pub(super) fn new(keep: Option<Duration>) -> Self {
-        let (expired, to_pack) = Default::default();
-        Self { keep, looked: None, expired, to_pack, packing: None }
+        Self {
+            keep,
+            looked: None,
+            expired: Default::default(),
+            to_pack: Default::default(),
+            packing: None,
+        }
     }
 
     /// Whether [`Self::step`] has something to do.
@@ -160,7 +165,8 @@ impl FileCompression {
         if io::copy(&mut (&self.from).take(STEP_BYTES), &mut self.to)? > 0 {
             return Ok(Some(self));
         }
-        let (to, from) = (self.to.finish()?, self.from.metadata()?);
+        let to = self.to.finish()?;
+        let from = self.from.metadata()?;
         to.set_modified(from.modified()?)?;
         to.sync_all()?;
         // If an operator has moved the file away, it must not appear again.

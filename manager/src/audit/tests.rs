@@ -655,7 +655,8 @@ fn a_node_may_remove_the_lines_that_it_has_named_and_no_others() {
         "07".repeat(32)
     );
     for (removed, [problems, notes]) in [(10, [0, 1]), (9, [1, 0])] {
-        let (mut text, mut last) = (String::new(), first);
+        let mut text = String::new();
+        let mut last = first;
         let removed = format!("{{\"at\":\"x\",\"event\":\"removed\",\"line\":{removed}}}");
         for record in [&start, &removed] {
             let (line, next) = last.extend(record);

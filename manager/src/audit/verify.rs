@@ -161,7 +161,8 @@ impl Verifier {
         if !self.may_precede_chain() {
             self.stray_is_a_problem();
         }
-        (self.place, self.newer) = ((name.to_owned(), 0), false);
+        self.place = (name.to_owned(), 0);
+        self.newer = false;
         self.report.files += 1;
         let mut line = Vec::new();
         loop {
@@ -502,9 +503,10 @@ impl Verifier {
 /// Says that lines are missing before a line in the file with the number `file`, where the file
 /// `expected` should be.
 fn missing(from: u64, to: u64, expected: u32, file: u32) -> String {
-    let lines = match from == to {
-        true => format!("line {from} of the chain is"),
-        false => format!("lines {from} to {to} of the chain are"),
+    let lines = if from == to {
+        format!("line {from} of the chain is")
+    } else {
+        format!("lines {from} to {to} of the chain are")
     };
     let last = file.saturating_sub(1);
     let files = match expected {

@@ -24,8 +24,9 @@ pub(crate) fn drop_unauthorized_body(request: Request<Body>) -> Request<Body> {
         _ => return request,
     };
     let identity = request.extensions().get::<PeerInfo>().and_then(|peer| peer.identity.as_ref());
-    match identity.is_some_and(|identity| identity.role == heard) {
-        true => request,
-        false => request.map(|_| Body::new(NOTHING.to_owned())),
+    if identity.is_some_and(|identity| identity.role == heard) {
+        request
+    } else {
+        request.map(|_| Body::new(NOTHING.to_owned()))
     }
 }

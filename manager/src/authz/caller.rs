@@ -62,7 +62,8 @@ fn in_group(peer: LocalPeer, groups: &str, users: impl FnOnce() -> String) -> bo
     let uid = peer.uid.to_string();
     users().lines().any(|line| {
         let mut fields = line.split(':');
-        let (name, user) = (fields.next().unwrap_or_default(), fields.nth(1));
+        let name = fields.next().unwrap_or_default();
+        let user = fields.nth(1);
         let primary = fields.next().and_then(|text| text.parse::<u32>().ok());
         user == Some(uid.as_str()) && (members.contains(&name) || primary == Some(gid))
     })

@@ -104,11 +104,10 @@ fn remote_operator(
     let act = act.ok_or_else(|| denied("operators may not do this".to_owned()))?;
     let id = identity.id.parse().map_err(|_| no_certificate())?;
     let operator = state.admit_operator(id, act).map_err(|refused| denied(refused.to_string()))?;
-    match identity.public_key == operator.public_key {
-        true => Ok((id, operator.scope.clone())),
-        false => {
-            Err(denied(format!("the certificate of operator {} has another key", operator.name)))
-        }
+    if identity.public_key == operator.public_key {
+        Ok((id, operator.scope.clone()))
+    } else {
+        Err(denied(format!("the certificate of operator {} has another key", operator.name)))
     }
 }
 
@@ -298,12 +297,13 @@ fn certificate<'a>(caller: &'a Caller, state: &State) -> Result<&'a PeerIdentity
     };
     let identity = peer.identity.as_ref().ok_or_else(no_certificate)?;
     let ours = state.cluster().is_some_and(|c| c.id == identity.cluster);
-    match ours {
-        true => Ok(identity),
-        false => Err(Denial::new(
+    if ours {
+        Ok(identity)
+    } else {
+        Err(Denial::new(
             Code::PermissionDenied,
             format!("the certificate is from another cluster ({})", identity.cluster),
-        )),
+        ))
     }
 }
 
@@ -312,20 +312,21 @@ fn certificate<'a>(caller: &'a Caller, state: &State) -> Result<&'a PeerIdentity
 fn valid<'a>(caller: &'a Caller, state: &State) -> Result<&'a PeerIdentity, Denial> {
     let identity = certificate(caller, state)?;
     let expired = identity.expired || identity.not_after < clock::unix_seconds();
-    match expired {
-        false => Ok(identity),
-        true => Err(Denial::new(
+    if !expired {
+        Ok(identity)
+    } else {
+        Err(Denial::new(
             Code::Unauthenticated,
             match identity.role {
                 Role::Operator => {
                     "the operator's certificate has expired; ask an administrator to remove this operator and create it \
-                     again (is one of the clocks wrong?)"
+                 again (is one of the clocks wrong?)"
                 }
                 Role::Node | Role::Manager => {
                     "the certificate has expired; it can only be renewed (is one of the clocks wrong?)"
                 }
             },
-        )),
+        ))
     }
 }
 
@@ -338,7 +339,8 @@ fn member(identity: &PeerIdentity, state: &State) -> Result<NodeId, Denial> {
         Role::Operator => false,
     };
     id.filter(known).ok_or_else(|| {
-        let (role, id) = (identity.role, &identity.id);
+        let role = identity.role;
+        let id = &identity.id;
         let why = format!("{role} {id} is not a member of this cluster (any more); join it again");
         Denial::new(Code::PermissionDenied, why)
     })

@@ -46,7 +46,8 @@ pub(crate) async fn keep_renewed(manager: Arc<Manager>, by: Authorized<OwnWork>)
         let life =
             manager.tls.identity().map(|own| own.subject().not_before..own.subject().not_after);
         let life = life.unwrap_or_default();
-        let (now, mut random) = (clock::now().0 / 1_000_000, [0]);
+        let now = clock::now().0 / 1_000_000;
+        let mut random = [0];
         // An error does no harm here. Without random bytes, all managers just renew their
         // certificates at the same moment.
         let _ = getrandom::fill(&mut random);

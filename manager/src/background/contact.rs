@@ -29,14 +29,16 @@ struct Away {
 
 /// Logs changes for as long as the manager runs.
 pub(crate) async fn log_contact(manager: Arc<Manager>, by: Authorized<OwnWork>) {
-    let (mut leader, mut away) = (None, BTreeMap::<u64, Away>::new());
+    let mut leader = None;
+    let mut away = BTreeMap::<u64, Away>::new();
     let name = |id| {
         let address = manager.view(&by, |state| Some(state.members().get(&id)?.address.clone()));
         format!("manager {id} ({})", address.unwrap_or_default())
     };
     loop {
         sleep(CHECK_INTERVAL).await;
-        let (status, failures) = (manager.replica_status(&by), manager.peers().failures());
+        let status = manager.replica_status(&by);
+        let failures = manager.peers().failures();
         if let Some(id) = status.leader.filter(|id| Some(*id) != leader) {
             tracing::info!("{} leads now", name(id));
             leader = Some(id);

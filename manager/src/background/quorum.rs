@@ -31,9 +31,10 @@ pub(crate) async fn watch_quorum(manager: Arc<Manager>, by: Authorized<OwnWork>)
         }
         let cut_off = !heard && heard_at.elapsed() >= QUORUM_TIMEOUT - CHECK_INTERVAL;
         if manager.set_cut_off(cut_off) {
-            match cut_off {
-                true => tracing::error!("cut off from the other managers: sending the nodes away"),
-                false => tracing::info!("in touch with the other managers again"),
+            if cut_off {
+                tracing::error!("cut off from the other managers: sending the nodes away")
+            } else {
+                tracing::info!("in touch with the other managers again")
             }
         }
         sleep(CHECK_INTERVAL).await;

@@ -136,7 +136,8 @@ fn due(
     cluster: &Cluster,
     dates: &mut Dates,
 ) -> CaStep {
-    let (own, now) = (manager.own.member, clock::now());
+    let own = manager.own.member;
+    let now = clock::now();
     if cluster.uncertified.contains(&own) && is_of(manager, cluster) {
         let ca_number = cluster.ca_number;
         return CaStep::Told(Box::new(Command::NoteCertificate { member: own, ca_number }));

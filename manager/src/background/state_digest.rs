@@ -18,12 +18,11 @@ pub(crate) async fn watch_states(manager: Arc<Manager>, by: Authorized<OwnWork>)
     let mut known = Vec::new();
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
-        let differing = match manager.replica_status(&by).is_leader {
-            true => {
-                let others = ClusterSessions::gather(&manager, BTreeSet::new()).await;
-                others.differing(&manager, &by).await
-            }
-            false => Vec::new(),
+        let differing = if manager.replica_status(&by).is_leader {
+            let others = ClusterSessions::gather(&manager, BTreeSet::new()).await;
+            others.differing(&manager, &by).await
+        } else {
+            Vec::new()
         };
         manager.differing.store(differing.len(), Ordering::Relaxed);
         if differing != known && !differing.is_empty() {

@@ -109,7 +109,8 @@ async fn step(
     }
     let replica = manager.own_replica(by);
     let SealedFor { number, locked } = replica.store().as_sealed().sealed_for();
-    let (member, has) = (manager.own.member, StoreUnder { number, locked });
+    let member = manager.own.member;
+    let has = StoreUnder { number, locked };
     let due = || manager.view(by, |state| state.pending_rewrite(member, has));
     if let Some(wanted) = due() {
         // The store may already have keys for a newer request. Then this manager's copy of the
@@ -185,11 +186,12 @@ async fn write_anew(
         // would get the same key.
         settle_key_file(&present, place)?;
     }
-    let kek = match locked {
-        true => unlock_key(manager, by, number)?,
-        false => place.next().map_err(|error| {
+    let kek = if locked {
+        unlock_key(manager, by, number)?
+    } else {
+        place.next().map_err(|error| {
             format!("{error}; if only you can write there, put a key beside it (docs/KEYS.md)")
-        })?,
+        })?
     };
     tracing::info!(number, locked, "rewriting the store under new keys");
     let progress = |rows, all| {

@@ -114,9 +114,10 @@ fn due(
         // An operator may have removed the last value under an old key. Then no value has to be
         // sealed again, but the old key still has to be removed. A command without values does
         // that.
-        return Ok(match state.has_unused_keys() {
-            true => ValueKeyStep::Values(Vec::new()),
-            false => ValueKeyStep::Nothing,
+        return Ok(if state.has_unused_keys() {
+            ValueKeyStep::Values(Vec::new())
+        } else {
+            ValueKeyStep::Nothing
         });
     }
     let mut values = state.next_to_reseal(*from, BATCH, BATCH_BYTES);

@@ -34,10 +34,7 @@ pub(super) fn whole(text: &[u8]) -> Result<&str, &'static str> {
     let text = utf8(text)?;
     let text = text.strip_suffix('\n').unwrap_or(text);
     let text = text.strip_suffix('\r').unwrap_or(text);
-    match text.is_empty() {
-        true => Err("the passphrase is empty"),
-        false => Ok(text),
-    }
+    if text.is_empty() { Err("the passphrase is empty") } else { Ok(text) }
 }
 
 /// The passphrases to try if `text` is the content of a backup's passphrase file. Each attempt
@@ -46,7 +43,8 @@ pub(super) fn whole(text: &[u8]) -> Result<&str, &'static str> {
 /// # Errors
 /// The reason why `text` is not a passphrase.
 pub(super) fn candidates(text: &[u8]) -> Result<Vec<SecretString>, &'static str> {
-    let (line, whole) = (only_line(text).ok(), whole(text)?);
+    let line = only_line(text).ok();
+    let whole = whole(text)?;
     let line = line.filter(|line| line.len() != whole.len());
     Ok(line.into_iter().chain([whole]).map(SecretString::from).collect())
 }

@@ -91,9 +91,10 @@ fn recipient(text: &str) -> Result<Box<dyn age::Recipient + Send>, String> {
     // Recipients may be written in upper case, for example in QR codes. But the library `age` reads
     // only lower case.
     let small = text.to_ascii_lowercase();
-    let parsed = match is_post_quantum(text) {
-        true => small.parse::<pq::Recipient>().map(|it| Box::new(it) as _),
-        false => small.parse::<age::x25519::Recipient>().map(|it| Box::new(it) as _),
+    let parsed = if is_post_quantum(text) {
+        small.parse::<pq::Recipient>().map(|it| Box::new(it) as _)
+    } else {
+        small.parse::<age::x25519::Recipient>().map(|it| Box::new(it) as _)
     };
     parsed.map_err(|_| {
         // Show only the beginning, which is the same for all keys of a kind. Show nothing of another
@@ -124,7 +125,8 @@ impl PendingBackup {
         own: &MemberKey,
         at: Timestamp,
     ) -> io::Result<Self> {
-        let (mut count, mut cluster) = (0, None);
+        let mut count = 0;
+        let mut cluster = None;
         rows.rows(&mut |row| {
             count += 1;
             if matches!(row.row, Some(v1::row::Row::Cluster(_))) {
@@ -210,7 +212,9 @@ fn last_of(record: &Record) -> String {
 }
 
 fn put_rows(out: &mut impl Write, rows: &SnapshotData) -> io::Result<()> {
-    let (mut batch, mut bytes, mut written) = (Vec::new(), 0, Ok(()));
+    let mut batch = Vec::new();
+    let mut bytes = 0;
+    let mut written = Ok(());
     let mut flush = |rows| put(out, Record::Rows(v1::RowBatch { rows }));
     rows.rows(&mut |row| {
         bytes += row.encoded_len();
@@ -222,10 +226,7 @@ fn put_rows(out: &mut impl Write, rows: &SnapshotData) -> io::Result<()> {
         written.is_ok()
     })?;
     written?;
-    match batch.is_empty() {
-        true => Ok(()),
-        false => flush(batch),
-    }
+    if batch.is_empty() { Ok(()) } else { flush(batch) }
 }
 
 #[cfg(test)]

@@ -45,9 +45,10 @@ impl AheadCheck {
 
     /// Checks that the log keeps all applied entries if it is cut after the entry at `last`.
     pub(super) fn allow_cut(&self, last: u64) -> io::Result<()> {
-        match last < *self.live.applied().borrow() {
-            true => Err(io::Error::other(self.stop())),
-            false => Ok(()),
+        if last < *self.live.applied().borrow() {
+            Err(io::Error::other(self.stop()))
+        } else {
+            Ok(())
         }
     }
 
@@ -61,10 +62,7 @@ impl AheadCheck {
         // Entries of a former leader were perhaps never committed.
         let applied = known.last_applied.filter(|_| *vote >= known.vote);
         let contradicts = |sent: LogId| applied.is_some_and(|applied| contradicts(&applied, &sent));
-        match positions.into_iter().any(contradicts) {
-            true => Err(self.stop()),
-            false => Ok(()),
-        }
+        if positions.into_iter().any(contradicts) { Err(self.stop()) } else { Ok(()) }
     }
 }
 

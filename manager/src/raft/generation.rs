@@ -23,9 +23,11 @@ pub(super) async fn renew(
     keep: u64,
     progress: impl Fn(usize, usize),
 ) -> Result<(), StoreError> {
-    let (mut scan, of) = (RowScan::begin(live).await, store.clone());
+    let mut scan = RowScan::begin(live).await;
+    let of = store.clone();
     let mut draft = store.blocking(move || of.draft(keys)).await?;
-    let (mut written, all) = (0, live.tip().rows);
+    let mut written = 0;
+    let all = live.tip().rows;
     loop {
         store.running()?;
         progress(written.min(all), all);
@@ -73,8 +75,9 @@ async fn finish(
     meta: &SnapshotMeta,
     keep: u64,
 ) -> Result<(), StoreError> {
-    let (of, applied, at) =
-        (store.clone(), meta_bytes(meta), meta.last_log_id.as_ref().map(position));
+    let of = store.clone();
+    let applied = meta_bytes(meta);
+    let at = meta.last_log_id.as_ref().map(position);
     let next = store.blocking(move || of.prepare(draft, applied, at, keep)).await?;
     on_disk(|done| store.switch(next, done)).await
 }

@@ -129,7 +129,8 @@ impl RaftHandle {
         let failed = on_stop.clone();
         let on_fatal: OnFatal = Box::new(move |error| failed(error.to_string()));
         let machine = StateMachine::load(|load| open(on_fatal, load), observer)?;
-        let (store, live) = (machine.store.clone(), machine.live.clone());
+        let store = machine.store.clone();
+        let live = machine.live.clone();
         let identity = store.identity().clone();
         let config = raft_config(&identity.cluster).map_err(|e| StartError::Raft(e.to_string()))?;
         let ahead = AheadCheck::new(live.clone(), on_stop.clone());
@@ -139,9 +140,18 @@ impl RaftHandle {
             .await
             .map_err(|e| StartError::Raft(e.to_string()))?;
         let failed = on_stop.clone();
-        let (peers, votes, trouble) = Default::default();
-        let handle =
-            Self { raft, store, live, options, trouble, peers, leaders, on_stop, ahead, votes };
+        let handle = Self {
+            raft,
+            store,
+            live,
+            options,
+            trouble: Default::default(),
+            peers: Default::default(),
+            leaders,
+            on_stop,
+            ahead,
+            votes: Default::default(),
+        };
         tokio::spawn(handle.clone().keep_log_short(move |reason| failed(reason)));
         handle.lead_if_alone().await;
         Ok(handle)
@@ -328,9 +338,10 @@ impl RaftHandle {
             Ok(reply) => Err(ProposeError::Refused { reason: reply.refused }),
             Err(error) => {
                 tracing::debug!(leader, %error, "the leader did not take a command");
-                Err(match error.not_sent() {
-                    true => ProposeError::NotLeader { leader: Some((leader, peer.clone())) },
-                    false => changed(),
+                Err(if error.not_sent() {
+                    ProposeError::NotLeader { leader: Some((leader, peer.clone())) }
+                } else {
+                    changed()
                 })
             }
         }
@@ -345,7 +356,8 @@ impl RaftHandle {
 
     /// Waits until the entries that are applied here show what became of a command.
     async fn await_outcome(&self, sent: SentProposal) -> Result<CommittedCommand, ProposeError> {
-        let (mut applied, mut metrics) = (self.live.applied(), self.raft.server_metrics());
+        let mut applied = self.live.applied();
+        let mut metrics = self.raft.server_metrics();
         loop {
             applied.mark_unchanged();
             match self.live.outcomes().fate(sent) {
@@ -532,7 +544,8 @@ impl RaftHandle {
         let own = self.identity().member;
         // Do not wait for `raft.metrics()` here, because they change with each tick of Raft's
         // clock.
-        let (mut server, mut applied) = (self.raft.server_metrics(), self.live.applied());
+        let mut server = self.raft.server_metrics();
+        let mut applied = self.live.applied();
         loop {
             let votes =
                 server.borrow_and_update().membership_config.voter_ids().any(|id| id == own);

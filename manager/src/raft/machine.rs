@@ -81,10 +81,13 @@ impl StateMachine {
     /// Applies entries, each with whether a caller on this manager waits for its response. The audit
     /// gets all records at once, before a subscriber or a snapshot learns of these entries.
     pub(super) fn apply_all(&mut self, entries: &[(Entry, bool)]) -> Vec<EntryResult> {
-        let (mut tip, mut records, mut responses) = (self.live.tip(), Vec::new(), Vec::new());
+        let mut tip = self.live.tip();
+        let mut records = Vec::new();
+        let mut responses = Vec::new();
         let mut change = StateChange { only_secrets: true, ..StateChange::default() };
         for (entry, _) in entries {
-            let (index, envelope) = (entry.index(), command_in(entry).map(|it| &it.envelope));
+            let index = entry.index();
+            let envelope = command_in(entry).map(|it| &it.envelope);
             let names = envelope.map(|it| self.live.state().audit_objects(&it.command));
             let response = self.live.change(|state| advance(state, &mut tip.meta, entry));
             if let (Some(envelope), Some(names), Some(result)) = (envelope, names, &response) {
@@ -105,7 +108,8 @@ impl StateMachine {
             responses.push(response);
         }
         self.live.observe(LogEvent::Applied(&records));
-        (tip.rows, change.index) = (self.digests.rows(), index_of(&tip.meta));
+        tip.rows = self.digests.rows();
+        change.index = index_of(&tip.meta);
         drop(tip);
         for ((entry, awaited), response) in entries.iter().zip(&responses) {
             let proposal = command_in(entry).map(|it| it.proposal).filter(|n| !awaited && *n != 0);
@@ -135,10 +139,12 @@ impl StateMachine {
 
     /// Takes note of a state whose rows are all new.
     fn begin_at(&mut self, meta: SnapshotMeta) {
-        let (mut tip, state) = (self.live.tip(), self.live.state());
+        let mut tip = self.live.tip();
+        let state = self.live.state();
         self.digests = RowDigests::default();
         self.digests.update(&state, state.row_keys_after(None));
-        (tip.meta, tip.rows) = (meta, self.digests.rows());
+        tip.meta = meta;
+        tip.rows = self.digests.rows();
         let digest = StateDigest { index: index_of(&tip.meta), digest: self.digests.all() };
         *self.live.digests() = DigestHistory::beginning_with(digest);
     }
@@ -176,7 +182,8 @@ fn each(
     range: RangeInclusive<u64>,
     mut take: impl FnMut(Entry),
 ) -> io::Result<()> {
-    let (log, mut next) = (LogStore::new(store.clone()), *range.start());
+    let log = LogStore::new(store.clone());
+    let mut next = *range.start();
     loop {
         let end = range.end().saturating_add(1).max(next);
         let entries = log.entries(next..end, READ_BYTES)?;
@@ -231,7 +238,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     ) -> io::Result<()> {
         let _alone = self.live.lock_for_scan().await;
         let rows = snapshot.into_rows()?;
-        let (from, index) = (index_of(&self.live.tip().meta) + 1, index_of(meta));
+        let from = index_of(&self.live.tip().meta) + 1;
+        let index = index_of(meta);
         // The audit learns of each change before the store does. If the manager crashes between the
         // two, the audit may get a line twice, but no line is missing.
         if from <= index {

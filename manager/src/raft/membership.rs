@@ -35,9 +35,10 @@ pub async fn keep_membership(replica: RaftHandle) {
         applied.borrow_and_update();
         let votes = replica.lock_votes().await;
         let status = replica.status();
-        let step = match status.is_leader {
-            true => replica.read(|state| state.membership_step(&members(&status))),
-            false => None,
+        let step = if status.is_leader {
+            replica.read(|state| state.membership_step(&members(&status)))
+        } else {
+            None
         };
         // Raft's clock serves heartbeats and elections. A leader without other members needs neither, and
         // would wake up 25 times a second for nothing.
@@ -69,7 +70,8 @@ pub async fn keep_membership(replica: RaftHandle) {
 }
 
 fn members(status: &RaftStatus) -> RaftMembers {
-    let (leader, joint) = (status.member, status.joint);
+    let leader = status.member;
+    let joint = status.joint;
     let mut members = RaftMembers { leader, joint, ..RaftMembers::default() };
     for (id, (_, votes)) in &status.members {
         match votes {

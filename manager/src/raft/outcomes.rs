@@ -52,7 +52,8 @@ pub(super) struct ProposalOutcomes {
 impl ProposalOutcomes {
     /// Starts without results. The results of entries up to `index` cannot be known any more.
     pub(super) fn since(index: u64) -> Self {
-        let (kept, order) = (HashMap::new(), VecDeque::new());
+        let kept = HashMap::new();
+        let order = VecDeque::new();
         Self { kept, order, last: LogPosition::default(), forgotten: index }
     }
 

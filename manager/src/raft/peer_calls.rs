@@ -51,11 +51,10 @@ impl PeerCalls {
 
     fn meant_for_us(&self, member: u64) -> Result<(), Status> {
         let own = self.0.identity().member;
-        match member == own {
-            true => Ok(()),
-            false => {
-                Err(Status::failed_precondition(format!("this is member {own}, not {member}")))
-            }
+        if member == own {
+            Ok(())
+        } else {
+            Err(Status::failed_precondition(format!("this is member {own}, not {member}")))
         }
     }
 

@@ -113,7 +113,8 @@ pub(super) fn transferred_out(
     let outcome = match reply {
         Ok(()) => Outcome::Accepted(true),
         Err(TransferLeaderError::VoteChanged { expected, actual }) => {
-            let (expected, actual) = (Some(vote_out(&expected)), Some(vote_out(&actual)));
+            let expected = Some(vote_out(&expected));
+            let actual = Some(vote_out(&actual));
             Outcome::VoteChanged(VoteChanged { expected, actual })
         }
         Err(TransferLeaderError::LogNotFlushed { expected, actual }) => {

@@ -150,7 +150,8 @@ pub(super) struct PeerConnection {
 impl PeerConnection {
     /// Starts to make a connection.
     pub(super) fn open(dial: Arc<dyn PeerDialer>, callee: ExpectedPeer) -> Self {
-        let (address, identity) = (callee.address.clone(), dial.identity());
+        let address = callee.address.clone();
+        let identity = dial.identity();
         let (tell, made) = watch::channel(None);
         // Connect in a separate task. Connecting takes a few round trips, and a caller's timeout
         // may be shorter than that.

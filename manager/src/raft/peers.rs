@@ -369,9 +369,10 @@ impl RaftNetworkV2<TypeConfig> for RaftPeer {
         let last = rpc.entries.last().map_or(before, |entry| entry.log_id.index);
         let term = rpc.vote.leader_id.term;
         let request = codec::append_out(self.target, rpc);
-        let within = match request.entries.is_empty() {
-            true => option.soft_ttl(),
-            false => carrying(APPEND_TIMEOUT, request.encoded_len()),
+        let within = if request.entries.is_empty() {
+            option.soft_ttl()
+        } else {
+            carrying(APPEND_TIMEOUT, request.encoded_len())
         };
         let call = |mut client: PeerClient<Channel>| async move { client.append(request).await };
         let reply = self.call((self.lane, after(within)), call, codec::appended_in).await?;

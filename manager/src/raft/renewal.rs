@@ -30,8 +30,10 @@ impl RaftHandle {
     ) -> Result<(), StoreError> {
         let keep = if forget { 0 } else { self.options.keep_log_bytes };
         renew(&self.store, &self.live, keys, keep, progress).await?;
-        let (written, dropped) = (self.snapshot_index(), self.store.log_bounds().dropped);
-        let (trigger, metrics) = (self.raft().trigger(), self.raft().metrics());
+        let written = self.snapshot_index();
+        let dropped = self.store.log_bounds().dropped;
+        let trigger = self.raft().trigger();
+        let metrics = self.raft().metrics();
         loop {
             if metrics.borrow_watched().snapshot.map_or(0, |id| id.index) < written {
                 trigger.snapshot().await.map_err(|_| StoreError::Stopped)?;

@@ -38,8 +38,15 @@ impl RowScan {
     pub(super) async fn begin(live: &SharedState) -> Self {
         let _alone = live.lock_for_scan().await;
         live.tip().changed = Some(BTreeSet::new());
-        let (keys, meta) = Default::default();
-        Self { live: live.clone(), keys, after: None, again: None, last: None, meta, _alone }
+        Self {
+            live: live.clone(),
+            keys: Default::default(),
+            after: None,
+            again: None,
+            last: None,
+            meta: Default::default(),
+            _alone,
+        }
     }
 
     /// All rows, each once. They share their values with the state.
@@ -64,7 +71,8 @@ impl RowScan {
         // If rows change faster than they are read, the changes have to wait once.
         let gains = self.again.replace(changed.len()).is_none_or(|before| changed.len() < before);
         if gains && changed.len() > AT_ONCE {
-            (tip.changed, self.keys) = (Some(BTreeSet::new()), changed.into_iter());
+            tip.changed = Some(BTreeSet::new());
+            self.keys = changed.into_iter();
         } else {
             self.last = Some(Vec::from_iter(changed.iter().map(|key| self.read(*key))).into_iter());
             self.meta = tip.meta.clone();

@@ -46,7 +46,9 @@ impl SnapshotData {
         if !send(chunk(Chunk::Header(header_out(meta, count)))) {
             return Ok(());
         }
-        let (mut batch, mut bytes, mut open) = (Vec::new(), 0, true);
+        let mut batch = Vec::new();
+        let mut bytes = 0;
+        let mut open = true;
         self.rows(&mut |row| {
             bytes += row.encoded_len();
             batch.push(row);
@@ -130,7 +132,8 @@ impl SnapshotInput {
     /// The snapshot, if all of its rows were received.
     pub fn finish(self) -> io::Result<(SnapshotMeta, SnapshotData)> {
         let header = self.header.ok_or_else(|| invalid("a snapshot has no header".to_owned()))?;
-        let (expected, found) = (header.rows, self.rows.len() as u64);
+        let expected = header.rows;
+        let found = self.rows.len() as u64;
         if expected != found {
             return Err(invalid(format!("a snapshot has {found} of its {expected} rows")));
         }
@@ -153,7 +156,8 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
             renew(store, live, None, u64::MAX, |_, _| ()).await?;
             self.file = store.snapshot();
         }
-        let (meta, snapshot) = (meta_of(&self.file)?, SnapshotData::Own(self.file.clone()));
+        let meta = meta_of(&self.file)?;
+        let snapshot = SnapshotData::Own(self.file.clone());
         Ok(SnapshotOf::<TypeConfig, _> { meta, snapshot })
     }
 }

@@ -68,9 +68,10 @@ pub(crate) fn entry_from(at: LogPosition, bytes: bytes::Bytes) -> io::Result<Ent
         return Err(unknown.of(format_args!("log entry {}", at.index)));
     }
     let found = entry.log.map(|log| position(&log_in(&log)));
-    match found == Some(at) {
-        true => entry_in(entry),
-        false => Err(bad(&"the stored entry belongs to another position")),
+    if found == Some(at) {
+        entry_in(entry)
+    } else {
+        Err(bad(&"the stored entry belongs to another position"))
     }
 }
 
@@ -95,9 +96,10 @@ pub(super) fn vote_out(vote: &Vote) -> v1::Vote {
 
 pub(super) fn vote_in(vote: v1::Vote) -> io::Result<Vote> {
     let leader = vote.leader.ok_or_else(|| invalid("vote: no leader".to_owned()))?;
-    Ok(match vote.committed {
-        true => Vote::new_committed(leader.term, leader.member),
-        false => Vote::new(leader.term, leader.member),
+    Ok(if vote.committed {
+        Vote::new_committed(leader.term, leader.member)
+    } else {
+        Vote::new(leader.term, leader.member)
     })
 }
 

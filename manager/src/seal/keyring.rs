@@ -244,12 +244,14 @@ mod tests {
     #[test]
     fn a_key_opens_for_its_members_and_its_purpose_only() {
         let cluster = ClusterId::from_entropy([1; 16]);
-        let (first, second) = (EdgeKeyPair::generate().unwrap(), EdgeKeyPair::generate().unwrap());
+        let first = EdgeKeyPair::generate().unwrap();
+        let second = EdgeKeyPair::generate().unwrap();
         let members = [member(1, &first), member(2, &second)];
         let key = SecretBytes::copy_from(&mut [7; 32]).unwrap();
         let sealed =
             seal_key_for_members(&cluster, KeyPurpose::Keyring(1), &key, &members).unwrap();
-        let (first, second) = (MemberKey::new(1, first), MemberKey::new(2, second));
+        let first = MemberKey::new(1, first);
+        let second = MemberKey::new(2, second);
         for own in [&first, &second] {
             assert!(own.open(&cluster, KeyPurpose::Keyring(1), &sealed).unwrap() == key);
             assert!(own.open(&cluster, KeyPurpose::Keyring(2), &sealed).is_err());
@@ -269,7 +271,8 @@ mod tests {
 
     /// A cluster with value keys of these epochs, sealed for member 1.
     fn cluster(own: &EdgeKeyPair, epochs: &[u32]) -> Cluster {
-        let (id, member) = (ClusterId::from_entropy([1; 16]), member(1, own));
+        let id = ClusterId::from_entropy([1; 16]);
+        let member = member(1, own);
         let sealed = |epoch: u32| {
             let key = SecretBytes::copy_from(&mut [epoch as u8; 32]).unwrap();
             seal_key_for_members(&id, KeyPurpose::Keyring(epoch), &key, [&member]).unwrap()
@@ -292,7 +295,8 @@ mod tests {
     #[test]
     fn a_key_that_the_state_has_dropped_is_wiped_with_its_last_reader() {
         let pair = EdgeKeyPair::generate().unwrap();
-        let (before, after) = (cluster(&pair, &[1, 2]), cluster(&pair, &[2]));
+        let before = cluster(&pair, &[1, 2]);
+        let after = cluster(&pair, &[2]);
         let ring = Keyring::new(MemberKey::new(1, pair));
         ring.follow(&before);
         let reader = ring.key(&before, 1).unwrap();

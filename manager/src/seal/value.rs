@@ -115,10 +115,13 @@ mod tests {
         refused(&Key32::generate().unwrap(), &cluster, place(), &value);
         refused(&key, &ClusterId::from_entropy([3; 16]), place(), &value);
         let place = place();
-        let (version, secret) = (place.version.next(), SecretId::from_entropy([9; 16]));
+        let version = place.version.next();
+        let secret = SecretId::from_entropy([9; 16]);
         refused(&key, &cluster, ValueKey { version, ..place }, &value);
         refused(&key, &cluster, ValueKey { secret, ..place }, &value);
-        let (mut epoch, mut salt, mut text) = (value.clone(), value.clone(), value.clone());
+        let mut epoch = value.clone();
+        let mut salt = value.clone();
+        let mut text = value.clone();
         epoch.epoch = 2;
         salt.salt[0] ^= 1;
         text.ciphertext[0] ^= 1;
@@ -130,7 +133,8 @@ mod tests {
     #[test]
     fn two_seals_of_one_value_share_nothing() {
         let key = Key32::generate().unwrap();
-        let (one, other) = (sealed(&key), sealed(&key));
+        let one = sealed(&key);
+        let other = sealed(&key);
         assert_ne!(one.salt, other.salt);
         assert_ne!(one.ciphertext, other.ciphertext);
     }

@@ -86,7 +86,8 @@ impl FrameFile {
         end: FrameEnd,
         message: &impl Message,
     ) -> Result<FrameEnd, StoreError> {
-        let (len, number) = (MESSAGE_AT + message.encoded_len() + TAG_LEN, end.number + 1);
+        let len = MESSAGE_AT + message.encoded_len() + TAG_LEN;
+        let number = end.number + 1;
         let length = u32::try_from(len).map_err(|e| StoreError::keys("seal", e))?.to_le_bytes();
         let mut frame = Vec::with_capacity(len);
         for part in [&MAGIC[..], &length, &number.to_le_bytes(), &[0; SALT_LEN], &end.tag] {

@@ -145,8 +145,11 @@ impl Log {
 
     /// Reads and checks all frames. A last frame that was cut short is left out.
     pub(super) fn replay(&mut self) -> Result<ReplayedLog, StoreError> {
-        let (file, size, acknowledged) = (&self.file, self.file.size()?, self.mark.read()?);
-        let (mut found, mut last) = (ReplayedLog::default(), 0..0);
+        let file = &self.file;
+        let size = self.file.size()?;
+        let acknowledged = self.mark.read()?;
+        let mut found = ReplayedLog::default();
+        let mut last = 0..0;
         while let Some(place) = file.frame_at(self.end.at, size)?
             && let Some((batch, end)) = file.try_read::<Batch>(&place)?
         {
@@ -163,7 +166,8 @@ impl Log {
                     LogChange::Own(own) => found.own = Some(own),
                 }
             }
-            (self.end, last) = (end, place);
+            self.end = end;
+            last = place;
         }
         let FrameEnd { at, number, .. } = self.end;
         let is_short = number < acknowledged;
@@ -189,9 +193,11 @@ impl Log {
 
     /// Writes and flushes the changes, and then writes the mark. Returns the frames with entries.
     pub(super) fn commit(&mut self, changes: Vec<LogChange>) -> Result<Vec<Frame>, StoreError> {
-        let (mut changes, mut frames) = (changes.into_iter(), Vec::new());
+        let mut changes = changes.into_iter();
+        let mut frames = Vec::new();
         while changes.len() > 0 {
-            let (mut batch, mut bytes) = (Batch::default(), 0);
+            let mut batch = Batch::default();
+            let mut bytes = 0;
             while bytes < FRAME_BYTES
                 && let Some(change) = changes.next()
             {

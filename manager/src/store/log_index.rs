@@ -87,7 +87,8 @@ impl LogIndex {
         self.base = self.bytes_before(first);
         self.slots.drain(..(first - self.first) as usize);
         self.tail.drain(..self.tail.len().saturating_sub(self.slots.len()));
-        (self.first, self.purged) = (first, self.purged.max(Some(upto)));
+        self.first = first;
+        self.purged = self.purged.max(Some(upto));
     }
 
     /// Forgets the frames that have only purged entries, which may close a deleted log.

@@ -83,8 +83,13 @@ struct Memory {
 
 impl SharedStore {
     fn new(memory: Memory) -> Self {
-        let (work, busy, speed) = Default::default();
-        Self { memory: Mutex::new(memory), work, busy, commits: metrics::seconds(), speed }
+        Self {
+            memory: Mutex::new(memory),
+            work: Default::default(),
+            busy: Default::default(),
+            commits: metrics::seconds(),
+            speed: Default::default(),
+        }
     }
 
     fn lock(&self) -> MutexGuard<'_, Memory> {
@@ -274,7 +279,8 @@ impl Store {
         let purged = if in_log { at.min(log.before(log.first_of_last(keep))) } else { at };
         let purged = purged.max(memory.dropped);
         // Applied entries never change. So they are copied now, while no change has to wait.
-        let (entries, own) = (log.plan(after(purged)..after(at), u64::MAX), memory.own.clone());
+        let entries = log.plan(after(purged)..after(at), u64::MAX);
+        let own = memory.own.clone();
         drop(memory);
         let entries = entries.read()?.into_iter().map(LogChange::Entry).collect();
         Ok(PreparedGeneration {

@@ -115,7 +115,8 @@ impl Store {
             load = &|_, _| Ok(());
         }
         let header = current(&*disk)?;
-        let (number, identity) = (header.generation, header.identity.clone());
+        let number = header.generation;
+        let identity = header.identity.clone();
         let key =
             Arc::new(GenerationKey::of(header, kek, &disk.name(&FileKind::Snapshot.name(number)))?);
         let open = |kind| FrameFile::open(&*disk, kind, &key);
@@ -144,7 +145,8 @@ impl Store {
             failure: None,
         }));
         let store = Self { identity, shared: shared.clone(), writer: None };
-        let (on_fatal, reached) = (Some(on_fatal), found.reached);
+        let on_fatal = Some(on_fatal);
+        let reached = found.reached;
         Ok((store, StoreWriter { shared, log, on_fatal, reached, marked: None }))
     }
 }

@@ -57,7 +57,9 @@ pub struct Snapshot {
 impl Snapshot {
     /// Finds the pieces and reads the summary. Only [`Self::for_each`] checks the rest.
     pub(super) fn open(file: Arc<FrameFile>) -> Result<Self, StoreError> {
-        let (mut at, size, mut pieces) = (file.start().at, file.size()?, Vec::new());
+        let mut at = file.start().at;
+        let size = file.size()?;
+        let mut pieces = Vec::new();
         while at < size {
             let place = file.frame_at(at, size)?.ok_or_else(|| file.broken_at(at))?;
             at = place.end;
@@ -87,7 +89,8 @@ impl Snapshot {
         mut visit: impl FnMut(&[u8], &[u8]) -> io::Result<bool>,
     ) -> Result<(), StoreError> {
         // Read from the end, so that only the keys of repeated rows have to be remembered.
-        let (mut replaced, mut count) = (BTreeSet::new(), 0);
+        let mut replaced = BTreeSet::new();
+        let mut count = 0;
         for place in self.pieces.iter().rev() {
             for row in self.file.read::<SnapshotPiece>(place)?.rows.into_iter().rev() {
                 count += 1;

@@ -147,10 +147,12 @@ impl StoreWriter {
     fn switch_to(&mut self, mut next: PreparedGeneration) -> Result<(), StoreError> {
         // `next.files` keeps other generations from beginning until the memory knows this one.
         next.files.become_store()?;
-        (self.log, self.marked) = (next.log, None);
+        self.log = next.log;
+        self.marked = None;
         let mut memory = self.shared.lock();
         memory.log.written(next.frames);
-        (memory.log_size, memory.dropped) = (self.log.end.at, next.purged);
+        memory.log_size = self.log.end.at;
+        memory.dropped = next.purged;
         memory.snapshot = Arc::new(next.snapshot);
         Ok(())
     }

@@ -57,9 +57,10 @@ impl State {
     /// this node, the list has the task without files, but with the reason. Secrets that no task on
     /// this node needs are left out.
     pub fn assignment(&self, node: NodeId) -> Assignment {
-        let tasks = match self.nodes.contains_key(&node) {
-            true => self.live_tasks(node).filter_map(|task| self.assigned(task)).collect(),
-            false => Vec::new(),
+        let tasks = if self.nodes.contains_key(&node) {
+            self.live_tasks(node).filter_map(|task| self.assigned(task)).collect()
+        } else {
+            Vec::new()
         };
         Assignment { revision: self.revision(), tasks }
     }
@@ -67,9 +68,10 @@ impl State {
     /// Whether a task may get secrets on its node now.
     pub fn standing(&self, task: &Task) -> TaskStanding {
         if let Some(end) = &task.end {
-            return match end.rejected {
-                true => TaskStanding::Rejected(end.reason.clone()),
-                false => TaskStanding::Ended,
+            return if end.rejected {
+                TaskStanding::Rejected(end.reason.clone())
+            } else {
+                TaskStanding::Ended
             };
         }
         let (Some(service), Some(node)) =

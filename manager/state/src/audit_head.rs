@@ -58,7 +58,8 @@ fn thin(heads: &mut Vec<AuditHead>) {
     let newest = heads.last().map_or(0, |head| head.seq);
     let way = |(at, of): (usize, &[AuditHead])| match of {
         [before, own, after] if before.seq.leading_zeros() == own.seq.leading_zeros() => {
-            let (way, age) = (u128::from(after.seq - before.seq), u128::from(newest - own.seq));
+            let way = u128::from(after.seq - before.seq);
+            let age = u128::from(newest - own.seq);
             Some(((way << 32) / age.max(1), at + 1))
         }
         _ => None,

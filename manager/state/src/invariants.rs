@@ -74,9 +74,10 @@ impl State {
 
     fn operators_are_apart(&self) -> Result<(), String> {
         let names: BTreeSet<_> = self.operators.values().map(|one| &one.name).collect();
-        match names.len() == self.operators.len() {
-            true => Ok(()),
-            false => Err("two operators have one name".into()),
+        if names.len() == self.operators.len() {
+            Ok(())
+        } else {
+            Err("two operators have one name".into())
         }
     }
 
@@ -90,9 +91,10 @@ impl State {
             self.services.values().map(|s| (s.name.clone(), s.id)).collect();
         let index: BTreeSet<_> =
             self.service_names.iter().map(|(n, id)| (n.clone(), *id)).collect();
-        match services == index {
-            true => Ok(()),
-            false => Err("the index of service names differs from the services".into()),
+        if services == index {
+            Ok(())
+        } else {
+            Err("the index of service names differs from the services".into())
         }
     }
 
@@ -120,9 +122,10 @@ impl State {
         {
             return Err(format!("values are under key epoch {lost}, which is gone"));
         }
-        match values == self.values {
-            true => Ok(()),
-            false => Err(format!("{:?} counted, {values:?} kept", self.values)),
+        if values == self.values {
+            Ok(())
+        } else {
+            Err(format!("{:?} counted, {values:?} kept", self.values))
         }
     }
 

@@ -91,7 +91,8 @@ impl Health {
     /// The health of a cluster with these voters. `reached` are the reachable members.
     #[must_use]
     pub fn of(voters: &BTreeSet<u64>, reached: &BTreeSet<u64>) -> Self {
-        let (have, needed) = (voters.intersection(reached).count(), voters.len() / 2 + 1);
+        let have = voters.intersection(reached).count();
+        let needed = voters.len() / 2 + 1;
         match voters.len() - have {
             _ if have < needed => Self::NoQuorum { have, needed },
             0 => Self::Whole,
@@ -200,9 +201,10 @@ impl State {
     }
 
     fn someone_votes_without(&self, id: u64) -> Result<(), Rejection> {
-        match self.members.values().any(|member| member.voter && member.id != id) {
-            true => Ok(()),
-            false => Err(Rejection::LastVoter { id }),
+        if self.members.values().any(|member| member.voter && member.id != id) {
+            Ok(())
+        } else {
+            Err(Rejection::LastVoter { id })
         }
     }
 
@@ -210,9 +212,10 @@ impl State {
     /// Otherwise, two removals at the same time could both pass the check. Together, the two
     /// removals could lose the majority.
     fn still_vote(&self, id: u64, decided_on: &BTreeSet<u64>) -> Result<(), Rejection> {
-        match decided_on.is_empty() || *decided_on == self.voters() {
-            true => Ok(()),
-            false => Err(Rejection::VotersChanged { id }),
+        if decided_on.is_empty() || *decided_on == self.voters() {
+            Ok(())
+        } else {
+            Err(Rejection::VotersChanged { id })
         }
     }
 
@@ -241,10 +244,12 @@ impl State {
         if !left.remove(&id) {
             return Ok(());
         }
-        let (needed, have) = (left.len() / 2 + 1, left.intersection(reached).count());
-        match have >= needed {
-            true => Ok(()),
-            false => Err(Rejection::QuorumLost { id, left: left.len(), needed, have }),
+        let needed = left.len() / 2 + 1;
+        let have = left.intersection(reached).count();
+        if have >= needed {
+            Ok(())
+        } else {
+            Err(Rejection::QuorumLost { id, left: left.len(), needed, have })
         }
     }
 
@@ -297,7 +302,8 @@ impl State {
         match exact.into_iter().map(by).find(|found| !found.is_empty()).as_deref() {
             Some([member]) => Ok(member),
             Some(several) => {
-                let (name, count) = (text.to_owned(), several.len());
+                let name = text.to_owned();
+                let count = several.len();
                 Err(Rejection::Ambiguous { kind: "manager", name, count })
             }
             None => {

@@ -83,7 +83,8 @@ impl State {
             return Err(not_found(id));
         };
         if let Some(labels) = &change.labels {
-            let (expected, actual) = (change.expected, node.index);
+            let expected = change.expected;
+            let actual = node.index;
             if expected != 0 && expected != actual {
                 let name = node.hostname.clone();
                 return Err(Rejection::OutOfSequence { kind: "node", name, expected, actual });

@@ -108,9 +108,10 @@ impl State {
         operator.not_after = operator.not_after.max(not_after);
         // The new certificate may get lost on its way to the operator. So the previous root CAs
         // stay trusted until the operator uses a certificate of the current root CA.
-        match self.cluster().is_some_and(|cluster| cluster.ca_number == shown) {
-            true => Ok(self.operator_rows(id)),
-            false => Ok(StateDelta::rows([RowKey::Operator(id)], Outcome::Done)),
+        if self.cluster().is_some_and(|cluster| cluster.ca_number == shown) {
+            Ok(self.operator_rows(id))
+        } else {
+            Ok(StateDelta::rows([RowKey::Operator(id)], Outcome::Done))
         }
     }
 

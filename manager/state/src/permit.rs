@@ -153,13 +153,14 @@ impl State {
     pub fn admit_operator(&self, id: NodeId, act: Act) -> Result<&Operator, Rejection> {
         let operator = self.operators.get(&id).ok_or(Rejection::UnknownOperator { id })?;
         let limited = operator.scope.is_limited();
-        match act.is_allowed(operator.role, limited) {
-            true => Ok(operator),
-            false => Err(Rejection::NotYourRole {
+        if act.is_allowed(operator.role, limited) {
+            Ok(operator)
+        } else {
+            Err(Rejection::NotYourRole {
                 name: operator.name.to_string(),
                 role: operator.role,
                 limited,
-            }),
+            })
         }
     }
 
@@ -259,11 +260,10 @@ struct PermissionCheck<'a> {
 
 impl PermissionCheck<'_> {
     fn within(&self, is: bool, what: impl FnOnce() -> String) -> Result<(), Rejection> {
-        match is {
-            true => Ok(()),
-            false => {
-                Err(Rejection::OutOfScope { name: self.operator.name.to_string(), what: what() })
-            }
+        if is {
+            Ok(())
+        } else {
+            Err(Rejection::OutOfScope { name: self.operator.name.to_string(), what: what() })
         }
     }
 
@@ -271,9 +271,10 @@ impl PermissionCheck<'_> {
     /// a missing secret. So the operator cannot find out whether the secret exists.
     fn secret(&self, id: SecretId) -> Result<(), Rejection> {
         let known = self.state.scoped_to(&self.operator.scope).secret(id).is_some();
-        match known || !self.operator.scope.is_limited() {
-            true => Ok(()),
-            false => Err(Rejection::NotFound { kind: "secret", name: id.to_string() }),
+        if known || !self.operator.scope.is_limited() {
+            Ok(())
+        } else {
+            Err(Rejection::NotFound { kind: "secret", name: id.to_string() })
         }
     }
 

@@ -195,9 +195,10 @@ impl List<'_> {
 
     fn stores(&mut self, facts: &ClusterFacts) {
         let state = self.seen.state;
-        let command = match state.unlock_key_is_unseen() {
-            true => "keyhole cluster unlock-key",
-            false => "keyhole cluster status",
+        let command = if state.unlock_key_is_unseen() {
+            "keyhole cluster unlock-key"
+        } else {
+            "keyhole cluster status"
         };
         for ManagerFacts { member, hostname, store_work, .. } in &facts.managers {
             if !store_work.is_empty() {
@@ -335,7 +336,8 @@ impl List<'_> {
             else {
                 continue;
             };
-            let (hostname, at) = (self.hostname(node), secret.current_since());
+            let hostname = self.hostname(node);
+            let at = secret.current_since();
             let text = format!(
                 "{} on {hostname} uses version {version} of {}, {} after the rotation",
                 service.name,
@@ -519,7 +521,9 @@ fn date(at: Timestamp) -> String {
     let is_leap = |year: u64| {
         year.is_multiple_of(4) && (!year.is_multiple_of(100) || year.is_multiple_of(400))
     };
-    let (mut year, mut month, mut day) = (1970, 1, at.0 / DAY);
+    let mut year = 1970;
+    let mut month = 1;
+    let mut day = at.0 / DAY;
     loop {
         let length = match month {
             2 => 28 + u64::from(is_leap(year)),

@@ -60,9 +60,10 @@ impl State {
         let outdated = self.nodes.values().any(|node| node.former_certificate);
         let cluster = self.cluster_mut()?;
         let forgotten = std::mem::take(&mut cluster.former_cas);
-        match outdated {
-            true => cluster.forgotten_cas.clear(),
-            false => cluster.forgotten_cas.extend(forgotten),
+        if outdated {
+            cluster.forgotten_cas.clear()
+        } else {
+            cluster.forgotten_cas.extend(forgotten)
         }
         Ok(StateDelta::rows([RowKey::Cluster], Outcome::Done))
     }

@@ -202,7 +202,8 @@ impl State {
         id: SecretId,
         name: &SecretName,
     ) -> Result<StateDelta, Rejection> {
-        let (run, known) = (self.revision(), self.secret_id(name));
+        let run = self.revision();
+        let known = self.secret_id(name);
         // An operator may have created the secret by hand while a first credential was made.
         let twins =
             self.rotations.values().filter(|other| other.name == *name && other.secret != id);
@@ -271,7 +272,8 @@ impl State {
         } else if item.version == Version::FIRST {
             self.create_secret(moment, item.id, &name, &Labels::default(), &item.value)?
         } else {
-            let (name, given) = (name.to_string(), item.version);
+            let name = name.to_string();
+            let given = item.version;
             return Err(Rejection::VersionRaced { name, given, next: Version::FIRST });
         };
         self.rotation_mut(item.id)?.delivered(moment.at, run.index, item.version, credential);
@@ -287,7 +289,8 @@ impl State {
         version: Version,
         now: bool,
     ) -> Result<StateDelta, Rejection> {
-        let (run, known) = (self.revision(), self.rotations.get(&id));
+        let run = self.revision();
+        let known = self.rotations.get(&id);
         let life = known.and_then(|known| Some(known.credentials.get(&version)?.life));
         let now = match life {
             Some(CredentialLife::Living) => {
@@ -315,9 +318,10 @@ impl State {
         if secret.current == version {
             return Err(Rejection::StillCurrent { name: name(), version });
         }
-        match !now && self.pinned_versions(id).contains(&version) {
-            true => Err(Rejection::StillPinned { name: name(), version }),
-            false => Ok(()),
+        if !now && self.pinned_versions(id).contains(&version) {
+            Err(Rejection::StillPinned { name: name(), version })
+        } else {
+            Ok(())
         }
     }
 

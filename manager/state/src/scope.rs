@@ -39,8 +39,10 @@ pub struct Pattern(String);
 impl Pattern {
     /// Whether the pattern matches a whole name.
     pub fn matches(&self, name: &str) -> bool {
-        let (pattern, name) = (self.0.as_bytes(), name.as_bytes());
-        let (mut at, mut of) = (0, 0);
+        let pattern = self.0.as_bytes();
+        let name = name.as_bytes();
+        let mut at = 0;
+        let mut of = 0;
         // The position of the last `*` in the pattern, and the end of the text that this `*`
         // matches. If the rest of the name does not match, the `*` has to match one more character.
         let mut star: Option<(usize, usize)> = None;
@@ -57,7 +59,8 @@ impl Pattern {
                 _ => match &mut star {
                     Some((place, reach)) => {
                         *reach += 1;
-                        (at, of) = (*place + 1, *reach);
+                        at = *place + 1;
+                        of = *reach;
                     }
                     None => return false,
                 },
@@ -72,9 +75,10 @@ impl FromStr for Pattern {
 
     fn from_str(text: &str) -> Result<Self, ScopeError> {
         let known = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.*?".contains(&byte);
-        match (1..=MAX_PATTERN_BYTES).contains(&text.len()) && text.bytes().all(known) {
-            true => Ok(Self(text.to_owned())),
-            false => Err(ScopeError::Pattern { text: text.chars().take(80).collect() }),
+        if (1..=MAX_PATTERN_BYTES).contains(&text.len()) && text.bytes().all(known) {
+            Ok(Self(text.to_owned()))
+        } else {
+            Err(ScopeError::Pattern { text: text.chars().take(80).collect() })
         }
     }
 }
@@ -129,9 +133,10 @@ impl Scope {
 }
 
 fn patterns(texts: &[String]) -> Result<Vec<Pattern>, ScopeError> {
-    match texts.len() > MAX_PATTERNS {
-        true => Err(ScopeError::TooMany { count: texts.len() }),
-        false => texts.iter().map(|text| text.parse()).collect(),
+    if texts.len() > MAX_PATTERNS {
+        Err(ScopeError::TooMany { count: texts.len() })
+    } else {
+        texts.iter().map(|text| text.parse()).collect()
     }
 }
 

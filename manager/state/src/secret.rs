@@ -172,11 +172,13 @@ impl State {
     ) -> Result<StateDelta, Rejection> {
         let secret = self.secret_mut(id)?;
         if expected != 0 && expected != secret.index {
-            let (name, actual) = (secret.name.to_string(), secret.index);
+            let name = secret.name.to_string();
+            let actual = secret.index;
             return Err(Rejection::OutOfSequence { kind: "secret", name, expected, actual });
         }
         secret.labels = labels.clone();
-        (secret.updated_at, secret.index) = (at, index);
+        secret.updated_at = at;
+        secret.index = index;
         let outcome = Outcome::Secrets(vec![(id, secret.current)]);
         Ok(StateDelta::rows([RowKey::Secret(id)], outcome))
     }
@@ -197,8 +199,10 @@ impl State {
             let after = knows_order.then_some(secret.current);
             let version = SecretVersion { created_at: at, index, after, value };
             secret.versions.insert(item.version, version);
-            (secret.current, secret.last) = (item.version, item.version);
-            (secret.updated_at, secret.index) = (at, index);
+            secret.current = item.version;
+            secret.last = item.version;
+            secret.updated_at = at;
+            secret.index = index;
             self.values.add(&item.value);
             change.rows.extend([RowKey::Secret(item.id), RowKey::Version(item.id, item.version)]);
             self.prune_versions([item.id].into(), &mut change);
@@ -279,9 +283,11 @@ impl State {
         id: SecretId,
         to: Option<Version>,
     ) -> Result<StateDelta, Rejection> {
-        let (nodes, over) = (self.secret_changes(id), self.versions_over(id));
+        let nodes = self.secret_changes(id);
+        let over = self.versions_over(id);
         let secret = self.secret_mut(id)?;
-        let (name, current) = (secret.name.to_string(), secret.current);
+        let name = secret.name.to_string();
+        let current = secret.current;
         let to = match to {
             Some(version) if over.contains(&version) => {
                 return Err(Rejection::Ended { name, version });
@@ -301,7 +307,8 @@ impl State {
             },
         };
         secret.current = to;
-        (secret.updated_at, secret.index) = (at, index);
+        secret.updated_at = at;
+        secret.index = index;
         let outcome = Outcome::Secrets(vec![(id, to)]);
         Ok(StateDelta { nodes, ..StateDelta::rows([RowKey::Secret(id)], outcome) })
     }

@@ -158,7 +158,8 @@ impl State {
     ) -> Result<StateDelta, Rejection> {
         let service = self.service(id)?;
         if service.index != expected {
-            let (name, actual) = (service.name.to_string(), service.index);
+            let name = service.name.to_string();
+            let actual = service.index;
             return Err(Rejection::OutOfSequence { kind: "service", name, expected, actual });
         }
         let before: Vec<Grant> = service.live_grants().cloned().collect();
@@ -227,7 +228,8 @@ impl State {
         let live = self.tasks.of_service(id).filter(|task| task.end.is_none());
         service.prepare_running(&spec.grants, running, live.map(|task| task.id));
         let dropped = service.previous.replace(std::mem::replace(&mut service.spec, spec));
-        (service.updated_at, service.index) = (at, index);
+        service.updated_at = at;
+        service.index = index;
         self.services.insert(service);
         let rows = [RowKey::Cluster, RowKey::Service(id)];
         let mut change = StateDelta { nodes, ..StateDelta::rows(rows, Outcome::Service(id)) };
@@ -264,9 +266,10 @@ impl State {
     fn check_constraints(constraints: &[Constraint]) -> Result<(), Rejection> {
         let count = constraints.len();
         let bytes = constraints.iter().map(|constraint| constraint.to_string().len()).sum();
-        match count > MAX_CONSTRAINTS || bytes > MAX_CONSTRAINT_BYTES {
-            true => Err(Rejection::TooManyConstraints { count, bytes }),
-            false => Ok(()),
+        if count > MAX_CONSTRAINTS || bytes > MAX_CONSTRAINT_BYTES {
+            Err(Rejection::TooManyConstraints { count, bytes })
+        } else {
+            Ok(())
         }
     }
 

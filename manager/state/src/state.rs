@@ -113,8 +113,10 @@ impl State {
         // Collect the rows in lists first. A `BTreeMap` that is built from a sorted list wastes no
         // memory. If the rows were inserted one by one, a third of the map's memory would be
         // unused. If they were also in order, half of the memory would be unused.
-        let (mut secrets, mut versions) = (Vec::new(), Vec::new());
-        let (mut services, mut tasks) = (Vec::new(), Vec::new());
+        let mut secrets = Vec::new();
+        let mut versions = Vec::new();
+        let mut services = Vec::new();
+        let mut tasks = Vec::new();
         for row in rows {
             match row {
                 Row::Cluster(cluster) => state.cluster = Some(*cluster),

@@ -136,7 +136,8 @@ pub enum ShredStanding {
 
 impl State {
     pub(crate) fn renew_store_keys(&mut self, new: &NewStoreKeys) -> Result<StateDelta, Rejection> {
-        let (index, voters) = (self.index, self.voters());
+        let index = self.index;
+        let voters = self.voters();
         let ready = self.shredding() == Some(ShredStanding::Ready);
         let keys = &mut self.cluster_mut()?.store_keys;
         let locked = keys.unlock.is_some();
@@ -156,7 +157,8 @@ impl State {
         }
         keys.number = new.number;
         keys.unlock.clone_from(&new.unlock);
-        (keys.renewal_due, keys.index) = (false, index);
+        keys.renewal_due = false;
+        keys.index = index;
         if let Some(shred) = keys.shred.as_mut().filter(|_| new.why == RenewalReason::Shred) {
             shred.stores = Some((new.number, index));
         }

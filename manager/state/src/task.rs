@@ -175,7 +175,8 @@ impl State {
                 continue;
             };
             task.end = Some(TaskEnd { at, rejected: false, missed, reason: reason.to_owned() });
-            let (node, service) = (task.node, task.service);
+            let node = task.node;
+            let service = task.service;
             change.nodes.insert(node);
             change.rows.insert(RowKey::Task(id));
             self.release_grants(service, id, &mut change);

@@ -82,7 +82,8 @@ mod tests {
 
     #[test]
     fn it_is_a_map_whatever_the_order() {
-        let (mut versions, mut map) = (Versions::default(), BTreeMap::new());
+        let mut versions = Versions::default();
+        let mut map = BTreeMap::new();
         let mut seed = 7_u32;
         for step in 0..500 {
             seed = seed.wrapping_mul(1_103_515_245).wrapping_add(12345);

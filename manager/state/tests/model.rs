@@ -223,14 +223,16 @@ proptest! {
 
     #[test]
     fn assignments_are_exactly_the_grants(commands in prop::collection::vec(command(), 1..60)) {
-        let (mut one, mut two) = (State::default(), State::default());
+        let mut one = State::default();
+        let mut two = State::default();
         let mut ever = std::collections::BTreeSet::new();
         let mut rows = BTreeMap::new();
         let applied = one.apply(1, &init()).unwrap();
         two.apply(1, &init()).unwrap();
         mirror(&mut rows, &one, &applied);
         for (at, command) in commands.into_iter().enumerate() {
-            let (index, envelope) = (at as u64 + 2, envelope(command));
+            let index = at as u64 + 2;
+            let envelope = envelope(command);
             let before = one.clone();
             let result = one.apply(index, &envelope);
             prop_assert_eq!(&result, &two.apply(index, &envelope));
@@ -242,7 +244,8 @@ proptest! {
                     // `applied` names the nodes that the command affects. All other nodes must keep
                     // their tasks and files.
                     for on in (0..NODES).map(node).filter(|on| !applied.nodes.contains(on)) {
-                        let (old, new) = (before.assignment(on), one.assignment(on));
+                        let old = before.assignment(on);
+                        let new = one.assignment(on);
                         prop_assert_eq!(old.tasks, new.tasks, "{:?} not named: {:?}", on, envelope);
                     }
                 }

@@ -157,7 +157,8 @@ fn the_time_of_a_list_or_a_change_grows_with_what_it_is_about() {
     // times as long.
     const MOST: u32 = 250;
     for (what, work) in WORK {
-        let (few, many) = (time(work, FEW), time(work, FEW * TIMES as usize));
+        let few = time(work, FEW);
+        let many = time(work, FEW * TIMES as usize);
         println!("{what}: {few:?} for {FEW}, {many:?} for {TIMES} times as many");
         assert!(many < MOST * few, "{what}: {few:?} for {FEW}, {many:?} for {TIMES} times as many");
     }

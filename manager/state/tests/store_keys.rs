@@ -258,7 +258,8 @@ fn shredding_waits_for_values_then_for_the_stores_of_all_members() {
     assert_eq!(cluster.state.shredding(), Some(ShredStanding::Ready));
     assert_eq!(cluster.state.pending_rewrite(1, under(0, false)), None, "nobody asked for it yet");
     cluster.ok(renewal(1, &[], RenewalReason::Shred));
-    let (due, asked) = (cluster.state.pending_rewrite(1, under(0, false)).unwrap(), cluster.index);
+    let due = cluster.state.pending_rewrite(1, under(0, false)).unwrap();
+    let asked = cluster.index;
     assert_eq!(due, StoreDue { under: under(1, false), purge: Some(asked) });
     assert_eq!(cluster.state.shredding(), Some(ShredStanding::Stores([1, 2, 3].into())));
     cluster.write(&[1]);

@@ -86,7 +86,8 @@ async fn a_node_that_constraints_do_not_admit_gets_nothing_and_the_task_says_why
     let mut operator = manager.operator().await;
     create(&mut operator, "db", b"one").await.unwrap();
     service(&mut operator, "web", &["db"], &["node.hostname==beta"]).await;
-    let (alpha, beta) = (manager.join("alpha").await, manager.join("beta").await);
+    let alpha = manager.join("alpha").await;
+    let beta = manager.join("beta").await;
     let mut stream = alpha.open(&manager, &[]).await;
     stream.next().await.unwrap();
     let claim = alpha.claim(&manager, 1, "web").await.unwrap();
@@ -141,7 +142,8 @@ async fn operators_see_how_far_a_change_came() {
     let mut operator = manager.operator().await;
     create(&mut operator, "db", b"one").await.unwrap();
     service(&mut operator, "web", &["db"], &[]).await;
-    let (alpha, beta) = (manager.join("alpha").await, manager.join("beta").await);
+    let alpha = manager.join("alpha").await;
+    let beta = manager.join("beta").await;
     alpha.claim(&manager, 1, "web").await.unwrap();
     beta.claim(&manager, 2, "web").await.unwrap();
     let mut stream = alpha.open(&manager, &[task(1)]).await;

@@ -313,7 +313,8 @@ async fn changes_have_lines_also_after_one_was_forged_while_the_manager_was_stop
     manager.stop().await;
     let file = manager.path("data/audit/audit-000001.jsonl");
     let text = std::fs::read_to_string(&file).unwrap();
-    let (hash, index) = ("0".repeat(64), u64::MAX);
+    let hash = "0".repeat(64);
+    let index = u64::MAX;
     let forged = format!("{{\"index\":{index},\"seq\":99,\"hash\":\"{hash}\"}}\n");
     std::fs::write(&file, text + &forged).unwrap();
     manager.start(false).await;

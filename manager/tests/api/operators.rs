@@ -50,7 +50,8 @@ fn table() -> String {
 fn the_document_has_every_request_and_what_each_role_may() {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/AUDIT-FORMAT.md");
     let text = std::fs::read_to_string(path).unwrap();
-    let (begin, end) = ("<!-- roles: begin -->\n", "<!-- roles: end -->\n");
+    let begin = "<!-- roles: begin -->\n";
+    let end = "<!-- roles: end -->\n";
     let start = text.find(begin).unwrap() + begin.len();
     let stop = text.find(end).unwrap();
     if std::env::var_os("KEYHOLE_WRITE_DOCS").is_some() {
@@ -86,10 +87,8 @@ async fn every_role_may_call_what_the_table_says_and_nothing_else() {
 async fn names(operator: &mut Operator) -> (Vec<String>, Vec<String>) {
     let secrets = operator.list_secrets(v1::ListRequest {}).await.unwrap().into_inner().secrets;
     let services = operator.list_services(v1::ListRequest {}).await.unwrap().into_inner().services;
-    let (mut one, mut two): (Vec<_>, Vec<_>) = (
-        secrets.into_iter().map(|secret| secret.name).collect(),
-        services.into_iter().map(|service| service.name).collect(),
-    );
+    let mut one: Vec<_> = secrets.into_iter().map(|secret| secret.name).collect();
+    let mut two: Vec<_> = services.into_iter().map(|service| service.name).collect();
     one.sort();
     two.sort();
     (one, two)

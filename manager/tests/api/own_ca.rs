@@ -122,7 +122,8 @@ async fn status(operator: &mut Operator) -> v1::ClusterInfo {
 async fn a_key_that_is_no_roots_own_or_known_already_is_refused() {
     let manager = TestManager::init().await;
     let mut operator = manager.operator().await;
-    let (key, other) = (KeyPair::generate().unwrap(), KeyPair::generate().unwrap());
+    let key = KeyPair::generate().unwrap();
+    let other = KeyPair::generate().unwrap();
     let certificate = root().self_signed(&key).unwrap();
     let bad = Code::InvalidArgument;
     let pem = key.serialize_pem();

@@ -561,7 +561,8 @@ async fn another_nodes_task_is_not_ended() {
     let mut operator = manager.operator().await;
     create(&mut operator, "db", b"one").await.unwrap();
     service(&mut operator, "web", &["db"], &[]).await;
-    let (alpha, beta) = (manager.join("alpha").await, manager.join("beta").await);
+    let alpha = manager.join("alpha").await;
+    let beta = manager.join("beta").await;
     assert_eq!(alpha.claim(&manager, 1, "web").await.unwrap().rejected, "");
     let end = v1::EndTaskRequest { id: task(1), reason: "gone".into() };
     let stolen = beta.dispatch(&manager).await.end_task(end.clone()).await;

@@ -73,7 +73,8 @@ fn a_batch_is_one_write_and_one_flush_before_any_answer() {
     assert!(traced(&disk).is_empty(), "positions wait for the next change");
     let seen = Arc::new(Mutex::new(Vec::new()));
     for n in 1..=32 {
-        let (disk, seen) = (disk.clone(), seen.clone());
+        let disk = disk.clone();
+        let seen = seen.clone();
         let done = Box::new(move |_| seen.lock().unwrap().push(traced(&disk)));
         store.append(vec![row(1, n, b"x")], done);
     }
@@ -87,7 +88,9 @@ fn a_batch_is_one_write_and_one_flush_before_any_answer() {
 #[test]
 fn only_a_caller_who_is_alone_gets_zeros_ahead() {
     for (entries, expected) in [(1, true), (2, false)] {
-        let (disk, mut rows, mut zeros) = (new_disk(), Vec::new(), false);
+        let disk = new_disk();
+        let mut rows = Vec::new();
+        let mut zeros = false;
         let store = open(&disk).unwrap();
         for frame in 0..40 {
             let indexes = frame * entries + 1..=(frame + 1) * entries;
@@ -219,7 +222,8 @@ fn nothing_readable_is_on_the_disk() {
 /// Copies of one disk write the same frames with the same numbers.
 #[test]
 fn no_two_frames_share_a_salt() {
-    let (original, mut salts) = (new_disk(), HashSet::new());
+    let original = new_disk();
+    let mut salts = HashSet::new();
     for _ in 0..5 {
         let disk = original.after_kill();
         let store = open(&disk).unwrap();

@@ -89,7 +89,8 @@ fn a_missing_moved_or_foreign_frame_is_refused() {
         (0..3).for_each(|n| wait(|done| store.save_vote(vec![n], done)).unwrap());
         disk.files()
     };
-    let (files, other) = (large(), large());
+    let files = large();
+    let other = large();
     for name in &FILES[..2] {
         let places = frames(&files[*name]);
         assert_eq!(places.len(), 4);
@@ -113,7 +114,8 @@ fn a_missing_moved_or_foreign_frame_is_refused() {
 
 #[test]
 fn a_missing_or_foreign_file_is_named() {
-    let (files, other) = (image(), image());
+    let files = image();
+    let other = image();
     for name in FILES {
         refused(&changed(&files, name, |bytes| bytes.clone_from(&other[name])), name, "foreign");
         let mut fewer = files.clone();

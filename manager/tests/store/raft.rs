@@ -248,7 +248,8 @@ async fn concurrent_proposals_are_all_applied_once() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_audit_gets_a_batch_at_once_and_before_subscribers() {
     let announced = Arc::new(OnceLock::<watch::Receiver<u64>>::new());
-    let ((sender, batches), known) = (std::sync::mpsc::channel(), announced.clone());
+    let (sender, batches) = std::sync::mpsc::channel();
+    let known = announced.clone();
     let observer: LogObserver = Arc::new(move |event| {
         if let (LogEvent::Applied([first, rest @ ..]), Some(known)) = (event, known.get()) {
             sender.send((1 + rest.len(), *known.borrow() < first.index)).unwrap();
@@ -406,7 +407,8 @@ async fn entries_of_before_a_restart_are_not_observed_again() {
     let disk = new_disk();
     let raft = start_on(&disk, nobody()).await;
     fill(&raft, 30, 10).await;
-    let (last, killed) = (state(&raft).index(), disk.after_kill());
+    let last = state(&raft).index();
+    let killed = disk.after_kill();
     raft.shutdown().await.unwrap();
     for (disk, expected) in [(disk, vec![]), (killed, vec![last])] {
         let (sender, observed) = std::sync::mpsc::channel();
@@ -540,7 +542,9 @@ async fn a_manager_stops_at_a_level_that_it_does_not_know() {
     let reasons = Arc::new(Mutex::new(Vec::new()));
     let told = reasons.clone();
     let on_stop = Arc::new(move |reason: String| told.lock().unwrap().push(reason));
-    let (options, peers, key) = (StartOptions::default(), Peers::default(), kek());
+    let options = StartOptions::default();
+    let peers = Peers::default();
+    let key = kek();
     let start = || {
         RaftHandle::start(opener(folder.path()), peers.clone(), options, nobody(), on_stop.clone())
     };

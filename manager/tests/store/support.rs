@@ -161,7 +161,8 @@ pub(crate) struct Content {
 pub(crate) const LOCAL: &str = "own key";
 
 pub(crate) fn content(store: &Store) -> Result<Content, StoreError> {
-    let (snapshot, mut rows) = (store.snapshot(), Rows::new());
+    let snapshot = store.snapshot();
+    let mut rows = Rows::new();
     snapshot.for_each(|key, value| {
         assert_eq!(rows.insert(key.to_vec(), value.to_vec()), None, "each row comes once");
         Ok(true)

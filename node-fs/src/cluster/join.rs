@@ -127,9 +127,10 @@ impl Membership {
     pub fn check_age(&self) -> Result<(), JoinError> {
         let not_after = self.tls.identity().map_or(u64::MAX, |own| own.subject().not_after);
         let expired = now().saturating_sub(not_after);
-        match expired > keyhole_wire::tls::EXPIRED_CERTIFICATE_TIMEOUT.as_secs() {
-            true => Err(JoinError::TooOld { days: expired / 86_400, identity: self.file.clone() }),
-            false => Ok(()),
+        if expired > keyhole_wire::tls::EXPIRED_CERTIFICATE_TIMEOUT.as_secs() {
+            Err(JoinError::TooOld { days: expired / 86_400, identity: self.file.clone() })
+        } else {
+            Ok(())
         }
     }
 
@@ -190,7 +191,9 @@ impl IssuedCertificate {
             let found = format!("{} {} of cluster {}", found.role.word(), found.id, found.cluster);
             return Err(JoinError::NotOurs { addr: addr.to_owned(), found });
         }
-        let (not_before, not_after, now) = (found.not_before, found.not_after, now());
+        let not_before = found.not_before;
+        let not_after = found.not_after;
+        let now = now();
         if now < not_before || now > not_after {
             return Err(JoinError::Clock { not_before, not_after, now });
         }
@@ -217,9 +220,10 @@ async fn pinned_root(addr: &str, token: &JoinToken) -> Result<Vec<u8>, JoinError
         .map_err(|status| failed(addr, &status))?
         .into_inner()
         .certificate;
-    match token.pins(&root) {
-        true => Ok(root.to_vec()),
-        false => Err(JoinError::WrongCluster { addr: addr.to_owned() }),
+    if token.pins(&root) {
+        Ok(root.to_vec())
+    } else {
+        Err(JoinError::WrongCluster { addr: addr.to_owned() })
     }
 }
 

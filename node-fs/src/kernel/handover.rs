@@ -199,7 +199,8 @@ mod tests {
     fn requests_that_were_taken_from_an_own_descriptor_end_with_it_and_others_wait() {
         let superblock = adopted();
         let own = || own_descriptor(superblock.device()).unwrap();
-        let (dead, mut lost) = (own(), caller(&superblock));
+        let dead = own();
+        let mut lost = caller(&superblock);
         take_request(dead.as_fd());
         drop(dead);
         let message = |caller: &mut Child| {

@@ -275,9 +275,10 @@ impl AttachedMount {
             .map_err(failed_io("read the mounts of the machine's first process"))?;
         let ours =
             |entry: &MountEntry| entry.fs_type == FS_TYPE && Some(entry.minor) == self.connection;
-        match mountinfo::parse(&table).iter().any(ours) {
-            true => Ok(()),
-            false => Err(MountError::Hidden { path: self.path.clone() }),
+        if mountinfo::parse(&table).iter().any(ours) {
+            Ok(())
+        } else {
+            Err(MountError::Hidden { path: self.path.clone() })
         }
     }
 
@@ -494,7 +495,8 @@ pub(crate) fn attached(mount: &OwnedFd) -> io::Result<MountEntry> {
 /// another namespace.
 pub(crate) fn covers_another(mount: &OwnedFd, path: &Path) -> io::Result<bool> {
     let (Some(folder), Some(name)) = (path.parent(), path.file_name()) else { return Ok(false) };
-    let (path, own) = (folder.canonicalize()?.join(name), attached(mount)?);
+    let path = folder.canonicalize()?.join(name);
+    let own = attached(mount)?;
     let is_other = |entry: &MountEntry| {
         entry.fs_type == FS_TYPE
             && entry.minor != own.minor

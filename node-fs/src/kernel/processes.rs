@@ -164,7 +164,8 @@ impl ProcessStat {
 
     fn parse(text: &str) -> Option<Self> {
         // The name may have spaces and parentheses.
-        let (program, rest) = (text.find('(')?, text.rfind(')')?);
+        let program = text.find('(')?;
+        let rest = text.rfind(')')?;
         let fields: Vec<&str> = text.get(rest + 1..)?.split_ascii_whitespace().collect();
         Some(Self {
             program: text.get(program + 1..rest)?.to_owned(),

@@ -170,7 +170,8 @@ mod tests {
     #[test]
     fn a_left_table_is_for_one_start_of_the_same_node() {
         let folder = tempfile::tempdir().unwrap();
-        let (folder, readers) = (folder.path(), journal());
+        let folder = folder.path();
+        let readers = journal();
         let found = |node| JournaledReaders::of_previous_run(folder, node);
         std::fs::write(folder.join(OLD_FILE), "").unwrap();
         readers.leave(folder, "one").unwrap();

@@ -296,7 +296,7 @@ impl TaskRegistry {
     fn insert(&mut self, task: Task) {
         self.ids.insert(task.id);
         match &task.kind {
-            TaskKind::Cgroup(cgroup) => drop(self.by_cgroup.insert(cgroup.id, task.id)),
+            TaskKind::Cgroup(cgroup) => self.by_cgroup.insert(cgroup.id, task.id),
             TaskKind::Volume(_) => drop(self.volumes.insert(task.id)),
         }
         self.tasks.insert(task.id, Arc::new(task));
@@ -398,7 +398,8 @@ impl TaskRegistry {
     }
 
     fn store(&self, task: &Task) -> Result<(), RegistryError> {
-        let (boot, tasks) = (self.boot.clone(), vec![StoredTask::from(task)]);
+        let boot = self.boot.clone();
+        let tasks = vec![StoredTask::from(task)];
         let service_id = task.service_id.map(|id| id.to_string());
         let stored = TaskFile { format: FORMAT, boot, tasks, sha256: None, service_id };
         write(&self.file(task.id), stored)

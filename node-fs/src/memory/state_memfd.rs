@@ -97,7 +97,10 @@ impl Header {
         let mut numbers = numbers.as_chunks::<8>().0.iter();
         let magic = numbers.next();
         let mut number = || numbers.next().map_or(0, |bytes| u64::from_le_bytes(*bytes));
-        let (format, sequence, offset, length) = (number(), number(), number(), number());
+        let format = number();
+        let sequence = number();
+        let offset = number();
+        let length = number();
         let (salt, tag) = seal.split_at(32);
         match RecordSeal::from_parts(salt, tag) {
             Some(seal) if magic == Some(&MAGIC) && format == FORMAT => {

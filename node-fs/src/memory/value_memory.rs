@@ -193,7 +193,8 @@ impl Space {
 
     /// Frees a range, and joins it with its free neighbours.
     fn give(&mut self, offset: u64, length: u64) {
-        let (mut start, mut end) = (offset, offset + length);
+        let mut start = offset;
+        let mut end = offset + length;
         if let Some((before, length)) = self.free.range(..offset).next_back().map(|(o, l)| (*o, *l))
             && before + length == start
         {
@@ -253,7 +254,8 @@ mod tests {
 
     fn read(held: &HeldBytes) -> Vec<u8> {
         let length = usize::try_from(held.place().length).unwrap();
-        let (mut head, mut body) = (vec![0; 2], vec![0; length - 2]);
+        let mut head = vec![0; 2];
+        let mut body = vec![0; length - 2];
         held.read(&mut [&mut head, &mut body]).unwrap();
         [head, body].concat()
     }

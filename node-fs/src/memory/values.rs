@@ -157,7 +157,8 @@ impl SealedValues {
         let mut slot = self.pool.take();
         slot.used(length);
         let buffer = slot.get_mut(..length).ok_or(ValuesError::TooLarge { key: *key, length })?;
-        let (mut nonce, mut tag) = ([0; NONCE_LEN], [0; TAG_LEN]);
+        let mut nonce = [0; NONCE_LEN];
+        let mut tag = [0; TAG_LEN];
         sealed.0.read(&mut [&mut nonce, &mut tag, &mut *buffer])?;
         self.cipher()
             .open(&nonce, aad(key).as_bytes(), buffer, &tag)

@@ -130,7 +130,8 @@ mod tests {
     #[test]
     fn at_the_end_a_thread_finishes_its_request_and_takes_no_other() {
         let meter = Arc::new(RequestMeter::default());
-        let (served, taken) = (meter.clone(), Arc::new(AtomicU64::new(0)));
+        let served = meter.clone();
+        let taken = Arc::new(AtomicU64::new(0));
         let count = taken.clone();
         std::thread::spawn(move || {
             loop {

@@ -156,7 +156,9 @@ struct RemovedLines {
 
 impl<'a> FileStart<'a> {
     fn new(node: &'a AuditWriter, before: &ChainHead) -> Self {
-        let (cluster, node, follows) = (&node.cluster, &node.id, hex(&before.hash));
+        let cluster = &node.cluster;
+        let node = &node.id;
+        let follows = hex(&before.hash);
         Self { at: this_moment(), event: "file", format: 1, cluster, node, follows }
     }
 }
@@ -223,7 +225,8 @@ impl Audit {
         let (report, last_line) = watch::channel(ChainHead::default());
         let counts = Arc::new(OpenCounts::default());
         let failed = failed(&folder);
-        let (shared, noted) = (counts.clone(), 0);
+        let shared = counts.clone();
+        let noted = 0;
         let writer = Writer { folder, node, log, counts: shared, noted, report };
         std::thread::Builder::new()
             .name("audit".to_owned())
@@ -292,12 +295,13 @@ impl Writer {
         }
         let mut report_at = Instant::now();
         loop {
-            let next = match report_at <= Instant::now() {
-                true => Some(Order::Report(None)),
-                false => orders.try_recv().ok().or_else(|| {
+            let next = if report_at <= Instant::now() {
+                Some(Order::Report(None))
+            } else {
+                orders.try_recv().ok().or_else(|| {
                     self.flush();
                     wait(orders, report_at)
-                }),
+                })
             };
             match next {
                 Some(Order::Write(open)) => self.write(&open),

@@ -150,9 +150,10 @@ impl SecretsFilesystem {
         let caller = if is_mounter { None } else { self.caller(request)? };
         let ask = || {
             let view = self.published_view.view();
-            let found = match is_mounter {
-                true => self.mounter.lookup(&view, parent, name),
-                false => view.lookup(caller, parent, name),
+            let found = if is_mounter {
+                self.mounter.lookup(&view, parent, name)
+            } else {
+                view.lookup(caller, parent, name)
             };
             found.map_err(errno)
         };
@@ -195,7 +196,8 @@ impl SecretsFilesystem {
         self.held(ino, || {
             let view = self.published_view.view();
             let note = |file, refused| {
-                let (tid, uid) = (request.pid(), request.uid());
+                let tid = request.pid();
+                let uid = request.uid();
                 let container = container.as_deref();
                 (self.on_open)(OpenedFile { file, tid, uid, refused, container });
             };
@@ -519,16 +521,18 @@ impl Filesystem for SecretsFilesystem {
     }
 
     fn unlink(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        match self.may_rename(request, parent, None, name) {
-            true => reply.ok(),
-            false => reply.error(Errno::EROFS),
+        if self.may_rename(request, parent, None, name) {
+            reply.ok()
+        } else {
+            reply.error(Errno::EROFS)
         }
     }
 
     fn rmdir(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        match self.may_rename(request, parent, None, name) {
-            true => reply.ok(),
-            false => reply.error(Errno::EROFS),
+        if self.may_rename(request, parent, None, name) {
+            reply.ok()
+        } else {
+            reply.error(Errno::EROFS)
         }
     }
 
@@ -546,9 +550,10 @@ impl Filesystem for SecretsFilesystem {
         _: RenameFlags,
         reply: ReplyEmpty,
     ) {
-        match parent == new_parent && self.may_rename(request, parent, Some(name), new_name) {
-            true => reply.ok(),
-            false => reply.error(Errno::EROFS),
+        if parent == new_parent && self.may_rename(request, parent, Some(name), new_name) {
+            reply.ok()
+        } else {
+            reply.error(Errno::EROFS)
         }
     }
 

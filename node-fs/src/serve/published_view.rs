@@ -165,7 +165,8 @@ impl PublishedView {
             touched.insert(shown);
         }
         let before = last.replace(Arc::clone(&assignment));
-        let (view, held) = (self.view(), |ino| self.handles.held(ino));
+        let view = self.view();
+        let held = |ino| self.handles.held(ino);
         let (next, mut changes) = match (before, changed) {
             (Some(before), Selection::Only(changed)) => {
                 let incarnation = before.revision.incarnation;

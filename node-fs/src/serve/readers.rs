@@ -102,7 +102,8 @@ impl ReaderBook {
     pub async fn keep(self, updater: UpdaterHandle) {
         loop {
             tokio::time::sleep(FORGET_INTERVAL).await;
-            let (book, updater) = (self.clone(), updater.clone());
+            let book = self.clone();
+            let updater = updater.clone();
             let _panicked = tokio::task::spawn_blocking(move || book.forget_ended(&updater)).await;
         }
     }

@@ -150,7 +150,8 @@ impl Trials {
                 .get(&file.task)
                 .and_then(|task| Some(task.cgroup()?.path.clone())),
         };
-        let (trials, task) = (self.clone(), file.task);
+        let trials = self.clone();
+        let task = file.task;
         self.runtime.spawn(async move {
             let search = move || {
                 let members = cgroup.map(|path| TaskMembers::of_cgroup(&path)).unwrap_or_default();

@@ -43,11 +43,8 @@ pub struct HeldRequest {
 
 impl HeldRequest {
     fn answer(self, view: &View) {
-        let attr = match view.shows(self.task) {
-            true => view.attr(self.ino),
-            // The managers have refused the task, or it was removed.
-            false => Err(Denial::NotYours),
-        };
+        // The managers may have refused the task, or it was removed.
+        let attr = if view.shows(self.task) { view.attr(self.ino) } else { Err(Denial::NotYours) };
         match attr {
             Ok(attr) => self.reply.attr(&attr.ttl, &attributes(&attr)),
             Err(denied) => self.reply.error(errno(denied)),
@@ -159,7 +156,9 @@ mod tests {
                 "Name:\tapp\nSigPnd:\t{own:016x}\nShdPnd:\t{shared:016x}\nSigBlk:\t{blocked:016x}\nSigIgn:\t{ignored:016x}\n"
             )
         };
-        let (term, kill, child) = (1 << 14, 1 << 8, 1 << 16);
+        let term = 1 << 14;
+        let kill = 1 << 8;
+        let child = 1 << 16;
         assert!(ends_the_wait(&status(0, term, 0, 0)));
         assert!(ends_the_wait(&status(kill, 0, term, term)));
         for quiet in [

@@ -104,9 +104,10 @@ impl ControlApi {
             since: task.since.0,
             files: files.into_iter().collect(),
             mount: self.facts.mount.display().to_string(),
-            view: match self.tasks.updater().published_view().has_own_directory(task.id) {
-                true => "directory".to_owned(),
-                false => "caller".to_owned(),
+            view: if self.tasks.updater().published_view().has_own_directory(task.id) {
+                "directory".to_owned()
+            } else {
+                "caller".to_owned()
             },
         }
     }
@@ -171,7 +172,8 @@ impl Control for ControlApi {
             Some(Wire::Pid(pid)) => CgroupSelector::Process(pid),
             None => return Err(Status::invalid_argument("give a cgroup's directory or a pid")),
         };
-        let (delegated, wait) = (request.allow_delegated, wait(request.wait_millis));
+        let delegated = request.allow_delegated;
+        let wait = wait(request.wait_millis);
         let task = self.tasks.add(request.service, which, delegated, wait).await?;
         Ok(Response::new(self.describe(&task)))
     }

@@ -30,7 +30,8 @@ pub async fn serve(
 ) -> io::Result<()> {
     let greeting = format!("The secrets are in {}.\n", mount.display());
     let answer = |connection| {
-        let (tasks, greeting) = (tasks.clone(), greeting.clone());
+        let tasks = tasks.clone();
+        let greeting = greeting.clone();
         async move {
             if let Err(error) = answer(connection, &tasks, &greeting).await {
                 tracing::warn!(%error, "a unit was not answered");
@@ -68,7 +69,9 @@ async fn answer(
 /// `RANDOM/unit/UNIT/CREDENTIAL`.
 fn credential(address: &[u8]) -> Option<(String, String)> {
     let mut parts = std::str::from_utf8(address).ok()?.split('/').skip(1);
-    let (kind, unit, credential) = (parts.next()?, parts.next()?, parts.next()?);
+    let kind = parts.next()?;
+    let unit = parts.next()?;
+    let credential = parts.next()?;
     (kind == "unit").then(|| (unit.to_owned(), credential.to_owned()))
 }
 

@@ -63,7 +63,8 @@ impl Reloader {
         reads: Arc<AwaitedReads>,
         trials: Arc<Trials>,
     ) -> Arc<Self> {
-        let (shown, due) = (Mutex::default(), Mutex::default());
+        let shown = Mutex::default();
+        let due = Mutex::default();
         Arc::new(Self { root, updater, told, reads, trials, shown, due })
     }
 
@@ -71,7 +72,8 @@ impl Reloader {
     /// agent starts, so that the first assignment is that of the previous worker. After a stop of the
     /// node, no program can read its files before `readable`.
     pub fn run(self: Arc<Self>, readable: JoinHandle<()>) -> io::Result<()> {
-        let (shown, runtime) = (self.updater.follow(), Handle::current());
+        let shown = self.updater.follow();
+        let runtime = Handle::current();
         let look = move || {
             // If this takes longer, something hangs. The other programs need not wait for it.
             let _late = runtime.block_on(async { timeout(START_TIMEOUT, readable).await });
@@ -180,12 +182,14 @@ impl Reloader {
     }
 
     async fn find(&self, task: &Arc<Task>) -> Vec<HeldProcess> {
-        let (root, task) = (self.root.clone(), task.clone());
+        let root = self.root.clone();
+        let task = task.clone();
         tokio::task::spawn_blocking(move || program::find(&root, &task)).await.unwrap_or_default()
     }
 
     async fn reload_unit(&self, task: &Arc<Task>) -> Result<String, ReloadError> {
-        let (root, task) = (self.root.clone(), task.clone());
+        let root = self.root.clone();
+        let task = task.clone();
         let reload = move || program::reload_unit(&root, &task);
         tokio::task::spawn_blocking(reload).await.map_err(|_panicked| ReloadError::Nobody)?
     }

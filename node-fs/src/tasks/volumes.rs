@@ -131,7 +131,8 @@ impl Volumes {
         let Ok(used) = tokio::task::spawn_blocking(in_containers).await else { return };
         let tasks = self.tasks.updater().tasks();
         for task in tasks.values().filter(|task| task.volume().is_some()) {
-            let (task, is_new) = (task.id, age(task) < START_TIMEOUT);
+            let is_new = age(task) < START_TIMEOUT;
+            let task = task.id;
             let mut times = self.times.lock().await;
             let old = |at: Option<&Instant>, age| at.is_none_or(|at| at.elapsed() >= age);
             let released =
@@ -253,7 +254,8 @@ impl Volumes {
         }
         let started = self.tasks.new_volume(service.clone(), &self.folder).await;
         let task = started.map_err(|error| refusal(name, &service, &error))?;
-        let (volume, number) = (name.to_owned(), number.to_owned());
+        let volume = name.to_owned();
+        let number = number.to_owned();
         self.store.lock().await.mount(VolumeMount { volume, number, task: task.to_string() });
         self.keep(task).await;
         Ok(self.path_of(task, file.as_deref()))

@@ -41,9 +41,11 @@ impl AsyncParts {
         let started = self.facts.worker_starts == 1;
         self.tasks.watch_all(started);
         self.reloads.run(self.tasks.restore_directories(started, &self.config.mount))?;
-        let (updater, tasks) = (self.tasks.updater().clone(), self.tasks.clone());
+        let updater = self.tasks.updater().clone();
+        let tasks = self.tasks.clone();
         tokio::spawn(self.ends.waiting.clone().run(updater, move || tasks.why_pending()));
-        let (tasks, mount) = (self.tasks.clone(), self.config.mount.clone());
+        let tasks = self.tasks.clone();
+        let mount = self.config.mount.clone();
         servers.start(|end| async move {
             let served = credentials::serve(self.sockets.credentials, tasks, &mount, end);
             if let Err(error) = served.await {

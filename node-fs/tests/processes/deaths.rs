@@ -24,9 +24,12 @@ struct Readers {
 
 impl Readers {
     fn start(path: &Path) -> Self {
-        let (stop, cycles) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
+        let stop = Arc::new(AtomicBool::new(false));
+        let cycles = Arc::new(AtomicU64::new(0));
         let threads = (0..READERS).map(|_| {
-            let (path, stop, cycles) = (path.to_owned(), stop.clone(), cycles.clone());
+            let path = path.to_owned();
+            let stop = stop.clone();
+            let cycles = cycles.clone();
             std::thread::spawn(move || {
                 let expected = content();
                 while !stop.load(Ordering::Relaxed) {
@@ -62,7 +65,8 @@ impl Readers {
 
 fn read_in_pieces(path: &Path) -> io::Result<Vec<u8>> {
     let mut file = File::open(path)?;
-    let (mut all, mut piece) = (Vec::new(), [0; 8192]);
+    let mut all = Vec::new();
+    let mut piece = [0; 8192];
     loop {
         match file.read(&mut piece)? {
             0 => return Ok(all),

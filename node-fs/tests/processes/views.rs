@@ -60,7 +60,8 @@ struct Stagehand {
 impl Stagehand {
     fn new(identity: IdentitySource) -> Self {
         let cgroups = Cgroups::new();
-        let (one, two) = (cgroups.create("one"), cgroups.create("two"));
+        let one = cgroups.create("one");
+        let two = cgroups.create("two");
         let tasks = [(one.id().0, 1), (two.id().0, 1)].into();
         let show = Show { tasks, identity };
         let folder = Folder::new();
@@ -163,7 +164,8 @@ pub(crate) fn the_kernel_checks_modes_and_nothing_can_be_changed() {
 
 pub(crate) fn an_open_file_keeps_its_version_until_it_is_revoked() {
     let mut hand = Stagehand::new(IdentitySource::Auto);
-    let (one, two) = (hand.one.id().0, hand.two.id().0);
+    let one = hand.one.id().0;
+    let two = hand.two.id().0;
     // The script opens the file before the rotation. Then, for each line of input, it reads the
     // open file again.
     let script = "exec 3< password; read -r line <&3; echo \"$line\"; \
@@ -236,7 +238,8 @@ fn reader(hand: &Stagehand, cgroup: &OwnedCgroup) -> Child {
 /// has read the file. This binary calls the function if its first argument is `reader`.
 pub(crate) fn read_until_told(cgroup: u64) -> ExitCode {
     let told = std::thread::spawn(|| std::io::stdin().read(&mut [0]).unwrap());
-    let (mut cycles, mut last) = (0_u64, 0);
+    let mut cycles = 0_u64;
+    let mut last = 0;
     while !told.is_finished() {
         let read = text(std::fs::read("password").unwrap());
         let first = read.lines().next().unwrap();

@@ -199,7 +199,8 @@ fn drafts(files: &[Arc<ShownFile>]) -> Result<BTreeMap<&str, DraftDir<'_>>, Layo
     for file in files {
         let conflict = || LayoutError::Conflict(file.target.clone());
         let path = file.target.as_str();
-        let (mut parent, mut start) = ("", 0);
+        let mut parent = "";
+        let mut start = 0;
         let ends = path.match_indices('/').map(|(end, _)| end).chain([path.len()]);
         for end in ends {
             let is_file = end == path.len();
@@ -215,7 +216,8 @@ fn drafts(files: &[Arc<ShownFile>]) -> Result<BTreeMap<&str, DraftDir<'_>>, Layo
             }
             if !is_file {
                 dirs.entry(&path[..end]).or_insert_with(|| empty(parent));
-                (parent, start) = (&path[..end], end + 1);
+                parent = &path[..end];
+                start = end + 1;
             }
         }
     }

@@ -172,7 +172,9 @@ mod tests {
 
     #[test]
     fn a_new_task_gets_the_files_of_a_task_that_runs_or_ended_a_short_time_ago() {
-        let (web, api, new) = (task(1, "web"), task(2, "api"), task(3, "web"));
+        let new = task(3, "web");
+        let api = task(2, "api");
+        let web = task(1, "web");
         let assigned = assignment(&[&web, &api]);
         let mut offline = OfflineTasks::default();
         let start = |offline: &mut OfflineTasks, service| {
@@ -197,7 +199,9 @@ mod tests {
 
     #[test]
     fn the_managers_have_the_last_word() {
-        let (web, old, new) = (task(1, "web"), task(2, "web"), task(3, "web"));
+        let new = task(3, "web");
+        let old = task(2, "web");
+        let web = task(1, "web");
         let mut offline = OfflineTasks::default();
         offline.ended(&old, end(10));
         let rejected = AssignedTask { rejected: Some("why".to_owned()), ..task(4, "web") };

@@ -143,9 +143,10 @@ impl TaskTree {
         }
         let all: Vec<Arc<ShownFile>> = files.values().cloned().collect();
         let layouts = Layouts::of_tree(&all, |place, path| numbering.dir(place, &task, path))?;
-        let set = match all.is_empty() {
-            true => None,
-            false => Some(Arc::new(FileSet::build(task, all, numbering)?)),
+        let set = if all.is_empty() {
+            None
+        } else {
+            Some(Arc::new(FileSet::build(task, all, numbering)?))
         };
         Ok(Self { task, source: source.clone(), incarnation, grants, files, layouts, set })
     }

@@ -277,7 +277,8 @@ impl View {
             directories: self.current.directories.clone(),
             awaited: self.current.awaited.clone(),
         };
-        let (mut lost, mut others) = (Vec::new(), Vec::new());
+        let mut lost = Vec::new();
+        let mut others = Vec::new();
         // What a refused task collided with may be gone now.
         let refused = self.current.refused.keys();
         for id in touched.iter().chain(refused.filter(|id| !touched.contains(id))) {
@@ -285,9 +286,10 @@ impl View {
             // Once the managers have said something about a task, nobody waits for its files any more.
             let is_known = self.current.directories.contains_key(&self.directory_of(*id))
                 && !self.current.awaited.contains(id);
-            match is_live {
-                true => current.directories.insert(self.directory_of(*id), *id),
-                false => drop(current.directories.remove(&self.directory_of(*id))),
+            if is_live {
+                current.directories.insert(self.directory_of(*id), *id);
+            } else {
+                current.directories.remove(&self.directory_of(*id));
             }
             let tree = self.current.trees.get(id);
             current.awaited.remove(id);

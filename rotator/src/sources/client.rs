@@ -121,7 +121,8 @@ impl ClientProcess {
     async fn answer(&mut self, question: &str, until: Until) -> Result<Vec<String>, String> {
         // If the client has ended, its errors say why.
         let _ = self.stdin.write_all(question.as_bytes()).await;
-        let (mut answer, mut errors) = (Vec::new(), Vec::new());
+        let mut answer = Vec::new();
+        let mut errors = Vec::new();
         loop {
             tokio::select! {
                 biased;

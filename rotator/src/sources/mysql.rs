@@ -283,7 +283,9 @@ fn user_name(account: &str) -> String {
 fn session(row: &str) -> Session {
     let mut columns = row.split('\t');
     let mut next = || columns.next().unwrap_or_default().to_owned();
-    let (id, host, program) = (next(), next(), next());
+    let id = next();
+    let host = next();
+    let program = next();
     // A client on TCP has a port, which is another one for each session.
     let from = host.rsplit_once(':').map_or("local", |(address, _)| address).to_owned();
     let program = if program == "NULL" { String::new() } else { program };

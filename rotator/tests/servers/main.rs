@@ -179,7 +179,8 @@ async fn sees_who_uses_a_credential(server: &Server, source: &Source, made: &New
     let from = if source.kind == Kind::Mysql { "localhost" } else { "127.0.0.1" };
     assert_eq!((user.from.as_str(), user.logins), (from, 0));
     drop(session);
-    let (stop, logins) = (AtomicBool::new(false), AtomicU64::new(0));
+    let stop = AtomicBool::new(false);
+    let logins = AtomicU64::new(0);
     std::thread::scope(|scope| {
         scope.spawn(|| {
             while !stop.load(Ordering::Relaxed) {

@@ -69,7 +69,8 @@ pub(crate) struct Server {
 /// No other process gets this address, so ports cannot collide.
 fn address() -> String {
     static NEXT: AtomicU32 = AtomicU32::new(0);
-    let (pid, number) = (std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
+    let pid = std::process::id();
+    let number = NEXT.fetch_add(1, Ordering::Relaxed);
     format!("127.{}.{}.{}", 1 + (pid >> 16) % 64 + 64 * (number % 3), (pid >> 8) % 256, pid % 256)
 }
 
@@ -134,7 +135,8 @@ impl Server {
         let outputs: [Box<dyn std::io::Read + Send>; 2] =
             [Box::new(child.stdout.take().unwrap()), Box::new(child.stderr.take().unwrap())];
         for output in outputs {
-            let (log, is_ready) = (log.clone(), is_ready.clone());
+            let log = log.clone();
+            let is_ready = is_ready.clone();
             std::thread::spawn(move || {
                 for line in BufReader::new(output).lines().map_while(Result::ok) {
                     let line = line + "\n";

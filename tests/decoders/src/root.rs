@@ -45,7 +45,9 @@ static FORMER: LazyLock<(Vec<u8>, SecretBytes)> = LazyLock::new(|| {
 pub(crate) fn root(bytes: &[u8]) {
     let mut pieces = pieces(bytes);
     let mut next = || pieces.next().unwrap_or_default();
-    let (certificate, key, leaf) = (next(), next(), next());
+    let certificate = next();
+    let key = next();
+    let leaf = next();
     let key = SecretBytes::copy_from(&mut key.to_vec()).expect("there is memory");
     for root in [Some(certificate.to_vec()), signed_anew(certificate)].into_iter().flatten() {
         let _ = check_chain(leaf, &root, &root, NOW);

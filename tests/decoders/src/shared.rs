@@ -44,7 +44,8 @@ pub(crate) fn seal(bytes: &[u8]) {
     let key = || Key32::from_bytes(&mut [7; 32]).expect("there is memory");
     let cluster = ClusterId::from_entropy([1; 16]);
     let mut parts = pieces(bytes);
-    let (enc, ciphertext) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
+    let enc = parts.next().unwrap_or_default();
+    let ciphertext = parts.next().unwrap_or_default();
     let info = SealInfo::new(Protocol::CliToManager, &cluster, "operator", "m");
     let pair = EdgeKeyPair::from_secret(key());
     assert!(

@@ -97,7 +97,9 @@ fn content(disk: &MemDisk, kek: &Kek) -> Result<Content, StoreError> {
     };
     let store = Store::open_on(disk.shared(), kek, Box::new(|_| ()), &load)?;
     let log = store.read_log(0..u64::MAX, u64::MAX)?;
-    let (purged, committed, vote) = (store.log_bounds().purged, store.committed(), store.vote());
+    let purged = store.log_bounds().purged;
+    let committed = store.committed();
+    let vote = store.vote();
     let mut rows = std::mem::take(&mut *rows.lock().expect("nothing panics with it"));
     rows.sort();
     Ok(Content { log, purged, committed, vote, rows })

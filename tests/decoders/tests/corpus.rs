@@ -92,7 +92,8 @@ fn named_seeds(name: &str) -> BTreeMap<String, Vec<u8>> {
 
 fn seeds(name: &str) -> Vec<Vec<u8>> {
     let golden = records("manager/src/codec/golden.txt");
-    let (commands, rows) = (of_kind(&golden, "command"), of_kind(&golden, "row"));
+    let commands = of_kind(&golden, "command");
+    let rows = of_kind(&golden, "row");
     let dispatch = records("tests/golden/dispatch.txt");
     let identity = fs::read(repository().join("tests/golden/node.identity")).expect("it is there");
     let kept = v1::NodeIdentity::decode(&*identity).expect("it is one");
@@ -112,7 +113,8 @@ fn seeds(name: &str) -> Vec<Vec<u8>> {
             let chain: Vec<_> =
                 kept.chain.iter().chain([&kept.key]).map(|der| der.to_vec()).collect();
             let text = pem::encode(&pem::Pem::new("CERTIFICATE", kept.chain[0].to_vec()));
-            let (leaf, root) = (kept.chain[0].to_vec(), kept.roots[0].to_vec());
+            let leaf = kept.chain[0].to_vec();
+            let root = kept.roots[0].to_vec();
             vec![leaf, root, together(&chain), text.into_bytes()]
         }
         "root" => roots(&kept),
@@ -200,7 +202,8 @@ fn roots(kept: &v1::NodeIdentity) -> Vec<Vec<u8>> {
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(3));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
     let below = |name: &str| GeneralSubtree::DnsName(name.to_owned());
-    let (permitted_subtrees, excluded_subtrees) = (vec![below("manager")], vec![below("a.org")]);
+    let permitted_subtrees = vec![below("manager")];
+    let excluded_subtrees = vec![below("a.org")];
     params.name_constraints = Some(NameConstraints { permitted_subtrees, excluded_subtrees });
     vec![input(plain), input(root(&params)), input(kept.roots[0].to_vec())]
 }

@@ -123,7 +123,8 @@ impl MemDisk {
             let file = file.lock();
             let mut image = file.flushed.clone();
             for (start, bytes) in &file.unflushed {
-                let (mut at, end) = (*start, start + bytes.len());
+                let mut at = *start;
+                let end = start + bytes.len();
                 while at < end {
                     let next = (at + 1).next_multiple_of(SECTOR).min(end);
                     if survives() {

@@ -73,7 +73,8 @@ async fn create(world: &World, member: u64, replica: &RaftHandle, dice: &mut Dic
         world.next_secret += 1;
         world.next_secret
     };
-    let (id, mark) = (cast::secret(number), next_mark(world));
+    let id = cast::secret(number);
+    let mark = next_mark(world);
     let command = Command::CreateSecret {
         id,
         name: format!("secret-{number}").parse().expect("it is a name"),
@@ -86,7 +87,8 @@ async fn create(world: &World, member: u64, replica: &RaftHandle, dice: &mut Dic
 async fn rotate(world: &World, member: u64, replica: &RaftHandle, dice: &mut Dice) {
     let Some(id) = any_secret(replica, dice) else { return };
     let Some(last) = replica.read(|state| Some(state.secrets().get(&id)?.last)) else { return };
-    let (version, mark) = (last.next(), next_mark(world));
+    let version = last.next();
+    let mark = next_mark(world);
     let value = cast::value(mark, dice.below(400) as usize);
     let command = Command::RotateSecrets { items: vec![RotateItem { id, version, value }] };
     write(world, member, replica, command, Some(Kept { id, version, mark })).await;

@@ -120,9 +120,10 @@ impl Faults {
             world.trace.note(("ended", member, power_lost));
             world.counts.power_losses += u64::from(power_lost);
             world.counts.kills += u64::from(!power_lost);
-            match power_lost {
-                true => world.disks[&member].after_power_loss(|| self.dice.once_in(2)),
-                false => world.disks[&member].after_kill(),
+            if power_lost {
+                world.disks[&member].after_power_loss(|| self.dice.once_in(2))
+            } else {
+                world.disks[&member].after_kill()
             }
         };
         manager::end(&self.world, sim, member, left);
@@ -155,7 +156,8 @@ impl Faults {
                 let alone = leader.unwrap_or_else(|| self.any());
                 let way = self.dice.below(3);
                 for other in (1..=MANAGERS).filter(|other| *other != alone) {
-                    let (alone, other) = (manager_host(alone), manager_host(other));
+                    let alone = manager_host(alone);
+                    let other = manager_host(other);
                     match way {
                         0 => sim.partition(alone, other),
                         1 => sim.partition_oneway(alone, other),

@@ -60,7 +60,8 @@ pub(crate) fn end(world: &World, sim: &mut Sim<'_>, member: u64, left: MemDisk) 
 pub(crate) async fn live(world: World, member: u64) -> turmoil::Result {
     let mut dice = world.begin_life(member);
     let disk = world.lock().disks[&member].clone();
-    let (writing, failed) = (Dice::new(dice.next()), world.clone());
+    let writing = Dice::new(dice.next());
+    let failed = world.clone();
     let mut opened = None;
     let open = |on_fatal: OnFatal, load: RowLoader<'_>| {
         let kek = cast::kek(member);

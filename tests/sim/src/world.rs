@@ -179,9 +179,10 @@ impl World {
     /// Takes the reason why a manager has stopped itself. Without mistakes, none may do this.
     pub(crate) fn stopped(&self, member: u64, why: &str) {
         let mut inner = self.lock();
-        match inner.lossy {
-            true => drop(inner.stopped.insert(member)),
-            false => drop(inner.broken.get_or_insert(format!("m{member} stopped: {why}"))),
+        if inner.lossy {
+            inner.stopped.insert(member);
+        } else {
+            inner.broken.get_or_insert(format!("m{member} stopped: {why}"));
         }
     }
 }

@@ -55,7 +55,8 @@ impl Inner {
     }
 
     fn apply(&mut self, command: Command) -> Result<CommandEffects, Rejection> {
-        let (index, actor) = (self.state.index() + 1, Actor::Local { uid: 0, gid: 0, pid: 1 });
+        let index = self.state.index() + 1;
+        let actor = Actor::Local { uid: 0, gid: 0, pid: 1 };
         let envelope = Envelope { at: Timestamp(index), actor, via: 1, command };
         self.state.apply(index, &envelope)
     }
@@ -208,7 +209,8 @@ impl Managers for World {
                 Ok(RotateAtSourceReply { run: inner.run(), ..Default::default() })
             }
             Step::Ended(ended) => {
-                let (version, evidence) = (version(ended.version), ended.evidence);
+                let version = version(ended.version);
+                let evidence = ended.evidence;
                 inner.source(SourceStep::Ended { version, evidence, warnings: ended.warnings })?;
                 Ok(RotateAtSourceReply::default())
             }

@@ -103,7 +103,9 @@ fn every_seed_reports_managers_that_differ_after_mistakes() {
 /// examined.
 #[test]
 fn a_seed_gives_the_same_run_again() {
-    let (first, second, other) = (simulate(3, FAULTS), simulate(3, FAULTS), simulate(4, FAULTS));
+    let first = simulate(3, FAULTS);
+    let second = simulate(3, FAULTS);
+    let other = simulate(4, FAULTS);
     let trace = |output: &Output| {
         let text = String::from_utf8_lossy(&output.stdout).into_owned();
         text.split_once("trace").expect("a run says its trace").1.to_owned()

@@ -41,7 +41,8 @@ impl Kem for AwsLcKem {
         let mut bytes = Zeroizing::new([0; 32]);
         secret.write_exact(bytes.as_mut_slice());
         let key = parse(&bytes).filter(|_| sender.is_none()).ok_or(HpkeError::DecapError)?;
-        let (enc, own) = (enc.to_bytes(), public(&key).ok_or(HpkeError::DecapError)?);
+        let enc = enc.to_bytes();
+        let own = public(&key).ok_or(HpkeError::DecapError)?;
         shared_secret(&key, &enc, [&enc, &own]).ok_or(HpkeError::DecapError)
     }
 
@@ -53,7 +54,8 @@ impl Kem for AwsLcKem {
         let mut bytes = Zeroizing::new([0; 32]);
         random.fill_bytes(bytes.as_mut_slice());
         let key = parse(&bytes).filter(|_| sender.is_none()).ok_or(HpkeError::EncapError)?;
-        let (enc, to) = (public(&key).ok_or(HpkeError::EncapError)?, to.to_bytes());
+        let enc = public(&key).ok_or(HpkeError::EncapError)?;
+        let to = to.to_bytes();
         let shared = shared_secret(&key, &to, [&enc, &to]).ok_or(HpkeError::EncapError)?;
         Ok((shared, Self::EncappedKey::from_bytes(&enc)?))
     }

@@ -36,7 +36,8 @@ fn a_seal_opens_for_its_receiver_and_hides_the_value() {
 fn two_seals_of_one_value_differ() {
     let pair = EdgeKeyPair::generate().unwrap();
     let seal = || seal_one(&pair.public(), &info(), &aad(), &secret(b"hunter2")).unwrap();
-    let (one, other) = (seal(), seal());
+    let one = seal();
+    let other = seal();
     assert_ne!(one.enc, other.enc);
     assert_ne!(one.ciphertext, other.ciphertext);
 }
@@ -48,7 +49,8 @@ fn a_seal_opens_for_nobody_and_nothing_else() {
     let refused = |pair: &EdgeKeyPair, enc: &[u8], info: &SealInfo, aad: &Aad, text: &[u8]| {
         assert!(matches!(pair.open_one(enc, info, aad, text), Err(SealError::NotAuthentic)));
     };
-    let (enc, text) = (&sealed.enc, &sealed.ciphertext);
+    let enc = &sealed.enc;
+    let text = &sealed.ciphertext;
     refused(&EdgeKeyPair::generate().unwrap(), enc, &info(), &aad(), text);
     for other in [
         SealInfo::new(Protocol::ManagerToNode, &cluster(1), "operator", "manager"),

@@ -116,9 +116,10 @@ struct Value(f64);
 impl EncodeGaugeValue for Value {
     fn encode(&self, encoder: &mut GaugeValueEncoder) -> fmt::Result {
         let whole = self.0 as i64;
-        match whole as f64 == self.0 {
-            true => EncodeGaugeValue::encode(&whole, encoder),
-            false => EncodeGaugeValue::encode(&self.0, encoder),
+        if whole as f64 == self.0 {
+            EncodeGaugeValue::encode(&whole, encoder)
+        } else {
+            EncodeGaugeValue::encode(&self.0, encoder)
         }
     }
 }

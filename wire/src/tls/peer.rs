@@ -121,7 +121,9 @@ struct Subject<'a> {
 
 impl<'a> Subject<'a> {
     fn of(name: &'a X509Name<'_>) -> Result<Self, PeerIdentityError> {
-        let (mut cluster, mut unit, mut common) = (None, None, None);
+        let mut cluster = None;
+        let mut unit = None;
+        let mut common = None;
         for attribute in name.iter_attributes() {
             let oid = attribute.attr_type();
             let place = if *oid == OID_X509_ORGANIZATION_NAME {

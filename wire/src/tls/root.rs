@@ -149,7 +149,8 @@ fn parsed(der: &[u8]) -> Result<X509Certificate<'_>, RootError> {
 
 fn signs(issuer: &X509Certificate<'_>, signed: &X509Certificate<'_>) -> bool {
     let key = &issuer.public_key().subject_public_key.data;
-    let (message, signature) = (signed.tbs_certificate.as_ref(), &signed.signature_value.data);
+    let message = signed.tbs_certificate.as_ref();
+    let signature = &signed.signature_value.data;
     let known = provider().signature_verification_algorithms.all;
     known.iter().any(|algorithm| algorithm.verify_signature(key, message, signature).is_ok())
 }
@@ -209,7 +210,8 @@ pub fn check_chain(leaf: &[u8], between: &[u8], root: &[u8], now: u64) -> Result
     let client = WebPkiClientVerifier::builder_with_provider(store, provider());
     let client = client.build().map_err(odd)?;
     let name = ServerName::try_from(SERVER_NAME).map_err(|e| Error::General(e.to_string()))?;
-    let (leaf, between) = (CertificateDer::from(leaf), &[CertificateDer::from(between)]);
+    let leaf = CertificateDer::from(leaf);
+    let between = &[CertificateDer::from(between)];
     let now = UnixTime::since_unix_epoch(Duration::from_secs(now));
     server.verify_server_cert(&leaf, between, &name, &[], now)?;
     client.verify_client_cert(&leaf, between, now).map(drop)
@@ -300,7 +302,8 @@ mod tests {
 
     #[test]
     fn a_changed_or_foreign_certificate_is_no_root() {
-        let (above, key) = (root(), KeyPair::generate().unwrap());
+        let above = root();
+        let key = KeyPair::generate().unwrap();
         let issuer = Issuer::from_params(&above, &key);
         let below = root().signed_by(&KeyPair::generate().unwrap(), &issuer).unwrap();
         assert_eq!(check_root(below.der(), NEEDED), Err(RootError::NotSelfSigned), "same names");

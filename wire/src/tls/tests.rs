@@ -81,7 +81,8 @@ async fn tls_1_2_is_refused() {
 
 #[tokio::test]
 async fn another_ca_is_refused_on_both_sides() {
-    let (ca, foreign) = (TestCa::new(), TestCa::new());
+    let ca = TestCa::new();
+    let foreign = TestCa::new();
     let server = Server::start(live(&ca, Role::Manager, ID)).await;
     let refused = connect(&server.addr, &live(&foreign, Role::Node, OTHER_ID)).await.unwrap_err();
     assert!(matches!(refused, ConnectError::Foreign { .. }), "{refused}");
@@ -105,7 +106,8 @@ async fn only_a_manager_certificate_serves() {
 
 #[tokio::test]
 async fn identity_and_roots_change_without_a_restart() {
-    let (old, new) = (TestCa::new(), TestCa::new());
+    let old = TestCa::new();
+    let new = TestCa::new();
     let server_tls = live(&old, Role::Manager, ID);
     let server = Server::start(server_tls.clone()).await;
     let node = live(&old, Role::Node, OTHER_ID);
@@ -131,7 +133,9 @@ async fn identity_and_roots_change_without_a_restart() {
 /// The key of a previous root CA must not be enough to forge a certificate of the current root CA.
 #[tokio::test]
 async fn a_leaf_is_of_the_root_that_it_names() {
-    let (old, new, unknown) = (TestCa::new(), TestCa::new(), TestCa::new());
+    let old = TestCa::new();
+    let new = TestCa::new();
+    let unknown = TestCa::new();
     let server_tls = live(&old, Role::Manager, ID);
     server_tls.set_roots(vec![old.der(), new.der()]).unwrap();
     let server = Server::start(server_tls.clone()).await;
@@ -160,7 +164,8 @@ async fn a_leaf_is_of_the_root_that_it_names() {
 /// again when the manager gets that CA.
 #[tokio::test]
 async fn a_leaf_that_named_a_root_to_come_is_judged_when_it_has_come() {
-    let (old, new) = (TestCa::new(), TestCa::new());
+    let old = TestCa::new();
+    let new = TestCa::new();
     let server_tls = live(&old, Role::Manager, ID);
     let server = Server::start(server_tls.clone()).await;
     let (channel, _) =
@@ -174,7 +179,9 @@ async fn a_leaf_that_named_a_root_to_come_is_judged_when_it_has_come() {
 /// caller with a certificate of an unknown CA gets another error.
 #[tokio::test]
 async fn a_leaf_of_a_forgotten_root_gets_a_clear_error() {
-    let (old, new, unknown) = (TestCa::new(), TestCa::new(), TestCa::new());
+    let old = TestCa::new();
+    let new = TestCa::new();
+    let unknown = TestCa::new();
     let server_tls = live(&new, Role::Manager, ID);
     let server = Server::start(server_tls.clone()).await;
     let refused = async |ca: &TestCa| {
@@ -197,7 +204,8 @@ async fn a_leaf_of_a_forgotten_root_gets_a_clear_error() {
 /// although the CA was still trusted when the handshake began.
 #[tokio::test]
 async fn a_handshake_under_way_is_judged_by_the_roots_of_its_end() {
-    let (old, new) = (TestCa::new(), TestCa::new());
+    let old = TestCa::new();
+    let new = TestCa::new();
     let server_tls = live(&old, Role::Manager, ID);
     let server = Server::start(server_tls.clone()).await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -257,9 +265,11 @@ async fn a_client_outside_its_time_by_less_than_thirty_days_is_let_in_and_marked
 
 #[tokio::test]
 async fn the_grace_forgives_nothing_but_the_end() {
-    let (ca, foreign) = (TestCa::new(), TestCa::new());
+    let ca = TestCa::new();
+    let foreign = TestCa::new();
     let server = Server::start(live(&ca, Role::Manager, ID)).await;
-    let (from, to) = (now() - 60 * day(), now() - day());
+    let from = now() - 60 * day();
+    let to = now() - day();
     let identity = foreign.identity_valid(Role::Node, OTHER_ID, from, to);
     let tls = LiveTls::new(Some(identity), vec![ca.der()]).unwrap();
     let refused = connect(&server.addr, &tls).await.unwrap_err();
@@ -459,7 +469,8 @@ fn an_unusable_root_is_an_error_and_changes_nothing() {
 #[test]
 fn a_key_of_another_certificate_makes_no_identity() {
     let ca = TestCa::new();
-    let (one, other) = (ca.identity(Role::Node, ID), ca.identity(Role::Node, ID));
+    let one = ca.identity(Role::Node, ID);
+    let other = ca.identity(Role::Node, ID);
     let chain = || one.chain().map(<[u8]>::to_vec).collect::<Vec<_>>();
     let key = |of: &Identity| {
         keyhole_secmem::SecretBytes::copy_from(&mut of.key().as_slice().to_vec()).unwrap()

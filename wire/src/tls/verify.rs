@@ -97,16 +97,20 @@ impl ClientCertVerifier for GraceVerifier {
         // its first valid second. A certificate that is not valid yet was issued while a clock was
         // ahead.
         let nearest = now.as_secs().clamp(peer.not_before, peer.not_after.max(peer.not_before));
-        let at = match now.as_secs().abs_diff(nearest) < EXPIRED_CERTIFICATE_TIMEOUT.as_secs() {
-            true => UnixTime::since_unix_epoch(Duration::from_secs(nearest)),
-            false => now,
+        let at = if now.as_secs().abs_diff(nearest) < EXPIRED_CERTIFICATE_TIMEOUT.as_secs() {
+            UnixTime::since_unix_epoch(Duration::from_secs(nearest))
+        } else {
+            now
         };
         let judged = self.of_authority(&peer).verify_client_cert(leaf, intermediates, at);
         // If the certificate is of a forgotten CA, report "revoked", whatever else is wrong with
         // the certificate. This tells the client that the certificate will never be accepted again.
-        judged.map_err(|error| match self.forgotten.contains(&peer.authority) {
-            true => CertificateError::Revoked.into(),
-            false => error,
+        judged.map_err(|error| {
+            if self.forgotten.contains(&peer.authority) {
+                CertificateError::Revoked.into()
+            } else {
+                error
+            }
         })
     }
 

@@ -55,14 +55,12 @@ impl AuditVerifyArgs {
         // Ask the cluster first, then read the files. In the other order, the manager could write a
         // new line after the files were read. If the cluster then named this line, the line would
         // seem to be missing.
-        let noted = match self.offline {
-            true => None,
-            false => Some(noted(global).await?),
-        };
+        let noted = if self.offline { None } else { Some(noted(global).await?) };
         let all = self.files.is_empty();
-        let files = match all {
-            true => self.place.files()?.into_iter().map(|(_, path)| path).collect(),
-            false => self.files,
+        let files = if all {
+            self.place.files()?.into_iter().map(|(_, path)| path).collect()
+        } else {
+            self.files
         };
         let now = console.now();
         let mut verifier = Verifier::new(noted, all);
@@ -108,12 +106,13 @@ impl AuditVerifyArgs {
         }
         // Read the managers' files first. Otherwise, a line that the node writes meanwhile would seem to
         // be missing.
-        let noted = match of_managers.is_empty() {
-            true => None,
-            false => Some(
+        let noted = if of_managers.is_empty() {
+            None
+        } else {
+            Some(
                 node_checkpoints(files, &of_managers)
                     .map_err(|error| Failure::new(format!("cannot read the audit: {error}")))?,
-            ),
+            )
         };
         let now = console.now();
         let mut verifier = Verifier::of_node(noted, self.files.is_empty());
@@ -194,7 +193,8 @@ fn text(finding: &Finding) -> String {
 }
 
 fn noted_by(who: &str, newest: &Checkpoint, report: &VerifyReport, now: u64) -> String {
-    let (count, line) = (report.matching, newest.head.seq);
+    let count = report.matching;
+    let line = newest.head.seq;
     let when = time::ago(newest.at, now).to_lowercase();
     format!("{who} noted {count} of them, last line {line}, {when}")
 }

@@ -218,9 +218,10 @@ impl NewFile {
             linked.map_err(|error| failed(error.into()))?;
             self.named = true;
         }
-        let placed = match self.overwrite {
-            true => fs::rename(&self.work, &self.place),
-            false => rename_new(&self.work, &self.place),
+        let placed = if self.overwrite {
+            fs::rename(&self.work, &self.place)
+        } else {
+            rename_new(&self.work, &self.place)
         };
         placed.map_err(failed)?;
         File::open(folder_of(&self.place)).and_then(|folder| folder.sync_all()).map_err(failed)
@@ -397,9 +398,10 @@ fn read(source: &Path, what: &str, limit: usize) -> Result<SecretBytes, Failure>
 
 fn asked_twice(console: &mut Console) -> Result<SecretBytes, Failure> {
     let first = asked(console, "Passphrase for the backup: ")?;
-    match asked(console, "Repeat the passphrase: ")? == first {
-        true => Ok(first),
-        false => Err(Failure::new("the two passphrases differ; nothing was written")),
+    if asked(console, "Repeat the passphrase: ")? == first {
+        Ok(first)
+    } else {
+        Err(Failure::new("the two passphrases differ; nothing was written"))
     }
 }
 
@@ -455,7 +457,8 @@ mod tests {
     fn a_new_name_replaces_nothing_whichever_way_the_file_system_knows() {
         for way in [rename_new, link_new] {
             let folder = tempfile::tempdir().unwrap();
-            let (from, to) = (folder.path().join("b.age.1.part"), folder.path().join("b.age"));
+            let from = folder.path().join("b.age.1.part");
+            let to = folder.path().join("b.age");
             fs::write(&from, "new").unwrap();
             fs::write(&to, "there before").unwrap();
             let refused = way(&from, &to).unwrap_err();

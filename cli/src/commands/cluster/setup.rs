@@ -137,35 +137,37 @@ impl ClusterJoinArgs {
         }
         settings.save()?;
         services::enable(unit)?;
-        match self.manager {
-            true => {
-                let socket = settings.manager(MANAGER_FOLDER)?.socket;
-                services::wait_for_manager(console, &socket).await?;
-            }
-            false => services::wait_for_node(console, settings.node_socket()).await?,
+        if self.manager {
+            let socket = settings.manager(MANAGER_FOLDER)?.socket;
+            services::wait_for_manager(console, &socket).await?;
+        } else {
+            services::wait_for_node(console, settings.node_socket()).await?
         }
         console.print("This machine has joined the cluster.\n")
     }
 }
 
 fn check_root() -> Result<(), Failure> {
-    match rustix::process::geteuid().is_root() {
-        true => Ok(()),
-        false => Err(Failure::new("only root can do this; use sudo")),
+    if rustix::process::geteuid().is_root() {
+        Ok(())
+    } else {
+        Err(Failure::new("only root can do this; use sudo"))
     }
 }
 
 fn check_no_manager() -> Result<(), Failure> {
-    match Store::exists(Path::new(MANAGER_FOLDER)) {
-        true => Err(belongs_to_cluster(MANAGER, MANAGER_FOLDER)),
-        false => Ok(()),
+    if Store::exists(Path::new(MANAGER_FOLDER)) {
+        Err(belongs_to_cluster(MANAGER, MANAGER_FOLDER))
+    } else {
+        Ok(())
     }
 }
 
 fn check_no_node() -> Result<(), Failure> {
-    match IdentityStore::at(Path::new(NODE_FOLDER)).path().exists() {
-        true => Err(belongs_to_cluster(NODE, NODE_FOLDER)),
-        false => Ok(()),
+    if IdentityStore::at(Path::new(NODE_FOLDER)).path().exists() {
+        Err(belongs_to_cluster(NODE, NODE_FOLDER))
+    } else {
+        Ok(())
     }
 }
 

@@ -60,7 +60,8 @@ impl ClusterStatusArgs {
             console.line(&cluster.health)?;
             return Ok(cluster);
         }
-        let (now, shown) = (console.now(), std::slice::from_ref(&cluster));
+        let now = console.now();
+        let shown = std::slice::from_ref(&cluster);
         console.print(&inspection.show(shown, datum, |cluster| pretty(cluster, now))?)?;
         Ok(cluster)
     }
@@ -98,9 +99,10 @@ async fn ask(global: &GlobalOptions) -> Result<v1::ClusterInfo, Failure> {
 /// Returns the status if the cluster can accept changes, or if this manager is locked. `--wait` ends at
 /// a locked manager, because the operator has to unlock it next.
 fn ready(cluster: v1::ClusterInfo) -> Result<v1::ClusterInfo, Failure> {
-    match cluster.locked || can_change(&cluster) {
-        true => Ok(cluster),
-        false => Err(Failure::new(cluster.health)),
+    if cluster.locked || can_change(&cluster) {
+        Ok(cluster)
+    } else {
+        Err(Failure::new(cluster.health))
     }
 }
 
@@ -264,8 +266,10 @@ fn pretty(cluster: &v1::ClusterInfo, now: u64) -> String {
         lines.push(("Shredding", shredding(cluster)));
     }
     let members = cluster.managers.iter().map(|manager| {
-        let (status, role) = (manager_status(manager), manager_role(manager));
-        let (status, role) = (status.to_lowercase(), role.to_lowercase());
+        let status = manager_status(manager);
+        let role = manager_role(manager);
+        let status = status.to_lowercase();
+        let role = role.to_lowercase();
         let trouble = match manager.trouble.as_str() {
             "" => String::new(),
             trouble => format!("; {trouble}"),

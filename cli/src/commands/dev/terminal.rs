@@ -35,7 +35,8 @@ pub(super) async fn expired(deadline: Option<Instant>) {
 /// The hint about what to type next. `more` has additional lines for the shell.
 pub(super) fn hint(place: &DevEnvironment, more: &str) -> String {
     let exports = place.environment().map(|(name, value)| format!("{name}={}", quoted(&value)));
-    let (mount, exports) = (place.mount(), exports.join(" "));
+    let mount = place.mount();
+    let exports = exports.join(" ");
     format!(
         "Tasks find their secrets in {}. Try:\n\n  \
          printf 'correct horse' | keyhole secret create db_password -\n  \
@@ -53,10 +54,7 @@ pub(super) fn hint(place: &DevEnvironment, more: &str) -> String {
 fn quoted(path: impl AsRef<Path>) -> String {
     let text = path.as_ref().display().to_string();
     let plain = |c: char| c.is_ascii_alphanumeric() || "/:._-".contains(c);
-    match text.chars().all(plain) {
-        true => text,
-        false => format!("'{}'", text.replace('\'', r"'\''")),
-    }
+    if text.chars().all(plain) { text } else { format!("'{}'", text.replace('\'', r"'\''")) }
 }
 
 #[cfg(test)]

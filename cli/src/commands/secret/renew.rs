@@ -131,7 +131,8 @@ impl FollowedRotation {
                 status.tasks.iter().partition(|task| task.connected && task.version == *version);
             let tasks: BTreeSet<&str> = confirmed.iter().map(|task| task.task.as_str()).collect();
             let nodes: BTreeSet<&str> = confirmed.iter().map(|task| task.node.as_str()).collect();
-            let (tasks, nodes) = (count(tasks.len(), "task"), count(nodes.len(), "node"));
+            let tasks = count(tasks.len(), "task");
+            let nodes = count(nodes.len(), "node");
             let lacking = others.iter().filter(|task| task.entitled == *version);
             let lacking: BTreeSet<&str> = lacking.map(|task| task.hostname.as_str()).collect();
             let lacking = match Vec::from_iter(lacking).join(", ") {

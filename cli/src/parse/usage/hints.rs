@@ -147,7 +147,8 @@ fn commands(page: &str) -> Vec<String> {
 }
 
 fn options(page: &str) -> Vec<String> {
-    let (own, all) = (command(page), Cli::command());
+    let own = command(page);
+    let all = Cli::command();
     let known = own.get_arguments().chain(all.get_arguments());
     known.filter_map(Arg::get_long).map(|long| format!("--{long}")).collect()
 }

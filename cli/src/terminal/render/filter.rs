@@ -28,7 +28,8 @@ impl FromStr for Filter {
     fn from_str(text: &str) -> Result<Self, String> {
         let (key, value) =
             text.split_once('=').ok_or("a filter is written key=value, for example name=db")?;
-        let (key, value) = (key.trim().to_ascii_lowercase(), value.trim().to_owned());
+        let key = key.trim().to_ascii_lowercase();
+        let value = value.trim().to_owned();
         let pattern = match key.as_str() {
             "label" | "node.label" => None,
             _ if !value.contains(['*', '?']) => None,

@@ -5,7 +5,8 @@ use std::cmp::Ordering;
 /// Compares numbers in the texts by their value, and everything else by bytes. Only identical texts
 /// are equal.
 pub(crate) fn compare(a: &str, b: &str) -> Ordering {
-    let (mut left, mut right) = (a.as_bytes(), b.as_bytes());
+    let mut left = a.as_bytes();
+    let mut right = b.as_bytes();
     while let (Some(&l), Some(&r)) = (left.first(), right.first()) {
         if l.is_ascii_digit() && r.is_ascii_digit() {
             let (number_l, rest_l) = number(left);
@@ -14,9 +15,11 @@ pub(crate) fn compare(a: &str, b: &str) -> Ordering {
             if by_value != Ordering::Equal {
                 return by_value;
             }
-            (left, right) = (rest_l, rest_r);
+            left = rest_l;
+            right = rest_r;
         } else if l == r {
-            (left, right) = (&left[1..], &right[1..]);
+            left = &left[1..];
+            right = &right[1..];
         } else {
             return l.cmp(&r);
         }

@@ -48,8 +48,10 @@ where
     }
 
     fn call(&mut self, request: http::Request<B>) -> Self::Future {
-        let (method, begun) = (method(request.uri().path()), Instant::now());
-        let (answer, requests) = (self.inner.call(request), self.requests.clone());
+        let method = method(request.uri().path());
+        let begun = Instant::now();
+        let answer = self.inner.call(request);
+        let requests = self.requests.clone();
         let timed = async move {
             let answer = answer.await?;
             // Only the answer to a failed request has its code here.

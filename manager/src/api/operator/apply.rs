@@ -305,9 +305,10 @@ impl Work<'_> {
             let Ok(secret) = seen.find_secret(&item.secret, LookupIntent::Grant) else {
                 return Ok(None);
             };
-            match ids.insert(secret.id) {
-                true => self.existing(incarnation, secret).map(Some),
-                false => Err(twice(secret.name.as_str())),
+            if ids.insert(secret.id) {
+                self.existing(incarnation, secret).map(Some)
+            } else {
+                Err(twice(secret.name.as_str()))
             }
         };
         items.map(look).collect()
@@ -335,7 +336,9 @@ impl Work<'_> {
         let open = found.iter().enumerate().filter(|(place, _)| self.done[*place].secret.is_none());
         open.filter_map(|(place, secret)| {
             let ExistingSecret { id, changed, labels, .. } = secret.as_ref()?;
-            let (id, expected, labels) = (*id, changed.index, labels.clone()?);
+            let id = *id;
+            let expected = changed.index;
+            let labels = labels.clone()?;
             Some((place, Command::SetSecretLabels { id, expected, labels }))
         })
     }
@@ -420,7 +423,8 @@ impl Work<'_> {
                     to_do.unchanged.push((place, unchanged));
                 }
                 Some(ExistingSecret { id, next, .. }) => {
-                    let (id, version) = (*id, *next);
+                    let id = *id;
+                    let version = *next;
                     let value = key.seal(ValueKey { secret: id, version }, value)?;
                     to_do.expiring.extend(expires.map(|at| ExpiringVersion { id, version, at }));
                     to_do.rotations.push((place, RotateItem { id, version, value }));

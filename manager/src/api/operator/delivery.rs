@@ -57,7 +57,8 @@ pub(super) async fn secret_status(
         let secret = known.find_secret(&request.object, LookupIntent::Show);
         let secret = secret.map_err(|e| rejected(&e))?;
         let by_task = answers.by_task();
-        let (mut tasks, mut hidden) = (Vec::new(), 0);
+        let mut tasks = Vec::new();
+        let mut hidden = 0;
         for service in state.users_of(secret.id) {
             let live = state.tasks_of_service(service.id).filter(|task| task.end.is_none());
             if known.service(service.id).is_none() {
@@ -259,7 +260,8 @@ async fn follow(
     let mut count = without.len();
     let mut remote =
         RemoteDelivery::watch(manager, revision, without.iter().map(|(node, _)| *node));
-    let (patient_until, mut next) = (Instant::now() + RECONNECT_TIMEOUT, Instant::now());
+    let patient_until = Instant::now() + RECONNECT_TIMEOUT;
+    let mut next = Instant::now();
     let mut last = None;
     loop {
         moves.borrow_and_update();
@@ -275,7 +277,8 @@ async fn follow(
             let (now, concerned) = manager.view(by, look);
             let delivered = count - without.len();
             without.retain(|node| concerned.contains(node));
-            (looked, count) = (now, delivered + without.len());
+            looked = now;
+            count = delivered + without.len();
         }
         let names = |connected| {
             let such = without.iter().filter(|(node, _)| has(*node).is_some() == connected);
@@ -296,7 +299,9 @@ async fn follow(
             if sender.send(Ok(progress.clone())).await.is_err() {
                 return;
             }
-            (last, next, is_news) = (Some(progress), Instant::now() + REPORT_INTERVAL, false);
+            last = Some(progress);
+            next = Instant::now() + REPORT_INTERVAL;
+            is_news = false;
         }
         if ends {
             return;

@@ -94,10 +94,8 @@ pub(super) async fn remove(
         let named = |member: &Member| {
             // Several managers may have the same host name. So the answer names the manager by its
             // host name only if the operator did the same. Otherwise, the answer has the address.
-            let name = match request.object == member.hostname {
-                true => &member.hostname,
-                false => &member.address,
-            };
+            let name =
+                if request.object == member.hostname { &member.hostname } else { &member.address };
             (member.node.to_string(), name.clone())
         };
         state.members().get(&id).map(named).unwrap_or_default()
@@ -207,7 +205,8 @@ pub(super) async fn seen<A: Action>(
     said: Option<&ClusterSessions>,
 ) -> Vec<v1::ManagerInfo> {
     let progress = manager.progress().await.ok();
-    let (raft, failures) = (manager.replica_status(by), manager.peers().failures());
+    let raft = manager.replica_status(by);
+    let failures = manager.peers().failures();
     let seen = ManagerFacts { raft, progress, failures, said };
     manager
         .view(by, |state| state.members().values().map(|member| seen.info(state, member)).collect())

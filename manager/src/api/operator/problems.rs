@@ -37,9 +37,10 @@ pub(crate) async fn list<A: Action>(
 ) -> Result<v1::ProblemList, Status> {
     let nodes: BTreeSet<NodeId> = manager.view(by, |state| state.nodes().keys().copied().collect());
     let cluster = async {
-        match viewer.sees_cluster {
-            true => cluster_info::describe(manager, by).await.map(Some),
-            false => Ok(None),
+        if viewer.sees_cluster {
+            cluster_info::describe(manager, by).await.map(Some)
+        } else {
+            Ok(None)
         }
     };
     let (cluster, sessions, answers) = tokio::join!(

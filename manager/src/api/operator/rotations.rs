@@ -195,8 +195,8 @@ async fn deliver(
     name: &SecretName,
     made: &Deliver,
 ) -> Reply<v1::SecretChanged> {
-    let (id, run) =
-        (id_of(manager, by, name)?, manager.view(by, |state| run_in(state, &made.run))?);
+    let id = id_of(manager, by, name)?;
+    let run = manager.view(by, |state| run_in(state, &made.run))?;
     let mut attempt = 1;
     loop {
         let next = manager.view(by, |state| {

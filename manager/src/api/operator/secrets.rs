@@ -144,7 +144,8 @@ pub(super) async fn create(
         let mut warnings = ValueWarnings::default();
         let expires = warnings.expiry(id, &request.name, &value, request.expires_at);
         let value = key.seal(ValueKey { secret: id, version: Version::FIRST }, value)?;
-        let (name, labels) = (name.clone(), first_labels(&labels, expires));
+        let name = name.clone();
+        let labels = first_labels(&labels, expires);
         match manager.propose(by, Command::CreateSecret { id, name, labels, value }).await {
             Ok(done) => return Ok(warnings.add_to(changed(manager, by, &done)?)),
             // The value key was replaced in the meantime, so seal the value again.
@@ -354,7 +355,8 @@ pub(super) async fn update(
                 .find_secret(&request.secret, LookupIntent::Change)
                 .map_err(|e| rejected(&e))?;
             let labels = labels::changed(&secret.labels, &request.label_rm, &request.label_add)?;
-            let (id, expected) = (secret.id, secret.index);
+            let id = secret.id;
+            let expected = secret.index;
             Ok((id, Command::SetSecretLabels { id, expected, labels }))
         })
     };
@@ -368,9 +370,10 @@ pub(super) async fn remove(
     request: v1::RemoveSecretRequest,
 ) -> Reply<v1::Removed> {
     let (id, name) = find(manager, by, &request.secret)?;
-    let services = match request.forget_previous {
-        true => services::forget_previous(manager, by, id).await?,
-        false => Vec::new(),
+    let services = if request.forget_previous {
+        services::forget_previous(manager, by, id).await?
+    } else {
+        Vec::new()
     };
     let removed = manager.propose(by, Command::RemoveSecret { id }).await;
     removed.map_err(|refused| services::in_use(manager, by, id, refused))?;

@@ -104,7 +104,8 @@ pub(super) async fn forget_previous(
     by: &Authorized<act::RemoveSecret>,
     secret: SecretId,
 ) -> Reply<Vec<String>> {
-    let (mut names, mut attempt) = (Vec::new(), 1);
+    let mut names = Vec::new();
+    let mut attempt = 1;
     while let Some((name, update)) = manager.read_scoped(by, |seen| forgetting(seen, secret)) {
         match manager.propose(by, update).await {
             Ok(_) => names.push(name),

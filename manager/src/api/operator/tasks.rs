@@ -92,8 +92,9 @@ fn admitted(seen: &ClusterSessions, state: &State, task: &Task) -> (&'static str
     let wanted = entitled.map(|own| own.grants.iter().map(|grant| grant.id).collect::<Vec<_>>());
     let shown = session.shown.task(task.id);
     let shown = shown.map(|own| own.into_iter().map(|(id, _)| id).collect());
-    match wanted == shown {
-        true => ("Running", String::new()),
-        false => ("Pending", "its node has not confirmed the task's secrets yet".to_owned()),
+    if wanted == shown {
+        ("Running", String::new())
+    } else {
+        ("Pending", "its node has not confirmed the task's secrets yet".to_owned())
     }
 }

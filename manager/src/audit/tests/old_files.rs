@@ -14,7 +14,8 @@ fn config(keep: Option<Duration>) -> AuditConfig {
 
 /// Writes an audit of three files, the last of which is current.
 fn three_files(audit: &AuditLog, folder: &Path) -> Vec<Checkpoint> {
-    let (mut index, mut heads) = (0, Vec::new());
+    let mut index = 0;
+    let mut heads = Vec::new();
     while !folder.join(file::file_name(3)).exists() {
         index += 1;
         audit.applied([&record(index)]);
@@ -114,7 +115,9 @@ fn a_file_that_unpacks_to_one_endless_line_is_read_in_pieces() {
     let mut file = GzEncoder::new(fs::File::create(&path).unwrap(), Compression::best());
     (0..100).for_each(|_| file.write_all(&vec![b'x'; 1 << 20]).unwrap());
     file.finish().unwrap();
-    let (mut reader, mut line, mut bytes) = (open(&path).unwrap(), Vec::new(), 0);
+    let mut reader = open(&path).unwrap();
+    let mut line = Vec::new();
+    let mut bytes = 0;
     while next_line(&mut reader, &mut line).unwrap() {
         assert!(line.len() <= LONGEST_LINE);
         bytes += line.len();
@@ -129,7 +132,8 @@ fn files_that_are_too_old_are_removed_and_the_audit_says_so() {
     let folder = tempfile::tempdir().unwrap();
     let folder = folder.path();
     let copy = tempfile::tempdir().unwrap();
-    let (audit, copy) = (opened_with(folder, &config(None)), copy.path());
+    let audit = opened_with(folder, &config(None));
+    let copy = copy.path();
     let mut heads = three_files(&audit, folder);
     until_packed(folder);
     drop(audit);

@@ -46,9 +46,11 @@ fn grants(secret: SecretId) -> Vec<GrantRequest> {
 
 /// Every kind of command at least once, in an order in which the state accepts them all.
 fn history() -> Vec<Command> {
-    let (secret, spare) = (SecretId::from_entropy([1; 16]), SecretId::from_entropy([9; 16]));
+    let secret = SecretId::from_entropy([1; 16]);
+    let spare = SecretId::from_entropy([9; 16]);
     let service = ServiceId::from_entropy([2; 16]);
-    let (node, task) = (NodeId::from_entropy([3; 16]), TaskId::from_entropy([4; 16]));
+    let node = NodeId::from_entropy([3; 16]);
+    let task = TaskId::from_entropy([4; 16]);
     let operator = NodeId::from_entropy([12; 16]);
     let token = TokenRecord { hash: [5; 32], salt: [6; 32], epoch: 1 };
     let member = Member {

@@ -46,8 +46,12 @@ struct There {
 
 impl Other {
     fn new(away: Duration) -> Self {
-        let (refuses, silent, dialled) = Default::default();
-        Self(Arc::new(There { away, refuses, silent, dialled }))
+        Self(Arc::new(There {
+            away,
+            refuses: Default::default(),
+            silent: Default::default(),
+            dialled: Default::default(),
+        }))
     }
 
     fn dialled(&self) -> usize {
@@ -181,7 +185,9 @@ fn peer() -> Peer {
 
 /// Sends a heartbeat, and cancels it after the same time as openraft does.
 async fn heartbeat(line: &mut RaftPeer) -> Result<(), String> {
-    let (prev_log_id, leader_commit, entries) = Default::default();
+    let prev_log_id = Default::default();
+    let leader_commit = Default::default();
+    let entries = Default::default();
     let call = AppendEntriesRequest { vote: Vote::new(3, 1), prev_log_id, leader_commit, entries };
     let answer = line.append_entries(call, RPCOption::new(HEARTBEAT));
     match timeout(HEARTBEAT, answer).await {
@@ -267,7 +273,8 @@ async fn a_connection_is_kept_until_it_was_silent_for_long() {
 #[tokio::test(start_paused = true)]
 async fn a_question_that_nobody_answers_ends() {
     let other = Other::new(Duration::ZERO);
-    let (peers, peer) = (other.peers(), peer());
+    let peers = other.peers();
+    let peer = peer();
     let ask = || {
         let question = |mut client: PeerClient<Channel>| async move {
             client.progress(v1::ProgressRequest {}).await

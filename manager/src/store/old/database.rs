@@ -174,7 +174,8 @@ impl StorageBackend for Overlay {
             file.read(start, stored)?;
         }
         for (at, bytes) in &content.writes {
-            let (from, to) = (start.max(*at), end.min(at + bytes.len() as u64));
+            let from = start.max(*at);
+            let to = end.min(at + bytes.len() as u64);
             if from < to {
                 let written = &bytes[(from - at) as usize..(to - at) as usize];
                 out[(from - start) as usize..(to - start) as usize].copy_from_slice(written);
@@ -185,7 +186,8 @@ impl StorageBackend for Overlay {
 
     fn set_len(&self, size: u64) -> io::Result<()> {
         let content = &mut *self.lock();
-        (content.size, content.in_file) = (size, content.in_file.min(size));
+        content.size = size;
+        content.in_file = content.in_file.min(size);
         for (at, bytes) in &mut content.writes {
             bytes.truncate(size.saturating_sub(*at) as usize);
         }

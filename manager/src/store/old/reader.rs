@@ -77,7 +77,8 @@ fn copy(
     if tip.seq < acknowledged {
         return Err(StoreError::RolledBack { file: db.name, found: tip.seq, acknowledged });
     }
-    let (changes, own) = (read_log(&db, &cipher, &tip)?, read_own(&db, &cipher, &tip)?);
+    let changes = read_log(&db, &cipher, &tip)?;
+    let own = read_own(&db, &cipher, &tip)?;
     let sealed_for = SealedFor { number: tip.key_number, locked: header.locked };
     let key = GenerationKey::new(header.identity, 1, kek, sealed_for)?;
     let mut draft = DraftGeneration::new(disk.clone(), key, None)?;
@@ -114,7 +115,8 @@ fn read_log(db: &OldDatabase, cipher: &OldCipher, tip: &Tip) -> Result<Vec<LogCh
         if expected.next() != Some(index) {
             return Err(db.damaged(format!("log entry {index} is out of place")));
         }
-        let (position, data) = (LogPosition { term, index }, Bytes::copy_from_slice(data));
+        let position = LogPosition { term, index };
+        let data = Bytes::copy_from_slice(data);
         changes.push(LogChange::Entry(LogRow { position, data }));
         Ok(())
     })?;

@@ -136,7 +136,8 @@ fn the_limits_of_level_0_are_those_of_its_releases() {
     cluster.serve(1, vec![], &[]).unwrap();
     cluster.join(5);
     for task in 0..9 {
-        let (task, node) = (TaskId::from_entropy(id(task)), NodeId::from_entropy(id(5)));
+        let task = TaskId::from_entropy(id(task));
+        let node = NodeId::from_entropy(id(5));
         let service = ServiceId::from_entropy(id(1));
         cluster.run(Command::ClaimTask { id: task, service, node, cgroup: "/x".into() }).unwrap();
         cluster.run(Command::EndTask { id: task, node, reason: "end".into() }).unwrap();

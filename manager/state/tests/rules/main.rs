@@ -81,7 +81,8 @@ impl Cluster {
     }
 
     fn create(&mut self, n: u8, name: &str) -> Result<CommandEffects, Rejection> {
-        let (id, name) = (SecretId::from_entropy(id(n)), name.parse().unwrap());
+        let id = SecretId::from_entropy(id(n));
+        let name = name.parse().unwrap();
         self.run(Command::CreateSecret { id, name, labels: Labels::default(), value: value(1) })
     }
 
@@ -335,11 +336,9 @@ fn labels_and_specs_made_of_what_is_no_more_are_refused() {
     cluster.join(1);
     cluster.create(1, "db").unwrap();
     cluster.serve(1, vec![], &[]).unwrap();
-    let (node, secret, service) = (
-        NodeId::from_entropy(id(1)),
-        SecretId::from_entropy(id(1)),
-        ServiceId::from_entropy(id(1)),
-    );
+    let node = NodeId::from_entropy(id(1));
+    let secret = SecretId::from_entropy(id(1));
+    let service = ServiceId::from_entropy(id(1));
     let labels = |zone: &str| Labels::new([("zone".to_owned(), zone.to_owned())].into()).unwrap();
     let of_node = |expected, zone| {
         let change = NodeChange { labels: Some(labels(zone)), expected, availability: None };
@@ -354,7 +353,8 @@ fn labels_and_specs_made_of_what_is_no_more_are_refused() {
         spec: ServiceRequest { labels: labels(zone), grants: vec![], constraints: vec![] },
     };
     let at = |state: &State| {
-        let (node, secret) = (&state.nodes()[&node], &state.secrets()[&secret]);
+        let node = &state.nodes()[&node];
+        let secret = &state.secrets()[&secret];
         [node.index, secret.index, state.services()[&service].index]
     };
     let made_from = at(&cluster.state);
@@ -401,7 +401,8 @@ fn nobody_ends_or_takes_over_another_nodes_task() {
     cluster.join(2);
     cluster.serve(1, vec![], &[]).unwrap();
     cluster.claim(1, 1, 1).unwrap();
-    let (task, other) = (TaskId::from_entropy(id(1)), NodeId::from_entropy(id(2)));
+    let task = TaskId::from_entropy(id(1));
+    let other = NodeId::from_entropy(id(2));
     let end = Command::EndTask { id: task, node: other, reason: "mine".into() };
     assert!(matches!(cluster.run(end), Err(Rejection::NotYourTask { .. })));
     assert!(matches!(cluster.claim(1, 1, 2), Err(Rejection::IdTaken { .. })));
@@ -423,7 +424,8 @@ fn what_a_node_said_before_a_claim_does_not_end_the_task() {
         let tasks = cluster.state.assignment(node).tasks.clone();
         tasks.iter().map(|task| task.id).collect::<Vec<_>>()
     };
-    let (one, two) = (TaskId::from_entropy(id(1)), TaskId::from_entropy(id(2)));
+    let one = TaskId::from_entropy(id(1));
+    let two = TaskId::from_entropy(id(2));
     let another = Revision { incarnation: before.incarnation + 1, ..cluster.state.revision() };
     for seen in [Revision::default(), another] {
         cluster.run(said(seen)).unwrap();
@@ -447,7 +449,8 @@ fn a_task_that_was_only_missed_is_taken_up_again_and_one_that_ended_is_not() {
     let mut cluster = Cluster::new();
     cluster.join(1);
     cluster.serve(1, vec![], &[]).unwrap();
-    let (node, one) = (NodeId::from_entropy(id(1)), TaskId::from_entropy(id(1)));
+    let node = NodeId::from_entropy(id(1));
+    let one = TaskId::from_entropy(id(1));
     cluster.claim(1, 1, 1).unwrap();
     let late = Command::SyncTasks { node, live: vec![], seen: None, ca_number: 0 };
     cluster.run(late.clone()).unwrap();
@@ -504,7 +507,8 @@ fn the_quota_counts_every_kept_version() {
 fn sizes_are_checked_again_when_applied() {
     let mut cluster = Cluster::new();
     for (len, fits) in [(0, false), (1, true), (512_000, true), (512_001, false)] {
-        let (id, name) = (SecretId::from_entropy([len as u8; 16]), format!("s{len}"));
+        let id = SecretId::from_entropy([len as u8; 16]);
+        let name = format!("s{len}");
         let name = name.parse().unwrap();
         let labels = Labels::default();
         let result = cluster.run(Command::CreateSecret { id, name, labels, value: value(len) });

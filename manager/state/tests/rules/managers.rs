@@ -96,9 +96,12 @@ fn two_removals_that_were_decided_on_the_same_voters_are_not_both_done() {
         }
         let voters: BTreeSet<u64> = (1..=5).collect();
         let reached: BTreeSet<u64> = [1, 2, 3, 4].into();
-        let without = |id| match demote {
-            true => Command::DemoteMember { id, voters: voters.clone() },
-            false => Command::RemoveMember { id, voters: voters.clone() },
+        let without = |id| {
+            if demote {
+                Command::DemoteMember { id, voters: voters.clone() }
+            } else {
+                Command::RemoveMember { id, voters: voters.clone() }
+            }
         };
         for id in [3, 4] {
             cluster.state.quorum_without(id, &voters, &reached).unwrap();
@@ -219,7 +222,8 @@ fn a_restored_cluster_has_its_data_and_new_keys() {
     for old in before.members().values() {
         assert!(cluster.state.was_removed(old.node.as_str()), "who comes back is told");
     }
-    let (old, new) = (before.cluster().unwrap(), cluster.state.cluster().unwrap());
+    let old = before.cluster().unwrap();
+    let new = cluster.state.cluster().unwrap();
     assert_eq!((new.id, new.incarnation, new.next_member), (old.id, 2, 4));
     assert_eq!(new.roots(Timestamp(999)), [vec![2], vec![1]]);
     assert_eq!(new.crosses(Timestamp(999)), [vec![12]]);
@@ -396,7 +400,8 @@ fn a_new_ca_follows_the_one_before_and_ends_it_when_all_have_its_certificates() 
     cluster.join(0);
     let node = *cluster.state.nodes().keys().next().unwrap();
     let first = cluster.state.cluster().unwrap().ca_certificate.clone();
-    let (first, second) = (&first[..], &[9, 1][..]);
+    let first = &first[..];
+    let second = &[9, 1][..];
     for raced in [
         new_ca(2, first, &[1, 2]),
         new_ca(1, second, &[1, 2]),
@@ -482,7 +487,8 @@ fn a_manager_passes_on_only_what_its_caller_may() {
     let mut cluster = Cluster::new();
     cluster.manager(2, &[1]).unwrap();
     cluster.join(1);
-    let (node, other) = (NodeId::from_entropy(id(1)), NodeId::from_entropy(id(2)));
+    let node = NodeId::from_entropy(id(1));
+    let other = NodeId::from_entropy(id(2));
     let local = Actor::Local { uid: 0, gid: 0, pid: 1 };
     let joiner = || Actor::Joiner { address: "x".into() };
     let sync = |node| Command::SyncTasks { node, live: vec![], seen: None, ca_number: 0 };

@@ -193,7 +193,8 @@ fn after_a_restore_only_the_current_credential_counts_and_a_new_one_is_due() {
 fn a_secret_made_by_hand_takes_the_place_of_one_that_a_rotator_has_begun() {
     let mut cluster = new();
     cluster.begin();
-    let (other, name) = (SecretId::from_entropy(id(2)), "db".parse().unwrap());
+    let other = SecretId::from_entropy(id(2));
+    let name = "db".parse().unwrap();
     cluster.create(2, "db").unwrap();
     let step = SourceStep::Begin { name };
     cluster.run(Command::RotateAtSource { id: other, step }).unwrap();

@@ -165,9 +165,10 @@ impl ChangeAssembly {
         let results_in = records::revision(part.results_in);
         if let Some(partial) = self.partial.take() {
             let AssignmentDelta { results_in: expected, applies_to: from, .. } = partial.delta;
-            return match expected == results_in && from == applies_to {
-                true => Ok(partial),
-                false => Err(StreamError::Mixed { found: results_in, expected }),
+            return if expected == results_in && from == applies_to {
+                Ok(partial)
+            } else {
+                Err(StreamError::Mixed { found: results_in, expected })
             };
         }
         if !results_in.may_follow(self.seen) {
@@ -206,9 +207,10 @@ impl ChangeAssembly {
 }
 
 fn check_length(key: ValueKey, found: usize, expected: u32) -> Result<(), StreamError> {
-    match u32::try_from(found) == Ok(expected) {
-        true => Ok(()),
-        false => Err(StreamError::Length { key, found, expected }),
+    if u32::try_from(found) == Ok(expected) {
+        Ok(())
+    } else {
+        Err(StreamError::Length { key, found, expected })
     }
 }
 

@@ -100,7 +100,8 @@ impl Agent {
     ///
     /// Returns the address of the last manager, whether any assignment was shown, and the error.
     pub(super) async fn session(&mut self, addr: &str) -> (String, bool, AgentError) {
-        let (mut with, mut served) = (addr.to_owned(), false);
+        let mut with = addr.to_owned();
+        let mut served = false;
         let Err(error) = self.follow(&mut with, &mut served).await;
         self.task_calls.recall();
         self.held = None;
@@ -123,7 +124,9 @@ impl Agent {
         retry.set_missed_tick_behavior(MissedTickBehavior::Delay);
         // A new manager may not know which revision the node has reported to the previous manager.
         // So the node reports the shown revision again on each new stream.
-        let (mut stream, mut reported, mut reporting) = (0, None, false);
+        let mut stream = 0;
+        let mut reported = None;
+        let mut reporting = false;
         let mut reporting_audit = false;
         loop {
             with.clone_from(&link.addr);
@@ -171,7 +174,9 @@ impl Agent {
                         match next {
                             Ok(next) => {
                                 link = next;
-                                (stream, reported, reporting) = (stream + 1, None, false);
+                                stream += 1;
+                                reported = None;
+                                reporting = false;
                                 self.opened(&link.addr);
                             }
                             Err(error) if error.is_removal() => return Err(error),
@@ -237,7 +242,8 @@ impl Agent {
         let ReachedManager { addr, connection, identity, timeouts } = reached;
         let ManagerConnection { channel, exporter, manager } = connection;
         let keys = EdgeKeyPair::generate()?;
-        let (node, cluster) = (&self.membership.node, &self.membership.cluster);
+        let node = &self.membership.node;
+        let cluster = &self.membership.cluster;
         let info = SealInfo::new(Protocol::ManagerToNode, cluster, &manager.id, node.as_str());
         let request = v1::AssignmentsRequest {
             stream_key: keys.public().as_bytes().to_vec().into(),
@@ -313,7 +319,8 @@ impl Agent {
     /// change waits and the tasks keep their files. But the change waits at most for [`HOLD_TIMEOUT`].
     fn show(&mut self) -> Result<bool, AgentError> {
         let Some((since, change)) = self.held.take() else { return Ok(false) };
-        let (shown, next) = (self.updater.revision().incarnation, change.assignment.revision);
+        let shown = self.updater.revision().incarnation;
+        let next = change.assignment.revision;
         let another = shown != 0 && shown != next.incarnation;
         if another && self.task_calls.misses_some() && since.elapsed() < HOLD_TIMEOUT {
             self.held = Some((since, change));
@@ -325,7 +332,8 @@ impl Agent {
 
     /// Tells a manager what the tasks have read. If this fails, the manager counts it as not known.
     fn answer(&self, answers: mpsc::Sender<v1::ReadsAnswer>, question: v1::ReadsQuestion) {
-        let (readers, updater) = (self.readers.clone(), self.updater.clone());
+        let readers = self.readers.clone();
+        let updater = self.updater.clone();
         tokio::spawn(async move {
             let work = move || readers.answer(&question, &updater);
             if let Ok(answer) = tokio::task::spawn_blocking(work).await {
@@ -439,7 +447,8 @@ fn status(addr: &str, message: String) -> AgentError {
 /// The error for a stream that a manager refused or ended. PERMISSION_DENIED always means that the
 /// node was removed from its cluster.
 fn ended(addr: &str, status: &Status) -> AgentError {
-    let (addr, message) = (addr.to_owned(), format!("{} ({})", status.message(), status.code()));
+    let addr = addr.to_owned();
+    let message = format!("{} ({})", status.message(), status.code());
     match status.code() {
         Code::AlreadyExists => AgentError::Copy { addr, message: status.message().to_owned() },
         Code::PermissionDenied => AgentError::Removed { addr, message },
@@ -514,9 +523,10 @@ async fn run_task_call(
 }
 
 fn judge_claim(reply: &v1::ClaimTaskReply) -> CallOutcome<Revision> {
-    match reply.rejected.is_empty() {
-        true => CallOutcome::Done(claimed_in(reply)),
-        false => CallOutcome::Refused(reply.rejected.clone()),
+    if reply.rejected.is_empty() {
+        CallOutcome::Done(claimed_in(reply))
+    } else {
+        CallOutcome::Refused(reply.rejected.clone())
     }
 }
 

@@ -141,7 +141,8 @@ impl PendingTaskCalls {
         for (task, end) in &mut self.ends {
             if !end.on_its_way && !self.claims.contains_key(task) {
                 end.on_its_way = true;
-                let (id, reason) = (task.to_string(), end.reason.clone());
+                let id = task.to_string();
+                let reason = end.reason.clone();
                 due.push(TaskCall::End(*task, v1::EndTaskRequest { id, reason }));
             }
         }
@@ -220,7 +221,8 @@ impl PendingTaskCalls {
         self.over.retain(|task, claimed| *claimed > revision || assigned(task));
         self.again.retain(|task| !assigned(task));
         // Both lists have the order of the ids. Usually, they have the same tasks.
-        let (mut unknown, mut unassigned) = (Vec::new(), Vec::new());
+        let mut unknown = Vec::new();
+        let mut unassigned = Vec::new();
         let mut running = live.iter().peekable();
         for task in &assignment.tasks {
             while let Some((_, other)) = running.next_if(|(id, _)| **id < task.id) {

@@ -90,7 +90,8 @@ impl IdentityStore {
             file => file.map_err(failed("open"))?,
         };
         let metadata = file.metadata().map_err(failed("look at"))?;
-        let (mode, uid) = (metadata.mode() & 0o7777, metadata.uid());
+        let mode = metadata.mode() & 0o7777;
+        let uid = metadata.uid();
         if mode & 0o077 != 0 || uid != rustix::process::geteuid().as_raw() {
             return Err(StoreError::Exposed { path: self.path.clone(), mode, uid });
         }

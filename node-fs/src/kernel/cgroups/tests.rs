@@ -143,7 +143,8 @@ fn proc_lines_that_cannot_be_judged_are_no_cgroup() {
 fn all_processes_are_killed_also_one_by_one_and_no_others() {
     let scratch = scratch();
     for kill in [kill_processes, kill_each] {
-        let (cgroup, other) = (scratch.create("task"), scratch.create("other"));
+        let cgroup = scratch.create("task");
+        let other = scratch.create("other");
         let nested = cgroup.path().join("nested");
         std::fs::create_dir(&nested).unwrap();
         let mut killed = [Sleeper::inside(cgroup.path()), Sleeper::inside(&nested)];

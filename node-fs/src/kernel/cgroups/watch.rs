@@ -143,7 +143,8 @@ impl WatchTable {
             return Ok(inotify.clone());
         }
         let inotify = Arc::new(inotify::init(CreateFlags::CLOEXEC)?);
-        let (reader, this) = (inotify.clone(), this.clone());
+        let reader = inotify.clone();
+        let this = this.clone();
         std::thread::Builder::new()
             .name("cgroups".to_owned())
             .spawn(move || pass_on(&reader, &this))
@@ -162,9 +163,10 @@ impl WatchTable {
         if event.events().contains(ReadFlags::QUEUE_OVERFLOW) {
             self.wanted.values().flat_map(HashMap::values).for_each(|it| tell(it, Signal::Unclear));
         }
-        let signal = match event.events().contains(ReadFlags::MODIFY) {
-            true => Signal::Changed,
-            false => Signal::Unclear,
+        let signal = if event.events().contains(ReadFlags::MODIFY) {
+            Signal::Changed
+        } else {
+            Signal::Unclear
         };
         let name = event.file_name().map(|name| OsStr::from_bytes(name.to_bytes()));
         let wanted = self.wanted.get(&event.wd());
@@ -230,12 +232,13 @@ impl CgroupWatch {
 
     async fn ended_by(&mut self, deadline: Instant) -> CgroupEnd {
         loop {
-            let signal = match self.populated_once {
-                true => self.signals.recv().await,
-                false => match tokio::time::timeout_at(deadline, self.signals.recv()).await {
+            let signal = if self.populated_once {
+                self.signals.recv().await
+            } else {
+                match tokio::time::timeout_at(deadline, self.signals.recv()).await {
                     Ok(signal) => signal,
                     Err(_elapsed) => return CgroupEnd::NeverPopulated,
-                },
+                }
             };
             let now = loop {
                 match self.look() {
@@ -369,7 +372,9 @@ mod tests {
         let sleeper = Sleeper::inside(cgroup.path());
         let mut short = [libc::EMFILE, libc::ENFILE, libc::ENOMEM].into_iter();
         let (opened, mut is_open) = tokio::sync::mpsc::unbounded_channel();
-        let (watcher, path, id) = (scratch.watcher(), cgroup.path().to_owned(), cgroup.id());
+        let watcher = scratch.watcher();
+        let path = cgroup.path().to_owned();
+        let id = cgroup.id();
         let open = move || match short.next() {
             Some(errno) => {
                 Err(CgroupError::system("watch", &path)(io::Error::from_raw_os_error(errno)))

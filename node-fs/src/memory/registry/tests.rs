@@ -22,15 +22,18 @@ fn ids(registry: &TaskRegistry) -> Vec<TaskId> {
 
 #[test]
 fn a_restart_in_the_same_boot_restores_what_lives() {
-    let (folder, scratch) = (tempfile::tempdir().unwrap(), scratch());
+    let folder = tempfile::tempdir().unwrap();
+    let scratch = scratch();
     let boot = boot_id().unwrap();
     let mut registry = TaskRegistry::restore(folder.path(), boot.clone(), &scratch.root).unwrap();
-    let (one, two, three) = (task(1, &scratch), task(2, &scratch), task(3, &scratch));
+    let one = task(1, &scratch);
+    let two = task(2, &scratch);
+    let three = task(3, &scratch);
     for task in [&one, &two, &three] {
         registry.add(task.clone()).unwrap();
     }
     registry.remove(three.id);
-    std::fs::remove_dir(&two.location()).unwrap();
+    std::fs::remove_dir(two.location()).unwrap();
     let again = TaskRegistry::restore(folder.path(), boot, &scratch.root).unwrap();
     assert_eq!(again.iter().collect::<Vec<_>>(), [&one]);
     assert_eq!(again.by_cgroup().get(&one.cgroup().unwrap().id), Some(&one.id));
@@ -41,9 +44,11 @@ fn a_restart_in_the_same_boot_restores_what_lives() {
 /// The test has a file as the first builds wrote it. All later builds have to read such a file too.
 #[test]
 fn a_list_of_format_1_is_restored() {
-    let (folder, scratch) = (tempfile::tempdir().unwrap(), scratch());
+    let folder = tempfile::tempdir().unwrap();
+    let scratch = scratch();
     let one = task(1, &scratch);
-    let (boot, path) = (boot_id().unwrap(), one.location().display());
+    let boot = boot_id().unwrap();
+    let path = one.location().display();
     let text = format!(
         r#"{{
   "format": 1,
@@ -78,11 +83,13 @@ fn a_list_of_format_1_is_restored() {
 /// An operator goes back to an older program, which reads only the old file, and later upgrades again.
 #[test]
 fn the_way_back_and_forth_keeps_the_tasks() {
-    let (folder, scratch) = (tempfile::tempdir().unwrap(), scratch());
+    let folder = tempfile::tempdir().unwrap();
+    let scratch = scratch();
     let restore =
         || TaskRegistry::restore(folder.path(), boot_id().unwrap(), &scratch.root).unwrap();
     let mut registry = restore();
-    let (one, two) = (task(1, &scratch), task(2, &scratch));
+    let one = task(1, &scratch);
+    let two = task(2, &scratch);
     let volume = Task { kind: TaskKind::Volume("/volume".into()), ..task(3, &scratch) };
     for task in [&one, &two, &volume] {
         registry.add(task.clone()).unwrap();
@@ -101,7 +108,8 @@ fn the_way_back_and_forth_keeps_the_tasks() {
 
 #[test]
 fn a_new_cgroup_under_the_old_name_is_not_the_task() {
-    let (folder, scratch) = (tempfile::tempdir().unwrap(), scratch());
+    let folder = tempfile::tempdir().unwrap();
+    let scratch = scratch();
     let boot = boot_id().unwrap();
     let mut registry = TaskRegistry::empty(folder.path(), boot.clone());
     let one = task(1, &scratch);
@@ -116,7 +124,8 @@ fn a_new_cgroup_under_the_old_name_is_not_the_task() {
 /// the node then dropped the task, the task would never get its secrets back.
 #[test]
 fn a_task_whose_cgroup_cannot_be_looked_at_is_restored() {
-    let (folder, scratch) = (tempfile::tempdir().unwrap(), scratch());
+    let folder = tempfile::tempdir().unwrap();
+    let scratch = scratch();
     let boot = boot_id().unwrap();
     let mut registry = TaskRegistry::empty(folder.path(), boot.clone());
     let endless = folder.path().join("endless");
@@ -130,7 +139,8 @@ fn a_task_whose_cgroup_cannot_be_looked_at_is_restored() {
 
 #[test]
 fn another_boots_tasks_are_not_restored() {
-    let (folder, scratch) = (tempfile::tempdir().unwrap(), scratch());
+    let folder = tempfile::tempdir().unwrap();
+    let scratch = scratch();
     let mut registry = TaskRegistry::empty(folder.path(), "an earlier boot".to_owned());
     registry.add(task(1, &scratch)).unwrap();
     let again = TaskRegistry::restore(folder.path(), boot_id().unwrap(), &scratch.root).unwrap();
@@ -139,7 +149,8 @@ fn another_boots_tasks_are_not_restored() {
 
 #[test]
 fn a_list_that_cannot_be_read_restores_nothing() {
-    let (folder, scratch) = (tempfile::tempdir().unwrap(), scratch());
+    let folder = tempfile::tempdir().unwrap();
+    let scratch = scratch();
     for text in ["", "{", "[]", r#"{"format":0,"boot":"x","tasks":[]}"#, r#"{"format":1}"#] {
         std::fs::write(folder.path().join(OLD_FILE), text).unwrap();
         let boot = boot_id().unwrap();
@@ -150,7 +161,8 @@ fn a_list_that_cannot_be_read_restores_nothing() {
 /// A single flipped bit can turn a service's name or a cgroup's id into another valid one.
 #[test]
 fn a_flipped_bit_restores_the_same_tasks_or_none() {
-    let (folder, scratch) = (tempfile::tempdir().unwrap(), scratch());
+    let folder = tempfile::tempdir().unwrap();
+    let scratch = scratch();
     let boot = boot_id().unwrap();
     let one = task(1, &scratch);
     let mut registry = TaskRegistry::empty(folder.path(), boot.clone());
@@ -174,7 +186,8 @@ fn a_flipped_bit_restores_the_same_tasks_or_none() {
 
 #[test]
 fn a_list_of_a_newer_format_is_refused_and_stays() {
-    let (folder, scratch) = (tempfile::tempdir().unwrap(), scratch());
+    let folder = tempfile::tempdir().unwrap();
+    let scratch = scratch();
     let file = folder.path().join(OLD_FILE);
     for text in [r#"{"format":9,"boot":"x","tasks":[]}"#, r#"{"format":9,"tasks":{"new":1}}"#] {
         std::fs::write(&file, text).unwrap();
@@ -190,7 +203,8 @@ fn a_list_of_a_newer_format_is_refused_and_stays() {
 
 #[test]
 fn a_task_that_cannot_be_stored_is_stored_later() {
-    let (folder, scratch) = (tempfile::tempdir().unwrap(), scratch());
+    let folder = tempfile::tempdir().unwrap();
+    let scratch = scratch();
     let data = folder.path().join("late");
     let mut registry = TaskRegistry::empty(&data, "boot".to_owned());
     let one = task(1, &scratch);
@@ -214,7 +228,8 @@ fn a_task_that_cannot_be_stored_is_stored_later() {
 /// from the new identity.
 #[test]
 fn a_node_that_joins_again_has_its_tasks_under_other_ids() {
-    let (folder, scratch) = (tempfile::tempdir().unwrap(), scratch());
+    let folder = tempfile::tempdir().unwrap();
+    let scratch = scratch();
     let boot = boot_id().unwrap();
     renumber(folder.path()).unwrap();
     let one = task(1, &scratch);
@@ -230,7 +245,8 @@ fn a_node_that_joins_again_has_its_tasks_under_other_ids() {
 /// tasks. So only the registry can refuse the second task.
 #[test]
 fn a_cgroup_is_one_tasks() {
-    let (folder, scratch) = (tempfile::tempdir().unwrap(), scratch());
+    let folder = tempfile::tempdir().unwrap();
+    let scratch = scratch();
     let mut registry = TaskRegistry::empty(folder.path(), boot_id().unwrap());
     let one = task(1, &scratch);
     let other = Task { id: TaskId::from_entropy([2; 16]), ..one.clone() };
@@ -245,7 +261,8 @@ fn a_cgroup_is_one_tasks() {
 #[test]
 fn a_prefix_names_one_task_or_none() {
     let scratch = scratch();
-    let (one, two) = (task(1, &scratch), task(2, &scratch));
+    let one = task(1, &scratch);
+    let two = task(2, &scratch);
     let id = one.id;
     let tasks = [one, two].map(|task| (task.id, Arc::new(task))).into_iter().collect();
     assert_eq!(find(&tasks, id.as_str()).unwrap().id, id);

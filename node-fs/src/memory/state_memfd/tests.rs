@@ -39,7 +39,8 @@ fn small_memory() -> File {
     let context = rustix::mount::fsopen("tmpfs", FsOpenFlags::FSOPEN_CLOEXEC).unwrap();
     rustix::mount::fsconfig_set_string(&context, "size", "64k").unwrap();
     rustix::mount::fsconfig_create(&context).unwrap();
-    let (flags, none) = (FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::empty());
+    let flags = FsMountFlags::FSMOUNT_CLOEXEC;
+    let none = MountAttrFlags::empty();
     // This mount is attached to no path, and disappears with its last open file.
     let mount = rustix::mount::fsmount(&context, flags, none).unwrap();
     let flags = OFlags::CREATE | OFlags::RDWR | OFlags::CLOEXEC;
@@ -166,7 +167,8 @@ fn load(file: &File, run: &SecretFd) -> Option<SavedState> {
 
 #[test]
 fn the_next_worker_finds_an_equal_state() {
-    let (file, run) = (memory(), key());
+    let file = memory();
+    let run = key();
     assert_eq!(load(&file, &run), None);
     let (mut memory, _) = open(&file, &run);
     for n in [3, 1, 9, 0, 4] {
@@ -178,7 +180,8 @@ fn the_next_worker_finds_an_equal_state() {
 
 #[test]
 fn a_task_is_written_again_only_when_it_changed() {
-    let (file, run) = (memory(), key());
+    let file = memory();
+    let run = key();
     let (mut memory, _) = open(&file, &run);
     let mut state = state(3);
     state.save(&mut memory);
@@ -200,7 +203,8 @@ fn a_task_is_written_again_only_when_it_changed() {
 
 #[test]
 fn thousands_of_tasks_share_few_parts() {
-    let (file, run) = (memory(), key());
+    let file = memory();
+    let run = key();
     let (mut memory, _) = open(&file, &run);
     let ids = (0..4000_u64).map(|n| {
         let random = (u128::from(n) + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835);
@@ -216,7 +220,8 @@ fn thousands_of_tasks_share_few_parts() {
 fn a_worker_killed_at_any_moment_leaves_the_old_state_or_the_new_one() {
     let run = key();
     for (first, second) in [(2, 5), (5, 2), (4, 4)] {
-        let (first, second) = (state(first), state(second));
+        let first = state(first);
+        let second = state(second);
         for (written, current) in [(false, false), (true, false), (true, true)] {
             let file = memory();
             let (mut memory, _) = open(&file, &run);
@@ -253,9 +258,11 @@ fn a_worker_killed_at_any_moment_leaves_the_old_state_or_the_new_one() {
 /// must not use the space that the next attempt needs.
 #[test]
 fn a_state_for_which_there_is_no_room_takes_none() {
-    let (file, run) = (small_memory(), key());
+    let file = small_memory();
+    let run = key();
     let (mut memory, _) = open(&file, &run);
-    let (small, large) = (state(3), state(20));
+    let small = state(3);
+    let large = state(20);
     small.save(&mut memory);
     for _ in 0..100 {
         let failed = memory.save(&large.rest, large.changes(&memory), |value| large.place(value));
@@ -270,7 +277,8 @@ fn a_state_for_which_there_is_no_room_takes_none() {
 
 #[test]
 fn a_task_that_was_gone_in_a_state_that_failed_is_written_again() {
-    let (file, run) = (small_memory(), key());
+    let file = small_memory();
+    let run = key();
     let (mut memory, _) = open(&file, &run);
     let mut left = state(2);
     left.save(&mut memory);
@@ -285,7 +293,8 @@ fn a_task_that_was_gone_in_a_state_that_failed_is_written_again() {
 
 #[test]
 fn a_changed_bit_is_noticed_wherever_it_is() {
-    let (file, run) = (memory(), key());
+    let file = memory();
+    let run = key();
     let (mut state_memory, _) = open(&file, &run);
     state(1).save(&mut state_memory);
     let part = places(&state_memory)[0];
@@ -309,7 +318,8 @@ fn a_changed_bit_is_noticed_wherever_it_is() {
 
 #[test]
 fn a_state_of_another_format_is_named_and_replaced() {
-    let (file, run) = (memory(), key());
+    let file = memory();
+    let run = key();
     let (mut memory, _) = open(&file, &run);
     state(1).save(&mut memory);
     file.write_all_at(&9_u64.to_le_bytes(), 8).unwrap();
@@ -322,9 +332,11 @@ fn a_state_of_another_format_is_named_and_replaced() {
 
 #[test]
 fn the_memory_does_not_grow_with_the_number_of_changes() {
-    let (file, run) = (memory(), key());
+    let file = memory();
+    let run = key();
     let (mut memory, _) = open(&file, &run);
-    let (small, large) = (state(3), state(6));
+    let small = state(3);
+    let large = state(6);
     for n in 0..200 {
         if n % 3 == 0 { &large } else { &small }.save(&mut memory);
     }
@@ -349,7 +361,9 @@ fn the_state_and_the_values_of_the_previous_version_are_read() {
             *key = [7; 32];
             Ok(())
         });
-        let (key, values, file) = (key.unwrap(), memory(), memory());
+        let key = key.unwrap();
+        let values = memory();
+        let file = memory();
         let sealed = SealedValues::open_in(&key, values.try_clone().unwrap(), []).unwrap();
         sealed.insert(held, SecretBytes::copy_from(&mut b"s3cret".to_vec()).unwrap()).unwrap();
         left.values = sealed.places().into_iter().collect();
@@ -370,7 +384,9 @@ fn the_state_and_the_values_of_the_previous_version_are_read() {
         *key = *old_key;
         Ok(())
     });
-    let (key, values, file) = (key.unwrap(), memory(), memory());
+    let key = key.unwrap();
+    let values = memory();
+    let file = memory();
     values.write_all_at(old_values, 0).unwrap();
     file.write_all_at(old_state, 0).unwrap();
     check(&file, key.map().unwrap()).unwrap();

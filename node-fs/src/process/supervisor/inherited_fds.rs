@@ -208,7 +208,8 @@ mod tests {
             let path = address.local_addr().unwrap().as_pathname().unwrap().to_owned();
             path.file_name().unwrap().to_str().unwrap().to_owned()
         };
-        let (first, second) = (open("one.sock", None), open("two.sock", None));
+        let first = open("one.sock", None);
+        let second = open("two.sock", None);
         assert_eq!(at(&first), "credentials.sock");
         assert_eq!(at(&second), "two.credentials.sock");
         // The next supervisor of the second node takes over this socket, while the last one has it.

@@ -89,7 +89,8 @@ pub fn listen(path: &Path) -> Result<UnixListener, ListenerError> {
     }
     remove_stale(path)?;
     let bound = || -> io::Result<UnixListener> {
-        let (stream, flags) = (SocketType::STREAM, SocketFlags::CLOEXEC);
+        let stream = SocketType::STREAM;
+        let flags = SocketFlags::CLOEXEC;
         let socket = net::socket_with(AddressFamily::UNIX, stream, flags, None)?;
         // The file gets this mode at once. So the socket is never open to other users.
         rustix::fs::fchmod(&socket, Mode::RUSR | Mode::WUSR)?;

@@ -212,7 +212,8 @@ impl AuditLog {
 
     fn next_file(&mut self) -> io::Result<()> {
         self.file = open(&path(&self.folder, 0))?;
-        (self.length, self.begun) = (0, false);
+        self.length = 0;
+        self.begun = false;
         Ok(())
     }
 
@@ -258,7 +259,9 @@ fn last_line(path: &Path) -> io::Result<Option<ChainHead>> {
     let tail = file.metadata()?.len().saturating_sub(TAIL_BYTES);
     for start in [tail, 0] {
         file.seek(SeekFrom::Start(start))?;
-        let (mut reader, mut line, mut last) = (BufReader::new(&file), Vec::new(), None);
+        let mut reader = BufReader::new(&file);
+        let mut line = Vec::new();
+        let mut last = None;
         while reader.by_ref().take(TAIL_BYTES).read_until(b'\n', &mut line)? > 0 {
             let chained = line.strip_suffix(b"\n").and_then(ChainedLine::parse);
             last = chained.map(|line| line.head).or(last);

@@ -4,10 +4,14 @@ use keyhole_domain::Timestamp;
 
 /// Formats a time, for example as `2026-08-01T12:34:56.789012Z`.
 pub(super) fn rfc3339(at: Timestamp) -> String {
-    let (seconds, micros) = (at.0 / 1_000_000_000, at.0 / 1000 % 1_000_000);
-    let (days, second) = (seconds / 86_400, seconds % 86_400);
+    let seconds = at.0 / 1_000_000_000;
+    let micros = at.0 / 1000 % 1_000_000;
+    let days = seconds / 86_400;
+    let second = seconds % 86_400;
     let (year, month, day) = civil(days);
-    let (hour, minute, second) = (second / 3600, second / 60 % 60, second % 60);
+    let hour = second / 3600;
+    let minute = second / 60 % 60;
+    let second = second % 60;
     format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{micros:06}Z")
 }
 
@@ -16,7 +20,8 @@ pub(super) fn rfc3339(at: Timestamp) -> String {
 /// year.
 fn civil(days: u64) -> (u64, u64, u64) {
     let days = days + 719_468; // from 0000-03-01
-    let (era, day_of_era) = (days / 146_097, days % 146_097);
+    let era = days / 146_097;
+    let day_of_era = days % 146_097;
     let leap_days = day_of_era / 1460 - day_of_era / 36_524 + day_of_era / 146_096;
     let year_of_era = (day_of_era - leap_days.min(day_of_era)) / 365;
     let first_of_year = 365 * year_of_era + year_of_era / 4 - year_of_era / 100;

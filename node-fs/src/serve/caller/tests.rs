@@ -24,7 +24,8 @@ fn this_kernel_uses_pidfds() {
 #[test]
 fn a_process_is_found_in_its_cgroup_and_followed_when_moved() {
     let scratch = scratch();
-    let (one, two) = (scratch.create("one"), scratch.create("two"));
+    let one = scratch.create("one");
+    let two = scratch.create("two");
     let sleeper = Sleeper::inside(one.path());
     for callers in both(&scratch.root) {
         std::fs::write(one.path().join("cgroup.procs"), sleeper.pid().to_string()).unwrap();
@@ -135,7 +136,8 @@ fn a_new_cgroup_with_an_old_name_is_another_one() {
 #[test]
 fn a_recycled_number_is_looked_up_afresh() {
     let scratch = scratch();
-    let (old, new) = (scratch.create("old"), scratch.create("new"));
+    let old = scratch.create("old");
+    let new = scratch.create("new");
     for callers in both(&scratch.root) {
         let recycled = (0..20).find_map(|_| {
             let sleeper = Sleeper::inside(old.path());

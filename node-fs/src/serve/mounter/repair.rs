@@ -72,7 +72,8 @@ pub(super) fn dead<'a>(
     let covered: HashSet<u64> = mounts.iter().filter(is_stacked).map(|it| it.parent).collect();
     let visible = mounts.iter().filter(|entry| is_dead(entry) && !covered.contains(&entry.id));
     let stack = |top: &'a MountEntry| {
-        let (mut stack, mut next) = (vec![top], below(top));
+        let mut stack = vec![top];
+        let mut next = below(top);
         while let Some(entry) = next.filter(|it| it.mount_point == top.mount_point && is_dead(it)) {
             stack.push(entry);
             next = below(entry);
@@ -123,10 +124,7 @@ impl DeadMount<'_> {
             let is_last = self.stack.last().is_some_and(|last| last.id == dead.id);
             match (tree, self.below) {
                 (Some(tree), Some(below)) if is_last && below.fs_type != FS_TYPE => {
-                    return match only_here {
-                        true => cover(self.at, tree),
-                        false => exchange(self.at, tree),
-                    };
+                    return if only_here { cover(self.at, tree) } else { exchange(self.at, tree) };
                 }
                 _ => remove(self.at)?,
             }

@@ -54,7 +54,8 @@ impl ReaderBook {
     pub fn answer(&self, question: &v1::ReadsQuestion, updater: &UpdaterHandle) -> v1::ReadsAnswer {
         // The view comes first. Whoever reads after this moment gets these versions or newer ones.
         let view = updater.published_view().view().clone();
-        let (tasks, assignment) = (updater.tasks(), updater.assignment());
+        let tasks = updater.tasks();
+        let assignment = updater.assignment();
         let secret = question.secret.parse().ok();
         let is_few = secret.is_some() && tasks.values().count() <= FEW_TASKS;
         let named = if is_few { NAMED } else { 1 };

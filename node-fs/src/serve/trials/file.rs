@@ -80,7 +80,8 @@ impl Trials {
         loop {
             self.changed.notified().await;
             tokio::time::sleep(SAVE_DELAY).await;
-            let (trials, data_dir) = (self.clone(), data_dir.clone());
+            let trials = self.clone();
+            let data_dir = data_dir.clone();
             let _panicked = tokio::task::spawn_blocking(move || trials.save(&data_dir)).await;
         }
     }

@@ -325,7 +325,8 @@ async fn waiting_for_a_task_ends_with_its_files_or_with_the_reason() {
     let (updater, handle) = memory_of_node.worker();
     updater.start().unwrap();
     handle.register(task(1)).await.unwrap().unwrap();
-    let (waiter, id) = (handle.clone(), task(1).id);
+    let waiter = handle.clone();
+    let id = task(1).id;
     let waiting = tokio::spawn(async move { waiter.settled(id).await });
     handle.assign(change(&handle, at(1, 3), 1, b"one")).unwrap();
     assert_eq!(waiting.await.unwrap(), Ok(Ok(())));

@@ -342,7 +342,8 @@ impl TaskControl {
     /// Mounts the task's own directory in the mount namespace of a process.
     pub async fn mount_directory(&self, id: &str, pid: u32) -> Result<Arc<Task>, TaskError> {
         let task = Arc::clone(registry::find(&self.updater.tasks(), id)?);
-        let (id, mounter) = (task.id, self.mounter.clone());
+        let id = task.id;
+        let mounter = self.mounter.clone();
         match tokio::task::spawn_blocking(move || mounter.mount(id, pid)).await {
             Ok(mounted) => mounted.map_err(TaskError::Directory)?,
             Err(_panicked) => return Err(TaskError::Failed),
@@ -355,7 +356,9 @@ impl TaskControl {
     /// whole node has just started. When the result is ready, the tasks can read their files again.
     pub fn restore_directories(&self, started: bool, at: &Path) -> JoinHandle<()> {
         let is_new = self.updater.published_view().is_new();
-        let (tasks, mounter, at) = (self.updater.tasks(), self.mounter.clone(), at.to_owned());
+        let tasks = self.updater.tasks();
+        let mounter = self.mounter.clone();
+        let at = at.to_owned();
         tokio::task::spawn_blocking(move || {
             // Usually, the first start of a node needs no mounter.
             if is_new && (!started || !tasks.is_empty() || mounter.covers_another(&at)) {
@@ -542,9 +545,10 @@ fn is_service(cgroup: &CgroupPath) -> bool {
 /// Accepts only a name or id of a service, so that no other text gets into lists and logs.
 pub(crate) fn check_service(text: &str) -> Result<(), TaskError> {
     let id = text.parse::<keyhole_domain::ServiceId>().is_ok();
-    match id || text.parse::<ServiceName>().is_ok() {
-        true => Ok(()),
-        false => Err(TaskError::Service(text.chars().take(80).collect())),
+    if id || text.parse::<ServiceName>().is_ok() {
+        Ok(())
+    } else {
+        Err(TaskError::Service(text.chars().take(80).collect()))
     }
 }
 

@@ -74,10 +74,7 @@ pub(super) fn signal(programs: &[HeldProcess], signal: SignalName) -> Result<Str
             }
         }
     }
-    match told.is_empty() {
-        true => Err(ReloadError::Nobody),
-        false => Ok(told.join(", ")),
-    }
+    if told.is_empty() { Err(ReloadError::Nobody) } else { Ok(told.join(", ")) }
 }
 
 /// Asks systemd to reload the unit of a task. Returns the unit's name. Does not wait for the unit, which

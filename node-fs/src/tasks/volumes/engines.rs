@@ -55,9 +55,10 @@ async fn ask(socket: &Path) -> io::Result<()> {
     engine.write_all(REQUEST).await?;
     let mut status = [0; 12];
     engine.read_exact(&mut status).await?;
-    match status.ends_with(b" 200") {
-        true => Ok(()),
-        false => Err(io::Error::other(String::from_utf8_lossy(&status).into_owned())),
+    if status.ends_with(b" 200") {
+        Ok(())
+    } else {
+        Err(io::Error::other(String::from_utf8_lossy(&status).into_owned()))
     }
 }
 

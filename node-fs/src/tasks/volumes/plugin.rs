@@ -59,9 +59,10 @@ fn read(body: &Bytes) -> Result<Call, String> {
 /// the machine's processes.
 fn engine(headers: &HeaderMap) -> ContainerEngine {
     let sent = headers.get(CONTENT_TYPE).map(|value| value.as_bytes());
-    match sent.is_some_and(|sent| sent.starts_with(b"application/vnd.docker.plugins")) {
-        true => ContainerEngine::Podman,
-        false => ContainerEngine::Docker,
+    if sent.is_some_and(|sent| sent.starts_with(b"application/vnd.docker.plugins")) {
+        ContainerEngine::Podman
+    } else {
+        ContainerEngine::Docker
     }
 }
 

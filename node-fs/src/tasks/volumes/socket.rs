@@ -41,7 +41,8 @@ async fn answer_on(socket: UnixListener, routes: Router, end: ShutdownSignal) ->
     let mut server = Builder::new(TokioExecutor::new()).http1_only();
     server.http1().keep_alive(false);
     let answer = |connection| {
-        let (server, routes) = (server.clone(), TowerToHyperService::new(routes.clone()));
+        let server = server.clone();
+        let routes = TowerToHyperService::new(routes.clone());
         async move {
             let answered = server.serve_connection(TokioIo::new(connection), routes).await;
             if let Err(error) = answered {

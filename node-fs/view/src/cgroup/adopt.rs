@@ -72,7 +72,8 @@ pub fn adopt(facts: &Adoption<'_>) -> Result<(), AdoptError> {
         return Err(AdoptError::HoldsNode { cgroup: own(), node: node.clone() });
     }
     if let Some((runtime, at)) = runtimes.iter().find(|(_, at)| cgroup.contains(at)) {
-        let (runtime, at) = (runtime.clone(), at.clone());
+        let runtime = runtime.clone();
+        let at = at.clone();
         return Err(AdoptError::HoldsRuntime { cgroup: own(), runtime, at });
     }
     if let Some((task, _)) = tasks.iter().find(|(_, at)| at == cgroup) {

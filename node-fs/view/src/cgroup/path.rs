@@ -178,7 +178,8 @@ mod tests {
 
     #[test]
     fn the_nearest_registered_cgroup_decides() {
-        let (outer, inner) = (TaskId::from_entropy([1; 16]), TaskId::from_entropy([2; 16]));
+        let outer = TaskId::from_entropy([1; 16]);
+        let inner = TaskId::from_entropy([2; 16]);
         let registered = [(CgroupId(10), outer), (CgroupId(30), inner)].into_iter().collect();
         let ids = |ids: &[u64]| ids.iter().map(|id| CgroupId(*id)).collect::<Vec<_>>();
         assert_eq!(nearest(&ids(&[40, 30, 20, 10, 1]), &registered), Some(inner));

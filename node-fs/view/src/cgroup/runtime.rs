@@ -93,9 +93,10 @@ pub fn identify(path: &CgroupPath) -> Result<Option<Runtime>, NotNamed> {
 
 /// Checks a container's id. It must have 64 hex digits in lower case, like a SHA-256 hash.
 fn container_id(id: &str, component: &str) -> Result<String, NotNamed> {
-    match id.len() == 64 && id.bytes().all(is_lower_hex) {
-        true => Ok(id.to_owned()),
-        false => Err(bad(component, "container id of 64 hex digits")),
+    if id.len() == 64 && id.bytes().all(is_lower_hex) {
+        Ok(id.to_owned())
+    } else {
+        Err(bad(component, "container id of 64 hex digits"))
     }
 }
 

@@ -204,9 +204,10 @@ impl SecretHistory {
         for ancestor in &process.ancestors {
             let memory = self.memories.entry(*ancestor).or_default();
             // A health check that runs `cat` beside a start script replaces nothing of the script's.
-            match child == process.id {
-                true => memory.from_children.end_all(moment),
-                false => memory.from_children.end_up_to(child, moment),
+            if child == process.id {
+                memory.from_children.end_all(moment)
+            } else {
+                memory.from_children.end_up_to(child, moment)
             }
             // In `cat pw | app`, the shell forks `app` after `cat`, and perhaps before the read.
             memory.from_children.begin(read, child.birth(), Some(child));

@@ -52,7 +52,8 @@ impl Scene {
             program: "app".to_owned(),
             ancestors: ancestors.map(id).collect(),
         };
-        let (shown, at) = (Timestamp(version), Timestamp(self.at));
+        let shown = Timestamp(version);
+        let at = Timestamp(self.at);
         let read = Read { task: TASK, secret: SECRET, value: value(version), shown, at };
         if !self.readers.repeat(&read, &process) {
             self.readers.apply(&ReadersChange::Read(read, process, self.moment()));

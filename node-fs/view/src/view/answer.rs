@@ -215,7 +215,8 @@ impl View {
         let tree = self.own_tree(self.volume_of(ino).or(caller));
         let dir = tree.and_then(|tree| self.own_dir(tree, ino));
         let placeholder = self.placeholder(ino).filter(|_| offset <= AFTER_DOT_DOT).map(|attr| {
-            let (ino, kind) = (attr.ino, attr.kind);
+            let ino = attr.ino;
+            let kind = attr.kind;
             DirectoryEntry { ino, kind, name: PLACEHOLDER, offset: AFTER_PLACEHOLDER }
         });
         let parent = dir.map_or(Ino::ROOT, |dir| dir.parent);
@@ -305,10 +306,7 @@ impl View {
     /// The attributes of the mount's root or of a task's own directory.
     fn root_attr(&self, ino: Ino) -> Attr {
         let root = Attr { ino, ..Attr::root(&self.facts) };
-        match self.has_to_wait(ino) {
-            true => Attr { ttl: Duration::ZERO, ..root },
-            false => root,
-        }
+        if self.has_to_wait(ino) { Attr { ttl: Duration::ZERO, ..root } } else { root }
     }
 
     fn node_attr(&self, tree: &TaskTree, node: LayoutNode) -> Option<Attr> {

@@ -56,7 +56,8 @@ impl View {
         let mut emptied = BTreeSet::new();
         let is_live = |task| next.directories.contains_key(&self.directory_of(task));
         for file in replaced.iter().filter(|file| is_live(file.task)) {
-            let (task, path) = (file.task, file.target.as_str());
+            let task = file.task;
+            let path = file.target.as_str();
             let tree = next.trees.get(&task);
             let new = tree.and_then(|tree| tree.find(&file.target));
             changes.moves.push(self.name_moves(task, path, Some(file.ino), new));

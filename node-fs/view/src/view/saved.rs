@@ -149,7 +149,8 @@ impl View {
         for set in was_current.chain(still_held).filter(|set| current.can_keep(set)) {
             past.add_set(set);
         }
-        let (members, pinned) = (past.members(&|_| true), past.members(held));
+        let members = past.members(&|_| true);
+        let pinned = past.members(held);
         let lost = lost.flat_map(|tree| tree.files.values());
         let lost = lost.map(|file| (file, FileState::Current));
         let before = self.past.files.values().map(|(file, state)| (file, *state));

@@ -46,12 +46,13 @@ impl Acknowledged {
     /// Checks a read that was answered from `state`. The argument `floor` must come from the method
     /// `floor`, called before the read began.
     pub(crate) fn read(&self, member: u64, state: &State, floor: u64) -> Result<(), String> {
-        match state.index() >= floor {
-            true => self.holds(member, state),
-            false => Err(format!(
+        if state.index() >= floor {
+            self.holds(member, state)
+        } else {
+            Err(format!(
                 "stale read: m{member} answered as of {}, but {floor} was acknowledged before",
                 state.index()
-            )),
+            ))
         }
     }
 
@@ -84,10 +85,7 @@ fn holds_one(state: &State, id: SecretId, version: Version, mark: u64) -> Result
         return Ok(());
     }
     let kept = secret.versions.get(version).ok_or("is gone, and others after it are there")?;
-    match kept.value.salt[..8] == mark.to_le_bytes() {
-        true => Ok(()),
-        false => Err("has another value"),
-    }
+    if kept.value.salt[..8] == mark.to_le_bytes() { Ok(()) } else { Err("has another value") }
 }
 
 #[cfg(test)]

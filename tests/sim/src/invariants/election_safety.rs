@@ -38,12 +38,13 @@ impl Terms {
         let before = self.votes.insert(member, vote).unwrap_or_default();
         // A new vote must be greater than the previous vote. Votes are compared by their term
         // first. In the same term, a committed vote is greater than an uncommitted one.
-        match before == vote || (before.0, before.1) < (vote.0, vote.1) {
-            true => Ok(()),
-            false => Err(format!(
+        if before == vote || (before.0, before.1) < (vote.0, vote.1) {
+            Ok(())
+        } else {
+            Err(format!(
                 "election safety: m{member} voted for m{} in term {}, and then for m{leader} in term {term}",
                 before.2, before.0
-            )),
+            ))
         }
     }
 

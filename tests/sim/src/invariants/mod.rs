@@ -129,7 +129,8 @@ impl Watch {
             }
         }
         let before = std::mem::replace(&mut seen.applied, applied);
-        (seen.bounds, seen.vote) = (Some(bounds), vote);
+        seen.bounds = Some(bounds);
+        seen.vote = vote;
         for index in before + 1..=applied {
             if let Some(entry) = seen.log.entries.get(&index) {
                 self.completeness.committed(index, *entry, term);
@@ -146,7 +147,8 @@ impl Watch {
             self.election.leads(member, term)?;
             self.completeness.leads(member, term, &seen.log)?;
         }
-        (seen.term, seen.leads) = (term, leads);
+        seen.term = term;
+        seen.leads = leads;
         let last = seen.log.last().map_or((0, 0), |last| (last.term, last.index));
         Ok(Some(Look { term, leads, last, applied }))
     }

@@ -34,11 +34,12 @@ impl Shown {
             ));
         }
         let known = self.assignments.entry((cast::node(number), revision));
-        match known.or_insert_with(|| assignment.clone()) == assignment {
-            true => Ok(()),
-            false => Err(format!(
+        if known.or_insert_with(|| assignment.clone()) == assignment {
+            Ok(())
+        } else {
+            Err(format!(
                 "node revisions: n{number} was shown something else as {revision}, of m{manager}"
-            )),
+            ))
         }
     }
 }

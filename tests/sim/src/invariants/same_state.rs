@@ -33,7 +33,8 @@ impl Compared {
         let mut differing = 0;
         for (one, index) in &self.indexes {
             for (other, _) in self.indexes.range(one + 1..).filter(|(_, at)| *at == index) {
-                let (first, second) = (&running[one], &running[other]);
+                let first = &running[one];
+                let second = &running[other];
                 let differs = first.replica.differs(second.replica.digest());
                 match (is_same(first, second), differs) {
                     (true, Some(false)) => {}
@@ -58,12 +59,14 @@ impl Compared {
 
     /// Checks that the same rows always have the same digest, and that other rows have another one.
     pub(crate) fn digest(&mut self, member: u64, running: &Running) -> Result<(), String> {
-        let (rows, digest) = (running.replica.read(super::digest), running.replica.digest().digest);
+        let rows = running.replica.read(super::digest);
+        let digest = running.replica.digest().digest;
         let same = *self.rows.entry(digest).or_insert(rows) == rows
             && *self.digests.entry(rows).or_insert(digest) == digest;
-        match same {
-            true => Ok(()),
-            false => Err(format!("same state: the digest {digest:x} of m{member} is wrong")),
+        if same {
+            Ok(())
+        } else {
+            Err(format!("same state: the digest {digest:x} of m{member} is wrong"))
         }
     }
 }

@@ -18,11 +18,10 @@ pub(crate) struct Applied {
 
 impl Applied {
     pub(crate) fn applied(&mut self, member: u64, index: u64, entry: Entry) -> Result<(), String> {
-        match *self.entries.entry(index).or_insert(entry) == entry {
-            true => Ok(()),
-            false => {
-                Err(format!("state machine safety: m{member} applied another entry at {index}"))
-            }
+        if *self.entries.entry(index).or_insert(entry) == entry {
+            Ok(())
+        } else {
+            Err(format!("state machine safety: m{member} applied another entry at {index}"))
         }
     }
 

@@ -42,7 +42,8 @@ impl Watched<'_> {
         let begin = self.now;
         loop {
             self.step()?;
-            let (healthy, same) = (self.is_healthy(), self.have_same_state());
+            let healthy = self.is_healthy();
+            let same = self.have_same_state();
             let counts = &mut self.world.lock().counts.mistakes;
             if healthy && same {
                 counts.healthy += 1;

@@ -82,9 +82,10 @@ impl Watched<'_> {
         self.until(BACK, "who was away does not catch up", |sim| {
             sim.read(away, |state| state.index()) >= there
         })?;
-        match self.leads()? == (leader, term) {
-            true => Ok(()),
-            false => Err(format!("m{away} came back, and the lead went\n{}", self.picture())),
+        if self.leads()? == (leader, term) {
+            Ok(())
+        } else {
+            Err(format!("m{away} came back, and the lead went\n{}", self.picture()))
         }
     }
 

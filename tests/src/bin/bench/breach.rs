@@ -27,7 +27,8 @@ pub(crate) fn measure() -> Vec<Figure> {
     let tasks = Tasks::new(&node, SIZE);
     tasks.add_all(&node);
     tasks.wait();
-    let (mut commands, mut all) = (Vec::new(), Vec::new());
+    let mut commands = Vec::new();
+    let mut all = Vec::new();
     for round in 0..ROUNDS {
         let value = format!("{round:0BYTES$}");
         let args = new_values(&node, &value);

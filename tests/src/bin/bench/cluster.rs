@@ -92,7 +92,8 @@ fn steady(managers: &[Cluster], runtime: &Runtime) -> Figure {
         }
         let start = tokio::time::Instant::now() + PAUSE;
         let writes = (0..WRITES).zip(operators.iter().cycle()).map(|(number, operator)| {
-            let (operator, due) = (operator.clone(), start + PAUSE * number);
+            let operator = operator.clone();
+            let due = start + PAUSE * number;
             tokio::spawn(async move {
                 tokio::time::sleep_until(due).await;
                 operator

@@ -50,7 +50,9 @@ fn level_figure(
     (callers, creates, aim): (usize, usize, f64),
 ) -> Figure {
     let operators = runtime.block_on(connect(cluster.socket(), callers));
-    let (mut rates, mut swarm_rates, mut disk_rates) = (Vec::new(), Vec::new(), vec![disk.rate()]);
+    let mut rates = Vec::new();
+    let mut swarm_rates = Vec::new();
+    let mut disk_rates = vec![disk.rate()];
     let secrets = || {
         cluster
             .ok(["cluster", "status", "-f", "{{.Secrets}}"])
@@ -58,13 +60,15 @@ fn level_figure(
             .parse::<f64>()
             .expect("a number")
     };
-    let (secrets_before, written_before) = (secrets(), written(pid));
+    let secrets_before = secrets();
+    let written_before = written(pid);
     for round in 0..ROUNDS {
         let names = (0..creates).map(|number| format!("c{callers}-{round}-{number}"));
         rates.push(runtime.block_on(create_all(&operators, names, ROUND)));
         disk_rates.push(disk.rate());
         if let Some(swarm) = swarm {
-            let (socket, name) = (swarm.socket(), format!("c{callers}-{round}"));
+            let socket = swarm.socket();
+            let name = format!("c{callers}-{round}");
             swarm_rates.push(runtime.block_on(swarm::create(&socket, callers, &name, ROUND)));
         }
     }
@@ -163,7 +167,8 @@ impl Disk {
 
     /// How many writes of 4 KiB per second reach the disk, each with its own sync.
     fn rate(&self) -> f64 {
-        let (start, mut count) = (Instant::now(), 0_u32);
+        let start = Instant::now();
+        let mut count = 0_u32;
         while start.elapsed() < DISK {
             let at = u64::from(count % 256) * 4096;
             self.file.write_all_at(&[count as u8; 4096], at).expect("there is room");

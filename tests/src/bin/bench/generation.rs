@@ -27,7 +27,9 @@ pub(crate) fn measure(cluster: &mut Cluster, runtime: &Runtime) -> Vec<Figure> {
     let pid = cluster.manager().pid();
     fs::write(format!("/proc/{pid}/clear_refs"), "5").expect("root may reset the peak");
     let operators = runtime.block_on(connect(cluster.socket(), CALLERS));
-    let (mut during, mut without, mut took) = (Vec::new(), Vec::new(), Vec::new());
+    let mut during = Vec::new();
+    let mut without = Vec::new();
+    let mut took = Vec::new();
     for _ in 0..ROUNDS {
         let mut command = cluster.command(["cluster", "rotate-store-keys", "--wait"]);
         let start = Instant::now();

@@ -112,10 +112,12 @@ fn allow_files() {
 }
 
 async fn join(address: SocketAddr, token: &str, nodes: usize) -> Vec<Member> {
-    let (turns, token) = (Arc::new(Semaphore::new(AT_ONCE)), Arc::<str>::from(token));
+    let turns = Arc::new(Semaphore::new(AT_ONCE));
+    let token = Arc::<str>::from(token);
     let mut joining = JoinSet::new();
     for number in 0..nodes {
-        let (turns, token) = (turns.clone(), token.clone());
+        let turns = turns.clone();
+        let token = token.clone();
         joining.spawn(async move {
             let _turn = turns.acquire().await.expect("it is open");
             Member::join(address, &token, &format!("load-{number}")).await.expect("it joins")
@@ -125,10 +127,12 @@ async fn join(address: SocketAddr, token: &str, nodes: usize) -> Vec<Member> {
 }
 
 async fn connect(members: Vec<Member>, manager: &str) -> Vec<Connected> {
-    let (turns, manager) = (Arc::new(Semaphore::new(AT_ONCE)), Arc::<str>::from(manager));
+    let turns = Arc::new(Semaphore::new(AT_ONCE));
+    let manager = Arc::<str>::from(manager);
     let mut connecting = JoinSet::new();
     for member in members {
-        let (turns, manager) = (turns.clone(), manager.clone());
+        let turns = turns.clone();
+        let manager = manager.clone();
         connecting.spawn(async move {
             let _turn = turns.acquire().await.expect("it is open");
             let started = Instant::now();
@@ -141,10 +145,12 @@ async fn connect(members: Vec<Member>, manager: &str) -> Vec<Connected> {
 
 /// Connects the nodes again. They keep their tasks.
 async fn come_back(nodes: Vec<Connected>, manager: &str) -> Vec<Connected> {
-    let (turns, manager) = (Arc::new(Semaphore::new(AT_ONCE)), Arc::<str>::from(manager));
+    let turns = Arc::new(Semaphore::new(AT_ONCE));
+    let manager = Arc::<str>::from(manager);
     let mut connecting = JoinSet::new();
     for Connected { member, stream, .. } in nodes {
-        let (turns, manager) = (turns.clone(), manager.clone());
+        let turns = turns.clone();
+        let manager = manager.clone();
         connecting.spawn(async move {
             let _turn = turns.acquire().await.expect("it is open");
             let started = Instant::now();
@@ -190,7 +196,8 @@ async fn rotate(operator: &Operator, nodes: Vec<Connected>) -> (Vec<f64>, Vec<Co
 /// Asks several times what the tasks of all nodes have read. Returns how many milliseconds each answer
 /// took.
 async fn status(operator: &Operator, nodes: Vec<Connected>) -> (Vec<f64>, Vec<Connected>) {
-    let (count, mut answering) = (nodes.len(), JoinSet::new());
+    let count = nodes.len();
+    let mut answering = JoinSet::new();
     // The nodes answer until this end is dropped.
     let (asks, asking) = watch::channel(());
     for mut node in nodes {

@@ -38,7 +38,8 @@ fn measure_view(view: &str) -> Vec<Figure> {
     let disk = machine.node.ground().small_disk("tmpfs", 8);
     let mut grants = Vec::new();
     for (_, size) in SIZES {
-        let (name, value) = (format!("s{size}"), vec![b'k'; size]);
+        let name = format!("s{size}");
+        let value = vec![b'k'; size];
         machine.secret(&name, &value);
         fs::write(disk.at().join(&name), &value).expect("the disk is ours");
         grants.push(format!("source={name},mode=0444"));
@@ -51,7 +52,8 @@ fn measure_view(view: &str) -> Vec<Figure> {
     for (where_, cpu) in [("one CPU", Some(last)), ("unpinned", None)] {
         place_worker(&machine, cpu, &all);
         for (label, size) in SIZES {
-            let (file, reference) = (format!("s{size}"), disk.at().join(format!("s{size}")));
+            let file = format!("s{size}");
+            let reference = disk.at().join(format!("s{size}"));
             let mut figure =
                 ratio(&machine, &file, reference, cpu, &format!("{label}, {where_}, {view}"));
             if cpu.is_some() {

@@ -30,13 +30,15 @@ pub(crate) fn measure() -> Vec<Figure> {
     machine.service("bench", &["source=turning,mode=0444"]);
     let mut task = Poller::start(&machine);
     let file = machine.node.ground().folder().join("value");
-    let (mut seen, mut ended) = (Vec::new(), Vec::new());
+    let mut seen = Vec::new();
+    let mut ended = Vec::new();
     for number in 1..=WARM_UP + ROTATIONS {
         fs::write(&file, number.to_string()).expect("the folder is ours");
         let mut command = machine.cluster.command(["secret", "rotate", "turning"]);
         command.arg(&file).stdin(Stdio::null()).stdout(Stdio::null());
         std::thread::sleep(PAUSE);
-        let (start, at) = (Instant::now(), now());
+        let start = Instant::now();
+        let at = now();
         let status = command.spawn().and_then(|mut child| child.wait());
         let command_time = start.elapsed();
         assert!(status.expect("the binary runs").success(), "rotation {number}");

@@ -177,7 +177,8 @@ pub(crate) struct Memory {
 pub(crate) fn memory(pid: i32) -> Memory {
     let read =
         |file: &str| fs::read_to_string(format!("/proc/{pid}/{file}")).expect("the process lives");
-    let (rollup, status) = (read("smaps_rollup"), read("status"));
+    let rollup = read("smaps_rollup");
+    let status = read("status");
     let mib = |text: &str, name: &str| {
         let line = text.lines().find_map(|line| line.strip_prefix(name));
         let kib = line.and_then(|rest| rest.trim().strip_suffix(" kB")?.trim().parse().ok());

@@ -46,7 +46,9 @@ pub(crate) async fn create(socket: &Path, callers: usize, prefix: &str, limit: D
 }
 
 async fn caller(connection: UnixStream, prefix: String, end: Instant) -> u32 {
-    let (mut connection, value, mut created) = (BufReader::new(connection), value(), 0);
+    let mut connection = BufReader::new(connection);
+    let value = value();
+    let mut created = 0;
     while Instant::now() < end {
         let body = format!(r#"{{"Name":"{prefix}-{created}","Data":"{value}"}}"#);
         let request = format!(
@@ -63,7 +65,8 @@ async fn caller(connection: UnixStream, prefix: String, end: Instant) -> u32 {
 
 /// Reads one answer, and returns its first line.
 async fn answer(connection: &mut BufReader<UnixStream>) -> String {
-    let (mut status, mut length) = (String::new(), 0);
+    let mut status = String::new();
+    let mut length = 0;
     connection.read_line(&mut status).await.expect("the engine answers");
     loop {
         let mut line = String::new();

@@ -105,7 +105,8 @@ fn become_other(ask: Ask) -> Done {
     match ask {
         Ask::Become { uid, gid, groups } => {
             let groups: Vec<Gid> = groups.into_iter().map(Gid::from_raw).collect();
-            let (uid, gid) = (Uid::from_raw(uid), Gid::from_raw(gid));
+            let uid = Uid::from_raw(uid);
+            let gid = Gid::from_raw(gid);
             rustix::thread::set_thread_groups(&groups).map_err(errno)?;
             rustix::thread::set_thread_res_gid(gid, gid, gid).map_err(errno)?;
             done(rustix::thread::set_thread_res_uid(uid, uid, uid))
@@ -337,7 +338,8 @@ fn mutate(state: &mut State, ask: Ask) -> Done {
         Ask::Chmod(path, bits) => done(rfs::chmodat(CWD, path, mode(bits), AtFlags::empty())),
         Ask::Fchmod(fd, bits) => done(rfs::fchmod(state.fd(fd)?, mode(bits))),
         Ask::Chown(path, uid, gid) => {
-            let (uid, gid) = (Some(Uid::from_raw(uid)), Some(Gid::from_raw(gid)));
+            let uid = Some(Uid::from_raw(uid));
+            let gid = Some(Gid::from_raw(gid));
             done(rfs::chownat(CWD, path, uid, gid, AtFlags::empty()))
         }
         Ask::Touch(path) => {

@@ -30,7 +30,8 @@ fn main() -> ExitCode {
     // rotations too much.
     rustix::process::nice(10).expect("anyone may be nice");
     println!("ready");
-    let (done, failed) = (AtomicU64::new(0), AtomicBool::new(false));
+    let done = AtomicU64::new(0);
+    let failed = AtomicBool::new(false);
     let report = std::thread::scope(|scope| {
         let work = |number| work(&spec, number, &done, &failed);
         let threads: Vec<_> =

@@ -107,7 +107,8 @@ impl Server {
     pub(super) async fn start_with(live: LiveTls, limits: ServerLimits) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let addr = listener.local_addr().unwrap().to_string();
-        let (connections, hung) = (Connections::new(), Arc::new(Notify::new()));
+        let connections = Connections::new();
+        let hung = Arc::new(Notify::new());
         let accepted = incoming(listener, live, limits, connections.clone());
         let echo = Echo { hung: Arc::clone(&hung) };
         let task = tokio::spawn(async move {

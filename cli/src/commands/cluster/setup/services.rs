@@ -42,9 +42,10 @@ fn systemctl(words: &[&str]) -> Result<String, Failure> {
 fn output(program: &str, words: &[&str]) -> Result<String, Failure> {
     let ran = Command::new(program).args(words).output();
     let ran = ran.map_err(|error| Failure::new(format!("cannot run {program}: {error}")))?;
-    match ran.status.success() {
-        true => Ok(String::from_utf8_lossy(&ran.stdout).into_owned()),
-        false => Err(Failure::new(String::from_utf8_lossy(&ran.stderr).trim())),
+    if ran.status.success() {
+        Ok(String::from_utf8_lossy(&ran.stdout).into_owned())
+    } else {
+        Err(Failure::new(String::from_utf8_lossy(&ran.stderr).trim()))
     }
 }
 
@@ -53,9 +54,10 @@ pub(super) async fn wait_for_manager(console: &mut Console, socket: &Path) -> Re
     let ready = async || {
         let mut manager = OperatorClient::new(connection::manager_over_unix(socket).await?);
         let cluster = manager.cluster_status(v1::ClusterStatusRequest {}).await?.into_inner();
-        match cluster.managers.iter().any(|manager| manager.leader) {
-            true => Ok(()),
-            false => Err(Failure::new(cluster.health)),
+        if cluster.managers.iter().any(|manager| manager.leader) {
+            Ok(())
+        } else {
+            Err(Failure::new(cluster.health))
         }
     };
     let waited = WaitTimeout::new(START_TIMEOUT).retry(console, "the manager", ready).await;
@@ -67,9 +69,10 @@ pub(super) async fn wait_for_node(console: &mut Console, socket: &Path) -> Resul
     let ready = async || {
         let mut node = connection::node(socket).await?;
         let status = node.node_status(v1::NodeStatusRequest {}).await?.into_inner();
-        match status.manager.is_empty() {
-            true => Err(Failure::new(format!("it has no manager yet {}", status.trouble))),
-            false => Ok(()),
+        if status.manager.is_empty() {
+            Err(Failure::new(format!("it has no manager yet {}", status.trouble)))
+        } else {
+            Ok(())
         }
     };
     let waited = WaitTimeout::new(START_TIMEOUT).retry(console, "the node", ready).await;

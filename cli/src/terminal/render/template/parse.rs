@@ -34,7 +34,8 @@ fn pieces(format: &str) -> Result<Vec<Piece>, TemplateError> {
     let mut rest = format;
     let mut trim_next = false;
     while let Some(at) = rest.find("{{") {
-        let (mut text, after) = (&rest[..at], &rest[at + 2..]);
+        let mut text = &rest[..at];
+        let after = &rest[at + 2..];
         if trim_next {
             text = text.trim_start();
         }

@@ -117,7 +117,8 @@ impl Stream {
 #[test]
 fn a_change_in_several_parts_counts_when_the_last_is_there() {
     let mut stream = Stream::new(Revision::default());
-    let (one, two) = (key(1, 1), key(2, 5));
+    let one = key(1, 1);
+    let two = key(2, 5);
     let mut first = part(0, 3);
     first.tasks = vec![task(1, &[(one, 3), (two, 4)])];
     first.values = vec![stream.value(one, 3, b"abc")];
@@ -134,7 +135,8 @@ fn a_change_in_several_parts_counts_when_the_last_is_there() {
 #[test]
 fn a_delta_changes_what_it_names_and_nothing_else() {
     let mut stream = Stream::new(Revision::default());
-    let (one, two) = (key(1, 1), key(1, 2));
+    let one = key(1, 1);
+    let two = key(1, 2);
     let mut first = part(0, 3);
     first.tasks = vec![task(1, &[(one, 3)]), task(2, &[(one, 3)]), task(3, &[])];
     first.values = vec![stream.value(one, 3, b"abc")];
@@ -204,7 +206,8 @@ fn going_back_is_refused_within_an_incarnation_and_across() {
 
 #[test]
 fn a_value_under_another_name_or_revision_is_refused() {
-    let (one, two) = (key(1, 1), key(1, 2));
+    let one = key(1, 1);
+    let two = key(1, 2);
     for (sealed_as, at) in [(two, 3), (key(2, 1), 3), (one, 2)] {
         let mut stream = Stream::new(Revision::default());
         let mut first = part(0, 3);
@@ -218,7 +221,8 @@ fn a_value_under_another_name_or_revision_is_refused() {
 #[test]
 fn values_out_of_order_are_refused() {
     let mut stream = Stream::new(Revision::default());
-    let (one, two) = (key(1, 1), key(2, 1));
+    let one = key(1, 1);
+    let two = key(2, 1);
     let mut values = vec![stream.value(one, 3, b"abc"), stream.value(two, 3, b"abc")];
     values.reverse();
     let error = stream.take(v1::AssignmentPart { values, ..part(0, 3) }).unwrap_err();

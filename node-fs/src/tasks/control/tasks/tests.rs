@@ -56,7 +56,8 @@ fn cgroups_that_hold_more_than_one_workload_are_refused() {
 #[test]
 fn a_cgroup_in_a_delegated_one_needs_a_word() {
     let scratch = scratch();
-    let (outer, inner) = (scratch.create("outer"), scratch.path().join("outer/inner"));
+    let inner = scratch.path().join("outer/inner");
+    let outer = scratch.create("outer");
     std::fs::create_dir(&inner).unwrap();
     let procs = outer.path().join("cgroup.procs");
     std::os::unix::fs::chown(&procs, Some(1000), None).unwrap();
