@@ -2,7 +2,7 @@
 //! shell that can read secrets. When the task ends, the manager and the node end too. Without a
 //! task, they run until Ctrl-C.
 //!
-//! The module `place` has the folder, the cgroup and the mount of `keyhole dev`. The module `parts`
+//! The module `environment` has the folder, the cgroup and the mount of `keyhole dev`. The module `parts`
 //! has the child processes, and `terminal` has the hints.
 //!
 //! The process `keyhole dev` itself holds no secret value. It starts the same commands that an

@@ -1,5 +1,9 @@
 //! The gRPC service `Peer`, which other managers call.
 //!
+//! A manager that was away does not know who has joined meanwhile. So Raft's calls need only a
+//! certificate of this cluster whose holder was not removed. For all other calls, the caller also has
+//! to be a member in this manager's state.
+//!
 //! Invariant: only managers that were admitted to this cluster and not removed may call this
 //! service.
 use crate::authz::{Action, act};

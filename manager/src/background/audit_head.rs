@@ -1,5 +1,8 @@
 //! Regularly reports the last line of this manager's audit to the cluster. So a later check of the
 //! audit notices if somebody has changed or cut off lines.
+//!
+//! The report is a command, but the audit gets no line about it, because that line would need another
+//! report. Nodes send their last lines to a manager, which writes them into its own audit.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,6 +1,9 @@
 //! The leader changes Raft's membership step by step, until it matches the members in the
 //! replicated state.
 //!
+//! A new member first gets the log as a learner, and its vote when it has nearly all of it. A removed
+//! manager learns of its removal from the log or from a refused call, and then stops.
+//!
 //! Invariant: the state decides which step is next. So a new leader continues where the previous
 //! leader stopped.
 use super::handle::RaftHandle;

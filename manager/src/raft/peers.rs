@@ -1,5 +1,11 @@
 //! Keeps the connections to the other managers, and makes Raft's calls on them.
 //!
+//! There are three connections to each manager, so that a long call delays no other: for entries and
+//! commands, for heartbeats, votes and questions, and for snapshots. A connection may take 2 s to
+//! open, a vote 300 ms, and entries 2 s and one more for each 256 KiB. A snapshot has no limit as long
+//! as some of it arrives every 30 s. A connection is replaced when it breaks, or when no call on it was
+//! answered for a second.
+//!
 //! Invariant: a call goes only to the member that it is meant for. A peer that was not reached is
 //! reported as unreachable, never as having agreed to anything.
 use super::failures::{PeerFailure, PeerFailures};

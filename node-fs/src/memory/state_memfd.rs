@@ -5,6 +5,9 @@
 //! header makes the new data current. Invariant: a worker that is killed at any moment leaves a
 //! complete state, old or new. Everything except the header is sealed. The supervisor makes the key
 //! for this when the node starts.
+//!
+//! There are up to 256 parts. Each sealed value is stored once, in another memfd, however many tasks
+//! use it.
 
 mod record;
 mod seal;

@@ -6,6 +6,9 @@
 //! its own memory. It has one thread with one loop. Invariant: the supervisor reads no secret and
 //! looks up no path under the mount. Such a lookup would wait for a worker, which only the
 //! supervisor can start. Not even SIGKILL ends a process that waits for its own mount.
+//!
+//! Not even SIGKILL ends a worker that waits in the kernel for an answer of its own. Then the
+//! supervisor aborts the FUSE connection, and mounts again.
 
 mod connection;
 mod inherited_fds;

@@ -5,6 +5,18 @@
 //! wait for itself. So the mounter does this, in [`process`]. This file has the worker's side: it
 //! starts the mounter, sends it orders, and answers its lookups.
 //!
+//! The mounter starts when a task first needs a directory of its own, and has four jobs:
+//!
+//! - It mounts a task's directory in the task's mount namespace, on top of the node's mount. In the
+//!   root of the filesystem, this directory has the name `.keyhole.ID`, which only the mounter can
+//!   look up.
+//! - After a rotation, it renames the new file from a hidden name to that of the old file. The kernel
+//!   then knows the new file, and tells inotify. The renames are done before a manager hears that
+//!   the rotation has arrived. Without them, [`second_looks`](super::second_looks) still keeps a
+//!   task from opening the old file.
+//! - It replaces the dead mounts of earlier nodes, which it knows by their source.
+//! - It looks up the directory of an ended task, so that the kernel forgets all names in it.
+//!
 //! Invariant: if the mounter dies or hangs, only watchers miss something. No task waits for it, and a
 //! change waits for a limited time.
 

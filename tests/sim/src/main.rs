@@ -7,6 +7,19 @@
 //! runs only one seed, so no run can influence another run. Read [`run`] first, then
 //! [`invariants`].
 //!
+//! The seed chooses kills, power losses, slow disks, links that are cut, paused or slow, changes of
+//! members and transfers of leadership. turmoil simulates the network. Every invariant is checked after
+//! each step of 2 ms. At the end, all faults are repaired. Then all members have to run, each voter has
+//! to accept a write, and all have to reach the same state, each within 25 simulated seconds.
+//!
+//! Three parts of the manager make this possible: the store's writer can run by turns
+//! (`Store::open_by_turns`), connections come from the trait `PeerDialer`, and `raft/peer_calls.rs`
+//! leaves the check of the caller to `authz`.
+//!
+//! Not simulated are TLS and certificates, authorisation, the audit, keys and their rotation, the
+//! operators' API, the sending of values, and a snapshot that is read and sent at the same time.
+//! `tests/tests` covers them with real processes.
+//!
 //! Invariant: the same seed gives the same run.
 
 mod cast;

@@ -1,4 +1,7 @@
 //! Asks a manager what Keyhole has, and makes the changes of the plan. The rules are in `plan`.
+//!
+//! The Keyhole service changes first, and then the containers. If the engine refuses its part, Keyhole
+//! takes its own back.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

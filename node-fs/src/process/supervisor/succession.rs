@@ -4,6 +4,9 @@
 //! supervisor executes the new program in its own place. In both cases, the new program finds them by
 //! name, through the variables of sd_listen_fds(3).
 //!
+//! If you change what is behind a descriptor, give it a new name. A newer program has to read the state
+//! of the previous version, and `tests/golden/node-state` has such a state.
+//!
 //! Invariant: the old program goes on until a trial run of the new program has read the node's state.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,5 +1,7 @@
 //! What a project says about secrets, from the output of `docker compose config`.
 //!
+//! Docker Compose gets one more file, the override, which puts volumes in place of the secrets.
+//!
 //! Invariant: the same project always gives the same override, and the one that Keyhole 0.2 gave. Docker
 //! Compose replaces a container if its part of the project has changed.
 
