@@ -34,8 +34,6 @@ type Resolved = Result<Arc<[AssignedGrant]>, String>;
 #[derive(Debug, Default)]
 pub(crate) struct ResolvedGrants(Mutex<BTreeMap<ServiceId, Resolved>>);
 
-impl ResolvedGrants {}
-
 impl Clone for ResolvedGrants {
     fn clone(&self) -> Self {
         Self(Mutex::new(self.0.lock().clone()))
