@@ -264,7 +264,7 @@ fn a_leak_a_removal_and_a_restored_backup_leave_working_passwords() {
     };
     let both = |shop: &Shop| {
         for name in ["db", "api"] {
-            wait::until(name, || works(shop, name));
+            wait::until_within(MINUTE, name, || works(shop, name));
         }
     };
     both(&shop);

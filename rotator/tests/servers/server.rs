@@ -383,9 +383,11 @@ fn mariadb(own: &Path, host: &str) -> Command {
     let data = format!("--datadir={}", own.join("data").display());
     let mut install = as_user(Kind::Mysql, "/usr/bin/mariadb-install-db".as_ref());
     install.args(["--no-defaults", "--auth-root-authentication-method=normal", "--skip-test-db"]);
-    run(install.arg(&data));
+    // A server that starts removes all temporary tables in this folder, also those of other servers.
+    let temporary = format!("--tmpdir={}", own.display());
+    run(install.args([&data, &temporary]));
     let mut command = as_user(Kind::Mysql, "/usr/sbin/mariadbd".as_ref());
-    command.args(["--no-defaults", &data, &format!("--bind-address={host}")]);
+    command.args(["--no-defaults", &data, &temporary, &format!("--bind-address={host}")]);
     command.arg(format!("--socket={}", own.join("socket").display()));
     command.arg(format!("--general-log-file={}", own.join("queries.log").display()));
     command.args([
