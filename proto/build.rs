@@ -25,5 +25,10 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     // Some messages are stored on disks. With sorted maps, equal messages have equal bytes.
     let configured = tonic_prost_build::configure().bytes(".").btree_map(".");
     configured.compile_fds(descriptors)?;
+
+    println!("cargo:rerun-if-changed=kubernetes");
+    let kubelets =
+        protox::compile(["kubernetes/csi.proto", "kubernetes/registration.proto"], [&root])?;
+    tonic_prost_build::configure().btree_map(".").compile_fds(kubelets)?;
     Ok(())
 }

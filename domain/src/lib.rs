@@ -15,6 +15,7 @@ mod limits;
 mod mode;
 mod name;
 mod on_rotate;
+mod pod;
 mod reading;
 mod selection;
 mod taken;
@@ -36,6 +37,7 @@ pub use limits::{
 pub use mode::{FileMode, ModeError};
 pub use name::{Labels, LabelsError, NameError, OperatorName, SecretName, ServiceName};
 pub use on_rotate::{OnRotate, OnRotateError, SignalName};
+pub use pod::{KUBERNETES_NAME, Pod, PodPattern, PodPatternError};
 pub use reading::{HoldKind, ReadPattern, ReadPatternError};
 pub use selection::Selection;
 pub use taken::TakenVersions;

@@ -11,6 +11,7 @@ mod folder;
 mod force;
 mod init;
 mod join;
+mod kubernetes;
 mod locked;
 mod restore;
 
@@ -45,6 +46,7 @@ use crate::authz::Authorized;
 use crate::background::audit_head::{keep_noted, note};
 use crate::background::certificate::keep_renewed;
 use crate::background::contact::log_contact;
+use crate::background::kubernetes::follow_kubernetes;
 use crate::background::quorum::watch_quorum;
 use crate::background::root_ca::keep_ca;
 use crate::background::state_digest::watch_states;
@@ -55,6 +57,7 @@ use crate::key_file::KeyFile;
 use crate::keys::Kek;
 use crate::manager::Manager;
 use crate::raft::{RaftHandle, keep_membership};
+use crate::store::Store;
 use init::{OpenedStore, announce_address, refuse_copy};
 
 /// A removed manager leaves this file in its data folder, so that systemd does not start it again.
@@ -100,7 +103,13 @@ pub async fn run(config: ManagerConfig) -> Result<(), StartError> {
         }
     };
     let signalled = signalled.boxed().shared();
-    let ended = match start_unlocked(config, unlocked, pages).await {
+    // In Kubernetes, a manager without a store may wait for ever, and nothing is lost if it ends.
+    let may_wait = config.kubernetes.is_some() && !Store::exists(&config.data_dir);
+    let started = tokio::select! {
+        started = start_unlocked(config, unlocked, pages) => started,
+        () = signalled.clone(), if may_wait => return Ok(()),
+    };
+    let ended = match started {
         Ok(running) => {
             let stop = running.stopper();
             let signalled = signalled.clone();
@@ -215,6 +224,7 @@ async fn start_unlocked(
     let place = KeyFile::new(config.kek());
     tasks.spawn(keep_store_keys(manager.clone(), by, place));
     tasks.spawn(keep_noted(manager.clone(), Authorized::of_member(manager.own.member)));
+    tasks.spawn(follow_kubernetes(manager.clone(), Authorized::of_member(manager.own.member)));
     tasks.spawn(keep_membership(replica.clone()));
     tasks.spawn(announce_address(replica.clone(), manager.own.clone()));
     let (close_socket, socket_closing) = watch::channel(false);
@@ -241,8 +251,8 @@ async fn start_unlocked(
 /// Makes the [`Manager`], which all gRPC services share.
 fn assemble(opened: OpenedStore) -> Result<Arc<Manager>, StartError> {
     let input = EdgeKeyPair::generate().map_err(|e| StartError::system("make the input key", e))?;
-    let OpenedStore { replica, keyring, own, audit, tls, .. } = opened;
-    Ok(Arc::new(Manager::new(own, replica, audit, keyring, input, tls)))
+    let OpenedStore { replica, keyring, own, audit, tls, kubernetes, .. } = opened;
+    Ok(Arc::new(Manager::new(own, replica, audit, keyring, input, tls, kubernetes)))
 }
 
 async fn until(mut stopped: watch::Receiver<bool>) {

@@ -16,6 +16,7 @@ mod clock;
 pub mod codec;
 pub mod key_file;
 pub mod keys;
+pub mod kubernetes;
 mod labels;
 pub mod manager;
 pub mod other_managers;

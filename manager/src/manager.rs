@@ -25,6 +25,7 @@ use tonic::{Request, Status};
 
 use crate::audit::AuditLog;
 use crate::authz::{Action, AuthorizationGate, Authorized, OperatorSubject, OwnWork, act};
+use crate::kubernetes::KubernetesApi;
 use crate::questions::NodeQuestions;
 use crate::raft::{
     self, FollowerProgress, Peer, PeerCalls, Peers, ProposeError, RaftHandle, RaftStatus,
@@ -75,6 +76,10 @@ pub struct Manager {
     pub(crate) audit: Arc<AuditLog>,
     pub(crate) tls: LiveTls,
     pub(crate) connections: Connections,
+    /// `None` outside Kubernetes.
+    pub(crate) kubernetes: Option<KubernetesApi>,
+    /// Why this manager cannot do the leader's work in Kubernetes.
+    pub(crate) kubernetes_trouble: Mutex<Option<String>>,
     gate: AuthorizationGate,
     replica: RaftHandle,
     work_due: watch::Sender<()>,
@@ -123,8 +128,11 @@ impl Manager {
         keyring: Keyring,
         input_key: EdgeKeyPair,
         tls: LiveTls,
+        kubernetes: Option<KubernetesApi>,
     ) -> Self {
         Self {
+            kubernetes,
+            kubernetes_trouble: Mutex::default(),
             own,
             keyring,
             input_key,

@@ -117,6 +117,13 @@ impl ClusterSessions {
         self.said.get(&member).map_or("", |said| &said.store_work)
     }
 
+    /// What the managers cannot do in Kubernetes, by their own reports.
+    pub(crate) fn kubernetes_troubles(&self) -> impl Iterator<Item = (u64, &str)> {
+        let all =
+            self.said.iter().map(|(member, said)| (*member, said.kubernetes_trouble.as_str()));
+        all.filter(|(_, why)| !why.is_empty())
+    }
+
     /// The version of a manager's program. `None` if the manager did not answer.
     pub(crate) fn version(&self, member: u64) -> Option<&str> {
         let version = self.said.get(&member).map(|said| said.version.as_str());
@@ -277,6 +284,7 @@ fn of_itself(manager: &Manager) -> v1::SessionsReply {
         state_digest: state.digest,
         audit_waits,
         slow_disk,
+        kubernetes_trouble: manager.kubernetes_trouble.lock().clone().unwrap_or_default(),
         level: NEWEST_LEVEL,
         version: env!("CARGO_PKG_VERSION").to_owned(),
         running_millis: u64::try_from(manager.sessions.running().as_millis()).unwrap_or(u64::MAX),

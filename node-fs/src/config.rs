@@ -14,6 +14,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::kernel::cgroups::{CgroupError, CgroupRoot};
+use crate::process::keeper;
 use crate::process::supervisor::{self, SupervisorConfig, SupervisorError};
 use crate::serve::caller::{CallerResolver, IdentitySource};
 use crate::serve::requirements::{self, RequirementError};
@@ -49,6 +50,28 @@ pub struct NodeConfig {
     pub volume_plugin: Option<PathBuf>,
     /// The address (`HOST:PORT`) of the pages for metrics and health checks. `None` if there are none.
     pub metrics: Option<String>,
+    /// `None` outside Kubernetes. In it, `token_file` has the token of the node's service account.
+    #[serde(default)]
+    pub kubernetes: Option<KubernetesPaths>,
+}
+
+/// Where a node meets Kubernetes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KubernetesPaths {
+    /// The folder with the files of the cluster's ConfigMap.
+    pub config_map: PathBuf,
+    /// The socket of the CSI driver, in the kubelet's folder `plugins_registry`.
+    pub csi_socket: PathBuf,
+}
+
+impl KubernetesPaths {
+    pub(crate) fn root_ca(&self) -> PathBuf {
+        self.config_map.join("ca.crt")
+    }
+
+    pub(crate) fn cluster_id(&self) -> PathBuf {
+        self.config_map.join("cluster")
+    }
 }
 
 impl Default for NodeConfig {
@@ -67,6 +90,7 @@ impl Default for NodeConfig {
             identity: IdentitySource::Auto,
             volume_plugin: None,
             metrics: None,
+            kubernetes: None,
         }
     }
 }
@@ -85,6 +109,8 @@ pub enum NodeError {
     Path { path: PathBuf, source: io::Error },
     #[error("cannot hand the settings to the worker: {0}")]
     Settings(#[from] serde_json::Error),
+    #[error("cannot keep the node's mount: {0}")]
+    Keeper(io::Error),
     /// The supervisor ended with an error.
     #[error(transparent)]
     Supervisor(#[from] SupervisorError),
@@ -101,9 +127,17 @@ pub fn run(
     worker: impl Fn(RawFd) -> Command + 'static,
 ) -> Result<(), NodeError> {
     requirements::check()?;
+    if config.kubernetes.is_some() && !keeper::is_kept() {
+        let socket = config.control_socket.with_extension("keeper.sock");
+        let is_clean =
+            keeper::run(&socket, &config.data_dir.join("lock")).map_err(NodeError::Keeper)?;
+        return if is_clean { Ok(()) } else { Err(SupervisorError::Hopeless.into()) };
+    }
     let cgroups = CgroupRoot::find()?;
-    if !config.own_namespaces {
-        requirements::check_namespaces()?;
+    match (config.own_namespaces, &config.kubernetes) {
+        (true, _) => {}
+        (false, Some(_)) => requirements::check_pod_namespaces()?,
+        (false, None) => requirements::check_namespaces()?,
     }
     requirements::check_identity(&CallerResolver::new(Arc::new(cgroups), config.identity))?;
     let config = config.absolute()?;
@@ -123,7 +157,9 @@ impl NodeConfig {
     fn absolute(mut self) -> Result<Self, NodeError> {
         let paths = [&mut self.data_dir, &mut self.mount, &mut self.control_socket];
         let others = self.token_file.as_mut().into_iter().chain(self.volume_plugin.as_mut());
-        for path in paths.into_iter().chain(others) {
+        let of_kubernetes =
+            self.kubernetes.iter_mut().flat_map(|it| [&mut it.config_map, &mut it.csi_socket]);
+        for path in paths.into_iter().chain(others).chain(of_kubernetes) {
             let absolute = std::path::absolute(&*path);
             *path = absolute.map_err(|source| NodeError::Path { path: path.clone(), source })?;
         }

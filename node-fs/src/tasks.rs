@@ -3,6 +3,7 @@
 
 pub mod control;
 pub mod credentials;
+pub mod csi;
 pub mod reload;
 pub mod servers;
 pub mod volumes;

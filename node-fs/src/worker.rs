@@ -5,6 +5,7 @@
 //! exception is a saved state that cannot be read.
 
 mod ending;
+mod kubernetes;
 mod membership;
 mod opens;
 mod parts;
@@ -189,6 +190,15 @@ fn serve(config_fd: RawFd, mounter: MounterCommand) -> Result<(), WorkerError> {
         tracking.readers.clone(),
         audit.last_line(),
     );
+    if let Some(paths) = config.kubernetes.clone() {
+        let identity = store.path().to_owned();
+        runtime.spawn(kubernetes::rejoin_when_due(
+            paths,
+            membership.cluster,
+            agent_handle.clone(),
+            identity,
+        ));
+    }
     let renewal = CertificateRenewal::new(
         membership.clone(),
         store,

@@ -1,4 +1,4 @@
-//! The messages that are sent or stored. All code here is generated from `keyhole/v1/*.proto`.
+//! The messages that are sent or stored. All code here is generated from the `.proto` files.
 
 /// The messages and services of the package `keyhole.v1`.
 #[expect(
@@ -10,6 +10,28 @@
 )]
 pub mod v1 {
     tonic::include_proto!("keyhole.v1");
+}
+
+/// The Container Storage Interface, with which the kubelet asks for volumes.
+#[expect(
+    missing_docs,
+    clippy::allow_attributes,
+    clippy::allow_attributes_without_reason,
+    reason = "generated"
+)]
+pub mod csi {
+    tonic::include_proto!("csi.v1");
+}
+
+/// How the kubelet gets to know a driver.
+#[expect(
+    missing_docs,
+    clippy::allow_attributes,
+    clippy::allow_attributes_without_reason,
+    reason = "generated"
+)]
+pub mod registration {
+    tonic::include_proto!("pluginregistration");
 }
 
 /// The paths of all gRPC methods, such as `/keyhole.v1.Operator/CreateSecret`.

@@ -113,7 +113,10 @@ impl Cluster {
         let socket = ground.folder().join("m.sock");
         let data = ground.folder().join("m");
         let mut command = manager_command(&on, &data, (listen, address), &socket);
-        command.arg("--init").args(args).envs(env.iter().cloned());
+        if !args.iter().any(|arg| arg == "--kubernetes") {
+            command.arg("--init");
+        }
+        command.args(args).envs(env.iter().cloned());
         let mut manager = Daemon::start(&ground, "manager", command);
         manager.wait_for_word("ready");
         let args = args.to_vec();

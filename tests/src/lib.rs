@@ -25,6 +25,7 @@ pub mod dev;
 pub mod disk;
 pub mod engine;
 mod ground;
+pub mod kubernetes_api;
 pub mod labelled;
 pub mod linearizability;
 mod machine;

@@ -226,6 +226,7 @@ async fn claim(api: &mut DispatchClient<Channel>, service: &str) -> Result<Strin
         id: id.clone(),
         service: service.to_owned(),
         cgroup: "/test".to_owned(),
+        pod_token: String::new(),
     };
     let reply = api.claim_task(request).await?.into_inner();
     ensure!(reply.rejected.is_empty(), "claim of {service}: {}", reply.rejected);

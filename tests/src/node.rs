@@ -53,7 +53,9 @@ impl Node {
         let number = COUNT.fetch_add(1, Ordering::Relaxed);
         let folder = ground.folder().join(format!("n{number}"));
         fs::create_dir(&folder).expect("the ground is ours");
-        write_token(&folder, cluster);
+        if !options.args.iter().any(|arg| arg == "--token-file") {
+            write_token(&folder, cluster);
+        }
         let cgroups = ground.cgroup().child(&format!("n{number}"));
         let manager = cluster.address().to_string();
         let command = command(&folder, &manager, &cgroups, &options);

@@ -133,6 +133,7 @@ impl Operator {
             labels: Default::default(),
             grants: grants.iter().map(grant).collect(),
             constraints: Vec::new(),
+            pods: Vec::new(),
         };
         self.api.clone().create_service(request).await.map(drop)
     }

@@ -190,8 +190,13 @@ fn a_node_and_a_manager_of_two_builds_understand_each_other() {
         ),
         (
             "claim",
-            v1::ClaimTaskRequest { id: "t".repeat(25), service: "web".into(), cgroup: "/c".into() }
-                .encode_to_vec(),
+            v1::ClaimTaskRequest {
+                id: "t".repeat(25),
+                service: "web".into(),
+                cgroup: "/c".into(),
+                pod_token: String::new(),
+            }
+            .encode_to_vec(),
         ),
         ("report", v1::ReportRequest { revision, ..Default::default() }.encode_to_vec()),
     ];

@@ -32,6 +32,7 @@ mod harness;
 mod history;
 mod isolation;
 mod kernels;
+mod kubelet;
 mod late_files;
 mod leak;
 mod levels;

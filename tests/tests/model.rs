@@ -163,6 +163,7 @@ fn command(step: &Step, state: &State) -> Option<Command> {
                 labels: Labels::default(),
                 grants: requests(grants),
                 constraints: constraints(zones),
+                pods: Vec::new(),
             },
         },
         Step::UpdateService(n, grants, zones, fresh) => {
@@ -175,6 +176,7 @@ fn command(step: &Step, state: &State) -> Option<Command> {
                     labels: Labels::default(),
                     grants: requests(grants),
                     constraints: constraints(zones),
+                    pods: Vec::new(),
                 },
             }
         }
@@ -185,6 +187,7 @@ fn command(step: &Step, state: &State) -> Option<Command> {
             service: service(*of),
             node: node(*on),
             cgroup: "/x".into(),
+            pod: None,
         },
         Step::End(n, on) => {
             Command::EndTask { id: task(*n), node: node(*on), reason: "over".into() }
@@ -193,7 +196,9 @@ fn command(step: &Step, state: &State) -> Option<Command> {
             let live = live.iter().map(|n| task(*n)).collect();
             Command::SyncTasks { node: node(*on), live, seen: Some(state.revision()), ca_number: 0 }
         }
-        Step::Join(n) => Command::JoinNode { id: node(*n), hostname: name("h", *n) },
+        Step::Join(n) => {
+            Command::JoinNode { id: node(*n), hostname: name("h", *n), machine: String::new() }
+        }
         Step::Change(n, zone, availability) => Command::ChangeNode {
             id: node(*n),
             change: NodeChange {

@@ -106,6 +106,11 @@ impl CredentialBundle {
         }
     }
 
+    /// The content of a credentials file.
+    pub(crate) fn to_text(&self) -> Result<zeroize::Zeroizing<String>, Failure> {
+        Ok(toml::to_string_pretty(self).map_err(Failure::new)?.into())
+    }
+
     /// Reads a credentials file. Returns an error if users other than the file's owner can read it.
     pub(crate) fn read(path: &Path) -> Result<Self, Failure> {
         let shown = path.display();
@@ -203,9 +208,8 @@ impl NewFile {
     /// Writes the credentials and syncs them to the disk.
     pub(crate) fn write(&mut self, bundle: &CredentialBundle) -> Result<(), Failure> {
         let shown = self.path.display().to_string();
-        let mut text = toml::to_string_pretty(bundle).map_err(Failure::new)?;
+        let text = bundle.to_text()?;
         let written = self.file.write_all(text.as_bytes()).and_then(|()| self.file.sync_all());
-        text.zeroize();
         written.map_err(|error| Failure::new(format!("cannot write {shown}: {error}")))
     }
 

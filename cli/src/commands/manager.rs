@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use keyhole_manager::app::{self, JoinManager, ManagerConfig};
+use keyhole_manager::kubernetes::KubernetesConfig;
 
 use crate::commands::audit::AuditOptions;
 use crate::options::global::GlobalOptions;
@@ -78,6 +79,17 @@ pub(crate) struct ManagerRunArgs {
     /// File with the join token; needed once
     #[arg(long, value_name = "FILE", requires = "join")]
     pub(crate) token_file: Option<PathBuf>,
+    /// Run in Kubernetes, with the objects of the chart's release NAME
+    #[arg(long, value_name = "NAME", requires = "join")]
+    kubernetes: Option<String>,
+    /// Folder with the token and the CA for the API of Kubernetes
+    #[arg(
+        long,
+        value_name = "DIR",
+        hide = true,
+        default_value = "/var/run/secrets/kubernetes.io/serviceaccount"
+    )]
+    kubernetes_account: PathBuf,
     /// Never create or join a cluster, whatever the settings say
     #[arg(long, conflicts_with_all = ["init", "join", "token_file"])]
     pub(crate) existing: bool,
@@ -151,6 +163,9 @@ impl ManagerRunArgs {
                 .join
                 .zip(self.token_file)
                 .map(|(address, token_file)| JoinManager { address, token_file }),
+            kubernetes: self
+                .kubernetes
+                .map(|name| KubernetesConfig { name, account_dir: self.kubernetes_account }),
             force_new_cluster: self.force_new_cluster,
             kek_file: self.kek_file,
             cert_expiry: self.cert_expiry.unwrap_or(defaults.cert_expiry),

@@ -9,7 +9,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
-use keyhole_node_fs::config::{NodeConfig, NodeError};
+use keyhole_node_fs::config::{KubernetesPaths, NodeConfig, NodeError};
 use keyhole_node_fs::process::supervisor::{SupervisorError, succession};
 use keyhole_node_fs::serve::caller::IdentitySource;
 use keyhole_proto::v1;
@@ -125,6 +125,16 @@ pub(crate) struct NodeRunArgs {
     /// Socket for Docker and Podman volumes; 'none' for no socket
     #[arg(long, value_name = "PATH", default_value = "/run/docker/plugins/keyhole.sock")]
     pub(crate) volume_plugin: PathBuf,
+    /// Serve pods, and join with the cluster's ConfigMap in this folder
+    #[arg(long, value_name = "DIR", requires = "token_file")]
+    kubernetes: Option<PathBuf>,
+    /// Socket at which the kubelet finds this node
+    #[arg(
+        long,
+        value_name = "PATH",
+        default_value = "/var/lib/kubelet/plugins_registry/keyhole.sock"
+    )]
+    csi_socket: PathBuf,
     /// Only check whether this program can continue the running node, which has started it
     #[arg(long, hide = true)]
     trial: bool,
@@ -254,6 +264,9 @@ impl NodeRunArgs {
             offline_grace: self.offline_grace,
             volume_plugin: (self.volume_plugin != Path::new("none")).then_some(self.volume_plugin),
             metrics: self.metrics.metrics,
+            kubernetes: self
+                .kubernetes
+                .map(|config_map| KubernetesPaths { config_map, csi_socket: self.csi_socket }),
         }
     }
 }

@@ -108,7 +108,7 @@ pub(crate) struct OperatorCreateArgs {
     /// Lifetime of the certificates: 90d, 12h
     #[arg(long, value_name = "TIME", default_value = "90d", value_parser = humantime::parse_duration)]
     expiry: Duration,
-    /// File to write; must not exist
+    /// New file for the certificate and key; - for standard output
     #[arg(long, value_name = "FILE")]
     out: PathBuf,
 }
@@ -157,7 +157,13 @@ impl OperatorCreateArgs {
             Role::Rotator => v1::OperatorRole::Rotator,
         };
         let mut manager = ManagerClient::connect(global).await?;
-        let mut file = NewFile::create(&self.out)?;
+        let is_piped = self.out.as_os_str() == "-";
+        if is_piped && std::io::IsTerminal::is_terminal(&std::io::stdout()) {
+            return Err(Failure::usage(
+                "--out - would show the operator's key at a terminal: send the output to a file",
+            ));
+        }
+        let file = (!is_piped).then(|| NewFile::create(&self.out)).transpose()?;
         let (key, csr) = key_and_csr().map_err(Failure::new)?;
         let request = v1::CreateOperatorRequest {
             name: self.name.clone(),
@@ -169,7 +175,9 @@ impl OperatorCreateArgs {
         };
         let made = manager.api.create_operator(request).await;
         let made = made.map_err(about(&self.name))?.into_inner();
-        file.write(&CredentialBundle::new(&made, &key)).map_err(|failure| {
+        let bundle = CredentialBundle::new(&made, &key);
+        let Some(mut file) = file else { return console.print(&bundle.to_text()?) };
+        file.write(&bundle).map_err(|failure| {
             Failure::new(format!(
                 "{failure}; operator {0} was created but cannot be used: remove it with 'keyhole operator rm {0}'",
                 self.name

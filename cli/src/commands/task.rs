@@ -155,8 +155,9 @@ static COLUMNS: Columns = Columns {
         ("Error", "ERROR"),
         ("Mount", "MOUNT"),
         ("View", "VIEW"),
+        ("Pod", "POD"),
     ],
-    table: &["ID", "Service", "State", "Since", "Files", "Cgroup", "Error"],
+    table: &["ID", "Service", "Pod", "State", "Since", "Files", "Cgroup", "Error"],
     filters: &["id", "service", "state"],
 };
 
@@ -195,6 +196,7 @@ fn row(task: &v1::NodeTask, whole: bool, now: u64) -> Datum {
         ("Error", cell(&task.reason)),
         ("Mount", cell(&task.mount)),
         ("View", cell(&task.view)),
+        ("Pod", cell(&task.pod)),
     ])
 }
 

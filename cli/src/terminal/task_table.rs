@@ -28,8 +28,9 @@ pub(crate) static COLUMNS: Columns = Columns {
         ("CurrentState", "CURRENT STATE"),
         ("Error", "ERROR"),
         ("Cgroup", "CGROUP"),
+        ("Pod", "POD"),
     ],
-    table: &["ID", "Name", "Node", "DesiredState", "CurrentState", "Error"],
+    table: &["ID", "Name", "Pod", "Node", "DesiredState", "CurrentState", "Error"],
     filters: &["id", "name", "names", "node", "service", "desired-state", "state"],
 };
 
@@ -109,6 +110,7 @@ fn row(task: &v1::TaskInfo, whole: bool, now: u64) -> Datum {
         ("CurrentState", cell(&format!("{} {}", task.state, lowered(&time::ago(since, now))))),
         ("Error", cell(&task.reason)),
         ("Cgroup", cell(&task.cgroup)),
+        ("Pod", cell(&task.pod)),
     ])
 }
 

@@ -130,6 +130,7 @@ fn service(constraints: &[&str]) -> ServiceInfo {
             labels: labels(&[("tier", "front")]),
             grants: vec![grant],
             constraints: constraints.iter().map(|c| (*c).to_owned()).collect(),
+            pods: Vec::new(),
         }),
         previous: None,
         running: 2,
@@ -190,6 +191,7 @@ fn task(letter: char, state: &str, reason: &str, ended: bool) -> TaskInfo {
         state: state.to_owned(),
         reason: reason.to_owned(),
         ended_at: if ended { THEN + MINUTE } else { 0 },
+        pod: String::new(),
     }
 }
 

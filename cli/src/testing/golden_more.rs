@@ -31,20 +31,20 @@ fn every_list_is_a_line_of_json_for_each_row() {
         out(&["secret", "status", "--format", "json", "-f", "state=behind", "db10"]),
         format!(
             "{{\"ID\":\"yyyyyyyyyyyy\",\"Service\":\"web\",\"Node\":\"alpha\",\"NodeID\":\"{N}\",\"Version\":\"2\",\
-             \"Entitled\":\"3\",\"State\":\"behind\",\"LastRead\":\"version 1, 2 minutes ago: ja va, pid 7\"}}\n"
+             \"Entitled\":\"3\",\"State\":\"behind\",\"LastRead\":\"version 1, 2 minutes ago: ja va, pid 7\",\"Pod\":\"\"}}\n"
         )
     );
     assert_eq!(
         out(&["service", "ls", "--format", "json"]),
         format!(
             "{{\"ID\":\"{S}\",\"Name\":\"web\",\"Tasks\":\"2\",\"Secrets\":\"1\",\"Constraints\":\
-             \"node.labels.zone==eu\",\"CreatedAt\":\"2 minutes ago\",\"UpdatedAt\":\"2 minutes ago\",\"Labels\":\
+             \"node.labels.zone==eu\",\"Pods\":\"\",\"CreatedAt\":\"2 minutes ago\",\"UpdatedAt\":\"2 minutes ago\",\"Labels\":\
              \"tier=front\"}}\n"
         )
     );
     let tasks = "{\"ID\":\"vvvvvvvvvvvv\",\"Name\":\"web.vvvvvvvvvvvv\",\"Service\":\"web\",\"Node\":\"alpha\",\
                  \"DesiredState\":\"Running\",\"CurrentState\":\"Running 2 minutes ago\",\"Error\":\"\",\"Cgroup\":\
-                 \"/sys/fs/cgroup/keyhole/x\"}\n";
+                 \"/sys/fs/cgroup/keyhole/x\",\"Pod\":\"\"}\n";
     assert_eq!(out(&["node", "ps", "--format", "json", "alpha"]), tasks);
     assert_eq!(out(&["service", "ps", "--format", "json", "-f", "state=running", "web"]), tasks);
     assert_eq!(
@@ -59,7 +59,7 @@ fn every_list_is_a_line_of_json_for_each_row() {
     assert_eq!(
         out(&["task", "ls", "--format", "json", "-f", "service=web10"]),
         "{\"ID\":\"vvvvvvvvvvvv\",\"Service\":\"web10\",\"State\":\"Running\",\"Since\":\"2 minutes ago\",\"Files\":\
-         \"db/password,key\",\"Cgroup\":\"/sys/fs/cgroup/keyhole/x\",\"Error\":\"\",\"Mount\":\"/run/secrets\",\"View\":\"caller\"}\n"
+         \"db/password,key\",\"Cgroup\":\"/sys/fs/cgroup/keyhole/x\",\"Error\":\"\",\"Mount\":\"/run/secrets\",\"View\":\"caller\",\"Pod\":\"\"}\n"
     );
 }
 
@@ -180,7 +180,8 @@ fn services_are_inspected_in_three_forms() {
                     "Reads": "once"
                 }
             ],
-            "Constraints": []
+            "Constraints": [],
+            "Pods": []
         },
         "PreviousSpec": null,
         "RunningTasks": 2,

@@ -23,6 +23,7 @@ fn task(letter: char, service: &str, state: &str, reason: &str) -> NodeTask {
         files: vec!["db/password".to_owned(), "key".to_owned()],
         mount: "/run/secrets".to_owned(),
         view: "caller".to_owned(),
+        pod: String::new(),
     }
 }
 

@@ -10,7 +10,7 @@ mod stream;
 use std::sync::Arc;
 use std::time::Duration;
 
-use keyhole_domain::{NodeId, Revision, ServiceId, TaskId};
+use keyhole_domain::{NodeId, Pod, Revision, ServiceId, TaskId};
 use keyhole_proto::v1;
 use keyhole_state::{Command, LookupIntent, Outcome, Rejection};
 use keyhole_wire::format;
@@ -23,6 +23,7 @@ use crate::audit::ChainHead;
 use crate::authz::{Action, Authorized, act};
 use crate::ca;
 use crate::codec::{revision_in, revision_out};
+use crate::kubernetes::TokenHolder;
 use crate::manager::Manager;
 use crate::other_managers;
 use crate::seal::stream_info;
@@ -232,11 +233,13 @@ async fn claim(
     request: v1::ClaimTaskRequest,
 ) -> Result<v1::ClaimTaskReply, Status> {
     let service = service(manager, by, &request.service)?;
+    let pod = pod_of(manager, by, &request.pod_token).await?;
     let command = Command::ClaimTask {
         id: request.id.parse().map_err(invalid)?,
         service,
         node: by.subject().id(),
         cgroup: text("cgroup", request.cgroup)?,
+        pod,
     };
     let done = manager.propose(by, command).await?;
     match done.outcome {
@@ -247,6 +250,31 @@ async fn claim(
         }),
         other => Err(internal("a claim had an unexpected outcome", format!("{other:?}"))),
     }
+}
+
+/// The pod of a claim, if the claim has a token. A node has the tokens of its own pods, but it must not
+/// use one that it has got elsewhere.
+async fn pod_of(
+    manager: &Manager,
+    by: &Authorized<act::ClaimTask>,
+    token: &str,
+) -> Result<Option<Pod>, Status> {
+    if token.is_empty() {
+        return Ok(None);
+    }
+    let outside = "the managers do not run in Kubernetes, so they cannot check a pod";
+    let api = manager.kubernetes.as_ref().ok_or_else(|| Status::failed_precondition(outside))?;
+    let TokenHolder { pod, machine_name, machine_uid } = api.review(token).await?;
+    let is_there = |state: &keyhole_state::State| {
+        state.nodes().get(&by.subject().id()).is_some_and(|node| node.machine == machine_uid)
+    };
+    if manager.view(by, is_there) {
+        return Ok(Some(pod));
+    }
+    let why =
+        format!("pod {pod} runs on {machine_name}, and this node has not joined as that machine");
+    manager.audit.refused(by.actor(), act::ClaimTask::NAME, &why);
+    Err(Status::failed_precondition(why))
 }
 
 /// Finds a service by its name or its whole id. Every failure has the same answer. With different

@@ -19,6 +19,7 @@ use tonic::{Request, Response, Status};
 use crate::authz::{Action, Authorized, act};
 use crate::background::root_ca::succeeded;
 use crate::ca::{CaError, CertificateHolder, issue, number_of, token};
+use crate::kubernetes::{self, KubernetesApi, TokenError};
 use crate::manager::{ATTEMPTS, CommandRefusal, Manager, entropy};
 use crate::raft::REACH_TIMEOUT;
 use crate::seal::seal_keys_for;
@@ -78,11 +79,21 @@ async fn join(
     level: u32,
 ) -> Result<v1::Certificate, Status> {
     // Check the whole request before the replicated state gets an entry for the new machine.
-    let hostname = hostname(&request.hostname)?;
+    hostname(&request.hostname)?;
     csr_public_key(&request.csr).map_err(invalid)?;
+    let Admission { role, hostname, machine } = match &manager.kubernetes {
+        Some(api) if kubernetes::is_token(&request.token) => {
+            admit_pod(manager, by, api, &request).await?
+        }
+        _ => Admission {
+            role: admit(manager, by, request.token)?,
+            hostname: request.hostname,
+            machine: String::new(),
+        },
+    };
     // Only a joining manager sends a seal key. If a manager sends a worker token, refuse the
     // request. Otherwise the manager would be registered as a node that never connects.
-    match (admit(manager, by, request.token)?, request.seal_key.is_empty()) {
+    match (role, request.seal_key.is_empty()) {
         (TokenRole::Worker, false) => Err(Status::permission_denied(
             "the token is for nodes; get a token for managers with 'keyhole cluster join-token manager'",
         )),
@@ -90,7 +101,7 @@ async fn join(
             "the token is for managers; get a token for nodes with 'keyhole cluster join-token worker'",
         )),
         (TokenRole::Worker, true) => {
-            let id = add_node(manager, by, hostname).await?;
+            let id = add_node(manager, by, &hostname, &machine).await?;
             certificate(manager, by, CertificateHolder { id, role: Role::Node }, &request.csr)
         }
         (TokenRole::Manager, false) => {
@@ -104,7 +115,7 @@ async fn join(
             }
             let seal_key = <[u8; 32]>::try_from(request.seal_key.as_ref())
                 .map_err(|_| invalid("the X25519 key of a joining manager must have 32 bytes"))?;
-            let member = add_member(manager, by, hostname, &request.address, seal_key).await?;
+            let member = add_member(manager, by, &hostname, &request.address, seal_key).await?;
             let holder = CertificateHolder { id: member.node, role: Role::Manager };
             let issued = certificate(manager, by, holder, &request.csr)?;
             Ok(v1::Certificate { member: member.id, ..issued })
@@ -228,6 +239,45 @@ fn hostname(text: &str) -> Result<&str, Status> {
     }
 }
 
+/// As whom a token lets its holder join.
+struct Admission {
+    role: TokenRole,
+    hostname: String,
+    /// The uid of the machine in Kubernetes, or empty.
+    machine: String,
+}
+
+/// Checks the token of a service account. The name comes from the token, so that a node cannot get the
+/// secrets of another machine.
+async fn admit_pod(
+    manager: &Manager,
+    by: &Authorized<act::Join>,
+    api: &KubernetesApi,
+    request: &v1::JoinRequest,
+) -> Result<Admission, Status> {
+    let refuse = |why: String| {
+        manager.audit.refused(by.actor(), act::Join::NAME, &why);
+        Status::permission_denied(why)
+    };
+    let holder = api.review(&request.token).await.map_err(|error| match error {
+        TokenError::Refused(_) => refuse(error.to_string()),
+        TokenError::Unchecked(_) => error.into(),
+    })?;
+    match (api.role_of(&holder.pod), request.seal_key.is_empty()) {
+        (Some(role @ TokenRole::Worker), true) => {
+            Ok(Admission { role, hostname: holder.machine_name, machine: holder.machine_uid })
+        }
+        (Some(role @ TokenRole::Manager), false) => {
+            Ok(Admission { role, hostname: holder.pod.name, machine: String::new() })
+        }
+        (_, is_node) => Err(refuse(format!(
+            "the service account {} may not join as a {}",
+            holder.pod.full_account(),
+            if is_node { "node" } else { "manager" }
+        ))),
+    }
+}
+
 /// Checks the join token and returns its role. If the token is wrong, the audit gets a line about
 /// the refusal.
 fn admit(manager: &Manager, by: &Authorized<act::Join>, text: String) -> Result<TokenRole, Status> {
@@ -257,11 +307,13 @@ async fn add_node(
     manager: &Manager,
     by: &Authorized<act::Join>,
     hostname: &str,
+    machine: &str,
 ) -> Result<NodeId, Status> {
     loop {
         let id = NodeId::from_entropy(entropy()?);
         let hostname = hostname.to_owned();
-        match manager.propose(by, Command::JoinNode { id, hostname }).await {
+        let machine = machine.to_owned();
+        match manager.propose(by, Command::JoinNode { id, hostname, machine }).await {
             Ok(_) => return Ok(id),
             Err(CommandRefusal::Rejected(Rejection::IdTaken { .. })) => {}
             Err(refused) => return Err(refused.into()),

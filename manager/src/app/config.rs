@@ -8,6 +8,7 @@ use std::time::Duration;
 use super::StartError;
 use crate::audit::AuditConfig;
 use crate::ca::check_lifetime;
+use crate::kubernetes::KubernetesConfig;
 
 /// How to join an existing cluster.
 #[derive(Debug, Clone)]
@@ -35,6 +36,9 @@ pub struct ManagerConfig {
     pub init: bool,
     /// If set, this manager joins an existing cluster instead of creating one.
     pub join: Option<JoinManager>,
+    /// If set, the manager runs in Kubernetes, which decides whether it joins or creates the cluster. Then
+    /// `join` has the token of its service account.
+    pub kubernetes: Option<KubernetesConfig>,
     /// Makes this manager a cluster of its own. This is only for the case that most of the other
     /// managers are lost for good.
     pub force_new_cluster: bool,
@@ -61,6 +65,7 @@ impl ManagerConfig {
             socket: "/run/keyhole/manager.sock".into(),
             init: false,
             join: None,
+            kubernetes: None,
             force_new_cluster: false,
             kek_file: None,
             cert_expiry: Duration::from_secs(crate::ca::DEFAULT_CERTIFICATE_SECONDS),
@@ -71,6 +76,12 @@ impl ManagerConfig {
 
     pub(super) fn check(&self) -> Result<(), StartError> {
         check_lifetime(self.cert_expiry.as_secs()).map_err(StartError::Lifetime)
+    }
+
+    /// Whether a store of the first member gets a cluster if it has none. In Kubernetes, only the creator of
+    /// the ConfigMap has such a store.
+    pub(super) fn may_create(&self) -> bool {
+        self.init || self.kubernetes.is_some()
     }
 
     pub(super) fn kek(&self) -> PathBuf {

@@ -33,6 +33,7 @@ use crate::background::certificate::own_identity;
 use crate::ca::certificate_record::{self, ManagerCredentials, OWN_CERTIFICATE};
 use crate::key_file::KeyFile;
 use crate::keys::Kek;
+use crate::kubernetes::KubernetesApi;
 use crate::manager::OwnIdentity;
 use crate::raft::{Peer, Peers, ProposeError, RaftHandle, StartOptions};
 use crate::seal::{KeyPurpose, Keyring, MemberKey, seal_key_for_members};
@@ -53,6 +54,7 @@ pub(super) struct OpenedStore {
     pub(super) own: OwnIdentity,
     pub(super) audit: Arc<AuditLog>,
     pub(super) tls: LiveTls,
+    pub(super) kubernetes: Option<KubernetesApi>,
     /// Why this manager has to stop; `None` as long as it can run.
     pub(super) failed: watch::Receiver<Option<String>>,
 }
@@ -64,13 +66,15 @@ pub(super) async fn open(
     unlocked: Option<(Kek, Arc<AuditLog>)>,
 ) -> Result<OpenedStore, StartError> {
     let address = config.advertise.clone().unwrap_or_else(|| reachable(bound));
+    let kubernetes = config.kubernetes.as_ref().map(KubernetesApi::new).transpose();
+    let kubernetes = kubernetes.map_err(|error| StartError::system("use Kubernetes", error))?;
     let (kek, audit) = unlocked.unzip();
     let kek = prepare(config, kek)?;
     let audit = audit.map_or_else(|| keep_audit(config), Ok)?;
     let joined = if Store::exists(&config.data_dir) {
         None
     } else {
-        make_store(config, &address, &kek).await?
+        make_store(config, kubernetes.as_ref(), &address, &kek).await?
     };
     if config.force_new_cluster {
         force::alone(&config.data_dir, &kek, audit.clone()).await?;
@@ -106,7 +110,7 @@ pub(super) async fn open(
     match entered {
         Ok((own, keyring, tls)) => {
             let replica = replica.with_peers(peers, own.cluster, tls.clone());
-            Ok(OpenedStore { replica, keyring, own, audit, tls, failed })
+            Ok(OpenedStore { replica, keyring, own, audit, tls, kubernetes, failed })
         }
         Err(error) => {
             // If this fails too, `error` is still the failure to report.
@@ -174,12 +178,17 @@ fn prepare(config: &ManagerConfig, unlocked: Option<Kek>) -> Result<Kek, StartEr
 /// all other steps that may fail on this machine come before the join.
 async fn make_store(
     config: &ManagerConfig,
+    kubernetes: Option<&KubernetesApi>,
     address: &str,
     kek: &Kek,
 ) -> Result<Option<JoinOutcome>, StartError> {
     let folder = &config.data_dir;
-    if let Some(asked) = &config.join {
-        let joined = join::join(asked, address, &own_hostname()).await?;
+    let joined = match (&config.join, kubernetes) {
+        (Some(asked), Some(api)) => super::kubernetes::join_or_create(api, asked, address).await,
+        (Some(asked), None) => Some(join::join(asked, address, &own_hostname()).await?),
+        (None, _) => None,
+    };
+    if let Some(joined) = joined {
         Store::create(folder, &joined.identity, kek)?;
         return Ok(Some(joined));
     }
@@ -226,7 +235,7 @@ async fn enter(
         let folder = config.data_dir.display().to_string();
         return Err(StartError::HalfJoined { folder, manager: own.manager.to_string() });
     }
-    if !known && proof.is_none() && !config.init {
+    if !known && proof.is_none() && !config.may_create() {
         return Err(half_initialised(config));
     }
     let pair = member_key(replica).await?;
@@ -283,7 +292,7 @@ async fn lead(
         return Err(StartError::system("lead the cluster", "no leader was elected in time"));
     }
     let known = replica.read_latest(|state| state.cluster().is_some()).await;
-    match (known.map_err(unavailable)?, config.init) {
+    match (known.map_err(unavailable)?, config.may_create()) {
         (true, _) => Ok(()),
         (false, true) => create_cluster(config, replica, own, seal_key).await,
         (false, false) => Err(half_initialised(config)),

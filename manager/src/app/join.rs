@@ -39,16 +39,28 @@ pub(super) async fn join(
     address: &str,
     hostname: &str,
 ) -> Result<JoinOutcome, StartError> {
-    let failed = |why: String| StartError::Join { address: join.address.clone(), why };
-    let odd = |e: &dyn std::fmt::Display| failed(e.to_string());
     let token = read_token(&join.token_file)?;
-    let root = pinned_root(&join.address, &token).await.map_err(failed)?;
+    let root = pinned_root(&join.address, &token).await;
+    let root = root.map_err(|why| StartError::Join { address: join.address.clone(), why })?;
+    join_with(&join.address, &token.reveal(), root, address, hostname).await
+}
+
+/// Sends a token to the manager at `other`, if it has a certificate of the CA `root`.
+pub(super) async fn join_with(
+    other: &str,
+    token: &str,
+    root: Vec<u8>,
+    address: &str,
+    hostname: &str,
+) -> Result<JoinOutcome, StartError> {
+    let failed = |why: String| StartError::Join { address: other.to_owned(), why };
+    let odd = |e: &dyn std::fmt::Display| failed(e.to_string());
     let tls = LiveTls::new(None, vec![root.clone()]).map_err(|e| odd(&e))?;
-    let (channel, _) = connect(&join.address, &tls).await.map_err(|e| odd(&e))?;
+    let (channel, _) = connect(other, &tls).await.map_err(|e| odd(&e))?;
     let (key, csr) = key_and_csr().map_err(|e| odd(&e))?;
     let pair = EdgeKeyPair::generate().map_err(|e| odd(&e))?;
     let request = v1::JoinRequest {
-        token: token.reveal().to_string(),
+        token: token.to_owned(),
         csr: csr.into(),
         hostname: hostname.to_owned(),
         seal_key: pair.public().as_bytes().to_vec().into(),
@@ -74,10 +86,13 @@ pub(super) async fn join(
     {
         return Err(failed("the certificate that it issued is not this manager's".to_owned()));
     }
+    // If this manager takes the place of a lost one, the root CA may just have been replaced.
+    let mut roots: Vec<Vec<u8>> = reply.roots.iter().map(|der| der.to_vec()).collect();
+    roots.extend((!roots.contains(&root)).then_some(root));
     Ok(JoinOutcome {
         identity: StoreIdentity { cluster: reply.cluster, manager: reply.id, member: reply.member },
         pair,
-        proof: ManagerCredentials { identity, roots: vec![root] },
+        proof: ManagerCredentials { identity, roots },
     })
 }
 

@@ -25,9 +25,11 @@ pub struct LocalPeer {
 }
 
 impl LocalPeer {
-    /// Whether the process belongs to root or to a member of the group `keyhole`.
+    /// Whether the process belongs to root, to a member of the group `keyhole`, or to this manager's own user,
+    /// who can read the store and its key anyway.
     pub(crate) fn is_admin(self) -> bool {
-        self.uid == 0 || in_group(self, &read("/etc/group"), || read("/etc/passwd"))
+        [0, rustix::process::geteuid().as_raw()].contains(&self.uid)
+            || in_group(self, &read("/etc/group"), || read("/etc/passwd"))
     }
 }
 

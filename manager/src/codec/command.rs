@@ -32,12 +32,12 @@ oneof!(Command as envelope::Command,
         CreateService { id, name, spec }
         RollbackService { id }
         RemoveService { id }
-        ClaimTask { id, service, node, cgroup }
+        ClaimTask { id, service, node, cgroup, pod }
         EndTask { id, node, reason }
         SyncTasks { node, live, seen, ca_number }
         RenewOperator { id, not_after, ca_number }
         RemoveOperator { id }
-        JoinNode { id, hostname }
+        JoinNode { id, hostname, machine }
         RemoveNode { id }
         AddMember { member, keys }
         RemoveMember { id, voters }

@@ -71,7 +71,7 @@ record!(Cluster as v1::ClusterRow, "cluster." {
     new_ca_due, uncertified_operators, removed_at, uncertified, removed_managers, last_backup_at
 });
 record!(Node as v1::NodeRow, "node." {
-    id, hostname, labels, availability, joined_at, index, former_certificate, level
+    id, hostname, labels, availability, joined_at, index, former_certificate, level, machine
 });
 record!(RetainedGrants as v1::RetainedGrantsRecord, "service.retained." { tasks, grants });
 record!(Rotation as v1::RotationRow, "rotation." { secret, name, asked, run, credentials, problem });
@@ -81,7 +81,9 @@ record!(Secret as v1::SecretRow, "secret." {
 record!(Service as v1::ServiceRow, "service." {
     id, name, created_at, updated_at, index, spec, previous, retained
 });
-record!(Task as v1::TaskRow, "task." { id, service, node, cgroup, claimed_at, claimed_index, end });
+record!(Task as v1::TaskRow, "task." {
+    id, service, node, cgroup, pod, claimed_at, claimed_index, end
+});
 record!(TaskEnd as v1::task_row::End, "task.end." { at, rejected, missed, reason });
 
 convert!(Vec<AuditHead> as v1::AuditHeads,

@@ -87,8 +87,8 @@ impl State {
             }
             Command::RollbackService { id } => self.rollback_service(moment, *id),
             Command::RemoveService { id } => self.remove_service(*id),
-            Command::ClaimTask { id, service, node, cgroup } => {
-                self.claim_task(moment, *id, *service, *node, cgroup)
+            Command::ClaimTask { id, service, node, cgroup, pod } => {
+                self.claim_task(moment, *id, *service, *node, cgroup, pod.as_ref())
             }
             Command::EndTask { id, node, reason } => self.end_task(at, *id, *node, reason),
             Command::SyncTasks { node, live, seen, ca_number } => {
@@ -99,7 +99,9 @@ impl State {
                 self.renew_operator(*id, *not_after, *ca_number)
             }
             Command::RemoveOperator { id } => self.remove_operator(*id),
-            Command::JoinNode { id, hostname } => self.join_node(moment, *id, hostname),
+            Command::JoinNode { id, hostname, machine } => {
+                self.join_node(moment, *id, hostname, machine)
+            }
             Command::ChangeNode { id, change } => self.change_node(index, *id, change),
             Command::RemoveNode { id } => self.remove_node(*id),
             Command::AddMember { member, keys } => self.add_member(member, keys),

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use keyhole_domain::{
-    AssignedGrant, AssignedTask, Assignment, Labels, NodeId, OnRotate, SecretId, ServiceId,
+    AssignedGrant, AssignedTask, Assignment, Labels, NodeId, OnRotate, Pod, SecretId, ServiceId,
     ValueKey,
 };
 use parking_lot::Mutex;
@@ -77,7 +77,9 @@ impl State {
         else {
             return TaskStanding::Ended;
         };
-        self.refusal(service, node).map_or(TaskStanding::Admitted, TaskStanding::Rejected)
+        let refusal =
+            self.refusal(service, node).or_else(|| pod_refusal(service, node, task.pod.as_ref()));
+        refusal.map_or(TaskStanding::Admitted, TaskStanding::Rejected)
     }
 
     /// How many running tasks of a node would lose their files if the node had these labels.
@@ -106,7 +108,7 @@ impl State {
             .cluster
             .as_ref()
             .is_none_or(|cluster| cluster.unconstrained == UnconstrainedPolicy::Deny);
-        if constraints.is_empty() && deny {
+        if service.spec.is_unconstrained() && deny {
             return Some(format!(
                 "service {} has no constraint, and this cluster asks for one (unconstrained=deny)",
                 service.name
@@ -202,4 +204,23 @@ impl State {
         let users = self.services.users_of(secret).filter(|service| grants(service));
         users.flat_map(|service| self.service_changes(service.id)).collect()
     }
+}
+
+/// Why a task may not have a service, because it is a pod or because it is none.
+fn pod_refusal(service: &Service, node: &Node, pod: Option<&Pod>) -> Option<String> {
+    let Service { name, spec, .. } = service;
+    let Some(pod) = pod else {
+        return (!spec.pods.is_empty())
+            .then(|| format!("service {name} is only for pods of Kubernetes"));
+    };
+    if node.level < 2 {
+        return Some(format!("the keyhole on node {} is too old for pods", node.hostname));
+    }
+    let account = pod.full_account();
+    (!spec.pods.iter().any(|pattern| pattern.admits(pod))).then(|| {
+        format!(
+            "service {name} is not for the pods of the service account {account}; an operator allows them with \
+             'keyhole service update --pods-add {account} {name}'"
+        )
+    })
 }

@@ -136,8 +136,9 @@ impl State {
             Command::UpdateService { id, .. }
             | Command::RollbackService { id }
             | Command::RemoveService { id } => vec![service(id)],
-            Command::ClaimTask { id, service: of, node: on, .. } => {
-                vec![id.to_string(), service(of), node(on)]
+            Command::ClaimTask { id, service: of, node: on, pod, .. } => {
+                let pod = pod.iter().map(|pod| format!("pod {pod}"));
+                [id.to_string(), service(of), node(on)].into_iter().chain(pod).collect()
             }
             Command::EndTask { id, node: on, .. } => vec![id.to_string(), node(on)],
             Command::SyncTasks { node: on, .. } => vec![node(on)],
@@ -151,7 +152,7 @@ impl State {
                 let known = self.operators.get(id);
                 vec![known.map_or(format!("{id}"), |known| format!("{} ({id})", known.name))]
             }
-            Command::JoinNode { id, hostname } => vec![format!("{hostname} ({id})")],
+            Command::JoinNode { id, hostname, .. } => vec![format!("{hostname} ({id})")],
             Command::ChangeNode { id, .. } | Command::RemoveNode { id } => vec![node(id)],
             Command::AddMember { member, .. } => {
                 vec![format!("{} ({})", member.hostname, member.node)]

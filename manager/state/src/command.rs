@@ -165,7 +165,14 @@ pub enum Command {
     /// Removes a service. Its tasks lose their secrets at once.
     RemoveService { id: ServiceId },
     /// A node reports that it runs a task of a service, and asks for the task's secrets.
-    ClaimTask { id: TaskId, service: ServiceId, node: NodeId, cgroup: String },
+    /// `pod` comes from a token that the manager has checked.
+    ClaimTask {
+        id: TaskId,
+        service: ServiceId,
+        node: NodeId,
+        cgroup: String,
+        pod: Option<keyhole_domain::Pod>,
+    },
     /// A node reports that a task has ended.
     EndTask { id: TaskId, node: NodeId, reason: String },
     /// A node sends the list of the tasks that it still runs (`live`). The node's other tasks end.
@@ -185,7 +192,8 @@ pub enum Command {
     /// Removes an operator. Its certificate is refused from then on.
     RemoveOperator { id: NodeId },
     /// Adds a machine that joined as a node.
-    JoinNode { id: NodeId, hostname: String },
+    /// `machine` is its uid in Kubernetes, or empty. Such a node replaces the last one with its host name.
+    JoinNode { id: NodeId, hostname: String, machine: String },
     /// An operator changes the labels or the availability of a node.
     ChangeNode { id: NodeId, change: NodeChange },
     /// Removes a node and its tasks.

@@ -57,6 +57,9 @@ impl State {
             },
             Actor::Joiner { .. } => match command {
                 Command::JoinNode { .. } | Command::AddMember { .. } => Ok(()),
+                // It takes the place of a manager that has lost its disk. Its token lets it become a
+                // manager, and so this gives it no more power.
+                Command::RemoveMember { voters, .. } if voters.is_empty() => Ok(()),
                 _ => refuse("a machine that joins may only ask to join"),
             },
             // A local caller is an administrator of the forwarding manager's machine. Such a caller

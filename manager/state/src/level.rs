@@ -39,12 +39,13 @@ fn needs(command: &Command) -> Option<(u32, String)> {
         }
         Command::CreateService { spec, .. } | Command::UpdateService { spec, .. } => {
             // Without `..`, a new field does not compile until it has a level here.
-            let crate::ServiceRequest { labels: _, grants, constraints } = spec;
+            let crate::ServiceRequest { labels: _, grants, constraints, pods } = spec;
             let told = grants.iter().find(|grant| grant.reads != ReadPattern::Once);
             let told = told.map(|grant| format!("reads={}", grant.reads));
             let list = constraints.iter().find(|constraint| constraint.is_list());
             let list = list.map(|constraint| format!("the constraint '{constraint}'"));
-            told.or(list).map(|what| (2, what)).or_else(|| hidden(grants))
+            let pods = pods.first().map(|pods| format!("--pods {pods}"));
+            told.or(list).or(pods).map(|what| (2, what)).or_else(|| hidden(grants))
         }
         Command::RotateAtSource { step: SourceStep::Ended { warnings, .. }, .. }
             if !warnings.is_empty() =>
@@ -56,6 +57,10 @@ fn needs(command: &Command) -> Option<(u32, String)> {
         }
         Command::CreateOperator(new) if new.role == Role::Rotator => {
             Some((1, "the role rotator".to_owned()))
+        }
+        Command::ClaimTask { pod: Some(_), .. } => Some((2, "the task of a pod".to_owned())),
+        Command::JoinNode { machine, .. } if !machine.is_empty() => {
+            Some((2, "a node in Kubernetes".to_owned()))
         }
         Command::NoteLevel { .. } => Some((1, "the level of a node".to_owned())),
         _ => None,

@@ -40,6 +40,8 @@ pub struct Node {
     pub former_certificate: bool,
     /// The newest cluster level that the node knows, as it has reported. 0 before cluster level 1.
     pub level: u32,
+    /// The machine's uid in Kubernetes. It is empty if the node has joined with a join token.
+    pub machine: String,
 }
 
 impl Node {
@@ -55,6 +57,7 @@ impl State {
         ApplyMoment { at, index }: ApplyMoment,
         id: NodeId,
         hostname: &str,
+        machine: &str,
     ) -> Result<StateDelta, Rejection> {
         if self.nodes.contains_key(&id) {
             return Err(Rejection::IdTaken { kind: "node", id: id.to_string() });
@@ -68,9 +71,19 @@ impl State {
             index,
             former_certificate: false,
             level: 0,
+            machine: machine.to_owned(),
+        };
+        // Kubernetes has one machine with each name, so the previous node never comes back.
+        let is_previous = |other: &&Node| {
+            !machine.is_empty() && !other.machine.is_empty() && other.hostname == hostname
+        };
+        let mut change = match self.nodes.values().find(is_previous).map(|previous| previous.id) {
+            Some(previous) => self.remove_node(previous)?,
+            None => StateDelta::rows([], Outcome::Done),
         };
         self.nodes.insert(id, node);
-        Ok(StateDelta::rows([RowKey::Node(id)], Outcome::Node(id)))
+        change.rows.insert(RowKey::Node(id));
+        Ok(StateDelta { outcome: Outcome::Node(id), ..change })
     }
 
     pub(crate) fn change_node(

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use keyhole_domain::{
     Constraint, FileMode, GrantId, Labels, MAX_CONSTRAINT_BYTES, MAX_CONSTRAINTS, MAX_GRANTS,
-    ReadPattern, SecretId, ServiceId, ServiceName, Target, Timestamp, Version,
+    PodPattern, ReadPattern, SecretId, ServiceId, ServiceName, Target, Timestamp, Version,
 };
 
 use crate::{
@@ -67,6 +67,8 @@ pub struct ServiceSpec {
     /// The conditions for a node. A task gets its secrets only if its node meets all of these
     /// conditions.
     pub constraints: Vec<Constraint>,
+    /// If there are any, only these pods get the secrets. Otherwise no pod does.
+    pub pods: Vec<PodPattern>,
 }
 
 /// A service: a named set of secrets for its tasks.
@@ -108,13 +110,25 @@ pub struct ServiceRequest {
     pub grants: Vec<GrantRequest>,
     /// As in [`ServiceSpec`].
     pub constraints: Vec<Constraint>,
+    /// As in [`ServiceSpec`].
+    pub pods: Vec<PodPattern>,
 }
 
 impl ServiceSpec {
+    /// Whether any node may run the service.
+    pub fn is_unconstrained(&self) -> bool {
+        self.constraints.is_empty() && self.pods.is_empty()
+    }
+
     /// A request that changes nothing.
     pub fn request(&self) -> ServiceRequest {
-        let Self { labels, grants, constraints } = self.clone();
-        ServiceRequest { labels, grants: grants.iter().map(Grant::request).collect(), constraints }
+        let Self { labels, grants, constraints, pods } = self.clone();
+        ServiceRequest {
+            labels,
+            grants: grants.iter().map(Grant::request).collect(),
+            constraints,
+            pods,
+        }
     }
 }
 
@@ -173,10 +187,10 @@ impl State {
         request: &ServiceRequest,
         before: &[Grant],
     ) -> Result<ServiceSpec, Rejection> {
-        let ServiceRequest { labels, grants, constraints } = request.clone();
-        Self::check_constraints(&constraints)?;
+        let ServiceRequest { labels, grants, constraints, pods } = request.clone();
+        Self::check_constraints(&constraints, &pods)?;
         let grants = self.number_grants(&grants, before)?;
-        Ok(ServiceSpec { labels, grants, constraints })
+        Ok(ServiceSpec { labels, grants, constraints, pods })
     }
 
     pub(crate) fn rollback_service(
@@ -263,9 +277,11 @@ impl State {
         Ok(grants)
     }
 
-    fn check_constraints(constraints: &[Constraint]) -> Result<(), Rejection> {
-        let count = constraints.len();
-        let bytes = constraints.iter().map(|constraint| constraint.to_string().len()).sum();
+    fn check_constraints(constraints: &[Constraint], pods: &[PodPattern]) -> Result<(), Rejection> {
+        let count = constraints.len() + pods.len();
+        let texts =
+            constraints.iter().map(ToString::to_string).chain(pods.iter().map(ToString::to_string));
+        let bytes = texts.map(|text| text.len()).sum();
         if count > MAX_CONSTRAINTS || bytes > MAX_CONSTRAINT_BYTES {
             Err(Rejection::TooManyConstraints { count, bytes })
         } else {

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use keyhole_domain::{NodeId, Revision, ServiceId, TaskId, Timestamp};
+use keyhole_domain::{NodeId, Pod, Revision, ServiceId, TaskId, Timestamp};
 
 use crate::{
     Availability, Node, Outcome, Rejection, RowKey, Service, State, TaskStanding,
@@ -42,6 +42,8 @@ pub struct Task {
     pub node: NodeId,
     /// The path of the task's cgroup, as the node reported it. The path is only displayed.
     pub cgroup: String,
+    /// The pod that the task is, if it is one.
+    pub pod: Option<Pod>,
     /// When the node first claimed the task.
     pub claimed_at: Timestamp,
     /// The log index of the node's last claim of this task.
@@ -58,6 +60,7 @@ impl State {
         service: ServiceId,
         node: NodeId,
         cgroup: &str,
+        pod: Option<&Pod>,
     ) -> Result<StateDelta, Rejection> {
         self.service(service)?;
         let Some(claimant) = self.nodes.get(&node) else {
@@ -71,7 +74,8 @@ impl State {
             // A node may repeat a claim for two reasons. The answer to the first claim was lost. Or
             // the task ended only because it was missing in the node's list.
             let lives = known.end.as_ref().is_none_or(|end| end.missed && !is_full);
-            if known.node != node || known.service != service || !lives {
+            if known.node != node || known.service != service || known.pod.as_ref() != pod || !lives
+            {
                 return Err(Rejection::IdTaken { kind: "task", id: id.to_string() });
             }
             known.end = None;
@@ -86,6 +90,7 @@ impl State {
             service,
             node,
             cgroup: cgroup.to_owned(),
+            pod: pod.cloned(),
             claimed_at: at,
             claimed_index: index,
             end: None,

@@ -113,20 +113,19 @@ fn command() -> impl Strategy<Value = Command> {
         3 => (0..3u8, grants(), constraints()).prop_map(move |(n, grants, constraints)| {
             Command::CreateService {
                 id: service(n), name: name(n).parse().unwrap(),
-                spec: ServiceRequest { labels: Labels::default(), grants, constraints },
+                spec: ServiceRequest { labels: Labels::default(), grants, constraints, pods: Vec::new() },
             }
         }),
         3 => (0..3u8, 1..60u64, grants(), constraints()).prop_map(|(n, expected, grants, constraints)| {
             Command::UpdateService {
                 id: service(n), expected, running: RunningTasks::default(),
-                spec: ServiceRequest { labels: Labels::default(), grants, constraints },
+                spec: ServiceRequest { labels: Labels::default(), grants, constraints, pods: Vec::new() },
             }
         }),
         1 => (0..3u8).prop_map(|n| Command::RollbackService { id: service(n) }),
         1 => (0..3u8).prop_map(|n| Command::RemoveService { id: service(n) }),
         4 => (0..8u8, 0..3u8, 0..NODES).prop_map(|(n, of, on)| Command::ClaimTask {
-            id: task(n), service: service(of), node: node(on), cgroup: "/x".into(),
-        }),
+            id: task(n), service: service(of), node: node(on), cgroup: "/x".into(), pod: None }),
         1 => (0..8u8, 0..NODES).prop_map(|(n, on)| Command::EndTask {
             id: task(n), node: node(on), reason: "end".into(),
         }),
@@ -134,7 +133,7 @@ fn command() -> impl Strategy<Value = Command> {
             node: node(on), live: live.into_iter().map(task).collect(), ca_number: 0,
             seen: Some(Revision { incarnation: 1, index }),
         }),
-        3 => (0..NODES).prop_map(|n| Command::JoinNode { id: node(n), hostname: format!("h{n}") }),
+        3 => (0..NODES).prop_map(|n| Command::JoinNode { id: node(n), hostname: format!("h{n}"), machine: String::new() }),
         2 => (0..NODES, 0..NODES, 0..3u8).prop_map(|(n, z, a)| Command::ChangeNode {
             id: node(n),
             change: NodeChange {

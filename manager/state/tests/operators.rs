@@ -51,6 +51,7 @@ fn serve(n: u8, name: &str, grants: &[u8]) -> Command {
             labels: Labels::default(),
             grants: grants.iter().map(|n| grant(*n)).collect(),
             constraints: vec![],
+            pods: Vec::new(),
         },
     }
 }
@@ -149,6 +150,7 @@ impl Cluster {
                 labels: Labels::default(),
                 grants: grants.iter().map(|n| grant(*n)).collect(),
                 constraints: on.iter().map(|text| text.parse().unwrap()).collect(),
+                pods: Vec::new(),
             },
         }
     }
@@ -257,7 +259,7 @@ fn what_no_operator_does_is_refused_to_the_highest() {
     for command in [
         Command::NoteAuditHead { member: 1, seq: 1, hash: [0; 32] },
         Command::ChangeCluster(address),
-        Command::JoinNode { id: operator(98), hostname: "x".into() },
+        Command::JoinNode { id: operator(98), hostname: "x".into(), machine: String::new() },
         Command::Reseal { items: vec![] },
         Command::SyncTasks { node: operator(98), live: vec![], seen: None, ca_number: 0 },
     ] {

@@ -68,6 +68,7 @@ fn service(n: usize, nodes: usize) -> [Row; 2] {
         claimed_at: Timestamp(1),
         claimed_index: 1,
         end: None,
+        pod: None,
     };
     [Row::Service(service), Row::Task(task)]
 }
@@ -82,6 +83,7 @@ fn node(n: usize) -> Row {
         index: 1,
         former_certificate: false,
         level: 0,
+        machine: String::new(),
     })
 }
 

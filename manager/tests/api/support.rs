@@ -291,6 +291,7 @@ pub(crate) async fn service(
         labels: Default::default(),
         grants: secrets.iter().map(|secret| grant(secret)).collect(),
         constraints: constraints.iter().map(|text| text.to_string()).collect(),
+        pods: Vec::new(),
     };
     operator.create_service(request).await.unwrap().into_inner()
 }
@@ -343,6 +344,7 @@ impl TestNode {
             id: task(n),
             service: service.to_owned(),
             cgroup: format!("/sys/fs/cgroup/test/{n}"),
+            pod_token: String::new(),
         };
         let reply = self.dispatch(manager).await.claim_task(request).await?;
         Ok(reply.into_inner())

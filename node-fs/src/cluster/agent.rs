@@ -92,10 +92,35 @@ pub struct AgentStatus {
     pub trouble: Option<Arc<str>>,
     /// When the last stream ended. `None` while a stream is open, and before the first one.
     pub ended: Option<Instant>,
+    /// Why the manager could not decide on the last claim. `None` if it could.
+    pub undecided: Option<String>,
+    /// Whether a manager has said that this node was removed.
+    pub is_removed: bool,
+}
+
+/// The token with which a manager checks a pod. It is only in the memory of this worker.
+#[derive(Clone)]
+pub struct PodToken(zeroize::Zeroizing<String>);
+
+impl PodToken {
+    /// Takes a token as the kubelet gives it.
+    pub fn new(token: &str) -> Self {
+        Self(token.to_owned().into())
+    }
+}
+
+impl std::fmt::Debug for PodToken {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("PodToken")
+    }
 }
 
 #[derive(Debug)]
 enum Request {
+    Token {
+        task: TaskId,
+        token: PodToken,
+    },
     /// Without `reply`, nobody waits for the answer. If a manager refuses the task, it ends.
     Claim {
         task: Task,
@@ -125,6 +150,12 @@ impl AgentHandle {
         let (reply, answer) = oneshot::channel();
         self.requests.send(Request::Claim { task, reply: Some(reply) }).map_err(|_| UpdaterGone)?;
         answer.await.map_err(|_| UpdaterGone)?
+    }
+
+    /// Gives the agent the newest token of a pod. The claim of a pod waits until it has one.
+    pub fn set_token(&self, task: TaskId, token: PodToken) {
+        // Sending fails only while this worker ends. The kubelet gives the next worker a token, too.
+        let _ending = self.requests.send(Request::Token { task, token });
     }
 
     /// Claims a task that has its files already, as soon as a manager is in reach. If the managers
@@ -278,6 +309,7 @@ impl Agent {
             self.say(&error);
             self.suspected |= matches!(error, AgentError::Copy { .. });
             if error.is_removal() {
+                self.status.send_modify(|status| status.is_removed = true);
                 // A removed node must not show secrets any longer.
                 self.updater.removed("this node was removed from the cluster".to_owned());
             }
@@ -316,6 +348,12 @@ impl Agent {
             tracing::warn!(reason = %text, "cannot receive assignments from a manager");
         }
         let ended = before.manager.map_or(before.ended, |_| Some(Instant::now()));
-        self.status.send_replace(AgentStatus { manager: None, trouble: Some(text), ended });
+        self.status.send_replace(AgentStatus {
+            manager: None,
+            trouble: Some(text),
+            ended,
+            undecided: None,
+            is_removed: before.is_removed,
+        });
     }
 }

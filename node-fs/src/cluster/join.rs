@@ -35,6 +35,8 @@ pub enum JoinError {
     NotJoined { identity: PathBuf },
     #[error("cannot read the token file {}: {source}", .path.display())]
     TokenFile { path: PathBuf, source: std::io::Error },
+    #[error("cannot use the root CA in {}: {why}", .path.display())]
+    RootFile { path: PathBuf, why: String },
     #[error("{}: {source}", .path.display())]
     Token { path: PathBuf, source: TokenError },
     #[error(
@@ -143,10 +145,36 @@ impl Membership {
     ) -> Result<Self, JoinError> {
         let token = read_token(token_file)?;
         let root = pinned_root(addr, &token).await?;
+        Self::join_with(addr, &token.reveal(), root, hostname, store).await
+    }
+
+    /// As [`Self::join`], with the token of a service account, and with the root CA in `root_file`.
+    pub async fn join_as_pod(
+        addr: &str,
+        token_file: &Path,
+        root_file: &Path,
+        hostname: &str,
+        store: &IdentityStore,
+    ) -> Result<Self, JoinError> {
+        let unusable = |why: String| JoinError::RootFile { path: root_file.to_owned(), why };
+        let root = std::fs::read(root_file).map_err(|error| unusable(error.to_string()))?;
+        let roots =
+            keyhole_wire::pem::certificates(&root).map_err(|error| unusable(error.to_string()))?;
+        let root = roots.into_iter().next().unwrap_or_default();
+        Self::join_with(addr, read_text(token_file)?.trim(), root, hostname, store).await
+    }
+
+    async fn join_with(
+        addr: &str,
+        token: &str,
+        root: Vec<u8>,
+        hostname: &str,
+        store: &IdentityStore,
+    ) -> Result<Self, JoinError> {
         let (channel, _) = connect(addr, &LiveTls::new(None, vec![root.clone()])?).await?;
         let (key, csr) = key_and_csr()?;
         let request = v1::JoinRequest {
-            token: token.reveal().to_string(),
+            token: token.to_owned(),
             csr: csr.into(),
             hostname: hostname.to_owned(),
             ..v1::JoinRequest::default()
@@ -203,10 +231,13 @@ impl IssuedCertificate {
     }
 }
 
+fn read_text(path: &Path) -> Result<Zeroizing<String>, JoinError> {
+    let text = std::fs::read_to_string(path).map(Zeroizing::new);
+    text.map_err(|source| JoinError::TokenFile { path: path.to_owned(), source })
+}
+
 fn read_token(path: &Path) -> Result<JoinToken, JoinError> {
-    let text = std::fs::read_to_string(path)
-        .map_err(|source| JoinError::TokenFile { path: path.to_owned(), source })?;
-    JoinToken::parse(&Zeroizing::new(text))
+    JoinToken::parse(&read_text(path)?)
         .map_err(|source| JoinError::Token { path: path.to_owned(), source })
 }
 

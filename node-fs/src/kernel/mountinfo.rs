@@ -17,6 +17,8 @@ pub struct MountEntry {
     pub id: u64,
     /// The id of the mount on which this mount is attached.
     pub parent: u64,
+    /// The major device number.
+    pub major: u32,
     /// The minor device number. For FUSE, it is the number of the connection.
     pub minor: u32,
     /// The part of the filesystem that is mounted.
@@ -32,6 +34,13 @@ pub struct MountEntry {
     pub fs_type: String,
     /// The source that was given when the filesystem was mounted.
     pub source: OsString,
+}
+
+impl MountEntry {
+    /// Whether the mount has an option, such as `ro`.
+    pub fn has_option(&self, name: &str) -> bool {
+        self.options.split(',').any(|option| option == name)
+    }
 }
 
 /// All mounts of this process's mount namespace.
@@ -108,6 +117,7 @@ fn parse_line(line: &[u8]) -> Option<MountEntry> {
     Some(MountEntry {
         id: text(0)?.parse().ok()?,
         parent: text(1)?.parse().ok()?,
+        major: text(2)?.split_once(':')?.0.parse().ok()?,
         minor: text(2)?.split_once(':')?.1.parse().ok()?,
         root: PathBuf::from(unescape(fields.get(3)?)),
         mount_point: PathBuf::from(unescape(fields.get(4)?)),

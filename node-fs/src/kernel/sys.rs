@@ -46,6 +46,8 @@ pub struct ThreadInfo {
     pub tid: u32,
     /// The id of the thread's process.
     pub pid: u32,
+    /// The user id with which it accesses files.
+    pub uid: u32,
     /// The id of the thread's cgroup2 directory; `None` if the kernel did not say.
     pub cgroup: Option<u64>,
 }
@@ -55,7 +57,8 @@ pub struct ThreadInfo {
 pub fn pidfd_info(pidfd: impl AsFd) -> io::Result<ThreadInfo> {
     let info = get_info(pidfd, PIDFD_INFO_PID | PIDFD_INFO_CGROUP)?;
     let cgroup = (info.mask & PIDFD_INFO_CGROUP != 0).then_some(info.cgroup_id);
-    Ok(ThreadInfo { tid: info.pid, pid: info.tgid, cgroup })
+    // The kernel always tells the ids: real, effective, saved, and for files, each of user and group.
+    Ok(ThreadInfo { tid: info.pid, pid: info.tgid, uid: info.credentials[6], cgroup })
 }
 
 /// How the process of a pidfd has ended, as from wait(2). Linux 6.15 and newer tell this once the parent
@@ -71,6 +74,26 @@ fn get_info(pidfd: impl AsFd, mask: u64) -> io::Result<PidfdInfo> {
     let result =
         unsafe { libc::ioctl(pidfd.as_fd().as_raw_fd(), PIDFD_GET_INFO as _, &raw mut info) };
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(info) }
+}
+
+/// Maps the ids of a mount that is not attached yet, as this user namespace does (mount_setattr(2)).
+pub fn map_ids(tree: impl AsFd, user_namespace: impl AsFd) -> io::Result<()> {
+    const MOUNT_ATTR_IDMAP: u64 = 0x0010_0000;
+    let attributes =
+        [MOUNT_ATTR_IDMAP, 0, 0, user_namespace.as_fd().as_raw_fd().unsigned_abs().into()];
+    let tree = tree.as_fd().as_raw_fd();
+    // SAFETY: the path is a C string, and `attributes` has the layout and the given size of struct mount_attr.
+    let result = unsafe {
+        libc::syscall(
+            libc::SYS_mount_setattr,
+            tree,
+            c"".as_ptr(),
+            libc::AT_EMPTY_PATH,
+            attributes.as_ptr(),
+            size_of_val(&attributes),
+        )
+    };
+    if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 
 /// `FUSE_DEV_IOC_CLONE` (linux/fuse.h, since Linux 4.2).

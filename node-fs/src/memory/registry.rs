@@ -12,9 +12,9 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use keyhole_domain::{ServiceId, TaskId, Timestamp};
-use keyhole_view::SharedMap;
+use keyhole_domain::{Pod, ServiceId, TaskId, Timestamp};
 use keyhole_view::cgroup::CgroupId;
+use keyhole_view::{SharedMap, VolumeTasks};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
@@ -75,6 +75,8 @@ pub enum TaskKind {
     /// They have the task's own directory, which a container engine takes from this mount point. Never
     /// look up this path in a worker.
     Volume(PathBuf),
+    /// They have such a volume, and are in the cgroup of this pod.
+    Pod(PathBuf, Pod),
 }
 
 /// The cgroup of a task.
@@ -89,19 +91,22 @@ pub struct RegisteredCgroup {
 }
 
 impl TaskKind {
-    /// The kind from the three fields that stored tasks have.
-    pub fn from_stored(cgroup: u64, path: PathBuf, own: bool) -> Self {
-        match cgroup {
-            NO_CGROUP => Self::Volume(path),
-            id => Self::Cgroup(RegisteredCgroup { id: CgroupId(id), path, own }),
+    /// The kind from the fields that stored tasks have.
+    pub fn from_stored(cgroup: u64, path: PathBuf, own: bool, pod: Option<Pod>) -> Self {
+        match (cgroup, pod) {
+            (NO_CGROUP, Some(pod)) => Self::Pod(path, pod),
+            (NO_CGROUP, None) => Self::Volume(path),
+            (id, _) => Self::Cgroup(RegisteredCgroup { id: CgroupId(id), path, own }),
         }
     }
 
-    /// The opposite of [`Self::from_stored`].
+    /// The opposite of [`Self::from_stored`], without the pod.
     pub fn to_stored(&self) -> (u64, &Path, bool) {
         match self {
             Self::Cgroup(cgroup) => (cgroup.id.0, &cgroup.path, cgroup.own),
-            Self::Volume(mount_point) => (NO_CGROUP, mount_point, false),
+            Self::Volume(mount_point) | Self::Pod(mount_point, _) => {
+                (NO_CGROUP, mount_point, false)
+            }
         }
     }
 }
@@ -111,7 +116,7 @@ impl Task {
     pub fn cgroup(&self) -> Option<&RegisteredCgroup> {
         match &self.kind {
             TaskKind::Cgroup(cgroup) => Some(cgroup),
-            TaskKind::Volume(_) => None,
+            TaskKind::Volume(_) | TaskKind::Pod(..) => None,
         }
     }
 
@@ -119,7 +124,15 @@ impl Task {
     pub fn volume(&self) -> Option<&Path> {
         match &self.kind {
             TaskKind::Cgroup(_) => None,
-            TaskKind::Volume(mount_point) => Some(mount_point),
+            TaskKind::Volume(mount_point) | TaskKind::Pod(mount_point, _) => Some(mount_point),
+        }
+    }
+
+    /// The pod that the task is, if it is one.
+    pub fn pod(&self) -> Option<&Pod> {
+        match &self.kind {
+            TaskKind::Cgroup(_) | TaskKind::Volume(_) => None,
+            TaskKind::Pod(_, pod) => Some(pod),
         }
     }
 
@@ -174,6 +187,9 @@ struct StoredTask {
     path: PathBuf,
     own: bool,
     since: u64,
+    /// It is in the digest. So a version that knows no pods drops the task, and does not take it for a volume.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pod: Option<Pod>,
 }
 
 /// Live tasks by their ids.
@@ -187,7 +203,7 @@ pub struct TaskRegistry {
     tasks: LiveTasks,
     ids: BTreeSet<TaskId>,
     by_cgroup: SharedMap<CgroupId, TaskId>,
-    volumes: BTreeSet<TaskId>,
+    volumes: VolumeTasks,
     /// The tasks whose files are not as they should be.
     unstored: BTreeSet<TaskId>,
 }
@@ -219,7 +235,7 @@ impl TaskRegistry {
             tasks: LiveTasks::default(),
             ids: BTreeSet::new(),
             by_cgroup: SharedMap::default(),
-            volumes: BTreeSet::new(),
+            volumes: VolumeTasks::new(),
             unstored: BTreeSet::new(),
         }
     }
@@ -269,7 +285,7 @@ impl TaskRegistry {
                 id,
                 service: stored.service,
                 service_id: service_id.as_ref().and_then(|id| id.parse().ok()),
-                kind: TaskKind::from_stored(stored.cgroup, stored.path, stored.own),
+                kind: TaskKind::from_stored(stored.cgroup, stored.path, stored.own, stored.pod),
                 since: Timestamp(stored.since),
             };
             if lives(root, &task) {
@@ -297,7 +313,10 @@ impl TaskRegistry {
         self.ids.insert(task.id);
         match &task.kind {
             TaskKind::Cgroup(cgroup) => self.by_cgroup.insert(cgroup.id, task.id),
-            TaskKind::Volume(_) => drop(self.volumes.insert(task.id)),
+            TaskKind::Volume(_) => drop(self.volumes.insert(task.id, None)),
+            TaskKind::Pod(_, pod) => {
+                drop(self.volumes.insert(task.id, Some(pod.uid.as_str().into())))
+            }
         }
         self.tasks.insert(task.id, Arc::new(task));
     }
@@ -350,7 +369,7 @@ impl TaskRegistry {
         let is_stored = !self.unstored.remove(&id) || self.file(id).exists();
         match &task.kind {
             TaskKind::Cgroup(cgroup) => drop(self.by_cgroup.remove(&cgroup.id)),
-            TaskKind::Volume(_) => drop(self.volumes.remove(&id)),
+            TaskKind::Volume(_) | TaskKind::Pod(..) => drop(self.volumes.remove(&id)),
         }
         if is_stored && let Err(error) = remove(&self.file(id)) {
             tracing::error!(%error, "the file of an ended task stays");
@@ -384,7 +403,7 @@ impl TaskRegistry {
     }
 
     /// The tasks that are volumes.
-    pub fn volumes(&self) -> &BTreeSet<TaskId> {
+    pub fn volumes(&self) -> &VolumeTasks {
         &self.volumes
     }
 
@@ -467,6 +486,10 @@ pub fn renumber(folder: &Path) -> Result<(), RegistryError> {
             tasks.into_iter().map(move |task| (boot.clone(), task))
         }) {
             let (boot, mut task) = task;
+            // The kubelet asks again for its volume, which has the old id.
+            if task.pod.is_some() {
+                continue;
+            }
             let mut entropy = [0; 16];
             getrandom::fill(&mut entropy)
                 .map_err(|error| failed("renumber", &path)(error.into()))?;
@@ -515,6 +538,7 @@ impl From<&Task> for StoredTask {
             path: path.to_owned(),
             own,
             since: task.since.0,
+            pod: task.pod().cloned(),
         }
     }
 }

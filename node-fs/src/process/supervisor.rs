@@ -35,8 +35,8 @@ use crate::process::inheritance::{self, NamedFds, OutgoingManifest};
 use crate::process::report::{self, Report};
 use connection::FuseConnection;
 use inherited_fds::InheritedFds;
-use pace::RestartPace;
-use succession::{ReceivedFds, StartCommand};
+pub(super) use pace::RestartPace;
+use succession::{KEEPER, ReceivedFds, StartCommand};
 use systemd::StoredFdNames;
 use worker::Worker;
 
@@ -47,6 +47,9 @@ pub const EXIT_HOPELESS: u8 = 78;
 /// The exit code of a worker whose FUSE connection was aborted. The supervisor then makes a new
 /// mount.
 pub const EXIT_CONNECTION_LOST: u8 = 79;
+
+/// The keeper's signal to end, but to leave the mount and the sockets to the next supervisor.
+pub(super) const LEAVE: Signal = Signal::USR1;
 
 /// How long systemd may wait for the node when it starts other units. If the node takes longer, it waits
 /// for a manager, and so do the units that need secrets. The others must start.
@@ -111,11 +114,16 @@ pub struct SupervisorConfig {
 /// the path of this one. Must be called on the main thread of a process that has no other threads.
 pub fn run(config: SupervisorConfig) -> Result<(), SupervisorError> {
     // Block the signals first. Otherwise, a signal could end this process and leave a mount behind.
-    let signals = sys::signal_fd(&[libc::SIGTERM, libc::SIGINT, libc::SIGHUP])
+    let signals = sys::signal_fd(&[libc::SIGTERM, libc::SIGINT, libc::SIGHUP, LEAVE.as_raw()])
         .map_err(failed("block signals"))?;
     harden()?;
     let started = Instant::now();
     let mut inherited = ReceivedFds::receive();
+    let keeper = inherited.take(KEEPER);
+    if keeper.is_some() {
+        let ends_with_it = rustix::process::set_parent_process_death_signal(Some(Signal::KILL));
+        ends_with_it.map_err(|error| failed("follow the keeper")(error.into()))?;
+    }
     let kept = StoredFdNames::new(inherited.names());
     let start = StartCommand::of_this_process().map_err(failed("find the working directory"))?;
     let mount_point = mount::resolve(&config.mount_point)?;
@@ -148,6 +156,8 @@ pub fn run(config: SupervisorConfig) -> Result<(), SupervisorError> {
         restart_at: None,
         served: false,
         kept,
+        keeper,
+        leaves: false,
         starting: Some(started),
     };
     let result = supervisor.serve();
@@ -176,6 +186,10 @@ struct Supervisor {
     /// Whether any worker has ever served.
     served: bool,
     kept: StoredFdNames,
+    /// The connection to the [keeper](super::keeper), if there is one.
+    keeper: Option<OwnedFd>,
+    /// Whether the keeper has asked to leave the mount.
+    leaves: bool,
     /// When this process started. `None` after systemd has heard that it did.
     starting: Option<Instant>,
 }
@@ -191,6 +205,7 @@ impl Supervisor {
                 sys::read_signal(&self.signals).map_err(failed("read signals"))?
             {
                 if signal != libc::SIGHUP {
+                    self.leaves = signal == LEAVE.as_raw() && self.keeper.is_some();
                     tracing::info!(signal, "ending");
                     return Ok(());
                 }
@@ -269,6 +284,12 @@ impl Supervisor {
             let mut kept = std::mem::take(&mut self.kept);
             kept.replace(&self.named_fds());
             self.kept = kept;
+            if let Some(keeper) = &self.keeper {
+                let mut fds = self.named_fds();
+                fds.retain(|(name, _)| name != KEEPER);
+                super::keeper::send(keeper, &fds)
+                    .map_err(failed("give the mount to the keeper"))?;
+            }
         }
         if !self.served {
             if !self.config.own_namespaces {
@@ -291,6 +312,7 @@ impl Supervisor {
     /// another version. So if the content behind a descriptor changes its meaning, change the name too.
     fn named_fds(&self) -> NamedFds<'_> {
         let mut all = self.inherited_fds.named();
+        all.extend(self.keeper.iter().map(|fd| (KEEPER.to_owned(), fd.as_fd())));
         if let Some(connection) = self.connection.named_fds() {
             all.extend(connection);
             all.push((connection::LOCK.to_owned(), self.mount_point.as_fd()));
@@ -382,11 +404,13 @@ impl Supervisor {
     /// If systemd will start this service again at once, it keeps the descriptors for the next
     /// process. So the mount and the sockets stay.
     fn shut_down(mut self, result: Result<(), SupervisorError>) -> Result<(), SupervisorError> {
-        if result.is_ok() && self.served && systemd::restarts() {
-            tracing::info!("systemd starts the node again: the mount stays");
+        // Even after a failure, the keeper of the previous pod may continue with what it has handed over.
+        let is_kept = self.leaves || (self.keeper.is_some() && result.is_err());
+        if is_kept || (result.is_ok() && self.served && systemd::restarts()) {
+            tracing::info!("the next node continues: the mount stays");
             self.end_worker(Signal::TERM);
             self.inherited_fds.leave();
-            return Ok(());
+            return result;
         }
         // Detach the mount first. From then on, no new caller can enter the mount. The worker still
         // answers the callers that are already inside.

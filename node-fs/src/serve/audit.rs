@@ -90,6 +90,8 @@ pub struct OpenAttempt {
     pub process: Option<Arc<Process>>,
     /// The cgroup of the task, or of the container that has the task's volume.
     pub cgroup: PathBuf,
+    /// `NAMESPACE/NAME`, if the task is a pod.
+    pub pod: Option<String>,
     /// Why the open was refused. `None` if the open was allowed.
     pub refused: Option<String>,
 }
@@ -113,6 +115,8 @@ struct AuditLine<'a> {
     program: Option<&'a str>,
     #[serde(skip_serializing_if = "Option::is_none")]
     workload: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pod: Option<&'a str>,
     outcome: &'static str,
     #[serde(skip_serializing_if = "Option::is_none")]
     reason: Option<&'a str>,
@@ -396,6 +400,7 @@ fn line(open: &OpenAttempt) -> String {
         parent: process.and_then(|it| it.ancestors.first()).map(|parent| parent.pid),
         program: process.map(|it| it.program.as_str()),
         workload: workload.as_deref(),
+        pod: open.pod.as_deref(),
         outcome: if open.refused.is_none() { "allowed" } else { "refused" },
         reason: open.refused.as_deref(),
     })

@@ -178,6 +178,19 @@ impl CallerResolver {
         Some(process)
     }
 
+    /// The user id with which the thread `tid` accesses files. The thread has to wait for our answer.
+    pub fn uid_of(&self, tid: u32) -> Option<u32> {
+        let by_pidfd = || sys::pidfd_info(self.open.lock().threads.get(&tid)?).ok();
+        if self.source == IdentitySource::Auto
+            && let Some(info) = by_pidfd()
+        {
+            return Some(info.uid);
+        }
+        let status = processes::read_text(tid, "status").ok()?;
+        let ids = status.lines().find_map(|line| line.strip_prefix("Uid:"))?;
+        ids.split_ascii_whitespace().nth(3)?.parse().ok()
+    }
+
     /// Finds the cgroup of a thread through `/proc`, which gives only the path of the cgroup.
     ///
     /// A path can lead to another cgroup later, but not while the first one exists. So first open the

@@ -1,6 +1,7 @@
 //! Decides whether a process may open the files of a volume, and which container it is in.
 //!
-//! The rule is [`mounted_for`]: the volume has to be mounted at a path of the container's own.
+//! The rule is [`mounted_for`]: the volume has to be mounted at a path of the container's own. For the
+//! volume of a pod, the container also has to be in this pod.
 //! Invariant: a yes is remembered only for this volume, this mount namespace and this cgroup together.
 
 use std::collections::HashMap;
@@ -10,7 +11,7 @@ use std::sync::Arc;
 
 use keyhole_domain::TaskId;
 use keyhole_view::cgroup::CgroupId;
-use keyhole_view::{CallersMount, mounted_for};
+use keyhole_view::{CallersMount, mounted_for, pod_of_cgroup};
 use parking_lot::Mutex;
 
 use crate::kernel::cgroups::CgroupRoot;
@@ -49,10 +50,15 @@ impl VolumeUsers {
         &self.callers
     }
 
-    /// Whether a thread may open files of this volume. If so, returns the path of the container's
-    /// cgroup, which has the container's id. The thread has to wait for the answer, as for
+    /// Whether a thread may open files of this volume, which may be that of the pod with the uid `pod`. If so,
+    /// returns the path of the container's cgroup, which has the container's id. The thread has to wait for the answer, as for
     /// [`CallerResolver::task_of`], and the errors are the same.
-    pub fn admit(&self, thread: u32, volume: TaskId) -> io::Result<Option<Arc<str>>> {
+    pub fn admit(
+        &self,
+        thread: u32,
+        volume: TaskId,
+        pod: Option<&str>,
+    ) -> io::Result<Option<Arc<str>>> {
         let Some(cgroup) = self.callers.cgroup_of(thread)? else { return Ok(None) };
         let Some(namespace) =
             mountinfo::number_of(thread).filter(|other| Some(*other) != self.namespace)
@@ -72,6 +78,9 @@ impl VolumeUsers {
         let path = path.as_deref().and_then(|path| path.strip_prefix(self.cgroups.path()).ok());
         let Some(path) = path else { return Ok(None) };
         let container: Arc<str> = Path::new("/").join(path).to_string_lossy().into();
+        if pod.is_some_and(|pod| pod_of_cgroup(&container).as_deref() != Some(pod)) {
+            return Ok(None);
+        }
         let mut seen = self.seen.lock();
         if seen.admitted.len() >= KEPT {
             seen.admitted.clear();

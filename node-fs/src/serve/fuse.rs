@@ -111,6 +111,14 @@ impl SecretsFilesystem {
         self.containers.callers().task_of(request.pid()).map_err(internal("identify a caller"))
     }
 
+    /// On a filesystem whose ids can be mapped, the kernel tells no user with a request.
+    fn uid_of(&self, request: &Request) -> u32 {
+        match request.uid() {
+            u32::MAX => self.containers.callers().uid_of(request.pid()).unwrap_or(u32::MAX),
+            uid => uid,
+        }
+    }
+
     /// The task whose files this caller may read, at this inode. If the caller is in a container that
     /// has a volume, also returns the container's cgroup.
     fn reader(
@@ -118,10 +126,11 @@ impl SecretsFilesystem {
         request: &Request,
         ino: Ino,
     ) -> Result<(Option<TaskId>, Option<Arc<str>>), Errno> {
-        let Some(volume) = self.published_view.view().volume_of(ino) else {
+        let view = self.published_view.view();
+        let Some(volume) = view.volume_of(ino) else {
             return Ok((self.caller(request)?, None));
         };
-        let container = self.containers.admit(request.pid(), volume);
+        let container = self.containers.admit(request.pid(), volume, view.pod_of(volume));
         let container = container.map_err(internal("identify a container"))?;
         Ok((container.is_some().then_some(volume), container))
     }
@@ -197,7 +206,7 @@ impl SecretsFilesystem {
             let view = self.published_view.view();
             let note = |file, refused| {
                 let tid = request.pid();
-                let uid = request.uid();
+                let uid = self.uid_of(request);
                 let container = container.as_deref();
                 (self.on_open)(OpenedFile { file, tid, uid, refused, container });
             };
@@ -266,8 +275,12 @@ impl Filesystem for SecretsFilesystem {
     fn init(&mut self, _: &Request, config: &mut KernelConfig) -> io::Result<()> {
         // Without FUSE_PARALLEL_DIROPS, one blocked LOOKUP would block all other lookups in the
         // root directory. FUSE_NO_EXPORT_SUPPORT prevents access to inodes by file handle (S41).
-        // Both features are optional, because older kernels lack them.
-        for wanted in [InitFlags::FUSE_PARALLEL_DIROPS, InitFlags::FUSE_NO_EXPORT_SUPPORT] {
+        // FUSE_ALLOW_IDMAP is for containers in user namespaces. All are optional, because older kernels lack them.
+        for wanted in [
+            InitFlags::FUSE_PARALLEL_DIROPS,
+            InitFlags::FUSE_NO_EXPORT_SUPPORT,
+            InitFlags::FUSE_ALLOW_IDMAP,
+        ] {
             if config.add_capabilities(wanted).is_err() {
                 tracing::info!(?wanted, "this kernel does not support a FUSE feature");
             }

@@ -10,7 +10,7 @@ use std::path::Path;
 
 use keyhole_domain::TaskId;
 use keyhole_view::readers::{Lineage, ProcessCensus, ProcessId};
-use keyhole_view::{CallersMount, mounted_for};
+use keyhole_view::{CallersMount, mounted_for, pod_of_cgroup};
 
 use crate::kernel::cgroups::processes_below;
 use crate::kernel::mountinfo;
@@ -35,8 +35,17 @@ pub struct TaskMembers {
 /// Finds the members of several tasks. It searches the whole machine once, for all volumes together.
 #[derive(Debug, Default)]
 pub struct MemberSearch {
-    /// The members of each volume that has any, and those of all other volumes.
-    volumes: Option<(BTreeMap<TaskId, TaskMembers>, TaskMembers)>,
+    volumes: Option<VolumeSearch>,
+}
+
+/// All processes of the machine, and which of them have which volume mounted.
+#[derive(Debug)]
+struct VolumeSearch {
+    machine: TaskMembers,
+    children: BTreeMap<u32, Vec<u32>>,
+    holders: BTreeMap<TaskId, Vec<u32>>,
+    /// The pod of each holder. The machine's own processes have the volumes of all pods.
+    pods: BTreeMap<u32, Option<String>>,
 }
 
 impl MemberSearch {
@@ -45,8 +54,7 @@ impl MemberSearch {
         if let Some(cgroup) = task.cgroup() {
             return TaskMembers::of_cgroup(&cgroup.path);
         }
-        let (used, unused) = self.volumes.get_or_insert_with(volumes);
-        used.get(&task.id).unwrap_or(unused).clone()
+        self.volumes.get_or_insert_with(search_volumes).members(task)
     }
 
     /// Calls `look` for each member, and adds those that are started meanwhile. A process may hand a
@@ -175,12 +183,37 @@ pub fn volumes_of(pid: u32) -> io::Result<BTreeSet<TaskId>> {
     Ok(mounts.filter_map(mounted_for).collect())
 }
 
-/// The members of each volume that has any, and those of all other volumes. A descendant is a member even
-/// if it has left the volume behind, as in a sandbox.
-fn volumes() -> (BTreeMap<TaskId, TaskMembers>, TaskMembers) {
+/// The uid of the pod that a process is in. It is an error if that cannot be told.
+pub fn pod_of(pid: u32) -> io::Result<Option<String>> {
+    let table = processes::read_text(pid, "cgroup")?;
+    Ok(table.lines().find_map(|line| line.strip_prefix("0::")).and_then(pod_of_cgroup))
+}
+
+impl VolumeSearch {
+    /// A descendant is a member even if it has left the volume behind, as in a sandbox.
+    fn members(&self, task: &Task) -> TaskMembers {
+        let mut members =
+            TaskMembers { processes: BTreeMap::new(), is_volume: true, ..self.machine };
+        let mut next = self.holders.get(&task.id).cloned().unwrap_or_default();
+        if let Some(pod) = task.pod() {
+            next.retain(|pid| self.pods.get(pid).is_some_and(|it| it.as_ref() == Some(&pod.uid)));
+        }
+        while let Some(pid) = next.pop() {
+            if let Some(stat) = self.machine.processes.get(&pid)
+                && members.processes.insert(pid, stat.clone()).is_none()
+            {
+                next.extend(self.children.get(&pid).into_iter().flatten());
+            }
+        }
+        members
+    }
+}
+
+fn search_volumes() -> VolumeSearch {
     let own = mountinfo::number_of("self");
     let mut of_namespace: BTreeMap<u64, BTreeSet<TaskId>> = BTreeMap::new();
-    let mut holders: Vec<(TaskId, u32)> = Vec::new();
+    let mut holders: BTreeMap<TaskId, Vec<u32>> = BTreeMap::new();
+    let mut pods = BTreeMap::new();
     let look = |pid: u32| {
         // A process that has just ended has no namespace, and one that the node may not look at has no
         // volume either.
@@ -197,7 +230,15 @@ fn volumes() -> (BTreeMap<TaskId, TaskMembers>, TaskMembers) {
                 Err(error) => return Err(error),
             }
         }
-        holders.extend(of_namespace.get(&namespace).into_iter().flatten().map(|task| (*task, pid)));
+        let volumes = of_namespace.get(&namespace).into_iter().flatten();
+        if volumes.clone().next().is_some() {
+            match pod_of(pid) {
+                Ok(pod) => drop(pods.insert(pid, pod)),
+                Err(error) if is_gone(&error) => return Ok(false),
+                Err(error) => return Err(error),
+            }
+        }
+        volumes.for_each(|task| holders.entry(*task).or_default().push(pid));
         Ok(true)
     };
     let machine = TaskMembers::search(processes::all, look);
@@ -205,15 +246,5 @@ fn volumes() -> (BTreeMap<TaskId, TaskMembers>, TaskMembers) {
     for (pid, stat) in &machine.processes {
         children.entry(stat.parent).or_default().push(*pid);
     }
-    let unused = TaskMembers { processes: BTreeMap::new(), is_volume: true, ..machine };
-    let mut used: BTreeMap<TaskId, TaskMembers> = BTreeMap::new();
-    while let Some((task, pid)) = holders.pop() {
-        let members = used.entry(task).or_insert_with(|| unused.clone());
-        if let Some(stat) = machine.processes.get(&pid)
-            && members.processes.insert(pid, stat.clone()).is_none()
-        {
-            holders.extend(children.get(&pid).into_iter().flatten().map(|child| (task, *child)));
-        }
-    }
-    (used, unused)
+    VolumeSearch { machine, children, holders, pods }
 }

@@ -21,6 +21,7 @@
 //! change waits for a limited time.
 
 mod holders;
+mod inner_mounts;
 pub mod process;
 mod repair;
 
@@ -67,7 +68,7 @@ enum Order {
     /// Mounts the filesystem in place of the dead ones of earlier nodes, wherever they are. `tasks` has
     /// the directories of all live tasks. If the task is a volume, it also has the path on the machine.
     /// The other tasks have `cgroups`.
-    Repair { tasks: BTreeMap<String, Option<PathBuf>>, cgroups: Vec<PathBuf> },
+    Repair { tasks: BTreeMap<String, Option<PathBuf>>, cgroups: Vec<PathBuf>, has_files: bool },
     /// Removes what is mounted there, and the folder.
     Withdraw { at: PathBuf },
     /// Makes the kernel forget all names in the directory of an ended task.
@@ -179,14 +180,18 @@ impl Mounter {
     }
 
     /// Mounts the filesystem again wherever containers and tasks have the dead one of an earlier node.
-    pub fn repair(&self, tasks: &LiveTasks) {
+    /// Until the tasks have their files, it fails where a mount inside a volume would be lost.
+    pub fn repair(&self, tasks: &LiveTasks, has_files: bool) -> io::Result<()> {
         let place = |task: &Task| task.volume().map(Path::to_owned);
         let cgroups = tasks.values().filter_map(|task| Some(task.cgroup()?.path.clone()));
         let cgroups = cgroups.collect();
         let tasks = tasks.values().map(|task| (directory_name(task.id), place(task))).collect();
-        if let Err(error) = self.one(&Order::Repair { tasks, cgroups }) {
-            tracing::error!(%error, "some containers have no secrets until they are restarted");
-        }
+        self.one(&Order::Repair { tasks, cgroups, has_files })
+    }
+
+    /// Removes the mounts of nodes from a path, and then the empty directory.
+    pub fn withdraw(&self, at: PathBuf) -> io::Result<()> {
+        self.one(&Order::Withdraw { at })
     }
 
     /// Mounts the directory of a volume at its path, where the container engine finds it.
@@ -214,7 +219,7 @@ impl Mounter {
     /// Unmounts a task's own directory wherever a process of the task has it, or at a volume's path.
     pub fn unmount(&self, task: &Task) {
         if let Some(at) = task.volume() {
-            if let Err(error) = self.one(&Order::Withdraw { at: at.to_owned() }) {
+            if let Err(error) = self.withdraw(at.to_owned()) {
                 tracing::warn!(task = %task.id, %error, "cannot unmount the volume");
             }
             return;

@@ -15,7 +15,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use arc_swap::{ArcSwap, Guard};
 use fuser::{INodeNo, Notifier};
 use keyhole_domain::{Assignment, Selection, TaskId, Timestamp, ValueKey};
-use keyhole_view::{FileState, Ino, ShownValue, View, ViewChanges};
+use keyhole_view::{FileState, Ino, ShownValue, View, ViewChanges, VolumeTasks};
 use parking_lot::Mutex;
 
 use crate::memory::handles::HandleCounts;
@@ -40,7 +40,7 @@ pub struct PublishedView {
     /// Values that stay although no task has them now.
     kept: Mutex<Kept>,
     /// The live tasks that are volumes.
-    volumes: Mutex<BTreeSet<TaskId>>,
+    volumes: Mutex<VolumeTasks>,
 }
 
 #[derive(Debug, Default)]
@@ -123,7 +123,7 @@ impl PublishedView {
     }
 
     /// Says which tasks are volumes, for the next view.
-    pub(crate) fn set_volumes(&self, tasks: BTreeSet<TaskId>) {
+    pub(crate) fn set_volumes(&self, tasks: VolumeTasks) {
         *self.volumes.lock() = tasks;
     }
 

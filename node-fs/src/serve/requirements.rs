@@ -78,6 +78,23 @@ pub fn check_namespaces() -> Result<(), RequirementError> {
     Ok(())
 }
 
+/// The same in Kubernetes, whose machine may itself be a container. There, the pod has to share these
+/// namespaces with the machine's first process.
+pub fn check_pod_namespaces() -> Result<(), RequirementError> {
+    let number = |file: io::Result<std::fs::File>| Some(file.ok()?.metadata().ok()?.ino());
+    let is_shared = |kind: &str| {
+        number(processes::own_namespace(kind)) == number(processes::open(1, &format!("ns/{kind}")))
+    };
+    // Without `hostPID`, the first process is this container's own.
+    if is_shared("mnt") {
+        return Err(RequirementError::PidNamespace);
+    }
+    if !is_shared("cgroup") {
+        return Err(RequirementError::CgroupNamespace);
+    }
+    Ok(())
+}
+
 /// Checks that this process can find the cgroup of a caller. It tries this with itself.
 pub fn check_identity(callers: &CallerResolver) -> Result<(), RequirementError> {
     let own = rustix::thread::gettid().as_raw_nonzero().get().cast_unsigned();

@@ -16,7 +16,9 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, TryRecvError, channel};
 use std::time::{Duration, Instant};
 
-use keyhole_domain::{Assignment, Revision, Selection, ServiceId, TaskId, Timestamp, ValueKey};
+use keyhole_domain::{
+    Assignment, Pod, Revision, Selection, ServiceId, TaskId, Timestamp, ValueKey,
+};
 use keyhole_view::{OfflineTasks, ShownValue, TaskEnd, TaskRefusal, View};
 use tokio::sync::{oneshot, watch};
 
@@ -430,7 +432,7 @@ impl ViewUpdater {
             }
             Event::Ended(task, done) => {
                 let ended = self.registry.remove(task);
-                self.remember(task, ended.as_ref().and_then(|task| task.service_id));
+                self.remember(task, ended.as_deref());
                 self.show_task(task);
                 if let Some(task) = &ended {
                     self.published_view.unmount_directory(task);
@@ -471,7 +473,8 @@ impl ViewUpdater {
         let service = self.registry.get(task).map(|task| task.service.clone());
         let Some(service) = service.filter(|_| !self.offline_grace.is_zero()) else { return false };
         let live = self.registry.ids().clone();
-        let source = self.offline.start(task, &service, &self.assignment, &live);
+        let account_of = |id| self.registry.get(id)?.pod().map(Pod::full_account);
+        let source = self.offline.start(task, &service, &self.assignment, &live, account_of);
         let Some(source) = source else { return false };
         // The new task belongs to the service of these files, even if another service gets its name
         // before the managers hear of the task.
@@ -494,11 +497,14 @@ impl ViewUpdater {
     }
 
     /// Remembers the files of an ended task for the next task of its service.
-    fn remember(&mut self, task: TaskId, service: Option<ServiceId>) {
+    fn remember(&mut self, task: TaskId, registered: Option<&Task>) {
         let assigned = self.assignment.find(task);
         let Some(assigned) = assigned.or(self.offline.started(task)).cloned() else { return };
-        if !self.offline_grace.is_zero() {
-            self.offline.ended(&assigned, TaskEnd { at: now(), service });
+        // Without the registered task, nobody knows whether these are the files of a pod.
+        if !self.offline_grace.is_zero() && registered.is_some() {
+            let service = registered.and_then(|it| it.service_id);
+            let account = registered.and_then(Task::pod).map(Pod::full_account);
+            self.offline.ended(&assigned, TaskEnd { at: now(), service, account });
         }
         self.tidy_offline();
     }

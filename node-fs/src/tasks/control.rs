@@ -94,11 +94,12 @@ impl ControlApi {
             id: task.id.to_string(),
             service: task.service.clone(),
             cgroup: match &task.kind {
-                TaskKind::Volume(_) => {
+                TaskKind::Volume(_) | TaskKind::Pod(..) => {
                     self.tasks.containers().of(task.id).unwrap_or_default().to_string()
                 }
                 TaskKind::Cgroup(cgroup) => cgroup.path.display().to_string(),
             },
+            pod: task.pod().map(ToString::to_string).unwrap_or_default(),
             state: state.to_owned(),
             reason,
             since: task.since.0,

@@ -24,6 +24,7 @@ use tokio::sync::{Mutex, Notify};
 use tokio::time::Instant;
 
 use crate::kernel::mountinfo;
+use crate::memory::registry::{Task, TaskKind};
 use crate::tasks::control::{TaskControl, TaskError, age, check_service};
 use store::{ContainerEngine, VolumeMount, VolumeStore};
 
@@ -108,9 +109,7 @@ impl Volumes {
     pub async fn withdraw_unused(&self) {
         let Ok(used) = tokio::task::spawn_blocking(in_containers).await else { return };
         let tasks = self.tasks.updater().tasks();
-        for task in
-            tasks.values().filter(|task| task.volume().is_some() && !used.contains(&task.id))
-        {
+        for task in tasks.values().filter(|task| is_engines(task) && !used.contains(&task.id)) {
             self.tasks.withdraw(task.clone()).await;
         }
     }
@@ -130,7 +129,7 @@ impl Volumes {
         };
         let Ok(used) = tokio::task::spawn_blocking(in_containers).await else { return };
         let tasks = self.tasks.updater().tasks();
-        for task in tasks.values().filter(|task| task.volume().is_some()) {
+        for task in tasks.values().filter(|task| is_engines(task)) {
             let is_new = age(task) < START_TIMEOUT;
             let task = task.id;
             let mut times = self.times.lock().await;
@@ -287,6 +286,11 @@ impl Volumes {
         self.times.lock().await.released.insert(task, Instant::now());
         self.look_soon();
     }
+}
+
+/// The kubelet alone decides when the volume of a pod ends.
+fn is_engines(task: &Task) -> bool {
+    matches!(task.kind, TaskKind::Volume(_))
 }
 
 fn unknown(name: &str) -> String {

@@ -76,6 +76,9 @@ fn stored_membership(
     if !config.join.is_empty() {
         membership.join.clone_from(&config.join);
     }
+    if config.kubernetes.is_some() && membership.check_age().is_err() {
+        return Ok(None);
+    }
     if turn == Turn::First {
         membership.check_age()?;
     }
@@ -96,8 +99,15 @@ async fn join(
     let joining = async {
         let mut said = String::new();
         for addr in config.join.iter().cycle() {
-            match Membership::join(addr, token, &hostname, store).await {
-                Err(error) if error.is_transient() => {
+            let joined = match &config.kubernetes {
+                Some(paths) => {
+                    Membership::join_as_pod(addr, token, &paths.root_ca(), &hostname, store).await
+                }
+                None => Membership::join(addr, token, &hostname, store).await,
+            };
+            match joined {
+                // Kubernetes replaces the token and the root CA by itself.
+                Err(error) if error.is_transient() || config.kubernetes.is_some() => {
                     let why = error.to_string();
                     if why != said {
                         tracing::warn!(%error, "waiting for a manager, to join the cluster");

@@ -100,6 +100,7 @@ fn noted(
             pid: opened.tid,
             process,
             cgroup: cgroup_of(&updater, &opened),
+            pod: updater.tasks().get(&file.task).and_then(|task| Some(task.pod()?.to_string())),
             refused: opened.refused.map(|denied| denied.to_string()),
         });
     }

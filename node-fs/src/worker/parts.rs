@@ -9,6 +9,7 @@ use crate::cluster::join::CertificateRenewal;
 use crate::config::NodeConfig;
 use crate::tasks::control::{ControlApi, NodeFacts, TaskControl};
 use crate::tasks::credentials;
+use crate::tasks::csi::CsiDriver;
 use crate::tasks::reload::Reloader;
 use crate::tasks::servers::Servers;
 use crate::tasks::volumes::{Volumes, engines, socket};
@@ -52,6 +53,14 @@ impl AsyncParts {
                 tracing::error!(%error, "systemd units get no secrets");
             }
         });
+        if let Some(paths) = self.config.kubernetes.clone() {
+            let driver = CsiDriver::new(self.tasks.clone(), self.config.hostname());
+            servers.start(|end| async move {
+                if let Err(error) = driver.serve(&paths.csi_socket, end).await {
+                    tracing::error!(%error, "pods get no volumes");
+                }
+            });
+        }
         let control = ControlApi::new(self.tasks.clone(), self.facts);
         servers.start(|end| async move {
             if let Err(error) = control.serve(self.sockets.control, end).await {

@@ -39,7 +39,7 @@ pub use shared::{Shard, SharedMap};
 pub use tree::TaskRefusal;
 pub use view::{
     DirectoryEntry, HIDDEN, KeptSet, LookupEntry, NameMove, SET, TaskView, View, ViewChanges,
-    ViewRecord, prepares_a_task,
+    ViewRecord, VolumeTasks, prepares_a_task,
 };
-pub use volume::{CallersMount, mounted_for};
+pub use volume::{CallersMount, mounted_for, pod_of_cgroup};
 pub use xattr::{XATTR_SECRET, XATTR_VERSION, XattrAnswer};

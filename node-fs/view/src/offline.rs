@@ -12,12 +12,14 @@ use keyhole_domain::{
 };
 
 /// The end of a task whose files may be needed again.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TaskEnd {
     /// When the task has ended.
     pub at: Timestamp,
     /// The id of the task's service, if a manager has told it. Another service may get the same name.
     pub service: Option<ServiceId>,
+    /// `NAMESPACE/SERVICEACCOUNT`, if the task was a pod.
+    pub account: Option<String>,
 }
 
 /// What the node shows beyond the managers' assignment.
@@ -44,7 +46,7 @@ impl OfflineTasks {
 
     /// All tasks, in the form that [`OfflineTasks::resume`] needs.
     pub fn tasks(&self) -> impl Iterator<Item = (&AssignedTask, Option<TaskEnd>)> {
-        let ended = self.ended.values().map(|(task, end)| (task, Some(*end)));
+        let ended = self.ended.values().map(|(task, end)| (task, Some(end.clone())));
         ended.chain(self.started.values().map(|task| (task, None)))
     }
 
@@ -82,16 +84,22 @@ impl OfflineTasks {
 
     /// Gives the files of a service to a new task. Returns the task that has, or had, these files.
     /// `None` if this node has no files for the service. `assignment` is what the managers have sent,
-    /// and `live` are the tasks of this node.
+    /// and `live` are the tasks of this node. `account_of` gives the service account of those that are pods,
+    /// which has to be the same.
     pub fn start(
         &mut self,
         id: TaskId,
         service: &str,
         assignment: &Assignment,
         live: &BTreeSet<TaskId>,
+        account_of: impl Fn(TaskId) -> Option<String>,
     ) -> Option<TaskId> {
         let runs = assignment.tasks.iter().filter(|task| live.contains(&task.id));
-        let mut all = runs.chain(self.started.values()).chain(self.ended.values().map(|it| &it.0));
+        let account = account_of(id);
+        let started = self.started.values().filter(|task| live.contains(&task.id));
+        let runs = runs.chain(started).filter(|task| account_of(task.id) == account);
+        let ended = self.ended.values().filter(|(_, end)| end.account == account);
+        let mut all = runs.chain(ended.map(|(task, _)| task));
         let same =
             all.find(|task| task.service.as_str() == service && task.rejected.is_none()).cloned();
         let same = same?;
@@ -157,7 +165,11 @@ mod tests {
     }
 
     fn end(at: u64) -> TaskEnd {
-        TaskEnd { at: Timestamp(at), service: Some(ServiceId::from_entropy([7; 16])) }
+        TaskEnd {
+            at: Timestamp(at),
+            service: Some(ServiceId::from_entropy([7; 16])),
+            account: None,
+        }
     }
 
     fn ids(tasks: &[&AssignedTask]) -> BTreeSet<TaskId> {
@@ -171,6 +183,32 @@ mod tests {
     }
 
     #[test]
+    fn a_pod_gets_only_the_files_of_its_own_service_account() {
+        let [first, new] = [task(1, "web"), task(2, "web")];
+        let source = |had: Option<&str>, asks: Option<&str>| {
+            let account_of = |id| if id == new.id { asks } else { had }.map(str::to_owned);
+            let live = ids(&[&first, &new]);
+            let running = OfflineTasks::default().start(
+                new.id,
+                "web",
+                &assignment(&[&first]),
+                &live,
+                account_of,
+            );
+            let mut offline = OfflineTasks::default();
+            offline.ended(&first, TaskEnd { account: had.map(str::to_owned), ..end(10) });
+            let ended =
+                offline.start(new.id, "web", &Assignment::default(), &ids(&[&new]), account_of);
+            assert_eq!(running, ended);
+            running
+        };
+        assert_eq!(source(Some("shop/web"), Some("shop/web")), Some(first.id));
+        assert_eq!(source(Some("shop/web"), Some("shop/other")), None);
+        assert_eq!(source(Some("shop/web"), None), None);
+        assert_eq!(source(None, Some("shop/web")), None);
+    }
+
+    #[test]
     fn a_new_task_gets_the_files_of_a_task_that_runs_or_ended_a_short_time_ago() {
         let new = task(3, "web");
         let api = task(2, "api");
@@ -178,7 +216,7 @@ mod tests {
         let assigned = assignment(&[&web, &api]);
         let mut offline = OfflineTasks::default();
         let start = |offline: &mut OfflineTasks, service| {
-            offline.start(new.id, service, &assigned, &ids(&[&web]))
+            offline.start(new.id, service, &assigned, &ids(&[&web]), |_| None)
         };
         assert_eq!(start(&mut offline, "web"), Some(web.id));
         assert_eq!(start(&mut offline, "api"), None, "it does not run");
@@ -188,7 +226,7 @@ mod tests {
         let mut offline = OfflineTasks::default();
         offline.ended(&api, end(10));
         assert!(!offline.tidy(&ids(&[]), Timestamp(9)));
-        let source = offline.start(new.id, "api", &Assignment::default(), &ids(&[]));
+        let source = offline.start(new.id, "api", &Assignment::default(), &ids(&[]), |_| None);
         assert_eq!(source, Some(api.id));
         assert_eq!((offline.service_id("api"), offline.service_id("web")), (end(10).service, None));
         assert_eq!(offline.add_to(&Arc::new(assigned)).tasks.len(), 3, "each task once");
@@ -206,7 +244,7 @@ mod tests {
         offline.ended(&old, end(10));
         let rejected = AssignedTask { rejected: Some("why".to_owned()), ..task(4, "web") };
         offline.ended(&rejected, end(11));
-        let source = offline.start(new.id, "web", &Assignment::default(), &ids(&[]));
+        let source = offline.start(new.id, "web", &Assignment::default(), &ids(&[]), |_| None);
         assert_eq!(source, Some(old.id));
         let again = OfflineTasks::resume(offline.tasks().map(|(task, at)| (task.clone(), at)));
         assert_eq!(again, offline);
@@ -221,7 +259,10 @@ mod tests {
         assert!(offline.values().is_empty());
         let all = offline.add_to(&Arc::new(assignment(&[])));
         assert_eq!(all.find(new.id).unwrap().rejected.as_deref(), Some("removed"));
-        assert_eq!(offline.start(web.id, "web", &Assignment::default(), &ids(&[&new])), None);
+        assert_eq!(
+            offline.start(web.id, "web", &Assignment::default(), &ids(&[&new]), |_| None),
+            None
+        );
         offline.assigned(&assignment(&[&new]), &ids(&[&new]));
         assert_eq!(offline, OfflineTasks::default(), "the managers have it again");
     }

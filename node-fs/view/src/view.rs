@@ -37,8 +37,8 @@ use std::sync::Arc;
 use keyhole_domain::{Assignment, Revision, TaskId, Timestamp};
 
 use crate::SharedMap;
-use answer::PLACEHOLDER;
 pub use answer::{DirectoryEntry, HIDDEN, LookupEntry, SET};
+use answer::{PLACEHOLDER, TOKEN_FOLDERS};
 pub use awaited::prepares_a_task;
 pub use names::NameMove;
 pub use saved::{KeptSet, TaskView, ViewRecord};
@@ -58,12 +58,16 @@ pub struct View {
     volumes: Arc<Volumes>,
 }
 
-/// The tasks whose directories are volumes of containers.
+/// The tasks whose directories are volumes, each with the uid of its pod if it has one.
+pub type VolumeTasks = BTreeMap<TaskId, Option<Arc<str>>>;
+
 #[derive(Debug, Default)]
 struct Volumes {
-    tasks: BTreeSet<TaskId>,
-    /// For each task, the directory that is listed while the task has no files.
-    placeholders: BTreeMap<Ino, TaskId>,
+    tasks: VolumeTasks,
+    /// The directories that no grant makes: a volume's placeholder, and a pod's folders for its token.
+    placeholders: BTreeSet<Ino>,
+    /// The folders for tokens, by their parents.
+    token_folders: BTreeMap<Ino, (&'static str, Ino)>,
 }
 
 /// The changes from one view to the next. After the new view is published, the kernel must drop
@@ -135,13 +139,33 @@ impl View {
 
     /// The same view, in which the directories of these tasks are volumes. Every process can list a
     /// volume. Who may open its files is decided by [`mounted_for`](crate::mounted_for).
-    pub fn with_volumes(mut self, tasks: BTreeSet<TaskId>) -> Self {
-        if tasks != self.volumes.tasks {
-            let number = |task| self.numbering.dir(ViewKind::TaskDirectory, task, PLACEHOLDER);
-            let placeholders = tasks.iter().map(|task| (number(task), *task)).collect();
-            self.volumes = Arc::new(Volumes { tasks, placeholders });
+    pub fn with_volumes(mut self, tasks: VolumeTasks) -> Self {
+        if tasks == self.volumes.tasks {
+            return self;
         }
+        let mut volumes = Volumes::default();
+        for (task, pod) in &tasks {
+            let number = |path| self.numbering.dir(ViewKind::TaskDirectory, task, path);
+            volumes.placeholders.insert(number(PLACEHOLDER));
+            if pod.is_some() {
+                let mut parent = number("");
+                for name in TOKEN_FOLDERS {
+                    // No target begins with a slash, so no other directory has this number.
+                    let ino =
+                        self.numbering.dir(ViewKind::TaskDirectory, task, &format!("/{name}"));
+                    volumes.placeholders.insert(ino);
+                    volumes.token_folders.insert(parent, (name, ino));
+                    parent = ino;
+                }
+            }
+        }
+        self.volumes = Arc::new(Volumes { tasks, ..volumes });
         self
+    }
+
+    /// The uid of the pod whose volume this task is, if it is one.
+    pub fn pod_of(&self, task: TaskId) -> Option<&str> {
+        self.volumes.tasks.get(&task)?.as_deref()
     }
 
     /// The task whose volume this inode is in, if it is in one.
@@ -149,7 +173,7 @@ impl View {
         if self.volumes.tasks.is_empty() {
             return None;
         }
-        self.owner(ino).filter(|task| self.volumes.tasks.contains(task))
+        self.owner(ino).filter(|task| self.volumes.tasks.contains_key(task))
     }
 
     /// Makes the view of `assignment`. Also returns the changes from this view to the new one.

@@ -39,9 +39,43 @@ fn is_engines_folder(name: &[u8]) -> bool {
     name.len() == 64 && name.iter().all(u8::is_ascii_hexdigit)
 }
 
+/// The uid of the pod that a cgroup belongs to. The kubelet mounts a pod's volumes at paths that say nothing
+/// about the task, so [`mounted_for`] alone would admit the machine, and each pod that mounts its folders.
+///
+/// The first pod in the path counts, because a container may make cgroups with any names below its own.
+pub fn pod_of_cgroup(path: &str) -> Option<String> {
+    let mut below = path.split('/').skip_while(|part| !part.contains("kubepods"));
+    below.find_map(|part| {
+        // With the systemd driver, a pod is `kubepods-burstable-podUID.slice`, and its uid has underscores.
+        let name = match part.strip_suffix(".slice") {
+            Some(slice) => slice.rsplit('-').next()?,
+            None => part,
+        };
+        Some(name.strip_prefix("pod")?.replace('_', "-"))
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_cgroup_belongs_to_the_first_pod_in_its_path() {
+        for row in include_str!("cgroup/samples.tsv").lines().filter(|it| !it.starts_with('#')) {
+            let columns: Vec<&str> = row.split('\t').collect();
+            let wanted = columns[2].strip_prefix("pod ").and_then(|rest| rest.split(' ').next());
+            if !columns[2].starts_with("REJECT") {
+                assert_eq!(pod_of_cgroup(columns[1]).as_deref(), wanted, "{row}");
+            }
+        }
+        for path in [
+            "/kubelet.slice/kubelet-kubepods.slice/kubelet-kubepods-poda_1.slice/cri-containerd-7.scope",
+            "/kubepods/besteffort/poda-1/7/kubepods/podb-2/8",
+        ] {
+            assert_eq!(pod_of_cgroup(path).as_deref(), Some("a-1"), "{path}");
+        }
+        assert_eq!(pod_of_cgroup("/system.slice/podman.service"), None);
+    }
 
     #[test]
     fn only_a_path_of_its_own_gives_a_container_the_right() {

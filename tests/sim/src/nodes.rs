@@ -54,17 +54,23 @@ pub(crate) fn beginning() -> Vec<Command> {
                 labels: Labels::default(),
                 grants: vec![grant],
                 constraints: Vec::new(),
+                pods: Vec::new(),
             },
         },
     ];
     for number in 1..=cast::NODES {
         let node = cast::node(number);
-        commands.push(Command::JoinNode { id: node, hostname: cast::node_host(number) });
+        commands.push(Command::JoinNode {
+            id: node,
+            hostname: cast::node_host(number),
+            machine: String::new(),
+        });
         commands.push(Command::ClaimTask {
             id: cast::task(number),
             service: cast::service(),
             node,
             cgroup: "/task".to_owned(),
+            pod: None,
         });
     }
     commands

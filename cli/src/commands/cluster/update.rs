@@ -107,7 +107,10 @@ impl ClusterUpdateArgs {
             let services = manager.api.list_services(v1::ListRequest {}).await?.into_inner();
             let mut services = services.services;
             services.retain(|service| {
-                service.spec.as_ref().is_some_and(|spec| spec.constraints.is_empty())
+                service
+                    .spec
+                    .as_ref()
+                    .is_some_and(|spec| spec.constraints.is_empty() && spec.pods.is_empty())
             });
             losses.extend(losing_files(&services));
         }

@@ -309,8 +309,9 @@ pub(super) static COLUMNS: Columns = Columns {
         ("Entitled", "ENTITLED"),
         ("State", "STATE"),
         ("LastRead", "LAST READ"),
+        ("Pod", "POD"),
     ],
-    table: &["ID", "Service", "Node", "Version", "Entitled", "State", "LastRead"],
+    table: &["ID", "Service", "Pod", "Node", "Version", "Entitled", "State", "LastRead"],
     filters: &["id", "service", "node", "state"],
 };
 
@@ -396,5 +397,6 @@ fn row(task: &v1::TaskDelivery, whole: bool, now: u64) -> Datum {
         ("Entitled", task.entitled.to_string().into()),
         ("State", state(task).into()),
         ("LastRead", cell(&readers::last_read(task, now))),
+        ("Pod", cell(&task.pod)),
     ])
 }

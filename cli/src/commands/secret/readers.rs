@@ -97,8 +97,11 @@ fn name(holder: &v1::Holder) -> String {
 pub(super) fn users(secret: &v1::SecretDelivery) -> Vec<String> {
     let mut users = Vec::new();
     for task in &secret.tasks {
-        let v1::TaskDelivery { service, hostname, version, .. } = task;
-        let place = format!("{service} on {hostname}");
+        let v1::TaskDelivery { service, hostname, version, pod, .. } = task;
+        let place = match pod.as_str() {
+            "" => format!("{service} on {hostname}"),
+            pod => format!("{service} in pod {pod} on {hostname}"),
+        };
         if !task.connected {
             users.push(format!("{place}, which is not connected"));
             continue;

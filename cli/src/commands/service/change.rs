@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use clap::Args;
-use keyhole_domain::{OnRotate, OnRotateError};
+use keyhole_domain::{OnRotate, OnRotateError, PodPattern};
 use keyhole_proto::v1;
 
 use super::{constraints, grants};
@@ -48,6 +48,9 @@ pub(crate) struct ServiceCreateArgs {
     /// Allow only nodes with this node.id, node.hostname or node.labels.KEY (== or !=)
     #[arg(long, value_name = "EXPR")]
     constraint: Vec<String>,
+    /// Allow only the pods of this service account; * stands for any text
+    #[arg(long, value_name = "NAMESPACE/ACCOUNT")]
+    pods: Vec<PodPattern>,
     /// Add a label
     #[arg(short, long = "label", value_name = "KEY[=VALUE]")]
     label: Vec<Label>,
@@ -73,6 +76,12 @@ pub(crate) struct ServiceUpdateArgs {
     /// Remove a constraint
     #[arg(long, value_name = "EXPR")]
     constraint_rm: Vec<String>,
+    /// Allow the pods of a service account
+    #[arg(long, value_name = "NAMESPACE/ACCOUNT")]
+    pods_add: Vec<PodPattern>,
+    /// Take the service from the pods of a service account
+    #[arg(long, value_name = "NAMESPACE/ACCOUNT")]
+    pods_rm: Vec<PodPattern>,
     /// Add or replace a label
     #[arg(long, value_name = "KEY[=VALUE]")]
     label_add: Vec<Label>,
@@ -137,8 +146,12 @@ impl ServiceCreateArgs {
             labels,
             grants: grants(&self.secret)?,
             constraints: constraints(&self.constraint)?,
+            pods: self.pods.iter().map(ToString::to_string).collect(),
         };
         let mut manager = ManagerClient::connect(global).await?;
+        if !request.pods.is_empty() {
+            require_pods(&mut manager).await?;
+        }
         let has_reads = has_reads(&request.grants);
         let made = manager.api.create_service(request).await;
         let made = made.map_err(about(name.as_str()))?.into_inner();
@@ -163,6 +176,8 @@ impl ServiceUpdateArgs {
             secret_add: grants(&self.secret_add)?,
             constraint_rm: constraints(&self.constraint_rm)?,
             constraint_add: constraints(&self.constraint_add)?,
+            pods_rm: self.pods_rm.iter().map(ToString::to_string).collect(),
+            pods_add: self.pods_add.iter().map(ToString::to_string).collect(),
             label_rm: self.label_rm,
             label_add,
             ..Default::default()
@@ -187,10 +202,13 @@ impl ServiceUpdateArgs {
         if request == unchanged {
             return Err(Failure::usage(
                 "nothing to update: give --secret-add, --secret-rm, --constraint-add, --constraint-rm, --label-add, \
-                 --label-rm or --on-rotate",
+                 --label-rm, --pods-add, --pods-rm or --on-rotate",
             ));
         }
         let mut manager = ManagerClient::connect(global).await?;
+        if !(request.pods_add.is_empty() && request.pods_rm.is_empty()) {
+            require_pods(&mut manager).await?;
+        }
         let name = request.service.clone();
         let has_reads = has_reads(&request.secret_add);
         let changed = manager.api.update_service(request).await;
@@ -224,6 +242,16 @@ impl ServiceRollbackArgs {
 /// Otherwise it would miss a node that has just lost its last secret.
 fn everywhere(changed: &v1::ServiceChanged) -> v1::WatchDeliveryRequest {
     v1::WatchDeliveryRequest { revision: changed.revision, secrets: Vec::new() }
+}
+
+/// A manager before 0.3 would drop `--pods` without a word, and give the service to every node.
+async fn require_pods(manager: &mut ManagerClient) -> Result<(), Failure> {
+    if manager.receiver().await?.level >= 2 {
+        return Ok(());
+    }
+    Err(Failure::new(
+        "--pods needs cluster level 2: upgrade all managers to 0.3, then run 'keyhole cluster update --level 2'",
+    ))
 }
 
 fn has_reads(grants: &[v1::GrantInput]) -> bool {

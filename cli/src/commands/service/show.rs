@@ -21,12 +21,13 @@ pub(super) static COLUMNS: Columns = Columns {
         ("Tasks", "TASKS"),
         ("Secrets", "SECRETS"),
         ("Constraints", "CONSTRAINTS"),
+        ("Pods", "PODS"),
         ("CreatedAt", "CREATED"),
         ("UpdatedAt", "UPDATED"),
         ("Labels", "LABELS"),
         ("Label", "LABEL"),
     ],
-    table: &["ID", "Name", "Tasks", "Secrets", "Constraints"],
+    table: &["ID", "Name", "Tasks", "Secrets", "Constraints", "Pods"],
     filters: &["id", "name", "names", "label"],
 };
 
@@ -64,6 +65,7 @@ fn row(service: &v1::ServiceInfo, whole: bool, now: u64) -> Datum {
         ("Tasks", service.running.to_string().into()),
         ("Secrets", spec.grants.len().to_string().into()),
         ("Constraints", cell(&spec.constraints.join(","))),
+        ("Pods", cell(&spec.pods.join(","))),
         ("CreatedAt", time::ago(service.created_at, now).into()),
         ("UpdatedAt", time::ago(service.updated_at, now).into()),
         ("Labels", cell(&labels::joined(&spec.labels))),
@@ -95,7 +97,11 @@ impl ServiceInspectArgs {
         let (found, outcome) = for_each(console, &self.services, fetch).await;
         console.print(&inspection.show(&found, datum, pretty)?)?;
         for service in &found {
-            if service.spec.as_ref().is_none_or(|spec| spec.constraints.is_empty()) {
+            if service
+                .spec
+                .as_ref()
+                .is_none_or(|spec| spec.constraints.is_empty() && spec.pods.is_empty())
+            {
                 console.warn(&format!(
                     "service {} has no constraint: any node may run it and so get its secrets",
                     service.name
@@ -133,6 +139,7 @@ fn spec_datum(name: &str, spec: &v1::SpecInfo) -> Datum {
         ("Labels", Datum::labels(&spec.labels)),
         ("Secrets", Datum::List(spec.grants.iter().map(grant_datum).collect())),
         ("Constraints", Datum::texts(&spec.constraints)),
+        ("Pods", Datum::texts(&spec.pods)),
     ])
 }
 
@@ -178,6 +185,7 @@ fn pretty(service: &v1::ServiceInfo) -> String {
     pretty_lines(&lines)
         + &pretty_list("Labels", &labels::pairs(&spec.labels))
         + &pretty_list("Constraints", &spec.constraints)
+        + &pretty_list("Pods", &spec.pods)
         + &pretty_list("Secrets", &grants)
         + &retained.collect::<String>()
 }

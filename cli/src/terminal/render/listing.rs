@@ -37,6 +37,9 @@ impl ListOptions {
     }
 }
 
+/// A default table has these fields only if a row has a value, because few clusters have pods.
+const RARE_FIELDS: [&str; 2] = ["Pod", "Pods"];
+
 /// The columns and filters of one kind of list.
 pub(crate) struct Columns {
     /// All fields that `--format` can use, each with its heading.
@@ -56,6 +59,7 @@ pub(crate) struct Listing {
 enum Style {
     Lines(Template),
     Table(Template),
+    DefaultTable,
     Json,
 }
 
@@ -64,15 +68,11 @@ impl Listing {
     pub(crate) fn new(columns: &'static Columns, options: &ListOptions) -> Result<Self, Failure> {
         Filter::check(&options.filters, columns.filters).map_err(Failure::usage)?;
         let parse = |format: &str| Template::parse(format).map_err(Failure::usage);
-        let default = || {
-            let fields: Vec<_> = columns.table.iter().map(|f| format!("{{{{.{f}}}}}")).collect();
-            parse(&fields.join("\t"))
-        };
         let style = match options.format() {
-            None => Style::Table(default()?),
+            None => Style::DefaultTable,
             Some("json") => Style::Json,
             Some(format) => match format.strip_prefix("table").map(str::trim) {
-                Some("") => Style::Table(default()?),
+                Some("") => Style::DefaultTable,
                 Some(format) => Style::Table(parse(format)?),
                 None => {
                     Style::Lines(Template::typed(format, "json, table").map_err(Failure::usage)?)
@@ -80,8 +80,10 @@ impl Listing {
             },
         };
         let listing = Self { columns, style };
-        // Report an unknown field now, even if the list will be empty.
-        listing.heading()?;
+        if let Style::Lines(template) | Style::Table(template) = &listing.style {
+            // Report an unknown field now, even if the list will be empty.
+            listing.heading(template)?;
+        }
         Ok(listing)
     }
 
@@ -91,22 +93,38 @@ impl Listing {
             let texts = rows.iter().map(|row| template.apply(row));
             texts.collect::<Result<_, _>>().map_err(Failure::usage)
         };
-        Ok(match &self.style {
-            Style::Json => rows.iter().map(|row| row.json() + "\n").collect(),
-            Style::Lines(template) => each(template)?.into_iter().map(|t| t + "\n").collect(),
-            Style::Table(template) => {
-                let mut lines = self.heading()?;
-                lines.extend(each(template)?);
-                table::align(&lines)
-            }
-        })
+        let table = |template: &Template| {
+            Ok(table::align(&[self.heading(template)?, each(template)?].concat()))
+        };
+        match &self.style {
+            Style::Json => Ok(rows.iter().map(|row| row.json() + "\n").collect()),
+            Style::Lines(template) => Ok(each(template)?.into_iter().map(|t| t + "\n").collect()),
+            Style::Table(template) => table(template),
+            Style::DefaultTable => table(&self.default_table(rows)?),
+        }
     }
 
-    fn heading(&self) -> Result<Vec<String>, Failure> {
-        let template = match &self.style {
-            Style::Json => return Ok(Vec::new()),
-            Style::Lines(template) | Style::Table(template) => template,
+    fn default_table(&self, rows: &[Datum]) -> Result<Template, Failure> {
+        let has_value = |row: &Datum, field: &str| match row {
+            Datum::Record(cells) => cells.iter().any(|(name, cell)| {
+                *name == field && !matches!(cell, Datum::Text(text) if text.is_empty())
+            }),
+            _ => false,
         };
+        let is_shown = |field: &&&str| {
+            !RARE_FIELDS.contains(field) || rows.iter().any(|row| has_value(row, field))
+        };
+        let fields: Vec<_> = self
+            .columns
+            .table
+            .iter()
+            .filter(is_shown)
+            .map(|field| format!("{{{{.{field}}}}}"))
+            .collect();
+        Template::parse(&fields.join("\t")).map_err(Failure::usage)
+    }
+
+    fn heading(&self, template: &Template) -> Result<Vec<String>, Failure> {
         let headings = self.columns.headings.iter();
         let row = Datum::Record(headings.map(|(f, heading)| (*f, (*heading).into())).collect());
         let line = template.apply_to_headings(&row).map_err(Failure::usage)?;

@@ -85,7 +85,11 @@ fn health(
             "manager {member} lacks the newest changes; if this stays, remove it and join it again"
         )
     });
-    let problems: Vec<String> = health.into_iter().chain(slow).chain(lagging).collect();
+    let apart = seen.kubernetes_troubles().map(|(member, why)| {
+        format!("new pods and machines may fail, because manager {member} is out of step with Kubernetes: {why}")
+    });
+    let problems: Vec<String> =
+        health.into_iter().chain(slow).chain(lagging).chain(apart).collect();
     if problems.is_empty() { "ok".to_owned() } else { problems.join("; ") }
 }
 

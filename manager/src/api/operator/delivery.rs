@@ -218,6 +218,7 @@ pub(super) fn deliveries(
         version,
         entitled,
         connected: session.connected,
+        pod: task.pod.as_ref().map(ToString::to_string).unwrap_or_default(),
         ..v1::TaskDelivery::default()
     };
     pairs.into_iter().map(delivery).collect()

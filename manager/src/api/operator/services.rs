@@ -5,10 +5,12 @@
 //! Then the new spec is made again.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
+use std::str::FromStr;
 
 use keyhole_domain::{
-    Constraint, FileMode, GrantId, OnRotate, ReadPattern, SecretId, ServiceId, ServiceName, Target,
-    Version,
+    Constraint, FileMode, GrantId, MAX_CONSTRAINTS, OnRotate, ReadPattern, SecretId, ServiceId,
+    ServiceName, Target, Version,
 };
 use keyhole_proto::v1;
 use keyhole_state::{
@@ -38,6 +40,7 @@ pub(super) async fn create(
         labels: labels::parse(request.labels)?,
         grants: manager.read_scoped(by, |seen| grants(seen, &request.grants))?,
         constraints: constraints.collect::<Reply<_>>()?,
+        pods: changed_list(&[], &[], &request.pods, |_| String::new())?,
     };
     let id = ServiceId::from_entropy(entropy()?);
     let command = Command::CreateService { id, name, spec };
@@ -257,7 +260,15 @@ fn updated(
     let spec = ServiceRequest {
         labels: labels::changed(&spec.labels, &request.label_rm, &request.label_add)?,
         grants: wanted,
-        constraints: constraints(service, request)?,
+        constraints: changed_list(
+            &spec.constraints,
+            &request.constraint_rm,
+            &request.constraint_add,
+            |it| format!("service {} has no constraint {it}", service.name),
+        )?,
+        pods: changed_list(&spec.pods, &request.pods_rm, &request.pods_add, |it| {
+            format!("service {} has no --pods {it}", service.name)
+        })?,
     };
     Ok((spec, running))
 }
@@ -279,25 +290,29 @@ fn named_grants<'a>(
     named.into_iter().map(|grant| grant.id).collect()
 }
 
-fn constraints(service: &Service, request: &v1::UpdateServiceRequest) -> Reply<Vec<Constraint>> {
-    let mut wanted = service.spec.constraints.clone();
-    for text in &request.constraint_rm {
-        let unwanted = constraint(text)?;
-        let before = wanted.len();
-        wanted.retain(|kept| *kept != unwanted);
-        if wanted.len() == before {
-            let name = &service.name;
-            let why = format!("service {name} has no constraint {unwanted}");
-            return Err(Status::not_found(why));
+/// A list after its removals and then its additions. `missing` is the error for a removal without effect.
+fn changed_list<T: FromStr<Err: Display> + Clone + PartialEq>(
+    before: &[T],
+    removed: &[String],
+    added: &[String],
+    missing: impl Fn(&T) -> String,
+) -> Reply<Vec<T>> {
+    let mut list = before.to_vec();
+    for text in removed {
+        let unwanted: T = text.parse().map_err(invalid)?;
+        if !list.contains(&unwanted) {
+            return Err(Status::not_found(missing(&unwanted)));
+        }
+        list.retain(|kept| *kept != unwanted);
+    }
+    for text in added {
+        let new = text.parse().map_err(invalid)?;
+        // The state refuses a list that is too long, so the search for repetitions can end there.
+        if list.len() > MAX_CONSTRAINTS || !list.contains(&new) {
+            list.push(new);
         }
     }
-    for text in &request.constraint_add {
-        let added = constraint(text)?;
-        if !wanted.contains(&added) {
-            wanted.push(added);
-        }
-    }
-    Ok(wanted)
+    Ok(list)
 }
 
 /// Nodes would ignore a wrong value, and no program would be told.
@@ -393,7 +408,7 @@ fn other_case(state: &State, service: &Service) -> Option<String> {
 }
 
 fn unconstrained(state: &State, service: &Service) -> Option<String> {
-    let open = service.spec.constraints.is_empty() && !service.spec.grants.is_empty();
+    let open = service.spec.is_unconstrained() && !service.spec.grants.is_empty();
     let setting = state.cluster().map(|cluster| cluster.unconstrained)?;
     open.then(|| match setting {
         UnconstrainedPolicy::Allow => format!(
@@ -452,5 +467,6 @@ fn spec(seen: ScopedState<'_>, spec: &ServiceSpec) -> v1::SpecInfo {
         labels: labels::out(&spec.labels),
         grants: grant_infos(seen, &spec.grants),
         constraints: spec.constraints.iter().map(ToString::to_string).collect(),
+        pods: spec.pods.iter().map(ToString::to_string).collect(),
     }
 }

@@ -61,6 +61,7 @@ fn info(seen: &ClusterSessions, state: &State, task: &Task) -> v1::TaskInfo {
         node_id: task.node.to_string(),
         node_hostname: node.map(|n| n.hostname.clone()).unwrap_or_default(),
         cgroup: task.cgroup.clone(),
+        pod: task.pod.as_ref().map(ToString::to_string).unwrap_or_default(),
         claimed_at: task.claimed_at.0,
         state: word.to_owned(),
         reason,

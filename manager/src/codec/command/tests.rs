@@ -107,7 +107,7 @@ fn history() -> Vec<Command> {
         },
         Command::RollbackSecret { id: secret, to: Some(Version::FIRST) },
         Command::RemoveSecret { id: spare },
-        Command::JoinNode { id: node, hostname: "alpha".into() },
+        Command::JoinNode { id: node, hostname: "alpha".into(), machine: String::new() },
         Command::ChangeNode {
             id: node,
             change: NodeChange {
@@ -119,16 +119,26 @@ fn history() -> Vec<Command> {
         Command::CreateService {
             id: service,
             name: name(),
-            spec: ServiceRequest { labels: labels(), grants: grants(secret), constraints },
+            spec: ServiceRequest {
+                labels: labels(),
+                grants: grants(secret),
+                constraints,
+                pods: Vec::new(),
+            },
         },
         Command::UpdateService {
             id: service,
             expected: 10,
             running: RunningTasks::default(),
-            spec: ServiceRequest { labels: labels(), grants: grants(secret), constraints: vec![] },
+            spec: ServiceRequest {
+                labels: labels(),
+                grants: grants(secret),
+                constraints: vec![],
+                pods: Vec::new(),
+            },
         },
         Command::RollbackService { id: service },
-        Command::ClaimTask { id: task, service, node, cgroup: "/x".into() },
+        Command::ClaimTask { id: task, service, node, cgroup: "/x".into(), pod: None },
         Command::SyncTasks {
             node,
             live: vec![task],
@@ -236,7 +246,7 @@ fn history() -> Vec<Command> {
         Command::RemoveMember { id: 4, voters: [3].into() },
         // From here on, older managers cannot take part. See `levels`.
         Command::RaiseLevel { level: 1, members: [3].into() },
-        Command::JoinNode { id: node, hostname: "alpha".into() },
+        Command::JoinNode { id: node, hostname: "alpha".into(), machine: String::new() },
         Command::NoteLevel { node, level: 1 },
         Command::RotateSecrets {
             items: vec![RotateItem {
@@ -260,6 +270,7 @@ fn history() -> Vec<Command> {
                 labels: Labels::default(),
                 grants: grants(secret).into_iter().map(each_use).collect(),
                 constraints: vec![],
+                pods: Vec::new(),
             },
         },
     ]);
@@ -272,6 +283,7 @@ fn history() -> Vec<Command> {
             labels: Labels::default(),
             grants: vec![],
             constraints: vec!["node.hostname in alpha,beta".parse().unwrap()],
+            pods: Vec::new(),
         },
     };
     let task = TaskId::from_entropy([14; 16]);
@@ -280,13 +292,38 @@ fn history() -> Vec<Command> {
             unconstrained: Some(UnconstrainedPolicy::Allow),
             ..ClusterChange::default()
         }),
-        Command::ClaimTask { id: task, service: client, node, cgroup: "/x".into() },
+        Command::ClaimTask { id: task, service: client, node, cgroup: "/x".into(), pod: None },
         update(created, RunningTasks::Keep),
         update(created + 3, RunningTasks::Follow { revoked: [keyhole_domain::GrantId(1)].into() }),
     ]);
     let run = Revision { incarnation: 3, index: all.len() as u64 + 1 };
     all.extend(rotation_with_warning(secret, run));
+    all.extend(pod_on_its_machine());
     all
+}
+
+fn pod_on_its_machine() -> [Command; 4] {
+    let node = NodeId::from_entropy([15; 16]);
+    let service = ServiceId::from_entropy([16; 16]);
+    let pod = keyhole_domain::Pod {
+        namespace: "shop".into(),
+        name: "web-1".into(),
+        uid: "7".into(),
+        account: "web".into(),
+    };
+    let spec = ServiceRequest {
+        labels: Labels::default(),
+        grants: vec![],
+        constraints: vec![],
+        pods: vec!["shop/*".parse().unwrap()],
+    };
+    let id = TaskId::from_entropy([17; 16]);
+    [
+        Command::JoinNode { id: node, hostname: "gamma".into(), machine: "9".into() },
+        Command::NoteLevel { node, level: 2 },
+        Command::CreateService { id: service, name: "pods".parse().unwrap(), spec },
+        Command::ClaimTask { id, service, node, cgroup: "/x".into(), pod: Some(pod) },
+    ]
 }
 
 /// A second rotation, at level 2. `run` is the revision after its first step.

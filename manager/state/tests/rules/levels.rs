@@ -139,7 +139,9 @@ fn the_limits_of_level_0_are_those_of_its_releases() {
         let task = TaskId::from_entropy(id(task));
         let node = NodeId::from_entropy(id(5));
         let service = ServiceId::from_entropy(id(1));
-        cluster.run(Command::ClaimTask { id: task, service, node, cgroup: "/x".into() }).unwrap();
+        cluster
+            .run(Command::ClaimTask { id: task, service, node, cgroup: "/x".into(), pod: None })
+            .unwrap();
         cluster.run(Command::EndTask { id: task, node, reason: "end".into() }).unwrap();
     }
     assert_eq!(cluster.state.tasks().len(), 5, "ended tasks that are remembered");

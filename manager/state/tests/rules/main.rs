@@ -5,6 +5,7 @@
 mod levels;
 mod managers;
 mod naming;
+mod pods;
 mod retained;
 mod rotations;
 
@@ -108,6 +109,7 @@ impl Cluster {
                 labels: Labels::default(),
                 grants,
                 constraints: on.iter().map(|text| text.parse().unwrap()).collect(),
+                pods: Vec::new(),
             },
         })
     }
@@ -120,7 +122,7 @@ impl Cluster {
             running: RunningTasks::default(),
             id,
             expected,
-            spec: ServiceRequest { labels, grants, constraints: vec![] },
+            spec: ServiceRequest { labels, grants, constraints: vec![], pods: Vec::new() },
         })
     }
 
@@ -130,12 +132,14 @@ impl Cluster {
             service: ServiceId::from_entropy(id(service)),
             node: NodeId::from_entropy(id(node)),
             cgroup: "/x".into(),
+            pod: None,
         })
     }
 
     fn join(&mut self, n: u8) {
         let id = NodeId::from_entropy(id(n));
-        self.run(Command::JoinNode { id, hostname: format!("host{n}") }).unwrap();
+        self.run(Command::JoinNode { id, hostname: format!("host{n}"), machine: String::new() })
+            .unwrap();
     }
 
     fn remove(&mut self, n: u8) -> Result<CommandEffects, Rejection> {
@@ -292,6 +296,7 @@ fn constraints_have_a_limit_in_number_and_in_bytes() {
             labels: Labels::default(),
             grants: vec![],
             constraints: of(&numbered),
+            pods: Vec::new(),
         },
     });
     assert!(matches!(refused, Err(Rejection::TooManyConstraints { count: 129, .. })));
@@ -350,7 +355,12 @@ fn labels_and_specs_made_of_what_is_no_more_are_refused() {
         running: RunningTasks::default(),
         id: service,
         expected,
-        spec: ServiceRequest { labels: labels(zone), grants: vec![], constraints: vec![] },
+        spec: ServiceRequest {
+            labels: labels(zone),
+            grants: vec![],
+            constraints: vec![],
+            pods: Vec::new(),
+        },
     };
     let at = |state: &State| {
         let node = &state.nodes()[&node];
@@ -477,7 +487,8 @@ fn a_node_has_so_many_tasks_at_a_time_and_no_more() {
     let node = NodeId::from_entropy(id(1));
     let service = *cluster.state.services().keys().next().unwrap();
     let number = |n: u16| TaskId::from_entropy([n.to_le_bytes(); 8].concat().try_into().unwrap());
-    let claim = |n| Command::ClaimTask { id: number(n), service, node, cgroup: "/c".into() };
+    let claim =
+        |n| Command::ClaimTask { id: number(n), service, node, cgroup: "/c".into(), pod: None };
     for n in 0..4096 {
         cluster.run_unchecked(claim(n)).unwrap();
     }

@@ -492,7 +492,7 @@ fn a_manager_passes_on_only_what_its_caller_may() {
     let local = Actor::Local { uid: 0, gid: 0, pid: 1 };
     let joiner = || Actor::Joiner { address: "x".into() };
     let sync = |node| Command::SyncTasks { node, live: vec![], seen: None, ca_number: 0 };
-    let join = || Command::JoinNode { id: other, hostname: "h".into() };
+    let join = || Command::JoinNode { id: other, hostname: "h".into(), machine: String::new() };
     let remove = || Command::RemoveMember { id: 1, voters: [].into() };
     let change = |id, more| {
         let address = Some((id, "b:1".to_owned()));

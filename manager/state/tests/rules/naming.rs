@@ -33,7 +33,9 @@ fn a_word_that_begins_an_id_changes_and_grants_nothing() {
     cluster.serve(1, vec![], &[]).unwrap();
     cluster.manager(2, &[1]).unwrap();
     let node = NodeId::from_entropy(id(1));
-    cluster.run(Command::JoinNode { id: node, hostname: "alpha".into() }).unwrap();
+    cluster
+        .run(Command::JoinNode { id: node, hostname: "alpha".into(), machine: String::new() })
+        .unwrap();
     let state = &cluster.state;
     let found = |kind: &str, text: &str, intent: LookupIntent| match kind {
         "secret" => state.find_secret(text, intent).map(|found| found.id.to_string()),

@@ -36,7 +36,7 @@ fn update(
         id,
         expected,
         running,
-        spec: ServiceRequest { labels, grants, constraints: vec![] },
+        spec: ServiceRequest { labels, grants, constraints: vec![], pods: Vec::new() },
     })
 }
 

@@ -358,7 +358,12 @@ impl Agent {
     /// Starts all calls in `task_calls` that have to be made now.
     fn send_off(&mut self, client: &Client, work: &mut JoinSet<FinishedCall>) {
         for task_call in self.task_calls.due() {
-            work.spawn(run_task_call(client.clone(), self.updater.clone(), task_call));
+            work.spawn(run_task_call(
+                client.clone(),
+                self.updater.clone(),
+                self.status.clone(),
+                task_call,
+            ));
         }
     }
 }
@@ -495,11 +500,19 @@ async fn report_audit(mut client: Client, shown: Revision, last: ChainHead) -> F
 async fn run_task_call(
     mut client: Client,
     updater: UpdaterHandle,
+    status: tokio::sync::watch::Sender<AgentStatus>,
     task_call: TaskCall,
 ) -> FinishedCall {
     let answer = match task_call {
         TaskCall::Claim(task, request) => {
             let call = timeout(CALL_TIMEOUT, client.claim_task(request)).await;
+            let failure = call.as_ref().ok().and_then(|answer| answer.as_ref().err());
+            let undecided = failure
+                .filter(|it| it.code() == Code::Unavailable)
+                .map(|it| it.message().to_owned());
+            status.send_if_modified(|status| {
+                std::mem::replace(&mut status.undecided, undecided) != status.undecided
+            });
             let accepted = |reply: v1::ClaimTaskReply| {
                 if let Ok(service) = reply.service_id.parse() {
                     updater.identify(task, service);

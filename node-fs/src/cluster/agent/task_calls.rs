@@ -13,7 +13,7 @@ use keyhole_proto::v1;
 use keyhole_wire::records;
 use tokio::sync::oneshot;
 
-use super::{ClaimError, Request};
+use super::{ClaimError, PodToken, Request};
 use crate::memory::registry::{LiveTasks, Task};
 
 /// Why a task loses its files if the managers do not know its service.
@@ -50,6 +50,7 @@ pub(super) enum CallAnswer {
 #[derive(Debug)]
 struct Claim {
     request: v1::ClaimTaskRequest,
+    is_pod: bool,
     /// The caller that waits for the answer. `None` if the node itself claims the task again,
     /// because the managers have lost the task.
     reply: Option<oneshot::Sender<Result<(), ClaimError>>>,
@@ -67,6 +68,7 @@ struct PendingEnd {
 pub(super) struct PendingTaskCalls {
     claims: BTreeMap<TaskId, Claim>,
     ends: BTreeMap<TaskId, PendingEnd>,
+    tokens: HashMap<TaskId, PodToken>,
     /// The claimed tasks. Each has the revision in which the managers recorded its claim.
     claimed: HashMap<TaskId, Revision>,
     /// Tasks that the managers did not have. The node is claiming these tasks a second time.
@@ -86,6 +88,7 @@ fn claim_request(task: &Task) -> v1::ClaimTaskRequest {
         // Under the same name, there may be another service now.
         service: task.service_id.map_or_else(|| task.service.clone(), |id| id.to_string()),
         cgroup: task.location().to_string_lossy().into_owned(),
+        pod_token: String::new(),
     }
 }
 
@@ -99,6 +102,7 @@ impl PendingTaskCalls {
     /// Adds a claim or an end.
     pub(super) fn take(&mut self, request: Request) {
         match request {
+            Request::Token { task, token } => drop(self.tokens.insert(task, token)),
             Request::Claim { task, reply } => {
                 if reply.is_none() {
                     self.again.insert(task.id);
@@ -106,7 +110,10 @@ impl PendingTaskCalls {
                 let request = claim_request(&task);
                 let before = self.claims.get(&task.id);
                 let on_its_way = before.is_some_and(|before| before.on_its_way);
-                self.claims.insert(task.id, Claim { request, reply, on_its_way });
+                self.claims.insert(
+                    task.id,
+                    Claim { request, is_pod: task.pod().is_some(), reply, on_its_way },
+                );
             }
             Request::End { task, reason } => {
                 // Remove the claim only if it was not sent. A sent claim may still arrive at the
@@ -115,6 +122,7 @@ impl PendingTaskCalls {
                     self.claims.remove(&task);
                 }
                 self.again.remove(&task);
+                self.tokens.remove(&task);
                 self.ends.insert(task, PendingEnd { reason, on_its_way: false });
             }
         }
@@ -133,10 +141,21 @@ impl PendingTaskCalls {
         // Drop a claim if its caller does not wait for the answer any more. Such a caller also ends
         // the task.
         let given_up = |claim: &Claim| claim.reply.as_ref().is_some_and(oneshot::Sender::is_closed);
-        self.claims.retain(|_, claim| claim.on_its_way || !given_up(claim));
+        // A pod that has ended has no token any more, so its claim can never be repeated.
+        let is_over = |task, claim: &Claim| claim.is_pod && self.ends.contains_key(&task);
+        self.claims
+            .retain(|task, claim| claim.on_its_way || !(given_up(claim) || is_over(*task, claim)));
         for (task, claim) in self.claims.iter_mut().filter(|(_, claim)| !claim.on_its_way) {
+            let pod_token = match self.tokens.get(task) {
+                Some(token) => token.0.to_string(),
+                None if claim.is_pod => continue,
+                None => String::new(),
+            };
             claim.on_its_way = true;
-            due.push(TaskCall::Claim(*task, claim.request.clone()));
+            due.push(TaskCall::Claim(
+                *task,
+                v1::ClaimTaskRequest { pod_token, ..claim.request.clone() },
+            ));
         }
         for (task, end) in &mut self.ends {
             if !end.on_its_way && !self.claims.contains_key(task) {
@@ -255,7 +274,10 @@ impl PendingTaskCalls {
             if self.again.insert(task.id) {
                 tracing::warn!(task = %task.id, "the managers do not have the task: claiming it again");
                 let request = claim_request(task);
-                self.claims.insert(task.id, Claim { request, reply: None, on_its_way: false });
+                self.claims.insert(
+                    task.id,
+                    Claim { request, is_pod: task.pod().is_some(), reply: None, on_its_way: false },
+                );
             } else {
                 lost.push(task.id);
             }
@@ -294,7 +316,12 @@ mod tests {
             id: TaskId::from_entropy([n; 16]),
             service: "web".to_owned(),
             service_id: None,
-            kind: crate::memory::registry::TaskKind::from_stored(n.into(), "/cg".into(), true),
+            kind: crate::memory::registry::TaskKind::from_stored(
+                n.into(),
+                "/cg".into(),
+                true,
+                None,
+            ),
             since: Timestamp(1),
         }
     }

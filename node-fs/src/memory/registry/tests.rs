@@ -11,7 +11,7 @@ fn task(n: u8, scratch: &Scratch) -> Task {
         id: TaskId::from_entropy([n; 16]),
         service: "web".to_owned(),
         service_id: None,
-        kind: TaskKind::from_stored(cgroup.id().0, cgroup.path().to_owned(), true),
+        kind: TaskKind::from_stored(cgroup.id().0, cgroup.path().to_owned(), true, None),
         since: Timestamp(5),
     }
 }
@@ -130,8 +130,10 @@ fn a_task_whose_cgroup_cannot_be_looked_at_is_restored() {
     let mut registry = TaskRegistry::empty(folder.path(), boot.clone());
     let endless = folder.path().join("endless");
     std::os::unix::fs::symlink(&endless, &endless).unwrap();
-    let one =
-        Task { kind: TaskKind::from_stored(1, endless.join("task"), true), ..task(1, &scratch) };
+    let one = Task {
+        kind: TaskKind::from_stored(1, endless.join("task"), true, None),
+        ..task(1, &scratch)
+    };
     registry.add(one.clone()).unwrap();
     let again = TaskRegistry::restore(folder.path(), boot, &scratch.root).unwrap();
     assert_eq!(ids(&again), [one.id]);

@@ -7,7 +7,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use keyhole_domain::{AssignedGrant, AssignedTask, Assignment, ServiceId, TaskId, Timestamp};
+use keyhole_domain::{AssignedGrant, AssignedTask, Assignment, Pod, ServiceId, TaskId, Timestamp};
 use keyhole_proto::v1;
 use keyhole_view::{
     FileState, Ino, KeptSet, OfflineTasks, ShownFile, ShownValue, TaskEnd, TaskView, ViewRecord,
@@ -135,10 +135,11 @@ impl SavedState {
         }
         for (task, ended) in offline.tasks() {
             let task = Some(records::task_record(task));
-            let service = ended.and_then(|end| end.service);
+            let service = ended.as_ref().and_then(|end| end.service);
             let task = v1::OfflineTask {
                 task,
-                ended: ended.map_or(0, |end| end.at.0),
+                ended: ended.as_ref().map_or(0, |end| end.at.0),
+                account: ended.and_then(|end| end.account).unwrap_or_default(),
                 service_id: service.map(|id| id.to_string()).unwrap_or_default(),
             };
             add(v1::NodeState { offline: vec![task], ..empty() });
@@ -166,6 +167,12 @@ fn registered_task(task: &Task) -> v1::RegisteredTask {
         path: path.as_os_str().as_bytes().to_vec().into(),
         own,
         since: task.since.0,
+        pod: task.pod().cloned().map(|Pod { namespace, name, uid, account }| v1::PodRecord {
+            namespace,
+            name,
+            uid,
+            account,
+        }),
     }
 }
 
@@ -249,6 +256,12 @@ fn task(task: v1::RegisteredTask) -> Result<Task, RecordError> {
             task.cgroup,
             PathBuf::from(OsStr::from_bytes(&task.path)),
             task.own,
+            task.pod.map(|v1::PodRecord { namespace, name, uid, account }| Pod {
+                namespace,
+                name,
+                uid,
+                account,
+            }),
         ),
         since: Timestamp(task.since),
     })
@@ -263,7 +276,11 @@ fn service_id(text: &str) -> Result<Option<ServiceId>, RecordError> {
 
 fn offline_task(known: &v1::OfflineTask) -> Result<(AssignedTask, Option<TaskEnd>), RecordError> {
     let task = known.task.as_ref().ok_or_else(|| RecordError::new("task", "(missing)"))?;
-    let end = TaskEnd { at: Timestamp(known.ended), service: service_id(&known.service_id)? };
+    let end = TaskEnd {
+        at: Timestamp(known.ended),
+        service: service_id(&known.service_id)?,
+        account: Some(known.account.clone()).filter(|it| !it.is_empty()),
+    };
     Ok((records::task(task)?, (known.ended != 0).then_some(end)))
 }
 

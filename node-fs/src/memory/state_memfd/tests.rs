@@ -129,6 +129,7 @@ fn state(n: u8) -> Left {
             n.into(),
             format!("/cg/{n}").into(),
             n.is_multiple_of(2),
+            None,
         ),
         since: Timestamp(n.into()),
     };

@@ -15,13 +15,13 @@ const RESTART_DELAY: Duration = Duration::from_millis(100);
 
 /// The times when workers died recently.
 #[derive(Debug, Default)]
-pub(super) struct RestartPace {
+pub(in crate::process) struct RestartPace {
     deaths: VecDeque<Instant>,
 }
 
 impl RestartPace {
     /// The pause before the next worker is started. The last worker died at `now`.
-    pub(super) fn after_death(&mut self, now: Instant) -> Duration {
+    pub(in crate::process) fn after_death(&mut self, now: Instant) -> Duration {
         self.deaths.push_back(now);
         while self
             .deaths

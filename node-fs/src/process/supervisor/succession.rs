@@ -29,6 +29,9 @@ use crate::process::inheritance::InheritGuard;
 
 /// The last argument of a trial run. The program must then call [`try_state`], and do nothing else.
 pub const TRIAL: &str = "--trial";
+/// The name of the connection to the keeper. It also stands in place of the supervisor's process id, which
+/// the keeper cannot know before the start.
+pub(in crate::process) const KEEPER: &str = "keeper";
 /// How long a trial run may take.
 const TRIAL_TIMEOUT: Duration = Duration::from_secs(10);
 /// The number of the first descriptor in `LISTEN_FDNAMES`.
@@ -42,6 +45,9 @@ impl ReceivedFds {
     /// Takes the descriptors that were meant for this process. Call this once, before this process
     /// opens any file.
     pub(super) fn receive() -> Self {
+        if env::var_os("LISTEN_PID").is_some_and(|process| process == KEEPER) {
+            return Self::meant_for(KEEPER);
+        }
         Self::meant_for(&std::process::id().to_string())
     }
 
@@ -77,14 +83,14 @@ impl ReceivedFds {
 
 /// How this process was started. The next program is started in the same way.
 #[derive(Debug)]
-pub(super) struct StartCommand {
+pub(in crate::process) struct StartCommand {
     program: PathBuf,
     arguments: Vec<OsString>,
     folder: PathBuf,
 }
 
 impl StartCommand {
-    pub(super) fn of_this_process() -> io::Result<Self> {
+    pub(in crate::process) fn of_this_process() -> io::Result<Self> {
         let folder = env::current_dir()?;
         let mut arguments = env::args_os();
         let first = arguments.next().map(PathBuf::from).unwrap_or_default();
@@ -134,7 +140,11 @@ impl StartCommand {
         error
     }
 
-    fn command(&self, fds: &[(String, BorrowedFd<'_>)], process: &str) -> Command {
+    pub(in crate::process) fn command(
+        &self,
+        fds: &[(String, BorrowedFd<'_>)],
+        process: &str,
+    ) -> Command {
         // A descriptor keeps its number. Numbers in between that mean nothing have no name.
         let named: BTreeMap<RawFd, &str> =
             fds.iter().map(|(name, fd)| (fd.as_raw_fd(), name.as_str())).collect();

@@ -26,6 +26,7 @@ fn open(version: u64) -> OpenAttempt {
         })),
         cgroup: format!("/sys/fs/cgroup/docker/{}", "c".repeat(64)).into(),
         refused: (version == 2).then(|| "not yours".to_owned()),
+        pod: None,
     }
 }
 

@@ -21,7 +21,8 @@ use rustix::mount::{
 };
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
-use super::repair::{self, cover};
+use super::inner_mounts::InnerMount;
+use super::repair::{self, DeadMount, cover};
 use super::{Order, Outcome, Rename};
 use crate::kernel::cgroups::processes_below;
 use crate::kernel::mount::{FS_TYPE, attached};
@@ -110,11 +111,11 @@ impl Process {
             Order::Publish { directory, at } => vec![outcome(self.publish(directory, at)?)],
             Order::Withdraw { at } => vec![outcome(withdraw(at))],
             Order::Forget { directory } => vec![outcome(self.forget(directory))],
-            Order::Repair { tasks, cgroups } => {
-                let mut repaired = self.repair(tasks, cgroups)?;
+            Order::Repair { tasks, cgroups, has_files } => {
+                let mut repaired = self.repair(tasks, cgroups, *has_files)?;
                 for _ in 1..REPAIRS {
                     if repaired.is_err() {
-                        repaired = self.repair(tasks, cgroups)?;
+                        repaired = self.repair(tasks, cgroups, *has_files)?;
                     }
                 }
                 vec![outcome(repaired)]
@@ -152,6 +153,7 @@ impl Process {
         &mut self,
         tasks: &BTreeMap<String, Option<PathBuf>>,
         cgroups: &[PathBuf],
+        has_files: bool,
     ) -> io::Result<io::Result<()>> {
         let (own, machine) =
             match attached(&self.mount).and_then(|own| Ok((own, mountinfo::read()?))) {
@@ -180,13 +182,9 @@ impl Process {
                 Some(directory) => self.tree(directory)?.map(Some),
                 None => Ok(None),
             };
-            let replaced = match (tree, process) {
-                (Ok(tree), None) => dead.replace(tree.as_ref(), false),
-                (Ok(tree), Some(pid)) => {
-                    let only_here = dead.is_shared_with(&machine);
-                    self.within(*pid, || dead.replace(tree.as_ref(), only_here))?
-                }
-                (Err(error), _) => Err(error),
+            let replaced = match tree {
+                Ok(tree) => self.replace(dead, *process, tree, &machine, has_files)?,
+                Err(error) => Err(error),
             };
             result = result.and(replaced);
             self.show_life();
@@ -203,6 +201,43 @@ impl Process {
             self.show_life();
         }
         Ok(result)
+    }
+
+    /// Puts `tree` in the place of a dead mount, in the namespace of `process` or in the own one.
+    fn replace(
+        &self,
+        dead: &DeadMount<'_>,
+        process: Option<u32>,
+        tree: Option<OwnedFd>,
+        machine: &[MountEntry],
+        has_files: bool,
+    ) -> io::Result<io::Result<()>> {
+        let Some(pid) = process else { return Ok(dead.replace(tree.as_ref(), false)) };
+        let mut inner = Vec::new();
+        if let Some(tree) = &tree {
+            inner.extend(
+                dead.inner.iter().filter_map(|mount| InnerMount::new(mount, dead.at, machine)),
+            );
+            if !has_files && !inner.iter().all(|mount| mount.fits(tree)) {
+                return Ok(Err(io::Error::other("the files of a task have not come yet")));
+            }
+            let own = dead.has_mapped_ids().then_some(tree);
+            for tree in own.into_iter().chain(inner.iter().filter_map(InnerMount::with_mapped_ids))
+            {
+                // Without the mapping, the files have other owners, which is better than no files.
+                if let Err(error) =
+                    processes::open(pid, "ns/user").and_then(|user| sys::map_ids(tree, user))
+                {
+                    tracing::warn!(%error, pid, "cannot map the owners of a container's files");
+                }
+            }
+        }
+        let only_here = dead.is_shared_with(machine);
+        self.within(pid, || {
+            inner.iter_mut().for_each(InnerMount::copy);
+            dead.replace(tree.as_ref(), only_here)?;
+            inner.into_iter().map(InnerMount::attach).fold(Ok(()), Result::and)
+        })
     }
 
     /// Mounts a task directory at a path on the machine.

@@ -27,6 +27,8 @@ pub(super) struct DeadMount<'a> {
     stack: Vec<&'a MountEntry>,
     /// The mount below them.
     below: Option<&'a MountEntry>,
+    /// The mounts of other filesystems inside the visible one.
+    pub(super) inner: Vec<&'a MountEntry>,
 }
 
 /// Finds the dead mounts in the table of a namespace. `own` is the mount of this node, `machine` has
@@ -78,14 +80,16 @@ pub(super) fn dead<'a>(
             stack.push(entry);
             next = below(entry);
         }
-        DeadMount { at: &top.mount_point, stack, below: next }
+        let inner = mounts.iter().filter(|it| it.parent == top.id && it.fs_type != FS_TYPE);
+        DeadMount { at: &top.mount_point, stack, below: next, inner: inner.collect() }
     };
     visible.map(stack).collect()
 }
 
-/// The path of what is mounted, below the root of the filesystem.
+/// The path of what is mounted, below the root of the filesystem. The kernel marks a file that a rotation
+/// has replaced.
 fn directory(entry: &MountEntry) -> Option<&str> {
-    entry.root.to_str().map(|root| root.trim_start_matches('/'))
+    entry.root.to_str().map(|root| root.trim_end_matches("//deleted").trim_start_matches('/'))
 }
 
 /// The name of the task directory in which a path is.
@@ -102,7 +106,12 @@ impl DeadMount<'_> {
 
     /// Whether a mount of the live filesystem shows what belongs here.
     fn shows(&self, live: &MountEntry) -> bool {
-        self.stack.first().is_some_and(|dead| dead.root == live.root)
+        self.stack.first().is_some_and(|dead| directory(dead) == directory(live))
+    }
+
+    /// Whether the mount maps ids for a user namespace.
+    pub(super) fn has_mapped_ids(&self) -> bool {
+        self.stack.first().is_some_and(|dead| dead.has_option("idmapped"))
     }
 
     /// Whether a mount that is made here would appear on the machine.

@@ -71,7 +71,7 @@ fn task(n: u8) -> Task {
         id: TaskId::from_entropy([n; 16]),
         service: "web".to_owned(),
         service_id: None,
-        kind: crate::memory::registry::TaskKind::from_stored(n.into(), "/cg".into(), true),
+        kind: crate::memory::registry::TaskKind::from_stored(n.into(), "/cg".into(), true, None),
         since: Timestamp(1),
     }
 }

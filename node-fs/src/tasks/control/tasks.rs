@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use keyhole_domain::{SHORT_ID_LEN, ServiceName, TaskId};
+use keyhole_domain::{Pod, SHORT_ID_LEN, ServiceName, TaskId};
 use keyhole_view::TaskRefusal;
 use keyhole_view::cgroup::{CgroupId, CgroupPath, Runtime, identify};
 use rustix::process::{Pid, PidfdFlags};
@@ -17,11 +17,12 @@ use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
 use super::runtimes;
-use crate::cluster::agent::{AgentHandle, ClaimError};
+use crate::cluster::agent::{AgentHandle, ClaimError, PodToken};
 use crate::kernel::cgroups::{
     AdoptError, CgroupEnd, CgroupError, CgroupRoot, CgroupWatch, CgroupWatcher, TaskCgroups,
 };
 use crate::kernel::clock::now;
+use crate::kernel::mountinfo;
 use crate::memory::registry::{self, LiveTasks, RegisteredCgroup, RegistryError, Task, TaskKind};
 use crate::serve::containers::VolumeUsers;
 use crate::serve::mounter::Mounter;
@@ -296,12 +297,7 @@ impl TaskControl {
         let work = async move {
             let mut started = tasks.introduce(&task, OnTimeout::Begins).await;
             if started.is_ok() {
-                let mounter = tasks.mounter.clone();
-                let mounted = tokio::task::spawn_blocking(move || mounter.publish(id, path)).await;
-                started = match mounted {
-                    Ok(mounted) => mounted.map_err(TaskError::Directory),
-                    Err(_panicked) => Err(TaskError::Failed),
-                };
+                started = tasks.with_mounter(move |mounter| mounter.publish(id, path)).await;
             }
             if let Err(error) = started {
                 tasks.undo(&task, &error).await;
@@ -310,6 +306,63 @@ impl TaskControl {
             Ok(task.id)
         };
         tokio::spawn(work).await.map_err(|_panicked| TaskError::Failed)?
+    }
+
+    /// Starts the task of a pod, and mounts its directory at `target`. It is an error if the files do not come
+    /// within a few seconds, because the kubelet tries again.
+    pub async fn new_pod(
+        self: &Arc<Self>,
+        service: String,
+        target: PathBuf,
+        pod: Pod,
+        token: PodToken,
+    ) -> Result<(), TaskError> {
+        check_service(&service)?;
+        let id = fresh_id()?;
+        let kind = TaskKind::Pod(target.clone(), pod);
+        let task = Task { id, service, service_id: None, kind, since: now() };
+        self.agent.set_token(id, token);
+        let started = async {
+            self.introduce(&task, OnTimeout::Fails(ENGINE_TIMEOUT)).await?;
+            self.with_mounter(move |mounter| {
+                // An ended task may have left its directory.
+                mounter.withdraw(target.clone())?;
+                mounter.publish(id, target)
+            })
+            .await
+        };
+        let started = started.await;
+        if let Err(error) = &started {
+            self.undo(&task, error).await;
+        }
+        started
+    }
+
+    /// Takes a new token of a pod. Returns false if its directory was never mounted.
+    pub fn renew_pod(&self, task: &Task, token: PodToken) -> bool {
+        self.agent.set_token(task.id, token);
+        // The managers may have lost the task, and refused its previous token.
+        let is_refused = self.updater.published_view().view().refusals().contains_key(&task.id);
+        if is_refused && self.updater.assignment().find(task.id).is_none() {
+            self.agent.claim_later(task.clone());
+        }
+        // In doubt, a running pod must keep its task.
+        mountinfo::read()
+            .map_or(true, |all| mountinfo::top_mount_at(&all, task.location()).is_some())
+    }
+
+    /// Removes the mounts of nodes from a path, and then the empty directory.
+    pub async fn clear_mount_point(&self, at: PathBuf) -> Result<(), TaskError> {
+        self.with_mounter(|mounter| mounter.withdraw(at)).await
+    }
+
+    async fn with_mounter(
+        &self,
+        order: impl FnOnce(&Mounter) -> std::io::Result<()> + Send + 'static,
+    ) -> Result<(), TaskError> {
+        let mounter = self.mounter.clone();
+        let done = tokio::task::spawn_blocking(move || order(&mounter)).await;
+        done.map_err(|_panicked| TaskError::Failed)?.map_err(TaskError::Directory)
     }
 
     /// Unmounts a volume. Its task does not end.
@@ -343,11 +396,7 @@ impl TaskControl {
     pub async fn mount_directory(&self, id: &str, pid: u32) -> Result<Arc<Task>, TaskError> {
         let task = Arc::clone(registry::find(&self.updater.tasks(), id)?);
         let id = task.id;
-        let mounter = self.mounter.clone();
-        match tokio::task::spawn_blocking(move || mounter.mount(id, pid)).await {
-            Ok(mounted) => mounted.map_err(TaskError::Directory)?,
-            Err(_panicked) => return Err(TaskError::Failed),
-        }
+        self.with_mounter(move |mounter| mounter.mount(id, pid)).await?;
         Ok(task)
     }
 
@@ -359,11 +408,24 @@ impl TaskControl {
         let tasks = self.updater.tasks();
         let mounter = self.mounter.clone();
         let at = at.to_owned();
+        let updater = self.updater.clone();
+        let runtime = tokio::runtime::Handle::current();
         tokio::task::spawn_blocking(move || {
             // Usually, the first start of a node needs no mounter.
-            if is_new && (!started || !tasks.is_empty() || mounter.covers_another(&at)) {
-                mounter.repair(&tasks);
+            let is_due = is_new && (!started || !tasks.is_empty() || mounter.covers_another(&at));
+            if !is_due || mounter.repair(&tasks, false).is_ok() {
+                return;
             }
+            // A single file, and the folder of a mount inside a volume, exist only when the files have come.
+            runtime.spawn(async move {
+                let mut changes = updater.changes();
+                let is_pending = |task: &TaskId| updater.published_view().view().is_awaited(*task);
+                while tasks.values().any(|task| is_pending(&task.id)) && changes.next().await.is_ok() {}
+                let repair = move || mounter.repair(&updater.tasks(), true);
+                if let Ok(Err(error)) = tokio::task::spawn_blocking(repair).await {
+                    tracing::error!(%error, "some containers have no secrets until they are restarted");
+                }
+            });
         })
     }
 
@@ -371,6 +433,12 @@ impl TaskControl {
     pub fn why_pending(&self) -> String {
         let status = self.agent.status();
         match (status.manager, status.trouble) {
+            (Some(manager), _) if status.undecided.is_some() => {
+                format!(
+                    "the manager at {manager} answers: {}",
+                    status.undecided.unwrap_or_default()
+                )
+            }
             (Some(manager), _) => format!("the manager at {manager} has not assigned the task yet"),
             (None, Some(trouble)) => format!("no manager in reach: {trouble}"),
             (None, None) => "no manager in reach yet".to_owned(),

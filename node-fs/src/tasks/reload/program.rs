@@ -14,7 +14,7 @@ use crate::kernel::cgroups::CgroupRoot;
 use crate::kernel::mountinfo;
 use crate::kernel::processes::{ProcessStat, TICKS_PER_SECOND, numbers, read_text, tick};
 use crate::memory::registry::{Task, TaskKind};
-use crate::serve::members::{MemberSearch, TaskMembers, volumes_of};
+use crate::serve::members::{MemberSearch, TaskMembers, pod_of, volumes_of};
 use crate::serve::trials::HeldProcess;
 
 /// The name of a container's first process until the container runtime executes the application there.
@@ -41,7 +41,7 @@ pub(super) enum ReloadError {
 pub(super) fn find(root: &CgroupRoot, task: &Task) -> Vec<HeldProcess> {
     let members = MemberSearch::default().of(task);
     let main = match task.kind {
-        TaskKind::Volume(_) => first_of_each_container(&members),
+        TaskKind::Volume(_) | TaskKind::Pod(..) => first_of_each_container(&members),
         TaskKind::Cgroup(_) => main_of_unit(root, task, &members)
             .or_else(|| first(members.tops()))
             .into_iter()
@@ -49,6 +49,7 @@ pub(super) fn find(root: &CgroupRoot, task: &Task) -> Vec<HeldProcess> {
     };
     let is_inside = |pid: u32| match &task.kind {
         TaskKind::Volume(_) => volumes_of(pid).is_ok_and(|volumes| volumes.contains(&task.id)),
+        TaskKind::Pod(_, pod) => pod_of(pid).is_ok_and(|it| it.as_ref() == Some(&pod.uid)),
         TaskKind::Cgroup(cgroup) => {
             let place = root.of_process(&pid.to_string());
             place.is_ok_and(|place| root.directory_of(&place).starts_with(&cgroup.path))

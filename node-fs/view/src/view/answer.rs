@@ -17,8 +17,8 @@ use crate::layout::{Directory, LayoutNode};
 use crate::tree::TaskTree;
 use crate::xattr;
 use crate::{
-    Attr, Denial, FileState, Ino, InodeKind, ShownFile, ShownValue, StatFs, XattrAnswer,
-    open_mutates,
+    Attr, Denial, ENDLESS_CACHE_TIMEOUT, FileState, Ino, InodeKind, ShownFile, ShownValue, StatFs,
+    XattrAnswer, open_mutates,
 };
 
 /// The name of a directory with all files of the caller, as they are at the moment of the lookup.
@@ -33,6 +33,10 @@ pub const HIDDEN: &str = ".keyhole.";
 /// The name of an empty directory in a volume without files. Docker tries to copy files into an empty
 /// volume, and would fail.
 pub(super) const PLACEHOLDER: &str = ".keyhole";
+
+/// Kubernetes mounts a pod's token at this path below `/run/secrets`, and cannot make the folders in a volume
+/// that is read-only. So a pod's volume has them, but no listing shows them.
+pub(super) const TOKEN_FOLDERS: [&str; 2] = ["kubernetes.io", "serviceaccount"];
 
 /// The offsets in a listing after `.` and after `..`. The offsets of other entries are much larger.
 const AFTER_DOT: u64 = 1;
@@ -80,6 +84,12 @@ impl View {
         if let Some(attr) = self.placeholder(parent).filter(|_| name == PLACEHOLDER.as_bytes()) {
             return Ok(LookupEntry { attr, name_ttl: Duration::ZERO });
         }
+        if let Some((_, ino)) =
+            self.volumes.token_folders.get(&parent).filter(|it| it.0.as_bytes() == name)
+        {
+            let attr = Attr::directory(*ino, 0, self.facts.mounted);
+            return Ok(LookupEntry { attr, name_ttl: ENDLESS_CACHE_TIMEOUT });
+        }
         let tree = self.own_tree(caller).ok_or(Denial::NoEntry)?;
         let in_root = |place| tree.layouts.at(place).root() == parent;
         let root =
@@ -126,7 +136,7 @@ impl View {
         if let Some(attr) = self.task_directory(ino) {
             return Ok(attr);
         }
-        if self.volumes.placeholders.contains_key(&ino) {
+        if self.volumes.placeholders.contains(&ino) {
             return Ok(Attr::directory(ino, 0, self.facts.mounted));
         }
         let tree = self.current.index.get(&ino).and_then(|task| self.current.trees.get(task));
@@ -185,7 +195,7 @@ impl View {
         let caller = self.volume_of(ino).or(caller);
         if ino == Ino::ROOT
             || self.current.directories.contains_key(&ino)
-            || self.volumes.placeholders.contains_key(&ino)
+            || self.volumes.placeholders.contains(&ino)
         {
             return Ok(());
         }

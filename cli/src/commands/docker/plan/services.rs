@@ -177,6 +177,7 @@ fn create(
         labels: spec.labels,
         grants: spec.grants.iter().map(input_of).collect(),
         constraints: spec.constraints,
+        pods: Vec::new(),
     }));
 }
 

@@ -73,11 +73,13 @@ impl Keyhole {
                 labels,
                 grants,
                 constraints,
+                pods,
             }) => {
                 let spec = Some(v1::SpecInfo {
                     labels,
                     grants: grants.into_iter().map(grant).collect(),
                     constraints,
+                    pods,
                 });
                 let service = v1::ServiceInfo {
                     id: name.clone(),
@@ -114,6 +116,7 @@ impl Keyhole {
             labels: of("shop").into(),
             grants,
             constraints: vec![],
+            pods: Vec::new(),
         };
         self.make(PlanStep::CreateService(request));
     }

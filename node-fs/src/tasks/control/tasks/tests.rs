@@ -26,6 +26,7 @@ fn task(scratch: &Scratch, name: &str) -> Arc<Task> {
             cgroup.id().0,
             cgroup.path().to_owned(),
             true,
+            None,
         ),
         since: Timestamp(1),
     })

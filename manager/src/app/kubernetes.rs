@@ -1,0 +1,67 @@
+//! Decides whether a manager in Kubernetes creates the cluster or joins it.
+//!
+//! Invariant: only the pod that has created the ConfigMap creates a cluster, and only until the ConfigMap
+//! has a root CA. So a manager that has lost its disk never becomes a second, empty cluster.
+
+use std::time::Duration;
+
+use super::folder::own_hostname;
+use super::join::{self, JoinOutcome};
+use super::{JoinManager, StartError};
+use crate::kubernetes::{ClusterRecord, KubernetesApi};
+
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// Waits until this manager has joined, or may create the cluster. In the second case, the result is `None`.
+///
+/// Each failure may pass: the others may not run yet, and neither may the DNS name of this pod.
+pub(super) async fn join_or_create(
+    api: &KubernetesApi,
+    join: &JoinManager,
+    address: &str,
+) -> Option<JoinOutcome> {
+    let mut logged = String::new();
+    loop {
+        match try_once(api, join, address).await {
+            Ok(outcome) => return outcome,
+            Err(why) if why != logged => {
+                tracing::warn!(why, "waiting to join the cluster");
+                logged = why;
+            }
+            Err(_) => {}
+        }
+        tokio::time::sleep(RETRY_DELAY).await;
+    }
+}
+
+async fn try_once(
+    api: &KubernetesApi,
+    join: &JoinManager,
+    address: &str,
+) -> Result<Option<JoinOutcome>, String> {
+    let pod = own_hostname();
+    let name = api.record_name();
+    let mut record = api.record().await.map_err(|error| error.to_string())?;
+    if record.is_none() {
+        let own = ClusterRecord { creator: pod.clone(), ..ClusterRecord::default() };
+        api.create_record(&own).await.map_err(|error| error.to_string())?;
+        record = api.record().await.map_err(|error| error.to_string())?;
+    }
+    let ClusterRecord { creator, cluster, root } = record.unwrap_or_default();
+    if cluster.is_empty() {
+        return if creator == pod { Ok(None) } else { Err(format!("{creator} creates it")) };
+    }
+    let root = keyhole_wire::pem::certificates(root.as_bytes())
+        .ok()
+        .and_then(|all| all.into_iter().next());
+    let root = root.ok_or_else(|| format!("ca.crt in the ConfigMap {name} is no certificate"))?;
+    let token = std::fs::read_to_string(&join.token_file);
+    let token = token.map_err(|error| StartError::token(&join.token_file, &error).to_string())?;
+    match join::join_with(&join.address, token.trim(), root, address, &pod).await {
+        Ok(joined) => Ok(Some(joined)),
+        Err(error) => Err(format!(
+            "{error}; if all managers have lost their disks, restore a backup, or delete the ConfigMap {name} to begin \
+             an empty cluster"
+        )),
+    }
+}

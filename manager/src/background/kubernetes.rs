@@ -1,0 +1,96 @@
+//! The leader publishes the root CA in a ConfigMap, and removes the nodes whose machines are gone.
+//!
+//! Invariant: a node is removed only if it had joined before Kubernetes made a complete list without its
+//! machine.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use keyhole_state::{Command, State};
+use tokio::time::{Instant, sleep};
+
+use crate::authz::{Authorized, OwnWork};
+use crate::kubernetes::{ClusterRecord, KubernetesApi};
+use crate::manager::Manager;
+
+/// How often this manager looks whether it leads, and whether the root CA is new.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// How often it asks Kubernetes if nothing has changed.
+const COMPARE_INTERVAL: Duration = Duration::from_secs(30);
+const RETRY_DELAY: Duration = Duration::from_secs(2);
+
+/// Does nothing outside Kubernetes.
+pub(crate) async fn follow_kubernetes(manager: Arc<Manager>, by: Authorized<OwnWork>) {
+    let Some(api) = &manager.kubernetes else { return };
+    let mut published: Option<(Vec<u8>, Instant)> = None;
+    loop {
+        let root = manager.view(&by, |state| state.cluster().map(|it| it.ca_certificate.clone()));
+        let is_due = |root: &Vec<u8>| {
+            published
+                .as_ref()
+                .is_none_or(|(known, at)| known != root || at.elapsed() > COMPARE_INTERVAL)
+        };
+        if !manager.own_replica(&by).status().is_leader {
+            published = None;
+            *manager.kubernetes_trouble.lock() = None;
+        } else if let Some(root) = root.filter(is_due) {
+            let outcome = compare(&manager, &by, api, &root).await;
+            published = outcome.is_ok().then(|| (root, Instant::now()));
+            let before =
+                std::mem::replace(&mut *manager.kubernetes_trouble.lock(), outcome.clone().err());
+            if let Err(why) = outcome {
+                if before.as_ref() != Some(&why) {
+                    tracing::warn!(why, "cannot keep Kubernetes and this cluster in step");
+                }
+                sleep(RETRY_DELAY).await;
+            }
+        }
+        sleep(CHECK_INTERVAL).await;
+    }
+}
+
+async fn compare(
+    manager: &Manager,
+    by: &Authorized<OwnWork>,
+    api: &KubernetesApi,
+    root: &[u8],
+) -> Result<(), String> {
+    // A leader that was cut off may have an old root CA.
+    manager.catch_up(by).await?;
+    publish(api, manager.own.cluster.as_str(), root).await?;
+    let of_machines = |state: &State| {
+        let nodes = state.nodes().values().filter(|node| !node.machine.is_empty());
+        nodes.map(|node| (node.id, node.machine.clone())).collect::<Vec<_>>()
+    };
+    let nodes = manager.view(by, of_machines);
+    let machines = api.machines().await.map_err(|error| error.to_string())?;
+    for (id, _) in nodes.into_iter().filter(|(_, machine)| !machines.contains(machine)) {
+        tracing::warn!(node = %id, "removing a node, because Kubernetes no longer has its machine");
+        manager.propose_if_due(by, Command::RemoveNode { id }).await?;
+    }
+    Ok(())
+}
+
+async fn publish(api: &KubernetesApi, cluster: &str, root: &[u8]) -> Result<(), String> {
+    let found = api.record().await.map_err(|error| error.to_string())?;
+    let wanted = ClusterRecord {
+        creator: found.as_ref().map(|it| it.creator.clone()).unwrap_or_default(),
+        cluster: cluster.to_owned(),
+        root: pem::encode(&pem::Pem::new("CERTIFICATE", root)),
+    };
+    let written = match found {
+        None => api.create_record(&wanted).await,
+        Some(found) if found == wanted => Ok(()),
+        Some(found) if found.cluster.is_empty() || found.cluster == cluster => {
+            api.replace_record(&wanted).await
+        }
+        Some(found) => {
+            return Err(format!(
+                "the ConfigMap {} is of the cluster {}, which the nodes join; delete it if that one is gone",
+                api.record_name(),
+                found.cluster
+            ));
+        }
+    };
+    written.map_err(|error| error.to_string())
+}

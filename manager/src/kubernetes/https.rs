@@ -1,0 +1,150 @@
+//! Calls the API server of Kubernetes with the token of this pod.
+//!
+//! The calls are few, so each has a connection of its own. Invariant: no error has a part of a request,
+//! which may be a token.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use http_body_util::{BodyExt, Full, Limited};
+use hyper::client::conn::http1;
+use hyper::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, HOST};
+use hyper::{Method, Request, StatusCode};
+use hyper_util::rt::TokioIo;
+use rustls::pki_types::ServerName;
+use rustls::{ClientConfig, RootCertStore};
+use serde_json::Value;
+use tokio::net::TcpStream;
+use tokio::sync::Semaphore;
+use tokio_rustls::TlsConnector;
+
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// Anybody who reaches the port can ask to join, and must not flood the API server through this manager.
+const MAX_CALLS: usize = 16;
+/// The metadata of 5,000 machines fit.
+const MAX_ANSWER_BYTES: usize = 64 << 20;
+const JSON: &str = "application/json";
+const METADATA_LIST: &str = "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1";
+
+type AnyError = Box<dyn std::error::Error + Send + Sync>;
+
+/// Why a call failed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ApiError {
+    #[error("{0}; --kubernetes works only in a pod with the token of its service account")]
+    NoAccount(String),
+    #[error("cannot reach the API of Kubernetes at {address}: {why}")]
+    Unreachable { address: String, why: String },
+    #[error("the API of Kubernetes answers {status}: {message}")]
+    Refused { status: StatusCode, message: String },
+    #[error("the API of Kubernetes gives an answer of an unknown form")]
+    Unreadable,
+}
+
+#[derive(Debug)]
+pub(super) struct ApiServer {
+    host: String,
+    port: u16,
+    account_dir: PathBuf,
+    calls: Semaphore,
+}
+
+impl ApiServer {
+    pub(super) fn new(account_dir: &Path) -> Result<Self, ApiError> {
+        let host = std::env::var("KUBERNETES_SERVICE_HOST").ok();
+        let port = std::env::var("KUBERNETES_SERVICE_PORT").ok().and_then(|it| it.parse().ok());
+        let missing = "KUBERNETES_SERVICE_HOST or KUBERNETES_SERVICE_PORT is not set";
+        let (host, port) = host.zip(port).ok_or_else(|| ApiError::NoAccount(missing.to_owned()))?;
+        Ok(Self {
+            host,
+            port,
+            account_dir: account_dir.to_owned(),
+            calls: Semaphore::new(MAX_CALLS),
+        })
+    }
+
+    /// Kubernetes replaces these files from time to time, so they are read for each call.
+    pub(super) fn account_file(&self, name: &str) -> Result<String, ApiError> {
+        let path = self.account_dir.join(name);
+        let unread =
+            |error| ApiError::NoAccount(format!("cannot read {}: {error}", path.display()));
+        std::fs::read_to_string(&path).map_err(unread)
+    }
+
+    pub(super) async fn call(
+        &self,
+        method: Method,
+        path: &str,
+        body: Option<&Value>,
+    ) -> Result<Value, ApiError> {
+        self.send(method, path, JSON, body).await
+    }
+
+    /// Lists objects without their content, which is large.
+    pub(super) async fn list_metadata(&self, path: &str) -> Result<Value, ApiError> {
+        self.send(Method::GET, path, METADATA_LIST, None).await
+    }
+
+    async fn send(
+        &self,
+        method: Method,
+        path: &str,
+        accept: &str,
+        body: Option<&Value>,
+    ) -> Result<Value, ApiError> {
+        let address = if self.host.contains(':') {
+            format!("[{}]:{}", self.host, self.port)
+        } else {
+            format!("{}:{}", self.host, self.port)
+        };
+        let request = Request::builder()
+            .method(method)
+            .uri(path)
+            .header(HOST, &address)
+            .header(AUTHORIZATION, format!("Bearer {}", self.account_file("token")?.trim()))
+            .header(ACCEPT, accept)
+            .header(CONTENT_TYPE, JSON)
+            .body(Full::from(body.map(Value::to_string).unwrap_or_default()));
+        let roots = self.account_file("ca.crt")?;
+        let exchange = async { self.exchange(&roots, request?).await };
+        let answer = tokio::time::timeout(CALL_TIMEOUT, exchange).await;
+        let answer = answer.unwrap_or_else(|_| Err("no answer in time".into()));
+        let (status, bytes) =
+            answer.map_err(|why| ApiError::Unreachable { address, why: why.to_string() })?;
+        let answer = serde_json::from_slice::<Value>(&bytes);
+        if status.is_success() {
+            return answer.map_err(|_| ApiError::Unreadable);
+        }
+        let message = answer.unwrap_or_default()["message"].as_str().unwrap_or_default().to_owned();
+        Err(ApiError::Refused { status, message })
+    }
+
+    async fn exchange(
+        &self,
+        roots: &str,
+        request: Request<Full<Bytes>>,
+    ) -> Result<(StatusCode, Bytes), AnyError> {
+        let _turn = self.calls.acquire().await?;
+        let mut trusted = RootCertStore::empty();
+        for root in keyhole_wire::pem::certificates(roots.as_bytes())? {
+            trusted.add(root.into())?;
+        }
+        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+        let tls = ClientConfig::builder_with_provider(provider)
+            .with_safe_default_protocol_versions()?
+            .with_root_certificates(trusted)
+            .with_no_client_auth();
+        let stream = TcpStream::connect((self.host.as_str(), self.port)).await?;
+        stream.set_nodelay(true)?;
+        let name = ServerName::try_from(self.host.clone())?;
+        let stream = TlsConnector::from(Arc::new(tls)).connect(name, stream).await?;
+        let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
+        // It ends when the sender and the answer are dropped.
+        tokio::spawn(connection);
+        let answer = sender.send_request(request).await?;
+        let status = answer.status();
+        Ok((status, Limited::new(answer.into_body(), MAX_ANSWER_BYTES).collect().await?.to_bytes()))
+    }
+}

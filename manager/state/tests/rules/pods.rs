@@ -1,0 +1,122 @@
+//! Which pods get a service, and what happens to the nodes of Kubernetes.
+
+use keyhole_domain::Pod;
+
+use super::*;
+
+/// A cluster of level 2 whose node 1 is the machine `one` of Kubernetes.
+fn cluster() -> Cluster {
+    let mut cluster = Cluster::new();
+    cluster.run(Command::RaiseLevel { level: 2, members: [1].into() }).unwrap();
+    cluster.create(1, "db").unwrap();
+    join(&mut cluster, 1, "one").unwrap();
+    cluster.run(Command::NoteLevel { node: NodeId::from_entropy(id(1)), level: 2 }).unwrap();
+    cluster
+}
+
+fn join(cluster: &mut Cluster, n: u8, hostname: &str) -> Result<CommandEffects, Rejection> {
+    let id = NodeId::from_entropy(id(n));
+    cluster.run(Command::JoinNode { id, hostname: hostname.into(), machine: format!("uid-{n}") })
+}
+
+fn spec(pods: &[&str]) -> ServiceRequest {
+    ServiceRequest {
+        labels: Labels::default(),
+        grants: vec![grant(1, "db", None)],
+        constraints: vec![],
+        pods: pods.iter().map(|text| text.parse().unwrap()).collect(),
+    }
+}
+
+fn serve(cluster: &mut Cluster, n: u8, pods: &[&str]) -> Result<CommandEffects, Rejection> {
+    let name = format!("service{n}").parse().unwrap();
+    cluster.run(Command::CreateService {
+        id: ServiceId::from_entropy(id(n)),
+        name,
+        spec: spec(pods),
+    })
+}
+
+/// Claims a task on node 1, which is a pod in the namespace `shop` if it has an account.
+fn claim(cluster: &mut Cluster, task: u8, service: u8, account: Option<&str>) {
+    let pod = account.map(|account| Pod {
+        namespace: "shop".into(),
+        name: format!("pod-{task}"),
+        uid: task.to_string(),
+        account: account.into(),
+    });
+    let claim = Command::ClaimTask {
+        id: TaskId::from_entropy(id(task)),
+        service: ServiceId::from_entropy(id(service)),
+        node: NodeId::from_entropy(id(1)),
+        cgroup: "/x".into(),
+        pod,
+    };
+    cluster.run(claim).unwrap();
+}
+
+fn has_files(cluster: &Cluster, task: u8) -> bool {
+    let assignment = cluster.state.assignment(NodeId::from_entropy(id(1)));
+    assignment.find(TaskId::from_entropy(id(task))).is_some_and(|task| !task.grants.is_empty())
+}
+
+#[test]
+fn only_the_named_pods_get_a_service_and_no_pod_gets_another() {
+    let mut cluster = cluster();
+    serve(&mut cluster, 1, &["bank/*", "shop/web"]).unwrap();
+    serve(&mut cluster, 2, &[]).unwrap();
+    let cases = [
+        (1, Some("web"), true),
+        (1, Some("other"), false),
+        (1, None, false),
+        (2, Some("web"), false),
+        (2, None, true),
+    ];
+    for (task, (service, account, is_given)) in (1..).zip(cases) {
+        claim(&mut cluster, task, service, account);
+        assert_eq!(has_files(&cluster, task), is_given, "{service} for {account:?}");
+    }
+}
+
+#[test]
+fn pods_count_as_a_constraint_and_a_running_pod_loses_the_service_with_them() {
+    let mut cluster = cluster();
+    let deny = ClusterChange {
+        unconstrained: Some(UnconstrainedPolicy::Deny),
+        ..ClusterChange::default()
+    };
+    cluster.run(Command::ChangeCluster(deny)).unwrap();
+    serve(&mut cluster, 1, &["shop/web"]).unwrap();
+    claim(&mut cluster, 1, 1, Some("web"));
+    assert!(has_files(&cluster, 1));
+    let Service { id, index: expected, .. } =
+        cluster.state.services()[&ServiceId::from_entropy(id(1))];
+    let running = RunningTasks::Keep;
+    cluster
+        .run(Command::UpdateService { id, expected, running, spec: spec(&["shop/next"]) })
+        .unwrap();
+    assert!(!has_files(&cluster, 1));
+}
+
+#[test]
+fn a_machine_replaces_the_node_with_its_name_unless_that_has_joined_by_hand() {
+    let mut cluster = cluster();
+    serve(&mut cluster, 1, &["*/*"]).unwrap();
+    claim(&mut cluster, 1, 1, Some("web"));
+    cluster.join(2);
+    join(&mut cluster, 3, "one").unwrap();
+    join(&mut cluster, 4, "host2").unwrap();
+    let left: BTreeSet<NodeId> = cluster.state.nodes().keys().copied().collect();
+    assert_eq!(left, [2, 3, 4].map(|n| NodeId::from_entropy(id(n))).into());
+    assert!(!has_files(&cluster, 1));
+}
+
+#[test]
+fn pods_and_their_machines_need_level_2() {
+    let mut cluster = Cluster::new();
+    cluster.run(Command::RaiseLevel { level: 1, members: [1].into() }).unwrap();
+    cluster.create(1, "db").unwrap();
+    for refused in [serve(&mut cluster, 1, &["shop/web"]), join(&mut cluster, 1, "one")] {
+        assert!(refused.unwrap_err().to_string().contains("level 2"));
+    }
+}

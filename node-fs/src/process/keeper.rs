@@ -1,0 +1,258 @@
+//! The keeper: the first process of a node in Kubernetes. It does what systemd does elsewhere.
+//!
+//! It keeps a copy of the supervisor's descriptors, and starts the supervisor again after a crash. During a
+//! rollout, the next pod starts while this one runs, and its keeper asks for the descriptors. The previous
+//! keeper then stands by with its copies, and continues if the new pod ends first.
+//!
+//! Invariant: as long as one keeper lives, the FUSE connection does, and readers only wait.
+
+use std::io::{self, IoSlice, IoSliceMut, Read, Write};
+use std::mem::MaybeUninit;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::path::Path;
+use std::process::Child;
+use std::time::{Duration, Instant};
+
+use rustix::event::{PollFd, PollFlags, Timespec};
+use rustix::fs::FlockOperation;
+use rustix::net::{
+    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
+    SendAncillaryMessage, SendFlags,
+};
+use rustix::process::{Pid, PidfdFlags, Signal};
+
+use super::inheritance::{InheritGuard, NamedFds};
+use super::supervisor::listener::{ListenerError, listen};
+use super::supervisor::succession::{KEEPER, StartCommand};
+use super::supervisor::{LEAVE, RestartPace};
+use crate::kernel::sys;
+
+/// What one keeper asks of another: to hand over, or to be waited for.
+const TAKE_OVER: u8 = b'T';
+const STAND_BY: u8 = b'S';
+/// A supervisor has about a dozen descriptors.
+const MAX_FDS: usize = 32;
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long the worker of a killed supervisor may take to end.
+const WORKER_END_TIMEOUT: Duration = Duration::from_secs(10);
+const CHECK_INTERVAL: Duration = Duration::from_millis(5);
+
+type KeptFds = Vec<(String, OwnedFd)>;
+
+/// Whether a keeper has started this process.
+pub fn is_kept() -> bool {
+    std::env::var_os(KEEPER_VARIABLE).is_some()
+}
+
+/// Unlike `LISTEN_PID`, this stays the same when the supervisor executes another program.
+const KEEPER_VARIABLE: &str = "SUPERVISOR_HAS_KEEPER";
+
+/// Runs this program again as the supervisor, until SIGTERM or SIGINT. Keepers meet at `socket`, and a
+/// worker has `lock` locked. Returns false if the supervisor has failed, and has said why.
+pub fn run(socket: &Path, lock: &Path) -> io::Result<bool> {
+    // The supervisor inherits the mask, so no signal can end it before it is ready for it.
+    let signals = sys::signal_fd(&[libc::SIGTERM, libc::SIGINT, LEAVE.as_raw()])?;
+    let start = StartCommand::of_this_process()?;
+    let mut keeper = Keeper { signals, start, kept: Vec::new(), standing_by: Vec::new() };
+    let mut request = TAKE_OVER;
+    loop {
+        let other = match listen(socket) {
+            Ok(listener) => match keeper.supervise(listener, lock)? {
+                SupervisionEnd::HandedOver(successor) => {
+                    request = STAND_BY;
+                    successor
+                }
+                SupervisionEnd::Stopped { is_clean } => return Ok(is_clean),
+            },
+            Err(ListenerError::InUse { .. }) => match ask(socket, request) {
+                Ok(other) => other,
+                // It has just ended.
+                Err(_) => continue,
+            },
+            Err(error) => return Err(io::Error::other(error)),
+        };
+        // The other keeper sends the descriptors, or closes the connection when it ends.
+        if let [true, _] = readable([keeper.signals.as_fd(), other.as_fd()], None)? {
+            return Ok(true);
+        }
+        if let Ok(Some(received)) = receive(&other) {
+            tracing::info!("continuing with the mount of the previous pod");
+            keeper.kept = received;
+            keeper.standing_by.push(other);
+        }
+    }
+}
+
+fn ask(socket: &Path, request: u8) -> io::Result<UnixStream> {
+    let mut other = UnixStream::connect(socket)?;
+    other.write_all(&[request])?;
+    Ok(other)
+}
+
+struct Keeper {
+    signals: OwnedFd,
+    start: StartCommand,
+    kept: KeptFds,
+    /// The keepers that continue if this one ends.
+    standing_by: Vec<UnixStream>,
+}
+
+enum SupervisionEnd {
+    HandedOver(UnixStream),
+    Stopped { is_clean: bool },
+}
+
+struct RunningSupervisor {
+    child: Child,
+    pidfd: OwnedFd,
+    /// Here it sends its descriptors whenever they change.
+    channel: UnixStream,
+}
+
+impl Keeper {
+    fn supervise(&mut self, listener: UnixListener, lock: &Path) -> io::Result<SupervisionEnd> {
+        let mut pace = RestartPace::default();
+        let mut supervisor = self.start_supervisor(lock)?;
+        loop {
+            let sources = [
+                self.signals.as_fd(),
+                supervisor.channel.as_fd(),
+                listener.as_fd(),
+                supervisor.pidfd.as_fd(),
+            ];
+            let [is_signalled, has_news, is_asked, has_ended] = readable(sources, None)?;
+            if is_signalled {
+                let is_waiting = |other: &UnixStream| {
+                    matches!(readable([other.as_fd()], Some(Duration::ZERO)), Ok([false]))
+                };
+                let signal =
+                    if self.standing_by.iter().any(is_waiting) { LEAVE } else { Signal::TERM };
+                return Ok(SupervisionEnd::Stopped { is_clean: self.stop(supervisor, signal)? });
+            }
+            let is_closed = has_news && !self.take_news(&supervisor.channel);
+            if has_ended || is_closed {
+                let status = supervisor.child.wait()?;
+                // It has said why it cannot run. Kubernetes shows that, and tries again later.
+                if status.code().is_some_and(|code| code <= 1) {
+                    return Ok(SupervisionEnd::Stopped { is_clean: status.success() });
+                }
+                tracing::warn!(%status, "the supervisor died; starting another");
+                std::thread::sleep(pace.after_death(Instant::now()));
+                supervisor = self.start_supervisor(lock)?;
+            } else if is_asked {
+                match accept(&listener) {
+                    Ok((TAKE_OVER, successor)) => {
+                        tracing::info!("handing the mount over to the next pod");
+                        self.stop(supervisor, LEAVE)?;
+                        drop(listener);
+                        // If the successor has ended meanwhile, this keeper sees that and continues.
+                        let _ended = send(&successor, &self.named());
+                        return Ok(SupervisionEnd::HandedOver(successor));
+                    }
+                    Ok((_, other)) => self.standing_by.push(other),
+                    // Somebody has only looked whether a keeper listens.
+                    Err(_) => {}
+                }
+            }
+        }
+    }
+
+    fn named(&self) -> NamedFds<'_> {
+        self.kept.iter().map(|(name, fd)| (name.clone(), fd.as_fd())).collect()
+    }
+
+    fn start_supervisor(&self, lock: &Path) -> io::Result<RunningSupervisor> {
+        await_unlocked(lock);
+        let (channel, theirs) = UnixStream::pair()?;
+        let mut fds = self.named();
+        fds.push((KEEPER.to_owned(), theirs.as_fd()));
+        let _inheritable = InheritGuard::set(fds.clone())?;
+        let child = self.start.command(&fds, KEEPER).env(KEEPER_VARIABLE, "1").spawn()?;
+        let pidfd = rustix::process::pidfd_open(Pid::from_child(&child), PidfdFlags::empty())?;
+        Ok(RunningSupervisor { child, pidfd, channel })
+    }
+
+    /// Returns false if the supervisor has closed the channel, which it does only when it ends.
+    fn take_news(&mut self, channel: &UnixStream) -> bool {
+        receive(channel).ok().flatten().map(|fds| self.kept = fds).is_some()
+    }
+
+    fn stop(&mut self, mut supervisor: RunningSupervisor, signal: Signal) -> io::Result<bool> {
+        // It may have ended already.
+        let _ended = rustix::process::pidfd_send_signal(&supervisor.pidfd, signal);
+        let status = supervisor.child.wait()?;
+        supervisor.channel.set_nonblocking(true)?;
+        while self.take_news(&supervisor.channel) {}
+        Ok(status.success())
+    }
+}
+
+fn accept(listener: &UnixListener) -> io::Result<(u8, UnixStream)> {
+    let (mut other, _) = listener.accept()?;
+    other.set_read_timeout(Some(REQUEST_TIMEOUT))?;
+    let mut request = [0];
+    other.read_exact(&mut request)?;
+    Ok((request[0], other))
+}
+
+/// Waits until the previous worker is gone. Otherwise the next one would take it for another node.
+fn await_unlocked(lock: &Path) {
+    let Ok(file) = std::fs::File::open(lock) else { return };
+    let began = Instant::now();
+    while rustix::fs::flock(&file, FlockOperation::NonBlockingLockShared).is_err()
+        && began.elapsed() < WORKER_END_TIMEOUT
+    {
+        std::thread::sleep(CHECK_INTERVAL);
+    }
+}
+
+/// Waits until one of the descriptors can be read, or is closed, and says which.
+fn readable<const N: usize>(
+    fds: [BorrowedFd<'_>; N],
+    timeout: Option<Duration>,
+) -> io::Result<[bool; N]> {
+    let mut polled = fds.map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN));
+    let timeout = timeout.and_then(|time| Timespec::try_from(time).ok());
+    rustix::io::retry_on_intr(|| rustix::event::poll(&mut polled, timeout.as_ref()))?;
+    Ok(polled.map(|fd| !fd.revents().is_empty()))
+}
+
+/// Sends descriptors in one message. Each name ends with a colon, and one more makes sure that there are bytes.
+pub(super) fn send(socket: impl AsFd, named: &[(String, BorrowedFd<'_>)]) -> io::Result<()> {
+    let names: String =
+        named.iter().map(|(name, _)| format!("{name}:")).chain([":".to_owned()]).collect();
+    let fds: Vec<BorrowedFd<'_>> = named.iter().map(|(_, fd)| *fd).collect();
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_FDS))];
+    let mut control = SendAncillaryBuffer::new(&mut space);
+    if !control.push(SendAncillaryMessage::ScmRights(&fds)) {
+        return Err(io::Error::other("there are too many descriptors"));
+    }
+    rustix::net::sendmsg(
+        socket,
+        &[IoSlice::new(names.as_bytes())],
+        &mut control,
+        SendFlags::NOSIGNAL,
+    )?;
+    Ok(())
+}
+
+/// `None` if the other end is closed.
+fn receive(socket: &UnixStream) -> io::Result<Option<KeptFds>> {
+    let mut names = [0; 4096];
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_FDS))];
+    let mut control = RecvAncillaryBuffer::new(&mut space);
+    let length = rustix::net::recvmsg(
+        socket,
+        &mut [IoSliceMut::new(&mut names)],
+        &mut control,
+        RecvFlags::CMSG_CLOEXEC,
+    )?
+    .bytes;
+    let fds = control.drain().flat_map(|message| match message {
+        RecvAncillaryMessage::ScmRights(fds) => fds.collect(),
+        _ => Vec::new(),
+    });
+    let names = String::from_utf8_lossy(&names[..length]);
+    Ok((length > 0).then(|| names.split(':').map(str::to_owned).zip(fds).collect()))
+}

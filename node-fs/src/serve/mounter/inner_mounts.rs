@@ -1,0 +1,79 @@
+//! Carries the mounts inside a dead volume over to the live one. A pod with its volume at `/run/secrets` has
+//! its token there.
+
+use std::io;
+use std::os::fd::OwnedFd;
+use std::path::Path;
+
+use rustix::fs::{AtFlags, CWD};
+use rustix::mount::{MountFlags, MountPropagationFlags, MoveMountFlags, OpenTreeFlags};
+
+use crate::kernel::mountinfo::MountEntry;
+
+/// A mount of another filesystem inside a dead one.
+#[derive(Debug)]
+pub(super) struct InnerMount<'a> {
+    entry: &'a MountEntry,
+    /// Its path inside the volume.
+    below: &'a Path,
+    /// A copy that is attached to no path.
+    tree: Option<OwnedFd>,
+}
+
+impl<'a> InnerMount<'a> {
+    /// Call this in the node's namespace, whose mounts are `machine`. The kernel may no longer know the path
+    /// through the dead volume, so this takes a copy of the same files from the machine, if they are there.
+    pub(super) fn new(
+        entry: &'a MountEntry,
+        volume: &Path,
+        machine: &[MountEntry],
+    ) -> Option<Self> {
+        let below = entry.mount_point.strip_prefix(volume).ok()?;
+        let mut same =
+            machine.iter().filter(|it| (it.major, it.minor) == (entry.major, entry.minor));
+        let source =
+            same.find_map(|it| Some(it.mount_point.join(entry.root.strip_prefix(&it.root).ok()?)));
+        Some(Self { entry, below, tree: source.and_then(|path| copy_of(&path)) })
+    }
+
+    /// Whether the live volume has a place for it.
+    pub(super) fn fits(&self, volume: &OwnedFd) -> bool {
+        rustix::fs::statat(volume, self.below, AtFlags::SYMLINK_NOFOLLOW).is_ok()
+    }
+
+    /// The copy from the machine, if it has to map ids as the original does.
+    pub(super) fn with_mapped_ids(&self) -> Option<&OwnedFd> {
+        self.tree.as_ref().filter(|_| self.entry.has_option("idmapped"))
+    }
+
+    /// Takes a copy of the mount itself, if it can be reached. Call this in its namespace.
+    pub(super) fn copy(&mut self) {
+        self.tree = copy_of(&self.entry.mount_point).or(self.tree.take());
+    }
+
+    /// Mounts the copy at the same path, which is in the live volume by now.
+    pub(super) fn attach(self) -> io::Result<()> {
+        let at = &self.entry.mount_point;
+        let lost = || io::Error::other(format!("the mount at {} is lost", at.display()));
+        let flags = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH;
+        rustix::mount::move_mount(self.tree.ok_or_else(lost)?, "", CWD, at, flags)?;
+        rustix::mount::mount_change(at, MountPropagationFlags::PRIVATE)?;
+        // A copy from the machine has the machine's options, and must not give the container more rights.
+        let known = [
+            ("ro", MountFlags::RDONLY),
+            ("nosuid", MountFlags::NOSUID),
+            ("nodev", MountFlags::NODEV),
+            ("noexec", MountFlags::NOEXEC),
+        ];
+        let flags = known.into_iter().filter(|(name, _)| self.entry.has_option(name));
+        let flags = flags.fold(MountFlags::BIND, |all, (_, flag)| all | flag);
+        Ok(rustix::mount::mount_remount(at, flags, "")?)
+    }
+}
+
+fn copy_of(path: &Path) -> Option<OwnedFd> {
+    let flags = OpenTreeFlags::OPEN_TREE_CLONE
+        | OpenTreeFlags::OPEN_TREE_CLOEXEC
+        | OpenTreeFlags::AT_SYMLINK_NOFOLLOW;
+    rustix::mount::open_tree(CWD, path, flags).ok()
+}

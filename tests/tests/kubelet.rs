@@ -1,0 +1,360 @@
+//! The node as a CSI driver, with a gRPC client in place of the kubelet. A container is played by a process
+//! in the cgroup of its pod, with the volume at a path of its own.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::Arc;
+
+use keyhole_node_fs::kernel::mountinfo;
+use keyhole_proto::csi::{self, node_client::NodeClient, volume_capability::AccessType};
+use keyhole_proto::registration::{self, registration_client::RegistrationClient};
+use keyhole_tests::kubernetes_api::{KubernetesApi, SIGNATURE, token};
+use keyhole_tests::{
+    Cluster, Daemon, Ground, Machine, NodeOptions, Probe, free_address, probe_binary, wait,
+};
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::json;
+use tonic::transport::{Channel, Endpoint};
+use tonic::{Code, Status};
+
+/// A manager and a node on the machine `one`. The service `web` has `pw`, for the pods of `shop/web`.
+struct Kubelet {
+    machine: Machine,
+    api: KubernetesApi,
+}
+
+impl Kubelet {
+    fn start() -> Self {
+        let ground = Arc::new(Ground::new());
+        let api = KubernetesApi::start(&ground.folder().join("account"));
+        api.objects().machines.insert("one".to_owned());
+        let account = api.account().display().to_string();
+        let nobody = free_address().to_string();
+        let args = [
+            "--kubernetes",
+            "keyhole",
+            "--kubernetes-account",
+            &account,
+            "--join",
+            &nobody,
+            "--token-file",
+            "unused",
+        ];
+        let cluster = Cluster::start_in(ground, &args, api.environment());
+        let folder = cluster.ground().folder();
+        let data = wait::until("the root CA in the ConfigMap", || {
+            let data = api.objects().config_map.clone().unwrap_or_default()["data"].take();
+            if data["ca.crt"].is_string() { Ok(data) } else { Err(data.to_string()) }
+        });
+        for key in ["ca.crt", "cluster"] {
+            fs::write(folder.join(key), data[key].as_str().unwrap()).unwrap();
+        }
+        fs::write(folder.join("token"), token("keyhole/keyhole-node", "0", "one")).unwrap();
+        let at = |name| folder.join(name).display().to_string();
+        let args = [
+            format!("--kubernetes={}", folder.display()),
+            format!("--csi-socket={}", at("csi.sock")),
+            format!("--join={}", cluster.address()),
+            "--hostname=another".to_owned(),
+            "--token-file".to_owned(),
+            at("token"),
+            "--volume-plugin".to_owned(),
+            at("plugin.sock"),
+        ];
+        let node = cluster.node_with(NodeOptions { args: args.into(), ..NodeOptions::default() });
+        let machine = Machine { node, cluster };
+        machine.secret("pw", "hunter2");
+        machine.cluster.ok(["service", "create", "web", "--secret", "pw", "--pods", "shop/web"]);
+        Self { machine, api }
+    }
+
+    fn folder(&self) -> &Path {
+        self.machine.cluster.ground().folder()
+    }
+
+    fn call<T>(
+        &self,
+        call: impl AsyncFnOnce(Channel) -> Result<tonic::Response<T>, Status>,
+    ) -> Result<T, Status> {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        let socket =
+            Endpoint::from_shared(format!("unix://{}/csi.sock", self.folder().display())).unwrap();
+        let connect = || runtime.block_on(socket.connect()).map_err(|error| error.to_string());
+        runtime
+            .block_on(call(wait::until("the driver's socket", connect)))
+            .map(tonic::Response::into_inner)
+    }
+
+    fn target(&self, uid: &str) -> PathBuf {
+        self.folder().join(format!("pods/{uid}/mount"))
+    }
+
+    /// The kubelet's request for the volume of a pod with this token.
+    fn request(&self, uid: &str, service: &str, token: &str) -> csi::PublishRequest {
+        let target = self.target(uid);
+        fs::create_dir_all(target.parent().unwrap()).unwrap();
+        let tokens = json!({"keyhole": {"token": token}}).to_string();
+        csi::PublishRequest {
+            volume_id: format!("csi-{uid}"),
+            target_path: target.display().to_string(),
+            volume_capability: Some(csi::VolumeCapability {
+                access_type: Some(AccessType::Mount(csi::Empty {})),
+            }),
+            volume_context: [
+                ("service".to_owned(), service.to_owned()),
+                ("csi.storage.k8s.io/serviceAccount.tokens".to_owned(), tokens),
+            ]
+            .into(),
+        }
+    }
+
+    fn send(&self, request: csi::PublishRequest) -> Result<(), Status> {
+        self.call(async |channel| NodeClient::new(channel).node_publish_volume(request).await)
+            .map(drop)
+    }
+
+    fn publish(&self, uid: &str, service: &str, account: &str) -> Result<(), Status> {
+        self.send(self.request(uid, service, &token(account, uid, "one")))
+    }
+
+    fn unpublish(&self, target: &Path) -> Result<(), Status> {
+        let request = csi::UnpublishRequest {
+            volume_id: "csi".to_owned(),
+            target_path: target.display().to_string(),
+        };
+        self.call(async |channel| NodeClient::new(channel).node_unpublish_volume(request).await)
+            .map(drop)
+    }
+
+    /// A container of the pod `uid` that has the volume of the pod `owner`, and the path of `pw` in it.
+    fn container(&self, uid: &str, owner: &str) -> (Probe, PathBuf) {
+        let ground = self.machine.cluster.ground();
+        let at = self.folder().join(format!("in-{uid}"));
+        fs::create_dir_all(&at).unwrap();
+        let mut command = Command::new("unshare");
+        command.args(["--mount", "--propagation", "private", "sh", "-c"]);
+        command.args([r#"mount --bind "$1" "$2" && exec "$3""#, "sh"]);
+        command.arg(self.target(owner)).arg(&at).arg(probe_binary());
+        let probe = Probe::start(ground, uid, command).unwrap();
+        let cgroup = ground
+            .cgroup()
+            .path()
+            .join(format!("kubepods.slice/kubepods-pod{}.slice/c.scope", uid.replace('-', "_")));
+        fs::create_dir_all(&cgroup).unwrap();
+        probe.join(&cgroup);
+        (probe, at.join("pw"))
+    }
+
+    fn mounts_at(&self, uid: &str) -> usize {
+        mountinfo::read().unwrap().iter().filter(|it| it.mount_point == self.target(uid)).count()
+    }
+
+    fn pods(&self) -> String {
+        self.machine.node.ok(["task", "ls", "--format", "{{.Pod}}"])
+    }
+
+    fn nodes(&self) -> String {
+        self.machine.cluster.ok(["node", "ls", "--format", "{{.Hostname}} {{.Status}} {{.ID}}"])
+    }
+}
+
+impl Drop for Kubelet {
+    fn drop(&mut self) {
+        for mount in mountinfo::read().unwrap() {
+            if mount.mount_point.starts_with(self.folder().join("pods")) {
+                let _gone =
+                    rustix::mount::unmount(&mount.mount_point, rustix::mount::UnmountFlags::DETACH);
+            }
+        }
+    }
+}
+
+#[track_caller]
+fn assert_refused(outcome: Result<(), Status>, code: Code, words: &str) {
+    let status = outcome.unwrap_err();
+    assert!(status.code() == code && status.message().contains(words), "{status}");
+}
+
+#[test]
+fn repeated_calls_change_nothing() {
+    let kubelet = Kubelet::start();
+    let info = kubelet.call(async |channel| {
+        RegistrationClient::new(channel).get_info(registration::Empty {}).await
+    });
+    assert_eq!(info.map(|info| [info.r#type, info.name]).unwrap(), ["CSIPlugin", "keyhole"]);
+    for _ in 0..2 {
+        kubelet.publish("a-1", "web", "shop/web").unwrap();
+        assert_eq!((kubelet.mounts_at("a-1"), kubelet.pods().as_str()), (1, "shop/pod-a-1\n"));
+    }
+    assert_refused(
+        kubelet.publish("a-1", "api", "shop/web"),
+        Code::AlreadyExists,
+        "another volume",
+    );
+    for _ in 0..2 {
+        kubelet.unpublish(&kubelet.target("a-1")).unwrap();
+        assert!(!kubelet.target("a-1").exists() && kubelet.pods().is_empty());
+    }
+    kubelet.unpublish(&kubelet.target("never")).unwrap();
+}
+
+#[test]
+fn invalid_calls_are_refused_and_leave_nothing() {
+    let kubelet = Kubelet::start();
+    let good = kubelet.request("1", "web", &token("shop/web", "1", "one"));
+    let refused = |words, change: &dyn Fn(&mut csi::PublishRequest)| {
+        let mut request = good.clone();
+        change(&mut request);
+        assert_refused(kubelet.send(request), Code::InvalidArgument, words);
+    };
+    refused("id is missing", &|it| it.volume_id.clear());
+    refused("target is missing", &|it| it.target_path.clear());
+    refused("no absolute path", &|it| it.target_path += "/../../2/mount");
+    refused("capability", &|it| it.volume_capability = None);
+    refused("names no service", &|it| drop(it.volume_context.remove("service")));
+    refused("\"secret\"", &|it| drop(it.volume_context.insert("secret".into(), "pw".into())));
+    refused("no token", &|it| it.volume_context.retain(|key, _| key == "service"));
+    refused("of another one", &|it| it.target_path = kubelet.target("2").display().to_string());
+    assert_refused(kubelet.unpublish(Path::new("")), Code::InvalidArgument, "target");
+    assert_refused(kubelet.publish("1", "wbe", "shop/web"), Code::NotFound, "wbe");
+    assert_eq!((kubelet.mounts_at("1"), kubelet.pods().as_str()), (0, ""));
+}
+
+#[test]
+fn the_manager_checks_the_token_of_a_pod() {
+    let kubelet = Kubelet::start();
+    let Machine { node, cluster } = &kubelet.machine;
+    kubelet.machine.service("open", &["pw"]);
+    let own = token("shop/web", "1", "one");
+    for (service, token, words) in [
+        ("web", token("shop/other", "1", "one"), "--pods-add shop/other web"),
+        ("web", token("shop/web", "1", "two"), "runs on two"),
+        ("web", own.replace(SIGNATURE, "forged"), "does not accept the token"),
+        ("open", own, "--pods-add shop/web open"),
+    ] {
+        assert_refused(
+            kubelet.send(kubelet.request("1", service, &token)),
+            Code::FailedPrecondition,
+            words,
+        );
+        assert_eq!((kubelet.mounts_at("1"), kubelet.pods().as_str()), (0, ""));
+    }
+    assert!(node.try_task("web", &[]).unwrap_err().stderr.contains("only for pods"));
+    cluster.ok(["service", "update", "web", "--pods-add", "sh*/other"]);
+    kubelet.publish("1", "web", "shop/other").unwrap();
+    let (container, pw) = kubelet.container("1", "1");
+    assert_eq!(container.text(&pw).unwrap(), "hunter2");
+    cluster.ok(["service", "update", "web", "--pods-rm", "sh*/other"]);
+    kubelet.machine.until("the pod to lose its file", || container.text(&pw).is_err());
+}
+
+#[test]
+fn only_the_containers_of_the_pod_read_its_files() {
+    let kubelet = Kubelet::start();
+    kubelet.publish("a-1", "web", "shop/web").unwrap();
+    let (own, pw) = kubelet.container("a-1", "a-1");
+    assert_eq!(own.text(&pw).unwrap(), "hunter2");
+    let volume = pw.parent().unwrap();
+    own.stat(volume.join("kubernetes.io/serviceaccount")).unwrap();
+    assert!(!own.names(volume).unwrap().contains(&"kubernetes.io".to_owned()));
+    let (foreign, pw) = kubelet.container("b-2", "a-1");
+    assert!(foreign.text(pw).is_err());
+    assert!(kubelet.machine.node.outsider().text(kubelet.target("a-1").join("pw")).is_err());
+}
+
+#[test]
+fn without_a_manager_only_the_same_service_account_starts() {
+    let mut kubelet = Kubelet::start();
+    kubelet.publish("1", "web", "shop/web").unwrap();
+    kubelet.machine.cluster.stop(Signal::KILL);
+    kubelet.publish("1", "web", "shop/web").unwrap();
+    assert_refused(kubelet.publish("2", "wbe", "shop/web"), Code::Unavailable, "manager");
+    assert_refused(kubelet.publish("3", "web", "shop/other"), Code::Unavailable, "manager");
+    kubelet.publish("4", "web", "shop/web").unwrap();
+    let (container, pw) = kubelet.container("4", "4");
+    assert_eq!(container.text(&pw).unwrap(), "hunter2");
+    kubelet.machine.cluster.resume();
+    let tasks = ["service", "ps", "web", "-f", "desired-state=running", "--format", "{{.Pod}}"];
+    kubelet.machine.until("the manager to know both", || {
+        kubelet.machine.cluster.ok(tasks).lines().count() == 2
+    });
+}
+
+#[test]
+fn a_volume_that_no_container_has_stays_over_a_restart() {
+    let mut kubelet = Kubelet::start();
+    kubelet.publish("1", "web", "shop/web").unwrap();
+    kubelet.machine.node.stop(Signal::TERM);
+    kubelet.machine.node.resume();
+    kubelet.machine.until("the volume to be back", || kubelet.target("1").join("pw").exists());
+    let (container, pw) = kubelet.container("1", "1");
+    assert_eq!(container.text(&pw).unwrap(), "hunter2");
+}
+
+#[test]
+fn no_read_fails_when_a_keeper_takes_over_or_gives_up() {
+    let mut kubelet = Kubelet::start();
+    kubelet.publish("1", "web", "shop/web").unwrap();
+    let (container, pw) = kubelet.container("1", "1");
+    let held = container.open(&pw, libc::O_RDONLY).unwrap();
+    // A new mount could not have the value again, and would not serve the open file.
+    kubelet.machine.cluster.stop(Signal::KILL);
+    let reads = || {
+        assert_eq!(container.text(&pw).unwrap(), "hunter2");
+        assert_eq!(container.pread(held, 9, 0).unwrap(), b"hunter2");
+    };
+    let node = &mut kubelet.machine.node;
+    for end in [Signal::KILL, Signal::TERM] {
+        let mut next = Daemon::start(node.ground(), "next", node.start_command());
+        next.wait_for_word("serving");
+        reads();
+        kill_process(Pid::from_raw(next.children()[0]).unwrap(), Signal::KILL).unwrap();
+        reads();
+        next.signal(end);
+        next.wait();
+        reads();
+    }
+    let mut next = Daemon::start(node.ground(), "next", node.start_command());
+    next.wait_for_word("serving");
+    assert!(node.stop(Signal::TERM).success());
+    reads();
+    kubelet.publish("1", "web", "shop/web").unwrap();
+}
+
+#[test]
+fn a_node_joins_only_with_its_own_account_and_goes_with_its_machine() {
+    let mut kubelet = Kubelet::start();
+    let first = kubelet.nodes();
+    assert!(first.starts_with("one "), "its name comes from its token: {first}");
+    let file = kubelet.folder().join("token");
+    fs::write(&file, token("keyhole/keyhole-manager", "0", "two")).unwrap();
+    kubelet.api.objects().machines = ["two".to_owned()].into();
+    // A new leader looks at once.
+    kubelet.machine.cluster.restart(Signal::KILL);
+    for account in ["keyhole/keyhole-manager", "shop/keyhole-node"] {
+        fs::write(&file, token(account, "0", "two")).unwrap();
+        let refusal = format!("the service account {account} may not join as a node");
+        kubelet.machine.until(&refusal, || kubelet.machine.node.ground().logs().contains(&refusal));
+        assert_eq!(kubelet.nodes(), "");
+    }
+    fs::write(&file, token("keyhole/keyhole-node", "0", "two")).unwrap();
+    kubelet.machine.until("the node to join again", || kubelet.nodes().starts_with("two Ready"));
+}
+
+#[test]
+fn the_status_says_when_kubernetes_refuses_the_manager_and_no_pod_is_admitted() {
+    let mut kubelet = Kubelet::start();
+    kubelet.api.objects().is_forbidden = true;
+    kubelet.machine.cluster.restart(Signal::KILL);
+    let status = || kubelet.machine.cluster.keyhole(["status", "--format", "json"]).stdout;
+    kubelet.machine.until("the status to say it", || status().contains("the role lacks this verb"));
+    assert_refused(
+        kubelet.publish("1", "web", "shop/web"),
+        Code::Unavailable,
+        "the role lacks this verb",
+    );
+    assert_eq!(kubelet.nodes().lines().count(), 1, "no list of machines, so none is removed");
+    kubelet.api.objects().is_forbidden = false;
+    kubelet.machine.until("the status to forget it", || !status().contains("Kubernetes"));
+}
