@@ -19,6 +19,8 @@ use regex::Regex;
 /// `packages.rs` types the lines that install it, and `docker.rs` those for a Swarm.
 const ELSEWHERE: [&str; 4] =
     ["scripts/demo ", "scripts/package ", "apt update && apt install ", "alias docker="];
+/// `scripts/test-kubernetes` types this page.
+const IN_KUBERNETES: &str = "docs/KUBERNETES.md";
 /// Commands that only look. A person types them later than this test, so they are repeated for a while.
 const LOOKS: &str = r"^(\w+=\S+ )?(journalctl|tail|\S+( \w+)? (ls|status|tail))\b";
 
@@ -156,7 +158,10 @@ fn no_block_is_left_out_and_none_deletes_a_cluster() {
         for block in blocks(&page) {
             let is_picture = name == "docs/ARCHITECTURE.md" && block.language.is_empty();
             assert!(
-                TYPED.contains(&name) || is_picture || runs_elsewhere(&block),
+                TYPED.contains(&name)
+                    || name == IN_KUBERNETES
+                    || is_picture
+                    || runs_elsewhere(&block),
                 "{name}:{}: nobody types it",
                 block.line
             );

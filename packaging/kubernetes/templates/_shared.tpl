@@ -1,0 +1,36 @@
+{{/* These take a list: the chart's context, and "manager" or "node". */}}
+
+{{- define "keyhole.selector" -}}
+app.kubernetes.io/name: keyhole
+app.kubernetes.io/instance: {{ (first .).Release.Name | quote }}
+app.kubernetes.io/component: {{ last . }}
+{{- end }}
+
+{{/* What the pods of managers and nodes have in common. */}}
+{{- define "keyhole.pod" -}}
+{{- $chart := first . -}}
+{{- $values := get $chart.Values (last .) -}}
+serviceAccountName: {{ $chart.Release.Name }}-{{ last . }}
+# A Service named keyhole would set KEYHOLE_PORT, about which each command warns.
+enableServiceLinks: false
+nodeSelector: {{ merge (dict "kubernetes.io/os" "linux") $values.nodeSelector | toJson }}
+tolerations: {{ toJson $values.tolerations }}
+{{- with $values.priorityClassName }}
+priorityClassName: {{ quote . }}
+{{- end }}
+{{- with $chart.Values.image.pullSecrets }}
+imagePullSecrets:
+  {{- range . }}
+  - name: {{ quote . }}
+  {{- end }}
+{{- end }}
+{{- end }}
+
+{{- define "keyhole.container" -}}
+{{- $chart := first . -}}
+name: {{ last . }}
+image: "{{ $chart.Values.image.repository }}:{{ $chart.Values.image.tag | default $chart.Chart.AppVersion }}"
+imagePullPolicy: {{ $chart.Values.image.pullPolicy }}
+resources: {{ toJson (get $chart.Values (last .)).resources }}
+terminationMessagePolicy: FallbackToLogsOnError
+{{- end }}

@@ -1,0 +1,85 @@
+{{- $name := .Release.Name -}}
+{{- $node := list . "node" -}}
+{{- $kubelet := .Values.node.kubeletDir -}}
+apiVersion: storage.k8s.io/v1
+kind: CSIDriver
+metadata:
+  name: keyhole
+spec:
+  attachRequired: false
+  podInfoOnMount: true
+  volumeLifecycleModes: [Ephemeral]
+  # The grant says whose a file is.
+  fsGroupPolicy: None
+  tokenRequests: [{audience: keyhole}]
+  # A node needs a fresh token of each pod, in case that the managers lose its task.
+  requiresRepublish: true
+---
+apiVersion: apps/v1
+kind: DaemonSet
+metadata:
+  name: {{ $name }}-node
+  namespace: {{ .Release.Namespace | quote }}
+  labels: {{- include "keyhole.selector" $node | nindent 4 }}
+spec:
+  # The next pod starts beside this one and takes over its mount, so that no read fails.
+  updateStrategy:
+    rollingUpdate: {maxSurge: 1, maxUnavailable: 0}
+  selector:
+    matchLabels: {{- include "keyhole.selector" $node | nindent 6 }}
+  template:
+    metadata:
+      labels: {{- include "keyhole.selector" $node | nindent 8 }}
+    spec:
+      {{- include "keyhole.pod" $node | nindent 6 }}
+      # The node has to see each process that reads a file.
+      hostPID: true
+      containers:
+        - {{ include "keyhole.container" $node | nindent 10 | trim }}
+          command: [keyhole, node, run]
+          args:
+            - --kubernetes=/kubernetes
+            - --join={{ $name }}.{{ .Release.Namespace }}.svc:7070
+            - --token-file=/kubernetes/token
+            - --hostname=$(MACHINE)
+            - --csi-socket={{ $kubelet }}/plugins_registry/keyhole.sock
+            - --mount=/run/keyhole/secrets
+            - --volume-plugin=none
+            - --metrics=0.0.0.0:9465
+            {{- range .Values.node.extraArgs }}
+            - {{ quote . }}
+            {{- end }}
+          env:
+            - {name: MACHINE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
+          ports: [{name: metrics, containerPort: 9465}]
+          # Not /readyz, which fails without a manager: a pod that is not ready is deleted before its successor
+          # runs. And there is no liveness probe, because killing this container ends the mount.
+          readinessProbe:
+            httpGet: {path: /healthz, port: metrics}
+            periodSeconds: 2
+            timeoutSeconds: 2
+            failureThreshold: 10
+          securityContext:
+            privileged: true
+            readOnlyRootFilesystem: true
+          volumeMounts:
+            - {name: run, mountPath: /run/keyhole, mountPropagation: Bidirectional}
+            - {name: data, mountPath: /var/lib/keyhole}
+            - {name: cgroups, mountPath: /sys/fs/cgroup}
+            - {name: pods, mountPath: {{ $kubelet }}/pods, mountPropagation: Bidirectional}
+            - {name: registry, mountPath: {{ $kubelet }}/plugins_registry}
+            - {name: kubernetes, mountPath: /kubernetes}
+      volumes:
+        - {name: run, hostPath: {path: /run/keyhole, type: DirectoryOrCreate}}
+        - {name: data, hostPath: {path: /var/lib/keyhole, type: DirectoryOrCreate}}
+        - {name: cgroups, hostPath: {path: /sys/fs/cgroup, type: Directory}}
+        - {name: pods, hostPath: {path: {{ $kubelet }}/pods, type: Directory}}
+        - {name: registry, hostPath: {path: {{ $kubelet }}/plugins_registry, type: Directory}}
+        # A manager writes the ConfigMap. Until it has these keys, the pod waits.
+        - name: kubernetes
+          projected:
+            sources:
+              - serviceAccountToken: {audience: keyhole, path: token}
+              - configMap:
+                  name: {{ $name }}-ca
+                  items: [{key: ca.crt, path: ca.crt}, {key: cluster, path: cluster}]

@@ -1,0 +1,43 @@
+image:
+  # The name in the archive of scripts/package. With a registry, put your own here.
+  repository: localhost/keyhole
+  # Empty stands for the chart's version.
+  tag: ""
+  pullPolicy: IfNotPresent
+  # The names of Secrets.
+  pullSecrets: []
+
+manager:
+  # Before you lower this, remove the last managers with `keyhole manager rm`.
+  replicas: 3
+  # With `required`, two managers never share a machine.
+  antiAffinity: preferred
+  storage:
+    size: 1Gi
+    # Empty stands for the default class.
+    className: ""
+  # Without a request for the processor, managers lose their quorum on a busy machine.
+  resources:
+    requests: {cpu: 100m, memory: 128Mi}
+  nodeSelector: {}
+  tolerations: []
+  priorityClassName: ""
+  # More options for `keyhole manager run`.
+  extraArgs: []
+
+node:
+  # The kubelet's --root-dir, which k0s and MicroK8s have elsewhere.
+  kubeletDir: /var/lib/kubelet
+  # Set no limit for the processor, because each read of a secret waits for the node.
+  resources:
+    requests: {cpu: 100m, memory: 64Mi}
+  nodeSelector: {}
+  tolerations: [{operator: Exists}]
+  priorityClassName: system-node-critical
+  # More options for `keyhole node run`.
+  extraArgs: []
+
+# For the Prometheus operator. Without it, all pods still serve /metrics on their port `metrics`.
+serviceMonitor:
+  enabled: false
+  labels: {}

@@ -1,0 +1,296 @@
+"""What scripts/test-kubernetes tries. All scenes share one cluster, and each leaves it working."""
+
+import json
+import os
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import partial
+from pathlib import Path
+
+import bench
+import manual
+from cluster import NODES, Cluster, container, until, volume
+
+SECRET = "/run/secrets/db_password"
+TOKEN = "/run/secrets/kubernetes.io/serviceaccount/token"
+ONE_FILE = [
+    {"name": "s", "mountPath": "/run/secrets"},
+    {"name": "s", "mountPath": "/etc/password", "subPath": "db_password"},
+]
+
+
+def install(cluster: Cluster) -> None:
+    manual.check_summary()
+    cluster.run(f"ctr -n k8s.io images import {cluster.folder}/keyhole.tar")
+    manual.type_sections(cluster, "Install", "Upgrades and failures")
+    # port-forward would end with its manager.
+    address = cluster.get("-n keyhole service/keyhole")["spec"]["clusterIP"]
+    cluster.run("umask 077; keyhole operator create tests --role admin --out tests.toml")
+    cluster.run(f"keyhole context create tests --from tests.toml --managers {address}:7070 && keyhole context use tests")
+    cluster.run("kubectl delete pod -n shop job --now && keyhole service rm --force job")
+    cluster.await_managers()
+
+
+def chart(cluster: Cluster) -> None:
+    assert cluster.run("ps -o uid= -p $(pgrep -d, -f '^keyhole manager run')").split() == ["65532"] * 3
+    assert cluster.get("-n keyhole pdb/keyhole-manager")["status"]["expectedPods"] == 3
+    for account, verb in [("manager", "get secrets"), ("manager", "list configmaps"), ("node", "list nodes")]:
+        cluster.refused(f"kubectl auth can-i -n keyhole {verb} --as system:serviceaccount:keyhole:keyhole-{account}")
+    for pod in cluster.get("-n keyhole pods")["items"]:
+        port = pod["spec"]["containers"][0]["ports"][-1]["containerPort"]
+        assert "keyhole_" in cluster.run(f"busybox wget -qO- {pod['status']['podIP']}:{port}/metrics")
+    render = "helm template keyhole packaging/kubernetes --kube-version 1.34.0 --set"
+    assert "kind: ServiceMonitor" in cluster.run(f"{render} serviceMonitor.enabled=true")
+    assert "replica" in cluster.refused(f"{render} manager.replica=5")
+
+
+def joining(cluster: Cluster) -> None:
+    """A second machine exists only in the API, and its node runs outside any pod."""
+    metadata = {"name": "node-2", "labels": {"kubernetes.io/os": "linux"}}
+    status = {"capacity": {"cpu": "1", "memory": "1Gi", "pods": "1"}}
+    machine = {"apiVersion": "v1", "kind": "Node", "metadata": metadata, "status": status}
+    cluster.run("kubectl create -f -", json.dumps(machine))
+    pod = until("its pod", lambda: cluster.get(f"pods {NODES} --field-selector spec.nodeName=node-2")["items"])[0]
+    folder = cluster.home / "node-2"
+    folder.mkdir()
+    for key, text in cluster.get("-n keyhole configmap/keyhole-ca")["data"].items():
+        (folder / key).write_text(text)
+    address = cluster.get("-n keyhole service/keyhole")["spec"]["clusterIP"]
+    own = f"keyhole-node --bound-object-kind Pod --bound-object-name {pod['metadata']['name']}"
+    manager = "keyhole-manager --bound-object-kind Pod --bound-object-name keyhole-manager-0"
+    cluster.run(f"kubectl create token -n keyhole {own} > node-2/token")
+    cluster.run(
+        "cd node-2; echo $$ >/sys/fs/cgroup/unified/cgroup.procs;"
+        f" keyhole node run --kubernetes . --join {address}:7070 --token-file token --data-dir data"
+        " --mount secrets --control-socket n.sock --csi-socket csi.sock --volume-plugin none --own-namespaces"
+        " --hostname node-1 >log 2>&1 & echo $! >pid"
+    )
+
+    def has_logged(words: str) -> bool:
+        return words in (folder / "log").read_text()
+
+    until("the refusal of another audience", partial(has_logged, "audiences"))
+    for token, words in [
+        (f"{manager} --audience keyhole", "keyhole/keyhole-manager may not join as a node"),
+        ("keyhole-node --audience keyhole", "not bound to a pod"),
+        (f"{own} --audience keyhole", "joined"),
+    ]:
+        cluster.run(f"kubectl create token -n keyhole {token} > node-2/next; mv node-2/next node-2/token")
+        until(words, partial(has_logged, words))
+    nodes = "keyhole node ls --format '{{.Hostname}}' | sort"
+    assert cluster.run(nodes).split() == ["node-1", "node-2"]
+    cluster.run("kill $(cat node-2/pid); kubectl delete node node-2")
+    cluster.run(f"kubectl delete pod -n keyhole {pod['metadata']['name']} --force --ignore-not-found")
+    until("the node to be removed", lambda: cluster.run(nodes) == "node-1")
+
+
+def foreign_pods(cluster: Cluster) -> None:
+    cluster.run("kubectl create serviceaccount -n shop other; keyhole service create open --secret db_password")
+    forged = volume("web", **{"csi.storage.k8s.io/serviceAccount.name": "web"})
+    cluster.create_pod("other", serviceAccountName="other", volumes=[forged])
+    cluster.create_pod("open", volumes=[volume("open")])
+    cluster.create_pod("typo", volumes=[volume("wbe")])
+
+    def waits_with(pod: str, words: str) -> bool:
+        described = cluster.run(f"kubectl describe pod -n shop {pod}")
+        return "ContainerCreating" in described and words in described
+
+    for pod, words in [("other", "--pods-add shop/other web"), ("open", "--pods-add shop/web open"), ("typo", "wbe not")]:
+        until(f"{pod} to say why it waits", partial(waits_with, pod, words))
+    in_node = f"kubectl exec -n keyhole {cluster.node_pod()} -- keyhole"
+    assert "only for pods" in cluster.refused(f"{in_node} run --service web -- keyhole version")
+    cluster.run("keyhole service update web --pods-add 'shop/o*'")
+    cluster.run("kubectl wait -n shop pod/other --for condition=Ready --timeout 90s")
+    cluster.inside("other", f"cat {SECRET}")
+    cluster.run("keyhole service update web --pods-rm 'shop/o*'")
+    until("the pod to lose its file", lambda: cluster.inside("other", f"cat {SECRET} || echo lost").endswith("lost"))
+    cluster.run("kubectl delete pod -n shop other open typo && keyhole service rm --force open")
+
+
+def isolation(cluster: Cluster) -> None:
+    cluster.run("keyhole service create told --secret db_password --pods shop/web --on-rotate signal:HUP")
+    listener = f"trap 'echo HUP' HUP; cat {SECRET} >/dev/null; sleep infinity & while :; do wait; done"
+    containers = [container(listener, volumeMounts=ONE_FILE), container(listener, "sidecar")]
+    cluster.start_pod("told", containers=containers, volumes=[volume("told")])
+    everything = container(listener, volumeMounts=[{"name": "s", "mountPath": "/machine"}])
+    cluster.start_pod("curious", containers=[everything], volumes=[{"name": "s", "hostPath": {"path": "/"}}])
+    folder = f"/var/lib/kubelet/pods/{cluster.get('-n shop pod/told')['metadata']['uid']}"
+    for path in [f"{folder}/volumes/kubernetes.io~csi/s/mount/db_password", f"{folder}/volume-subpaths/s/app/1"]:
+        cluster.inside("curious", f"test -f /machine{path} && ! cat /machine{path}")
+        cluster.run(f"test -f {path} && ! cat {path}")
+    cluster.rotate("signalled")
+    for name in ["app", "sidecar"]:
+        until(f"the signal for {name}", partial(manual.says, cluster, f"kubectl logs -n shop told -c {name}", "HUP"))
+    assert "HUP" not in cluster.run("kubectl logs -n shop curious")
+    node = cluster.node_pod()
+    for command in [
+        f"kubectl exec -n keyhole {node} -- keyhole task ls",
+        "keyhole service ps told",
+        "keyhole secret status db_password || true",
+        "cat /var/lib/keyhole/node/audit/*",
+        "cat /var/lib/disks/*/manager/audit/*",
+    ]:
+        assert "shop/told" in cluster.run(command), command
+    assert cluster.inside("told", f"test -s {TOKEN} && ls -A /run/secrets") == "db_password"
+    cluster.run("kubectl delete pod -n shop told curious && keyhole service rm --force told")
+
+
+@contextmanager
+def no_read_fails(cluster: Cluster) -> Iterator[None]:
+    loop = f"while [ ! -e /tmp/stop ]; do cat {SECRET} {TOKEN} >/dev/null && echo read; usleep 30000; done 2>&1; echo end"
+    cluster.start_pod("reader", containers=[container(f"{loop}; sleep infinity")])
+    yield
+    cluster.inside("reader", "touch /tmp/stop")
+    until("the reader's end", lambda: cluster.run("kubectl logs -n shop reader --tail 1") == "end")
+    lines = cluster.run("kubectl logs -n shop reader").splitlines()
+    assert set(lines) == {"read", "end"}, [line for line in lines if line != "read"]
+    print(f"  none of {len(lines) - 1} reads has failed")
+    cluster.run("kubectl delete pod -n shop reader")
+
+
+def upgrades(cluster: Cluster) -> None:
+    def roll_out(command: str = "kubectl rollout restart -n keyhole daemonset/keyhole-node") -> None:
+        before = cluster.node_pod()
+        cluster.run(command)
+        assert cluster.node_pod() != before
+
+    with no_read_fails(cluster):
+        more = "--set manager.resources.requests.cpu=101m --set node.resources.requests.cpu=101m"
+        roll_out(f"helm upgrade keyhole packaging/kubernetes -n keyhole {more}")
+        cluster.run("kubectl rollout status -n keyhole statefulset/keyhole-manager --timeout 120s")
+        roll_out()
+        cluster.run("kubectl scale -n keyhole statefulset/keyhole-manager --replicas 0")
+        cluster.run("kubectl wait -n keyhole pods -l app.kubernetes.io/component=manager --for delete")
+        roll_out()
+        for process in [1, 1, 1, 2]:
+            cluster.run(f"kill -KILL {until('all processes', cluster.node_processes)[process]}")
+            cluster.inside("web", f"cat {SECRET}")
+    cluster.run("kubectl scale -n keyhole statefulset/keyhole-manager --replicas 3")
+    cluster.await_managers()
+    cluster.start_pod("later")
+    cluster.run("kubectl delete pod -n shop later")
+
+
+def killed_container(cluster: Cluster) -> None:
+    """Also with a file that was rotated away under its subPath."""
+    cluster.start_pod("single", containers=[container("trap exit TERM; sleep infinity & wait", volumeMounts=ONE_FILE)])
+    until("a rotation", lambda: cluster.run("keyhole secret rotate --wait db_password -", "killed"))
+    keeper = cluster.node_processes()[0]
+    read = f"cat {SECRET} {TOKEN} /etc/password >/dev/null 2>&1"
+    watch = f"echo begun; while {read}; do usleep 9000; done; until {read}; do usleep 9000; done; cut -d' ' -f1 /proc/uptime"
+    watcher = cluster.start(f'kubectl exec -n shop single -- timeout 90 sh -c "{watch}"', stdout=subprocess.PIPE)
+    assert watcher.stdout and watcher.stdout.readline()
+    cluster.run(f"kill -KILL {keeper}")
+    read_at = float(watcher.stdout.readline())
+    ticks = int(cluster.run(f"cut -d' ' -f22 /proc/{cluster.node_processes()[0]}/stat"))
+    print(f"  the pod read again {read_at - ticks / os.sysconf('SC_CLK_TCK'):.2f} s after the node's start")
+    cluster.run("kubectl exec -n shop single -- kill 1 || true")
+    restarts = "kubectl get -n shop pod/single -o jsonpath={..restartCount}"
+    until("the restart", lambda: cluster.run(restarts) == "1" and cluster.inside("single", "cat /etc/password") == "killed")
+    cluster.run("kubectl delete pod -n shop single")
+
+
+def restarted_kubelet(cluster: Cluster) -> None:
+    tasks = "keyhole service ps web -q -f desired-state=running"
+    until("the other tasks to end", lambda: len(cluster.run(tasks).split()) == 1)
+    before = cluster.run(tasks)
+    cluster.run("kill $(cat /run/kubelet.pid)")
+    cluster.start_pod("later")
+    assert before in cluster.run(tasks) and cluster.inside("web", f"cat {SECRET}")
+    cluster.run("kubectl delete pod -n shop later")
+
+
+def lost_disks(cluster: Cluster) -> None:
+    identity = "kubectl get -n keyhole configmap/keyhole-ca -o jsonpath={.data.cluster}"
+    managers = "keyhole manager ls -q"
+    before = cluster.run(identity)
+
+    def is_replaced(lost: set[str]) -> bool:
+        return len(set(cluster.run(managers).split()) - lost) == 1
+
+    for number in range(3):
+        lost = set(cluster.run(managers).split())
+        cluster.run(f"kubectl delete -n keyhole pvc/data-keyhole-manager-{number} pod/keyhole-manager-{number}")
+        until(f"manager {number} to join again", partial(is_replaced, lost))
+        cluster.await_managers()
+    assert cluster.run(identity) == before
+    cluster.rotate("new disks")
+    assert cluster.inside("web", f"cat {SECRET}") == "new disks"
+
+
+def power_cut(cluster: Cluster) -> None:
+    cluster.rotate("dark")
+    cluster.cut_power()
+    cluster.boot()
+    until("the pod to read its secret", lambda: cluster.inside("web", f"cat {SECRET}") == "dark", 150)
+    cluster.await_managers()
+    assert cluster.run("keyhole node ls --format '{{.Hostname}}'") == "node-1"
+    cluster.rotate("light")
+
+
+def restore(cluster: Cluster) -> None:
+    (cluster.home / "passphrase").write_text("correct horse battery staple")
+    manual.type_sections(cluster, "Back up and restore", "Uninstall")
+    cluster.await_managers()
+    until("the node", lambda: cluster.run("keyhole node ls --format '{{.Status}}'") == "Ready")
+    cluster.rotate("restored")
+    assert cluster.inside("web", f"cat {SECRET}") == "restored"
+
+
+def uninstall(cluster: Cluster) -> None:
+    cluster.run("kubectl delete pod -n shop web --now")
+    manual.type_sections(cluster, "Uninstall", None)
+    until("all mounts to go", lambda: "fuse.keyhole" not in cluster.run("cat /proc/self/mountinfo"))
+
+
+def user_namespaces(cluster: Cluster) -> None:
+    cluster.run("keyhole service create mapped --secret source=db_password,uid=33,mode=0400 --pods shop/web")
+    cluster.start_pod("mapped", hostUsers=False, volumes=[volume("mapped")], securityContext={"runAsUser": 33})
+    assert cluster.inside("mapped", "cat /proc/self/uid_map").split()[1] != "0"
+    read = f"cat {SECRET} {TOKEN} >/dev/null && stat -c %u {SECRET}"
+    assert cluster.inside("mapped", read) == "33"
+    keeper = cluster.node_processes()[0]
+    cluster.run(f"kill -KILL {keeper}")
+    until("the next node", lambda: cluster.node_processes()[0] != keeper)
+    until("the files to be back", lambda: cluster.inside("mapped", read) == "33")
+    assert "4294967295" not in cluster.run("cat /var/lib/keyhole/node/audit/*")
+
+
+SCENES = [
+    chart,
+    joining,
+    foreign_pods,
+    isolation,
+    upgrades,
+    killed_container,
+    restarted_kubelet,
+    lost_disks,
+    power_cut,
+    restore,
+    uninstall,
+]
+
+
+def main(folder: str, *names: str) -> None:
+    known = {scene.__name__: scene for scene in SCENES} | {"--bench": bench.measure, "--user-namespaces": user_namespaces}
+    if not set(names) <= set(known):
+        sys.exit(f"test-kubernetes: there are only these scenes: {' '.join(known)}")
+    if "--user-namespaces" in names:
+        os.environ["NEWER_PROGRAMS"] = f"{os.environ['KUBERNETES_PROGRAMS']}/newer/usr/bin"
+    cluster = Cluster(Path(folder))
+    cluster.boot()
+    for scene in [install, *([known[name] for name in names] or SCENES)]:
+        began = time.monotonic()
+        try:
+            scene(cluster)
+        except Exception:
+            print(f"test-kubernetes: {scene.__name__} has failed\n{cluster.report()}", flush=True)
+            raise
+        print(f"test-kubernetes: {scene.__name__} has passed in {time.monotonic() - began:.0f} s", flush=True)
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])
