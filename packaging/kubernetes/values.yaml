@@ -8,7 +8,7 @@ image:
   pullSecrets: []
 
 manager:
-  # Before you lower this, remove the last managers with `keyhole manager rm`.
+  # Before you lower this, see "Upgrades and failures" in docs/KUBERNETES.md.
   replicas: 3
   # With `required`, two managers never share a machine.
   antiAffinity: preferred

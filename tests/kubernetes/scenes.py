@@ -26,10 +26,10 @@ def install(cluster: Cluster) -> None:
     manual.check_summary()
     cluster.run(f"ctr -n k8s.io images import {cluster.folder}/keyhole.tar")
     manual.type_sections(cluster, "Install", "Upgrades and failures")
-    # port-forward would end with its manager.
-    address = cluster.get("-n keyhole service/keyhole")["spec"]["clusterIP"]
+    # port-forward would end with its manager, and the Service has none for a moment when the kubelet restarts.
+    managers = ",".join(f"keyhole-manager-{n}.keyhole-manager.keyhole.svc.cluster.local:7070" for n in range(3))
     cluster.run("umask 077; keyhole operator create tests --role admin --out tests.toml")
-    cluster.run(f"keyhole context create tests --from tests.toml --managers {address}:7070 && keyhole context use tests")
+    cluster.run(f"keyhole context create tests --from tests.toml --managers {managers} && keyhole context use tests")
     cluster.run("kubectl delete pod -n shop job --now && keyhole service rm --force job")
     cluster.await_managers()
 

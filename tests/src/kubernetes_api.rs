@@ -36,13 +36,18 @@ pub struct KubernetesApi {
     objects: Arc<Mutex<ApiObjects>>,
 }
 
-/// The token for Keyhole of the pod `uid` on `machine`. `account` is `NAMESPACE/NAME`.
-pub fn token(account: &str, uid: &str, machine: &str) -> String {
+/// The uid of a test's pod. Nodes look at all processes of the machine, also at those of other tests.
+pub fn pod_uid(pod: &str) -> String {
+    format!("{pod}-{}", std::process::id())
+}
+
+/// The token for Keyhole of a pod on `machine`. `account` is `NAMESPACE/NAME`.
+pub fn token(account: &str, pod: &str, machine: &str) -> String {
     let (namespace, account) = account.split_once('/').expect("it has two parts");
     let claims = json!({"kubernetes.io": {
         "namespace": namespace,
         "serviceaccount": {"name": account},
-        "pod": {"name": format!("pod-{uid}"), "uid": uid},
+        "pod": {"name": format!("pod-{pod}"), "uid": pod_uid(pod)},
         "node": {"name": machine},
     }});
     format!("head.{}.{SIGNATURE}", URL_SAFE_NO_PAD.encode(claims.to_string()))

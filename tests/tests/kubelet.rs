@@ -9,7 +9,7 @@ use std::sync::Arc;
 use keyhole_node_fs::kernel::mountinfo;
 use keyhole_proto::csi::{self, node_client::NodeClient, volume_capability::AccessType};
 use keyhole_proto::registration::{self, registration_client::RegistrationClient};
-use keyhole_tests::kubernetes_api::{KubernetesApi, SIGNATURE, token};
+use keyhole_tests::kubernetes_api::{KubernetesApi, SIGNATURE, pod_uid, token};
 use keyhole_tests::{
     Cluster, Daemon, Ground, Machine, NodeOptions, Probe, free_address, probe_binary, wait,
 };
@@ -86,17 +86,17 @@ impl Kubelet {
             .map(tonic::Response::into_inner)
     }
 
-    fn target(&self, uid: &str) -> PathBuf {
-        self.folder().join(format!("pods/{uid}/mount"))
+    fn target(&self, pod: &str) -> PathBuf {
+        self.folder().join(format!("pods/{}/mount", pod_uid(pod)))
     }
 
     /// The kubelet's request for the volume of a pod with this token.
-    fn request(&self, uid: &str, service: &str, token: &str) -> csi::PublishRequest {
-        let target = self.target(uid);
+    fn request(&self, pod: &str, service: &str, token: &str) -> csi::PublishRequest {
+        let target = self.target(pod);
         fs::create_dir_all(target.parent().unwrap()).unwrap();
         let tokens = json!({"keyhole": {"token": token}}).to_string();
         csi::PublishRequest {
-            volume_id: format!("csi-{uid}"),
+            volume_id: format!("csi-{pod}"),
             target_path: target.display().to_string(),
             volume_capability: Some(csi::VolumeCapability {
                 access_type: Some(AccessType::Mount(csi::Empty {})),
@@ -114,8 +114,8 @@ impl Kubelet {
             .map(drop)
     }
 
-    fn publish(&self, uid: &str, service: &str, account: &str) -> Result<(), Status> {
-        self.send(self.request(uid, service, &token(account, uid, "one")))
+    fn publish(&self, pod: &str, service: &str, account: &str) -> Result<(), Status> {
+        self.send(self.request(pod, service, &token(account, pod, "one")))
     }
 
     fn unpublish(&self, target: &Path) -> Result<(), Status> {
@@ -127,27 +127,27 @@ impl Kubelet {
             .map(drop)
     }
 
-    /// A container of the pod `uid` that has the volume of the pod `owner`, and the path of `pw` in it.
-    fn container(&self, uid: &str, owner: &str) -> (Probe, PathBuf) {
+    /// A container of `pod` that has the volume of `owner`, and the path of `pw` in it.
+    fn container(&self, pod: &str, owner: &str) -> (Probe, PathBuf) {
         let ground = self.machine.cluster.ground();
-        let at = self.folder().join(format!("in-{uid}"));
+        let at = self.folder().join(format!("in-{pod}"));
         fs::create_dir_all(&at).unwrap();
         let mut command = Command::new("unshare");
         command.args(["--mount", "--propagation", "private", "sh", "-c"]);
         command.args([r#"mount --bind "$1" "$2" && exec "$3""#, "sh"]);
         command.arg(self.target(owner)).arg(&at).arg(probe_binary());
-        let probe = Probe::start(ground, uid, command).unwrap();
-        let cgroup = ground
-            .cgroup()
-            .path()
-            .join(format!("kubepods.slice/kubepods-pod{}.slice/c.scope", uid.replace('-', "_")));
+        let probe = Probe::start(ground, pod, command).unwrap();
+        let cgroup = ground.cgroup().path().join(format!(
+            "kubepods.slice/kubepods-pod{}.slice/c.scope",
+            pod_uid(pod).replace('-', "_")
+        ));
         fs::create_dir_all(&cgroup).unwrap();
         probe.join(&cgroup);
         (probe, at.join("pw"))
     }
 
-    fn mounts_at(&self, uid: &str) -> usize {
-        mountinfo::read().unwrap().iter().filter(|it| it.mount_point == self.target(uid)).count()
+    fn mounts_at(&self, pod: &str) -> usize {
+        mountinfo::read().unwrap().iter().filter(|it| it.mount_point == self.target(pod)).count()
     }
 
     fn pods(&self) -> String {
@@ -290,6 +290,36 @@ fn a_volume_that_no_container_has_stays_over_a_restart() {
     kubelet.machine.until("the volume to be back", || kubelet.target("1").join("pw").exists());
     let (container, pw) = kubelet.container("1", "1");
     assert_eq!(container.text(&pw).unwrap(), "hunter2");
+}
+
+#[test]
+fn a_running_pod_gets_its_files_back_or_is_told_to_go() {
+    let mut kubelet = Kubelet::start();
+    kubelet.publish("1", "web", "shop/web").unwrap();
+    let (container, pw) = kubelet.container("1", "1");
+    let cluster = &kubelet.machine.cluster;
+    let has_file = || container.text(&pw).is_ok_and(|text| text == "hunter2");
+    let comes_back = || kubelet.publish("1", "web", "shop/web").is_ok() && has_file();
+    cluster.ok(["service", "rm", "--force", "web"]);
+    kubelet.machine.until("the pod to lose its file", || !has_file());
+    cluster.ok(["service", "create", "web", "--secret", "pw", "--pods", "shop/web"]);
+    kubelet.machine.until("the file of the new service", comes_back);
+
+    cluster.ok(["node", "rm", "--force", "one"]);
+    kubelet.machine.until("the node to join again", || kubelet.nodes().starts_with("one Ready"));
+    kubelet.machine.until("the file from the new node", comes_back);
+    kubelet.machine.rotate("pw", "next");
+    let state = cluster.ok(["secret", "status", "pw", "--format", "{{.Pod}} {{.State}}"]);
+    assert_eq!(state, "shop/pod-1 outdated\n");
+
+    kubelet.machine.node.stop(Signal::TERM);
+    fs::remove_dir_all(kubelet.machine.node.data()).unwrap();
+    kubelet.machine.node.resume();
+    assert_refused(
+        kubelet.publish("1", "web", "shop/web"),
+        Code::FailedPrecondition,
+        "delete the pod",
+    );
 }
 
 #[test]

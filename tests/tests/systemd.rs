@@ -110,7 +110,7 @@ fn a_container_that_starts_while_the_node_restarts_has_its_secrets() {
     start_engine(&systemd);
     let restarts = [
         ("keyhole node reload", "replacing the node"),
-        ("systemctl restart keyhole-node", "starts the node again"),
+        ("systemctl restart keyhole-node", "the mount stays"),
     ];
     for (how, begun) in restarts {
         // The node has never had files of this service, so it has to wait for the manager.

@@ -26,7 +26,7 @@ pub enum StartError {
     HalfJoined { folder: String, manager: String },
     #[error(
         "this manager ({manager}) was removed from the cluster: {why}; to join again, empty the data folder and start it \
-         with --join"
+         with --join, or in Kubernetes, delete its volume's claim and its pod"
     )]
     Removed { manager: String, why: String },
     #[error(

@@ -33,7 +33,10 @@ pub(crate) async fn follow_kubernetes(manager: Arc<Manager>, by: Authorized<OwnW
         if !manager.own_replica(&by).status().is_leader {
             published = None;
             *manager.kubernetes_trouble.lock() = None;
-        } else if let Some(root) = root.filter(is_due) {
+        } else if let Some(root) = root.filter(is_due)
+            // A leader that was cut off may have an old root CA.
+            && manager.catch_up(&by).await.is_ok()
+        {
             let outcome = compare(&manager, &by, api, &root).await;
             published = outcome.is_ok().then(|| (root, Instant::now()));
             let before =
@@ -55,8 +58,6 @@ async fn compare(
     api: &KubernetesApi,
     root: &[u8],
 ) -> Result<(), String> {
-    // A leader that was cut off may have an old root CA.
-    manager.catch_up(by).await?;
     publish(api, manager.own.cluster.as_str(), root).await?;
     let of_machines = |state: &State| {
         let nodes = state.nodes().values().filter(|node| !node.machine.is_empty());

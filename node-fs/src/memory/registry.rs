@@ -481,14 +481,19 @@ pub fn renumber(folder: &Path) -> Result<(), RegistryError> {
     // A task that is also in the old file has to stay one task.
     let mut new_ids = BTreeMap::new();
     // The services' ids belong to the previous cluster, too.
-    for path in files(folder)? {
+    'files: for path in files(folder)? {
         for task in load(&path)?.into_iter().flat_map(|TaskFile { boot, tasks, .. }| {
             tasks.into_iter().map(move |task| (boot.clone(), task))
         }) {
             let (boot, mut task) = task;
-            // The kubelet asks again for its volume, which has the old id.
+            // The mounts of a pod have its id, and the managers remove the previous node of its machine.
             if task.pod.is_some() {
-                continue;
+                let tasks = vec![task];
+                write(
+                    &path,
+                    TaskFile { format: FORMAT, boot, tasks, sha256: None, service_id: None },
+                )?;
+                continue 'files;
             }
             let mut entropy = [0; 16];
             getrandom::fill(&mut entropy)

@@ -20,8 +20,10 @@ use tonic::transport::Server;
 use tonic::{Request, Response, Status};
 
 use self::request::{PodVolume, target};
+use crate::kernel::processes;
 use crate::memory::registry::Task;
 use crate::process::supervisor::listener::listen;
+use crate::serve::members::pod_of;
 use crate::tasks::control::{TaskControl, TaskError};
 use crate::tasks::servers::ShutdownSignal;
 
@@ -93,6 +95,12 @@ impl CsiDriver {
             self.tasks.end_volume(task.id, "its start was interrupted").await;
         }
         let PodVolume { service, target, pod, token } = volume;
+        // A new task would look healthy, while the pod's containers have the directory of a lost one.
+        if runs(pod.uid.clone()).await {
+            return Err(Status::failed_precondition(format!(
+                "pod {pod} has lost its files with the data folder of its machine's node: delete the pod"
+            )));
+        }
         self.tasks.new_pod(service, target, pod, token).await.map_err(|error| match error {
             TaskError::TimedOut { .. } => Status::unavailable(error.to_string()),
             TaskError::UnknownService(_) => Status::not_found(error.to_string()),
@@ -107,6 +115,13 @@ impl CsiDriver {
         // An earlier node may have left a mount, and only this tells whether the path is free.
         Ok(self.tasks.clear_mount_point(target).await?)
     }
+}
+
+/// Whether a process is in the pod with this uid. The kubelet starts none before all volumes are there.
+async fn runs(uid: String) -> bool {
+    let is_inside = move |pid| pod_of(pid).is_ok_and(|pod| pod.as_ref() == Some(&uid));
+    let search = move || processes::all().unwrap_or_default().into_iter().any(is_inside);
+    tokio::task::spawn_blocking(search).await.unwrap_or_default()
 }
 
 #[tonic::async_trait]

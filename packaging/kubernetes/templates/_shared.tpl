@@ -1,3 +1,5 @@
+{{/* No object has the release's name. A cluster has room for one Keyhole, and another name would hide its data. */}}
+
 {{/* These take a list: the chart's context, and "manager" or "node". */}}
 
 {{- define "keyhole.selector" -}}
@@ -10,7 +12,7 @@ app.kubernetes.io/component: {{ last . }}
 {{- define "keyhole.pod" -}}
 {{- $chart := first . -}}
 {{- $values := get $chart.Values (last .) -}}
-serviceAccountName: {{ $chart.Release.Name }}-{{ last . }}
+serviceAccountName: keyhole-{{ last . }}
 # A Service named keyhole would set KEYHOLE_PORT, about which each command warns.
 enableServiceLinks: false
 nodeSelector: {{ merge (dict "kubernetes.io/os" "linux") $values.nodeSelector | toJson }}

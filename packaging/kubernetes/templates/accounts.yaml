@@ -1,22 +1,21 @@
-{{- $name := .Release.Name -}}
 # A pod may join as a manager or as a node because it has one of these two accounts. Nodes call no API.
 apiVersion: v1
 kind: ServiceAccount
 metadata:
-  name: {{ $name }}-manager
+  name: keyhole-manager
   namespace: {{ .Release.Namespace | quote }}
 ---
 apiVersion: v1
 kind: ServiceAccount
 metadata:
-  name: {{ $name }}-node
+  name: keyhole-node
   namespace: {{ .Release.Namespace | quote }}
 automountServiceAccountToken: false
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
-  name: {{ $name }}-manager
+  name: keyhole-manager
 rules:
   - {apiGroups: [authentication.k8s.io], resources: [tokenreviews], verbs: [create]}
   - {apiGroups: [""], resources: [nodes], verbs: [list]}
@@ -24,26 +23,26 @@ rules:
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
 metadata:
-  name: {{ $name }}-manager
-roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: {{ $name }}-manager}
+  name: keyhole-manager
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: keyhole-manager}
 subjects:
-  - {kind: ServiceAccount, name: {{ $name }}-manager, namespace: {{ .Release.Namespace | quote }}}
+  - {kind: ServiceAccount, name: keyhole-manager, namespace: {{ .Release.Namespace | quote }}}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
-  name: {{ $name }}-manager
+  name: keyhole-manager
   namespace: {{ .Release.Namespace | quote }}
 rules:
   # Kubernetes cannot limit `create` to a name.
   - {apiGroups: [""], resources: [configmaps], verbs: [create]}
-  - {apiGroups: [""], resources: [configmaps], resourceNames: [{{ $name }}-ca], verbs: [get, update]}
+  - {apiGroups: [""], resources: [configmaps], resourceNames: [keyhole-ca], verbs: [get, update]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
 metadata:
-  name: {{ $name }}-manager
+  name: keyhole-manager
   namespace: {{ .Release.Namespace | quote }}
-roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $name }}-manager}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: keyhole-manager}
 subjects:
-  - {kind: ServiceAccount, name: {{ $name }}-manager, namespace: {{ .Release.Namespace | quote }}}
+  - {kind: ServiceAccount, name: keyhole-manager, namespace: {{ .Release.Namespace | quote }}}

@@ -1,11 +1,10 @@
-{{- $name := .Release.Name -}}
 {{- $namespace := .Release.Namespace -}}
 {{- $manager := list . "manager" -}}
 # The managers that can make changes.
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ $name }}
+  name: keyhole
   namespace: {{ quote $namespace }}
 spec:
   selector: {{- include "keyhole.selector" $manager | nindent 4 }}
@@ -15,7 +14,7 @@ spec:
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ $name }}-manager
+  name: keyhole-manager
   namespace: {{ quote $namespace }}
   labels: {{- include "keyhole.selector" $manager | nindent 4 }}
 spec:
@@ -27,7 +26,7 @@ spec:
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
-  name: {{ $name }}-manager
+  name: keyhole-manager
   namespace: {{ quote $namespace }}
 spec:
   maxUnavailable: 1
@@ -37,12 +36,12 @@ spec:
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
-  name: {{ $name }}-manager
+  name: keyhole-manager
   namespace: {{ quote $namespace }}
   labels: {{- include "keyhole.selector" $manager | nindent 4 }}
 spec:
   replicas: {{ .Values.manager.replicas }}
-  serviceName: {{ $name }}-manager
+  serviceName: keyhole-manager
   # One manager alone has no quorum, so it would never be ready for the next one to start.
   podManagementPolicy: Parallel
   selector:
@@ -73,10 +72,10 @@ spec:
         - {{ include "keyhole.container" $manager | nindent 10 | trim }}
           command: [keyhole, manager, run]
           args:
-            - --kubernetes={{ $name }}
-            - --join={{ $name }}.{{ $namespace }}.svc:7070
+            - --kubernetes=keyhole
+            - --join=keyhole.{{ $namespace }}.svc:7070
             - --token-file=/kubernetes/token
-            - --advertise=$(POD).{{ $name }}-manager.{{ $namespace }}.svc:7070
+            - --advertise=$(POD).keyhole-manager.{{ $namespace }}.svc:7070
             - --metrics=0.0.0.0:9464
             {{- range .Values.manager.extraArgs }}
             - {{ quote . }}

@@ -2,7 +2,7 @@
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ .Release.Name }}-node
+  name: keyhole-node
   namespace: {{ .Release.Namespace | quote }}
   labels: {{- include "keyhole.selector" (list . "node") | nindent 4 }}
 spec:
@@ -13,7 +13,7 @@ spec:
 apiVersion: monitoring.coreos.com/v1
 kind: ServiceMonitor
 metadata:
-  name: {{ .Release.Name }}
+  name: keyhole
   namespace: {{ .Release.Namespace | quote }}
   labels: {{ toJson .Values.serviceMonitor.labels }}
 spec:

@@ -1,4 +1,3 @@
-{{- $name := .Release.Name -}}
 {{- $node := list . "node" -}}
 {{- $kubelet := .Values.node.kubeletDir -}}
 apiVersion: storage.k8s.io/v1
@@ -18,7 +17,7 @@ spec:
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
-  name: {{ $name }}-node
+  name: keyhole-node
   namespace: {{ .Release.Namespace | quote }}
   labels: {{- include "keyhole.selector" $node | nindent 4 }}
 spec:
@@ -39,7 +38,7 @@ spec:
           command: [keyhole, node, run]
           args:
             - --kubernetes=/kubernetes
-            - --join={{ $name }}.{{ .Release.Namespace }}.svc:7070
+            - --join=keyhole.{{ .Release.Namespace }}.svc:7070
             - --token-file=/kubernetes/token
             - --hostname=$(MACHINE)
             - --csi-socket={{ $kubelet }}/plugins_registry/keyhole.sock
@@ -81,5 +80,5 @@ spec:
             sources:
               - serviceAccountToken: {audience: keyhole, path: token}
               - configMap:
-                  name: {{ $name }}-ca
+                  name: keyhole-ca
                   items: [{key: ca.crt, path: ca.crt}, {key: cluster, path: cluster}]

@@ -512,6 +512,7 @@ fn a_manager_passes_on_only_what_its_caller_may() {
         (local.clone(), remove()),
         (Actor::Node(node), sync(node)),
         (joiner(), join()),
+        (joiner(), remove()),
         (Actor::Manager(2), address(2)),
         (Actor::Manager(2), head(2)),
     ] {
@@ -523,7 +524,8 @@ fn a_manager_passes_on_only_what_its_caller_may() {
         (Actor::Node(node), sync(other)),
         (Actor::Node(other), sync(other)),
         (Actor::Node(node), remove()),
-        (joiner(), remove()),
+        (joiner(), Command::RemoveMember { id: 1, voters: [1].into() }),
+        (joiner(), Command::RemoveNode { id: node }),
         (Actor::Manager(1), address(1)),
         (Actor::Manager(2), address(1)),
         (Actor::Manager(2), head(1)),

@@ -85,8 +85,11 @@ pub(super) struct PendingTaskCalls {
 fn claim_request(task: &Task) -> v1::ClaimTaskRequest {
     v1::ClaimTaskRequest {
         id: task.id.to_string(),
-        // Under the same name, there may be another service now.
-        service: task.service_id.map_or_else(|| task.service.clone(), |id| id.to_string()),
+        // Under the same name, there may be another service now. A pod may have that, if `--pods` says so.
+        service: task
+            .service_id
+            .filter(|_| task.pod().is_none())
+            .map_or_else(|| task.service.clone(), |id| id.to_string()),
         cgroup: task.location().to_string_lossy().into_owned(),
         pod_token: String::new(),
     }
