@@ -26,6 +26,8 @@ pub struct GrantId(pub u64);
 pub struct GrantSpec {
     /// The secret's name.
     pub source: SecretName,
+    /// The key of the one field of the secret that the file has.
+    pub field: Option<String>,
     /// Where the file appears.
     pub target: Target,
     /// The file's owner.
@@ -45,11 +47,11 @@ pub struct GrantSpec {
 #[expect(missing_docs, reason = "the messages say what the fields are")]
 pub enum GrantSpecError {
     #[error(
-        "invalid field {field:?} in --secret: must be key=value (source, target, uid, gid, mode, version, reads)"
+        "invalid field {field:?} in --secret: must be key=value (source, field, target, uid, gid, mode, version, reads)"
     )]
     NotKeyValue { field: String },
     #[error(
-        "invalid field {key:?} in --secret: known are source, target, uid, gid, mode, version and reads"
+        "invalid field {key:?} in --secret: known are source, field, target, uid, gid, mode, version and reads"
     )]
     UnknownKey { key: String },
     #[error("field {key:?} is given twice in --secret")]
@@ -92,6 +94,7 @@ fn owner(key: &'static str, text: &str) -> Result<u32, GrantSpecError> {
 #[derive(Default)]
 struct Fields<'a> {
     source: Option<&'a str>,
+    field: Option<&'a str>,
     target: Option<&'a str>,
     uid: Option<&'a str>,
     gid: Option<&'a str>,
@@ -113,6 +116,7 @@ impl<'a> Fields<'a> {
                 .ok_or_else(|| GrantSpecError::NotKeyValue { field: field.to_owned() })?;
             let (key, slot) = match key.to_ascii_lowercase().as_str() {
                 "source" | "src" => ("source", &mut fields.source),
+                "field" => ("field", &mut fields.field),
                 "target" => ("target", &mut fields.target),
                 "uid" => ("uid", &mut fields.uid),
                 "gid" => ("gid", &mut fields.gid),
@@ -140,8 +144,11 @@ impl FromStr for GrantSpec {
             None | Some("") => return Err(GrantSpecError::NoSource),
             Some(source) => source.parse()?,
         };
+        let name =
+            fields.field.map_or_else(|| source.to_string(), |field| format!("{source}_{field}"));
         Ok(Self {
-            target: fields.target.unwrap_or(source.as_str()).parse()?,
+            field: fields.field.map(str::to_owned),
+            target: fields.target.unwrap_or(&name).parse()?,
             uid: fields.uid.map_or(Ok(0), |text| owner("uid", text))?,
             gid: fields.gid.map_or(Ok(0), |text| owner("gid", text))?,
             mode: fields.mode.map_or(Ok(FileMode::DEFAULT), str::parse)?,
@@ -154,8 +161,9 @@ impl FromStr for GrantSpec {
 
 impl fmt::Display for GrantSpec {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { source, target, uid, gid, mode, pinned, reads } = self;
+        let Self { source, field, target, uid, gid, mode, pinned, reads } = self;
         write!(f, "source={source},target={target},uid={uid},gid={gid},mode={mode}")?;
+        field.as_ref().map_or(Ok(()), |field| write!(f, ",field={field}"))?;
         pinned.map_or(Ok(()), |version| write!(f, ",version={version}"))?;
         if *reads == ReadPattern::Once { Ok(()) } else { write!(f, ",reads={reads}") }
     }

@@ -20,6 +20,7 @@ mod reading;
 mod selection;
 mod taken;
 mod target;
+mod template;
 mod verdict;
 mod version;
 
@@ -42,5 +43,9 @@ pub use reading::{HoldKind, ReadPattern, ReadPatternError};
 pub use selection::Selection;
 pub use taken::TakenVersions;
 pub use target::{Target, TargetError};
+pub use template::{
+    MAX_RESULTS_BYTES, MAX_TEMPLATE_INPUTS, MAX_TEMPLATES_OF_INPUT, ParsedTemplate, Placeholder,
+    TemplateError, TemplateFunction, TemplatePart, field_template,
+};
 pub use verdict::Verdict;
 pub use version::{Revision, Timestamp, Version, VersionError};

@@ -35,6 +35,8 @@ pub enum OnRotate {
     Signal(SignalName),
     /// It asks systemd to reload the unit that the task belongs to.
     Reload,
+    /// It restarts the task's unit, or ends its container, so that its restart policy starts it again.
+    Restart,
 }
 
 impl OnRotate {
@@ -48,18 +50,20 @@ impl OnRotate {
 pub enum OnRotateError {
     #[error("there is no signal {0:?}: use one of {names}", names = SIGNALS.join(", "))]
     Signal(String),
-    #[error("{0:?} is none of these: signal:NAME such as signal:HUP, reload")]
+    #[error("{0:?} is none of these: signal:NAME such as signal:HUP, reload, restart")]
     Kind(String),
 }
 
 impl FromStr for OnRotate {
     type Err = OnRotateError;
 
-    /// Reads `reload`, or `signal:` with a signal's name. The name may begin with `SIG`, and its case does
+    /// Reads `reload`, `restart`, or `signal:` with a signal's name. The name may begin with `SIG`, and its case does
     /// not matter.
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        if text == "reload" {
-            return Ok(Self::Reload);
+        match text {
+            "reload" => return Ok(Self::Reload),
+            "restart" => return Ok(Self::Restart),
+            _ => {}
         }
         let Some(given) = text.strip_prefix("signal:") else {
             return Err(OnRotateError::Kind(text.chars().take(80).collect()));
@@ -77,6 +81,7 @@ impl fmt::Display for OnRotate {
         match self {
             Self::Signal(signal) => write!(f, "signal:{signal}"),
             Self::Reload => f.write_str("reload"),
+            Self::Restart => f.write_str("restart"),
         }
     }
 }
@@ -100,7 +105,7 @@ mod tests {
     fn mistakes_are_answered_with_what_is_possible() {
         let error = "signal:HUB".parse::<OnRotate>().unwrap_err().to_string();
         assert!(error.contains("\"HUB\"") && error.contains("HUP, INT, QUIT"), "{error}");
-        for text in ["", "HUP", "restart", "signal", "Reload"] {
+        for text in ["", "HUP", "reboot", "signal", "Reload"] {
             let error = text.parse::<OnRotate>().unwrap_err().to_string();
             assert!(error.contains("signal:HUP") && error.contains("reload"), "{error}");
         }

@@ -14,6 +14,7 @@ pub mod ca;
 mod certificates;
 mod clock;
 pub mod codec;
+pub mod fill;
 pub mod key_file;
 pub mod keys;
 pub mod kubernetes;

@@ -4,12 +4,16 @@
 //! times a second. Invariant: a node can speak only about its own tasks, and a node that does not answer
 //! in time is missing in the result.
 
+mod results;
+
 use std::collections::BTreeSet;
 
 use keyhole_domain::{NodeId, ReadPattern};
 use keyhole_proto::v1;
 use keyhole_state::State;
 use keyhole_wire::records::hold_kind_in;
+
+pub(crate) use results::{SecretCarrier, gather_each};
 
 use crate::manager::Manager;
 use crate::other_managers;
@@ -33,6 +37,7 @@ pub(crate) fn doubt(reads: &v1::SecretReads) -> Option<String> {
         return (!reads.checked).then(|| why.to_owned());
     };
     let when = match holder.doubt() {
+        v1::Doubt::Pruned => "has a version of its file that is no longer stored",
         v1::Doubt::Restored => "has read before the restore",
         _ if holder.open => "has a file open from before its node was stopped",
         v1::Doubt::Unrecorded | v1::Doubt::None => "is older than its node's record of reads",
@@ -78,7 +83,8 @@ pub(crate) async fn gather(
     let here = manager.questions.ask(secret, nodes);
     let (mut told, there) = tokio::join!(here, other_managers::ask_all(manager, request));
     for node in there.into_iter().flat_map(|(_, reply)| reply.told) {
-        let v1::NodeReads { node, reads, complete, ends, without_files, service_reads } = node;
+        let v1::NodeReads { node, reads, complete, ends, without_files, service_reads, restarts } =
+            node;
         if let Ok(id) = node.parse() {
             let answer = v1::ReadsAnswer {
                 question: 0,
@@ -87,6 +93,7 @@ pub(crate) async fn gather(
                 ends,
                 without_files,
                 service_reads,
+                restarts,
             };
             told.0.entry(id).or_insert(answer);
         }
@@ -104,8 +111,15 @@ pub(crate) async fn tell(
     let told = manager.questions.ask(question.secret.clone(), &nodes).await;
     let told = told.0.into_iter();
     let told = told.map(|(node, answer)| {
-        let v1::ReadsAnswer { question: _, reads, complete, ends, without_files, service_reads } =
-            answer;
+        let v1::ReadsAnswer {
+            question: _,
+            reads,
+            complete,
+            ends,
+            without_files,
+            service_reads,
+            restarts,
+        } = answer;
         v1::NodeReads {
             node: node.to_string(),
             reads,
@@ -113,6 +127,7 @@ pub(crate) async fn tell(
             ends,
             without_files,
             service_reads,
+            restarts,
         }
     });
     v1::SessionsReply { told: told.collect(), ..v1::SessionsReply::default() }

@@ -43,6 +43,13 @@ groups:
         annotations:
           summary: "Tasks in {{ $labels.job }} end just after they get a new version"
           description: "To see which, and how to go back, run: keyhole status"
+      - alert: KeyholeRestartsStopped
+        expr: max by (job) (keyhole_problems{kind="restart"}) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "Tasks in {{ $labels.job }} were not restarted for a new version, or did not come back"
+          description: "To see which, run: keyhole status"
       - alert: KeyholeExpired
         expr: max by (job) (keyhole_problems{kind="ended"}) > 0
         for: 5m

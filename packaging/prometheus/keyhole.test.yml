@@ -44,6 +44,7 @@ tests:
       - {series: 'keyhole_problems{job="a", instance="m1", kind="cluster"}', values: "1x120"}
       - {series: 'keyhole_problems{job="a", instance="m1", kind="no_files"}', values: "1x120"}
       - {series: 'keyhole_problems{job="a", instance="m1", kind="tasks_end"}', values: "1x120"}
+      - {series: 'keyhole_problems{job="a", instance="m1", kind="restart"}', values: "1x120"}
       - {series: 'keyhole_problems{job="a", instance="m1", kind="ended"}', values: "1x120"}
       - {series: 'keyhole_problems{job="a", instance="m1", kind="manager_away"}', values: "1x120"}
       - {series: 'keyhole_problems{job="a", instance="m1", kind="node_away"}', values: "1x120"}
@@ -109,6 +110,7 @@ tests:
           - {labels: '{alertname="KeyholeClusterDegraded"}', value: 1}
           - {labels: '{alertname="KeyholeTasksWithoutFiles"}', value: 1}
           - {labels: '{alertname="KeyholeTasksEnd"}', value: 1}
+          - {labels: '{alertname="KeyholeRestartsStopped"}', value: 1}
           - {labels: '{alertname="KeyholeExpired"}', value: 1}
           - {labels: '{alertname="KeyholeNotKnown"}', value: 2}
           - {labels: '{alertname="KeyholeRotationStuck"}', value: 1}

@@ -127,6 +127,7 @@ impl Operator {
             mode: 0o444,
             pinned: *pinned,
             reads: String::new(),
+            field: None,
         };
         let request = v1::CreateServiceRequest {
             name: name.to_owned(),

@@ -208,6 +208,50 @@ fn stack_file(secrets: &[(&str, &str)], more: &str) -> String {
 }
 
 #[test]
+fn a_stack_has_templates_with_the_names_of_its_file() {
+    in_task_directories(|| {
+        let swarm = Swarm::start();
+        let Machine { cluster, node } = &swarm.machine;
+        let folder = node.ground().folder();
+        swarm.machine.secret("pw", "of another team");
+        swarm.machine.secret("shared", "!");
+        let template = "file: ./conf, template_driver: golang";
+        let stack = stack_file(
+            &[("a", template), ("pw", "file: ./pw"), ("shared", "external: true"), ("z", template)],
+            "",
+        );
+        let deploy = |pw: &str, conf: &str| {
+            std::fs::write(folder.join("pw"), pw).unwrap();
+            std::fs::write(folder.join("conf"), conf).unwrap();
+            let mut command =
+                cluster.command(swarm.words("stack deploy --resolve-image never -c - shop"));
+            command.current_dir(folder);
+            run(command, stack.as_bytes())
+        };
+        let reads = || {
+            node.ok([
+                "run",
+                "--service",
+                "shop_web",
+                "--",
+                "cat",
+                &swarm.machine.at("a"),
+                &swarm.machine.at("z"),
+            ])
+        };
+        let conf = r#"{{ secret "pw" }}{{ secret "shared" }}"#;
+        for pw in ["one", "two"] {
+            let ran = deploy(pw, conf);
+            assert_eq!((ran.code, reads()), (0, format!("{pw}!{pw}!")), "{}", ran.stderr);
+        }
+        assert!(deploy("three", "{{ .Task.Slot }}").stderr.contains("line 1, column 4"));
+        assert_eq!(reads(), "two!two!");
+        swarm.ok("stack rm shop");
+        assert_eq!(cluster.ok(["secret", "ls", "--format", "{{.Name}}"]), "pw\nshared\n");
+    });
+}
+
+#[test]
 fn a_stack_changes_only_what_is_its_own_and_a_refused_one_changes_nothing() {
     in_task_directories(|| {
         let swarm = Swarm::start();

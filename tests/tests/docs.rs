@@ -126,6 +126,7 @@ pages! {
     getting_started: "docs/GETTING-STARTED.md",
     containers: "docs/CONTAINERS.md",
     rotate: "docs/ROTATE.md",
+    templates: "docs/TEMPLATES.md",
     rotator: "docs/ROTATOR.md",
     install: "docs/INSTALL.md",
     operation: "docs/OPERATION.md",

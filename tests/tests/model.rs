@@ -151,10 +151,13 @@ fn command(step: &Step, state: &State) -> Option<Command> {
         },
         Step::Rotate(items) => Command::RotateSecrets {
             items: items.iter().map(|item| rotation(item, state)).collect(),
+            results: Vec::new(),
         },
-        Step::Rollback(n, to) => {
-            Command::RollbackSecret { id: secret(*n), to: to.and_then(Version::new) }
-        }
+        Step::Rollback(n, to) => Command::RollbackSecret {
+            id: secret(*n),
+            to: to.and_then(Version::new),
+            results: Vec::new(),
+        },
         Step::RemoveSecret(n) => Command::RemoveSecret { id: secret(*n) },
         Step::CreateService(n, grants, zones) => Command::CreateService {
             id: service(*n),

@@ -14,7 +14,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 
 /// An operator on their own machine, with one context.
-struct Person {
+pub(super) struct Person {
     home: PathBuf,
     /// The command prefix that runs a command on the operator's machine. Empty if that is the
     /// machine of the test.
@@ -24,7 +24,7 @@ struct Person {
 impl Person {
     /// Asks the manager `by` to create an operator with these options, and makes a context from the
     /// operator's file. With `at`, the context knows only that manager, otherwise all managers.
-    fn new(by: &Cluster, name: &str, words: &[&str], at: Option<&Cluster>) -> Self {
+    pub(super) fn new(by: &Cluster, name: &str, words: &[&str], at: Option<&Cluster>) -> Self {
         let home = by.ground().folder().join(format!("home of {name} {}", words.join(" ")));
         fs::create_dir(&home).unwrap();
         let file = home.join("file.toml");
@@ -56,24 +56,24 @@ impl Person {
         command
     }
 
-    fn keyhole(&self, words: &[&str], stdin: &[u8]) -> Ran {
+    pub(super) fn keyhole(&self, words: &[&str], stdin: &[u8]) -> Ran {
         run(self.command(words), stdin)
     }
 
     #[track_caller]
-    fn ok(&self, words: &[&str]) -> String {
+    pub(super) fn ok(&self, words: &[&str]) -> String {
         self.ok_with(words, b"")
     }
 
     #[track_caller]
-    fn ok_with(&self, words: &[&str], stdin: &[u8]) -> String {
+    pub(super) fn ok_with(&self, words: &[&str], stdin: &[u8]) -> String {
         let ran = self.keyhole(words, stdin);
         assert_eq!(ran.code, 0, "{words:?}: {}", ran.stderr);
         ran.stdout
     }
 
     #[track_caller]
-    fn refused(&self, words: &[&str], why: &str) {
+    pub(super) fn refused(&self, words: &[&str], why: &str) {
         let ran = self.keyhole(words, b"value");
         assert_eq!(ran.code, 1, "{words:?}: {}", ran.stdout);
         assert!(ran.stderr.contains(why), "{words:?}: {}", ran.stderr);

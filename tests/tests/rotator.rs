@@ -29,15 +29,15 @@ const CLIENTS: &str = r#"for client in $(seq "$2"); do
     done
     wait"#;
 
-struct Shop {
-    machine: Machine,
+pub(super) struct Shop {
+    pub(super) machine: Machine,
     _server: Daemon,
     folder: PathBuf,
-    address: SocketAddr,
+    pub(super) address: SocketAddr,
 }
 
 impl Shop {
-    fn open() -> Self {
+    pub(super) fn open() -> Self {
         let machine = Machine::start();
         let folder = machine.node.ground().folder().join("x");
         fs::create_dir_all(&folder).unwrap();
@@ -74,7 +74,7 @@ impl Shop {
         shop
     }
 
-    fn at(&self, name: &str) -> String {
+    pub(super) fn at(&self, name: &str) -> String {
         self.folder.join(name).display().to_string()
     }
 
@@ -98,7 +98,7 @@ impl Shop {
         if ran.status.success() { Ok(text(&ran.stdout)) } else { Err(text(&ran.stderr)) }
     }
 
-    fn as_admin(&self, sql: &str) -> String {
+    pub(super) fn as_admin(&self, sql: &str) -> String {
         self.ask(&self.folder.join("admin.conf"), "admin", sql).unwrap()
     }
 
@@ -191,6 +191,54 @@ fn no_login_fails_while_a_password_rotates_and_the_old_one_is_refused() {
     assert!(shop.close(clients) > 50 * rotations);
     let back = shop.machine.cluster.refused(["secret", "rollback", "db"]);
     assert!(back.contains("was ended at its source"), "{back}");
+}
+
+/// One client reads only a template, and the other one takes user and password from a file each.
+const TEMPLATE_CLIENTS: &str = r#"log_in() { psql -qtAc 'SELECT 1' "$@" >/dev/null 2>>"$folder/failed" && echo >>"$folder/done"; }
+    folder=$1; while [ ! -e "$1/stop" ]; do (log_in "$(cat "$0/url")"); sleep 0.3; done &
+    while [ ! -e "$1/stop" ]; do
+        (cd "$0/.set" && PGPASSWORD=$(cat db_password) log_in -h 127.0.0.1 -p $2 -U "$(cat db_user)" shop); sleep 0.3
+    done
+    wait"#;
+
+#[test]
+fn no_login_fails_for_clients_of_templates_and_their_old_password_stays_while_they_have_it() {
+    let shop = Shop::open();
+    let file = shop.at("rotator.toml");
+    fs::write(&file, fs::read_to_string(&file).unwrap() + "format = \"json\"\n").unwrap();
+    let _rotator = shop.rotator();
+    let Machine { cluster, node } = &shop.machine;
+    wait::until_within(MINUTE, "the first credential", || {
+        let list = shop.list("{{.Version}} {{.Problem}}");
+        if list.starts_with('1') { Ok(()) } else { Err(list) }
+    });
+    let field = |key| format!("{{{{ secret `db` | field `{key}` | url }}}}");
+    let [user, password, host, port] = ["user", "password", "host", "port"].map(field);
+    crate::templates::write(
+        cluster,
+        "url",
+        &format!("postgresql://{user}:{password}@{host}:{port}/shop"),
+    );
+    shop.machine.service("web", &["url", "source=db,field=user", "source=db,field=password"]);
+    let mut command =
+        node.command(["run", "--service", "web", "--", "bash", "-c", TEMPLATE_CLIENTS]);
+    command.arg(node.mount()).arg(&shop.folder).arg(shop.address.port().to_string());
+    let clients = Daemon::start(node.ground(), "clients", command);
+    for _ in 0..2 {
+        assert!(cluster.ok(["secret", "rotate", "db"]).contains("ended after"));
+    }
+
+    shop.machine.service("slow", &["url"]);
+    let slow = shop.machine.task("slow");
+    slow.text(shop.machine.at("url")).unwrap();
+    cluster.ok(["secret", "rotate", "--wait=false", "db"]);
+    wait::until_within(MINUTE, "the holder to be named", || match shop.list("{{.Problem}}") {
+        problem if problem.contains("1 program still has it") => Ok(()),
+        problem => Err(problem),
+    });
+    assert!(shop.close(clients) > 10);
+    let pinned = cluster.refused(["service", "create", "old", "--secret", "source=url,version=1"]);
+    assert!(pinned.contains("was ended at its source"), "{pinned}");
 }
 
 /// A rotator that died has to leave no trace. The pauses let it die at other steps each time.

@@ -59,6 +59,16 @@ impl ManagerClient {
         Self { api, exporter }
     }
 
+    /// Refuses `what` below cluster level 2. An older manager would drop it from the request without a word.
+    pub(crate) async fn require_level_2(&mut self, what: &str) -> Result<(), Failure> {
+        if self.receiver().await?.level >= 2 {
+            return Ok(());
+        }
+        Err(Failure::new(format!(
+            "{what} needs cluster level 2: upgrade all managers to 0.3, then run 'keyhole cluster update --level 2'"
+        )))
+    }
+
     /// Gets the public key with which values are sealed (encrypted) for this manager.
     pub(crate) async fn receiver(&mut self) -> Result<SealRecipient, Failure> {
         let key = self.api.get_seal_key(v1::GetSealKeyRequest {}).await?;

@@ -34,6 +34,8 @@ pub(crate) struct AppliedSecret {
     /// The name, the id, the version with the value, and the revision to wait for.
     pub(crate) secret: v1::SecretChanged,
     pub(crate) change: SecretChange,
+    /// The secrets that its template names.
+    pub(crate) inputs: Vec<String>,
 }
 
 impl From<v1::secrets_applied::Item> for AppliedSecret {
@@ -45,7 +47,7 @@ impl From<v1::secrets_applied::Item> for AppliedSecret {
             (.., true) => SecretChange::Labelled,
             _ => SecretChange::Nothing,
         };
-        Self { secret: item.secret.unwrap_or_default(), change }
+        Self { secret: item.secret.unwrap_or_default(), change, inputs: item.inputs }
     }
 }
 
@@ -59,8 +61,21 @@ impl fmt::Display for AppliedSecret {
             SecretChange::Kept => "not taken from its unchanged file",
             SecretChange::Nothing => "unchanged",
         };
-        write!(f, "{name}: {change}, version {version}")
+        let from = match (self.change, self.inputs.as_slice()) {
+            (SecretChange::Created | SecretChange::Rotated, [only]) => format!(" from {only}"),
+            (SecretChange::Created | SecretChange::Rotated, [first @ .., last]) => {
+                format!(" from {} and {last}", first.join(", "))
+            }
+            _ => String::new(),
+        };
+        write!(f, "{name}: {change}{from}, version {version}")
     }
+}
+
+/// A line for each new version that templates have made from these secrets.
+pub(crate) fn result_lines(changed: &[v1::SecretChanged]) -> String {
+    let results = changed.iter().flat_map(|secret| &secret.results);
+    results.map(|result| format!("{}: version {}\n", result.name, result.version)).collect()
 }
 
 /// Creates each secret that does not exist, and rotates each one that has another value. `items` are
@@ -71,6 +86,9 @@ pub(crate) async fn apply<V: Borrow<SecretBytes>>(
     items: impl IntoIterator<Item = Result<(String, V), Failure>>,
     request: v1::ApplySecretsRequest,
 ) -> Result<Vec<AppliedSecret>, Failure> {
+    if request.template {
+        manager.require_level_2("a template").await?;
+    }
     let items = seal(&manager.receiver().await?, SealPurpose::Apply, items)?;
     let refused = refused(&items);
     let applied = manager.api.apply_secrets(v1::ApplySecretsRequest { items, ..request }).await;

@@ -33,6 +33,7 @@ mod secrets;
 mod services;
 mod session;
 mod spec;
+mod templates;
 mod words;
 
 use std::ffi::OsString;

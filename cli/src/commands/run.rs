@@ -3,15 +3,19 @@
 //! Invariant: the command replaces this process. So signals, job control and the exit code are the
 //! command's own. The command inherits no descriptors, limits or signal settings of Keyhole.
 
+mod env_file;
+
 use std::ffi::OsString;
-use std::fs::OpenOptions;
+use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
+use std::os::fd::AsFd;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
 use clap::Args;
+use keyhole_domain::Target;
 use keyhole_node_fs::serve::mounter::own_namespace;
 use keyhole_proto::v1;
 use keyhole_proto::v1::control_client::ControlClient;
@@ -25,6 +29,7 @@ use crate::commands::task::{DEFAULT_WAIT, millis};
 use crate::options::global::GlobalOptions;
 use crate::terminal::console::Console;
 use crate::terminal::failure::Failure;
+use crate::terminal::value::read_value;
 
 /// Examples at the end of `keyhole run --help`.
 pub(crate) const EXAMPLES: &str = "Examples:\n  \
@@ -48,6 +53,9 @@ pub(crate) struct RunArgs {
     /// Time to wait for the task's files
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration, default_value = DEFAULT_WAIT)]
     wait: Duration,
+    /// Set variables from this file of the task, which has lines of NAME=VALUE
+    #[arg(long, value_name = "TARGET")]
+    env_file: Vec<String>,
     /// Command and its arguments
     #[arg(required = true, trailing_var_arg = true, value_name = "COMMAND")]
     command: Vec<OsString>,
@@ -74,9 +82,10 @@ impl RunArgs {
             let request = v1::MountDirectoryRequest { id: task.id.clone() };
             let _kept = runtime.block_on(node.mount_directory(request));
         }
-        let failure = match self.enter(&task) {
-            Ok(()) => {
-                let error = Command::new(&file).arg0(program).args(arguments).exec();
+        let failure = match self.enter(&task).and_then(|()| self.variables(&task)) {
+            Ok(variables) => {
+                let error =
+                    Command::new(&file).arg0(program).args(arguments).envs(variables).exec();
                 cannot_start(&file, &error)
             }
             Err(failure) => failure,
@@ -118,6 +127,30 @@ impl RunArgs {
         ids.map_err(|error| {
             Failure::new(format!("cannot change to --uid and --gid: {error}; run this as root"))
         })
+    }
+
+    /// Reads the files as the task's own process, so that it counts as the reader and needs the right.
+    fn variables(&self, task: &v1::NodeTask) -> Result<Vec<(OsString, OsString)>, Failure> {
+        let mut variables = Vec::new();
+        for typed in &self.env_file {
+            let failed =
+                |why: &dyn std::fmt::Display| Failure::new(format!("--env-file {typed}: {why}"));
+            let below = Path::new(typed).strip_prefix(&task.mount).ok().and_then(Path::to_str);
+            let target: Target = below.unwrap_or(typed).parse().map_err(|error| failed(&error))?;
+            let file =
+                File::open(Path::new(&task.mount).join(target.to_string())).map_err(|error| {
+                    match error.kind() {
+                        io::ErrorKind::NotFound => failed(&format!(
+                            "service {} has no such file: name the target of one of its grants",
+                            self.service
+                        )),
+                        _ => failed(&format!("{error}; check the grant's uid, gid and mode")),
+                    }
+                })?;
+            let content = read_value(file.as_fd()).map_err(|error| failed(&error))?;
+            variables.extend(env_file::parse(content.as_slice()).map_err(|error| failed(&error))?);
+        }
+        Ok(variables)
     }
 
     /// Sets the given user and group, and drops all other groups. The real, effective and saved ids

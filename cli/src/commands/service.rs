@@ -177,6 +177,7 @@ fn grants(specs: &[String]) -> Result<Vec<v1::GrantInput>, Failure> {
     let parsed = specs.iter().map(|text| match text.parse::<GrantSpec>() {
         Ok(spec) => Ok(v1::GrantInput {
             source: spec.source.to_string(),
+            field: spec.field,
             target: spec.target.to_string(),
             uid: spec.uid,
             gid: spec.gid,

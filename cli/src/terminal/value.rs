@@ -32,9 +32,16 @@ pub(crate) struct ValueOptions {
     /// Accept an empty value
     #[arg(long)]
     pub(crate) allow_empty: bool,
+    #[arg(skip)]
+    is_template: bool,
 }
 
 impl ValueOptions {
+    /// The same options for templates, which usually should end with a newline.
+    pub(crate) fn for_templates(self) -> Self {
+        Self { is_template: true, ..self }
+    }
+
     /// Reads the value of the secret `name` from `source`, a file or `-`.
     ///
     /// All bytes of a file or a pipe are kept, unless the options say otherwise. At a terminal, the
@@ -55,7 +62,12 @@ impl ValueOptions {
         let mut value = self.read_bytes(name, source)?;
         if self.trim_newline {
             trim_newline(&mut value);
-        } else if value.as_slice().ends_with(b"\n") {
+        } else if self.is_template && value.as_slice().windows(2).any(|pair| pair == b"\r\n") {
+            console.warn(&format!(
+                "the template of {name} has the line ends of Windows, which a shell takes for a part of each value; if \
+                 the program does not want them, save it with those of Linux"
+            ));
+        } else if !self.is_template && value.as_slice().ends_with(b"\n") {
             console.hint(&format!(
                 "The value of {name} ends with a newline, which is kept; --trim-newline leaves it out."
             ));
@@ -176,7 +188,7 @@ mod tests {
         {
             let file = file_with(value.as_bytes());
             let read = |trim_newline| {
-                ValueOptions { trim_newline, allow_empty: false }
+                ValueOptions { trim_newline, ..ValueOptions::default() }
                     .read(&mut console(), "db", file.path())
                     .unwrap()
             };
@@ -184,7 +196,7 @@ mod tests {
             assert_eq!(read(true).as_slice(), trimmed.as_bytes());
         }
         let file = file_with(b"\n");
-        let options = ValueOptions { trim_newline: true, allow_empty: false };
+        let options = ValueOptions { trim_newline: true, ..ValueOptions::default() };
         let error = options.read(&mut console(), "db", file.path()).unwrap_err().to_string();
         assert!(error.contains("empty"), "{error}");
     }

@@ -94,6 +94,7 @@ fn secret(letter: char, name: &str, current: u64) -> SecretInfo {
         current: version == current,
         pinned: version == 1 && current > 1,
         expires_at: if version == 3 { THEN + 9 * 24 * 60 * MINUTE } else { 0 },
+        inputs: Vec::new(),
     });
     SecretInfo {
         id: id(letter),
@@ -105,6 +106,8 @@ fn secret(letter: char, name: &str, current: u64) -> SecretInfo {
         current,
         versions: versions.collect(),
         services: vec!["web".to_owned()],
+        is_result: false,
+        templates: Vec::new(),
     }
 }
 
@@ -204,6 +207,7 @@ fn changed(name: &str, version: u64) -> SecretChanged {
         // As managers of older versions.
         expires_at: 0,
         warnings: Vec::new(),
+        results: Vec::new(),
     }
 }
 

@@ -18,10 +18,12 @@ mod nodes;
 mod operators;
 mod origins;
 pub(crate) mod problems;
+mod results;
 mod rotations;
 mod secrets;
 mod services;
 mod tasks;
+mod templates;
 
 use std::sync::Arc;
 

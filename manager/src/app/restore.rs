@@ -232,14 +232,22 @@ fn reseal(
     epoch: u32,
     key: &Key32,
 ) -> Result<(), BackupError> {
-    let Row::Version(id, version, kept) = row else { return Ok(()) };
+    let (place, stored) = match row {
+        Row::Version(id, version, kept) => {
+            (ValueKey { secret: *id, version: *version }, &mut kept.value)
+        }
+        Row::Template(template) => (
+            ValueKey { secret: template.secret, version: keyhole_domain::Version::TEMPLATE },
+            &mut template.text,
+        ),
+        _ => return Ok(()),
+    };
     let damaged = |why: &dyn std::fmt::Display| BackupError::Damaged(why.to_string());
-    let old = reader.value_key(kept.value.epoch);
-    let old = old.ok_or_else(|| damaged(&format!("no key of epoch {}", kept.value.epoch)))?;
-    let place = ValueKey { secret: *id, version: *version };
-    let value = open_value(old, cluster, place, &kept.value).map_err(|e| damaged(&e))?;
+    let old = reader.value_key(stored.epoch);
+    let old = old.ok_or_else(|| damaged(&format!("no key of epoch {}", stored.epoch)))?;
+    let value = open_value(old, cluster, place, stored).map_err(|e| damaged(&e))?;
     let sealed = seal_value(key, epoch, cluster, place, value).map_err(|e| damaged(&e))?;
-    kept.value = Arc::new(sealed);
+    *stored = Arc::new(sealed);
     Ok(())
 }
 

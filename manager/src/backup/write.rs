@@ -258,6 +258,7 @@ mod tests {
                 index: 1,
                 after: None,
                 value: Arc::new(value),
+                inputs: Vec::new(),
             };
             Row::Version(id, Version::FIRST, version)
         };

@@ -3,8 +3,9 @@
 use keyhole_proto::v1::envelope::rotate_at_source as step;
 use keyhole_proto::v1::{self, actor, envelope};
 use keyhole_state::{
-    Actor, ClusterChange, Command, Envelope, InitCluster, NewCa, NewKey, NewStoreKeys, NodeChange,
-    RenewalReason, ResealItem, Restoration, RotateItem, RunningTasks, SourceStep, StoreUnder,
+    Actor, ClusterChange, Command, Envelope, InitCluster, NewCa, NewKey, NewStoreKeys, NewTemplate,
+    NodeChange, RenewalReason, ResealItem, Restoration, RotateItem, RunningTasks, SourceStep,
+    StoreUnder,
 };
 
 use super::wire::{WireForm, convert, enumeration, mandatory, oneof, record};
@@ -26,8 +27,8 @@ oneof!(Command as envelope::Command,
     fields {
         CreateSecret { id, name, labels, value }
         SetSecretLabels { id, expected, labels }
-        RotateSecrets { items }
-        RollbackSecret { id, to }
+        RotateSecrets { items, results }
+        RollbackSecret { id, to, results }
         RemoveSecret { id }
         CreateService { id, name, spec }
         RollbackService { id }
@@ -57,7 +58,7 @@ oneof!(Command as envelope::Command,
         RotateAtSource { id, step }
         NoteLevel { node, level }
     }
-    records { Init RotateKeyring RenewStoreKeys ChangeCluster RotateCa Restore }
+    records { Init RotateKeyring RenewStoreKeys ChangeCluster RotateCa Restore WriteTemplate }
     to_wire {
         Command::UpdateService { id, expected, spec, running } => {
             envelope::Command::UpdateService(envelope::UpdateService {
@@ -144,7 +145,7 @@ oneof!(Command as envelope::Command,
 oneof!(SourceStep as step::Step,
     fields {
         Begin { name }
-        Deliver { run, credential, version, value }
+        Deliver { run, credential, version, value, results }
         Ending { version, now }
         Ended { version, evidence, warnings }
     }
@@ -163,6 +164,7 @@ record!(InitCluster as envelope::Init, "" {
 record!(NewCa as envelope::RotateCa, "" { number as ca_number, certificate, key, former });
 record!(NewKey as envelope::RotateKeyring, "" { epoch, key, worker_token, manager_token });
 record!(NewStoreKeys as envelope::RenewStoreKeys, "" { number, why, unlock });
+record!(NewTemplate as envelope::WriteTemplate, "" { name, labels, expected, text, inputs, field, result });
 record!(ResealItem as envelope::reseal::Item, "item." { id, version, from, value });
 record!(Restoration as envelope::Restore, "" {
     member, ca_certificate, ca_key, former, epoch, value_key, worker_token, manager_token

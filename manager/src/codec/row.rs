@@ -7,7 +7,7 @@ use keyhole_proto::v1::{self, rotation_row, row, store_keys};
 use keyhole_state::{
     AuditHead, Cluster, Credential, CredentialLife, Node, RetainedGrants, Rotation,
     RotationRequest, Row, Secret, SecretVersion, Service, Shred, StoreKeys, StoreUnder,
-    StoreWritten, Task, TaskEnd,
+    StoreWritten, Task, TaskEnd, Template,
 };
 use prost::Message;
 
@@ -36,7 +36,7 @@ pub fn row_from_bytes(bytes: &[u8]) -> Result<Row> {
 
 oneof!(Row as row::Row,
     fields {}
-    records { Cluster Member Secret Service Task Node Operator Rotation }
+    records { Cluster Member Secret Service Task Node Operator Rotation Template }
     to_wire {
         Row::Version(id, number, kept) => row::Row::Version(v1::VersionRow {
             secret: id.to_wire(),
@@ -44,6 +44,7 @@ oneof!(Row as row::Row,
             created_at: kept.created_at.0,
             index: kept.index,
             after: kept.after.to_wire(),
+            inputs: kept.inputs.to_wire(),
             value: kept.value.to_wire(),
         }),
         Row::Level(level) => row::Row::Level(v1::LevelRow { level: *level }),
@@ -54,6 +55,7 @@ oneof!(Row as row::Row,
                 created_at: Timestamp(row.created_at),
                 index: row.index,
                 after: Version::new(row.after),
+                inputs: WireForm::from_wire(row.inputs, "version.inputs")?,
                 value: WireForm::from_wire(row.value, "version.value")?,
             };
             let id = WireForm::from_wire(row.secret, "version.secret")?;
@@ -84,6 +86,7 @@ record!(Service as v1::ServiceRow, "service." {
 record!(Task as v1::TaskRow, "task." {
     id, service, node, cgroup, pod, claimed_at, claimed_index, end
 });
+record!(Template as v1::TemplateRow, "template." { secret, text, inputs, former_inputs, field });
 record!(TaskEnd as v1::task_row::End, "task.end." { at, rejected, missed, reason });
 
 convert!(Vec<AuditHead> as v1::AuditHeads,

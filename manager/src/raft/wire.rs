@@ -161,6 +161,7 @@ pub(crate) fn row_key_bytes(key: &RowKey) -> Vec<u8> {
         RowKey::Operator(id) => format!("operator/{id}"),
         RowKey::Level => "level".to_owned(),
         RowKey::Rotation(id) => format!("rotation/{id}"),
+        RowKey::Template(id) => format!("template/{id}"),
     }
     .into_bytes()
 }

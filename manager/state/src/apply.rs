@@ -76,8 +76,13 @@ impl State {
             Command::SetSecretLabels { id, expected, labels } => {
                 self.set_secret_labels(moment, *id, *expected, labels)
             }
-            Command::RotateSecrets { items } => self.rotate_secrets(moment, items),
-            Command::RollbackSecret { id, to } => self.rollback_secret(moment, *id, *to),
+            Command::RotateSecrets { items, results } => {
+                self.rotate_secrets(moment, items, results)
+            }
+            Command::WriteTemplate(new) => self.write_template(moment, new),
+            Command::RollbackSecret { id, to, results } => {
+                self.rollback_secret(moment, *id, *to, results)
+            }
             Command::RemoveSecret { id } => self.remove_secret(*id),
             Command::CreateService { id, name, spec } => {
                 self.create_service(moment, *id, name, spec)

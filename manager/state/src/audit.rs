@@ -3,8 +3,13 @@
 
 use keyhole_domain::Timestamp;
 
+use std::collections::BTreeMap;
+
+use keyhole_domain::{SecretId, SecretName, ValueKey, Version};
+
 use crate::{
-    Actor, Command, CommandEffects, Envelope, Rejection, RenewalReason, SourceStep, State,
+    Actor, Command, CommandEffects, Envelope, Rejection, RenewalReason, RotateItem, SourceStep,
+    State,
 };
 
 /// One line of the audit.
@@ -56,6 +61,7 @@ fn action(command: &Command) -> Option<&'static str> {
         Command::CreateSecret { .. } => "secret.create",
         Command::SetSecretLabels { .. } => "secret.update",
         Command::RotateSecrets { .. } => "secret.rotate",
+        Command::WriteTemplate(_) => "secret.template",
         Command::RollbackSecret { .. } => "secret.rollback",
         Command::RemoveSecret { .. } => "secret.rm",
         Command::CreateService { .. } => "service.create",
@@ -112,6 +118,33 @@ fn action(command: &Command) -> Option<&'static str> {
 }
 
 impl State {
+    /// `changed` has the versions that the command makes current.
+    fn audit_results(
+        &self,
+        changed: BTreeMap<SecretId, Version>,
+        results: &[RotateItem],
+    ) -> Vec<String> {
+        let describe = |result: &RotateItem| {
+            let mut inputs = self.current_inputs(result.id);
+            for input in &mut inputs {
+                input.version = changed.get(&input.secret).copied().unwrap_or(input.version);
+            }
+            Some(self.audit_result(&self.secrets.get(&result.id)?.name, result.version, &inputs))
+        };
+        results.iter().filter_map(describe).collect()
+    }
+
+    /// Such as `app.env v3 from db v2 and api_key v1`.
+    fn audit_result(&self, name: &SecretName, version: Version, inputs: &[ValueKey]) -> String {
+        let describe = |input: &ValueKey| {
+            Some(format!("{} v{}", self.secrets.get(&input.secret)?.name, input.version))
+        };
+        match inputs.iter().filter_map(describe).collect::<Vec<_>>().join(" and ") {
+            inputs if inputs.is_empty() => format!("{name} v{version}"),
+            inputs => format!("{name} v{version} from {inputs}"),
+        }
+    }
+
     /// The names of the objects that a command concerns. Call this function before the command is
     /// applied. Afterwards, an object that the command removed has no name any more.
     pub fn audit_objects(&self, command: &Command) -> Vec<String> {
@@ -126,11 +159,22 @@ impl State {
         match command {
             Command::Init(init) => vec![init.id.to_string()],
             Command::CreateSecret { name, .. } => vec![name.to_string()],
-            Command::SetSecretLabels { id, .. }
-            | Command::RollbackSecret { id, .. }
-            | Command::RemoveSecret { id } => vec![secret(id)],
-            Command::RotateSecrets { items } => {
-                items.iter().map(|item| format!("{} v{}", secret(&item.id), item.version)).collect()
+            Command::SetSecretLabels { id, .. } | Command::RemoveSecret { id } => vec![secret(id)],
+            Command::RollbackSecret { id, to, results } => {
+                let changed = to.map(|version| (*id, version));
+                [secret(id)]
+                    .into_iter()
+                    .chain(self.audit_results(changed.into_iter().collect(), results))
+                    .collect()
+            }
+            Command::RotateSecrets { items, results } => {
+                let changed = items.iter().map(|item| (item.id, item.version)).collect();
+                let items =
+                    items.iter().map(|item| format!("{} v{}", secret(&item.id), item.version));
+                items.chain(self.audit_results(changed, results)).collect()
+            }
+            Command::WriteTemplate(new) => {
+                vec![self.audit_result(&new.name, new.result.version, &new.inputs)]
             }
             Command::CreateService { name, .. } => vec![name.to_string()],
             Command::UpdateService { id, .. }
@@ -190,8 +234,12 @@ impl State {
                 let name = rotation.map_or_else(|| secret(id), |known| known.name.to_string());
                 match step {
                     SourceStep::Begin { name } => vec![name.to_string()],
-                    SourceStep::Deliver { credential, version, .. } => {
-                        vec![format!("{name} v{version}"), credential.clone()]
+                    SourceStep::Deliver { credential, version, results, .. } => {
+                        let results = self.audit_results([(*id, *version)].into(), results);
+                        [format!("{name} v{version}"), credential.clone()]
+                            .into_iter()
+                            .chain(results)
+                            .collect()
                     }
                     SourceStep::Ending { version, .. } => {
                         vec![format!("{name} v{version}"), credential(version)]

@@ -143,11 +143,14 @@ pub enum Command {
     /// `expected`. If `expected` is 0, the `index` is not checked.
     SetSecretLabels { id: SecretId, expected: u64, labels: Labels },
     /// Adds a new version to one or more secrets. If one of the new versions is refused, no secret
-    /// is changed.
-    RotateSecrets { items: Vec<RotateItem> },
+    /// is changed. `results` has the next version of each secret that a template makes from them, in the
+    /// order of their ids.
+    RotateSecrets { items: Vec<RotateItem>, results: Vec<RotateItem> },
+    /// Gives a secret a template, or another one. The secret is created if it does not exist.
+    WriteTemplate(Box<crate::NewTemplate>),
     /// Makes another stored version of a secret the current one. If `to` is `None`, this is the
-    /// stored version before the current one.
-    RollbackSecret { id: SecretId, to: Option<Version> },
+    /// stored version before the current one. `results` is as in [`Self::RotateSecrets`], and needs `to`.
+    RollbackSecret { id: SecretId, to: Option<Version>, results: Vec<RotateItem> },
     /// Removes a secret. The command is refused while a service uses the secret.
     RemoveSecret { id: SecretId },
     /// Creates a service.

@@ -13,6 +13,7 @@ impl State {
     pub fn invariants(&self) -> Result<(), String> {
         self.names_match()?;
         self.versions_are_kept()?;
+        self.results_are_current()?;
         self.grants_resolve()?;
         self.resolved_grants_hold()?;
         self.tasks_belong()?;
@@ -114,7 +115,7 @@ impl State {
             if secret.versions.len() > KEPT_VERSIONS + pinned + living + 2 {
                 return Err(format!("secret {name}: {} versions kept", secret.versions.len()));
             }
-            secret.versions.iter().for_each(|(_, version)| values.add(&version.value));
+            self.stored_values(secret).for_each(|(_, value)| values.add(value));
         }
         let keys = self.cluster.as_ref().map(|cluster| &cluster.keyring);
         if let Some(lost) =

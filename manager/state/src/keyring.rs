@@ -95,21 +95,41 @@ impl State {
         let current = self.cluster_mut()?.epoch;
         let mut rows = vec![RowKey::Cluster];
         for item in items {
-            let Some(secret) = self.secrets.get_mut(&item.id) else { continue };
-            let Some(kept) = secret.versions.get(item.version) else { continue };
-            let same = kept.value.epoch == item.from && kept.value.size() == item.value.size();
-            if !same || item.value.epoch != current {
+            let Some(secret) = self.secrets.get(&item.id) else { continue };
+            let stored = self.stored_values(secret).find(|(version, _)| *version == item.version);
+            let Some((_, old)) = stored.map(|(version, value)| (version, value.clone())) else {
+                continue;
+            };
+            if old.epoch != item.from
+                || old.size() != item.value.size()
+                || item.value.epoch != current
+            {
                 continue;
             }
             let value = Arc::new(item.value.clone());
-            self.values.remove(&kept.value);
+            self.values.remove(&old);
             self.values.add(&value);
-            let kept = crate::SecretVersion { value, ..kept.clone() };
-            secret.versions.insert(item.version, kept);
-            rows.push(RowKey::Version(item.id, item.version));
+            if let Some(kept) = secret.versions.get(item.version).cloned() {
+                self.secret_mut(item.id)?
+                    .versions
+                    .insert(item.version, crate::SecretVersion { value, ..kept });
+                rows.push(RowKey::Version(item.id, item.version));
+            } else if let Some(template) = self.templates.remove(item.id) {
+                self.templates.insert(crate::Template { text: value, ..template });
+                rows.push(RowKey::Template(item.id));
+            }
         }
         self.drop_unused_keys();
         Ok(StateDelta::rows(rows, Outcome::Done))
+    }
+
+    /// All that is encrypted for a secret: its versions, and the text of its template.
+    pub fn stored_values<'a>(
+        &'a self,
+        secret: &'a crate::Secret,
+    ) -> impl Iterator<Item = (Version, &'a Arc<SealedValue>)> {
+        let text = self.template(secret.id).map(|template| (Version::TEMPLATE, &template.text));
+        secret.versions.iter().map(|(version, kept)| (version, &kept.value)).chain(text)
     }
 
     /// The epochs of old keys that no value and no join token needs.
@@ -156,7 +176,7 @@ impl State {
         let start = from.map_or(std::ops::Bound::Unbounded, std::ops::Bound::Included);
         let secrets = self.secrets.range((start, std::ops::Bound::Unbounded));
         let values = secrets.flat_map(|(id, secret)| {
-            secret.versions.iter().map(|(version, kept)| (*id, version, kept.value.clone()))
+            self.stored_values(secret).map(|(version, value)| (*id, version, value.clone()))
         });
         values
             .filter(|(_, _, value)| value.epoch != current)

@@ -58,6 +58,7 @@ fn needs(command: &Command) -> Option<(u32, String)> {
         Command::CreateOperator(new) if new.role == Role::Rotator => {
             Some((1, "the role rotator".to_owned()))
         }
+        Command::WriteTemplate(_) => Some((2, "a template".to_owned())),
         Command::ClaimTask { pod: Some(_), .. } => Some((2, "the task of a pod".to_owned())),
         Command::JoinNode { machine, .. } if !machine.is_empty() => {
             Some((2, "a node in Kubernetes".to_owned()))

@@ -41,6 +41,8 @@ mod state;
 mod store_keys;
 mod task;
 mod tasks;
+mod template;
+mod templates;
 mod versions;
 
 pub use apply::{CommandEffects, Outcome};
@@ -74,4 +76,5 @@ pub use store_keys::{
     StoreWritten, UnlockSeal,
 };
 pub use task::{Task, TaskEnd};
+pub use template::{Ingredient, NewTemplate, Template};
 pub use versions::Versions;

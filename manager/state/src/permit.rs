@@ -94,6 +94,7 @@ pub(crate) fn act(command: &Command) -> Option<Act> {
         Command::CreateSecret { .. } => Act::CreateSecret,
         Command::SetSecretLabels { .. } => Act::UpdateSecret,
         Command::RotateSecrets { .. } => Act::RotateSecrets,
+        Command::WriteTemplate(_) => Act::ApplySecrets,
         Command::RollbackSecret { .. } => Act::RollbackSecret,
         Command::AskRotation { .. } => Act::AskRotation,
         Command::RotateAtSource { .. } => Act::RotateAtSource,
@@ -191,9 +192,11 @@ impl State {
             Command::SetSecretLabels { id, .. }
             | Command::RollbackSecret { id, .. }
             | Command::RemoveSecret { id } => by.secret(*id),
-            Command::RotateSecrets { items } => {
+            // Results may be outside the scope, or nobody could rotate an input that others use.
+            Command::RotateSecrets { items, .. } => {
                 items.iter().try_for_each(|item| by.secret(item.id))
             }
+            Command::WriteTemplate(new) => by.template(new),
             Command::AskRotation { ids, .. } => ids.iter().try_for_each(|id| by.secret(*id)),
             Command::RotateAtSource { id, step } => {
                 let name = match step {
@@ -247,6 +250,15 @@ impl State {
                 }
                 Rejection::InUse { name, services }
             }
+            (Some(operator), Rejection::IsInput { name, mut templates }) => {
+                let all = templates.len();
+                templates
+                    .retain(|name| name.parse().is_ok_and(|name| operator.scope.has_secret(&name)));
+                if templates.len() < all {
+                    templates.push(format!("{} out of your scope", all - templates.len()));
+                }
+                Rejection::IsInput { name, templates }
+            }
             (_, refused) => refused,
         }
     }
@@ -278,6 +290,18 @@ impl PermissionCheck<'_> {
         }
     }
 
+    /// Whoever writes a template could grant its result. And a new text takes the previous inputs from its readers.
+    fn template(&self, new: &crate::NewTemplate) -> Result<(), Rejection> {
+        let name = &new.name;
+        let is_field = new.field.is_some() && new.inputs.len() == 1 && new.expected == 0;
+        self.within(is_field || self.operator.scope.has_secret(name), || format!("secret {name}"))?;
+        new.inputs.iter().try_for_each(|input| self.secret(input.secret))?;
+        let mut before = self.state.template(new.result.id).into_iter().flat_map(|it| &it.inputs);
+        self.within(before.all(|input| self.secret(*input).is_ok()), || {
+            format!("a secret that {name} is made from")
+        })
+    }
+
     fn service(
         &self,
         id: ServiceId,
@@ -298,7 +322,7 @@ impl PermissionCheck<'_> {
         mut secrets: impl Iterator<Item = SecretId>,
     ) -> Result<(), Rejection> {
         let foreign = |id: SecretId| {
-            let name = self.state.secrets.get(&id).map(|secret| &secret.name);
+            let name = self.state.secrets.get(&id).map(|secret| self.state.name_for_scope(secret));
             name.is_some_and(|name| !self.operator.scope.has_secret(name))
         };
         self.within(!secrets.any(foreign), || {

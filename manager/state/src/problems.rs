@@ -13,7 +13,7 @@ mod kind;
 
 pub use facts::{
     Absence, ClusterFacts, DoubtfulUse, ManagerFacts, NodeAnswer, OldUse, ProblemFacts, ProgramEnd,
-    TaskWithoutFiles,
+    StoppedRestart, TaskWithoutFiles,
 };
 pub use kind::{Problem, ProblemKind};
 
@@ -54,6 +54,7 @@ pub fn problems(seen: ScopedState<'_>, facts: &ProblemFacts) -> Vec<Problem> {
         list.nodes();
         list.tasks();
         list.ends();
+        list.restarts();
         list.old_versions();
         list.expiries();
         list.rotations();
@@ -324,13 +325,37 @@ impl List<'_> {
         }
     }
 
+    fn restarts(&mut self) {
+        for StoppedRestart { node, service, why } in &self.facts.restarts {
+            let Ok(service) = self.seen.find_service(service, crate::LookupIntent::Grant) else {
+                continue;
+            };
+            let hostname = self.hostname(*node);
+            let text = format!("on {hostname}, {why}");
+            let command = format!("keyhole service ps {}", service.name);
+            self.add(Problem {
+                hostname,
+                ..Problem::new(ProblemKind::Restart, service.name.as_str(), text, command)
+            });
+        }
+    }
+
     fn old_versions(&mut self) {
         let mut oldest: BTreeMap<(SecretId, ServiceId, NodeId), Version> = BTreeMap::new();
         for OldUse { secret, service, node, version } in &self.facts.old_uses {
             let known = oldest.entry((*secret, *service, *node)).or_insert(*version);
             *known = (*known).min(*version);
         }
-        for ((secret, service, node), version) in oldest {
+        // One line for the input says more than one for each of its results.
+        let has_old_input = |result: SecretId, service, node| {
+            let mut inputs = self.seen.state.ingredients_of(result).filter(|it| it.id != result);
+            inputs.any(|it| {
+                self.seen.secret(it.id).is_some() && oldest.contains_key(&(it.id, service, node))
+            })
+        };
+        let mut lines = oldest.clone();
+        lines.retain(|(secret, service, node), _| !has_old_input(*secret, *service, *node));
+        for ((secret, service, node), version) in lines {
             let (Some(service), Some(secret)) =
                 (self.seen.service(service), self.seen.secret(secret))
             else {
@@ -395,13 +420,17 @@ impl List<'_> {
                 continue;
             };
             let is_current = value.version == secret.current;
-            let gets = |service: &&crate::Service| {
-                let mut grants = service.live_grants().filter(|grant| grant.secret == secret.id);
-                grants.any(|grant| grant.pinned.unwrap_or(secret.current) == value.version)
-            };
             let mut users = old.remove(&(secret.id, value.version)).unwrap_or_default();
-            users
-                .extend(self.seen.state.users_of(secret.id).filter(gets).map(|service| service.id));
+            for carrier in self.seen.state.carriers_of(secret.id) {
+                let has_it = |grant: &crate::Grant| {
+                    let shown =
+                        carrier.ingredient(grant.pinned.unwrap_or(carrier.current), secret.id);
+                    grant.secret == carrier.id && shown == crate::Ingredient::Version(value.version)
+                };
+                let services =
+                    self.seen.state.users_of(carrier.id).filter(|it| it.live_grants().any(has_it));
+                users.extend(services.map(|service| service.id));
+            }
             let names =
                 users.iter().filter_map(|id| Some(self.seen.service(*id)?.name.to_string()));
             let names: Vec<String> = names.collect::<BTreeSet<_>>().into_iter().collect();

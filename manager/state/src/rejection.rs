@@ -169,6 +169,38 @@ pub enum Rejection {
     )]
     NoSource { name: String },
     #[error(
+        "secret {name} is made from a template: change one of its inputs, or give it another template with 'keyhole \
+         secret apply --template {name} FILE'"
+    )]
+    IsResult { name: String },
+    #[error(
+        "secret '{name}' is an input of the following template(s): {}; change or remove them first",
+        list(templates)
+    )]
+    IsInput { name: String, templates: Vec<String> },
+    #[error("secret {name} cannot be made from a template, because {why}: choose another name")]
+    NoTemplate { name: String, why: &'static str },
+    #[error(
+        "secret {name} is made from a template, so it cannot be an input: name its own inputs instead"
+    )]
+    ResultAsInput { name: String },
+    #[error(
+        "secret {name} can have at most 1,000 templates, with 8 MiB of results in all: remove some of them"
+    )]
+    TooManyResults { name: String },
+    #[error(
+        "the results of one command, and those of one secret, can have at most 8 MiB: use shorter values, or rotate fewer at once"
+    )]
+    ResultsTooLarge,
+    #[error(
+        "a template or one of its inputs was changed at the same moment; run the command again"
+    )]
+    ResultsRaced,
+    #[error(
+        "version {version} of secret {name} has a credential that was ended at its source: pin a newer one"
+    )]
+    InputEnded { name: String, version: Version },
+    #[error(
         "secret {name}: a newer run of a rotator has begun, so the credential of this one is not used"
     )]
     OlderRun { name: String },
@@ -263,6 +295,13 @@ impl Rejection {
             | Self::LevelFalls { .. }
             | Self::NotYourTask { .. }
             | Self::NoSource { .. }
+            | Self::IsResult { .. }
+            | Self::IsInput { .. }
+            | Self::NoTemplate { .. }
+            | Self::ResultAsInput { .. }
+            | Self::TooManyResults { .. }
+            | Self::ResultsTooLarge
+            | Self::InputEnded { .. }
             | Self::StillCurrent { .. }
             | Self::StillPinned { .. }
             | Self::Ended { .. } => RejectionKind::FailedPrecondition,
@@ -273,6 +312,7 @@ impl Rejection {
             | Self::KeysRaced { .. }
             | Self::VotersChanged { .. }
             | Self::LevelRaced
+            | Self::ResultsRaced
             | Self::KeyringRaced { .. }
             | Self::CaRaced { .. }
             | Self::StoreKeysRaced { .. }

@@ -77,7 +77,7 @@ impl State {
         new: &Restoration,
     ) -> Result<StateDelta, Rejection> {
         for secret in self.secrets.values() {
-            let mut epochs = secret.versions.iter().map(|(_, version)| version.value.epoch);
+            let mut epochs = self.stored_values(secret).map(|(_, value)| value.epoch);
             if let Some(given) = epochs.find(|epoch| *epoch != new.epoch) {
                 return Err(Rejection::Epoch { name: secret.name.to_string(), given });
             }

@@ -117,7 +117,7 @@ impl State {
         });
         self.services.insert(service);
         change.rows.insert(RowKey::Service(id));
-        self.prune_versions(secrets, change);
+        self.release_secrets(secrets, change);
     }
 
     /// Checks that each retained grant has running tasks of its service, and each task one set of grants.

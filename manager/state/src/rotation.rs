@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use keyhole_domain::{
-    Labels, MAX_PROBLEM_BYTES, Revision, SecretId, SecretName, Timestamp, Version,
+    Labels, MAX_PROBLEM_BYTES, Revision, SecretId, SecretName, Timestamp, ValueKey, Version,
 };
 
 use crate::apply::{ApplyMoment, StateDelta};
@@ -93,6 +93,8 @@ pub enum SourceStep {
         version: Version,
         /// The file with the credential, encrypted.
         value: SealedValue,
+        /// As in [`Command::RotateSecrets`](crate::Command::RotateSecrets).
+        results: Vec<RotateItem>,
     },
     /// The credential of a version is about to end. The revision of this command is the number of a new
     /// run.
@@ -167,9 +169,9 @@ impl State {
     ) -> Result<StateDelta, Rejection> {
         match step {
             SourceStep::Begin { name } => self.begin_run(moment.at, id, name),
-            SourceStep::Deliver { run, credential, version, value } => {
+            SourceStep::Deliver { run, credential, version, value, results } => {
                 let item = RotateItem { id, version: *version, value: value.clone() };
-                self.deliver(moment, *run, credential, &item)
+                self.deliver(moment, *run, credential, &item, results)
             }
             SourceStep::Ending { version, now } => self.end_credential(id, *version, *now),
             SourceStep::Ended { version, warnings, .. } => {
@@ -202,6 +204,9 @@ impl State {
         id: SecretId,
         name: &SecretName,
     ) -> Result<StateDelta, Rejection> {
+        if self.template(id).is_some() {
+            return Err(Rejection::IsResult { name: name.to_string() });
+        }
         let run = self.revision();
         let known = self.secret_id(name);
         // An operator may have created the secret by hand while a first credential was made.
@@ -257,6 +262,7 @@ impl State {
         run: Revision,
         credential: &str,
         item: &RotateItem,
+        results: &[RotateItem],
     ) -> Result<StateDelta, Rejection> {
         let rotation = self.rotation_mut(item.id)?;
         let name = rotation.name.clone();
@@ -268,7 +274,7 @@ impl State {
             return Err(Rejection::CredentialName { limit: MAX_CREDENTIAL_BYTES });
         }
         let mut change = if self.secrets.contains_key(&item.id) {
-            self.rotate_secrets(moment, std::slice::from_ref(item))?
+            self.rotate_secrets(moment, std::slice::from_ref(item), results)?
         } else if item.version == Version::FIRST {
             self.create_secret(moment, item.id, &name, &Labels::default(), &item.value)?
         } else {
@@ -341,11 +347,25 @@ impl State {
         id: SecretId,
         pinned: Option<Version>,
     ) -> Result<(), Rejection> {
-        match pinned.filter(|version| self.versions_over(id).contains(version)) {
-            Some(version) => {
-                Err(Rejection::Ended { name: self.secret(id)?.name.to_string(), version })
-            }
-            None => Ok(()),
+        let Some(version) = pinned else { return Ok(()) };
+        let stored = self.secret(id)?.versions.get(version);
+        // The version of a living credential is never pruned.
+        let has_ended = |input: &ValueKey| {
+            let is_stored = self
+                .secrets
+                .get(&input.secret)
+                .is_some_and(|it| it.versions.contains(input.version));
+            self.rotations
+                .get(&input.secret)
+                .is_some_and(|it| !is_stored || it.is_over(input.version))
+        };
+        let name = self.secret(id)?.name.to_string();
+        if self.versions_over(id).contains(&version) {
+            Err(Rejection::Ended { name, version })
+        } else if stored.is_some_and(|stored| stored.inputs.iter().any(has_ended)) {
+            Err(Rejection::InputEnded { name, version })
+        } else {
+            Ok(())
         }
     }
 

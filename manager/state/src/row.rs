@@ -3,7 +3,9 @@
 
 use keyhole_domain::{NodeId, SecretId, ServiceId, TaskId, Version};
 
-use crate::{Cluster, Member, Node, Operator, Rotation, Secret, SecretVersion, Service, Task};
+use crate::{
+    Cluster, Member, Node, Operator, Rotation, Secret, SecretVersion, Service, Task, Template,
+};
 
 /// The key of a row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -19,6 +21,7 @@ pub enum RowKey {
     Operator(NodeId),
     Level,
     Rotation(SecretId),
+    Template(SecretId),
 }
 
 /// The content of a row.
@@ -38,6 +41,7 @@ pub enum Row {
     /// The cluster level. There is no such row at level 0.
     Level(u32),
     Rotation(Rotation),
+    Template(Template),
 }
 
 impl Row {
@@ -54,6 +58,7 @@ impl Row {
             Self::Operator(operator) => RowKey::Operator(operator.id),
             Self::Level(_) => RowKey::Level,
             Self::Rotation(rotation) => RowKey::Rotation(rotation.secret),
+            Self::Template(template) => RowKey::Template(template.secret),
         }
     }
 }

@@ -172,6 +172,10 @@ impl State {
 }
 
 impl<'a> ScopedState<'a> {
+    fn has_secret(self, secret: &Secret) -> bool {
+        self.scope.has_secret(self.state.name_for_scope(secret))
+    }
+
     /// Whether a secret of this name is in the scope. It need not exist.
     pub fn has_secret_name(self, name: &SecretName) -> bool {
         self.scope.has_secret(name)
@@ -185,7 +189,7 @@ impl<'a> ScopedState<'a> {
     /// The visible secrets whose ids come after `last`, in the order of their ids.
     pub fn secrets_after(self, last: Option<SecretId>) -> impl Iterator<Item = &'a Secret> {
         let secrets = after(&self.state.secrets, last);
-        secrets.filter(move |secret| self.scope.has_secret(&secret.name))
+        secrets.filter(move |secret| self.has_secret(secret))
     }
 
     /// The visible services, in the order of their ids.
@@ -201,7 +205,7 @@ impl<'a> ScopedState<'a> {
 
     /// The secret with this id, if it is visible.
     pub fn secret(self, id: SecretId) -> Option<&'a Secret> {
-        self.state.secrets.get(&id).filter(|secret| self.scope.has_secret(&secret.name))
+        self.state.secrets.get(&id).filter(|secret| self.has_secret(secret))
     }
 
     /// The service with this id, if it is visible.
@@ -220,7 +224,7 @@ impl<'a> ScopedState<'a> {
             Some(secret) => Ok(secret),
             None => {
                 let begin = beginning_with(&self.state.secrets, text);
-                let seen = begin.filter(|secret| self.scope.has_secret(&secret.name));
+                let seen = begin.filter(|secret| self.has_secret(secret));
                 only("secret", text, intent, seen)
             }
         }

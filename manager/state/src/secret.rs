@@ -6,7 +6,8 @@ use std::fmt;
 use std::sync::Arc;
 
 use keyhole_domain::{
-    KEPT_VERSIONS, Labels, SecretId, SecretName, TakenVersions, Timestamp, Version, check_value_len,
+    KEPT_VERSIONS, Labels, SecretId, SecretName, TakenVersions, Timestamp, ValueKey, Version,
+    check_value_len,
 };
 
 use crate::{
@@ -52,6 +53,8 @@ pub struct SecretVersion {
     /// The version that was current before this one was made. `None` for the first version, and for
     /// versions from before cluster level 1.
     pub after: Option<Version>,
+    /// The versions of other secrets from which a template has made this one.
+    pub inputs: Vec<ValueKey>,
     /// The encrypted value.
     pub value: Arc<SealedValue>,
 }
@@ -141,7 +144,13 @@ impl State {
         let value_kept = Arc::new(value.clone());
         versions.insert(
             Version::FIRST,
-            SecretVersion { created_at: at, index, after: None, value: value_kept },
+            SecretVersion {
+                created_at: at,
+                index,
+                after: None,
+                inputs: Vec::new(),
+                value: value_kept,
+            },
         );
         self.values.add(value);
         self.secret_names.insert(name.clone(), id);
@@ -185,37 +194,61 @@ impl State {
 
     pub(crate) fn rotate_secrets(
         &mut self,
-        ApplyMoment { at, index }: ApplyMoment,
+        moment: ApplyMoment,
         items: &[RotateItem],
+        results: &[RotateItem],
     ) -> Result<StateDelta, Rejection> {
-        self.check_rotation(items, 0)?;
-        let mut change = StateDelta::rows([], Outcome::Done);
-        let mut made = Vec::new();
-        for item in items {
-            change.nodes.extend(self.secret_changes(item.id));
-            let knows_order = self.level >= 1;
-            let secret = self.secret_mut(item.id)?;
-            let value = Arc::new(item.value.clone());
-            let after = knows_order.then_some(secret.current);
-            let version = SecretVersion { created_at: at, index, after, value };
-            secret.versions.insert(item.version, version);
-            secret.current = item.version;
-            secret.last = item.version;
-            secret.updated_at = at;
-            secret.index = index;
-            self.values.add(&item.value);
-            change.rows.extend([RowKey::Secret(item.id), RowKey::Version(item.id, item.version)]);
-            self.prune_versions([item.id].into(), &mut change);
-            made.push((item.id, item.version));
-        }
-        Ok(StateDelta { outcome: Outcome::Secrets(made), ..change })
+        self.check_rotation(items, results, 0)?;
+        let made = items.iter().map(|item| (item.id, item.version)).collect();
+        let mut change = StateDelta::rows([], Outcome::Secrets(made));
+        items
+            .iter()
+            .chain(results)
+            .try_for_each(|item| self.add_version(moment, item, &mut change))?;
+        Ok(change)
+    }
+
+    /// Stores a version that was checked, and makes it the current one.
+    pub(crate) fn add_version(
+        &mut self,
+        ApplyMoment { at, index }: ApplyMoment,
+        item: &RotateItem,
+        change: &mut StateDelta,
+    ) -> Result<(), Rejection> {
+        change.nodes.extend(self.secret_changes(item.id));
+        let knows_order = self.level >= 1;
+        let inputs = self.current_inputs(item.id);
+        let secret = self.secret_mut(item.id)?;
+        let value = Arc::new(item.value.clone());
+        let after = knows_order.then_some(secret.current);
+        secret
+            .versions
+            .insert(item.version, SecretVersion { created_at: at, index, after, inputs, value });
+        secret.current = item.version;
+        secret.last = item.version;
+        secret.updated_at = at;
+        secret.index = index;
+        self.values.add(&item.value);
+        change.rows.extend([RowKey::Secret(item.id), RowKey::Version(item.id, item.version)]);
+        self.prune_versions([item.id].into(), change);
+        Ok(())
     }
 
     /// Checks all items of a rotation before the first item is applied. So the rotation changes all
     /// of its secrets, or none. `added` is the number of bytes that other commands store first.
-    fn check_rotation(&self, items: &[RotateItem], added: u64) -> Result<(), Rejection> {
+    fn check_rotation(
+        &self,
+        items: &[RotateItem],
+        results: &[RotateItem],
+        added: u64,
+    ) -> Result<(), Rejection> {
+        self.check_results(&Vec::from_iter(items.iter().map(|item| item.id)), results)?;
+        self.check_versions(items.iter().chain(results).collect(), added)
+    }
+
+    fn check_versions(&self, all: Vec<&RotateItem>, added: u64) -> Result<(), Rejection> {
         let mut seen = BTreeSet::new();
-        for item in items {
+        for item in &all {
             let secret = self.secret(item.id)?;
             if !seen.insert(item.id) {
                 return Err(Rejection::Twice { name: secret.name.to_string() });
@@ -229,7 +262,6 @@ impl State {
         }
         let size =
             |items: &[&RotateItem]| added + items.iter().map(|item| item.value.size()).sum::<u64>();
-        let all: Vec<&RotateItem> = items.iter().collect();
         if self.level < 1 {
             return self.check_quota(size(&all), 1);
         }
@@ -240,7 +272,7 @@ impl State {
             let before = self.secrets.get(&item.id).and_then(current);
             before.is_none_or(|before| item.value.size() > before)
         };
-        let larger: Vec<&RotateItem> = items.iter().filter(grows).collect();
+        let larger: Vec<&RotateItem> = all.iter().copied().filter(grows).collect();
         if !larger.is_empty() {
             self.check_quota(size(&larger), 1)?;
         }
@@ -263,7 +295,13 @@ impl State {
                     added += value.size();
                     self.check_quota(added, 1)?;
                 }
-                Command::RotateSecrets { items } => self.check_rotation(items, added)?,
+                Command::RotateSecrets { items, results } => {
+                    self.check_rotation(items, results, added)?
+                }
+                Command::WriteTemplate(new) => {
+                    self.check_template(new, added)?;
+                    added += new.text.size() + new.result.value.size();
+                }
                 _ => {}
             }
         }
@@ -272,21 +310,28 @@ impl State {
 
     /// The version to which `secret rollback` would lead. `None` if it would be refused.
     pub fn rollback_target(&self, id: SecretId) -> Option<Version> {
-        let secret = self.secrets.get(&id)?;
+        let secret = self.secrets.get(&id).filter(|_| self.template(id).is_none())?;
         let before = secret.versions.numbers().rfind(|version| secret.is_before(*version));
         before.filter(|version| !self.versions_over(id).contains(version))
     }
 
     pub(crate) fn rollback_secret(
         &mut self,
-        ApplyMoment { at, index }: ApplyMoment,
+        moment: ApplyMoment,
         id: SecretId,
         to: Option<Version>,
+        results: &[RotateItem],
     ) -> Result<StateDelta, Rejection> {
         let nodes = self.secret_changes(id);
         let over = self.versions_over(id);
-        let secret = self.secret_mut(id)?;
+        let secret = self.secret(id)?;
         let name = secret.name.to_string();
+        if self.template(id).is_some() {
+            return Err(Rejection::IsResult { name });
+        }
+        if to.is_none() && !results.is_empty() {
+            return Err(Rejection::ResultsRaced);
+        }
         let current = secret.current;
         let to = match to {
             Some(version) if over.contains(&version) => {
@@ -306,32 +351,42 @@ impl State {
                 }
             },
         };
+        self.check_results(&[id], results)?;
+        if !results.is_empty() {
+            self.check_versions(results.iter().collect(), 0)?;
+        }
+        let secret = self.secret_mut(id)?;
         secret.current = to;
-        secret.updated_at = at;
-        secret.index = index;
+        secret.updated_at = moment.at;
+        secret.index = moment.index;
         let outcome = Outcome::Secrets(vec![(id, to)]);
-        Ok(StateDelta { nodes, ..StateDelta::rows([RowKey::Secret(id)], outcome) })
+        let mut change = StateDelta { nodes, ..StateDelta::rows([RowKey::Secret(id)], outcome) };
+        results.iter().try_for_each(|result| self.add_version(moment, result, &mut change))?;
+        Ok(change)
     }
 
     pub(crate) fn remove_secret(&mut self, id: SecretId) -> Result<StateDelta, Rejection> {
-        let secret = self.secret(id)?;
+        let name = self.secret(id)?.name.clone();
         let services = self.services_using(id);
         if !services.is_empty() {
-            return Err(Rejection::InUse { name: secret.name.to_string(), services });
+            return Err(Rejection::InUse { name: name.to_string(), services });
         }
-        let name = secret.name.clone();
-        let mut change = StateDelta::rows([RowKey::Secret(id)], Outcome::Done);
-        if let Some(secret) = self.secrets.remove(&id) {
-            for (version, kept) in secret.versions.iter() {
-                self.values.remove(&kept.value);
-                change.rows.insert(RowKey::Version(id, version));
-            }
-        }
-        self.secret_names.remove(&name);
-        if self.rotations.remove(&id).is_some() {
-            change.rows.insert(RowKey::Rotation(id));
-        }
+        let mut change = StateDelta::rows([], Outcome::Done);
+        self.release_input(&name, id, &mut change)?;
+        self.erase_secret(id, &mut change);
         Ok(change)
+    }
+
+    pub(crate) fn erase_secret(&mut self, id: SecretId, change: &mut StateDelta) {
+        let Some(secret) = self.secrets.remove(&id) else { return };
+        change.rows.insert(RowKey::Secret(id));
+        for (version, kept) in secret.versions.iter() {
+            self.values.remove(&kept.value);
+            change.rows.insert(RowKey::Version(id, version));
+        }
+        self.secret_names.remove(&secret.name);
+        change.rows.extend(self.rotations.remove(&id).map(|_| RowKey::Rotation(id)));
+        change.rows.extend(self.remove_template(id).map(|_| RowKey::Template(id)));
     }
 
     /// Drops those versions of these secrets that are no longer needed. Adds the rows of the
@@ -362,11 +417,15 @@ impl State {
         self.secrets.get(&id).ok_or_else(|| not_found(id))
     }
 
-    fn secret_mut(&mut self, id: SecretId) -> Result<&mut Secret, Rejection> {
+    pub(crate) fn secret_mut(&mut self, id: SecretId) -> Result<&mut Secret, Rejection> {
         self.secrets.get_mut(&id).ok_or_else(|| not_found(id))
     }
 
-    fn check_value(&self, name: &SecretName, value: &SealedValue) -> Result<(), Rejection> {
+    pub(crate) fn check_value(
+        &self,
+        name: &SecretName,
+        value: &SealedValue,
+    ) -> Result<(), Rejection> {
         if value.size() > 0 || self.level < 2 {
             check_value_len(value.size())
                 .map_err(|error| Rejection::Value { name: name.to_string(), error })?;
@@ -379,7 +438,7 @@ impl State {
     }
 
     /// Checks that the quota, multiplied by `times`, has room for `wanted` more bytes.
-    fn check_quota(&self, wanted: u64, times: u64) -> Result<(), Rejection> {
+    pub(crate) fn check_quota(&self, wanted: u64, times: u64) -> Result<(), Rejection> {
         let quota = self.cluster.as_ref().ok_or(Rejection::NotInitialised)?.quota_bytes;
         if self.values.bytes.saturating_add(wanted) > quota.saturating_mul(times) {
             return Err(Rejection::Quota { quota, used: self.values.bytes, wanted });

@@ -222,7 +222,7 @@ impl State {
         self.service_names.remove(&name);
         if let Some(service) = self.services.remove(id) {
             let secrets = service.all_grants().map(|grant| grant.secret).collect();
-            self.prune_versions(secrets, &mut change);
+            self.release_secrets(secrets, &mut change);
         }
         Ok(change)
     }
@@ -250,7 +250,7 @@ impl State {
         // `dropped` is the spec before the previous one, which is gone now. Some versions were kept
         // only because this spec pinned them. Drop these versions.
         secrets.extend(dropped.iter().flat_map(|spec| &spec.grants).map(|g| g.secret));
-        self.prune_versions(secrets, &mut change);
+        self.release_secrets(secrets, &mut change);
         Ok(change)
     }
 
@@ -338,9 +338,17 @@ impl State {
         patterns
     }
 
-    /// The versions of a secret that are pinned by any grant of a service.
+    /// The versions of a secret that are pinned by any grant of a service, also through a result.
     pub fn pinned_versions(&self, secret: SecretId) -> BTreeSet<Version> {
-        self.services.pinned_versions(secret)
+        let through = |carrier: &crate::Secret| {
+            let pinned = self.services.pinned_versions(carrier.id).into_iter();
+            let versions = pinned.filter_map(|pinned| match carrier.ingredient(pinned, secret) {
+                crate::Ingredient::Version(version) => Some(version),
+                crate::Ingredient::Absent | crate::Ingredient::Unknown => None,
+            });
+            versions.collect::<Vec<_>>()
+        };
+        self.carriers_of(secret).flat_map(through).collect()
     }
 
     pub(crate) fn service(&self, id: ServiceId) -> Result<&Service, Rejection> {

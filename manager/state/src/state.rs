@@ -9,6 +9,7 @@ use crate::assignment::ResolvedGrants;
 use crate::keyring::ValueCount;
 use crate::services::ServiceTable;
 use crate::tasks::TaskTable;
+use crate::templates::TemplateTable;
 use crate::{
     Cluster, Member, Node, Operator, Rotation, Row, RowKey, Secret, Service, Task, Versions,
 };
@@ -28,6 +29,7 @@ pub struct State {
     pub(crate) nodes: BTreeMap<NodeId, Node>,
     pub(crate) operators: BTreeMap<NodeId, Operator>,
     pub(crate) rotations: BTreeMap<SecretId, Rotation>,
+    pub(crate) templates: TemplateTable,
     /// The total size of all stored values, and the number of values under each value key. The size
     /// is for the quota, and the numbers are for key rotation.
     pub(crate) values: ValueCount,
@@ -140,6 +142,10 @@ impl State {
                 Row::Rotation(rotation) => {
                     state.rotations.insert(rotation.secret, rotation);
                 }
+                Row::Template(template) => {
+                    state.values.add(&template.text);
+                    state.templates.insert(template);
+                }
             }
         }
         versions.sort_unstable_by_key(|(id, number, _)| (*id, *number));
@@ -186,6 +192,7 @@ impl State {
             RowKey::Operator(id) => self.operators.get(&id).cloned().map(Row::Operator),
             RowKey::Level => (self.level > 0).then_some(Row::Level(self.level)),
             RowKey::Rotation(id) => self.rotations.get(&id).cloned().map(Row::Rotation),
+            RowKey::Template(id) => self.templates.get(&id).cloned().map(Row::Template),
         }
     }
 
@@ -228,6 +235,7 @@ impl State {
             .chain(keys!(self.operators, RowKey::Operator))
             .chain((self.level > 0).then_some(RowKey::Level))
             .chain(keys!(self.rotations, RowKey::Rotation))
+            .chain(keys!(self.templates, RowKey::Template))
             .filter(move |key| Some(*key) > after)
     }
 }

@@ -54,10 +54,8 @@ impl Versions {
     }
 
     /// Drops the version with this number, if it is stored.
-    pub(crate) fn remove(&mut self, number: Version) {
-        if let Ok(at) = self.find(number) {
-            self.0.remove(at);
-        }
+    pub(crate) fn remove(&mut self, number: Version) -> Option<SecretVersion> {
+        self.find(number).ok().map(|at| self.0.remove(at).1)
     }
 
     fn find(&self, number: Version) -> Result<usize, usize> {
@@ -77,7 +75,13 @@ mod tests {
 
     fn version(index: u64) -> SecretVersion {
         let value = SealedValue { epoch: 1, salt: [0; 32], ciphertext: Vec::new() };
-        SecretVersion { created_at: Timestamp(0), index, after: None, value: Arc::new(value) }
+        SecretVersion {
+            created_at: Timestamp(0),
+            index,
+            after: None,
+            inputs: Vec::new(),
+            value: Arc::new(value),
+        }
     }
 
     #[test]

@@ -80,6 +80,7 @@ fn source_step() -> impl Strategy<Value = SourceStep> {
             credential: format!("role{role}"),
             version: version(number),
             value: value(1),
+            results: Vec::new()
         }),
         (1..6u64, any::<bool>())
             .prop_map(move |(n, now)| SourceStep::Ending { version: version(n), now }),
@@ -102,11 +103,9 @@ fn command() -> impl Strategy<Value = Command> {
         6 => prop::collection::vec((0..4u8, 1..6u64), 1..3).prop_map(|items| Command::RotateSecrets {
             items: items.into_iter().map(|(n, version)| RotateItem {
                 id: secret(n), version: Version::new(version).unwrap(), value: value(1),
-            }).collect(),
-        }),
+            }).collect(), results: Vec::new() }),
         2 => (0..4u8, prop::option::of(1..5u64)).prop_map(|(n, to)| Command::RollbackSecret {
-            id: secret(n), to: to.and_then(Version::new),
-        }),
+            id: secret(n), to: to.and_then(Version::new), results: Vec::new() }),
         1 => (0..4u8).prop_map(|n| Command::RemoveSecret { id: secret(n) }),
         4 => (0..4u8, source_step()).prop_map(move |(n, step)| Command::RotateAtSource { id: secret(n), step }),
         1 => (0..4u8, any::<bool>()).prop_map(|(n, now)| Command::AskRotation { ids: vec![secret(n)], now }),

@@ -180,7 +180,10 @@ fn init() -> Command {
 
 fn rotate(n: u8, to: u64) -> Command {
     let version = Version::new(to).unwrap();
-    Command::RotateSecrets { items: vec![RotateItem { id: secret(n), version, value: value() }] }
+    Command::RotateSecrets {
+        items: vec![RotateItem { id: secret(n), version, value: value() }],
+        results: Vec::new(),
+    }
 }
 
 /// Commands that only some operators may run. Each command comes with the request that leads to it.
@@ -194,7 +197,10 @@ fn commands(cluster: &Cluster) -> Vec<(Act, Command)> {
             Command::SetSecretLabels { id: secret(1), expected: 0, labels: Labels::default() },
         ),
         (Act::RotateSecrets, rotate(1, 2)),
-        (Act::RollbackSecret, Command::RollbackSecret { id: secret(1), to: None }),
+        (
+            Act::RollbackSecret,
+            Command::RollbackSecret { id: secret(1), to: None, results: Vec::new() },
+        ),
         (Act::RemoveSecret, Command::RemoveSecret { id: secret(2) }),
         (Act::CreateService, serve(9, "web-z", &[1])),
         (Act::UpdateService, cluster.update(1, &[1, 2], &[])),
@@ -303,7 +309,7 @@ fn names_out_of_the_scope_are_neither_changed_nor_known() {
         for command in [
             rotate(3, 2),
             Command::RemoveSecret { id: secret(3) },
-            Command::RollbackSecret { id: secret(3), to: None },
+            Command::RollbackSecret { id: secret(3), to: None, results: Vec::new() },
             Command::SetSecretLabels { id: secret(3), expected: 0, labels: Labels::default() },
             Command::RemoveService { id: service(2) },
             Command::RollbackService { id: service(2) },
@@ -312,10 +318,14 @@ fn names_out_of_the_scope_are_neither_changed_nor_known() {
             cluster.refused(n, command, "not found");
         }
         let both = [rotate(1, 2), rotate(3, 2)].map(|command| match command {
-            Command::RotateSecrets { mut items } => items.remove(0),
+            Command::RotateSecrets { mut items, .. } => items.remove(0),
             other => panic!("{other:?}"),
         });
-        cluster.refused(n, Command::RotateSecrets { items: both.to_vec() }, "not found");
+        cluster.refused(
+            n,
+            Command::RotateSecrets { items: both.to_vec(), results: Vec::new() },
+            "not found",
+        );
     }
     let scope = &cluster.state.operators()[&operator(22)].scope;
     let seen = cluster.state.scoped_to(scope);

@@ -32,8 +32,13 @@ fn secret(n: usize) -> [Row; 2] {
         last: Version::FIRST,
         versions: Versions::default(),
     };
-    let version =
-        SecretVersion { created_at: Timestamp(1), index: 1, after: None, value: Arc::new(value) };
+    let version = SecretVersion {
+        created_at: Timestamp(1),
+        index: 1,
+        after: None,
+        value: Arc::new(value),
+        inputs: Vec::new(),
+    };
     [Row::Secret(secret), Row::Version(id, Version::FIRST, version)]
 }
 
@@ -132,7 +137,7 @@ const WORK: [(&str, Work); 4] = [
             version: secret.last.next(),
             value: SealedValue { epoch: 1, salt: [0; 32], ciphertext: vec![0; 17] },
         });
-        let command = Command::RotateSecrets { items: items.collect() };
+        let command = Command::RotateSecrets { items: items.collect(), results: Vec::new() };
         state.apply(2, &envelope(command)).unwrap().rows.len() / 2
     }),
 ];

@@ -10,7 +10,7 @@ use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
-use keyhole_domain::{AssignedTask, OnRotate, TaskId, Timestamp, ValueKey};
+use keyhole_domain::{AssignedTask, OnRotate, ServiceName, TaskId, Timestamp, ValueKey};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
@@ -33,6 +33,9 @@ struct Entry {
     /// What the program was told, and when.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     last: Option<(String, u64)>,
+    /// Why the program was not restarted for these versions.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    left: Option<String>,
 }
 
 /// What each program was told.
@@ -40,6 +43,8 @@ struct Entry {
 pub struct ReloadHistory {
     folder: PathBuf,
     entries: Mutex<BTreeMap<TaskId, Entry>>,
+    /// The services whose last restart has failed, with the reason.
+    stopped: Mutex<BTreeMap<ServiceName, String>>,
 }
 
 impl ReloadHistory {
@@ -63,7 +68,7 @@ impl ReloadHistory {
                 }
             }
         }
-        Self { folder, entries: Mutex::new(entries) }
+        Self { folder, entries: Mutex::new(entries), stopped: Mutex::default() }
     }
 
     /// Compares the files of a task with those of which its program was told. Returns whether one of these
@@ -100,7 +105,33 @@ impl ReloadHistory {
         let entry = entries.entry(task.id).or_default();
         entry.files.extend(files(task));
         entry.last = Some((told.how.to_string(), told.at.0));
+        entry.left = None;
         self.write(task.id, entry);
+    }
+
+    /// Notes that a task is not restarted for these files. Without a reason, it needs no restart.
+    pub fn note_left(&self, task: &AssignedTask, why: Option<&str>) {
+        let entry =
+            Entry { files: files(task).collect(), last: None, left: why.map(str::to_owned) };
+        self.write(task.id, &entry);
+        self.entries.lock().insert(task.id, entry);
+    }
+
+    /// Why a task was not restarted.
+    pub fn why_left(&self, task: TaskId) -> Option<String> {
+        self.entries.lock().get(&task)?.left.clone()
+    }
+
+    /// Notes why the restarts of a service have stopped, or that they work.
+    pub fn set_stopped(&self, service: &ServiceName, why: Option<String>) {
+        let mut stopped = self.stopped.lock();
+        stopped.remove(service);
+        stopped.extend(why.map(|why| (service.clone(), why)));
+    }
+
+    /// The services whose restarts have stopped, with the reasons.
+    pub fn stopped(&self) -> BTreeMap<ServiceName, String> {
+        self.stopped.lock().clone()
     }
 
     /// What the program of a task was told last. `None` if it was never told anything.

@@ -8,6 +8,7 @@
 
 mod program;
 mod reads;
+mod restart;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -126,7 +127,7 @@ impl Reloader {
         next
     }
 
-    async fn tell(&self, id: TaskId) {
+    async fn tell(self: &Arc<Self>, id: TaskId) {
         let Some(task) = self.updater.tasks().get(&id).cloned() else { return };
         let deadline = Instant::now() + START_TIMEOUT;
         let (how, found) = loop {
@@ -137,6 +138,7 @@ impl Reloader {
             let is_starting = |process| match how {
                 OnRotate::Signal(signal) => program::is_starting(process, signal),
                 OnRotate::Reload => false,
+                OnRotate::Restart => program::is_runtime(process),
             };
             if !found.iter().any(is_starting) || Instant::now() > deadline {
                 break (how, found);
@@ -147,15 +149,22 @@ impl Reloader {
         let Some(assigned) = self.assigned(id).filter(|task| self.told.is_outdated(task)) else {
             return;
         };
+        let signal = match how {
+            OnRotate::Signal(signal) => Some(signal),
+            OnRotate::Reload => None,
+            OnRotate::Restart => return self.restart(&task, &assigned, found).await,
+        };
         let news = self.told.pending(&assigned);
-        let is_restart =
-            matches!(how, OnRotate::Signal(signal) if signal.number() == libc::SIGTERM);
+        let is_restart = signal.is_some_and(|signal| signal.number() == libc::SIGTERM);
         let watched = found.iter().filter_map(|process| HeldProcess::hold(process.id)).collect();
         self.trials.begin_at_signal(id, &news, watched, is_restart);
         let read = self.reads.next(id, news);
-        let done = match how {
-            OnRotate::Signal(signal) => program::signal(&found, signal),
-            OnRotate::Reload => self.reload_unit(&task).await,
+        let done = match signal {
+            Some(signal) => program::signal(&found, signal),
+            None => self
+                .in_background(&task, program::reload_unit)
+                .await
+                .unwrap_or(Err(ReloadError::Nobody)),
         };
         // After a failure, too: the next attempt would fail in the same way.
         self.told.note(&assigned, LastReload { how, at: now() });
@@ -182,15 +191,17 @@ impl Reloader {
     }
 
     async fn find(&self, task: &Arc<Task>) -> Vec<HeldProcess> {
-        let root = self.root.clone();
-        let task = task.clone();
-        tokio::task::spawn_blocking(move || program::find(&root, &task)).await.unwrap_or_default()
+        self.in_background(task, program::find).await.unwrap_or_default()
     }
 
-    async fn reload_unit(&self, task: &Arc<Task>) -> Result<String, ReloadError> {
+    /// Does something that reads `/proc` or waits for systemd. `None` if it has panicked.
+    async fn in_background<T: Send + 'static>(
+        &self,
+        task: &Arc<Task>,
+        work: impl FnOnce(&CgroupRoot, &Task) -> T + Send + 'static,
+    ) -> Option<T> {
         let root = self.root.clone();
         let task = task.clone();
-        let reload = move || program::reload_unit(&root, &task);
-        tokio::task::spawn_blocking(reload).await.map_err(|_panicked| ReloadError::Nobody)?
+        tokio::task::spawn_blocking(move || work(&root, &task)).await.ok()
     }
 }

@@ -149,6 +149,20 @@ impl Login {
         format!("{scheme}://{}:{}@{hosts}/{dbname}{query}", quoted_for_url(&self.user), *password)
     }
 
+    /// The login as a JSON object. Host and port are those of the first server.
+    pub(super) fn json(&self, settings: &Settings, default_port: u16, url: &[u8]) -> Vec<u8> {
+        let Address { host, port } = &settings.hosts[0];
+        let object = serde_json::json!({
+            "user": self.user,
+            "password": *self.password,
+            "host": host,
+            "port": port.unwrap_or(default_port),
+            "dbname": settings.dbname,
+            "url": String::from_utf8_lossy(url),
+        });
+        object.to_string().into_bytes()
+    }
+
     /// Reads the login of a URL, and returns it with what follows the `@`.
     pub(super) fn from_url(url: &str) -> Option<(Self, &str)> {
         let decoded = |text: &str| Some(percent_decode_str(text).decode_utf8().ok()?.into_owned());
@@ -166,7 +180,12 @@ impl Login {
         };
         let from_file =
             || Some(Self { user: line("user=")?, password: Zeroizing::new(line("password=")?) });
-        let login = from_file().or_else(|| Some(Self::from_url(text)?.0));
+        let from_json = || {
+            let object: serde_json::Value = serde_json::from_str(text).ok()?;
+            let field = |key: &str| Some(object.get(key)?.as_str()?.to_owned());
+            Some(Self { user: field("user")?, password: Zeroizing::new(field("password")?) })
+        };
+        let login = from_json().or_else(from_file).or_else(|| Some(Self::from_url(text)?.0));
         login.ok_or_else(|| Failure::new("the value has no user and password"))
     }
 }

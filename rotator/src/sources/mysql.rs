@@ -477,7 +477,9 @@ SELECT * FROM keyhole.seen;"
     fn value(settings: &Settings, login: &Login) -> String {
         match settings.format {
             Format::File => my_cnf(settings, &settings.hosts[0], login),
-            Format::Url => login.url("mysql", &settings.hosts[..1], settings, &tls(settings)),
+            Format::Url | Format::Json => {
+                login.url("mysql", &settings.hosts[..1], settings, &tls(settings))
+            }
         }
     }
 

@@ -295,7 +295,7 @@ SELECT jsonb_object_keys(current_setting('keyhole.seen')::jsonb);"
     fn value(settings: &Settings, login: &Login) -> String {
         let mut pairs = tls(settings);
         // JDBC refuses a service file with this key.
-        if settings.hosts.len() > 1 && settings.format == Format::Url {
+        if settings.hosts.len() > 1 && settings.format != Format::File {
             pairs.push(("target_session_attrs", "read-write"));
         }
         match settings.format {
@@ -303,7 +303,9 @@ SELECT jsonb_object_keys(current_setting('keyhole.seen')::jsonb);"
                 &format!("[{}]\n{}", settings.name, place(settings, &settings.hosts, &pairs)),
                 login,
             ),
-            Format::Url => login.url("postgresql", &settings.hosts, settings, &pairs),
+            Format::Url | Format::Json => {
+                login.url("postgresql", &settings.hosts, settings, &pairs)
+            }
         }
     }
 

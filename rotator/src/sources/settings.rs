@@ -17,6 +17,8 @@ pub(super) enum Format {
     File,
     /// A URL.
     Url,
+    /// An object with a field for each part of the login, for templates.
+    Json,
 }
 
 /// How much TLS a connection needs, in the words of libpq.

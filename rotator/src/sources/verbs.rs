@@ -79,7 +79,11 @@ pub(super) async fn make<S: Server>(ask: MakeRequest) -> Result<NewCredential, F
         // What cannot be closed is named when the leaked credential ends.
         let _ = close_everywhere(&mut servers, role).await;
     }
-    let mut value = S::value(&settings, &Login::new(role, &password)).into_bytes();
+    let login = Login::new(role, &password);
+    let mut value = S::value(&settings, &login).into_bytes();
+    if settings.format == super::settings::Format::Json {
+        value = login.json(&settings, S::DEFAULT_PORT, &zeroize::Zeroizing::new(value));
+    }
     let value = SecretBytes::copy_from(&mut value).map_err(|error| Failure(error.to_string()))?;
     Ok(NewCredential { id: role.clone(), value, expires: None })
 }

@@ -19,7 +19,7 @@ mod store;
 pub type Decoder = fn(&[u8]);
 
 /// All functions. Each has the name of its fuzz target, which is also the name of its corpus.
-pub const ALL: [(&str, Decoder); 16] = [
+pub const ALL: [(&str, Decoder); 17] = [
     ("assignment", node::assignment),
     ("audit", manager::audit),
     ("backup", manager::backup),
@@ -35,6 +35,7 @@ pub const ALL: [(&str, Decoder); 16] = [
     ("seal", shared::seal),
     ("snapshot", manager::snapshot),
     ("store", store::store),
+    ("template", manager::template),
     ("text", shared::text),
 ];
 

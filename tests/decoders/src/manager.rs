@@ -170,3 +170,18 @@ fn verify(mut verifier: Verifier) -> VerifyReport {
     }
     verifier.finish()
 }
+
+/// A template. All its secrets have the value that follows the first NUL byte.
+pub(crate) fn template(bytes: &[u8]) {
+    let mut parts = bytes.splitn(2, |byte| *byte == 0);
+    let Ok(template) = keyhole_domain::ParsedTemplate::parse(parts.next().unwrap_or_default())
+    else {
+        return;
+    };
+    let value = parts.next().unwrap_or_default();
+    if let Ok(filled) =
+        keyhole_manager::fill::fill(&template, |_| keyhole_secmem::SecretBytes::joined(&[value]))
+    {
+        assert!(filled.value.len() <= keyhole_domain::MAX_SECRET_BYTES);
+    }
+}

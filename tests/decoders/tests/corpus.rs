@@ -135,6 +135,10 @@ fn seeds(name: &str) -> Vec<Vec<u8>> {
             "0::/system.slice/docker-0123456789abcdef.scope\n",
             "0::/a/b (deleted)\n",
         ]),
+        "template" => text(&[
+            "a {{- secret \"db\" | field \"p\" | url -}} {{ `{{` }}\0{\"p\": \"\\ud83d\\ude00 '\"}",
+            "{{ secret `a` | trim | base64 | json | sh | pgpass }}\n{{ secret `b` | dotenv }}\0 a:b\n",
+        ]),
         "text" => text(&[
             &JoinToken::from_secret(b"root", &mut [5; 16]).reveal(),
             "source=pw,target=db/pw,uid=1000,gid=7,mode=0440",

@@ -90,13 +90,23 @@ async fn rotate(world: &World, member: u64, replica: &RaftHandle, dice: &mut Dic
     let version = last.next();
     let mark = next_mark(world);
     let value = cast::value(mark, dice.below(400) as usize);
-    let command = Command::RotateSecrets { items: vec![RotateItem { id, version, value }] };
+    let command = Command::RotateSecrets {
+        items: vec![RotateItem { id, version, value }],
+        results: Vec::new(),
+    };
     write(world, member, replica, command, Some(Kept { id, version, mark })).await;
 }
 
 async fn roll_back(world: &World, member: u64, replica: &RaftHandle, dice: &mut Dice) {
     let Some(id) = any_secret(replica, dice) else { return };
-    write(world, member, replica, Command::RollbackSecret { id, to: None }, None).await;
+    write(
+        world,
+        member,
+        replica,
+        Command::RollbackSecret { id, to: None, results: Vec::new() },
+        None,
+    )
+    .await;
 }
 
 /// Proposes a command and records the outcome. `kept` is the version that the command makes.

@@ -237,7 +237,13 @@ impl Managers for World {
             let run =
                 keyhole_domain::Revision { incarnation: 1, index: run.as_str().parse().unwrap() };
             let credential = made.id.clone();
-            inner.source(SourceStep::Deliver { run, credential, version: next, value })?;
+            inner.source(SourceStep::Deliver {
+                run,
+                credential,
+                version: next,
+                value,
+                results: Vec::new(),
+            })?;
             let text = String::from_utf8(made.value.as_slice().to_vec()).unwrap();
             let password = text.split(' ').next().unwrap().parse().unwrap();
             inner.values.insert(next, (made.id.clone(), password));
@@ -319,7 +325,11 @@ async fn simulate(seed: u64) -> usize {
             }
             // An error means that there is no credential yet, or no version to go back to.
             3..5 => drop(world.lock().apply(Command::AskRotation { ids: vec![db()], now: false })),
-            _ => drop(world.lock().apply(Command::RollbackSecret { id: db(), to: None })),
+            _ => drop(world.lock().apply(Command::RollbackSecret {
+                id: db(),
+                to: None,
+                results: Vec::new(),
+            })),
         }
     }
     sleep(2 * HOUR).await;

@@ -89,6 +89,7 @@ async fn run_docker(mut words: DockerArguments, global: &GlobalOptions) -> Resul
     }
     let mut session = DockerSession::new(engine, global);
     session.takes_short_ids = ["secret", "inspect"].contains(&words.verb());
+    session.removes_stack = words.verb() == "stack";
     let proxy = Proxy::new(session);
     let socket = PrivateSocket::open(&proxy)?;
     let outcome = run_to_end(&mut command(&socket, Stdio::inherit())?, &mut signals).await;

@@ -118,11 +118,28 @@ impl<'a> Reconciler<'a> {
     /// Removes a secret as Docker would: a service that Docker has removed or updated does not hold it.
     pub(super) async fn remove_secret(&mut self, secret: &str) -> Result<(), Failure> {
         let mut removed = remove(&mut self.manager, secret).await;
+        // A template may have gone with its input.
+        if self.session.removes_stack
+            && removed.as_ref().is_err_and(|it| it.grpc_code() == Some(Code::NotFound))
+        {
+            return Ok(());
+        }
         if removed.as_ref().is_err_and(|it| it.grpc_code() == Some(Code::FailedPrecondition)) {
             self.session.cleanups.finished().await;
             let found = self.manager.api.inspect_secret(object(secret)).await?.into_inner();
             let has_it =
                 |it: &v1::RetainedInfo| it.grants.iter().any(|it| it.secret_id == found.id);
+            // Docker's client removes the secrets of a stack in the order of their names, so an input may come first.
+            for template in &found.templates {
+                let result = self.secret(template).await?;
+                let owner = plan::named_owner(&found.labels);
+                if self.session.removes_stack
+                    && owner.is_some()
+                    && result.is_some_and(|it| plan::named_owner(&it.labels) == owner)
+                {
+                    Box::pin(self.remove_secret(template)).await?;
+                }
+            }
             for name in &found.services {
                 let service = self.wait_for(name, |it| !it.retained.iter().any(has_it)).await?;
                 let changes = service.iter().flat_map(|it| plan::release_secret(it, &found.name));
@@ -223,7 +240,11 @@ impl<'a> Reconciler<'a> {
             }
             PlanStep::CreateSecret { value, name, labels } => {
                 let secret = self.create_secret(&name, labels, value_of(values, &value)?).await?;
-                self.report(&AppliedSecret { secret, change: secrets::SecretChange::Created });
+                self.report(&AppliedSecret {
+                    secret,
+                    change: secrets::SecretChange::Created,
+                    inputs: Vec::new(),
+                });
             }
             PlanStep::LabelSecret(request) => drop(api.update_secret(request).await?),
             PlanStep::TakeValues(secrets) => self.take_values(secrets, values).await?,
@@ -292,7 +313,7 @@ impl<'a> Reconciler<'a> {
         Ok(())
     }
 
-    fn report(&self, applied: &AppliedSecret) {
+    pub(super) fn report(&self, applied: &AppliedSecret) {
         let v1::SecretChanged { name, version, warnings, .. } = &applied.secret;
         warnings.iter().for_each(|warning| self.session.warn(warning));
         match applied.change {

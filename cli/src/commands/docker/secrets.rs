@@ -20,7 +20,7 @@ use super::plan::{DockerRequest, Owner, ValueOccasion, WantedSecret};
 use super::reconcile::Reconciler;
 use super::record::FileAccess;
 use super::session::DockerSession;
-use super::spec;
+use super::{spec, templates};
 use crate::client::manager::{ManagerClient, about, object};
 use crate::client::secrets::apply;
 use crate::options::labels;
@@ -77,6 +77,7 @@ async fn find(
 
 async fn list(session: &DockerSession, query: &str) -> Result<Response, Failure> {
     let filters = filters(query)?;
+    templates::write_waiting(session).await?;
     let mut secrets =
         session.manager().await?.api.list_secrets(v1::ListRequest {}).await?.into_inner().secrets;
     secrets.retain(|secret| {
@@ -123,6 +124,13 @@ async fn create(session: &DockerSession, body: Body) -> Result<Response, Failure
     name.parse::<SecretName>().map_err(|error| refused(&error.to_string()))?;
     let labels = labels_of(&spec)?;
     let value = value(&mut spec)?;
+    if !spec["Templating"].is_null() {
+        let id = templates::take(session, &spec, labels, value).await?;
+        return Ok(match &session.rehearsal {
+            Some(rehearsal) => rehearsal.create("secrets", &spec),
+            None => reply(StatusCode::CREATED, &json!({"ID": id})),
+        });
+    }
     // In a rehearsal, a value from standard input is empty.
     if let Some(rehearsal) = &session.rehearsal {
         return Ok(rehearsal.create("secrets", &spec));
@@ -147,6 +155,16 @@ async fn update(session: &DockerSession, secret: &str, body: Body) -> Result<Res
         )));
     }
     match (spec::owner(&spec), value(&mut spec)?) {
+        (owner, Some(value)) if !spec["Templating"].is_null() => {
+            if matches!(owner, Owner::Stack(_)) && !super::plan::owns_secret(&owner, &old) {
+                return Err(refused(&format!(
+                    "secret {} was not made by this stack: choose another name, or write 'external: true' to use that one",
+                    old.name
+                )));
+            }
+            spec["Name"] = old.name.into();
+            templates::take(session, &spec, labels, Some(value)).await?;
+        }
         (owner @ Owner::Stack(_), Some(value)) => {
             let wanted = WantedSecret {
                 name: old.name.clone(),
@@ -184,13 +202,11 @@ async fn replace(
 }
 
 fn labels_of(spec: &Value) -> Result<BTreeMap<String, String>, Failure> {
-    for (key, option) in [("Driver", "driver"), ("Templating", "template_driver")] {
-        if !spec[key].is_null() {
-            let name = text(&spec["Name"]);
-            return Err(refused(&format!(
-                "secret {name}: Keyhole has no {key} for secrets: leave '{option}' out"
-            )));
-        }
+    if !spec["Driver"].is_null() {
+        let name = text(&spec["Name"]);
+        return Err(refused(&format!(
+            "secret {name}: Keyhole has no Driver for secrets: leave 'driver' out"
+        )));
     }
     let labels = spec["Labels"].as_object().into_iter().flatten();
     let labels =

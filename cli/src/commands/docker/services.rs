@@ -179,8 +179,8 @@ async fn check(
         };
         if asks_for_secret(&config["Spec"]) {
             return Err(refused(&format!(
-                "config {} is a template that asks the Swarm for a secret, but the Swarm has none of Keyhole's: put the \
-                 whole file into a secret, and leave 'template_driver' out",
+                "config {} is a template that asks the Swarm for a secret, but the Swarm has none of Keyhole's: move it from \
+                 'configs' to 'secrets', with its 'template_driver'",
                 text(&config["Spec"]["Name"])
             )));
         }

@@ -25,12 +25,16 @@ pub(super) struct DockerSession {
     pub(super) rehearsal: Option<Rehearsal>,
     /// Whether a few characters of an id find a secret, as a person at `docker secret inspect` expects.
     pub(super) takes_short_ids: bool,
+    /// Whether a removed secret goes with its whole stack.
+    pub(super) removes_stack: bool,
     /// The ids of the services that the Swarm may roll back by itself after this command's update.
     pub(super) may_roll_back: tokio::sync::Mutex<BTreeSet<String>>,
     /// Held from a change in Keyhole until the engine has answered its part.
     pub(super) changing: tokio::sync::Mutex<()>,
     /// Removed services whose containers are still stopping.
     pub(super) cleanups: PendingCleanups,
+    /// The templates of a stack, which wait until all its other secrets are there.
+    pub(super) templates: Mutex<Vec<super::templates::SwarmTemplate>>,
     warned: Mutex<BTreeSet<String>>,
 }
 
@@ -41,9 +45,11 @@ impl DockerSession {
             global: global.clone(),
             rehearsal: None,
             takes_short_ids: false,
+            removes_stack: false,
             may_roll_back: tokio::sync::Mutex::default(),
             changing: tokio::sync::Mutex::default(),
             cleanups: PendingCleanups::default(),
+            templates: Mutex::default(),
             warned: Mutex::default(),
         }
     }

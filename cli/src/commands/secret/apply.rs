@@ -7,7 +7,7 @@ use keyhole_proto::v1;
 use super::delivery::WaitOptions;
 use super::values;
 use crate::client::manager::ManagerClient;
-use crate::client::secrets::apply;
+use crate::client::secrets::{apply, result_lines};
 use crate::options::global::GlobalOptions;
 use crate::options::labels::{self, Label};
 use crate::terminal::console::Console;
@@ -23,6 +23,9 @@ pub(crate) struct SecretApplyArgs {
     /// Add or replace a label; other labels stay
     #[arg(short, long = "label", value_name = "KEY[=VALUE]")]
     label: Vec<Label>,
+    /// The files are templates, from which Keyhole makes the values
+    #[arg(long, conflicts_with_all = ["expires", "allow_empty"])]
+    template: bool,
     /// Accept a certificate and a key that do not fit
     #[arg(long)]
     force: bool,
@@ -48,12 +51,14 @@ impl SecretApplyArgs {
         }
         let labels = labels::checked(&self.label)?;
         let expires_at = self.expiry.checked(console)?;
-        let values = values::read(items, self.value, console)?;
+        let options = if self.template { self.value.for_templates() } else { self.value };
+        let values = values::read(items, options, console)?;
         let mut manager = ManagerClient::connect(global).await?;
         let request = v1::ApplySecretsRequest {
             labels,
             expires_at,
             force: self.force,
+            template: self.template,
             allow_empty: self.value.allow_empty,
             ..Default::default()
         };
@@ -62,6 +67,7 @@ impl SecretApplyArgs {
             console.line(&secret.to_string())?;
         }
         let changed: Vec<_> = applied.into_iter().map(|applied| applied.secret).collect();
+        console.print(&result_lines(&changed))?;
         self.expiry.confirm(console, &changed);
         self.wait.run(&mut manager, console, &changed).await
     }

@@ -46,6 +46,7 @@ impl SecretRollbackArgs {
         let changed = manager.api.rollback_secret(request).await;
         let changed = changed.map_err(about(&name))?.into_inner();
         console.line(&format!("{}: version {}", changed.name, changed.version))?;
+        console.print(&crate::client::secrets::result_lines(std::slice::from_ref(&changed)))?;
         changed.warnings.iter().for_each(|text| console.warn(text));
         self.wait.run(&mut manager, console, &[changed]).await
     }

@@ -310,8 +310,11 @@ pub(super) static COLUMNS: Columns = Columns {
         ("State", "STATE"),
         ("LastRead", "LAST READ"),
         ("Pod", "POD"),
+        ("Template", "TEMPLATE"),
     ],
-    table: &["ID", "Service", "Pod", "Node", "Version", "Entitled", "State", "LastRead"],
+    table: &[
+        "ID", "Service", "Pod", "Template", "Node", "Version", "Entitled", "State", "LastRead",
+    ],
     filters: &["id", "service", "node", "state"],
 };
 
@@ -398,5 +401,6 @@ fn row(task: &v1::TaskDelivery, whole: bool, now: u64) -> Datum {
         ("State", state(task).into()),
         ("LastRead", cell(&readers::last_read(task, now))),
         ("Pod", cell(&task.pod)),
+        ("Template", cell(&task.template)),
     ])
 }

@@ -71,6 +71,7 @@ impl SecretRotateArgs {
         for secret in &changed.secrets {
             console.line(&format!("{}: version {}", secret.name, secret.version))?;
         }
+        console.print(&secrets::result_lines(&changed.secrets))?;
         self.expiry.confirm(console, &changed.secrets);
         self.wait.run(&mut manager, console, &changed.secrets).await
     }

@@ -111,6 +111,7 @@ pub(super) fn datum(secret: &v1::SecretInfo) -> Datum {
                     at => Datum::time(at),
                 },
             ),
+            ("Inputs", if_any(&inputs_of(version))),
         ])
     });
     Datum::Record(vec![
@@ -125,13 +126,29 @@ pub(super) fn datum(secret: &v1::SecretInfo) -> Datum {
                 ("Labels", Datum::labels(&secret.labels)),
                 // Scripts for Docker ask whether a secret has a driver.
                 ("Driver", Datum::Unused),
-                ("Templating", Datum::Unused),
+                (
+                    "Templating",
+                    if secret.is_result {
+                        Datum::Record(vec![("Name", "golang".into())])
+                    } else {
+                        Datum::Unused
+                    },
+                ),
             ]),
         ),
         ("CurrentVersion", secret.current.into()),
         ("Versions", Datum::List(versions.collect())),
         ("Services", Datum::texts(&secret.services)),
+        ("Templates", if_any(&secret.templates)),
     ])
+}
+
+fn if_any(texts: &[String]) -> Datum {
+    if texts.is_empty() { Datum::Unused } else { Datum::texts(texts) }
+}
+
+fn inputs_of(version: &v1::VersionInfo) -> Vec<String> {
+    version.inputs.iter().map(|input| format!("{} v{}", input.name, input.version)).collect()
 }
 
 fn pretty(secret: &v1::SecretInfo) -> String {
@@ -149,6 +166,8 @@ fn pretty(secret: &v1::SecretInfo) -> String {
     pretty_lines(&lines)
         + &pretty_list("Labels", &labels::pairs(&secret.labels))
         + &pretty_list("Services", &secret.services)
+        + &pretty_list("Made from", &current.map(inputs_of).unwrap_or_default())
+        + &pretty_list("Templates", &secret.templates)
 }
 
 /// Arguments of `keyhole secret history`.

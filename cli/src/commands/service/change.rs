@@ -14,7 +14,7 @@ use crate::options::labels::{self, Label};
 use crate::terminal::console::Console;
 use crate::terminal::failure::Failure;
 
-const SPEC_HELP: &str = "NAME, or source=,target=,uid=,gid=,mode=[,version=N,reads=]";
+const SPEC_HELP: &str = "NAME, or source=,target=,uid=,gid=,mode=[,field=,version=N,reads=]";
 
 /// Options that scripts for Docker have. They are about starting containers, so they change nothing
 /// here.
@@ -39,7 +39,7 @@ pub(crate) struct ServiceCreateArgs {
     /// Name of the service, as Docker writes it
     #[arg(long)]
     name: Option<String>,
-    /// Grant a secret: NAME, or source=,target=,uid=,gid=,mode=[,version=N,reads=]
+    /// Grant a secret: NAME, or source=,target=,uid=,gid=,mode=[,field=,version=N,reads=]
     #[arg(long, value_name = "SPEC", long_help = format!("A secret for its tasks: {SPEC_HELP}\n\n\
         target is below /run/secrets and the source's name by default; uid and gid are numbers and 0 by default;\n\
         mode is octal and 0444 by default; version pins the grant to one version;\n\
@@ -54,7 +54,7 @@ pub(crate) struct ServiceCreateArgs {
     /// Add a label
     #[arg(short, long = "label", value_name = "KEY[=VALUE]")]
     label: Vec<Label>,
-    /// Tell programs of new versions: signal:HUP, or reload for units
+    /// Tell programs of new versions: signal:HUP, reload for units, or restart
     #[arg(long, value_name = "HOW", value_parser = on_rotate)]
     on_rotate: Option<Choice>,
     #[command(flatten)]
@@ -64,7 +64,7 @@ pub(crate) struct ServiceCreateArgs {
 /// Arguments of `keyhole service update`.
 #[derive(Debug, Args)]
 pub(crate) struct ServiceUpdateArgs {
-    /// Grant a secret: NAME, or source=,target=,uid=,gid=,mode=[,version=N,reads=]
+    /// Grant a secret: NAME, or source=,target=,uid=,gid=,mode=[,field=,version=N,reads=]
     #[arg(long, value_name = "SPEC")]
     secret_add: Vec<String>,
     /// Revoke a secret, by name, id or target; before any --secret-add
@@ -88,7 +88,7 @@ pub(crate) struct ServiceUpdateArgs {
     /// Remove a label
     #[arg(long, value_name = "KEY")]
     label_rm: Vec<String>,
-    /// Tell programs of new versions: signal:HUP, reload for units, or none
+    /// Tell programs of new versions: signal:HUP, reload for units, restart, or none
     #[arg(long, value_name = "HOW", value_parser = on_rotate)]
     on_rotate: Option<Choice>,
     #[command(flatten)]
@@ -149,9 +149,7 @@ impl ServiceCreateArgs {
             pods: self.pods.iter().map(ToString::to_string).collect(),
         };
         let mut manager = ManagerClient::connect(global).await?;
-        if !request.pods.is_empty() {
-            require_pods(&mut manager).await?;
-        }
+        require_level(&mut manager, !request.pods.is_empty(), &request.grants).await?;
         let has_reads = has_reads(&request.grants);
         let made = manager.api.create_service(request).await;
         let made = made.map_err(about(name.as_str()))?.into_inner();
@@ -206,9 +204,8 @@ impl ServiceUpdateArgs {
             ));
         }
         let mut manager = ManagerClient::connect(global).await?;
-        if !(request.pods_add.is_empty() && request.pods_rm.is_empty()) {
-            require_pods(&mut manager).await?;
-        }
+        let has_pods = !(request.pods_add.is_empty() && request.pods_rm.is_empty());
+        require_level(&mut manager, has_pods, &request.secret_add).await?;
         let name = request.service.clone();
         let has_reads = has_reads(&request.secret_add);
         let changed = manager.api.update_service(request).await;
@@ -244,14 +241,19 @@ fn everywhere(changed: &v1::ServiceChanged) -> v1::WatchDeliveryRequest {
     v1::WatchDeliveryRequest { revision: changed.revision, secrets: Vec::new() }
 }
 
-/// A manager before 0.3 would drop `--pods` without a word, and give the service to every node.
-async fn require_pods(manager: &mut ManagerClient) -> Result<(), Failure> {
-    if manager.receiver().await?.level >= 2 {
-        return Ok(());
+/// A manager before 0.3 would drop these without a word, and give away more than the operator wants.
+async fn require_level(
+    manager: &mut ManagerClient,
+    has_pods: bool,
+    grants: &[v1::GrantInput],
+) -> Result<(), Failure> {
+    if has_pods {
+        manager.require_level_2("--pods").await?;
     }
-    Err(Failure::new(
-        "--pods needs cluster level 2: upgrade all managers to 0.3, then run 'keyhole cluster update --level 2'",
-    ))
+    if grants.iter().any(|grant| grant.field.is_some()) {
+        manager.require_level_2("field=").await?;
+    }
+    Ok(())
 }
 
 fn has_reads(grants: &[v1::GrantInput]) -> bool {

@@ -37,8 +37,8 @@ impl ListOptions {
     }
 }
 
-/// A default table has these fields only if a row has a value, because few clusters have pods.
-const RARE_FIELDS: [&str; 2] = ["Pod", "Pods"];
+/// A default table has these fields only if a row has a value, because many clusters have no pods or templates.
+const RARE_FIELDS: [&str; 3] = ["Pod", "Pods", "Template"];
 
 /// The columns and filters of one kind of list.
 pub(crate) struct Columns {

@@ -22,6 +22,7 @@ use super::secrets::{
     EmptyValue, ExpiringVersion, SealingKey, ValueWarnings, all_changed, first_labels, info_of,
     note_expiries, open, stored_value,
 };
+use super::{results, templates};
 use crate::authz::{Action, Authorized, act};
 use crate::codec::revision_out;
 use crate::labels;
@@ -77,14 +78,13 @@ impl ApplyStop {
     /// Whether somebody else changed the secrets or the value key after this attempt had looked.
     fn was_overtaken(&self) -> bool {
         let Self::Refused(CommandRefusal::Rejected(reason)) = self else { return false };
-        matches!(
-            reason,
-            Rejection::VersionRaced { .. }
-                | Rejection::Epoch { .. }
-                | Rejection::OutOfSequence { .. }
-                | Rejection::Exists { .. }
-                | Rejection::NotFound { .. }
-        )
+        results::was_overtaken(reason)
+            || matches!(
+                reason,
+                Rejection::OutOfSequence { .. }
+                    | Rejection::Exists { .. }
+                    | Rejection::NotFound { .. }
+            )
     }
 }
 
@@ -116,6 +116,9 @@ pub(super) async fn apply(
     for item in items {
         drop(open(&mut opener, InputFor::Apply, &item.secret, item.value.as_ref(), empty)?);
     }
+    if request.template {
+        return templates::apply(manager, by, &request).await;
+    }
     let mut work = Work {
         manager,
         by,
@@ -127,6 +130,7 @@ pub(super) async fn apply(
     };
     let mut attempt = 1;
     loop {
+        let _turn = results::turn(manager, attempt).await;
         match work.attempt().await {
             Ok(()) => return Ok(work.answer()),
             Err(stopped) if stopped.was_overtaken() && attempt < ATTEMPTS => attempt += 1,
@@ -195,7 +199,8 @@ impl Work<'_> {
         taken.extend(items.iter().map(|item| (item.id, item.version)));
         let (places, mut commands): (Vec<usize>, Vec<Command>) =
             self.label_changes(&found).chain(new).unzip();
-        commands.extend((!items.is_empty()).then_some(Command::RotateSecrets { items }));
+        let (results, mut report) = results::of(manager, by, &items)?;
+        commands.extend((!items.is_empty()).then_some(Command::RotateSecrets { items, results }));
         let mut commands = manager.check_together(by, commands)?;
         let rotation = commands.split_off(places.len()).pop();
 
@@ -221,7 +226,7 @@ impl Work<'_> {
             let done = manager.propose(by, rotation).await?;
             note_expiries(manager, by, expiring).await;
             for (place, secret) in rotated.into_iter().zip(all_changed(manager, by, &done)?) {
-                self.done[place].secret = Some(secret);
+                self.done[place].secret = Some(report.add_to(secret));
                 self.done[place].rotated = true;
             }
         }
@@ -469,7 +474,7 @@ impl ExistingSecret {
             version: self.current.get(),
             revision: Some(revision_out(self.changed)),
             expires_at: self.expires_at,
-            warnings: Vec::new(),
+            ..Default::default()
         }
     }
 }

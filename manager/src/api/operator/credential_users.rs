@@ -7,14 +7,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use keyhole_domain::{NodeId, ReadPattern, SecretId, Version};
 use keyhole_proto::v1;
-use keyhole_state::{LookupIntent, ScopedState, Secret, Service};
+use keyhole_state::{Ingredient, LookupIntent, ScopedState, Service};
 
 use super::delivery;
 use crate::authz::{Authorized, act};
 use crate::manager::Manager;
 use crate::other_managers::ClusterSessions;
 use crate::questions::NodeAnswers;
-use crate::reads;
+use crate::reads::{self, SecretCarrier};
 
 /// So many names are given in one reason.
 const NAMED: usize = 5;
@@ -27,25 +27,34 @@ pub(super) async fn needed_by(
     id: SecretId,
     version: Option<Version>,
 ) -> String {
-    let nodes: BTreeSet<NodeId> = manager.view(by, |state| {
-        let past =
-            state.users_of(id).filter(|it| grants(it, id)).flat_map(|it| state.past_nodes(it));
-        past.chain(delivery::nodes_with_tasks(state, id)).collect()
+    let questions: Vec<(SecretId, BTreeSet<NodeId>)> = manager.view(by, |state| {
+        let nodes = |id: SecretId| {
+            let past =
+                state.users_of(id).filter(|it| grants(it, id)).flat_map(|it| state.past_nodes(it));
+            (id, past.chain(delivery::nodes_with_tasks(state, id)).collect())
+        };
+        state.carriers_of(id).map(|carrier| nodes(carrier.id)).collect()
     });
+    let nodes = questions.iter().flat_map(|(_, nodes)| nodes).copied().collect();
     let (sessions, answers) = tokio::join!(
-        ClusterSessions::gather(manager, nodes.clone()),
-        reads::gather(manager, id.to_string(), &nodes)
+        ClusterSessions::gather(manager, nodes),
+        reads::gather_each(manager, questions)
     );
     manager.read_scoped(by, |seen| {
-        let Some(secret) = seen.state.secrets().get(&id) else { return String::new() };
-        let mut inquiry =
-            Inquiry { seen, secret, version, answers: &answers, users: Users::default() };
-        inquiry.look_at_tasks(&sessions);
-        inquiry.look_for_copies();
-        // Such a node goes on starting tasks with the files that it has.
-        let away = nodes.iter().filter(|node| answers.of_node(**node).is_none());
-        inquiry.users.silent.extend(away);
-        inquiry.reasons()
+        let secrets = seen.state.secrets();
+        let mut users = Users::default();
+        for (carrier, asked, answers) in &answers {
+            let Some((secret, carrier)) = secrets.get(&id).zip(secrets.get(carrier)) else {
+                continue;
+            };
+            let way = SecretCarrier { secret, carrier };
+            let mut inquiry = Inquiry { seen, way, version, answers, users: &mut users };
+            inquiry.look_at_tasks(&sessions);
+            inquiry.look_for_copies();
+            // Such a node goes on starting tasks with the files that it has.
+            users.silent.extend(asked.iter().filter(|node| answers.of_node(**node).is_none()));
+        }
+        users.reasons(seen)
     })
 }
 
@@ -67,32 +76,34 @@ struct Users {
 
 struct Inquiry<'a> {
     seen: ScopedState<'a>,
-    secret: &'a Secret,
+    way: SecretCarrier<'a>,
     version: Option<Version>,
     answers: &'a NodeAnswers,
-    users: Users,
+    users: &'a mut Users,
 }
 
 impl Inquiry<'_> {
-    /// Whether the version with this number may have the credential. 0 is no version.
+    /// Whether the carrier's version with this number may have the credential. 0 is no version.
     fn may_have_it(&self, number: u64) -> bool {
-        match self.version {
-            Some(version) => number == version.get(),
-            None => ![0, self.secret.current.get()].contains(&number),
+        match (self.way.ingredient(number), self.version) {
+            (Ingredient::Absent, _) => false,
+            (Ingredient::Unknown, _) => true,
+            (Ingredient::Version(has), Some(version)) => has == version,
+            (Ingredient::Version(has), None) => has != self.way.secret.current,
         }
     }
 
     fn pattern(&self, service: &Service) -> ReadPattern {
-        self.seen.state.read_patterns(service.id).remove(&self.secret.id).unwrap_or_default()
+        self.seen.state.read_patterns(service.id).remove(&self.way.carrier.id).unwrap_or_default()
     }
 
     fn look_at_tasks(&mut self, sessions: &ClusterSessions) {
         let state = self.seen.state;
         let by_task = self.answers.by_task();
-        for service in state.users_of(self.secret.id) {
+        for service in state.users_of(self.way.carrier.id) {
             let pattern = self.pattern(service);
             for task in state.tasks_of_service(service.id).filter(|task| task.end.is_none()) {
-                let shown = delivery::deliveries(sessions, state, self.secret, task);
+                let shown = delivery::deliveries(sessions, state, self.way.carrier, task);
                 let reads =
                     by_task.get(&(task.node, task.id)).map(|it| reads::counted(it, pattern));
                 // A node says nothing about a task whose service has the secret only in its previous spec.
@@ -131,7 +142,7 @@ impl Inquiry<'_> {
         }
         for (service, read) in last.into_values() {
             if self.may_have_it(read.version)
-                && grants(service, self.secret.id)
+                && grants(service, self.way.carrier.id)
                 && self.pattern(service) != ReadPattern::EachUse
             {
                 let name = self.seen.service(service.id).map(|service| service.name.to_string());
@@ -141,18 +152,16 @@ impl Inquiry<'_> {
             }
         }
     }
+}
 
-    fn reasons(self) -> String {
-        let Users { programs, silent, late, copying } = self.users;
+impl Users {
+    fn reasons(self, seen: ScopedState<'_>) -> String {
+        let Self { programs, silent, late, copying } = self;
         let listed =
             |names: BTreeSet<String>| Vec::from_iter(names.into_iter().take(NAMED)).join(", ");
         let hosts = |nodes: &BTreeSet<NodeId>| {
             let name = |id: &NodeId| {
-                self.seen
-                    .state
-                    .nodes()
-                    .get(id)
-                    .map_or_else(|| id.to_string(), |it| it.hostname.clone())
+                seen.state.nodes().get(id).map_or_else(|| id.to_string(), |it| it.hostname.clone())
             };
             listed(nodes.iter().map(name).collect())
         };

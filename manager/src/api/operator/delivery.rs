@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use keyhole_domain::{NodeId, Revision, SecretId, ServiceId, Verdict, Version};
 use keyhole_proto::v1;
-use keyhole_state::{LookupIntent, Node, Secret, Service, State, Task, TaskStanding};
+use keyhole_state::{LookupIntent, Node, ScopedState, Secret, Service, State, Task, TaskStanding};
 use keyhole_wire::records::verdict_out;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
@@ -21,6 +21,8 @@ use crate::authz::{Authorized, act};
 use crate::codec::revision_in;
 use crate::manager::Manager;
 use crate::other_managers::{ClusterSessions, RemoteDelivery};
+use crate::questions::NodeAnswers;
+use crate::reads::SecretCarrier;
 use crate::status::rejected;
 use crate::{clock, reads, sessions};
 
@@ -40,64 +42,121 @@ pub(super) async fn secret_status(
     by: &Authorized<act::SecretStatus>,
     request: v1::ObjectRequest,
 ) -> Reply<v1::SecretDelivery> {
-    let (secret, users) = manager.read_scoped(by, |known| {
+    let questions: Vec<(SecretId, BTreeSet<NodeId>)> = manager.read_scoped(by, |known| {
         let secret = known.find_secret(&request.object, LookupIntent::Show);
         let secret = secret.map_err(|e| rejected(&e))?;
-        let ended = recently_ended(known.state, secret).map(|task| task.node);
-        Ok::<_, Status>((
-            secret.id,
-            nodes_with_tasks(known.state, secret.id).into_iter().chain(ended).collect(),
-        ))
+        let nodes = |carrier: &Secret| {
+            let ended = recently_ended(known.state, carrier).map(|task| task.node);
+            (
+                carrier.id,
+                nodes_with_tasks(known.state, carrier.id).into_iter().chain(ended).collect(),
+            )
+        };
+        Ok::<_, Status>(known.state.carriers_of(secret.id).map(nodes).collect())
     })?;
     // One after the other, so that no node has looked at an older view than the one that it has reported.
-    let seen = ClusterSessions::gather(manager, BTreeSet::clone(&users)).await;
-    let answers = reads::gather(manager, secret.to_string(), &users).await;
+    let users = questions.iter().flat_map(|(_, nodes)| nodes).copied().collect();
+    let sessions = ClusterSessions::gather(manager, users).await;
+    let answers = reads::gather_each(manager, questions).await;
     manager.read_scoped(by, |known| {
-        let state = known.state;
         let secret = known.find_secret(&request.object, LookupIntent::Show);
         let secret = secret.map_err(|e| rejected(&e))?;
-        let by_task = answers.by_task();
-        let mut tasks = Vec::new();
-        let mut hidden = 0;
-        for service in state.users_of(secret.id) {
-            let live = state.tasks_of_service(service.id).filter(|task| task.end.is_none());
-            if known.service(service.id).is_none() {
-                hidden += live.count();
-                continue;
-            }
-            let pattern = state.read_patterns(service.id).remove(&secret.id).unwrap_or_default();
-            for task in live {
-                let reads =
-                    by_task.get(&(task.node, task.id)).map(|it| reads::counted(it, pattern));
-                let is_old = task.claimed_at < secret.current_since();
-                let judge = |delivery| judged(delivery, reads.clone(), secret.current, is_old);
-                tasks.extend(deliveries(&seen, state, secret, task).into_iter().map(judge));
-            }
-        }
-        let is_visible =
-            |end: &v1::ProgramEnd| known.find_service(&end.service, LookupIntent::Grant).is_ok();
-        let ends =
-            answers.all().flat_map(|(node, answer)| reads::current_ends(state, node, answer));
-        let (ends, hidden_ends): (Vec<_>, Vec<_>) = ends.partition(is_visible);
-        let is_silent = |task: &&Task| {
-            task.claimed_at < secret.current_since()
-                && users.contains(&task.node)
-                && answers.of_node(task.node).is_none_or(|answer| !answer.complete)
-        };
-        let silent = recently_ended(state, secret).filter(is_silent);
-        let silent =
-            silent.filter_map(|task| Some(state.nodes().get(&task.node)?.hostname.clone()));
-        Ok(v1::SecretDelivery {
+        let mut status = v1::SecretDelivery {
             id: secret.id.to_string(),
             name: secret.name.to_string(),
             current: secret.current.get(),
-            previous: state.rollback_target(secret.id).map_or(0, Version::get),
-            tasks,
-            hidden: length(hidden + hidden_ends.iter().filter(|end| end.ran_before).count()),
-            ends,
-            silent: silent.collect::<BTreeSet<_>>().into_iter().collect(),
-        })
+            previous: known.state.rollback_target(secret.id).map_or(0, Version::get),
+            ..Default::default()
+        };
+        for (carrier, asked, answers) in &answers {
+            let Some(carrier) = known.state.secrets().get(carrier) else { continue };
+            let way = SecretCarrier { secret, carrier };
+            add_tasks(&mut status, known, way, &sessions, answers);
+            // A later change of another input is not this secret's fault.
+            if known.state.cause_of(carrier.id) == secret.id || carrier.id == secret.id {
+                add_ends(&mut status, known, carrier, asked, answers);
+            }
+        }
+        status.silent.sort();
+        status.silent.dedup();
+        Ok(status)
     })
+}
+
+fn add_tasks(
+    status: &mut v1::SecretDelivery,
+    known: ScopedState<'_>,
+    way: SecretCarrier<'_>,
+    sessions: &ClusterSessions,
+    answers: &NodeAnswers,
+) {
+    let SecretCarrier { secret, carrier } = way;
+    let state = known.state;
+    let template = match known.secret(carrier.id) {
+        _ if carrier.id == secret.id => String::new(),
+        Some(result) => result.name.to_string(),
+        None => "outside your scope".to_owned(),
+    };
+    let has_it_now = way.version(carrier.current.get()) != 0;
+    let by_task = answers.by_task();
+    for service in state.users_of(carrier.id) {
+        let live = state.tasks_of_service(service.id).filter(|task| task.end.is_none());
+        if known.service(service.id).is_none() {
+            status.hidden += length(live.count());
+            continue;
+        }
+        let pattern = state.read_patterns(service.id).remove(&carrier.id).unwrap_or_default();
+        for task in live {
+            let reads =
+                by_task.get(&(task.node, task.id)).map(|it| way.reads(reads::counted(it, pattern)));
+            let is_old = task.claimed_at < secret.current_since();
+            let judge = |shown: v1::TaskDelivery| {
+                let version = way.version(shown.version);
+                let entitled = way.version(shown.entitled);
+                let shown =
+                    v1::TaskDelivery { version, entitled, template: template.clone(), ..shown };
+                judged(shown, reads.clone(), secret.current, is_old)
+            };
+            // The template may no longer have this input.
+            let matters = |it: &v1::TaskDelivery| {
+                has_it_now || it.version != 0 || it.outdated() != v1::Verdict::No
+            };
+            status.tasks.extend(
+                deliveries(sessions, state, carrier, task).into_iter().map(judge).filter(matters),
+            );
+        }
+    }
+}
+
+/// Adds the programs that have ended after the current version of `carrier`.
+fn add_ends(
+    status: &mut v1::SecretDelivery,
+    known: ScopedState<'_>,
+    carrier: &Secret,
+    asked: &BTreeSet<NodeId>,
+    answers: &NodeAnswers,
+) {
+    let state = known.state;
+    for end in answers.all().flat_map(|(node, answer)| reads::current_ends(state, node, answer)) {
+        if known.find_service(&end.service, LookupIntent::Grant).is_ok() {
+            status.ends.push(v1::ProgramEnd {
+                secret: status.id.clone(),
+                version: status.current,
+                ..end
+            });
+        } else {
+            status.hidden += u32::from(end.ran_before);
+        }
+    }
+    let is_silent = |task: &&Task| {
+        task.claimed_at < carrier.current_since()
+            && asked.contains(&task.node)
+            && answers.of_node(task.node).is_none_or(|answer| !answer.complete)
+    };
+    let silent = recently_ended(state, carrier).filter(is_silent);
+    status
+        .silent
+        .extend(silent.filter_map(|task| Some(state.nodes().get(&task.node)?.hostname.clone())));
 }
 
 /// Adds what a task has read, and the verdict whether it uses another version than it shows. `is_old` says
@@ -337,6 +396,8 @@ pub(super) fn concerned(state: &State, secrets: &BTreeSet<SecretId>) -> BTreeSet
         let runs = |node: &&Node| state.tasks_of_node(node.id).any(|task| admitted(&task));
         return state.nodes().values().filter(runs).map(named).collect();
     }
+    let secrets: BTreeSet<SecretId> =
+        secrets.iter().flat_map(|id| state.carriers_of(*id)).map(|it| it.id).collect();
     let grants =
         |service: &&Service| service.live_grants().any(|grant| secrets.contains(&grant.secret));
     // Look at each service only once, because a few services may use thousands of secrets.

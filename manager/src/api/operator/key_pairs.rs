@@ -49,10 +49,19 @@ impl<'a, A: OperatorAction> KeyPairs<'a, A> {
             return Ok(Vec::new());
         }
         let partners: BTreeSet<SecretId> = self.manager.view(self.by, |state| {
-            let users = self.after.keys().flat_map(|id| state.users_of(*id));
+            let carriers: Vec<SecretId> =
+                self.after.keys().flat_map(|id| state.carriers_of(*id)).map(|it| it.id).collect();
+            let users = carriers.iter().flat_map(|id| state.users_of(*id));
             let users: BTreeMap<_, _> = users.map(|user| (user.id, user)).collect();
             let grants = users.into_values().flat_map(|user| user.live_grants());
-            grants.map(|grant| grant.secret).filter(|id| !self.after.contains_key(id)).collect()
+            let all = grants
+                .map(|grant| grant.secret)
+                .chain(carriers)
+                .flat_map(|id| state.ingredients_of(id));
+            // A result follows its inputs, so only they can stay behind.
+            all.map(|it| it.id)
+                .filter(|id| !self.after.contains_key(id) && state.template(*id).is_none())
+                .collect()
         });
         for id in partners {
             self.before.insert(id, self.current(id)?);

@@ -6,7 +6,7 @@ use keyhole_domain::{NodeId, SecretId, Timestamp, ValueKey, Verdict, Version};
 use keyhole_proto::v1;
 use keyhole_state::problems::{
     Absence, ClusterFacts, DoubtfulUse, ManagerFacts, NodeAnswer, OldUse, Problem, ProblemFacts,
-    ProblemKind, ProgramEnd, SOON, TaskWithoutFiles, problems,
+    ProblemKind, ProgramEnd, SOON, StoppedRestart, TaskWithoutFiles, problems,
 };
 use keyhole_state::{LookupIntent, Scope, State};
 use tonic::Status;
@@ -143,7 +143,9 @@ async fn add_secrets<A: Action>(
                 let ending = VersionExpiries::of(secret).all().filter(|(_, at)| at.0 <= soon);
                 let key = |version| ValueKey { secret: secret.id, version };
                 facts.expiries.extend(ending.map(|(version, at)| (key(version), at)));
-                if seen.users_of(secret.id).is_empty() {
+                if seen.users_of(secret.id).is_empty()
+                    && state.templates_of(secret.id).next().is_none()
+                {
                     unused.push((secret.updated_at, secret.name.to_string()));
                 }
             });
@@ -166,6 +168,11 @@ fn add_answers(state: &State, answers: &NodeAnswers, facts: &mut ProblemFacts) {
             service: task.service.clone(),
             refusal: task.refusal.clone(),
         }));
+        facts.restarts.extend(answer.restarts.iter().map(|it| StoppedRestart {
+            node,
+            service: it.service.clone(),
+            why: it.why.clone(),
+        }));
         for reads in &answer.reads {
             let task = reads.task.parse().ok().and_then(|task| state.tasks().get(&task));
             let (Some(task), Ok(secret)) =
@@ -176,20 +183,31 @@ fn add_answers(state: &State, answers: &NodeAnswers, facts: &mut ProblemFacts) {
             let service = task.service;
             let patterns = patterns.entry(service).or_insert_with(|| state.read_patterns(service));
             let counted = reads::counted(reads, patterns.get(&secret).copied().unwrap_or_default());
-            let versions = counted.holders.iter().filter_map(|holder| Version::new(holder.version));
-            let versions: BTreeSet<Version> = versions.collect();
-            // Releases before 0.3 also list the processes with the current version.
-            let current = state.secrets().get(&secret).map(|secret| secret.current);
-            let old = versions.into_iter().filter(|version| Some(*version) != current);
-            facts.old_uses.extend(old.map(|version| OldUse { secret, service, node, version }));
-            if answer.complete && reads::doubt(&counted).is_some() {
-                facts.doubtful_uses.push(DoubtfulUse { secret, service, node });
+            let Some(carrier) = state.secrets().get(&secret) else { continue };
+            for known in state.ingredients_of(secret) {
+                let counted =
+                    reads::SecretCarrier { secret: known, carrier }.reads(counted.clone());
+                let secret = known.id;
+                let versions =
+                    counted.holders.iter().filter_map(|holder| Version::new(holder.version));
+                // Releases before 0.3 also list the processes with the current version.
+                let old: BTreeSet<Version> =
+                    versions.filter(|version| *version != known.current).collect();
+                facts.old_uses.extend(old.into_iter().map(|version| OldUse {
+                    secret,
+                    service,
+                    node,
+                    version,
+                }));
+                if answer.complete && reads::doubt(&counted).is_some() {
+                    facts.doubtful_uses.push(DoubtfulUse { secret, service, node });
+                }
             }
         }
         let end = |end: v1::ProgramEnd| {
             Some(ProgramEnd {
                 service: state.find_service(&end.service, LookupIntent::Grant).ok()?.id,
-                secret: end.secret.parse().ok()?,
+                secret: state.cause_of(end.secret.parse().ok()?),
                 has_failed: match end.status {
                     Some(0) => Verdict::No,
                     Some(_) => Verdict::Yes,

@@ -13,9 +13,9 @@ use keyhole_state::{
 };
 use tonic::Status;
 
-use super::OperatorAction;
 use super::credential_users::needed_by;
 use super::secrets::{self, SealingKey};
+use super::{OperatorAction, results};
 use crate::authz::{Authorized, act};
 use crate::labels::expiry;
 use crate::manager::{ATTEMPTS, CommandRefusal, Manager, entropy};
@@ -199,6 +199,7 @@ async fn deliver(
     let run = manager.view(by, |state| run_in(state, &made.run))?;
     let mut attempt = 1;
     loop {
+        let _turn = results::turn(manager, attempt).await;
         let next = manager.view(by, |state| {
             state.secrets().get(&id).map_or(Version::FIRST, |secret| secret.last.next())
         });
@@ -217,18 +218,21 @@ async fn deliver(
             (key.seal(ValueKey { secret: id, version: next }, value)?, expires)
         };
         let credential = made.credential.clone();
-        let step = SourceStep::Deliver { run, credential, version: next, value };
+        let item = keyhole_state::RotateItem { id, version: next, value };
+        let (results, mut report) = results::of(manager, by, std::slice::from_ref(&item))?;
+        let step =
+            SourceStep::Deliver { run, credential, version: next, value: item.value, results };
         match manager.propose(by, Command::RotateAtSource { id, step }).await {
             Ok(done) => {
                 let expiring = expires.map(|at| secrets::ExpiringVersion { id, version: next, at });
                 // The role `rotator` may not change labels.
                 let own = Authorized::of_member(manager.own.member);
                 secrets::note_expiries(manager, &own, expiring.into_iter().collect()).await;
-                return secrets::changed(manager, by, &done);
+                return secrets::changed(manager, by, &done).map(|changed| report.add_to(changed));
             }
-            Err(CommandRefusal::Rejected(
-                Rejection::VersionRaced { .. } | Rejection::Epoch { .. },
-            )) if attempt < ATTEMPTS => {
+            Err(CommandRefusal::Rejected(why))
+                if results::was_overtaken(&why) && attempt < ATTEMPTS =>
+            {
                 attempt += 1;
             }
             Err(refused) => return Err(refused.into()),

@@ -15,14 +15,13 @@ use keyhole_domain::{
 use keyhole_proto::v1;
 use keyhole_secmem::{Key32, SecretBytes};
 use keyhole_state::{
-    Command, LookupIntent, Outcome, Rejection, RotateItem, ScopedState, SealedValue, Secret,
-    SecretVersion, State,
+    Command, LookupIntent, Outcome, Rejection, RotateItem, ScopedState, SealedValue, Secret, State,
 };
 use keyhole_wire::seal::SealInfo;
 use tonic::Status;
 
 use super::key_pairs::KeyPairs;
-use super::{OperatorAction, services};
+use super::{OperatorAction, results, services};
 use crate::authz::{Action, Authorized, act};
 use crate::certificates::hides_certificate;
 use crate::codec::revision_out;
@@ -167,20 +166,22 @@ pub(super) async fn rotate(
     }
     let mut attempt = 1;
     loop {
+        let _turn = results::turn(manager, attempt).await;
         let (items, expiring, mut warnings) = rotation(manager, by, &request)?;
-        match manager.propose(by, Command::RotateSecrets { items }).await {
+        let (results, mut report) = results::of(manager, by, &items)?;
+        match manager.propose(by, Command::RotateSecrets { items, results }).await {
             Ok(done) => {
                 note_expiries(manager, by, expiring).await;
                 let secrets = all_changed(manager, by, &done)?.into_iter();
                 return Ok(v1::SecretsChanged {
-                    secrets: secrets.map(|it| warnings.add_to(it)).collect(),
+                    secrets: secrets.map(|it| warnings.add_to(report.add_to(it))).collect(),
                 });
             }
             // Another rotation was faster, or the value key was replaced. Each value is sealed for
             // one version and under one key. So seal all values again.
-            Err(CommandRefusal::Rejected(
-                Rejection::VersionRaced { .. } | Rejection::Epoch { .. },
-            )) if attempt < ATTEMPTS => {
+            Err(CommandRefusal::Rejected(why))
+                if results::was_overtaken(&why) && attempt < ATTEMPTS =>
+            {
                 attempt += 1;
             }
             Err(refused) => return Err(refused.into()),
@@ -236,18 +237,24 @@ pub(super) fn stored_value<A: OperatorAction>(
     secret: SecretId,
     version: Version,
 ) -> Reply<Option<SecretBytes>> {
+    let sealed = manager
+        .view(by, |state| Some(state.secrets().get(&secret)?.versions.get(version)?.value.clone()));
+    sealed.map(|sealed| open_stored(manager, by, ValueKey { secret, version }, &sealed)).transpose()
+}
+
+/// Opens a value that is sealed for the Raft log.
+pub(super) fn open_stored<A: OperatorAction>(
+    manager: &Manager,
+    by: &Authorized<A>,
+    place: ValueKey,
+    sealed: &SealedValue,
+) -> Reply<SecretBytes> {
     let failed = |error: &dyn Display| internal("cannot open a stored value", error);
-    let found = manager.view_cluster(by, |state, cluster| {
-        let kept = state.secrets().get(&secret).and_then(|secret| secret.versions.get(version));
-        let with_key = |kept: &SecretVersion| {
-            (cluster.id, kept.value.clone(), manager.keyring.key(cluster, kept.value.epoch))
-        };
-        Ok(kept.map(with_key))
+    let (cluster, key) = manager.view_cluster(by, |_, cluster| {
+        Ok((cluster.id, manager.keyring.key(cluster, sealed.epoch)))
     })?;
-    let Some((cluster, sealed, key)) = found else { return Ok(None) };
     let key = key.map_err(|error| failed(&error))?;
-    let opened = open_value(&key, &cluster, ValueKey { secret, version }, &sealed);
-    opened.map(Some).map_err(|error| failed(&error))
+    open_value(&key, &cluster, place, sealed).map_err(|error| failed(&error))
 }
 
 /// The labels of a new secret whose value expires at this time.
@@ -331,17 +338,36 @@ pub(super) async fn rollback(
     request: v1::RollbackSecretRequest,
 ) -> Reply<v1::SecretChanged> {
     let (id, _) = find(manager, by, &request.secret)?;
-    let to = Version::new(request.to);
-    let mut pairs = KeyPairs::new(manager, by);
-    if let Some(version) = to.or_else(|| manager.view(by, |state| state.rollback_target(id)))
-        && let Some(value) = stored_value(manager, by, id, version)?
-    {
-        pairs.bring(id, &value)?;
+    let asked = Version::new(request.to);
+    let mut attempt = 1;
+    loop {
+        let _turn = results::turn(manager, attempt).await;
+        let target = manager.view(by, |state| {
+            let version = asked.or_else(|| state.rollback_target(id))?;
+            let value = SealedValue::clone(&state.secrets().get(&id)?.versions.get(version)?.value);
+            Some(RotateItem { id, version, value })
+        });
+        let mut pairs = KeyPairs::new(manager, by);
+        if let Some(RotateItem { version, value, .. }) = &target {
+            pairs.bring(
+                id,
+                &open_stored(manager, by, ValueKey { secret: id, version: *version }, value)?,
+            )?;
+        }
+        let mut warnings = ValueWarnings::default();
+        warnings.extend(pairs.check(true)?);
+        let (results, mut report) = results::of(manager, by, target.as_slice())?;
+        let to = target.filter(|_| !results.is_empty()).map(|it| it.version).or(asked);
+        match manager.propose(by, Command::RollbackSecret { id, to, results }).await {
+            Ok(done) => return Ok(warnings.add_to(report.add_to(changed(manager, by, &done)?))),
+            Err(CommandRefusal::Rejected(why))
+                if results::was_overtaken(&why) && attempt < ATTEMPTS =>
+            {
+                attempt += 1
+            }
+            Err(refused) => return Err(refused.into()),
+        }
     }
-    let mut warnings = ValueWarnings::default();
-    warnings.extend(pairs.check(true)?);
-    let done = manager.propose(by, Command::RollbackSecret { id, to }).await?;
-    Ok(warnings.add_to(changed(manager, by, &done)?))
 }
 
 pub(super) async fn update(
@@ -443,7 +469,7 @@ pub(super) fn all_changed<A: Action>(
             version: version.get(),
             revision: Some(revision_out(done.revision)),
             expires_at: secret.map_or(0, |secret| VersionExpiries::of(secret).at(*version)),
-            warnings: Vec::new(),
+            ..Default::default()
         }
     };
     let all =
@@ -454,7 +480,17 @@ pub(super) fn all_changed<A: Action>(
 fn info(seen: ScopedState<'_>, secret: &Secret) -> v1::SecretInfo {
     let pinned = seen.state.pinned_versions(secret.id);
     let expiries = VersionExpiries::of(secret);
+    let input = |input: &ValueKey| {
+        Some(v1::ResultVersion {
+            name: seen.secret(input.secret)?.name.to_string(),
+            version: input.version.get(),
+        })
+    };
+    let templates = seen.state.templates_of(secret.id).filter_map(|it| seen.secret(it.secret));
+    let templates: std::collections::BTreeSet<String> =
+        templates.map(|it| it.name.to_string()).collect();
     let versions = secret.versions.iter().map(|(version, kept)| v1::VersionInfo {
+        inputs: kept.inputs.iter().filter_map(input).collect(),
         version: version.get(),
         created_at: kept.created_at.0,
         size: kept.value.size(),
@@ -472,5 +508,7 @@ fn info(seen: ScopedState<'_>, secret: &Secret) -> v1::SecretInfo {
         current: secret.current.get(),
         versions: versions.collect(),
         services: seen.users_of(secret.id),
+        is_result: seen.state.template(secret.id).is_some(),
+        templates: templates.into_iter().collect(),
     }
 }

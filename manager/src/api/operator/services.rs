@@ -20,6 +20,7 @@ use keyhole_state::{
 use tonic::Status;
 
 use super::OperatorAction;
+use super::templates::with_fields;
 use crate::authz::{Action, Authorized, act};
 use crate::codec::revision_out;
 use crate::labels;
@@ -34,18 +35,24 @@ pub(super) async fn create(
     request: v1::CreateServiceRequest,
 ) -> Reply<v1::ServiceChanged> {
     let name: ServiceName = request.name.parse().map_err(invalid)?;
-    check_on_rotate(&request.labels)?;
+    check_on_rotate(&request.labels, manager.view(by, State::level))?;
     let constraints = request.constraints.iter().map(|text| constraint(text));
     let spec = ServiceRequest {
         labels: labels::parse(request.labels)?,
-        grants: manager.read_scoped(by, |seen| grants(seen, &request.grants))?,
+        grants: Vec::new(),
         constraints: constraints.collect::<Reply<_>>()?,
         pods: changed_list(&[], &[], &request.pods, |_| String::new())?,
     };
     let id = ServiceId::from_entropy(entropy()?);
-    let command = Command::CreateService { id, name, spec };
-    let done = manager.propose(by, command).await?;
-    changed(manager, by, &done, id)
+    let create = async |inputs: Vec<v1::GrantInput>| {
+        let spec = ServiceRequest {
+            grants: manager.read_scoped(by, |seen| grants(seen, &inputs))?,
+            ..spec
+        };
+        let done = manager.propose(by, Command::CreateService { id, name, spec }).await?;
+        changed(manager, by, &done, id)
+    };
+    with_fields(manager, by, &request.grants, create).await
 }
 
 pub(super) async fn update(
@@ -53,7 +60,18 @@ pub(super) async fn update(
     by: &Authorized<act::UpdateService>,
     request: v1::UpdateServiceRequest,
 ) -> Reply<v1::ServiceChanged> {
-    check_on_rotate(&request.label_add)?;
+    check_on_rotate(&request.label_add, manager.view(by, State::level))?;
+    let change = async |secret_add| {
+        update_with(manager, by, v1::UpdateServiceRequest { secret_add, ..request.clone() }).await
+    };
+    with_fields(manager, by, &request.secret_add, change).await
+}
+
+async fn update_with(
+    manager: &Manager,
+    by: &Authorized<act::UpdateService>,
+    request: v1::UpdateServiceRequest,
+) -> Reply<v1::ServiceChanged> {
     let update = || {
         manager.read_scoped(by, |seen| {
             let service = seen
@@ -132,6 +150,15 @@ pub(super) fn in_use(
     refused: CommandRefusal,
 ) -> Status {
     let without_previous = match &refused {
+        CommandRefusal::Rejected(Rejection::InUse { name, services })
+            if manager.view(by, |state| state.users_of(secret).next().is_none()) =>
+        {
+            return Status::failed_precondition(format!(
+                "secret '{name}' is in use by {}, through a grant with field= or a pinned result: remove that grant; a \
+                 previous spec counts until the service is updated again",
+                services.join(", ")
+            ));
+        }
         CommandRefusal::Rejected(Rejection::InUse { name, services }) => {
             Rejection::in_use(name, services)
         }
@@ -273,7 +300,7 @@ fn updated(
     Ok((spec, running))
 }
 
-/// The grants of the secret that `text` names. If there are none, the grants with the target `text`.
+/// The grants of the secret that `text` names, and of its fields. If there are none, the grants with the target `text`.
 fn named_grants<'a>(
     seen: ScopedState<'_>,
     grants: impl Iterator<Item = &'a Grant>,
@@ -282,8 +309,10 @@ fn named_grants<'a>(
     let secret: Option<SecretId> =
         seen.find_secret(text, LookupIntent::Change).ok().map(|secret| secret.id);
     let target: Option<Target> = text.parse().ok();
-    let (mut named, others): (Vec<&Grant>, Vec<&Grant>) =
-        grants.partition(|grant| Some(grant.secret) == secret);
+    let source = |grant: &Grant| seen.state.template(grant.secret)?.source_of_field();
+    let is_named =
+        |grant: &&Grant| secret.is_some() && [Some(grant.secret), source(grant)].contains(&secret);
+    let (mut named, others): (Vec<&Grant>, Vec<&Grant>) = grants.partition(is_named);
     if named.is_empty() {
         named.extend(others.into_iter().filter(|grant| Some(&grant.target) == target.as_ref()));
     }
@@ -316,9 +345,13 @@ fn changed_list<T: FromStr<Err: Display> + Clone + PartialEq>(
 }
 
 /// Nodes would ignore a wrong value, and no program would be told.
-fn check_on_rotate(labels: &BTreeMap<String, String>) -> Reply<()> {
+fn check_on_rotate(labels: &BTreeMap<String, String>, level: u32) -> Reply<()> {
     match labels.get(OnRotate::LABEL).map(|text| text.parse::<OnRotate>()) {
         Some(Err(error)) => Err(invalid(format!("label {}: {error}", OnRotate::LABEL))),
+        Some(Ok(OnRotate::Restart)) if level < 2 => Err(rejected(&Rejection::NeedsLevel {
+            what: "--on-rotate restart".to_owned(),
+            level: 2,
+        })),
         _ => Ok(()),
     }
 }

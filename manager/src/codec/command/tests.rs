@@ -104,8 +104,9 @@ fn history() -> Vec<Command> {
         Command::SetSecretLabels { id: secret, expected: 2, labels: Labels::default() },
         Command::RotateSecrets {
             items: vec![RotateItem { id: secret, version: Version::FIRST.next(), value: value(3) }],
+            results: Vec::new(),
         },
-        Command::RollbackSecret { id: secret, to: Some(Version::FIRST) },
+        Command::RollbackSecret { id: secret, to: Some(Version::FIRST), results: Vec::new() },
         Command::RemoveSecret { id: spare },
         Command::JoinNode { id: node, hostname: "alpha".into(), machine: String::new() },
         Command::ChangeNode {
@@ -254,6 +255,7 @@ fn history() -> Vec<Command> {
                 version: Version::new(3).unwrap(),
                 value: SealedValue { epoch: 2, ..value(4) },
             }],
+            results: Vec::new(),
         },
     ];
     let run = Revision { incarnation: 3, index: all.len() as u64 + 1 };
@@ -299,7 +301,58 @@ fn history() -> Vec<Command> {
     let run = Revision { incarnation: 3, index: all.len() as u64 + 1 };
     all.extend(rotation_with_warning(secret, run));
     all.extend(pod_on_its_machine());
+    let index = all.len() as u64;
+    all.extend(templates(index));
     all
+}
+
+/// `index` is that of the command before these.
+fn templates(index: u64) -> Vec<Command> {
+    let [first, second, result, field] = [18, 19, 20, 21].map(|n| SecretId::from_entropy([n; 16]));
+    let value = || SealedValue { epoch: 2, ..value(9) };
+    let item =
+        |id, number| RotateItem { id, version: Version::new(number).unwrap(), value: value() };
+    let create = |id, name: &str| Command::CreateSecret {
+        id,
+        name: name.parse().unwrap(),
+        labels: Labels::default(),
+        value: value(),
+    };
+    let write = |name: &str, expected, secret, field: Option<&str>, result| {
+        Command::WriteTemplate(Box::new(keyhole_state::NewTemplate {
+            name: name.parse().unwrap(),
+            labels: Labels::new([("a".into(), "b".into())].into()).unwrap(),
+            expected,
+            text: value(),
+            inputs: vec![keyhole_domain::ValueKey { secret, version: Version::FIRST }],
+            field: field.map(str::to_owned),
+            result,
+        }))
+    };
+    let source = |step| Command::RotateAtSource { id: second, step };
+    let run = Revision { incarnation: 3, index: index + 8 };
+    let version = Version::new(3).unwrap();
+    vec![
+        create(first, "first"),
+        create(second, "second"),
+        write("result", 0, first, None, item(result, 1)),
+        write("result", index + 3, second, None, item(result, 2)),
+        write("first.field.a", 0, first, Some("a"), item(field, 1)),
+        Command::RotateSecrets { items: vec![item(second, 2)], results: vec![item(result, 3)] },
+        Command::RollbackSecret {
+            id: second,
+            to: Some(Version::FIRST),
+            results: vec![item(result, 4)],
+        },
+        source(SourceStep::Begin { name: "second".parse().unwrap() }),
+        source(SourceStep::Deliver {
+            run,
+            credential: "a".into(),
+            version,
+            value: value(),
+            results: vec![item(result, 5)],
+        }),
+    ]
 }
 
 fn pod_on_its_machine() -> [Command; 4] {
@@ -335,8 +388,14 @@ fn rotation_with_warning(id: SecretId, run: Revision) -> Vec<Command> {
     let warnings = vec!["a replica did not answer".into()];
     vec![
         source(SourceStep::Begin { name: "a".parse().unwrap() }),
-        source(SourceStep::Deliver { run, credential: "shop_b".into(), version, value: value(7) }),
-        Command::RotateSecrets { items: vec![item] },
+        source(SourceStep::Deliver {
+            run,
+            credential: "shop_b".into(),
+            version,
+            value: value(7),
+            results: Vec::new(),
+        }),
+        Command::RotateSecrets { items: vec![item], results: Vec::new() },
         source(SourceStep::Ending { version, now: true }),
         source(SourceStep::Ended { version, evidence: "none".into(), warnings }),
     ]
@@ -357,8 +416,9 @@ fn rotation(id: SecretId, run: Revision) -> Vec<Command> {
             credential: "shop_a".into(),
             version: version(4),
             value: value(5),
+            results: Vec::new(),
         }),
-        Command::RotateSecrets { items: vec![item] },
+        Command::RotateSecrets { items: vec![item], results: Vec::new() },
         source(SourceStep::Ending { version: version(4), now: true }),
         source(SourceStep::Ended {
             version: version(4),

@@ -18,6 +18,8 @@ pub struct ProblemFacts {
     pub nodes: BTreeMap<NodeId, NodeAnswer>,
     /// The running tasks that see no files.
     pub without_files: Vec<TaskWithoutFiles>,
+    /// The services that nodes have not restarted.
+    pub restarts: Vec<StoppedRestart>,
     /// The recent ends after current versions.
     pub ends: Vec<ProgramEnd>,
     /// The old versions that programs have.
@@ -91,6 +93,17 @@ pub struct TaskWithoutFiles {
     pub service: String,
     /// Why it has none. `None` if it waits for them.
     pub refusal: Option<String>,
+}
+
+/// A node has not restarted tasks as their service asks.
+#[derive(Debug, Clone)]
+pub struct StoppedRestart {
+    /// The node.
+    pub node: NodeId,
+    /// The name or id of the service.
+    pub service: String,
+    /// What has happened.
+    pub why: String,
 }
 
 /// A task's main process has ended just after it got the current version of a secret.

@@ -42,6 +42,8 @@ kinds! {
     NoFiles "no_files" "NO FILES";
     /// Tasks end just after they have got a new version.
     TasksEnd "tasks_end" "TASKS END";
+    /// `--on-rotate restart` has stopped, or cannot restart a task.
+    Restart "restart" "RESTART";
     /// A value in use or a certificate has expired.
     Ended "ended" "ENDED";
     /// A manager does not answer.

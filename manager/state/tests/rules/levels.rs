@@ -83,9 +83,11 @@ fn a_node_gets_a_hidden_target_only_while_it_knows_level_1() {
 fn a_rollback_goes_back_to_the_version_that_was_current_before() {
     let to = |cluster: &mut Cluster| {
         let id = SecretId::from_entropy(id(1));
-        cluster.run(Command::RollbackSecret { id, to: None }).map(|done| match done.outcome {
-            Outcome::Secrets(secrets) => secrets[0].1.get(),
-            other => panic!("{other:?}"),
+        cluster.run(Command::RollbackSecret { id, to: None, results: Vec::new() }).map(|done| {
+            match done.outcome {
+                Outcome::Secrets(secrets) => secrets[0].1.get(),
+                other => panic!("{other:?}"),
+            }
         })
     };
     for level in 0..=NEWEST_LEVEL {
@@ -172,6 +174,7 @@ fn at_the_quota_a_value_can_be_rotated_to_one_that_is_not_larger() {
             version: Version::new(version).unwrap(),
             value: value(size),
         }],
+        results: Vec::new(),
     };
     assert!(matches!(cluster.run(rotate(2, 1)), Err(Rejection::Quota { .. })));
     raise(&mut cluster, 1, &[1]).unwrap();

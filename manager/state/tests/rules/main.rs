@@ -93,7 +93,7 @@ impl Cluster {
             version: Version::new(to).unwrap(),
             value: value(1),
         };
-        self.run(Command::RotateSecrets { items: vec![item] })
+        self.run(Command::RotateSecrets { items: vec![item], results: Vec::new() })
     }
 
     fn serve(
@@ -204,7 +204,10 @@ fn several_rotations_in_one_command_are_all_or_none() {
         version: Version::new(to).unwrap(),
         value: value(1),
     };
-    let both = |b: u64| Command::RotateSecrets { items: vec![item(1, 2), item(2, b)] };
+    let both = |b: u64| Command::RotateSecrets {
+        items: vec![item(1, 2), item(2, b)],
+        results: Vec::new(),
+    };
     assert!(cluster.run(both(9)).is_err());
     assert_eq!(cluster.secret(1).current, Version::FIRST);
     cluster.run(both(2)).unwrap();
@@ -216,7 +219,8 @@ fn rollback_moves_current_and_numbers_are_never_reused() {
     let mut cluster = Cluster::new();
     cluster.create(1, "db").unwrap();
     cluster.rotate(1, 2).unwrap();
-    let back = |to| Command::RollbackSecret { id: SecretId::from_entropy(id(1)), to };
+    let back =
+        |to| Command::RollbackSecret { id: SecretId::from_entropy(id(1)), to, results: Vec::new() };
     cluster.run(back(None)).unwrap();
     assert_eq!(cluster.secret(1).current, Version::FIRST);
     assert!(matches!(cluster.run(back(None)), Err(Rejection::NothingBefore { .. })));

@@ -98,7 +98,10 @@ fn all_of_this_needs_level_2() {
         assert_eq!(cluster.serve(2, vec![], &["node.hostname in host1,host2"]).is_ok(), is_known);
         let secret = SecretId::from_entropy(id(1));
         let item = RotateItem { id: secret, version: Version::FIRST.next(), value: value(0) };
-        assert_eq!(cluster.run(Command::RotateSecrets { items: vec![item] }).is_ok(), is_known);
+        assert_eq!(
+            cluster.run(Command::RotateSecrets { items: vec![item], results: Vec::new() }).is_ok(),
+            is_known
+        );
 
         let secret = SecretId::from_entropy(id(2));
         let labels =

@@ -34,7 +34,13 @@ impl Cluster {
         to: u64,
     ) -> Result<CommandEffects, Rejection> {
         let credential = credential.to_owned();
-        self.source(SourceStep::Deliver { run, credential, version: version(to), value: value(1) })
+        self.source(SourceStep::Deliver {
+            run,
+            credential,
+            version: version(to),
+            value: value(1),
+            results: Vec::new(),
+        })
     }
 
     /// Makes a credential and delivers it.
@@ -53,7 +59,7 @@ impl Cluster {
     }
 
     fn back(&mut self, to: Option<u64>) -> Result<CommandEffects, Rejection> {
-        self.run(Command::RollbackSecret { id: db(), to: to.map(version) })
+        self.run(Command::RollbackSecret { id: db(), to: to.map(version), results: Vec::new() })
     }
 
     fn living(&self) -> Vec<(u64, &str)> {

@@ -88,12 +88,41 @@ impl ReaderBook {
             }
         }
         match secret {
-            None => answer.without_files = without_files(&view, &tasks),
+            None => {
+                answer.without_files = without_files(&view, &tasks);
+                answer.restarts = self.restart_troubles(&answer.reads, &tasks);
+            }
             Some(secret) => answer.service_reads = self.service_reads(secret, &view),
         }
         // Last, because a trial that has ended meanwhile has its result by now.
         answer.ends = self.trials.ends(secret);
         answer
+    }
+
+    /// One reason for each service. A task that was left alone counts as long as it is among the `outdated`.
+    fn restart_troubles(
+        &self,
+        outdated: &[v1::SecretReads],
+        tasks: &LiveTasks,
+    ) -> Vec<v1::RestartTrouble> {
+        let left = |reads: &v1::SecretReads| {
+            let task = tasks.get(&reads.task.parse().ok()?)?;
+            Some((
+                task.service.clone(),
+                format!("a task was not restarted: {}", self.programs.why_left(task.id)?),
+            ))
+        };
+        let stopped = self.programs.stopped().into_iter();
+        let stopped = stopped.map(|(service, why)| {
+            (service.to_string(), format!("the restarts have stopped: {why}"))
+        });
+        let all: BTreeMap<String, String> =
+            outdated.iter().filter_map(left).chain(stopped).collect();
+        let trouble = |(service, why): (String, String)| v1::RestartTrouble {
+            service,
+            why: why.chars().take(MAX_REFUSAL_CHARS).collect(),
+        };
+        all.into_iter().take(MAX_WITHOUT_FILES).map(trouble).collect()
     }
 
     fn service_reads(&self, secret: SecretId, view: &View) -> Vec<v1::ServiceRead> {

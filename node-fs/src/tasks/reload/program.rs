@@ -33,8 +33,8 @@ pub(super) enum ReloadError {
         "the task is not in a unit of systemd, so there is nothing to reload: use --on-rotate signal:NAME"
     )]
     NoUnit,
-    #[error("systemctl reload {unit}: {why}")]
-    Systemctl { unit: String, why: String },
+    #[error("systemctl {verb} {unit}: {why}")]
+    Systemctl { verb: &'static str, unit: String, why: String },
 }
 
 /// The main processes of a task. Usually, it is one. A volume may be in several containers.
@@ -81,15 +81,41 @@ pub(super) fn signal(programs: &[HeldProcess], signal: SignalName) -> Result<Str
 /// Asks systemd to reload the unit of a task. Returns the unit's name. Does not wait for the unit, which
 /// may read its secrets while it reloads.
 pub(super) fn reload_unit(root: &CgroupRoot, task: &Task) -> Result<String, ReloadError> {
-    let unit = unit_of(root, task).ok_or(ReloadError::NoUnit)?;
+    ask_systemd("reload", unit_of(root, task).ok_or(ReloadError::NoUnit)?)
+}
+
+/// Who starts a program again.
+#[derive(Debug)]
+pub(super) enum RestartWay {
+    Unit(String),
+    Container,
+}
+
+/// `None` if nobody would. A unit counts only if the task has its main process: somebody may have typed
+/// `keyhole run` in a shell that belongs to `ssh.service`.
+pub(super) fn restart_way(root: &CgroupRoot, task: &Task) -> Option<RestartWay> {
+    let Some(cgroup) = task.cgroup() else { return Some(RestartWay::Container) };
+    match identify(&root.cgroup_of(&cgroup.path).ok()?).ok()?? {
+        Runtime::Unit { name } => {
+            main_in(&name, &MemberSearch::default().of(task)).map(|_| RestartWay::Unit(name))
+        }
+        Runtime::Docker { .. } | Runtime::Podman { .. } | Runtime::Pod { .. } if !cgroup.own => {
+            Some(RestartWay::Container)
+        }
+        _ => None,
+    }
+}
+
+/// Asks systemd to do something with a unit, and returns the unit's name without waiting for it.
+pub(super) fn ask_systemd(verb: &'static str, unit: String) -> Result<String, ReloadError> {
     let mut systemctl = Command::new("systemctl");
-    systemctl.args(["reload", "--no-block", "--", &unit]).stdin(Stdio::null());
+    systemctl.args([verb, "--no-block", "--", &unit]).stdin(Stdio::null());
     let why = match systemctl.output() {
         Ok(done) if done.status.success() => return Ok(unit),
         Ok(done) => String::from_utf8_lossy(&done.stderr).trim().replace('\n', " "),
         Err(error) => error.to_string(),
     };
-    Err(ReloadError::Systemctl { unit, why })
+    Err(ReloadError::Systemctl { verb, unit, why })
 }
 
 fn to_kernel(signal: SignalName) -> Option<Signal> {
@@ -107,9 +133,12 @@ fn unit_of(root: &CgroupRoot, task: &Task) -> Option<String> {
 /// The process that systemd takes for the unit's main one, if it is in the task. A helper that
 /// `ExecStartPre=` or a start script has left may be older.
 fn main_of_unit(root: &CgroupRoot, task: &Task, members: &TaskMembers) -> Option<u32> {
-    let unit = unit_of(root, task).filter(|_| members.processes.len() > 1)?;
+    main_in(&unit_of(root, task).filter(|_| members.processes.len() > 1)?, members)
+}
+
+fn main_in(unit: &str, members: &TaskMembers) -> Option<u32> {
     let mut systemctl = Command::new("systemctl");
-    systemctl.args(["show", "--property=MainPID", "--value", "--", &unit]).stdin(Stdio::null());
+    systemctl.args(["show", "--property=MainPID", "--value", "--", unit]).stdin(Stdio::null());
     let pid = String::from_utf8(systemctl.output().ok()?.stdout).ok()?.trim().parse().ok()?;
     members.processes.contains_key(&pid).then_some(pid)
 }
@@ -141,7 +170,7 @@ fn is_number_one(pid: u32) -> bool {
     numbers(pid).is_ok_and(|numbers| matches!(numbers[..], [_, .., 1]))
 }
 
-fn is_runtime(process: &HeldProcess) -> bool {
+pub(super) fn is_runtime(process: &HeldProcess) -> bool {
     process.program.starts_with(RUNTIME)
 }
 

@@ -1,12 +1,13 @@
 //! Notices when a task reads a new version.
 //!
-//! Invariant: while nobody waits for a read, an open of a file costs one look at a number.
+//! Invariant: while nobody waits for a read, an open of a file costs a look at two numbers.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use keyhole_domain::{TaskId, ValueKey};
+use keyhole_domain::{SecretId, TaskId, ValueKey};
 use parking_lot::Mutex;
+use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::oneshot;
 
 /// The reads that somebody waits for.
@@ -14,6 +15,9 @@ use tokio::sync::oneshot;
 pub struct AwaitedReads {
     count: AtomicUsize,
     awaited: Mutex<HashMap<TaskId, AwaitedRead>>,
+    /// Those who want to know each task that opens one of their secrets, and how many they are.
+    watchers: Mutex<Vec<(BTreeSet<SecretId>, UnboundedSender<TaskId>)>>,
+    watcher_count: AtomicUsize,
 }
 
 #[derive(Debug)]
@@ -25,6 +29,17 @@ struct AwaitedRead {
 impl AwaitedReads {
     /// Call this when a process of the task has opened a file with this value.
     pub fn opened(&self, task: TaskId, value: ValueKey) {
+        if self.watcher_count.load(Ordering::Relaxed) != 0 {
+            let mut watchers = self.watchers.lock();
+            watchers.retain(|(secrets, to)| {
+                if secrets.contains(&value.secret) {
+                    to.send(task).is_ok()
+                } else {
+                    !to.is_closed()
+                }
+            });
+            self.watcher_count.store(watchers.len(), Ordering::Relaxed);
+        }
         if self.count.load(Ordering::Relaxed) == 0 {
             return;
         }
@@ -36,6 +51,15 @@ impl AwaitedReads {
             let _late = reader.send(());
         }
         self.count.store(awaited.len(), Ordering::Relaxed);
+    }
+
+    /// The tasks that open one of these secrets from now on, once for each open.
+    pub(super) fn readers_of(&self, secrets: BTreeSet<SecretId>) -> UnboundedReceiver<TaskId> {
+        let (sender, receiver) = unbounded_channel();
+        let mut watchers = self.watchers.lock();
+        watchers.push((secrets, sender));
+        self.watcher_count.store(watchers.len(), Ordering::Relaxed);
+        receiver
     }
 
     /// Waits until the task opens a file with one of these values, from now on.

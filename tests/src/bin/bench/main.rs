@@ -2,7 +2,7 @@
 //! three managers, 10,000 nodes, 4,000 tasks, and 10,000 new values at once. As in the tests, the
 //! daemons, mounts and disks are real.
 //!
-//! Usage: `bench [a|b|c|d|e|f|g|h]… [--json FILE] [--gate]`. The script `scripts/bench` builds this
+//! Usage: `bench [a|b|c|d|e|f|g|h|i]… [--json FILE] [--gate]`. The script `scripts/bench` builds this
 //! program and the `keyhole` that it measures.
 //!
 //! Invariants: every aim is written in this program and nowhere else. If the benchmark compares two
@@ -20,6 +20,7 @@ mod rotate;
 mod scale;
 mod swarm;
 mod tasks;
+mod templates;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -35,6 +36,7 @@ const USAGE: &str = "usage: bench [a|b|c|d|e|f|g|h]… [--json FILE] [--gate]
   f  10,000 nodes on one manager (KEYHOLE_BENCH_NODES: another number)
   g  4,000 tasks on one node (KEYHOLE_BENCH_TASKS: another number)
   h  10,000 secrets rotated with one command
+  i  rotations with one template and with 1,000
   --json FILE  also writes the figures there
   --gate       exit 1 when a gated aim is missed";
 
@@ -69,12 +71,14 @@ fn wanted(words: &[&str]) -> Option<Wanted> {
         match *word {
             "--gate" => wanted.gate = true,
             "--json" => wanted.json = Some(words.next()?.into()),
-            "a" | "b" | "c" | "d" | "e" | "f" | "g" | "h" => wanted.parts.extend(word.chars()),
+            "a" | "b" | "c" | "d" | "e" | "f" | "g" | "h" | "i" => {
+                wanted.parts.extend(word.chars())
+            }
             _ => return None,
         }
     }
     if wanted.parts.is_empty() {
-        wanted.parts = ('a'..='h').collect();
+        wanted.parts = ('a'..='i').collect();
     }
     Some(wanted)
 }
@@ -91,7 +95,8 @@ fn measure(wanted: &Wanted) -> ExitCode {
             'e' => cluster::measure(),
             'f' => load::measure(),
             'g' => tasks::measure(),
-            _ => breach::measure(),
+            'h' => breach::measure(),
+            _ => templates::measure(),
         });
     }
     print!("{}", report.table());

@@ -178,10 +178,13 @@ fn source(secret: &Value, defined: &Value) -> Result<Option<ValueSource>, String
     if secret["external"] == true {
         return Ok(None);
     }
-    if let Some(key) = ["template_driver", "driver"].iter().find(|key| !secret[key].is_null()) {
-        return Err(format!(
-            "Keyhole has no {key} for secrets: leave it out, and give the finished value"
-        ));
+    if !secret["driver"].is_null() {
+        return Err("Keyhole has no driver for secrets: leave it out, and give the finished value"
+            .to_owned());
+    }
+    if !secret["template_driver"].is_null() {
+        return Err("only a stack can have template_driver, as under Docker: write 'external: true', and type 'keyhole secret \
+             apply --template NAME FILE'".to_owned());
     }
     let differs = |other: &Value| {
         ["file", "environment", "external"].iter().any(|key| other[key] != secret[key])
@@ -313,7 +316,7 @@ mod tests {
             json!({"name": "t", "file": "/t", "template_driver": "golang"});
         assert!(
             refusal(&config)
-                .starts_with("service web.1: secret token: Keyhole has no template_driver")
+                .starts_with("service web.1: secret token: only a stack can have template_driver")
         );
         assert!(ProjectModel::of(&config).services["tools"].is_ok());
     }

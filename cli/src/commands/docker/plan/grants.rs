@@ -102,6 +102,7 @@ pub(super) fn input_of(grant: &v1::GrantInfo) -> v1::GrantInput {
         mode: grant.mode,
         pinned: grant.pinned,
         reads: grant.reads.clone(),
+        field: None,
     }
 }
 

@@ -127,7 +127,7 @@ fn of(project: &str) -> [(String, String); 1] {
 }
 
 fn grant(input: v1::GrantInput) -> v1::GrantInfo {
-    let v1::GrantInput { source, target, uid, gid, mode, pinned, reads } = input;
+    let v1::GrantInput { source, target, uid, gid, mode, pinned, reads, field: _ } = input;
     v1::GrantInfo {
         id: 0,
         secret_id: source.clone(),

@@ -80,7 +80,12 @@ fn each_new_field_belongs_to_a_level() {
         let before = released.get_message_by_name(field.parent_message().full_name());
         before.is_none_or(|before| before.get_field(field.number()).is_none())
     };
-    let all = now.all_messages().flat_map(|message| fields(&message)).filter(is_new);
+    // The fields of a map's entry are no fields of their own.
+    let all = now
+        .all_messages()
+        .filter(|message| !message.is_map_entry())
+        .flat_map(|message| fields(&message))
+        .filter(is_new);
     let mut new: BTreeSet<String> = all.map(|field| field.full_name().to_owned()).collect();
     for record in formats() {
         walk(&message(&now, &record), &mut |message| {

@@ -1,0 +1,121 @@
+//! Reads the file of `keyhole run --env-file`: lines of `NAME=VALUE`, quoted as for a shell.
+//!
+//! Invariants: a value is what `set -a; . FILE` would make of it, or the file is refused. No error has a part of
+//! the file.
+
+use std::ffi::OsString;
+use std::fmt;
+use std::os::unix::ffi::OsStringExt;
+
+/// The kernel refuses to start a program with a longer variable.
+const MAX_VARIABLE_BYTES: usize = 128 << 10;
+
+/// Why a file is refused.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct EnvFileError {
+    line: usize,
+    why: &'static str,
+}
+
+impl fmt::Display for EnvFileError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "line {}: {}", self.line, self.why)
+    }
+}
+
+/// The variables of a file, in its order.
+pub(super) fn parse(file: &[u8]) -> Result<Vec<(OsString, OsString)>, EnvFileError> {
+    let mut rest = file.strip_prefix(b"\xef\xbb\xbf").unwrap_or(file);
+    let mut variables = Vec::new();
+    loop {
+        rest = rest.trim_ascii_start();
+        let start = file.len() - rest.len();
+        let refuse = |why| EnvFileError {
+            line: 1 + file[..start].iter().filter(|it| **it == b'\n').count(),
+            why,
+        };
+        match rest {
+            [] => return Ok(variables),
+            [b'#', ..] => drop(take_while(&mut rest, |byte| byte != b'\n')),
+            _ => variables.push(variable(&mut rest).map_err(refuse)?),
+        }
+    }
+}
+
+fn take_while<'a>(rest: &mut &'a [u8], is: impl Fn(u8) -> bool) -> &'a [u8] {
+    let (taken, after) = rest.split_at(rest.iter().take_while(|byte| is(**byte)).count());
+    *rest = after;
+    taken
+}
+
+fn variable(rest: &mut &[u8]) -> Result<(OsString, OsString), &'static str> {
+    *rest = rest.strip_prefix(b"export ").unwrap_or(rest).trim_ascii_start();
+    let name = take_while(rest, |byte| byte.is_ascii_alphanumeric() || byte == b'_');
+    let after =
+        rest.strip_prefix(b"=").filter(|_| name.first().is_some_and(|it| !it.is_ascii_digit()));
+    *rest = after.ok_or(
+        "write NAME=VALUE in UTF-8, with letters, digits and _ in the name, and no space before =",
+    )?;
+    let value = word(rest)?;
+    take_while(rest, |byte| b" \t\r".contains(&byte));
+    if !matches!(rest, [] | [b'\n' | b'#', ..]) {
+        return Err("the value has a space outside quotes: in the template, add | sh");
+    }
+    if value.contains(&0) || name.len() + value.len() + 2 > MAX_VARIABLE_BYTES {
+        return Err("a variable cannot have a NUL byte, or more than 128 KiB");
+    }
+    Ok((OsString::from_vec(name.to_vec()), OsString::from_vec(value)))
+}
+
+fn word(rest: &mut &[u8]) -> Result<Vec<u8>, &'static str> {
+    const SPECIAL: &[u8] = b"$`\\";
+    const EXPANDS: &str = r"the value has $, ` or \ outside single quotes, which a shell would replace: in the template, add | sh";
+    let mut value = Vec::new();
+    loop {
+        value.extend(take_while(rest, |byte| {
+            !byte.is_ascii_whitespace() && !b"'\"".contains(&byte) && !SPECIAL.contains(&byte)
+        }));
+        match *rest {
+            [b'\\', b'\'', after @ ..] => {
+                value.push(b'\'');
+                *rest = after;
+            }
+            [quote @ (b'\'' | b'"'), after @ ..] => {
+                *rest = after;
+                let quoted = take_while(rest, |byte| byte != *quote);
+                if *quote == b'"' && quoted.iter().any(|byte| SPECIAL.contains(byte)) {
+                    return Err(EXPANDS);
+                }
+                value.extend(quoted);
+                *rest = rest.get(1..).ok_or("a quote is not closed: in the template, add | sh")?;
+            }
+            [b'$' | b'`' | b'\\', ..] => return Err(EXPANDS),
+            _ => return Ok(value),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_is_read_as_people_save_it() {
+        let file = "\u{feff}# it's\r\n\r\nexport A=x#y # z\r\n  B='it'\\''s\n$x'\"y z\"\r\nURL=a?b=1&c=%20\nC=";
+        let expected = [("A", "x#y"), ("B", "it's\n$xy z"), ("URL", "a?b=1&c=%20"), ("C", "")];
+        assert_eq!(
+            parse(file.as_bytes()).unwrap(),
+            expected.map(|(name, value)| (name.into(), value.into()))
+        );
+    }
+
+    #[test]
+    fn what_a_shell_would_change_is_refused_with_its_line() {
+        for line in
+            ["hunter2", "B = x", "1B=x", "B=a b", "B=$x", "B=\"`x`\"", "B=a\\b", "B='x", "B='\0'"]
+        {
+            let error = parse(format!("A='1\n2'\n{line}\n").as_bytes()).unwrap_err();
+            assert_eq!(error.line, 3, "{line}");
+        }
+    }
+}

@@ -1,0 +1,344 @@
+//! The language of templates: text, and `{{ secret "NAME" | function … }}` as Go writes it.
+//!
+//! It has no conditions, because the size of the result would tell something about a value. Invariant: the
+//! text of a template may be secret, too. So it is not copied, and no error has a part of it.
+
+use std::borrow::Cow;
+use std::fmt;
+
+use crate::{MAX_SECRET_BYTES, SecretName};
+
+/// Largest number of different secrets in one template.
+pub const MAX_TEMPLATE_INPUTS: usize = 256;
+/// Largest number of templates that are made from one secret.
+pub const MAX_TEMPLATES_OF_INPUT: usize = 1_000;
+/// Largest size of all results of one secret, in bytes. They change in one call of Raft, which takes 16 MiB.
+pub const MAX_RESULTS_BYTES: u64 = 8 << 20;
+/// These limit the work for one template.
+const MAX_PLACEHOLDERS: usize = 1_000;
+const MAX_FUNCTIONS: usize = 8;
+/// Longest key of a field, in bytes.
+const MAX_FIELD_BYTES: usize = 256;
+
+const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
+
+/// A template that was read.
+pub struct ParsedTemplate<'a> {
+    /// The secrets that it names, in the order in which they first appear.
+    pub inputs: Vec<SecretName>,
+    /// What the result consists of.
+    pub parts: Vec<TemplatePart<'a>>,
+}
+
+/// A piece of a result.
+pub enum TemplatePart<'a> {
+    /// These bytes.
+    Text(Cow<'a, [u8]>),
+    /// A value.
+    Value(Placeholder),
+}
+
+/// The place of a value in a template.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Placeholder {
+    /// The secret, by its place in [`ParsedTemplate::inputs`].
+    pub input: usize,
+    /// What is done to the value, the first first.
+    pub functions: Vec<TemplateFunction>,
+    /// The line of the template, from 1 on.
+    pub line: usize,
+    /// Whether the line has nothing else.
+    pub is_alone: bool,
+}
+
+/// What a template can do to a value.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum TemplateFunction {
+    /// Takes the field with this key out of a JSON object.
+    Field(String),
+    /// Removes white space at both ends.
+    Trim,
+    /// Encodes it as Base64.
+    Base64,
+    /// Makes a string of JSON, YAML or TOML.
+    Json,
+    /// Makes a part of a URL.
+    Url,
+    /// Makes a word of a shell.
+    Sh,
+    /// Makes a value of a `.env` file.
+    Dotenv,
+    /// Makes a field of PostgreSQL's `.pgpass`.
+    Pgpass,
+}
+
+/// Why a text is no template.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("line {line}, column {column}: {why}")]
+pub struct TemplateError {
+    line: usize,
+    column: usize,
+    why: &'static str,
+}
+
+impl fmt::Debug for ParsedTemplate<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "ParsedTemplate({:?})", self.inputs)
+    }
+}
+
+impl fmt::Debug for TemplatePart<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Text(text) => write!(f, "Text({} bytes)", text.len()),
+            Self::Value(placeholder) => placeholder.fmt(f),
+        }
+    }
+}
+
+/// The template that gives one field of a secret.
+pub fn field_template(secret: &SecretName, key: &str) -> String {
+    let key = key.replace('\\', "\\\\").replace('"', "\\\"");
+    format!("{{{{ secret \"{secret}\" | field \"{key}\" }}}}")
+}
+
+impl<'a> ParsedTemplate<'a> {
+    /// Reads a template. A byte order mark at its beginning is left out.
+    pub fn parse(text: &'a [u8]) -> Result<Self, TemplateError> {
+        let text = text.strip_prefix(BYTE_ORDER_MARK).unwrap_or(text);
+        let mut parser = Parser { text, at: 0, line: 1, line_start: 0 };
+        if text.starts_with(b"\xff\xfe") || text.starts_with(b"\xfe\xff") {
+            return Err(parser.error("the file is in UTF-16: save it as UTF-8"));
+        }
+        if text.len() > MAX_SECRET_BYTES {
+            return Err(parser.error("a template has at most 512,000 bytes"));
+        }
+        let mut template = Self { inputs: Vec::new(), parts: Vec::new() };
+        let mut count = 0;
+        while let Some(length) = parser.rest().windows(2).position(|pair| pair == b"{{") {
+            let before = parser.take(length);
+            count += 1;
+            if count > MAX_PLACEHOLDERS {
+                return Err(parser.error("a template has at most 1,000 placeholders"));
+            }
+            let begins_line = parser.at == parser.line_start;
+            parser.take(2);
+            let trims = matches!(parser.rest(), [b'-', next, ..] if next.is_ascii_whitespace());
+            parser.take(usize::from(trims));
+            template.parts.push(TemplatePart::Text(
+                if trims { before.trim_ascii_end() } else { before }.into(),
+            ));
+            let mut part = parser.action(&mut template.inputs)?;
+            let trims = parser.end_of_action()?;
+            if let TemplatePart::Value(placeholder) = &mut part {
+                placeholder.is_alone =
+                    begins_line && matches!(parser.rest(), [] | [b'\r' | b'\n', ..]);
+            }
+            template.parts.push(part);
+            if trims {
+                parser.skip_space();
+            }
+        }
+        template.parts.push(TemplatePart::Text(parser.rest().into()));
+        Ok(template)
+    }
+}
+
+#[derive(Clone, Copy)]
+struct Parser<'a> {
+    text: &'a [u8],
+    at: usize,
+    line: usize,
+    line_start: usize,
+}
+
+impl<'a> Parser<'a> {
+    fn rest(&self) -> &'a [u8] {
+        self.text.get(self.at..).unwrap_or_default()
+    }
+
+    fn take(&mut self, length: usize) -> &'a [u8] {
+        let taken = self.rest().get(..length).unwrap_or_default();
+        for byte in taken {
+            self.at += 1;
+            if *byte == b'\n' {
+                self.line += 1;
+                self.line_start = self.at;
+            }
+        }
+        taken
+    }
+
+    fn take_while(&mut self, is: impl Fn(&u8) -> bool) -> &'a [u8] {
+        self.take(self.rest().iter().take_while(|byte| is(byte)).count())
+    }
+
+    /// Returns whether there was any.
+    fn skip_space(&mut self) -> bool {
+        !self.take_while(u8::is_ascii_whitespace).is_empty()
+    }
+
+    fn error(&self, why: &'static str) -> TemplateError {
+        let before = self.text.get(self.line_start..self.at).unwrap_or_default();
+        let letters = before.iter().filter(|byte| !matches!(byte, 0x80..0xc0)).count();
+        TemplateError { line: self.line, column: letters + 1, why }
+    }
+
+    fn action(&mut self, inputs: &mut Vec<SecretName>) -> Result<TemplatePart<'a>, TemplateError> {
+        self.skip_space();
+        if matches!(self.rest(), [b'"' | b'`', ..]) {
+            return self.quoted().map(TemplatePart::Text);
+        }
+        let start = *self;
+        if self.take_while(u8::is_ascii_alphanumeric) != b"secret" {
+            return Err(start.error(
+                "only secret \"NAME\" can follow {{, because templates have no conditions, loops or variables; for the \
+                 signs themselves, write {{ \"{{\" }}",
+            ));
+        }
+        self.skip_space();
+        let invalid = *self;
+        let name = str::from_utf8(&self.quoted()?).ok().and_then(|name| name.parse().ok());
+        let name: SecretName = name.ok_or_else(|| invalid.error("no secret can have this name"))?;
+        let input = inputs.iter().position(|known| *known == name).unwrap_or(inputs.len());
+        if input == MAX_TEMPLATE_INPUTS {
+            return Err(invalid.error("a template has at most 256 different secrets"));
+        }
+        inputs.extend((input == inputs.len()).then_some(name));
+        let mut functions = Vec::new();
+        while self.rest().trim_ascii_start().starts_with(b"|") {
+            self.skip_space();
+            if functions.len() == MAX_FUNCTIONS {
+                return Err(self.error("a placeholder has at most 8 functions"));
+            }
+            self.take(1);
+            self.skip_space();
+            functions.push(self.function()?);
+        }
+        Ok(TemplatePart::Value(Placeholder { input, functions, line: start.line, is_alone: false }))
+    }
+
+    fn function(&mut self) -> Result<TemplateFunction, TemplateError> {
+        let start = *self;
+        Ok(match self.take_while(u8::is_ascii_alphanumeric) {
+            b"field" => {
+                self.skip_space();
+                let key = String::from_utf8(self.quoted()?.into_owned()).ok();
+                let key = key.filter(|key| key.len() <= MAX_FIELD_BYTES);
+                TemplateFunction::Field(
+                    key.ok_or_else(|| start.error("a field's key is a text of at most 256 bytes"))?,
+                )
+            }
+            b"trim" => TemplateFunction::Trim,
+            b"base64" => TemplateFunction::Base64,
+            b"json" => TemplateFunction::Json,
+            b"url" => TemplateFunction::Url,
+            b"sh" => TemplateFunction::Sh,
+            b"dotenv" => TemplateFunction::Dotenv,
+            b"pgpass" => TemplateFunction::Pgpass,
+            _ => return Err(start.error(
+                "the functions are field \"KEY\", trim, base64, json, url, sh, dotenv and pgpass",
+            )),
+        })
+    }
+
+    /// Returns whether it is `-}}`.
+    fn end_of_action(&mut self) -> Result<bool, TemplateError> {
+        let trims = self.skip_space() && self.rest().starts_with(b"-}}");
+        self.take(usize::from(trims));
+        if !self.rest().starts_with(b"}}") {
+            return Err(self.error("}} has to be here, or | and a function"));
+        }
+        self.take(2);
+        Ok(trims)
+    }
+
+    /// A text in double quotes or in backticks.
+    fn quoted(&mut self) -> Result<Cow<'a, [u8]>, TemplateError> {
+        let start = *self;
+        let &[quote @ (b'"' | b'`')] = self.take(1) else {
+            return Err(start.error("a text in straight double quotes has to be here"));
+        };
+        let is_plain = |byte: &u8| *byte != quote && (quote == b'`' || !b"\\\n".contains(byte));
+        let mut text = Cow::from(self.take_while(is_plain));
+        while self.rest().starts_with(b"\\") {
+            let escape = *self;
+            text.to_mut().push(match self.take(2) {
+                b"\\n" => b'\n',
+                b"\\r" => b'\r',
+                b"\\t" => b'\t',
+                &[_, same @ (b'"' | b'\\')] => same,
+                _ => return Err(escape.error(r#"a quoted text can have only \n, \r, \t, \" and \\"#)),
+            });
+            text.to_mut().extend(self.take_while(is_plain));
+        }
+        if self.take(1) == [quote] {
+            Ok(text)
+        } else {
+            Err(start.error("this quote is not closed"))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The parts, with the name of the secret in place of each value.
+    fn shown(text: &str) -> String {
+        let template = ParsedTemplate::parse(text.as_bytes()).unwrap();
+        let show = |part: &TemplatePart<'_>| match part {
+            TemplatePart::Text(text) => String::from_utf8(text.to_vec()).unwrap(),
+            TemplatePart::Value(it) => format!("<{}{:?}>", template.inputs[it.input], it.functions),
+        };
+        template.parts.iter().map(show).collect()
+    }
+
+    #[test]
+    fn white_space_and_quotes_are_as_in_go() {
+        for (text, expected) in [
+            ("\u{feff}a }} {b}", "a }} {b}"),
+            ("a {{secret \"x\"}} {{ secret `y`|trim| sh }}\n", "a <x[]> <y[Trim, Sh]>\n"),
+            ("a \n {{- secret \"x\" -}} \r\n b", "a<x[]>b"),
+            ("{{ \"{{\" }} x {{ `\\n\"` }}{{ \"\\n\\\"}}\" }}", "{{ x \\n\"\n\"}}"),
+            ("{{ secret \"x\"\n | field \"a.b\" }}", "<x[Field(\"a.b\")]>"),
+        ] {
+            assert_eq!(shown(text), expected);
+        }
+        let key = r#"a"\b"#;
+        assert_eq!(
+            shown(&field_template(&"x".parse().unwrap(), key)),
+            format!("<x[Field({key:?})]>")
+        );
+    }
+
+    #[test]
+    fn all_else_is_refused_with_its_place_and_without_its_text() {
+        for (text, place) in [
+            ("ä\nä {{ if hunter2 }}", "line 2, column 6: only secret"),
+            ("{{/* hunter2 */}}", "line 1, column 3: only secret"),
+            ("{{-secret \"x\"}}", "line 1, column 3: only secret"),
+            ("{{ secret hunter2 }}", "line 1, column 11: a text in straight"),
+            ("{{ secret \"hunter2!\" }}", "line 1, column 11: no secret can"),
+            ("{{ secret \"x\" | hunter2 }}", "line 1, column 17: the functions"),
+            ("{{ secret \"x\" hunter2 }}", "line 1, column 15: }} has"),
+            ("{{ secret \"x\"-}}", "line 1, column 14: }} has"),
+            ("{{ \"hunter2\n\" }}", "line 1, column 4: this quote"),
+            ("{{ \"hunter2\\", "line 1, column 12: a quoted text"),
+            ("{{ secret \"x\"", "line 1, column 14: }} has"),
+        ] {
+            let error = ParsedTemplate::parse(text.as_bytes()).unwrap_err().to_string();
+            assert!(error.starts_with(place) && !error.contains("hunter2"), "{text}: {error}");
+        }
+    }
+
+    #[test]
+    fn the_limits_are_exact() {
+        let parse = |text: String| ParsedTemplate::parse(text.as_bytes()).is_ok();
+        let different = |count| (0..count).map(|n| format!("{{{{secret `s{n}`}}}}")).collect();
+        assert!(parse(different(256)) && !parse(different(257)));
+        assert!(parse("{{secret `s`}}".repeat(1000)) && !parse("{{secret `s`}}".repeat(1001)));
+        let trimmed = |count| format!("{{{{secret `s`{}}}}}", "|trim".repeat(count));
+        assert!(parse(trimmed(8)) && !parse(trimmed(9)));
+    }
+}

@@ -1,0 +1,197 @@
+//! Makes the results of templates, for a command that changes their inputs or their texts.
+//!
+//! Invariant: the caller may have only an input in its scope. It then learns nothing of a template's name, or of
+//! its other inputs.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
+use std::sync::Arc;
+
+use keyhole_domain::{MAX_RESULTS_BYTES, ParsedTemplate, Placeholder, SecretId, ValueKey, Version};
+use keyhole_proto::v1;
+use keyhole_secmem::SecretBytes;
+use keyhole_state::{Rejection, RotateItem, ScopedState, SealedValue, Secret, Template};
+use tokio::sync::MutexGuard;
+use tonic::Status;
+
+use super::OperatorAction;
+use super::secrets::{SealingKey, open_stored};
+use crate::authz::Authorized;
+use crate::fill::{FillError, fill};
+use crate::manager::Manager;
+use crate::status::{internal, rejected};
+
+/// An input, with the version that a result is made from.
+#[derive(Debug)]
+pub(super) struct TemplateInput {
+    pub(super) key: ValueKey,
+    value: Arc<SealedValue>,
+    /// `None` outside the caller's scope.
+    pub(super) name: Option<String>,
+    /// Whether the command brings this version.
+    is_new: bool,
+}
+
+impl TemplateInput {
+    pub(super) fn current(seen: ScopedState<'_>, secret: &Secret) -> Option<Self> {
+        Some(Self {
+            key: ValueKey { secret: secret.id, version: secret.current },
+            value: secret.versions.get(secret.current)?.value.clone(),
+            name: seen.secret(secret.id).map(|it| it.name.to_string()),
+            is_new: false,
+        })
+    }
+}
+
+/// A result that is about to be made.
+#[derive(Debug)]
+pub(super) struct DueResult {
+    pub(super) key: ValueKey,
+    /// `None` outside the caller's scope.
+    pub(super) name: Option<String>,
+    pub(super) inputs: Vec<TemplateInput>,
+}
+
+impl DueResult {
+    /// The sealed result, and the warnings about it.
+    pub(super) fn make<A: OperatorAction>(
+        &self,
+        manager: &Manager,
+        by: &Authorized<A>,
+        key: &SealingKey,
+        template: &ParsedTemplate<'_>,
+    ) -> Result<(RotateItem, Vec<String>), Status> {
+        let open = |number: usize| -> Result<SecretBytes, Status> {
+            let input = self
+                .inputs
+                .get(number)
+                .ok_or_else(|| internal("a template lacks an input", number))?;
+            open_stored(manager, by, input.key, &input.value)
+        };
+        let filled = fill(template, open).map_err(|error| match error {
+            FillError::Input(status) => status,
+            FillError::Value(place, fault) => {
+                Status::failed_precondition(self.about(place, &fault))
+            }
+            FillError::Lock(error) => internal("cannot fill a template", error),
+        })?;
+        // A rotation does not repeat what was said about the other inputs.
+        let has_news = self.inputs.iter().any(|input| input.is_new);
+        let is_news = |place: &&&Placeholder| !has_news || self.inputs[place.input].is_new;
+        let newline =
+            "ends with a newline, which is now inside a line; add | trim, or use --trim-newline";
+        let warnings =
+            filled.newlines.iter().find(is_news).map(|place| self.about(place, &newline));
+        let ValueKey { secret: id, version } = self.key;
+        Ok((
+            RotateItem { id, version, value: key.seal(self.key, filled.value)? },
+            Vec::from_iter(warnings),
+        ))
+    }
+
+    fn about(&self, place: &Placeholder, what: &dyn Display) -> String {
+        let TemplateInput { name, is_new, .. } = &self.inputs[place.input];
+        let input = name.as_deref().unwrap_or("a secret outside your scope");
+        let template = match &self.name {
+            Some(name) => format!("template {name}, line {}", place.line),
+            None => "a template outside your scope".to_owned(),
+        };
+        format!("{input}: {template}: the {}value {what}", if *is_new { "new " } else { "" })
+    }
+}
+
+/// What the caller is told of the results of a command.
+#[derive(Debug, Default)]
+pub(super) struct ResultReport {
+    /// By the first changed input of each result.
+    made: BTreeMap<String, Vec<v1::ResultVersion>>,
+    warnings: BTreeMap<String, BTreeSet<String>>,
+}
+
+impl ResultReport {
+    pub(super) fn add_to(&mut self, mut changed: v1::SecretChanged) -> v1::SecretChanged {
+        changed.results = self.made.remove(&changed.id).unwrap_or_default();
+        changed.results.sort_by(|a, b| a.name.cmp(&b.name));
+        changed.warnings.extend(self.warnings.remove(&changed.id).unwrap_or_default());
+        changed
+    }
+}
+
+/// The results for a command that makes these versions current.
+pub(super) fn of<A: OperatorAction>(
+    manager: &Manager,
+    by: &Authorized<A>,
+    changed: &[RotateItem],
+) -> Result<(Vec<RotateItem>, ResultReport), Status> {
+    let mut results = Vec::new();
+    let mut report = ResultReport::default();
+    let mut size = 0;
+    for (due, text) in manager.read_scoped(by, |seen| due(seen, changed)) {
+        let text =
+            open_stored(manager, by, ValueKey { version: Version::TEMPLATE, ..due.key }, &text)?;
+        let template = ParsedTemplate::parse(text.as_slice());
+        let template =
+            template.map_err(|error| internal("cannot read a stored template", error))?;
+        let (result, warnings) = due.make(manager, by, &SealingKey::of(manager, by)?, &template)?;
+        size += result.value.size();
+        if size > MAX_RESULTS_BYTES {
+            return Err(rejected(&Rejection::ResultsTooLarge));
+        }
+        if let Some(cause) =
+            due.inputs.iter().find(|input| input.is_new).map(|it| it.key.secret.to_string())
+        {
+            let made =
+                due.name.map(|name| v1::ResultVersion { name, version: result.version.get() });
+            report.made.entry(cause.clone()).or_default().extend(made);
+            report.warnings.entry(cause).or_default().extend(warnings);
+        }
+        results.push(result);
+    }
+    Ok((results, report))
+}
+
+/// Each result with its template's text, in the order of their ids. All comes from one moment, so that the
+/// result's number stands for the versions of its inputs.
+fn due(seen: ScopedState<'_>, changed: &[RotateItem]) -> Vec<(DueResult, Arc<SealedValue>)> {
+    let state = seen.state;
+    let mut templates: BTreeMap<SecretId, &Template> = BTreeMap::new();
+    let mut new = BTreeMap::new();
+    for item in changed.iter().filter(|item| state.templates_of(item.id).next().is_some()) {
+        templates.extend(state.templates_of(item.id).map(|template| (template.secret, template)));
+        new.insert(
+            item.id,
+            (ValueKey { secret: item.id, version: item.version }, Arc::new(item.value.clone())),
+        );
+    }
+    let input = |id: &SecretId| {
+        let current = TemplateInput::current(seen, state.secrets().get(id)?)?;
+        Some(match new.get(id).cloned() {
+            Some((key, value)) => TemplateInput { key, value, is_new: true, ..current },
+            None => current,
+        })
+    };
+    let due = |template: &Template| {
+        let key = ValueKey {
+            secret: template.secret,
+            version: state.secrets().get(&template.secret)?.last.next(),
+        };
+        let name = seen.secret(template.secret).map(|it| it.name.to_string());
+        let inputs = template.inputs.iter().map(input).collect::<Option<_>>()?;
+        Some((DueResult { key, name, inputs }, template.text.clone()))
+    };
+    templates.into_values().filter_map(due).collect()
+}
+
+/// Whether a command was made from a state that another one has changed since, so that it has to be made again.
+pub(super) fn was_overtaken(refusal: &Rejection) -> bool {
+    matches!(
+        refusal,
+        Rejection::VersionRaced { .. } | Rejection::Epoch { .. } | Rejection::ResultsRaced
+    )
+}
+
+/// Lets commands that were overtaken take turns. Otherwise, of many rotations of the inputs of one template, only
+/// one would succeed in each round.
+pub(super) async fn turn(manager: &Manager, attempt: usize) -> Option<MutexGuard<'_, ()>> {
+    if attempt > 1 { Some(manager.repetitions.lock().await) } else { None }
+}

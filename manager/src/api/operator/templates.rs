@@ -1,0 +1,319 @@
+//! Writes templates: those of `secret apply --template`, and those that stand behind grants with `field=`.
+//!
+//! Invariant: all templates of a request are filled and checked before the first one is written.
+
+use std::collections::BTreeMap;
+
+use keyhole_domain::{
+    Labels, ParsedTemplate, Revision, SecretId, SecretName, ValueKey, Version, field_template,
+};
+use keyhole_proto::v1;
+use keyhole_secmem::SecretBytes;
+use keyhole_state::{Command, LookupIntent, NewTemplate, Rejection, ScopedState, Secret};
+use tonic::Status;
+
+use super::OperatorAction;
+use super::results::{self, DueResult, TemplateInput};
+use super::secrets::{self, EmptyValue, SealingKey, open_stored};
+use crate::authz::{Action, Authorized, act};
+use crate::codec::revision_out;
+use crate::labels;
+use crate::manager::{ATTEMPTS, CommandRefusal, Manager, entropy};
+use crate::seal::{InputFor, InputOpener};
+use crate::status::{internal, invalid, rejected};
+
+type Reply<T> = Result<T, Status>;
+type AppliedItem = v1::secrets_applied::Item;
+
+/// Gives the secrets of the request their templates. Its names have been checked.
+pub(super) async fn apply(
+    manager: &Manager,
+    by: &Authorized<act::ApplySecrets>,
+    request: &v1::ApplySecretsRequest,
+) -> Reply<v1::SecretsApplied> {
+    if request.expires_at != 0 || !request.origin.is_empty() {
+        return Err(invalid("a template has no --expires: give it to its inputs"));
+    }
+    let mut done: BTreeMap<usize, AppliedItem> = BTreeMap::new();
+    let mut attempt = 1;
+    'attempts: loop {
+        let _turn = results::turn(manager, attempt).await;
+        let info = secrets::info_of(manager, by);
+        let mut opener = InputOpener::new(&manager.input_key, &info);
+        let mut due = Vec::new();
+        for (place, item) in request.items.iter().enumerate() {
+            let text = secrets::open(
+                &mut opener,
+                InputFor::Apply,
+                &item.secret,
+                item.value.as_ref(),
+                EmptyValue::Refused,
+            )?;
+            match plan(manager, by, request, &item.secret, text)? {
+                _ if done.contains_key(&place) => {}
+                (answer, None) => drop(done.insert(place, answer)),
+                (answer, Some(command)) => due.push(((place, answer), command)),
+            }
+        }
+        let (answers, commands): (Vec<_>, Vec<_>) = due.into_iter().unzip();
+        let mut is_overtaken = |refused: &CommandRefusal| {
+            let CommandRefusal::Rejected(why) = refused else { return false };
+            attempt += 1;
+            attempt <= ATTEMPTS
+                && (results::was_overtaken(why)
+                    || matches!(why, Rejection::OutOfSequence { .. } | Rejection::Exists { .. }))
+        };
+        let commands = match manager.check_together(by, commands) {
+            Err(refused) if is_overtaken(&refused) => continue,
+            checked => checked?,
+        };
+        for ((place, mut answer), command) in answers.into_iter().zip(commands) {
+            if !request.dry_run {
+                let written = match manager.propose(by, command).await {
+                    Err(refused) if is_overtaken(&refused) => continue 'attempts,
+                    written => written.map_err(|refused| in_part(refused.into(), &done))?,
+                };
+                answer.secret.get_or_insert_default().revision =
+                    Some(revision_out(written.revision));
+            }
+            done.insert(place, answer);
+        }
+        return Ok(v1::SecretsApplied { items: done.into_values().collect() });
+    }
+}
+
+fn in_part(error: Status, done: &BTreeMap<usize, AppliedItem>) -> Status {
+    if !done.values().any(|it| it.created || it.rotated || it.labelled) {
+        return error;
+    }
+    Status::aborted(format!(
+        "the command was done in part; repeat it to do the rest, which failed: {}",
+        error.message()
+    ))
+}
+
+/// The answer for one template, and the command that makes it true. `None` if all is as wanted.
+fn plan(
+    manager: &Manager,
+    by: &Authorized<act::ApplySecrets>,
+    request: &v1::ApplySecretsRequest,
+    name: &str,
+    text: SecretBytes,
+) -> Reply<(AppliedItem, Option<Command>)> {
+    let template = ParsedTemplate::parse(text.as_slice())
+        .map_err(|error| invalid(format!("template {name}, {error}")))?;
+    let (before, stored, inputs, incarnation) = manager.read_scoped(by, |seen| {
+        let before = seen.find_secret(name, LookupIntent::Grant).ok().cloned();
+        let stored = before.as_ref().and_then(|it| seen.state.template(it.id)).cloned();
+        let input = |named: &SecretName| {
+            let named =
+                request.input_names.get(named.as_str()).map_or(named.as_str(), String::as_str);
+            let found = seen
+                .find_secret(named, LookupIntent::Grant)
+                .ok()
+                .and_then(|it| TemplateInput::current(seen, it));
+            found.ok_or_else(|| {
+                Status::not_found(format!(
+                    "template {name}: secret {named} not found: create it first"
+                ))
+            })
+        };
+        let inputs: Vec<_> = template.inputs.iter().map(input).collect::<Reply<_>>()?;
+        Ok::<_, Status>((before, stored, inputs, seen.state.revision().incarnation))
+    })?;
+    let labels = labels::changed(
+        &before.as_ref().map(|it| it.labels.clone()).unwrap_or_default(),
+        &[],
+        &request.labels,
+    )?;
+    let names = inputs.iter().filter_map(|input| input.name.clone()).collect();
+    let mut answer = AppliedItem { inputs: names, ..AppliedItem::default() };
+    let stored =
+        stored.filter(|it| it.inputs.iter().eq(inputs.iter().map(|input| &input.key.secret)));
+    if let Some((secret, stored)) = before.as_ref().zip(stored)
+        && open_stored(
+            manager,
+            by,
+            ValueKey { secret: secret.id, version: Version::TEMPLATE },
+            &stored.text,
+        )? == text
+    {
+        // This confirms a guess of the text.
+        manager.audit.same_values(
+            by.actor(),
+            act::ApplySecrets::NAME,
+            &[format!("{} v{}", secret.name, secret.current)],
+        );
+        let revision = Some(revision_out(Revision { incarnation, index: secret.index }));
+        answer.secret = Some(v1::SecretChanged {
+            revision,
+            ..changed(secret.id, &secret.name, secret.current)
+        });
+        answer.labelled = labels != secret.labels;
+        let relabel = answer.labelled.then_some(Command::SetSecretLabels {
+            id: secret.id,
+            expected: secret.index,
+            labels,
+        });
+        return Ok((answer, relabel));
+    }
+    let name =
+        before.as_ref().map_or_else(|| name.parse().map_err(invalid), |it| Ok(it.name.clone()))?;
+    let (new, warnings) = new_template(manager, by, name, before.as_ref(), inputs, &text)?;
+    answer.secret = Some(v1::SecretChanged {
+        warnings,
+        ..changed(new.result.id, &new.name, new.result.version)
+    });
+    answer.created = before.is_none();
+    answer.rotated = before.is_some();
+    Ok((answer, Some(Command::WriteTemplate(Box::new(NewTemplate { labels, ..new })))))
+}
+
+fn changed(id: SecretId, name: &SecretName, version: Version) -> v1::SecretChanged {
+    v1::SecretChanged {
+        id: id.to_string(),
+        name: name.to_string(),
+        version: version.get(),
+        ..Default::default()
+    }
+}
+
+/// Fills and seals a template. The warnings come with it.
+fn new_template<A: OperatorAction>(
+    manager: &Manager,
+    by: &Authorized<A>,
+    name: SecretName,
+    before: Option<&Secret>,
+    inputs: Vec<TemplateInput>,
+    text: &SecretBytes,
+) -> Reply<(NewTemplate, Vec<String>)> {
+    let place = match before {
+        Some(secret) => ValueKey { secret: secret.id, version: secret.last.next() },
+        None => ValueKey { secret: SecretId::from_entropy(entropy()?), version: Version::FIRST },
+    };
+    let template = ParsedTemplate::parse(text.as_slice())
+        .map_err(|error| invalid(format!("template {name}, {error}")))?;
+    let key = SealingKey::of(manager, by)?;
+    let due = DueResult { key: place, name: Some(name.to_string()), inputs };
+    let (result, warnings) = due.make(manager, by, &key, &template)?;
+    let text =
+        key.seal(ValueKey { version: Version::TEMPLATE, ..place }, locked(text.as_slice())?)?;
+    let inputs = due.inputs.iter().map(|input| input.key).collect();
+    let expected = before.map_or(0, |secret| secret.index);
+    Ok((
+        NewTemplate {
+            name,
+            labels: Labels::default(),
+            expected,
+            text,
+            inputs,
+            field: None,
+            result,
+        },
+        warnings,
+    ))
+}
+
+fn locked(bytes: &[u8]) -> Reply<SecretBytes> {
+    SecretBytes::joined(&[bytes]).map_err(|error| internal("cannot fill a template", error))
+}
+
+/// Runs `change` after each grant with `field=` has got its result as its source. If that fails, the results
+/// that were made for it go again.
+pub(super) async fn with_fields<A: OperatorAction, T>(
+    manager: &Manager,
+    by: &Authorized<A>,
+    grants: &[v1::GrantInput],
+    change: impl AsyncFnOnce(Vec<v1::GrantInput>) -> Reply<T>,
+) -> Reply<T> {
+    let mut made = Vec::new();
+    let outcome = async {
+        let mut grants = grants.to_vec();
+        for grant in &mut grants {
+            let Some(key) = grant.field.take() else { continue };
+            if grant.pinned != 0 {
+                return Err(invalid(format!(
+                    "secret {}: a grant cannot have both field= and version=",
+                    grant.source
+                )));
+            }
+            grant.source =
+                field_result(manager, by, &grant.source, &key, &mut made).await?.to_string();
+        }
+        change(grants).await
+    };
+    let outcome = outcome.await;
+    for id in made.into_iter().filter(|_| outcome.is_err()) {
+        // It stays if a service has it after all.
+        let _in_use = manager.propose(by, Command::RemoveSecret { id }).await;
+    }
+    outcome
+}
+
+/// Finds or makes the secret that has one field of another.
+async fn field_result<A: OperatorAction>(
+    manager: &Manager,
+    by: &Authorized<A>,
+    source: &str,
+    key: &str,
+    made: &mut Vec<SecretId>,
+) -> Reply<SecretId> {
+    let mut attempt = 1;
+    loop {
+        let (known, name, text, input) = manager.read_scoped(by, |seen| {
+            let source =
+                seen.find_secret(source, LookupIntent::Grant).map_err(|why| rejected(&why))?;
+            let known =
+                seen.state.templates_of(source.id).find(|it| it.field.as_deref() == Some(key));
+            let input = TemplateInput::current(seen, source);
+            Ok::<_, Status>((
+                known.map(|it| it.secret),
+                field_name(seen, source, key)?,
+                field_template(&source.name, key),
+                input,
+            ))
+        })?;
+        if let Some(known) = known {
+            return Ok(known);
+        }
+        let (new, _) = new_template(
+            manager,
+            by,
+            name,
+            None,
+            Vec::from_iter(input),
+            &locked(text.as_bytes())?,
+        )?;
+        let id = new.result.id;
+        let new = NewTemplate { field: Some(key.to_owned()), ..new };
+        match manager.propose(by, Command::WriteTemplate(Box::new(new))).await {
+            Ok(_) => {
+                made.push(id);
+                return Ok(id);
+            }
+            Err(CommandRefusal::Rejected(why))
+                if attempt < ATTEMPTS
+                    && (results::was_overtaken(&why)
+                        || matches!(why, Rejection::Exists { .. })) =>
+            {
+                attempt += 1
+            }
+            Err(refused) => return Err(refused.into()),
+        }
+    }
+}
+
+/// `SOURCE.field.KEY`. If that is no name or is taken, a random word stands for the key.
+fn field_name(seen: ScopedState<'_>, source: &Secret, key: &str) -> Reply<SecretName> {
+    let plain = format!("{}.field.{key}", source.name).parse().ok();
+    match plain.filter(|name| seen.state.secret_id(name).is_none()) {
+        Some(name) => Ok(name),
+        None => format!(
+            "{:.45}.field.{:.12}",
+            source.name.as_str(),
+            SecretId::from_entropy(entropy()?).as_str()
+        )
+        .parse()
+        .map_err(invalid),
+    }
+}

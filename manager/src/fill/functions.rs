@@ -1,0 +1,173 @@
+//! What the functions of a template do to a value.
+//!
+//! Each function hands its output over piece by piece. It runs twice: to count the bytes, and to write them
+//! into locked memory.
+
+use std::collections::BTreeMap;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use keyhole_domain::{MAX_SECRET_BYTES, TemplateFunction};
+use keyhole_secmem::SecretBytes;
+use serde_json::value::RawValue;
+
+use super::ValueFault;
+
+type Output<'a> = &'a mut dyn FnMut(&[u8]);
+
+pub(super) fn apply(function: &TemplateFunction, value: &[u8]) -> Result<SecretBytes, ValueFault> {
+    let mut size = 0;
+    write(function, value, &mut |piece| size += piece.len())?;
+    if size > MAX_SECRET_BYTES {
+        return Err(ValueFault::TooLarge);
+    }
+    let mut result = SecretBytes::zeroed(size)?;
+    let mut at = 0;
+    write(function, value, &mut |piece| {
+        result.as_mut_slice()[at..at + piece.len()].copy_from_slice(piece);
+        at += piece.len();
+    })?;
+    Ok(result)
+}
+
+fn write(function: &TemplateFunction, value: &[u8], out: Output<'_>) -> Result<(), ValueFault> {
+    let refuse = |is_unfit: bool, why| if is_unfit { Err(ValueFault::Unfit(why)) } else { Ok(()) };
+    match function {
+        TemplateFunction::Field(key) => field(value, key, out)?,
+        TemplateFunction::Trim => out(value.trim_ascii()),
+        TemplateFunction::Base64 => {
+            for bytes in value.chunks(3) {
+                let mut letters = [0; 4];
+                let length = STANDARD.encode_slice(bytes, &mut letters).unwrap_or_default();
+                out(&letters[..length]);
+            }
+        }
+        TemplateFunction::Json => {
+            let text = str::from_utf8(value);
+            json(
+                text.map_err(|_| {
+                    ValueFault::Unfit("is not UTF-8, which json needs: put base64 before it")
+                })?,
+                out,
+            );
+        }
+        // A space must not become `+`, which only forms decode.
+        TemplateFunction::Url => {
+            for byte in value {
+                match byte {
+                    b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'.' | b'_' | b'~' => {
+                        out(&[*byte])
+                    }
+                    _ => out(&[b'%', digit(u32::from(*byte), 1), digit(u32::from(*byte), 0)]),
+                }
+            }
+        }
+        TemplateFunction::Sh => {
+            refuse(
+                value.contains(&0),
+                "has a NUL byte, which no shell can hold: put base64 before sh",
+            )?;
+            out(b"'");
+            value
+                .iter()
+                .for_each(|byte| if *byte == b'\'' { out(br"'\''") } else { out(&[*byte]) });
+            out(b"'");
+        }
+        TemplateFunction::Dotenv => {
+            let has_pair = value.windows(2).any(|pair| pair == b"${" || pair == br"\\");
+            let has_sign = value.iter().any(|byte| b"'\r\0".contains(byte));
+            refuse(
+                has_pair || has_sign || value.ends_with(br"\") || str::from_utf8(value).is_err(),
+                r"has ', ${, \\, a last \, a carriage return or a byte that is no text, on which the readers of .env files disagree: choose another value, or use sh",
+            )?;
+            [b"'", value, b"'"].into_iter().for_each(out);
+        }
+        TemplateFunction::Pgpass => {
+            let has_break = value.iter().any(|byte| b"\n\r\0".contains(byte));
+            refuse(
+                has_break,
+                "has a line break or a NUL byte, which .pgpass cannot hold: put trim before pgpass",
+            )?;
+            value.iter().for_each(|byte| {
+                if br":\".contains(byte) { out(&[b'\\', *byte]) } else { out(&[*byte]) }
+            });
+        }
+    }
+    Ok(())
+}
+
+/// The hexadecimal digit at this place of a number, counted from the right.
+fn digit(number: u32, place: u32) -> u8 {
+    b"0123456789ABCDEF"[(number >> (4 * place) & 15) as usize]
+}
+
+/// YAML and TOML refuse more characters than JSON does, and YAML takes some for line breaks.
+fn json(text: &str, out: Output<'_>) {
+    out(b"\"");
+    for letter in text.chars() {
+        match letter {
+            '"' => out(br#"\""#),
+            '\\' => out(br"\\"),
+            '\n' => out(br"\n"),
+            '\0'..' '
+            | '\x7f'..='\u{9f}'
+            | '\u{2028}'
+            | '\u{2029}'
+            | '\u{feff}'
+            | '\u{fffe}'
+            | '\u{ffff}' => {
+                out(br"\u");
+                out(&[3, 2, 1, 0].map(|place| digit(letter.into(), place)));
+            }
+            _ => out(letter.encode_utf8(&mut [0; 4]).as_bytes()),
+        }
+    }
+    out(b"\"");
+}
+
+/// A text gives its content. All else gives its JSON, so that a number keeps each digit.
+fn field(value: &[u8], key: &str, out: Output<'_>) -> Result<(), ValueFault> {
+    let value = value.strip_prefix(b"\xef\xbb\xbf").unwrap_or(value).trim_ascii_start();
+    // The library copies a text into its error, and each text that it decodes. So it sees only an object, and
+    // decodes only the keys.
+    let object = Some(value).filter(|it| it.starts_with(b"{"));
+    let object =
+        object.and_then(|it| serde_json::from_slice::<BTreeMap<String, &RawValue>>(it).ok());
+    let object = object.ok_or_else(|| ValueFault::NoObject(key.to_owned()))?;
+    let found = object.get(key).map(|raw| raw.get()).filter(|raw| *raw != "null");
+    let found = found.ok_or_else(|| ValueFault::NoField(key.to_owned()))?;
+    match found.strip_prefix('"').and_then(|text| text.strip_suffix('"')) {
+        Some(text) => {
+            unescape(text, out).ok_or(ValueFault::Unfit("has half of a character in this field"))
+        }
+        None => {
+            out(found.as_bytes());
+            Ok(())
+        }
+    }
+}
+
+fn unescape(mut text: &str, out: Output<'_>) -> Option<()> {
+    let unit = |text: &str| u16::from_str_radix(text.strip_prefix("\\u")?.get(..4)?, 16).ok();
+    while let Some(at) = text.find('\\') {
+        out(&text.as_bytes()[..at]);
+        text = &text[at..];
+        let (letter, length) = match text[1..].chars().next()? {
+            'b' => ('\x08', 2),
+            'f' => ('\x0c', 2),
+            'n' => ('\n', 2),
+            'r' => ('\r', 2),
+            't' => ('\t', 2),
+            'u' => {
+                let units = [unit(text), text.get(6..).and_then(unit)];
+                let letter = char::decode_utf16(units.into_iter().flatten()).next()?.ok()?;
+                (letter, 6 * letter.len_utf16())
+            }
+            same => (same, 2),
+        };
+        out(letter.encode_utf8(&mut [0; 4]).as_bytes());
+        text = text.get(length..)?;
+    }
+    out(text.as_bytes());
+    Some(())
+}

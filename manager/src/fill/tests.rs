@@ -1,0 +1,79 @@
+//! The functions against known answers. `tests/tests/quoting.rs` gives their results to real readers.
+
+use proptest::prelude::*;
+
+use super::*;
+
+/// The result and the number of warnings, or the fault.
+fn filled(template: &str, value: impl AsRef<[u8]>) -> Result<(String, usize), String> {
+    let template = ParsedTemplate::parse(template.as_bytes()).unwrap();
+    match fill(&template, |_| SecretBytes::joined(&[value.as_ref()])) {
+        Ok(it) => Ok((String::from_utf8_lossy(it.value.as_slice()).into(), it.newlines.len())),
+        Err(FillError::Value(_, fault)) => Err(fault.to_string()),
+        Err(other) => panic!("{other:?}"),
+    }
+}
+
+fn through(functions: &str, value: impl AsRef<[u8]>) -> Result<String, String> {
+    filled(&format!("{{{{ secret `s` | {functions} }}}}"), value).map(|(text, _)| text)
+}
+
+#[test]
+fn each_function_writes_its_form() {
+    let object = "\u{feff} {\"a.b\": 1.10, \"a\": {\"b\": 12345678901234567890123}, \"t\": \"\\ud83d\\ude00\\/\"}\r\n";
+    for (functions, value, expected) in [
+        ("field `a.b`", object, "1.10"),
+        ("field `a` | field `b`", object, "12345678901234567890123"),
+        ("field `t`", object, "😀/"),
+        ("trim | base64", " abcd\r\n", "YWJjZA=="),
+        ("url", "a b+ä~", "a%20b%2B%C3%A4~"),
+        ("json", "&\"\\\n\t\x7fä", r#""&\"\\\n\u0009\u007Fä""#),
+        ("sh", "it's", r"'it'\''s'"),
+        ("dotenv", r"$a\b #", r"'$a\b #'"),
+        ("pgpass", r"a:b\c", r"a\:b\\c"),
+    ] {
+        assert_eq!(through(functions, value).as_deref(), Ok(expected), "{functions}");
+    }
+}
+
+#[test]
+fn a_fault_has_no_part_of_the_value() {
+    for (functions, value, words) in [
+        ("field `a`", &b"\"hunter2\""[..], "not a JSON object"),
+        ("field `a`", b"{\"a\": hunter2}", "not a JSON object"),
+        ("field `a`", b"{\"a\": null, \"b\": \"hunter2\"}", "no field \"a\""),
+        ("field `a`", b"{\"a\": \"hunter2\\ud83d\"}", "half of a character"),
+        ("json", b"hunter2\xff", "not UTF-8"),
+        ("sh", b"hunter2\0", "NUL"),
+        ("dotenv", b"hunter2'", "disagree"),
+        ("pgpass", b"hunter2\n", "line break"),
+        ("url", &[b' '; 200_000], "512,000"),
+    ] {
+        let fault = through(functions, value).unwrap_err();
+        assert!(fault.contains(words) && !fault.contains("hunter2"), "{functions}: {fault}");
+    }
+    assert!(filled("{{ secret `s` }}", [0; 512_000]).is_ok());
+    assert!(filled("{{ secret `s` }}\n", [0; 512_000]).is_err());
+}
+
+#[test]
+fn only_a_newline_that_ends_up_inside_a_line_gets_a_warning() {
+    for (template, value, warnings) in [
+        ("a:{{ secret `s` }}@b", "pw\n", 1),
+        ("{{ secret `s` | url }}", "pw\n", 1),
+        ("a:{{ secret `s` | trim | url }}@b", "pw\n", 0),
+        ("a\n{{ secret `s` }}\nb", "pw\n", 0),
+        ("{{ secret `s` }}{{ secret `s` | json }}", "-----BEGIN\n-----END\n", 0),
+    ] {
+        assert_eq!(filled(template, value).unwrap().1, warnings, "{template}");
+    }
+}
+
+proptest! {
+    #[test]
+    fn fields_and_json_agree_with_the_library(text: String, control in "[\0-\u{a0}]*") {
+        let text = text + &control;
+        prop_assert_eq!(&through("field `a`", serde_json::json!({"a": text}).to_string()).unwrap(), &text);
+        prop_assert_eq!(serde_json::from_str::<String>(&through("json", &text).unwrap()).unwrap(), text);
+    }
+}

@@ -1,0 +1,260 @@
+//! Several managers rotate the inputs of templates at the same time. Each makes its command from the state of an
+//! earlier moment. Whatever the state accepts, each result has to be made from the current versions of its inputs.
+
+#![expect(clippy::unwrap_used, reason = "a step that fails here fails the test")]
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use keyhole_domain::{
+    FileMode, Labels, ReadPattern, SecretId, ServiceId, Timestamp, ValueKey, Version,
+};
+use keyhole_state::*;
+use proptest::prelude::*;
+
+/// The secrets from this number on are results.
+const INPUTS: u8 = 3;
+
+fn id(n: u8) -> SecretId {
+    SecretId::from_entropy([n; 16])
+}
+
+fn value(content: Vec<u8>) -> SealedValue {
+    SealedValue { epoch: 1, salt: [0; 32], ciphertext: [content, vec![0; 16]].concat() }
+}
+
+/// What a manager would make of these versions. The state never looks at it.
+fn filled(inputs: &[ValueKey]) -> SealedValue {
+    value(format!("{inputs:?}").into_bytes())
+}
+
+fn current(state: &State, inputs: &[SecretId], changed: &[ValueKey]) -> Option<Vec<ValueKey>> {
+    let version = |secret: &SecretId| {
+        let new = changed.iter().find(|it| it.secret == *secret).copied();
+        new.or(Some(ValueKey { secret: *secret, version: state.secrets().get(secret)?.current }))
+    };
+    inputs.iter().map(version).collect()
+}
+
+fn next(state: &State, id: SecretId) -> Version {
+    state.secrets().get(&id).map_or(Version::FIRST, |secret| secret.last.next())
+}
+
+fn results(state: &State, changed: &[ValueKey]) -> Vec<RotateItem> {
+    let due = changed.iter().flat_map(|it| state.templates_of(it.secret));
+    let due: BTreeMap<SecretId, &Template> = due.map(|it| (it.secret, it)).collect();
+    let result = |(id, template): (SecretId, &Template)| RotateItem {
+        id,
+        version: next(state, id),
+        value: filled(&current(state, &template.inputs, changed).unwrap()),
+    };
+    due.into_iter().map(result).collect()
+}
+
+#[derive(Debug, Clone)]
+enum Wish {
+    Create(u8),
+    Rotate(BTreeSet<u8>),
+    Rollback(u8),
+    Write(u8, Vec<u8>),
+    Remove(u8),
+    Pin(u8, u64),
+    Unpin,
+}
+
+impl Wish {
+    fn command(&self, state: &State) -> Option<Command> {
+        let service = ServiceId::from_entropy([1; 16]);
+        Some(match self {
+            Self::Create(n) => Command::CreateSecret {
+                id: id(*n),
+                name: format!("s{n}").parse().unwrap(),
+                labels: Labels::default(),
+                value: value(vec![1]),
+            },
+            Self::Rotate(all) => {
+                let changed: Vec<_> = all
+                    .iter()
+                    .map(|n| ValueKey { secret: id(*n), version: next(state, id(*n)) })
+                    .collect();
+                let items = changed.iter().map(|it| RotateItem {
+                    id: it.secret,
+                    version: it.version,
+                    value: value(vec![1]),
+                });
+                Command::RotateSecrets { items: items.collect(), results: results(state, &changed) }
+            }
+            Self::Rollback(n) => {
+                let version = state.rollback_target(id(*n))?;
+                let results = results(state, &[ValueKey { secret: id(*n), version }]);
+                Command::RollbackSecret { id: id(*n), to: Some(version), results }
+            }
+            Self::Write(n, inputs) => {
+                let inputs = current(state, &Vec::from_iter(inputs.iter().copied().map(id)), &[])?;
+                Command::WriteTemplate(Box::new(NewTemplate {
+                    name: format!("s{n}").parse().unwrap(),
+                    labels: Labels::default(),
+                    expected: state.secrets().get(&id(*n)).map_or(0, |it| it.index),
+                    text: value(vec![1]),
+                    field: None,
+                    result: RotateItem {
+                        id: id(*n),
+                        version: next(state, id(*n)),
+                        value: filled(&inputs),
+                    },
+                    inputs,
+                }))
+            }
+            Self::Remove(n) => Command::RemoveSecret { id: id(*n) },
+            Self::Pin(n, version) => {
+                let target = "a".parse().unwrap();
+                let pinned = Version::new(*version);
+                let grant = GrantRequest {
+                    secret: id(*n),
+                    target,
+                    uid: 0,
+                    gid: 0,
+                    mode: FileMode::DEFAULT,
+                    pinned,
+                    reads: ReadPattern::Once,
+                };
+                let spec = ServiceRequest {
+                    labels: Labels::default(),
+                    grants: vec![grant],
+                    constraints: vec![],
+                    pods: vec![],
+                };
+                Command::CreateService { id: service, name: "web".parse().unwrap(), spec }
+            }
+            Self::Unpin => Command::RemoveService { id: service },
+        })
+    }
+}
+
+fn wish() -> impl Strategy<Value = Wish> {
+    let any = || 0..INPUTS + 2;
+    prop_oneof![
+        8 => prop::collection::btree_set(0..INPUTS, 1..3).prop_map(Wish::Rotate),
+        1 => any().prop_map(|n| Wish::Rotate([n].into())),
+        3 => any().prop_map(Wish::Rollback),
+        3 => (INPUTS..INPUTS + 2, prop::collection::vec(0..INPUTS + 1, 0..3)).prop_map(|(n, inputs)| Wish::Write(n, inputs)),
+        1 => (0..INPUTS).prop_map(Wish::Remove),
+        1 => (any(), 1..6u64).prop_map(|(n, version)| Wish::Pin(n, version)),
+        1 => Just(Wish::Unpin),
+    ]
+}
+
+#[derive(Default)]
+struct Cluster {
+    state: State,
+    /// What a store would have.
+    rows: BTreeMap<RowKey, Row>,
+}
+
+impl Cluster {
+    fn new() -> Self {
+        let mut cluster = Self::default();
+        cluster.run(Command::Init(Box::new(fixture::init_cluster()))).unwrap();
+        cluster.run(Command::RaiseLevel { level: 2, members: [1].into() }).unwrap();
+        (0..INPUTS).for_each(|n| cluster.grant(Wish::Create(n)).unwrap());
+        cluster
+    }
+
+    fn run(&mut self, command: Command) -> Result<(), Rejection> {
+        let actor = Actor::Local { uid: 0, gid: 0, pid: 1 };
+        let envelope = Envelope { at: Timestamp(1), actor, via: 1, command };
+        for key in self.state.apply(self.state.index() + 1, &envelope)?.rows {
+            self.rows.remove(&key);
+            self.rows.extend(self.state.row(key).map(|row| (key, row)));
+        }
+        Ok(())
+    }
+
+    fn grant(&mut self, wish: Wish) -> Result<(), Rejection> {
+        self.run(wish.command(&self.state).unwrap())
+    }
+
+    /// Writes a template whose result has this size.
+    fn write(&mut self, n: u16, inputs: &[u8], size: usize) -> Result<(), Rejection> {
+        let Some(Command::WriteTemplate(mut new)) =
+            Wish::Write(9, inputs.into()).command(&self.state)
+        else {
+            panic!()
+        };
+        let mut entropy = [200; 16];
+        entropy[..2].copy_from_slice(&n.to_be_bytes());
+        new.name = format!("t{n}").parse().unwrap();
+        new.result = RotateItem {
+            id: SecretId::from_entropy(entropy),
+            version: Version::FIRST,
+            value: value(vec![0; size]),
+        };
+        self.run(Command::WriteTemplate(new))
+    }
+}
+
+proptest! {
+    #[test]
+    fn each_result_is_made_from_the_current_inputs(wishes in prop::collection::vec((wish(), 0..3usize), 1..80)) {
+        let mut cluster = Cluster::new();
+        let mut past = vec![cluster.state.clone()];
+        for (wish, age) in wishes {
+            let Some(command) = wish.command(&past[past.len().saturating_sub(1 + age)]) else { continue };
+            let outcome = cluster.run(command);
+            prop_assert!(age > 0 || outcome != Err(Rejection::ResultsRaced), "{wish:?} was not overtaken");
+            let state = &cluster.state;
+            state.invariants().unwrap();
+            // This also shows that a refused command has changed nothing.
+            let stored = State::from_rows(state.index(), cluster.rows.values().cloned());
+            prop_assert_eq!(stored.secrets(), state.secrets());
+            prop_assert_eq!(state.row_keys(), cluster.rows.keys().copied().collect::<BTreeSet<_>>());
+            for result in state.secrets().values() {
+                let Some(template) = state.template(result.id) else { continue };
+                let wanted = filled(&current(state, &template.inputs, &[]).unwrap());
+                prop_assert_eq!(&*result.versions.get(result.current).unwrap().value, &wanted);
+            }
+            past.push(state.clone());
+        }
+    }
+}
+
+#[test]
+fn a_removed_input_takes_its_old_results_along_unless_one_is_pinned() {
+    let mut cluster = Cluster::new();
+    cluster.grant(Wish::Write(3, vec![0, 1])).unwrap();
+    assert!(matches!(cluster.grant(Wish::Remove(0)), Err(Rejection::IsInput { .. })));
+    cluster.grant(Wish::Pin(3, 1)).unwrap();
+    (0..15).for_each(|_| cluster.grant(Wish::Rotate([0].into())).unwrap());
+    assert!(
+        cluster.state.secrets()[&id(0)].versions.contains(Version::FIRST),
+        "the pin counts for the input"
+    );
+    cluster.grant(Wish::Write(3, vec![1])).unwrap();
+    assert!(matches!(cluster.grant(Wish::Remove(0)), Err(Rejection::InUse { .. })));
+    cluster.grant(Wish::Unpin).unwrap();
+    cluster.grant(Wish::Remove(0)).unwrap();
+    assert_eq!(
+        Vec::from_iter(cluster.state.secrets()[&id(3)].versions.numbers().map(Version::get)),
+        [17]
+    );
+}
+
+#[test]
+fn the_limits_keep_each_input_able_to_rotate() {
+    let mut cluster = Cluster::new();
+    (0..1000).for_each(|n| cluster.write(n, &[0], 1).unwrap());
+    assert!(matches!(cluster.write(1000, &[0], 1), Err(Rejection::TooManyResults { .. })));
+    (1000..1016).for_each(|n| cluster.write(n, &[1], 512_000).unwrap());
+    assert!(matches!(cluster.write(1016, &[1], 512_000), Err(Rejection::TooManyResults { .. })));
+    cluster.write(1016, &[1, 2], 1).unwrap();
+    let Some(Command::RotateSecrets { items, mut results }) =
+        Wish::Rotate([2].into()).command(&cluster.state)
+    else {
+        panic!()
+    };
+    results[0].value = value(vec![0; 512_000]);
+    assert_eq!(
+        cluster.run(Command::RotateSecrets { items, results }),
+        Err(Rejection::ResultsTooLarge)
+    );
+    (0..INPUTS).for_each(|n| cluster.grant(Wish::Rotate([n].into())).unwrap());
+}

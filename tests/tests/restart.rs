@@ -1,0 +1,95 @@
+//! `--on-rotate restart`, with a real systemd and a real Docker.
+
+use std::time::Duration;
+
+use keyhole_tests::systemd::Systemd;
+use keyhole_tests::{Ground, wait};
+
+use crate::systemd::{DOCKER, start_engine};
+
+/// It says when it stops, and needs a moment before it reads. While a file says so, it ends without reading.
+const APP: &str = r#"trap 'echo stop >>$1; exit' TERM; sleep 0.3; [ ! -e $1.broken ] || exit 0
+read -r value </run/secrets/pw; echo "$value" >>$1; sleep 999 & wait"#;
+const UNIT: &str = "[Service]
+ExecStart=/usr/bin/keyhole run --service web -- /bin/sh /tmp/test/app /tmp/test/log
+";
+const WITH_CREDENTIAL: &str = "[Service]
+LoadCredential=web:/run/keyhole/credentials.sock
+ExecStart=/bin/sh /tmp/test/app /tmp/test/log
+";
+/// As `ssh.service` is for a command that somebody types.
+const SHELL: &str = "[Service]
+ExecStart=/bin/sh -c 'keyhole run --service web -- sh /tmp/test/app /tmp/test/typed & wait'
+";
+
+fn boot(ground: &Ground, units: &[(&str, &str)]) -> Systemd {
+    let systemd = Systemd::boot(ground, units);
+    std::fs::write(systemd.folder().join("app"), APP).unwrap();
+    systemd.start_manager("one\\n");
+    systemd.ok("systemctl start keyhole-node && keyhole service update web --on-rotate restart");
+    systemd
+}
+
+fn log_becomes(systemd: &Systemd, name: &str, lines: &str) {
+    wait::until_within(Duration::from_secs(40), "the log", || {
+        let log = std::fs::read_to_string(systemd.folder().join(name))
+            .unwrap_or_default()
+            .replace('\n', " ");
+        if log.trim() == lines { Ok(()) } else { Err(log) }
+    });
+}
+
+#[test]
+fn units_take_turns_and_the_turns_stop_when_one_does_not_come_back() {
+    let ground = Ground::new();
+    let systemd = boot(
+        &ground,
+        &[("a.service", UNIT), ("b.service", WITH_CREDENTIAL), ("shell.service", SHELL)],
+    );
+    systemd.ok("systemctl start a b shell");
+    log_becomes(&systemd, "log", "one one");
+    log_becomes(&systemd, "typed", "one");
+    systemd.ok("echo two | keyhole secret rotate pw -");
+    log_becomes(&systemd, "log", "one one stop two stop two");
+    systemd.until(
+        "the report",
+        "keyhole status --format json | grep 'neither a unit nor a container'",
+    );
+    log_becomes(&systemd, "typed", "one");
+
+    systemd.ok("systemctl stop shell; : >/tmp/test/log; touch /tmp/test/log.broken; echo three | keyhole secret rotate pw -");
+    wait::until_within(Duration::from_secs(90), "the turns to stop", || {
+        let status = systemd.run("keyhole status --format json").stdout;
+        status.contains("the restarts have stopped").then_some(()).ok_or(status)
+    });
+    // A new worker must not go on with the other one.
+    systemd.ok("keyhole node reload");
+    systemd.until(
+        "the report",
+        "keyhole status --format json | grep 'the restart of another one has failed'",
+    );
+    log_becomes(&systemd, "log", "stop");
+    systemd.ok("rm /tmp/test/log.broken; systemctl restart a b");
+    systemd.until("the report's end", "! keyhole status | grep RESTART");
+}
+
+#[test]
+fn containers_take_turns_also_if_one_ignores_the_signal() {
+    let ground = Ground::new();
+    let systemd = boot(&ground, &[("dockerd.service", DOCKER)]);
+    start_engine(&systemd);
+    systemd.ok("docker volume create -d keyhole web");
+    let run = "docker run -d --restart always --network none -v web:/run/secrets:ro -v /tmp/test:/t bb sh";
+    systemd.ok(&format!("{run} /t/app /t/log && {run} /t/app /t/log"));
+    systemd
+        .ok(&format!("{run} -c 'read -r it </run/secrets/pw; echo $it >>/t/deaf; exec sleep 999'"));
+    log_becomes(&systemd, "log", "one one");
+    log_becomes(&systemd, "deaf", "one");
+    systemd.ok("echo two | keyhole secret rotate pw -");
+    log_becomes(&systemd, "log", "one one stop two stop two");
+    log_becomes(&systemd, "deaf", "one two");
+    systemd.until(
+        "all to be current",
+        "keyhole secret status pw 2>&1 | grep 'nobody uses an old one'",
+    );
+}

@@ -1,0 +1,311 @@
+//! Templates, from the operator's command to the task's file, and back to what the operator is told.
+
+use std::fs;
+
+use keyhole_tests::{Cluster, Daemon, Machine, wait};
+use rustix::process::Signal;
+
+use crate::operators::Person;
+
+const DB: &str = r#"{"user": "shop", "password": "a b&c"}"#;
+const ENV: &str = "URL=pg://{{ secret \"db\" | field \"user\" }}:{{ secret \"db\" | field \"password\" | url }}@db\n\
+                   KEY={{ secret \"key\" | trim | sh }}\n";
+
+/// The service `web` has `app.env`, which is made from `db` and `key`.
+fn shop() -> Machine {
+    let machine = Machine::start();
+    machine.secret("db", DB);
+    machine.secret("key", "it's\n");
+    assert_eq!(
+        write(&machine.cluster, "app.env", ENV),
+        "app.env: created from db and key, version 1\n"
+    );
+    machine.service("web", &["app.env"]);
+    machine
+}
+
+#[track_caller]
+pub(super) fn write(cluster: &Cluster, name: &str, text: &str) -> String {
+    cluster.ok_with(["secret", "apply", "--template", "--wait", name, "-"], text.as_bytes())
+}
+
+fn versions(cluster: &Cluster) -> String {
+    cluster.ok(["secret", "ls", "--format", "{{.Name}}:{{.Version}}"]).replace('\n', " ")
+}
+
+fn read(machine: &Machine, service: &str, name: &str) -> String {
+    machine.node.ok(["run", "--service", service, "--", "cat", &machine.at(name)])
+}
+
+#[test]
+fn a_result_follows_each_change_of_its_inputs() {
+    let machine = shop();
+    let cluster = &machine.cluster;
+    let task = machine.task("web");
+    let shows = |text: &str| assert_eq!(task.text(machine.at("app.env")).unwrap(), text);
+    shows("URL=pg://shop:a%20b%26c@db\nKEY='it'\\''s'\n");
+    assert_eq!(write(cluster, "app.env", ENV), "app.env: unchanged, version 1\n");
+    assert_eq!(
+        cluster.ok_with(["secret", "rotate", "--wait", "key", "-"], b"2"),
+        "key: version 2\napp.env: version 2\n"
+    );
+    shows("URL=pg://shop:a%20b%26c@db\nKEY='2'\n");
+    let applied = cluster
+        .ok_with(["secret", "apply", "--wait", "db", "-"], br#"{"user": "u", "password": 1.10}"#);
+    assert_eq!(applied, "db: rotated, version 2\napp.env: version 3\n");
+    shows("URL=pg://u:1.10@db\nKEY='2'\n");
+    assert_eq!(
+        cluster.ok(["secret", "rollback", "--wait", "db"]),
+        "db: version 1\napp.env: version 4\n"
+    );
+    shows("URL=pg://shop:a%20b%26c@db\nKEY='2'\n");
+    assert_eq!(
+        write(cluster, "app.env", "\u{feff}K={{ secret `key` }}"),
+        "app.env: rotated from key, version 5\n"
+    );
+    shows("K=2");
+    let audit = fs::read_to_string(cluster.data().join("audit/audit-000001.jsonl")).unwrap();
+    for made in [
+        "v1 from db v1 and key v1",
+        "v2 from db v1 and key v2",
+        "v3 from db v2 and key v2",
+        "v4 from db v1 and key v2",
+    ] {
+        assert!(audit.contains(&format!("app.env {made}")), "{made}: {audit}");
+    }
+    cluster.ok(["secret", "rm", "db"]);
+    assert_eq!(cluster.ok(["secret", "history", "app.env", "--format", "{{.Version}}"]), "5\n");
+}
+
+#[test]
+fn a_refused_command_changes_nothing() {
+    let machine = shop();
+    let cluster = &machine.cluster;
+    let file = machine.node.ground().folder().join("good");
+    fs::write(&file, "{{ secret `key` }}").unwrap();
+    let good = format!("good={}", file.display());
+    let good_key = format!("key={}", file.display());
+    for (words, given, why) in [
+        (
+            "secret rotate db -",
+            r#"{"password": "hunter2"}"#,
+            r#"db: template app.env, line 1: the new value has no field "user""#,
+        ),
+        (&format!("secret apply {good} {good_key} db=-"), "hunter2", "is not a JSON object"),
+        (
+            &format!("secret apply --template {good} bad=-"),
+            "\n {{ if hunter2 }}",
+            "template bad, line 2, column 5",
+        ),
+        (
+            &format!("secret apply --template {good} bad=-"),
+            "{{ secret `nosuch` }}",
+            "secret nosuch not found",
+        ),
+        ("secret apply --template bad -", "{{ secret `app.env` }}", "cannot be an input"),
+        ("secret apply --template key -", "text", "is or was made from it"),
+        ("secret rotate app.env -", "hunter2", "is made from a template"),
+        ("secret rollback app.env", "", "is made from a template"),
+        ("secret rm key", "", "input of the following template(s): app.env"),
+        (
+            "service create api --secret source=db,field=user --secret source=db,field=nosuch",
+            "",
+            r#"no field "nosuch""#,
+        ),
+        ("service create api --secret source=db,field=user --secret nosuch", "", "nosuch"),
+    ] {
+        let refusal = cluster.refused_with(words.split(' '), given.as_bytes());
+        assert!(refusal.contains(why) && !refusal.contains("hunter2"), "{words}: {refusal}");
+        assert_eq!(versions(cluster), "app.env:1 db:1 key:1 ", "{words}");
+    }
+    let ran = cluster
+        .keyhole_with(["secret", "apply", "--template", "url", "-"], b"a:{{ secret `key` }}@b");
+    assert!(
+        ran.stderr.contains("key: template url, line 1: the value ends with a newline"),
+        "{}",
+        ran.stderr
+    );
+}
+
+#[test]
+fn reading_a_result_counts_as_reading_its_inputs() {
+    let machine = shop();
+    let cluster = &machine.cluster;
+    let task = machine.task("web");
+    task.text(machine.at("app.env")).unwrap();
+    let state = |secret| {
+        cluster.ok([
+            "secret",
+            "status",
+            secret,
+            "--format",
+            "{{.Template}} {{.Version}} {{.State}}",
+        ])
+    };
+    machine.rotate("key", "2");
+    assert_eq!([state("key"), state("db")], ["app.env 2 outdated\n", "app.env 1 current\n"]);
+    let status = cluster.keyhole(["status"]).stdout;
+    assert!(
+        status.contains("STILL IN USE   key") && !status.contains("no service has"),
+        "{status}"
+    );
+    let waited = cluster
+        .refused_with(["secret", "rotate", "--wait=read", "--wait-timeout=1s", "key", "-"], b"3");
+    assert!(waited.contains("has version 1"), "{waited}");
+    // The version that the task has is pruned now.
+    (0..12).for_each(|_| machine.rotate("key", "more"));
+    assert_eq!([state("key"), state("db")], ["app.env 15 unknown\n", "app.env 1 current\n"]);
+    task.text(machine.at("app.env")).unwrap();
+    write(cluster, "app.env", "{{ secret `db` }}");
+    machine.rotate("key", "last");
+    assert!(
+        state("key").contains("pending") || state("key").contains("outdated"),
+        "it still has a former input"
+    );
+    task.text(machine.at("app.env")).unwrap();
+    assert_eq!(state("key"), "");
+}
+
+#[test]
+fn fields_are_files_that_change_together_and_go_with_their_grants() {
+    let machine = shop();
+    let cluster = &machine.cluster;
+    machine.service("api", &["source=db,field=user", "source=db,field=password,target=pw"]);
+    machine.service("job", &["source=db,field=user"]);
+    assert_eq!([read(&machine, "api", "db_user"), read(&machine, "api", "pw")], ["shop", "a b&c"]);
+    machine.rotate("db", r#"{"user": "next", "password": "2"}"#);
+    assert_eq!([read(&machine, "api", "db_user"), read(&machine, "api", "pw")], ["next", "2"]);
+    machine.update("api", &["--secret-rm", "db"]);
+    assert_eq!(cluster.ok(["service", "ls", "-f", "name=api", "--format", "{{.Secrets}}"]), "0\n");
+    cluster.ok(["service", "rm", "--force", "api"]);
+    assert_eq!(versions(cluster), "app.env:2 db:2 db.field.user:2 key:1 ");
+}
+
+#[test]
+fn a_scope_needs_the_inputs_to_write_a_template_and_only_the_input_to_rotate() {
+    let machine = shop();
+    let cluster = &machine.cluster;
+    let person = |name, secrets: &[&str]| {
+        let scope = secrets.iter().flat_map(|it| ["--secrets", it]);
+        Person::new(
+            cluster,
+            name,
+            &Vec::from_iter(["--role", "writer", "--services", "own"].into_iter().chain(scope)),
+            None,
+        )
+    };
+    let dba = person("dba", &["db"]);
+    assert_eq!(dba.ok_with(&["secret", "rotate", "db", "-"], DB.as_bytes()), "db: version 2\n");
+    for words in [
+        &["secret", "rotate", "db", "-"][..],
+        &["secret", "rm", "db"],
+        &["secret", "inspect", "db"],
+        &["secret", "status", "db"],
+    ] {
+        let ran = dba.keyhole(words, b"{}");
+        assert!(!(ran.stdout + &ran.stderr).contains("app.env"), "{words:?}");
+    }
+    dba.ok(&["service", "create", "own", "--secret", "source=db,field=user"]);
+    dba.ok(&["service", "rm", "own"]);
+    machine.service("api", &["source=db,field=password"]);
+
+    let team = person("team", &["app.*", "db.*", "key"]);
+    for (name, text, why) in [
+        ("app.new", ENV, "secret db not found"),
+        ("app.env", "{{ secret `key` }}", "a secret that app.env is made from"),
+    ] {
+        let ran = team.keyhole(&["secret", "apply", "--template", name, "-"], text.as_bytes());
+        assert!(ran.code == 1 && ran.stderr.contains(why), "{}", ran.stderr);
+    }
+    team.refused(
+        &["service", "create", "own", "--secret", "source=db,field=password"],
+        "not found",
+    );
+    team.refused(&["service", "create", "own", "--secret", "db.field.password"], "not found");
+    assert!(!team.ok(&["secret", "inspect", "app.env"]).contains("db v"));
+    team.ok(&["service", "create", "own", "--secret", "app.env"]);
+}
+
+#[test]
+fn a_template_outlives_new_keys_and_a_restore() {
+    let mut machine = shop();
+    let folder = machine.node.ground().folder().display().to_string();
+    let phrase = format!("{folder}/phrase");
+    let backup = format!("{folder}/backup");
+    fs::write(&phrase, "correct horse battery staple").unwrap();
+    let cluster = &mut machine.cluster;
+    cluster.ok(["cluster", "shred", "--wait"]);
+    cluster.ok(["cluster", "backup", "--passphrase-file", &phrase, &backup]);
+    cluster.stop(Signal::KILL);
+    fs::remove_dir_all(cluster.data()).unwrap();
+    let data = cluster.data().display().to_string();
+    cluster.ok([
+        "cluster",
+        "restore",
+        "--data-dir",
+        &data,
+        "--passphrase-file",
+        &phrase,
+        "--from",
+        &backup,
+    ]);
+    cluster.resume();
+    cluster.ok_with(["secret", "rotate", "key", "-"], b"2");
+    assert!(read(&machine, "web", "app.env").ends_with("KEY='2'\n"));
+}
+
+#[test]
+fn many_operators_rotate_the_inputs_of_one_template_at_once() {
+    let machine = Machine::start();
+    let names = Vec::from_iter((0..12).map(|n| format!("s{n}")));
+    machine.cluster.fill(names.clone(), b"old");
+    write(
+        &machine.cluster,
+        "all",
+        &String::from_iter(names.iter().map(|name| format!("{{{{ secret `{name}` }}}}"))),
+    );
+    std::thread::scope(|scope| {
+        for command in
+            names.iter().map(|name| machine.cluster.command(["secret", "rotate", name, "-"]))
+        {
+            scope.spawn(|| assert_eq!(keyhole_tests::run(command, b"new").stderr, ""));
+        }
+    });
+    machine.service("web", &["all"]);
+    assert_eq!(read(&machine, "web", "all"), "new".repeat(12));
+}
+
+#[test]
+fn a_program_gets_its_variables_and_is_only_reported_if_nothing_would_restart_it() {
+    let machine = shop();
+    let run = |file: &str, script: &str| {
+        machine.node.command([
+            "run",
+            "--service",
+            "web",
+            "--env-file",
+            file,
+            "--",
+            "sh",
+            "-c",
+            script,
+        ])
+    };
+    let ran = keyhole_tests::run(run("nosuch", "true"), b"");
+    assert!(ran.code == 125 && ran.stderr.contains("has no such file"), "{}", ran.stderr);
+    machine.update("web", &["--on-rotate", "restart"]);
+    let mut app = Daemon::start(
+        machine.node.ground(),
+        "app",
+        run("app.env", r#"echo "$KEY $URL ready"; exec sleep 999"#),
+    );
+    assert_eq!(app.wait_for_word("ready"), "it's pg://shop:a%20b%26c@db ready");
+    machine.rotate("key", "2");
+    wait::until("the status", || {
+        let status = machine.cluster.keyhole(["status", "--format", "json"]).stdout;
+        (status.contains("neither a unit nor a container") && status.contains("still_in_use"))
+            .then_some(())
+            .ok_or(status)
+    });
+    assert_eq!(app.ended(), None);
+}
