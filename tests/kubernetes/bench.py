@@ -51,7 +51,7 @@ def start(cluster: Cluster, name: str, source: dict[str, object]) -> float:
 
 
 def measure(cluster: Cluster) -> None:
-    cluster.run("kubectl delete pod -n shop job web --now")
+    cluster.run("kubectl delete pod -n shop web --now")
     cluster.run("kubectl create secret generic -n shop native --from-literal db_password=first")
     sources = {"keyhole": volume("web"), "native": NATIVE}
     starts: dict[str, list[float]] = {name: [] for name in sources}
