@@ -37,7 +37,7 @@ pub(crate) fn doubt(reads: &v1::SecretReads) -> Option<String> {
         return (!reads.checked).then(|| why.to_owned());
     };
     let when = match holder.doubt() {
-        v1::Doubt::Pruned => "has a version of its file that is no longer stored",
+        v1::Doubt::Pruned => "has a version of its file whose inputs are not known",
         v1::Doubt::Restored => "has read before the restore",
         _ if holder.open => "has a file open from before its node was stopped",
         v1::Doubt::Unrecorded | v1::Doubt::None => "is older than its node's record of reads",

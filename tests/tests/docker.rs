@@ -245,6 +245,16 @@ fn a_stack_has_templates_with_the_names_of_its_file() {
             assert_eq!((ran.code, reads()), (0, format!("{pw}!{pw}!")), "{}", ran.stderr);
         }
         assert!(deploy("three", "{{ .Task.Slot }}").stderr.contains("line 1, column 4"));
+        assert!(deploy("three", "{{ secret `pw` | field `a` }}").stderr.contains("no field"));
+        assert!(deploy("three", "{{ secret `nosuch` }}").stderr.contains("nosuch not found"));
+        // The Swarm would take `shared` for this target, and not the other team's `pw`.
+        let by_target = "services: {web: {image: bb, secrets: [a, {source: shared, target: pw}]}}\n\
+                         secrets: {a: {file: ./conf, template_driver: golang}, shared: {external: true}}";
+        std::fs::write(folder.join("conf"), "{{ secret `pw` }}").unwrap();
+        let mut command = cluster.command(swarm.words("stack deploy -c - blog"));
+        command.current_dir(folder);
+        let ran = run(command, by_target.as_bytes());
+        assert!(ran.stderr.contains(r#"write {{ secret "shared" }}"#), "{}", ran.stderr);
         assert_eq!(reads(), "two!two!");
         swarm.ok("stack rm shop");
         assert_eq!(cluster.ok(["secret", "ls", "--format", "{{.Name}}"]), "pw\nshared\n");

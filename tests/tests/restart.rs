@@ -74,6 +74,17 @@ fn units_take_turns_and_the_turns_stop_when_one_does_not_come_back() {
 }
 
 #[test]
+fn a_successor_need_not_read_a_file_that_its_program_never_reads() {
+    let ground = Ground::new();
+    let systemd = boot(&ground, &[("a.service", UNIT)]);
+    systemd.ok("echo '{{ secret `pw` -}}' | keyhole secret apply --template other -");
+    systemd.ok("keyhole service update --wait web --secret-add other && systemctl start a");
+    log_becomes(&systemd, "log", "one");
+    systemd.ok("echo two | keyhole secret rotate --wait=read --wait-timeout 30s pw -");
+    log_becomes(&systemd, "log", "one stop two");
+}
+
+#[test]
 fn containers_take_turns_also_if_one_ignores_the_signal() {
     let ground = Ground::new();
     let systemd = boot(&ground, &[("dockerd.service", DOCKER)]);

@@ -167,6 +167,28 @@ fn reading_a_result_counts_as_reading_its_inputs() {
 }
 
 #[test]
+fn a_program_still_counts_after_its_service_has_moved_to_a_template_or_a_field() {
+    let machine = Machine::start();
+    let cluster = &machine.cluster;
+    machine.secret("key", "1");
+    machine.secret("conf", "KEY=1");
+    machine.secret("db", DB);
+    machine.service("web", &["conf", "db"]);
+    let task = machine.task("web");
+    task.text(machine.at("conf")).unwrap();
+    task.text(machine.at("db")).unwrap();
+    write(cluster, "conf", "KEY={{ secret `key` }}");
+    machine.update("web", &["--secret-rm", "db", "--secret-add", "source=db,field=user"]);
+    for (secret, why) in [("key", "whose inputs are not known"), ("db", "has version 1")] {
+        let words = ["secret", "rotate", "--wait=read", "--wait-timeout=1s", secret, "-"];
+        let waited = cluster.refused_with(words, DB.as_bytes());
+        assert!(waited.contains(why), "{waited}");
+    }
+    let refusal = cluster.refused_with(["secret", "rotate", "db", "-"], b"{}");
+    assert!(refusal.contains("'keyhole secret inspect db.field.user'"), "{refusal}");
+}
+
+#[test]
 fn fields_are_files_that_change_together_and_go_with_their_grants() {
     let machine = shop();
     let cluster = &machine.cluster;

@@ -79,7 +79,7 @@ pub(crate) struct ManagerRunArgs {
     /// File with the join token; needed once
     #[arg(long, value_name = "FILE", requires = "join")]
     pub(crate) token_file: Option<PathBuf>,
-    /// Run in Kubernetes, with the objects of the chart's release NAME
+    /// Run in Kubernetes, where the names of the chart's objects begin with NAME
     #[arg(long, value_name = "NAME", requires = "join")]
     kubernetes: Option<String>,
     /// Folder with the token and the CA for the API of Kubernetes

@@ -1,7 +1,8 @@
 //! Reading a result counts as reading its inputs. Nodes know only the result, so this module puts what they say
 //! into the versions of an input.
 //!
-//! Invariant: whoever has a version of a result that is no longer stored may have any version of each input.
+//! Invariant: whoever has a version of a result that is no longer stored, or is older than its template, may have
+//! any version of each input.
 
 use std::collections::BTreeSet;
 

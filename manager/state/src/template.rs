@@ -56,7 +56,7 @@ pub enum Ingredient {
     Version(Version),
     /// Nothing.
     Absent,
-    /// It is no longer stored, so it may have any version.
+    /// It is no longer stored, or is older than the template, so it may have any version.
     Unknown,
 }
 
@@ -67,6 +67,10 @@ impl Secret {
             return Ingredient::Version(version);
         }
         let Some(stored) = self.versions.get(version) else { return Ingredient::Unknown };
+        // Before a secret got its template, somebody has probably pasted the input into it.
+        if stored.inputs.is_empty() && version != self.current {
+            return Ingredient::Unknown;
+        }
         let found = stored.inputs.iter().find(|made_from| made_from.secret == input);
         found.map_or(Ingredient::Absent, |made_from| Ingredient::Version(made_from.version))
     }

@@ -133,6 +133,7 @@ async fn create(session: &DockerSession, body: Body) -> Result<Response, Failure
     }
     // In a rehearsal, a value from standard input is empty.
     if let Some(rehearsal) = &session.rehearsal {
+        session.templates.lock().rehearsed.insert(name, value);
         return Ok(rehearsal.create("secrets", &spec));
     }
     let value =
@@ -174,7 +175,12 @@ async fn update(session: &DockerSession, secret: &str, body: Body) -> Result<Res
                 occasion: ValueOccasion::Deploy,
             };
             let request = DockerRequest { owner, secrets: vec![wanted], services: Vec::new() };
-            keyhole.reconcile(&request, &[(old.name, value)].into()).await?;
+            let values = [(old.name, value)].into();
+            keyhole.reconcile(&request, &values).await?;
+            if session.rehearsal.is_some() {
+                let values = values.into_iter().map(|(name, value)| (name, Some(value)));
+                session.templates.lock().rehearsed.extend(values);
+            }
         }
         _ if session.rehearsal.is_some() => {}
         (_, value) => replace(&mut keyhole.manager, old, labels, value).await?,

@@ -150,6 +150,7 @@ async fn check(
     keyhole: &mut Reconciler<'_>,
     wanted: &mut SwarmSpec,
 ) -> Result<(), Failure> {
+    session.templates.lock().check_targets(&wanted.secrets)?;
     let pretended = |kind, id: &Value| {
         session.rehearsal.iter().flat_map(|it| it.objects(kind)).find(|it| it["ID"] == *id)
     };

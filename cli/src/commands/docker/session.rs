@@ -33,8 +33,8 @@ pub(super) struct DockerSession {
     pub(super) changing: tokio::sync::Mutex<()>,
     /// Removed services whose containers are still stopping.
     pub(super) cleanups: PendingCleanups,
-    /// The templates of a stack, which wait until all its other secrets are there.
-    pub(super) templates: Mutex<Vec<super::templates::SwarmTemplate>>,
+    /// The templates of the stack that is being deployed.
+    pub(super) templates: Mutex<super::templates::StackTemplates>,
     warned: Mutex<BTreeSet<String>>,
 }
 

@@ -5,7 +5,8 @@
 
 use std::collections::BTreeMap;
 
-use keyhole_domain::ParsedTemplate;
+use keyhole_domain::{ParsedTemplate, TemplatePart};
+use keyhole_manager::fill::{FillError, fill};
 use keyhole_proto::v1;
 use keyhole_secmem::SecretBytes;
 use serde_json::Value;
@@ -18,9 +19,42 @@ use super::spec;
 use crate::client::secrets::apply;
 use crate::terminal::failure::Failure;
 
+/// What Docker's client has sent of a stack's templates and their inputs.
+#[derive(Debug, Default)]
+pub(super) struct StackTemplates {
+    /// They wait until all other secrets of the stack are there.
+    waiting: Vec<SwarmTemplate>,
+    /// The stack of each template, and the secrets as its text names them.
+    inputs: BTreeMap<String, (String, Vec<String>)>,
+    /// The secrets that a rehearsal has pretended to write. It does not see a value from standard input.
+    pub(super) rehearsed: BTreeMap<String, Option<SecretBytes>>,
+}
+
+impl StackTemplates {
+    /// The Swarm looks for an input among the targets of a service, and Keyhole among the names. This refuses
+    /// the secrets of a service for which the two would differ.
+    pub(super) fn check_targets(&self, secrets: &[Value]) -> Result<(), Failure> {
+        for template in secrets.iter().map(|it| text(&it["SecretName"])) {
+            let Some((stack, inputs)) = self.inputs.get(template) else { continue };
+            for secret in secrets {
+                let name = text(&secret["SecretName"]);
+                let target = text(&secret["File"]["Name"]);
+                let short = name.strip_prefix(&format!("{stack}_")).unwrap_or(name);
+                if inputs.iter().any(|input| input == target) && ![name, short].contains(&target) {
+                    return Err(refused(&format!(
+                        "template {template}: {target:?} is a target, and Keyhole goes by the names of secrets: write \
+                         {{{{ secret {short:?} }}}}"
+                    )));
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
 /// A template that Docker's client has sent.
 #[derive(Debug)]
-pub(super) struct SwarmTemplate {
+struct SwarmTemplate {
     owner: Owner,
     name: String,
     labels: BTreeMap<String, String>,
@@ -43,22 +77,22 @@ pub(super) async fn take(
     let parsed = ParsedTemplate::parse(value.as_ref().map_or(&[], SecretBytes::as_slice));
     let parsed = parsed.map_err(|error| refused(&format!("template {name}, {error}")))?;
     let inputs = parsed.inputs.iter().map(ToString::to_string).collect();
-    if session.rehearsal.is_some() {
-        return Ok(String::new());
-    }
-    let text =
-        value.ok_or_else(|| refused(&format!("secret {name} has no value: give it in Data")))?;
+    let text = match value {
+        Some(text) => text,
+        None if session.rehearsal.is_some() => return Ok(String::new()),
+        None => return Err(refused(&format!("secret {name} has no value: give it in Data"))),
+    };
     let template = SwarmTemplate { owner: spec::owner(spec), name, labels, inputs, text };
-    if matches!(template.owner, Owner::Stack(_)) {
-        session.templates.lock().push(template);
-        return Ok(String::new());
-    }
-    template.write(session).await
+    let Owner::Stack(stack) = &template.owner else { return template.write(session).await };
+    let mut templates = session.templates.lock();
+    templates.inputs.insert(template.name.clone(), (stack.to_string(), template.inputs.clone()));
+    templates.waiting.push(template);
+    Ok(String::new())
 }
 
 /// Writes the templates that wait.
 pub(super) async fn write_waiting(session: &DockerSession) -> Result<(), Failure> {
-    let waiting = std::mem::take(&mut *session.templates.lock());
+    let waiting = std::mem::take(&mut session.templates.lock().waiting);
     for template in waiting {
         template.write(session).await?;
     }
@@ -70,10 +104,18 @@ impl SwarmTemplate {
         let mut keyhole = Reconciler::connect(session).await?;
         let mut input_names = BTreeMap::new();
         if let Owner::Stack(stack) = &self.owner {
-            for input in self.inputs {
-                let own = keyhole.secret(&format!("{stack}_{input}")).await?;
-                input_names.extend(own.map(|secret| (input, secret.name)));
+            for input in &self.inputs {
+                let own = format!("{stack}_{input}");
+                let is_rehearsed = session.templates.lock().rehearsed.contains_key(&own);
+                if is_rehearsed || keyhole.secret(&own).await?.is_some() {
+                    input_names.insert(input.clone(), own);
+                }
             }
+        }
+        if session.rehearsal.is_some() {
+            let names = self.inputs.iter().map(|input| input_names.get(input).unwrap_or(input));
+            let names = Vec::from_iter(names.map(String::as_str));
+            return self.rehearse(session, &mut keyhole, &names).await.map(|()| String::new());
         }
         let request = v1::ApplySecretsRequest {
             template: true,
@@ -84,5 +126,38 @@ impl SwarmTemplate {
         let applied = apply(&mut keyhole.manager, [Ok((self.name, self.text))], request).await?;
         applied.iter().for_each(|it| keyhole.report(it));
         Ok(applied.into_iter().map(|it| it.secret.id).collect())
+    }
+
+    /// Checks that the inputs with these names exist, and fills the template with the values that the stack
+    /// brings. The managers do not have them yet.
+    async fn rehearse(
+        &self,
+        session: &DockerSession,
+        keyhole: &mut Reconciler<'_>,
+        names: &[&str],
+    ) -> Result<(), Failure> {
+        let name = &self.name;
+        for input in names {
+            let is_rehearsed = session.templates.lock().rehearsed.contains_key(*input);
+            if !is_rehearsed && keyhole.secret(input).await?.is_none() {
+                let why = format!("template {name}: secret {input} not found: create it first");
+                return Err(refused(&why));
+            }
+        }
+        let templates = session.templates.lock();
+        let value = |input: usize| templates.rehearsed.get(names[input])?.as_ref();
+        let mut template = ParsedTemplate::parse(self.text.as_slice()).map_err(Failure::new)?;
+        template
+            .parts
+            .retain(|it| matches!(it, TemplatePart::Value(it) if value(it.input).is_some()));
+        let copy = |input| SecretBytes::joined(&[value(input).map_or(&[], SecretBytes::as_slice)]);
+        match fill(&template, copy) {
+            Ok(_) => Ok(()),
+            Err(FillError::Value(place, fault)) => Err(refused(&format!(
+                "{}: template {name}, line {}: the value {fault}",
+                names[place.input], place.line
+            ))),
+            Err(FillError::Input(error) | FillError::Lock(error)) => Err(Failure::new(error)),
+        }
     }
 }

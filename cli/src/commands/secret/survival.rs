@@ -2,7 +2,7 @@
 //!
 //! Invariant: a program that has ended has no old version any more, but that is no success.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
 
@@ -50,7 +50,8 @@ pub(super) fn without_successor(secret: &v1::SecretDelivery) -> Vec<String> {
                 && trial(task) == v1::Trial::None
                 && task.reads.as_ref().is_some_and(has_read)
         };
-        let successors = secret.tasks.iter().filter(is_successor).count();
+        let successors = secret.tasks.iter().filter(is_successor).map(|it| &it.task);
+        let successors = successors.collect::<BTreeSet<_>>().len();
         ends.into_iter().skip(successors)
     });
     lacking.map(|end| format!("{}, and no successor has read it", describe(end))).collect()

@@ -10,7 +10,9 @@ use std::time::Duration;
 
 use keyhole_domain::{NodeId, Revision, SecretId, ServiceId, Verdict, Version};
 use keyhole_proto::v1;
-use keyhole_state::{LookupIntent, Node, ScopedState, Secret, Service, State, Task, TaskStanding};
+use keyhole_state::{
+    Grant, LookupIntent, Node, ScopedState, Secret, Service, State, Task, TaskStanding,
+};
 use keyhole_wire::records::verdict_out;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
@@ -77,6 +79,9 @@ pub(super) async fn secret_status(
                 add_ends(&mut status, known, carrier, asked, answers);
             }
         }
+        // A program with several results of this secret has ended only once.
+        let mut ended = BTreeSet::new();
+        status.ends.retain(|end| ended.insert((end.task.clone(), end.pid, end.started_at)));
         status.silent.sort();
         status.silent.dedup();
         Ok(status)
@@ -121,9 +126,15 @@ fn add_tasks(
             let matters = |it: &v1::TaskDelivery| {
                 has_it_now || it.version != 0 || it.outdated() != v1::Verdict::No
             };
-            status.tasks.extend(
-                deliveries(sessions, state, carrier, task).into_iter().map(judge).filter(matters),
-            );
+            let files = deliveries(sessions, state, carrier, task);
+            let has_secret =
+                |grant: &Grant| state.ingredients_of(grant.secret).any(|it| it.id == secret.id);
+            // The task now gets the secret in another form, but its programs may have the former one.
+            if files.is_empty() && service.grants_of(task.id).iter().any(has_secret) {
+                let former = judge(without_file(sessions, state, service, task));
+                status.tasks.extend((former.outdated() == v1::Verdict::Yes).then_some(former));
+            }
+            status.tasks.extend(files.into_iter().map(judge).filter(matters));
         }
     }
 }
@@ -252,7 +263,6 @@ pub(super) fn deliveries(
     task: &Task,
 ) -> Vec<v1::TaskDelivery> {
     let session = seen.view(task.node);
-    let hostname = state.nodes().get(&task.node).map(|node| node.hostname.clone());
     let Some(service) = state.services().get(&task.service) else {
         return Vec::new();
     };
@@ -270,17 +280,29 @@ pub(super) fn deliveries(
         })
         .collect();
     let delivery = |(version, entitled)| v1::TaskDelivery {
+        version,
+        entitled,
+        ..without_file(seen, state, service, task)
+    };
+    pairs.into_iter().map(delivery).collect()
+}
+
+fn without_file(
+    seen: &ClusterSessions,
+    state: &State,
+    service: &Service,
+    task: &Task,
+) -> v1::TaskDelivery {
+    let hostname = state.nodes().get(&task.node).map(|node| node.hostname.clone());
+    v1::TaskDelivery {
         task: task.id.to_string(),
         service: service.name.to_string(),
         node: task.node.to_string(),
-        hostname: hostname.clone().unwrap_or_default(),
-        version,
-        entitled,
-        connected: session.connected,
+        hostname: hostname.unwrap_or_default(),
+        connected: seen.view(task.node).connected,
         pod: task.pod.as_ref().map(ToString::to_string).unwrap_or_default(),
         ..v1::TaskDelivery::default()
-    };
-    pairs.into_iter().map(delivery).collect()
+    }
 }
 
 /// Tells the operator how far a change has been delivered, and again after each step. The stream

@@ -50,6 +50,8 @@ pub(super) struct DueResult {
     /// `None` outside the caller's scope.
     pub(super) name: Option<String>,
     pub(super) inputs: Vec<TemplateInput>,
+    /// Whether grants with `field=` have it, so that nobody has written its template.
+    pub(super) is_field: bool,
 }
 
 impl DueResult {
@@ -93,6 +95,12 @@ impl DueResult {
         let TemplateInput { name, is_new, .. } = &self.inputs[place.input];
         let input = name.as_deref().unwrap_or("a secret outside your scope");
         let template = match &self.name {
+            Some(name) if self.is_field => {
+                return format!(
+                    "{input}: the new value {what}; a service has this field, or had it before its last update: see \
+                     'keyhole secret inspect {name}'"
+                );
+            }
             Some(name) => format!("template {name}, line {}", place.line),
             None => "a template outside your scope".to_owned(),
         };
@@ -177,7 +185,8 @@ fn due(seen: ScopedState<'_>, changed: &[RotateItem]) -> Vec<(DueResult, Arc<Sea
         };
         let name = seen.secret(template.secret).map(|it| it.name.to_string());
         let inputs = template.inputs.iter().map(input).collect::<Option<_>>()?;
-        Some((DueResult { key, name, inputs }, template.text.clone()))
+        let is_field = template.field.is_some();
+        Some((DueResult { key, name, inputs, is_field }, template.text.clone()))
     };
     templates.into_values().filter_map(due).collect()
 }

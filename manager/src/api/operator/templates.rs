@@ -194,8 +194,13 @@ fn new_template<A: OperatorAction>(
     let template = ParsedTemplate::parse(text.as_slice())
         .map_err(|error| invalid(format!("template {name}, {error}")))?;
     let key = SealingKey::of(manager, by)?;
-    let due = DueResult { key: place, name: Some(name.to_string()), inputs };
-    let (result, warnings) = due.make(manager, by, &key, &template)?;
+    let due = DueResult { key: place, name: Some(name.to_string()), inputs, is_field: false };
+    let (result, mut warnings) = due.make(manager, by, &key, &template)?;
+    if template.inputs.is_empty() {
+        warnings.push(format!(
+            r#"template {name} has no {{{{ secret "NAME" }}}}, so it stays as it is"#
+        ));
+    }
     let text =
         key.seal(ValueKey { version: Version::TEMPLATE, ..place }, locked(text.as_slice())?)?;
     let inputs = due.inputs.iter().map(|input| input.key).collect();
