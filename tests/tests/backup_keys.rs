@@ -66,6 +66,8 @@ fn a_backup_opens_with_the_passphrase_however_its_file_was_saved() {
         opens(ground, &backup, "--passphrase-file", &typed);
         opens(ground, &backup, "--passphrase-file", &file);
     }
+    let ran = cluster.keyhole(make(&written(ground, "saved", "correct horse \n")));
+    assert!(ran.code == 0 && ran.stderr.contains("ends with white space"), "{ran:?}");
     fs::remove_file(&backup).unwrap();
     let refusals: [(&[u8], &str); 4] = [
         (b"correct horse\nlogin: ann\n", "has several lines"),

@@ -1,5 +1,5 @@
-//! Somebody has copied a node's data folder to another machine, for example with a cloned VM. The copy
-//! takes nothing from the node.
+//! Somebody has copied a data folder, for example with a cloned VM. The copy takes nothing from a node, and
+//! never votes for a manager.
 
 use std::process::Command;
 use std::sync::Arc;
@@ -57,4 +57,39 @@ fn a_copy_of_a_node_takes_nothing_from_its_tasks() {
     assert!(!connected().is_empty());
     let new = node.task("web");
     assert_eq!(new.text(node.path("pw")).as_deref(), Ok("v"));
+}
+
+/// Stops a manager, and leaves its folder as `rsync` copies it during a change: the log is older than the mark.
+fn leave_a_torn_copy(cluster: &mut Cluster) {
+    cluster.ok_with(["secret", "create", "pw", "-"], b"old");
+    let log = cluster.data().join("log-1");
+    let copied = std::fs::read(&log).unwrap();
+    cluster.ok_with(["secret", "rotate", "pw", "-"], b"new");
+    cluster.stop(Signal::KILL);
+    std::fs::write(log, copied).unwrap();
+}
+
+#[test]
+fn a_copy_of_a_running_manager_opens_only_as_a_new_cluster() {
+    let mut cluster = Cluster::start();
+    leave_a_torn_copy(&mut cluster);
+    assert!(cluster.fails_to_start().contains("--force-new-cluster takes what is left"));
+    cluster.resume_with(&["--force-new-cluster"]);
+    assert!(cluster.manager().log().contains("this folder lacks its last"));
+    cluster.restart(Signal::KILL);
+    assert_eq!(cluster.ok(["secret", "ls", "--format", "{{.Name}} {{.Version}}"]), "pw 1\n");
+}
+
+#[test]
+fn a_refused_rescue_does_not_let_the_copy_vote() {
+    let mut managers = Cluster::of(3);
+    leave_a_torn_copy(&mut managers[2]);
+    let data = managers[2].data().display().to_string();
+    for _ in 0..3 {
+        let forced =
+            ["manager", "run", "--force-new-cluster", "--listen=127.0.0.1:0", "--data-dir", &data];
+        let ran = managers[0].keyhole(forced);
+        assert!(ran.stderr.contains("a majority may still exist"), "{}", ran.stderr);
+    }
+    assert!(managers[2].fails_to_start().contains("must not vote again"));
 }

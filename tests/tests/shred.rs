@@ -6,6 +6,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
+use std::time::Duration;
 
 use keyhole_manager::key_file::KeyFile;
 use keyhole_manager::keys::Kek;
@@ -266,6 +267,24 @@ fn secrets_can_be_removed_on_a_disk_without_room_for_a_snapshot() {
     cluster.ok(["secret", "rm", "s0"]);
     cluster.restart(Signal::KILL);
     assert_eq!(cluster.ok(["secret", "ls", "-q"]).lines().count(), 33);
+}
+
+#[test]
+fn a_log_that_has_grown_into_the_reserve_goes_when_secrets_are_removed() {
+    let ground = Arc::new(Ground::new());
+    let disk = ground.small_disk("m", 96);
+    let cluster = Cluster::start_on(Arc::clone(&ground));
+    let free =
+        || rustix::fs::statvfs(disk.at()).map(|it| (it.f_bavail * it.f_frsize) >> 20).unwrap();
+    let mut names = Vec::new();
+    while free() >= 11 || !cluster.ok(["cluster", "status"]).contains("its log grows") {
+        names.push(format!("s{}", names.len()));
+        cluster.fill(names.last().cloned(), &[7; 500_000]);
+    }
+    cluster.ok(["secret", "rm"].into_iter().chain(names[1..].iter().map(String::as_str)));
+    wait::until_within(Duration::from_secs(40), "the space", || {
+        if free() > 40 { Ok(()) } else { Err(format!("{} MiB are free", free())) }
+    });
 }
 
 /// In containers, a key file is often mounted as a single file. A new key file next to it would not

@@ -1,8 +1,8 @@
 //! `--force-new-cluster`: makes one manager a cluster of its own when most of the other managers
 //! are lost for good.
 //!
-//! Invariant: if a manager is already the only one in its cluster, nothing is changed. So the
-//! option may be given twice.
+//! Invariant: if a manager is already the only one in its cluster and its log is whole, nothing is changed.
+//! So the option may be given twice.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -44,14 +44,16 @@ pub(super) async fn alone(
         (state.members().get(&id).cloned(), others)
     });
     let member = member.ok_or_else(|| refused(format!("its store has no member {id}")))?;
-    if others.is_empty() && member.voter {
+    let missing = offline.missing;
+    let is_alone = others.is_empty() && member.voter;
+    if is_alone && missing == 0 {
         tracing::warn!(
             "--force-new-cluster: this manager is the only one already; nothing was changed"
         );
         return Ok(());
     }
     let answering = answering(&others).await;
-    if let Health::Whole | Health::Degraded { .. } = health(&offline, &answering) {
+    if !is_alone && let Health::Whole | Health::Degraded { .. } = health(&offline, &answering) {
         let there: Vec<&str> = answering.iter().map(|(_, address)| address.as_str()).collect();
         let why =
             format!("{} can still be reached, so a majority may still exist", there.join(", "));
@@ -64,6 +66,12 @@ pub(super) async fn alone(
         audit.refused(&actor, "cluster.force-new", &reason.to_string());
         refused(reason.to_string())
     })?;
+    if missing > 0 {
+        tracing::warn!(
+            "--force-new-cluster: this folder lacks its last {missing} commits, as a copy of a running manager's does. \
+             Repeat all rotations, revocations and removals from the time of the copy on"
+        );
+    }
     let removed: Vec<&str> = others.iter().map(|(_, address)| address.as_str()).collect();
     tracing::warn!(
         removed = removed.join(", "),

@@ -13,7 +13,7 @@ use super::types::{
 };
 use super::wire::{invalid, meta_bytes, vote_bytes, vote_from};
 use crate::keys::Kek;
-use crate::store::{DraftGeneration, LogPosition, PreparedGeneration, Store};
+use crate::store::{DraftGeneration, LogPosition, PreparedGeneration, RowLoader, Store};
 use keyhole_secmem::SecretBytes;
 use keyhole_state::{Envelope, Member, Rejection, State};
 use openraft::EntryPayload;
@@ -51,6 +51,8 @@ pub(crate) fn fill(
 pub(crate) struct OfflineStore {
     store: Arc<Store>,
     machine: StateMachine,
+    /// How many acknowledged commits the store lacks, as a copy of a running manager's folder does.
+    pub(crate) missing: u64,
 }
 
 impl OfflineStore {
@@ -61,11 +63,18 @@ impl OfflineStore {
         kek: &Kek,
         observer: LogObserver,
     ) -> Result<Self, StartError> {
-        let (store, mut machine) = StateMachine::open(folder, kek, observer)?;
+        let mut missing = 0;
+        let open = |load: RowLoader<'_>| {
+            let store;
+            (store, missing) = Store::open_copy(folder, kek, load)?;
+            Ok(Arc::new(store))
+        };
+        let mut machine = StateMachine::load(open, observer)?;
+        let store = machine.store.clone();
         if let Some(committed) = store.committed() {
             machine.replay(committed.index)?;
         }
-        Ok(Self { store, machine })
+        Ok(Self { store, machine, missing })
     }
 
     /// The Raft id of the manager that the store belongs to.

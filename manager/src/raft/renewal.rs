@@ -76,8 +76,10 @@ impl RaftHandle {
             let limit = (self.options.log_limit)(self.store.snapshot().size());
             // Without a new entry, the next log would be as long as this one.
             let due = self.store.log_bounds().bytes >= limit && index > self.snapshot_index();
+            // A full disk has no room for the entries that followers might need.
+            let forget = self.store_trouble().is_some();
             let failed =
-                if due { self.renew_store(None, false, |_, _| ()).await.err() } else { None };
+                if due { self.renew_store(None, forget, |_, _| ()).await.err() } else { None };
             let trouble =
                 failed.filter(|_| self.store.running().is_ok()).map(|error| match error {
                     StoreError::Full { file } => format!(

@@ -11,6 +11,8 @@ use std::sync::Arc;
 /// reserve, a full disk could stop an operator from revoking access to a secret. On a disk of less
 /// than 512 MiB, an eighth of the disk is reserved.
 const LEFT_TO_COMMITS: u64 = 64 << 20;
+/// What even the smallest snapshot leaves of this reserve, in bytes.
+const LEFT_BY_SNAPSHOTS: u64 = 4 << 20;
 
 /// One folder. A power failure may undo any change of a name since the last [`Disk::sync`].
 pub trait Disk: Send + Sync {
@@ -26,8 +28,8 @@ pub trait Disk: Send + Sync {
     fn remove(&self, name: &str) -> io::Result<()>;
     /// Flushes the names.
     fn sync(&self) -> io::Result<()>;
-    /// Fails if only the space is left that is reserved for commits.
-    fn leave_room(&self) -> io::Result<()>;
+    /// Fails if a snapshot of `written` bytes has to stop, to leave room for commits.
+    fn leave_room(&self, written: u64) -> io::Result<()>;
 }
 
 /// One open file. A power failure may undo the write of any sector since the last [`DiskFile::sync`].
@@ -119,8 +121,11 @@ impl Disk for Folder {
         self.handle.sync_all()
     }
 
-    fn leave_room(&self) -> io::Result<()> {
-        leave_room(&self.handle)
+    fn leave_room(&self, written: u64) -> io::Result<()> {
+        // A small snapshot may use half of the reserve. Otherwise a log that has filled the disk could never go.
+        let disk = rustix::fs::fstatvfs(&self.handle)?;
+        let is_small = written + LEFT_BY_SNAPSHOTS <= disk.f_bavail.saturating_mul(disk.f_frsize);
+        if is_small { Ok(()) } else { leave_room(&self.handle) }
     }
 }
 

@@ -49,7 +49,7 @@ pub enum StoreError {
     Damaged { file: String, what: String },
     #[error(
         "{file} is older than what this manager acknowledged (commit {found}, acknowledged {acknowledged}), so this \
-         manager must not vote again. {ADVICE}"
+         manager must not vote again. {ADVICE}. Without a backup, --force-new-cluster takes what is left"
     )]
     RolledBack { file: String, found: u64, acknowledged: u64 },
     #[error("no space left to write {file}; free space on its file system and start again")]

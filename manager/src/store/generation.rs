@@ -78,7 +78,10 @@ impl DraftGeneration {
 
     /// Fails if only the space is left that is reserved for commits.
     pub fn leave_room(&self) -> Result<(), StoreError> {
-        self.files.disk.leave_room().map_err(|e| StoreError::io("write", &self.snapshot.name, &e))
+        self.files
+            .disk
+            .leave_room(self.end.at)
+            .map_err(|e| StoreError::io("write", &self.snapshot.name, &e))
     }
 
     /// Completes the first generation of a restored store, whose log begins after `at`.

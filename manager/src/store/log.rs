@@ -128,6 +128,15 @@ pub(super) struct ReplayedLog {
     pub(super) own: Option<SealedSecrets>,
 }
 
+/// What to do with a log that lacks acknowledged frames at its end.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum ShortLog {
+    Refused,
+    /// Only for a store that is about to begin a new cluster. Until it has a new generation, it is still refused
+    /// at each normal start.
+    Taken,
+}
+
 /// The end of a log, where the next frame is written.
 pub(super) struct Log {
     pub(super) file: Arc<FrameFile>,
@@ -136,15 +145,17 @@ pub(super) struct Log {
     reserved: u64,
     /// How many frames in a row have had one entry at most.
     alone: u64,
+    /// How many acknowledged frames this log lacks. The mark goes on saying so.
+    pub(super) missing: u64,
 }
 
 impl Log {
     pub(super) fn new(file: Arc<FrameFile>, mark: Arc<FrameFile>) -> Self {
-        Self { end: file.start(), file, mark: Mark(mark), reserved: 0, alone: 0 }
+        Self { end: file.start(), file, mark: Mark(mark), reserved: 0, alone: 0, missing: 0 }
     }
 
     /// Reads and checks all frames. A last frame that was cut short is left out.
-    pub(super) fn replay(&mut self) -> Result<ReplayedLog, StoreError> {
+    pub(super) fn replay(&mut self, short: ShortLog) -> Result<ReplayedLog, StoreError> {
         let file = &self.file;
         let size = self.file.size()?;
         let acknowledged = self.mark.read()?;
@@ -170,7 +181,8 @@ impl Log {
             last = place;
         }
         let FrameEnd { at, number, .. } = self.end;
-        let is_short = number < acknowledged;
+        self.missing = acknowledged.saturating_sub(number);
+        let is_short = self.missing > 0 && short == ShortLog::Refused;
         if file.has_frame_in(at..size)? || is_short && file.frame_at(at, size)?.is_some() {
             return Err(file.broken_at(at));
         }
@@ -220,7 +232,7 @@ impl Log {
             self.file.sync()?;
             frames.extend(batch.frame(&self.file, at..self.end.at));
         }
-        self.mark.write(self.end.number)?;
+        self.mark.write(self.end.number + self.missing)?;
         Ok(frames)
     }
 }

@@ -1,11 +1,11 @@
 //! Finds, creates and opens the store in a folder.
 //!
 //! Invariant: a store that opens has every acknowledged change. Every other store is refused with an
-//! error that names the file.
+//! error that names the file, except by `--force-new-cluster`.
 use super::disk::{Disk, Folder, names_in};
 use super::frames::FrameFile;
 use super::key::{GenerationKey, OwnSecrets};
-use super::log::Log;
+use super::log::{Log, ShortLog};
 use super::names::{self, FileKind};
 use super::{
     DraftGeneration, Memory, OnFatal, SealedFor, SealedStore, SharedStore, Snapshot, Store,
@@ -94,12 +94,30 @@ impl Store {
         on_fatal: OnFatal,
         load: RowLoader<'_>,
     ) -> Result<Self, StoreError> {
-        let (mut store, writer) = Self::open_by_turns(disk.clone(), kek, on_fatal, load)?;
+        let (store, writer) = Self::open_by_turns(disk.clone(), kek, on_fatal, load)?;
+        store.with_writer(writer, &*disk)
+    }
+
+    /// Like [`Self::open`], but takes a copy that was made while its manager ran. Also returns how many commits
+    /// the copy lacks.
+    pub(crate) fn open_copy(
+        folder: &Path,
+        kek: &Kek,
+        load: RowLoader<'_>,
+    ) -> Result<(Self, u64), StoreError> {
+        let disk = Folder::lock(folder)?;
+        let (store, writer) =
+            Self::read(disk.clone(), kek, Box::new(|_| ()), load, ShortLog::Taken)?;
+        let missing = writer.log.missing;
+        Ok((store.with_writer(writer, &*disk)?, missing))
+    }
+
+    fn with_writer(mut self, writer: StoreWriter, disk: &dyn Disk) -> Result<Self, StoreError> {
         let thread = thread::Builder::new().name("store-writer".to_owned()).spawn(|| writer.run());
         let thread =
             thread.map_err(|e| StoreError::io("start the writer of", &disk.folder(), &e))?;
-        store.writer = Some(Mutex::new(Some(thread)));
-        Ok(store)
+        self.writer = Some(Mutex::new(Some(thread)));
+        Ok(self)
     }
 
     /// Like [`Self::open_on`], but the caller runs the writer step by step. The result of a
@@ -108,7 +126,17 @@ impl Store {
         disk: Arc<dyn Disk>,
         kek: &Kek,
         on_fatal: OnFatal,
+        load: RowLoader<'_>,
+    ) -> Result<(Self, StoreWriter), StoreError> {
+        Self::read(disk, kek, on_fatal, load, ShortLog::Refused)
+    }
+
+    fn read(
+        disk: Arc<dyn Disk>,
+        kek: &Kek,
+        on_fatal: OnFatal,
         mut load: RowLoader<'_>,
+        short: ShortLog,
     ) -> Result<(Self, StoreWriter), StoreError> {
         if old::find(&*disk)?.is_some() {
             old::take_over(&disk, kek, load)?;
@@ -123,7 +151,7 @@ impl Store {
         let snapshot = Arc::new(Snapshot::open(open(FileKind::Snapshot)?)?);
         let mut log = Log::new(open(FileKind::Log)?, open(FileKind::Mark)?);
         let found = thread::scope(|scope| {
-            let replay = thread::Builder::new().spawn_scoped(scope, || log.replay());
+            let replay = thread::Builder::new().spawn_scoped(scope, || log.replay(short));
             let replay =
                 replay.map_err(|e| StoreError::io("start a thread to read", &disk.folder(), &e))?;
             snapshot.for_each(|key, value| load(key, value).map(|()| true))?;

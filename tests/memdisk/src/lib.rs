@@ -222,7 +222,7 @@ impl Disk for MemDisk {
         })
     }
 
-    fn leave_room(&self) -> io::Result<()> {
+    fn leave_room(&self, _written: u64) -> io::Result<()> {
         if self.state().nearly_full { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }
     }
 }

@@ -8,6 +8,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::stream::{FuturesUnordered, StreamExt};
 use keyhole_domain::ClusterId;
 use rustls::pki_types::ServerName;
 use rustls::{AlertDescription, CertificateError, ClientConfig, Error as RustlsError};
@@ -20,6 +21,10 @@ use tonic::transport::{Channel, Endpoint};
 use super::live::danger_unverified_config;
 use super::{EXPORTER_LABEL, LiveTls, PeerIdentity, SERVER_NAME, unix_now};
 use crate::http2::{self, SpeakError};
+
+/// The head start of each address of a name over the next one (RFC 8305). A silent address would otherwise use up
+/// the time for all.
+const NEXT_ADDRESS_DELAY: Duration = Duration::from_millis(250);
 
 /// Bytes that TLS derives for one connection. Only the two ends of the connection know them.
 pub type Exporter = [u8; 32];
@@ -173,8 +178,16 @@ async fn dial(addr: &str, timeouts: Timeouts) -> Result<TcpStream, ConnectError>
         .await
         .map_err(|source| ConnectError::Address { addr: addr.to_owned(), source })?;
     let mut last = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
-    for candidate in resolved {
-        match TcpStream::connect(candidate).await {
+    let attempt = |(earlier, candidate)| async move {
+        // Even a pause of no time lasts until the timer's next tick.
+        if earlier > 0 {
+            tokio::time::sleep(NEXT_ADDRESS_DELAY * earlier).await;
+        }
+        TcpStream::connect(candidate).await
+    };
+    let mut attempts: FuturesUnordered<_> = (0..).zip(resolved).map(attempt).collect();
+    while let Some(connected) = attempts.next().await {
+        match connected {
             Ok(tcp) => {
                 tcp.set_nodelay(true).map_err(|error| explain(addr, error))?;
                 return Ok(tcp);

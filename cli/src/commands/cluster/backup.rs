@@ -372,6 +372,12 @@ fn line_from(console: &mut Console, source: &Path) -> Result<SecretBytes, Failur
     };
     let text = passphrase_from(console, source)?;
     let line = only_line(text.as_slice()).map_err(|why| failed(&why))?;
+    if line.trim() != line {
+        console.warn(&format!(
+            "the passphrase in {} begins or ends with white space, which is a part of it and has to be typed, too",
+            source.display()
+        ));
+    }
     let mut passphrase = SecretBytes::zeroed(line.len()).map_err(|e| failed(&e))?;
     passphrase.as_mut_slice().copy_from_slice(line.as_bytes());
     Ok(passphrase)
