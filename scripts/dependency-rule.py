@@ -43,7 +43,8 @@ LAYERS["manager"] = [
     {"manager", "other_managers", "questions", "reads", "rotators", "sessions"},
     {"authz", "backup"},
     {"raft", "audit"},
-    {"store", "ca", "certificates", "seal", "codec", "fill", "key_file", "keys", "kubernetes", "labels", "status", "clock"},
+    {"store", "ca", "certificates", "seal", "codec", "fill", "key_file", "keys", "kubernetes", "labels", "status", "clock",
+     "unlock"},
 ]
 LAYERS["node-fs"] = [
     {"worker", "config", "metrics"},

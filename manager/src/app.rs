@@ -50,15 +50,16 @@ use crate::background::kubernetes::follow_kubernetes;
 use crate::background::quorum::watch_quorum;
 use crate::background::root_ca::keep_ca;
 use crate::background::state_digest::watch_states;
-use crate::background::store_keys::keep_store_keys;
+use crate::background::store_keys::{KeyPlaces, keep_store_keys};
 use crate::background::trust::keep_roots;
 use crate::background::value_keys::keep_keyring;
+use crate::background::wrapped_key::{TestedWrappedKeys, keep_wrapped_key};
 use crate::key_file::KeyFile;
-use crate::keys::Kek;
 use crate::manager::Manager;
 use crate::raft::{RaftHandle, keep_membership};
 use crate::store::Store;
 use init::{OpenedStore, announce_address, refuse_copy};
+use locked::UnlockedStore;
 
 /// A removed manager leaves this file in its data folder, so that systemd does not start it again.
 const REMOVED: &str = "removed";
@@ -187,11 +188,13 @@ pub async fn prepare(config: ManagerConfig) -> Result<(), StartError> {
 
 async fn start_unlocked(
     config: ManagerConfig,
-    unlocked: Option<(Kek, Arc<AuditLog>)>,
+    unlocked: Option<UnlockedStore>,
     pages: MetricsServer,
 ) -> Result<RunningManager, StartError> {
     let (listener, address) = bind_port(&config.listen).await?;
-    let opened = init::open(&config, address, unlocked).await?;
+    let by_program = unlocked.as_ref().and_then(|it| it.by_program);
+    let is_untested = unlocked.is_some() && by_program.is_none();
+    let opened = init::open(&config, address, unlocked.map(|it| (it.kek, it.audit))).await?;
     if let Err(copy) = refuse_copy(&opened).await {
         opened.replica.shutdown().await?;
         opened.audit.close()?;
@@ -221,7 +224,18 @@ async fn start_unlocked(
     tasks.spawn(log_contact(manager.clone(), Authorized::of_member(manager.own.member)));
     tasks.spawn(keep_keyring(manager.clone(), Authorized::of_member(manager.own.member)));
     let by = Authorized::of_member(manager.own.member);
-    let place = KeyFile::new(config.kek());
+    let tested = by_program.map(|number| (number, tokio::time::Instant::now()));
+    let wrapped =
+        config.wrapped_keys().map(|keys| Arc::new(TestedWrappedKeys { keys, tested }.into()));
+    let file = KeyFile::new(config.kek());
+    let place = KeyPlaces { file, folder: config.data_dir.clone(), wrapped };
+    if let Some(wrapped) = place.wrapped.clone() {
+        let untested =
+            "may stay locked after a restart, because its unlock program has not answered yet";
+        *manager.unlock_trouble.lock() = is_untested.then(|| untested.to_owned());
+        let by = Authorized::of_member(manager.own.member);
+        tasks.spawn(keep_wrapped_key(manager.clone(), by, wrapped));
+    }
     tasks.spawn(keep_store_keys(manager.clone(), by, place));
     tasks.spawn(keep_noted(manager.clone(), Authorized::of_member(manager.own.member)));
     tasks.spawn(follow_kubernetes(manager.clone(), Authorized::of_member(manager.own.member)));

@@ -248,9 +248,9 @@ impl AuditLog {
         }
     }
 
-    /// Writes a line about the operator who has unlocked this manager.
-    pub(crate) fn unlocked(&self, by: &Actor) {
-        self.shared.write(self.lock(), [line::unlocked(by)]);
+    /// Writes a line about the operator or the program that has unlocked this manager.
+    pub(crate) fn unlocked(&self, by: &Actor, program: Option<&str>) {
+        self.shared.write(self.lock(), [line::unlocked(by, program)]);
     }
 
     /// Writes a line about an operator who sent the values that these secrets already have. So the

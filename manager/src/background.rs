@@ -10,3 +10,4 @@ pub(crate) mod state_digest;
 pub(crate) mod store_keys;
 pub(crate) mod trust;
 pub(crate) mod value_keys;
+pub(crate) mod wrapped_key;

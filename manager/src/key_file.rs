@@ -93,7 +93,7 @@ fn followed(mut file: PathBuf) -> PathBuf {
 }
 
 /// Overwrites a key file and removes it, if there is one.
-fn destroy(file: &Path) -> Result<(), KeyError> {
+pub(crate) fn destroy(file: &Path) -> Result<(), KeyError> {
     erase(file)?;
     match fs::remove_file(file) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),

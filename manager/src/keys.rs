@@ -88,6 +88,11 @@ impl Kek {
         Self { key: Arc::new(key), name: name.to_owned() }
     }
 
+    /// The key itself, which is the unlock key if the store is locked.
+    pub(crate) fn key(&self) -> &Key32 {
+        &self.key
+    }
+
     /// Where the key came from, for error messages.
     #[must_use]
     pub fn name(&self) -> &str {

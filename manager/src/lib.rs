@@ -29,6 +29,7 @@ pub mod seal;
 pub mod sessions;
 pub mod status;
 pub mod store;
+pub mod unlock;
 
 // Tests call this with any bytes.
 pub use certificates::of_certificates;

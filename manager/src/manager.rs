@@ -80,6 +80,8 @@ pub struct Manager {
     pub(crate) kubernetes: Option<KubernetesApi>,
     /// Why this manager cannot do the leader's work in Kubernetes.
     pub(crate) kubernetes_trouble: Mutex<Option<String>>,
+    /// Why this manager would not unlock itself, although it has a program for that.
+    pub(crate) unlock_trouble: Mutex<Option<String>>,
     /// Held by a command that is made again, because another one was faster.
     pub(crate) repetitions: tokio::sync::Mutex<()>,
     gate: AuthorizationGate,
@@ -135,6 +137,7 @@ impl Manager {
         Self {
             kubernetes,
             kubernetes_trouble: Mutex::default(),
+            unlock_trouble: Mutex::default(),
             repetitions: tokio::sync::Mutex::default(),
             own,
             keyring,

@@ -117,6 +117,12 @@ impl ClusterSessions {
         self.said.get(&member).map_or("", |said| &said.store_work)
     }
 
+    /// Why managers would not unlock themselves, by their own reports.
+    pub(crate) fn unlock_troubles(&self) -> impl Iterator<Item = (u64, &str)> {
+        let all = self.said.iter().map(|(member, said)| (*member, said.unlock_trouble.as_str()));
+        all.filter(|(_, why)| !why.is_empty())
+    }
+
     /// What the managers cannot do in Kubernetes, by their own reports.
     pub(crate) fn kubernetes_troubles(&self) -> impl Iterator<Item = (u64, &str)> {
         let all =
@@ -285,6 +291,7 @@ fn of_itself(manager: &Manager) -> v1::SessionsReply {
         audit_waits,
         slow_disk,
         kubernetes_trouble: manager.kubernetes_trouble.lock().clone().unwrap_or_default(),
+        unlock_trouble: manager.unlock_trouble.lock().clone().unwrap_or_default(),
         level: NEWEST_LEVEL,
         version: env!("CARGO_PKG_VERSION").to_owned(),
         running_millis: u64::try_from(manager.sessions.running().as_millis()).unwrap_or(u64::MAX),

@@ -22,6 +22,11 @@ manager:
   nodeSelector: {}
   tolerations: []
   priorityClassName: ""
+  # With autolock, a program in this volume unlocks the managers; see docs/UNLOCK.md.
+  unlock:
+    program: ""
+    # The source of a volume, such as {hostPath: {path: /opt/unlock}}.
+    volume: {}
   # More options for `keyhole manager run`.
   extraArgs: []
 

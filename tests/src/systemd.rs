@@ -33,6 +33,7 @@ if [ ! "$4" ]; then mkdir -p opt/old; touch opt/old/keyhole; mount --bind $2 opt
 if [ $new ] && [ ! "$4" ]; then
 ln -sf /opt/old/keyhole usr/bin/keyhole
 rm -rf etc/systemd/system/*; cp $1/units/* etc/systemd/system/
+mkdir -p usr/lib/keyhole/unlock; cp $1/unlock/* usr/lib/keyhole/unlock/
 printf 'KEYHOLE_NODE_RUN_OWN_NAMESPACES=1\n' > etc/default/keyhole
 fi
 mkdir -p .old; pivot_root . .old; umount -l /.old; cd /; mount --make-rshared /; ip link set lo up
@@ -70,11 +71,13 @@ impl Systemd {
 
     fn start(ground: &Ground, units: &[(&str, &str)], disk: &Path, root: &Path) -> Self {
         let folder = ground.folder().join("systemd");
-        let own = Path::new(env!("CARGO_MANIFEST_DIR")).join("../packaging/systemd");
-        std::fs::create_dir_all(folder.join("units")).expect("the ground is ours");
-        for unit in std::fs::read_dir(own).expect("the project has units").flatten() {
-            let copy = folder.join("units").join(unit.file_name());
-            std::fs::copy(unit.path(), copy).expect("the ground is ours");
+        for (from, to) in [("systemd", "units"), ("unlock", "unlock")] {
+            let own = Path::new(env!("CARGO_MANIFEST_DIR")).join("../packaging").join(from);
+            std::fs::create_dir_all(folder.join(to)).expect("the ground is ours");
+            for file in std::fs::read_dir(own).expect("the project has them").flatten() {
+                let copy = folder.join(to).join(file.file_name());
+                std::fs::copy(file.path(), copy).expect("the ground is ours");
+            }
         }
         for (name, text) in units {
             std::fs::write(folder.join("units").join(name), text).expect("the ground is ours");

@@ -133,6 +133,7 @@ pages! {
     managers: "docs/MANAGERS.md",
     operators: "docs/OPERATORS.md",
     keys: "docs/KEYS.md",
+    unlock: "docs/UNLOCK.md",
     backup: "docs/BACKUP.md",
     audit: "docs/AUDIT.md",
     troubleshooting: "docs/TROUBLESHOOTING.md",

@@ -13,7 +13,7 @@ use keyhole_tests::{Cluster, plain_command, scan, wait};
 use keyhole_wire::unlock_key::parse_unlock_key;
 use rustix::process::Signal;
 
-fn status(of: &Cluster, field: &str) -> String {
+pub(super) fn status(of: &Cluster, field: &str) -> String {
     of.keyhole(["cluster", "status", "-f", &format!("{{{{.{field}}}}}")]).stdout.trim().to_owned()
 }
 
@@ -27,14 +27,14 @@ fn behind(of: &Cluster) -> Vec<String> {
 }
 
 #[track_caller]
-fn all_written(of: &Cluster) {
+pub(super) fn all_written(of: &Cluster) {
     wait::until("all stores to be under the new keys", || match behind(of) {
         left if left.is_empty() => Ok(()),
         left => Err(left.join(" ")),
     });
 }
 
-fn lock(cluster: &Cluster) -> String {
+pub(super) fn lock(cluster: &Cluster) -> String {
     let told = cluster.ok(["cluster", "update", "--autolock=true"]);
     let key = told.lines().map(str::trim).find(|line| line.starts_with("KHKEY-1-"));
     key.unwrap_or_else(|| panic!("no key in {told}")).to_owned()
@@ -42,7 +42,7 @@ fn lock(cluster: &Cluster) -> String {
 
 /// Returns the cluster's new unlock key. A removed or demoted manager still knows the old key, so
 /// the cluster makes a new key by itself.
-fn renewed(cluster: &Cluster, old: &str) -> String {
+pub(super) fn renewed(cluster: &Cluster, old: &str) -> String {
     wait::until("a new unlock key", || match status(cluster, "UnlockKeyUnseen").as_str() {
         "true" => Ok(()),
         other => Err(other.to_owned()),
@@ -52,7 +52,7 @@ fn renewed(cluster: &Cluster, old: &str) -> String {
     key
 }
 
-fn unlock(cluster: &Cluster, key: &str) {
+pub(super) fn unlock(cluster: &Cluster, key: &str) {
     cluster.ok_with(["cluster", "unlock"], key.as_bytes());
 }
 

@@ -78,6 +78,7 @@ mod task_directories;
 mod templates;
 mod troubles;
 mod truth;
+mod unlock;
 mod volumes;
 mod worker_death;
 

@@ -31,7 +31,8 @@ pub(crate) enum ClusterCommand {
     /// Create a cluster with a manager and a node on this machine
     #[command(after_help = "Examples:\n  \
         keyhole cluster init\n  \
-        keyhole cluster init --advertise 10.0.0.1:7070     # if the machine has several addresses")]
+        keyhole cluster init --advertise 10.0.0.1:7070     # if the machine has several addresses\n  \
+        keyhole cluster init --unlock-with tpm             # no key file beside the store")]
     Init(ClusterInitArgs),
     /// Add this machine to a cluster
     #[command(after_help = "Examples:\n  \
@@ -168,8 +169,8 @@ impl ClusterCommand {
         console: &mut Console,
     ) -> Result<(), Failure> {
         match self {
-            Self::Init(init) => init.run(console).await,
-            Self::Join(join) => join.run(console).await,
+            Self::Init(init) => init.run(global, console).await,
+            Self::Join(join) => join.run(global, console).await,
             Self::Status(status) => status.run(global, console).await,
             Self::JoinToken(token) => token.run(global, console).await,
             Self::RotateKeys(rotate) => rotate.run(global, console).await,

@@ -9,6 +9,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use keyhole_manager::app::{self, JoinManager, ManagerConfig};
 use keyhole_manager::kubernetes::KubernetesConfig;
+use keyhole_manager::unlock::UnlockProgram;
 
 use crate::commands::audit::AuditOptions;
 use crate::options::global::GlobalOptions;
@@ -99,6 +100,9 @@ pub(crate) struct ManagerRunArgs {
     /// File with the key that encrypts the store's keys, mode 0600 [default: in the data folder]
     #[arg(long, value_name = "FILE")]
     pub(crate) kek_file: Option<PathBuf>,
+    /// With autolock, let this program unlock the manager: tpm, tang, or your own
+    #[arg(long, value_name = "NAME")]
+    unlock_with: Option<UnlockProgram>,
     /// Lifetime of certificates with --init, at least 10s
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
     pub(crate) cert_expiry: Option<Duration>,
@@ -147,7 +151,7 @@ impl ManagerRunArgs {
         start(config)
     }
 
-    fn config(self) -> Result<ManagerConfig, Failure> {
+    pub(crate) fn config(self) -> Result<ManagerConfig, Failure> {
         if self.cert_expiry.is_some_and(|time| time < Duration::from_secs(10)) {
             return Err(Failure::usage(
                 "--cert-expiry is below 10s, the shortest life of a certificate",
@@ -168,6 +172,7 @@ impl ManagerRunArgs {
                 .map(|name| KubernetesConfig { name, account_dir: self.kubernetes_account }),
             force_new_cluster: self.force_new_cluster,
             kek_file: self.kek_file,
+            unlock_with: self.unlock_with,
             cert_expiry: self.cert_expiry.unwrap_or(defaults.cert_expiry),
             audit: self.audit.config()?,
             metrics: self.metrics.metrics,

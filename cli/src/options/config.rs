@@ -11,13 +11,14 @@
 mod file;
 mod table;
 
+use std::collections::BTreeMap;
 use std::ffi::OsString;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::builder::{BoolishValueParser, Resettable};
 use clap::error::{ContextKind, ContextValue};
 use clap::parser::ValueSource;
-use clap::{Arg, ArgAction, ArgMatches, Command};
+use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
 use toml::{Table, Value};
 
 use crate::terminal::failure::Failure;
@@ -109,13 +110,52 @@ impl LayeredCommand {
         typed: &[String],
         argv: &[OsString],
     ) -> Result<Self, Failure> {
-        let mut layers = Layers { options, typed, argv, given: Vec::new(), errors: Vec::new() };
+        let mut layers =
+            Layers { options, unit: None, typed, argv, given: Vec::new(), errors: Vec::new() };
         let table = layers.normal(&[], options.table.clone());
         let command = layers.command(command, &[], table);
         match layers.errors.into_iter().next() {
             None => Ok(Self { command, given: layers.given }),
             Some(error) => Err(Failure::new(error)),
         }
+    }
+
+    /// The options that the command at `path` will have when it is started later with the options `words`. `unit`
+    /// has the variables of its systemd unit; without it, those of this process count.
+    pub(crate) fn foresee<A: Args + FromArgMatches>(
+        path: &[&str],
+        words: &[&str],
+        file: Option<&Path>,
+        unit: Option<&UnitEnvironment>,
+    ) -> Result<A, Failure> {
+        let options = file.map(OptionsFile::read).transpose()?.unwrap_or_default();
+        let command = A::augment_args(Command::new("keyhole"));
+        let argv = Vec::from_iter(["keyhole"].iter().chain(words).map(OsString::from));
+        let typed = typed_options(command.clone(), &argv);
+        let mut layers = Layers {
+            options: &options,
+            unit,
+            typed: &typed,
+            argv: &argv,
+            given: Vec::new(),
+            errors: Vec::new(),
+        };
+        let table =
+            path.iter().try_fold(&options.table, |table, word| table.get(*word)?.as_table());
+        let path = Vec::from_iter(path.iter().map(ToString::to_string));
+        let table = layers.normal(&path, table.cloned().unwrap_or_default());
+        let command = layers.command(command, &path, table);
+        if let Some(error) = layers.errors.into_iter().next() {
+            return Err(Failure::new(error));
+        }
+        let layered = Self { command, given: layers.given };
+        let matches = layered.command.clone().try_get_matches_from(&argv);
+        matches.and_then(|matches| A::from_arg_matches(&matches)).map_err(|error| {
+            let place = layered.place_of(&error).unwrap_or_else(|| path.join(" "));
+            let text = error.to_string();
+            let why = text.split("\n\n").next().unwrap_or_default().trim_start_matches("error: ");
+            Failure::new(format!("{place}: {}", Vec::from_iter(why.split_whitespace()).join(" ")))
+        })
     }
 
     /// The place of a value that clap refuses: the name of a variable, or a line of the file.
@@ -132,8 +172,12 @@ impl LayeredCommand {
     }
 }
 
+/// The variables of a systemd unit that are not empty.
+pub(crate) type UnitEnvironment = BTreeMap<String, String>;
+
 struct Layers<'a> {
     options: &'a OptionsFile,
+    unit: Option<&'a UnitEnvironment>,
     typed: &'a [String],
     argv: &'a [OsString],
     given: Vec<OptionDefault>,
@@ -248,6 +292,14 @@ impl Layers<'_> {
         };
         let limits = LIMITS.contains(&long.as_str()) && !typed;
         let arg = match std::env::var_os(&name) {
+            _ if self.unit.is_some() => {
+                let arg = arg.env(Resettable::Reset);
+                if let Some(text) = self.unit.and_then(|unit| unit.get(&name)) {
+                    self.given.push(OptionDefault { long, text: text.clone(), place: name });
+                    return arg.default_value(text.clone());
+                }
+                arg
+            }
             Some(text) if text.is_empty() && limits => {
                 self.given.push(OptionDefault {
                     long: long.clone(),
@@ -369,7 +421,7 @@ fn texts(value: &Value) -> Option<Vec<String>> {
 
 #[cfg(test)]
 mod tests {
-    use clap::{CommandFactory, FromArgMatches};
+    use clap::CommandFactory;
 
     use super::*;
     use crate::commands::manager::ManagerCommand;

@@ -9,6 +9,7 @@ use super::StartError;
 use crate::audit::AuditConfig;
 use crate::ca::check_lifetime;
 use crate::kubernetes::KubernetesConfig;
+use crate::unlock::{UnlockProgram, WrappedKeys};
 
 /// How to join an existing cluster.
 #[derive(Debug, Clone)]
@@ -45,6 +46,8 @@ pub struct ManagerConfig {
     /// The key file, whose key encrypts the store's key. By default, this is `kek` in the data
     /// folder.
     pub kek_file: Option<PathBuf>,
+    /// The program that unlocks this manager, with autolock.
+    pub unlock_with: Option<UnlockProgram>,
     /// How long the certificates of managers and nodes are valid in a new cluster, in whole
     /// seconds.
     pub cert_expiry: Duration,
@@ -68,6 +71,7 @@ impl ManagerConfig {
             kubernetes: None,
             force_new_cluster: false,
             kek_file: None,
+            unlock_with: None,
             cert_expiry: Duration::from_secs(crate::ca::DEFAULT_CERTIFICATE_SECONDS),
             audit: AuditConfig::default(),
             metrics: None,
@@ -84,7 +88,14 @@ impl ManagerConfig {
         self.init || self.kubernetes.is_some()
     }
 
-    pub(super) fn kek(&self) -> PathBuf {
+    pub(super) fn wrapped_keys(&self) -> Option<WrappedKeys> {
+        let folder = self.data_dir.clone();
+        self.unlock_with.clone().map(|program| WrappedKeys { program, folder })
+    }
+
+    /// The path of the key file.
+    #[must_use]
+    pub fn kek(&self) -> PathBuf {
         self.kek_file.clone().unwrap_or_else(|| self.data_dir.join("kek"))
     }
 }

@@ -1,9 +1,10 @@
 //! Waits for the unlock key if the store of a manager is locked.
 //!
-//! Invariant: until an operator has given the key, the store stays closed. The manager listens only
-//! on its operator socket, and for metrics.
+//! Invariant: until an operator or the unlock program has given the key, the store stays closed. The manager
+//! listens only on its operator socket, and for metrics.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use keyhole_wire::metrics::{MetricsServer, StartingReport};
 
@@ -15,13 +16,28 @@ use crate::api::operator::LockedApi;
 use crate::audit::{AuditLog, ChainHead};
 use crate::keys::Kek;
 use crate::store::Store;
+use crate::unlock::WrappedKeys;
 
-/// Waits for the unlock key. Returns the key and the open audit. The audit has a line about who
-/// gave the key. Returns `None` at once if there is no store, or if the store is not locked.
+/// How long the program may take before the manager says that it is locked. Scripts that wait for the first
+/// answer would otherwise take a manager for locked that unlocks itself a moment later.
+const HEAD_START_DELAY: Duration = Duration::from_secs(5);
+/// The pause after the first failure of the program, and the longest one.
+const RETRY_DELAYS: [Duration; 2] = [Duration::from_millis(500), Duration::from_secs(5)];
+
+/// What a locked manager has when it was unlocked.
+pub(super) struct UnlockedStore {
+    pub(super) kek: Kek,
+    pub(super) audit: Arc<AuditLog>,
+    /// The number of the unlock key, if the program has given it.
+    pub(super) by_program: Option<u64>,
+}
+
+/// Waits for the unlock key. The audit has a line about who gave the key.
+/// Returns `None` at once if there is no store, or if the store is not locked.
 pub(super) async fn unlocked(
     config: &ManagerConfig,
     pages: &MetricsServer,
-) -> Result<Option<(Kek, Arc<AuditLog>)>, StartError> {
+) -> Result<Option<UnlockedStore>, StartError> {
     if !Store::exists(&config.data_dir) {
         return Ok(None);
     }
@@ -33,15 +49,62 @@ pub(super) async fn unlocked(
     // The audit has to be compared with the last line that was reported to the cluster. But this
     // line is in the store, which is still locked. So compare them later.
     audit.begin(sealed.identity().clone(), ChainHead::default());
-    let socket = OperatorSocket::bind(&config.socket)?;
+    let number = sealed.sealed_for().number;
     let api = LockedApi::new(sealed, audit.clone());
     let api = api.map_err(|e| StartError::system("wait for a key", e))?;
+    let by_program = match config.wrapped_keys() {
+        None => by_operator(config, pages, &api).await.map(|()| None)?,
+        Some(wrapped) => {
+            let by_operator = async {
+                tokio::time::sleep(HEAD_START_DELAY).await;
+                by_operator(config, pages, &api).await
+            };
+            tokio::select! {
+                biased;
+                () = by_program(&wrapped, number, &api) => Some(number),
+                served = by_operator => served.map(|()| None)?,
+            }
+        }
+    };
+    pages.report(StartingReport);
+    tracing::info!("unlocked");
+    let kek = api.into_key().await;
+    Ok(kek.map(|kek| UnlockedStore { kek, audit, by_program }))
+}
+
+/// Serves the operator socket until the key is there.
+async fn by_operator(
+    config: &ManagerConfig,
+    pages: &MetricsServer,
+    api: &LockedApi,
+) -> Result<(), StartError> {
+    let socket = OperatorSocket::bind(&config.socket)?;
     pages.report(LockedReport);
     tracing::warn!(socket = %config.socket.display(),
         "locked: this manager waits for 'keyhole cluster unlock' on its machine");
     let served = serve_locked(api.clone(), socket).await;
-    served.map_err(|e| StartError::serve("the operator socket", e))?;
-    pages.report(StartingReport);
-    tracing::info!("unlocked");
-    Ok(api.into_key().await.map(|kek| (kek, audit)))
+    served.map_err(|e| StartError::serve("the operator socket", e))
+}
+
+/// Calls the program until it gives the key with this number.
+async fn by_program(wrapped: &WrappedKeys, number: u64, api: &LockedApi) {
+    let program = wrapped.program.to_string();
+    let [mut pause, longest] = RETRY_DELAYS;
+    api.set_trouble(format!("'{program} unwrap' has not answered yet"));
+    loop {
+        let why = match wrapped.open(number).await {
+            Ok(key) => {
+                if api.take_key_of(&program, key).await {
+                    return;
+                }
+                format!("'{program} unwrap' printed a key that does not open this store")
+            }
+            Err(error) => error.to_string(),
+        };
+        if api.set_trouble(why.clone()) {
+            tracing::warn!(why, "the unlock program has failed, and is tried again");
+        }
+        tokio::time::sleep(pause).await;
+        pause = (pause * 2).min(longest);
+    }
 }

@@ -50,6 +50,9 @@ enum Event<'a> {
     Unlocked {
         at: String,
         actor: Who,
+        /// The program of `--unlock-with`, if no person has given the key.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        program: Option<&'a str>,
     },
     SameValues {
         at: String,
@@ -252,8 +255,8 @@ pub(super) fn refusal(actor: &Actor, via: u64, action: &str, why: &str, suppress
     json(&Event::Refused { at, actor, via: NonZero::new(via), action, why, suppressed })
 }
 
-pub(super) fn unlocked(actor: &Actor) -> String {
-    json(&Event::Unlocked { at: time(clock::now()), actor: actor.into() })
+pub(super) fn unlocked(actor: &Actor, program: Option<&str>) -> String {
+    json(&Event::Unlocked { at: time(clock::now()), actor: actor.into(), program })
 }
 
 pub(super) fn same_values(actor: &Actor, action: &str, objects: &[String]) -> String {

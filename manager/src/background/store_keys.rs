@@ -5,6 +5,7 @@
 //! Invariant: a manager sends this report only when the new store is in place and the previous key
 //! is destroyed.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,21 +15,31 @@ use keyhole_state::{
     StoreUnder,
 };
 
+use super::wrapped_key::SharedWrappedKeys;
 use crate::authz::{Authorized, OwnWork};
 use crate::key_file::KeyFile;
 use crate::keys::Kek;
 use crate::manager::Manager;
 use crate::seal::{KeyPurpose, seal_key_for_members};
 use crate::store::{SealedFor, SealedStore};
+use crate::unlock::destroy_others;
 
 /// The name of the unlock key in error messages.
 pub(crate) const UNLOCK_KEY: &str = "the unlock key";
 /// `cluster status` shows this text while a store waits for an operator to get the new unlock key.
-const UNSEEN: &str =
-    "its store waits for an operator to see the new unlock key, with 'keyhole cluster unlock-key'";
+const UNSEEN: &str = "its store waits for an operator to see the new unlock key, with 'keyhole cluster unlock-key'; \
+     until then, the previous key opens it";
 /// The pause after the first failure, and the longest pause after several failures. The pauses grow
 /// because an attempt can be expensive. On a full disk, each attempt first writes as much as fits.
 const RETRY_DELAYS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(16)];
+
+/// Where this machine keeps what opens the store.
+pub(crate) struct KeyPlaces {
+    pub(crate) file: KeyFile,
+    /// The data folder, which may have wrapped keys from a start with `--unlock-with`.
+    pub(crate) folder: PathBuf,
+    pub(crate) wrapped: Option<SharedWrappedKeys>,
+}
 
 /// Makes a request for new store keys. With autolock, the request has a new unlock key, sealed for
 /// all voting managers.
@@ -61,7 +72,7 @@ pub(crate) fn new_store_keys(
 pub(crate) async fn keep_store_keys(
     manager: Arc<Manager>,
     by: Authorized<OwnWork>,
-    place: KeyFile,
+    place: KeyPlaces,
 ) {
     let mut changes = manager.work_due(&by);
     let [first, longest] = RETRY_DELAYS;
@@ -101,7 +112,7 @@ enum Next {
 async fn step(
     manager: &Arc<Manager>,
     by: &Authorized<OwnWork>,
-    place: &KeyFile,
+    place: &KeyPlaces,
 ) -> Result<Next, String> {
     if let Some(new) = next_request(manager, by)? {
         manager.propose_if_due(by, Command::RenewStoreKeys(Box::new(new))).await?;
@@ -136,9 +147,10 @@ async fn step(
 }
 
 /// Moves the key that opens the store to the key file, and destroys the previous key. For a locked
-/// store, this destroys all key files.
-fn settle_key_file(sealed: &SealedStore, place: &KeyFile) -> Result<(), String> {
-    place.settle(sealed).map_err(|error| {
+/// store, this destroys all key files, and the wrapped keys of earlier stores.
+fn settle_key_file(sealed: &SealedStore, place: &KeyPlaces) -> Result<(), String> {
+    let settled = place.file.settle(sealed);
+    settled.and_then(|()| destroy_others(&place.folder, sealed.sealed_for())).map_err(|error| {
         format!("the store is under new keys, but the previous key still exists: {error}")
     })
 }
@@ -174,7 +186,7 @@ fn next_request(
 async fn write_anew(
     manager: &Arc<Manager>,
     by: &Authorized<OwnWork>,
-    place: &KeyFile,
+    place: &KeyPlaces,
     due: StoreDue,
 ) -> Result<(), String> {
     let replica = manager.own_replica(by);
@@ -189,10 +201,19 @@ async fn write_anew(
     let kek = if locked {
         unlock_key(manager, by, number)?
     } else {
-        place.next().map_err(|error| {
+        place.file.next().map_err(|error| {
             format!("{error}; if only you can write there, put a key beside it (docs/KEYS.md)")
         })?
     };
+    let mut wrapped = match &place.wrapped {
+        Some(wrapped) => Some(wrapped.lock().await),
+        None => None,
+    };
+    if let Some(wrapped) = wrapped.as_mut().filter(|_| locked) {
+        wrapped.keep(number, kek.key()).await.map_err(|why| {
+            format!("its store keeps its old keys, because it would stay locked under the new ones: {why}")
+        })?;
+    }
     tracing::info!(number, locked, "rewriting the store under new keys");
     let progress = |rows, all| {
         manager.set_store_work(format!("rewriting the store, {rows} of {all} rows"));

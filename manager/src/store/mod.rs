@@ -131,6 +131,12 @@ impl Store {
         self.snapshot().file.key.header.clone()
     }
 
+    /// The key that opens this store, and the demand that it belongs to.
+    pub(crate) fn keys(&self) -> (SealedFor, Kek) {
+        let now = &self.snapshot().file.key;
+        (now.header.sealed_for(), now.kek.clone())
+    }
+
     /// The snapshot of the current generation.
     #[must_use]
     pub fn snapshot(&self) -> Arc<Snapshot> {

@@ -77,6 +77,9 @@ spec:
             - --token-file=/kubernetes/token
             - --advertise=$(POD).keyhole-manager.{{ $namespace }}.svc:7070
             - --metrics=0.0.0.0:9464
+            {{- with .Values.manager.unlock.program }}
+            - {{ print "--unlock-with=" . | quote }}
+            {{- end }}
             {{- range .Values.manager.extraArgs }}
             - {{ quote . }}
             {{- end }}
@@ -99,7 +102,13 @@ spec:
             - {name: data, mountPath: /var/lib/keyhole}
             - {name: run, mountPath: /run/keyhole}
             - {name: kubernetes, mountPath: /kubernetes}
+            {{- if .Values.manager.unlock.volume }}
+            - {name: unlock, mountPath: /etc/keyhole/unlock, readOnly: true}
+            {{- end }}
       volumes:
+        {{- with .Values.manager.unlock.volume }}
+        - {{ merge (dict "name" "unlock") . | toJson }}
+        {{- end }}
         - {name: run, emptyDir: {medium: Memory}}
         - name: kubernetes
           projected:

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use clap::Args;
 use keyhole_domain::ClusterId;
+use keyhole_manager::unlock::UnlockProgram;
 use keyhole_proto::v1;
 use keyhole_wire::seal::{Aad, EdgeKeyPair, Protocol, SealInfo};
 use keyhole_wire::unlock_key::UNLOCK_KEY_LEN;
@@ -14,6 +15,7 @@ use zeroize::Zeroizing;
 
 use crate::client::manager::ManagerClient;
 use crate::client::seal::SealPurpose;
+use crate::commands::manager::managed::warn_of_new_key_files;
 use crate::options::global::GlobalOptions;
 use crate::terminal::console::Console;
 use crate::terminal::failure::Failure;
@@ -23,6 +25,8 @@ use crate::terminal::value::{protect_process, typed_secret};
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a manager may take to accept requests after it was unlocked.
 const SERVE_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long the unlock program may take for both verbs, and the manager for its first rewrite.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(70);
 /// Longest input for an unlock key, with white space around the key.
 const LONGEST: usize = 2 * UNLOCK_KEY_LEN;
 
@@ -139,6 +143,31 @@ pub(super) async fn show(
     seen(manager, number).await
 }
 
+/// Turns autolock on in a cluster that was just created, and waits until its only store is locked.
+pub(super) async fn lock_new_cluster(
+    manager: &mut ManagerClient,
+    console: &mut Console,
+    program: &UnlockProgram,
+) -> Result<(), Failure> {
+    let request = v1::UpdateClusterRequest { autolock: Some(true), ..Default::default() };
+    manager.api.update_cluster(request).await?;
+    let (key, number) = fetch(manager, false).await?;
+    console.print(&Zeroizing::new(format!(
+        "Keep this unlock key away from the managers. You need it if {program} ever fails:\n\n    {}\n\n",
+        key.as_str()
+    )))?;
+    seen(manager, number).await?;
+    let until = Instant::now() + LOCK_TIMEOUT;
+    loop {
+        let cluster = again(manager, "autolock is on").await?;
+        match cluster.managers.iter().find(|it| !it.store_locked) {
+            None => return Ok(()),
+            Some(late) if Instant::now() >= until => return Err(Failure::new(named(late))),
+            Some(_) => {}
+        }
+    }
+}
+
 /// Warning after a command that also changes the unlock key, but does not show the new key.
 const UNSEEN: &str = "the unlock key changes too; stores keep their old keys until you have seen the new unlock key \
                       with 'keyhole cluster unlock-key'";
@@ -200,6 +229,7 @@ impl ClusterRotateStoreKeysArgs {
         let request = v1::RotateStoreKeysRequest {};
         let mut cluster = manager.api.rotate_store_keys(request).await?.into_inner();
         let number = cluster.store_number;
+        warn_of_new_key_files(console, &cluster);
         if cluster.autolock && !io::stdout().is_terminal() {
             console.warn(UNSEEN);
         }
@@ -229,6 +259,7 @@ impl ClusterShredArgs {
     ) -> Result<(), Failure> {
         let mut manager = ManagerClient::connect(global).await?;
         let mut cluster = manager.api.shred(v1::ShredRequest {}).await?.into_inner();
+        warn_of_new_key_files(console, &cluster);
         if cluster.autolock {
             console.warn(UNSEEN);
         }

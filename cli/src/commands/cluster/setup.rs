@@ -15,6 +15,7 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use keyhole_manager::app::{self, JoinManager, ManagerConfig};
 use keyhole_manager::store::Store;
+use keyhole_manager::unlock::UnlockProgram;
 use keyhole_node_fs::cluster::join::{IdentityStore, Membership};
 use keyhole_node_fs::memory::registry;
 use keyhole_node_fs::serve::requirements;
@@ -23,14 +24,16 @@ use keyhole_proto::v1::operator_client::OperatorClient;
 use keyhole_wire::token::JoinToken;
 
 use crate::client::connection::manager_over_unix;
-use crate::options::host::host_and_port;
+use crate::client::manager::ManagerClient;
+use crate::commands::cluster::lock;
+use crate::options::global::GlobalOptions;
+use crate::options::host::{ManagerAddress, host_and_port};
 use crate::terminal::console::Console;
 use crate::terminal::failure::Failure;
 use crate::terminal::value::{protect_process, typed_secret};
 use services::{MANAGER, NODE};
 use settings::UnitVariables;
 
-const MANAGER_FOLDER: &str = "/var/lib/keyhole/manager";
 const NODE_FOLDER: &str = "/var/lib/keyhole/node";
 /// Longest input for a join token, with white space around the token.
 const LONGEST_TOKEN: usize = 256;
@@ -41,6 +44,9 @@ pub(crate) struct ClusterInitArgs {
     /// Address that other machines use [default: this machine's, port 7070]
     #[arg(long, value_name = "HOST:PORT", value_parser = host_and_port)]
     advertise: Option<String>,
+    /// Keep no key file, and let this program unlock the manager: tpm, tang, or your own
+    #[arg(long, value_name = "NAME")]
+    unlock_with: Option<UnlockProgram>,
 }
 
 /// Arguments of `keyhole cluster join`.
@@ -55,79 +61,153 @@ pub(crate) struct ClusterJoinArgs {
     /// Address that other machines use [default: this machine's, port 7070]
     #[arg(long, value_name = "HOST:PORT", value_parser = host_and_port, requires = "manager")]
     advertise: Option<String>,
+    /// With autolock, let this program unlock the manager: tpm, tang, or your own
+    #[arg(long, value_name = "NAME", requires = "manager")]
+    unlock_with: Option<UnlockProgram>,
 }
 
 impl ClusterInitArgs {
-    pub(crate) async fn run(self, console: &mut Console) -> Result<(), Failure> {
+    pub(crate) async fn run(
+        self,
+        global: &GlobalOptions,
+        console: &mut Console,
+    ) -> Result<(), Failure> {
         check_root()?;
         requirements::check().map_err(Failure::new)?;
-        check_no_manager()?;
-        check_no_node()?;
         let has_units = services::has_units();
         let mut settings =
             if has_units { UnitVariables::read()? } else { UnitVariables::default() };
-        let advertise = settings.advertise(self.advertise);
-        let config = ManagerConfig { init: true, ..settings.manager(MANAGER_FOLDER)? };
+        let NewManager { config, address, command } =
+            NewManager::plan(global, &mut settings, self.advertise, self.unlock_with).await?;
+        check_no_node()?;
         app::harden_process().map_err(Failure::new)?;
-        // This manager runs only until this machine's node has joined.
-        let manager = app::start(config).await.map_err(Failure::new)?;
-        let socket = manager.socket().to_owned();
-        let joined = join_own_node(&settings, &socket, manager.address()).await;
+        // This manager runs only until this machine's node has joined, and the store has its keys.
+        let manager = app::start(ManagerConfig { init: true, ..config.clone() }).await;
+        let manager = manager.map_err(Failure::new)?;
+        let finished = async {
+            let joined = join_own_node(&settings, &config.socket, manager.address()).await;
+            joined.map_err(|failure| format!("this machine's node did not join it: {failure}"))?;
+            let protected = protect_store(global, console, &config).await;
+            protected.map_err(|failure| format!("its store was not locked: {failure}"))
+        };
+        let finished = finished.await;
         manager.shutdown().await.map_err(Failure::new)?;
-        joined.map_err(|failure| {
+        finished.map_err(|why| {
             Failure::new(format!(
-                "the cluster was created, but this machine's node did not join it: {failure}; empty {MANAGER_FOLDER} \
-                 and {NODE_FOLDER}, and try again"
+                "the cluster was created, but {why}; empty {} and {NODE_FOLDER}, and try again",
+                config.data_dir.display()
             ))
         })?;
         if !has_units {
-            let advertise =
-                advertise.map_or(String::new(), |address| format!(" --advertise {address}"));
             return console.print(&format!(
                 "The cluster is ready. There is no systemd with the units of Keyhole here, so start it with these two \
                  commands:\n\n    \
-                 keyhole manager run{advertise}\n    \
-                 keyhole node run\n"
+                 {command}\n    \
+                 keyhole node run\n{}",
+                key_file_notice(&config)
             ));
         }
         settings.save()?;
         services::enable(MANAGER)?;
-        services::wait_for_manager(console, &socket).await?;
+        services::wait_for_manager(console, &config.socket).await?;
         services::enable(NODE)?;
         services::wait_for_node(console, settings.node_socket()).await?;
-        let address = advertise.unwrap_or_else(|| "ADDRESS:7070".to_owned());
+        let address = address.unwrap_or_else(|| "ADDRESS:7070".to_owned());
         console.print(&format!(
             "The cluster runs, with a manager and a node on this machine.\n\n\
              To add a machine, install Keyhole there, and run this command as root:\n\n    \
              keyhole cluster join {address}\n\n\
-             It asks for a token, which 'keyhole cluster join-token -q worker' prints here.\n"
+             It asks for a token, which 'keyhole cluster join-token -q worker' prints here.\n{}",
+            key_file_notice(&config)
         ))
     }
 }
 
+/// With an unlock program, turns autolock on in the manager that runs in this process.
+async fn protect_store(
+    global: &GlobalOptions,
+    console: &mut Console,
+    config: &ManagerConfig,
+) -> Result<(), Failure> {
+    let Some(program) = &config.unlock_with else { return Ok(()) };
+    let host = Some(ManagerAddress::Unix(config.socket.clone()));
+    let own = GlobalOptions { host, context: None, ..global.clone() };
+    lock::lock_new_cluster(&mut ManagerClient::connect(&own).await?, console, program).await
+}
+
+fn key_file_notice(config: &ManagerConfig) -> String {
+    match config.unlock_with {
+        Some(_) => String::new(),
+        None => format!(
+            "\nThe key file is {}: whoever copies it together with the data folder has all secrets.\n",
+            config.kek().display()
+        ),
+    }
+}
+
+/// The manager that this machine is about to get.
+struct NewManager {
+    config: ManagerConfig,
+    /// Where other machines reach it.
+    address: Option<String>,
+    /// What starts it on a machine without systemd.
+    command: String,
+}
+
+impl NewManager {
+    /// Checks what can be checked before anything is made.
+    async fn plan(
+        global: &GlobalOptions,
+        settings: &mut UnitVariables,
+        advertise: Option<String>,
+        unlock_with: Option<UnlockProgram>,
+    ) -> Result<Self, Failure> {
+        let mut config = settings.manager(global.config.as_deref())?;
+        if Store::exists(&config.data_dir) {
+            return Err(belongs_to_cluster(MANAGER, &config.data_dir.display().to_string()));
+        }
+        let mut command = "keyhole manager run".to_owned();
+        let address = settings.advertise(&mut config, advertise);
+        command.extend(address.as_ref().map(|address| format!(" --advertise {address}")));
+        if let Some(program) = unlock_with {
+            command += &format!(" --unlock-with {program}");
+            settings.unlock_with(&mut config, program);
+        }
+        if let Some(program) = &config.unlock_with {
+            program.check().await.map_err(|error| {
+                Failure::new(format!(
+                    "the unlock program does not work, so nothing was changed: {error}"
+                ))
+            })?;
+        }
+        Ok(Self { config, address, command })
+    }
+}
+
 impl ClusterJoinArgs {
-    pub(crate) async fn run(self, console: &mut Console) -> Result<(), Failure> {
+    pub(crate) async fn run(
+        self,
+        global: &GlobalOptions,
+        console: &mut Console,
+    ) -> Result<(), Failure> {
         check_root()?;
         protect_process()?;
         let has_units = services::has_units();
         let mut settings =
             if has_units { UnitVariables::read()? } else { UnitVariables::default() };
-        let (unit, command) = if self.manager {
-            check_no_manager()?;
-            let advertise = settings.advertise(self.advertise);
+        let (command, manager_socket) = if self.manager {
+            let NewManager { config, command, .. } =
+                NewManager::plan(global, &mut settings, self.advertise, self.unlock_with).await?;
             let token = pipe(&typed_token(console, "manager")?)?;
             let join = Some(JoinManager { address: self.address, token_file: path(&token) });
-            let config = ManagerConfig { join, ..settings.manager(MANAGER_FOLDER)? };
-            app::prepare(config).await.map_err(Failure::new)?;
-            let advertise =
-                advertise.map_or(String::new(), |address| format!(" --advertise {address}"));
-            (MANAGER, format!("keyhole manager run{advertise}"))
+            app::prepare(ManagerConfig { join, ..config.clone() }).await.map_err(Failure::new)?;
+            (command, Some(config.socket))
         } else {
             requirements::check().map_err(Failure::new)?;
             check_no_node()?;
             let token = typed_token(console, "worker")?;
             join_node(&settings, &self.address, &token).await?;
-            (NODE, "keyhole node run".to_owned())
+            ("keyhole node run".to_owned(), None)
         };
         if !has_units {
             return console.print(&format!(
@@ -136,12 +216,12 @@ impl ClusterJoinArgs {
             ));
         }
         settings.save()?;
-        services::enable(unit)?;
-        if self.manager {
-            let socket = settings.manager(MANAGER_FOLDER)?.socket;
+        if let Some(socket) = manager_socket {
+            services::enable(MANAGER)?;
             services::wait_for_manager(console, &socket).await?;
         } else {
-            services::wait_for_node(console, settings.node_socket()).await?
+            services::enable(NODE)?;
+            services::wait_for_node(console, settings.node_socket()).await?;
         }
         console.print("This machine has joined the cluster.\n")
     }
@@ -152,14 +232,6 @@ fn check_root() -> Result<(), Failure> {
         Ok(())
     } else {
         Err(Failure::new("only root can do this; use sudo"))
-    }
-}
-
-fn check_no_manager() -> Result<(), Failure> {
-    if Store::exists(Path::new(MANAGER_FOLDER)) {
-        Err(belongs_to_cluster(MANAGER, MANAGER_FOLDER))
-    } else {
-        Ok(())
     }
 }
 

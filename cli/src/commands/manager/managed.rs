@@ -130,7 +130,14 @@ impl ManagerSelection {
             let found = manager.api.demote_manager(object(name)).await?.into_inner();
             tell(console, &found)
         };
-        for_each(console, &self.managers, demote).await.1
+        let (demoted, outcome) = for_each(console, &self.managers, demote).await;
+        if !demoted.is_empty() {
+            // A needless warning does no harm.
+            let cluster = manager.api.cluster_status(v1::ClusterStatusRequest {}).await;
+            let cluster = cluster.map(tonic::Response::into_inner).unwrap_or_default();
+            warn_of_new_key_files(console, &cluster);
+        }
+        outcome
     }
 
     pub(crate) async fn remove(
@@ -144,6 +151,13 @@ impl ManagerSelection {
             console.line(&removed_name(removed, name))
         };
         for_each(console, &self.managers, remove).await.1
+    }
+}
+
+/// Says that the managers will overwrite their key files, unless there are none.
+pub(crate) fn warn_of_new_key_files(console: &mut Console, cluster: &v1::ClusterInfo) {
+    if !cluster.autolock {
+        console.warn("each manager replaces its key file, so renew your copies of key files");
     }
 }
 

@@ -88,8 +88,9 @@ fn health(
     let apart = seen.kubernetes_troubles().map(|(member, why)| {
         format!("new pods and machines may fail, because manager {member} is out of step with Kubernetes: {why}")
     });
+    let locked = seen.unlock_troubles().map(|(member, why)| format!("manager {member} {why}"));
     let problems: Vec<String> =
-        health.into_iter().chain(slow).chain(lagging).chain(apart).collect();
+        health.into_iter().chain(slow).chain(lagging).chain(apart).chain(locked).collect();
     if problems.is_empty() { "ok".to_owned() } else { problems.join("; ") }
 }
 

@@ -43,6 +43,8 @@ struct UnlockProgress {
     /// holds this mutex, so that only one attempt runs at a time.
     kek: Mutex<Option<Kek>>,
     opened: watch::Sender<bool>,
+    /// Why the program of `--unlock-with` has not given the key.
+    trouble: parking_lot::Mutex<Option<String>>,
 }
 
 /// The answer to each request that a locked manager cannot serve.
@@ -65,6 +67,7 @@ impl LockedApi {
             audit,
             kek: Mutex::default(),
             opened: watch::Sender::new(false),
+            trouble: parking_lot::Mutex::default(),
         })))
     }
 
@@ -93,10 +96,11 @@ impl LockedApi {
 
     pub(super) fn status<T>(&self, request: &Request<T>) -> Reply<v1::ClusterInfo> {
         admin(request)?;
+        let trouble = self.0.trouble.lock().as_ref().map(|why| format!(" ({why})"));
         Ok(v1::ClusterInfo {
             id: self.0.cluster.to_string(),
             locked: true,
-            health: locked().message().to_owned(),
+            health: locked().message().to_owned() + &trouble.unwrap_or_default(),
             ..v1::ClusterInfo::default()
         })
     }
@@ -122,11 +126,33 @@ impl LockedApi {
                  this manager was off, it still opens with the previous key",
             ));
         }
-        self.0.audit.unlocked(&by);
+        self.accept(&mut given, kek, &by, None);
+        Ok(v1::UnlockReply {})
+    }
+
+    /// Takes the key that the program of `--unlock-with` has given. Returns whether it opens the store.
+    pub(crate) async fn take_key_of(&self, program: &str, key: keyhole_secmem::Key32) -> bool {
+        let mut given = self.0.kek.lock().await;
+        let kek = Kek::from_key(key, UNLOCK_KEY);
+        let fits = self.0.sealed.opens_with(&kek);
+        if fits && !*self.0.opened.borrow() {
+            let by = Actor::Manager(self.0.sealed.identity().member);
+            self.accept(&mut given, kek, &by, Some(program));
+        }
+        fits
+    }
+
+    /// Sets what the status says about the program. Returns whether this is new.
+    pub(crate) fn set_trouble(&self, why: String) -> bool {
+        let mut trouble = self.0.trouble.lock();
+        trouble.replace(why) != *trouble
+    }
+
+    fn accept(&self, given: &mut Option<Kek>, kek: Kek, by: &Actor, program: Option<&str>) {
+        self.0.audit.unlocked(by, program);
         self.0.audit.tend();
         *given = Some(kek);
         self.0.opened.send_replace(true);
-        Ok(v1::UnlockReply {})
     }
 
     fn open(&self, request: &v1::UnlockRequest) -> Reply<keyhole_secmem::Key32> {

@@ -4,23 +4,27 @@
 use std::fs::OpenOptions;
 use std::io::{self, ErrorKind, Write};
 use std::net::{IpAddr, SocketAddr, UdpSocket};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use keyhole_manager::app::ManagerConfig;
+use keyhole_manager::unlock::UnlockProgram;
 
+use crate::commands::manager::ManagerRunArgs;
+use crate::options::config::{LayeredCommand, UnitEnvironment};
 use crate::options::host::NODE_SOCKET;
 use crate::terminal::failure::Failure;
 
 const FILE: &str = "/etc/default/keyhole";
 const ADVERTISE: &str = "KEYHOLE_MANAGER_RUN_ADVERTISE";
-const LISTEN: &str = "KEYHOLE_MANAGER_RUN_LISTEN";
-/// The port of a manager without other settings.
-const PORT: u16 = 7070;
+const UNLOCK_WITH: &str = "KEYHOLE_MANAGER_RUN_UNLOCK_WITH";
+/// What the manager's unit has on its command line.
+const UNIT_OPTIONS: [&str; 3] = ["--existing", "--data-dir", "/var/lib/keyhole/manager"];
 
 /// The variables of a file, and those that will be added to it.
 #[derive(Debug, Default)]
 pub(super) struct UnitVariables {
-    known: Vec<(String, String)>,
+    /// `None` on a machine without the units.
+    known: Option<UnitEnvironment>,
     added: Vec<(&'static str, String)>,
 }
 
@@ -29,12 +33,13 @@ impl UnitVariables {
     pub(super) fn read() -> Result<Self, Failure> {
         match std::fs::read_to_string(FILE) {
             Ok(text) => Ok(Self::of(&text)),
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(Self::default()),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(Self::of("")),
             Err(error) => Err(Failure::new(format!("cannot read {FILE}: {error}"))),
         }
     }
 
-    /// The variables in a text in the format of systemd's `EnvironmentFile=`.
+    /// The variables in a text in the format of systemd's `EnvironmentFile=`. If several lines set one, the last
+    /// line counts. An empty value counts as none.
     fn of(text: &str) -> Self {
         let lines = text.lines().map(str::trim).filter(|line| !line.starts_with(['#', ';']));
         let assignments = lines.filter_map(|line| line.split_once('='));
@@ -45,54 +50,52 @@ impl UnitVariables {
             });
             (name.trim().to_owned(), quoted.unwrap_or(value).to_owned())
         });
-        Self { known: known.collect(), added: Vec::new() }
+        let mut known: UnitEnvironment = known.collect();
+        known.retain(|_, value| !value.is_empty());
+        Self { known: Some(known), added: Vec::new() }
     }
 
-    /// The value of a variable. If several lines set it, the last one counts, as for systemd. An
-    /// empty value counts as none.
     fn get(&self, name: &str) -> Option<&str> {
-        let known = self.known.iter().map(|(known, value)| (known.as_str(), value));
-        let all = known.chain(self.added.iter().map(|(added, value)| (*added, value)));
-        let value = all.rev().find(|(set, _)| *set == name).map(|(_, value)| value.as_str());
-        value.filter(|value| !value.is_empty())
+        self.known.as_ref()?.get(name).map(String::as_str)
+    }
+
+    /// The options with which this machine's manager will start. `file` is the options file of this process, which
+    /// a unit does not get.
+    pub(super) fn manager(&self, file: Option<&Path>) -> Result<ManagerConfig, Failure> {
+        let (words, file) = match self.known {
+            Some(_) => (&UNIT_OPTIONS[..], self.get("KEYHOLE_CONFIG").map(Path::new)),
+            None => (&UNIT_OPTIONS[..1], file),
+        };
+        let options: ManagerRunArgs =
+            LayeredCommand::foresee(&["manager", "run"], words, file, self.known.as_ref())?;
+        Ok(ManagerConfig { force_new_cluster: false, metrics: None, ..options.config()? })
     }
 
     /// Decides at which address other machines reach this machine's manager, and remembers it for all
     /// later starts. `None` if no other machine can reach this one.
-    pub(super) fn advertise(&mut self, typed: Option<String>) -> Option<String> {
-        let listen = self.get(LISTEN);
-        let any = |listen: &&str| {
-            listen.parse().is_ok_and(|address: SocketAddr| address.ip().is_unspecified())
-        };
-        let set = self.get(ADVERTISE).or(listen.filter(|listen| !any(listen)));
+    pub(super) fn advertise(
+        &mut self,
+        config: &mut ManagerConfig,
+        typed: Option<String>,
+    ) -> Option<String> {
+        let listen = &config.listen;
+        let is_any = listen.parse().is_ok_and(|address: SocketAddr| address.ip().is_unspecified());
+        let set = config.advertise.as_ref().or((!is_any).then_some(listen));
         if let (None, Some(set)) = (&typed, set) {
-            return Some(set.to_owned());
+            return Some(set.clone());
         }
-        let port = listen.and_then(|listen| listen.rsplit_once(':')?.1.parse().ok());
-        let found = || Some(SocketAddr::new(own_address()?, port.unwrap_or(PORT)).to_string());
+        let port = listen.rsplit_once(':').and_then(|(_, port)| port.parse().ok());
+        let found = || Some(SocketAddr::new(own_address()?, port?).to_string());
         let address = typed.or_else(found)?;
         self.added.push((ADVERTISE, address.clone()));
+        config.advertise = Some(address.clone());
         Some(address)
     }
 
-    /// The options of this machine's manager that matter when its store is made.
-    pub(super) fn manager(&self, folder: &str) -> Result<ManagerConfig, Failure> {
-        let of = |option: &str| self.get(&format!("KEYHOLE_MANAGER_RUN_{option}"));
-        let defaults = ManagerConfig::new(folder);
-        let cert_expiry = match of("CERT_EXPIRY") {
-            Some(time) => humantime::parse_duration(time).map_err(|error| {
-                Failure::new(format!("{FILE}: KEYHOLE_MANAGER_RUN_CERT_EXPIRY={time}: {error}"))
-            })?,
-            None => defaults.cert_expiry,
-        };
-        Ok(ManagerConfig {
-            listen: of("LISTEN").map_or(defaults.listen, str::to_owned),
-            advertise: of("ADVERTISE").map(str::to_owned),
-            socket: of("SOCKET").map_or(defaults.socket, PathBuf::from),
-            kek_file: of("KEK_FILE").map(PathBuf::from),
-            cert_expiry,
-            ..defaults
-        })
+    /// Remembers the unlock program for all later starts.
+    pub(super) fn unlock_with(&mut self, config: &mut ManagerConfig, program: UnlockProgram) {
+        self.added.push((UNLOCK_WITH, program.to_string()));
+        config.unlock_with = Some(program);
     }
 
     /// The host name with which this machine's node joins.
@@ -149,19 +152,37 @@ mod tests {
              KEYHOLE_MANAGER_RUN_KEK_FILE='/k'\nKEYHOLE_MANAGER_RUN_SOCKET=\nnothing",
         );
         assert_eq!(settings.hostname(), "two x");
-        let config = settings.manager("/m").unwrap();
+        let config = settings.manager(Some(Path::new("/not/the/units"))).unwrap();
         assert_eq!(config.kek_file.as_deref(), Some(Path::new("/k")));
         assert_eq!(config.socket, ManagerConfig::new("/m").socket);
-        let wrong = UnitVariables::of("KEYHOLE_MANAGER_RUN_CERT_EXPIRY=soon").manager("/m");
-        assert!(wrong.unwrap_err().to_string().contains("CERT_EXPIRY=soon"));
+        let wrong = UnitVariables::of("KEYHOLE_MANAGER_RUN_CERT_EXPIRY=soon").manager(None);
+        assert!(wrong.unwrap_err().to_string().contains("CERT_EXPIRY: invalid value 'soon'"));
+    }
+
+    #[test]
+    fn the_options_file_of_the_unit_counts_below_its_variables() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let options = "[secret.ls]\nquiet = true\n[manager.run]\nkek_file = '/k'\nlisten = 'a:1'\ndata-dir = '/d'\ninit = true";
+        std::fs::write(file.path(), options).unwrap();
+        let unit =
+            format!("KEYHOLE_CONFIG={}\nKEYHOLE_MANAGER_RUN_LISTEN=b:2", file.path().display());
+        let config = UnitVariables::of(&unit).manager(None).unwrap();
+        assert_eq!(
+            (config.kek().to_str(), &*config.listen, config.init),
+            (Some("/k"), "b:2", false)
+        );
+        assert_eq!(config.data_dir, Path::new("/var/lib/keyhole/manager"));
+        let without_units = UnitVariables::default().manager(Some(file.path())).unwrap();
+        assert_eq!(without_units.data_dir, Path::new("/d"));
     }
 
     #[test]
     fn an_address_that_is_set_already_stays() {
         let advertised = |text: &str, typed: Option<&str>| {
             let mut settings = UnitVariables::of(text);
-            let address = settings.advertise(typed.map(str::to_owned)).unwrap();
-            (address, settings.manager("/m").unwrap().advertise, settings.added.len())
+            let mut config = settings.manager(None).unwrap();
+            let address = settings.advertise(&mut config, typed.map(str::to_owned)).unwrap();
+            (address, config.advertise, settings.added.len())
         };
         let set = |address: &str| Some(address.to_owned());
         let listen = "KEYHOLE_MANAGER_RUN_LISTEN=10.0.0.1:7000";

@@ -1,0 +1,82 @@
+//! Lets a program unlock this manager in the place of a person (ADR 20). The program *wraps* the unlock key, and the
+//! manager keeps the result in `wrapped-key-N`. N is the number of the demand for store keys.
+//!
+//! Invariant: a wrapped key is written only after the program has given the unlock key back for it.
+
+mod program;
+
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+
+use keyhole_secmem::Key32;
+
+pub use program::{UnlockError, UnlockProgram};
+
+use crate::key_file::destroy;
+use crate::keys::KeyError;
+use crate::store::SealedFor;
+
+const PREFIX: &str = "wrapped-key-";
+
+/// The wrapped keys in a data folder, and the program that opens them.
+#[derive(Debug, Clone)]
+pub(crate) struct WrappedKeys {
+    pub(crate) program: UnlockProgram,
+    pub(crate) folder: PathBuf,
+}
+
+impl WrappedKeys {
+    /// The unlock key with this number.
+    pub(crate) async fn open(&self, number: u64) -> Result<Key32, UnlockError> {
+        let file = self.file(number);
+        let wrapped = fs::read(&file).map_err(|source| match source.kind() {
+            io::ErrorKind::NotFound => {
+                UnlockError::NotWrapped { program: self.program.to_string() }
+            }
+            _ => UnlockError::File { doing: "read", file, source },
+        })?;
+        self.program.unwrap_key(&wrapped).await
+    }
+
+    /// Makes sure that [`Self::open`] gives this key, also after a power cut.
+    pub(crate) async fn keep(&self, number: u64, key: &Key32) -> Result<(), UnlockError> {
+        let file = self.file(number);
+        let new = match self.open(number).await {
+            Ok(kept) if kept == *key => None,
+            // The file is probably good, and a second call would only hang, too.
+            Err(silent @ UnlockError::TimedOut { .. }) => return Err(silent),
+            Ok(_) | Err(_) => Some(self.program.wrap_key(key).await?),
+        };
+        // Half a file is no worse than the one before, which did not open.
+        let write = || {
+            let mut options = OpenOptions::new();
+            options.write(true).create(true).truncate(new.is_some()).mode(0o600);
+            let mut handle = options.open(&file)?;
+            handle.write_all(new.as_deref().unwrap_or_default())?;
+            handle.sync_all()?;
+            File::open(&self.folder)?.sync_all()
+        };
+        write().map_err(|source| UnlockError::File { doing: "write", file, source })
+    }
+
+    fn file(&self, number: u64) -> PathBuf {
+        self.folder.join(format!("{PREFIX}{number}"))
+    }
+}
+
+/// Overwrites and removes each wrapped key that does not open a store with these keys.
+pub(crate) fn destroy_others(folder: &Path, store: SealedFor) -> Result<(), KeyError> {
+    let failed =
+        |source| KeyError::Io { doing: "find", file: folder.display().to_string(), source };
+    for entry in fs::read_dir(folder).map_err(failed)? {
+        let entry = entry.map_err(failed)?;
+        let name = entry.file_name();
+        let number = name.to_str().and_then(|name| name.strip_prefix(PREFIX)?.parse::<u64>().ok());
+        if number.is_some_and(|number| !store.locked || number != store.number) {
+            destroy(&entry.path())?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,193 @@
+//! Calls the program that wraps and unwraps the unlock key.
+//!
+//! Invariant: the key passes only through standard input and output, and no error has it.
+
+use std::fmt;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::process::{ExitStatus, Stdio};
+use std::str::FromStr;
+use std::time::Duration;
+
+use keyhole_secmem::{Key32, SecretBytes};
+use keyhole_wire::unlock_key::{UNLOCK_KEY_LEN, parse_unlock_key, unlock_key_text};
+use rustix::process::{Pid, Signal, kill_process_group};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::process::{ChildStderr, ChildStdout, Command};
+use zeroize::Zeroizing;
+
+/// The administrator's programs, and then those of the package.
+const FOLDERS: [&str; 2] = ["/etc/keyhole/unlock", "/usr/lib/keyhole/unlock"];
+/// A program that needs longer for one verb is killed.
+const VERB_TIMEOUT: Duration = Duration::from_secs(30);
+/// Largest answer, in bytes. Clevis and age need less than 3,000.
+const MAX_ANSWER: usize = 64 << 10;
+/// Longest message of a program that is passed on, in characters.
+const MAX_MESSAGE: usize = 300;
+/// A word of this length in a message may be a part of the key.
+const KEY_LIKE_LEN: usize = 24;
+
+/// Why the program cannot unlock this manager.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+#[expect(missing_docs, reason = "the messages say what the fields are")]
+pub enum UnlockError {
+    #[error("there is no unlock program {program} in {} or {}", FOLDERS[0], FOLDERS[1])]
+    NotFound { program: String },
+    #[error("cannot run {program}: {source}")]
+    Run { program: String, source: io::Error },
+    #[error("'{program} {verb}' did not finish in {} s, and was killed", VERB_TIMEOUT.as_secs())]
+    TimedOut { program: String, verb: &'static str },
+    #[error("'{program} {verb}' failed: {message}")]
+    Failed { program: String, verb: &'static str, message: String },
+    #[error("'{program} {verb}' printed {what}")]
+    Answer { program: String, verb: &'static str, what: &'static str },
+    #[error("{program} has not wrapped this store's unlock key yet")]
+    NotWrapped { program: String },
+    #[error("cannot {doing} {}: {source}", file.display())]
+    File { doing: &'static str, file: PathBuf, source: io::Error },
+}
+
+/// The value of `--unlock-with`. The file is looked for at each call, because a manager without it must still start.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct UnlockProgram(String);
+
+impl FromStr for UnlockProgram {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        // `cluster init` writes it into a file for systemd, without quotes.
+        let is_plain = text.bytes().all(|it| it.is_ascii_alphanumeric() || b"/-_.".contains(&it));
+        let is_name = text.starts_with(char::is_alphanumeric) && !text.contains('/');
+        if is_plain && (is_name || text.starts_with('/')) {
+            Ok(Self(text.to_owned()))
+        } else {
+            Err(
+                "give a name such as tpm, or an absolute path; both may have letters, digits, '-', '_' and '.'",
+            )
+        }
+    }
+}
+
+impl fmt::Display for UnlockProgram {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(&self.0)
+    }
+}
+
+impl UnlockProgram {
+    /// Tries both verbs with a key that opens nothing.
+    pub async fn check(&self) -> Result<(), UnlockError> {
+        let key = Key32::generate().map_err(|error| self.not_run(io::Error::other(error)))?;
+        self.wrap_key(&key).await.map(drop)
+    }
+
+    /// Wraps a key, and unwraps it again as a test.
+    pub(super) async fn wrap_key(&self, key: &Key32) -> Result<Vec<u8>, UnlockError> {
+        let text = unlock_key_text(key).map_err(|error| self.not_run(io::Error::other(error)))?;
+        let wrapped = self.call("wrap", text.as_slice()).await?;
+        if wrapped.as_slice().windows(UNLOCK_KEY_LEN).any(|part| part == text.as_slice()) {
+            return Err(self.wrong("wrap", "the key in clear"));
+        }
+        if self.unwrap_key(wrapped.as_slice()).await? == *key {
+            Ok(wrapped.as_slice().to_vec())
+        } else {
+            Err(self.wrong("unwrap", "another key than the one that it has wrapped"))
+        }
+    }
+
+    pub(super) async fn unwrap_key(&self, wrapped: &[u8]) -> Result<Key32, UnlockError> {
+        let text = self.call("unwrap", wrapped).await?;
+        parse_unlock_key(text.as_slice()).map_err(|_| self.wrong("unwrap", "no unlock key"))
+    }
+
+    async fn call(&self, verb: &'static str, input: &[u8]) -> Result<SecretBytes, UnlockError> {
+        let program = self.to_string();
+        // An absolute path replaces the folder.
+        let mut files = FOLDERS.iter().map(|folder| Path::new(folder).join(&self.0));
+        let Some(file) = files.find(|file| file.exists() || self.0.starts_with('/')) else {
+            return Err(UnlockError::NotFound { program });
+        };
+        let Ok(ran) = tokio::time::timeout(VERB_TIMEOUT, run(&file, verb, input)).await else {
+            return Err(UnlockError::TimedOut { program, verb });
+        };
+        match ran.map_err(|source| self.not_run(source))? {
+            (_, answer, _) if answer.len() > MAX_ANSWER => {
+                Err(self.wrong(verb, "more than 64 KiB"))
+            }
+            (status, answer, _) if status.success() => Ok(answer),
+            (status, _, message) => {
+                let message = message.unwrap_or_else(|| status.to_string());
+                Err(UnlockError::Failed { program, verb, message })
+            }
+        }
+    }
+
+    fn not_run(&self, source: io::Error) -> UnlockError {
+        UnlockError::Run { program: self.to_string(), source }
+    }
+
+    fn wrong(&self, verb: &'static str, what: &'static str) -> UnlockError {
+        UnlockError::Answer { program: self.to_string(), verb, what }
+    }
+}
+
+/// Kills a program with its children, unless it has ended. `clevis` leaves the waiting to `curl`.
+struct ProcessGroup(Option<Pid>);
+
+impl Drop for ProcessGroup {
+    fn drop(&mut self) {
+        let _already_gone = self.0.map(|group| kill_process_group(group, Signal::KILL));
+    }
+}
+
+/// The program's exit status, its answer, and its last message.
+async fn run(
+    file: &Path,
+    verb: &str,
+    input: &[u8],
+) -> io::Result<(ExitStatus, SecretBytes, Option<String>)> {
+    let mut command = Command::new(file);
+    command.arg(verb).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let mut child = command.process_group(0).spawn()?;
+    let mut group = ProcessGroup(child.id().and_then(|id| Pid::from_raw(id.try_into().ok()?)));
+    let pipes = child.stdin.take().zip(child.stdout.take()).zip(child.stderr.take());
+    let ((mut stdin, stdout), stderr) = pipes.ok_or(io::ErrorKind::BrokenPipe)?;
+    // If the program fails before it reads, its exit status says more than the broken pipe.
+    let written = async move { drop(stdin.write_all(input).await) };
+    let ((), answer, message) = tokio::join!(written, answer(stdout), last_message(stderr));
+    let status = child.wait().await?;
+    group.0 = None;
+    Ok((status, answer?, message?))
+}
+
+/// Reads at most one byte more than [`MAX_ANSWER`], straight into locked memory.
+async fn answer(mut stdout: ChildStdout) -> io::Result<SecretBytes> {
+    let mut answer = SecretBytes::zeroed(MAX_ANSWER + 1).map_err(io::Error::other)?;
+    let mut len = 0;
+    while len < answer.len()
+        && let read @ 1.. = stdout.read(&mut answer.as_mut_slice()[len..]).await?
+    {
+        len += read;
+    }
+    answer.truncate(len);
+    Ok(answer)
+}
+
+/// The last line of standard error, without what could be the key. `set -x` would print it.
+async fn last_message(stderr: ChildStderr) -> io::Result<Option<String>> {
+    let mut start = stderr.take(MAX_ANSWER as u64);
+    let mut bytes = Zeroizing::new(Vec::new());
+    start.read_to_end(&mut bytes).await?;
+    tokio::io::copy(&mut start.into_inner(), &mut tokio::io::sink()).await?;
+    let text = Zeroizing::new(String::from_utf8_lossy(&bytes).into_owned());
+    let is_like_key = |word: &&str| {
+        word.split(|it: char| !it.is_ascii_alphanumeric()).any(|it| it.len() >= KEY_LIKE_LEN)
+    };
+    Ok(text.lines().rfind(|line| !line.trim().is_empty()).map(|line| {
+        let words =
+            line.split_whitespace().map(|word| if is_like_key(&word) { "..." } else { word });
+        let line = Vec::from_iter(words).join(" ");
+        line.chars().filter(|it| !it.is_control()).take(MAX_MESSAGE).collect()
+    }))
+}

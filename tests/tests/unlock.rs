@@ -1,0 +1,268 @@
+//! Managers that unlock themselves (GUARANTEES G32), with the package's scripts, a TPM in software and a Tang server.
+
+use std::fs;
+use std::net::{SocketAddr, TcpStream};
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::Arc;
+use std::time::Duration;
+
+use keyhole_tests::{Cluster, Daemon, Ground, free_address, run, scan, wait};
+use rustix::process::Signal;
+
+use crate::lock::{all_written, lock, renewed, status, unlock};
+
+fn packaged(name: &str) -> String {
+    format!("{}/../packaging/unlock/{name}", env!("CARGO_MANIFEST_DIR"))
+}
+
+fn shell(script: &str) -> String {
+    let mut command = Command::new("sh");
+    command.args(["-ec", script]);
+    let ran = run(command, b"");
+    assert_eq!(ran.code, 0, "{script}: {}", ran.stderr);
+    ran.stdout
+}
+
+/// A program that runs `script`, which the test may replace.
+fn write_program(ground: &Ground, script: &str) -> String {
+    let file = ground.folder().join("program");
+    // Another thread's child could still have the file open for writing, so this process must not write it.
+    let draft = ground.folder().join("draft");
+    fs::write(&draft, format!("#!/bin/sh\n{script}\n")).unwrap();
+    fs::set_permissions(&draft, fs::Permissions::from_mode(0o755)).unwrap();
+    shell(&format!("cp {0} {0}.new && mv {0}.new {1}", draft.display(), file.display()));
+    file.display().to_string()
+}
+
+/// Starts the TPM whose memory is in the folder `chip`, as that of the manager with the data folder `data`.
+fn start_tpm(ground: &Ground, data: &Path, chip: &str) -> Daemon {
+    let state = ground.folder().join(chip);
+    fs::create_dir_all(&state).unwrap();
+    let socket = data.with_extension("tpm").display().to_string();
+    let mut command = Command::new("swtpm");
+    command.args(["socket", "--tpm2", "--flags", "not-need-init,startup-clear"]);
+    command.arg(format!("--tpmstate=dir={}", state.display()));
+    command.arg(format!("--server=type=unixio,path={socket}"));
+    command.arg(format!("--ctrl=type=unixio,path={socket}.ctrl"));
+    let daemon = Daemon::start(ground, "swtpm", command);
+    wait::until("the TPM", || {
+        std::os::unix::net::UnixStream::connect(&socket).map_err(|error| error.to_string())
+    });
+    daemon
+}
+
+/// The package's script, with the TPM that belongs to the calling manager's data folder.
+fn tpm_program(ground: &Ground) -> String {
+    let data = r"$(tr '\0' '\n' </proc/$PPID/cmdline | grep -A1 -x -e --data-dir | tail -1)";
+    write_program(
+        ground,
+        &format!("TPM2TOOLS_TCTI=swtpm:path={data}.tpm exec {} $1", packaged("tpm")),
+    )
+}
+
+struct TangServer {
+    keys: PathBuf,
+    address: SocketAddr,
+}
+
+impl TangServer {
+    /// Also returns the program that uses this server.
+    fn new(ground: &Ground) -> (Self, String) {
+        let keys = ground.folder().join("tang");
+        let address = free_address();
+        let thumbprint = shell(&format!(
+            "mkdir {0}; /usr/libexec/tangd-keygen {0}; jose jwk thp -i $(grep -l '\"sign\"' {0}/*)",
+            keys.display()
+        ));
+        let settings = ground.folder().join("tang.json");
+        let json =
+            serde_json::json!({"url": format!("http://{address}"), "thp": thumbprint.trim()});
+        fs::write(&settings, json.to_string()).unwrap();
+        let script = format!("TANG_SETTINGS={} exec {} $1", settings.display(), packaged("tang"));
+        (Self { keys, address }, write_program(ground, &script))
+    }
+
+    fn start(&self, ground: &Ground) -> Daemon {
+        let mut command = Command::new("systemd-socket-activate");
+        command.args(["--inetd", "--accept", "--listen", &self.address.to_string()]);
+        command.arg("/usr/libexec/tangd").arg(&self.keys);
+        let daemon = Daemon::start(ground, "tang", command);
+        wait::until("Tang", || TcpStream::connect(self.address).map_err(|error| error.to_string()));
+        daemon
+    }
+}
+
+fn three(ground: &Arc<Ground>, program: &str) -> Vec<Cluster> {
+    let first = Cluster::start_with(ground.clone(), &["--unlock-with", program]);
+    let others = [first.join(), first.join()];
+    first.ok(["manager", "ls", "--wait", "3"]);
+    health_becomes(&first, "has --unlock-with, but keeps a key file");
+    [first].into_iter().chain(others).collect()
+}
+
+#[track_caller]
+fn health_becomes(of: &Cluster, text: &str) -> String {
+    wait::until_within(Duration::from_secs(60), text, || match status(of, "Health") {
+        health if health == text || text != "ok" && health.contains(text) => Ok(health),
+        health => Err(health),
+    })
+}
+
+fn wrapped_keys(of: &Cluster) -> usize {
+    let names = fs::read_dir(of.data()).unwrap().map(|entry| entry.unwrap().file_name());
+    names.filter(|name| name.to_string_lossy().starts_with("wrapped-key-")).count()
+}
+
+/// `cut_power` ends what the program talks to, and starts it again.
+fn come_back_after_each_change_of_keys(managers: &mut [Cluster], mut cut_power: impl FnMut()) {
+    managers[0].ok_with(["secret", "create", "pw", "-"], b"value");
+    let mut key = lock(&managers[0]);
+    all_written(&managers[0]);
+    let mut restart = |managers: &mut [Cluster]| {
+        managers.iter_mut().for_each(|manager| _ = manager.stop(Signal::KILL));
+        cut_power();
+        managers.iter_mut().for_each(Cluster::resume);
+        health_becomes(&managers[0], "ok");
+        managers[0].ok_with(["secret", "rotate", "pw", "-"], b"next");
+    };
+    // Until somebody has seen the new key, the previous one counts.
+    managers[0].ok(["cluster", "rotate-store-keys"]);
+    restart(managers);
+    let told = managers[0].keyhole(["status", "--format", "json"]).stdout;
+    assert!(told.contains("until then, the previous key opens it"), "{told}");
+    let third = managers[2].address().to_string();
+    for change in [&[][..], &["cluster", "shred"], &["manager", "demote", &third]] {
+        if !change.is_empty() {
+            managers[0].ok(change);
+        }
+        key = renewed(&managers[0], &key);
+        all_written(&managers[0]);
+        restart(managers);
+    }
+    assert_eq!(Vec::from_iter(managers.iter().map(wrapped_keys)), [1, 1, 0]);
+    assert!(!managers[0].data().join("kek").exists());
+    let found =
+        scan::files(managers[0].ground().folder(), &scan::halves("the key", key.as_bytes()));
+    assert!(found.hits.is_empty() && found.files > 3, "{found:?}");
+    let audit = fs::read_to_string(managers[0].data().join("audit/audit-000001.jsonl")).unwrap();
+    let by_program =
+        audit.lines().filter(|it| it.contains("\"unlocked\"") && it.contains("\"program\":"));
+    assert_eq!(by_program.count(), 4, "{audit}");
+}
+
+#[test]
+fn three_managers_with_tpms_come_back_without_a_person() {
+    let ground = Arc::new(Ground::new());
+    let mut managers = three(&ground, &tpm_program(&ground));
+    let folders = Vec::from_iter(managers.iter().map(|it| it.data().to_owned()));
+    let start = || {
+        let chips = folders.iter().zip(["a", "b", "c"]);
+        Vec::from_iter(chips.map(|(data, chip)| start_tpm(&ground, data, chip)))
+    };
+    let mut tpms = start();
+    come_back_after_each_change_of_keys(&mut managers, || {
+        tpms.iter_mut().for_each(|tpm| _ = tpm.kill());
+        tpms = start();
+    });
+}
+
+#[test]
+fn three_managers_with_tang_come_back_without_a_person() {
+    let ground = Arc::new(Ground::new());
+    let (tang, program) = TangServer::new(&ground);
+    let mut server = tang.start(&ground);
+    come_back_after_each_change_of_keys(&mut three(&ground, &program), || {
+        server.kill();
+        server = tang.start(&ground);
+    });
+}
+
+/// A manager whose store is locked, and its unlock key.
+fn alone(ground: &Arc<Ground>, program: &str) -> (Cluster, String) {
+    let cluster = Cluster::start_with(ground.clone(), &["--unlock-with", program]);
+    let key = lock(&cluster);
+    all_written(&cluster);
+    (cluster, key)
+}
+
+#[test]
+fn with_another_tpm_the_unlock_key_opens_the_store_and_is_wrapped_again() {
+    let ground = Arc::new(Ground::new());
+    let data = ground.folder().join("m");
+    let mut tpm = start_tpm(&ground, &data, "first");
+    let (mut cluster, key) = alone(&ground, &tpm_program(&ground));
+    cluster.stop(Signal::KILL);
+    tpm.kill();
+    let _other = start_tpm(&ground, &data, "second");
+    cluster.resume_locked();
+    health_becomes(&cluster, "unwrap' failed: the TPM cannot open the key");
+    unlock(&cluster, &key);
+    health_becomes(&cluster, "ok");
+    cluster.restart(Signal::KILL);
+}
+
+#[test]
+fn a_manager_waits_for_a_server_that_is_silent_and_then_late() {
+    let ground = Arc::new(Ground::new());
+    let (tang, program) = TangServer::new(&ground);
+    let mut server = tang.start(&ground);
+    let (mut cluster, _) = alone(&ground, &program);
+    cluster.stop(Signal::KILL);
+    server.signal(Signal::STOP);
+    cluster.resume_locked();
+    health_becomes(&cluster, "unwrap' did not finish in 30 s, and was killed");
+    // Only the second call is left.
+    let callers = || shell(&format!("pgrep -cf '^curl.*{}' || true", tang.address));
+    wait::until("one curl", || if callers() == "1\n" { Ok(()) } else { Err(callers()) });
+    server.kill();
+    health_becomes(&cluster, "unwrap' failed: Error communicating with");
+    let _late = tang.start(&ground);
+    health_becomes(&cluster, "ok");
+}
+
+#[test]
+fn a_bad_program_is_named_and_never_keeps_the_unlock_key_from_working() {
+    let ground = Arc::new(Ground::new());
+    let program = write_program(&ground, "exec rev");
+    let (mut cluster, key) = alone(&ground, &program);
+    for (script, why) in [
+        ("echo rubbish", "unwrap' printed no unlock key"),
+        ("exec yes", "unwrap' printed more than 64 KiB"),
+        ("echo oops $(rev) >&2; exit 1", "unwrap' failed: oops ..."),
+        ("exec sleep 100", "unwrap' has not answered yet"),
+    ] {
+        cluster.stop(Signal::KILL);
+        write_program(&ground, script);
+        cluster.resume_locked();
+        health_becomes(&cluster, why);
+        unlock(&cluster, &key);
+        health_becomes(&cluster, "stay locked after a restart");
+        assert_ne!(cluster.keyhole(["cluster", "status", "--check"]).code, 0);
+    }
+    assert!(!ground.logs().contains(&key));
+}
+
+#[test]
+fn a_store_gets_no_key_that_its_program_does_not_give_back() {
+    let ground = Arc::new(Ground::new());
+    let (mut cluster, _) = alone(&ground, &write_program(&ground, "exec rev"));
+    for (wrap, why) in
+        [("cat", "printed the key in clear"), ("rev | cut -c2-", "printed no unlock key")]
+    {
+        write_program(&ground, &format!("if [ $1 = wrap ]; then {wrap}; else rev; fi"));
+        cluster.ok(["cluster", "unlock-key", "--rotate"]);
+        wait::until("the status", || {
+            let told = cluster.keyhole(["status", "--format", "json"]).stdout;
+            (told.contains("it would stay locked") && told.contains(why)).then_some(()).ok_or(told)
+        });
+        cluster.restart(Signal::KILL);
+    }
+    write_program(&ground, "exec rev");
+    all_written(&cluster);
+    cluster.restart(Signal::KILL);
+    cluster.ok(["cluster", "update", "--autolock=false"]);
+    all_written(&cluster);
+    assert_eq!(wrapped_keys(&cluster), 0);
+}
