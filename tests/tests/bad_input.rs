@@ -287,7 +287,8 @@ fn certificates_of_others_and_rights_that_a_node_has_not() {
         let live = LiveTls::new(Some(member.identity()), member.roots()).unwrap();
         let (channel, _) = connect(&address, &live).await.unwrap();
         let mut operator = OperatorClient::new(channel);
-        let request = v1::JoinTokenRequest { role: v1::TokenRole::Manager.into(), rotate: true };
+        let request =
+            v1::JoinTokenRequest { role: v1::TokenRole::Manager.into(), rotate: true, seconds: 0 };
         refused(operator.join_token(request).await, Code::PermissionDenied, "not an operator's");
         let request = v1::RemoveNodeRequest { node: member.id().to_owned(), force: true };
         refused(operator.remove_node(request).await, Code::PermissionDenied, "not an operator's");

@@ -104,7 +104,7 @@ async fn script(socket: &Path, watched: &WatchedFolder) -> Ran {
 async fn rotated_tokens(operator: &Operator, times: usize) -> Result<(), Status> {
     let role = v1::TokenRole::Worker.into();
     for _ in 0..times {
-        operator.api().join_token(v1::JoinTokenRequest { role, rotate: true }).await?;
+        operator.api().join_token(v1::JoinTokenRequest { role, rotate: true, seconds: 0 }).await?;
     }
     Ok(())
 }

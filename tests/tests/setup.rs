@@ -110,3 +110,28 @@ fn without_systemd_two_commands_start_the_new_cluster() {
     machine.ok("keyhole cluster status --wait && keyhole node status --wait");
     assert_eq!(machine.ok("keyhole node ls -q | wc -l"), "1\n");
 }
+
+#[test]
+fn a_token_that_ends_lets_a_manager_join_by_a_name_whose_first_address_is_silent() {
+    let first = Ground::new();
+    let second = Ground::new();
+    let one = Systemd::boot(&first, &[]);
+    let two = Systemd::boot(&second, &[]);
+    one.connect(&two);
+    one.ok("printf '[manager.run]\\nkek-file = \"/etc/kek\"' > /etc/keyhole.toml");
+    one.ok("echo KEYHOLE_CONFIG=/etc/keyhole.toml >> /etc/default/keyhole");
+    assert!(init(&one).contains("The key file is /etc/kek: "));
+    // The resolver puts the address first that is most like the machine's own.
+    two.ok("ip neigh add 10.0.0.3 lladdr 2:0:0:0:0:3 dev eth0; printf '10.0.0.3 mgr\\n10.0.0.1 mgr\\n' > /etc/hosts");
+    two.ok("echo 'multi on' > /etc/host.conf; getent ahosts mgr | head -1 | grep 10.0.0.3");
+    let token = |options: &str| one.ok(&format!("keyhole cluster join-token -q {options} manager"));
+    let join = |token: &str| {
+        two.run(&format!("printf '{token}' | keyhole cluster join --manager mgr:7070"))
+    };
+    let replaced = token("--expiry 1h");
+    let short = token("--rotate --expiry 1s");
+    assert!(join(&replaced).stderr.contains("is not valid (any more)"));
+    one.until("its end", &format!("[ $(date +%s) -gt {} ]", one.ok("date -d '1 sec' +%s").trim()));
+    assert!(join(&short).stderr.contains("the join token has expired"));
+    assert_eq!(join(&token("--expiry 1h")).stdout, "This machine has joined the cluster.\n");
+}

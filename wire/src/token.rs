@@ -121,6 +121,13 @@ impl JoinToken {
         ct_eq(&self.hash(), hash)
     }
 
+    /// When this token ends, in seconds since 1970, if it is one that ends. Only a manager can tell whether it is.
+    #[must_use]
+    pub fn claimed_end(&self) -> u32 {
+        let [a, b, c, d, ..] = *self.secret;
+        u32::from_be_bytes([a, b, c, d])
+    }
+
     /// The SHA-256 digest of the root CA certificate that this token trusts.
     #[must_use]
     pub fn ca_digest(&self) -> &[u8; 32] {

@@ -51,6 +51,7 @@ pub(crate) enum ClusterCommand {
     #[command(after_help = "Examples:\n  \
         keyhole cluster join-token worker                 # a command for the new machine\n  \
         (umask 077; keyhole cluster join-token -q worker > token)  # the token alone\n  \
+        keyhole cluster join-token --expiry 1h manager    # one that ends\n  \
         keyhole cluster join-token --rotate worker        # a new token; the old one stops working")]
     JoinToken(ClusterJoinTokenArgs),
     /// Create a new key for values, and encrypt all of them again
@@ -133,6 +134,9 @@ pub(crate) struct ClusterJoinTokenArgs {
     /// Replace the token; the old one stops working
     #[arg(long)]
     rotate: bool,
+    /// Print a token that ends after this time: 1h
+    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
+    expiry: Option<std::time::Duration>,
     /// Role of the new machine; a worker is a node
     role: Role,
 }
@@ -192,13 +196,19 @@ impl ClusterJoinTokenArgs {
             Role::Worker => v1::TokenRole::Worker,
             Role::Manager => v1::TokenRole::Manager,
         };
-        let request = v1::JoinTokenRequest { role: role.into(), rotate: self.rotate };
+        let seconds = self.expiry.map_or(0, |time| time.as_secs().max(1));
+        let request = v1::JoinTokenRequest { role: role.into(), rotate: self.rotate, seconds };
         let mut manager = ManagerClient::connect(global).await?;
         let reply = manager.api.join_token(request).await?.into_inner();
+        if seconds != 0 && reply.expires_at == 0 {
+            return Err(Failure::new(
+                "this manager is older than 0.3, and has no tokens that expire; upgrade it first",
+            ));
+        }
         if self.quiet {
             return console.line(&reply.token);
         }
-        let v1::JoinTokenReply { token, address } = reply;
+        let v1::JoinTokenReply { token, address, .. } = reply;
         let (word, command) = match self.role {
             Role::Worker => {
                 ("node", "keyhole node run --data-dir /var/lib/keyhole/node --mount /run/secrets")

@@ -158,7 +158,8 @@ impl DevArgs {
         std::fs::remove_file(&kek).map_err(|error| {
             Failure::new(format!("cannot remove the key file {}: {error}", kek.display()))
         })?;
-        let request = v1::JoinTokenRequest { role: v1::TokenRole::Worker.into(), rotate: false };
+        let request =
+            v1::JoinTokenRequest { role: v1::TokenRole::Worker.into(), rotate: false, seconds: 0 };
         let join = manager.api.join_token(request).await?.into_inner();
         start_node(place, parts, &join).await?;
         let here = format!("node.hostname=={HOSTNAME}");

@@ -559,7 +559,7 @@ mod tests {
             (
                 "[cluster.join-token]\nzzz = 1",
                 "o.toml, line 2: \"zzz\" in [cluster.join-token] is not an option or command; known here \
-                 are quiet, rotate",
+                 are quiet, rotate, expiry",
             ),
             (
                 "[secret.rm]\nforce = true",

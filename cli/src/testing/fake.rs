@@ -677,6 +677,7 @@ impl Operator for Fake {
 
     async fn join_token(&self, _: Request<JoinTokenRequest>) -> Answer<JoinTokenReply> {
         Ok(Response::new(JoinTokenReply {
+            expires_at: 0,
             token: "KH-1-digest-secret".to_owned(),
             address: "10.0.0.1:7070".to_owned(),
         }))

@@ -19,6 +19,7 @@ use tonic::{Request, Response, Status};
 use crate::authz::{Action, Authorized, act};
 use crate::background::root_ca::succeeded;
 use crate::ca::{CaError, CertificateHolder, issue, number_of, token};
+use crate::clock;
 use crate::kubernetes::{self, KubernetesApi, TokenError};
 use crate::manager::{ATTEMPTS, CommandRefusal, Manager, entropy};
 use crate::raft::REACH_TIMEOUT;
@@ -290,10 +291,14 @@ fn admit(manager: &Manager, by: &Authorized<act::Join>, text: String) -> Result<
         Ok(token) => token,
         Err(error) => return refuse(&error.to_string()),
     };
-    let role = manager.view_cluster(by, |_, cluster| {
-        Ok((token.pins(&cluster.ca_certificate), token::role_of(cluster, &token)))
+    let (is_ours, plain, ending) = manager.view_cluster(by, |_, cluster| {
+        let ending = token::role_of_ending(cluster, &token, &manager.keyring);
+        Ok((token.pins(&cluster.ca_certificate), token::role_of(cluster, &token), ending))
     })?;
-    match role {
+    if ending.is_some() && u64::from(token.claimed_end()) < clock::unix_seconds() {
+        return refuse("the join token has expired; get another with 'keyhole cluster join-token'");
+    }
+    match (is_ours, plain.or(ending)) {
         (true, Some(role)) => Ok(role),
         (true, None) => refuse(
             "the join token is not valid (any more); get the current one with 'keyhole cluster join-token worker' (or \

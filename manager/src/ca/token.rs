@@ -22,11 +22,21 @@ fn word(role: TokenRole) -> &'static [u8] {
     }
 }
 
-fn derive(root: &[u8], role: TokenRole, key: &Key32, salt: &[u8; 32]) -> JoinToken {
+/// A token with an `end` has it in its first four bytes. The other twelve depend on it, so nobody can change it.
+fn derive(
+    root: &[u8],
+    role: TokenRole,
+    key: &Key32,
+    salt: &[u8; 32],
+    end: Option<u32>,
+) -> JoinToken {
     let mut secret = Zeroizing::new([0; 16]);
-    // The parts are joined without their lengths. This is safe, because only the last part varies.
+    let end = end.map(u32::to_be_bytes);
+    let end = end.as_ref().map_or(&[][..], |end| end);
+    // The parts are joined without their lengths. This is safe, because no role begins with the other.
     let derived = Hkdf::<Sha256>::new(Some(salt), key.expose())
-        .expand_multi_info(&[INFO, b"|", word(role)], secret.as_mut());
+        .expand_multi_info(&[INFO, b"|", word(role), end], secret.as_mut());
+    secret[..end.len()].copy_from_slice(end);
     match derived {
         Ok(()) => JoinToken::from_secret(root, &mut secret),
         // HKDF-SHA256 can give up to 8160 bytes, and this call asks for 16.
@@ -43,21 +53,23 @@ pub(crate) fn new_token(
 ) -> Result<TokenRecord, CaError> {
     let mut salt = [0; 32];
     getrandom::fill(&mut salt)?;
-    Ok(TokenRecord { hash: derive(root, role, &key, &salt).hash(), salt, epoch })
+    Ok(TokenRecord { hash: derive(root, role, &key, &salt, None).hash(), salt, epoch })
 }
 
-/// The join token of this role that is valid now.
+/// The join token of this role that is valid now. With an `end`, in seconds since 1970, it is one that counts only
+/// until then.
 pub(crate) fn current_token(
     cluster: &Cluster,
     role: TokenRole,
     keyring: &Keyring,
+    end: Option<u32>,
 ) -> Result<JoinToken, KeyringError> {
     let record = match role {
         TokenRole::Worker => &cluster.worker_token,
         TokenRole::Manager => &cluster.manager_token,
     };
     let key = keyring.key(cluster, record.epoch)?;
-    Ok(derive(&cluster.ca_certificate, role, &key, &record.salt))
+    Ok(derive(&cluster.ca_certificate, role, &key, &record.salt, end))
 }
 
 /// The role of the token that a joining machine sent, or `None` if the token is not valid. Each
@@ -72,6 +84,18 @@ pub(crate) fn role_of(cluster: &Cluster, token: &JoinToken) -> Option<TokenRole>
     }
 }
 
+/// As [`role_of`], for a token with an end, which may have passed.
+pub(crate) fn role_of_ending(
+    cluster: &Cluster,
+    token: &JoinToken,
+    keyring: &Keyring,
+) -> Option<TokenRole> {
+    [TokenRole::Worker, TokenRole::Manager].into_iter().find(|role| {
+        let own = current_token(cluster, *role, keyring, Some(token.claimed_end()));
+        own.is_ok_and(|own| token.verify(&own.hash()))
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -81,9 +105,20 @@ mod tests {
         let key = Arc::new(Key32::generate().unwrap());
         let record = |role| new_token(b"root", role, 1, key.clone()).unwrap();
         let one = record(TokenRole::Worker);
-        let again = derive(b"root", TokenRole::Worker, &key, &one.salt);
+        let again = derive(b"root", TokenRole::Worker, &key, &one.salt, None);
         assert!(again.verify(&one.hash) && again.pins(b"root"));
         assert_ne!(one.hash, record(TokenRole::Worker).hash);
-        assert!(!derive(b"root", TokenRole::Manager, &key, &one.salt).verify(&one.hash));
+        assert!(!derive(b"root", TokenRole::Manager, &key, &one.salt, None).verify(&one.hash));
+    }
+
+    #[test]
+    fn the_end_of_a_token_cannot_be_moved() {
+        let key = Key32::generate().unwrap();
+        let ending = |end| derive(b"root", TokenRole::Manager, &key, &[1; 32], Some(end));
+        assert_eq!(ending(7).claimed_end(), 7);
+        let secret = |end| {
+            u128::from_str_radix(ending(end).reveal().rsplit('-').next().unwrap(), 36).unwrap()
+        };
+        assert_ne!(secret(7) << 32, secret(8) << 32);
     }
 }

@@ -176,6 +176,10 @@ pub(super) async fn join_token(
             return Err(invalid("the role of a join token must be worker or manager"));
         }
     };
+    let end = crate::clock::unix_seconds().saturating_add(request.seconds);
+    let end = (request.seconds != 0).then(|| u32::try_from(end)).transpose();
+    let end = end
+        .map_err(|_| invalid("the token would end after the year 2105; give a shorter --expiry"))?;
     if !request.rotate {
         manager.propose(by, Command::ShowToken { role }).await?;
     }
@@ -196,11 +200,12 @@ pub(super) async fn join_token(
         }
     }
     let token = manager.view_cluster(by, |_, cluster| {
-        ca::current_token(cluster, role, &manager.keyring)
+        ca::current_token(cluster, role, &manager.keyring, end)
             .map_err(|e| internal("cannot derive the join token", e))
     })?;
     Ok(v1::JoinTokenReply {
         token: token.reveal().to_string(),
         address: manager.own.address.clone(),
+        expires_at: u64::from(end.unwrap_or(0)) * 1_000_000_000,
     })
 }
