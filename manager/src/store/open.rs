@@ -206,3 +206,30 @@ fn header(disk: &dyn Disk, snapshot: &str) -> Result<SealedStore, StoreError> {
     let file = disk.open(snapshot, false).map_err(|e| StoreError::io("open", &name, &e))?;
     SealedStore::read(&*file, FileKind::Snapshot, &name)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn writes_to_a_short_copy_do_not_make_it_look_whole() {
+        let folder = tempfile::tempdir().unwrap();
+        let folder = folder.path();
+        let kek = Kek::create(&folder.join("kek")).unwrap();
+        let identity = StoreIdentity { cluster: "c".into(), manager: "m".into(), member: 1 };
+        Store::create(folder, &identity, &kek).unwrap();
+        let open = || Store::open(folder, &kek, Box::new(|_| ()), &|_, _| Ok(()));
+        let commit = |store: Store| {
+            let (done, written) = std::sync::mpsc::channel();
+            store.save_vote(vec![1], Box::new(move |outcome| done.send(outcome).unwrap()));
+            written.recv().unwrap().unwrap();
+        };
+        let copied = std::fs::read(folder.join("log-1")).unwrap();
+        commit(open().unwrap());
+        std::fs::write(folder.join("log-1"), copied).unwrap();
+        let (copy, missing) = Store::open_copy(folder, &kek, &|_, _| Ok(())).unwrap();
+        assert_eq!(missing, 1);
+        commit(copy);
+        assert!(matches!(open(), Err(StoreError::RolledBack { .. })));
+    }
+}
