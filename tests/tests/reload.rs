@@ -121,7 +121,7 @@ fn a_program_that_does_not_read_after_its_signal_is_shown() {
 #[test]
 fn mistakes_in_on_rotate_are_named() {
     let machine = Machine::start();
-    for (how, word) in [("signal:HUB", "HUP, INT, QUIT"), ("restart", "signal:HUP"), ("", "none")] {
+    for (how, word) in [("signal:HUB", "HUP, INT, QUIT"), ("reboot", "signal:HUP"), ("", "none")] {
         let ran = machine.cluster.keyhole(["service", "create", "web", "--on-rotate", how]);
         assert!(ran.code == 2 && ran.stderr.contains(word), "{how:?}: {}", ran.stderr);
     }

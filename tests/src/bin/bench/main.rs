@@ -116,11 +116,11 @@ mod tests {
 
     #[test]
     fn parts_and_options_come_in_any_order_and_none_means_all() {
-        let all = Wanted { parts: ('a'..='h').collect(), ..Wanted::default() };
+        let all = Wanted { parts: ('a'..='i').collect(), ..Wanted::default() };
         assert_eq!(wanted(&[]), Some(all));
         let some = Wanted { parts: vec!['c', 'a'], json: Some("x".into()), gate: true };
         assert_eq!(wanted(&["c", "--json", "x", "--gate", "a"]), Some(some));
-        assert_eq!(wanted(&["i"]), None);
+        assert_eq!(wanted(&["j"]), None);
         assert_eq!(wanted(&["--json"]), None);
     }
 }
