@@ -2,6 +2,7 @@
 
 import json
 import os
+import shutil
 import subprocess
 import sys
 import time
@@ -240,6 +241,23 @@ def restore(cluster: Cluster) -> None:
     assert cluster.inside("web", f"cat {SECRET}") == "restored"
 
 
+def unlocking(cluster: Cluster) -> None:
+    folder = cluster.folder / "lib/unlock"
+    folder.mkdir()
+    shutil.copy(f"{os.environ['KUBERNETES_PROGRAMS']}/usr/bin/busybox", folder)
+    (folder / "mirror").write_text("#!/etc/keyhole/unlock/busybox sh\nexec /etc/keyhole/unlock/busybox rev\n")
+    (folder / "mirror").chmod(0o755)
+    values = "--set manager.unlock.program=mirror --set manager.unlock.volume.hostPath.path=/var/lib/unlock"
+    cluster.run(f"helm upgrade keyhole packaging/kubernetes -n keyhole --reuse-values {values}")
+    cluster.run("kubectl rollout status -n keyhole statefulset/keyhole-manager --timeout 120s")
+    until("autolock", lambda: cluster.run("keyhole cluster update --autolock=true"))
+    locked = "keyhole cluster status --format '{{range .Managers}}{{.StoreLocked}} {{end}}'"
+    until("three locked stores", lambda: cluster.run(locked).split() == ["true"] * 3)
+    cluster.run("kubectl delete pod -n keyhole -l app.kubernetes.io/component=manager")
+    cluster.await_managers()
+    cluster.rotate("unlocked")
+
+
 def uninstall(cluster: Cluster) -> None:
     cluster.run("kubectl delete pod -n shop web --now")
     manual.type_sections(cluster, "Uninstall", None)
@@ -270,6 +288,7 @@ SCENES = [
     lost_disks,
     power_cut,
     restore,
+    unlocking,
     uninstall,
 ]
 
