@@ -10,9 +10,9 @@
 //! - `record`: what Docker has asked of a service the last time
 //! - `plan`: the rules, as one function without I/O
 //! - `rehearsal` and `replay`: a first run of `stack deploy`, which changes nothing
-//! - `session`: what the requests of one command share
+//! - `stack_templates` and `session`: what the requests of one command share
 //! - `reconcile`: makes the changes of a plan
-//! - `spec`, `secrets` and `services`: the requests about a Swarm
+//! - `spec`, `templates`, `secrets` and `services`: the requests about a Swarm
 //! - `compose`: projects, and the requests about their containers
 //! - `proxy`: the socket, and the module that answers each request
 //! - `client`: runs the client with a private socket
@@ -33,6 +33,7 @@ mod secrets;
 mod services;
 mod session;
 mod spec;
+mod stack_templates;
 mod templates;
 mod words;
 

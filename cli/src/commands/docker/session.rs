@@ -9,6 +9,7 @@ use tokio::sync::watch;
 
 use super::engine::DockerEngine;
 use super::rehearsal::Rehearsal;
+use super::stack_templates::StackTemplates;
 use crate::client::manager::ManagerClient;
 use crate::options::global::GlobalOptions;
 use crate::terminal::console::Console;
@@ -34,7 +35,7 @@ pub(super) struct DockerSession {
     /// Removed services whose containers are still stopping.
     pub(super) cleanups: PendingCleanups,
     /// The templates of the stack that is being deployed.
-    pub(super) templates: Mutex<super::templates::StackTemplates>,
+    pub(super) templates: Mutex<StackTemplates>,
     warned: Mutex<BTreeSet<String>>,
 }
 

@@ -16,52 +16,9 @@ use super::plan::Owner;
 use super::reconcile::Reconciler;
 use super::session::DockerSession;
 use super::spec;
+use super::stack_templates::SwarmTemplate;
 use crate::client::secrets::apply;
 use crate::terminal::failure::Failure;
-
-/// What Docker's client has sent of a stack's templates and their inputs.
-#[derive(Debug, Default)]
-pub(super) struct StackTemplates {
-    /// They wait until all other secrets of the stack are there.
-    waiting: Vec<SwarmTemplate>,
-    /// The stack of each template, and the secrets as its text names them.
-    inputs: BTreeMap<String, (String, Vec<String>)>,
-    /// The secrets that a rehearsal has pretended to write. It does not see a value from standard input.
-    pub(super) rehearsed: BTreeMap<String, Option<SecretBytes>>,
-}
-
-impl StackTemplates {
-    /// The Swarm looks for an input among the targets of a service, and Keyhole among the names. This refuses
-    /// the secrets of a service for which the two would differ.
-    pub(super) fn check_targets(&self, secrets: &[Value]) -> Result<(), Failure> {
-        for template in secrets.iter().map(|it| text(&it["SecretName"])) {
-            let Some((stack, inputs)) = self.inputs.get(template) else { continue };
-            for secret in secrets {
-                let name = text(&secret["SecretName"]);
-                let target = text(&secret["File"]["Name"]);
-                let short = name.strip_prefix(&format!("{stack}_")).unwrap_or(name);
-                if inputs.iter().any(|input| input == target) && ![name, short].contains(&target) {
-                    return Err(refused(&format!(
-                        "template {template}: {target:?} is a target, and Keyhole goes by the names of secrets: write \
-                         {{{{ secret {short:?} }}}}"
-                    )));
-                }
-            }
-        }
-        Ok(())
-    }
-}
-
-/// A template that Docker's client has sent.
-#[derive(Debug)]
-struct SwarmTemplate {
-    owner: Owner,
-    name: String,
-    labels: BTreeMap<String, String>,
-    /// The secrets as the text names them.
-    inputs: Vec<String>,
-    text: SecretBytes,
-}
 
 /// Checks a template, and writes it or lets it wait. Returns its id, which is empty in the second case.
 pub(super) async fn take(
