@@ -9,6 +9,7 @@ mod caller;
 mod subject;
 
 pub(crate) use body_filter::drop_unauthorized_body;
+pub(crate) use caller::is_in_operator_group;
 pub use caller::{Caller, LocalPeer, operator_group};
 pub use subject::{
     Denial, FellowManager, MemberNode, OperatorSubject, RaftPeer, RenewalCaller, Stranger, Subject,

@@ -83,7 +83,7 @@ impl KeyFile {
 
 /// The target of a symbolic link, even if no file exists there. For example, there is no key file
 /// while the store is locked.
-fn followed(mut file: PathBuf) -> PathBuf {
+pub(crate) fn followed(mut file: PathBuf) -> PathBuf {
     // Stop after 40 links, because the kernel follows no more links either.
     for _ in 0..40 {
         let Ok(target) = fs::read_link(&file) else { break };

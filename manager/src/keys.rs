@@ -6,6 +6,7 @@
 use keyhole_secmem::{Key32, SecretBytes};
 use keyhole_wire::seal::{Cipher, NONCE_LEN, TAG_LEN};
 use keyhole_wire::text::without_mark;
+use nix::unistd::User;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::os::fd::AsFd;
@@ -17,6 +18,9 @@ use zeroize::Zeroizing;
 const PREFIX: &str = "KH-KEK-1-";
 const HEX: usize = 64;
 const WRAP_FORMAT: u8 = 1;
+
+/// The user of the packaged manager, and the name of its unit.
+pub const USER: &str = "keyhole-manager";
 
 /// Why a key could not be made, read or used.
 #[derive(Debug, thiserror::Error)]
@@ -59,7 +63,7 @@ impl Kek {
     }
 
     /// Reads the key from `file`. Fails if other users have access to the file. Also fails if its
-    /// owner is neither root nor the user of this process.
+    /// owner is neither root, nor the user of this process, nor [`USER`].
     pub fn open(file: &Path) -> Result<Self, KeyError> {
         let name = file.display().to_string();
         let io = |source| KeyError::Io { doing: "open", file: name.clone(), source };
@@ -67,7 +71,10 @@ impl Kek {
         let meta = handle.metadata().map_err(io)?;
         let mode = meta.mode() & 0o7777;
         let uid = meta.uid();
-        if mode & 0o077 != 0 || (uid != 0 && uid != rustix::process::geteuid().as_raw()) {
+        let is_packaged =
+            || User::from_name(USER).is_ok_and(|it| it.is_some_and(|it| it.uid.as_raw() == uid));
+        let is_trusted = uid == 0 || uid == rustix::process::geteuid().as_raw() || is_packaged();
+        if mode & 0o077 != 0 || !is_trusted {
             return Err(KeyError::Exposed { file: name, mode, uid });
         }
         let malformed = || KeyError::Malformed { file: name.clone() };

@@ -21,6 +21,7 @@ mod fd;
 pub mod harden;
 mod key;
 mod mapping;
+mod peer;
 mod pool;
 mod wipe;
 
@@ -29,6 +30,7 @@ pub use bytes::{ReadError, SecretBytes};
 pub use fd::{MappedKey, SecretFd, SecretFdError};
 pub use key::Key32;
 pub use mapping::LockError;
+pub use peer::peer_groups;
 pub use pool::{BouncePool, Slot};
 pub use wipe::{ct_eq, memzero};
 

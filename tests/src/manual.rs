@@ -74,8 +74,7 @@ impl Machines {
         };
         let ground = Ground::new();
         let machine = Systemd::boot(&ground, &[]);
-        // The package makes the group.
-        machine.ok(&format!("hostname {name}; groupadd -f --system keyhole; mkdir /home/reader"));
+        machine.ok(&format!("hostname {name}; mkdir /home/reader"));
         let hub = self.first.as_ref().map_or(&machine, |first| &self.running[first].0);
         machine.plug_into(hub, &address);
         self.first.get_or_insert_with(|| name.to_owned());

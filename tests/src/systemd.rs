@@ -22,6 +22,7 @@ mount -t overlay kht -o lowerdir=${4:-/},upperdir=$r/u,workdir=$r/w $r/r; cd $r/
 mount -t proc proc proc; mount -t tmpfs -o mode=755 kht dev
 for d in null zero full random urandom tty fuse; do touch dev/$d; mount --bind /dev/$d dev/$d; done
 ln -s /proc/self/fd dev/fd; mkdir dev/pts dev/shm; mount -t devpts -o newinstance,ptmxmode=0666 kht dev/pts
+ln -s pts/ptmx dev/ptmx
 # A new network inherits this setting from the machine, and Docker warns if it is off.
 echo 1 > proc/sys/net/ipv4/ip_forward
 mount --bind proc/sys proc/sys; mount -o remount,bind,ro proc/sys
@@ -34,6 +35,7 @@ if [ $new ] && [ ! "$4" ]; then
 ln -sf /opt/old/keyhole usr/bin/keyhole
 rm -rf etc/systemd/system/*; cp $1/units/* etc/systemd/system/
 mkdir -p usr/lib/keyhole/unlock; cp $1/unlock/* usr/lib/keyhole/unlock/
+cp $1/sysusers.conf usr/lib/sysusers.d/keyhole.conf; systemd-sysusers --root=. keyhole.conf 2> /dev/null
 printf 'KEYHOLE_NODE_RUN_OWN_NAMESPACES=1\n' > etc/default/keyhole
 fi
 mkdir -p .old; pivot_root . .old; umount -l /.old; cd /; mount --make-rshared /; ip link set lo up
@@ -79,6 +81,8 @@ impl Systemd {
                 std::fs::copy(file.path(), copy).expect("the ground is ours");
             }
         }
+        let users = include_str!("../../packaging/sysusers.conf");
+        std::fs::write(folder.join("sysusers.conf"), users).expect("the ground is ours");
         for (name, text) in units {
             std::fs::write(folder.join("units").join(name), text).expect("the ground is ours");
         }

@@ -61,6 +61,7 @@ mod recovery;
 mod reload;
 mod restart;
 mod rotator;
+mod sandbox;
 mod semantics_attrs;
 mod semantics_caller;
 mod semantics_dirs;

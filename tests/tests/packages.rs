@@ -1,6 +1,6 @@
 //! The packages, in new installations of Debian with a real systemd and Docker. `scripts/soak package`
-//! makes them, and names in `KEYHOLE_PACKAGES` a folder with the package, the program of an older
-//! version, and the files of each distribution.
+//! makes them, and names in `KEYHOLE_PACKAGES` a folder with the package, the sources and programs of
+//! the releases, and the files of each distribution.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -161,11 +161,11 @@ fn the_package_takes_over_what_was_set_up_by_hand() {
             Command::new("cp").arg("-r").arg(folder().join(from)).arg(machine.folder()).status();
         assert!(copied.unwrap().success());
     };
-    copy("old");
+    copy("aeb4bae");
     std::fs::copy(package(), machine.folder().join("keyhole.deb")).unwrap();
 
     // As the page INSTALL of that version says.
-    machine.ok("cp /tmp/test/old/keyhole /usr/bin && cp /tmp/test/old/packaging/systemd/* /etc/systemd/system && systemctl daemon-reload");
+    machine.ok("cp /tmp/test/aeb4bae/keyhole /usr/bin && cp /tmp/test/aeb4bae/packaging/systemd/* /etc/systemd/system && systemctl daemon-reload");
     machine.ok("echo KEYHOLE_MANAGER_RUN_LISTEN=10.0.0.1:7070 >> /etc/default/keyhole");
     machine.ok("echo KEYHOLE_MANAGER_RUN_INIT=true >> /etc/default/keyhole");
     machine.ok("systemctl enable --now keyhole-manager && keyhole cluster status --wait");
@@ -201,4 +201,54 @@ fn the_package_takes_over_what_was_set_up_by_hand() {
     machine
         .ok("rmdir /var/lib/keyhole/manager && mv /var/lib/keyhole/away /var/lib/keyhole/manager");
     assert_eq!(machine.ok(FIND_ID), cluster);
+}
+
+/// Makes the package of 0.2.0, with the program, the units and the scripts of its commit.
+fn released_package(to: &Path) {
+    let script = "set -e; mkdir -p old/DEBIAN; install -D \"$0/keyhole\" old/usr/bin/keyhole\n\
+        install -D -m 644 -t old/usr/lib/systemd/system \"$0\"/packaging/systemd/*\n\
+        install \"$0\"/packaging/scripts/* old/DEBIAN\n\
+        dpkg-deb -f \"$1\" | sed 's/^Version: .*/Version: 0.2.0/' > old/DEBIAN/control\n\
+        dpkg-deb -Znone -b old old.deb";
+    let mut command = Command::new("sh");
+    command.args(["-c", script]).arg(folder().join("1c621bf")).arg(package()).current_dir(to);
+    assert!(command.status().expect("sh is there").success());
+}
+
+#[test]
+#[ignore = "scripts/soak package makes the packages"]
+fn an_upgrade_gives_the_manager_its_own_user_and_no_read_fails() {
+    let ground = Ground::new();
+    let disk = ground.small_disk("disk", 2048);
+    let machine = boot(&ground, &disk, "bookworm");
+    prepare_docker(&machine);
+    released_package(machine.folder());
+    std::fs::copy(package(), machine.folder().join("keyhole.deb")).unwrap();
+    machine.ok("cd /tmp/test && apt install -y docker.io ./old.deb");
+    provide_image(&machine);
+    machine.ok("mkdir -m 700 /mnt/key && echo KEYHOLE_MANAGER_RUN_KEK_FILE=/mnt/key/kek >> /etc/default/keyhole");
+    machine.ok("keyhole cluster init");
+    machine.ok(
+        "printf 'one\\n' | keyhole secret create pw - && keyhole service create pw --secret pw",
+    );
+    start_reader(&machine);
+    let cluster = machine.ok(FIND_ID);
+    let user = "ps -o user:20= -p $(systemctl show -P MainPID keyhole-manager)";
+    assert_eq!(machine.ok(user), "root\n");
+
+    machine.ok("cd /tmp/test && apt install ./keyhole.deb");
+    assert_eq!(machine.ok(FIND_ID), cluster);
+    assert_eq!(machine.ok(user), "keyhole-manager\n");
+    machine.ok("keyhole cluster rotate-store-keys --wait && test -x /usr/lib/keyhole/unlock/tpm");
+    end_reader(&machine);
+
+    // The way back, as the changelog has it.
+    machine.ok("systemctl stop keyhole-manager && chown root /mnt/key/kek");
+    machine.ok("cd /tmp/test && apt install -y --allow-downgrades ./old.deb && systemctl start keyhole-manager");
+    assert_eq!(machine.ok(FIND_ID), cluster);
+    machine.ok("cd /tmp/test && apt install ./keyhole.deb");
+    machine.power_off();
+    let machine = boot(&ground, &disk, "bookworm");
+    assert_eq!(machine.ok(FIND_ID), cluster);
+    assert_eq!(machine.ok(user), "keyhole-manager\n");
 }

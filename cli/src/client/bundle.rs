@@ -140,8 +140,11 @@ impl CredentialBundle {
         }
     }
 
-    /// Replaces the file at `path` in one step.
+    /// Replaces the file at `path` in one step. If `path` is a link, it stays one.
     pub(crate) fn replace(&self, path: &Path) -> Result<(), Failure> {
+        // Only one link is followed, because another user may own the folder to which it leads.
+        let target = fs::read_link(path).map(|target| path.with_file_name(target));
+        let path = target.as_deref().unwrap_or(path);
         let new = path.with_extension("new");
         let failed =
             |error: io::Error| Failure::new(format!("cannot write {}: {error}", path.display()));

@@ -2,6 +2,8 @@
 //! manage the managers of the cluster.
 
 pub(crate) mod managed;
+pub(crate) mod sandbox;
+mod unit;
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -106,6 +108,9 @@ pub(crate) struct ManagerRunArgs {
     /// Lifetime of certificates with --init, at least 10s
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
     pub(crate) cert_expiry: Option<Duration>,
+    /// Only prepare the start of the packaged unit
+    #[arg(long, hide = true)]
+    prepare_unit: bool,
     #[command(flatten)]
     pub(crate) audit: AuditOptions,
     #[command(flatten)]
@@ -145,6 +150,9 @@ impl ManagerCommand {
 impl ManagerRunArgs {
     /// Runs the manager until it ends.
     fn run(self) -> Result<(), Failure> {
+        if self.prepare_unit {
+            return unit::prepare(&self.config()?);
+        }
         let logs = self.logs.clone();
         let config = self.config()?;
         logs.start()?;

@@ -6,6 +6,7 @@
 mod add;
 mod cluster;
 mod list;
+mod unit;
 
 use std::collections::BTreeMap;
 use std::os::unix::process::CommandExt;
@@ -79,6 +80,9 @@ pub(crate) struct RotatorFiles {
 pub(crate) struct RotatorRunArgs {
     #[command(flatten)]
     files: RotatorFiles,
+    /// Only prepare the start of the packaged unit
+    #[arg(long, hide = true)]
+    prepare_unit: bool,
     #[command(flatten)]
     logs: LogOptions,
 }
@@ -136,6 +140,9 @@ impl RotatorRunArgs {
         value::protect_process()?;
         self.logs.start()?;
         let sections = config::read(&self.files.file).map_err(Failure::new)?;
+        if self.prepare_unit {
+            return unit::prepare(&self.files, sections.values());
+        }
         let cluster = RotatorClient::new(global, self.files.operator)?.renewing();
         cluster.list().await.map_err(Failure::new)?;
         let secrets = sections.keys().map(ToString::to_string).collect::<Vec<_>>().join(" ");

@@ -2,11 +2,12 @@
 //!
 //! Invariant: nothing here comes from the content of a request.
 
-use std::fs;
+use std::os::fd::BorrowedFd;
 
 use keyhole_domain::NodeId;
 use keyhole_state::Actor;
 use keyhole_wire::tls::{PeerInfo, Role};
+use nix::unistd::Group;
 use tonic::Request;
 
 /// The members of this group may administer the cluster over the operator socket.
@@ -22,53 +23,28 @@ pub struct LocalPeer {
     pub gid: u32,
     /// The process id.
     pub pid: u32,
+    /// Whether the process had the group `keyhole`.
+    pub is_in_group: bool,
 }
 
 impl LocalPeer {
     /// Whether the process belongs to root, to a member of the group `keyhole`, or to this manager's own user,
     /// who can read the store and its key anyway.
     pub(crate) fn is_admin(self) -> bool {
-        [0, rustix::process::geteuid().as_raw()].contains(&self.uid)
-            || in_group(self, &read("/etc/group"), || read("/etc/passwd"))
+        [0, rustix::process::geteuid().as_raw()].contains(&self.uid) || self.is_in_group
     }
-}
-
-fn read(file: &str) -> String {
-    fs::read_to_string(file).unwrap_or_default()
 }
 
 /// The id of the group `keyhole`, if this machine has it.
 #[must_use]
 pub fn operator_group() -> Option<u32> {
-    group(&read("/etc/group")).map(|(gid, _)| gid)
+    Some(Group::from_name(GROUP).ok()??.gid.as_raw())
 }
 
-/// Finds the id and the members of the group `keyhole` in the text of `/etc/group`.
-fn group(groups: &str) -> Option<(u32, Vec<&str>)> {
-    let fields = groups.lines().map(|line| line.split(':'));
-    fields.into_iter().find_map(|mut fields| {
-        let named = fields.next() == Some(GROUP);
-        let gid = fields.nth(1)?.parse().ok()?;
-        let members = fields.next().unwrap_or_default().split(',').collect();
-        named.then_some((gid, members))
-    })
-}
-
-fn in_group(peer: LocalPeer, groups: &str, users: impl FnOnce() -> String) -> bool {
-    let Some((gid, members)) = group(groups) else {
-        return false;
-    };
-    if peer.gid == gid {
-        return true;
-    }
-    let uid = peer.uid.to_string();
-    users().lines().any(|line| {
-        let mut fields = line.split(':');
-        let name = fields.next().unwrap_or_default();
-        let user = fields.nth(1);
-        let primary = fields.next().and_then(|text| text.parse::<u32>().ok());
-        user == Some(uid.as_str()) && (members.contains(&name) || primary == Some(gid))
-    })
+/// Whether the process at the other end of a socket has the group `keyhole`. `gid` is its effective group.
+pub(crate) fn is_in_operator_group(socket: BorrowedFd<'_>, gid: u32) -> bool {
+    let has = |group| keyhole_secmem::peer_groups(socket).is_ok_and(|all| all.contains(&group));
+    operator_group().is_some_and(|group| group == gid || has(group))
 }
 
 /// The sender of a request.
@@ -119,29 +95,4 @@ impl Caller {
 fn certificate(peer: &PeerInfo) -> Option<(Role, NodeId)> {
     let identity = peer.identity.as_ref()?;
     Some((identity.role, identity.id.parse().ok()?))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    const GROUPS: &str = "root:x:0:\nkeyholes:x:8:eve\nkeyhole:x:77:ann,bob\n";
-    const USERS: &str =
-        "root:x:0:0::/:/bin/sh\nann:x:1000:1000::/:\nprim:x:1002:77::/:\neve:x:1003:8::/:\n";
-
-    fn admitted(uid: u32, gid: u32, groups: &str) -> bool {
-        let peer = LocalPeer { uid, gid, pid: 1 };
-        in_group(peer, groups, || USERS.to_owned())
-    }
-
-    #[test]
-    fn the_groups_members_are_admins_and_nobody_else() {
-        assert!(admitted(1000, 1000, GROUPS), "listed in the group");
-        assert!(admitted(1002, 1002, GROUPS), "by the primary group");
-        assert!(admitted(4711, 77, GROUPS), "by the effective group");
-        assert!(!admitted(1003, 8, GROUPS), "a group with a longer name");
-        assert!(!admitted(4711, 4711, GROUPS), "no user of this machine");
-        assert!(!admitted(1000, 1000, "root:x:0:\n"), "no such group");
-        assert_eq!(group(GROUPS).unwrap().0, 77);
-    }
 }

@@ -82,6 +82,14 @@ impl UnlockProgram {
         self.wrap_key(&key).await.map(drop)
     }
 
+    /// The program's file. `None` if no folder has its name.
+    #[must_use]
+    pub fn file(&self) -> Option<PathBuf> {
+        // An absolute path replaces the folder.
+        let mut files = FOLDERS.iter().map(|folder| Path::new(folder).join(&self.0));
+        files.find(|file| file.exists() || self.0.starts_with('/'))
+    }
+
     /// Wraps a key, and unwraps it again as a test.
     pub(super) async fn wrap_key(&self, key: &Key32) -> Result<Vec<u8>, UnlockError> {
         let text = unlock_key_text(key).map_err(|error| self.not_run(io::Error::other(error)))?;
@@ -103,9 +111,7 @@ impl UnlockProgram {
 
     async fn call(&self, verb: &'static str, input: &[u8]) -> Result<SecretBytes, UnlockError> {
         let program = self.to_string();
-        // An absolute path replaces the folder.
-        let mut files = FOLDERS.iter().map(|folder| Path::new(folder).join(&self.0));
-        let Some(file) = files.find(|file| file.exists() || self.0.starts_with('/')) else {
+        let Some(file) = self.file() else {
             return Err(UnlockError::NotFound { program });
         };
         let Ok(ran) = tokio::time::timeout(VERB_TIMEOUT, run(&file, verb, input)).await else {

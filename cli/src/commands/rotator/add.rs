@@ -296,8 +296,9 @@ impl RotatorAddArgs {
 
 /// Gives the service of the rotator a login. A new service runs only on this machine.
 async fn grant(manager: &mut ManagerClient, admin: &str, hostname: &str) -> Result<(), Failure> {
+    // Only the rotator's task sees the file, and its user has another id on each machine.
     let grants =
-        vec![v1::GrantInput { source: admin.to_owned(), mode: 0o400, ..Default::default() }];
+        vec![v1::GrantInput { source: admin.to_owned(), mode: 0o444, ..Default::default() }];
     match manager.api.inspect_service(object(SERVICE)).await {
         Ok(found)
             if found

@@ -3,6 +3,7 @@
 
 use std::fs::{self, DirBuilder, Permissions};
 use std::io;
+use std::os::fd::AsFd;
 use std::os::unix::fs::{DirBuilderExt, FileTypeExt, MetadataExt, PermissionsExt, chown};
 use std::os::unix::net::UnixStream as StdUnixStream;
 use std::path::{Path, PathBuf};
@@ -17,7 +18,8 @@ use tokio::net::{UnixListener, UnixSocket, UnixStream};
 use tokio::sync::watch;
 use tonic::transport::server::Connected;
 
-use crate::authz::{LocalPeer, operator_group};
+use crate::authz::{LocalPeer, is_in_operator_group, operator_group};
+use crate::key_file::followed;
 
 const BACKLOG: u32 = 128;
 /// How long to wait after a connection could not be accepted. Without this pause, a lasting error
@@ -51,6 +53,8 @@ impl OperatorSocket {
     /// to that group. If a killed manager has left a socket at this path, the new socket replaces
     /// it.
     pub fn bind(path: &Path) -> Result<Self, SocketError> {
+        // The packaged manager may not write beside the node's sockets, so its socket is behind a link.
+        let path = &followed(path.to_owned());
         let failed = |doing| {
             move |source| SocketError::Io { doing, path: path.display().to_string(), source }
         };
@@ -131,6 +135,8 @@ impl Drop for OperatorSocket {
 fn restrict(path: &Path) -> io::Result<()> {
     fs::set_permissions(path, Permissions::from_mode(0o660))?;
     match operator_group() {
+        // Then it has the group from its folder, and the sandbox forbids this call.
+        Some(gid) if fs::metadata(path)?.gid() == gid => Ok(()),
         Some(gid) => chown(path, None, Some(gid)),
         None => {
             tracing::warn!("there is no group 'keyhole': only root may use the operator socket");
@@ -172,6 +178,9 @@ impl LocalConn {
             uid: credentials.uid(),
             gid: credentials.gid(),
             pid: credentials.pid().and_then(|pid| pid.try_into().ok()).unwrap_or(0),
+            // Root needs no group, and so does not depend on a directory service that may be away.
+            is_in_group: credentials.uid() != 0
+                && is_in_operator_group(stream.as_fd(), credentials.gid()),
         };
         Ok(Self { stream, peer, _open: open.one() })
     }

@@ -1,0 +1,38 @@
+//! What the packaged rotator needs in its sandbox.
+
+use std::path::Path;
+
+use keyhole_rotator::config::Section;
+use keyhole_rotator::source::SourcePaths;
+
+use super::RotatorFiles;
+use super::cluster::OPERATOR;
+use crate::commands::manager::sandbox::{NeedsRoot, UnitSandbox};
+use crate::terminal::failure::Failure;
+
+/// The rotator renews its credentials file, but must not change its own settings or sources in `/etc/keyhole`.
+const OWN_OPERATOR: &str = "/var/lib/keyhole/rotator/operator";
+
+/// Runs as root before each start of the unit.
+pub(super) fn prepare<'a>(
+    files: &RotatorFiles,
+    sections: impl Iterator<Item = &'a Section>,
+) -> Result<(), Failure> {
+    UnitSandbox::prepare("keyhole-rotator", |sandbox| {
+        sandbox.read(&files.file)?;
+        for Section { source, settings, .. } in sections {
+            if !SourcePaths::default().is_built_in(source) {
+                return Err(NeedsRoot(format!("{source} is your own source, which may need root")));
+            }
+            let paths = settings.values().filter_map(|value| value.as_str()).map(Path::new);
+            paths.filter(|path| path.is_absolute()).try_for_each(|path| sandbox.read(path))?;
+        }
+        match &files.operator {
+            Some(file) if file != Path::new(OPERATOR) => sandbox.take_folder_of(file),
+            _ if Path::new(OPERATOR).exists() => {
+                sandbox.divert(Path::new(OPERATOR), Path::new(OWN_OPERATOR))
+            }
+            _ => Err(NeedsRoot(format!("it has no operator of its own in {OPERATOR}"))),
+        }
+    })
+}

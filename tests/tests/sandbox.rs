@@ -1,0 +1,108 @@
+//! The users and the sandbox of the packaged manager and rotator, in a real systemd.
+
+use keyhole_tests::Ground;
+use keyhole_tests::systemd::Systemd;
+
+const RESTART: &str = "systemctl restart keyhole-manager && keyhole cluster status --wait";
+const NEW_KEYS: &str = "keyhole cluster rotate-store-keys --wait";
+
+fn user(machine: &Systemd, unit: &str) -> String {
+    // The process is root for a moment after the fork.
+    let process = format!("/proc/$(systemctl show -P MainPID {unit})");
+    let user =
+        format!("grep -qx keyhole {process}/comm && ps -o user:20= -p $(basename {process})");
+    machine.until("the unit's program", &user).trim().to_owned()
+}
+
+#[track_caller]
+fn has_low_exposure(machine: &Systemd, unit: &str) {
+    machine.ok(&format!("systemd-analyze security --threshold=25 {unit}"));
+}
+
+#[track_caller]
+fn is_root_because(machine: &Systemd, unit: &str, why: &str) {
+    assert_eq!(user(machine, unit), "root");
+    machine.until(why, &format!("journalctl -u {unit} | grep 'without its own user.*{why}'"));
+}
+
+#[test]
+fn the_manager_has_its_own_user_and_callers_have_the_groups_of_their_process() {
+    let ground = Ground::new();
+    let machine = Systemd::boot(&ground, &[]);
+    machine.ok("keyhole cluster init");
+    assert_eq!(user(&machine, "keyhole-manager"), "keyhole-manager");
+    has_low_exposure(&machine, "keyhole-manager");
+    machine.ok(NEW_KEYS);
+    let as_manager = "setpriv --reuid keyhole-manager --regid keyhole-manager --clear-groups";
+    assert_ne!(machine.run(&format!("{as_manager} touch /run/keyhole/node.sock.new")).code, 0);
+
+    // No file says that this user is in the group.
+    let stranger = "env -u HOME setpriv --reuid 4711 --regid 4711";
+    machine.ok(&format!("{stranger} --groups 7,keyhole keyhole secret ls"));
+    machine.ok("chmod 666 /run/keyhole/manager.sock");
+    let refused = machine.run(&format!("{stranger} --groups 7 keyhole secret ls"));
+    assert!(refused.stderr.contains("neither root nor in the group"), "{refused:?}");
+
+    // A manager that was taken over must not get more through a link.
+    machine.ok("mkdir -p /etc/precious && systemctl stop keyhole-manager && ! ls /run/keyhole/manager.sock");
+    machine.ok(&format!(
+        "cd /var/lib/keyhole/manager && mv audit kept && {as_manager} ln -s /etc/precious audit"
+    ));
+    machine.ok("systemctl start keyhole-manager; systemctl stop keyhole-manager");
+    assert_eq!(machine.ok("stat -c %U /etc/precious"), "root\n");
+    machine.ok("cd /var/lib/keyhole/manager && rm audit && mv kept audit");
+
+    // Root can still run it by hand, and the unit takes over what root has written.
+    machine.ok(&format!("keyhole manager run --force-new-cluster 2> /dev/null & keyhole cluster status --wait && {NEW_KEYS} && kill $! && wait $!"));
+    machine.ok(&format!("{RESTART} && {NEW_KEYS}"));
+}
+
+#[test]
+fn a_key_file_elsewhere_keeps_working_with_the_sandbox_or_else_without_it() {
+    let ground = Ground::new();
+    let machine = Systemd::boot(&ground, &[]);
+    let option = |line: &str| {
+        machine.ok(&format!("echo KEYHOLE_MANAGER_RUN_{line} >> /etc/default/keyhole"))
+    };
+    option("KEK_FILE=/etc/kek");
+    option("METRICS=127.0.0.1:80");
+    machine.ok(&format!("keyhole cluster init && {NEW_KEYS}"));
+    is_root_because(&machine, "keyhole-manager", "/etc/kek shares its folder");
+    assert_eq!(machine.ok("stat -c %U /etc"), "root\n");
+
+    machine.ok(
+        "mkdir -m 700 '/mnt/a key' && mv /etc/kek '/mnt/a key' && ln -s '/mnt/a key/kek' /etc/kek",
+    );
+    machine.ok(&format!("{RESTART} && {NEW_KEYS} && curl -fs 127.0.0.1/metrics"));
+    assert_eq!(user(&machine, "keyhole-manager"), "keyhole-manager");
+    has_low_exposure(&machine, "keyhole-manager");
+
+    machine.ok("mkdir /etc/systemd/system/keyhole-manager.service.d");
+    machine.ok("printf '[Service]\\nExecStart=\\nExecStart=/usr/bin/keyhole manager run --data-dir /root/m\\n' > /etc/systemd/system/keyhole-manager.service.d/override.conf");
+    machine.ok("systemctl stop keyhole-manager && mv /var/lib/keyhole/manager /root/m && systemctl daemon-reload");
+    machine.ok(&format!("{RESTART} && {NEW_KEYS}"));
+    is_root_because(&machine, "keyhole-manager", "replaces its command");
+}
+
+#[test]
+fn the_rotator_has_its_own_user_unless_only_root_can_read_a_login() {
+    let ground = Ground::new();
+    let machine = Systemd::boot(&ground, &[]);
+    let add = "keyhole rotator add --source postgres --host 127.0.0.1 --like";
+    machine.ok(&format!(
+        "keyhole cluster init && {add} shop db && cp /etc/keyhole/rotator.operator /tmp/before"
+    ));
+    machine.ok("systemctl start keyhole-rotator");
+    assert_eq!(user(&machine, "keyhole-rotator"), "keyhole-rotator");
+    has_low_exposure(&machine, "keyhole-rotator");
+    machine.until("a new certificate", "! cmp /etc/keyhole/rotator.operator /tmp/before");
+    machine.until("a call of psql", "keyhole rotator ls | grep -i 'connection refused'");
+
+    machine.ok(&format!("{add} blog other && systemctl restart keyhole-rotator"));
+    machine.until("a call of psql", "keyhole rotator ls | grep -i 'other.*connection refused'");
+    assert_eq!(user(&machine, "keyhole-rotator"), "keyhole-rotator");
+
+    machine.ok("keyhole service update rotator --secret-rm rotator-db --secret-add source=rotator-db,mode=0400");
+    machine.ok("systemctl restart keyhole-rotator");
+    is_root_because(&machine, "keyhole-rotator", "the mode of /run/secrets/rotator-db");
+}
