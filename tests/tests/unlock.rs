@@ -218,8 +218,43 @@ fn a_manager_waits_for_a_server_that_is_silent_and_then_late() {
     wait::until("one curl", || if callers() == "1\n" { Ok(()) } else { Err(callers()) });
     server.kill();
     health_becomes(&cluster, "unwrap' failed: Error communicating with");
+    // The delay is what this tests: the manager must not give up.
+    if std::env::var_os("KEYHOLE_SOAK").is_some() {
+        std::thread::sleep(Duration::from_secs(60));
+    }
     let _late = tang.start(&ground);
     health_becomes(&cluster, "ok");
+}
+
+#[test]
+#[ignore = "scripts/soak stores installs Vault"]
+fn the_manuals_program_for_vault_unlocks_a_manager() {
+    let ground = Arc::new(Ground::new());
+    let address = free_address();
+    let mut server = Command::new("vault");
+    server.args(["server", "-dev", "-dev-no-store-token", "-dev-root-token-id=test"]);
+    server.arg(format!("-dev-listen-address={address}"));
+    let server = Daemon::start(&ground, "vault", server);
+    let variables = format!("export VAULT_ADDR=http://{address} VAULT_TOKEN=test");
+    shell(&format!(
+        "{variables}; until vault secrets enable transit; do sleep 0.2; done; vault write -f transit/keys/keyhole"
+    ));
+    let blocks = keyhole_tests::transcript::blocks(include_str!("../../docs/UNLOCK.md"));
+    let script = ground.folder().join("vault");
+    fs::write(&script, &blocks.iter().find(|it| it.language.ends_with("/vault")).unwrap().text)
+        .unwrap();
+    let program =
+        write_program(&ground, &format!("{variables}; exec bash {} $1", script.display()));
+    let (mut cluster, key) = alone(&ground, &program);
+    cluster.restart(Signal::KILL);
+    health_becomes(&cluster, "ok");
+
+    shell(&format!("{variables}; vault operator seal"));
+    cluster.stop(Signal::KILL);
+    cluster.resume_locked();
+    health_becomes(&cluster, "Vault is sealed");
+    unlock(&cluster, &key);
+    drop(server);
 }
 
 #[test]
