@@ -208,7 +208,7 @@ async fn start_unlocked(
         ca: CaApi(manager.clone()),
         dispatch: DispatchApi(manager.clone()),
         operator: OperatorApi(manager.clone()),
-        peer: PeerApi(manager.clone()),
+        peer: PeerApi::new(manager.clone()),
         requests: requests(),
     };
     pages.report(ServingReport::new(manager.clone(), services.requests.clone()));

@@ -11,6 +11,7 @@ mod subject;
 pub(crate) use body_filter::drop_unauthorized_body;
 pub(crate) use caller::is_in_operator_group;
 pub use caller::{Caller, LocalPeer, operator_group};
+pub(crate) use subject::OLD_IDENTITY;
 pub use subject::{
     Denial, FellowManager, MemberNode, OperatorSubject, RaftPeer, RenewalCaller, Stranger, Subject,
 };

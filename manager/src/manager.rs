@@ -4,7 +4,7 @@
 //! Invariant: the handlers of the API read the state and propose commands only through [`Manager`].
 //! Each time, they have to show an [`Authorized`], the proof that the caller may do this.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -387,6 +387,11 @@ impl Manager {
             members.map(|member| (member.id, Peer::from(member))).collect()
         };
         self.replica.read(others)
+    }
+
+    /// The Raft ids of the managers with a vote in this manager's state.
+    pub(crate) fn voters(&self) -> BTreeSet<u64> {
+        self.replica.read(State::voters)
     }
 
     /// The connections to the other managers.

@@ -292,6 +292,7 @@ fn of_itself(manager: &Manager) -> v1::SessionsReply {
         slow_disk,
         kubernetes_trouble: manager.kubernetes_trouble.lock().clone().unwrap_or_default(),
         unlock_trouble: manager.unlock_trouble.lock().clone().unwrap_or_default(),
+        voters: manager.voters().into_iter().collect(),
         level: NEWEST_LEVEL,
         version: env!("CARGO_PKG_VERSION").to_owned(),
         running_millis: u64::try_from(manager.sessions.running().as_millis()).unwrap_or(u64::MAX),

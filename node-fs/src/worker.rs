@@ -185,6 +185,7 @@ fn serve(config_fd: RawFd, mounter: MounterCommand) -> Result<(), WorkerError> {
 
     let (agent, agent_handle) = agent::agent(
         membership.clone(),
+        config.hostname(),
         run,
         view.handle.clone(),
         tracking.readers.clone(),

@@ -227,6 +227,7 @@ async fn claim(api: &mut DispatchClient<Channel>, service: &str) -> Result<Strin
         service: service.to_owned(),
         cgroup: "/test".to_owned(),
         pod_token: String::new(),
+        is_running: false,
     };
     let reply = api.claim_task(request).await?.into_inner();
     ensure!(reply.rejected.is_empty(), "claim of {service}: {}", reply.rejected);

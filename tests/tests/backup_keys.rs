@@ -183,3 +183,37 @@ fn a_backup_opens_with_the_identity_of_its_recipient_of_either_kind() {
     let refused = cluster.refused(make([CLASSIC[0]; 2]));
     assert!(refused.contains("recipient \"AGE-SECRET-K") && !refused.contains("1GQ9"), "{refused}");
 }
+
+#[test]
+fn the_role_backup_encrypts_only_for_its_recipients_and_sees_nothing() {
+    let cluster = Cluster::start();
+    cluster.ok_with(["secret", "create", "pw", "-"], b"v");
+    let ground = cluster.ground();
+    let identity = age::pq::Identity::generate();
+    let named = identity.to_public().to_string();
+    let other = age::pq::Identity::generate().to_public().to_string();
+    let [file, backup] = ["cron.toml", "backup"].map(|name| ground.folder().join(name));
+    let create = ["operator", "create", "cron", "--role", "backup", "--out", text(&file)];
+    assert!(cluster.refused(create).contains("give --recipient"));
+    cluster.ok(create.into_iter().chain(["--recipient", &named]));
+    let as_cron = |words: &[&str]| {
+        let mut command = plain_command();
+        command.arg("--context-dir").arg(ground.folder().join("contexts")).args(words);
+        run(command, b"a long passphrase")
+    };
+    assert_eq!(as_cron(&["context", "create", "cron", "--from", text(&file)]).code, 0);
+    for words in [
+        &["cluster", "backup", "-r", &other, text(&backup)][..],
+        &["cluster", "backup", "-r", &named, "-r", &other, text(&backup)],
+        &["cluster", "backup", "--passphrase-file", "-", text(&backup)],
+        &["secret", "ls"],
+    ] {
+        let ran = as_cron(&[&["-c", "cron"], words].concat());
+        assert!(ran.code == 1 && ran.stderr.contains("operator cron"), "{ran:?}");
+        assert!(!backup.exists());
+    }
+    let made = as_cron(&["-c", "cron", "cluster", "backup", "-r", &named, text(&backup)]);
+    assert_eq!((made.code, made.stderr.as_str()), (0, ""));
+    let key = written(ground, "key", identity.to_string().expose_secret());
+    opens(ground, &backup, "--identity-file", &key);
+}

@@ -53,10 +53,34 @@ fn a_copy_of_a_node_takes_nothing_from_its_tasks() {
         }
         std::thread::sleep(Duration::from_millis(10));
     }
-    assert!(reads > 200 && refused(&trouble()), "{reads} reads; {}", trouble());
+    assert!(reads > 200 && trouble().contains("identity"), "{reads} reads; {}", trouble());
     assert!(!connected().is_empty());
     let new = node.task("web");
     assert_eq!(new.text(node.path("pw")).as_deref(), Ok("v"));
+}
+
+#[test]
+fn an_old_copy_of_a_node_cannot_come_back() {
+    let cluster = Cluster::start_with(Arc::new(Ground::new()), &["--cert-expiry", "10s"]);
+    let mut node = cluster.node();
+    let data = cluster.ground().folder().join("copy");
+    assert!(Command::new("cp").arg("-a").arg(node.data()).arg(&data).status().unwrap().success());
+    wait::until("the use of a new key", || {
+        match cluster.ok(["audit", "tail", "--data-dir", &cluster.data().display().to_string()]) {
+            lines if lines.contains("node.certificate") => Ok(()),
+            lines => Err(lines),
+        }
+    });
+    node.stop(Signal::TERM);
+
+    let mut copy = cluster.node_with(NodeOptions { data: Some(data), ..NodeOptions::default() });
+    copy.supervisor().wait_for_word("renew");
+    wait::until("the refusal", || match copy.ok(["node", "status", "--format", "{{.Trouble}}"]) {
+        why if why.contains("this identity is an old copy") => Ok(()),
+        why => Err(why),
+    });
+    node.resume();
+    node.ok(["node", "status", "--wait"]);
 }
 
 /// Stops a manager, and leaves its folder as `rsync` copies it during a change: the log is older than the mark.

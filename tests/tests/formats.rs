@@ -170,6 +170,7 @@ fn part() -> v1::AssignmentPart {
         changed_grants: vec![v1::ChangedGrantsRecord { task: "w".repeat(25), grants: vec![grant] }],
         ca: vec![10; 20].into(),
         question: None,
+        hostname: String::new(),
     }
 }
 
@@ -195,6 +196,7 @@ fn a_node_and_a_manager_of_two_builds_understand_each_other() {
                 service: "web".into(),
                 cgroup: "/c".into(),
                 pod_token: String::new(),
+                is_running: false,
             }
             .encode_to_vec(),
         ),

@@ -233,3 +233,43 @@ fn of_two_managers_either_can_be_removed_by_itself_or_by_the_other() {
         assert_eq!(managers[stays].ok(["cluster", "status", "-f", "{{.Health}}"]), "ok\n");
     }
 }
+
+#[test]
+fn a_manager_that_has_missed_a_promotion_follows_the_promoted_leader() {
+    let mut managers = Cluster::of(4);
+    let address = managers[3].address().to_string();
+    let all = managers[0].ok(["manager", "ls", "--format", "{{.Address}} {{.ID}}"]);
+    let id = all.lines().find_map(|line| line.strip_prefix(&address)).unwrap().trim();
+    managers[0].ok(["manager", "demote", id]);
+    managers[0].ok(["cluster", "rotate-store-keys", "--wait"]);
+    managers[2].ok(["secret", "ls"]);
+    managers[2].stop(Signal::TERM);
+    for verb in ["promote", "transfer-leader"] {
+        wait::until(verb, || match managers[0].keyhole(["manager", verb, id]) {
+            ran if ran.code == 0 => Ok(()),
+            ran => Err(ran.stderr),
+        });
+    }
+    managers[3].ok_with(["secret", "create", "pw", "-"], b"v");
+    managers[2].resume();
+    wait::until("the secret", || match managers[2].keyhole(["secret", "inspect", "pw"]) {
+        ran if ran.code == 0 => Ok(()),
+        ran => Err(ran.stderr),
+    });
+    assert_eq!(Cluster::leader(&managers), 3);
+}
+
+#[test]
+fn a_changed_host_name_is_refused_aloud() {
+    let cluster = Cluster::start();
+    let args = vec!["--hostname".to_owned(), "before".to_owned()];
+    let mut node = cluster.node_with(NodeOptions { args, ..NodeOptions::default() });
+    assert_eq!(node.keyhole(["node", "status", "--wait"]).stderr, "");
+    node.stop(Signal::TERM);
+    let renamed =
+        cluster.node_with(NodeOptions { data: Some(node.data()), ..NodeOptions::default() });
+    wait::until("a warning", || match renamed.keyhole(["node", "status"]).stderr {
+        said if said.contains("still know it as before") => Ok(()),
+        said => Err(said),
+    });
+}

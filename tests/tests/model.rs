@@ -191,6 +191,7 @@ fn command(step: &Step, state: &State) -> Option<Command> {
             node: node(*on),
             cgroup: "/x".into(),
             pod: None,
+            is_running: false,
         },
         Step::End(n, on) => {
             Command::EndTask { id: task(*n), node: node(*on), reason: "over".into() }

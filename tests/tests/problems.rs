@@ -272,3 +272,47 @@ fn missing_managers_and_a_locked_one() {
     manager.resume_locked();
     assert_eq!(self::has(&manager, metrics, "locked", "CLUSTER", 2), "keyhole cluster unlock");
 }
+
+#[test]
+fn a_node_that_joins_again_gets_its_labels_from_an_admin_and_its_tasks_their_files() {
+    let mut watched = Watched::start();
+    let Machine { node, cluster } = &mut watched.machine;
+    let old = cluster.ok(["node", "ls", "-q"]);
+    cluster.ok(["node", "update", "--label-add", "tier=app", old.trim()]);
+    cluster.ok(["service", "update", "--constraint-add", "node.labels.tier==app", "jobs"]);
+    let task = node.task("jobs");
+    node.stop(Signal::TERM);
+    node.rejoin(cluster);
+    watched.has("no_files", "does not meet the constraint");
+    let replace = watched.has("node_away", "a new node has its name");
+    let Machine { node, cluster } = &watched.machine;
+    assert!(task.text(node.path("pw")).is_err());
+    let new = replace.rsplit(' ').next().unwrap();
+    assert!(cluster.refused(["node", "replace", new, old.trim()]).contains("is connected"));
+
+    watched.obey(&replace);
+    watched.machine.until("the files", || task.text(node.path("pw")).as_deref() == Ok("one\n"));
+    assert_eq!(node.ok(["task", "ls", "-q"]).lines().count(), 1);
+    watched.is_well();
+}
+
+#[test]
+fn a_token_for_managers_that_was_shown_without_an_end_is_noted_after_a_day() {
+    let metrics = free_address();
+    let args = ["--metrics", &metrics.to_string()];
+    let mut cluster = Cluster::start_with(Default::default(), &args);
+    let mut status_after = |show: &[&str], days| {
+        cluster.ok(["cluster", "join-token"].iter().chain(show));
+        assert!(!cluster.ok(["status"]).contains("OLD TOKEN"));
+        cluster.stop(Signal::TERM);
+        cluster.set_days(days);
+        cluster.resume();
+        cluster.ok(["cluster", "status", "--wait"]);
+        cluster.ok(["status"])
+    };
+    assert!(!status_after(&["--expiry", "1h", "manager"], 2).contains("OLD TOKEN"));
+    status_after(&["--rotate", "manager"], 4);
+    let command = has(&cluster, metrics, "old_token", "was shown 2 days ago", 0);
+    cluster.ok(command.split(' ').skip(1));
+    assert!(!cluster.ok(["status"]).contains("OLD TOKEN"));
+}

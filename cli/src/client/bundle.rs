@@ -30,6 +30,7 @@ pub(crate) fn role_word(role: v1::OperatorRole) -> &'static str {
         v1::OperatorRole::Writer => "writer",
         v1::OperatorRole::Auditor => "auditor",
         v1::OperatorRole::Rotator => "rotator",
+        v1::OperatorRole::Backup => "backup",
         v1::OperatorRole::Unspecified => "unknown",
     }
 }

@@ -71,6 +71,11 @@ pub(crate) enum NodeCommand {
         keyhole node update --label-add zone=eu alpha\n  \
         keyhole node update --availability pause alpha")]
     Update(managed::NodeUpdateArgs),
+    /// Give a node that has joined again its old labels, and remove its old entry
+    #[command(after_help = "Examples:\n  keyhole node replace 6nypk45s3v3u 3tt5igle4uf3\n\n\
+        Anybody with the join token can choose a host name. So compare the new id with what 'keyhole node status' \
+        prints on the machine.")]
+    Replace(managed::NodeReplaceArgs),
     /// List the tasks of nodes
     #[command(after_help = crate::terminal::help::list("Examples:\n  \
         keyhole node ps alpha\n  \
@@ -202,6 +207,7 @@ impl NodeCommand {
             Self::Inspect(inspect) => inspect.run(global, console).await,
             Self::Update(update) => update.run(global, console).await,
             Self::Ps(ps) => ps.run(global, console).await,
+            Self::Replace(replace) => replace.run(global, console).await,
             Self::Rm(rm) => rm.run(global, console).await,
         }
     }
@@ -280,6 +286,9 @@ impl NodeStatusArgs {
         } else {
             ask(global).await?
         };
+        if !status.warning.is_empty() {
+            console.warn(&status.warning);
+        }
         let now = console.now();
         console.print(&inspection.show(&[status], datum, |status| pretty(status, now))?)
     }

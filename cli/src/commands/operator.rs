@@ -89,6 +89,8 @@ enum Role {
     Auditor,
     // May deliver new credentials of secrets with a source
     Rotator,
+    // May make backups for its recipients
+    Backup,
 }
 
 /// Arguments of `keyhole operator create`.
@@ -96,7 +98,7 @@ enum Role {
 pub(crate) struct OperatorCreateArgs {
     /// Name of the operator
     name: String,
-    /// Role: everything, change secrets and services, read only, or replace credentials at their source
+    /// Role: everything, change secrets and services, read only, replace credentials at their source, or make backups
     #[arg(long, value_enum)]
     role: Role,
     /// Allow only secrets with such names: web-*, db_?
@@ -105,6 +107,9 @@ pub(crate) struct OperatorCreateArgs {
     /// Allow only services with such names: web-*, db_?
     #[arg(long, value_name = "PATTERN")]
     services: Vec<String>,
+    /// For the role backup: allow only backups for this age recipient; can be repeated
+    #[arg(long, value_name = "AGE1...")]
+    recipient: Vec<String>,
     /// Lifetime of the certificates: 90d, 12h
     #[arg(long, value_name = "TIME", default_value = "90d", value_parser = humantime::parse_duration)]
     expiry: Duration,
@@ -155,6 +160,7 @@ impl OperatorCreateArgs {
             Role::Writer => v1::OperatorRole::Writer,
             Role::Auditor => v1::OperatorRole::Auditor,
             Role::Rotator => v1::OperatorRole::Rotator,
+            Role::Backup => v1::OperatorRole::Backup,
         };
         let mut manager = ManagerClient::connect(global).await?;
         let is_piped = self.out.as_os_str() == "-";
@@ -172,6 +178,7 @@ impl OperatorCreateArgs {
             services: self.services,
             seconds: self.expiry.as_secs(),
             csr: csr.into(),
+            recipients: self.recipient,
         };
         let made = manager.api.create_operator(request).await;
         let made = made.map_err(about(&self.name))?.into_inner();
@@ -299,6 +306,7 @@ fn datum(operator: &v1::OperatorInfo) -> Datum {
         ("CreatedAt", Datum::time(operator.created_at)),
         ("ExpiresAt", Datum::time(operator.expires_at)),
         ("CertificateSeconds", operator.seconds.into()),
+        ("Recipients", list(&operator.recipients)),
     ])
 }
 

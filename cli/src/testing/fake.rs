@@ -83,6 +83,7 @@ fn operator(letter: char, name: &str) -> OperatorInfo {
         created_at: THEN,
         expires_at: THEN + 86_400_000_000_000,
         seconds: 86_400,
+        recipients: Vec::new(),
     }
 }
 

@@ -73,6 +73,7 @@ impl Control for FakeNode {
             certificate_expires_at: THEN + 3_600_000_000_000,
             trouble: "10.0.0.1:7070: Connection refused".to_owned(),
             version: "1.2.3".to_owned(),
+            warning: String::new(),
         }))
     }
 

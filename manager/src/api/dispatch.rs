@@ -12,15 +12,16 @@ use std::time::Duration;
 
 use keyhole_domain::{NodeId, Pod, Revision, ServiceId, TaskId};
 use keyhole_proto::v1;
-use keyhole_state::{Command, LookupIntent, Outcome, Rejection};
+use keyhole_state::{Command, LookupIntent, Node, Outcome, Rejection, State};
 use keyhole_wire::format;
 use keyhole_wire::seal::{EdgePublicKey, StreamSealer};
+use keyhole_wire::tls::certificate::BACKDATE_INTERVAL;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::audit::ChainHead;
-use crate::authz::{Action, Authorized, act};
+use crate::authz::{Action, Authorized, OLD_IDENTITY, act};
 use crate::ca;
 use crate::codec::{revision_in, revision_out};
 use crate::kubernetes::TokenHolder;
@@ -36,6 +37,8 @@ type Reply<T> = Result<Response<T>, Status>;
 /// A node may already have seen a newer revision than this manager has. Then the node waits at most
 /// this long for the manager to catch up.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
+/// A certificate that was issued within this time after a node's join is its first one.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// How many messages may wait to be sent to one node.
 const IN_FLIGHT: usize = 2;
 /// The longest text that a node may send about a task, in bytes.
@@ -93,7 +96,7 @@ impl v1::dispatch_server::Dispatch for DispatchApi {
         let by = self.0.authorize::<act::Report, _>(&request)?;
         let request = request.into_inner();
         let revision = revision_in(request.revision);
-        let now = self.0.view(&by, keyhole_state::State::revision);
+        let now = self.0.view(&by, State::revision);
         if revision > now {
             return Err(invalid(format!("revision {revision} is ahead of this cluster's {now}")));
         }
@@ -142,10 +145,14 @@ async fn open(
     let suspected = request.suspected;
     let run = v1::NodeRun { node: node.to_string(), run, suspected };
     refuse_copy(manager, &by, run, &live, last).await?;
+    refuse_old_key(manager, &by)?;
     let ca_number = manager
         .view_cluster(&by, |_, cluster| Ok(ca::number_of(cluster, by.subject().authority())))?;
     let command = Command::SyncTasks { node, live, seen: Some(last), ca_number };
     manager.propose(&by, command).await?;
+    // Only now does this manager certainly know of all earlier streams.
+    refuse_old_key(manager, &by)?;
+    note_certificate(manager, &by).await?;
     let own = &manager.own;
     let exporter = by.subject().exporter();
     let info = stream_info(&own.cluster, own.manager.as_str(), node.as_str(), exporter);
@@ -153,6 +160,37 @@ async fn open(
     let peer = Peer { address: by.subject().address().to_owned(), version, run: request.run };
     let ticket = manager.sessions.open(node, peer, last);
     Ok(NodeStream::new(manager.clone(), by, level, ticket, sealer, enc))
+}
+
+fn refuse_old_key(manager: &Manager, by: &Authorized<act::Assignments>) -> Result<(), Status> {
+    let caller = by.subject();
+    let is_old = |state: &State| {
+        state.nodes().get(&caller.id()).is_some_and(|node| node.has_replaced(caller.not_before()))
+    };
+    if manager.view(by, is_old) {
+        manager.audit.refused(by.actor(), act::Assignments::NAME, OLD_IDENTITY);
+        return Err(Status::unauthenticated(OLD_IDENTITY));
+    }
+    Ok(())
+}
+
+/// Notes in the replicated state that a node has a new certificate. The one that it got when it joined replaces none.
+async fn note_certificate(
+    manager: &Manager,
+    by: &Authorized<act::Assignments>,
+) -> Result<(), Status> {
+    let node = by.subject().id();
+    let not_before = by.subject().not_before();
+    let issued = Duration::from_secs(not_before) + BACKDATE_INTERVAL;
+    let is_new = |known: &Node| {
+        let is_first = issued <= Duration::from_nanos(known.joined_at.0) + JOIN_TIMEOUT;
+        known.certified_since < not_before && !is_first
+    };
+    if manager.view(by, |state| state.level() >= 2 && state.nodes().get(&node).is_some_and(is_new))
+    {
+        manager.propose(by, Command::NoteNodeCertificate { node, not_before }).await?;
+    }
+    Ok(())
 }
 
 /// Notes in the replicated state which cluster level a node knows, if this is new. Call this before
@@ -209,7 +247,7 @@ async fn catch_up(
     by: &Authorized<act::Assignments>,
     last: Revision,
 ) -> Result<(), Status> {
-    let own = manager.view(by, keyhole_state::State::revision);
+    let own = manager.view(by, State::revision);
     if last.incarnation > own.incarnation {
         return Err(Status::failed_precondition(format!(
             "this manager's history (incarnation {}) is older than the one that this node has seen (incarnation {}); \
@@ -240,6 +278,7 @@ async fn claim(
         node: by.subject().id(),
         cgroup: text("cgroup", request.cgroup)?,
         pod,
+        is_running: request.is_running && manager.view(by, State::level) >= 2,
     };
     let done = manager.propose(by, command).await?;
     match done.outcome {
@@ -265,7 +304,7 @@ async fn pod_of(
     let outside = "the managers do not run in Kubernetes, so they cannot check a pod";
     let api = manager.kubernetes.as_ref().ok_or_else(|| Status::failed_precondition(outside))?;
     let TokenHolder { pod, machine_name, machine_uid } = api.review(token).await?;
-    let is_there = |state: &keyhole_state::State| {
+    let is_there = |state: &State| {
         state.nodes().get(&by.subject().id()).is_some_and(|node| node.machine == machine_uid)
     };
     if manager.view(by, is_there) {

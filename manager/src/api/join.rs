@@ -11,7 +11,7 @@ use keyhole_proto::v1;
 use keyhole_state::{Command, Member, Rejection, State, TokenRole};
 use keyhole_wire::format;
 use keyhole_wire::tls::Role;
-use keyhole_wire::tls::certificate::csr_public_key;
+use keyhole_wire::tls::certificate::{BACKDATE_INTERVAL, csr_public_key};
 use keyhole_wire::token::JoinToken;
 use tokio::net::TcpStream;
 use tonic::{Request, Response, Status};
@@ -57,7 +57,11 @@ impl v1::ca_server::Ca for CaApi {
     }
 
     async fn renew(&self, request: Request<v1::RenewRequest>) -> Reply<v1::Certificate> {
-        let by = self.0.authorize_or_catch_up::<act::Renew, _>(&request).await?;
+        let mut by = self.0.authorize_or_catch_up::<act::Renew, _>(&request).await?;
+        if by.subject().role() == Role::Node && self.0.view(&by, State::level) >= 2 {
+            // A manager that is behind would take an old key for the present one.
+            by = self.0.authorize_latest(&request).await?;
+        }
         let holder = CertificateHolder { id: by.subject().id(), role: by.subject().role() };
         let issues_its_own = self.0.view_cluster(&by, |state, cluster| {
             Ok(state.issues_its_own(holder.id, number_of(cluster, by.subject().authority())))
@@ -69,6 +73,16 @@ impl v1::ca_server::Ca for CaApi {
             return Err(Status::permission_denied(why));
         }
         let csr = request.into_inner().csr;
+        // If a clock was set back, the new certificate begins earlier than the one that the state knows.
+        let not_before = clock::unix_seconds().saturating_sub(BACKDATE_INTERVAL.as_secs());
+        let is_earlier = |state: &State| {
+            state.nodes().get(&holder.id).is_some_and(|node| node.has_replaced(not_before))
+        };
+        if self.0.view(&by, is_earlier) {
+            self.0
+                .propose(&by, Command::NoteNodeCertificate { node: holder.id, not_before })
+                .await?;
+        }
         certificate(&self.0, &by, holder, &csr).map(Response::new)
     }
 }

@@ -1,12 +1,12 @@
 //! The gRPC service `Peer`, which other managers call.
 //!
 //! A manager that was away does not know who has joined meanwhile. So Raft's calls need only a
-//! certificate of this cluster whose holder was not removed. For all other calls, the caller also has
+//! certificate of this cluster whose holder was not removed or demoted. For all other calls, the caller also has
 //! to be a member in this manager's state.
 //!
 //! Invariant: only managers that were admitted to this cluster and not removed may call this
 //! service.
-use crate::authz::{Action, act};
+use crate::authz::{Action, Authorized, act};
 use crate::codec::decode_envelope;
 use crate::manager::Manager;
 use crate::other_managers;
@@ -14,33 +14,83 @@ use crate::raft::{FollowerProgress, LogCommand};
 use crate::reads;
 use crate::status::invalid;
 use keyhole_proto::v1;
-use keyhole_state::Envelope;
+use keyhole_state::{Envelope, State};
+use parking_lot::Mutex;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 type Reply<T> = Result<Response<T>, Status>;
 
+/// The shortest time between two questions whether a manager was promoted.
+const ASK_INTERVAL: Duration = Duration::from_secs(1);
+
 /// The gRPC service `Peer`. Its clones share one manager.
 #[derive(Clone)]
-pub(crate) struct PeerApi(pub(crate) Arc<Manager>);
+pub(crate) struct PeerApi(Arc<Manager>, Arc<Mutex<Promotions>>);
+
+/// What the voters have said about managers without a vote in this manager's state.
+#[derive(Default)]
+struct Promotions {
+    asked_at: Option<Instant>,
+    /// The voters of a later state, with the index of that state.
+    later: (u64, Vec<u64>),
+}
+
+impl PeerApi {
+    pub(crate) fn new(manager: Arc<Manager>) -> Self {
+        Self(manager, Arc::default())
+    }
+
+    /// Raft would follow any caller with a higher term. A demoted manager may lead or vote until Raft's membership has
+    /// changed, too. And if this manager has missed its promotion, only the word of a voter helps.
+    fn refuse_demoted(&self, by: Authorized<act::Raft>) -> Result<(), Status> {
+        let Some(member) = by.subject().demoted() else { return Ok(()) };
+        let status = self.0.replica_status(&by);
+        let mut promotions = self.1.lock();
+        let (index, voters) = &promotions.later;
+        let still_votes = status.members.get(&member).is_some_and(|(_, votes)| *votes);
+        if still_votes
+            || status.voters.contains(&member)
+            || *index > status.applied && voters.contains(&member)
+        {
+            return Ok(());
+        }
+        let why = format!("manager {member} was demoted, so it can neither lead nor ask for votes");
+        if promotions.asked_at.is_none_or(|at| at.elapsed() >= ASK_INTERVAL) {
+            promotions.asked_at = Some(Instant::now());
+            self.0.audit.refused(by.actor(), act::Raft::NAME, &why);
+            tokio::spawn(self.clone().ask_voters(by));
+        }
+        Err(Status::permission_denied(why))
+    }
+
+    async fn ask_voters(self, by: Authorized<act::Raft>) {
+        let mut replies = other_managers::ask_all(&self.0, v1::SessionsRequest::default()).await;
+        let voters = self.0.view(&by, State::voters);
+        replies.retain(|(member, _)| voters.contains(member));
+        let newest = replies.into_iter().map(|(_, reply)| (reply.state_index, reply.voters)).max();
+        self.1.lock().later = newest.unwrap_or_default();
+    }
+}
 
 #[tonic::async_trait]
 impl v1::peer_server::Peer for PeerApi {
     type WatchSessionsStream = ReceiverStream<Result<v1::WatchSessionsReply, Status>>;
 
     async fn append(&self, request: Request<v1::AppendRequest>) -> Reply<v1::AppendReply> {
-        self.0.authorize::<act::Raft, _>(&request)?;
+        self.refuse_demoted(self.0.authorize(&request)?)?;
         self.0.peer_calls().append(request.into_inner()).await.map(Response::new)
     }
 
     async fn vote(&self, request: Request<v1::VoteRequest>) -> Reply<v1::VoteReply> {
-        self.0.authorize::<act::Raft, _>(&request)?;
+        self.refuse_demoted(self.0.authorize(&request)?)?;
         self.0.peer_calls().vote(request.into_inner()).await.map(Response::new)
     }
 
     async fn pre_vote(&self, request: Request<v1::VoteRequest>) -> Reply<v1::VoteReply> {
-        self.0.authorize::<act::Raft, _>(&request)?;
+        self.refuse_demoted(self.0.authorize(&request)?)?;
         self.0.peer_calls().pre_vote(request.into_inner()).await.map(Response::new)
     }
 
@@ -48,7 +98,7 @@ impl v1::peer_server::Peer for PeerApi {
         &self,
         request: Request<Streaming<v1::SnapshotPart>>,
     ) -> Reply<v1::SnapshotReply> {
-        self.0.authorize::<act::Raft, _>(&request)?;
+        self.refuse_demoted(self.0.authorize(&request)?)?;
         self.0.peer_calls().install_snapshot(request.into_inner()).await.map(Response::new)
     }
 
@@ -56,7 +106,7 @@ impl v1::peer_server::Peer for PeerApi {
         &self,
         request: Request<v1::TransferLeaderRequest>,
     ) -> Reply<v1::TransferLeaderReply> {
-        self.0.authorize::<act::Raft, _>(&request)?;
+        self.refuse_demoted(self.0.authorize(&request)?)?;
         self.0.peer_calls().transfer_leader(request.into_inner()).await.map(Response::new)
     }
 

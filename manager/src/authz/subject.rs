@@ -4,12 +4,16 @@
 //! the caller what to do.
 
 use keyhole_domain::NodeId;
-use keyhole_state::{Act, Scope, State};
+use keyhole_state::{Act, Node, Scope, State};
 use keyhole_wire::tls::{PeerIdentity, Role};
 use tonic::Code;
 
 use super::{Caller, LocalPeer};
 use crate::clock;
+
+/// What a caller with an earlier key of a node is told.
+pub(crate) const OLD_IDENTITY: &str = "this identity is an old copy, because the node has used another key since; remove \
+    the file `identity` in the node's data folder, and join again with a token";
 
 /// Why a caller was denied.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -118,6 +122,7 @@ pub struct MemberNode {
     exporter: [u8; 32],
     authority: Vec<u8>,
     address: String,
+    not_before: u64,
     not_after: u64,
 }
 
@@ -142,6 +147,11 @@ impl MemberNode {
         &self.address
     }
 
+    /// The first second in which the node's certificate is valid, in seconds since 1970.
+    pub fn not_before(&self) -> u64 {
+        self.not_before
+    }
+
     /// The last second in which the node's certificate is valid, in seconds since 1970.
     pub fn not_after(&self) -> u64 {
         self.not_after
@@ -150,7 +160,15 @@ impl MemberNode {
 
 impl Subject for MemberNode {
     fn admit(caller: &Caller, state: &State, _: Option<Act>) -> Result<Self, Denial> {
-        let identity = valid(caller, state)?;
+        // The old certificate of a running node still serves the calls that are on their way.
+        let identity = valid(caller, state).map_err(|denied| match certificate(caller, state) {
+            Ok(old)
+                if node_of(old, state).is_some_and(|node| node.has_replaced(old.not_before)) =>
+            {
+                Denial::new(Code::Unauthenticated, OLD_IDENTITY)
+            }
+            _ => denied,
+        })?;
         if identity.role != Role::Node {
             let why = format!("a {}'s certificate is not a node's", identity.role);
             return Err(Denial::new(Code::PermissionDenied, why));
@@ -162,6 +180,7 @@ impl Subject for MemberNode {
                 exporter: peer.exporter,
                 authority: identity.authority.clone(),
                 address: peer.addr.to_string(),
+                not_before: identity.not_before,
                 not_after: identity.not_after,
             }),
             Caller::Local(_) | Caller::Unknown => Err(no_certificate()),
@@ -200,11 +219,22 @@ impl Subject for FellowManager {
 /// may have joined while this manager was off. Then this manager learns of the other manager only
 /// through its calls. Raft's own rules decide whether to accept these calls.
 #[derive(Debug)]
-pub struct RaftPeer(());
+pub struct RaftPeer {
+    demoted: Option<u64>,
+}
+
+impl RaftPeer {
+    /// The other manager's Raft id, if it has no vote in this manager's state.
+    pub fn demoted(&self) -> Option<u64> {
+        self.demoted
+    }
+}
 
 impl Subject for RaftPeer {
     fn admit(caller: &Caller, state: &State, _: Option<Act>) -> Result<Self, Denial> {
-        manager(caller, state).map(|_| Self(()))
+        let identity = manager(caller, state)?;
+        let known = state.members().values().find(|member| member.node.as_str() == identity.id);
+        Ok(Self { demoted: known.filter(|member| !member.voter).map(|member| member.id) })
     }
 }
 
@@ -282,8 +312,22 @@ impl Subject for RenewalCaller {
     fn admit(caller: &Caller, state: &State, _: Option<Act>) -> Result<Self, Denial> {
         let identity = certificate(caller, state)?;
         let id = member(identity, state)?;
-        Ok(Self { id, role: identity.role, authority: identity.authority.clone() })
+        let PeerIdentity { role, not_before, .. } = *identity;
+        if node_of(identity, state)
+            .is_some_and(|node| !node.may_renew(not_before, is_expired(identity)))
+        {
+            return Err(Denial::new(Code::Unauthenticated, OLD_IDENTITY));
+        }
+        Ok(Self { id, role, authority: identity.authority.clone() })
     }
+}
+
+fn node_of<'a>(identity: &PeerIdentity, state: &'a State) -> Option<&'a Node> {
+    state.nodes().get(&identity.id.parse().ok()?).filter(|_| identity.role == Role::Node)
+}
+
+fn is_expired(identity: &PeerIdentity) -> bool {
+    identity.expired || identity.not_after < clock::unix_seconds()
 }
 
 fn no_certificate() -> Denial {
@@ -311,8 +355,7 @@ fn certificate<'a>(caller: &'a Caller, state: &State) -> Result<&'a PeerIdentity
 /// certificate can expire while its connection is open.
 fn valid<'a>(caller: &'a Caller, state: &State) -> Result<&'a PeerIdentity, Denial> {
     let identity = certificate(caller, state)?;
-    let expired = identity.expired || identity.not_after < clock::unix_seconds();
-    if !expired {
+    if !is_expired(identity) {
         Ok(identity)
     } else {
         Err(Denial::new(
@@ -369,6 +412,7 @@ mod tests {
             created_at: Timestamp(1),
             seconds: 60,
             not_after: u64::MAX,
+            recipients: Vec::new(),
         };
         let mut state = State::default();
         let commands = [

@@ -33,7 +33,7 @@ oneof!(Command as envelope::Command,
         CreateService { id, name, spec }
         RollbackService { id }
         RemoveService { id }
-        ClaimTask { id, service, node, cgroup, pod }
+        ClaimTask { id, service, node, cgroup, pod, is_running }
         EndTask { id, node, reason }
         SyncTasks { node, live, seen, ca_number }
         RenewOperator { id, not_after, ca_number }
@@ -47,7 +47,7 @@ oneof!(Command as envelope::Command,
         ShowUnlockKey {}
         NoteUnlockKey { number }
         TransferLeader { to }
-        ShowToken { role }
+        ShowToken { role, is_lasting }
         RotateToken { role, token }
         NoteAuditHead { member, seq, hash }
         NoteCertificate { member, ca_number }
@@ -57,6 +57,7 @@ oneof!(Command as envelope::Command,
         AskRotation { ids, now }
         RotateAtSource { id, step }
         NoteLevel { node, level }
+        NoteNodeCertificate { node, not_before }
     }
     records { Init RotateKeyring RenewStoreKeys ChangeCluster RotateCa Restore WriteTemplate }
     to_wire {

@@ -70,10 +70,12 @@ record!(Cluster as v1::ClusterRow, "cluster." {
     id, incarnation, created_at, ca_certificate, ca_key, keyring, epoch, worker_token,
     manager_token, unconstrained, quota_bytes, certificate_seconds, next_grant, next_member, rekey,
     store_keys, audit_heads, former_cas, forgotten_cas, ca_number, ca_since, keys_since,
-    new_ca_due, uncertified_operators, removed_at, uncertified, removed_managers, last_backup_at
+    new_ca_due, uncertified_operators, removed_at, uncertified, removed_managers, last_backup_at,
+    manager_token_shown_at
 });
 record!(Node as v1::NodeRow, "node." {
-    id, hostname, labels, availability, joined_at, index, former_certificate, level, machine
+    id, hostname, labels, availability, joined_at, index, former_certificate, level, machine,
+    certified_since
 });
 record!(RetainedGrants as v1::RetainedGrantsRecord, "service.retained." { tasks, grants });
 record!(Rotation as v1::RotationRow, "rotation." { secret, name, asked, run, credentials, problem });
@@ -84,7 +86,7 @@ record!(Service as v1::ServiceRow, "service." {
     id, name, created_at, updated_at, index, spec, previous, retained
 });
 record!(Task as v1::TaskRow, "task." {
-    id, service, node, cgroup, pod, claimed_at, claimed_index, end
+    id, service, node, cgroup, pod, claimed_at, claimed_index, waits_for_node, end
 });
 record!(Template as v1::TemplateRow, "template." { secret, text, inputs, former_inputs, field });
 record!(TaskEnd as v1::task_row::End, "task.end." { at, rejected, missed, reason });

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use keyhole_domain::{NodeId, SecretId, ServiceId, Timestamp, Version};
 
-use crate::{AuditHead, Command, Envelope, Rejection, RowKey, State};
+use crate::{AuditHead, Command, Envelope, Rejection, RowKey, State, Task, TokenRole};
 
 /// The effects of a command on the state.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -92,8 +92,19 @@ impl State {
             }
             Command::RollbackService { id } => self.rollback_service(moment, *id),
             Command::RemoveService { id } => self.remove_service(*id),
-            Command::ClaimTask { id, service, node, cgroup, pod } => {
-                self.claim_task(moment, *id, *service, *node, cgroup, pod.as_ref())
+            Command::ClaimTask { id, service, node, cgroup, pod, is_running } => {
+                let task = Task {
+                    id: *id,
+                    service: *service,
+                    node: *node,
+                    cgroup: cgroup.clone(),
+                    pod: pod.clone(),
+                    claimed_at: at,
+                    claimed_index: index,
+                    waits_for_node: false,
+                    end: None,
+                };
+                self.claim_task(task, *is_running)
             }
             Command::EndTask { id, node, reason } => self.end_task(at, *id, *node, reason),
             Command::SyncTasks { node, live, seen, ca_number } => {
@@ -120,6 +131,10 @@ impl State {
             Command::Shred => self.shred(at),
             Command::ShowUnlockKey => self.show_unlock_key(),
             Command::NoteUnlockKey { number } => self.note_unlock_key(*number),
+            Command::ShowToken { role: TokenRole::Manager, is_lasting: true } => {
+                self.cluster_mut()?.manager_token_shown_at.get_or_insert(at);
+                Ok(CommandEffects::rows([RowKey::Cluster], Outcome::Done))
+            }
             // These commands do not change the state. They are in the Raft log only so that they
             // get an audit record.
             Command::ShowToken { .. } | Command::TransferLeader { .. } => {
@@ -142,6 +157,9 @@ impl State {
             Command::AskRotation { ids, now } => self.ask_rotation(moment, ids, *now),
             Command::RotateAtSource { id, step } => self.source_step(moment, *id, step),
             Command::NoteLevel { node, level } => self.note_level(*node, *level),
+            Command::NoteNodeCertificate { node, not_before } => {
+                self.note_node_certificate(*node, *not_before)
+            }
         }
     }
 

@@ -12,6 +12,7 @@ use keyhole_domain::{
 use parking_lot::Mutex;
 
 use crate::level::too_old;
+use crate::task::PAUSED;
 use crate::{Availability, Grant, Node, Service, State, Task, UnconstrainedPolicy};
 
 /// Whether a task gets secrets now.
@@ -77,8 +78,10 @@ impl State {
         else {
             return TaskStanding::Ended;
         };
-        let refusal =
-            self.refusal(service, node).or_else(|| pod_refusal(service, node, task.pod.as_ref()));
+        let refusal = self
+            .refusal(service, node)
+            .or_else(|| pod_refusal(service, node, task.pod.as_ref()))
+            .or_else(|| task.waits_for_node.then(|| PAUSED.to_owned()));
         refusal.map_or(TaskStanding::Admitted, TaskStanding::Rejected)
     }
 

@@ -102,6 +102,7 @@ fn action(command: &Command) -> Option<&'static str> {
         Command::ForgetFormerCas => "cluster.forget-former-cas",
         Command::RaiseLevel { .. } => "cluster.level",
         Command::NoteLevel { .. } => "node.level",
+        Command::NoteNodeCertificate { .. } => "node.certificate",
         Command::AskRotation { .. } => "secret.ask",
         Command::RotateAtSource { step, .. } => match step {
             SourceStep::Begin { .. } => "secret.run",
@@ -185,11 +186,14 @@ impl State {
                 [id.to_string(), service(of), node(on)].into_iter().chain(pod).collect()
             }
             Command::EndTask { id, node: on, .. } => vec![id.to_string(), node(on)],
-            Command::SyncTasks { node: on, .. } => vec![node(on)],
+            Command::SyncTasks { node: on, .. } | Command::NoteNodeCertificate { node: on, .. } => {
+                vec![node(on)]
+            }
             Command::CreateOperator(new) => {
                 let mut objects = vec![format!("{} ({})", new.name, new.id), new.role.to_string()];
                 objects.extend(new.scope.secrets().iter().map(|some| format!("secrets {some}")));
                 objects.extend(new.scope.services().iter().map(|some| format!("services {some}")));
+                objects.extend(new.recipients.iter().cloned());
                 objects
             }
             Command::RenewOperator { id, .. } | Command::RemoveOperator { id } => {
@@ -212,7 +216,7 @@ impl State {
             }
             Command::NoteUnlockKey { number } => vec![format!("store keys {number}")],
             Command::Shred | Command::ShowUnlockKey => Vec::new(),
-            Command::ShowToken { role } | Command::RotateToken { role, .. } => {
+            Command::ShowToken { role, .. } | Command::RotateToken { role, .. } => {
                 vec![format!("{role:?}").to_lowercase()]
             }
             Command::ChangeCluster(_)

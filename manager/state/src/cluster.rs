@@ -113,6 +113,8 @@ pub struct Cluster {
     pub worker_token: TokenRecord,
     /// The join token for managers.
     pub manager_token: TokenRecord,
+    /// When an operator first got this token without an end. `None` before cluster level 2.
+    pub manager_token_shown_at: Option<Timestamp>,
     /// Whether a service without constraints may run on any node.
     pub unconstrained: UnconstrainedPolicy,
     /// The limit for the size of all stored values together, in bytes.
@@ -190,6 +192,11 @@ impl Cluster {
         self.last_backup_at.is_some_and(|at| self.ca_since.is_some_and(|since| at < since))
     }
 
+    pub(crate) fn set_manager_token(&mut self, token: &TokenRecord) {
+        self.manager_token = token.clone();
+        self.manager_token_shown_at = None;
+    }
+
     /// Makes a new root CA the current one. `former` is the root CA that is replaced.
     pub(crate) fn succeed(
         &mut self,
@@ -240,6 +247,7 @@ impl State {
             keys_since: None,
             worker_token: init.worker_token.clone(),
             manager_token: init.manager_token.clone(),
+            manager_token_shown_at: None,
             unconstrained: UnconstrainedPolicy::Allow,
             quota_bytes: keyhole_domain::DEFAULT_QUOTA_BYTES,
             certificate_seconds: init.certificate_seconds,
@@ -277,7 +285,7 @@ impl State {
         }
         match role {
             TokenRole::Worker => cluster.worker_token = token.clone(),
-            TokenRole::Manager => cluster.manager_token = token.clone(),
+            TokenRole::Manager => cluster.set_manager_token(token),
         }
         self.drop_unused_keys();
         Ok(StateDelta::rows([RowKey::Cluster], Outcome::Done))

@@ -168,13 +168,15 @@ pub enum Command {
     /// Removes a service. Its tasks lose their secrets at once.
     RemoveService { id: ServiceId },
     /// A node reports that it runs a task of a service, and asks for the task's secrets.
-    /// `pod` comes from a token that the manager has checked.
+    /// `pod` comes from a token that the manager has checked. A task that `is_running` already does not end if it may
+    /// not run on the node, but waits for its files.
     ClaimTask {
         id: TaskId,
         service: ServiceId,
         node: NodeId,
         cgroup: String,
         pod: Option<keyhole_domain::Pod>,
+        is_running: bool,
     },
     /// A node reports that a task has ended.
     EndTask { id: TaskId, node: NodeId, reason: String },
@@ -232,8 +234,8 @@ pub enum Command {
     /// An operator transfers the Raft leadership to manager `to`. 0 stands for the manager with the
     /// most log entries. This command only writes the transfer to the audit.
     TransferLeader { to: u64 },
-    /// An operator asks for a join token. This command only writes the request to the audit.
-    ShowToken { role: TokenRole },
+    /// An operator asks for a join token. It `is_lasting` if it is shown without an end.
+    ShowToken { role: TokenRole, is_lasting: bool },
     /// Replaces a join token by a new one.
     RotateToken { role: TokenRole, token: TokenRecord },
     /// Changes settings of the cluster, or the address of a manager.
@@ -267,4 +269,6 @@ pub enum Command {
     RotateAtSource { id: SecretId, step: SourceStep },
     /// A node knows this cluster level, and none above it.
     NoteLevel { node: NodeId, level: u32 },
+    /// A node uses the certificate that begins at `not_before`, in Unix seconds. Its older ones are refused from then on.
+    NoteNodeCertificate { node: NodeId, not_before: u64 },
 }

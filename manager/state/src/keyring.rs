@@ -82,7 +82,7 @@ impl State {
         cluster.epoch = new.epoch;
         cluster.keys_since = Some(at);
         cluster.worker_token = new.worker_token.clone();
-        cluster.manager_token = new.manager_token.clone();
+        cluster.set_manager_token(&new.manager_token);
         cluster.rekey = false;
         self.drop_unused_keys();
         Ok(StateDelta::rows([RowKey::Cluster], Outcome::Done))

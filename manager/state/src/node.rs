@@ -42,9 +42,26 @@ pub struct Node {
     pub level: u32,
     /// The machine's uid in Kubernetes. It is empty if the node has joined with a join token.
     pub machine: String,
+    /// When the certificate of the node's last stream begins, in Unix seconds. 0 for its first certificate, and before
+    /// cluster level 2.
+    pub certified_since: u64,
 }
 
 impl Node {
+    /// Whether the node has gone on to a later certificate than the one that begins at `not_before`. Then only an old
+    /// copy of its folder has this one.
+    pub fn has_replaced(&self, not_before: u64) -> bool {
+        not_before < self.certified_since
+    }
+
+    /// Whether the certificate that begins at `not_before` may be renewed. A later one than the node's may be that of
+    /// a copy, so it has to open a stream first. An expired one cannot do that, but a running node would have
+    /// replaced it by now.
+    pub fn may_renew(&self, not_before: u64, is_expired: bool) -> bool {
+        let is_present = [0, not_before].contains(&self.certified_since);
+        is_present || is_expired && !self.has_replaced(not_before)
+    }
+
     /// The facts that the constraints of services can refer to.
     pub fn facts(&self) -> NodeFacts<'_> {
         NodeFacts { id: self.id, hostname: &self.hostname, labels: &self.labels }
@@ -72,6 +89,7 @@ impl State {
             former_certificate: false,
             level: 0,
             machine: machine.to_owned(),
+            certified_since: 0,
         };
         // Kubernetes has one machine with each name, so the previous node never comes back.
         let is_previous = |other: &&Node| {
@@ -108,8 +126,28 @@ impl State {
         if let Some(availability) = change.availability {
             node.availability = availability;
         }
-        let nodes = [id].into();
-        Ok(StateDelta { nodes, ..StateDelta::rows([RowKey::Node(id)], Outcome::Node(id)) })
+        let mut rows = vec![RowKey::Node(id)];
+        if node.availability == Availability::Active {
+            let waiting = self.tasks.of_node(id).filter(|task| task.waits_for_node);
+            for waiting in waiting.map(|task| task.id).collect::<Vec<_>>() {
+                self.tasks
+                    .get_mut(&waiting)
+                    .into_iter()
+                    .for_each(|task| task.waits_for_node = false);
+                rows.push(RowKey::Task(waiting));
+            }
+        }
+        Ok(StateDelta { nodes: [id].into(), ..StateDelta::rows(rows, Outcome::Node(id)) })
+    }
+
+    pub(crate) fn note_node_certificate(
+        &mut self,
+        id: NodeId,
+        not_before: u64,
+    ) -> Result<StateDelta, Rejection> {
+        let node = self.nodes.get_mut(&id).ok_or(Rejection::NotAMember { node: id })?;
+        node.certified_since = not_before;
+        Ok(StateDelta::rows([RowKey::Node(id)], Outcome::Node(id)))
     }
 
     pub(crate) fn remove_node(&mut self, id: NodeId) -> Result<StateDelta, Rejection> {

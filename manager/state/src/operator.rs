@@ -21,11 +21,14 @@ pub enum Role {
     Auditor,
     /// May deliver new credentials of secrets that have a source, and end old ones.
     Rotator,
+    /// May make backups for its recipients, and nothing else.
+    Backup,
 }
 
 impl Role {
     /// All roles.
-    pub const ALL: [Self; 4] = [Self::Admin, Self::Writer, Self::Auditor, Self::Rotator];
+    pub const ALL: [Self; 5] =
+        [Self::Admin, Self::Writer, Self::Auditor, Self::Rotator, Self::Backup];
 }
 
 impl fmt::Display for Role {
@@ -35,6 +38,7 @@ impl fmt::Display for Role {
             Self::Writer => "writer",
             Self::Auditor => "auditor",
             Self::Rotator => "rotator",
+            Self::Backup => "backup",
         })
     }
 }
@@ -58,9 +62,25 @@ pub struct Operator {
     pub seconds: u64,
     /// When the newest certificate expires, in Unix seconds.
     pub not_after: u64,
+    /// For whom the role [`Role::Backup`] may encrypt. Empty for other roles.
+    pub recipients: Vec<String>,
 }
 
 impl Operator {
+    /// Checks for whom this operator makes a backup. An empty list stands for a passphrase.
+    ///
+    /// # Errors
+    /// [`Rejection::OutOfScope`] if this would give the role `backup` a file that it can open itself.
+    pub fn check_recipients(&self, recipients: &[String]) -> Result<(), Rejection> {
+        let what = match recipients.iter().find(|it| !self.recipients.contains(it)) {
+            _ if self.role != Role::Backup => return Ok(()),
+            Some(other) => format!("the recipient {other:.80}"),
+            None if recipients.is_empty() => "a backup with a passphrase".to_owned(),
+            None => return Ok(()),
+        };
+        Err(Rejection::OutOfScope { name: self.name.to_string(), what })
+    }
+
     /// When the newest certificate expires.
     pub fn certificate_ends(&self) -> Timestamp {
         Timestamp(self.not_after.saturating_mul(1_000_000_000))

@@ -25,7 +25,9 @@ enum Reach {
     /// The request changes the cluster, its machines or its operators, or reveals the cluster's
     /// keys and tokens.
     Rule,
-    /// The request concerns only the caller's own certificate.
+    /// The request makes a backup.
+    Copy,
+    /// The request concerns only the caller's own certificate and connection.
     Own,
 }
 
@@ -52,8 +54,7 @@ acts! {
     Look:
         ListSecrets InspectSecret SecretStatus ListOldVersions ListProblems WatchDelivery ListRotations
         ListServices InspectService ServiceTasks
-        ListNodes InspectNode NodeTasks
-        FindManagers;
+        ListNodes InspectNode NodeTasks;
     Survey:
         ClusterStatus ListManagers AuditHeads ListOperators InspectOperator;
     Change:
@@ -66,10 +67,11 @@ acts! {
         PromoteManager DemoteManager RemoveManager TransferLeader
         UpdateCluster RotateKeys RotateCa JoinToken
         CreateOperator RemoveOperator
-        RotateStoreKeys Shred UnlockKey Unlock
+        RotateStoreKeys Shred UnlockKey Unlock;
+    Copy:
         Backup;
     Own:
-        RenewOperator;
+        RenewOperator FindManagers;
 }
 
 impl Act {
@@ -78,11 +80,13 @@ impl Act {
     /// not even as an admin. The names in the request are checked separately, by [`State::permit`].
     pub fn is_allowed(self, role: Role, limited: bool) -> bool {
         match (self.reach(), role) {
-            (Reach::Look | Reach::Own, _) => true,
+            (Reach::Own, _) => true,
+            (Reach::Look, Role::Admin | Role::Writer | Role::Auditor | Role::Rotator) => true,
+            (Reach::Copy, Role::Admin | Role::Backup) => !limited,
             (Reach::Change, Role::Admin | Role::Writer) => true,
             (Reach::Rotate, Role::Admin | Role::Writer | Role::Rotator) => true,
             (Reach::Survey, Role::Admin | Role::Auditor) | (Reach::Rule, Role::Admin) => !limited,
-            (Reach::Change | Reach::Rotate | Reach::Survey | Reach::Rule, _) => false,
+            _ => false,
         }
     }
 }
@@ -133,6 +137,7 @@ pub(crate) fn act(command: &Command) -> Option<Act> {
         | Command::EndTask { .. }
         | Command::SyncTasks { .. }
         | Command::NoteLevel { .. }
+        | Command::NoteNodeCertificate { .. }
         | Command::JoinNode { .. }
         | Command::AddMember { .. }
         | Command::Reseal { .. }
@@ -227,6 +232,7 @@ impl State {
             Command::RenewOperator { id: of, .. } => {
                 by.within(of == id, || format!("the certificate of operator {of}"))
             }
+            Command::NoteBackup { recipients } => by.operator.check_recipients(recipients),
             // Only an admin without a scope has come this far with a command about the whole cluster.
             _ if act.reach() == Reach::Rule => Ok(()),
             // A new command about secrets or services is refused until it has an arm here.

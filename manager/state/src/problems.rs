@@ -180,6 +180,13 @@ impl List<'_> {
         if let Some(text) = backup {
             self.add(Problem::new(ProblemKind::Backup, "", text, "keyhole cluster backup --help"));
         }
+        if let Some(at) = cluster.manager_token_shown_at.filter(|at| self.age(*at) >= DAY) {
+            let age = short(self.age(at));
+            let text =
+                format!("the join token for managers was shown {age} ago, and gives all secrets");
+            let command = "keyhole cluster join-token --rotate --expiry 1h manager";
+            self.add(Problem { at, ..Problem::new(ProblemKind::OldToken, "", text, command) });
+        }
         let percent = state.value_bytes().saturating_mul(100) / cluster.quota_bytes.max(1);
         if percent >= NEARLY_FULL_PERCENT {
             let double =
@@ -218,6 +225,9 @@ impl List<'_> {
     fn nodes(&mut self) {
         let state = self.seen.state;
         let former_ca_ends = state.cluster().and_then(|cluster| cluster.former_trust_ends());
+        let is_away = |id| matches!(self.facts.nodes.get(id), Some(NodeAnswer::Away(_)));
+        let connected = state.nodes().values().filter(|node| !is_away(&node.id));
+        let connected: BTreeMap<_, _> = connected.map(|node| (&node.hostname, node)).collect();
         for (id, answer) in &self.facts.nodes {
             let Some(node) = state.nodes().get(id) else { continue };
             let not_asked = |text: &str, command: &str| {
@@ -236,8 +246,16 @@ impl List<'_> {
                             "keyhole node status",
                         ));
                     }
-                    let text = "is not connected, so its tasks get no changes";
-                    let command = format!("keyhole node ps {id}");
+                    let (text, command) = match connected.get(&node.hostname) {
+                        Some(new) if new.joined_at > node.joined_at => (
+                            "is not connected, and a new node has its name; if that is the same machine",
+                            format!("keyhole node replace {id} {}", new.id),
+                        ),
+                        _ => (
+                            "is not connected, so its tasks get no changes",
+                            format!("keyhole node ps {id}"),
+                        ),
+                    };
                     Problem {
                         at: *since,
                         ..Problem::new(ProblemKind::NodeAway, &node.hostname, text, command)

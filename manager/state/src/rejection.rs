@@ -250,7 +250,7 @@ fn enough(intent: &LookupIntent) -> String {
 fn article(role: &Role) -> &'static str {
     match role {
         Role::Admin | Role::Auditor => "an ",
-        Role::Writer | Role::Rotator => "a ",
+        Role::Writer | Role::Rotator | Role::Backup => "a ",
     }
 }
 

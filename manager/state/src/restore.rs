@@ -100,7 +100,7 @@ impl State {
         // The restored cluster has a new store. A key file opens it, not an unlock key.
         cluster.store_keys = StoreKeys::default();
         cluster.worker_token.clone_from(&new.worker_token);
-        cluster.manager_token.clone_from(&new.manager_token);
+        cluster.set_manager_token(&new.manager_token);
         for node in self.nodes.values_mut() {
             node.former_certificate = true;
         }

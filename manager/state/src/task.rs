@@ -6,8 +6,7 @@ use std::collections::BTreeSet;
 use keyhole_domain::{NodeId, Pod, Revision, ServiceId, TaskId, Timestamp};
 
 use crate::{
-    Availability, Node, Outcome, Rejection, RowKey, Service, State, TaskStanding,
-    apply::{ApplyMoment, StateDelta},
+    Availability, Node, Outcome, Rejection, RowKey, Service, State, TaskStanding, apply::StateDelta,
 };
 
 /// How many ended tasks are remembered for each service. This is also Docker's default.
@@ -16,6 +15,9 @@ const HISTORY: usize = 5;
 /// How many running tasks a node may have. Without this limit, somebody with a stolen node key
 /// could fill the managers' memory with claims.
 const MAX_LIVE: usize = 4096;
+
+/// Why a new task gets no files on a paused node.
+pub(crate) const PAUSED: &str = "the node is paused and takes no new tasks";
 
 /// How and why a task ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -48,6 +50,8 @@ pub struct Task {
     pub claimed_at: Timestamp,
     /// The log index of the node's last claim of this task.
     pub claimed_index: u64,
+    /// Whether the node was paused at the claim, and has not been active since.
+    pub waits_for_node: bool,
     /// How the task ended. `None` while it runs.
     pub end: Option<TaskEnd>,
 }
@@ -55,13 +59,10 @@ pub struct Task {
 impl State {
     pub(crate) fn claim_task(
         &mut self,
-        ApplyMoment { at, index }: ApplyMoment,
-        id: TaskId,
-        service: ServiceId,
-        node: NodeId,
-        cgroup: &str,
-        pod: Option<&Pod>,
+        task: Task,
+        is_running: bool,
     ) -> Result<StateDelta, Rejection> {
+        let Task { id, service, node, claimed_at: at, .. } = task;
         self.service(service)?;
         let Some(claimant) = self.nodes.get(&node) else {
             return Err(Rejection::NotAMember { node });
@@ -74,30 +75,23 @@ impl State {
             // A node may repeat a claim for two reasons. The answer to the first claim was lost. Or
             // the task ended only because it was missing in the node's list.
             let lives = known.end.as_ref().is_none_or(|end| end.missed && !is_full);
-            if known.node != node || known.service != service || known.pod.as_ref() != pod || !lives
-            {
+            if known.node != node || known.service != service || known.pod != task.pod || !lives {
                 return Err(Rejection::IdTaken { kind: "task", id: id.to_string() });
             }
             known.end = None;
-            known.claimed_index = index;
+            known.claimed_index = task.claimed_index;
             return Ok(self.claimed(id, None));
         }
         if is_full {
             return Err(Rejection::TooManyTasks { node, limit: MAX_LIVE });
         }
-        let task = Task {
-            id,
-            service,
-            node,
-            cgroup: cgroup.to_owned(),
-            pod: pod.cloned(),
-            claimed_at: at,
-            claimed_index: index,
-            end: None,
-        };
+        if is_running {
+            self.tasks.insert(Task { waits_for_node: paused, ..task });
+            return Ok(self.claimed(id, None));
+        }
         let reason = match self.standing(&task) {
             TaskStanding::Rejected(reason) => Some(reason),
-            _ if paused => Some("the node is paused and takes no new tasks".to_owned()),
+            _ if paused => Some(PAUSED.to_owned()),
             _ => None,
         };
         let end =

@@ -99,11 +99,11 @@ struct Cluster {
 impl Cluster {
     /// A cluster with three secrets: `web-a` (1), `web-b` (2) and `db` (3). Service `web` (1)
     /// grants `web-a`, and service `api` (2) grants `db`. Each role has two operators. Operators 11
-    /// to 14 have no scope, and operators 21 to 24 have the scope `web*`.
+    /// to 15 have no scope, and operators 21 to 25 have the scope `web*`.
     fn new() -> Self {
         let mut cluster = Self { state: State::default(), index: 0 };
         cluster.done(LOCAL, init());
-        cluster.done(LOCAL, Command::RaiseLevel { level: 1, members: [1].into() });
+        cluster.done(LOCAL, Command::RaiseLevel { level: 2, members: [1].into() });
         for (n, name) in [(1, "web-a"), (2, "web-b"), (3, "db")] {
             cluster.done(LOCAL, create(n, name));
         }
@@ -171,6 +171,7 @@ fn new_operator(n: u8, role: Role, only: &[&str]) -> Command {
         created_at: Timestamp(1),
         seconds: 60,
         not_after: 100,
+        recipients: Vec::new(),
     }))
 }
 
@@ -211,7 +212,7 @@ fn commands(cluster: &Cluster) -> Vec<(Act, Command)> {
         (Act::DemoteManager, Command::DemoteMember { id: 7, voters: [].into() }),
         (Act::RemoveManager, Command::RemoveMember { id: 7, voters: [].into() }),
         (Act::TransferLeader, Command::TransferLeader { to: 7 }),
-        (Act::JoinToken, Command::ShowToken { role: TokenRole::Manager }),
+        (Act::JoinToken, Command::ShowToken { role: TokenRole::Manager, is_lasting: false }),
         (Act::JoinToken, Command::RotateToken { role: TokenRole::Worker, token }),
         (Act::UpdateCluster, Command::ChangeCluster(ClusterChange::default())),
         (Act::CreateOperator, new_operator(40, Role::Admin, &[])),

@@ -74,6 +74,7 @@ fn service(n: usize, nodes: usize) -> [Row; 2] {
         claimed_index: 1,
         end: None,
         pod: None,
+        waits_for_node: false,
     };
     [Row::Service(service), Row::Task(task)]
 }
@@ -89,6 +90,7 @@ fn node(n: usize) -> Row {
         former_certificate: false,
         level: 0,
         machine: String::new(),
+        certified_since: 0,
     })
 }
 

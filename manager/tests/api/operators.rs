@@ -14,11 +14,12 @@ use tonic::Code;
 use crate::support::*;
 use crate::trust::{channel, every_operator_rpc};
 
-const ROLES: [(Role, OperatorRole); 4] = [
+const ROLES: [(Role, OperatorRole); 5] = [
     (Role::Admin, OperatorRole::Admin),
     (Role::Writer, OperatorRole::Writer),
     (Role::Auditor, OperatorRole::Auditor),
     (Role::Rotator, OperatorRole::Rotator),
+    (Role::Backup, OperatorRole::Backup),
 ];
 
 /// The name of a method's request: `CreateSecret` for `create_secret`.
@@ -68,6 +69,9 @@ async fn every_role_may_call_what_the_table_says_and_nothing_else() {
     for (role, word) in ROLES {
         for names in [&[][..], &["web*"]] {
             let limited = !names.is_empty();
+            if limited && role == Role::Backup {
+                continue;
+            }
             let operator = manager.create_operator(&format!("{role}-{limited}"), word, names).await;
             let answers = every_operator_rpc(channel(&manager, &operator.live).await).await;
             let mut told = 0;
@@ -76,7 +80,10 @@ async fn every_role_may_call_what_the_table_says_and_nothing_else() {
                 let known = act::ACTIONS.iter().find(|(name, ..)| *name == request);
                 let act = known.and_then(|(.., act)| *act).expect(method);
                 let denied = answer.is_err_and(|status| status.code() == Code::PermissionDenied);
-                assert_eq!(denied, !act.is_allowed(role, limited), "{role} {limited} {method}");
+                // This request lacks the operator's recipients.
+                let is_allowed =
+                    act.is_allowed(role, limited) && (role, method) != (Role::Backup, "backup");
+                assert_eq!(denied, !is_allowed, "{role} {limited} {method}");
                 told += 1;
             }
             assert_eq!(told, act::ACTIONS.iter().filter(|(.., act)| act.is_some()).count());

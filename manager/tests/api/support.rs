@@ -180,6 +180,10 @@ impl TestManager {
             services: names,
             seconds,
             csr: csr.into(),
+            recipients: Vec::from_iter(
+                (role == v1::OperatorRole::Backup)
+                    .then(|| age::pq::Identity::generate().to_public().to_string()),
+            ),
         };
         let made = self.operator().await.create_operator(request).await.unwrap().into_inner();
         let chain: Vec<_> = made.chain.iter().map(|der| der.to_vec()).collect();
@@ -347,6 +351,7 @@ impl TestNode {
             service: service.to_owned(),
             cgroup: format!("/sys/fs/cgroup/test/{n}"),
             pod_token: String::new(),
+            is_running: false,
         };
         let reply = self.dispatch(manager).await.claim_task(request).await?;
         Ok(reply.into_inner())

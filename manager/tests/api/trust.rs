@@ -269,6 +269,26 @@ async fn only_managers_are_heard_as_managers() {
     all_refused(every_peer_rpc(channel(&manager, &stranger).await).await, Code::Unauthenticated);
 }
 
+/// Raft follows anybody with a higher term, so a demoted manager could write any entry.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_demoted_manager_can_neither_append_nor_ask_for_votes() {
+    let manager = TestManager::init().await;
+    let beta = manager.join_manager().await;
+    let denied = async || {
+        let mut answers = every_peer_rpc(channel(&manager, &beta.live).await).await;
+        answers.retain(|(_, answer)| {
+            answer.as_ref().is_err_and(|it| it.message().contains("was demoted"))
+        });
+        Vec::from_iter(answers.into_iter().map(|(method, _)| method))
+    };
+    assert_eq!(denied().await, [""; 0]);
+    manager.operator().await.demote_manager(object(&beta.id)).await.unwrap();
+    assert_eq!(
+        denied().await,
+        ["install_snapshot", "append", "vote", "pre_vote", "transfer_leader"]
+    );
+}
+
 /// A thief who has the key of a previous CA can make a certificate in any manager's name. So a
 /// voting manager with a certificate of a previous CA gets no new certificate (ADR 7).
 #[tokio::test(flavor = "multi_thread")]

@@ -96,6 +96,8 @@ pub struct AgentStatus {
     pub undecided: Option<String>,
     /// Whether a manager has said that this node was removed.
     pub is_removed: bool,
+    /// Says that the cluster knows this node by another name than its present one.
+    pub renamed: Option<String>,
 }
 
 /// The token with which a manager checks a pod. It is only in the memory of this worker.
@@ -159,7 +161,7 @@ impl AgentHandle {
     }
 
     /// Claims a task that has its files already, as soon as a manager is in reach. If the managers
-    /// refuse the task, it ends.
+    /// refuse the task, it loses them.
     pub fn claim_later(&self, task: Task) {
         // Sending fails only while this worker ends. The next worker claims the task when the managers'
         // assignment lacks it.
@@ -211,6 +213,8 @@ pub struct Agent {
     /// The newest revision that a manager has sent to this node. The node refuses assignments of
     /// older revisions.
     seen: Revision,
+    /// The name with which the node would join now.
+    hostname: String,
     /// A number that is new at each start of the node.
     run: u64,
     /// Whether a manager has said that another process with this identity is connected.
@@ -237,6 +241,7 @@ pub struct Agent {
 /// a copy.
 pub fn agent(
     membership: Membership,
+    hostname: String,
     run: u64,
     updater: UpdaterHandle,
     readers: ReaderBook,
@@ -260,6 +265,7 @@ pub fn agent(
         readers,
         configured,
         seen,
+        hostname,
         run,
         suspected: false,
         hearing: SilenceLimits::default(),
@@ -354,6 +360,7 @@ impl Agent {
             ended,
             undecided: None,
             is_removed: before.is_removed,
+            renamed: before.renamed,
         });
     }
 }

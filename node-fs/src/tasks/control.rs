@@ -224,6 +224,7 @@ impl Control for ControlApi {
             // The certificate has this time in seconds, but the reply has it in nanoseconds.
             certificate_expires_at: expires.saturating_mul(1_000_000_000),
             trouble: agent.trouble.map(|why| why.to_string()).unwrap_or_default(),
+            warning: agent.renamed.unwrap_or_default(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
         }))
     }

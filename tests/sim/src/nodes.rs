@@ -71,6 +71,7 @@ pub(crate) fn beginning() -> Vec<Command> {
             node,
             cgroup: "/task".to_owned(),
             pod: None,
+            is_running: false,
         });
     }
     commands

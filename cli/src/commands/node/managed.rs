@@ -274,6 +274,73 @@ async fn ask_before_drain(
     }
 }
 
+/// Arguments of `keyhole node replace`.
+#[derive(Debug, Args)]
+pub(crate) struct NodeReplaceArgs {
+    /// Host name or id of the old node, which is down
+    old: String,
+    /// Host name or id of the new node
+    new: String,
+}
+
+impl NodeReplaceArgs {
+    pub(crate) async fn run(
+        self,
+        global: &GlobalOptions,
+        console: &mut Console,
+    ) -> Result<(), Failure> {
+        let mut manager = ManagerClient::connect(global).await?;
+        let old = manager
+            .api
+            .inspect_node(object(&self.old))
+            .await
+            .map_err(about(&self.old))?
+            .into_inner();
+        let new = manager
+            .api
+            .inspect_node(object(&self.new))
+            .await
+            .map_err(about(&self.new))?
+            .into_inner();
+        if old.connected {
+            let why = format!(
+                "node {} is connected, so it is another machine; the old node comes first",
+                self.old
+            );
+            return Err(Failure::new(why).about(&self.old));
+        }
+        if old.id == new.id {
+            return Err(Failure::usage(
+                "both names are of one node; 'keyhole node ls' has the ids",
+            ));
+        }
+        let is_active = old.availability() == v1::Availability::Active;
+        let request = v1::UpdateNodeRequest {
+            node: new.id.clone(),
+            label_add: old.labels,
+            availability: if is_active { 0 } else { old.availability },
+            ..Default::default()
+        };
+        manager.api.update_node(request).await?;
+        manager
+            .api
+            .remove_node(v1::RemoveNodeRequest { node: old.id.clone(), force: false })
+            .await?;
+        for service in manager.api.list_services(v1::ListRequest {}).await?.into_inner().services {
+            let mut constraints = service.spec.iter().flat_map(|spec| &spec.constraints);
+            if let Some(constraint) = constraints.find(|constraint| constraint.contains(&old.id)) {
+                console.warn(&format!(
+                    "service {0} still names the old id: keyhole service update --constraint-rm '{constraint}' \
+                     --constraint-add '{1}' {0}",
+                    service.name,
+                    constraint.replace(&old.id, &new.id)
+                ));
+            }
+        }
+        console.line(&new.hostname)
+    }
+}
+
 /// Arguments of `keyhole node rm`.
 #[derive(Debug, Args)]
 pub(crate) struct NodeRmArgs {

@@ -281,6 +281,7 @@ impl RotatorAddArgs {
             services: known.map(|known| known.services.clone()).unwrap_or_default(),
             seconds: known.map_or(CERTIFICATE_SECONDS, |known| known.seconds),
             csr: csr.into(),
+            recipients: Vec::new(),
         };
         let mut bundle = CredentialBundle::new(
             manager.api.create_operator(request).await.map_err(about(&name))?.get_ref(),

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use keyhole_domain::Assignment;
 use keyhole_proto::v1;
+use keyhole_state::State;
 use keyhole_wire::seal::StreamSealer;
 use keyhole_wire::tls::key_id;
 use tokio::sync::mpsc;
@@ -150,7 +151,13 @@ impl NodeStream {
 
     async fn send(&mut self, sender: &Sender, sources: PartSources) -> Result<(), StreamEnd> {
         let mut parts = AssignmentParts::new(sources, std::mem::take(&mut self.enc));
-        while let Some(part) = parts.next(&self.manager.keyring, &mut self.sealer)? {
+        while let Some(mut part) = parts.next(&self.manager.keyring, &mut self.sealer)? {
+            if !part.enc.is_empty() {
+                let name = |state: &State| {
+                    Some(state.nodes().get(&self.by.subject().id())?.hostname.clone())
+                };
+                part.hostname = self.manager.view(&self.by, name).unwrap_or_default();
+            }
             sender.send(Ok(part)).await.map_err(|_| StreamEnd::Left)?;
         }
         Ok(())

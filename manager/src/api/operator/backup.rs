@@ -10,17 +10,17 @@ use std::time::Duration;
 
 use keyhole_domain::Timestamp;
 use keyhole_proto::v1;
-use keyhole_state::Command;
+use keyhole_state::{Act, Command};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-use crate::authz::{Authorized, act};
+use crate::authz::{Action, Authorized, act};
 use crate::backup::{PartWriter, PendingBackup, SealTo};
 use crate::clock;
 use crate::manager::Manager;
 use crate::seal::{InputFor, input_aad, input_info, open_input};
-use crate::status::{internal, invalid};
+use crate::status::{internal, invalid, rejected};
 
 /// How many parts may wait to be sent to the operator.
 const IN_FLIGHT: usize = 4;
@@ -28,7 +28,7 @@ const IN_FLIGHT: usize = 4;
 /// memory, even those that were removed since.
 const READER_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 /// The largest number of recipients. Nobody is expected to have more.
-const MOST_RECIPIENTS: usize = 64;
+pub(super) const MOST_RECIPIENTS: usize = 64;
 /// How many backups may wait for the client's second request. If there are more, the oldest ones can
 /// no longer count as the last backup.
 const MOST_UNCONFIRMED: usize = 64;
@@ -42,6 +42,14 @@ pub(super) async fn start(
     if request.stored != 0 {
         note_stored(&manager, &by, Timestamp(request.stored)).await?;
         return Ok(ReceiverStream::new(receiver));
+    }
+    let allowed = manager.view(&by, |state| match by.subject().id() {
+        Some(id) => state.admit_operator(id, Act::Backup)?.check_recipients(&request.recipients),
+        None => Ok(()),
+    });
+    if let Err(why) = allowed {
+        manager.audit.refused(by.actor(), act::Backup::NAME, &why.to_string());
+        return Err(rejected(&why));
     }
     let to = sealed_to(&manager, &by, &request)?;
     let v1::BackupRequest { recipients, confirms, .. } = request;

@@ -4,7 +4,9 @@
 use std::collections::BTreeSet;
 
 use keyhole_proto::v1;
-use keyhole_state::{ClusterChange, Command, Member, Rejection, TokenRole, UnconstrainedPolicy};
+use keyhole_state::{
+    ClusterChange, Command, Member, Rejection, State, TokenRole, UnconstrainedPolicy,
+};
 use tonic::Status;
 
 use super::cluster_info::describe;
@@ -180,9 +182,6 @@ pub(super) async fn join_token(
     let end = (request.seconds != 0).then(|| u32::try_from(end)).transpose();
     let end = end
         .map_err(|_| invalid("the token would end after the year 2105; give a shorter --expiry"))?;
-    if !request.rotate {
-        manager.propose(by, Command::ShowToken { role }).await?;
-    }
     for attempt in 1.. {
         if !request.rotate {
             break;
@@ -198,6 +197,11 @@ pub(super) async fn join_token(
             }
             Err(refused) => return Err(refused.into()),
         }
+    }
+    let is_lasting =
+        role == TokenRole::Manager && end.is_none() && manager.view(by, State::level) >= 2;
+    if is_lasting || !request.rotate {
+        manager.propose(by, Command::ShowToken { role, is_lasting }).await?;
     }
     let token = manager.view_cluster(by, |_, cluster| {
         ca::current_token(cluster, role, &manager.keyring, end)

@@ -11,9 +11,11 @@ use keyhole_wire::tls::certificate::{csr_public_key, digest_of};
 use tonic::Status;
 
 use super::OperatorAction;
+use super::backup::MOST_RECIPIENTS;
 use super::managers::addresses;
 use crate::authz::{Authorized, act};
 use crate::background::root_ca::succeeded;
+use crate::backup::SealTo;
 use crate::ca::{self, CertificateHolder, issue_until, number_of};
 use crate::clock;
 use crate::codec::WireForm;
@@ -28,10 +30,24 @@ pub(super) async fn create(
     request: v1::CreateOperatorRequest,
 ) -> Reply<v1::OperatorCertificate> {
     let name: OperatorName = request.name.parse().map_err(invalid)?;
-    let role = keyhole_state::Role::from_wire(request.role, "role")
-        .ok()
-        .ok_or_else(|| invalid("the role of an operator must be admin, writer or auditor"))?;
+    let role = keyhole_state::Role::from_wire(request.role, "role").ok().ok_or_else(|| {
+        invalid("the role of an operator must be admin, writer, auditor, rotator or backup")
+    })?;
     let scope = Scope::new(&request.secrets, &request.services).map_err(invalid)?;
+    match (role == keyhole_state::Role::Backup, request.recipients.len()) {
+        (false, 0) => {}
+        (false, _) => {
+            return Err(invalid("only the role backup has recipients; leave out --recipient"));
+        }
+        (true, 1..=MOST_RECIPIENTS) if !scope.is_limited() => {
+            SealTo::recipients(&request.recipients).map_err(invalid)?;
+        }
+        (true, _) => {
+            return Err(invalid(format!(
+                "the role backup needs 1 to {MOST_RECIPIENTS} recipients and no scope; give --recipient age1..."
+            )));
+        }
+    }
     ca::check_lifetime(request.seconds).map_err(invalid)?;
     let public_key = csr_public_key(&request.csr).map_err(invalid)?;
     let operator = Operator {
@@ -43,6 +59,7 @@ pub(super) async fn create(
         created_at: clock::now(),
         seconds: request.seconds,
         not_after: clock::unix_seconds().saturating_add(request.seconds),
+        recipients: request.recipients,
     };
     let id = operator.id;
     manager.propose(by, Command::CreateOperator(Box::new(operator))).await?;
@@ -145,5 +162,6 @@ fn info(state: &State, operator: &Operator) -> v1::OperatorInfo {
         created_at: operator.created_at.0,
         expires_at: state.access_ends(operator).0,
         seconds: operator.seconds,
+        recipients: operator.recipients.clone(),
     }
 }

@@ -139,7 +139,14 @@ fn history() -> Vec<Command> {
             },
         },
         Command::RollbackService { id: service },
-        Command::ClaimTask { id: task, service, node, cgroup: "/x".into(), pod: None },
+        Command::ClaimTask {
+            id: task,
+            service,
+            node,
+            cgroup: "/x".into(),
+            pod: None,
+            is_running: false,
+        },
         Command::SyncTasks {
             node,
             live: vec![task],
@@ -220,6 +227,7 @@ fn history() -> Vec<Command> {
             created_at: Timestamp(7),
             seconds: 60,
             not_after: 67,
+            recipients: Vec::new(),
         })),
         Command::RenewOperator { id: operator, not_after: 90, ca_number: 1 },
         Command::RemoveOperator { id: operator },
@@ -241,7 +249,7 @@ fn history() -> Vec<Command> {
         Command::ShowUnlockKey,
         Command::NoteUnlockKey { number: 1 },
         Command::Shred,
-        Command::ShowToken { role: TokenRole::Worker },
+        Command::ShowToken { role: TokenRole::Worker, is_lasting: false },
         Command::TransferLeader { to: 2 },
         Command::DemoteMember { id: 4, voters: [3, 4].into() },
         Command::RemoveMember { id: 4, voters: [3].into() },
@@ -294,7 +302,14 @@ fn history() -> Vec<Command> {
             unconstrained: Some(UnconstrainedPolicy::Allow),
             ..ClusterChange::default()
         }),
-        Command::ClaimTask { id: task, service: client, node, cgroup: "/x".into(), pod: None },
+        Command::ClaimTask {
+            id: task,
+            service: client,
+            node,
+            cgroup: "/x".into(),
+            pod: None,
+            is_running: false,
+        },
         update(created, RunningTasks::Keep),
         update(created + 3, RunningTasks::Follow { revoked: [keyhole_domain::GrantId(1)].into() }),
     ]);
@@ -303,6 +318,35 @@ fn history() -> Vec<Command> {
     all.extend(pod_on_its_machine());
     let index = all.len() as u64;
     all.extend(templates(index));
+    let availability = Some(Availability::Pause);
+    let id = TaskId::from_entropy([22; 16]);
+    all.extend([
+        Command::NoteNodeCertificate { node, not_before: 5 },
+        Command::ShowToken { role: TokenRole::Manager, is_lasting: true },
+        Command::ChangeNode {
+            id: node,
+            change: NodeChange { availability, ..NodeChange::default() },
+        },
+        Command::ClaimTask {
+            id,
+            service: client,
+            node,
+            cgroup: "/x".into(),
+            pod: None,
+            is_running: true,
+        },
+        Command::CreateOperator(Box::new(Operator {
+            id: NodeId::from_entropy([23; 16]),
+            name: "nightly".parse().unwrap(),
+            role: Role::Backup,
+            scope: Scope::ALL,
+            public_key: [23; 32],
+            created_at: Timestamp(1),
+            seconds: 60,
+            not_after: 61,
+            recipients: vec!["age1x".into()],
+        })),
+    ]);
     all
 }
 
@@ -375,7 +419,14 @@ fn pod_on_its_machine() -> [Command; 4] {
         Command::JoinNode { id: node, hostname: "gamma".into(), machine: "9".into() },
         Command::NoteLevel { node, level: 2 },
         Command::CreateService { id: service, name: "pods".parse().unwrap(), spec },
-        Command::ClaimTask { id, service, node, cgroup: "/x".into(), pod: Some(pod) },
+        Command::ClaimTask {
+            id,
+            service,
+            node,
+            cgroup: "/x".into(),
+            pod: Some(pod),
+            is_running: false,
+        },
     ]
 }
 

@@ -70,6 +70,8 @@ kinds! {
     EndsSoon "ends_soon" "ENDS SOON";
     /// No service has some secrets. This is only a note.
     NotUsed "not_used" "NOT USED";
+    /// The join token for managers was shown long ago. This is only a note, because scripts may need the token.
+    OldToken "old_token" "OLD TOKEN";
     /// The caller may not see everything.
     NotShown "not_shown" "NOT SHOWN";
 }
@@ -123,7 +125,7 @@ impl Problem {
     pub fn exit_code(&self) -> u8 {
         match self.kind {
             ProblemKind::Locked | ProblemKind::NoQuorum => 2,
-            ProblemKind::NotUsed => 0,
+            ProblemKind::NotUsed | ProblemKind::OldToken => 0,
             _ => 1,
         }
     }

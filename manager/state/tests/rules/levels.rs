@@ -142,7 +142,14 @@ fn the_limits_of_level_0_are_those_of_its_releases() {
         let node = NodeId::from_entropy(id(5));
         let service = ServiceId::from_entropy(id(1));
         cluster
-            .run(Command::ClaimTask { id: task, service, node, cgroup: "/x".into(), pod: None })
+            .run(Command::ClaimTask {
+                id: task,
+                service,
+                node,
+                cgroup: "/x".into(),
+                pod: None,
+                is_running: false,
+            })
             .unwrap();
         cluster.run(Command::EndTask { id: task, node, reason: "end".into() }).unwrap();
     }
@@ -182,4 +189,34 @@ fn at_the_quota_a_value_can_be_rotated_to_one_that_is_not_larger() {
     cluster.run(rotate(2, 1)).unwrap();
     // Pinned versions are never dropped, so there is a limit here, too.
     assert!(matches!(cluster.run(rotate(3, 1)), Err(Rejection::Quota { .. })));
+}
+
+#[test]
+fn a_running_task_waits_until_its_node_is_active_and_admitted() {
+    let mut cluster = Cluster::new();
+    cluster.run(Command::RaiseLevel { level: 2, members: [1].into() }).unwrap();
+    cluster.create(1, "db").unwrap();
+    cluster.serve(1, vec![grant(1, "db", None)], &["node.labels.tier==app"]).unwrap();
+    cluster.join(1);
+    let node = NodeId::from_entropy(id(1));
+    let refusal_after = |cluster: &mut Cluster, change| {
+        cluster.run(Command::ChangeNode { id: node, change }).unwrap();
+        cluster.state.assignment(node).tasks.first().and_then(|task| task.rejected.clone())
+    };
+    let set = |it| NodeChange { availability: Some(it), ..NodeChange::default() };
+    refusal_after(&mut cluster, set(keyhole_state::Availability::Pause));
+    let claim = Command::ClaimTask {
+        id: TaskId::from_entropy(id(1)),
+        service: ServiceId::from_entropy(id(1)),
+        node,
+        cgroup: "/x".into(),
+        pod: None,
+        is_running: true,
+    };
+    cluster.run(claim).unwrap();
+    let labels = Labels::new([("tier".into(), "app".into())].into()).ok();
+    let labelled = refusal_after(&mut cluster, NodeChange { labels, ..NodeChange::default() });
+    assert!(labelled.unwrap().contains("paused"));
+    assert_eq!(refusal_after(&mut cluster, set(keyhole_state::Availability::Active)), None);
+    assert_eq!(cluster.state.assignment(node).tasks[0].grants.len(), 1);
 }

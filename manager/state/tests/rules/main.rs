@@ -133,6 +133,7 @@ impl Cluster {
             node: NodeId::from_entropy(id(node)),
             cgroup: "/x".into(),
             pod: None,
+            is_running: false,
         })
     }
 
@@ -491,8 +492,14 @@ fn a_node_has_so_many_tasks_at_a_time_and_no_more() {
     let node = NodeId::from_entropy(id(1));
     let service = *cluster.state.services().keys().next().unwrap();
     let number = |n: u16| TaskId::from_entropy([n.to_le_bytes(); 8].concat().try_into().unwrap());
-    let claim =
-        |n| Command::ClaimTask { id: number(n), service, node, cgroup: "/c".into(), pod: None };
+    let claim = |n| Command::ClaimTask {
+        id: number(n),
+        service,
+        node,
+        cgroup: "/c".into(),
+        pod: None,
+        is_running: false,
+    };
     for n in 0..4096 {
         cluster.run_unchecked(claim(n)).unwrap();
     }

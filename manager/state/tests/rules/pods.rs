@@ -51,6 +51,7 @@ fn claim(cluster: &mut Cluster, task: u8, service: u8, account: Option<&str>) {
         node: NodeId::from_entropy(id(1)),
         cgroup: "/x".into(),
         pod,
+        is_running: false,
     };
     cluster.run(claim).unwrap();
 }

@@ -291,6 +291,15 @@ impl Agent {
                 }
             });
         }
+        if !part.hostname.is_empty() && part.hostname != self.hostname {
+            let renamed = format!(
+                "this machine is called {}, but the cluster and its constraints still know it as {}; to change \
+                 that, join it again",
+                self.hostname, part.hostname
+            );
+            tracing::warn!("{renamed}");
+            self.status.send_modify(|status| status.renamed = Some(renamed));
+        }
         if !part.ca.is_empty() {
             self.ca.send_replace(part.ca.to_vec());
         }

@@ -91,7 +91,7 @@ fn claim_request(task: &Task) -> v1::ClaimTaskRequest {
             .filter(|_| task.pod().is_none())
             .map_or_else(|| task.service.clone(), |id| id.to_string()),
         cgroup: task.location().to_string_lossy().into_owned(),
-        pod_token: String::new(),
+        ..v1::ClaimTaskRequest::default()
     }
 }
 
@@ -157,7 +157,11 @@ impl PendingTaskCalls {
             claim.on_its_way = true;
             due.push(TaskCall::Claim(
                 *task,
-                v1::ClaimTaskRequest { pod_token, ..claim.request.clone() },
+                v1::ClaimTaskRequest {
+                    pod_token,
+                    is_running: claim.reply.is_none(),
+                    ..claim.request.clone()
+                },
             ));
         }
         for (task, end) in &mut self.ends {
