@@ -40,7 +40,7 @@ LAYERS["manager"] = [
     {"app"},
     {"api"},
     {"background"},
-    {"manager", "other_managers", "questions", "reads", "rotators", "sessions"},
+    {"history", "manager", "other_managers", "questions", "reads", "rotators", "sessions"},
     {"authz", "backup"},
     {"raft", "audit"},
     {"store", "ca", "certificates", "seal", "codec", "fill", "key_file", "keys", "kubernetes", "labels", "status", "clock",

@@ -17,6 +17,7 @@ mod keeper;
 mod line;
 mod nodes;
 mod old;
+mod query;
 mod queue;
 mod read;
 mod syslog;
@@ -24,6 +25,7 @@ mod syslog;
 mod tests;
 mod verify;
 
+use std::collections::HashMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -33,7 +35,7 @@ use std::time::{Duration, Instant};
 
 use keyhole_domain::NodeId;
 use keyhole_state::{Actor, AuditRecord, Envelope, State};
-use parking_lot::MutexGuard;
+use parking_lot::{Mutex, MutexGuard};
 
 use file::AuditFile;
 use keeper::AuditKeeper;
@@ -46,7 +48,9 @@ use crate::store::StoreIdentity;
 
 pub use file::files;
 pub use keyhole_wire::chain::ChainHead;
+pub(crate) use line::ReadLine;
 pub use nodes::node_checkpoints;
+pub(crate) use query::{AuditQuery, MAX_CHANGES, OperatorReach, row_key};
 pub use read::{LONGEST_LINE, next_line, open};
 pub use verify::{Checkpoint, Finding, Verifier, VerifyReport};
 
@@ -84,6 +88,11 @@ const STRANGER_INTERVAL: Duration = Duration::from_secs(10);
 /// starts or ends.
 const NODE_LINE_INTERVAL: Duration = Duration::from_secs(600);
 
+/// How many reads of one node get their lines at once.
+const READ_BURST: u32 = 100_000;
+/// After these, one more gets a line in each such period, which is about 30 MB a day.
+const READ_LINE_INTERVAL: Duration = Duration::from_secs(1);
+
 /// The options of an audit.
 #[derive(Debug, Clone)]
 pub struct AuditConfig {
@@ -120,6 +129,9 @@ pub enum Unwritten {
 pub struct AuditLog {
     shared: Arc<AuditQueue>,
     refused: AtomicU64,
+    folder: PathBuf,
+    /// The names of the operators who have called since the start.
+    operators: Mutex<HashMap<NodeId, String>>,
 }
 
 impl AuditLog {
@@ -145,7 +157,14 @@ impl AuditLog {
         loop {
             match opened.recv_timeout(START_WARNING_INTERVAL) {
                 Ok(opened) => {
-                    return opened.map(|()| Self { shared, refused: AtomicU64::new(0) });
+                    let refused = AtomicU64::new(0);
+                    let folder = folder.to_owned();
+                    return opened.map(|()| Self {
+                        shared,
+                        refused,
+                        folder,
+                        operators: Mutex::default(),
+                    });
                 }
                 Err(RecvTimeoutError::Timeout) => waits_for_disk(&folder.display()),
                 Err(RecvTimeoutError::Disconnected) => {
@@ -195,6 +214,7 @@ impl AuditLog {
             match inner.again.pop_front() {
                 None => {}
                 Some(known) if known == line.as_bytes() => continue,
+                Some(known) if known == line::former_change(record).as_bytes() => continue,
                 // The old lines must have the same changes in the same order. If one differs, it and
                 // all old lines after it are not trusted, and all changes from here on get new lines.
                 Some(other) => {
@@ -244,19 +264,20 @@ impl AuditLog {
             _ => &mut inner.known,
         };
         if let Some(suppressed) = bucket.take(Instant::now()) {
-            self.shared.write(inner, [line::refusal(actor, via, action, why, suppressed)]);
+            self.shared
+                .write(inner, [line::refusal(self.who(actor), via, action, why, suppressed)]);
         }
     }
 
     /// Writes a line about the operator or the program that has unlocked this manager.
     pub(crate) fn unlocked(&self, by: &Actor, program: Option<&str>) {
-        self.shared.write(self.lock(), [line::unlocked(by, program)]);
+        self.shared.write(self.lock(), [line::unlocked(self.who(by), program)]);
     }
 
     /// Writes a line about an operator who sent the values that these secrets already have. So the
     /// operator now knows these values.
     pub(crate) fn same_values(&self, by: &Actor, action: &'static str, secrets: &[String]) {
-        self.shared.write(self.lock(), [line::same_values(by, action, secrets)]);
+        self.shared.write(self.lock(), [line::same_values(self.who(by), action, secrets)]);
     }
 
     /// Writes the last line of a node's audit, so that nobody can later rewrite the node's file
@@ -271,10 +292,45 @@ impl AuditLog {
         }
     }
 
+    /// Writes the reads that a node reports, and returns whether it has. They must neither push out the lines of
+    /// changes nor fill the disk, and the node keeps what is refused here.
+    pub(crate) fn reads_reported(&self, node: NodeId, reads: &[ReadLine], lost: u64) -> bool {
+        let lost = (lost > 0).then(|| line::lost_reads(node.as_str(), lost));
+        let lines: Vec<String> = reads.iter().map(line::read).chain(lost).collect();
+        let mut inner = self.lock();
+        if inner.failing.is_some() || inner.waiting.len() + lines.len() > WAITING / 2 {
+            return false;
+        }
+        let now = Instant::now();
+        let paid_until = inner.reads_paid_until.entry(node).or_insert(now);
+        let next = now.max(*paid_until) + READ_LINE_INTERVAL * lines.len() as u32;
+        if next > now + READ_LINE_INTERVAL * READ_BURST {
+            return false;
+        }
+        *paid_until = next;
+        self.shared.write(inner, lines);
+        true
+    }
+
+    /// Lets later lines about an operator have its name.
+    pub(crate) fn name_operator(&self, id: NodeId, name: String) {
+        self.operators.lock().insert(id, name);
+    }
+
+    fn who(&self, actor: &Actor) -> line::Who {
+        let operators = self.operators.lock();
+        let name = if let Actor::Operator(id) = actor { operators.get(id) } else { None };
+        line::Who::new(actor, name.map_or("", String::as_str))
+    }
+
+    pub(crate) fn folder(&self) -> &Path {
+        &self.folder
+    }
+
     /// Writes a line about a backup before its first byte is sent. The audits of the other managers
     /// get a line only when the client has stored the backup.
     pub(crate) fn backup_begins(&self, by: &Actor, recipients: &[String]) {
-        self.shared.write(self.lock(), [line::backup(by, recipients)]);
+        self.shared.write(self.lock(), [line::backup(self.who(by), recipients)]);
     }
 
     /// Why lines cannot be written now. `None` if they can.

@@ -140,6 +140,7 @@ pub mod act {
             ListSecrets "secret.ls",
             InspectSecret "secret.inspect",
             SecretStatus "secret.status",
+            AskAudit "audit.ask",
             ListOldVersions "secret.old-versions",
             WatchDelivery "secret.watch",
             AskRotation "secret.ask",
@@ -214,6 +215,12 @@ impl AuthorizationGate {
     /// [`Authorized`] for a caller.
     pub fn authorize<A: Action, T>(&self, request: &Request<T>) -> Result<Authorized<A>, Status> {
         let caller = Caller::of(request);
+        if let Actor::Operator(id) = caller.actor()
+            && let Some(name) =
+                self.replica.read(|state| Some(state.operators().get(&id)?.name.to_string()))
+        {
+            self.audit.name_operator(id, name);
+        }
         match self.replica.read(|state| A::Subject::admit(&caller, state, A::ACT)) {
             Ok(subject) => Ok(Authorized { actor: caller.actor(), subject }),
             Err(denied) => {

@@ -15,6 +15,7 @@ mod certificates;
 mod clock;
 pub mod codec;
 pub mod fill;
+mod history;
 pub mod key_file;
 pub mod keys;
 pub mod kubernetes;

@@ -13,7 +13,7 @@ use keyhole_domain::{ClusterId, NodeId, Revision, Selection, Timestamp};
 use keyhole_proto::v1;
 use keyhole_proto::v1::peer_client::PeerClient;
 use keyhole_secmem::Key32;
-use keyhole_state::{Cluster, Command, Envelope, Outcome, Rejection, ScopedState, State};
+use keyhole_state::{Actor, Cluster, Command, Envelope, Outcome, Rejection, ScopedState, State};
 use keyhole_wire::seal::EdgeKeyPair;
 use keyhole_wire::tls::{ChosenConnections, Connections, LiveTls, Role};
 use parking_lot::{Mutex, MutexGuard};
@@ -25,6 +25,7 @@ use tonic::{Request, Status};
 
 use crate::audit::AuditLog;
 use crate::authz::{Action, AuthorizationGate, Authorized, OperatorSubject, OwnWork, act};
+use crate::history::AuditScans;
 use crate::kubernetes::KubernetesApi;
 use crate::questions::NodeQuestions;
 use crate::raft::{
@@ -74,6 +75,7 @@ pub struct Manager {
     pub(crate) questions: NodeQuestions,
     pub(crate) rotators: RotatorReports,
     pub(crate) audit: Arc<AuditLog>,
+    pub(crate) audit_scans: AuditScans,
     pub(crate) tls: LiveTls,
     pub(crate) connections: Connections,
     /// `None` outside Kubernetes.
@@ -144,6 +146,7 @@ impl Manager {
             input_key,
             sessions: NodeSessions::default(),
             questions: NodeQuestions::default(),
+            audit_scans: AuditScans::default(),
             rotators: RotatorReports::default(),
             gate: AuthorizationGate::new(replica.clone(), audit.clone()),
             audit,
@@ -187,7 +190,12 @@ impl Manager {
         at: Timestamp,
         command: Command,
     ) -> Result<AppliedCommand, CommandRefusal> {
-        let actor = by.actor().clone();
+        let mut actor = by.actor().clone();
+        if let Actor::Local { login_uid: login_uid @ Some(_), .. } = &mut actor
+            && self.replica.read(State::level) < 2
+        {
+            *login_uid = None;
+        }
         let via = self.keyring.own().member();
         let envelope = Envelope { at, actor, via, command };
         // Refuse the command now if the replicated state would refuse it later. This saves a log

@@ -43,7 +43,11 @@ impl NodeQuestions {
     }
 
     /// Asks those of the nodes that are connected to this manager.
-    pub(crate) async fn ask(&self, secret: String, nodes: &BTreeSet<NodeId>) -> NodeAnswers {
+    pub(crate) async fn ask(
+        &self,
+        question: v1::ReadsQuestion,
+        nodes: &BTreeSet<NodeId>,
+    ) -> NodeAnswers {
         let (sender, mut answers) = mpsc::unbounded_channel();
         let (number, streams) = {
             let mut table = self.0.lock();
@@ -54,7 +58,7 @@ impl NodeQuestions {
             let asked = table.nodes.iter().filter(|(node, _)| nodes.contains(node));
             (number, asked.filter_map(|(_, stream)| stream.upgrade()).collect::<Vec<_>>())
         };
-        let question = Some(v1::ReadsQuestion { secret, number });
+        let question = Some(v1::ReadsQuestion { number, ..question });
         let part = v1::AssignmentPart { question, ..v1::AssignmentPart::default() };
         let mut told = NodeAnswers::default();
         let count = streams.len();
@@ -119,11 +123,11 @@ mod tests {
             );
         });
         let all = [node(1), node(2), node(3)].into();
-        let told = questions.ask("x".to_owned(), &all).await;
+        let told = questions.ask(v1::ReadsQuestion::default(), &all).await;
         assert_eq!(told.0[&node(1)].reads[0].version, 7);
         assert_eq!((told.of_node(node(2)), told.of_node(node(3))), (None, None));
         // Its stream has ended.
         drop(first);
-        assert!(questions.ask("x".to_owned(), &[node(1)].into()).await.0.is_empty());
+        assert!(questions.ask(v1::ReadsQuestion::default(), &[node(1)].into()).await.0.is_empty());
     }
 }

@@ -68,19 +68,18 @@ pub(crate) fn current_ends(
     })
 }
 
-/// Asks these nodes, also those of other managers. `secret` is the secret's id, or empty for all secrets
-/// of which somebody has another version than the shown one.
+/// Asks these nodes, also those of other managers.
 pub(crate) async fn gather(
     manager: &Manager,
-    secret: String,
+    question: v1::ReadsQuestion,
     nodes: &BTreeSet<NodeId>,
 ) -> NodeAnswers {
     let request = v1::SessionsRequest {
-        reads: Some(v1::ReadsQuestion { secret: secret.clone(), number: 0 }),
+        reads: Some(question.clone()),
         shown_on: nodes.iter().map(ToString::to_string).collect(),
         ..v1::SessionsRequest::default()
     };
-    let here = manager.questions.ask(secret, nodes);
+    let here = manager.questions.ask(question, nodes);
     let (mut told, there) = tokio::join!(here, other_managers::ask_all(manager, request));
     for node in there.into_iter().flat_map(|(_, reply)| reply.told) {
         let v1::NodeReads { node, reads, complete, ends, without_files, service_reads, restarts } =
@@ -108,7 +107,7 @@ pub(crate) async fn tell(
     nodes: &[String],
 ) -> v1::SessionsReply {
     let nodes = nodes.iter().filter_map(|node| node.parse().ok()).collect();
-    let told = manager.questions.ask(question.secret.clone(), &nodes).await;
+    let told = manager.questions.ask(question.clone(), &nodes).await;
     let told = told.0.into_iter();
     let told = told.map(|(node, answer)| {
         let v1::ReadsAnswer {

@@ -189,8 +189,9 @@ fn serve(config_fd: RawFd, mounter: MounterCommand) -> Result<(), WorkerError> {
         run,
         view.handle.clone(),
         tracking.readers.clone(),
-        audit.last_line(),
+        &audit,
     );
+    runtime.spawn(audit.reads().keep_saved());
     if let Some(paths) = config.kubernetes.clone() {
         let identity = store.path().to_owned();
         runtime.spawn(kubernetes::rejoin_when_due(

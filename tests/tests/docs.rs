@@ -136,6 +136,7 @@ pages! {
     unlock: "docs/UNLOCK.md",
     backup: "docs/BACKUP.md",
     audit: "docs/AUDIT.md",
+    break_in: "docs/BREAK-IN.md",
     troubleshooting: "docs/TROUBLESHOOTING.md",
     metrics: "docs/METRICS.md",
     commands: "docs/COMMANDS.md",

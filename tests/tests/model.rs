@@ -528,7 +528,7 @@ fn init() -> Command {
 }
 
 fn envelope(command: Command) -> Envelope {
-    let actor = Actor::Local { uid: 0, gid: 0, pid: 1 };
+    let actor = Actor::Local { uid: 0, gid: 0, pid: 1, login_uid: None };
     Envelope { at: Timestamp(1), actor, via: 1, command }
 }
 

@@ -1,9 +1,10 @@
-//! `keyhole audit`: verifies and follows the audit files of a manager on this machine.
+//! `keyhole audit`: asks the managers' audits, and verifies and follows their files.
 //!
 //! The rules of a valid audit are in [`keyhole_manager::audit`]. This module only adds the command
 //! line.
 
 mod options;
+pub(crate) mod questions;
 mod tail;
 mod verify;
 
@@ -11,17 +12,42 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
 use keyhole_manager::audit::files;
+use keyhole_proto::v1::AuditKind;
 
 use crate::options::global::GlobalOptions;
 use crate::terminal::console::Console;
 use crate::terminal::failure::Failure;
+use crate::terminal::help;
 pub(crate) use options::AuditOptions;
+use questions::{AuditExposedArgs, AuditSearchArgs};
 use tail::AuditTailArgs;
 use verify::AuditVerifyArgs;
+
+const DATA_DIR: &str = "/var/lib/keyhole/manager";
 
 /// The commands below `keyhole audit`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum AuditCommand {
+    /// List who changed what
+    #[command(after_help = help::list("Examples:\n  \
+        keyhole audit changes --secret db_password\n  \
+        keyhole audit changes --actor ann --since 7d", &questions::CHANGES))]
+    Changes(AuditSearchArgs),
+    /// List which programs have read which versions
+    #[command(after_help = help::list("Examples:\n  \
+        keyhole audit reads --secret db_password --since 7d\n  \
+        keyhole audit reads --node alpha --format json", &questions::READS))]
+    Reads(AuditSearchArgs),
+    /// List the values that a node, a service or an operator has got
+    #[command(after_help = help::list("Examples:\n  \
+        keyhole audit exposed --node alpha --since 30d\n  \
+        keyhole audit exposed --operator ann", &questions::EXPOSED))]
+    Exposed(AuditExposedArgs),
+    /// List grants that no process holds, and that none has read for 30 days
+    #[command(after_help = help::list("Examples:\n  \
+        keyhole audit unused\n  \
+        keyhole audit unused --service web --since 90d", &questions::UNUSED))]
+    Unused(AuditSearchArgs),
     /// Find lines that were changed, removed, added or cut off
     #[command(after_help = "Examples:\n  \
         keyhole audit verify                                  # this machine's manager\n  \
@@ -41,7 +67,7 @@ pub(crate) enum AuditCommand {
 #[derive(Debug, Args)]
 struct AuditSource {
     /// Data folder of the manager
-    #[arg(long, value_name = "DIR", default_value = "/var/lib/keyhole/manager")]
+    #[arg(long, value_name = "DIR", default_value = DATA_DIR)]
     data_dir: PathBuf,
 }
 
@@ -53,7 +79,11 @@ impl AuditCommand {
     ) -> Result<(), Failure> {
         match self {
             Self::Verify(verify) => verify.run(global, console).await,
-            Self::Tail(tail) => tail.run(console).await,
+            Self::Tail(tail) => tail.run(global, console).await,
+            Self::Changes(search) => search.run(AuditKind::Changes, global, console).await,
+            Self::Reads(search) => search.run(AuditKind::Reads, global, console).await,
+            Self::Unused(search) => search.run(AuditKind::Unused, global, console).await,
+            Self::Exposed(exposed) => exposed.run(global, console).await,
         }
     }
 }

@@ -329,6 +329,10 @@ impl OperatorRmArgs {
         let mut manager = ManagerClient::connect(global).await?;
         let remove = async |console: &mut Console, name: &str| {
             let removed = manager.api.remove_operator(object(name)).await?.into_inner();
+            console.note(&format!(
+                "This lists the values that they may know: keyhole audit exposed --operator {}",
+                removed.id
+            ));
             console.line(&removed_name(removed, name))
         };
         for_each(console, &self.operators, remove).await.1

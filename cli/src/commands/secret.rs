@@ -19,6 +19,7 @@ use keyhole_proto::v1;
 
 use crate::client::manager::{ManagerClient, about};
 use crate::client::seal::SealPurpose;
+use crate::commands::audit::questions;
 use crate::options::global::GlobalOptions;
 use crate::options::labels::{self, Label};
 use crate::terminal::console::Console;
@@ -84,6 +85,11 @@ pub(crate) enum SecretCommand {
         keyhole secret history db_password\n  \
         keyhole secret history -f pinned=yes --format '{{.Version}} {{.CreatedAt}}' db_password", &show::HISTORY))]
     History(show::SecretHistoryArgs),
+    /// List the services, nodes and operators that can get a secret
+    #[command(after_help = crate::terminal::help::list("Examples:\n  \
+        keyhole secret access db_password\n  \
+        keyhole secret access db_password --since 30d     # also services that have lost it", &questions::ACCESS))]
+    Access(questions::SecretAccessArgs),
     /// Show which task has which version of a secret
     #[command(after_help = crate::terminal::help::list("Examples:\n  \
         keyhole secret status db_password\n  \
@@ -146,6 +152,7 @@ impl SecretCommand {
             Self::Ls(options) => show::list(&options, global, console).await,
             Self::Inspect(inspect) => inspect.run(global, console).await,
             Self::Rm(rm) => rm.run(global, console).await,
+            Self::Access(access) => access.run(global, console).await,
             Self::History(history) => history.run(global, console).await,
             Self::Status(status) => status.run(global, console).await,
         }

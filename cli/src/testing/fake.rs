@@ -96,6 +96,7 @@ fn secret(letter: char, name: &str, current: u64) -> SecretInfo {
         pinned: version == 1 && current > 1,
         expires_at: if version == 3 { THEN + 9 * 24 * 60 * MINUTE } else { 0 },
         inputs: Vec::new(),
+        author: Default::default(),
     });
     SecretInfo {
         id: id(letter),
@@ -582,6 +583,10 @@ impl Operator for Fake {
         let name = request.into_inner().object;
         self.see(format!("remove operator {name}"));
         Ok(removed('o', &name))
+    }
+
+    async fn ask_audit(&self, _: Request<AuditQuestion>) -> Answer<AuditAnswer> {
+        Ok(Response::new(AuditAnswer::default()))
     }
 
     async fn audit_heads(&self, _: Request<AuditHeadsRequest>) -> Answer<AuditHeadsReply> {

@@ -25,7 +25,7 @@ fn every_list_is_a_line_of_json_for_each_row() {
     assert_eq!(
         out(&["secret", "history", "--format", "json", "-f", "current=no", "db10"]),
         "{\"ID\":\"1\",\"Version\":\"1\",\"CreatedAt\":\"2 minutes ago\",\"Size\":\"32B\",\"Current\":\"no\",\
-         \"Pinned\":\"yes\"}\n"
+         \"Pinned\":\"yes\",\"Author\":\"\"}\n"
     );
     assert_eq!(
         out(&["secret", "status", "--format", "json", "-f", "state=behind", "db10"]),
@@ -392,7 +392,9 @@ fn changes_print_the_name() {
     assert_eq!(ran(&["service", "rm", "web", "api"]), done("web\napi"));
     let words = ["node", "update", "--label-add", "zone=eu", "--availability", "drain", "alpha"];
     assert_eq!(ran(&words), done("alpha"));
-    assert_eq!(ran(&["node", "rm", "--force", "alpha"]), done("alpha"));
+    let (name, note, code) = ran(&["node", "rm", "--force", "alpha"]);
+    assert_eq!((name.as_str(), code), ("alpha\n", 0));
+    assert!(note.contains("keyhole audit exposed --node nnnn"), "{note}");
     let refused = ran(&["node", "rm", "alpha"]);
     assert_eq!(refused, (String::new(), "keyhole: node alpha is connected\n".into(), 1));
     let words = ["cluster", "update", "--quota", "2GiB", "--cert-expiry", "12h"];

@@ -5,6 +5,7 @@
 //! Each value is sealed to the key that the node made for its stream.
 
 mod part;
+mod reads;
 mod stream;
 
 use std::sync::Arc;
@@ -107,7 +108,8 @@ impl v1::dispatch_server::Dispatch for DispatchApi {
             self.0.audit.node_reported(node, &ChainHead { seq: last.seq, hash });
         }
         self.0.sessions.reported(node, revision);
-        Ok(Response::new(v1::ReportReply {}))
+        let has_reads = reads::write(&self.0, &by, request.reads, request.lost_reads).await?;
+        Ok(Response::new(v1::ReportReply { has_reads }))
     }
 
     async fn tell_reads(
@@ -119,7 +121,7 @@ impl v1::dispatch_server::Dispatch for DispatchApi {
         while let Some(answer) = answers.message().await? {
             self.0.questions.answered(by.subject().id(), answer);
         }
-        Ok(Response::new(v1::ReportReply {}))
+        Ok(Response::new(v1::ReportReply::default()))
     }
 }
 

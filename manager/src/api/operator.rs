@@ -4,6 +4,7 @@
 //! this action. The rules for changes are not here, but in the crate `keyhole-state`.
 
 mod apply;
+mod audit_questions;
 mod audits;
 mod backup;
 mod cluster;
@@ -280,4 +281,5 @@ operator_api! {
     inspect_operator(ObjectRequest) -> OperatorInfo: InspectOperator, operators::inspect;
     remove_operator(ObjectRequest) -> Removed: RemoveOperator, operators::remove;
     audit_heads(AuditHeadsRequest) -> AuditHeadsReply: AuditHeads, audits::heads;
+    ask_audit(AuditQuestion) -> AuditAnswer: AskAudit, audit_questions::ask;
 }

@@ -8,13 +8,14 @@
 //! service.
 use crate::authz::{Action, Authorized, act};
 use crate::codec::decode_envelope;
+use crate::history;
 use crate::manager::Manager;
 use crate::other_managers;
 use crate::raft::{FollowerProgress, LogCommand};
 use crate::reads;
 use crate::status::invalid;
 use keyhole_proto::v1;
-use keyhole_state::{Envelope, State};
+use keyhole_state::{Envelope, Scope, State};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -175,6 +176,17 @@ impl v1::peer_server::Peer for PeerApi {
             Some(question) => reads::tell(&self.0, question, &request.shown_on).await,
             None => other_managers::tell(&self.0, request),
         }))
+    }
+
+    async fn ask_audit(&self, request: Request<v1::ScopedAuditQuestion>) -> Reply<v1::AuditAnswer> {
+        let by = self.0.authorize_latest::<act::Forward, _>(&request).await?;
+        if !self.0.voters().contains(&by.subject().member()) {
+            return Err(Status::permission_denied("a manager without a vote serves no operators"));
+        }
+        let v1::ScopedAuditQuestion { question, secrets, services } = request.into_inner();
+        let scope = Scope::new(&secrets, &services).map_err(invalid)?;
+        let question = question.ok_or_else(|| invalid("the request has no question"))?;
+        history::of_own_files(&self.0, &by, &question, &scope).await.map(Response::new)
     }
 
     async fn watch_sessions(

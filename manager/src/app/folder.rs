@@ -101,5 +101,10 @@ pub(super) fn random<const N: usize>() -> Result<[u8; N], StartError> {
 pub(super) fn this_process() -> Actor {
     use rustix::process::{getegid, geteuid, getpid};
     let pid = getpid().as_raw_nonzero().get();
-    Actor::Local { uid: geteuid().as_raw(), gid: getegid().as_raw(), pid: pid.unsigned_abs() }
+    Actor::Local {
+        uid: geteuid().as_raw(),
+        gid: getegid().as_raw(),
+        pid: pid.unsigned_abs(),
+        login_uid: None,
+    }
 }

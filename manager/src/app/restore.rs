@@ -16,7 +16,7 @@ use futures::future::join_all;
 use keyhole_domain::{ClusterId, NodeId, SecretId, Timestamp, ValueKey, Version};
 use keyhole_secmem::{Key32, SecretBytes};
 use keyhole_state::{
-    AuditRecord, Command, Envelope, Member, Restoration, Row, State, TokenRole, audit,
+    AuditDraft, AuditRecord, Command, Envelope, Member, Restoration, Row, State, TokenRole,
 };
 use keyhole_wire::seal::EdgeKeyPair;
 use keyhole_wire::tls::claimed_cluster;
@@ -170,7 +170,7 @@ impl PreparedRestore {
         let actor = this_process();
         let via = member.id;
         let envelope = Envelope { at: clock::now(), actor, via, command };
-        let names = state.audit_objects(&envelope.command);
+        let draft = AuditDraft::begin(&state, at.index, &envelope);
         let result = state.apply(at.index, &envelope);
         let sound = result.as_ref().map_err(ToString::to_string).and_then(|_| state.invariants());
         sound.map_err(|why| bad(BackupError::Damaged(why)))?;
@@ -185,7 +185,7 @@ impl PreparedRestore {
             services: state.services().len(),
             nodes: state.nodes().len(),
         };
-        let record = audit(at.index, &envelope, names, &result);
+        let record = draft.map(|draft| draft.finish(&state, &envelope.command, &result));
         Ok(Self { state, at, member, pair, record, previous, restored })
     }
 }

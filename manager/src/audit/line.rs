@@ -7,7 +7,7 @@ use std::num::NonZero;
 use std::time::{Duration, UNIX_EPOCH};
 
 use keyhole_domain::Timestamp;
-use keyhole_state::{Actor, AuditRecord};
+use keyhole_state::{Actor, AuditFacts, AuditRecord, AuditValue};
 use keyhole_wire::chain::{ChainHead, hex, unhex};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
@@ -30,6 +30,8 @@ struct ChangeLine<'a> {
     outcome: &'a str,
     #[serde(skip_serializing_if = "Option::is_none")]
     why: Option<&'a str>,
+    #[serde(flatten)]
+    facts: Option<&'a AuditFacts>,
 }
 
 /// What has happened without a change of the replicated state.
@@ -68,6 +70,12 @@ enum Event<'a> {
         recipients: &'a [String],
     },
     NodeAudit(NodeHead<'a>),
+    Read(&'a ReadLine),
+    LostReads {
+        at: String,
+        node: &'a str,
+        count: u64,
+    },
 }
 
 /// The last line of a node's audit at a certain time.
@@ -192,26 +200,94 @@ pub(super) enum OfItself {
     Removed(RemovedLines),
 }
 
-#[derive(Serialize)]
+#[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase", tag = "kind")]
-enum Who {
-    Local { uid: u32, gid: u32, pid: u32 },
-    Operator { id: String },
-    Node { id: String },
-    Joiner { address: String },
-    Manager { member: u64 },
+pub(super) enum Who {
+    Local {
+        uid: u32,
+        gid: u32,
+        pid: u32,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        login_uid: Option<u32>,
+    },
+    Operator {
+        id: String,
+        #[serde(default, skip_serializing_if = "String::is_empty")]
+        name: String,
+    },
+    Node {
+        id: String,
+    },
+    Joiner {
+        address: String,
+    },
+    Manager {
+        member: u64,
+    },
 }
 
-impl From<&Actor> for Who {
-    fn from(actor: &Actor) -> Self {
+impl Who {
+    /// `name` is that of an operator, if it is known.
+    pub(super) fn new(actor: &Actor, name: &str) -> Self {
         match actor {
-            Actor::Local { uid, gid, pid } => Self::Local { uid: *uid, gid: *gid, pid: *pid },
-            Actor::Operator(id) => Self::Operator { id: id.to_string() },
+            &Actor::Local { uid, gid, pid, login_uid } => Self::Local { uid, gid, pid, login_uid },
+            Actor::Operator(id) => Self::Operator { id: id.to_string(), name: name.to_owned() },
             Actor::Node(id) => Self::Node { id: id.to_string() },
             Actor::Joiner { address } => Self::Joiner { address: beginning(address) },
             Actor::Manager(member) => Self::Manager { member: *member },
         }
     }
+}
+
+impl std::fmt::Display for Who {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Local { uid, login_uid, .. } => write!(f, "uid {}", login_uid.unwrap_or(*uid)),
+            Self::Operator { id, name } => f.write_str(if name.is_empty() { id } else { name }),
+            Self::Node { id } => write!(f, "node {id:.12}"),
+            Self::Joiner { address } => f.write_str(address),
+            Self::Manager { member } => write!(f, "manager {member}"),
+        }
+    }
+}
+
+/// The first read of a day, as a node has reported it.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct ReadLine {
+    /// When the report came.
+    #[serde(serialize_with = "rfc3339", deserialize_with = "nanos")]
+    pub(crate) at: u64,
+    /// The time of the read, by the node's clock.
+    #[serde(serialize_with = "rfc3339", deserialize_with = "nanos")]
+    pub(crate) first: u64,
+    pub(crate) node: String,
+    pub(crate) hostname: String,
+    pub(crate) service: String,
+    pub(crate) secret: String,
+    pub(crate) version: u64,
+    pub(crate) program: String,
+    pub(crate) outcome: String,
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub(crate) count: u64,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) inputs: Vec<AuditValue>,
+}
+
+fn is_zero(count: &u64) -> bool {
+    *count == 0
+}
+
+fn rfc3339<S: serde::Serializer>(nanos: &u64, to: S) -> Result<S::Ok, S::Error> {
+    to.serialize_str(&time(Timestamp(*nanos)))
+}
+
+pub(super) fn nanos<'de, D: serde::Deserializer<'de>>(from: D) -> Result<u64, D::Error> {
+    parse_time(<&str>::deserialize(from)?).ok_or_else(|| serde::de::Error::custom("not a time"))
+}
+
+pub(super) fn parse_time(text: &str) -> Option<u64> {
+    let at = humantime::parse_rfc3339(text).ok()?.duration_since(UNIX_EPOCH).ok()?;
+    u64::try_from(at.as_nanos()).ok()
 }
 
 /// The largest number of characters in a text that a caller can influence. Without a limit, such a
@@ -236,35 +312,52 @@ fn json(value: &impl Serialize) -> String {
 }
 
 pub(super) fn change(record: &AuditRecord) -> String {
+    change_with(record, &record.operator, Some(&record.facts))
+}
+
+/// The line that a release before 0.3 has written for a change.
+pub(super) fn former_change(record: &AuditRecord) -> String {
+    change_with(record, "", None)
+}
+
+fn change_with(record: &AuditRecord, operator: &str, facts: Option<&AuditFacts>) -> String {
     json(&ChangeLine {
         index: record.index,
         at: time(record.at),
-        actor: (&record.actor).into(),
+        actor: Who::new(&record.actor, operator),
         via: NonZero::new(record.via),
         action: record.action,
         objects: &record.objects,
         outcome: record.refused.as_ref().map_or("done", |_| "refused"),
         why: record.refused.as_deref(),
+        facts,
     })
 }
 
-pub(super) fn refusal(actor: &Actor, via: u64, action: &str, why: &str, suppressed: u64) -> String {
+pub(super) fn refusal(actor: Who, via: u64, action: &str, why: &str, suppressed: u64) -> String {
     let at = time(clock::now());
-    let actor = actor.into();
     let why = &beginning(why);
     json(&Event::Refused { at, actor, via: NonZero::new(via), action, why, suppressed })
 }
 
-pub(super) fn unlocked(actor: &Actor, program: Option<&str>) -> String {
-    json(&Event::Unlocked { at: time(clock::now()), actor: actor.into(), program })
+pub(super) fn unlocked(actor: Who, program: Option<&str>) -> String {
+    json(&Event::Unlocked { at: time(clock::now()), actor, program })
 }
 
-pub(super) fn same_values(actor: &Actor, action: &str, objects: &[String]) -> String {
-    json(&Event::SameValues { at: time(clock::now()), actor: actor.into(), action, objects })
+pub(super) fn same_values(actor: Who, action: &str, objects: &[String]) -> String {
+    json(&Event::SameValues { at: time(clock::now()), actor, action, objects })
 }
 
-pub(super) fn backup(actor: &Actor, recipients: &[String]) -> String {
-    json(&Event::Backup { at: time(clock::now()), actor: actor.into(), recipients })
+pub(super) fn backup(actor: Who, recipients: &[String]) -> String {
+    json(&Event::Backup { at: time(clock::now()), actor, recipients })
+}
+
+pub(super) fn read(read: &ReadLine) -> String {
+    json(&Event::Read(read))
+}
+
+pub(super) fn lost_reads(node: &str, count: u64) -> String {
+    json(&Event::LostReads { at: time(clock::now()), node, count })
 }
 
 pub(super) fn node_audit(node: &str, head: &ChainHead) -> String {
@@ -286,8 +379,7 @@ pub(super) fn node_head(body: &[u8]) -> Option<(String, Checkpoint)> {
     let line = [body, b"}"].concat();
     let NodeHead { at, node, line: seq, hash } =
         serde_json::from_slice::<Line>(&line).ok()?.node_audit;
-    let at = humantime::parse_rfc3339(at).ok()?.duration_since(UNIX_EPOCH).ok()?;
-    let at = u64::try_from(at.as_nanos()).ok()?;
+    let at = parse_time(at)?;
     Some((
         node.to_owned(),
         Checkpoint { head: ChainHead { seq, hash: unhex(hash.as_bytes())? }, at },

@@ -63,6 +63,8 @@ pub(super) struct QueueState {
     pub(super) strangers: Bucket,
     /// Limits the lines about each node's audit.
     pub(super) nodes: HashMap<NodeId, Bucket>,
+    /// Limits the lines about each node's reads: each one moves this time on.
+    pub(super) reads_paid_until: HashMap<NodeId, Instant>,
     /// What the thread has to do besides writing the waiting lines.
     pub(super) orders: KeeperOrders,
     /// How often the thread was asked to work, and how many of these requests it has handled.
@@ -122,6 +124,7 @@ impl AuditQueue {
                 known: Bucket::new(now, KNOWN_CALLER_INTERVAL),
                 strangers: Bucket::new(now, STRANGER_INTERVAL),
                 nodes: HashMap::new(),
+                reads_paid_until: HashMap::new(),
                 orders: KeeperOrders::default(),
                 asked: 0,
                 answered: 0,

@@ -12,11 +12,13 @@ fn record(index: u64) -> AuditRecord {
     AuditRecord {
         index,
         at: Timestamp(1_790_000_000_123_456_789),
-        actor: Actor::Local { uid: 0, gid: 0, pid: 7 },
+        actor: Actor::Local { uid: 0, gid: 0, pid: 7, login_uid: None },
         via: 2,
         action: "secret.create",
         objects: vec!["db\"x".into()],
         refused: None,
+        facts: Default::default(),
+        operator: String::new(),
     }
 }
 
@@ -643,7 +645,12 @@ fn what_was_cut_before_a_start_stays_missing_for_ever() {
         let (problems, _) = verified(folder.path(), noted);
         assert!(!problems.is_empty(), "{problems:?}");
     }
-    assert_eq!(noted(&audit).head.seq, heads[5].head.seq + 3, "that, 100, 101");
+    let new_files = files(folder.path()).unwrap().pop().unwrap().0 - last;
+    assert_eq!(
+        noted(&audit).head.seq,
+        heads[5].head.seq + 3 + u64::from(new_files),
+        "that, 100, 101"
+    );
 }
 
 /// A node keeps only five files. It says so before it removes the oldest one.

@@ -23,6 +23,8 @@ pub struct LocalPeer {
     pub gid: u32,
     /// The process id.
     pub pid: u32,
+    /// The user who has logged in, if that is another one than `uid`.
+    pub login_uid: Option<u32>,
     /// Whether the process had the group `keyhole`.
     pub is_in_group: bool,
 }
@@ -79,7 +81,8 @@ impl Caller {
     pub(crate) fn actor(&self) -> Actor {
         let address = match self {
             Self::Local(local) => {
-                return Actor::Local { uid: local.uid, gid: local.gid, pid: local.pid };
+                let LocalPeer { uid, gid, pid, login_uid, .. } = *local;
+                return Actor::Local { uid, gid, pid, login_uid };
             }
             Self::Unknown => "unknown".to_owned(),
             Self::Remote(peer) => match certificate(peer) {

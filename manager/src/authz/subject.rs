@@ -420,7 +420,7 @@ mod tests {
             Command::CreateOperator(Box::new(operator)),
         ];
         for (index, command) in (1..).zip(commands) {
-            let actor = Actor::Local { uid: 0, gid: 0, pid: 1 };
+            let actor = Actor::Local { uid: 0, gid: 0, pid: 1, login_uid: None };
             state.apply(index, &Envelope { at: Timestamp(1), actor, via: 1, command }).unwrap();
         }
         state

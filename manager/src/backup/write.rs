@@ -259,6 +259,7 @@ mod tests {
                 after: None,
                 value: Arc::new(value),
                 inputs: Vec::new(),
+                author: Default::default(),
             };
             Row::Version(id, Version::FIRST, version)
         };

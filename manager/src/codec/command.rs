@@ -178,7 +178,9 @@ impl WireForm<v1::Actor> for Actor {
     fn to_wire(&self) -> v1::Actor {
         use actor::{Local, Who};
         let who = match self {
-            Self::Local { uid, gid, pid } => Who::Local(Local { uid: *uid, gid: *gid, pid: *pid }),
+            &Self::Local { uid, gid, pid, login_uid } => {
+                Who::Local(Local { uid, gid, pid, login_uid })
+            }
             Self::Operator(id) => Who::Operator(id.to_wire()),
             Self::Node(id) => Who::Node(id.to_wire()),
             Self::Joiner { address } => Who::Joiner(address.clone()),
@@ -190,7 +192,9 @@ impl WireForm<v1::Actor> for Actor {
     fn from_wire(actor: v1::Actor, _: &'static str) -> Result<Self> {
         use actor::{Local, Who};
         Ok(match super::required("actor.who", actor.who)? {
-            Who::Local(Local { uid, gid, pid }) => Self::Local { uid, gid, pid },
+            Who::Local(Local { uid, gid, pid, login_uid }) => {
+                Self::Local { uid, gid, pid, login_uid }
+            }
             Who::Operator(id) => Self::Operator(WireForm::from_wire(id, "actor.operator")?),
             Who::Node(id) => Self::Node(WireForm::from_wire(id, "actor.node")?),
             Who::Joiner(address) => Self::Joiner { address },

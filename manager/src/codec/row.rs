@@ -46,6 +46,7 @@ oneof!(Row as row::Row,
             after: kept.after.to_wire(),
             inputs: kept.inputs.to_wire(),
             value: kept.value.to_wire(),
+            author: kept.author.to_string(),
         }),
         Row::Level(level) => row::Row::Level(v1::LevelRow { level: *level }),
     }
@@ -57,6 +58,7 @@ oneof!(Row as row::Row,
                 after: Version::new(row.after),
                 inputs: WireForm::from_wire(row.inputs, "version.inputs")?,
                 value: WireForm::from_wire(row.value, "version.value")?,
+                author: row.author.into(),
             };
             let id = WireForm::from_wire(row.secret, "version.secret")?;
             Row::Version(id, WireForm::from_wire(row.version, "version.version")?, kept)

@@ -17,7 +17,7 @@ use crate::codec::row_from_bytes;
 use crate::store::{RowLoader, Store, StoreError};
 use futures::{Stream, TryStreamExt};
 use keyhole_secmem::give_back_free_memory;
-use keyhole_state::{CommandEffects, RowKey, State, audit};
+use keyhole_state::{AuditDraft, CommandEffects, RowKey, State};
 use openraft::alias::SnapshotOf;
 use openraft::entry::RaftEntry;
 use openraft::storage::{EntryResponder, RaftStateMachine};
@@ -88,10 +88,10 @@ impl StateMachine {
         for (entry, _) in entries {
             let index = entry.index();
             let envelope = command_in(entry).map(|it| &it.envelope);
-            let names = envelope.map(|it| self.live.state().audit_objects(&it.command));
+            let draft = envelope.and_then(|it| AuditDraft::begin(&self.live.state(), index, it));
             let response = self.live.change(|state| advance(state, &mut tip.meta, entry));
-            if let (Some(envelope), Some(names), Some(result)) = (envelope, names, &response) {
-                records.extend(audit(index, envelope, names, result));
+            if let (Some(envelope), Some(draft), Some(result)) = (envelope, draft, &response) {
+                records.push(draft.finish(&self.live.state(), &envelope.command, result));
             }
             if let Some(Ok(CommandEffects { rows, nodes, .. })) = &response {
                 self.digests.update(&self.live.state(), rows.iter().copied());

@@ -54,6 +54,8 @@ const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout of [`Peers::ask`]. The slowest of these calls is a transfer of leadership, which may
 /// take 3 s.
 const QUESTION_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a manager may search its audit.
+const AUDIT_TIMEOUT: Duration = Duration::from_secs(600);
 /// How many parts of a snapshot are read from the store before the connection takes them.
 const CHUNKS: usize = 2;
 
@@ -65,7 +67,7 @@ enum Lane {
     Log,
     /// Heartbeats, votes and questions: small calls that need an answer soon.
     Heartbeat,
-    /// Snapshots.
+    /// Snapshots, and answers from the audit.
     Snapshot,
 }
 
@@ -215,6 +217,30 @@ impl Peers {
                 Err(PeerError::Status(status)) => return Err(status),
                 answer => return answer.map_err(unavailable),
             }
+        }
+    }
+
+    /// Lets another manager search its audit. The answer is large and may take long.
+    pub(crate) async fn ask_audit(
+        &self,
+        member: u64,
+        peer: &Peer,
+        question: v1::ScopedAuditQuestion,
+    ) -> Result<v1::AuditAnswer, Status> {
+        // Nobody should wait that long for a manager that is off.
+        let is_there = |mut client: PeerClient<Channel>| async move {
+            client
+                .sessions(v1::SessionsRequest {
+                    run: Some(Default::default()),
+                    ..Default::default()
+                })
+                .await
+        };
+        self.ask(member, peer, is_there).await?;
+        let ask = |mut client: PeerClient<Channel>| async move { client.ask_audit(question).await };
+        match self.call(member, peer, Lane::Snapshot, after(AUDIT_TIMEOUT), ask).await {
+            Err(PeerError::Status(status)) => Err(status),
+            answer => answer.map_err(|error| Status::unavailable(error.to_string())),
         }
     }
 

@@ -55,22 +55,29 @@ impl SecretCarrier<'_> {
             }
             holder.version = self.version(holder.version);
         }
+        reads.readers.iter_mut().for_each(|reader| reader.version = self.version(reader.version));
         reads.version = self.version(reads.version);
         reads.shown.iter_mut().for_each(|shown| *shown = self.version(*shown));
         reads
     }
 }
 
-/// Asks the nodes of each of these secrets about it.
+/// Asks the nodes of each of these secrets about it. `form` has the rest of the question.
 pub(crate) async fn gather_each(
     manager: &Manager,
+    form: &v1::ReadsQuestion,
     questions: Vec<(SecretId, BTreeSet<NodeId>)>,
 ) -> Vec<(SecretId, BTreeSet<NodeId>, NodeAnswers)> {
     let ask = |(secret, nodes): (SecretId, BTreeSet<NodeId>)| async move {
         let answers = if nodes.is_empty() {
             NodeAnswers::default()
         } else {
-            super::gather(manager, secret.to_string(), &nodes).await
+            super::gather(
+                manager,
+                v1::ReadsQuestion { secret: secret.to_string(), ..form.clone() },
+                &nodes,
+            )
+            .await
         };
         (secret, nodes, answers)
     };

@@ -284,7 +284,7 @@ mod tests {
             member: member.clone(),
             ..fixture::init_cluster()
         }));
-        let actor = Actor::Local { uid: 0, gid: 0, pid: 1 };
+        let actor = Actor::Local { uid: 0, gid: 0, pid: 1, login_uid: None };
         let mut state = State::default();
         state.apply(1, &Envelope { at: Timestamp(1), actor, via: 1, command }).unwrap();
         let mut cluster = state.cluster().unwrap().clone();

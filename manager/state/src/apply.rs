@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use keyhole_domain::{NodeId, SecretId, ServiceId, Timestamp, Version};
 
-use crate::{AuditHead, Command, Envelope, Rejection, RowKey, State, Task, TokenRole};
+use crate::{Actor, AuditHead, Command, Envelope, Rejection, RowKey, State, Task, TokenRole};
 
 /// The effects of a command on the state.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -62,7 +62,30 @@ impl State {
             return Err(Rejection::NotInitialised);
         }
         self.permit(envelope)?;
-        self.run(index, envelope).map_err(|refused| self.in_words_for(&envelope.actor, refused))
+        let ran = self.run(index, envelope);
+        let effects = ran.map_err(|refused| self.in_words_for(&envelope.actor, refused))?;
+        if self.level >= 2 {
+            self.sign_versions(&envelope.actor, &effects);
+        }
+        Ok(effects)
+    }
+
+    /// Gives the versions that the last command has made their author.
+    fn sign_versions(&mut self, actor: &Actor, effects: &CommandEffects) {
+        for row in &effects.rows {
+            let RowKey::Version(id, _) = row else { continue };
+            let newest = self.secrets.get_mut(id).and_then(|secret| secret.versions.newest_mut());
+            let Some(new) = newest.filter(|newest| newest.index == self.index) else { continue };
+            new.author = match actor {
+                Actor::Operator(id) => self.operators.get(id).map(|it| it.name.to_string()),
+                Actor::Local { uid, login_uid, .. } => {
+                    Some(format!("uid {}", login_uid.unwrap_or(*uid)))
+                }
+                Actor::Node(_) | Actor::Joiner { .. } | Actor::Manager(_) => None,
+            }
+            .unwrap_or_default()
+            .into();
+        }
     }
 
     fn run(&mut self, index: u64, envelope: &Envelope) -> Result<CommandEffects, Rejection> {

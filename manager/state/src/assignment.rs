@@ -99,7 +99,7 @@ impl State {
             .count()
     }
 
-    fn refusal(&self, service: &Service, node: &Node) -> Option<String> {
+    pub(crate) fn refusal(&self, service: &Service, node: &Node) -> Option<String> {
         if node.availability == Availability::Drain {
             return Some(format!("node {} is drained", node.hostname));
         }

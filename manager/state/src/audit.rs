@@ -1,16 +1,21 @@
 //! The audit records of commands. Each record has the caller, the action, the objects, the time and
 //! the result. Invariant: a record never contains a secret value.
 
-use keyhole_domain::Timestamp;
+mod details;
+mod undo;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use keyhole_domain::{SecretId, SecretName, ValueKey, Version};
+use keyhole_domain::{SecretId, SecretName, Timestamp, ValueKey, Version};
+use serde::Serialize;
 
 use crate::{
-    Actor, Command, CommandEffects, Envelope, Rejection, RenewalReason, RotateItem, SourceStep,
-    State,
+    Actor, Command, CommandEffects, Envelope, Rejection, RenewalReason, RotateItem, RowKey,
+    SourceStep, State,
 };
+use details::Details;
+pub use undo::{AuditValue, GrantChange, TaskCount, Undo};
+use undo::{Look, changed_secrets, changed_service};
 
 /// One line of the audit.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -21,6 +26,8 @@ pub struct AuditRecord {
     pub at: Timestamp,
     /// The caller of the command.
     pub actor: Actor,
+    /// The caller's name, if it is an operator.
+    pub operator: String,
     /// The Raft id of the manager that the caller sent the request to. 0 if the id is unknown.
     pub via: u64,
     /// The action, as `object.verb`.
@@ -29,30 +36,132 @@ pub struct AuditRecord {
     pub objects: Vec<String>,
     /// The reason for a refusal. `None` if the command succeeded.
     pub refused: Option<String>,
+    /// What has changed.
+    pub facts: AuditFacts,
 }
 
-/// Makes the audit record of a command that was applied or refused. `names` comes from
-/// [`State::audit_objects`].
-///
-/// `None` for two kinds of commands, which have no record. With [`Command::NoteCertificate`], a
-/// manager reports its new certificate. With [`Command::NoteAuditHead`], a manager reports the last
-/// line of its own audit. A record of this report would be a new last line. The manager would have
-/// to report that line too, and so on without end.
-pub fn audit(
-    index: u64,
-    envelope: &Envelope,
-    names: Vec<String>,
-    result: &Result<CommandEffects, Rejection>,
-) -> Option<AuditRecord> {
-    Some(AuditRecord {
-        index,
-        at: envelope.at,
-        actor: envelope.actor.clone(),
-        via: envelope.via,
-        action: action(&envelope.command)?,
-        objects: names,
-        refused: result.as_ref().err().map(ToString::to_string),
-    })
+/// What a record says beyond its objects.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+pub struct AuditFacts {
+    /// What has changed, in words.
+    pub details: Vec<String>,
+    /// The names of the secrets that the command concerns, also as inputs of a granted result.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub secrets: BTreeSet<String>,
+    /// The name of the service that the command concerns.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub service: String,
+    /// The values that the caller has sent.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub written: Vec<AuditValue>,
+    /// How the assignments have changed.
+    #[serde(skip_serializing_if = "Undo::is_empty")]
+    pub undo: Undo,
+}
+
+/// The part of a record that comes from the state before its command. Afterwards, an object that the command has
+/// removed has no name any more.
+#[derive(Debug)]
+pub struct AuditDraft {
+    record: AuditRecord,
+    details: Details,
+    look: Look,
+    /// The tasks that the command may end without naming them.
+    live: Vec<(RowKey, String)>,
+}
+
+impl AuditDraft {
+    /// Call this before the command is applied at the log index `index`.
+    ///
+    /// `None` for two kinds of commands, which have no record. With [`Command::NoteCertificate`], a
+    /// manager reports its new certificate. With [`Command::NoteAuditHead`], a manager reports the last
+    /// line of its own audit. A record of this report would be a new last line. The manager would have
+    /// to report that line too, and so on without end.
+    pub fn begin(state: &State, index: u64, envelope: &Envelope) -> Option<Self> {
+        let Envelope { at, actor, via, command } = envelope;
+        let action = action(command)?;
+        let details = Details::of(state, command);
+        let named = named_secrets(command).into_iter().chain(details.secrets.iter().copied());
+        let secrets =
+            named.filter_map(|id| Some(state.secrets.get(&id)?.name.to_string())).collect();
+        let facts =
+            AuditFacts { secrets, service: service_name(state, command), ..AuditFacts::default() };
+        let operator = if let Actor::Operator(id) = actor { state.operators.get(id) } else { None };
+        let record = AuditRecord {
+            index,
+            at: *at,
+            actor: actor.clone(),
+            operator: operator.map(|it| it.name.to_string()).unwrap_or_default(),
+            via: *via,
+            action,
+            objects: state.audit_objects(command),
+            refused: None,
+            facts,
+        };
+        let mut live = Vec::new();
+        if let Command::SyncTasks { node, live: listed, .. } = command {
+            let listed: BTreeSet<_> = listed.iter().collect();
+            for task in state.live_tasks(*node).filter(|task| !listed.contains(&task.id)) {
+                let service = state.services.get(&task.service).map_or("", |it| it.name.as_str());
+                live.push((RowKey::Task(task.id), format!("{} of {service}", task.id)));
+            }
+        }
+        Some(Self { record, details, look: Look::before(state, command), live })
+    }
+
+    /// Call this with the state that has applied or refused the command.
+    pub fn finish(
+        self,
+        state: &State,
+        command: &Command,
+        result: &Result<CommandEffects, Rejection>,
+    ) -> AuditRecord {
+        let Self { mut record, mut details, look, live } = self;
+        match result {
+            Err(refused) => record.refused = Some(refused.to_string()),
+            Ok(effects) => {
+                details.add_effects(command, effects);
+                details.add_ended(&live, effects);
+                record.facts.undo = look.undo(state, command);
+                for row in &effects.rows {
+                    let RowKey::Version(id, version) = *row else { continue };
+                    let kept =
+                        state.secrets.get(&id).and_then(|secret| secret.versions.get(version));
+                    let is_new = kept.is_some_and(|kept| kept.index == record.index);
+                    let Some(value) = is_new.then(|| state.audit_value(id, None)).flatten() else {
+                        continue;
+                    };
+                    record.facts.secrets.insert(value.secret.clone());
+                    record.facts.written.extend(value.inputs.is_empty().then_some(value));
+                }
+            }
+        }
+        record.facts.details = details.texts;
+        record
+    }
+}
+
+fn named_secrets(command: &Command) -> Vec<SecretId> {
+    let mut named = changed_secrets(command);
+    match command {
+        Command::SetSecretLabels { id, .. }
+        | Command::RemoveSecret { id }
+        | Command::RotateAtSource { id, .. } => named.push(*id),
+        Command::AskRotation { ids, .. } => named.extend(ids),
+        Command::WriteTemplate(new) => named.extend(new.inputs.iter().map(|input| input.secret)),
+        _ => {}
+    }
+    named
+}
+
+fn service_name(state: &State, command: &Command) -> String {
+    let id = match command {
+        Command::CreateService { name, .. } => return name.to_string(),
+        Command::ClaimTask { service, .. } => Some(*service),
+        Command::EndTask { id, .. } => state.tasks.get(id).map(|task| task.service),
+        _ => changed_service(command),
+    };
+    id.and_then(|id| state.services.get(&id)).map(|it| it.name.to_string()).unwrap_or_default()
 }
 
 fn action(command: &Command) -> Option<&'static str> {
@@ -146,9 +255,8 @@ impl State {
         }
     }
 
-    /// The names of the objects that a command concerns. Call this function before the command is
-    /// applied. Afterwards, an object that the command removed has no name any more.
-    pub fn audit_objects(&self, command: &Command) -> Vec<String> {
+    /// The names of the objects that a command concerns.
+    fn audit_objects(&self, command: &Command) -> Vec<String> {
         let secret = |id| self.secrets.get(id).map_or(format!("{id}"), |s| s.name.to_string());
         let service = |id| self.services.get(id).map_or(format!("{id}"), |s| s.name.to_string());
         let node =

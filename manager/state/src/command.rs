@@ -25,6 +25,8 @@ pub enum Actor {
         gid: u32,
         /// The process id at the time of the connection.
         pid: u32,
+        /// The user who has logged in, if that is another one, as with `sudo`. `None` before cluster level 2.
+        login_uid: Option<u32>,
     },
     /// An operator who called over the network, identified by the id in the certificate.
     Operator(NodeId),

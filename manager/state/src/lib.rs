@@ -16,6 +16,7 @@ mod audit_head;
 mod ca;
 mod cluster;
 mod command;
+mod exposure;
 #[doc(hidden)]
 pub mod fixture;
 mod forward;
@@ -47,7 +48,7 @@ mod versions;
 
 pub use apply::{CommandEffects, Outcome};
 pub use assignment::TaskStanding;
-pub use audit::{AuditRecord, audit};
+pub use audit::{AuditDraft, AuditFacts, AuditRecord, AuditValue, GrantChange, TaskCount, Undo};
 pub use audit_head::AuditHead;
 pub use ca::NewCa;
 pub use cluster::{
@@ -55,6 +56,9 @@ pub use cluster::{
 };
 pub use command::{
     Actor, ClusterChange, Command, Envelope, GrantRequest, InitCluster, NodeChange, RotateItem,
+};
+pub use exposure::{
+    ExposedParty, ExposedSecret, ExposedVersions, Exposure, SecretAccess, names_node,
 };
 pub use keyring::{NewKey, PlacedValue, ResealItem};
 pub use member::{Health, Member, MemberKeys, MembershipStep, RaftMembers};

@@ -16,6 +16,8 @@ use crate::{
 enum Reach {
     /// The request reads secrets, services or nodes. A scope limits what is visible.
     Look,
+    /// The request reads the audit. A scope limits what is visible.
+    Review,
     /// The request reads facts about the whole cluster.
     Survey,
     /// The request changes secrets or services. A scope limits which ones.
@@ -55,6 +57,8 @@ acts! {
         ListSecrets InspectSecret SecretStatus ListOldVersions ListProblems WatchDelivery ListRotations
         ListServices InspectService ServiceTasks
         ListNodes InspectNode NodeTasks;
+    Review:
+        AskAudit;
     Survey:
         ClusterStatus ListManagers AuditHeads ListOperators InspectOperator;
     Change:
@@ -82,6 +86,7 @@ impl Act {
         match (self.reach(), role) {
             (Reach::Own, _) => true,
             (Reach::Look, Role::Admin | Role::Writer | Role::Auditor | Role::Rotator) => true,
+            (Reach::Review, Role::Admin | Role::Auditor) => true,
             (Reach::Copy, Role::Admin | Role::Backup) => !limited,
             (Reach::Change, Role::Admin | Role::Writer) => true,
             (Reach::Rotate, Role::Admin | Role::Writer | Role::Rotator) => true,

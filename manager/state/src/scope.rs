@@ -126,6 +126,16 @@ impl Scope {
         has(&self.secrets, name.as_str())
     }
 
+    /// As [`Self::has_secret`], for a name from the audit.
+    pub fn has_secret_named(&self, name: &str) -> bool {
+        has(&self.secrets, name)
+    }
+
+    /// As [`Self::has_service`], for a name from the audit.
+    pub fn has_service_named(&self, name: &str) -> bool {
+        has(&self.services, name)
+    }
+
     /// Whether a service with this name is in the scope.
     pub fn has_service(&self, name: &ServiceName) -> bool {
         has(&self.services, name.as_str())

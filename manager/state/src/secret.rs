@@ -57,6 +57,8 @@ pub struct SecretVersion {
     pub inputs: Vec<ValueKey>,
     /// The encrypted value.
     pub value: Arc<SealedValue>,
+    /// The name of the operator who has made it, or `uid N`. Empty for versions from before cluster level 2.
+    pub author: Box<str>,
 }
 
 /// A secret with its stored versions.
@@ -150,6 +152,7 @@ impl State {
                 after: None,
                 inputs: Vec::new(),
                 value: value_kept,
+                author: Box::default(),
             },
         );
         self.values.add(value);
@@ -221,9 +224,10 @@ impl State {
         let secret = self.secret_mut(item.id)?;
         let value = Arc::new(item.value.clone());
         let after = knows_order.then_some(secret.current);
-        secret
-            .versions
-            .insert(item.version, SecretVersion { created_at: at, index, after, inputs, value });
+        secret.versions.insert(
+            item.version,
+            SecretVersion { created_at: at, index, after, inputs, value, author: Box::default() },
+        );
         secret.current = item.version;
         secret.last = item.version;
         secret.updated_at = at;

@@ -17,6 +17,10 @@ impl Versions {
         self.find(number).ok().and_then(|at| self.0.get(at)).map(|(_, version)| version)
     }
 
+    pub(crate) fn newest_mut(&mut self) -> Option<&mut SecretVersion> {
+        self.0.last_mut().map(|(_, version)| version)
+    }
+
     /// Whether the version with this number is stored.
     pub fn contains(&self, number: Version) -> bool {
         self.find(number).is_ok()
@@ -81,6 +85,7 @@ mod tests {
             after: None,
             inputs: Vec::new(),
             value: Arc::new(value),
+            author: Default::default(),
         }
     }
 

@@ -44,7 +44,12 @@ fn init() -> Envelope {
 }
 
 fn envelope(command: Command) -> Envelope {
-    Envelope { at: Timestamp(1), actor: Actor::Local { uid: 0, gid: 0, pid: 1 }, via: 1, command }
+    Envelope {
+        at: Timestamp(1),
+        actor: Actor::Local { uid: 0, gid: 0, pid: 1, login_uid: None },
+        via: 1,
+        command,
+    }
 }
 
 fn grant() -> impl Strategy<Value = GrantRequest> {
@@ -265,5 +270,75 @@ proptest! {
             let expected = rows.keys().copied().filter(|key| Some(*key) > after);
             prop_assert!(one.row_keys_after(after).eq(expected), "after {:?}", after);
         }
+    }
+}
+
+/// Random commands seldom fit each other. These do, and then use the name `s0` again.
+fn fitting(state: &State, mut command: Command, keeps: bool) -> Command {
+    match &mut command {
+        Command::UpdateService { id, expected, running, .. } => {
+            *expected = state.services().get(id).map_or(0, |service| service.index);
+            if keeps {
+                *running = RunningTasks::Keep;
+            }
+        }
+        Command::RotateSecrets { items, .. } => {
+            for item in items {
+                item.version =
+                    state.secrets().get(&item.id).map_or(item.version, |it| it.last.next());
+            }
+        }
+        Command::CreateSecret { name, .. } if name.as_str() == "s3" => {
+            *name = "s0".parse().unwrap()
+        }
+        _ => {}
+    }
+    command
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 400, ..ProptestConfig::default() })]
+
+    #[test]
+    fn exposure_has_every_version_that_a_node_has_got(
+        commands in prop::collection::vec(command(), 1..200),
+        keeps in any::<bool>(),
+        since in 0..100usize,
+    ) {
+        let mut state = State::default();
+        state.apply(1, &init()).unwrap();
+        state.apply(2, &envelope(Command::RaiseLevel { level: 2, members: [1].into() })).unwrap();
+        let mut undos = Vec::new();
+        let mut given = BTreeSet::new();
+        let mut note = |state: &State| {
+            for on in (0..NODES).map(node) {
+                for task in state.assignment(on).tasks {
+                    let values = task.grants.iter().map(|grant| grant.value);
+                    given.extend(values.map(|it| (on, task.service.to_string(), it.secret.to_string(), it.version.get())));
+                }
+            }
+        };
+        for (at, command) in commands.into_iter().enumerate() {
+            let envelope = envelope(fitting(&state, command, keeps));
+            let index = at as u64 + 3;
+            if at >= since {
+                note(&state);
+            }
+            let draft = AuditDraft::begin(&state, index, &envelope).filter(|_| at >= since);
+            let result = state.apply(index, &envelope);
+            undos.extend(draft.map(|draft| draft.finish(&state, &envelope.command, &result).facts.undo));
+        }
+        note(&state);
+        let mut found = BTreeSet::new();
+        for on in (0..NODES).map(node) {
+            let mut walk = Exposure::new(&state, ExposedParty::Node(on.to_string()));
+            undos.iter().rev().for_each(|undo| walk.undo(undo.clone()));
+            for (exposed, versions) in walk.finish() {
+                found.extend(versions.into_iter().map(|it| (on, exposed.service.clone(), exposed.id.clone(), it)));
+            }
+        }
+        prop_assert!(found.is_superset(&given), "{:?}", given.difference(&found));
+        // Only a rolling update makes it find more.
+        prop_assert!(keeps || found == given, "{:?}", found.difference(&given));
     }
 }

@@ -20,7 +20,7 @@ fn operator(n: u8) -> NodeId {
     NodeId::from_entropy([n; 16])
 }
 
-const LOCAL: Actor = Actor::Local { uid: 0, gid: 0, pid: 1 };
+const LOCAL: Actor = Actor::Local { uid: 0, gid: 0, pid: 1, login_uid: None };
 
 fn value() -> SealedValue {
     SealedValue { epoch: 1, salt: [0; 32], ciphertext: vec![0; 17] }

@@ -160,7 +160,7 @@ impl Cluster {
     }
 
     fn run(&mut self, command: Command) -> Result<(), Rejection> {
-        let actor = Actor::Local { uid: 0, gid: 0, pid: 1 };
+        let actor = Actor::Local { uid: 0, gid: 0, pid: 1, login_uid: None };
         let envelope = Envelope { at: Timestamp(1), actor, via: 1, command };
         for key in self.state.apply(self.state.index() + 1, &envelope)?.rows {
             self.rows.remove(&key);

@@ -38,6 +38,7 @@ fn secret(n: usize) -> [Row; 2] {
         after: None,
         value: Arc::new(value),
         inputs: Vec::new(),
+        author: Default::default(),
     };
     [Row::Secret(secret), Row::Version(id, Version::FIRST, version)]
 }
@@ -102,7 +103,12 @@ fn initialised() -> Vec<Row> {
 }
 
 fn envelope(command: Command) -> Envelope {
-    Envelope { at: Timestamp(1), actor: Actor::Local { uid: 0, gid: 0, pid: 1 }, via: 1, command }
+    Envelope {
+        at: Timestamp(1),
+        actor: Actor::Local { uid: 0, gid: 0, pid: 1, login_uid: None },
+        via: 1,
+        command,
+    }
 }
 
 /// A state with this many secrets, services and tasks, and a tenth as many nodes.

@@ -60,7 +60,7 @@ impl Cluster {
 
     fn run(&mut self, command: Command) -> Result<CommandEffects, Rejection> {
         self.index += 1;
-        let actor = Actor::Local { uid: 0, gid: 0, pid: 1 };
+        let actor = Actor::Local { uid: 0, gid: 0, pid: 1, login_uid: None };
         let envelope = Envelope { at: Timestamp(self.index), actor, via: 1, command };
         let before = self.state.clone();
         let result = self.state.apply(self.index, &envelope);

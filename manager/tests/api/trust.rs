@@ -80,6 +80,7 @@ pub(crate) async fn every_operator_rpc(
         inspect_operator ObjectRequest,
         remove_operator ObjectRequest,
         audit_heads AuditHeadsRequest,
+        ask_audit AuditQuestion,
         rotate_store_keys RotateStoreKeysRequest,
         unlock_key UnlockKeyRequest,
         unlock UnlockRequest,
@@ -126,6 +127,7 @@ async fn every_peer_rpc(channel: Channel) -> Vec<(&'static str, Result<(), Statu
         hand_over HandOverRequest,
         sessions SessionsRequest,
         watch_sessions WatchSessionsRequest,
+        ask_audit ScopedAuditQuestion,
     );
     answers
 }
@@ -312,7 +314,7 @@ async fn what_a_manager_passes_on_is_audited_with_its_own_number() {
     let manager = TestManager::init().await;
     let beta = manager.join_manager().await;
     let mut peer = PeerClient::new(channel(&manager, &beta.live).await);
-    let who = v1::actor::Who::Local(v1::actor::Local { uid: 0, gid: 0, pid: 7 });
+    let who = v1::actor::Who::Local(v1::actor::Local { uid: 0, gid: 0, pid: 7, login_uid: None });
     let status =
         manager.operator().await.cluster_status(v1::ClusterStatusRequest {}).await.unwrap();
     let term = status.into_inner().term;

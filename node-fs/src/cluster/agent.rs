@@ -28,6 +28,7 @@ use task_calls::PendingTaskCalls;
 
 use crate::cluster::join::Membership;
 use crate::memory::registry::Task;
+use crate::serve::audit::{Audit, DailyReads};
 use crate::serve::readers::ReaderBook;
 use crate::serve::view_updater::{AssignmentChange, UpdaterGone, UpdaterHandle};
 
@@ -223,6 +224,7 @@ pub struct Agent {
     task_calls: PendingTaskCalls,
     /// The last line of the node's audit, which a manager has to know.
     audited: watch::Receiver<ChainHead>,
+    reads: Arc<DailyReads>,
     /// The last line that a manager has.
     audit_known: watch::Sender<ChainHead>,
     /// A change that waits to be shown, and the time when the waiting began. After a restore of the
@@ -245,7 +247,7 @@ pub fn agent(
     run: u64,
     updater: UpdaterHandle,
     readers: ReaderBook,
-    audited: watch::Receiver<ChainHead>,
+    audit: &Audit,
 ) -> (Agent, AgentHandle) {
     let (requests, receiver) = mpsc::unbounded_channel();
     let (status, status_out) = watch::channel(AgentStatus::default());
@@ -270,7 +272,8 @@ pub fn agent(
         suspected: false,
         hearing: SilenceLimits::default(),
         task_calls,
-        audited,
+        audited: audit.last_line(),
+        reads: audit.reads(),
         audit_known,
         held: None,
         requests: receiver,

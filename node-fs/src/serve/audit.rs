@@ -10,6 +10,7 @@
 //! the node tells a manager the last line, so that nobody can later rewrite the file unnoticed.
 
 mod log;
+mod reads;
 mod time;
 
 use std::io;
@@ -27,6 +28,7 @@ use tokio::sync::{oneshot, watch};
 
 use log::AuditLog;
 pub use log::files;
+pub use reads::DailyReads;
 
 use crate::serve::caller::Process;
 
@@ -189,6 +191,7 @@ pub struct Audit {
     queue: SyncSender<Order>,
     counts: Arc<OpenCounts>,
     last_line: watch::Receiver<ChainHead>,
+    reads: Arc<DailyReads>,
 }
 
 /// What this worker has counted since it started.
@@ -228,6 +231,7 @@ impl Audit {
         let (queue, orders) = sync_channel(QUEUE);
         let (report, last_line) = watch::channel(ChainHead::default());
         let counts = Arc::new(OpenCounts::default());
+        let reads = Arc::new(DailyReads::open(folder.parent().unwrap_or(&folder)));
         let failed = failed(&folder);
         let shared = counts.clone();
         let noted = 0;
@@ -236,7 +240,7 @@ impl Audit {
             .name("audit".to_owned())
             .spawn(move || writer.run(&orders))
             .map_err(failed)?;
-        Ok(Self { queue, counts, last_line })
+        Ok(Self { queue, counts, last_line, reads })
     }
 
     /// The last line, as a manager has to know it. It changes at the start, every hour, and after
@@ -253,6 +257,11 @@ impl Audit {
         last.await.ok()
     }
 
+    /// The reads that a manager has to know.
+    pub fn reads(&self) -> Arc<DailyReads> {
+        self.reads.clone()
+    }
+
     /// The numbers of opens so far.
     pub fn counts(&self) -> Arc<OpenCounts> {
         self.counts.clone()
@@ -266,6 +275,7 @@ impl Audit {
             Some(_) => &self.counts.refused,
         };
         outcome.fetch_add(1, Ordering::Relaxed);
+        self.reads.note(&open);
         if let Err(TrySendError::Full(_) | TrySendError::Disconnected(_)) =
             self.queue.try_send(Order::Write(open))
         {

@@ -9,6 +9,7 @@
 
 mod process;
 
+use std::cell::Cell;
 use std::collections::HashMap;
 use std::fs::File;
 use std::hash::Hash;
@@ -40,7 +41,9 @@ pub use process::{process_now, program_of};
 const KEPT_OPEN: usize = 512;
 /// The number of cgroups whose ancestors are remembered.
 const KEPT_LINEAGES: usize = 8192;
-/// How long a process's name and ancestors are taken to be the same.
+/// No `exec` fits between two opens that are closer than this, so a loop of opens need not read the name again.
+const EXEC_DELAY: Duration = Duration::from_micros(100);
+/// How long a process's ancestors are taken to be the same.
 const PROCESS_CACHE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How the node finds the cgroup of a caller.
@@ -70,10 +73,18 @@ struct Open {
     /// For each thread, its pidfd or its file `/proc/TID/cgroup`. Both belong to this thread for ever,
     /// also if another thread gets its id.
     threads: BoundedMap<u32, File>,
-    /// For some of these threads, their process, and when it was read.
-    processes: BoundedMap<u32, (Instant, Arc<Process>)>,
+    /// For some of these threads, their process.
+    processes: BoundedMap<u32, KnownProcess>,
     /// The directories of cgroups, by the content of `/proc/TID/cgroup`.
     directories: BoundedMap<Vec<u8>, (File, CgroupId)>,
+}
+
+#[derive(Debug)]
+struct KnownProcess {
+    process: Arc<Process>,
+    read_at: Instant,
+    /// The time of its last open.
+    seen_at: Cell<Instant>,
 }
 
 impl Open {
@@ -163,18 +174,28 @@ impl CallerResolver {
     /// The process of the thread `tid`, which waits for our answer to its `open`. `None` if `/proc`
     /// does not show it.
     pub fn process_of(&self, tid: u32) -> Option<Arc<Process>> {
+        let now = Instant::now();
         let pid = {
             let mut open = self.open.lock();
             let known =
-                open.processes.get(&tid).filter(|(at, _)| at.elapsed() < PROCESS_CACHE_TIMEOUT);
-            if let Some((_, process)) = known {
-                return Some(process.clone());
+                open.processes.get(&tid).filter(|it| now - it.read_at < PROCESS_CACHE_TIMEOUT);
+            let is_same = |known: &&KnownProcess| {
+                let name = || processes::read_text(known.process.id.pid, "comm");
+                now - known.seen_at.replace(now) < EXEC_DELAY
+                    || name()
+                        .is_ok_and(|name| name.strip_suffix('\n') == Some(&known.process.program))
+            };
+            if let Some(known) = known.filter(is_same) {
+                return Some(known.process.clone());
             }
             open.threads.get(&tid).and_then(|file| sys::pidfd_info(file).ok()).map(|info| info.pid)
         };
         let pid = pid.map_or_else(|| process::process_of_thread(tid), Ok).ok()?;
         let process = Arc::new(process_now(pid).ok()?);
-        self.open.lock().processes.insert(tid, (Instant::now(), process.clone()));
+        self.open.lock().processes.insert(
+            tid,
+            KnownProcess { process: process.clone(), read_at: now, seen_at: Cell::new(now) },
+        );
         Some(process)
     }
 

@@ -70,6 +70,7 @@ pub(super) async fn end_on_signal(
             if node_ends && let Err(error) = ends.readers.leave(&data_dir, ends.node.as_str()) {
                 tracing::warn!(%error, "after the next start, it is not known what running tasks have read");
             }
+            ends.audit.reads().save();
             ends.trials.save(&data_dir);
             ends.readers.save_service_reads();
             ends.give_back();

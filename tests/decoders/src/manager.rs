@@ -152,6 +152,8 @@ fn verify_and_continue<'a>(files: impl IntoIterator<Item = (String, &'a [u8])>) 
         action: "x",
         objects: Vec::new(),
         refused: None,
+        facts: Default::default(),
+        operator: String::new(),
     }]);
     verify(Verifier::new(None, false)).lines > found[0].lines
 }

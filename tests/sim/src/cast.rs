@@ -125,7 +125,7 @@ pub(crate) fn envelope(by: u64, command: Command) -> Envelope {
             Actor::Joiner { address: by.to_string() }
         }
         Command::ClaimTask { node, .. } => Actor::Node(*node),
-        _ => Actor::Local { uid: 0, gid: 0, pid: 1 },
+        _ => Actor::Local { uid: 0, gid: 0, pid: 1, login_uid: None },
     };
     Envelope { at: Timestamp(machine::clock(by)), actor, via: by, command }
 }

@@ -310,6 +310,13 @@ impl Peer for SimPeer {
         Err(not_here())
     }
 
+    async fn ask_audit(
+        &self,
+        _request: Request<v1::ScopedAuditQuestion>,
+    ) -> Reply<v1::AuditAnswer> {
+        Err(not_here())
+    }
+
     async fn hand_over(&self, _request: Request<v1::HandOverRequest>) -> Reply<v1::HandOverReply> {
         Err(not_here())
     }

@@ -56,7 +56,7 @@ impl Inner {
 
     fn apply(&mut self, command: Command) -> Result<CommandEffects, Rejection> {
         let index = self.state.index() + 1;
-        let actor = Actor::Local { uid: 0, gid: 0, pid: 1 };
+        let actor = Actor::Local { uid: 0, gid: 0, pid: 1, login_uid: None };
         let envelope = Envelope { at: Timestamp(index), actor, via: 1, command };
         self.state.apply(index, &envelope)
     }

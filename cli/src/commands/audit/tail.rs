@@ -10,13 +10,20 @@ use std::time::Duration;
 
 use clap::Args;
 use keyhole_manager::audit::{LONGEST_LINE, next_line, open};
+use keyhole_proto::v1;
 
-use super::{AuditSource, unreadable};
+use super::{AuditSource, DATA_DIR, unreadable};
+use crate::client::manager::ManagerClient;
+use crate::options::global::GlobalOptions;
+use crate::options::host::ManagerAddress;
 use crate::terminal::console::Console;
 use crate::terminal::failure::Failure;
 
 /// Time between two checks for new lines.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The most lines in one answer of a manager.
+const MAX_REMOTE_LINES: usize = 10_000;
 
 /// Arguments of `keyhole audit tail`.
 #[derive(Debug, Args)]
@@ -41,7 +48,46 @@ struct OpenAuditFile {
 }
 
 impl AuditTailArgs {
-    pub(super) async fn run(self, console: &mut Console) -> Result<(), Failure> {
+    /// Reads the files of this machine's manager if it can, because that works while the manager does not run.
+    pub(super) async fn run(
+        self,
+        global: &GlobalOptions,
+        console: &mut Console,
+    ) -> Result<(), Failure> {
+        let names_another =
+            global.context.is_some() || matches!(global.host, Some(ManagerAddress::Tcp(_)));
+        match self.place.files() {
+            _ if self.place.data_dir != Path::new(DATA_DIR) => self.read_files(console).await,
+            Ok(_) if !names_another => self.read_files(console).await,
+            found => match ManagerClient::connect(global).await {
+                Ok(manager) => self.ask(manager, console).await,
+                Err(failure) if names_another => Err(failure),
+                Err(failure) => Err(found.err().unwrap_or(failure)),
+            },
+        }
+    }
+
+    async fn ask(&self, mut manager: ManagerClient, console: &mut Console) -> Result<(), Failure> {
+        if self.lines > MAX_REMOTE_LINES {
+            return Err(Failure::usage(format!(
+                "a manager sends at most {MAX_REMOTE_LINES} lines; for more, run this on its machine"
+            )));
+        }
+        let lines = self.lines as u32;
+        let mut question =
+            v1::AuditQuestion { kind: v1::AuditKind::Tail.into(), lines, ..Default::default() };
+        loop {
+            let answer = manager.api.ask_audit(question.clone()).await?.into_inner();
+            answer.rows.iter().try_for_each(|row| console.print(&row.text))?;
+            if !self.follow {
+                return Ok(());
+            }
+            question.cursor = answer.cursor;
+            tokio::time::sleep(CHECK_INTERVAL).await;
+        }
+    }
+
+    async fn read_files(&self, console: &mut Console) -> Result<(), Failure> {
         let mut last = VecDeque::new();
         let mut newest = None;
         for (number, path) in self.place.files()?.iter().rev() {

@@ -363,6 +363,7 @@ impl NodeRmArgs {
         let remove = async |console: &mut Console, name: &str| {
             let request = v1::RemoveNodeRequest { node: name.to_owned(), force };
             let removed = manager.api.remove_node(request).await?.into_inner();
+            console.note(&format!("If it was in other hands, this lists what to rotate: keyhole audit exposed --node {}", removed.id));
             console.line(&removed_name(removed, name))
         };
         for_each(console, &self.nodes, remove).await.1

@@ -187,8 +187,9 @@ pub(super) static HISTORY: Columns = Columns {
         ("Size", "SIZE"),
         ("Current", "CURRENT"),
         ("Pinned", "PINNED"),
+        ("Author", "BY"),
     ],
-    table: &["Version", "CreatedAt", "Size", "Current", "Pinned"],
+    table: &["Version", "CreatedAt", "Size", "Current", "Pinned", "Author"],
     filters: &["id", "current", "pinned"],
 };
 
@@ -231,5 +232,6 @@ fn version_row(version: &v1::VersionInfo, now: u64) -> Datum {
         ("Size", size::human(version.size).into()),
         ("Current", yes(version.current).into()),
         ("Pinned", yes(version.pinned).into()),
+        ("Author", cell(&version.author)),
     ])
 }

@@ -37,8 +37,8 @@ impl ListOptions {
     }
 }
 
-/// A default table has these fields only if a row has a value, because many clusters have no pods or templates.
-const RARE_FIELDS: [&str; 3] = ["Pod", "Pods", "Template"];
+/// A default table has these fields only if a row has a value, because most lists have none.
+const RARE_FIELDS: [&str; 6] = ["Pod", "Pods", "Template", "Author", "Note", "Because"];
 
 /// The columns and filters of one kind of list.
 pub(crate) struct Columns {

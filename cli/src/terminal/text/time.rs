@@ -8,6 +8,20 @@ pub(crate) fn rfc3339(nanos: u64) -> String {
     humantime::format_rfc3339_nanos(UNIX_EPOCH + Duration::from_nanos(nanos)).to_string()
 }
 
+/// The day in UTC, such as `Dec 19`, and with its year if that is not the present one.
+pub(crate) fn day(nanos: u64, now: u64) -> String {
+    const MONTHS: &str = "JanFebMarAprMayJunJulAugSepOctNovDec";
+    let exact = rfc3339(nanos);
+    let month = exact[5..7].parse().unwrap_or(1_usize);
+    let day = format!("{} {}", &MONTHS[3 * month - 3..3 * month], &exact[8..10]);
+    if rfc3339(now)[..4] == exact[..4] { day } else { format!("{day} {}", &exact[..4]) }
+}
+
+/// As [`day`], with the time: `Dec 19 08:15`.
+pub(crate) fn day_and_minute(nanos: u64, now: u64) -> String {
+    format!("{} {}", day(nanos, now), &rfc3339(nanos)[11..16])
+}
+
 /// The current time in nanoseconds since 1970-01-01 UTC.
 pub(crate) fn now() -> u64 {
     SystemTime::now()

@@ -174,10 +174,17 @@ pub(super) struct LocalConn {
 impl LocalConn {
     fn new(stream: UnixStream, open: &OpenCount) -> io::Result<Self> {
         let credentials = stream.peer_cred()?;
+        let pid = credentials.pid().and_then(|pid| pid.try_into().ok()).unwrap_or(0);
+        // A process that no login has started has the number -1.
+        let login = fs::read_to_string(format!("/proc/{pid}/loginuid")).unwrap_or_default();
         let peer = LocalPeer {
+            login_uid: login
+                .parse()
+                .ok()
+                .filter(|uid| ![u32::MAX, credentials.uid()].contains(uid)),
             uid: credentials.uid(),
             gid: credentials.gid(),
-            pid: credentials.pid().and_then(|pid| pid.try_into().ok()).unwrap_or(0),
+            pid,
             // Root needs no group, and so does not depend on a directory service that may be away.
             is_in_group: credentials.uid() != 0
                 && is_in_operator_group(stream.as_fd(), credentials.gid()),

@@ -36,9 +36,10 @@ pub(super) async fn needed_by(
         state.carriers_of(id).map(|carrier| nodes(carrier.id)).collect()
     });
     let nodes = questions.iter().flat_map(|(_, nodes)| nodes).copied().collect();
+    let form = v1::ReadsQuestion::default();
     let (sessions, answers) = tokio::join!(
         ClusterSessions::gather(manager, nodes),
-        reads::gather_each(manager, questions)
+        reads::gather_each(manager, &form, questions)
     );
     manager.read_scoped(by, |seen| {
         let secrets = seen.state.secrets();

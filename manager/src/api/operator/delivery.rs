@@ -59,7 +59,7 @@ pub(super) async fn secret_status(
     // One after the other, so that no node has looked at an older view than the one that it has reported.
     let users = questions.iter().flat_map(|(_, nodes)| nodes).copied().collect();
     let sessions = ClusterSessions::gather(manager, users).await;
-    let answers = reads::gather_each(manager, questions).await;
+    let answers = reads::gather_each(manager, &v1::ReadsQuestion::default(), questions).await;
     manager.read_scoped(by, |known| {
         let secret = known.find_secret(&request.object, LookupIntent::Show);
         let secret = secret.map_err(|e| rejected(&e))?;
@@ -225,7 +225,7 @@ pub(super) async fn old_versions(
 ) -> Reply<v1::OldVersionList> {
     let nodes = manager.view(by, |state| concerned(state, &BTreeSet::new()));
     let nodes = nodes.into_iter().map(|(node, _)| node).collect();
-    let told = reads::gather(manager, String::new(), &nodes).await;
+    let told = reads::gather(manager, v1::ReadsQuestion::default(), &nodes).await;
     manager.read_scoped(by, |known| {
         let old = |(node, reads): (NodeId, &v1::SecretReads)| {
             let task = known.state.tasks().get(&reads.task.parse().ok()?)?;

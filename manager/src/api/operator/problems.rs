@@ -46,7 +46,7 @@ pub(crate) async fn list<A: Action>(
     let (cluster, sessions, answers) = tokio::join!(
         cluster,
         ClusterSessions::gather_with_away(manager),
-        reads::gather(manager, String::new(), &nodes)
+        reads::gather(manager, v1::ReadsQuestion::default(), &nodes)
     );
     let cluster = cluster?;
     let mut facts = ProblemFacts {

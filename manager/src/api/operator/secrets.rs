@@ -493,6 +493,7 @@ fn info(seen: ScopedState<'_>, secret: &Secret) -> v1::SecretInfo {
         inputs: kept.inputs.iter().filter_map(input).collect(),
         version: version.get(),
         created_at: kept.created_at.0,
+        author: kept.author.to_string(),
         size: kept.value.size(),
         current: version == secret.current,
         pinned: pinned.contains(&version),

@@ -482,7 +482,7 @@ fn rotation(id: SecretId, run: Revision) -> Vec<Command> {
 fn actors() -> Vec<Actor> {
     let id = NodeId::from_entropy([3; 16]);
     vec![
-        Actor::Local { uid: 1, gid: 2, pid: 3 },
+        Actor::Local { uid: 1, gid: 2, pid: 3, login_uid: None },
         Actor::Operator(id),
         Actor::Node(id),
         Actor::Joiner { address: "x".into() },
@@ -519,7 +519,10 @@ fn formats() -> Vec<(u32, &'static str, Vec<u8>)> {
     let mut records = Vec::new();
     let mut state = State::default();
     for (at, command) in history().into_iter().enumerate() {
-        let actor = actors()[at % 5].clone();
+        let mut actor = actors()[at % 5].clone();
+        if let Actor::Local { login_uid, .. } = &mut actor {
+            *login_uid = (state.level() >= 2).then_some(4);
+        }
         let via = u64::from(at % 5 == 4);
         let envelope = Envelope { at: Timestamp(at as u64), actor, via, command };
         let bytes = encode_envelope(&envelope).encode_to_vec();

@@ -163,6 +163,13 @@ impl PeerCalls for Other {
         Ok(Response::new(v1::ProgressReply::default()))
     }
 
+    async fn ask_audit(
+        &self,
+        _request: Request<v1::ScopedAuditQuestion>,
+    ) -> Reply<v1::AuditAnswer> {
+        not_here()
+    }
+
     async fn hand_over(&self, _request: Request<v1::HandOverRequest>) -> Reply<v1::HandOverReply> {
         not_here()
     }

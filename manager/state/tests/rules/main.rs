@@ -71,7 +71,7 @@ impl Cluster {
     /// this, because each check goes through the whole state.
     fn run_unchecked(&mut self, command: Command) -> Result<CommandEffects, Rejection> {
         self.index += 1;
-        let actor = Actor::Local { uid: 0, gid: 0, pid: 1 };
+        let actor = Actor::Local { uid: 0, gid: 0, pid: 1, login_uid: None };
         self.state
             .apply(self.index, &Envelope { at: Timestamp(self.index), actor, via: 1, command })
     }

@@ -291,7 +291,7 @@ fn histories_that_begin_at_one_state_have_numbers_that_rise_with_the_clock() {
     cluster.manager(2, &[1]).unwrap();
     let begin = |from: &State, at: u64, command: &Command| {
         let mut state = from.clone();
-        let actor = Actor::Local { uid: 0, gid: 0, pid: 1 };
+        let actor = Actor::Local { uid: 0, gid: 0, pid: 1, login_uid: None };
         let envelope = Envelope { at: Timestamp(at), actor, via: 1, command: command.clone() };
         state.apply(cluster.index + 1, &envelope).unwrap();
         state
@@ -489,7 +489,7 @@ fn a_manager_passes_on_only_what_its_caller_may() {
     cluster.join(1);
     let node = NodeId::from_entropy(id(1));
     let other = NodeId::from_entropy(id(2));
-    let local = Actor::Local { uid: 0, gid: 0, pid: 1 };
+    let local = Actor::Local { uid: 0, gid: 0, pid: 1, login_uid: None };
     let joiner = || Actor::Joiner { address: "x".into() };
     let sync = |node| Command::SyncTasks { node, live: vec![], seen: None, ca_number: 0 };
     let join = || Command::JoinNode { id: other, hostname: "h".into(), machine: String::new() };
@@ -529,7 +529,7 @@ fn a_manager_passes_on_only_what_its_caller_may() {
         (Actor::Manager(1), address(1)),
         (Actor::Manager(2), address(1)),
         (Actor::Manager(2), head(1)),
-        (Actor::Local { uid: 0, gid: 0, pid: 1 }, head(2)),
+        (Actor::Local { uid: 0, gid: 0, pid: 1, login_uid: None }, head(2)),
         (Actor::Manager(2), remove()),
         (Actor::Operator(node), remove()),
     ] {
@@ -541,7 +541,7 @@ fn a_manager_passes_on_only_what_its_caller_may() {
     }
     // A demoted manager may only send its own reports, and nothing on behalf of callers.
     cluster.run(Command::DemoteMember { id: 2, voters: [].into() }).unwrap();
-    let local = Actor::Local { uid: 0, gid: 0, pid: 1 };
+    let local = Actor::Local { uid: 0, gid: 0, pid: 1, login_uid: None };
     for (actor, command, is) in [
         (Actor::Manager(2), address(2), true),
         (local, remove(), false),
@@ -655,5 +655,5 @@ fn heads_of_the_audit_rise_and_old_ones_are_thinned() {
     assert_eq!(cluster.run(head(2)).unwrap_err(), Rejection::NoMember { id: 2 });
     let envelope =
         Envelope { at: Timestamp(1), actor: Actor::Manager(1), via: 1, command: note(1001) };
-    assert_eq!(audit(1, &envelope, Vec::new(), &Err(Rejection::NotInitialised)), None);
+    assert!(keyhole_state::AuditDraft::begin(&State::default(), 1, &envelope).is_none());
 }

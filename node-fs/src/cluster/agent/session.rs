@@ -31,6 +31,7 @@ use super::assembly::ChangeAssembly;
 use super::task_calls::{CallAnswer, CallOutcome, TaskCall, claimed_in};
 use super::{Agent, AgentError, AgentStatus, addresses, choice};
 use crate::cluster::join::Membership;
+use crate::serve::audit::DailyReads;
 use crate::serve::view_updater::{UpdaterGone, UpdaterHandle};
 
 /// The largest message in bytes that the node accepts. The managers cut changes into parts of about
@@ -90,6 +91,8 @@ enum FinishedCall {
     Reported(u64, Option<Revision>),
     /// A report of the audit's last line. `None` if the report failed.
     Audited(Option<ChainHead>),
+    /// A report of reads has ended, whatever its result.
+    ReadsReported,
     /// The connection for another stream.
     Reached(Box<Result<ReachedManager, AgentError>>),
 }
@@ -128,6 +131,8 @@ impl Agent {
         let mut reported = None;
         let mut reporting = false;
         let mut reporting_audit = false;
+        let mut reporting_reads = false;
+        let reads = self.reads.clone();
         loop {
             with.clone_from(&link.addr);
             self.send_off(&link.client, &mut work);
@@ -152,6 +157,10 @@ impl Agent {
                     reporting_audit = true;
                     work.spawn(report_audit(link.client.clone(), updater.revision(), last));
                 }
+                due = reads.due(), if *served && !reporting_reads => {
+                    reporting_reads = true;
+                    work.spawn(report_reads(link.client.clone(), updater.revision(), reads.clone(), due));
+                }
                 Some(done) = work.join_next(), if !work.is_empty() => match done {
                     Ok(FinishedCall::TaskCall(answer)) => {
                         self.take_answer(answer);
@@ -165,6 +174,7 @@ impl Agent {
                         reporting_audit = false;
                         known.map(|known| self.audit_known.send_replace(known));
                     }
+                    Ok(FinishedCall::ReadsReported) => reporting_reads = false,
                     Ok(FinishedCall::Reached(reached)) => {
                         calls_another = false;
                         let next = match *reached {
@@ -498,12 +508,29 @@ async fn report_audit(mut client: Client, shown: Revision, last: ChainHead) -> F
     let request = v1::ReportRequest {
         revision: Some(records::revision_ref(shown)),
         audit_head: Some(v1::AuditHead { seq: last.seq, hash, at: 0 }),
+        ..Default::default()
     };
     if let Ok(Ok(_)) = timeout(CALL_TIMEOUT, client.report(request)).await {
         return FinishedCall::Audited(Some(last));
     }
     sleep(RETRY_DELAY).await;
     FinishedCall::Audited(None)
+}
+
+async fn report_reads(
+    mut client: Client,
+    shown: Revision,
+    reads: Arc<DailyReads>,
+    mut report: v1::ReportRequest,
+) -> FinishedCall {
+    report.revision = Some(records::revision_ref(shown));
+    let count = report.reads.len();
+    let lost = report.lost_reads;
+    match timeout(CALL_TIMEOUT, client.report(report)).await {
+        Ok(Ok(reply)) if reply.get_ref().has_reads => reads.confirm(count, lost),
+        _ => sleep(RETRY_DELAY).await,
+    }
+    FinishedCall::ReadsReported
 }
 
 async fn run_task_call(

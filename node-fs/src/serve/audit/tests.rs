@@ -96,7 +96,12 @@ fn lines_that_do_not_fit_the_queue_are_counted() {
     let (queue, opens) = sync_channel(2);
     let counts = Arc::new(OpenCounts::default());
     let (report, last_line) = watch::channel(ChainHead::default());
-    let audit = Audit { queue, counts: counts.clone(), last_line };
+    let audit = Audit {
+        queue,
+        counts: counts.clone(),
+        last_line,
+        reads: Arc::new(DailyReads::open(folder.path())),
+    };
     for version in 1..=7 {
         audit.record(open(version));
     }

@@ -44,6 +44,7 @@ struct Inquiry<'a> {
     book: &'a ReaderBook,
     /// `None` asks for all secrets of which somebody may have another version than the shown one.
     secret: Option<SecretId>,
+    question: &'a v1::ReadsQuestion,
     view: &'a View,
     search: MemberSearch,
     named: usize,
@@ -59,8 +60,14 @@ impl ReaderBook {
         let secret = question.secret.parse().ok();
         let is_few = secret.is_some() && tasks.values().count() <= FEW_TASKS;
         let named = if is_few { NAMED } else { 1 };
-        let mut inquiry =
-            Inquiry { book: self, secret, view: &view, search: MemberSearch::default(), named };
+        let mut inquiry = Inquiry {
+            book: self,
+            secret,
+            question,
+            view: &view,
+            search: MemberSearch::default(),
+            named,
+        };
         let mut past: BTreeMap<TaskId, PastFiles<'_>> = BTreeMap::new();
         for (file, state) in view.past_files().filter(|(file, _)| inquiry.is_asked(file)) {
             past.entry(file.task).or_default().push((file, state));
@@ -158,6 +165,10 @@ impl<'a> Inquiry<'a> {
         }
         let mut doubtful: BTreeSet<SecretId> =
             past.iter().map(|(file, _)| file.value.secret).collect();
+        let v1::ReadsQuestion { with_readers, readers_of, .. } = self.question;
+        let with_readers = *with_readers
+            && (readers_of.is_empty() || readers_of.iter().any(|it| it == task.id.as_str()));
+        doubtful.extend(self.secret.filter(|it| with_readers && has_read(*it)));
         let readers = self.book.readers.lock();
         let others =
             shown.iter().filter(|(id, shown)| !readers.table().has_only(task.id, **id, shown));
@@ -184,13 +195,16 @@ impl<'a> Inquiry<'a> {
             }
         }
         let reads = shown.into_iter().filter_map(|(secret, shown)| {
-            let mut holders = holders.remove(&secret).unwrap_or_default();
-            holders.retain(|holder| !shown.contains(&holder.value));
+            let all = holders.remove(&secret).unwrap_or_default().into_iter();
+            let (mut readers, holders): (Vec<_>, Vec<_>) =
+                all.partition(|holder| shown.contains(&holder.value));
+            readers.retain(|_| with_readers);
             let checked = members.is_complete || !doubtful.contains(&secret);
             let is_news = self.secret.is_some() || !holders.is_empty() || !checked;
             is_news.then(|| v1::SecretReads {
                 shown: shown.iter().map(|value| self.version(*value).0).collect(),
                 holders: self.named(holders, &members),
+                readers: self.named(readers, &members),
                 checked,
                 ..self.last_read(task.id, secret)
             })

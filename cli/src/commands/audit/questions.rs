@@ -1,0 +1,341 @@
+//! `audit changes`, `reads`, `exposed` and `unused`, and `secret access`. The managers answer them.
+//!
+//! Invariant: if anything may be missing in an answer, the command says from when on it is complete, and exits with 1.
+
+use std::time::{Duration, UNIX_EPOCH};
+
+use clap::{ArgGroup, Args};
+use keyhole_proto::v1::{self, AuditKind};
+
+use crate::client::manager::ManagerClient;
+use crate::options::global::GlobalOptions;
+use crate::terminal::console::{Console, OutputFormat};
+use crate::terminal::failure::Failure;
+use crate::terminal::render::datum::Datum;
+use crate::terminal::render::listing::{Columns, ListOptions, Listing, cell};
+use crate::terminal::text::time;
+
+/// A grant is unused after this time without a read.
+const UNUSED_TIMEOUT: Duration = Duration::from_secs(30 * 86_400);
+
+pub(super) static CHANGES: Columns = Columns {
+    headings: &[
+        ("Time", "TIME"),
+        ("Actor", "BY"),
+        ("Action", "ACTION"),
+        ("Change", "CHANGE"),
+        ("Outcome", "OUTCOME"),
+        ("At", "AT"),
+        ("Index", "INDEX"),
+    ],
+    table: &["Time", "Actor", "Action", "Change"],
+    filters: &[],
+};
+const READ_HEADINGS: &[(&str, &str)] = &[
+    ("First", "FIRST"),
+    ("LastDay", "LAST DAY"),
+    ("Secret", "SECRET"),
+    ("Service", "SERVICE"),
+    ("Node", "NODE"),
+    ("Version", "VERSION"),
+    ("Program", "PROGRAM"),
+    ("Note", "NOTE"),
+    ("Outcome", "OUTCOME"),
+    ("NodeID", "NODE ID"),
+    ("FirstAt", "FIRST AT"),
+    ("LastAt", "LAST AT"),
+];
+pub(super) static READS: Columns = Columns {
+    headings: READ_HEADINGS,
+    table: &["First", "LastDay", "Secret", "Service", "Node", "Version", "Program", "Note"],
+    filters: &[],
+};
+static READS_OF_ONE: Columns = Columns {
+    table: &["First", "LastDay", "Service", "Node", "Version", "Program", "Note"],
+    ..READS
+};
+pub(super) static EXPOSED: Columns = Columns {
+    headings: &[
+        ("Secret", "SECRET"),
+        ("Versions", "VERSIONS"),
+        ("Service", "SERVICE"),
+        ("Because", "BECAUSE"),
+        ("StillInUse", "STILL IN USE"),
+    ],
+    table: &["Secret", "Versions", "Service", "Because", "StillInUse"],
+    filters: &[],
+};
+pub(super) static UNUSED: Columns = Columns {
+    headings: &[("Service", "SERVICE"), ("Secret", "SECRET"), ("Tasks", "TASKS")],
+    table: &["Service", "Secret", "Tasks"],
+    filters: &[],
+};
+pub(crate) static ACCESS: Columns = Columns {
+    headings: &[("Kind", "KIND"), ("Name", "NAME"), ("How", "HOW")],
+    table: &["Kind", "Name", "How"],
+    filters: &[],
+};
+
+/// The options of all questions.
+#[derive(Debug, Args)]
+struct QuestionOptions {
+    /// Beginning of the period: 30d, 2027-01-02 or 2027-01-02T15:04:05Z
+    #[arg(long, value_name = "TIME", value_parser = Moment::parse)]
+    since: Option<Moment>,
+    /// Format with fields: 'json', 'table {{.Secret}}' or any text with {{.Secret}}
+    #[arg(long, value_name = "FORMAT")]
+    format: Option<String>,
+    #[arg(from_global)]
+    output: OutputFormat,
+}
+
+/// Arguments of `keyhole audit changes`, `reads` and `unused`.
+#[derive(Debug, Args)]
+pub(crate) struct AuditSearchArgs {
+    /// Only this secret, also as the input of a template
+    #[arg(long, value_name = "NAME", value_parser = name)]
+    secret: Option<String>,
+    /// Only this service
+    #[arg(long, value_name = "NAME", value_parser = name)]
+    service: Option<String>,
+    /// Only this node: host name or id, also of a removed one
+    #[arg(long, value_name = "NODE", value_parser = name)]
+    node: Option<String>,
+    /// Only who did it: an operator or a uid; for reads, a service, node or program
+    #[arg(long, value_name = "NAME", value_parser = name)]
+    actor: Option<String>,
+    /// End of the period, as --since
+    #[arg(long, value_name = "TIME", value_parser = Moment::parse)]
+    until: Option<Moment>,
+    #[command(flatten)]
+    options: QuestionOptions,
+}
+
+/// Arguments of `keyhole audit exposed`.
+#[derive(Debug, Args)]
+#[command(group = ArgGroup::new("party").required(true))]
+pub(crate) struct AuditExposedArgs {
+    /// Host name or id, also of a removed node
+    #[arg(long, value_name = "NODE", group = "party", value_parser = name)]
+    node: Option<String>,
+    /// Name of a service
+    #[arg(long, value_name = "NAME", group = "party", value_parser = name)]
+    service: Option<String>,
+    /// Name or id of an operator, or a uid on the managers
+    #[arg(long, visible_alias = "actor", value_name = "NAME", group = "party", value_parser = name)]
+    operator: Option<String>,
+    #[command(flatten)]
+    options: QuestionOptions,
+}
+
+/// Arguments of `keyhole secret access`.
+#[derive(Debug, Args)]
+pub(crate) struct SecretAccessArgs {
+    /// Name or id
+    secret: String,
+    /// Only this service, node or operator
+    #[arg(long, value_name = "NAME", value_parser = name)]
+    actor: Option<String>,
+    #[command(flatten)]
+    options: QuestionOptions,
+}
+
+/// An empty name would mean all.
+fn name(text: &str) -> Result<String, &'static str> {
+    if text.is_empty() { Err("the name is empty") } else { Ok(text.to_owned()) }
+}
+
+#[derive(Debug, Clone, Copy)]
+enum Moment {
+    Ago(Duration),
+    /// Since 1970.
+    At(Duration),
+}
+
+impl Moment {
+    fn parse(text: &str) -> Result<Self, &'static str> {
+        let exact = humantime::parse_rfc3339_weak;
+        let at = exact(text).or_else(|_| exact(&format!("{text}T00:00:00Z"))).ok();
+        let at = at.and_then(|at| at.duration_since(UNIX_EPOCH).ok()).map(Self::At);
+        at.or_else(|| humantime::parse_duration(text).ok().map(Self::Ago)).ok_or(
+            "give a time such as 30d or 12h, a day such as 2027-01-02, or 2027-01-02T15:04:05Z",
+        )
+    }
+
+    /// In nanoseconds since 1970. It is never 0, which stands for none.
+    fn nanos(self, now: u64) -> u64 {
+        let nanos = |time: Duration| u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
+        match self {
+            Self::Ago(time) => now.saturating_sub(nanos(time)).max(1),
+            Self::At(time) => nanos(time).max(1),
+        }
+    }
+}
+
+impl AuditSearchArgs {
+    pub(super) async fn run(
+        mut self,
+        kind: AuditKind,
+        global: &GlobalOptions,
+        console: &mut Console,
+    ) -> Result<(), Failure> {
+        let columns = match (kind, &self.secret) {
+            (AuditKind::Changes, _) => &CHANGES,
+            (AuditKind::Reads, None) => &READS,
+            (AuditKind::Reads, Some(_)) => &READS_OF_ONE,
+            _ if self.node.is_some() || self.until.is_some() => {
+                return Err(Failure::usage(
+                    "a grant is unused only on all nodes and until now; leave out --node and --until",
+                ));
+            }
+            _ => {
+                self.options.since.get_or_insert(Moment::Ago(UNUSED_TIMEOUT));
+                &UNUSED
+            }
+        };
+        let question = v1::AuditQuestion {
+            kind: kind.into(),
+            secret: self.secret.unwrap_or_default(),
+            service: self.service.unwrap_or_default(),
+            node: self.node.unwrap_or_default(),
+            actor: self.actor.unwrap_or_default(),
+            until: self.until.map_or(0, |until| until.nanos(console.now())),
+            ..Default::default()
+        };
+        self.options.ask(question, columns, global, console).await
+    }
+}
+
+impl AuditExposedArgs {
+    pub(super) async fn run(
+        self,
+        global: &GlobalOptions,
+        console: &mut Console,
+    ) -> Result<(), Failure> {
+        let question = v1::AuditQuestion {
+            kind: AuditKind::Exposed.into(),
+            service: self.service.unwrap_or_default(),
+            node: self.node.unwrap_or_default(),
+            actor: self.operator.unwrap_or_default(),
+            ..Default::default()
+        };
+        self.options.ask(question, &EXPOSED, global, console).await
+    }
+}
+
+impl SecretAccessArgs {
+    pub(crate) async fn run(
+        self,
+        global: &GlobalOptions,
+        console: &mut Console,
+    ) -> Result<(), Failure> {
+        let question = v1::AuditQuestion {
+            kind: AuditKind::Access.into(),
+            secret: self.secret,
+            actor: self.actor.unwrap_or_default(),
+            ..Default::default()
+        };
+        self.options.ask(question, &ACCESS, global, console).await
+    }
+}
+
+impl QuestionOptions {
+    async fn ask(
+        self,
+        mut question: v1::AuditQuestion,
+        columns: &'static Columns,
+        global: &GlobalOptions,
+        console: &mut Console,
+    ) -> Result<(), Failure> {
+        let options =
+            ListOptions { format: self.format, output: self.output, ..Default::default() };
+        let listing = Listing::new(columns, &options)?;
+        let now = console.now();
+        question.since = self.since.map_or(0, |since| since.nanos(now));
+        if question.since > now || (1..question.since).contains(&question.until) {
+            return Err(Failure::usage(
+                "the period begins after its end; check --since, which is in UTC",
+            ));
+        }
+        let kind = question.kind();
+        let mut manager = ManagerClient::connect(global).await?;
+        let answer = manager.api.ask_audit(question).await?.into_inner();
+        let rows: Vec<_> = answer.rows.iter().map(|it| row(kind, it, now)).collect();
+        // The exit code has to tell of a gap also if `head` has closed the pipe.
+        let printed = console.print(&listing.show(&rows)?);
+        let Some(until) = answer.gaps.iter().map(|gap| gap.until).max() else { return printed };
+        let reasons = Vec::from_iter(answer.gaps.iter().map(|gap| gap.why.as_str())).join("; ");
+        Err(Failure::new(match until {
+            u64::MAX => format!("the answer may be incomplete: {reasons}"),
+            _ => {
+                let next = UNIX_EPOCH + Duration::from_nanos(until) + Duration::from_secs(1);
+                let next = humantime::format_rfc3339_seconds(next);
+                format!("the answer is complete only with --since {next}: {reasons}")
+            }
+        }))
+    }
+}
+
+fn row(kind: AuditKind, row: &v1::AuditRow, now: u64) -> Datum {
+    let secret = ("Secret", cell(&row.secret));
+    let service = ("Service", cell(&row.service));
+    Datum::Record(match kind {
+        AuditKind::Changes => vec![
+            ("Time", time::day_and_minute(row.first, now).into()),
+            ("Actor", cell(&row.actor)),
+            ("Action", cell(&row.action)),
+            ("Change", cell(&row.text)),
+            ("Outcome", cell(&row.outcome)),
+            ("At", Datum::time(row.first)),
+            ("Index", row.index.into()),
+        ],
+        AuditKind::Reads => vec![
+            ("First", time::day_and_minute(row.first, now).into()),
+            ("LastDay", time::day(row.last, now).into()),
+            secret,
+            service,
+            ("Node", cell(&row.node)),
+            ("Version", ranges(&row.versions).into()),
+            ("Program", cell(&row.program)),
+            ("Note", cell(&note(row))),
+            ("Outcome", cell(&row.outcome)),
+            ("NodeID", cell(&row.node_id)),
+            ("FirstAt", Datum::time(row.first)),
+            ("LastAt", Datum::time(row.last)),
+        ],
+        AuditKind::Exposed => vec![
+            secret,
+            ("Versions", ranges(&row.versions).into()),
+            service,
+            ("Because", cell(&row.text)),
+            ("StillInUse", if row.is_in_use { "yes" } else { "no" }.into()),
+        ],
+        AuditKind::Unused => vec![service, secret, ("Tasks", row.count.into())],
+        _ => {
+            vec![("Kind", cell(&row.action)), ("Name", cell(&row.actor)), ("How", cell(&row.text))]
+        }
+    })
+}
+
+fn note(read: &v1::AuditRow) -> String {
+    let notes = [
+        (read.outcome == "refused").then(|| "refused".to_owned()),
+        (!read.text.is_empty()).then(|| format!("in {}", read.text)),
+        (read.count > 0).then(|| format!("{} or more opens a day", read.count)),
+    ];
+    Vec::from_iter(notes.into_iter().flatten()).join(", ")
+}
+
+/// Such as `1, 2, 5-9`. The number 0 stands for a version that is not known.
+fn ranges(versions: &[u64]) -> String {
+    let range = |run: &[u64]| match run {
+        [0] => "unknown".to_owned(),
+        [first, _, .., last] => format!("{first}-{last}"),
+        _ => Vec::from_iter(run.iter().map(u64::to_string)).join(", "),
+    };
+    let runs = versions.chunk_by(|one, next| *one != 0 && one.checked_add(1) == Some(*next));
+    match Vec::from_iter(runs.map(range)).join(", ") {
+        none if none.is_empty() => "earlier ones".to_owned(),
+        some => some,
+    }
+}

@@ -1,0 +1,61 @@
+//! Writes the reads that a node reports into the audit.
+//!
+//! Invariant: the node's id and name come from its certificate. All else is the node's word, of limited length.
+
+use keyhole_domain::Version;
+use keyhole_proto::v1;
+use keyhole_state::{LookupIntent, State};
+use tonic::Status;
+
+use crate::audit::ReadLine;
+use crate::authz::{Authorized, act};
+use crate::clock;
+use crate::manager::Manager;
+use crate::status::{internal, invalid};
+
+/// The most reads in one report.
+const MAX_READS: usize = 1_000;
+/// The most characters of a name. Valid ones are shorter.
+const MAX_NAME: usize = 300;
+
+/// Returns whether the audit has taken the reads.
+pub(super) async fn write(
+    manager: &Manager,
+    by: &Authorized<act::Report>,
+    reads: Vec<v1::ReportedRead>,
+    lost: u64,
+) -> Result<bool, Status> {
+    if reads.is_empty() && lost == 0 {
+        return Ok(true);
+    }
+    if reads.len() > MAX_READS {
+        return Err(invalid(format!("a report has more than {MAX_READS} reads")));
+    }
+    let node = by.subject().id();
+    let at = clock::now().0;
+    let line = |state: &State, read: v1::ReportedRead| {
+        let name = |text: &str| text.chars().take(MAX_NAME).collect::<String>();
+        let service = state.find_service(&read.service, LookupIntent::Grant);
+        let secret = state.find_secret(&read.secret, LookupIntent::Grant).ok();
+        let value = secret.and_then(|it| state.audit_value(it.id, Version::new(read.version)));
+        ReadLine {
+            at,
+            // A clock that is ahead must not move a read into the future.
+            first: read.at.min(at),
+            node: node.to_string(),
+            hostname: state.nodes().get(&node).map(|it| it.hostname.clone()).unwrap_or_default(),
+            service: name(service.map_or(read.service.as_str(), |it| it.name.as_str())),
+            secret: name(&read.secret),
+            version: read.version,
+            program: name(&read.program),
+            outcome: if read.is_refused { "refused" } else { "allowed" }.to_owned(),
+            count: read.count,
+            inputs: value.map(|value| value.inputs).unwrap_or_default(),
+        }
+    };
+    let lines: Vec<_> =
+        manager.view(by, |state| reads.into_iter().map(|it| line(state, it)).collect());
+    let audit = manager.audit.clone();
+    let written = tokio::task::spawn_blocking(move || audit.reads_reported(node, &lines, lost));
+    written.await.map_err(|error| internal("cannot write the reads", error))
+}

@@ -1,0 +1,106 @@
+//! Part j of the benchmark. Measures the answers from an audit with a million lines, and with ten million.
+//!
+//! The lines are copies of real ones: a rotation, a task's start and end, and a read of one of 1,000 nodes.
+
+use std::fs::{self, File};
+use std::io::{BufWriter, Write};
+use std::time::{Duration, Instant};
+
+use keyhole_tests::{Machine, wait};
+use keyhole_wire::chain::{ChainHead, ChainedLine};
+use rustix::process::Signal;
+
+use crate::figure::{Aim, Figure};
+use crate::scale::memory;
+
+const MILLION: usize = 1_000_000;
+/// So many lines fill a file of the default size.
+const FILE_LINES: usize = 150_000;
+const QUESTIONS: [&str; 3] =
+    ["changes --service web", "reads --secret pw", "exposed --service web"];
+
+pub(crate) fn measure() -> Vec<Figure> {
+    let mut machine = Machine::start();
+    let task = machine.web("one");
+    task.text(machine.at("pw")).expect("it has the file");
+    machine.rotate("pw", "two");
+    task.end();
+    let folder = machine.cluster.data().join("audit");
+    let kinds = ["{\"file\"", "task.claim", "{\"read\"", "secret.rotate", "task.end"];
+    let records = wait::until("all kinds of lines", || {
+        let text = fs::read_to_string(folder.join("audit-000001.jsonl")).expect("it is there");
+        let record = |kind: &&str| {
+            let line =
+                ChainedLine::parse(text.lines().find(|line| line.contains(*kind))?.as_bytes())?;
+            String::from_utf8(line.record()).ok()
+        };
+        kinds.iter().map(record).collect::<Option<Vec<_>>>().ok_or(text)
+    });
+    let read_bytes = ChainHead::default().extend(&records[2]).0.len() + 1;
+
+    let mut written = 0;
+    let mut seconds_with = |lines: usize| {
+        machine.cluster.stop(Signal::TERM);
+        while written < lines {
+            write_file(&folder, &records, FILE_LINES.min(lines - written));
+            written += FILE_LINES.min(lines - written);
+        }
+        machine.cluster.resume();
+        wait::until_within(Duration::from_secs(1800), "compressed files", || {
+            let files = fs::read_dir(&folder).expect("it is there").flatten();
+            let plain =
+                files.filter(|file| file.path().extension().is_some_and(|end| end != "gz")).count();
+            (plain == 1).then_some(()).ok_or(format!("{plain} are not"))
+        });
+        machine.node.ok(["node", "status", "--wait"]);
+        let before = memory(machine.cluster.manager().pid()).rss;
+        let seconds = QUESTIONS.map(|question| {
+            let start = Instant::now();
+            machine.cluster.ok(["audit"].into_iter().chain(question.split(' ')));
+            start.elapsed().as_secs_f64()
+        });
+        (seconds, memory(machine.cluster.manager().pid()).peak - before)
+    };
+    let (seconds, more) = seconds_with(MILLION);
+    let (tenfold, most) = seconds_with(10 * MILLION);
+    let slowest = |seconds: [f64; 3]| seconds.into_iter().fold(0.0, f64::max);
+    vec![
+        Figure::new('j', "the slowest answer from a million lines", slowest(seconds), "s")
+            .aim(Aim::AtMost(5.0))
+            .with("changes", seconds[0])
+            .with("reads", seconds[1])
+            .with("exposed", seconds[2]),
+        Figure::new('j', "the manager's further memory meanwhile", more, "MiB")
+            .aim(Aim::AtMost(100.0))
+            .with("with ten million", most),
+        Figure::new(
+            'j',
+            "ten million lines, against one",
+            slowest(tenfold) / slowest(seconds),
+            "times",
+        )
+        .aim(Aim::AtMost(11.0)),
+        Figure::new('j', "20 reads on each of 10,000 nodes", read_bytes as f64 * 0.2, "MB a day"),
+    ]
+}
+
+/// Continues the chain in a new file.
+fn write_file(folder: &std::path::Path, records: &[String], lines: usize) {
+    let names = fs::read_dir(folder).expect("it is there").flatten().map(|file| file.file_name());
+    let newest = names.filter_map(|name| name.into_string().ok()).max().expect("there is one");
+    let number: u32 = newest["audit-".len()..][..6].parse().expect("it has a number");
+    let text = fs::read_to_string(folder.join(newest)).expect("the newest is not compressed");
+    let last = text.lines().last().and_then(|line| ChainedLine::parse(line.as_bytes()));
+    let mut head = last.expect("it ends with a line").head;
+    let file = File::create(folder.join(format!("audit-{:06}.jsonl", number + 1)));
+    let mut file = BufWriter::new(file.expect("the folder is ours"));
+    let copies = records[1..].iter().cycle().enumerate().map(|(at, record)| {
+        record.replace("\"node\":\"", &format!("\"node\":\"{}", at / 4 % 1000))
+    });
+    for record in [records[0].clone()].into_iter().chain(copies.take(lines)) {
+        let (line, next) = head.extend(&record);
+        head = next;
+        writeln!(file, "{line}").expect("the disk has room");
+    }
+    file.flush().expect("the disk has room");
+}

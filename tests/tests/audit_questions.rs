@@ -1,0 +1,271 @@
+//! The questions that the managers answer from their audits (GUARANTEES G33).
+
+use std::fs;
+use std::sync::Arc;
+
+use keyhole_tests::engine::DockerMachine;
+use keyhole_tests::{
+    Cluster, Ground, Machine, NodeOptions, Ran, in_task_directories, plain_command, run, wait,
+};
+use rustix::process::Signal;
+
+const EXPOSED: &str = "{{.Secret}} {{.Versions}} {{.Service}}{{.Because}} {{.StillInUse}}";
+const READS: &str = "{{.Secret}} {{.Version}} {{.Service}} {{.Program}} {{.Note}}";
+
+fn ask(cluster: &Cluster, words: &str, format: &str) -> Ran {
+    cluster.keyhole(words.split(' ').chain(["--format", format]))
+}
+
+/// Waits for a complete answer with these lines, in any order.
+#[track_caller]
+fn answers(cluster: &Cluster, words: &str, format: &str, expected: &[&str]) {
+    wait::until(words, || {
+        let ran = ask(cluster, words, format);
+        let mut lines = Vec::from_iter(ran.stdout.lines().map(str::trim));
+        lines.sort_unstable();
+        (ran.code == 0 && lines == expected).then_some(()).ok_or(format!("{ran:?}"))
+    });
+}
+
+#[track_caller]
+fn is_incomplete(cluster: &Cluster, words: &str, why: &str) -> Ran {
+    wait::until(why, || match cluster.keyhole(words.split(' ')) {
+        ran if ran.code == 1 && ran.stderr.contains(why) => Ok(ran),
+        ran => Err(format!("{ran:?}")),
+    })
+}
+
+/// Returns what runs a command as a new operator.
+fn operator(cluster: &Cluster, name: &str, options: &str) -> impl Fn(&str) -> Ran + use<> {
+    let folder = cluster.ground().folder().join(name);
+    let file = folder.with_extension("toml").display().to_string();
+    cluster.ok(["operator", "create", name, "--out", &file].into_iter().chain(options.split(' ')));
+    let call = move |words: &str| {
+        let mut command = plain_command();
+        command.arg("--context-dir").arg(&folder).args(words.split(' '));
+        run(command, b"a long value")
+    };
+    assert_eq!(call(&format!("context create own --from {file}")).code, 0);
+    move |words| call(&format!("-c own {words}"))
+}
+
+#[test]
+fn each_manager_answers_after_the_job_the_grant_and_the_node_are_gone() {
+    in_task_directories(|| {
+        let mut managers = Cluster::of(3);
+        let DockerMachine { docker, mut machine } = DockerMachine::start(managers.remove(0));
+        let other = managers[0].node();
+        for name in ["payroll", "db", "elsewhere"] {
+            machine.secret(name, "one");
+        }
+        machine.service("job", &["payroll"]);
+        machine.service("web", &["db"]);
+        machine.service("api", &["elsewhere"]);
+        let elsewhere = other.task("api");
+        assert_eq!(elsewhere.text(other.path("elsewhere")).as_deref(), Ok("one"));
+        let volume = "--mount=type=volume,src=job,dst=/run/secrets,volume-driver=keyhole,readonly";
+        assert_eq!(docker.container(&[volume], &["bb", "cat", "/run/secrets/payroll"]), "one");
+        machine.until("the job's end", || machine.node.ok(["task", "ls", "-q"]).is_empty());
+        let web = machine.task("web");
+        machine.rotate("db", "two");
+        assert_eq!(web.end(), 0);
+        wait::until("the end of both", || {
+            match machine.cluster.ok(["service", "ps", "web", "job"]) {
+                tasks if tasks.contains("Running") => Err(tasks),
+                _ => Ok(()),
+            }
+        });
+        machine.rotate("db", "three");
+        machine.update("job", &["--secret-rm", "payroll"]);
+        let id = machine.node.ok(["node", "status", "--format", "{{.ID}}"]).trim().to_owned();
+        machine.node.stop(Signal::TERM);
+        let removed = machine.cluster.keyhole(["node", "rm", "--force", &id]);
+        assert!(
+            removed.stderr.contains(&format!("keyhole audit exposed --node {id}")),
+            "{removed:?}"
+        );
+        fs::remove_dir_all(machine.node.data()).unwrap();
+
+        let exposed = format!("audit exposed --node {id} --since 30d");
+        for manager in managers.iter().chain([&machine.cluster]) {
+            answers(manager, &exposed, EXPOSED, &["db 1, 2 web no", "payroll 1 job yes"]);
+            answers(
+                manager,
+                "audit reads --secret payroll --since 7d",
+                READS,
+                &["payroll 1 job cat"],
+            );
+            let changes = [
+                "secret.create payroll",
+                "service.create job: granted payroll as payroll, uid 0, mode 0444",
+                "service.update job: revoked payroll as payroll, uid 0, mode 0444",
+            ];
+            answers(manager, "audit changes --secret payroll", "{{.Action}} {{.Change}}", &changes);
+        }
+        managers[1].stop(Signal::TERM);
+        is_incomplete(&managers[0], "audit reads --secret payroll", "does not answer");
+        answers(&managers[0], &exposed, EXPOSED, &["db 1, 2 web no", "payroll 1 job yes"]);
+        assert!(
+            managers[0].refused(["audit", "exposed", "--node", "mistyped"]).contains("not found")
+        );
+    });
+}
+
+#[test]
+fn an_operator_is_named_and_a_scope_hides_the_rest() {
+    let machine = Machine::start();
+    let cluster = &machine.cluster;
+    machine.secret("web-db", "one");
+    machine.secret("payroll", "one");
+    let template = cluster.ground().folder().join("template");
+    fs::write(&template, "{{ secret `web-db` }} {{ secret `payroll` }}").unwrap();
+    cluster.ok(["secret", "apply", "--template", "web-env", template.to_str().unwrap()]);
+    machine.service("web", &["web-env"]);
+    machine.service("api", &[]);
+    let ci = operator(cluster, "ci", "--role writer --secrets web-*");
+    for words in [
+        "secret rotate web-db -",
+        "secret create web-key -",
+        "service update --secret-add web-key api",
+    ] {
+        assert_eq!(ci(words).code, 0, "{words}");
+    }
+    assert!(ci("audit changes").stderr.contains("may not do this"));
+    answers(cluster, "secret history web-db", "{{.Version}} {{.Author}}", &["1 uid 0", "2 ci"]);
+    let access = ask(cluster, "secret access payroll", "{{.Kind}}: {{.How}}").stdout;
+    for line in ["service: has a grant of web-env", "node: may run web", "writer: can grant it"] {
+        assert!(access.contains(line), "{access}");
+    }
+    answers(cluster, "audit unused", "{{.Service}} {{.Secret}}", &["api web-key", "web web-env"]);
+    let task = machine.task("web");
+    task.text(machine.at("web-env")).unwrap();
+    answers(cluster, "audit reads --secret payroll", "{{.Version}} {{.Note}}", &["1 in web-env"]);
+    answers(cluster, "audit unused", "{{.Service}} {{.Secret}}", &["api web-key"]);
+    let exposed = ["payroll 1 web yes", "web-db 2 web yes", "web-env 2 web yes"];
+    answers(cluster, "audit exposed --service web", EXPOSED, &exposed);
+
+    let watch = operator(cluster, "watch", "--role auditor --secrets web-*");
+    for words in ["audit changes", "audit reads", "audit exposed --service web", "audit tail -n 99"]
+    {
+        let ran = watch(words);
+        assert!(
+            ran.code == 0 && ran.stdout.contains("web-") && !ran.stdout.contains("payroll"),
+            "{ran:?}"
+        );
+    }
+    assert!(watch("audit reads --secret payroll").stderr.contains("not found"));
+
+    let ann = operator(cluster, "ann", "--role admin");
+    assert_eq!(ann("cluster join-token manager").code, 0);
+    machine.rotate("payroll", "two");
+    cluster.ok(["cluster", "join-token", "--rotate", "--expiry", "1h", "manager"]);
+    machine.rotate("payroll", "three");
+    cluster.ok(["operator", "rm", "ci", "ann"]);
+    let exposed =
+        ["web-db 2 wrote it yes", "web-key 1 apichanged the service yes", "web-key 1 wrote it yes"];
+    answers(cluster, "audit exposed --operator ci", EXPOSED, &exposed);
+    let of_ann = ask(cluster, "audit exposed --operator ann", EXPOSED).stdout;
+    assert!(of_ann.contains("payroll 1, 2 saw the token for managers no"), "{of_ann}");
+    let actions = ["secret.create", "secret.rotate", "service.update"];
+    answers(cluster, "audit changes --actor ci", "{{.Action}}", &actions);
+}
+
+#[test]
+fn a_grant_that_a_process_has_held_since_before_the_period_is_in_use() {
+    let mut machine = Machine::start();
+    let task = machine.web("one");
+    task.text(machine.at("pw")).unwrap();
+    answers(&machine.cluster, "audit reads", "{{.Secret}}", &["pw"]);
+    machine.cluster.stop(Signal::TERM);
+    // Without its line, the read is as good as old.
+    let file = machine.cluster.data().join("audit/audit-000001.jsonl");
+    fs::write(
+        &file,
+        fs::read_to_string(&file).unwrap().replace(
+            "\"secret\":\"pw\",\"version\":1,\"program",
+            "\"secret\":\"xx\",\"version\":1,\"program",
+        ),
+    )
+    .unwrap();
+    machine.cluster.resume();
+    machine.node.ok(["node", "status", "--wait"]);
+    assert_eq!(ask(&machine.cluster, "audit unused", "{{.Secret}}").stdout, "");
+    task.end();
+    machine.until("an unused grant", || {
+        ask(&machine.cluster, "audit unused", "{{.Secret}}").stdout == "pw\n"
+    });
+}
+
+#[test]
+fn reads_wait_for_a_manager_and_only_sixteen_names_get_a_line() {
+    let mut machine = Machine::start();
+    let task = machine.web("one");
+    machine.cluster.stop(Signal::TERM);
+    let links = task.scratch().display();
+    let script = format!(
+        "for n in $(seq 20); do ln -s /bin/cat {links}/cat$n; {links}/cat$n {0} {0} || exit; done",
+        machine.at("pw")
+    );
+    assert_eq!(task.run("/bin/sh", &["-c", &script]).unwrap().0, 0);
+    machine.until("the file", || machine.node.data().join("unreported-reads").exists());
+    machine.node.stop(Signal::TERM);
+    machine.cluster.resume();
+    assert_eq!(
+        is_incomplete(&machine.cluster, "audit reads", "is not connected").stdout.lines().count(),
+        1
+    );
+    machine.node.resume();
+    let mut expected = Vec::from_iter((1..=16).map(|number| format!("cat{number}")));
+    expected.push("(others) 8 or more opens a day".to_owned());
+    expected.sort();
+    let expected = Vec::from_iter(expected.iter().map(String::as_str));
+    answers(&machine.cluster, "audit reads", "{{.Program}} {{.Note}}", &expected);
+}
+
+#[test]
+fn removed_files_and_damaged_lines_are_gaps_only_for_their_period() {
+    let cluster = Cluster::start_with(Arc::new(Ground::new()), &["--audit-file-size", "128KiB"]);
+    let _node = cluster.node_with(NodeOptions::default());
+    cluster.ok(["service", "create", "web"]);
+    cluster.fill((0..500).map(|number| format!("s{number}")), b"v");
+    let folder = cluster.data().join("audit");
+    let first = folder.join("audit-000001.jsonl.gz");
+    wait::until("a compressed file", || fs::metadata(&first).map_err(|error| error.to_string()));
+    let plain = first.with_extension("");
+    wait::until("only that one", || {
+        (!plain.exists()).then_some(()).ok_or_else(|| "both are there".to_owned())
+    });
+    assert_eq!(cluster.ok(["audit", "changes"]).matches("secret.create").count(), 500);
+    let whole = fs::read(&first).unwrap();
+    fs::write(&first, &whole[..whole.len() / 2]).unwrap();
+    is_incomplete(&cluster, "audit changes", "has damaged lines");
+    fs::remove_file(&first).unwrap();
+    for words in ["audit changes", "audit reads", "audit exposed --service web", "audit unused"] {
+        is_incomplete(&cluster, words, "no longer has its older files");
+    }
+    let said = is_incomplete(&cluster, "audit changes", "complete only with --since").stderr;
+    let since = said.split_once("--since ").unwrap().1.split_once(": ").unwrap().0;
+    answers(&cluster, &format!("audit exposed --service web --since {since}"), EXPOSED, &[]);
+}
+
+#[test]
+fn a_line_names_the_user_behind_sudo() {
+    let cluster = Cluster::start();
+    let create = cluster.command(["secret", "create", "pw", "-"]);
+    let mut command = std::process::Command::new("sh");
+    command.args(["-c", "printf 1234 > /proc/self/loginuid || exit 77; exec \"$@\"", "sh"]);
+    command.arg(create.get_program()).args(create.get_args());
+    command.envs(create.get_envs().filter_map(|(name, value)| Some((name, value?))));
+    match run(command, b"v").code {
+        77 => eprintln!("this kernel has no login uids, or they cannot be changed"),
+        code => {
+            assert_eq!(code, 0);
+            answers(
+                &cluster,
+                "audit changes --actor 1234",
+                "{{.Actor}} {{.Change}}",
+                &["uid 1234 pw"],
+            );
+        }
+    }
+}
