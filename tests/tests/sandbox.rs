@@ -29,7 +29,7 @@ fn is_root_because(machine: &Systemd, unit: &str, why: &str) {
 fn the_manager_has_its_own_user_and_callers_have_the_groups_of_their_process() {
     let ground = Ground::new();
     let machine = Systemd::boot(&ground, &[]);
-    machine.ok("keyhole cluster init");
+    machine.ok("umask 077; keyhole cluster init");
     assert_eq!(user(&machine, "keyhole-manager"), "keyhole-manager");
     has_low_exposure(&machine, "keyhole-manager");
     machine.ok(NEW_KEYS);
@@ -77,6 +77,11 @@ fn a_key_file_elsewhere_keeps_working_with_the_sandbox_or_else_without_it() {
     assert_eq!(user(&machine, "keyhole-manager"), "keyhole-manager");
     has_low_exposure(&machine, "keyhole-manager");
 
+    machine.ok("echo a long passphrase > /tmp/words && keyhole cluster backup --passphrase-file /tmp/words /tmp/backup");
+    machine.ok("systemctl stop keyhole-manager && rm -r /var/lib/keyhole/manager");
+    machine.ok("keyhole cluster restore --from /tmp/backup --passphrase-file /tmp/words --data-dir /var/lib/keyhole/manager");
+    machine.ok(RESTART);
+
     machine.ok("mkdir /etc/systemd/system/keyhole-manager.service.d");
     machine.ok("printf '[Service]\\nExecStart=\\nExecStart=/usr/bin/keyhole manager run --data-dir /root/m\\n' > /etc/systemd/system/keyhole-manager.service.d/override.conf");
     machine.ok("systemctl stop keyhole-manager && mv /var/lib/keyhole/manager /root/m && systemctl daemon-reload");
@@ -90,7 +95,7 @@ fn the_rotator_has_its_own_user_unless_only_root_can_read_a_login() {
     let machine = Systemd::boot(&ground, &[]);
     let add = "keyhole rotator add --source postgres --host 127.0.0.1 --like";
     machine.ok(&format!(
-        "keyhole cluster init && {add} shop db && cp /etc/keyhole/rotator.operator /tmp/before"
+        "umask 077; keyhole cluster init && {add} shop db && cp /etc/keyhole/rotator.operator /tmp/before"
     ));
     machine.ok("systemctl start keyhole-rotator");
     assert_eq!(user(&machine, "keyhole-rotator"), "keyhole-rotator");

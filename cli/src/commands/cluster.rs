@@ -196,6 +196,11 @@ impl ClusterJoinTokenArgs {
             Role::Worker => v1::TokenRole::Worker,
             Role::Manager => v1::TokenRole::Manager,
         };
+        if self.expiry.is_some_and(|time| time.is_zero()) {
+            return Err(Failure::usage(
+                "a token with --expiry 0 would be of no use; give a time such as 1h",
+            ));
+        }
         let seconds = self.expiry.map_or(0, |time| time.as_secs().max(1));
         let request = v1::JoinTokenRequest { role: role.into(), rotate: self.rotate, seconds };
         let mut manager = ManagerClient::connect(global).await?;

@@ -2,6 +2,7 @@
 //!
 //! Invariant: the key passes only through standard input and output, and no error has it.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -49,8 +50,18 @@ pub enum UnlockError {
 }
 
 /// The value of `--unlock-with`. The file is looked for at each call, because a manager without it must still start.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct UnlockProgram(String);
+#[derive(Clone, PartialEq, Eq)]
+pub struct UnlockProgram {
+    name: String,
+    /// In place of the variables of this process. They may have a PIN.
+    variables: Option<BTreeMap<String, String>>,
+}
+
+impl fmt::Debug for UnlockProgram {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(&self.name)
+    }
+}
 
 impl FromStr for UnlockProgram {
     type Err = &'static str;
@@ -60,7 +71,7 @@ impl FromStr for UnlockProgram {
         let is_plain = text.bytes().all(|it| it.is_ascii_alphanumeric() || b"/-_.".contains(&it));
         let is_name = text.starts_with(char::is_alphanumeric) && !text.contains('/');
         if is_plain && (is_name || text.starts_with('/')) {
-            Ok(Self(text.to_owned()))
+            Ok(Self { name: text.to_owned(), variables: None })
         } else {
             Err(
                 "give a name such as tpm, or an absolute path; both may have letters, digits, '-', '_' and '.'",
@@ -71,11 +82,16 @@ impl FromStr for UnlockProgram {
 
 impl fmt::Display for UnlockProgram {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str(&self.0)
+        formatter.write_str(&self.name)
     }
 }
 
 impl UnlockProgram {
+    /// Lets the program have only these variables and `PATH`, as it will in the manager's unit.
+    pub fn set_variables(&mut self, variables: BTreeMap<String, String>) {
+        self.variables = Some(variables);
+    }
+
     /// Tries both verbs with a key that opens nothing.
     pub async fn check(&self) -> Result<(), UnlockError> {
         let key = Key32::generate().map_err(|error| self.not_run(io::Error::other(error)))?;
@@ -86,8 +102,8 @@ impl UnlockProgram {
     #[must_use]
     pub fn file(&self) -> Option<PathBuf> {
         // An absolute path replaces the folder.
-        let mut files = FOLDERS.iter().map(|folder| Path::new(folder).join(&self.0));
-        files.find(|file| file.exists() || self.0.starts_with('/'))
+        let mut files = FOLDERS.iter().map(|folder| Path::new(folder).join(&self.name));
+        files.find(|file| file.exists() || self.name.starts_with('/'))
     }
 
     /// Wraps a key, and unwraps it again as a test.
@@ -114,7 +130,14 @@ impl UnlockProgram {
         let Some(file) = self.file() else {
             return Err(UnlockError::NotFound { program });
         };
-        let Ok(ran) = tokio::time::timeout(VERB_TIMEOUT, run(&file, verb, input)).await else {
+        let mut command = Command::new(file);
+        if let Some(variables) = &self.variables {
+            command
+                .env_clear()
+                .envs(std::env::var_os("PATH").map(|path| ("PATH", path)))
+                .envs(variables);
+        }
+        let Ok(ran) = tokio::time::timeout(VERB_TIMEOUT, run(command, verb, input)).await else {
             return Err(UnlockError::TimedOut { program, verb });
         };
         match ran.map_err(|source| self.not_run(source))? {
@@ -149,11 +172,10 @@ impl Drop for ProcessGroup {
 
 /// The program's exit status, its answer, and its last message.
 async fn run(
-    file: &Path,
+    mut command: Command,
     verb: &str,
     input: &[u8],
 ) -> io::Result<(ExitStatus, SecretBytes, Option<String>)> {
-    let mut command = Command::new(file);
     command.arg(verb).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.process_group(0).spawn()?;
     let mut group = ProcessGroup(child.id().and_then(|id| Pid::from_raw(id.try_into().ok()?)));

@@ -286,14 +286,14 @@ impl ClusterRestoreArgs {
         let Some(data_dir) = self.data_dir else {
             return check(&self.from, &unlock, global, console).await;
         };
-        let kek = self.kek_file.as_ref();
-        let kek = kek.map_or_else(String::new, |file| format!(" --kek-file {}", file.display()));
-        let options = app::RestoreOptions {
-            data_dir: data_dir.clone(),
-            from: self.from,
-            unlock,
-            kek_file: self.kek_file,
+        let kek_file = match self.kek_file {
+            None => super::setup::key_file_of_unit(&data_dir)?,
+            typed => typed,
         };
+        let kek = kek_file.as_ref();
+        let kek = kek.map_or_else(String::new, |file| format!(" --kek-file {}", file.display()));
+        let options =
+            app::RestoreOptions { data_dir: data_dir.clone(), from: self.from, unlock, kek_file };
         let restored = app::restore(options);
         let restored = restored.map_err(|error| Failure::new(error.to_string()))?;
         let app::RestoreSummary { cluster, incarnation, taken_at, secrets, services, nodes } =

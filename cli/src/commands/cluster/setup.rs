@@ -173,7 +173,10 @@ impl NewManager {
             command += &format!(" --unlock-with {program}");
             settings.unlock_with(&mut config, program);
         }
-        if let Some(program) = &config.unlock_with {
+        if let Some(program) = &mut config.unlock_with {
+            if let Some(variables) = settings.variables() {
+                program.set_variables(variables);
+            }
             program.check().await.map_err(|error| {
                 Failure::new(format!(
                     "the unlock program does not work, so nothing was changed: {error}"
@@ -225,6 +228,14 @@ impl ClusterJoinArgs {
         }
         console.print("This machine has joined the cluster.\n")
     }
+}
+
+/// The key file that the unit's options name, if its manager has this data folder.
+pub(super) fn key_file_of_unit(data_dir: &Path) -> Result<Option<PathBuf>, Failure> {
+    if data_dir != Path::new(settings::MANAGER_FOLDER) || !services::has_units() {
+        return Ok(None);
+    }
+    Ok(UnitVariables::read()?.manager(None)?.kek_file)
 }
 
 fn check_root() -> Result<(), Failure> {

@@ -91,10 +91,12 @@ impl UnitSandbox {
         let user = User::from_name(unit).ok().flatten();
         let user =
             user.ok_or_else(|| NeedsRoot("its user is missing; run systemd-sysusers".into()))?;
-        // A node or a manager that root has started first makes this folder only for root.
-        if let Ok(found) = fs::metadata("/var/lib/keyhole") {
+        // A command of root may have made these only for root. What is in them has its own mode.
+        for folder in ["/var/lib/keyhole", "/run/keyhole"] {
+            let closed = fs::metadata(folder).ok().filter(|it| it.mode() & OTHERS_ENTER == 0);
+            let Some(found) = closed else { continue };
             let mode = fs::Permissions::from_mode(found.mode() | OTHERS_ENTER);
-            fs::set_permissions("/var/lib/keyhole", mode).map_err(refused("/var/lib/keyhole"))?;
+            fs::set_permissions(folder, mode).map_err(refused(folder))?;
         }
         // The unit itself names these two, so that a usual start needs no drop-in and no reload of systemd.
         let folder = unit.trim_start_matches("keyhole-");
@@ -183,7 +185,8 @@ impl UnitSandbox {
         let Ok(found) = fs::metadata(folder) else { return Ok(()) };
         let is_ours = |other: io::Result<fs::DirEntry>| {
             let other = other.map(|other| other.file_name()).unwrap_or_default();
-            other == "lost+found" || other == name || Path::new(&other).file_stem() == Some(name)
+            let is_next = [file.with_added_extension("next"), file.with_extension("new")];
+            other == "lost+found" || other == name || is_next.contains(&folder.join(other))
         };
         let is_alone = fs::read_dir(folder).is_ok_and(|mut others| others.all(is_ours))
             && !SHARED.iter().any(|shared| folder == Path::new(shared));

@@ -328,12 +328,22 @@ impl NodeReplaceArgs {
             .await?;
         for service in manager.api.list_services(v1::ListRequest {}).await?.into_inner().services {
             let mut constraints = service.spec.iter().flat_map(|spec| &spec.constraints);
-            if let Some(constraint) = constraints.find(|constraint| constraint.contains(&old.id)) {
+            let names_old = |constraint: &&String| {
+                let mut words = constraint.split(['=', ' ', ',']);
+                words.any(|word| word == old.id || word == old.hostname && word != new.hostname)
+            };
+            if let Some(constraint) = constraints.find(names_old) {
+                let (key, value) = constraint.split_at(constraint.find(['=', ' ']).unwrap_or(0));
+                let [before, after] = if key.contains("hostname") {
+                    [&old.hostname, &new.hostname]
+                } else {
+                    [&old.id, &new.id]
+                };
                 console.warn(&format!(
-                    "service {0} still names the old id: keyhole service update --constraint-rm '{constraint}' \
-                     --constraint-add '{1}' {0}",
+                    "service {0} still names the old node: keyhole service update --constraint-rm '{constraint}' \
+                     --constraint-add '{key}{1}' {0}",
                     service.name,
-                    constraint.replace(&old.id, &new.id)
+                    value.replacen(before, after, 1)
                 ));
             }
         }

@@ -105,7 +105,9 @@ impl RotatorAddArgs {
         let operator = self.files.operator.clone().unwrap_or_else(|| OPERATOR.into());
         let hostname = manager.api.inspect_node(object(&node.id)).await?.into_inner().hostname;
         for folder in [&operator, &self.files.file].into_iter().filter_map(|path| path.parent()) {
-            std::fs::create_dir_all(folder).map_err(|error| unwritten(folder, &error))?;
+            if !folder.as_os_str().is_empty() && !folder.exists() {
+                create_for_all(folder, std::fs::create_dir_all(folder), 0o755)?;
+            }
         }
         self.extend_operator(&mut manager, &operator, &hostname).await?;
         let labels = [(LABEL.to_owned(), self.secret.to_string())].into();
@@ -122,7 +124,10 @@ impl RotatorAddArgs {
                 })
                 .await?;
         }
-        let append = std::fs::File::options().create(true).append(true).open(&self.files.file);
+        if !self.files.file.exists() {
+            create_for_all(&self.files.file, std::fs::write(&self.files.file, ""), 0o644)?;
+        }
+        let append = std::fs::File::options().append(true).open(&self.files.file);
         append
             .and_then(|mut file| file.write_all(added.as_bytes()))
             .map_err(|error| unwritten(&self.files.file, &error))?;
@@ -338,6 +343,14 @@ fn every(time: Duration) -> String {
     let (length, unit) =
         units.into_iter().find(|(length, _)| seconds.is_multiple_of(*length)).unwrap_or((1, 's'));
     format!("{}{unit}", seconds / length)
+}
+
+/// The rotator's own user has to read what this command has `created`, whatever the umask is.
+fn create_for_all(path: &Path, created: std::io::Result<()>, mode: u32) -> Result<(), Failure> {
+    let mode = std::os::unix::fs::PermissionsExt::from_mode(mode);
+    created
+        .and_then(|()| std::fs::set_permissions(path, mode))
+        .map_err(|error| unwritten(path, &error))
 }
 
 fn unwritten(path: &Path, error: &std::io::Error) -> Failure {

@@ -17,8 +17,9 @@ use crate::terminal::failure::Failure;
 const FILE: &str = "/etc/default/keyhole";
 const ADVERTISE: &str = "KEYHOLE_MANAGER_RUN_ADVERTISE";
 const UNLOCK_WITH: &str = "KEYHOLE_MANAGER_RUN_UNLOCK_WITH";
+pub(super) const MANAGER_FOLDER: &str = "/var/lib/keyhole/manager";
 /// What the manager's unit has on its command line.
-const UNIT_OPTIONS: [&str; 3] = ["--existing", "--data-dir", "/var/lib/keyhole/manager"];
+const UNIT_OPTIONS: [&str; 3] = ["--existing", "--data-dir", MANAGER_FOLDER];
 
 /// The variables of a file, and those that will be added to it.
 #[derive(Debug, Default)]
@@ -96,6 +97,11 @@ impl UnitVariables {
     pub(super) fn unlock_with(&mut self, config: &mut ManagerConfig, program: UnlockProgram) {
         self.added.push((UNLOCK_WITH, program.to_string()));
         config.unlock_with = Some(program);
+    }
+
+    /// The variables of the units. `None` on a machine without them.
+    pub(super) fn variables(&self) -> Option<UnitEnvironment> {
+        self.known.clone()
     }
 
     /// The host name with which this machine's node joins.
