@@ -25,7 +25,7 @@ ALLOWED = {
     "node-fs": {"domain", "proto", "secmem", "view", "wire"},
     "rotator": {"domain", "proto", "secmem"},
     "cli": {"domain", "proto", "secmem", "wire", "manager", "node-fs", "rotator"},
-    "decoders": {"domain", "proto", "secmem", "wire", "state", "view", "manager", "node-fs", "memdisk"},
+    "decoders": {"domain", "proto", "secmem", "wire", "state", "view", "manager", "node-fs", "rotator", "memdisk"},
     "sim": {"domain", "proto", "secmem", "wire", "state", "manager", "rotator", "memdisk"},
     "memdisk": {"manager"},
     "tests": {"domain", "proto", "secmem", "wire", "state", "view", "manager", "node-fs"},

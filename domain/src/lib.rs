@@ -17,6 +17,7 @@ mod name;
 mod on_rotate;
 mod pod;
 mod reading;
+mod section;
 mod selection;
 mod taken;
 mod target;
@@ -36,10 +37,13 @@ pub use limits::{
     check_value_len,
 };
 pub use mode::{FileMode, ModeError};
-pub use name::{Labels, LabelsError, NameError, OperatorName, SecretName, ServiceName};
+pub use name::{
+    Labels, LabelsError, NameError, OperatorName, SERVICE_FILE_LABEL, SecretName, ServiceName,
+};
 pub use on_rotate::{OnRotate, OnRotateError, SignalName};
 pub use pod::{KUBERNETES_NAME, Pod, PodPattern, PodPatternError};
 pub use reading::{HoldKind, ReadPattern, ReadPatternError};
+pub use section::{SectionName, SectionNameError};
 pub use selection::Selection;
 pub use taken::TakenVersions;
 pub use target::{Target, TargetError};

@@ -91,6 +91,9 @@ macro_rules! names {
     )*};
 }
 
+/// The label of a service that names the file from which `service apply` has made it.
+pub const SERVICE_FILE_LABEL: &str = "keyhole.file";
+
 names! {
     /// A secret's name. The rules are those of Docker, except that `Db` and `db` are different
     /// names.

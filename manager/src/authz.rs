@@ -146,6 +146,8 @@ pub mod act {
             AskRotation "secret.ask",
             ListRotations "secret.rotations",
             RotateAtSource "secret.rotate-at-source",
+            FollowStore "secret.sync",
+            ApplyServices "service.apply",
             CreateService "service.create",
             UpdateService "service.update",
             RollbackService "service.rollback",

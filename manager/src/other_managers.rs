@@ -10,7 +10,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use keyhole_domain::{GrantId, NEWEST_LEVEL, NodeId, Revision, SecretName, TaskId, Version};
+use keyhole_domain::{
+    GrantId, NEWEST_LEVEL, NodeId, Revision, SecretName, SectionName, TaskId, Version,
+};
 use keyhole_proto::v1;
 use keyhole_proto::v1::peer_client::PeerClient;
 use prost::Message;
@@ -66,7 +68,9 @@ impl ClusterSessions {
         let there = there
             .filter_map(|away| Some((away.node.parse().ok()?, Duration::from_millis(away.millis))));
         let there: Vec<_> = there.collect();
-        all.said.entry(manager.own.member).or_default().watched = manager.rotators.recent();
+        let own = all.said.entry(manager.own.member).or_default();
+        own.watched = manager.rotators.recent();
+        own.sections = manager.rotators.sections();
         for (node, time) in there.into_iter().chain(manager.sessions.away()) {
             let known = all.away.entry(node).or_insert(time);
             *known = time.min(*known);
@@ -110,6 +114,13 @@ impl ClusterSessions {
         let every = |seconds: u64| (seconds != 0).then(|| seconds.saturating_mul(1_000_000_000));
         let watched = self.said.values().flat_map(|said| &said.watched);
         watched.filter_map(|it| Some((it.secret.parse().ok()?, every(it.every_seconds)))).collect()
+    }
+
+    /// The newest report about each section that follows an external store. Only [`Self::gather_with_away`] asks for them.
+    pub(crate) fn sections(&self) -> BTreeMap<SectionName, v1::SectionReport> {
+        let mut reports: Vec<_> = self.said.values().flat_map(|said| &said.sections).collect();
+        reports.sort_by_key(|report| (report.is_followed, report.last_success));
+        reports.into_iter().filter_map(|it| Some((it.section.parse().ok()?, it.clone()))).collect()
     }
 
     /// What a manager is doing to its store, by its own report.
@@ -335,7 +346,8 @@ pub(crate) fn tell(manager: &Manager, request: &v1::SessionsRequest) -> v1::Sess
         millis: u64::try_from(time.as_millis()).unwrap_or(u64::MAX),
     });
     let watched = if request.away { manager.rotators.recent() } else { Vec::new() };
-    v1::SessionsReply { nodes, away: away.collect(), watched, ..of_itself(manager) }
+    let sections = if request.away { manager.rotators.sections() } else { Vec::new() };
+    v1::SessionsReply { nodes, away: away.collect(), watched, sections, ..of_itself(manager) }
 }
 
 /// Follows how far a change has been delivered to the nodes of the other managers.

@@ -4,25 +4,50 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use keyhole_domain::SecretName;
+use keyhole_domain::{SecretName, SectionName};
 use keyhole_proto::v1;
 use parking_lot::Mutex;
 
 /// A rotator that has missed three reports is taken to be gone.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// When the last report came for each secret, and the seconds between its rotations.
+/// How long the last success of a section is remembered after its rotator has gone.
+const SECTION_TIMEOUT: Duration = Duration::from_secs(30 * 24 * 60 * 60);
+
+/// The last reports, each with the time at which it came.
 #[derive(Debug, Default)]
-pub(crate) struct RotatorReports(Mutex<BTreeMap<SecretName, (Instant, u64)>>);
+pub(crate) struct RotatorReports {
+    /// With the seconds between two rotations.
+    secrets: Mutex<BTreeMap<SecretName, (Instant, u64)>>,
+    sections: Mutex<BTreeMap<SectionName, (Instant, v1::SectionReport)>>,
+}
 
 impl RotatorReports {
     /// `every` is 0 for a secret that is rotated only on request.
     pub(crate) fn note(&self, secret: SecretName, every: u64) {
-        self.0.lock().insert(secret, (Instant::now(), every));
+        self.secrets.lock().insert(secret, (Instant::now(), every));
+    }
+
+    pub(crate) fn note_section(&self, section: SectionName, mut report: v1::SectionReport) {
+        let mut sections = self.sections.lock();
+        // A rotator that has restarted knows no success yet.
+        let before = sections.get(&section).map_or(0, |(_, before)| before.last_success);
+        report.last_success = report.last_success.max(before);
+        sections.insert(section, (Instant::now(), report));
+    }
+
+    pub(crate) fn sections(&self) -> Vec<v1::SectionReport> {
+        let mut sections = self.sections.lock();
+        sections.retain(|_, (at, _)| at.elapsed() < SECTION_TIMEOUT);
+        let report = |(at, report): &(Instant, v1::SectionReport)| v1::SectionReport {
+            is_followed: at.elapsed() < REPORT_TIMEOUT,
+            ..report.clone()
+        };
+        sections.values().map(report).collect()
     }
 
     pub(crate) fn recent(&self) -> Vec<v1::WatchedSecret> {
-        let mut reports = self.0.lock();
+        let mut reports = self.secrets.lock();
         reports.retain(|_, (at, _)| at.elapsed() < REPORT_TIMEOUT);
         let watched = |(secret, (_, every)): (&SecretName, &(Instant, u64))| v1::WatchedSecret {
             secret: secret.to_string(),

@@ -88,6 +88,13 @@ groups:
         annotations:
           summary: "Rotations in {{ $labels.job }} fail, are late, or have no rotator"
           description: "To see which, and what to do, run: keyhole status"
+      - alert: KeyholeSyncStuck
+        expr: max by (job) (keyhole_problems{kind="sync"}) > 0
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "Secrets in {{ $labels.job }} may differ from those of their external store"
+          description: "To see which, and what to do, run: keyhole status"
       - alert: KeyholeStoreWaits
         expr: max by (job) (keyhole_problems{kind="store"}) > 0
         for: 1h

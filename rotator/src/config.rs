@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
-use keyhole_domain::SecretName;
+use keyhole_domain::{SecretName, SectionName};
 use toml::{Table, Value};
 
 use crate::contract::Settings;
@@ -16,6 +16,72 @@ const DEFAULT_WATCH: u64 = 10;
 
 /// The source is killed after 30 s, and it also needs time to log in.
 const MAX_WATCH: u64 = 20;
+
+/// The time between two runs through a store, if the file does not say it.
+const DEFAULT_STORE_INTERVAL: Duration = Duration::from_secs(5 * 60);
+
+/// The sections of the file.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct RotatorConfig {
+    /// Those that have the name of a secret.
+    pub secrets: BTreeMap<SecretName, Section>,
+    /// Those whose names end with a star.
+    pub stores: Vec<StoreSection>,
+}
+
+/// Which external store has the secrets with one prefix.
+#[derive(Debug, Clone, PartialEq)]
+pub struct StoreSection {
+    /// The prefix.
+    pub name: SectionName,
+    /// The name of the source.
+    pub source: String,
+    /// The time between two runs.
+    pub every: Duration,
+    /// Everything else, for the source, and the section's name as `name`.
+    pub settings: Settings,
+}
+
+impl StoreSection {
+    /// A section without settings.
+    pub fn new(name: SectionName, source: String) -> Self {
+        let settings = [("name".to_owned(), name.to_string().into())].into_iter().collect();
+        Self { name, source, every: DEFAULT_STORE_INTERVAL, settings }
+    }
+
+    /// The store, for people.
+    pub fn store(&self) -> String {
+        let place = ["path", "namespace"].iter().find_map(|key| self.settings.get(*key)?.as_str());
+        let mut text = format!("{} {}", self.source, place.unwrap_or_default());
+        text.truncate(text.floor_char_boundary(200));
+        text.trim_end().to_owned()
+    }
+
+    fn read(name: &str, table: Table) -> Result<Self, String> {
+        if let Some(key) =
+            ["end-after", "compare", "watch"].iter().find(|key| table.contains_key(**key))
+        {
+            return Err(format!("a store has no setting {key}; remove it"));
+        }
+        let Section { source, every, settings, .. } = section(name, table)?;
+        let name = name.parse::<SectionName>().map_err(|error| error.to_string())?;
+        Ok(Self { name, source, every: every.unwrap_or(DEFAULT_STORE_INTERVAL), settings })
+    }
+}
+
+impl RotatorConfig {
+    /// The source and the settings of each section.
+    pub fn sources(&self) -> impl Iterator<Item = (&str, &Settings)> {
+        let secrets = self.secrets.values().map(|it| (it.source.as_str(), &it.settings));
+        secrets.chain(self.stores.iter().map(|it| (it.source.as_str(), &it.settings)))
+    }
+
+    /// The names of all sections.
+    pub fn names(&self) -> Vec<String> {
+        let secrets = self.secrets.keys().map(ToString::to_string);
+        secrets.chain(self.stores.iter().map(|it| it.name.to_string())).collect()
+    }
+}
 
 /// How one secret is made.
 #[derive(Debug, Clone, PartialEq)]
@@ -41,8 +107,8 @@ pub struct Section {
 #[error("{0}")]
 pub struct ConfigError(String);
 
-/// Reads the file. Its sections have the names of secrets.
-pub fn read(path: &Path) -> Result<BTreeMap<SecretName, Section>, ConfigError> {
+/// Reads the file.
+pub fn read(path: &Path) -> Result<RotatorConfig, ConfigError> {
     let file = path.display();
     let text = std::fs::read_to_string(path)
         .map_err(|error| ConfigError(format!("cannot read {file}: {error}")))?;
@@ -50,21 +116,29 @@ pub fn read(path: &Path) -> Result<BTreeMap<SecretName, Section>, ConfigError> {
 }
 
 /// Reads the text of such a file. An error begins with the place in the file.
-pub fn parse(text: &str) -> Result<BTreeMap<SecretName, Section>, String> {
+pub fn parse(text: &str) -> Result<RotatorConfig, String> {
     let table = text.parse::<Table>().map_err(|error| {
         // The library's message quotes the file, which could be a wrong one with a password in it.
         let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
         let line = before.matches('\n').count() + 1;
         format!(
             ", line {line}: this is not TOML; write NAME = \"VALUE\", with quotes around text, and \
-             [SECRET] above the settings of a secret"
+             [SECRET] or [\"PREFIX*\"] above the settings of a section"
         )
     })?;
     let mut sections = BTreeMap::new();
+    let mut stores = Vec::new();
     for (name, value) in table {
         let Value::Table(settings) = value else {
             return Err(format!(": {name:?} is in no section; write [SECRET] above it"));
         };
+        if name.ends_with('*') {
+            stores.push(
+                StoreSection::read(&name, settings)
+                    .map_err(|why| format!(", [\"{name}\"]: {why}"))?,
+            );
+            continue;
+        }
         let read = || {
             let secret = name.parse::<SecretName>().map_err(|error| error.to_string())?;
             Ok((secret, section(&name, settings)?))
@@ -79,7 +153,7 @@ pub fn parse(text: &str) -> Result<BTreeMap<SecretName, Section>, String> {
             Some(format!("[{name}] and [{other}] both have the role {role}: give each section roles of its own"))
         });
     }
-    Ok(sections)
+    Ok(RotatorConfig { secrets: sections, stores })
 }
 
 impl Section {
@@ -159,7 +233,7 @@ mod tests {
             source = "redis"
             watch = 3
         "#;
-        let sections = parse(text).unwrap();
+        let sections = parse(text).unwrap().secrets;
         let db = &sections[&"db".parse::<SecretName>().unwrap()];
         let day = Duration::from_secs(24 * 60 * 60);
         assert_eq!((db.every, db.end_after, db.watch), (Some(30 * day), Some(7 * day), 10));
@@ -180,7 +254,7 @@ mod tests {
             + &section("b", "h", "'s', 't'")
             + &section("c", "other", "'r', 's'");
         let conflicts: Vec<_> =
-            parse(&text).unwrap().into_values().map(|it| it.conflict.is_some()).collect();
+            parse(&text).unwrap().secrets.into_values().map(|it| it.conflict.is_some()).collect();
         assert_eq!(conflicts, [true, true, false]);
     }
 

@@ -12,6 +12,7 @@
 //! | `end` | [`EndRequest`] | [`EndAnswer`] |
 //! | `list` | [`ListRequest`] | [`CredentialList`] |
 //! | `adopt` | [`AdoptRequest`] | [`EmptyAnswer`] |
+//! | `fetch` | [`FetchRequest`](crate::stores::fetch::FetchRequest) | [`FetchedPage`](crate::stores::fetch::FetchedPage) |
 //!
 //! The rotator may kill a source at any moment, and ask again. So each verb can be repeated. A source of
 //! one's own gets `list` and `adopt` only if its section has `compare`.
@@ -45,10 +46,13 @@ pub enum Verb {
     List,
     /// Take over credentials that somebody else has made.
     Adopt,
+    /// Give the items of a store.
+    Fetch,
 }
 
 impl Verb {
-    const ALL: [Self; 6] = [Self::Make, Self::Test, Self::Used, Self::End, Self::List, Self::Adopt];
+    const ALL: [Self; 7] =
+        [Self::Make, Self::Test, Self::Used, Self::End, Self::List, Self::Adopt, Self::Fetch];
 
     /// The verb as a source gets it.
     pub fn as_str(self) -> &'static str {
@@ -59,6 +63,7 @@ impl Verb {
             Self::End => "end",
             Self::List => "list",
             Self::Adopt => "adopt",
+            Self::Fetch => "fetch",
         }
     }
 }
@@ -71,7 +76,7 @@ impl fmt::Display for Verb {
 
 /// A text that is not a [`Verb`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{0:?} is not a verb: use make, test, used, end, list or adopt")]
+#[error("{0:?} is not a verb: use make, test, used, end, list, adopt or fetch")]
 pub struct VerbError(String);
 
 impl FromStr for Verb {

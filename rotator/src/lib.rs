@@ -4,7 +4,8 @@
 //! |---|---|
 //! | [`contract`] | what the rotator asks a source, and what the source answers |
 //! | [`source`] | calls a source, which is a program |
-//! | [`sources`] | the sources that come with Keyhole: PostgreSQL, MySQL and MariaDB, Redis |
+//! | [`sources`] | the sources that come with Keyhole: PostgreSQL, MySQL and MariaDB, Redis, and four stores |
+//! | [`stores`] | follows an external store, or reads it once |
 //! | [`rules`] | when a credential is made, and when it ends |
 //! | [`check`] | tries a source without harm to a credential in use |
 //! | [`work`] | does what is due, for all secrets |
@@ -20,4 +21,5 @@ pub mod contract;
 pub mod rules;
 pub mod source;
 pub mod sources;
+pub mod stores;
 pub mod work;

@@ -203,7 +203,7 @@ async fn run(program: Vec<OsString>, verb: Verb, question: &[u8]) -> io::Result<
 }
 
 /// Reads to the end, and keeps the last [`KEPT_ERRORS`] bytes.
-async fn end_of(mut from: impl AsyncRead + Unpin) -> io::Result<Vec<u8>> {
+pub(crate) async fn end_of(mut from: impl AsyncRead + Unpin) -> io::Result<Vec<u8>> {
     let mut kept = Vec::new();
     let mut part = [0; KEPT_ERRORS];
     loop {

@@ -1,4 +1,5 @@
-//! The sources that come with Keyhole: `postgres`, `mysql` (also for MariaDB) and `redis`.
+//! The sources that come with Keyhole: `postgres`, `mysql` (also for MariaDB) and `redis`. Those for external stores
+//! are in `stores`.
 //!
 //! Two or more users of the server, the *roles*, take turns. The rules are in `roles` and `verbs`, and are
 //! the same for all servers. A `Server` only reads and changes roles, with the server's own client program.
@@ -18,6 +19,7 @@ mod roles;
 mod server;
 mod settings;
 pub mod setup;
+mod stores;
 mod verbs;
 
 use std::process::ExitCode;
@@ -68,12 +70,18 @@ async fn answer(
         .await
         .map_err(|error| Failure(format!("cannot read the question: {error}")))?;
     match name {
+        _ if stores::NAMES.contains(&name) && verb == Verb::Fetch => {
+            json(&stores::fetch(name, &read(&question)?).await?)
+        }
+        _ if stores::NAMES.contains(&name) => Err(Failure(format!(
+            "{name} is a store, and gives many secrets: name its section with a prefix and a star, as in [\"shop.*\"]"
+        ))),
         "postgres" => answer_by::<Postgres>(verb, &question).await,
         "mysql" => answer_by::<Mysql>(verb, &question).await,
         "redis" => answer_by::<Redis>(verb, &question).await,
         _ => Err(Failure(format!(
-            "there is no source {name}: use postgres, mysql or redis, or put a program of this name into \
-             /etc/keyhole/sources"
+            "there is no source {name}: use postgres, mysql, redis, vault, aws, kubernetes or sops, or put a \
+             program of this name into /etc/keyhole/sources"
         ))),
     }
 }
@@ -86,6 +94,9 @@ async fn answer_by<S: Server>(verb: Verb, question: &[u8]) -> Result<Vec<u8>, Fa
         Verb::End => json(&verbs::end::<S>(read(question)?).await?),
         Verb::List => json(&verbs::list::<S>(read(question)?).await?),
         Verb::Adopt => json(&verbs::adopt::<S>(read(question)?).await?),
+        Verb::Fetch => Err(Failure::new(
+            "a database is no store: give its section the name of one secret, without a star",
+        )),
     }
 }
 

@@ -128,6 +128,7 @@ pages! {
     rotate: "docs/ROTATE.md",
     templates: "docs/TEMPLATES.md",
     rotator: "docs/ROTATOR.md",
+    stores: "docs/STORES.md",
     install: "docs/INSTALL.md",
     operation: "docs/OPERATION.md",
     managers: "docs/MANAGERS.md",

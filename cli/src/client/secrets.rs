@@ -6,6 +6,7 @@ use std::fmt;
 use keyhole_manager::api::listen::MAX_REQUEST;
 use keyhole_proto::v1;
 use keyhole_proto::v1::rotate_secrets_request::Item as SealedItem;
+use keyhole_rotator::stores::walk::NamedItem;
 use keyhole_secmem::SecretBytes;
 use tonic::Status;
 
@@ -124,6 +125,15 @@ pub(crate) fn seal<V: Borrow<SecretBytes>>(
         sealed.push(SealedItem { value: Some(value), secret });
     }
     Ok(sealed)
+}
+
+/// The fields of an item of a store, for [`seal`].
+pub(crate) fn values_of(
+    item: &NamedItem,
+) -> impl Iterator<Item = Result<(String, SecretBytes), Failure>> {
+    item.secrets.iter().map(|(name, value)| {
+        Ok((name.to_string(), SecretBytes::joined(&[value.as_slice()]).map_err(Failure::new)?))
+    })
 }
 
 /// Turns a refusal of these items into a failure. If there is only one item, it has the item's name.

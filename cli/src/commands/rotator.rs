@@ -6,6 +6,7 @@
 mod add;
 mod cluster;
 mod list;
+mod stores;
 mod unit;
 
 use std::collections::BTreeMap;
@@ -13,9 +14,9 @@ use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::{Command, ExitCode};
 use std::sync::Arc;
-use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use futures::future::join_all;
 use keyhole_domain::SecretName;
 use keyhole_proto::v1::rotate_at_source_request::{Step, Watch};
 use keyhole_rotator::check::check;
@@ -31,10 +32,7 @@ use crate::terminal::console::Console;
 use crate::terminal::failure::Failure;
 use crate::terminal::render::listing::ListOptions;
 use crate::terminal::value;
-use cluster::RotatorClient;
-
-/// The time between two reports that the rotator runs.
-const REPORT_INTERVAL: Duration = Duration::from_secs(5);
+use cluster::{REPORT_INTERVAL, RotatorClient};
 
 /// The commands below `keyhole rotator`.
 #[derive(Debug, Subcommand)]
@@ -44,7 +42,7 @@ pub(crate) enum RotatorCommand {
         keyhole rotator add db --source postgres --host db.example --like shop > roles.sql\n  \
         keyhole rotator add db --source postgres --host pg-1,pg-2 --like shop --sslmode require")]
     Add(add::RotatorAddArgs),
-    /// Change credentials at their source, until it is stopped
+    /// Change credentials at their source and follow stores, until stopped
     #[command(after_help = "Examples:\n  \
         keyhole rotator run\n  \
         keyhole run --service rotator -- keyhole rotator run")]
@@ -54,7 +52,7 @@ pub(crate) enum RotatorCommand {
         after_help = "Examples:\n  keyhole rotator check\n  keyhole rotator check db\n  keyhole rotator check --adopt db"
     )]
     Check(RotatorCheckArgs),
-    /// List rotated secrets, with next time, old credentials and problems
+    /// List rotated secrets and stores, with next time and problems
     #[command(
         after_help = crate::terminal::help::list("Examples:\n  keyhole rotator ls\n  keyhole rotator ls --format '{{.Name}} {{.Problem}}'", &list::COLUMNS)
     )]
@@ -90,10 +88,10 @@ pub(crate) struct RotatorRunArgs {
 /// Arguments of `keyhole rotator check`.
 #[derive(Debug, Args)]
 pub(crate) struct RotatorCheckArgs {
-    /// Secrets to try [default: all of the file]
+    /// Secrets or sections to try [default: all of the file]
     #[arg(value_name = "SECRET")]
     secrets: Vec<String>,
-    /// Take over roles and a secret that somebody else has made
+    /// Take over roles and secrets that somebody else has made
     #[arg(long, requires = "secrets")]
     adopt: bool,
     #[command(flatten)]
@@ -139,18 +137,19 @@ impl RotatorRunArgs {
     async fn run(self, global: &GlobalOptions) -> Result<(), Failure> {
         value::protect_process()?;
         self.logs.start()?;
-        let sections = config::read(&self.files.file).map_err(Failure::new)?;
+        let config = config::read(&self.files.file).map_err(Failure::new)?;
         if self.prepare_unit {
-            return unit::prepare(&self.files, sections.values());
+            return unit::prepare(&self.files, &config);
         }
         let cluster = RotatorClient::new(global, self.files.operator)?.renewing();
         cluster.list().await.map_err(Failure::new)?;
-        let secrets = sections.keys().map(ToString::to_string).collect::<Vec<_>>().join(" ");
+        let secrets = config.names().join(" ");
         tracing::info!(secrets, "ready");
         let cluster = Arc::new(cluster);
         tokio::join!(
-            report(&cluster, &sections),
-            work::run(cluster.clone(), Arc::new(SourcePaths::default()), sections.clone())
+            report(&cluster, &config.secrets),
+            join_all(config.stores.iter().map(|section| stores::follow(&cluster, section))),
+            work::run(cluster.clone(), Arc::new(SourcePaths::default()), config.secrets.clone())
         );
         Ok(())
     }
@@ -174,29 +173,29 @@ async fn report(cluster: &RotatorClient, sections: &BTreeMap<SecretName, Section
 impl RotatorCheckArgs {
     async fn run(self, global: &GlobalOptions, console: &mut Console) -> Result<(), Failure> {
         value::protect_process()?;
-        let mut sections = config::read(&self.files.file).map_err(Failure::new)?;
+        let mut config = config::read(&self.files.file).map_err(Failure::new)?;
         for name in &self.secrets {
-            if !sections.keys().any(|known| known.as_str() == name) {
+            if !config.names().contains(name) {
                 let file = self.files.file.display();
                 return Err(Failure::usage(format!("{file} has no section [{name}]")));
             }
         }
-        sections.retain(|name, _| {
-            self.secrets.is_empty() || self.secrets.iter().any(|wanted| wanted == name.as_str())
-        });
-        if sections.is_empty() {
+        let is_wanted = |name: String| self.secrets.is_empty() || self.secrets.contains(&name);
+        config.secrets.retain(|name, _| is_wanted(name.to_string()));
+        config.stores.retain(|section| is_wanted(section.name.to_string()));
+        if config.names().is_empty() {
             let file = self.files.file.display();
             return Err(Failure::new(format!(
                 "{file} has no section, so nothing was checked: see 'keyhole help rotator add'"
             )));
         }
-        let admin = |section: &Section| section.settings.get("admin")?.as_str().map(PathBuf::from);
-        if !self.in_task && sections.values().filter_map(admin).any(|file| !file.exists()) {
+        let admins = config.sources().filter_map(|(_, settings)| settings.get("admin")?.as_str());
+        if !self.in_task && admins.map(PathBuf::from).any(|file| !file.exists()) {
             return Err(as_task(global));
         }
         let cluster = RotatorClient::new(global, self.files.operator)?;
         let mut outcome = Ok(());
-        for (name, section) in &sections {
+        for (name, section) in &config.secrets {
             match check(&cluster, &SourcePaths::default(), name, section, self.adopt).await {
                 Ok(checked) => {
                     checked
@@ -209,6 +208,11 @@ impl RotatorCheckArgs {
                     console.report(&Failure::new(format!("{name}: {why}")).about(name.as_str()), 1);
                     outcome = Err(Failure::reported());
                 }
+            }
+        }
+        for section in &config.stores {
+            if !stores::check(&cluster, section, self.adopt, console).await? {
+                outcome = Err(Failure::reported());
             }
         }
         outcome

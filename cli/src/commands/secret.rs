@@ -3,6 +3,7 @@
 mod apply;
 mod change;
 mod delivery;
+mod import;
 mod readers;
 mod remove;
 mod renew;
@@ -47,12 +48,20 @@ pub(crate) enum SecretCommand {
         keyhole secret apply -l env=prod tls_cert=cert.pem tls_key=key.pem\n\n\
         It says what was done: created, rotated, new labels or unchanged.")]
     Apply(apply::SecretApplyArgs),
+    /// Create secrets from a .env file, Vault, AWS, Kubernetes or SOPS
+    #[command(after_help = "Examples:\n  \
+        keyhole secret import --prefix shop. --env-file .env\n  \
+        keyhole secret import --prefix shop. --from vault path=secret/shop --dry-run\n  \
+        keyhole secret import --from aws path=prod/shop region=eu-west-1\n  \
+        keyhole secret import --from kubernetes namespace=shop\n  \
+        keyhole secret import --from sops path=secrets.yaml")]
+    Import(import::SecretImportArgs),
     /// Make an earlier version current again
     #[command(after_help = "Examples:\n  \
         keyhole secret rollback db_password            # the previous version\n  \
         keyhole secret rollback db_password --to 3")]
     Rollback(change::SecretRollbackArgs),
-    /// Change the labels of a secret
+    /// Change the labels of a secret, or free it from its store
     #[command(after_help = "Examples:\n  \
         keyhole secret update --label-add env=prod --label-add owner=web db_password\n  \
         keyhole secret update --label-rm owner db_password")]
@@ -147,6 +156,7 @@ impl SecretCommand {
             Self::Create(create) => create.run(global, console).await,
             Self::Rotate(rotate) => rotate.run(global, console).await,
             Self::Apply(apply) => apply.run(global, console).await,
+            Self::Import(import) => import.run(global, console).await,
             Self::Rollback(rollback) => rollback.run(global, console).await,
             Self::Update(update) => update.run(global, console).await,
             Self::Ls(options) => show::list(&options, global, console).await,

@@ -1,7 +1,9 @@
 //! `keyhole service`: gives secrets to the tasks of a service, as files. It also sets which nodes
 //! may run the service.
 
+mod apply;
 mod change;
+mod file;
 mod show;
 
 use clap::{Args, Subcommand};
@@ -33,6 +35,16 @@ pub(crate) enum ServiceCommand {
         keyhole service update web --constraint-add node.hostname!=test1\n  \
         keyhole service update web --label-add tier=front --label-rm old")]
     Update(change::ServiceUpdateArgs),
+    /// Make services match a file: all of them, or none
+    #[command(after_help = "Examples:\n  \
+        keyhole service apply -f services.toml --dry-run\n  \
+        keyhole service apply -f services.toml --prune")]
+    Apply(apply::ServiceApplyArgs),
+    /// Print services as a file for 'service apply'
+    #[command(after_help = "Examples:\n  \
+        keyhole service export > services.toml\n  \
+        keyhole service export web api")]
+    Export(apply::ServiceExportArgs),
     /// Undo the last update of a service
     #[command(after_help = "Examples:\n  \
         keyhole service rollback web     # a second rollback undoes the first")]
@@ -91,6 +103,8 @@ impl ServiceCommand {
         match self {
             Self::Create(create) => create.run(global, console).await,
             Self::Update(update) => update.run(global, console).await,
+            Self::Apply(apply) => apply.run(global, console).await,
+            Self::Export(export) => export.run(global, console).await,
             Self::Rollback(rollback) => rollback.run(global, console).await,
             Self::Ls(options) => show::list(&options, global, console).await,
             Self::Inspect(inspect) => inspect.run(global, console).await,

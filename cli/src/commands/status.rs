@@ -102,7 +102,12 @@ async fn ask(manager: &mut ManagerClient) -> Result<v1::ProblemList, Failure> {
         exit_code: exit_code(&cluster).max(1).into(),
         ..v1::Problem::default()
     };
-    Ok(v1::ProblemList { problems: vec![too_old], nodes: cluster.nodes, cluster: Some(cluster) })
+    Ok(v1::ProblemList {
+        problems: vec![too_old],
+        nodes: cluster.nodes,
+        cluster: Some(cluster),
+        sections: Vec::new(),
+    })
 }
 
 impl Report {
@@ -360,7 +365,12 @@ mod tests {
             last_backup_at: NOW - DAY / 4,
             ..Default::default()
         };
-        Report(v1::ProblemList { problems, cluster: Some(cluster), nodes: 12 })
+        Report(v1::ProblemList {
+            problems,
+            cluster: Some(cluster),
+            nodes: 12,
+            sections: Vec::new(),
+        })
     }
 
     #[test]

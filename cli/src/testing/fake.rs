@@ -110,6 +110,7 @@ fn secret(letter: char, name: &str, current: u64) -> SecretInfo {
         services: vec!["web".to_owned()],
         is_result: false,
         templates: Vec::new(),
+        origin: String::new(),
     }
 }
 
@@ -124,6 +125,8 @@ fn service(constraints: &[&str]) -> ServiceInfo {
         mode: 0o400,
         pinned: 1,
         reads: String::new(),
+        field: None,
+        field_source: String::new(),
     };
     ServiceInfo {
         id: id('s'),
@@ -325,6 +328,14 @@ impl Operator for Fake {
 
     async fn list_rotations(&self, _: Request<ListRequest>) -> Answer<RotationList> {
         Ok(Response::new(RotationList::default()))
+    }
+
+    async fn follow_store(&self, _: Request<FollowStoreRequest>) -> Answer<FollowStoreReply> {
+        Ok(Response::new(FollowStoreReply::default()))
+    }
+
+    async fn apply_services(&self, _: Request<ApplyServicesRequest>) -> Answer<ServicesApplied> {
+        Ok(Response::new(ServicesApplied::default()))
     }
 
     async fn ask_rotation(&self, _: Request<AskRotationRequest>) -> Answer<RotationList> {

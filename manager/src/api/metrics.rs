@@ -91,6 +91,7 @@ type ProblemCounts = BTreeMap<String, u32>;
 struct KnownProblems {
     /// The last list, and when it was begun.
     last: Option<(Instant, ProblemCounts)>,
+    sections: Vec<keyhole_proto::v1::SectionReport>,
     is_asking: bool,
     not_before: Option<Instant>,
 }
@@ -118,6 +119,7 @@ async fn ask_for_problems(manager: Arc<Manager>, known: Arc<Mutex<KnownProblems>
     let is_current = manager.catch_up_briefly().await;
     let viewer = ProblemViewer { scope: &Scope::ALL, sees_cluster: true };
     let list = problems::list(&manager, &by, viewer, is_current).await;
+    let sections = list.as_ref().map(|list| list.sections.clone()).unwrap_or_default();
     let counts = list.map_or_else(
         |_| nothing_known(),
         |list| {
@@ -128,7 +130,8 @@ async fn ask_for_problems(manager: Arc<Manager>, known: Arc<Mutex<KnownProblems>
     );
     let not_before =
         Some(began + (began.elapsed() * PROBLEMS_PAUSE_FACTOR).min(PROBLEM_LIST_TIMEOUT / 10));
-    *lock(&known) = KnownProblems { last: Some((began, counts)), is_asking: false, not_before };
+    *lock(&known) =
+        KnownProblems { last: Some((began, counts)), sections, is_asking: false, not_before };
 }
 
 impl ServingReport {
@@ -167,6 +170,12 @@ impl DaemonReport for ServingReport {
         raft(page, &status, manager.is_cut_off());
         if status.is_leader || status.leader.is_none() || manager.is_cut_off() {
             count_problems(page, &self.problems());
+            let sections = lock(&self.problems).sections.clone();
+            let last = sections.iter().map(|it| {
+                (it.section.clone(), Duration::from_nanos(it.last_success).as_secs_f64())
+            });
+            let help = "When a rotator has last gone through the whole external store of a section; 0: not known";
+            page.gauges("sync_last_success_timestamp_seconds", help, "section", last);
         }
         let replica = manager.own_replica(by);
         let help = "How often this manager has got a new leader";

@@ -22,7 +22,9 @@ pub(crate) mod problems;
 mod results;
 mod rotations;
 mod secrets;
+mod service_file;
 mod services;
+mod stores;
 mod tasks;
 mod templates;
 
@@ -251,6 +253,8 @@ operator_api! {
     ask_rotation(AskRotationRequest) -> RotationList: AskRotation, rotations::ask;
     list_rotations(ListRequest) -> RotationList: ListRotations, rotations::list;
     rotate_at_source(RotateAtSourceRequest) -> RotateAtSourceReply: RotateAtSource, rotations::step;
+    follow_store(FollowStoreRequest) -> FollowStoreReply: FollowStore, stores::follow;
+    apply_services(ApplyServicesRequest) -> ServicesApplied: ApplyServices, service_file::apply;
     create_service(CreateServiceRequest) -> ServiceChanged: CreateService, services::create;
     update_service(UpdateServiceRequest) -> ServiceChanged: UpdateService, services::update;
     rollback_service(ObjectRequest) -> ServiceChanged: RollbackService, services::rollback;

@@ -87,6 +87,7 @@ impl AuditQuery {
     fn change_row(&self, mut line: ActionLine) -> Option<v1::AuditRow> {
         let v1::AuditQuestion { secret, service, node, actor, .. } = &self.question;
         guess_names(&mut line);
+        self.narrow(&mut line);
         let is_of_node = !node.is_empty() && line.objects.iter().any(|it| is_node(node, it));
         let fits = (secret.is_empty() || line.secrets.contains(secret))
             && (service.is_empty() || *service == line.service)
@@ -138,6 +139,19 @@ impl AuditQuery {
             outcome: if line.why.is_some() { "refused" } else { "done" }.to_owned(),
             ..Default::default()
         })
+    }
+
+    /// Leaves of a line about several services what concerns those in the question and the scope.
+    fn narrow(&self, line: &mut ActionLine) {
+        let Some(first) = line.services.first() else { return };
+        let asked = &self.question.service;
+        line.objects
+            .retain(|it| self.scope.has_service_named(it) && (asked.is_empty() || asked == it));
+        line.service = line.objects.first().unwrap_or(first).clone();
+        let is_left = |text: &String| {
+            text.split_once(": ").is_some_and(|(name, _)| line.objects.iter().any(|it| it == name))
+        };
+        line.details.iter_mut().for_each(|details| details.retain(is_left));
     }
 
     /// The reads that fit the question, with one row for all days.
@@ -280,7 +294,7 @@ impl AuditQuery {
         let v1::AuditQuestion { secret, service, node, actor, .. } = &self.question;
         let is_named = |text: &String| line.objects.iter().any(|object| is_node(text, object));
         let is_known = (secret.is_empty() || line.secrets.contains(secret))
-            && (service.is_empty() || *service == line.service)
+            && (service.is_empty() || *service == line.service || line.services.contains(service))
             && [node, actor].into_iter().all(|text| text.is_empty() || is_named(text));
         if is_known && (line.secrets.is_empty() && line.service.is_empty() || self.sees_some(line))
         {
@@ -359,9 +373,10 @@ fn note_operator(walk: &mut Exposure, line: ActionLine) {
     });
     confirmed.for_each(|value| walk.note_value(&value, "sent the same value"));
     line.written.iter().for_each(|value| walk.note_value(value, "wrote it"));
-    walk.note_service(&line.service, CHANGED);
+    let services = || line.services.iter().chain([&line.service]);
+    services().for_each(|service| walk.note_service(service, CHANGED));
     walk.undo(line.undo);
-    walk.note_service(&line.service, CHANGED);
+    services().for_each(|service| walk.note_service(service, CHANGED));
 }
 
 fn replaces_token(line: &ActionLine) -> bool {

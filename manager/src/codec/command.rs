@@ -3,9 +3,9 @@
 use keyhole_proto::v1::envelope::rotate_at_source as step;
 use keyhole_proto::v1::{self, actor, envelope};
 use keyhole_state::{
-    Actor, ClusterChange, Command, Envelope, InitCluster, NewCa, NewKey, NewStoreKeys, NewTemplate,
-    NodeChange, RenewalReason, ResealItem, Restoration, RotateItem, RunningTasks, SourceStep,
-    StoreUnder,
+    Actor, ClusterChange, Command, Envelope, InitCluster, ItemSync, NewCa, NewField, NewKey,
+    NewStoreKeys, NewTemplate, NodeChange, RenewalReason, ResealItem, Restoration, RotateItem,
+    RunningTasks, ServiceChange, SourceStep, StoreUnder,
 };
 
 use super::wire::{WireForm, convert, enumeration, mandatory, oneof, record};
@@ -58,8 +58,10 @@ oneof!(Command as envelope::Command,
         RotateAtSource { id, step }
         NoteLevel { node, level }
         NoteNodeCertificate { node, not_before }
+        ForgetOrigin { id }
+        ApplyServices { changes }
     }
-    records { Init RotateKeyring RenewStoreKeys ChangeCluster RotateCa Restore WriteTemplate }
+    records { Init RotateKeyring RenewStoreKeys ChangeCluster RotateCa Restore WriteTemplate SyncItem }
     to_wire {
         Command::UpdateService { id, expected, spec, running } => {
             envelope::Command::UpdateService(envelope::UpdateService {
@@ -162,6 +164,9 @@ enumeration!(RenewalReason as envelope::renew_store_keys::Why {
 record!(InitCluster as envelope::Init, "" {
     id, ca_certificate, ca_key, value_key, worker_token, manager_token, certificate_seconds, member
 });
+record!(ItemSync as envelope::SyncItem, "" { item, seen, adopt, new, changed, same, results });
+record!(NewField as envelope::sync_item::NewField, "field." { id, name, value });
+record!(ServiceChange as envelope::apply_services::Change, "change." { id, name, expected, spec });
 record!(NewCa as envelope::RotateCa, "" { number as ca_number, certificate, key, former });
 record!(NewKey as envelope::RotateKeyring, "" { epoch, key, worker_token, manager_token });
 record!(NewStoreKeys as envelope::RenewStoreKeys, "" { number, why, unlock });

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use keyhole_domain::{Timestamp, Version};
 use keyhole_proto::v1::{self, rotation_row, row, store_keys};
 use keyhole_state::{
-    AuditHead, Cluster, Credential, CredentialLife, Node, RetainedGrants, Rotation,
-    RotationRequest, Row, Secret, SecretVersion, Service, Shred, StoreKeys, StoreUnder,
+    AuditHead, Cluster, Credential, CredentialLife, Node, Origin, RetainedGrants, Rotation,
+    RotationRequest, Row, Secret, SecretVersion, Service, Shred, StoreItem, StoreKeys, StoreUnder,
     StoreWritten, Task, TaskEnd, Template,
 };
 use prost::Message;
@@ -82,8 +82,10 @@ record!(Node as v1::NodeRow, "node." {
 record!(RetainedGrants as v1::RetainedGrantsRecord, "service.retained." { tasks, grants });
 record!(Rotation as v1::RotationRow, "rotation." { secret, name, asked, run, credentials, problem });
 record!(Secret as v1::SecretRow, "secret." {
-    id, name, labels, created_at, updated_at, index, current, last; versions
+    id, name, labels, created_at, updated_at, index, current, last, origin; versions
 });
+record!(Origin as v1::OriginRecord, "origin." { item, index, taken });
+record!(StoreItem as v1::StoreItem, "item." { section, store, name, stamp });
 record!(Service as v1::ServiceRow, "service." {
     id, name, created_at, updated_at, index, spec, previous, retained
 });

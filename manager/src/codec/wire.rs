@@ -8,7 +8,8 @@ use std::sync::Arc;
 
 use keyhole_domain::{
     ClusterId, Constraint, FileMode, GrantId, Labels, NodeId, OperatorName, PodPattern,
-    ReadPattern, SecretId, SecretName, ServiceId, ServiceName, Target, TaskId, Timestamp, Version,
+    ReadPattern, SecretId, SecretName, SectionName, ServiceId, ServiceName, Target, TaskId,
+    Timestamp, Version,
 };
 use prost::bytes::Bytes;
 
@@ -134,7 +135,7 @@ pub(super) use {convert, enumeration, mandatory, oneof, record};
 
 unchanged!(bool, u32, u64, String);
 as_text!(ClusterId, NodeId, SecretId, ServiceId, TaskId);
-as_text!(Constraint, OperatorName, PodPattern, SecretName, ServiceName, Target);
+as_text!(Constraint, OperatorName, PodPattern, SecretName, SectionName, ServiceName, Target);
 
 convert!(Timestamp as u64, |at| at.0, |nanos, _| Ok(Self(nanos)));
 convert!(GrantId as u64, |id| id.0, |number, _| Ok(Self(number)));

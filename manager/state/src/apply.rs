@@ -111,10 +111,19 @@ impl State {
                 self.create_service(moment, *id, name, spec)
             }
             Command::UpdateService { id, expected, spec, running } => {
-                self.update_service(moment, *id, *expected, spec, running)
+                self.releasing(|state, released| {
+                    state.update_service(moment, *id, *expected, spec, running, released)
+                })
             }
-            Command::RollbackService { id } => self.rollback_service(moment, *id),
-            Command::RemoveService { id } => self.remove_service(*id),
+            Command::RollbackService { id } => {
+                self.releasing(|state, released| state.rollback_service(moment, *id, released))
+            }
+            Command::RemoveService { id } => {
+                self.releasing(|state, released| state.remove_service(*id, released))
+            }
+            Command::ApplyServices { changes } => self.apply_services(moment, changes),
+            Command::SyncItem(sync) => self.sync_item(moment, sync),
+            Command::ForgetOrigin { id } => self.forget_origin(*id),
             Command::ClaimTask { id, service, node, cgroup, pod, is_running } => {
                 let task = Task {
                     id: *id,

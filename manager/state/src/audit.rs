@@ -15,7 +15,7 @@ use crate::{
 };
 use details::Details;
 pub use undo::{AuditValue, GrantChange, TaskCount, Undo};
-use undo::{Look, changed_secrets, changed_service};
+use undo::{Look, changed_secrets, changed_services};
 
 /// One line of the audit.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -51,6 +51,9 @@ pub struct AuditFacts {
     /// The name of the service that the command concerns.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub service: String,
+    /// The names of the services, if the command is for several.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub services: Vec<String>,
     /// The values that the caller has sent.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub written: Vec<AuditValue>,
@@ -84,8 +87,11 @@ impl AuditDraft {
         let named = named_secrets(command).into_iter().chain(details.secrets.iter().copied());
         let secrets =
             named.filter_map(|id| Some(state.secrets.get(&id)?.name.to_string())).collect();
-        let facts =
+        let mut facts =
             AuditFacts { secrets, service: service_name(state, command), ..AuditFacts::default() };
+        if let Command::ApplyServices { .. } = command {
+            facts.services = state.audit_objects(command);
+        }
         let operator = if let Actor::Operator(id) = actor { state.operators.get(id) } else { None };
         let record = AuditRecord {
             index,
@@ -146,7 +152,9 @@ fn named_secrets(command: &Command) -> Vec<SecretId> {
     match command {
         Command::SetSecretLabels { id, .. }
         | Command::RemoveSecret { id }
+        | Command::ForgetOrigin { id }
         | Command::RotateAtSource { id, .. } => named.push(*id),
+        Command::SyncItem(sync) => named.extend(sync.existing()),
         Command::AskRotation { ids, .. } => named.extend(ids),
         Command::WriteTemplate(new) => named.extend(new.inputs.iter().map(|input| input.secret)),
         _ => {}
@@ -159,7 +167,8 @@ fn service_name(state: &State, command: &Command) -> String {
         Command::CreateService { name, .. } => return name.to_string(),
         Command::ClaimTask { service, .. } => Some(*service),
         Command::EndTask { id, .. } => state.tasks.get(id).map(|task| task.service),
-        _ => changed_service(command),
+        Command::ApplyServices { .. } => None,
+        _ => changed_services(command).pop(),
     };
     id.and_then(|id| state.services.get(&id)).map(|it| it.name.to_string()).unwrap_or_default()
 }
@@ -168,7 +177,9 @@ fn action(command: &Command) -> Option<&'static str> {
     Some(match command {
         Command::Init(_) => "cluster.init",
         Command::CreateSecret { .. } => "secret.create",
-        Command::SetSecretLabels { .. } => "secret.update",
+        Command::SetSecretLabels { .. } | Command::ForgetOrigin { .. } => "secret.update",
+        Command::SyncItem(_) => "secret.sync",
+        Command::ApplyServices { .. } => "service.apply",
         Command::RotateSecrets { .. } => "secret.rotate",
         Command::WriteTemplate(_) => "secret.template",
         Command::RollbackSecret { .. } => "secret.rollback",
@@ -268,7 +279,24 @@ impl State {
         match command {
             Command::Init(init) => vec![init.id.to_string()],
             Command::CreateSecret { name, .. } => vec![name.to_string()],
-            Command::SetSecretLabels { id, .. } | Command::RemoveSecret { id } => vec![secret(id)],
+            Command::SetSecretLabels { id, .. }
+            | Command::ForgetOrigin { id }
+            | Command::RemoveSecret { id } => vec![secret(id)],
+            Command::SyncItem(sync) => {
+                let changed: BTreeMap<_, _> =
+                    sync.changed.iter().map(|it| (it.id, it.version)).collect();
+                let new = sync.new.iter().map(|field| format!("{} v1", field.name));
+                let rotated =
+                    sync.changed.iter().map(|it| format!("{} v{}", secret(&it.id), it.version));
+                let same = sync.same.iter().map(|it| format!("{} unchanged", secret(&it.secret)));
+                new.chain(rotated)
+                    .chain(same)
+                    .chain(self.audit_results(changed, &sync.results))
+                    .collect()
+            }
+            Command::ApplyServices { changes } => {
+                changes.iter().map(|it| it.name.to_string()).collect()
+            }
             Command::RollbackSecret { id, to, results } => {
                 let changed = to.map(|version| (*id, version));
                 [secret(id)]

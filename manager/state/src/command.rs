@@ -273,4 +273,10 @@ pub enum Command {
     NoteLevel { node: NodeId, level: u32 },
     /// A node uses the certificate that begins at `not_before`, in Unix seconds. Its older ones are refused from then on.
     NoteNodeCertificate { node: NodeId, not_before: u64 },
+    /// A rotator gives the secrets of an item the values that its store has.
+    SyncItem(Box<crate::ItemSync>),
+    /// A secret no longer follows its store, and keeps its value.
+    ForgetOrigin { id: SecretId },
+    /// Creates, changes and removes several services. If one change is refused, none is made.
+    ApplyServices { changes: Vec<crate::ServiceChange> },
 }

@@ -64,6 +64,10 @@ fn needs(command: &Command) -> Option<(u32, String)> {
         Command::ShowToken { is_lasting: true, .. } => Some((2, "the age of a token".to_owned())),
         Command::NoteNodeCertificate { .. } => Some((2, "the certificate of a node".to_owned())),
         Command::ClaimTask { is_running: true, .. } => Some((2, "a waiting task".to_owned())),
+        Command::SyncItem(_) | Command::ForgetOrigin { .. } => {
+            Some((2, "an external store".to_owned()))
+        }
+        Command::ApplyServices { .. } => Some((2, "a file of services".to_owned())),
         Command::WriteTemplate(_) => Some((2, "a template".to_owned())),
         Command::ClaimTask { pod: Some(_), .. } => Some((2, "the task of a pod".to_owned())),
         Command::JoinNode { machine, .. } if !machine.is_empty() => {

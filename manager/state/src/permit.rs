@@ -63,9 +63,9 @@ acts! {
         ClusterStatus ListManagers AuditHeads ListOperators InspectOperator;
     Change:
         CreateSecret RotateSecrets ApplySecrets RollbackSecret UpdateSecret RemoveSecret
-        CreateService UpdateService RollbackService RemoveService;
+        CreateService UpdateService ApplyServices RollbackService RemoveService;
     Rotate:
-        GetSealKey AskRotation RotateAtSource;
+        GetSealKey AskRotation RotateAtSource FollowStore;
     Rule:
         UpdateNode RemoveNode
         PromoteManager DemoteManager RemoveManager TransferLeader
@@ -101,7 +101,9 @@ impl Act {
 pub(crate) fn act(command: &Command) -> Option<Act> {
     Some(match command {
         Command::CreateSecret { .. } => Act::CreateSecret,
-        Command::SetSecretLabels { .. } => Act::UpdateSecret,
+        Command::SetSecretLabels { .. } | Command::ForgetOrigin { .. } => Act::UpdateSecret,
+        Command::SyncItem(_) => Act::FollowStore,
+        Command::ApplyServices { .. } => Act::ApplyServices,
         Command::RotateSecrets { .. } => Act::RotateSecrets,
         Command::WriteTemplate(_) => Act::ApplySecrets,
         Command::RollbackSecret { .. } => Act::RollbackSecret,
@@ -201,7 +203,22 @@ impl State {
             }
             Command::SetSecretLabels { id, .. }
             | Command::RollbackSecret { id, .. }
+            | Command::ForgetOrigin { id }
             | Command::RemoveSecret { id } => by.secret(*id),
+            Command::SyncItem(sync) => {
+                let former = self.fields_of(&sync.item).map(|(secret, _)| secret.id);
+                sync.existing().chain(former).try_for_each(|id| by.secret(id))?;
+                sync.new.iter().try_for_each(|crate::NewField { name, .. }| {
+                    by.within(by.operator.scope.has_secret(name), || format!("secret {name}"))
+                })
+            }
+            Command::ApplyServices { changes } => changes.iter().try_for_each(|change| {
+                self.permit(&Envelope {
+                    command: change.alone(),
+                    actor: envelope.actor.clone(),
+                    ..*envelope
+                })
+            }),
             // Results may be outside the scope, or nobody could rotate an input that others use.
             Command::RotateSecrets { items, .. } => {
                 items.iter().try_for_each(|item| by.secret(item.id))

@@ -13,7 +13,7 @@ mod kind;
 
 pub use facts::{
     Absence, ClusterFacts, DoubtfulUse, ManagerFacts, NodeAnswer, OldUse, ProblemFacts, ProgramEnd,
-    StoppedRestart, TaskWithoutFiles,
+    SectionFacts, StoppedRestart, TaskWithoutFiles,
 };
 pub use kind::{Problem, ProblemKind};
 
@@ -58,6 +58,7 @@ pub fn problems(seen: ScopedState<'_>, facts: &ProblemFacts) -> Vec<Problem> {
         list.old_versions();
         list.expiries();
         list.rotations();
+        list.sections();
         list.unused();
     }
     let mut problems = list.problems;
@@ -529,6 +530,30 @@ impl List<'_> {
         let late = self.age(due);
         (late > ROTATION_GRACE)
             .then(|| (format!("a new credential is {} late", short(late)), command))
+    }
+
+    fn sections(&mut self) {
+        for (name, facts) in &self.facts.sections {
+            let SectionFacts { is_followed, every, last_success, problem } = facts;
+            let age = self.age(*last_success);
+            let check = format!("keyhole rotator check '{name}'");
+            let (text, command) = if !is_followed {
+                ("no rotator follows its store", "systemctl status keyhole-rotator".to_owned())
+            } else if !problem.is_empty() {
+                (problem.as_str(), check)
+            } else if age > every.saturating_add(ROTATION_GRACE) {
+                ("its run has not finished", check)
+            } else {
+                continue;
+            };
+            let last = match last_success.0 {
+                0 => "no success is known".to_owned(),
+                _ => format!("last success {} ago", short(age)),
+            };
+            let text = format!("{text}; {last}; on the rotator's machine");
+            let problem = Problem::new(ProblemKind::Sync, &name.to_string(), text, command);
+            self.add(Problem { at: *last_success, ..problem });
+        }
     }
 
     fn unused(&mut self) {

@@ -216,6 +216,20 @@ pub enum Rejection {
         "the credential of version {version} of secret {name} was ended at its source; make a new one: keyhole secret rotate {name}"
     )]
     Ended { name: String, version: Version },
+    #[error(
+        "secret {name} comes from {origin}: change it there, or free it with 'keyhole secret update --origin-rm {name}'"
+    )]
+    HasOrigin { name: String, origin: String },
+    #[error("secret {name} does not come from an external store, so there is no origin to remove")]
+    NoOrigin { name: String },
+    #[error("secret {name} is left alone, because {why}")]
+    NameTaken { name: String, why: String },
+    #[error("{item} was written by another run after this one had begun; the next run tries again")]
+    StampRaced { item: String },
+    #[error(
+        "the name and the stamp of an item, and the name of its store, need 1 to {limit} bytes, without control characters"
+    )]
+    ItemText { limit: usize },
     #[error(transparent)]
     Labels(#[from] LabelsError),
 }
@@ -296,6 +310,9 @@ impl Rejection {
             | Self::NotYourTask { .. }
             | Self::NoSource { .. }
             | Self::IsResult { .. }
+            | Self::HasOrigin { .. }
+            | Self::NoOrigin { .. }
+            | Self::NameTaken { .. }
             | Self::IsInput { .. }
             | Self::NoTemplate { .. }
             | Self::ResultAsInput { .. }
@@ -307,6 +324,7 @@ impl Rejection {
             | Self::Ended { .. } => RejectionKind::FailedPrecondition,
             Self::VersionRaced { .. }
             | Self::OlderRun { .. }
+            | Self::StampRaced { .. }
             | Self::OutOfSequence { .. }
             | Self::IdTaken { .. }
             | Self::KeysRaced { .. }
@@ -320,6 +338,7 @@ impl Rejection {
             Self::Ambiguous { .. }
             | Self::Twice { .. }
             | Self::CredentialName { .. }
+            | Self::ItemText { .. }
             | Self::Value { .. }
             | Self::TargetConflict { .. }
             | Self::TooManyGrants { .. }

@@ -148,6 +148,7 @@ impl State {
     ) -> Result<StateDelta, Rejection> {
         for id in ids {
             let secret = self.secret(*id)?;
+            secret.check_no_origin()?;
             if !self.rotations.contains_key(id) {
                 return Err(Rejection::NoSource { name: secret.name.to_string() });
             }
@@ -207,6 +208,7 @@ impl State {
         if self.template(id).is_some() {
             return Err(Rejection::IsResult { name: name.to_string() });
         }
+        self.secrets.get(&id).map_or(Ok(()), crate::Secret::check_no_origin)?;
         let run = self.revision();
         let known = self.secret_id(name);
         // An operator may have created the secret by hand while a first credential was made.

@@ -126,6 +126,13 @@ impl Scope {
         has(&self.secrets, name.as_str())
     }
 
+    /// Whether all names that a section can give are in the scope. Its reports may name any of its items.
+    pub fn has_section(&self, section: &keyhole_domain::SectionName) -> bool {
+        let covers =
+            |pattern: &Pattern| pattern.0.ends_with('*') && pattern.matches(section.prefix());
+        self.secrets.is_empty() || self.secrets.iter().any(covers)
+    }
+
     /// As [`Self::has_secret`], for a name from the audit.
     pub fn has_secret_named(&self, name: &str) -> bool {
         has(&self.secrets, name)
@@ -262,7 +269,8 @@ impl<'a> ScopedState<'a> {
         users.into_iter().filter(|name| self.has_service_named(name)).collect()
     }
 
-    pub(crate) fn has_service_named(self, name: &str) -> bool {
+    /// Whether a service of this name is in the scope. It need not exist.
+    pub fn has_service_named(self, name: &str) -> bool {
         has(&self.scope.services, name)
     }
 }

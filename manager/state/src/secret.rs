@@ -82,6 +82,8 @@ pub struct Secret {
     pub last: Version,
     /// The versions that are still stored.
     pub versions: Versions,
+    /// The external store that has the truth about it.
+    pub origin: Option<Box<crate::Origin>>,
 }
 
 impl Secret {
@@ -169,6 +171,7 @@ impl State {
                 current: Version::FIRST,
                 last: Version::FIRST,
                 versions,
+                origin: None,
             },
         );
         let rows = [RowKey::Secret(id), RowKey::Version(id, Version::FIRST)];
@@ -246,11 +249,16 @@ impl State {
         results: &[RotateItem],
         added: u64,
     ) -> Result<(), Rejection> {
+        items.iter().try_for_each(|item| self.secret(item.id)?.check_no_origin())?;
         self.check_results(&Vec::from_iter(items.iter().map(|item| item.id)), results)?;
         self.check_versions(items.iter().chain(results).collect(), added)
     }
 
-    fn check_versions(&self, all: Vec<&RotateItem>, added: u64) -> Result<(), Rejection> {
+    pub(crate) fn check_versions(
+        &self,
+        all: Vec<&RotateItem>,
+        added: u64,
+    ) -> Result<(), Rejection> {
         let mut seen = BTreeSet::new();
         for item in &all {
             let secret = self.secret(item.id)?;
@@ -302,6 +310,7 @@ impl State {
                 Command::RotateSecrets { items, results } => {
                     self.check_rotation(items, results, added)?
                 }
+                Command::ApplyServices { changes } => self.check_service_changes(changes)?,
                 Command::WriteTemplate(new) => {
                     self.check_template(new, added)?;
                     added += new.text.size() + new.result.value.size();

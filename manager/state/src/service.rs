@@ -169,6 +169,7 @@ impl State {
         expected: u64,
         request: &ServiceRequest,
         running: &RunningTasks,
+        released: &mut BTreeSet<SecretId>,
     ) -> Result<StateDelta, Rejection> {
         let service = self.service(id)?;
         if service.index != expected {
@@ -178,7 +179,7 @@ impl State {
         }
         let before: Vec<Grant> = service.live_grants().cloned().collect();
         let spec = self.spec(request, &before)?;
-        self.replace_spec(moment, id, spec, running)
+        self.replace_spec(moment, id, spec, running, released)
     }
 
     /// Checks what the operator wants. Grants that are also in `before` keep their ids.
@@ -187,16 +188,34 @@ impl State {
         request: &ServiceRequest,
         before: &[Grant],
     ) -> Result<ServiceSpec, Rejection> {
+        self.check_spec(request)?;
         let ServiceRequest { labels, grants, constraints, pods } = request.clone();
-        Self::check_constraints(&constraints, &pods)?;
         let grants = self.number_grants(&grants, before)?;
         Ok(ServiceSpec { labels, grants, constraints, pods })
+    }
+
+    /// Checks that a service may have this spec.
+    pub fn check_spec(&self, request: &ServiceRequest) -> Result<(), Rejection> {
+        Self::check_constraints(&request.constraints, &request.pods)?;
+        self.check_grants(&request.grants)
+    }
+
+    /// Makes a change of services, which collects the secrets of the grants that it drops.
+    pub(crate) fn releasing(
+        &mut self,
+        change: impl FnOnce(&mut Self, &mut BTreeSet<SecretId>) -> Result<StateDelta, Rejection>,
+    ) -> Result<StateDelta, Rejection> {
+        let mut released = BTreeSet::new();
+        let mut change = change(self, &mut released)?;
+        self.release_secrets(released, &mut change);
+        Ok(change)
     }
 
     pub(crate) fn rollback_service(
         &mut self,
         moment: ApplyMoment,
         id: ServiceId,
+        released: &mut BTreeSet<SecretId>,
     ) -> Result<StateDelta, Rejection> {
         let service = self.service(id)?;
         let Some(previous) = service.previous.clone() else {
@@ -205,10 +224,14 @@ impl State {
         for grant in &previous.grants {
             self.check_credential(grant.secret, grant.pinned)?;
         }
-        self.replace_spec(moment, id, previous, &RunningTasks::default())
+        self.replace_spec(moment, id, previous, &RunningTasks::default(), released)
     }
 
-    pub(crate) fn remove_service(&mut self, id: ServiceId) -> Result<StateDelta, Rejection> {
+    pub(crate) fn remove_service(
+        &mut self,
+        id: ServiceId,
+        released: &mut BTreeSet<SecretId>,
+    ) -> Result<StateDelta, Rejection> {
         let name = self.service(id)?.name.clone();
         let nodes = self.service_changes(id);
         let rows = [RowKey::Service(id)];
@@ -221,8 +244,7 @@ impl State {
         }
         self.service_names.remove(&name);
         if let Some(service) = self.services.remove(id) {
-            let secrets = service.all_grants().map(|grant| grant.secret).collect();
-            self.release_secrets(secrets, &mut change);
+            released.extend(service.all_grants().map(|grant| grant.secret));
         }
         Ok(change)
     }
@@ -233,12 +255,13 @@ impl State {
         id: ServiceId,
         spec: ServiceSpec,
         running: &RunningTasks,
+        released: &mut BTreeSet<SecretId>,
     ) -> Result<StateDelta, Rejection> {
         let nodes = self.service_changes(id);
         let Some(mut service) = self.services.remove(id) else {
             return Err(not_found(id));
         };
-        let mut secrets: BTreeSet<SecretId> = service.retained_grants().map(|g| g.secret).collect();
+        released.extend(service.retained_grants().map(|g| g.secret));
         let live = self.tasks.of_service(id).filter(|task| task.end.is_none());
         service.prepare_running(&spec.grants, running, live.map(|task| task.id));
         let dropped = service.previous.replace(std::mem::replace(&mut service.spec, spec));
@@ -246,22 +269,19 @@ impl State {
         service.index = index;
         self.services.insert(service);
         let rows = [RowKey::Cluster, RowKey::Service(id)];
-        let mut change = StateDelta { nodes, ..StateDelta::rows(rows, Outcome::Service(id)) };
         // `dropped` is the spec before the previous one, which is gone now. Some versions were kept
         // only because this spec pinned them. Drop these versions.
-        secrets.extend(dropped.iter().flat_map(|spec| &spec.grants).map(|g| g.secret));
-        self.release_secrets(secrets, &mut change);
-        Ok(change)
+        released.extend(dropped.iter().flat_map(|spec| &spec.grants).map(|g| g.secret));
+        Ok(StateDelta { nodes, ..StateDelta::rows(rows, Outcome::Service(id)) })
     }
 
-    /// Checks the grants and gives each grant a number. A grant that did not change keeps its
+    /// Gives each grant a number. A grant that did not change keeps its
     /// number. So its file keeps the same inode.
     fn number_grants(
         &mut self,
         requests: &[GrantRequest],
         before: &[Grant],
     ) -> Result<Vec<Grant>, Rejection> {
-        self.check_grants(requests)?;
         let mut next = self.cluster_mut()?.next_grant;
         let mut number = |request: &GrantRequest| {
             before.iter().find(|grant| grant.is(request)).map_or_else(

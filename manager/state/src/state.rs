@@ -178,6 +178,7 @@ impl State {
                     versions: Versions::default(),
                     name: secret.name.clone(),
                     labels: secret.labels.clone(),
+                    origin: secret.origin.clone(),
                     ..*secret
                 };
                 Row::Secret(bare)

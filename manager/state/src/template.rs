@@ -181,6 +181,7 @@ impl State {
         if self.secret_id(name).is_some_and(|known| known != result.id) {
             return Err(Rejection::Exists { kind: "secret", name: name.to_string() });
         }
+        before.map_or(Ok(()), Secret::check_no_origin)?;
         if self.rotations.contains_key(&result.id) {
             return refuse("a rotator makes its value");
         }

@@ -31,6 +31,7 @@ fn secret(n: usize) -> [Row; 2] {
         current: Version::FIRST,
         last: Version::FIRST,
         versions: Versions::default(),
+        origin: None,
     };
     let version = SecretVersion {
         created_at: Timestamp(1),

@@ -239,8 +239,12 @@ async fn labels_of_secrets_and_nodes_change_and_availability_too() {
     let mut operator = manager.operator().await;
     create(&mut operator, "db", b"one").await.unwrap();
     let add = BTreeMap::from([("k".to_owned(), "v".to_owned())]);
-    let update =
-        v1::UpdateSecretRequest { secret: "db".into(), label_add: add.clone(), label_rm: vec![] };
+    let update = v1::UpdateSecretRequest {
+        secret: "db".into(),
+        label_add: add.clone(),
+        label_rm: vec![],
+        origin_rm: false,
+    };
     operator.update_secret(update.clone()).await.unwrap();
     let info = operator.inspect_secret(object("db")).await.unwrap().into_inner();
     assert_eq!(info.labels, add);

@@ -49,6 +49,8 @@ pub(crate) async fn every_operator_rpc(
         list_problems ListRequest,
         watch_delivery WatchDeliveryRequest,
         ask_rotation AskRotationRequest,
+        follow_store FollowStoreRequest,
+        apply_services ApplyServicesRequest,
         list_rotations ListRequest,
         rotate_at_source RotateAtSourceRequest,
         create_service CreateServiceRequest,

@@ -12,6 +12,7 @@
 mod manager;
 mod node;
 mod root;
+mod rotator;
 mod shared;
 mod store;
 
@@ -19,13 +20,15 @@ mod store;
 pub type Decoder = fn(&[u8]);
 
 /// All functions. Each has the name of its fuzz target, which is also the name of its corpus.
-pub const ALL: [(&str, Decoder); 17] = [
+pub const ALL: [(&str, Decoder); 19] = [
     ("assignment", node::assignment),
     ("audit", manager::audit),
     ("backup", manager::backup),
     ("certificate", shared::certificate),
     ("command", manager::command),
     ("compressed_audit", manager::compressed_audit),
+    ("env_file", rotator::env_file),
+    ("fetched_page", rotator::fetched_page),
     ("identity", node::identity),
     ("key", shared::key),
     ("node_state", node::node_state),

@@ -135,6 +135,12 @@ fn seeds(name: &str) -> Vec<Vec<u8>> {
             "0::/system.slice/docker-0123456789abcdef.scope\n",
             "0::/a/b (deleted)\n",
         ]),
+        "env_file" => {
+            text(&["# a\r\nexport A = b # c\nB='x\ny'\nC=\"1\\n2\"\nD=\n", "A=$b#c\nA=\"\\\"\""])
+        }
+        "fetched_page" => text(&[
+            r#"{"items":[{"name":"a/b","stamp":"1","fields":{"c":"eA==","":""}},{"name":"d","error":"e"}],"next":"d","wait":1}"#,
+        ]),
         "template" => text(&[
             "a {{- secret \"db\" | field \"p\" | url -}} {{ `{{` }}\0{\"p\": \"\\ud83d\\ude00 '\"}",
             "{{ secret `a` | trim | base64 | json | sh | pgpass }}\n{{ secret `b` | dotenv }}\0 a:b\n",

@@ -110,7 +110,7 @@ impl Inner {
                 _ => Err("the login failed".to_owned()),
             },
             Verb::Used => Ok(json!({"by": []})),
-            Verb::List | Verb::Adopt => {
+            Verb::List | Verb::Adopt | Verb::Fetch => {
                 panic!("{verb} went to a source whose section has no 'compare'")
             }
             Verb::End => {

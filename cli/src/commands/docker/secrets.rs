@@ -201,7 +201,12 @@ async fn replace(
     }
     if old.labels != labels {
         let label_rm = old.labels.into_keys().filter(|key| !labels.contains_key(key)).collect();
-        let request = v1::UpdateSecretRequest { secret: old.id, label_add: labels, label_rm };
+        let request = v1::UpdateSecretRequest {
+            secret: old.id,
+            label_add: labels,
+            label_rm,
+            origin_rm: false,
+        };
         manager.api.update_secret(request).await.map_err(about(&old.name))?;
     }
     Ok(())

@@ -181,8 +181,11 @@ impl RotatorAddArgs {
             format!("[{name}]\n{lines}")
         };
         let file = self.files.file.display();
-        let parse =
-            |text: &str| config::parse(text).map_err(|why| Failure::new(format!("{file}{why}")));
+        let parse = |text: &str| {
+            config::parse(text)
+                .map(|all| all.secrets)
+                .map_err(|why| Failure::new(format!("{file}{why}")))
+        };
         let before = match std::fs::read_to_string(&self.files.file) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => String::new(),
             read => read.map_err(|error| Failure::new(format!("cannot read {file}: {error}")))?,

@@ -23,6 +23,8 @@ use crate::terminal::failure::Failure;
 pub(super) const OPERATOR: &str = "/etc/keyhole/rotator.operator";
 /// The certificate of a running rotator is renewed at least once in this time.
 const MAX_RENEWAL_INTERVAL: Duration = Duration::from_secs(6 * 60 * 60);
+/// The time between two reports that the rotator runs.
+pub(super) const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a manager may take to answer. The rotator then asks another one.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -82,7 +84,7 @@ impl RotatorClient {
     }
 
     /// Sends a request. If no manager answers it, the next request uses a new connection.
-    async fn ask<T>(
+    pub(super) async fn ask<T>(
         &self,
         request: impl AsyncFnOnce(&mut ManagerClient) -> Result<T, Status>,
     ) -> Result<T, ManagerError> {
@@ -123,6 +125,7 @@ fn is_refusal(status: &Status) -> bool {
         Code::FailedPrecondition
             | Code::Aborted
             | Code::NotFound
+            | Code::AlreadyExists
             | Code::InvalidArgument
             | Code::ResourceExhausted
     )

@@ -24,10 +24,22 @@ pub(super) static COLUMNS: Columns = Columns {
         ("Next", "NEXT"),
         ("Old", "OLD"),
         ("Problem", "PROBLEM"),
+        ("Store", "STORE"),
+        ("LastSuccess", "LAST SUCCESS"),
     ],
     table: &["Name", "Version", "Credential", "Next", "Old", "Problem"],
     filters: &["id", "name", "names"],
 };
+
+/// For a file that follows stores.
+static WITH_STORES: Columns = Columns {
+    table: &["Name", "Version", "Credential", "Next", "Old", "LastSuccess", "Problem"],
+    ..COLUMNS
+};
+
+/// For a file that only follows stores.
+static ONLY_STORES: Columns =
+    Columns { table: &["Name", "Store", "Next", "LastSuccess", "Problem"], ..COLUMNS };
 
 pub(super) async fn run(
     files: &RotatorFiles,
@@ -35,8 +47,14 @@ pub(super) async fn run(
     global: &GlobalOptions,
     console: &mut Console,
 ) -> Result<(), Failure> {
-    let listing = Listing::new(&COLUMNS, options)?;
-    let sections = config::read(&files.file).map_err(Failure::new)?;
+    let config::RotatorConfig { secrets: sections, stores } =
+        config::read(&files.file).map_err(Failure::new)?;
+    let columns = match (sections.len(), stores.len()) {
+        (_, 0) => &COLUMNS,
+        (0, _) => &ONLY_STORES,
+        _ => &WITH_STORES,
+    };
+    let listing = Listing::new(columns, options)?;
     let cluster = RotatorClient::new(global, files.operator.clone())?;
     let mut known = cluster.list().await.map_err(Failure::new)?;
     // The managers keep a problem only from a secret's first run on.
@@ -77,9 +95,49 @@ pub(super) async fn run(
                 ("Next", next.into()),
                 ("Old", cell(&ids(&old))),
                 ("Problem", cell(&known.problem)),
+                ("Store", cell("")),
+                ("LastSuccess", cell("")),
             ])
         })
     };
-    let rows: Vec<_> = sections.iter().filter_map(row).collect();
+    let mut rows: Vec<_> = sections.iter().filter_map(row).collect();
+    if !stores.is_empty() {
+        let list =
+            cluster.ask(async |manager| manager.api.list_problems(v1::ListRequest {}).await).await;
+        let reports = list.map_err(Failure::new)?.into_inner().sections;
+        for section in &stores {
+            let name = section.name.to_string();
+            let report = reports.iter().find(|it| it.section == name).cloned().unwrap_or_default();
+            let subject = FilterSubject { id: "", name: &name, labels: None, others: &[] };
+            rows.extend(
+                Filter::admit(&options.filters, &subject).then(|| store_row(section, &report, now)),
+            );
+        }
+    }
     console.print(&listing.show(&rows)?)
+}
+
+fn store_row(section: &config::StoreSection, report: &v1::SectionReport, now: u64) -> Datum {
+    let (next, problem) = match report.next_at {
+        _ if !report.is_followed => {
+            (String::new(), "no rotator follows it; see 'systemctl status keyhole-rotator'")
+        }
+        at if at <= now => ("now".to_owned(), report.problem.as_str()),
+        at => (time::until(at, now), report.problem.as_str()),
+    };
+    let last = match report.last_success {
+        0 => "not known".to_owned(),
+        at => time::ago(at, now),
+    };
+    Datum::Record(vec![
+        ("ID", cell("")),
+        ("Name", cell(&section.name.to_string())),
+        ("Version", cell("")),
+        ("Credential", cell("")),
+        ("Next", next.into()),
+        ("Old", cell("")),
+        ("Problem", cell(problem)),
+        ("Store", cell(&section.store())),
+        ("LastSuccess", last.into()),
+    ])
 }

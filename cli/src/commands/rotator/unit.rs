@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use keyhole_rotator::config::Section;
+use keyhole_rotator::config::RotatorConfig;
 use keyhole_rotator::source::SourcePaths;
 
 use super::RotatorFiles;
@@ -14,17 +14,16 @@ use crate::terminal::failure::Failure;
 const OWN_OPERATOR: &str = "/var/lib/keyhole/rotator/operator";
 
 /// Runs as root before each start of the unit.
-pub(super) fn prepare<'a>(
-    files: &RotatorFiles,
-    sections: impl Iterator<Item = &'a Section>,
-) -> Result<(), Failure> {
+pub(super) fn prepare(files: &RotatorFiles, config: &RotatorConfig) -> Result<(), Failure> {
     UnitSandbox::prepare("keyhole-rotator", |sandbox| {
         sandbox.read(&files.file)?;
-        for Section { source, settings, .. } in sections {
+        for (source, settings) in config.sources() {
             if !SourcePaths::default().is_built_in(source) {
                 return Err(NeedsRoot(format!("{source} is your own source, which may need root")));
             }
-            let paths = settings.values().filter_map(|value| value.as_str()).map(Path::new);
+            // Only the path of SOPS is one of this machine.
+            let settings = settings.iter().filter(|(key, _)| *key != "path" || source == "sops");
+            let paths = settings.filter_map(|(_, value)| value.as_str()).map(Path::new);
             paths.filter(|path| path.is_absolute()).try_for_each(|path| sandbox.read(path))?;
         }
         match &files.operator {

@@ -30,6 +30,9 @@ pub(crate) struct SecretUpdateArgs {
     /// Remove a label
     #[arg(long, value_name = "KEY")]
     label_rm: Vec<String>,
+    /// Stop following the external store; the value stays
+    #[arg(long)]
+    origin_rm: bool,
     /// Name or id; the first 12 characters of the id are enough
     secret: String,
 }
@@ -58,16 +61,23 @@ impl SecretUpdateArgs {
         global: &GlobalOptions,
         console: &mut Console,
     ) -> Result<(), Failure> {
-        if self.label_add.is_empty() && self.label_rm.is_empty() {
+        if self.label_add.is_empty() && self.label_rm.is_empty() && !self.origin_rm {
             return Err(Failure::usage(
-                "nothing to update: give --label-add or --label-rm (a new value comes with 'keyhole secret rotate')",
+                "nothing to update: give --label-add, --label-rm or --origin-rm (a new value comes with 'keyhole secret rotate')",
             ));
         }
         let label_add = labels::checked(&self.label_add)?;
         let mut manager = ManagerClient::connect(global).await?;
+        if self.origin_rm {
+            manager.require_level_2("--origin-rm").await?;
+        }
         let name = self.secret;
-        let request =
-            v1::UpdateSecretRequest { secret: name.clone(), label_add, label_rm: self.label_rm };
+        let request = v1::UpdateSecretRequest {
+            secret: name.clone(),
+            label_add,
+            label_rm: self.label_rm,
+            origin_rm: self.origin_rm,
+        };
         let changed = manager.api.update_secret(request).await;
         let changed = changed.map_err(about(&name))?.into_inner();
         console.line(&changed.name)

@@ -140,6 +140,7 @@ pub(super) fn datum(secret: &v1::SecretInfo) -> Datum {
         ("Versions", Datum::List(versions.collect())),
         ("Services", Datum::texts(&secret.services)),
         ("Templates", if_any(&secret.templates)),
+        ("Origin", if secret.origin.is_empty() { Datum::Unused } else { (&secret.origin).into() }),
     ])
 }
 
@@ -163,6 +164,7 @@ fn pretty(secret: &v1::SecretInfo) -> String {
     if let Some(at @ 1..) = current.map(|version| version.expires_at) {
         lines.push(("Expires at", time::rfc3339(at)));
     }
+    lines.extend((!secret.origin.is_empty()).then(|| ("Origin", secret.origin.clone())));
     pretty_lines(&lines)
         + &pretty_list("Labels", &labels::pairs(&secret.labels))
         + &pretty_list("Services", &secret.services)

@@ -214,17 +214,16 @@ async fn access(
     if question.since != 0 {
         question.set_kind(AuditKind::Changes);
         let changes = history::of_cluster(manager, by, &question, by.scope()).await?;
-        let revoked = changes
-            .rows
-            .into_iter()
-            .filter(|it| it.outcome == "done" && it.text.contains("revoked "));
-        for change in revoked {
-            if !rows.iter().any(|row| row.action == "service" && row.actor == change.service) {
-                rows.push(row(
-                    "service",
-                    &change.service,
-                    format!("had a grant, which {} revoked", change.actor),
-                ));
+        for change in changes.rows.iter().filter(|it| it.outcome == "done") {
+            for (end, _) in change.text.match_indices(": revoked ") {
+                let service = change.text[..end].rsplit(' ').next().unwrap_or_default();
+                if !rows.iter().any(|row| row.action == "service" && row.actor == service) {
+                    rows.push(row(
+                        "service",
+                        service,
+                        format!("had a grant, which {} revoked", change.actor),
+                    ));
+                }
             }
         }
         gaps = changes.gaps;

@@ -6,7 +6,7 @@ use keyhole_domain::{NodeId, SecretId, Timestamp, ValueKey, Verdict, Version};
 use keyhole_proto::v1;
 use keyhole_state::problems::{
     Absence, ClusterFacts, DoubtfulUse, ManagerFacts, NodeAnswer, OldUse, Problem, ProblemFacts,
-    ProblemKind, ProgramEnd, SOON, StoppedRestart, TaskWithoutFiles, problems,
+    ProblemKind, ProgramEnd, SOON, SectionFacts, StoppedRestart, TaskWithoutFiles, problems,
 };
 use keyhole_state::{LookupIntent, Scope, State};
 use tonic::Status;
@@ -57,6 +57,7 @@ pub(crate) async fn list<A: Action>(
         ..ProblemFacts::default()
     };
     add_secrets(manager, by, viewer.scope, &mut facts).await;
+    let sections = add_sections(&sessions, viewer.scope, &mut facts);
     let problems = manager.view(by, |state| {
         add_answers(state, &answers, &mut facts);
         problems(state.scoped_to(viewer.scope), &facts)
@@ -66,13 +67,44 @@ pub(crate) async fn list<A: Action>(
         problems: problems.into_iter().map(problem_out).collect(),
         cluster,
         nodes,
+        sections,
     })
+}
+
+/// Call this after [`add_secrets`]. A section that has neither secrets nor a rotator is forgotten.
+fn add_sections(
+    sessions: &ClusterSessions,
+    scope: &Scope,
+    facts: &mut ProblemFacts,
+) -> Vec<v1::SectionReport> {
+    let mut reports = sessions.sections();
+    reports.retain(|name, report| {
+        scope.has_section(name) && (report.is_followed || facts.sections.contains_key(name))
+    });
+    facts.sections.retain(|name, _| scope.has_section(name));
+    for name in facts.sections.keys() {
+        let silent = || v1::SectionReport { section: name.to_string(), ..Default::default() };
+        reports.entry(name.clone()).or_insert_with(silent);
+    }
+    let facts_of = |report: &v1::SectionReport| SectionFacts {
+        is_followed: report.is_followed,
+        every: report.every_seconds.saturating_mul(1_000_000_000),
+        last_success: Timestamp(report.last_success),
+        problem: report.problem.clone(),
+    };
+    facts.sections =
+        reports.iter().map(|(name, report)| (name.clone(), facts_of(report))).collect();
+    reports.into_values().collect()
 }
 
 /// The list of a manager that waits for its unlock key.
 pub(super) fn of_locked(cluster: v1::ClusterInfo) -> v1::ProblemList {
     let locked = Problem::new(ProblemKind::Locked, "", &cluster.health, "keyhole cluster unlock");
-    v1::ProblemList { problems: vec![problem_out(locked)], cluster: Some(cluster), nodes: 0 }
+    v1::ProblemList {
+        problems: vec![problem_out(locked)],
+        cluster: Some(cluster),
+        ..Default::default()
+    }
 }
 
 fn problem_out(problem: Problem) -> v1::Problem {
@@ -143,6 +175,9 @@ async fn add_secrets<A: Action>(
                 let ending = VersionExpiries::of(secret).all().filter(|(_, at)| at.0 <= soon);
                 let key = |version| ValueKey { secret: secret.id, version };
                 facts.expiries.extend(ending.map(|(version, at)| (key(version), at)));
+                if let Some(origin) = &secret.origin {
+                    facts.sections.entry(origin.item.section.clone()).or_default();
+                }
                 if seen.users_of(secret.id).is_empty()
                     && state.templates_of(secret.id).next().is_none()
                 {

@@ -375,6 +375,13 @@ pub(super) async fn update(
     by: &Authorized<act::UpdateSecret>,
     request: v1::UpdateSecretRequest,
 ) -> Reply<v1::SecretChanged> {
+    if request.origin_rm {
+        let (id, _) = find(manager, by, &request.secret)?;
+        let done = manager.propose(by, Command::ForgetOrigin { id }).await?;
+        if request.label_add.is_empty() && request.label_rm.is_empty() {
+            return changed(manager, by, &done);
+        }
+    }
     let change = || {
         manager.read_scoped(by, |seen| {
             let secret = seen
@@ -511,5 +518,6 @@ fn info(seen: ScopedState<'_>, secret: &Secret) -> v1::SecretInfo {
         services: seen.users_of(secret.id),
         is_result: seen.state.template(secret.id).is_some(),
         templates: templates.into_iter().collect(),
+        origin: secret.origin.as_ref().map(|origin| origin.item.to_string()).unwrap_or_default(),
     }
 }

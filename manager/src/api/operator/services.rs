@@ -35,14 +35,7 @@ pub(super) async fn create(
     request: v1::CreateServiceRequest,
 ) -> Reply<v1::ServiceChanged> {
     let name: ServiceName = request.name.parse().map_err(invalid)?;
-    check_on_rotate(&request.labels, manager.view(by, State::level))?;
-    let constraints = request.constraints.iter().map(|text| constraint(text));
-    let spec = ServiceRequest {
-        labels: labels::parse(request.labels)?,
-        grants: Vec::new(),
-        constraints: constraints.collect::<Reply<_>>()?,
-        pods: changed_list(&[], &[], &request.pods, |_| String::new())?,
-    };
+    let spec = spec_without_grants(&request, manager.view(by, State::level))?;
     let id = ServiceId::from_entropy(entropy()?);
     let create = async |inputs: Vec<v1::GrantInput>| {
         let spec = ServiceRequest {
@@ -53,6 +46,20 @@ pub(super) async fn create(
         changed(manager, by, &done, id)
     };
     with_fields(manager, by, &request.grants, create).await
+}
+
+pub(super) fn spec_without_grants(
+    request: &v1::CreateServiceRequest,
+    level: u32,
+) -> Reply<ServiceRequest> {
+    check_on_rotate(&request.labels, level)?;
+    let constraints = request.constraints.iter().map(|text| constraint(text));
+    Ok(ServiceRequest {
+        labels: labels::parse(request.labels.clone())?,
+        grants: Vec::new(),
+        constraints: constraints.collect::<Reply<_>>()?,
+        pods: changed_list(&[], &[], &request.pods, |_| String::new())?,
+    })
 }
 
 pub(super) async fn update(
@@ -364,7 +371,7 @@ fn grants(seen: ScopedState<'_>, inputs: &[v1::GrantInput]) -> Reply<Vec<GrantRe
     inputs.iter().map(|input| grant(seen, input)).collect()
 }
 
-fn grant(seen: ScopedState<'_>, input: &v1::GrantInput) -> Reply<GrantRequest> {
+pub(super) fn grant(seen: ScopedState<'_>, input: &v1::GrantInput) -> Reply<GrantRequest> {
     let secret = seen.find_secret(&input.source, LookupIntent::Grant).map_err(|e| rejected(&e))?;
     let target = match input.target.as_str() {
         "" => secret.name.as_str(),
@@ -407,7 +414,7 @@ fn changed<A: Action>(
     })
 }
 
-fn warnings(state: &State, service: &Service) -> Vec<String> {
+pub(super) fn warnings(state: &State, service: &Service) -> Vec<String> {
     let all = [unconstrained(state, service), other_case(state, service), unmeetable(service)];
     all.into_iter().flatten().collect()
 }
@@ -481,7 +488,11 @@ fn info(seen: ScopedState<'_>, service: &Service) -> v1::ServiceInfo {
 /// shown, because that path belongs to the service.
 fn grant_infos(seen: ScopedState<'_>, grants: &[Grant]) -> Vec<v1::GrantInfo> {
     let known = |grant: &Grant| seen.secret(grant.secret);
+    let template = |grant: &Grant| known(grant).and(seen.state.template(grant.secret));
+    let source = |grant: &Grant| seen.secret(template(grant)?.source_of_field()?);
     let grants = grants.iter().map(|grant| v1::GrantInfo {
+        field: template(grant).and_then(|template| template.field.clone()),
+        field_source: source(grant).map(|secret| secret.name.to_string()).unwrap_or_default(),
         id: grant.id.0,
         secret_id: known(grant).map(|secret| secret.id.to_string()).unwrap_or_default(),
         secret_name: known(grant).map(|secret| secret.name.to_string()).unwrap_or_default(),

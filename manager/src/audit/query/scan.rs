@@ -50,6 +50,9 @@ pub(super) struct ActionLine {
     pub(super) secrets: Vec<String>,
     #[serde(default)]
     pub(super) service: String,
+    /// In the place of `service`, if one command was for several.
+    #[serde(default)]
+    pub(super) services: Vec<String>,
     #[serde(default)]
     pub(super) written: Vec<AuditValue>,
     #[serde(default)]

@@ -89,6 +89,7 @@ impl AuditQuery {
                 let inputs = words.step_by(3);
                 self.sees_some(&line)
                     && line.why.is_none()
+                    && line.services.iter().all(|it| has_service(it))
                     && line
                         .secrets
                         .iter()

@@ -347,6 +347,7 @@ fn history() -> Vec<Command> {
             recipients: vec!["age1x".into()],
         })),
     ]);
+    all.extend(external_store(all.len() as u64));
     all
 }
 
@@ -396,6 +397,65 @@ fn templates(index: u64) -> Vec<Command> {
             value: value(),
             results: vec![item(result, 5)],
         }),
+    ]
+}
+
+/// `index` is that of the command before these.
+fn external_store(index: u64) -> Vec<Command> {
+    let [user, password, result] = [30, 31, 32].map(|n| SecretId::from_entropy([n; 16]));
+    let value = || SealedValue { epoch: 2, ..value(9) };
+    let next = |id| RotateItem { id, version: Version::FIRST.next(), value: value() };
+    let first = |secret| keyhole_domain::ValueKey { secret, version: Version::FIRST };
+    let field = |id, name: &str| keyhole_state::NewField {
+        id,
+        name: name.parse().unwrap(),
+        value: value(),
+    };
+    let item = keyhole_state::StoreItem {
+        section: "shop.*".parse().unwrap(),
+        store: "vault a".into(),
+        name: "db".into(),
+        stamp: "1".into(),
+    };
+    let new = vec![field(user, "shop.db.user"), field(password, "shop.db.password")];
+    let sync = keyhole_state::ItemSync {
+        item,
+        seen: 0,
+        adopt: true,
+        new,
+        changed: vec![],
+        same: vec![],
+        results: vec![],
+    };
+    let service = |expected, spec| {
+        let id = ServiceId::from_entropy([33; 16]);
+        let change =
+            keyhole_state::ServiceChange { id, name: "filed".parse().unwrap(), expected, spec };
+        Command::ApplyServices { changes: vec![change] }
+    };
+    let spec = ServiceRequest { pods: vec!["a/b".parse().unwrap()], ..ServiceRequest::default() };
+    vec![
+        Command::SyncItem(Box::new(sync.clone())),
+        Command::WriteTemplate(Box::new(keyhole_state::NewTemplate {
+            name: "url".parse().unwrap(),
+            labels: Labels::default(),
+            expected: 0,
+            text: value(),
+            inputs: vec![first(password)],
+            field: None,
+            result: RotateItem { version: Version::FIRST, ..next(result) },
+        })),
+        Command::SyncItem(Box::new(keyhole_state::ItemSync {
+            seen: index + 1,
+            new: vec![],
+            changed: vec![next(password)],
+            same: vec![first(user)],
+            results: vec![next(result)],
+            ..sync
+        })),
+        Command::ForgetOrigin { id: user },
+        service(0, Some(spec)),
+        service(index + 5, None),
     ]
 }
 

@@ -15,6 +15,13 @@ pub(super) struct Details {
     pub(super) secrets: BTreeSet<SecretId>,
 }
 
+impl State {
+    /// What a change does to the spec of its service, in the words of the audit.
+    pub fn service_differences(&self, change: &crate::ServiceChange) -> Vec<String> {
+        Details::of(self, &change.alone()).texts
+    }
+}
+
 impl Details {
     /// Call this before the command is applied.
     pub(super) fn of(state: &State, command: &Command) -> Self {
@@ -35,6 +42,23 @@ impl Details {
             Command::RemoveService { id } => {
                 details.service(state, &spec(id), &ServiceRequest::default());
             }
+            Command::ApplyServices { changes } => {
+                for change in changes {
+                    let Self { texts, secrets } = Self::of(state, &change.alone());
+                    let life = match change.spec {
+                        None => Some("removed".to_owned()),
+                        Some(_) => (change.expected == 0).then(|| "created".to_owned()),
+                    };
+                    details.texts.extend(
+                        life.into_iter()
+                            .chain(texts)
+                            .map(|text| format!("{}: {text}", change.name)),
+                    );
+                    details.secrets.extend(secrets);
+                }
+            }
+            Command::SyncItem(sync) => details.texts.push(format!("from {}", sync.item)),
+            Command::ForgetOrigin { .. } => details.texts.push("removed its origin".to_owned()),
             Command::SetSecretLabels { id, labels, .. } => {
                 if let Some(secret) = state.secrets.get(id) {
                     details.label_keys(&secret.labels, labels);

@@ -87,7 +87,7 @@ impl Look {
         // Retained grants go with their last task.
         let retaining = tasks.iter().filter_map(|task| state.services.get(&task.service));
         let retaining = retaining.filter(|it| !it.retained.is_empty()).map(|it| it.id);
-        let services: BTreeSet<_> = retaining.chain(changed_service(command)).collect();
+        let services: BTreeSet<_> = retaining.chain(changed_services(command)).collect();
         let granted = changed_secrets(command).into_iter();
         let granted = granted.filter(|id| state.users_of(*id).next().is_some());
         Self {
@@ -125,14 +125,15 @@ fn values(state: &State, id: ServiceId) -> (String, BTreeSet<AuditValue>) {
     service.map(|it| (it.name.to_string(), state.granted_values(it))).unwrap_or_default()
 }
 
-/// The service whose spec a command changes.
-pub(super) fn changed_service(command: &Command) -> Option<ServiceId> {
+/// The services whose specs a command changes.
+pub(super) fn changed_services(command: &Command) -> Vec<ServiceId> {
     match command {
         Command::CreateService { id, .. }
         | Command::UpdateService { id, .. }
         | Command::RollbackService { id }
-        | Command::RemoveService { id } => Some(*id),
-        _ => None,
+        | Command::RemoveService { id } => vec![*id],
+        Command::ApplyServices { changes } => changes.iter().map(|change| change.id).collect(),
+        _ => Vec::new(),
     }
 }
 
@@ -148,6 +149,9 @@ pub(super) fn changed_secrets(command: &Command) -> Vec<SecretId> {
         Command::RollbackSecret { id, results, .. }
         | Command::RotateAtSource { id, step: SourceStep::Deliver { results, .. } } => {
             with(id, results)
+        }
+        Command::SyncItem(sync) => {
+            sync.changed.iter().chain(&sync.results).map(|it| it.id).collect()
         }
         Command::WriteTemplate(new) => vec![new.result.id],
         _ => Vec::new(),
@@ -169,9 +173,10 @@ fn touched_tasks<'a>(state: &'a State, command: &Command) -> Vec<&'a Task> {
             namesakes.flat_map(|node| state.live_tasks(node.id)).collect()
         }
         Command::ChangeCluster(_) | Command::RaiseLevel { .. } => state.tasks.values().collect(),
-        _ => {
-            changed_service(command).into_iter().flat_map(|id| state.tasks.of_service(id)).collect()
-        }
+        _ => changed_services(command)
+            .into_iter()
+            .flat_map(|id| state.tasks.of_service(id))
+            .collect(),
     }
 }
 

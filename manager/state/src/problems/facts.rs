@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use keyhole_domain::{
-    NodeId, SecretId, SecretName, ServiceId, Timestamp, ValueKey, Verdict, Version,
+    NodeId, SecretId, SecretName, SectionName, ServiceId, Timestamp, ValueKey, Verdict, Version,
 };
 
 /// All that was found out for one list.
@@ -30,8 +30,23 @@ pub struct ProblemFacts {
     pub expiries: Vec<(ValueKey, Timestamp)>,
     /// The secrets for which a rotator has just reported, with the nanoseconds between two rotations.
     pub rotators: BTreeMap<SecretName, Option<u64>>,
+    /// The sections that follow an external store, or from which a visible secret comes.
+    pub sections: BTreeMap<SectionName, SectionFacts>,
     /// The secrets that no visible service has. What was not changed for the longest time comes first.
     pub unused: Vec<String>,
+}
+
+/// What rotators have said about a section that follows an external store.
+#[derive(Debug, Clone, Default)]
+pub struct SectionFacts {
+    /// Whether a rotator has just reported.
+    pub is_followed: bool,
+    /// The nanoseconds between two runs.
+    pub every: u64,
+    /// When a run has last gone through the whole store. 0 if none is known.
+    pub last_success: Timestamp,
+    /// What is wrong.
+    pub problem: String,
 }
 
 /// The state of the managers.

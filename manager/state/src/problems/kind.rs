@@ -54,6 +54,8 @@ kinds! {
     NotKnown "not_known" "NOT KNOWN";
     /// A rotation at the source fails, is late, or has no rotator.
     Rotation "rotation" "ROTATION";
+    /// Secrets may differ from those of their external store.
+    Sync "sync" "SYNC";
     /// A manager's store is not under the keys that it should have.
     Store "store" "STORE";
     /// A shred is not finished.

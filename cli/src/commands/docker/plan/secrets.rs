@@ -144,8 +144,12 @@ fn update(
     }
     label_add.retain(|key, value| secret.labels.get(key) != Some(value));
     if !label_add.is_empty() {
-        let request =
-            v1::UpdateSecretRequest { secret: secret.id.clone(), label_add, label_rm: vec![] };
+        let request = v1::UpdateSecretRequest {
+            secret: secret.id.clone(),
+            label_add,
+            label_rm: vec![],
+            origin_rm: false,
+        };
         changes.push(PlanStep::LabelSecret(request));
     }
     let name = &secret.name;

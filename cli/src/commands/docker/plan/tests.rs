@@ -138,6 +138,8 @@ fn grant(input: v1::GrantInput) -> v1::GrantInfo {
         mode,
         pinned,
         reads,
+        field: None,
+        field_source: String::new(),
     }
 }
 

@@ -1,0 +1,105 @@
+//! The rotator's commands for sections that follow an external store.
+
+use keyhole_domain::SectionName;
+use keyhole_proto::v1;
+use keyhole_proto::v1::follow_store_request::{Step, Write};
+use keyhole_rotator::config::StoreSection;
+use keyhole_rotator::source::SourcePaths;
+use keyhole_rotator::stores::follow::{self, RunPurpose, StoreManagers, StoreRun};
+use keyhole_rotator::stores::walk::NamedItem;
+use keyhole_rotator::work::ManagerError;
+use tokio::sync::watch;
+use tonic::{Code, Status};
+
+use super::cluster::{REPORT_INTERVAL, RotatorClient};
+use crate::client::manager::ManagerClient;
+use crate::client::seal::SealPurpose;
+use crate::client::secrets::{seal, values_of};
+use crate::terminal::console::Console;
+use crate::terminal::failure::Failure;
+
+async fn send(manager: &mut ManagerClient, step: Step) -> Result<v1::FollowStoreReply, Status> {
+    match manager.api.follow_store(v1::FollowStoreRequest { step: Some(step) }).await {
+        Err(status) if status.code() == Code::Unimplemented => Err(Status::unavailable(
+            "this manager is older than 0.3, and knows no external stores; upgrade the managers",
+        )),
+        answer => Ok(answer?.into_inner()),
+    }
+}
+
+impl StoreManagers for RotatorClient {
+    async fn known_items(&self, section: &SectionName) -> Result<Vec<v1::KnownItem>, ManagerError> {
+        self.ask(async |manager| Ok(send(manager, Step::Known(section.to_string())).await?.known))
+            .await
+    }
+
+    async fn write_item(
+        &self,
+        write: Write,
+        item: &NamedItem,
+    ) -> Result<Option<Vec<v1::SecretChanged>>, ManagerError> {
+        self.ask(async |manager| {
+            let unsealed = |failure: Failure| Status::unavailable(failure.to_string());
+            let receiver = manager.receiver().await.map_err(unsealed)?;
+            let fields = seal(&receiver, SealPurpose::Apply, values_of(item)).map_err(unsealed)?;
+            match send(manager, Step::Write(Write { fields, ..write })).await {
+                Err(status) if status.code() == Code::Aborted => Ok(None),
+                answer => Ok(Some(answer?.changed)),
+            }
+        })
+        .await
+    }
+}
+
+/// Follows a store, and tells the managers how that goes.
+pub(super) async fn follow(cluster: &RotatorClient, section: &StoreSection) {
+    let (report, mut reports) = watch::channel(v1::SectionReport {
+        section: section.name.to_string(),
+        every_seconds: section.every.as_secs(),
+        ..Default::default()
+    });
+    let tell = async {
+        loop {
+            let step = Step::Report(reports.borrow_and_update().clone());
+            if let Err(why) = cluster.ask(async |manager| send(manager, step).await).await {
+                tracing::debug!(section = %section.name, %why, "cannot report to the managers");
+            }
+            let _or_due = tokio::time::timeout(REPORT_INTERVAL, reports.changed()).await;
+        }
+    };
+    let sources = SourcePaths::default();
+    tokio::join!(follow::follow(cluster, &sources, section, &report), tell);
+}
+
+/// Returns whether all is well.
+pub(super) async fn check(
+    cluster: &RotatorClient,
+    section: &StoreSection,
+    adopt: bool,
+    console: &mut Console,
+) -> Result<bool, Failure> {
+    let name = section.name.to_string();
+    let purpose = if adopt { RunPurpose::Adopt } else { RunPurpose::Check };
+    let problems = match StoreRun::once(cluster, &SourcePaths::default(), section, purpose).await {
+        Ok(run) => {
+            for secret in &run.changed {
+                console.line(&format!("{}: version {}", secret.name, secret.version))?;
+            }
+            run.walk.warnings.iter().for_each(|text| console.warn(&format!("{name}: {text}")));
+            if run.walk.problems.is_empty() {
+                let secrets = if run.secrets == 1 { "secret" } else { "secrets" };
+                console.line(&format!(
+                    "{name}: ok, {} {secrets} in {}",
+                    run.secrets,
+                    section.store()
+                ))?;
+            }
+            run.walk.problems
+        }
+        Err(why) => vec![why],
+    };
+    for why in &problems {
+        console.report(&Failure::new(format!("{name}: {why}")).about(&name), 1);
+    }
+    Ok(problems.is_empty())
+}

@@ -1,0 +1,130 @@
+//! `keyhole service apply` and `export`: services from a file, and the file from services.
+
+use std::io::Read;
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use keyhole_proto::v1;
+
+use super::file::{self, ServiceFile};
+use crate::client::manager::{ManagerClient, about, object};
+use crate::commands::secret::WaitOptions;
+use crate::options::global::GlobalOptions;
+use crate::terminal::console::Console;
+use crate::terminal::failure::Failure;
+
+/// All changes travel in one command.
+const MAX_FILE_BYTES: usize = 1 << 20;
+
+/// Arguments of `keyhole service apply`.
+#[derive(Debug, Args)]
+pub(crate) struct ServiceApplyArgs {
+    /// File with the services, or - for standard input
+    #[arg(short, long, value_name = "FILE")]
+    file: PathBuf,
+    /// Remove the services that this file has made, and no longer has
+    #[arg(long)]
+    prune: bool,
+    /// Only show the difference
+    #[arg(long, conflicts_with = "wait")]
+    dry_run: bool,
+    #[command(flatten)]
+    wait: WaitOptions,
+}
+
+/// Arguments of `keyhole service export`.
+#[derive(Debug, Args)]
+pub(crate) struct ServiceExportArgs {
+    /// Names or ids [default: all services]
+    #[arg(value_name = "SERVICE")]
+    services: Vec<String>,
+}
+
+impl ServiceApplyArgs {
+    pub(super) async fn run(
+        self,
+        global: &GlobalOptions,
+        console: &mut Console,
+    ) -> Result<(), Failure> {
+        self.wait.without_read()?;
+        let ServiceFile { name, services, lines } = self.read()?;
+        let owner = name.or_else(|| self.usual_name()).unwrap_or_default();
+        let mut manager = ManagerClient::connect(global).await?;
+        manager.require_level_2("a file of services").await?;
+        let request =
+            v1::ApplyServicesRequest { services, owner, prune: self.prune, dry_run: self.dry_run };
+        let v1::ServicesApplied { items, revision, fault } =
+            manager.api.apply_services(request).await?.into_inner();
+        if let Some(v1::services_applied::Fault { service, grant, why }) = fault {
+            let (first, grants) = lines.get(service as usize).cloned().unwrap_or_default();
+            let line = grant.and_then(|place| grants.get(place as usize)).unwrap_or(&first);
+            return Err(Failure::new(format!(
+                "{}, line {line}: {why}; no service was changed",
+                self.file.display()
+            )));
+        }
+        for item in &items {
+            let would = if self.dry_run && item.change != "unchanged" { "would be " } else { "" };
+            console.line(&format!("{}: {would}{}", item.name, item.change))?;
+            item.differences.iter().try_for_each(|text| console.line(&format!("  {text}")))?;
+            item.warnings.iter().for_each(|text| console.warn(text));
+        }
+        if revision.is_none() {
+            return Ok(());
+        }
+        self.wait
+            .until(
+                &mut manager,
+                console,
+                v1::WatchDeliveryRequest { revision, secrets: Vec::new() },
+            )
+            .await
+    }
+
+    fn read(&self) -> Result<ServiceFile, Failure> {
+        let name = self.file.display();
+        let path = if self.file == Path::new("-") { Path::new("/dev/stdin") } else { &self.file };
+        let mut bytes = Vec::new();
+        let read = std::fs::File::open(path)
+            .and_then(|it| it.take(MAX_FILE_BYTES as u64 + 1).read_to_end(&mut bytes));
+        if read.map_err(|error| Failure::new(format!("cannot read {name}: {error}")))?
+            > MAX_FILE_BYTES
+        {
+            return Err(Failure::new(format!(
+                "{name} has more than {} MiB; split it",
+                MAX_FILE_BYTES >> 20
+            )));
+        }
+        file::parse(&bytes).map_err(|why| Failure::new(format!("{name}, {why}")))
+    }
+
+    /// The file's name with that of its folder, which is the same in each clone of a repository. A pipe has none.
+    fn usual_name(&self) -> Option<String> {
+        let path = self.file.canonicalize().ok().filter(|path| path.is_file())?;
+        Some(format!(
+            "{}/{}",
+            path.parent()?.file_name().unwrap_or_default().display(),
+            path.file_name()?.display()
+        ))
+    }
+}
+
+impl ServiceExportArgs {
+    pub(super) async fn run(
+        self,
+        global: &GlobalOptions,
+        console: &mut Console,
+    ) -> Result<(), Failure> {
+        let mut manager = ManagerClient::connect(global).await?;
+        let mut services = Vec::new();
+        if self.services.is_empty() {
+            services = manager.api.list_services(v1::ListRequest {}).await?.into_inner().services;
+        }
+        for name in &self.services {
+            services.push(
+                manager.api.inspect_service(object(name)).await.map_err(about(name))?.into_inner(),
+            );
+        }
+        console.print(&file::write(services).map_err(Failure::new)?)
+    }
+}

@@ -1,0 +1,51 @@
+//! The name of a section in the rotator's file that follows an external store.
+
+use std::fmt;
+use std::str::FromStr;
+
+use crate::SecretName;
+
+/// A prefix for names of secrets, and a `*`, such as `shop.*`.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct SectionName(String);
+
+/// A text that is not a [`SectionName`].
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("invalid prefix {0:?}: write the beginning of a secret's name, such as shop.")]
+pub struct SectionNameError(String);
+
+impl SectionName {
+    /// The section whose secrets' names begin with `prefix`, which may be empty.
+    pub fn with_prefix(prefix: &str) -> Result<Self, SectionNameError> {
+        match format!("{prefix}x").parse::<SecretName>() {
+            Ok(_) => Ok(Self(prefix.to_owned())),
+            Err(_) => Err(SectionNameError(prefix.chars().take(80).collect())),
+        }
+    }
+
+    /// How the names of its secrets begin.
+    pub fn prefix(&self) -> &str {
+        &self.0
+    }
+
+    /// The name of the secret for a field of an item. It may be invalid. An item with only one value has the field `""`.
+    pub fn name_for(&self, item: &str, field: &str) -> String {
+        let dot = if field.is_empty() { "" } else { "." };
+        format!("{}{item}{dot}{field}", self.0).replace('/', ".")
+    }
+}
+
+impl FromStr for SectionName {
+    type Err = SectionNameError;
+
+    fn from_str(text: &str) -> Result<Self, SectionNameError> {
+        let prefix = text.strip_suffix('*');
+        Self::with_prefix(prefix.ok_or_else(|| SectionNameError(text.chars().take(80).collect()))?)
+    }
+}
+
+impl fmt::Display for SectionName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}*", self.0)
+    }
+}

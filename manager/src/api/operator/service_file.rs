@@ -1,0 +1,167 @@
+//! Makes services match a file.
+//!
+//! Invariant: the whole file is checked before anything is written, and all services change in one command.
+
+use keyhole_domain::{SERVICE_FILE_LABEL, ServiceId, ServiceName};
+use keyhole_proto::v1;
+use keyhole_proto::v1::services_applied::{Fault, Item};
+use keyhole_state::{Command, LookupIntent, ScopedState, Service, ServiceChange};
+use tonic::Status;
+
+use super::services::{grant, spec_without_grants, warnings};
+use super::templates::with_fields;
+use crate::authz::{Authorized, act};
+use crate::codec::revision_out;
+use crate::manager::{Manager, entropy};
+use crate::status::{invalid, rejected};
+
+type By = Authorized<act::ApplyServices>;
+
+/// The changes that a file needs, and what the caller is told of each service.
+#[derive(Debug, Default)]
+struct Plan {
+    changes: Vec<ServiceChange>,
+    items: Vec<Item>,
+}
+
+pub(super) async fn apply(
+    manager: &Manager,
+    by: &By,
+    mut request: v1::ApplyServicesRequest,
+) -> Result<v1::ServicesApplied, Status> {
+    if request.prune && request.owner.is_empty() {
+        return Err(invalid(
+            "--prune has to know which services are the file's: give it name = \"NAME\" as its first line",
+        ));
+    }
+    for service in request.services.iter_mut().filter(|_| !request.owner.is_empty()) {
+        service.labels.insert(SERVICE_FILE_LABEL.to_owned(), request.owner.clone());
+    }
+    let Plan { changes, items } = match manager.read_scoped(by, |seen| plan(seen, &request)) {
+        Ok(plan) => plan,
+        Err(fault) => return Ok(v1::ServicesApplied { fault: Some(fault), ..Default::default() }),
+    };
+    let is_done = request.dry_run || changes.is_empty();
+    manager.check_together(by, vec![Command::ApplyServices { changes }])?;
+    if is_done {
+        return Ok(v1::ServicesApplied { items, ..Default::default() });
+    }
+    let grants: Vec<_> = request.services.iter().flat_map(|it| it.grants.clone()).collect();
+    let write = async |grants: Vec<v1::GrantInput>| {
+        let places = request.services.iter_mut().flat_map(|service| &mut service.grants);
+        places.zip(grants).for_each(|(place, grant)| *place = grant);
+        let command = || {
+            let planned = manager.read_scoped(by, |seen| plan(seen, &request));
+            let Plan { changes, items } = planned.map_err(|fault| Status::aborted(fault.why))?;
+            Ok((items, Command::ApplyServices { changes }))
+        };
+        manager.propose_from_state(by, command).await
+    };
+    let (mut items, done) = with_fields(manager, by, &grants, write).await?;
+    manager.read_scoped(by, |seen| {
+        for item in items.iter_mut().filter(|item| !item.differences.is_empty()) {
+            item.warnings =
+                named(seen, &item.name).map(|it| warnings(seen.state, it)).unwrap_or_default();
+        }
+    });
+    Ok(v1::ServicesApplied { items, revision: Some(revision_out(done.revision)), fault: None })
+}
+
+fn named<'a>(seen: ScopedState<'a>, name: &str) -> Option<&'a Service> {
+    seen.find_service(name, LookupIntent::Grant).ok().filter(|it| it.name.as_str() == name)
+}
+
+fn plan(seen: ScopedState<'_>, request: &v1::ApplyServicesRequest) -> Result<Plan, Fault> {
+    let mut plan = Plan::default();
+    for (service, wanted) in (0..).zip(&request.services) {
+        let mut at = None;
+        let planned = plan.add(seen, wanted, &request.owner, &mut at);
+        planned.map_err(|why| Fault { service, grant: at, why: why.message().to_owned() })?;
+    }
+    let is_left = |service: &&Service| {
+        service.spec.labels.value(SERVICE_FILE_LABEL) == Some(&request.owner)
+            && !request.services.iter().any(|wanted| wanted.name == service.name.as_str())
+    };
+    for service in seen.services().filter(|_| request.prune).filter(is_left) {
+        let name = service.name.clone();
+        plan.items.push(Item {
+            name: name.to_string(),
+            change: "removed".to_owned(),
+            ..Default::default()
+        });
+        plan.changes.push(ServiceChange {
+            id: service.id,
+            name,
+            expected: service.index,
+            spec: None,
+        });
+    }
+    Ok(plan)
+}
+
+impl Plan {
+    /// After an error, `at` has the place of the grant that has caused it.
+    fn add(
+        &mut self,
+        seen: ScopedState<'_>,
+        wanted: &v1::CreateServiceRequest,
+        owner: &str,
+        at: &mut Option<u32>,
+    ) -> Result<(), Status> {
+        let name: ServiceName = wanted.name.parse().map_err(invalid)?;
+        if !seen.has_service_named(name.as_str()) {
+            return Err(invalid(format!("service {name} is not in your scope")));
+        }
+        let known = named(seen, name.as_str());
+        let other = known.and_then(|it| it.spec.labels.value(SERVICE_FILE_LABEL));
+        if let Some(other) = other.filter(|other| *other != owner) {
+            return Err(invalid(format!(
+                "service {name} belongs to the file {other:?}: if this is that file, give it name = {other:?} as its first \
+                 line; else run 'keyhole service update --label-rm {SERVICE_FILE_LABEL} {name}'"
+            )));
+        }
+        let mut spec = spec_without_grants(wanted, seen.state.level())?;
+        let mut new_fields = Vec::new();
+        for (place, input) in (0..).zip(&wanted.grants) {
+            *at = Some(place);
+            let mut request = grant(seen, input)?;
+            if let Some(key) = &input.field {
+                // Until its field is made, the whole secret stands in for it.
+                match seen
+                    .state
+                    .templates_of(request.secret)
+                    .find(|it| it.field.as_ref() == Some(key))
+                {
+                    Some(field) => request.secret = field.secret,
+                    None => {
+                        new_fields.push(format!("{} has only the field {key:?}", request.target))
+                    }
+                }
+            }
+            spec.grants.push(request);
+        }
+        *at = None;
+        seen.state.check_spec(&spec).map_err(|why| rejected(&why))?;
+        let (id, expected) = match known {
+            Some(service) => (service.id, service.index),
+            None => (ServiceId::from_entropy(entropy()?), 0),
+        };
+        let change = ServiceChange { id, name, expected, spec: Some(spec) };
+        let mut differences = seen.state.service_differences(&change);
+        differences.extend(new_fields);
+        let word = match known {
+            None => "created",
+            Some(_) if differences.is_empty() => "unchanged",
+            Some(_) => "updated",
+        };
+        self.changes.extend((known.is_none() || !differences.is_empty()).then_some(change));
+        differences.retain(|text| known.is_some() || !text.ends_with(SERVICE_FILE_LABEL));
+        self.items.push(Item {
+            name: wanted.name.clone(),
+            change: word.to_owned(),
+            differences,
+            warnings: Vec::new(),
+        });
+        Ok(())
+    }
+}

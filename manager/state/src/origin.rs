@@ -1,0 +1,245 @@
+//! Secrets that a rotator takes from an external store, such as Vault. An *item* of the store has *fields*, and each
+//! field is one secret.
+//!
+//! Invariants: all secrets of an item have the same stamp, and change in one command. Nothing that a store says
+//! removes or empties a secret.
+
+use std::collections::BTreeSet;
+use std::ops::Bound;
+
+use keyhole_domain::{Labels, SecretId, SecretName, SectionName, Version};
+
+use crate::apply::{ApplyMoment, StateDelta};
+use crate::{Outcome, Rejection, RotateItem, RowKey, SealedValue, Secret, State};
+
+/// The longest stamp, and the longest description of a store, in bytes.
+const MAX_TEXT_BYTES: usize = 255;
+
+/// An item of a store, at one moment.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct StoreItem {
+    /// The section of the rotator's file that follows the store.
+    pub section: SectionName,
+    /// The store, for people, such as `vault secret/shop`.
+    pub store: String,
+    /// The item's name in the store.
+    pub name: String,
+    /// It changes with the item's content.
+    pub stamp: String,
+}
+
+/// Where a secret comes from.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Origin {
+    /// The item of which the secret is a field.
+    pub item: StoreItem,
+    /// The log index at which the item got its stamp. A stamp can come back, but this cannot.
+    pub index: u64,
+    /// The version with the store's value. `None` if the item has lost the field, or the field is empty.
+    pub taken: Option<Version>,
+}
+
+/// A field that has no secret yet.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NewField {
+    /// The id of the new secret.
+    pub id: SecretId,
+    /// Its name.
+    pub name: SecretName,
+    /// Its first version.
+    pub value: SealedValue,
+}
+
+/// What a rotator has found in one item.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ItemSync {
+    /// The item, with its new stamp.
+    pub item: StoreItem,
+    /// [`Origin::index`] before the rotator has asked the store. 0 for a new item.
+    pub seen: u64,
+    /// Whether secrets without an origin may be taken over.
+    pub adopt: bool,
+    /// The fields without a secret.
+    pub new: Vec<NewField>,
+    /// The fields with another value.
+    pub changed: Vec<RotateItem>,
+    /// The other fields, each with the stored version that has its value.
+    pub same: Vec<keyhole_domain::ValueKey>,
+    /// As in [`crate::Command::RotateSecrets`].
+    pub results: Vec<RotateItem>,
+}
+
+impl ItemSync {
+    /// The secrets that have to exist already.
+    pub(crate) fn existing(&self) -> impl Iterator<Item = SecretId> {
+        self.changed.iter().map(|it| it.id).chain(self.same.iter().map(|it| it.secret))
+    }
+}
+
+impl Origin {
+    /// Whether the secret is a field of this item, at any time.
+    pub fn is_of(&self, item: &StoreItem) -> bool {
+        self.item.section == item.section && self.item.name == item.name
+    }
+}
+
+impl std::fmt::Display for StoreItem {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "item {} of {} (section {})", self.name, self.store, self.section)
+    }
+}
+
+impl Secret {
+    /// Refuses a value from anybody but the secret's store.
+    pub(crate) fn check_no_origin(&self) -> Result<(), Rejection> {
+        let Some(origin) = &self.origin else { return Ok(()) };
+        Err(Rejection::HasOrigin { name: self.name.to_string(), origin: origin.item.to_string() })
+    }
+}
+
+impl State {
+    /// The secrets with an origin whose names begin with `start`.
+    pub fn origins_from<'a>(
+        &'a self,
+        start: &str,
+    ) -> impl Iterator<Item = (&'a Secret, &'a Origin)> + use<'a> {
+        let first = start.trim_end_matches(['.', '-', '_']).parse::<SecretName>().ok();
+        let names = self
+            .secret_names
+            .range((first.map_or(Bound::Unbounded, Bound::Included), Bound::Unbounded));
+        let start = start.to_owned();
+        let names = names.take_while(move |(name, _)| {
+            name.as_str() < start.as_str() || name.as_str().starts_with(&start)
+        });
+        let secrets = names.filter_map(|(_, id)| self.secrets.get(id));
+        secrets.filter_map(|secret| Some((secret, secret.origin.as_deref()?)))
+    }
+
+    /// The secrets that are or were fields of an item.
+    pub fn fields_of<'a>(
+        &'a self,
+        item: &'a StoreItem,
+    ) -> impl Iterator<Item = (&'a Secret, &'a Origin)> {
+        let all = self.origins_from(&item.section.name_for(&item.name, ""));
+        all.filter(|(_, origin)| origin.is_of(item))
+    }
+
+    /// Checks that nobody has written the item since a rotator saw it at the index `seen`.
+    pub fn check_seen(&self, item: &StoreItem, seen: u64) -> Result<(), Rejection> {
+        if self.fields_of(item).next().map_or(0, |(_, origin)| origin.index) == seen {
+            Ok(())
+        } else {
+            Err(Rejection::StampRaced { item: item.to_string() })
+        }
+    }
+
+    /// Checks that an item may write a secret that exists.
+    pub fn check_field(
+        &self,
+        secret: &Secret,
+        item: &StoreItem,
+        adopt: bool,
+    ) -> Result<(), Rejection> {
+        let why = match &secret.origin {
+            Some(origin) if origin.is_of(item) => return Ok(()),
+            Some(origin) => format!("it comes from {}; rename one of them", origin.item),
+            None if self.template(secret.id).is_some() => {
+                "a template makes it; rename one of them".to_owned()
+            }
+            None if self.rotations.contains_key(&secret.id) => {
+                "a rotator makes its value; rename one of them".to_owned()
+            }
+            None if adopt => return Ok(()),
+            None => format!(
+                "somebody else has made it; to replace its value, run 'keyhole rotator check --adopt \"{}\"'",
+                item.section
+            ),
+        };
+        Err(Rejection::NameTaken { name: secret.name.to_string(), why })
+    }
+
+    fn check_sync(&self, sync: &ItemSync) -> Result<(), Rejection> {
+        let ItemSync { item, seen, adopt, new, changed, results, .. } = sync;
+        let is_text = |text: &String| {
+            (1..=MAX_TEXT_BYTES).contains(&text.len()) && !text.contains(char::is_control)
+        };
+        if ![&item.store, &item.name, &item.stamp].into_iter().all(is_text) {
+            return Err(Rejection::ItemText { limit: MAX_TEXT_BYTES });
+        }
+        self.check_seen(item, *seen)?;
+        let start = item.section.name_for(&item.name, "");
+        let mut names = BTreeSet::new();
+        let mut check_name = |name: &SecretName| {
+            if !name.as_str().starts_with(&start) {
+                let why = format!("its name does not begin with {start}");
+                return Err(Rejection::NameTaken { name: name.to_string(), why });
+            }
+            names
+                .insert(name.clone())
+                .then_some(())
+                .ok_or_else(|| Rejection::Twice { name: name.to_string() })
+        };
+        for id in sync.existing() {
+            let secret = self.secret(id)?;
+            check_name(&secret.name)?;
+            self.check_field(secret, item, *adopt)?;
+        }
+        let mut ids = BTreeSet::new();
+        for NewField { id, name, value } in new {
+            check_name(name)?;
+            if self.secret_id(name).is_some() {
+                return Err(Rejection::Exists { kind: "secret", name: name.to_string() });
+            }
+            if self.secrets.contains_key(id) || !ids.insert(id) {
+                return Err(Rejection::IdTaken { kind: "secret", id: id.to_string() });
+            }
+            self.check_value(name, value)?;
+        }
+        let added = new.iter().map(|field| field.value.size()).sum();
+        if !new.is_empty() {
+            self.check_quota(added, 1)?;
+        }
+        self.check_results(&Vec::from_iter(changed.iter().map(|it| it.id)), results)?;
+        self.check_versions(changed.iter().chain(results).collect(), added)
+    }
+
+    pub(crate) fn sync_item(
+        &mut self,
+        moment: ApplyMoment,
+        sync: &ItemSync,
+    ) -> Result<StateDelta, Rejection> {
+        self.check_sync(sync)?;
+        let new = sync.new.iter().map(|field| (field.id, Version::FIRST));
+        let made: Vec<_> = new.chain(sync.changed.iter().map(|it| (it.id, it.version))).collect();
+        let mut change = StateDelta::rows([], Outcome::Secrets(made.clone()));
+        for NewField { id, name, value } in &sync.new {
+            change
+                .rows
+                .extend(self.create_secret(moment, *id, name, &Labels::default(), value)?.rows);
+        }
+        for version in sync.changed.iter().chain(&sync.results) {
+            self.add_version(moment, version, &mut change)?;
+        }
+        // The fields that the item still has come later, and overwrite this.
+        let former: Vec<_> =
+            self.fields_of(&sync.item).map(|(secret, _)| (secret.id, None)).collect();
+        let present = made.into_iter().chain(sync.same.iter().map(|it| (it.secret, it.version)));
+        for (id, taken) in
+            former.into_iter().chain(present.map(|(id, version)| (id, Some(version))))
+        {
+            let origin = Origin { item: sync.item.clone(), index: moment.index, taken };
+            self.secret_mut(id)?.origin = Some(Box::new(origin));
+            change.rows.insert(RowKey::Secret(id));
+        }
+        Ok(change)
+    }
+
+    pub(crate) fn forget_origin(&mut self, id: SecretId) -> Result<StateDelta, Rejection> {
+        let secret = self.secret_mut(id)?;
+        secret
+            .origin
+            .take()
+            .ok_or_else(|| Rejection::NoOrigin { name: secret.name.to_string() })?;
+        Ok(StateDelta::rows([RowKey::Secret(id)], Outcome::Secrets(vec![(id, secret.current)])))
+    }
+}

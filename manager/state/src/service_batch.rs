@@ -1,0 +1,92 @@
+//! Changes several services in one command. Invariant: all of them change, or none.
+
+use std::collections::BTreeSet;
+
+use keyhole_domain::{ServiceId, ServiceName};
+
+use crate::apply::{ApplyMoment, StateDelta};
+use crate::{Command, Outcome, Rejection, RunningTasks, ServiceRequest, State};
+
+/// What one service should be.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ServiceChange {
+    /// The service's id.
+    pub id: ServiceId,
+    /// Its name.
+    pub name: ServiceName,
+    /// Its `index` before the change. 0 if it is new.
+    pub expected: u64,
+    /// Its spec. `None` removes it.
+    pub spec: Option<ServiceRequest>,
+}
+
+impl ServiceChange {
+    /// The command that makes only this change.
+    pub fn alone(&self) -> Command {
+        let Self { id, name, expected, spec } = self.clone();
+        match spec {
+            None => Command::RemoveService { id },
+            Some(spec) if expected == 0 => Command::CreateService { id, name, spec },
+            Some(spec) => {
+                Command::UpdateService { id, expected, spec, running: RunningTasks::default() }
+            }
+        }
+    }
+}
+
+impl State {
+    pub(crate) fn check_service_changes(&self, changes: &[ServiceChange]) -> Result<(), Rejection> {
+        let mut ids = BTreeSet::new();
+        let mut names = BTreeSet::new();
+        for ServiceChange { id, name, expected, spec } in changes {
+            if !ids.insert(id) || !names.insert(name) {
+                return Err(Rejection::IdTaken { kind: "service", id: id.to_string() });
+            }
+            let known = self.services.get(id);
+            let actual = known.map_or(0, |service| service.index);
+            if actual != *expected || self.service_names.get(name) != known.map(|it| &it.id) {
+                let name = name.to_string();
+                return Err(Rejection::OutOfSequence {
+                    kind: "service",
+                    name,
+                    expected: *expected,
+                    actual,
+                });
+            }
+            match spec {
+                Some(spec) => self.check_spec(spec)?,
+                None => _ = self.service(*id)?,
+            }
+        }
+        Ok(())
+    }
+
+    pub(crate) fn apply_services(
+        &mut self,
+        moment: ApplyMoment,
+        changes: &[ServiceChange],
+    ) -> Result<StateDelta, Rejection> {
+        self.check_service_changes(changes)?;
+        let mut all = StateDelta::rows([], Outcome::Done);
+        // A field or a version that one service gives up has to stay if a later one takes it.
+        let mut released = BTreeSet::new();
+        for ServiceChange { id, name, expected, spec } in changes {
+            let change = match spec {
+                None => self.remove_service(*id, &mut released)?,
+                Some(spec) if *expected == 0 => self.create_service(moment, *id, name, spec)?,
+                Some(spec) => {
+                    let retained = self.service(*id)?.retained_grants();
+                    let unwanted =
+                        retained.filter(|it| !spec.grants.iter().any(|wanted| it.is(wanted)));
+                    let revoked = unwanted.map(|it| it.id).collect();
+                    let running = RunningTasks::Follow { revoked };
+                    self.update_service(moment, *id, *expected, spec, &running, &mut released)?
+                }
+            };
+            all.rows.extend(change.rows);
+            all.nodes.extend(change.nodes);
+        }
+        self.release_secrets(released, &mut all);
+        Ok(all)
+    }
+}

@@ -1,0 +1,203 @@
+//! The stores that come with Keyhole, and what they share.
+
+mod aws;
+mod http;
+mod kubernetes;
+mod sops;
+mod vault;
+
+use std::collections::BTreeMap;
+use std::process::Stdio;
+use std::time::{Duration, Instant};
+
+use serde::de::DeserializeOwned;
+use serde_json::value::RawValue;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::process::Command;
+
+use super::Failure;
+use crate::source::end_of;
+use crate::stores::fetch::{FetchRequest, FetchedItem, FetchedPage, FieldValue};
+
+/// The names of these sources.
+pub(super) const NAMES: [&str; 4] = ["vault", "aws", "kubernetes", "sops"];
+
+/// A page ends after this time, well before the source would be killed.
+const PAGE_TIMEOUT: Duration = Duration::from_secs(15);
+/// An answer has at most 4 MiB, and Base64 needs a third more.
+const MAX_PAGE_BYTES: usize = 5 << 19;
+/// The most that is read from a program or a server at once.
+const MAX_INPUT_BYTES: usize = 256 << 20;
+
+/// The fields of an item as its store writes them.
+type JsonFields = BTreeMap<String, Box<RawValue>>;
+
+pub(super) async fn fetch(name: &str, ask: &FetchRequest) -> Result<FetchedPage, Failure> {
+    let mut page =
+        PageBuilder { ask, began: Instant::now(), bytes: 0, page: FetchedPage::default() };
+    let outcome = match name {
+        "vault" => vault::fetch(&mut page).await,
+        "aws" => aws::fetch(&mut page).await,
+        "kubernetes" => kubernetes::fetch(&mut page).await,
+        _ => sops::fetch(&mut page).await,
+    };
+    let mut page = page.page;
+    let last = page.items.last().map(|item| item.name.clone());
+    match outcome {
+        Ok(()) => return Ok(page),
+        Err(Stop::Throttled(seconds)) => page.wait = Some(seconds),
+        Err(Stop::Failed(failure)) if last.is_none() => return Err(failure),
+        // What has come is kept, and the next page meets the failure again.
+        Err(Stop::Full | Stop::Failed(_)) => {}
+    }
+    page.next = last;
+    Ok(page)
+}
+
+/// Why a source has not reached its last item.
+enum Stop {
+    Full,
+    /// With the seconds to wait.
+    Throttled(u64),
+    Failed(Failure),
+}
+
+impl From<Failure> for Stop {
+    fn from(failure: Failure) -> Self {
+        Self::Failed(failure)
+    }
+}
+
+/// Takes items in the order of their names, so that the last name is the cursor.
+struct PageBuilder<'a> {
+    ask: &'a FetchRequest,
+    began: Instant,
+    bytes: usize,
+    page: FetchedPage,
+}
+
+impl<'a> PageBuilder<'a> {
+    /// The settings with these names. Any other one is refused, because it is probably misspelt.
+    fn settings<const N: usize>(&self, names: [&str; N]) -> Result<[Option<&'a str>; N], Failure> {
+        let settings = &self.ask.settings;
+        for (key, value) in settings.iter().filter(|(key, _)| *key != "name") {
+            if !names.contains(&key.as_str()) {
+                return Err(Failure(format!(
+                    "there is no setting {key:?}: use {}",
+                    names.join(", ")
+                )));
+            }
+            if !value.is_string() {
+                return Err(Failure(format!("the setting {key} is not a text: put it in quotes")));
+            }
+        }
+        Ok(names.map(|name| settings.get(name)?.as_str()))
+    }
+
+    fn is_due(&self, name: &str) -> bool {
+        self.ask.after.as_deref().is_none_or(|after| name > after)
+    }
+
+    fn is_known(&self, name: &str, stamp: &str) -> bool {
+        self.ask.known.get(name).is_some_and(|known| known == stamp)
+    }
+
+    fn add(&mut self, mut item: FetchedItem) -> Result<(), Stop> {
+        if !self.is_due(&item.name) {
+            return Ok(());
+        }
+        if self.is_known(&item.name, &item.stamp) {
+            item.fields = None;
+        }
+        let fields = item
+            .fields
+            .iter()
+            .flatten()
+            .map(|(name, value)| name.len() + value.as_slice().len() + 8);
+        let mut bytes = fields.sum::<usize>();
+        if bytes > MAX_PAGE_BYTES {
+            item =
+                FetchedItem::failed(&item.name, format!("its fields have {bytes} bytes; split it"));
+            bytes = 0;
+        }
+        self.bytes += bytes + item.name.len() + 512;
+        if self.bytes > MAX_PAGE_BYTES && !self.page.items.is_empty() {
+            return Err(Stop::Full);
+        }
+        self.page.items.push(item);
+        if self.began.elapsed() > PAGE_TIMEOUT { Err(Stop::Full) } else { Ok(()) }
+    }
+}
+
+/// A text is itself, `null` is empty, and everything else stays JSON. Numbers keep their digits.
+fn field_value(json: &RawValue) -> FieldValue {
+    let written = json.get();
+    if let Ok(text) = serde_json::from_str::<Option<String>>(written) {
+        return FieldValue::new(text.unwrap_or_default());
+    }
+    let mut is_text = false;
+    let mut is_escaped = false;
+    let is_kept = |byte: &u8| {
+        is_text ^= *byte == b'"' && !is_escaped;
+        is_escaped = *byte == b'\\' && !is_escaped;
+        is_text || !byte.is_ascii_whitespace()
+    };
+    FieldValue::new(Vec::from_iter(written.bytes().filter(is_kept)))
+}
+
+fn field_values(fields: &JsonFields) -> BTreeMap<String, FieldValue> {
+    fields.iter().map(|(name, json)| (name.clone(), field_value(json))).collect()
+}
+
+/// Runs a product's own command, and reads its JSON.
+async fn json_of<T: DeserializeOwned>(command: &mut Command, input: &[u8]) -> Result<T, Failure> {
+    let program = command.as_std().get_program().display().to_string();
+    let failed =
+        |error| Failure(format!("cannot run {program}: {error}; install it on this machine"));
+    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
+    let mut child = command.spawn().map_err(failed)?;
+    let (Some(mut stdin), Some(stdout), Some(stderr)) =
+        (child.stdin.take(), child.stdout.take(), child.stderr.take())
+    else {
+        return Err(failed(std::io::ErrorKind::BrokenPipe.into()));
+    };
+    let mut output = Vec::new();
+    let write = async move { stdin.write_all(input).await };
+    let read = async { stdout.take(MAX_INPUT_BYTES as u64).read_to_end(&mut output).await };
+    // A program that fails does not read its input, and says more than the broken pipe.
+    let (_, read, errors) = tokio::join!(write, read, end_of(stderr));
+    if read.map_err(failed)? == MAX_INPUT_BYTES {
+        return Err(Failure(format!(
+            "{program} prints more than {} MiB; choose fewer secrets",
+            MAX_INPUT_BYTES >> 20
+        )));
+    }
+    if !child.wait().await.map_err(failed)?.success() {
+        let errors = String::from_utf8_lossy(&errors.unwrap_or_default()).into_owned();
+        return Err(Failure(format!(
+            "{program}: {}",
+            Vec::from_iter(errors.split_whitespace()).join(" ")
+        )));
+    }
+    // The library's error could quote a value.
+    serde_json::from_slice(&output).map_err(|_| {
+        Failure(format!("{program} does not print the JSON that is expected; upgrade it"))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_is_not_a_text_stays_json() {
+        let json = r#"{"a": "x\ny", "b": null, "c": {"k": [1, "a \" b\\" ]}, "d": 12345678901234567890123, "e": 1.10}"#;
+        let fields = field_values(&serde_json::from_str(json).unwrap());
+        let texts =
+            Vec::from_iter(fields.values().map(|it| str::from_utf8(it.as_slice()).unwrap()));
+        assert_eq!(
+            texts,
+            ["x\ny", "", r#"{"k":[1,"a \" b\\"]}"#, "12345678901234567890123", "1.10"]
+        );
+    }
+}

@@ -1,0 +1,166 @@
+//! The secrets of AWS Secrets Manager below a path, through the command `aws`.
+
+use std::collections::BTreeMap;
+
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use serde_json::json;
+use tokio::process::Command;
+
+use super::{Failure, JsonFields, PageBuilder, Stop, field_values, json_of};
+use crate::stores::fetch::{FetchedItem, FieldValue};
+
+/// AWS gives at most so many values for one request.
+const BATCH: usize = 20;
+/// The pause after AWS has throttled the command in spite of its own retries, in seconds.
+const THROTTLED_WAIT: u64 = 5;
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Listing {
+    secret_list: Vec<ListedSecret>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct ListedSecret {
+    #[serde(rename = "ARN")]
+    arn: String,
+    name: String,
+    secret_versions_to_stages: Option<BTreeMap<String, Vec<String>>>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct Batch {
+    secret_values: Vec<SecretValue>,
+    errors: Vec<BatchError>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct SecretValue {
+    name: String,
+    version_id: String,
+    secret_string: Option<String>,
+    secret_binary: Option<FieldValue>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct BatchError {
+    secret_id: String,
+    error_code: String,
+}
+
+impl ListedSecret {
+    /// A client can choose the ids of versions, but the end of the ARN is new after a removal.
+    fn stamp(&self, version: &str) -> String {
+        format!("{version}@{}", self.arn.rsplit('-').next().unwrap_or_default())
+    }
+
+    /// `AWSPENDING` may not work yet.
+    fn current_stamp(&self) -> Option<String> {
+        let mut versions = self.secret_versions_to_stages.iter().flatten();
+        versions
+            .find(|(_, stages)| stages.iter().any(|it| it == "AWSCURRENT"))
+            .map(|(id, _)| self.stamp(id))
+    }
+}
+
+impl SecretValue {
+    fn fields(&self) -> BTreeMap<String, FieldValue> {
+        let text = self.secret_string.as_deref().unwrap_or_default();
+        match serde_json::from_str::<JsonFields>(text) {
+            Ok(fields) => field_values(&fields),
+            Err(_) => [(
+                String::new(),
+                self.secret_binary.clone().unwrap_or_else(|| FieldValue::new(text)),
+            )]
+            .into(),
+        }
+    }
+}
+
+pub(super) async fn fetch(page: &mut PageBuilder<'_>) -> Result<(), Stop> {
+    let [path, admin, region, profile, endpoint] =
+        page.settings(["path", "admin", "region", "profile", "endpoint"])?;
+    let path = path.ok_or_else(|| {
+        Failure::new(
+            "the setting path is missing: name a folder, such as prod/shop, or \"\" for all",
+        )
+    })?;
+    let command = |verb: &str| {
+        let mut command = Command::new("aws");
+        command.args(["secretsmanager", verb, "--output=json"]).env("AWS_PAGER", "");
+        command.envs(admin.map(|file| ("AWS_SHARED_CREDENTIALS_FILE", file)));
+        let options = [("region", region), ("profile", profile), ("endpoint-url", endpoint)];
+        command.args(
+            options.iter().filter_map(|(name, value)| Some(format!("--{name}={}", (*value)?))),
+        );
+        command
+    };
+    let mut list = command("list-secrets");
+    let mut folder = path.trim_end_matches('/').to_owned();
+    if !path.is_empty() {
+        folder += "/";
+        list.arg(format!("--filters={}", json!([{"Key": "name", "Values": [folder]}])));
+    }
+    let Listing { secret_list } = ask(&mut list).await?;
+    // The filter also takes names that only look alike.
+    let listed: BTreeMap<_, _> =
+        secret_list.iter().filter_map(|it| Some((it.name.strip_prefix(&folder)?, it))).collect();
+    if listed.is_empty() {
+        return Err(Failure(format!(
+            "AWS has no secret below {path:?}: check the path and the region"
+        ))
+        .into());
+    }
+    let due: Vec<_> = listed.into_iter().filter(|(name, _)| page.is_due(name)).collect();
+    for secrets in due.chunks(BATCH) {
+        let is_wanted = |name, secret: &ListedSecret| {
+            secret.current_stamp().is_some_and(|stamp| !page.is_known(name, &stamp))
+        };
+        let wanted: Vec<_> = secrets
+            .iter()
+            .filter(|(name, it)| is_wanted(name, it))
+            .map(|(_, it)| &it.arn)
+            .collect();
+        let mut batch = Batch::default();
+        if !wanted.is_empty() {
+            batch = ask(command("batch-get-secret-value")
+                .arg(format!("--secret-id-list={}", json!(wanted))))
+            .await?;
+        }
+        for (name, secret) in secrets {
+            let value = batch.secret_values.iter().find(|it| it.name == secret.name);
+            let error =
+                batch.errors.iter().find(|it| [&secret.arn, &secret.name].contains(&&it.secret_id));
+            page.add(match (value, error, secret.current_stamp()) {
+                (Some(value), ..) => {
+                    FetchedItem::new(name, secret.stamp(&value.version_id), value.fields())
+                }
+                (_, Some(error), _) => FetchedItem::failed(
+                    name,
+                    format!("AWS does not give its value: {}", error.error_code),
+                ),
+                (.., Some(stamp)) => {
+                    FetchedItem { name: (*name).to_owned(), stamp, ..FetchedItem::default() }
+                }
+                (.., None) => FetchedItem::failed(name, "it has no current value"),
+            })?;
+        }
+    }
+    Ok(())
+}
+
+async fn ask<T: DeserializeOwned>(command: &mut Command) -> Result<T, Stop> {
+    json_of(command, b"").await.map_err(|failure| {
+        // The command has one exit code for all errors of the service.
+        if failure.0.contains("(ThrottlingException)") {
+            Stop::Throttled(THROTTLED_WAIT)
+        } else {
+            failure.into()
+        }
+    })
+}

@@ -1,0 +1,62 @@
+//! The Secrets of one namespace of Kubernetes, through the command `kubectl`.
+
+use std::collections::BTreeMap;
+
+use serde::Deserialize;
+use tokio::process::Command;
+
+use super::{Failure, PageBuilder, Stop, json_of};
+use crate::stores::fetch::{FetchedItem, FieldValue};
+
+/// These belong to Kubernetes and Helm, and no application reads them.
+const WITHOUT_OWN_TYPES: &str = "--field-selector=type!=kubernetes.io/service-account-token,type!=helm.sh/release.v1,type!=bootstrap.kubernetes.io/token";
+
+#[derive(Deserialize)]
+struct SecretList {
+    items: Vec<KubernetesSecret>,
+}
+
+#[derive(Deserialize)]
+struct KubernetesSecret {
+    metadata: Metadata,
+    #[serde(default)]
+    data: BTreeMap<String, FieldValue>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Metadata {
+    name: String,
+    uid: String,
+    resource_version: String,
+}
+
+pub(super) async fn fetch(page: &mut PageBuilder<'_>) -> Result<(), Stop> {
+    let [namespace, selector, admin, context] =
+        page.settings(["namespace", "selector", "admin", "context"])?;
+    let namespace = namespace
+        .filter(|it| !it.is_empty())
+        .ok_or_else(|| Failure::new("the setting namespace is missing"))?;
+    let mut command = Command::new("kubectl");
+    command.args(["get", "secrets", "--output=json", "--request-timeout=20s", WITHOUT_OWN_TYPES]);
+    let options = [
+        ("namespace", Some(namespace)),
+        ("selector", selector),
+        ("kubeconfig", admin),
+        ("context", context),
+    ];
+    command
+        .args(options.iter().filter_map(|(name, value)| Some(format!("--{name}={}", (*value)?))));
+    let SecretList { mut items } = json_of(&mut command, b"").await?;
+    if items.is_empty() {
+        return Err(Failure(format!("Kubernetes has no such Secret in the namespace {namespace}: check namespace, selector and context")).into());
+    }
+    items.sort_by(|a, b| a.metadata.name.cmp(&b.metadata.name));
+    items.into_iter().try_for_each(|KubernetesSecret { metadata, data }| {
+        page.add(FetchedItem::new(
+            &metadata.name,
+            format!("{}@{}", metadata.resource_version, metadata.uid),
+            data,
+        ))
+    })
+}

@@ -1,0 +1,319 @@
+//! A folder of a KV engine of Vault or OpenBao, of version 1 or 2.
+
+use std::path::Path;
+
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use hmac::{Hmac, KeyInit, Mac};
+use hyper::body::Bytes;
+use hyper::header::{HeaderValue, RETRY_AFTER};
+use hyper::{Method, Response, StatusCode};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+use sha2::Sha256;
+use zeroize::Zeroizing;
+
+use super::http::HttpServer;
+use super::{Failure, JsonFields, PageBuilder, Stop, field_values};
+use crate::sources::admin::{AdminFile, pair};
+use crate::stores::fetch::FetchedItem;
+
+const IN_PATH: &AsciiSet = &NON_ALPHANUMERIC.remove(b'/').remove(b'-').remove(b'_').remove(b'.');
+/// The pause after a 429 that does not name one, in seconds.
+const DEFAULT_WAIT: u64 = 1;
+const TOKEN_HEADER: &str = "x-vault-token";
+
+enum Login {
+    Token(Zeroizing<String>),
+    AppRole { role_id: Zeroizing<String>, secret_id: Zeroizing<String> },
+}
+
+struct Vault<'a> {
+    server: HttpServer,
+    login: Login,
+    /// Where the AppRole method is mounted.
+    auth: &'a str,
+}
+
+#[derive(Deserialize)]
+struct Answer<T> {
+    data: T,
+}
+
+#[derive(Deserialize)]
+struct Mount {
+    path: String,
+    r#type: String,
+    options: Option<Value>,
+}
+
+#[derive(Deserialize)]
+struct Folder {
+    keys: Vec<String>,
+}
+
+#[derive(Deserialize)]
+struct VersionedItem {
+    data: Option<JsonFields>,
+    metadata: Metadata,
+}
+
+#[derive(Deserialize)]
+struct Metadata {
+    version: u64,
+    created_time: String,
+}
+
+/// A setting of the commands `vault` and `bao`.
+fn variable(name: &str) -> Option<String> {
+    let of = |product| std::env::var(format!("{product}_{name}")).ok().filter(|it| !it.is_empty());
+    of("VAULT").or_else(|| of("BAO"))
+}
+
+pub(super) async fn fetch(page: &mut PageBuilder<'_>) -> Result<(), Stop> {
+    let [address, path, admin, ca, namespace, auth] =
+        page.settings(["address", "path", "admin", "ca", "namespace", "auth"])?;
+    let or_variable =
+        |setting: Option<&str>, name| setting.map(str::to_owned).or_else(|| variable(name));
+    let path = path.ok_or_else(|| {
+        Failure::new("the setting path is missing: name a folder, such as secret/shop")
+    })?;
+    let address = or_variable(address, "ADDR")
+        .ok_or_else(|| Failure::new("the setting address is missing, and VAULT_ADDR is not set"))?;
+    let server = HttpServer::new(&address, or_variable(ca, "CACERT"))?;
+    let mut vault = Vault { server, login: Login::find(admin)?, auth: auth.unwrap_or("approle") };
+    if let Some(namespace) = or_variable(namespace, "NAMESPACE") {
+        vault.set_header("x-vault-namespace", &namespace)?;
+    }
+    vault.log_in().await?;
+    let outcome = vault.walk(page, &format!("{}/", path.trim_matches('/'))).await;
+    // Without the first, each run would leave a token behind. Without the second, a periodic token would end.
+    let farewell = match vault.login {
+        Login::AppRole { .. } => Some("auth/token/revoke-self"),
+        Login::Token(_) => admin.and(Some("auth/token/renew-self")),
+    };
+    if let Some(path) = farewell.filter(|_| !matches!(outcome, Err(Stop::Failed(_)))) {
+        let _optional = vault.call(Method::POST, path, Vec::new()).await;
+    }
+    outcome
+}
+
+impl Login {
+    fn find(admin: Option<&str>) -> Result<Self, Failure> {
+        if let Some(token) = variable("TOKEN").filter(|_| admin.is_none()) {
+            return Ok(Self::Token(token.into()));
+        }
+        let own =
+            std::env::home_dir().map(|home| home.join(".vault-token")).filter(|path| path.exists());
+        let missing = || {
+            Failure::new(
+                "there is no login: run 'vault login', set VAULT_TOKEN, or name a file with the setting admin",
+            )
+        };
+        let path = admin.map(Path::new).or(own.as_deref()).ok_or_else(missing)?;
+        let file = AdminFile::read(path)?;
+        let named = |name: &str| {
+            let (_, value) = file
+                .lines()
+                .map(pair)
+                .find(|(key, _)| key.replace('-', "_").eq_ignore_ascii_case(name))?;
+            Some(Zeroizing::new(value.trim_matches(['"', '\'']).to_owned()))
+        };
+        match (named("role_id"), named("secret_id"), &Vec::from_iter(file.lines())[..]) {
+            (Some(role_id), Some(secret_id), _) => Ok(Self::AppRole { role_id, secret_id }),
+            (None, None, [token]) => Ok(Self::Token(
+                named("token").unwrap_or_else(|| Zeroizing::new((*token).to_owned())),
+            )),
+            _ => Err(Failure(format!(
+                "{} has no login: write a token, or the two lines role_id=ID and secret_id=ID",
+                path.display()
+            ))),
+        }
+    }
+
+    /// The stamp of an item of version 1, which has no number. Only somebody with the login can check a guess with it.
+    fn stamp(&self, path: &str, fields: &JsonFields) -> Result<String, Failure> {
+        let (Self::Token(key) | Self::AppRole { secret_id: key, .. }) = self;
+        let mut mac = Hmac::<Sha256>::new_from_slice(key.as_bytes())
+            .map_err(|_| Failure::new("the login is too short"))?;
+        mac.update(&serde_json::to_vec(&(path, fields)).unwrap_or_default());
+        Ok(URL_SAFE_NO_PAD.encode(mac.finalize().into_bytes()))
+    }
+}
+
+impl Vault<'_> {
+    fn set_header(&mut self, name: &'static str, value: &str) -> Result<(), Failure> {
+        let unfit = || {
+            Failure(format!(
+                "the value for {name} has characters that cannot be in it; look for invisible ones"
+            ))
+        };
+        let mut header =
+            HeaderValue::from_str(value).ok().filter(|_| value.is_ascii()).ok_or_else(unfit)?;
+        header.set_sensitive(true);
+        self.server.headers.insert(name, header);
+        Ok(())
+    }
+
+    async fn log_in(&mut self) -> Result<(), Stop> {
+        let token = match &self.login {
+            Login::Token(token) => token.clone(),
+            Login::AppRole { role_id, secret_id } => {
+                let body = json!({"role_id": role_id.as_str(), "secret_id": secret_id.as_str()})
+                    .to_string();
+                self.server.headers.remove(TOKEN_HEADER);
+                let answer = self
+                    .call(Method::POST, &format!("auth/{}/login", self.auth), body.into())
+                    .await?;
+                let said = serde_json::from_slice::<Value>(answer.body()).unwrap_or_default();
+                let token = said["auth"]["client_token"].as_str();
+                Zeroizing::new(
+                    token.ok_or_else(|| refusal("log in with the AppRole", &answer))?.to_owned(),
+                )
+            }
+        };
+        Ok(self.set_header(TOKEN_HEADER, &token)?)
+    }
+
+    async fn call(
+        &mut self,
+        method: Method,
+        path: &str,
+        body: Vec<u8>,
+    ) -> Result<Response<Bytes>, Stop> {
+        let is_list = method == Method::GET && path.ends_with('/');
+        let uri = format!(
+            "/v1/{}{}",
+            utf8_percent_encode(path, IN_PATH),
+            if is_list { "?list=true" } else { "" }
+        );
+        let answer = self.server.call(method, &uri, body).await?;
+        match answer.status() {
+            StatusCode::TOO_MANY_REQUESTS => {
+                let seconds =
+                    answer.headers().get(RETRY_AFTER).and_then(|it| it.to_str().ok()?.parse().ok());
+                Err(Stop::Throttled(seconds.unwrap_or(DEFAULT_WAIT)))
+            }
+            status if status.is_server_error() || status.is_redirection() => {
+                Err(refusal("ask Vault", &answer).into())
+            }
+            _ => Ok(answer),
+        }
+    }
+
+    /// Reads an item, or lists a folder. `Ok(None)` if there is nothing, and the inner error if only this path fails.
+    async fn read<T: DeserializeOwned>(
+        &mut self,
+        path: &str,
+    ) -> Result<Result<Option<T>, Failure>, Stop> {
+        let mut answer = self.call(Method::GET, path, Vec::new()).await?;
+        // An expired token and a missing right look alike, but every living token may look at itself.
+        if answer.status() == StatusCode::FORBIDDEN
+            && !self
+                .call(Method::GET, "auth/token/lookup-self", Vec::new())
+                .await?
+                .status()
+                .is_success()
+        {
+            if let Login::Token(_) = self.login {
+                return Err(Failure::new("Vault does not accept the token: it has expired, was revoked, or lacks the policy default; give it a new one").into());
+            }
+            self.log_in().await?;
+            answer = self.call(Method::GET, path, Vec::new()).await?;
+        }
+        Ok(match answer.status() {
+            StatusCode::NOT_FOUND => Ok(None),
+            StatusCode::FORBIDDEN => {
+                Err(Failure(format!("the login works, but its policy does not allow {path}")))
+            }
+            status if !status.is_success() => Err(refusal(&format!("read {path}"), &answer)),
+            _ => match serde_json::from_slice::<Answer<T>>(answer.body()) {
+                Ok(answer) => Ok(Some(answer.data)),
+                Err(_) => Err(Failure(format!(
+                    "the answer for {path} is not one of Vault's; check the address"
+                ))),
+            },
+        })
+    }
+
+    /// `path` ends with a slash.
+    async fn walk(&mut self, page: &mut PageBuilder<'_>, path: &str) -> Result<(), Stop> {
+        let mount = self
+            .read::<Mount>(&format!("sys/internal/ui/mounts/{}", path.trim_end_matches('/')))
+            .await?;
+        let mount = mount.ok().flatten().filter(|it| {
+            ["kv", "generic"].contains(&it.r#type.as_str()) && path.starts_with(&it.path)
+        });
+        let mount = mount.ok_or_else(|| {
+            Failure(format!(
+                "{path} is in no KV engine that the login may use: check the path and the policy"
+            ))
+        })?;
+        let has_versions = mount.options.is_some_and(|options| options["version"] == "2");
+        let (engine, folder) = path.split_at(mount.path.len());
+        let [folders, items] = ["metadata/", "data/"]
+            .map(|part| format!("{engine}{}{folder}", if has_versions { part } else { "" }));
+        // The last name is the first in the order of names, and a folder's names follow it directly.
+        let mut pending = vec![String::new()];
+        while let Some(name) = pending.pop() {
+            let read = if name.is_empty() || name.ends_with('/') {
+                match self.read::<Folder>(&format!("{folders}{name}")).await? {
+                    Ok(None) if name.is_empty() => return Err(Failure(format!(
+                        "Vault has no items below {path}: the path is mistyped, names an item instead of its folder, or the folder was emptied"
+                    )).into()),
+                    Err(failure) if name.is_empty() => return Err(failure.into()),
+                    listed => listed.map(|folder| {
+                        let mut keys = folder.map(|it| it.keys).unwrap_or_default();
+                        keys.sort();
+                        let has_cursor = |it: &str| it.ends_with('/') && page.ask.after.as_ref().is_some_and(|after| after.starts_with(it) && after != it);
+                        let names = keys.iter().rev().filter(|key| !key.is_empty()).map(|key| format!("{name}{key}"));
+                        pending.extend(names.filter(|it| page.is_due(it) || has_cursor(it)));
+                        None
+                    }),
+                }
+            } else {
+                self.item(&name, &format!("{items}{name}"), has_versions).await?
+            };
+            if let Some(item) =
+                read.unwrap_or_else(|failure| Some(FetchedItem::failed(&name, failure.0)))
+            {
+                page.add(item)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// A deleted item is still listed, and gives `None`.
+    async fn item(
+        &mut self,
+        name: &str,
+        path: &str,
+        has_versions: bool,
+    ) -> Result<Result<Option<FetchedItem>, Failure>, Stop> {
+        if !has_versions {
+            let item = |login: &Login, fields| {
+                Ok(FetchedItem::new(name, login.stamp(path, &fields)?, field_values(&fields)))
+            };
+            let read = self.read::<JsonFields>(path).await?;
+            return Ok(read.and_then(|fields| fields.map(|it| item(&self.login, it)).transpose()));
+        }
+        let item = |VersionedItem { data, metadata }| {
+            // The numbers begin at 1 again after a removal.
+            let stamp = format!("{}@{}", metadata.version, metadata.created_time);
+            Some(FetchedItem::new(name, stamp, field_values(&data?)))
+        };
+        Ok(self.read(path).await?.map(|read| read.and_then(item)))
+    }
+}
+
+fn refusal(what: &str, answer: &Response<Bytes>) -> Failure {
+    let said = serde_json::from_slice::<Value>(answer.body()).unwrap_or_default();
+    let why = said["errors"][0].as_str().unwrap_or("check the address");
+    Failure(format!(
+        "cannot {what}: {}: {}",
+        answer.status(),
+        Vec::from_iter(why.split_whitespace()).join(" ")
+    ))
+}

@@ -1,0 +1,8 @@
+//! Takes secrets from an external store, which stays the truth about them.
+//!
+//! A store has *items*, an item has *fields*, and each field becomes one secret.
+
+pub mod env_file;
+pub mod fetch;
+pub mod follow;
+pub mod walk;

@@ -1,0 +1,226 @@
+//! Goes through a store page by page, and gives each field the name of its secret.
+//!
+//! Invariant: an item comes whole or not at all, and a bad item does not stop the others.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use keyhole_domain::{MAX_SECRET_BYTES, SecretName, SectionName};
+
+use super::fetch::{FetchRequest, FetchedItem, FetchedPage, FieldValue};
+use crate::config::StoreSection;
+use crate::source::{self, SourcePaths};
+
+/// A store that asks for a longer pause has probably sent a time of day.
+const MAX_WAIT_DELAY: Duration = Duration::from_secs(24 * 60 * 60);
+/// A command gives up if a store has asked it to wait so often without giving anything.
+const MAX_IDLE_PAGES: u32 = 10;
+/// All values of an item travel in one request to a manager.
+const MAX_ITEM_BYTES: usize = 2 << 20;
+/// Of a store's names and messages, only so many characters are shown.
+const MAX_SHOWN_CHARS: usize = 300;
+
+/// An item whose fields can become secrets.
+#[derive(Debug)]
+pub struct NamedItem {
+    /// Its name in the store.
+    pub name: String,
+    /// As in [`FetchedItem`].
+    pub stamp: String,
+    /// The fields that are not empty.
+    pub secrets: Vec<(SecretName, FieldValue)>,
+}
+
+/// One way through a store, from its first item to its last.
+#[derive(Debug, Default)]
+pub struct StoreWalk {
+    after: Option<String>,
+    /// The item that each name belongs to.
+    owners: BTreeMap<SecretName, String>,
+    /// The pages in a row that have not moved the cursor.
+    pub(super) idle_pages: u32,
+    /// The names of all items so far.
+    pub(super) found: BTreeSet<String>,
+    /// The pause that the store wants before the next page.
+    pub(super) wait: Duration,
+    /// Whether the last page has come.
+    pub is_done: bool,
+    /// Why items were left out.
+    pub problems: Vec<String>,
+    /// What an operator should know about the others.
+    pub warnings: Vec<String>,
+}
+
+impl StoreWalk {
+    /// The items of the next page whose stamps are not `known`. After an error, the same page can be asked for again.
+    pub async fn next_page(
+        &mut self,
+        sources: &SourcePaths,
+        section: &StoreSection,
+        known: BTreeMap<String, String>,
+    ) -> Result<Vec<NamedItem>, source::Error> {
+        let ask =
+            FetchRequest { settings: section.settings.clone(), known, after: self.after.clone() };
+        let page = source::call(sources, &section.source, &ask).await?;
+        self.take(&section.name, page, &ask.known)
+    }
+
+    /// Waits for as long as the store wants, for a command that a person waits for.
+    pub async fn pause(&self) -> Result<(), source::Error> {
+        if self.idle_pages >= MAX_IDLE_PAGES || self.wait > Duration::from_secs(60) {
+            let why = format!(
+                "the store limits its requests, and wants a pause of {} s; try again later",
+                self.wait.as_secs()
+            );
+            return Err(source::Error::Refused(why));
+        }
+        tokio::time::sleep(self.wait).await;
+        Ok(())
+    }
+
+    /// As [`Self::next_page`], for a page that is there.
+    pub fn take(
+        &mut self,
+        section: &SectionName,
+        FetchedPage { items, next, wait }: FetchedPage,
+        known: &BTreeMap<String, String>,
+    ) -> Result<Vec<NamedItem>, source::Error> {
+        let has_moved = next.is_some() && next != self.after;
+        if next.is_some() && !has_moved && wait.is_none() {
+            return Err(source::Error::Refused(
+                "the source answers with the cursor that it was given, and would never end"
+                    .to_owned(),
+            ));
+        }
+        self.is_done = next.is_none() && wait.is_none();
+        self.idle_pages = if has_moved { 0 } else { self.idle_pages.saturating_add(1) };
+        self.after = next.or(self.after.take());
+        self.wait = wait.map_or(Duration::ZERO, |seconds| {
+            Duration::from_secs(seconds.max(1)).min(MAX_WAIT_DELAY)
+        });
+        let mut named = Vec::new();
+        for item in items {
+            let name = shown(&item.name);
+            // A store that changes during the walk may give an item twice.
+            let is_new = self.found.insert(item.name.clone());
+            if is_new && (item.error.is_some() || known.get(&item.name) != Some(&item.stamp)) {
+                match self.name_fields(section, item) {
+                    Ok(item) => named.push(item),
+                    Err(why) => self.problems.push(format!("item {name}: {why}")),
+                }
+            }
+        }
+        Ok(named)
+    }
+
+    fn name_fields(
+        &mut self,
+        section: &SectionName,
+        item: FetchedItem,
+    ) -> Result<NamedItem, String> {
+        let FetchedItem { name, stamp, fields, error, warnings } = item;
+        error.map_or(Ok(()), |why| Err(shown(&why)))?;
+        let fields = fields.ok_or("the source gives neither its fields nor an error")?;
+        if fields.values().map(|value| value.as_slice().len()).sum::<usize>() > MAX_ITEM_BYTES {
+            return Err(format!(
+                "its fields have more than {} MiB; split it",
+                MAX_ITEM_BYTES >> 20
+            ));
+        }
+        let mut warnings: Vec<_> = warnings.iter().map(|text| shown(text)).collect();
+        warnings.extend(fields.is_empty().then(|| "it has no field".to_owned()));
+        let mut secrets = BTreeMap::new();
+        for (field, value) in fields {
+            let secret = section.name_for(&name, &field);
+            let size = value.as_slice().len();
+            if size == 0 {
+                warnings.push(format!("{} is empty, and was left out", shown(&secret)));
+                continue;
+            }
+            let secret: SecretName = secret
+                .parse()
+                .map_err(|error| shown(&format!("{error}; rename it in the store")))?;
+            if size > MAX_SECRET_BYTES {
+                return Err(format!(
+                    "{secret} has {size} bytes, and a secret at most {MAX_SECRET_BYTES}"
+                ));
+            }
+            if let Some(other) = self.owners.get(&secret) {
+                return Err(format!(
+                    "item {other} gives the name {secret}, too; rename one of them"
+                ));
+            }
+            if secrets.insert(secret.clone(), value).is_some() {
+                return Err(format!(
+                    "two of its fields give the name {secret}; rename one of them"
+                ));
+            }
+        }
+        self.owners.extend(secrets.keys().map(|secret| (secret.clone(), name.clone())));
+        self.warnings.extend(warnings.iter().map(|text| format!("item {}: {text}", shown(&name))));
+        Ok(NamedItem { name, stamp, secrets: secrets.into_iter().collect() })
+    }
+}
+
+/// A store's text, fit for a terminal and a log.
+fn shown(text: &str) -> String {
+    text.chars().take(MAX_SHOWN_CHARS).map(|it| if it.is_control() { '?' } else { it }).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn take(walk: &mut StoreWalk, page: serde_json::Value) -> Result<Vec<String>, source::Error> {
+        let known = [("old".to_owned(), "1".to_owned())].into();
+        let items =
+            walk.take(&"shop.*".parse().unwrap(), serde_json::from_value(page).unwrap(), &known)?;
+        Ok(items.iter().flat_map(|item| &item.secrets).map(|(name, _)| name.to_string()).collect())
+    }
+
+    #[test]
+    fn a_bad_item_is_reported_and_the_others_go_on() {
+        let item = |name: &str, fields| json!({"name": name, "stamp": "1", "fields": fields});
+        let page = json!({"items": [
+            item("a/b", json!({"c": "eA==", "empty": ""})),
+            item("a", json!({"b.c": "eA==", "d": "eA=="})),
+            item("twice", json!({"x/y": "eA==", "x.y": "eA=="})),
+            item("a b", json!({"": "eA=="})),
+            item(&"n".repeat(70), json!({"": "eA=="})),
+            {"name": "old", "stamp": "1"},
+            {"name": "new", "stamp": "1"},
+            {"name": "bad\u{1b}", "error": "no right"},
+            item("plain", json!({"": "eA\n=="})),
+        ]});
+        let mut walk = StoreWalk::default();
+        assert_eq!(take(&mut walk, page).unwrap(), ["shop.a.b.c", "shop.plain"]);
+        let wanted = [
+            "item a/b gives the name",
+            "two of its fields",
+            "invalid",
+            "nnn",
+            "neither",
+            "item bad?: no right",
+        ];
+        assert_eq!(walk.problems.len(), wanted.len(), "{:?}", walk.problems);
+        for (problem, wanted) in walk.problems.iter().zip(wanted) {
+            assert!(problem.contains(wanted), "{problem}");
+        }
+        assert_eq!(walk.warnings, ["item a/b: shop.a.b.empty is empty, and was left out"]);
+        assert!(walk.is_done);
+    }
+
+    #[test]
+    fn a_pause_keeps_the_cursor_and_a_cursor_has_to_move() {
+        let mut walk = StoreWalk::default();
+        take(&mut walk, json!({"items": [], "next": "a"})).unwrap();
+        take(&mut walk, json!({"items": [], "wait": 7})).unwrap();
+        assert_eq!(
+            (walk.after.as_deref(), walk.wait.as_secs(), walk.is_done),
+            (Some("a"), 7, false)
+        );
+        assert!(take(&mut walk, json!({"items": [], "next": "a"})).is_err());
+    }
+}

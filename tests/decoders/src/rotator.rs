@@ -1,0 +1,25 @@
+//! What the rotator and `secret import` read.
+
+use std::collections::BTreeMap;
+
+use keyhole_rotator::stores::env_file::{EnvDialect, parse};
+use keyhole_rotator::stores::walk::StoreWalk;
+
+pub(crate) fn env_file(bytes: &[u8]) {
+    let literal = parse(bytes, EnvDialect::Literal);
+    if let Ok(common) = parse(bytes, EnvDialect::Common) {
+        let literal = literal.expect("--literal takes more files");
+        assert!(common.iter().map(|it| &it.name).eq(literal.iter().map(|it| &it.name)));
+    }
+}
+
+pub(crate) fn fetched_page(bytes: &[u8]) {
+    let Ok(page) = serde_json::from_slice(bytes) else { return };
+    let section = "shop.*".parse().expect("it is valid");
+    let mut walk = StoreWalk::default();
+    let items = walk.take(&section, page, &BTreeMap::new()).unwrap_or_default();
+    for (name, value) in items.iter().flat_map(|item| &item.secrets) {
+        assert!(name.as_str().starts_with("shop.") && !value.as_slice().is_empty());
+    }
+    assert!(!walk.problems.iter().chain(&walk.warnings).any(|it| it.contains(char::is_control)));
+}

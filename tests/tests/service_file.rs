@@ -1,0 +1,95 @@
+//! `keyhole service apply` and `export`.
+
+use std::fs;
+
+use keyhole_tests::{Cluster, Machine, Ran};
+
+const FILE: &str = r#"[services.api]
+secrets = ["source=db,field=user,target=user", "key"]
+
+[services.web]
+secrets = ["source=key,uid=33,mode=0400,version=1,reads=each-use"]
+constraints = ["node.hostname != test"]
+on-rotate = "signal:HUP"
+labels = { "com.example.tier" = "front" }
+"#;
+
+fn apply(cluster: &Cluster, name: &str, text: &str, options: &[&str]) -> Ran {
+    let file = cluster.ground().folder().join(name);
+    fs::write(&file, text).unwrap();
+    cluster.keyhole(["service", "apply", "-f", file.to_str().unwrap()].iter().chain(options))
+}
+
+fn names(cluster: &Cluster, kind: &str) -> String {
+    cluster.ok([kind, "ls", "--format", "{{.Name}}"]).trim().replace('\n', " ")
+}
+
+fn machine() -> Machine {
+    let machine = Machine::start();
+    machine.secret("db", r#"{"user": "a"}"#);
+    machine.secret("key", "k");
+    machine
+}
+
+#[test]
+fn services_match_the_file_all_or_none_and_the_second_time_nothing_happens() {
+    let machine = machine();
+    let cluster = &machine.cluster;
+    let ran = apply(cluster, "a.toml", &FILE.replace("source=key", "source=kye"), &[]);
+    assert!(
+        ran.code == 1 && ran.stderr.contains("a.toml, line 5: secret kye not found"),
+        "{ran:?}"
+    );
+    let ran = apply(cluster, "a.toml", FILE, &["--dry-run"]);
+    assert!(
+        ran.stdout.contains("web: would be created\n  granted key v1 as key, uid 33"),
+        "{ran:?}"
+    );
+    assert_eq!(
+        (names(cluster, "service"), names(cluster, "secret")),
+        (String::new(), "db key".to_owned())
+    );
+
+    assert_eq!(apply(cluster, "a.toml", FILE, &["--wait"]).code, 0);
+    let task = machine.task("api");
+    assert_eq!(task.text(machine.at("user")).as_deref(), Ok("a"));
+    let changes = || {
+        cluster.ok(["audit", "changes", "--service", "web", "--format", "{{.Action}} {{.Change}}"])
+    };
+    let before = changes();
+    assert!(before.starts_with("service.apply web: ") && !before.contains("api"), "{before}");
+    let exported = cluster.ok(["service", "export"]);
+    for (name, text) in [("a.toml", FILE), ("exported.toml", &exported)] {
+        assert_eq!(
+            apply(cluster, name, text, &["--prune"]).stdout,
+            "api: unchanged\nweb: unchanged\n",
+            "{text}"
+        );
+    }
+    assert_eq!(changes(), before);
+
+    let ran = apply(cluster, "a.toml", &FILE.replace(", \"key\"", ""), &["--wait"]);
+    assert_eq!(
+        ran.stdout,
+        "api: updated\n  revoked key as key, uid 0, mode 0444\nweb: unchanged\n"
+    );
+    assert!(task.text(machine.at("key")).is_err());
+}
+
+#[test]
+fn prune_removes_only_what_this_file_has_made_and_a_field_can_change_hands() {
+    let machine = machine();
+    let cluster = &machine.cluster;
+    machine.service("manual", &[]);
+    assert_eq!(apply(cluster, "a.toml", FILE, &[]).code, 0);
+    assert_eq!(apply(cluster, "b.toml", "[services.other]", &[]).code, 0);
+    assert!(apply(cluster, "b.toml", "[services.web]", &[]).stderr.contains("belongs to the file"));
+    // After the second update, `api` has the field not even in its previous spec.
+    assert_eq!(apply(cluster, "a.toml", "[services.api]", &[]).code, 0);
+    let moved = "[services.api]\nsecrets = ['key']\n[services.new]\nsecrets = ['source=db,field=user,target=user']";
+    let ran = apply(cluster, "a.toml", moved, &["--prune"]);
+    assert!(ran.stdout.ends_with("web: removed\n"), "{ran:?}");
+    assert_eq!(names(cluster, "service"), "api manual new other");
+    assert_eq!(machine.task("new").text(machine.at("user")).as_deref(), Ok("a"));
+    assert_eq!(apply(cluster, "a.toml", "", &["--prune"]).code, 1);
+}

@@ -1,0 +1,283 @@
+//! The built-in stores against the real Vault, SOPS and API server of Kubernetes, and against moto for AWS. Debian has
+//! none of them, so `scripts/soak stores` installs them, and runs these tests in a network namespace.
+
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use keyhole_tests::{Daemon, Ran, free_address, run, wait};
+
+use crate::stores::Follower;
+
+fn command(shop: &Follower, script: &str) -> Command {
+    let mut command = Command::new("bash");
+    command
+        .args(["-euo", "pipefail", "-c", script])
+        .envs(shop.env.clone())
+        .current_dir(&shop.folder);
+    command
+}
+
+#[track_caller]
+fn shell(shop: &Follower, script: &str) -> String {
+    let ran = run(command(shop, script), b"");
+    assert_eq!(ran.code, 0, "{script}: {ran:?}");
+    ran.stdout
+}
+
+fn server(shop: &Follower, script: &str, probe: &str) -> Daemon {
+    let server = Daemon::start(
+        shop.machine.node.ground(),
+        "server",
+        command(shop, &format!("exec {script}")),
+    );
+    wait::until_within(Duration::from_secs(90), probe, || match run(command(shop, probe), b"") {
+        Ran { code: 0, .. } => Ok(()),
+        ran => Err(ran.stderr),
+    });
+    server
+}
+
+fn import(shop: &Follower, words: &str) -> Ran {
+    let mut command = shop
+        .machine
+        .cluster
+        .command("secret import --prefix once. --from".split(' ').chain(words.split(' ')));
+    command.envs(shop.env.clone()).current_dir(&shop.folder);
+    run(command, b"")
+}
+
+#[track_caller]
+fn says(ran: &Ran, code: i32, text: &str) {
+    assert!(
+        ran.code == code && (ran.stderr.contains(text) || ran.stdout.contains(text)),
+        "{ran:?}"
+    );
+}
+
+/// A Vault with TLS, whose folder `secret/shop` the section follows with an AppRole.
+fn vault() -> (Follower, Daemon) {
+    let mut shop = Follower::new();
+    let address = free_address();
+    let ca = shop.at("vault-ca.pem");
+    shop.env.extend([
+        ("VAULT_ADDR", format!("https://{address}")),
+        ("VAULT_TOKEN", "root".into()),
+        ("VAULT_CACERT", ca.clone()),
+    ]);
+    let start = format!(
+        "vault server -dev-tls -dev-tls-cert-dir=. -dev-tls-san={} -dev-no-store-token -dev-root-token-id=root -dev-listen-address={address}",
+        address.ip()
+    );
+    let vault = server(&shop, &start, "vault kv put secret/other a=1");
+    shell(
+        &shop,
+        r#"vault auth enable approle; vault write auth/approle/role/shop policies=shop
+        vault policy write shop - <<<'path "secret/+/shop/*" { capabilities = ["read", "list"] }
+            path "secret/data/shop/private" { capabilities = ["deny"] }
+            path "old/*" { capabilities = ["read", "list"] }'
+        printf 'role_id = %s\r\nsecret_id = "%s"\r\n' "$(vault read -field=role_id auth/approle/role/shop/role-id)" \
+            "$(vault write -f -field=secret_id auth/approle/role/shop/secret-id)" >login"#,
+    );
+    follow_vault(&shop, "secret/shop");
+    (shop, vault)
+}
+
+fn follow_vault(shop: &Follower, path: &str) {
+    shop.configure(&format!("source = 'vault'\npath = '{path}'\nadmin = '{}'", shop.at("login")));
+}
+
+#[test]
+#[ignore = "scripts/soak stores installs Vault"]
+fn vault_stays_the_truth_through_deletions_and_a_seal() {
+    let (shop, _vault) = vault();
+    says(&shop.ask(&["check"]), 1, "mistyped");
+    shell(
+        &shop,
+        r#"vault kv put secret/shop/db user=a password=b; vault kv put secret/shop/dead x=1; vault kv delete secret/shop/dead
+        vault kv put secret/shop/app/mail - <<<'{"hosts": {"a": [1]}, "nothing": null}'"#,
+    );
+    says(&import(&shop, "vault path=secret/shop/"), 0, "once.app.mail.nothing is empty");
+    assert_eq!(shop.versions(), "once.app.mail.hosts 1, once.db.password 1, once.db.user 1");
+    assert_eq!(shop.value("once.app.mail.hosts").unwrap(), r#"{"a":[1]}"#);
+    says(&import(&shop, "vault path=secret/shop ca=/dev/null"), 1, "no certificate");
+
+    let _rotator = shop.start();
+    shop.becomes("shop.db.password", "b");
+    shell(
+        &shop,
+        "vault kv metadata delete secret/shop/db; vault kv put secret/shop/db user=a password=again",
+    );
+    shop.becomes("shop.db.password", "again");
+    shell(&shop, "vault kv delete secret/shop/db; vault kv put secret/shop/private a=1");
+    shop.reports("its policy does not allow secret/data/shop/private; item db is gone");
+    let login = shell(&shop, "cat login");
+    shop.write("login", "hvs.expired\n");
+    shop.reports("it has expired");
+    shop.write("login", &login);
+    shell(&shop, "vault operator seal");
+    shop.reports("Vault is sealed");
+    assert_eq!(shop.value("shop.db.password").unwrap(), "again");
+}
+
+#[test]
+#[ignore = "scripts/soak stores installs Vault"]
+fn vaults_first_engine_is_followed_without_a_hash_of_a_value() {
+    let (shop, _vault) = vault();
+    shell(&shop, "vault secrets enable -path=old -version=1 kv; vault kv put old/db password=a");
+    follow_vault(&shop, "old");
+    let _rotator = shop.start();
+    shop.becomes("shop.db.password", "a");
+    shell(&shop, "vault kv put old/db password=b");
+    shop.becomes("shop.db.password", "b");
+    assert_eq!(shop.versions(), "shop.db.password 2");
+}
+
+#[test]
+#[ignore = "scripts/soak stores installs Vault"]
+fn five_hundred_items_come_from_vault_also_under_a_rate_limit() {
+    let (shop, _vault) = vault();
+    let fill = |value: &str| {
+        let data = format!(r#"{{"data": {{"v": "{value}"}}}}"#);
+        shell(
+            &shop,
+            &format!(
+                r#"curl -sf --cacert "$VAULT_CACERT" -H 'X-Vault-Token: root' -d '{data}' "$VAULT_ADDR/v1/secret/data/shop/[0-4]/[00-99]""#
+            ),
+        );
+    };
+    let all_have = |version: &str| {
+        wait::until_within(Duration::from_secs(60), "all items", || {
+            match shop.versions().matches(version).count() {
+                500 => Ok(()),
+                count => Err(count.to_string()),
+            }
+        });
+    };
+    fill("one");
+    let began = Instant::now();
+    let mut rotator = shop.start();
+    all_have(".v 1");
+    println!("500 items took {:?}", began.elapsed());
+    rotator.terminate();
+    fill("two");
+    shell(&shop, "vault write sys/quotas/rate-limit/all rate=60 interval=1s");
+    let _rotator = shop.start();
+    all_have(".v 2");
+    assert_eq!(shop.ask(&["ls", "--format", "{{.Problem}}"]).stdout.trim(), "");
+}
+
+#[test]
+#[ignore = "scripts/soak stores installs SOPS"]
+fn a_file_of_sops_is_followed_and_its_numbers_are_doubted() {
+    let mut shop = Follower::new();
+    shop.env.extend([
+        ("SOPS_AGE_KEY_FILE", shop.at("key")),
+        ("SOPS_DISABLE_VERSION_CHECK", "1".into()),
+    ]);
+    shell(
+        &shop,
+        r#"age-keygen -o key; to=$(age-keygen -y key)
+        printf 'db:\n  user: a\n  pin: 012345\ntoken: t\n' >plain.yaml; sops -e --age "$to" plain.yaml >shop.yaml
+        printf 'A="x" # note\n' >plain.env; sops -e --age "$to" plain.env >shop.env"#,
+    );
+    says(&import(&shop, "sops path=shop.yaml"), 0, "item db: pin is a number");
+    says(&import(&shop, "sops path=shop.env"), 0, "has quotes or a comment");
+    says(&import(&shop, "sops path=plain.yaml"), 1, "not encrypted");
+    says(&import(&shop, "sops path=shop.yaml admin=/dev/null HOME=x"), 1, "no setting");
+    shop.configure(&format!(
+        "source = 'sops'\npath = '{}'\nadmin = '{}'",
+        shop.at("shop.yaml"),
+        shop.at("key")
+    ));
+    let _rotator = shop.start();
+    shop.becomes("shop.token", "t");
+    shell(&shop, r#"sops set shop.yaml '["token"]' '"u"'"#);
+    shop.becomes("shop.token", "u");
+    shop.machine.cluster.ok(["secret", "rollback", "shop.token"]);
+    shell(&shop, r#"sops set shop.yaml '["zoo"]' '"z"'"#);
+    shop.becomes("shop.zoo", "z");
+    assert_eq!(shop.value("shop.token").unwrap(), "t");
+}
+
+#[test]
+#[ignore = "scripts/soak stores installs moto"]
+fn aws_gives_the_current_values_of_exactly_one_folder() {
+    let mut shop = Follower::new();
+    let address = free_address();
+    shop.env.extend([
+        ("AWS_ENDPOINT_URL", format!("http://{address}")),
+        ("AWS_EC2_METADATA_DISABLED", "true".into()),
+    ]);
+    shop.env.extend(
+        [
+            ("AWS_ACCESS_KEY_ID", "dummy"),
+            ("AWS_SECRET_ACCESS_KEY", "dummy"),
+            ("AWS_DEFAULT_REGION", "us-east-1"),
+        ]
+        .map(|(name, it)| (name, it.into())),
+    );
+    let _moto = server(
+        &shop,
+        &format!("moto_server -H {} -p {}", address.ip(), address.port()),
+        "curl -s $AWS_ENDPOINT_URL",
+    );
+    shell(
+        &shop,
+        r#"make() { curl -sf "$AWS_ENDPOINT_URL" -H "X-Amz-Target: secretsmanager.$1" -H 'Content-Type: application/x-amz-json-1.1' \
+            -H 'Authorization: AWS4-HMAC-SHA256 Credential=dummy/20260101/us-east-1/secretsmanager/aws4_request, SignedHeaders=host, Signature=0' -d "$2"; }
+        for n in $(seq 101); do make CreateSecret '{"Name": "prod/n'"$n"'", "SecretString": "v"}'; done
+        make CreateSecret '{"Name": "prod/db", "SecretString": "{\"user\": \"a\"}"}'
+        make PutSecretValue '{"SecretId": "prod/db", "SecretString": "{\"user\": \"pending\"}", "VersionStages": ["AWSPENDING"]}'
+        make CreateSecret '{"Name": "prod/raw", "SecretBinary": "eA=="}'
+        make CreateSecret '{"Name": "prod/none"}'; make CreateSecret '{"Name": "production/db", "SecretString": "no"}'"#,
+    );
+    let ran = import(&shop, &format!("aws path=prod endpoint=http://{address}"));
+    says(&ran, 1, "item none: it has no current value");
+    assert_eq!(ran.stdout.lines().count(), 103, "{ran:?}");
+    assert_eq!(shop.value("once.db.user").unwrap() + &shop.value("once.raw").unwrap(), "ax");
+    shell(&shop, "aws secretsmanager create-secret --name shop/pw --secret-string one");
+    shop.configure(&format!("source = 'aws'\npath = 'shop'\nendpoint = 'http://{address}'"));
+    let _rotator = shop.start();
+    shop.becomes("shop.pw", "one");
+    shell(&shop, "aws secretsmanager put-secret-value --secret-id shop/pw --secret-string two");
+    shop.becomes("shop.pw", "two");
+}
+
+#[test]
+#[ignore = "scripts/soak stores installs the API server of Kubernetes"]
+fn the_secrets_of_a_namespace_are_followed() {
+    let mut shop = Follower::new();
+    let [client, peer, api] = [(); 3].map(|()| free_address());
+    shop.env.push(("KUBECONFIG", shop.at("kubeconfig")));
+    shell(&shop, &format!("openssl genrsa -out key.pem; echo dummy,admin,1,system:masters >tokens.csv
+        kubectl config set-cluster c --server https://{api} --insecure-skip-tls-verify; kubectl config set-credentials u --token dummy
+        kubectl config set-context x --cluster c --user u; kubectl config use-context x"));
+    let etcd = format!(
+        "etcd --data-dir etcd --listen-client-urls http://{client} --advertise-client-urls http://{client} --listen-peer-urls http://{peer}"
+    );
+    let _etcd = server(&shop, &etcd, &format!("curl -s http://{client}/health"));
+    let start = format!(
+        "kube-apiserver --etcd-servers http://{client} --bind-address {} --secure-port {} --advertise-address 192.0.2.1 --cert-dir . \
+         --token-auth-file tokens.csv --service-cluster-ip-range 10.96.0.0/24 --service-account-key-file key.pem \
+         --service-account-signing-key-file key.pem --service-account-issuer https://kubernetes.default.svc",
+        api.ip(),
+        api.port()
+    );
+    let _api = server(&shop, &start, "kubectl create namespace shop");
+    shell(&shop, "kubectl -n shop create secret generic db --from-literal user=a --from-literal password=b
+        kubectl -n shop create secret generic release --type helm.sh/release.v1 --from-literal release=x");
+    says(&import(&shop, "kubernetes namespace=shopp"), 1, "no such Secret");
+    assert_eq!(
+        import(&shop, "kubernetes namespace=shop").stdout,
+        "once.db.password: created, version 1\nonce.db.user: created, version 1\n"
+    );
+    shop.configure(&format!(
+        "source = 'kubernetes'\nnamespace = 'shop'\nadmin = '{}'",
+        shop.at("kubeconfig")
+    ));
+    let _rotator = shop.start();
+    shop.becomes("shop.db.password", "b");
+    shell(&shop, r#"kubectl -n shop patch secret db -p '{"stringData": {"password": "c"}}'"#);
+    shop.becomes("shop.db.password", "c");
+    assert!(shop.versions().ends_with("shop.db.password 2, shop.db.user 1"));
+}

@@ -1,0 +1,301 @@
+//! Secrets that follow an external store (GUARANTEES G34), here with a source of the test's own. The real stores are
+//! in `store_products.rs`.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::path::PathBuf;
+use std::process::Command;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use keyhole_tests::{Daemon, Machine, Ran, keyhole_binary, run, wait};
+use serde_json::{Value, json};
+
+/// It answers with a file, and notes each question. While `$GATE` exists, it waits between fetch and answer.
+const SOURCE: &str = r#"#!/bin/sh
+cd "$FOLDER"; ask=$(cat); page=page
+case $ask in *'"after":"'*) page=second;; esac
+answer=$(cat $page) || exit; echo "$ask" >>questions
+while [ -e "$GATE" ]; do touch waiting; sleep 0.05; done; echo "$answer""#;
+
+/// A cluster, and the files of a rotator with the section `shop.*`.
+pub(super) struct Follower {
+    pub(super) machine: Machine,
+    pub(super) folder: PathBuf,
+    pub(super) env: Vec<(&'static str, String)>,
+}
+
+impl Follower {
+    pub(super) fn new() -> Self {
+        let machine = Machine::start();
+        let folder = machine.node.ground().folder().join("rotator");
+        let source = folder.join("etc/keyhole/sources/own");
+        fs::create_dir_all(source.parent().unwrap()).unwrap();
+        fs::write(&source, SOURCE).unwrap();
+        fs::set_permissions(source, PermissionsExt::from_mode(0o755)).unwrap();
+        let env = ["FOLDER", "HOME"].map(|name| (name, folder.display().to_string())).to_vec();
+        let follower = Self { machine, folder, env };
+        let create = "operator create rotator --role rotator --secrets shop.* --out".split(' ');
+        follower.machine.cluster.ok(create.chain([follower.at("operator").as_str()]));
+        follower.configure("source = 'own'");
+        follower
+    }
+
+    pub(super) fn at(&self, name: &str) -> String {
+        self.folder.join(name).display().to_string()
+    }
+
+    pub(super) fn write(&self, name: &str, text: &str) {
+        fs::write(self.at("new"), text).unwrap();
+        fs::rename(self.at("new"), self.at(name)).unwrap();
+    }
+
+    pub(super) fn configure(&self, settings: &str) {
+        self.write("rotator.toml", &format!("[\"shop.*\"]\nevery = '200ms'\n{settings}\n"));
+    }
+
+    fn command(&self, words: &[&str]) -> Command {
+        let mut command = Command::new("unshare");
+        let with_source =
+            r#"mount -t overlay overlay -o "lowerdir=$FOLDER/etc:/etc" /etc && exec "$@""#;
+        command
+            .args(["-m", "sh", "-c", with_source, "sh"])
+            .arg(keyhole_binary())
+            .arg("rotator")
+            .args(words);
+        command.args(["--file", &self.at("rotator.toml"), "--operator", &self.at("operator")]);
+        command.envs(self.env.clone());
+        command
+    }
+
+    pub(super) fn ask(&self, words: &[&str]) -> Ran {
+        run(self.command(words), b"")
+    }
+
+    pub(super) fn start(&self) -> Daemon {
+        let mut rotator =
+            Daemon::start(self.machine.node.ground(), "rotator", self.command(&["run"]));
+        rotator.wait_for_word("ready");
+        rotator
+    }
+
+    /// What a new task reads.
+    pub(super) fn value(&self, secret: &str) -> Result<String, String> {
+        let cluster = &self.machine.cluster;
+        let service = format!("of-{}", secret.replace('.', "-"));
+        cluster.keyhole(["service", "create", &service, "--secret", secret]);
+        let ran = self.machine.node.keyhole([
+            "run",
+            "--service",
+            &service,
+            "--",
+            "cat",
+            &self.machine.at(secret),
+        ]);
+        if ran.code == 0 { Ok(ran.stdout) } else { Err(ran.stderr) }
+    }
+
+    #[track_caller]
+    pub(super) fn becomes(&self, secret: &str, value: &str) {
+        wait::until(secret, || {
+            self.value(secret).and_then(|read| if read == value { Ok(()) } else { Err(read) })
+        });
+    }
+
+    /// Waits until `rotator ls` and `status` have this problem.
+    #[track_caller]
+    pub(super) fn reports(&self, text: &str) {
+        wait::until(text, || {
+            let said = [self.ask(&["ls"]).stdout, self.machine.cluster.keyhole(["status"]).stdout];
+            if said.iter().all(|it| it.contains(text)) { Ok(()) } else { Err(said.concat()) }
+        });
+    }
+
+    pub(super) fn versions(&self) -> String {
+        self.machine
+            .cluster
+            .ok(["secret", "ls", "--format", "{{.Name}} {{.Version}}"])
+            .trim()
+            .replace('\n', ", ")
+    }
+
+    fn offer(&self, items: &[Value]) {
+        self.write("page", &json!({"items": items}).to_string());
+    }
+
+    fn questions(&self) -> Vec<String> {
+        fs::read_to_string(self.at("questions"))
+            .unwrap_or_default()
+            .lines()
+            .map(str::to_owned)
+            .collect()
+    }
+
+    /// Returns when a whole run has begun and ended.
+    fn whole_run(&self) {
+        let before = self.questions().len();
+        self.machine.until("a whole run", || self.questions().len() >= before + 3);
+    }
+}
+
+fn item(name: &str, stamp: &str, fields: &[(&str, &str)]) -> Value {
+    let fields: serde_json::Map<_, _> =
+        fields.iter().map(|(key, it)| ((*key).to_owned(), STANDARD.encode(it).into())).collect();
+    json!({"name": name, "stamp": stamp, "fields": fields})
+}
+
+#[test]
+fn an_item_changes_in_one_command_and_a_rollback_holds_until_it_does() {
+    let shop = Follower::new();
+    let cluster = &shop.machine.cluster;
+    shop.offer(&[item("db", "1", &[("user", "a"), ("password", "b")])]);
+    let _rotator = shop.start();
+    shop.becomes("shop.db.password", "b");
+    shop.offer(&[item("db", "2", &[("user", "a"), ("password", "c"), ("port", "5")])]);
+    shop.becomes("shop.db.password", "c");
+    assert_eq!(shop.versions(), "shop.db.password 2, shop.db.port 1, shop.db.user 1");
+    let changes =
+        cluster.ok(["audit", "changes", "--secret", "shop.db.port", "--format", "{{.Action}}"]);
+    assert_eq!(changes, "secret.sync\n");
+    let audit = || fs::read_to_string(cluster.data().join("audit/audit-000001.jsonl")).unwrap();
+    assert!(
+        audit().contains(r#"["shop.db.port v1","shop.db.password v2","shop.db.user unchanged"]"#)
+    );
+
+    cluster.ok(["secret", "rollback", "shop.db.password"]);
+    let by_rotator = || audit().matches(r#""name":"rotator""#).count();
+    let before = by_rotator();
+    shop.whole_run();
+    assert_eq!(by_rotator(), before, "a run without changes writes nothing");
+    shop.offer(&[item("db", "only a label", &[("user", "a"), ("password", "c"), ("port", "5")])]);
+    shop.whole_run();
+    assert_eq!(shop.value("shop.db.password").unwrap(), "b");
+    shop.offer(&[item("db", "3", &[("user", "z"), ("password", "c"), ("port", "5")])]);
+    shop.becomes("shop.db.password", "c");
+
+    let refusal = cluster.refused_with(["secret", "rotate", "shop.db.user", "-"], b"x");
+    assert!(refusal.contains("item db of own") && refusal.contains("--origin-rm"), "{refusal}");
+    cluster.ok(["secret", "update", "--origin-rm", "shop.db.user"]);
+    shop.machine.rotate("shop.db.user", "mine");
+    shop.offer(&[item("db", "4", &[("user", "z"), ("password", "d"), ("port", "5")])]);
+    shop.reports("somebody else has made it");
+    assert_eq!(shop.value("shop.db.password").unwrap(), "c");
+    assert_eq!(shop.ask(&["check"]).code, 1);
+    let adopted = shop.ask(&["check", "--adopt", "shop.*"]);
+    assert!(adopted.code == 0 && adopted.stdout.contains("shop.*: ok, 3 secrets"), "{adopted:?}");
+    shop.becomes("shop.db.user", "z");
+}
+
+#[test]
+fn no_answer_removes_or_empties_a_secret() {
+    let shop = Follower::new();
+    shop.offer(&[item("a", "1", &[("x", "1"), ("y", "2")]), item("b/c", "1", &[("", "3")])]);
+    let mut rotator = shop.start();
+    shop.becomes("shop.b.c", "3");
+    shop.offer(&[
+        item("a", "2", &[("x", "")]),
+        item("no name", "1", &[("", "4")]),
+        item("z", "1", &[("", "5")]),
+    ]);
+    shop.becomes("shop.z", "5");
+    shop.reports("item no name: invalid secret name");
+    shop.reports("shop.a.y is gone from its item or empty, and keeps its value; 1 more");
+    shop.offer(&[
+        item("a", "3", &[("x", "1"), ("y", "2")]),
+        json!({"name": "z", "error": "no right"}),
+    ]);
+    shop.reports("item z: no right; item b/c is gone from the store");
+    shop.write("page", "rubbish");
+    shop.reports("it is not JSON");
+    assert_eq!(shop.versions(), "shop.a.x 1, shop.a.y 1, shop.b.c 1, shop.z 1");
+    assert!(shop.machine.cluster.keyhole(["status"]).stdout.contains("last success 0 min ago"));
+
+    rotator.terminate();
+    let mut machine = shop.machine;
+    machine.cluster.restart(rustix::process::Signal::KILL);
+    machine.until("the problem", || {
+        machine.cluster.keyhole(["status"]).stdout.contains("no rotator follows its store")
+    });
+}
+
+#[test]
+fn a_run_that_has_slept_writes_nothing_also_if_the_stamp_has_come_back() {
+    let mut shop = Follower::new();
+    shop.offer(&[item("pw", "A", &[("", "first")])]);
+    let mut fast = shop.start();
+    shop.becomes("shop.pw", "first");
+    fast.terminate();
+    shop.offer(&[item("pw", "B", &[("", "second")])]);
+    shop.write("gate", "");
+    shop.env.push(("GATE", shop.at("gate")));
+    let _slow = shop.start();
+    shop.env.pop();
+    shop.machine.until("the sleeper", || shop.folder.join("waiting").exists());
+    let mut fast = shop.start();
+    shop.becomes("shop.pw", "second");
+    shop.offer(&[item("pw", "A", &[("", "first")])]);
+    shop.becomes("shop.pw", "first");
+    fast.terminate();
+    fs::remove_file(shop.at("gate")).unwrap();
+    shop.whole_run();
+    assert_eq!(shop.versions(), "shop.pw 3");
+}
+
+#[test]
+fn a_run_goes_on_at_its_cursor_after_a_pause_and_after_a_failure() {
+    let shop = Follower::new();
+    shop.write(
+        "page",
+        &json!({"items": [item("a", "1", &[("", "1")])], "next": "a", "wait": 1}).to_string(),
+    );
+    let _rotator = shop.start();
+    shop.reports("No such file");
+    shop.write("second", &json!({"items": [item("b", "1", &[("", "2")])]}).to_string());
+    shop.becomes("shop.b", "2");
+    let second = &shop.questions()[1];
+    assert!(second.contains(r#""known":{"a":"1"},"after":"a""#), "{second}");
+}
+
+#[test]
+fn a_rotator_stays_within_its_scope() {
+    let shop = Follower::new();
+    shop.write("rotator.toml", "['sho*']\nsource = 'own'");
+    shop.offer(&[item("e", "1", &[("", "1")])]);
+    let ran = shop.ask(&["check", "--adopt", "sho*"]);
+    assert!(ran.code == 1 && ran.stderr.contains("not all in your scope"), "{ran:?}");
+    assert_eq!(shop.versions(), "");
+}
+
+#[test]
+fn an_import_makes_ordinary_secrets_and_replaces_only_with_force() {
+    let shop = Follower::new();
+    let import = |options: &str, text: &str| {
+        let words = "secret import --prefix shop. --env-file -"
+            .split(' ')
+            .chain(options.split_whitespace());
+        shop.machine.cluster.keyhole_with(words, text.as_bytes())
+    };
+    let file = "\u{feff}export A = 'x $y'\r\nDSN=\r\nB=\"1\r\n2\" # two lines\r\n";
+    assert_eq!(
+        import("--dry-run", file).stdout,
+        "shop.A: would be created\nshop.B: would be created\n"
+    );
+    assert_eq!(shop.versions(), "");
+    let ran = import("", file);
+    assert_eq!(
+        (ran.code, ran.stdout.as_str()),
+        (0, "shop.A: created, version 1\nshop.B: created, version 1\n")
+    );
+    assert_eq!(ran.stderr, "keyhole: warning: -, line 2: DSN is empty, and was left out\n");
+    assert_eq!(shop.value("shop.B").unwrap(), "1\n2");
+    let ran = import("", "C=1\nA=pa$word");
+    assert!(
+        ran.code == 1 && ran.stderr.contains("line 2") && !ran.stderr.contains("word"),
+        "{ran:?}"
+    );
+    let ran = import("--literal", "A=pa$word\nC=1");
+    assert!(ran.code == 1 && ran.stderr.contains("--force"), "{ran:?}");
+    assert_eq!(shop.versions(), "shop.A 1, shop.B 1, shop.C 1");
+    assert_eq!(import("--literal --force", "A=pa$word").stdout, "shop.A: rotated, version 2\n");
+    shop.machine.rotate("shop.A", "by hand");
+}
