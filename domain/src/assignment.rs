@@ -57,15 +57,17 @@ pub struct AssignedTask {
     pub rejected: Option<String>,
     /// What the node does when the task has new versions of its files.
     pub on_rotate: Option<OnRotate>,
+    /// Whether it sees a version on trial. Then no other task may get its files.
+    pub is_canary: bool,
 }
 
 /// First checks whether both tasks share one list of grants in memory, which is fast. Most tasks
 /// have not changed since the previous assignment, and share the list of grants with it.
 impl PartialEq for AssignedTask {
     fn eq(&self, other: &Self) -> bool {
-        let Self { id, service, grants, rejected, on_rotate } = self;
-        (id, service, rejected, on_rotate)
-            == (&other.id, &other.service, &other.rejected, &other.on_rotate)
+        let Self { id, service, grants, rejected, on_rotate, is_canary } = self;
+        (id, service, rejected, on_rotate, is_canary)
+            == (&other.id, &other.service, &other.rejected, &other.on_rotate, &other.is_canary)
             && (Arc::ptr_eq(grants, &other.grants) || *grants == other.grants)
     }
 }

@@ -137,7 +137,8 @@ fn changed_grants(had: &AssignedTask, has: &AssignedTask) -> Option<Vec<Assigned
     let same_ids = || had.grants.iter().map(|g| g.id).eq(has.grants.iter().map(|g| g.id));
     let same_task = had.service == has.service
         && had.rejected == has.rejected
-        && had.on_rotate == has.on_rotate;
+        && had.on_rotate == has.on_rotate
+        && had.is_canary == has.is_canary;
     if !same_task || !same_ids() {
         return None;
     }
@@ -184,6 +185,7 @@ mod tests {
             grants: grants.iter().map(|(id, version)| grant(*id, *version)).collect(),
             rejected: rejected.then(|| "no".to_owned()),
             on_rotate: None,
+            is_canary: false,
         };
         let tasks: BTreeMap<TaskId, AssignedTask> =
             tasks.iter().map(task).map(|task| (task.id, task)).collect();

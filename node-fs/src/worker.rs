@@ -208,6 +208,7 @@ fn serve(config_fd: RawFd, mounter: MounterCommand) -> Result<(), WorkerError> {
         agent_handle.ca(),
     );
     let knocker = (!adopted.resends()).then(|| mounter.clone());
+    let reloads = tracking.reloader(root.clone(), agent_handle.clone());
     let tasks = TaskControl::new(root, cgroups, view.handle, agent_handle, mounter, containers);
     let worker_starts = view.worker_starts;
     let report = WorkerReport {
@@ -230,16 +231,7 @@ fn serve(config_fd: RawFd, mounter: MounterCommand) -> Result<(), WorkerError> {
     let facts = NodeFacts { membership, mount: config.mount.clone(), worker_starts };
     let WorkerInheritance { listener: control, credentials, plugins, .. } = inherited;
     let sockets = ListeningSockets { control, credentials, plugins };
-    let parts = AsyncParts {
-        agent,
-        renewal,
-        tasks,
-        reloads: tracking.reloads,
-        facts,
-        sockets,
-        config,
-        ends,
-    };
+    let parts = AsyncParts { agent, renewal, tasks, reloads, facts, sockets, config, ends };
     runtime.block_on(async { parts.start() }).map_err(failed("start the thread for reloads"))?;
     report_ready(inherited.reporter, meter, waiting)?;
     pages.report(report);

@@ -88,6 +88,13 @@ groups:
         annotations:
           summary: "Rotations in {{ $labels.job }} fail, are late, or have no rotator"
           description: "To see which, and what to do, run: keyhole status"
+      - alert: KeyholeTrialLeft
+        expr: max by (job) (keyhole_problems{kind="trial"}) > 0
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "A version in {{ $labels.job }} is on trial, and gets no verdict"
+          description: "To see which, and what to do, run: keyhole status"
       - alert: KeyholeSyncStuck
         expr: max by (job) (keyhole_problems{kind="sync"}) > 0
         for: 30m

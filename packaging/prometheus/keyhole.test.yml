@@ -50,6 +50,7 @@ tests:
       - {series: 'keyhole_problems{job="a", instance="m1", kind="node_away"}', values: "1x120"}
       - {series: 'keyhole_problems{job="a", instance="m1", kind="not_known"}', values: "1x120"}
       - {series: 'keyhole_problems{job="a", instance="m1", kind="rotation"}', values: "1x120"}
+      - {series: 'keyhole_problems{job="a", instance="m1", kind="trial"}', values: "1x120"}
       - {series: 'keyhole_problems{job="a", instance="m1", kind="sync"}', values: "1x120"}
       - {series: 'keyhole_problems{job="a", instance="m1", kind="store"}', values: "1x120"}
       - {series: 'keyhole_problems{job="a", instance="m1", kind="shred"}', values: "1x120"}
@@ -115,6 +116,7 @@ tests:
           - {labels: '{alertname="KeyholeExpired"}', value: 1}
           - {labels: '{alertname="KeyholeNotKnown"}', value: 2}
           - {labels: '{alertname="KeyholeRotationStuck"}', value: 1}
+          - {labels: '{alertname="KeyholeTrialLeft"}', value: 1}
           - {labels: '{alertname="KeyholeSyncStuck"}', value: 1}
           - {labels: '{alertname="KeyholeStoreWaits"}', value: 1}
           - {labels: '{alertname="KeyholeShredWaits"}', value: 1}

@@ -228,6 +228,7 @@ async fn claim(api: &mut DispatchClient<Channel>, service: &str) -> Result<Strin
         cgroup: "/test".to_owned(),
         pod_token: String::new(),
         is_running: false,
+        succeeds: String::new(),
     };
     let reply = api.claim_task(request).await?.into_inner();
     ensure!(reply.rejected.is_empty(), "claim of {service}: {}", reply.rejected);

@@ -161,6 +161,7 @@ fn part() -> v1::AssignmentPart {
             grants: vec![grant.clone()],
             rejected: "why".into(),
             on_rotate: String::new(),
+            is_canary: false,
         }],
         removed_tasks: vec!["u".repeat(25)],
         values: vec![v1::ValueRecord { key: value(), ciphertext: vec![9; 19].into() }],
@@ -197,6 +198,7 @@ fn a_node_and_a_manager_of_two_builds_understand_each_other() {
                 cgroup: "/c".into(),
                 pod_token: String::new(),
                 is_running: false,
+                succeeds: String::new(),
             }
             .encode_to_vec(),
         ),

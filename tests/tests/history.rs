@@ -78,7 +78,12 @@ async fn ask(operator: &Operator, name: &str, input: Input) -> Result<Output, St
         Input::Create => Output::Version(operator.create(name, b"value").await?.version),
         Input::Rotate => Output::Version(operator.rotate(name, b"value").await?.version),
         Input::Rollback => {
-            let request = v1::RollbackSecretRequest { secret: name.to_owned(), to: 0 };
+            let request = v1::RollbackSecretRequest {
+                secret: name.to_owned(),
+                to: 0,
+                reason: String::new(),
+                trial: 0,
+            };
             Output::Version(operator.api().rollback_secret(request).await?.into_inner().version)
         }
         Input::Read => {

@@ -192,6 +192,7 @@ fn command(step: &Step, state: &State) -> Option<Command> {
             cgroup: "/x".into(),
             pod: None,
             is_running: false,
+            succeeds: None,
         },
         Step::End(n, on) => {
             Command::EndTask { id: task(*n), node: node(*on), reason: "over".into() }

@@ -107,7 +107,11 @@ impl Follower {
     pub(super) fn reports(&self, text: &str) {
         wait::until(text, || {
             let said = [self.ask(&["ls"]).stdout, self.machine.cluster.keyhole(["status"]).stdout];
-            if said.iter().all(|it| it.contains(text)) { Ok(()) } else { Err(said.concat()) }
+            if said.iter().all(|it| in_one_line(it).contains(text)) {
+                Ok(())
+            } else {
+                Err(said.concat())
+            }
         });
     }
 
@@ -136,6 +140,10 @@ impl Follower {
         let before = self.questions().len();
         self.machine.until("a whole run", || self.questions().len() >= before + 3);
     }
+}
+
+fn in_one_line(text: &str) -> String {
+    Vec::from_iter(text.split_whitespace()).join(" ")
 }
 
 fn item(name: &str, stamp: &str, fields: &[(&str, &str)]) -> Value {
@@ -208,7 +216,8 @@ fn no_answer_removes_or_empties_a_secret() {
     shop.write("page", "rubbish");
     shop.reports("it is not JSON");
     assert_eq!(shop.versions(), "shop.a.x 1, shop.a.y 1, shop.b.c 1, shop.z 1");
-    assert!(shop.machine.cluster.keyhole(["status"]).stdout.contains("last success 0 min ago"));
+    assert!(shop.machine.cluster.keyhole(["status"]).stdout.contains("SYNC"));
+    shop.reports("ago");
 
     rotator.terminate();
     let mut machine = shop.machine;

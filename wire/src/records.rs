@@ -96,6 +96,7 @@ pub fn task(record: &v1::AssignedTaskRecord) -> Result<AssignedTask, RecordError
         rejected: (!record.rejected.is_empty()).then(|| record.rejected.clone()),
         // A newer manager may know more. The task needs its files in any case.
         on_rotate: record.on_rotate.parse().ok(),
+        is_canary: record.is_canary,
     })
 }
 
@@ -115,6 +116,7 @@ pub fn task_record(task: &AssignedTask) -> v1::AssignedTaskRecord {
         grants: task.grants.iter().map(grant_record).collect(),
         rejected: task.rejected.clone().unwrap_or_default(),
         on_rotate: task.on_rotate.map(|how| how.to_string()).unwrap_or_default(),
+        is_canary: task.is_canary,
     }
 }
 

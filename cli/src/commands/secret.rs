@@ -1,6 +1,7 @@
 //! `keyhole secret`: the commands of `docker secret`, and more commands for versions.
 
 mod apply;
+mod canary;
 mod change;
 mod delivery;
 mod import;
@@ -40,6 +41,7 @@ pub(crate) enum SecretCommand {
     #[command(after_help = "Examples:\n  \
         keyhole secret rotate db_password ./new_password\n  \
         openssl rand -base64 32 | keyhole secret rotate --trim-newline --wait db_password -\n  \
+        keyhole secret rotate --canary db_password ./new_password   # in one task first\n  \
         keyhole secret rotate tls_cert=cert.pem tls_key=key.pem     # both in one step")]
     Rotate(rotate::SecretRotateArgs),
     /// Create secrets, or rotate those with another value
@@ -56,7 +58,7 @@ pub(crate) enum SecretCommand {
         keyhole secret import --from kubernetes namespace=shop\n  \
         keyhole secret import --from sops path=secrets.yaml")]
     Import(import::SecretImportArgs),
-    /// Make an earlier version current again
+    /// Make an earlier version current again, or decide a trial
     #[command(after_help = "Examples:\n  \
         keyhole secret rollback db_password            # the previous version\n  \
         keyhole secret rollback db_password --to 3")]

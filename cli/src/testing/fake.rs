@@ -97,6 +97,7 @@ fn secret(letter: char, name: &str, current: u64) -> SecretInfo {
         expires_at: if version == 3 { THEN + 9 * 24 * 60 * MINUTE } else { 0 },
         inputs: Vec::new(),
         author: Default::default(),
+        trial: String::new(),
     });
     SecretInfo {
         id: id(letter),

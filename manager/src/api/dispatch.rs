@@ -281,6 +281,11 @@ async fn claim(
         cgroup: text("cgroup", request.cgroup)?,
         pod,
         is_running: request.is_running && manager.view(by, State::level) >= 2,
+        succeeds: request.succeeds.parse().ok().filter(|task| {
+            manager.view(by, |state| {
+                state.trials().flat_map(|(_, it)| &it.canaries).any(|it| it.task == *task)
+            })
+        }),
     };
     let done = manager.propose(by, command).await?;
     match done.outcome {

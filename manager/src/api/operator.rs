@@ -7,6 +7,7 @@ mod apply;
 mod audit_questions;
 mod audits;
 mod backup;
+mod canaries;
 mod cluster;
 mod cluster_info;
 mod credential_users;

@@ -260,6 +260,7 @@ mod tests {
                 value: Arc::new(value),
                 inputs: Vec::new(),
                 author: Default::default(),
+                has_failed: false,
             };
             Row::Version(id, Version::FIRST, version)
         };

@@ -33,7 +33,7 @@ oneof!(Command as envelope::Command,
         CreateService { id, name, spec }
         RollbackService { id }
         RemoveService { id }
-        ClaimTask { id, service, node, cgroup, pod, is_running }
+        ClaimTask { id, service, node, cgroup, pod, is_running, succeeds }
         EndTask { id, node, reason }
         SyncTasks { node, live, seen, ca_number }
         RenewOperator { id, not_after, ca_number }
@@ -59,6 +59,8 @@ oneof!(Command as envelope::Command,
         NoteLevel { node, level }
         NoteNodeCertificate { node, not_before }
         ForgetOrigin { id }
+        BeginTrial { items, results, tasks }
+        EndTrial { id, version, has_passed, reason }
         ApplyServices { changes }
     }
     records { Init RotateKeyring RenewStoreKeys ChangeCluster RotateCa Restore WriteTemplate SyncItem }

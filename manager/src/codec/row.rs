@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use keyhole_domain::{Timestamp, Version};
 use keyhole_proto::v1::{self, rotation_row, row, store_keys};
 use keyhole_state::{
-    AuditHead, Cluster, Credential, CredentialLife, Node, Origin, RetainedGrants, Rotation,
+    AuditHead, Canary, Cluster, Credential, CredentialLife, Node, Origin, RetainedGrants, Rotation,
     RotationRequest, Row, Secret, SecretVersion, Service, Shred, StoreItem, StoreKeys, StoreUnder,
-    StoreWritten, Task, TaskEnd, Template,
+    StoreWritten, Task, TaskEnd, Template, VersionTrial,
 };
 use prost::Message;
 
@@ -47,6 +47,7 @@ oneof!(Row as row::Row,
             inputs: kept.inputs.to_wire(),
             value: kept.value.to_wire(),
             author: kept.author.to_string(),
+            has_failed: kept.has_failed,
         }),
         Row::Level(level) => row::Row::Level(v1::LevelRow { level: *level }),
     }
@@ -59,6 +60,7 @@ oneof!(Row as row::Row,
                 inputs: WireForm::from_wire(row.inputs, "version.inputs")?,
                 value: WireForm::from_wire(row.value, "version.value")?,
                 author: row.author.into(),
+                has_failed: row.has_failed,
             };
             let id = WireForm::from_wire(row.secret, "version.secret")?;
             Row::Version(id, WireForm::from_wire(row.version, "version.version")?, kept)
@@ -82,8 +84,10 @@ record!(Node as v1::NodeRow, "node." {
 record!(RetainedGrants as v1::RetainedGrantsRecord, "service.retained." { tasks, grants });
 record!(Rotation as v1::RotationRow, "rotation." { secret, name, asked, run, credentials, problem });
 record!(Secret as v1::SecretRow, "secret." {
-    id, name, labels, created_at, updated_at, index, current, last, origin; versions
+    id, name, labels, created_at, updated_at, index, current, last, origin, trial; versions
 });
+record!(VersionTrial as v1::TrialRecord, "trial." { version, index, canaries });
+record!(Canary as v1::trial_record::Canary, "canary." { task, service, node, may_move });
 record!(Origin as v1::OriginRecord, "origin." { item, index, taken });
 record!(StoreItem as v1::StoreItem, "item." { section, store, name, stamp });
 record!(Service as v1::ServiceRow, "service." {

@@ -124,7 +124,7 @@ impl State {
             Command::ApplyServices { changes } => self.apply_services(moment, changes),
             Command::SyncItem(sync) => self.sync_item(moment, sync),
             Command::ForgetOrigin { id } => self.forget_origin(*id),
-            Command::ClaimTask { id, service, node, cgroup, pod, is_running } => {
+            Command::ClaimTask { id, service, node, cgroup, pod, is_running, succeeds } => {
                 let task = Task {
                     id: *id,
                     service: *service,
@@ -136,7 +136,15 @@ impl State {
                     waits_for_node: false,
                     end: None,
                 };
-                self.claim_task(task, *is_running)
+                let mut change = self.claim_task(task, *is_running)?;
+                succeeds.iter().for_each(|canary| self.move_trials(*canary, *id, &mut change));
+                Ok(change)
+            }
+            Command::BeginTrial { items, results, tasks } => {
+                self.begin_trial(moment, items, results, tasks)
+            }
+            Command::EndTrial { id, version, has_passed, .. } => {
+                self.end_trial(moment, *id, *version, *has_passed)
             }
             Command::EndTask { id, node, reason } => self.end_task(at, *id, *node, reason),
             Command::SyncTasks { node, live, seen, ca_number } => {

@@ -30,7 +30,7 @@ pub enum TaskStanding {
 /// delivered, the tasks of the service get no files at all. The error is the reason.
 type Resolved = Result<Arc<[AssignedGrant]>, String>;
 
-/// A cache of the files of each service. Its tasks have the same files, unless they retain others.
+/// A cache of the files of each service. Its tasks have the same files, unless they retain others or are canaries.
 /// A comparison of two states ignores this cache, because its content follows from the rest of the state.
 #[derive(Debug, Default)]
 pub(crate) struct ResolvedGrants(Mutex<BTreeMap<ServiceId, Resolved>>);
@@ -126,11 +126,16 @@ impl State {
     /// task gets no files. `None` if the task has ended.
     pub fn assigned(&self, task: &Task) -> Option<AssignedTask> {
         let service = self.services.get(&task.service)?;
+        let is_canary = self.is_canary(task);
         let resolved = match self.standing(task) {
-            TaskStanding::Admitted => match service.retained_by(task.id) {
-                Some(grants) => grants.iter().map(|grant| self.resolve_grant(grant)).collect(),
-                None => self.resolved_grants(service),
-            },
+            TaskStanding::Admitted if is_canary || service.retained_by(task.id).is_some() => {
+                service
+                    .grants_of(task.id)
+                    .iter()
+                    .map(|grant| self.resolve_grant(grant, Some(task)))
+                    .collect()
+            }
+            TaskStanding::Admitted => self.resolved_grants(service),
             TaskStanding::Rejected(reason) => Err(reason),
             TaskStanding::Ended => return None,
         };
@@ -145,6 +150,7 @@ impl State {
             grants,
             rejected,
             on_rotate: on_rotate.and_then(|text| text.parse().ok()),
+            is_canary,
         })
     }
 
@@ -158,7 +164,7 @@ impl State {
     }
 
     fn resolve_grants(&self, service: &Service) -> Resolved {
-        service.spec.grants.iter().map(|grant| self.resolve_grant(grant)).collect()
+        service.spec.grants.iter().map(|grant| self.resolve_grant(grant, None)).collect()
     }
 
     /// Checks that the cached files match the rest of the state.
@@ -172,10 +178,11 @@ impl State {
         Ok(())
     }
 
-    fn resolve_grant(&self, grant: &Grant) -> Result<AssignedGrant, String> {
+    fn resolve_grant(&self, grant: &Grant, task: Option<&Task>) -> Result<AssignedGrant, String> {
         let missing = || format!("the secret of target {} is gone", grant.target);
         let secret = self.secrets.get(&grant.secret).ok_or_else(missing)?;
-        let version = grant.pinned.unwrap_or(secret.current);
+        let usual = grant.pinned.unwrap_or(secret.current);
+        let version = task.map_or(usual, |task| self.version_for(task, secret, grant));
         let kept = secret
             .versions
             .get(version)

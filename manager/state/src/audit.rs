@@ -84,7 +84,8 @@ impl AuditDraft {
         let Envelope { at, actor, via, command } = envelope;
         let action = action(command)?;
         let details = Details::of(state, command);
-        let named = named_secrets(command).into_iter().chain(details.secrets.iter().copied());
+        let named =
+            named_secrets(state, command).into_iter().chain(details.secrets.iter().copied());
         let secrets =
             named.filter_map(|id| Some(state.secrets.get(&id)?.name.to_string())).collect();
         let mut facts =
@@ -134,11 +135,15 @@ impl AuditDraft {
                     let kept =
                         state.secrets.get(&id).and_then(|secret| secret.versions.get(version));
                     let is_new = kept.is_some_and(|kept| kept.index == record.index);
-                    let Some(value) = is_new.then(|| state.audit_value(id, None)).flatten() else {
+                    let Some(value) =
+                        is_new.then(|| state.audit_value(id, Some(version))).flatten()
+                    else {
                         continue;
                     };
                     record.facts.secrets.insert(value.secret.clone());
-                    record.facts.written.extend(value.inputs.is_empty().then_some(value));
+                    record.facts.written.extend(
+                        value.inputs.is_empty().then_some(AuditValue { pinned: false, ..value }),
+                    );
                 }
             }
         }
@@ -147,14 +152,18 @@ impl AuditDraft {
     }
 }
 
-fn named_secrets(command: &Command) -> Vec<SecretId> {
-    let mut named = changed_secrets(command);
+fn named_secrets(state: &State, command: &Command) -> Vec<SecretId> {
+    let mut named = changed_secrets(state, command);
     match command {
         Command::SetSecretLabels { id, .. }
         | Command::RemoveSecret { id }
         | Command::ForgetOrigin { id }
         | Command::RotateAtSource { id, .. } => named.push(*id),
         Command::SyncItem(sync) => named.extend(sync.existing()),
+        Command::EndTrial { id, .. } => {
+            named.extend(state.tried_with(*id).into_iter().chain([*id]))
+        }
+        Command::BeginTrial { items, .. } => named.extend(items.iter().map(|item| item.id)),
         Command::AskRotation { ids, .. } => named.extend(ids),
         Command::WriteTemplate(new) => named.extend(new.inputs.iter().map(|input| input.secret)),
         _ => {}
@@ -178,6 +187,9 @@ fn action(command: &Command) -> Option<&'static str> {
         Command::Init(_) => "cluster.init",
         Command::CreateSecret { .. } => "secret.create",
         Command::SetSecretLabels { .. } | Command::ForgetOrigin { .. } => "secret.update",
+        Command::BeginTrial { .. } => "secret.trial",
+        Command::EndTrial { has_passed: true, .. } => "secret.trial-passed",
+        Command::EndTrial { has_passed: false, .. } => "secret.trial-failed",
         Command::SyncItem(_) => "secret.sync",
         Command::ApplyServices { .. } => "service.apply",
         Command::RotateSecrets { .. } => "secret.rotate",
@@ -304,7 +316,15 @@ impl State {
                     .chain(self.audit_results(changed.into_iter().collect(), results))
                     .collect()
             }
-            Command::RotateSecrets { items, results } => {
+            Command::EndTrial { id, .. } => {
+                let all = self.tried_with(*id);
+                let tried = self.trials().filter(|(secret, _)| all.contains(&secret.id));
+                let tried =
+                    tried.map(|(secret, trial)| format!("{} v{}", secret.name, trial.version));
+                tried.chain(all.is_empty().then(|| secret(id))).collect()
+            }
+            Command::RotateSecrets { items, results }
+            | Command::BeginTrial { items, results, .. } => {
                 let changed = items.iter().map(|item| (item.id, item.version)).collect();
                 let items =
                     items.iter().map(|item| format!("{} v{}", secret(&item.id), item.version));

@@ -179,6 +179,8 @@ pub enum Command {
         cgroup: String,
         pod: Option<keyhole_domain::Pod>,
         is_running: bool,
+        /// The canary that its node has restarted, if this task comes in its place.
+        succeeds: Option<TaskId>,
     },
     /// A node reports that a task has ended.
     EndTask { id: TaskId, node: NodeId, reason: String },
@@ -275,6 +277,10 @@ pub enum Command {
     NoteNodeCertificate { node: NodeId, not_before: u64 },
     /// A rotator gives the secrets of an item the values that its store has.
     SyncItem(Box<crate::ItemSync>),
+    /// As [`Self::RotateSecrets`], but only these tasks see the new versions.
+    BeginTrial { items: Vec<RotateItem>, results: Vec<RotateItem>, tasks: BTreeSet<TaskId> },
+    /// The verdict on this version, and on all that are on trial with it. `reason` is for the audit.
+    EndTrial { id: SecretId, version: Version, has_passed: bool, reason: String },
     /// A secret no longer follows its store, and keeps its value.
     ForgetOrigin { id: SecretId },
     /// Creates, changes and removes several services. If one change is refused, none is made.

@@ -14,6 +14,7 @@ impl State {
         self.names_match()?;
         self.versions_are_kept()?;
         self.results_are_current()?;
+        self.trials_hold()?;
         self.grants_resolve()?;
         self.resolved_grants_hold()?;
         self.tasks_belong()?;

@@ -67,6 +67,9 @@ fn needs(command: &Command) -> Option<(u32, String)> {
         Command::SyncItem(_) | Command::ForgetOrigin { .. } => {
             Some((2, "an external store".to_owned()))
         }
+        Command::BeginTrial { .. }
+        | Command::EndTrial { .. }
+        | Command::ClaimTask { succeeds: Some(_), .. } => Some((2, "a trial".to_owned())),
         Command::ApplyServices { .. } => Some((2, "a file of services".to_owned())),
         Command::WriteTemplate(_) => Some((2, "a template".to_owned())),
         Command::ClaimTask { pod: Some(_), .. } => Some((2, "the task of a pod".to_owned())),

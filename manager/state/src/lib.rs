@@ -46,6 +46,7 @@ mod task;
 mod tasks;
 mod template;
 mod templates;
+mod trial;
 mod versions;
 
 pub use apply::{CommandEffects, Outcome};
@@ -85,4 +86,5 @@ pub use store_keys::{
 };
 pub use task::{Task, TaskEnd};
 pub use template::{Ingredient, NewTemplate, Template};
+pub use trial::{Canary, VersionTrial};
 pub use versions::Versions;

@@ -228,6 +228,7 @@ impl State {
             former.into_iter().chain(present.map(|(id, version)| (id, Some(version))))
         {
             let origin = Origin { item: sync.item.clone(), index: moment.index, taken };
+            self.drop_trial(id, &mut change);
             self.secret_mut(id)?.origin = Some(Box::new(origin));
             change.rows.insert(RowKey::Secret(id));
         }

@@ -104,9 +104,9 @@ pub(crate) fn act(command: &Command) -> Option<Act> {
         Command::SetSecretLabels { .. } | Command::ForgetOrigin { .. } => Act::UpdateSecret,
         Command::SyncItem(_) => Act::FollowStore,
         Command::ApplyServices { .. } => Act::ApplyServices,
-        Command::RotateSecrets { .. } => Act::RotateSecrets,
+        Command::RotateSecrets { .. } | Command::BeginTrial { .. } => Act::RotateSecrets,
         Command::WriteTemplate(_) => Act::ApplySecrets,
-        Command::RollbackSecret { .. } => Act::RollbackSecret,
+        Command::RollbackSecret { .. } | Command::EndTrial { .. } => Act::RollbackSecret,
         Command::AskRotation { .. } => Act::AskRotation,
         Command::RotateAtSource { .. } => Act::RotateAtSource,
         Command::RemoveSecret { .. } => Act::RemoveSecret,
@@ -220,8 +220,17 @@ impl State {
                 })
             }),
             // Results may be outside the scope, or nobody could rotate an input that others use.
-            Command::RotateSecrets { items, .. } => {
+            Command::RotateSecrets { items, .. } | Command::BeginTrial { items, .. } => {
                 items.iter().try_for_each(|item| by.secret(item.id))
+            }
+            // Whoever may change one of the secrets could end the trial anyway. But a pass changes all of them.
+            Command::EndTrial { id, has_passed, .. } => {
+                by.secret(*id)?;
+                let mut inputs =
+                    self.tried_with(*id).into_iter().filter(|it| self.template(*it).is_none());
+                by.within(!has_passed || inputs.all(|it| by.secret(it).is_ok()), || {
+                    "another secret of this trial".to_owned()
+                })
             }
             Command::WriteTemplate(new) => by.template(new),
             Command::AskRotation { ids, .. } => ids.iter().try_for_each(|id| by.secret(*id)),

@@ -58,6 +58,7 @@ pub fn problems(seen: ScopedState<'_>, facts: &ProblemFacts) -> Vec<Problem> {
         list.old_versions();
         list.expiries();
         list.rotations();
+        list.trials();
         list.sections();
         list.unused();
     }
@@ -530,6 +531,26 @@ impl List<'_> {
         let late = self.age(due);
         (late > ROTATION_GRACE)
             .then(|| (format!("a new credential is {} late", short(late)), command))
+    }
+
+    fn trials(&mut self) {
+        let seen = self.seen;
+        for (secret, trial) in seen.state.trials() {
+            if seen.secret(secret.id).is_none() || seen.state.template(secret.id).is_some() {
+                continue;
+            }
+            let at = secret.versions.get(trial.version).map(|it| it.created_at).unwrap_or_default();
+            let text = format!(
+                "version {0} has had no verdict for {1}; if no command judges it, end the trial, or add --to {0} to pass it",
+                trial.version,
+                short(self.age(at))
+            );
+            let command = format!("keyhole secret rollback {}", secret.name);
+            self.add(Problem {
+                at,
+                ..Problem::new(ProblemKind::Trial, secret.name.as_str(), text, command)
+            });
+        }
     }
 
     fn sections(&mut self) {

@@ -230,6 +230,18 @@ pub enum Rejection {
         "the name and the stamp of an item, and the name of its store, need 1 to {limit} bytes, without control characters"
     )]
     ItemText { limit: usize },
+    #[error("task {task} cannot try the new version, because {why}")]
+    NoCanary { task: String, why: &'static str },
+    #[error("a trial needs 1 to {limit} tasks: name them with --canary-task")]
+    CanaryCount { limit: usize },
+    #[error(
+        "version {version} of secret {name} is no longer on trial, and version {current} is current"
+    )]
+    NoTrial { name: String, version: Version, current: Version },
+    #[error(
+        "version {version} of secret {name} is on trial: make it current with 'keyhole secret rollback --to {version} {name}'"
+    )]
+    OnTrial { name: String, version: Version },
     #[error(transparent)]
     Labels(#[from] LabelsError),
 }
@@ -312,6 +324,10 @@ impl Rejection {
             | Self::IsResult { .. }
             | Self::HasOrigin { .. }
             | Self::NoOrigin { .. }
+            | Self::NoCanary { .. }
+            | Self::CanaryCount { .. }
+            | Self::NoTrial { .. }
+            | Self::OnTrial { .. }
             | Self::NameTaken { .. }
             | Self::IsInput { .. }
             | Self::NoTemplate { .. }

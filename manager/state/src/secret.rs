@@ -59,6 +59,8 @@ pub struct SecretVersion {
     pub value: Arc<SealedValue>,
     /// The name of the operator who has made it, or `uid N`. Empty for versions from before cluster level 2.
     pub author: Box<str>,
+    /// Whether its trial has ended without making it current.
+    pub has_failed: bool,
 }
 
 /// A secret with its stored versions.
@@ -84,6 +86,8 @@ pub struct Secret {
     pub versions: Versions,
     /// The external store that has the truth about it.
     pub origin: Option<Box<crate::Origin>>,
+    /// The version that only some tasks see.
+    pub trial: Option<Box<crate::VersionTrial>>,
 }
 
 impl Secret {
@@ -106,6 +110,7 @@ impl Secret {
     /// the present one were taken back before, because they did not work.
     fn is_before(&self, version: Version) -> bool {
         self.previous().map_or(version < self.current, |previous| version <= previous)
+            && self.versions.get(version).is_some_and(|stored| !stored.has_failed)
     }
 
     /// Drops old versions of the secret and returns them. The newest [`KEPT_VERSIONS`], the current
@@ -155,6 +160,7 @@ impl State {
                 inputs: Vec::new(),
                 value: value_kept,
                 author: Box::default(),
+                has_failed: false,
             },
         );
         self.values.add(value);
@@ -172,6 +178,7 @@ impl State {
                 last: Version::FIRST,
                 versions,
                 origin: None,
+                trial: None,
             },
         );
         let rows = [RowKey::Secret(id), RowKey::Version(id, Version::FIRST)];
@@ -221,6 +228,7 @@ impl State {
         item: &RotateItem,
         change: &mut StateDelta,
     ) -> Result<(), Rejection> {
+        self.drop_trial(item.id, change);
         change.nodes.extend(self.secret_changes(item.id));
         let knows_order = self.level >= 1;
         let inputs = self.current_inputs(item.id);
@@ -229,7 +237,15 @@ impl State {
         let after = knows_order.then_some(secret.current);
         secret.versions.insert(
             item.version,
-            SecretVersion { created_at: at, index, after, inputs, value, author: Box::default() },
+            SecretVersion {
+                created_at: at,
+                index,
+                after,
+                inputs,
+                value,
+                author: Box::default(),
+                has_failed: false,
+            },
         );
         secret.current = item.version;
         secret.last = item.version;
@@ -243,7 +259,7 @@ impl State {
 
     /// Checks all items of a rotation before the first item is applied. So the rotation changes all
     /// of its secrets, or none. `added` is the number of bytes that other commands store first.
-    fn check_rotation(
+    pub(crate) fn check_rotation(
         &self,
         items: &[RotateItem],
         results: &[RotateItem],
@@ -350,6 +366,9 @@ impl State {
             Some(version) if over.contains(&version) => {
                 return Err(Rejection::Ended { name, version });
             }
+            Some(version) if secret.trial.as_ref().is_some_and(|it| it.version == version) => {
+                return Err(Rejection::OnTrial { name, version });
+            }
             Some(version) if secret.versions.contains(version) => version,
             Some(version) => {
                 return Err(Rejection::NoVersion { name, version, kept: secret.kept() });
@@ -374,6 +393,7 @@ impl State {
         secret.index = moment.index;
         let outcome = Outcome::Secrets(vec![(id, to)]);
         let mut change = StateDelta { nodes, ..StateDelta::rows([RowKey::Secret(id)], outcome) };
+        self.drop_trial(id, &mut change);
         results.iter().try_for_each(|result| self.add_version(moment, result, &mut change))?;
         Ok(change)
     }
@@ -391,6 +411,7 @@ impl State {
     }
 
     pub(crate) fn erase_secret(&mut self, id: SecretId, change: &mut StateDelta) {
+        self.drop_trial(id, change);
         let Some(secret) = self.secrets.remove(&id) else { return };
         change.rows.insert(RowKey::Secret(id));
         for (version, kept) in secret.versions.iter() {

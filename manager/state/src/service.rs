@@ -321,6 +321,14 @@ impl State {
                 let kept = secret.versions.numbers().collect();
                 return Err(Rejection::NoVersion { name: secret.name.to_string(), version, kept });
             }
+            if let Some(trial) =
+                secret.trial.as_ref().filter(|it| Some(it.version) == request.pinned)
+            {
+                return Err(Rejection::OnTrial {
+                    name: secret.name.to_string(),
+                    version: trial.version,
+                });
+            }
             self.check_credential(request.secret, request.pinned)?;
         }
         // Sort the targets by path components. If any two targets conflict, then two neighbours in

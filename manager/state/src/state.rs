@@ -23,6 +23,8 @@ pub struct State {
     pub(crate) members: BTreeMap<u64, Member>,
     pub(crate) secrets: BTreeMap<SecretId, Secret>,
     pub(crate) secret_names: BTreeMap<SecretName, SecretId>,
+    /// The secrets with a version on trial.
+    pub(crate) on_trial: BTreeSet<SecretId>,
     pub(crate) services: ServiceTable,
     pub(crate) service_names: BTreeMap<ServiceName, ServiceId>,
     pub(crate) tasks: TaskTable,
@@ -159,6 +161,8 @@ impl State {
         }
         state.secret_names =
             secrets.iter().map(|(id, secret)| (secret.name.clone(), *id)).collect();
+        state.on_trial =
+            secrets.iter().filter(|(_, it)| it.trial.is_some()).map(|(id, _)| *id).collect();
         state.secrets = secrets.into_iter().collect();
         state.service_names =
             services.iter().map(|service| (service.name.clone(), service.id)).collect();
@@ -179,6 +183,7 @@ impl State {
                     name: secret.name.clone(),
                     labels: secret.labels.clone(),
                     origin: secret.origin.clone(),
+                    trial: secret.trial.clone(),
                     ..*secret
                 };
                 Row::Secret(bare)

@@ -137,6 +137,8 @@ impl State {
             self.create_secret(moment, id, &new.name, &new.labels, &new.result.value)?
         };
         let inputs: Vec<SecretId> = new.inputs.iter().map(|input| input.secret).collect();
+        // The new result is made from the current versions, and would not follow a verdict.
+        inputs.iter().for_each(|input| self.drop_trial(*input, &mut change));
         let before = self.remove_template(id);
         let former =
             before.iter().flat_map(Template::all_inputs).filter(|input| !inputs.contains(input));
@@ -313,6 +315,7 @@ impl State {
             let old: Vec<Version> =
                 secret.versions.numbers().filter(|it| has_it(secret, *it)).collect();
             for version in old {
+                self.drop_trial(result, change);
                 if let Some(dropped) = self.secret_mut(result)?.versions.remove(version) {
                     self.values.remove(&dropped.value);
                     change.rows.insert(RowKey::Version(result, version));

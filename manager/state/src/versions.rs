@@ -86,6 +86,7 @@ mod tests {
             inputs: Vec::new(),
             value: Arc::new(value),
             author: Default::default(),
+            has_failed: false,
         }
     }
 

@@ -129,7 +129,7 @@ fn command() -> impl Strategy<Value = Command> {
         1 => (0..3u8).prop_map(|n| Command::RollbackService { id: service(n) }),
         1 => (0..3u8).prop_map(|n| Command::RemoveService { id: service(n) }),
         4 => (0..8u8, 0..3u8, 0..NODES).prop_map(|(n, of, on)| Command::ClaimTask {
-            id: task(n), service: service(of), node: node(on), cgroup: "/x".into(), pod: None, is_running: false }),
+            id: task(n), service: service(of), node: node(on), cgroup: "/x".into(), pod: None, is_running: false, succeeds: None,}),
         1 => (0..8u8, 0..NODES).prop_map(|(n, on)| Command::EndTask {
             id: task(n), node: node(on), reason: "end".into(),
         }),

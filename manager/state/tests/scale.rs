@@ -32,6 +32,7 @@ fn secret(n: usize) -> [Row; 2] {
         last: Version::FIRST,
         versions: Versions::default(),
         origin: None,
+        trial: None,
     };
     let version = SecretVersion {
         created_at: Timestamp(1),
@@ -40,6 +41,7 @@ fn secret(n: usize) -> [Row; 2] {
         value: Arc::new(value),
         inputs: Vec::new(),
         author: Default::default(),
+        has_failed: false,
     };
     [Row::Secret(secret), Row::Version(id, Version::FIRST, version)]
 }

@@ -352,6 +352,7 @@ impl TestNode {
             cgroup: format!("/sys/fs/cgroup/test/{n}"),
             pod_token: String::new(),
             is_running: false,
+            succeeds: String::new(),
         };
         let reply = self.dispatch(manager).await.claim_task(request).await?;
         Ok(reply.into_inner())

@@ -129,6 +129,10 @@ enum Request {
         task: Task,
         reply: Option<oneshot::Sender<Result<(), ClaimError>>>,
     },
+    Restarting {
+        service: String,
+        task: Option<TaskId>,
+    },
     End {
         task: TaskId,
         reason: String,
@@ -153,6 +157,12 @@ impl AgentHandle {
         let (reply, answer) = oneshot::channel();
         self.requests.send(Request::Claim { task, reply: Some(reply) }).map_err(|_| UpdaterGone)?;
         answer.await.map_err(|_| UpdaterGone)?
+    }
+
+    /// Says which task of a service is being restarted for a new version, if any. The next new task is its successor.
+    pub fn set_restarting(&self, service: &str, task: Option<TaskId>) {
+        // Sending fails only while this worker ends. The successor then gets the current version.
+        let _ending = self.requests.send(Request::Restarting { service: service.to_owned(), task });
     }
 
     /// Gives the agent the newest token of a pod. The claim of a pod waits until it has one.

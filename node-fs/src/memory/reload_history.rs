@@ -204,6 +204,7 @@ mod tests {
             grants: files.iter().map(grant).collect(),
             rejected: None,
             on_rotate: "signal:HUP".parse().ok(),
+            is_canary: false,
         }
     }
 

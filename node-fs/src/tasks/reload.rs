@@ -21,6 +21,7 @@ use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::cluster::agent::AgentHandle;
 use crate::kernel::cgroups::CgroupRoot;
 use crate::kernel::clock::now;
 use crate::memory::registry::Task;
@@ -48,6 +49,7 @@ pub struct Reloader {
     told: Arc<ReloadHistory>,
     reads: Arc<AwaitedReads>,
     trials: Arc<Trials>,
+    agent: AgentHandle,
     /// The assignment that tasks see.
     shown: Mutex<Arc<Assignment>>,
     /// The tasks whose programs have to be told, by service. A service is in this list as long as
@@ -63,10 +65,11 @@ impl Reloader {
         told: Arc<ReloadHistory>,
         reads: Arc<AwaitedReads>,
         trials: Arc<Trials>,
+        agent: AgentHandle,
     ) -> Arc<Self> {
         let shown = Mutex::default();
         let due = Mutex::default();
-        Arc::new(Self { root, updater, told, reads, trials, shown, due })
+        Arc::new(Self { root, updater, told, reads, trials, agent, shown, due })
     }
 
     /// Compares each assignment with what the programs know, on a thread of its own. Call this before the

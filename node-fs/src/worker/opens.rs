@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use keyhole_domain::TaskId;
 
+use crate::cluster::agent::AgentHandle;
 use crate::config::NodeConfig;
 use crate::kernel::cgroups::CgroupRoot;
 use crate::kernel::clock::now;
@@ -25,7 +26,7 @@ use crate::tasks::reload::{AwaitedReads, Reloader};
 pub(super) struct ReadTracking {
     pub(super) readers: ReaderBook,
     pub(super) trials: Arc<Trials>,
-    pub(super) reloads: Arc<Reloader>,
+    told: Arc<ReloadHistory>,
     reads: Arc<AwaitedReads>,
     updater: UpdaterHandle,
 }
@@ -55,9 +56,18 @@ impl ReadTracking {
             older_than_mount,
         );
         runtime.spawn(readers.clone().keep(updater.clone()));
-        let reloads =
-            Reloader::new(root.clone(), updater.clone(), told, reads.clone(), trials.clone());
-        Self { readers, trials, reloads, reads, updater: updater.clone() }
+        Self { readers, trials, told, reads, updater: updater.clone() }
+    }
+
+    pub(super) fn reloader(&self, root: Arc<CgroupRoot>, agent: AgentHandle) -> Arc<Reloader> {
+        Reloader::new(
+            root,
+            self.updater.clone(),
+            self.told.clone(),
+            self.reads.clone(),
+            self.trials.clone(),
+            agent,
+        )
     }
 
     /// The function that the filesystem calls for each open.

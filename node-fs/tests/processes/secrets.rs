@@ -143,5 +143,6 @@ fn assigned(cgroup: u64, version: u64) -> AssignedTask {
         grants: [grant(1, "password", 0, "0444"), grant(2, "tls/key", 1000, "0400")].into(),
         rejected: None,
         on_rotate: None,
+        is_canary: false,
     }
 }

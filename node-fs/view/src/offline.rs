@@ -2,7 +2,8 @@
 //! gets the files that another task of the same service has, or had until recently. A task that the
 //! managers have refused gets nothing.
 //!
-//! Invariant: a task never gets files that no manager has given to this node for its service.
+//! Invariant: a task never gets files that no manager has given to this node for its service, nor those
+//! of a canary.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -52,7 +53,7 @@ impl OfflineTasks {
 
     /// Remembers the files of a task that has ended by itself.
     pub fn ended(&mut self, task: &AssignedTask, end: TaskEnd) {
-        if task.rejected.is_none() {
+        if task.rejected.is_none() && !task.is_canary {
             self.ended.insert(task.service.clone(), (task.clone(), end));
         }
     }
@@ -73,6 +74,7 @@ impl OfflineTasks {
             grants: [].into(),
             rejected: Some(reason),
             on_rotate: None,
+            is_canary: false,
         };
         self.started.insert(id, refused);
     }
@@ -100,8 +102,11 @@ impl OfflineTasks {
         let runs = runs.chain(started).filter(|task| account_of(task.id) == account);
         let ended = self.ended.values().filter(|(_, end)| end.account == account);
         let mut all = runs.chain(ended.map(|(task, _)| task));
-        let same =
-            all.find(|task| task.service.as_str() == service && task.rejected.is_none()).cloned();
+        let same = all
+            .find(|task| {
+                task.service.as_str() == service && task.rejected.is_none() && !task.is_canary
+            })
+            .cloned();
         let same = same?;
         let source = same.id;
         self.started.insert(id, AssignedTask { id, ..same });
@@ -161,6 +166,7 @@ mod tests {
             grants: [].into(),
             rejected: None,
             on_rotate: None,
+            is_canary: false,
         }
     }
 
@@ -180,6 +186,19 @@ mod tests {
         let mut tasks: Vec<AssignedTask> = tasks.iter().map(|task| (*task).clone()).collect();
         tasks.sort_by_key(|task| task.id);
         Assignment { tasks, ..Assignment::default() }
+    }
+
+    #[test]
+    fn a_canary_never_lends_its_files() {
+        let canary = AssignedTask { is_canary: true, ..task(1, "web") };
+        let new = task(2, "web");
+        let mut offline = OfflineTasks::default();
+        assert_eq!(
+            offline.start(new.id, "web", &assignment(&[&canary]), &ids(&[&canary, &new]), |_| None),
+            None
+        );
+        offline.ended(&canary, end(10));
+        assert_eq!(offline, OfflineTasks::default());
     }
 
     #[test]

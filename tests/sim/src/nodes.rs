@@ -72,6 +72,7 @@ pub(crate) fn beginning() -> Vec<Command> {
             cgroup: "/task".to_owned(),
             pod: None,
             is_running: false,
+            succeeds: None,
         });
     }
     commands

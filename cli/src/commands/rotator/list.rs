@@ -123,7 +123,7 @@ fn store_row(section: &config::StoreSection, report: &v1::SectionReport, now: u6
             (String::new(), "no rotator follows it; see 'systemctl status keyhole-rotator'")
         }
         at if at <= now => ("now".to_owned(), report.problem.as_str()),
-        at => (time::until(at, now), report.problem.as_str()),
+        at => (time::until(at, now).to_lowercase(), report.problem.as_str()),
     };
     let last = match report.last_success {
         0 => "not known".to_owned(),

@@ -4,10 +4,11 @@ use clap::Args;
 use keyhole_domain::SecretName;
 use keyhole_proto::v1;
 
+use super::canary::CanaryOptions;
 use super::delivery::WaitOptions;
 use super::values;
 use crate::client::manager::ManagerClient;
-use crate::client::secrets::{apply, result_lines};
+use crate::client::secrets::{SecretChange, apply, result_lines};
 use crate::options::global::GlobalOptions;
 use crate::options::labels::{self, Label};
 use crate::terminal::console::Console;
@@ -24,7 +25,7 @@ pub(crate) struct SecretApplyArgs {
     #[arg(short, long = "label", value_name = "KEY[=VALUE]")]
     label: Vec<Label>,
     /// The files are templates, from which Keyhole makes the values
-    #[arg(long, conflicts_with_all = ["expires", "allow_empty"])]
+    #[arg(long, conflicts_with_all = ["expires", "allow_empty", "trial"])]
     template: bool,
     /// Accept a certificate and a key that do not fit
     #[arg(long)]
@@ -33,6 +34,8 @@ pub(crate) struct SecretApplyArgs {
     value: ValueOptions,
     #[command(flatten)]
     expiry: values::ExpiryOption,
+    #[command(flatten)]
+    canary: CanaryOptions,
     #[command(flatten)]
     wait: WaitOptions,
 }
@@ -56,6 +59,7 @@ impl SecretApplyArgs {
         let mut manager = ManagerClient::connect(global).await?;
         let request = v1::ApplySecretsRequest {
             labels,
+            trial: self.canary.request(&mut manager).await?,
             expires_at,
             force: self.force,
             template: self.template,
@@ -63,12 +67,20 @@ impl SecretApplyArgs {
             ..Default::default()
         };
         let applied = apply(&mut manager, values, request).await?;
+        let (tried, applied): (Vec<_>, Vec<_>) = applied
+            .into_iter()
+            .partition(|it| self.canary.is_on() && it.change == SecretChange::Rotated);
         for secret in &applied {
             console.line(&secret.to_string())?;
         }
         let changed: Vec<_> = applied.into_iter().map(|applied| applied.secret).collect();
         console.print(&result_lines(&changed))?;
         self.expiry.confirm(console, &changed);
+        if !tried.is_empty() {
+            let tried: Vec<_> = tried.into_iter().map(|it| it.secret).collect();
+            self.expiry.confirm(console, &tried);
+            return self.canary.run(global, manager, &tried, &self.wait, console).await;
+        }
         self.wait.run(&mut manager, console, &changed).await
     }
 }

@@ -14,7 +14,7 @@ use crate::terminal::failure::Failure;
 pub(crate) struct SecretRollbackArgs {
     /// Name or id; the first 12 characters of the id are enough
     secret: String,
-    /// Version to make current [default: the previous one]
+    /// Version to make current [default: the previous one; during a trial, it only ends]
     #[arg(long, value_name = "VERSION", value_parser = clap::value_parser!(u64).range(1..))]
     to: Option<u64>,
     #[command(flatten)]
@@ -45,7 +45,11 @@ impl SecretRollbackArgs {
     ) -> Result<(), Failure> {
         let mut manager = ManagerClient::connect(global).await?;
         let name = self.secret;
-        let request = v1::RollbackSecretRequest { secret: name.clone(), to: self.to.unwrap_or(0) };
+        let request = v1::RollbackSecretRequest {
+            secret: name.clone(),
+            to: self.to.unwrap_or(0),
+            ..Default::default()
+        };
         let changed = manager.api.rollback_secret(request).await;
         let changed = changed.map_err(about(&name))?.into_inner();
         console.line(&format!("{}: version {}", changed.name, changed.version))?;

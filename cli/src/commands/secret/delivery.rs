@@ -77,6 +77,11 @@ impl WaitOptions {
         self.wait.is_some() && !self.is_off()
     }
 
+    /// These options with `--wait`, unless they say more or switch it off.
+    pub(super) fn at_least_shown(&self) -> Self {
+        Self { wait: self.wait.or(Some(WaitFor::Shown)), ..*self }
+    }
+
     /// How long to wait at most.
     pub(super) fn limit(&self) -> Option<Duration> {
         self.wait_timeout
@@ -358,6 +363,16 @@ impl SecretStatusArgs {
         let is_table = self.list.format.is_none() && !self.list.quiet;
         if is_table {
             console.note(&readers::summary(&delivery));
+            for v1::TrialInfo { version, canaries } in delivery.trial.iter() {
+                for canary in canaries {
+                    let ended = if canary.is_running { "" } else { ", which has ended" };
+                    console.note(&format!(
+                        "{}: version {version} is on trial in {}{ended}",
+                        delivery.name,
+                        super::canary::place(canary)
+                    ));
+                }
+            }
         } else if let Some(hidden) = readers::hidden(&delivery) {
             console.warn(&format!("the list lacks {hidden}"));
         }

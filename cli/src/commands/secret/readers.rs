@@ -148,8 +148,11 @@ pub(super) fn summary(secret: &v1::SecretDelivery) -> String {
         0 => format!("version {current} is on every node"),
         late => format!("{late} of {count} tasks may not have version {current} yet"),
     };
+    let tried = secret.trial.as_ref().map(|trial| trial.version);
+    let wanted =
+        |task: &v1::TaskDelivery| tried.filter(|it| *it == task.entitled).unwrap_or(*current);
     let count_of =
-        |verdict| tasks.iter().filter(|task| uses_old(task, *current) == verdict).count();
+        |verdict| tasks.iter().filter(|task| uses_old(task, wanted(task)) == verdict).count();
     let old = count_of(Verdict::Yes);
     let unknown = count_of(Verdict::NotKnown);
     let verb = if old == 1 { "uses" } else { "use" };

@@ -3,6 +3,7 @@
 use clap::Args;
 use keyhole_proto::v1;
 
+use super::canary::CanaryOptions;
 use super::delivery::WaitOptions;
 use super::{renew, values};
 use crate::client::manager::ManagerClient;
@@ -31,6 +32,8 @@ pub(crate) struct SecretRotateArgs {
     #[command(flatten)]
     expiry: values::ExpiryOption,
     #[command(flatten)]
+    canary: CanaryOptions,
+    #[command(flatten)]
     wait: WaitOptions,
 }
 
@@ -39,6 +42,7 @@ impl SecretRotateArgs {
     pub(super) fn is_brief(&self) -> bool {
         matches!(self.what.as_slice(), [name, _] if !name.contains('='))
             && !self.now
+            && !self.canary.is_on()
             && !self.wait.is_on()
     }
 
@@ -50,24 +54,35 @@ impl SecretRotateArgs {
         value::protect_process()?;
         let has_source = matches!(self.what.as_slice(), [name] if !name.contains('='));
         if self.now || has_source {
+            if self.canary.is_on() {
+                return Err(Failure::usage(
+                    "--canary needs a file with the new value; a rotator tests its credentials itself",
+                ));
+            }
             let mut manager = ManagerClient::connect(global).await?;
             return renew::run(self.what, self.now, &self.wait, &mut manager, console).await;
         }
         let expires_at = self.expiry.checked(console)?;
         let values = values::read(values::items(&self.what)?, self.value, console)?;
         let mut manager = ManagerClient::connect(global).await?;
+        let trial = self.canary.request(&mut manager).await?;
         let items = secrets::seal(&manager.receiver().await?, SealPurpose::Rotate, values)?;
         let refused = secrets::refused(&items);
         let changed = manager
             .api
             .rotate_secrets(v1::RotateSecretsRequest {
                 items,
+                trial,
                 expires_at,
                 force: self.force,
                 allow_empty: self.value.allow_empty,
             })
             .await;
         let changed = changed.map_err(refused)?.into_inner();
+        if self.canary.is_on() {
+            self.expiry.confirm(console, &changed.secrets);
+            return self.canary.run(global, manager, &changed.secrets, &self.wait, console).await;
+        }
         for secret in &changed.secrets {
             console.line(&format!("{}: version {}", secret.name, secret.version))?;
         }

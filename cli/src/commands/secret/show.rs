@@ -232,7 +232,14 @@ fn version_row(version: &v1::VersionInfo, now: u64) -> Datum {
         ("Version", version.version.to_string().into()),
         ("CreatedAt", time::ago(version.created_at, now).into()),
         ("Size", size::human(version.size).into()),
-        ("Current", yes(version.current).into()),
+        (
+            "Current",
+            if version.current || version.trial.is_empty() {
+                yes(version.current).into()
+            } else {
+                cell(&version.trial)
+            },
+        ),
         ("Pinned", yes(version.pinned).into()),
         ("Author", cell(&version.author)),
     ])

@@ -22,7 +22,7 @@ use super::secrets::{
     EmptyValue, ExpiringVersion, SealingKey, ValueWarnings, all_changed, first_labels, info_of,
     note_expiries, open, stored_value,
 };
-use super::{results, templates};
+use super::{canaries, results, templates};
 use crate::authz::{Action, Authorized, act};
 use crate::codec::revision_out;
 use crate::labels;
@@ -116,6 +116,9 @@ pub(super) async fn apply(
     for item in items {
         drop(open(&mut opener, InputFor::Apply, &item.secret, item.value.as_ref(), empty)?);
     }
+    if request.trial.is_some() && (request.template || !request.origin.is_empty()) {
+        return Err(invalid("only values can go on trial, and no templates or files of a project"));
+    }
     if request.template {
         return templates::apply(manager, by, &request).await;
     }
@@ -202,7 +205,7 @@ impl Work<'_> {
         let (results, mut report) = results::of(manager, by, &items)?;
         commands.extend((!items.is_empty()).then_some(Command::RotateSecrets { items, results }));
         let mut commands = manager.check_together(by, commands)?;
-        let rotation = commands.split_off(places.len()).pop();
+        let mut rotation = commands.split_off(places.len()).pop();
 
         if self.request.dry_run {
             created.into_iter().for_each(|place| self.done[place].created = true);
@@ -210,6 +213,10 @@ impl Work<'_> {
             return Ok(());
         }
 
+        if let Some(command) = rotation.take() {
+            rotation =
+                Some(canaries::on_trial(manager, by, command, self.request.trial.as_ref()).await?);
+        }
         self.warnings = warnings;
         self.propose_all(places, commands).await?;
         note_expiries(manager, by, same.expiring).await;

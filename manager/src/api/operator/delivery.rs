@@ -19,6 +19,7 @@ use tokio::time::{Instant, sleep_until};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
+use super::canaries;
 use crate::authz::{Authorized, act};
 use crate::codec::revision_in;
 use crate::manager::Manager;
@@ -44,9 +45,12 @@ pub(super) async fn secret_status(
     by: &Authorized<act::SecretStatus>,
     request: v1::ObjectRequest,
 ) -> Reply<v1::SecretDelivery> {
+    let mut form = v1::ReadsQuestion::default();
     let questions: Vec<(SecretId, BTreeSet<NodeId>)> = manager.read_scoped(by, |known| {
         let secret = known.find_secret(&request.object, LookupIntent::Show);
         let secret = secret.map_err(|e| rejected(&e))?;
+        form =
+            canaries::readers_of(secret.trial.iter().flat_map(|it| &it.canaries).map(|it| it.task));
         let nodes = |carrier: &Secret| {
             let ended = recently_ended(known.state, carrier).map(|task| task.node);
             (
@@ -59,7 +63,7 @@ pub(super) async fn secret_status(
     // One after the other, so that no node has looked at an older view than the one that it has reported.
     let users = questions.iter().flat_map(|(_, nodes)| nodes).copied().collect();
     let sessions = ClusterSessions::gather(manager, users).await;
-    let answers = reads::gather_each(manager, &v1::ReadsQuestion::default(), questions).await;
+    let answers = reads::gather_each(manager, &form, questions).await;
     manager.read_scoped(by, |known| {
         let secret = known.find_secret(&request.object, LookupIntent::Show);
         let secret = secret.map_err(|e| rejected(&e))?;
@@ -68,6 +72,7 @@ pub(super) async fn secret_status(
             name: secret.name.to_string(),
             current: secret.current.get(),
             previous: known.state.rollback_target(secret.id).map_or(0, Version::get),
+            trial: canaries::describe(known, secret, &answers),
             ..Default::default()
         };
         for (carrier, asked, answers) in &answers {
@@ -275,7 +280,7 @@ pub(super) fn deliveries(
     let admitted = state.standing(task) == TaskStanding::Admitted;
     let pairs: BTreeSet<(u64, u64)> = grants
         .map(|grant| {
-            let entitled = grant.pinned.unwrap_or(secret.current).get();
+            let entitled = state.version_for(task, secret, grant).get();
             (shown(grant.id), if admitted { entitled } else { 0 })
         })
         .collect();

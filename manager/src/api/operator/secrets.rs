@@ -21,7 +21,7 @@ use keyhole_wire::seal::SealInfo;
 use tonic::Status;
 
 use super::key_pairs::KeyPairs;
-use super::{OperatorAction, results, services};
+use super::{OperatorAction, canaries, results, services};
 use crate::authz::{Action, Authorized, act};
 use crate::certificates::hides_certificate;
 use crate::codec::revision_out;
@@ -169,7 +169,9 @@ pub(super) async fn rotate(
         let _turn = results::turn(manager, attempt).await;
         let (items, expiring, mut warnings) = rotation(manager, by, &request)?;
         let (results, mut report) = results::of(manager, by, &items)?;
-        match manager.propose(by, Command::RotateSecrets { items, results }).await {
+        let rotation = Command::RotateSecrets { items, results };
+        let rotation = canaries::on_trial(manager, by, rotation, request.trial.as_ref()).await?;
+        match manager.propose(by, rotation).await {
             Ok(done) => {
                 note_expiries(manager, by, expiring).await;
                 let secrets = all_changed(manager, by, &done)?.into_iter();
@@ -339,6 +341,12 @@ pub(super) async fn rollback(
 ) -> Reply<v1::SecretChanged> {
     let (id, _) = find(manager, by, &request.secret)?;
     let asked = Version::new(request.to);
+    let tried = manager.view(by, |state| Some(state.secrets().get(&id)?.trial.as_ref()?.version));
+    if let Some(version) =
+        Version::new(request.trial).or(tried.filter(|it| asked.is_none_or(|to| to == *it)))
+    {
+        return end_trial(manager, by, id, version, asked == Some(version), &request.reason).await;
+    }
     let mut attempt = 1;
     loop {
         let _turn = results::turn(manager, attempt).await;
@@ -368,6 +376,39 @@ pub(super) async fn rollback(
             Err(refused) => return Err(refused.into()),
         }
     }
+}
+
+async fn end_trial(
+    manager: &Manager,
+    by: &Authorized<act::RollbackSecret>,
+    id: SecretId,
+    version: Version,
+    has_passed: bool,
+    reason: &str,
+) -> Reply<v1::SecretChanged> {
+    const MAX_REASON_CHARS: usize = 1000;
+    let reason = if reason.is_empty() { "decided by hand" } else { reason };
+    let reason = reason.chars().filter(|it| !it.is_control()).take(MAX_REASON_CHARS).collect();
+    let others = manager.read_scoped(by, |seen| {
+        let others = seen.state.tried_with(id).into_iter().filter(|other| *other != id);
+        let version = |it: &Secret| if has_passed { it.last } else { it.current }.get();
+        others
+            .filter_map(|id| seen.secret(id))
+            .map(|it| v1::ResultVersion { name: it.name.to_string(), version: version(it) })
+            .collect()
+    });
+    let done =
+        match manager.propose(by, Command::EndTrial { id, version, has_passed, reason }).await {
+            // The caller repeats its verdict if the answer is lost.
+            Err(CommandRefusal::Rejected(Rejection::NoTrial { current, .. }))
+                if has_passed == (current == version) =>
+            {
+                let outcome = Outcome::Secrets(vec![(id, current)]);
+                AppliedCommand { revision: manager.view(by, State::revision), outcome }
+            }
+            done => done?,
+        };
+    Ok(v1::SecretChanged { results: others, ..changed(manager, by, &done)? })
 }
 
 pub(super) async fn update(
@@ -501,6 +542,12 @@ fn info(seen: ScopedState<'_>, secret: &Secret) -> v1::SecretInfo {
         version: version.get(),
         created_at: kept.created_at.0,
         author: kept.author.to_string(),
+        trial: match &secret.trial {
+            Some(trial) if trial.version == version => "on trial",
+            _ if kept.has_failed => "failed",
+            _ => "",
+        }
+        .to_owned(),
         size: kept.value.size(),
         current: version == secret.current,
         pinned: pinned.contains(&version),

@@ -146,6 +146,7 @@ fn history() -> Vec<Command> {
             cgroup: "/x".into(),
             pod: None,
             is_running: false,
+            succeeds: None,
         },
         Command::SyncTasks {
             node,
@@ -309,6 +310,7 @@ fn history() -> Vec<Command> {
             cgroup: "/x".into(),
             pod: None,
             is_running: false,
+            succeeds: None,
         },
         update(created, RunningTasks::Keep),
         update(created + 3, RunningTasks::Follow { revoked: [keyhole_domain::GrantId(1)].into() }),
@@ -334,6 +336,7 @@ fn history() -> Vec<Command> {
             cgroup: "/x".into(),
             pod: None,
             is_running: true,
+            succeeds: None,
         },
         Command::CreateOperator(Box::new(Operator {
             id: NodeId::from_entropy([23; 16]),
@@ -348,6 +351,7 @@ fn history() -> Vec<Command> {
         })),
     ]);
     all.extend(external_store(all.len() as u64));
+    all.extend(trial());
     all
 }
 
@@ -459,6 +463,72 @@ fn external_store(index: u64) -> Vec<Command> {
     ]
 }
 
+/// It needs the secrets of `external_store`.
+fn trial() -> Vec<Command> {
+    let [user, result] = [30, 34].map(|n| SecretId::from_entropy([n; 16]));
+    let node = NodeId::from_entropy([35; 16]);
+    let service = ServiceId::from_entropy([36; 16]);
+    let [canary, successor] = [37, 38].map(|n| TaskId::from_entropy([n; 16]));
+    let value = || SealedValue { epoch: 2, ..value(9) };
+    let item =
+        |id, number| RotateItem { id, version: Version::new(number).unwrap(), value: value() };
+    let grant = GrantRequest {
+        secret: user,
+        target: "user".parse().unwrap(),
+        uid: 0,
+        gid: 0,
+        mode: keyhole_domain::FileMode::new(0o444).unwrap(),
+        pinned: None,
+        reads: keyhole_domain::ReadPattern::Once,
+    };
+    let spec = ServiceRequest {
+        labels: Labels::new([("keyhole.on-rotate".into(), "restart".into())].into()).unwrap(),
+        grants: vec![grant],
+        constraints: vec!["node.hostname==delta".parse().unwrap()],
+        pods: Vec::new(),
+    };
+    let claim = |id, succeeds| Command::ClaimTask {
+        id,
+        service,
+        node,
+        cgroup: "/y".into(),
+        pod: None,
+        is_running: false,
+        succeeds,
+    };
+    let begin = |number, task| Command::BeginTrial {
+        items: vec![item(user, number)],
+        results: vec![item(result, number)],
+        tasks: [task].into(),
+    };
+    let end = |number, has_passed| Command::EndTrial {
+        id: user,
+        version: Version::new(number).unwrap(),
+        has_passed,
+        reason: "why".into(),
+    };
+    vec![
+        Command::WriteTemplate(Box::new(keyhole_state::NewTemplate {
+            name: "login".parse().unwrap(),
+            labels: Labels::default(),
+            expected: 0,
+            text: value(),
+            inputs: vec![keyhole_domain::ValueKey { secret: user, version: Version::FIRST }],
+            field: None,
+            result: item(result, 1),
+        })),
+        Command::JoinNode { id: node, hostname: "delta".into(), machine: String::new() },
+        Command::NoteLevel { node, level: 2 },
+        Command::CreateService { id: service, name: "tried".parse().unwrap(), spec },
+        claim(canary, None),
+        begin(2, canary),
+        claim(successor, Some(canary)),
+        end(2, false),
+        begin(3, successor),
+        end(3, true),
+    ]
+}
+
 fn pod_on_its_machine() -> [Command; 4] {
     let node = NodeId::from_entropy([15; 16]);
     let service = ServiceId::from_entropy([16; 16]);
@@ -486,6 +556,7 @@ fn pod_on_its_machine() -> [Command; 4] {
             cgroup: "/x".into(),
             pod: Some(pod),
             is_running: false,
+            succeeds: None,
         },
     ]
 }

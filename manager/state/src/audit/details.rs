@@ -57,6 +57,10 @@ impl Details {
                     details.secrets.extend(secrets);
                 }
             }
+            Command::BeginTrial { tasks, .. } => {
+                details.texts.extend(tasks.iter().map(|task| format!("in task {task}")))
+            }
+            Command::EndTrial { reason, .. } => details.texts.push(reason.clone()),
             Command::SyncItem(sync) => details.texts.push(format!("from {}", sync.item)),
             Command::ForgetOrigin { .. } => details.texts.push("removed its origin".to_owned()),
             Command::SetSecretLabels { id, labels, .. } => {

@@ -87,8 +87,15 @@ impl Look {
         // Retained grants go with their last task.
         let retaining = tasks.iter().filter_map(|task| state.services.get(&task.service));
         let retaining = retaining.filter(|it| !it.retained.is_empty()).map(|it| it.id);
-        let services: BTreeSet<_> = retaining.chain(changed_services(command)).collect();
-        let granted = changed_secrets(command).into_iter();
+        // Many commands end a trial, and trials are few.
+        let mut trying: BTreeSet<_> =
+            state.trials().flat_map(|(_, it)| &it.canaries).map(|it| it.service).collect();
+        if let Command::BeginTrial { tasks, .. } = command {
+            trying.extend(tasks.iter().filter_map(|id| Some(state.tasks.get(id)?.service)));
+        }
+        let services: BTreeSet<_> =
+            retaining.chain(changed_services(command)).chain(trying).collect();
+        let granted = changed_secrets(state, command).into_iter();
         let granted = granted.filter(|id| state.users_of(*id).next().is_some());
         Self {
             tasks: state.count_tasks(tasks),
@@ -138,7 +145,7 @@ pub(super) fn changed_services(command: &Command) -> Vec<ServiceId> {
 }
 
 /// The secrets that get another current version from a command.
-pub(super) fn changed_secrets(command: &Command) -> Vec<SecretId> {
+pub(super) fn changed_secrets(state: &State, command: &Command) -> Vec<SecretId> {
     let with = |id: &SecretId, results: &[RotateItem]| {
         [*id].into_iter().chain(results.iter().map(|result| result.id)).collect()
     };
@@ -153,6 +160,7 @@ pub(super) fn changed_secrets(command: &Command) -> Vec<SecretId> {
         Command::SyncItem(sync) => {
             sync.changed.iter().chain(&sync.results).map(|it| it.id).collect()
         }
+        Command::EndTrial { id, has_passed: true, .. } => state.tried_with(*id),
         Command::WriteTemplate(new) => vec![new.result.id],
         _ => Vec::new(),
     }
@@ -200,7 +208,18 @@ impl State {
 
     /// The values that some task of a service gets now.
     pub(crate) fn granted_values(&self, service: &Service) -> BTreeSet<AuditValue> {
-        service.live_grants().filter_map(|it| self.audit_value(it.secret, it.pinned)).collect()
+        let tried = |grant: &crate::Grant| {
+            let trial = self
+                .secrets
+                .get(&grant.secret)?
+                .trial
+                .as_ref()
+                .filter(|_| grant.pinned.is_none())?;
+            let has_canary = trial.canaries.iter().any(|canary| canary.service == service.id);
+            self.audit_value(grant.secret, Some(trial.version)).filter(|_| has_canary)
+        };
+        let usual = service.live_grants().filter_map(|it| self.audit_value(it.secret, it.pinned));
+        usual.chain(service.live_grants().filter_map(tried)).collect()
     }
 
     pub(crate) fn count_tasks<'a>(

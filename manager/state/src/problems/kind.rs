@@ -54,6 +54,8 @@ kinds! {
     NotKnown "not_known" "NOT KNOWN";
     /// A rotation at the source fails, is late, or has no rotator.
     Rotation "rotation" "ROTATION";
+    /// A version is on trial, and has no verdict yet.
+    Trial "trial" "ON TRIAL";
     /// Secrets may differ from those of their external store.
     Sync "sync" "SYNC";
     /// A manager's store is not under the keys that it should have.

@@ -149,6 +149,7 @@ fn the_limits_of_level_0_are_those_of_its_releases() {
                 cgroup: "/x".into(),
                 pod: None,
                 is_running: false,
+                succeeds: None,
             })
             .unwrap();
         cluster.run(Command::EndTask { id: task, node, reason: "end".into() }).unwrap();
@@ -212,6 +213,7 @@ fn a_running_task_waits_until_its_node_is_active_and_admitted() {
         cgroup: "/x".into(),
         pod: None,
         is_running: true,
+        succeeds: None,
     };
     cluster.run(claim).unwrap();
     let labels = Labels::new([("tier".into(), "app".into())].into()).ok();

@@ -134,6 +134,7 @@ impl Cluster {
             cgroup: "/x".into(),
             pod: None,
             is_running: false,
+            succeeds: None,
         })
     }
 
@@ -499,6 +500,7 @@ fn a_node_has_so_many_tasks_at_a_time_and_no_more() {
         cgroup: "/c".into(),
         pod: None,
         is_running: false,
+        succeeds: None,
     };
     for n in 0..4096 {
         cluster.run_unchecked(claim(n)).unwrap();

@@ -52,6 +52,7 @@ fn claim(cluster: &mut Cluster, task: u8, service: u8, account: Option<&str>) {
         cgroup: "/x".into(),
         pod,
         is_running: false,
+        succeeds: None,
     };
     cluster.run(claim).unwrap();
 }

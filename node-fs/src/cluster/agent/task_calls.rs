@@ -69,6 +69,8 @@ pub(super) struct PendingTaskCalls {
     claims: BTreeMap<TaskId, Claim>,
     ends: BTreeMap<TaskId, PendingEnd>,
     tokens: HashMap<TaskId, PodToken>,
+    /// The task that is being restarted, by its service.
+    restarting: HashMap<String, TaskId>,
     /// The claimed tasks. Each has the revision in which the managers recorded its claim.
     claimed: HashMap<TaskId, Revision>,
     /// Tasks that the managers did not have. The node is claiming these tasks a second time.
@@ -106,11 +108,17 @@ impl PendingTaskCalls {
     pub(super) fn take(&mut self, request: Request) {
         match request {
             Request::Token { task, token } => drop(self.tokens.insert(task, token)),
+            Request::Restarting { service, task: Some(task) } => {
+                self.restarting.insert(service, task);
+            }
+            Request::Restarting { service, task: None } => _ = self.restarting.remove(&service),
             Request::Claim { task, reply } => {
+                let mut request = claim_request(&task);
                 if reply.is_none() {
                     self.again.insert(task.id);
+                } else if let Some(restarted) = self.restarting.remove(&task.service) {
+                    request.succeeds = restarted.to_string();
                 }
-                let request = claim_request(&task);
                 let before = self.claims.get(&task.id);
                 let on_its_way = before.is_some_and(|before| before.on_its_way);
                 self.claims.insert(
@@ -348,6 +356,7 @@ mod tests {
             grants: [].into(),
             rejected: None,
             on_rotate: None,
+            is_canary: false,
         };
         Assignment { revision: at(index), tasks: tasks.iter().map(assigned).collect() }
     }

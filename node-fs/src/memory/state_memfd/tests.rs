@@ -108,6 +108,7 @@ fn state(n: u8) -> Left {
         grants: [grant(n)].into(),
         rejected: None,
         on_rotate: None,
+        is_canary: false,
     };
     let assignment = Assignment {
         revision: Revision { incarnation: 1, index: n.into() },

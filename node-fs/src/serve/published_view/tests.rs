@@ -41,6 +41,7 @@ fn assignment(version: u64) -> Assignment {
         grants: [grant].into(),
         rejected: None,
         on_rotate: None,
+        is_canary: false,
     };
     Assignment { revision: Revision { incarnation: 1, index: version }, tasks: vec![task] }
 }

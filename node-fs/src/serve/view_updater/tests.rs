@@ -108,6 +108,7 @@ fn assigned(n: u8, version: u64, size: usize) -> AssignedTask {
         grants: [grant].into(),
         rejected: None,
         on_rotate: None,
+        is_canary: false,
     }
 }
 

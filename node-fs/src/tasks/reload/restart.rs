@@ -54,7 +54,10 @@ impl Reloader {
             self.successor(assigned, &others, &mut readers).await;
             Ok(())
         };
-        let why = match timeout(SUCCESSOR_TIMEOUT, restarted).await {
+        self.agent.set_restarting(&task.service, assigned.is_canary.then_some(task.id));
+        let restarted = timeout(SUCCESSOR_TIMEOUT, restarted).await;
+        self.agent.set_restarting(&task.service, None);
+        let why = match restarted {
             Ok(Ok(())) => return self.told.set_stopped(service, None),
             Ok(Err(why)) => why,
             Err(_) => "60 s after a restart, no successor had read the new version".to_owned(),

@@ -43,6 +43,7 @@ pub(super) fn assigned(n: u8, grants: Vec<AssignedGrant>) -> AssignedTask {
         grants: grants.into(),
         rejected: None,
         on_rotate: None,
+        is_canary: false,
     }
 }
 

@@ -67,6 +67,7 @@ mod tests {
             grants: [].into(),
             rejected: None,
             on_rotate: None,
+            is_canary: false,
         };
         assert!(shown.shown(2, 2, &at(2, vec![task])).is_err(), "something else at 2");
     }

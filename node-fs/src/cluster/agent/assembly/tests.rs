@@ -46,6 +46,7 @@ fn task(n: u8, values: &[(ValueKey, u32)]) -> v1::AssignedTaskRecord {
         grants: values.iter().enumerate().map(grant).collect(),
         rejected: String::new(),
         on_rotate: String::new(),
+        is_canary: false,
     }
 }
 

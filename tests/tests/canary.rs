@@ -1,0 +1,325 @@
+//! A bad value stops at the first task (GUARANTEES G35).
+
+use std::fs;
+use std::time::Duration;
+
+use keyhole_tests::systemd::Systemd;
+use keyhole_tests::{Cluster, Daemon, Ground, Machine, Node, Probe, Ran, wait};
+use rustix::process::Signal;
+
+use crate::readers::job;
+use crate::systemd::{DOCKER, start_engine};
+
+/// It reads at each signal, and ends a moment after a bad value.
+const JOB: &str = "trap 'read x <pw; [ $x != bad ] || { sleep 2.5; exit 3; }' HUP; read x <pw; echo ready; while :; do sleep 0.05; done";
+
+fn machine() -> Machine {
+    let machine = Machine::start();
+    machine.secret("pw", "one\n");
+    machine.cluster.ok([
+        "service",
+        "create",
+        "jobs",
+        "--secret",
+        "pw",
+        "--on-rotate",
+        "signal:HUP",
+    ]);
+    machine
+}
+
+fn rotate(cluster: &Cluster, options: &[&str], value: &str) -> Ran {
+    cluster.keyhole_with(
+        ["secret", "rotate", "pw", "-"].iter().chain(options),
+        format!("{value}\n").as_bytes(),
+    )
+}
+
+/// The versions that the tasks see, sorted.
+fn versions(cluster: &Cluster) -> String {
+    let list = cluster.keyhole(["secret", "status", "pw", "--format", "{{.Version}}"]).stdout;
+    let mut versions = Vec::from_iter(list.lines());
+    versions.sort_unstable();
+    versions.concat()
+}
+
+#[track_caller]
+fn versions_become(cluster: &Cluster, wanted: &str) {
+    wait::until(wanted, || Some(versions(cluster)).filter(|it| it != wanted).map_or(Ok(()), Err));
+}
+
+#[track_caller]
+fn says(ran: &Ran, code: i32, text: &str) {
+    assert!(
+        ran.code == code && (ran.stderr.contains(text) || ran.stdout.contains(text)),
+        "{ran:?}"
+    );
+}
+
+#[test]
+fn a_good_value_spreads_after_its_time_and_a_bad_one_ends_one_program() {
+    let machine = machine();
+    let cluster = &machine.cluster;
+    says(&rotate(cluster, &["--canary"], "x"), 1, "no running task");
+    let mut jobs = [(); 3].map(|()| job(&machine, JOB));
+    let check =
+        r#"[ "$CANARY_SERVICE" = jobs ] && [ ${#CANARY_TASK} = 25 ] && [ -n "$CANARY_NODE" ]"#;
+    let ran = rotate(cluster, &["--canary=1s", "--check", check], "two");
+    says(
+        &ran,
+        0,
+        "has read it, and still runs after 1s\nthe check has passed\npw: version 2 is on every node\n",
+    );
+    assert_eq!(versions(cluster), "222");
+
+    says(
+        &rotate(cluster, &["--canary=1s", "--check", "false"], "three"),
+        1,
+        "has failed (exit status: 1); version 2 stays",
+    );
+    versions_become(cluster, "222");
+    let ran = rotate(cluster, &["--canary=20s"], "bad");
+    says(&ran, 1, "after it had read version 4 of pw; version 2 stays");
+    let ended = Vec::from_iter(jobs.iter_mut().filter_map(|job| job.ended().map(|_| job.pid())));
+    assert!(matches!(ended[..], [pid] if ran.stderr.contains(&format!("pid {pid},"))), "{ended:?}");
+    says(
+        &cluster.keyhole(["audit", "changes", "--secret", "pw"]),
+        0,
+        "secret.trial-failed   pw v4: sh, pid",
+    );
+    let exposed =
+        cluster.ok(["audit", "exposed", "--service", "jobs", "--format", "{{.Versions}}"]);
+    assert_eq!(exposed, "1-4\n");
+    machine.rotate("pw", "five\n");
+    assert_eq!(cluster.ok(["secret", "rollback", "pw"]), "pw: version 2\n");
+}
+
+#[test]
+fn a_version_that_nobody_reads_does_not_spread() {
+    let machine = machine();
+    machine.update("jobs", &["--on-rotate", "none"]);
+    let _job = job(&machine, JOB);
+    let ran = machine.cluster.keyhole_with(["secret", "apply", "--canary=1s", "pw", "-"], b"two");
+    says(&ran, 1, "has no --on-rotate");
+    says(&ran, 1, "has read version 2 of pw; version 1 stays");
+    versions_become(&machine.cluster, "1");
+}
+
+fn id_of(task: &Probe) -> String {
+    task.cgroup().file_name().unwrap().to_str().unwrap().to_owned()
+}
+
+#[test]
+fn a_held_trial_has_its_results_and_is_never_lent() {
+    let mut machine = machine();
+    for name in ["user", "other"] {
+        machine.secret(name, "a");
+    }
+    let template = b"{{ secret `user` }}:{{ secret `pw` | trim }}:{{ secret `other` }}";
+    machine.cluster.ok_with(["secret", "apply", "--template", "url", "-"], template);
+    machine.service("web", &["url"]);
+    let [canary, other] = [(); 2].map(|()| machine.task("web"));
+    let file = machine.node.ground().folder().join("value");
+    fs::write(&file, "b").unwrap();
+    let url = machine.at("url");
+    let hold = |machine: &Machine| {
+        let values = ["user", "pw"].map(|name| format!("{name}={}", file.display()));
+        machine.cluster.ok([
+            "secret",
+            "rotate",
+            "--canary-task",
+            &id_of(&canary),
+            "--hold",
+            &values[0],
+            &values[1],
+        ]);
+        machine.until("the trial", || canary.text(&url).is_ok_and(|text| text.starts_with("b:b")));
+    };
+    hold(&machine);
+    assert_eq!(other.text(&url).as_deref(), Ok("a:one:a"));
+    says(&machine.cluster.keyhole(["status"]), 0, "ON TRIAL");
+    assert!(
+        machine
+            .cluster
+            .refused(["service", "create", "pins", "--secret", "source=pw,version=2"])
+            .contains("on trial")
+    );
+    machine.cluster.ok(["secret", "rollback", "--wait", "user"]);
+    assert_eq!(canary.text(&url).as_deref(), Ok("a:one:a"));
+
+    hold(&machine);
+    machine.rotate("other", "c");
+    assert_eq!(canary.text(&url).as_deref(), Ok("a:one:c"), "another input ends the trial");
+
+    hold(&machine);
+    machine.cluster.stop(Signal::KILL);
+    let late = [(); 3].map(|()| machine.task("web"));
+    assert!(late.iter().all(|task| task.text(&url).as_deref() == Ok("a:one:c")));
+    machine.cluster.resume();
+    machine.node.ok(["node", "status", "--wait"]);
+    machine.cluster.ok(["secret", "rollback", "--wait", "--to", "4", "pw"]);
+    assert_eq!(other.text(&url).as_deref(), Ok("b:b:c"));
+}
+
+fn start_job(node: &Node) -> Daemon {
+    let script = format!("cd {}; {JOB}", node.mount().display());
+    let mut job = Daemon::start(
+        node.ground(),
+        "job",
+        node.command(["run", "--service", "jobs", "--", "sh", "-c", &script]),
+    );
+    job.wait_for_word("ready");
+    job
+}
+
+#[test]
+fn no_other_task_sees_the_version_if_the_command_the_leader_or_the_node_is_killed() {
+    let mut managers = Cluster::of(3);
+    let mut nodes = [(); 2].map(|()| managers[0].node());
+    managers[0].ok_with(["secret", "create", "pw", "-"], b"one\n");
+    managers[0].ok(["service", "create", "jobs", "--secret", "pw", "--on-rotate", "signal:HUP"]);
+    let _job = start_job(&nodes[0]);
+    let canary = nodes[0].ok(["task", "ls", "-q"]).trim().to_owned();
+    let _bystander = start_job(&nodes[1]);
+    let file = nodes[1].ground().folder().join("value");
+    fs::write(&file, "new\n").unwrap();
+    let begin = |cluster: &Cluster, check: &str| {
+        let words = [
+            "secret",
+            "rotate",
+            "--canary=2s",
+            "--canary-task",
+            &canary,
+            "--check",
+            check,
+            "pw",
+            file.to_str().unwrap(),
+        ];
+        let mut command = Daemon::start(cluster.ground(), "rotate", cluster.command(words));
+        command.wait_for_word("trial");
+        command
+    };
+    // The first leaves the trial before the time is over, the second during its check.
+    begin(&managers[0], "true").kill();
+    versions_become(&managers[0], "12");
+    assert_eq!(begin(&managers[0], "kill -9 $PPID").wait().code(), None);
+    versions_become(&managers[0], "13");
+    says(&managers[0].keyhole(["status"]), 0, "keyhole secret rollback pw");
+
+    let leader = Cluster::leader(&managers);
+    let mut command = begin(&managers[(leader + 1) % 3], "false");
+    managers[leader].stop(Signal::KILL);
+    command.wait_for_word("stays");
+    managers[leader].resume();
+    versions_become(&managers[0], "11");
+
+    let mut command = begin(&managers[0], "true");
+    nodes[0].stop(Signal::KILL);
+    command.wait_for_word("stays");
+    let audit = fs::read_to_string(nodes[1].data().join("audit/audit-000001.jsonl")).unwrap();
+    assert_eq!(
+        audit.matches("\"version\":").count(),
+        audit.matches("\"version\":1,").count(),
+        "{audit}"
+    );
+    assert_eq!(
+        managers[0].ok(["secret", "inspect", "--format", "{{.CurrentVersion}}", "pw"]),
+        "1\n"
+    );
+}
+
+/// It reads only at its start, and ends of a bad value.
+const APP: &str = r#"trap exit TERM; read -r it </run/secrets/pw; echo "$it" >>/t/log; [ "$it" != bad ] || exit 3; sleep 999 & wait"#;
+
+#[test]
+fn of_ten_containers_one_is_restarted_with_a_bad_value_and_runs_again() {
+    let ground = Ground::new();
+    let systemd = Systemd::boot(&ground, &[("dockerd.service", DOCKER)]);
+    fs::write(systemd.folder().join("app"), APP).unwrap();
+    systemd.start_manager("one\\n");
+    systemd.ok("systemctl start keyhole-node && keyhole service update web --on-rotate restart");
+    start_engine(&systemd);
+    systemd.ok("docker volume create -d keyhole web");
+    for _ in 0..10 {
+        systemd.ok("docker run -d --restart always --network none -v web:/run/secrets:ro -v /tmp/test:/t bb sh /t/app");
+    }
+    let log_becomes = |lines: String| {
+        wait::until_within(Duration::from_secs(60), "the log", || {
+            let log = fs::read_to_string(systemd.folder().join("log")).unwrap_or_default();
+            if log == lines { Ok(()) } else { Err(log) }
+        });
+        fs::write(systemd.folder().join("log"), "").unwrap();
+    };
+    log_becomes("one\n".repeat(10));
+    says(&systemd.run("echo bad | keyhole secret rotate --canary=5s pw -"), 1, "version 1 stays");
+    log_becomes("bad\none\n".to_owned());
+    says(
+        &systemd.run("echo good | keyhole secret rotate --canary=1s pw -"),
+        0,
+        "version 3 is on every node",
+    );
+    log_becomes("good\n".repeat(10));
+}
+
+#[test]
+fn one_nginx_shows_an_expired_certificate_and_only_during_the_trial() {
+    let machine = Machine::start();
+    let folder = machine.node.ground().folder();
+    let key = rcgen::KeyPair::generate().unwrap();
+    let certificate = |name: &str, year| {
+        let mut params = rcgen::CertificateParams::new(["site".to_owned()]).unwrap();
+        params.not_after = rcgen::date_time_ymd(year, 1, 1);
+        fs::write(
+            folder.join(name),
+            params.self_signed(&key).unwrap().pem() + &key.serialize_pem(),
+        )
+        .unwrap();
+        folder.join(name).display().to_string()
+    };
+    let valid = certificate("valid.pem", 2999);
+    let expired = certificate("expired.pem", 2001);
+    machine.secret("site.pem", fs::read(&valid).unwrap());
+    machine.cluster.ok([
+        "service",
+        "create",
+        "jobs",
+        "--secret",
+        "site.pem",
+        "--on-rotate",
+        "signal:HUP",
+    ]);
+    let curl = |number| {
+        format!(
+            "curl -s --unix-socket {}/{number}.sock --cacert {valid} https://site",
+            folder.display()
+        )
+    };
+    let serves = |number| {
+        std::process::Command::new("sh").args(["-c", &curl(number)]).status().unwrap().success()
+    };
+    let _servers = [0, 1].map(|number| {
+        let start = folder.join(number.to_string()).display().to_string();
+        let pem = machine.at("site.pem");
+        let settings = format!(
+            "daemon off; pid {start}.pid; events {{}} http {{ access_log off; server {{ listen unix:{start}.sock ssl; \
+             ssl_certificate {pem}; ssl_certificate_key {pem}; return 204; }} }}"
+        );
+        fs::write(format!("{start}.conf"), settings).unwrap();
+        let server = job(&machine, &format!("echo ready; exec /usr/sbin/nginx -e stderr -c {start}.conf"));
+        machine.until("nginx", || serves(number));
+        server
+    });
+    let check =
+        format!("{}; a=$?; {}; echo failures: $(((a > 0) + ($? > 0))); exit 1", curl(0), curl(1));
+    let ran = machine.cluster.keyhole([
+        "secret",
+        "rotate",
+        "--canary=1s",
+        "--check",
+        &check,
+        "site.pem",
+        &expired,
+    ]);
+    says(&ran, 1, "failures: 1\n");
+    machine.until("both servers", || serves(0) && serves(1));
+}
