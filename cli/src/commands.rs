@@ -16,3 +16,4 @@ pub(crate) mod secret;
 pub(crate) mod service;
 pub(crate) mod status;
 pub(crate) mod task;
+pub(crate) mod ui;

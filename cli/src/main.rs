@@ -234,6 +234,7 @@ async fn ask(
 ) -> Result<(), Failure> {
     match command {
         Command::Status(status) => status.run(global, console).await,
+        Command::Ui(ui) => ui.run(global, console).await,
         Command::Secret(secret) => secret.run(global, console).await,
         Command::Service(service) => service.run(global, console).await,
         Command::Node(node) => node.run(global, console).await,

@@ -155,6 +155,7 @@ pub mod act {
             ListServices "service.ls",
             InspectService "service.inspect",
             ServiceTasks "service.ps",
+            Search "cluster.search",
             ListNodes "node.ls",
             InspectNode "node.inspect",
             UpdateNode "node.update",

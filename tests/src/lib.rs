@@ -17,6 +17,7 @@
 pub mod ask;
 mod binary;
 pub mod board;
+pub mod browser;
 mod cgroup;
 mod clock;
 mod cluster;

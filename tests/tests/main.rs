@@ -84,6 +84,7 @@ mod task_directories;
 mod templates;
 mod troubles;
 mod truth;
+mod ui;
 mod unlock;
 mod volumes;
 mod worker_death;

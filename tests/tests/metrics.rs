@@ -101,8 +101,31 @@ fn node(cluster: &Cluster, address: SocketAddr) -> Node {
     cluster.node_with(NodeOptions { args, ..NodeOptions::default() })
 }
 
+/// Returns the dashboard, after Prometheus has taken each of its queries as a rule.
+fn checked_dashboard(folder: &Path) -> String {
+    let text = include_str!("../../packaging/grafana/keyhole.json");
+    let dashboard: serde_json::Value =
+        serde_json::from_str(&text.replace("$__rate_interval", "5m")).unwrap();
+    let targets = dashboard["panels"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .flat_map(|it| it["targets"].as_array().unwrap());
+    let rule = |(number, target): (usize, &serde_json::Value)| serde_json::json!({"record": format!("query{number}"), "expr": target["expr"]});
+    let rules: Vec<_> = targets.enumerate().map(rule).collect();
+    assert!(rules.len() >= 10);
+    let file = folder.join("dashboard.yml");
+    std::fs::write(
+        &file,
+        serde_json::json!({"groups": [{"name": "dashboard", "rules": rules}]}).to_string(),
+    )
+    .unwrap();
+    promtool(&["check", "rules", file.to_str().unwrap()], "");
+    text.to_owned()
+}
+
 #[test]
-fn the_alerts_are_valid_and_use_what_the_daemons_report() {
+fn the_alerts_and_the_dashboard_are_valid_and_use_what_the_daemons_report() {
     promtool(&["check", "rules", RULES], "");
     let tests = Path::new(RULES).with_file_name("keyhole.test.yml");
     promtool(&["test", "rules", tests.to_str().unwrap()], "");
@@ -132,8 +155,9 @@ fn the_alerts_are_valid_and_use_what_the_daemons_report() {
         reported.extend(samples.filter_map(|line| Some(line.split(['{', ' ']).next()?.to_owned())));
     }
     let rules = std::fs::read_to_string(RULES).unwrap();
+    let all = rules.clone() + &checked_dashboard(node.ground().folder());
     let used: BTreeSet<_> =
-        Regex::new(r"keyhole_\w+").unwrap().find_iter(&rules).map(|it| it.as_str()).collect();
+        Regex::new(r"keyhole_\w+").unwrap().find_iter(&all).map(|it| it.as_str()).collect();
     let missing: Vec<_> = used.iter().filter(|name| !reported.contains(**name)).collect();
     assert!(used.len() >= 18 && missing.is_empty(), "{missing:?} of {used:?} in {reported:?}");
     for kind in ProblemKind::ALL.iter().filter(|kind| **kind < ProblemKind::NotUsed) {

@@ -28,6 +28,7 @@ use keyhole_node_fs::serve::requirements;
 use keyhole_proto::v1;
 
 use crate::client::manager::ManagerClient;
+use crate::commands::ui::UiServer;
 use crate::options::global::GlobalOptions;
 use crate::options::host::ManagerAddress;
 use crate::terminal::child::{self, EndRequest, HandledSignals, exit_code};
@@ -61,6 +62,9 @@ pub(crate) struct DevArgs {
     /// Give the task a secret from a file, or - for standard input
     #[arg(long, value_name = "NAME=FILE", value_parser = named_file)]
     secret: Vec<(String, PathBuf)>,
+    /// Also serve the page of 'keyhole ui', and print its address
+    #[arg(long)]
+    ui: bool,
     /// Command and its arguments; default: a shell
     #[arg(trailing_var_arg = true, value_name = "COMMAND")]
     command: Vec<OsString>,
@@ -124,6 +128,11 @@ impl DevArgs {
         tokio::select! {
             started = self.start(global, place, parts) => started?,
             asked = signals.next() => return Err(Failure::ended(asked.exit_code())),
+        }
+        if self.ui {
+            let server = UiServer::bind(global, 0).await?;
+            console.note(&format!("Open {}", server.address("/")));
+            tokio::spawn(server.serve());
         }
         if !self.command.is_empty() {
             return command(&self.command, place, parts, signals).await;

@@ -3,9 +3,9 @@
 mod apply;
 mod canary;
 mod change;
-mod delivery;
+pub(super) mod delivery;
 mod import;
-mod readers;
+pub(super) mod readers;
 mod remove;
 mod renew;
 mod rotate;
@@ -13,7 +13,7 @@ mod show;
 mod survival;
 mod values;
 
-pub(super) use delivery::WaitOptions;
+pub(super) use delivery::{TaskProgress, WaitOptions};
 
 use clap::{Args, Subcommand};
 use keyhole_domain::SecretName;

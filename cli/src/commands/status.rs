@@ -88,7 +88,7 @@ impl StatusArgs {
     }
 }
 
-async fn ask(manager: &mut ManagerClient) -> Result<v1::ProblemList, Failure> {
+pub(super) async fn ask(manager: &mut ManagerClient) -> Result<v1::ProblemList, Failure> {
     match manager.api.list_problems(v1::ListRequest {}).await {
         Err(status) if status.code() == Code::Unimplemented => {}
         answer => return Ok(answer?.into_inner()),

@@ -57,6 +57,9 @@ pub(crate) enum Command {
     /// Show what needs a person, the worst first
     #[command(after_help = status::help())]
     Status(status::StatusArgs),
+    /// Show in a browser who has which secret, live
+    #[command(after_help = crate::commands::ui::EXAMPLES)]
+    Ui(crate::commands::ui::UiArgs),
     /// Create, rotate and remove secrets
     #[command(subcommand)]
     Secret(SecretCommand),

@@ -331,6 +331,10 @@ impl Operator for Fake {
         Ok(Response::new(RotationList::default()))
     }
 
+    async fn search(&self, _: Request<SearchRequest>) -> Answer<SearchResults> {
+        Ok(Response::new(SearchResults::default()))
+    }
+
     async fn follow_store(&self, _: Request<FollowStoreRequest>) -> Answer<FollowStoreReply> {
         Ok(Response::new(FollowStoreReply::default()))
     }

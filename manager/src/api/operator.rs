@@ -22,6 +22,7 @@ mod origins;
 pub(crate) mod problems;
 mod results;
 mod rotations;
+mod search;
 mod secrets;
 mod service_file;
 mod services;
@@ -263,6 +264,7 @@ operator_api! {
     list_services(ListRequest) -> ServiceList: ListServices, services::list;
     inspect_service(ObjectRequest) -> ServiceInfo: InspectService, services::inspect;
     service_tasks(ObjectRequest) -> TaskList: ServiceTasks, tasks::of_service;
+    search(SearchRequest) -> SearchResults: Search, search::search;
     list_nodes(ListRequest) -> NodeList: ListNodes, nodes::list;
     inspect_node(ObjectRequest) -> NodeInfo: InspectNode, nodes::inspect;
     update_node(UpdateNodeRequest) -> NodeInfo: UpdateNode, nodes::update;

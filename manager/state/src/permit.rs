@@ -56,7 +56,7 @@ acts! {
     Look:
         ListSecrets InspectSecret SecretStatus ListOldVersions ListProblems WatchDelivery ListRotations
         ListServices InspectService ServiceTasks
-        ListNodes InspectNode NodeTasks;
+        ListNodes InspectNode NodeTasks Search;
     Review:
         AskAudit;
     Survey:

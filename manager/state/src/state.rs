@@ -2,6 +2,7 @@
 //! and back.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
 
 use keyhole_domain::{NodeId, Revision, SecretId, SecretName, ServiceId, ServiceName, TaskId};
 
@@ -63,6 +64,22 @@ impl State {
     /// All secrets, by id.
     pub fn secrets(&self) -> &BTreeMap<SecretId, Secret> {
         &self.secrets
+    }
+
+    /// The secrets whose names come after `after`, in the order of their names. All, if `after` is no name.
+    pub fn secrets_by_name(&self, after: &str) -> impl Iterator<Item = &Secret> + use<'_> {
+        let start = after.parse::<SecretName>().map_or(Bound::Unbounded, Bound::Excluded);
+        self.secret_names
+            .range((start, Bound::Unbounded))
+            .filter_map(|(_, id)| self.secrets.get(id))
+    }
+
+    /// As [`Self::secrets_by_name`], for services.
+    pub fn services_by_name(&self, after: &str) -> impl Iterator<Item = &Service> + use<'_> {
+        let start = after.parse::<ServiceName>().map_or(Bound::Unbounded, Bound::Excluded);
+        self.service_names
+            .range((start, Bound::Unbounded))
+            .filter_map(|(_, id)| self.services.get(id))
     }
 
     /// All services, by id.

@@ -49,6 +49,7 @@ pub(crate) async fn every_operator_rpc(
         list_problems ListRequest,
         watch_delivery WatchDeliveryRequest,
         ask_rotation AskRotationRequest,
+        search SearchRequest,
         follow_store FollowStoreRequest,
         apply_services ApplyServicesRequest,
         list_rotations ListRequest,

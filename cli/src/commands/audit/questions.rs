@@ -145,15 +145,16 @@ fn name(text: &str) -> Result<String, &'static str> {
     if text.is_empty() { Err("the name is empty") } else { Ok(text.to_owned()) }
 }
 
+/// A time as people type it.
 #[derive(Debug, Clone, Copy)]
-enum Moment {
+pub(in crate::commands) enum Moment {
     Ago(Duration),
     /// Since 1970.
     At(Duration),
 }
 
 impl Moment {
-    fn parse(text: &str) -> Result<Self, &'static str> {
+    pub(in crate::commands) fn parse(text: &str) -> Result<Self, &'static str> {
         let exact = humantime::parse_rfc3339_weak;
         let at = exact(text).or_else(|_| exact(&format!("{text}T00:00:00Z"))).ok();
         let at = at.and_then(|at| at.duration_since(UNIX_EPOCH).ok()).map(Self::At);
@@ -163,7 +164,7 @@ impl Moment {
     }
 
     /// In nanoseconds since 1970. It is never 0, which stands for none.
-    fn nanos(self, now: u64) -> u64 {
+    pub(in crate::commands) fn nanos(self, now: u64) -> u64 {
         let nanos = |time: Duration| u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
         match self {
             Self::Ago(time) => now.saturating_sub(nanos(time)).max(1),
@@ -317,7 +318,7 @@ fn row(kind: AuditKind, row: &v1::AuditRow, now: u64) -> Datum {
     })
 }
 
-fn note(read: &v1::AuditRow) -> String {
+pub(in crate::commands) fn note(read: &v1::AuditRow) -> String {
     let notes = [
         (read.outcome == "refused").then(|| "refused".to_owned()),
         (!read.text.is_empty()).then(|| format!("in {}", read.text)),
@@ -327,7 +328,7 @@ fn note(read: &v1::AuditRow) -> String {
 }
 
 /// Such as `1, 2, 5-9`. The number 0 stands for a version that is not known.
-fn ranges(versions: &[u64]) -> String {
+pub(in crate::commands) fn ranges(versions: &[u64]) -> String {
     let range = |run: &[u64]| match run {
         [0] => "unknown".to_owned(),
         [first, _, .., last] => format!("{first}-{last}"),

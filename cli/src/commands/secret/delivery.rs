@@ -401,6 +401,32 @@ fn state(task: &v1::TaskDelivery) -> &'static str {
     }
 }
 
+/// How far a task has come with the version that it should have, from the best to the worst.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(in crate::commands) enum TaskProgress {
+    /// It is `current`, and has read the version.
+    Read,
+    /// It is `current`, because no process has any version.
+    Delivered,
+    /// It is `behind` or `pending`.
+    Waiting,
+    /// It is `unknown` or `unreachable`.
+    Unknown,
+    Outdated,
+}
+
+pub(in crate::commands) fn progress(task: &v1::TaskDelivery) -> TaskProgress {
+    let has_read = task.reads.as_ref().is_some_and(|reads| reads.version == task.version);
+    match readers::is_outdated(task) {
+        _ if !task.connected => TaskProgress::Unknown,
+        _ if task.version == 0 || task.version != task.entitled => TaskProgress::Waiting,
+        Verdict::Yes => TaskProgress::Outdated,
+        Verdict::NotKnown => TaskProgress::Unknown,
+        Verdict::No if has_read => TaskProgress::Read,
+        Verdict::No => TaskProgress::Delivered,
+    }
+}
+
 fn row(task: &v1::TaskDelivery, whole: bool, now: u64) -> Datum {
     let version = match task.version {
         0 => "-".to_owned(),

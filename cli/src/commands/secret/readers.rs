@@ -40,7 +40,7 @@ fn doubt(task: &v1::TaskDelivery) -> &str {
 }
 
 /// The last read of a task, or that of a process with an old version.
-pub(super) fn last_read(task: &v1::TaskDelivery, now: u64) -> String {
+pub(in crate::commands) fn last_read(task: &v1::TaskDelivery, now: u64) -> String {
     let reads = match (&task.reads, is_outdated(task)) {
         (Some(reads), Verdict::Yes | Verdict::No) => reads,
         _ if !task.connected => return "not known".to_owned(),
@@ -140,7 +140,7 @@ pub(super) fn hidden(secret: &v1::SecretDelivery) -> Option<String> {
 }
 
 /// How far the current version has come, in one line.
-pub(super) fn summary(secret: &v1::SecretDelivery) -> String {
+pub(in crate::commands) fn summary(secret: &v1::SecretDelivery) -> String {
     let v1::SecretDelivery { name, current, tasks, .. } = secret;
     let count = tasks.len();
     let late = tasks.iter().filter(|task| task.version != task.entitled || !task.connected).count();
@@ -181,7 +181,7 @@ pub(super) fn summary(secret: &v1::SecretDelivery) -> String {
 }
 
 /// Names the setting of a grant with which the outdated processes of a service would not count.
-pub(super) fn advice(secret: &v1::SecretDelivery) -> Option<String> {
+pub(in crate::commands) fn advice(secret: &v1::SecretDelivery) -> Option<String> {
     secret.tasks.iter().find_map(|task| {
         let helps = |pattern: ReadPattern| {
             let mut holders = outdated(task).peekable();

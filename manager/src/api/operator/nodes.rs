@@ -117,7 +117,7 @@ fn find<A: Action>(manager: &Manager, by: &Authorized<A>, text: &str) -> Reply<(
     })
 }
 
-fn info(seen: &ClusterSessions, state: &State, node: &Node) -> v1::NodeInfo {
+pub(super) fn info(seen: &ClusterSessions, state: &State, node: &Node) -> v1::NodeInfo {
     let session = seen.view(node.id);
     let tasks = state.tasks_of_node(node.id).filter(|task| task.end.is_none()).count();
     v1::NodeInfo {

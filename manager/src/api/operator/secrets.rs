@@ -525,7 +525,7 @@ pub(super) fn all_changed<A: Action>(
     Ok(manager.view(by, all))
 }
 
-fn info(seen: ScopedState<'_>, secret: &Secret) -> v1::SecretInfo {
+pub(super) fn info(seen: ScopedState<'_>, secret: &Secret) -> v1::SecretInfo {
     let pinned = seen.state.pinned_versions(secret.id);
     let expiries = VersionExpiries::of(secret);
     let input = |input: &ValueKey| {

@@ -463,7 +463,7 @@ fn unconstrained(state: &State, service: &Service) -> Option<String> {
     })
 }
 
-fn info(seen: ScopedState<'_>, service: &Service) -> v1::ServiceInfo {
+pub(super) fn info(seen: ScopedState<'_>, service: &Service) -> v1::ServiceInfo {
     let state = seen.state;
     let admitted = |task: &&Task| state.standing(task) == TaskStanding::Admitted;
     let running = state.tasks_of_service(service.id).filter(admitted).count();

@@ -1,0 +1,62 @@
+//! `keyhole ui`: pages that show what the commands answer, live.
+//!
+//! Invariant: the pages only ask. They change nothing, decide nothing, and never have a value.
+
+mod history;
+mod lists;
+mod objects;
+mod overview;
+mod parts;
+mod route;
+mod secret;
+mod server;
+
+use clap::Args;
+
+pub(super) use self::server::UiServer;
+use crate::client::manager::ManagerClient;
+use crate::options::global::GlobalOptions;
+use crate::terminal::console::Console;
+use crate::terminal::failure::Failure;
+
+/// Examples at the end of `keyhole ui --help`.
+pub(crate) const EXAMPLES: &str = "Examples:\n  \
+    keyhole ui\n  \
+    keyhole ui /secrets/db_password\n  \
+    keyhole ui --port 8070     # for 'ssh -L 8070:127.0.0.1:8070'";
+
+/// Arguments of `keyhole ui`.
+#[derive(Debug, Args)]
+pub(crate) struct UiArgs {
+    /// Page to open, as in a colleague's address bar
+    #[arg(default_value = "/")]
+    path: String,
+    /// Port on 127.0.0.1 [default: a free one]
+    #[arg(long)]
+    port: Option<u16>,
+}
+
+impl UiArgs {
+    pub(crate) async fn run(
+        self,
+        global: &GlobalOptions,
+        console: &mut Console,
+    ) -> Result<(), Failure> {
+        let unknown = || {
+            Failure::usage(
+                "there is no such page: give a path such as /secrets/NAME, /services/NAME, /nodes/NAME or /history",
+            )
+        };
+        let path = route::typed_path(&self.path).ok_or_else(unknown)?;
+        ManagerClient::connect(global).await?;
+        let server = UiServer::bind(global, self.port.unwrap_or(0)).await?;
+        console.line(&format!(
+            "Open {}   (it shows what your context may see; Ctrl-C ends it)",
+            server.address(&path)
+        ))?;
+        tokio::select! {
+            failure = server.serve() => Err(failure),
+            Ok(()) = tokio::signal::ctrl_c() => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,130 @@
+//! The first page: the problems of `keyhole status`, the managers, and the nodes.
+
+use keyhole_manager::problems::ProblemKind;
+use keyhole_proto::v1;
+use maud::{Markup, html};
+
+use super::lists::node_table;
+use super::parts::{MAX_ROWS, Page, PageRequest, Tone, command, counted, state, table, text};
+use super::route::{ObjectKind, Query};
+use crate::commands::status;
+use crate::terminal::failure::Failure;
+use crate::terminal::text::natural;
+
+/// The other nodes are in their list.
+const SHOWN_NODES: usize = 12;
+
+pub(super) async fn page(ask: &mut PageRequest<'_>) -> Result<Page, Failure> {
+    let v1::ProblemList { problems, cluster, .. } = status::ask(&mut ask.manager).await?;
+    // Without a quorum, the managers still list their problems, but no nodes.
+    let has_quorum = problems.iter().all(|problem| problem.exit_code < 2);
+    let mut sections =
+        vec![summary(&problems, cluster.as_ref().filter(|_| has_quorum)), problem_list(&problems)];
+    sections.extend(cluster.as_ref().map(|cluster| managers(cluster, ask)));
+    if has_quorum {
+        let mut nodes = ask.manager.api.list_nodes(v1::ListRequest {}).await?.into_inner().nodes;
+        nodes.sort_by(|a, b| {
+            a.connected.cmp(&b.connected).then_with(|| natural::compare(&a.hostname, &b.hostname))
+        });
+        let away = nodes.iter().filter(|node| !node.connected).count();
+        sections.push(html! {
+            h2 { "Nodes " span.quiet { (nodes.len() - away) " connected, " (away) " away" } }
+            (node_table(&nodes[..nodes.len().min(SHOWN_NODES)], ask))
+            @if nodes.len() > SHOWN_NODES { p { a href="/nodes" { "All " (nodes.len()) " nodes" } } }
+        });
+    }
+    Ok(Page { title: "Overview".to_owned(), sections })
+}
+
+fn is_hidden(problem: &v1::Problem) -> bool {
+    problem.kind == ProblemKind::NotShown.word()
+}
+
+fn summary(problems: &[v1::Problem], cluster: Option<&v1::ClusterInfo>) -> Markup {
+    let count = problems.iter().filter(|it| it.exit_code > 0 && !is_hidden(it)).count();
+    let is_limited = problems.iter().any(is_hidden);
+    html! {
+        h1 {
+            @match count {
+                0 if is_limited => "Nothing that you can see needs you",
+                0 => "Nothing needs you",
+                1 => "1 thing needs a person",
+                _ => { (count) " things need a person" },
+            }
+        }
+        @if is_limited { p.quiet { "There is more that your role or scope does not show." } }
+        @if let Some(cluster) = cluster {
+            p.quiet {
+                a href="/secrets" { (counted(cluster.secrets as usize, "secret")) } " · "
+                a href="/services" { (counted(cluster.services as usize, "service")) } " · "
+                a href="/nodes" { (counted(cluster.nodes as usize, "node")) }
+            }
+        }
+    }
+}
+
+fn problem_list(problems: &[v1::Problem]) -> Markup {
+    let shown: Vec<_> = problems.iter().filter(|it| !is_hidden(it)).collect();
+    html! {
+        @if !shown.is_empty() {
+            ul.problems {
+                @for problem in shown.iter().take(MAX_ROWS) {
+                    li {
+                        (state(if problem.exit_code == 0 { Tone::Plain } else { Tone::Bad }, &problem.heading.to_lowercase()))
+                        div {
+                            p {
+                                @match path_of(problem) {
+                                    Some(path) if problem.name.is_empty() => a href=(path) { (problem.text) },
+                                    Some(path) => { a href=(path) { (problem.name) } " " (problem.text) },
+                                    None => { b { (problem.name) } " " (problem.text) },
+                                }
+                            }
+                            (command(&problem.command))
+                        }
+                    }
+                }
+            }
+            @if shown.len() > MAX_ROWS { p.quiet { "These are the worst " (MAX_ROWS) " of " (shown.len()) "." } }
+        }
+    }
+}
+
+/// The page of a problem's object. Managers and operators have none.
+fn path_of(problem: &v1::Problem) -> Option<String> {
+    use ProblemKind as Kind;
+    let name = &problem.name;
+    let kind = match (
+        Kind::ALL.iter().find(|kind| kind.word() == problem.kind)?,
+        problem.subject.as_str(),
+    ) {
+        (Kind::StillInUse | Kind::Rotation | Kind::Trial, _) | (_, "secret") => ObjectKind::Secret,
+        (Kind::NoFiles | Kind::TasksEnd | Kind::Restart, _) => ObjectKind::Service,
+        (Kind::NotKnown, _) if !problem.hostname.is_empty() => ObjectKind::Service,
+        (Kind::NodeAway | Kind::NotKnown, _) | (_, "node") if !name.is_empty() => ObjectKind::Node,
+        (Kind::NotUsed, _) => return Some(ObjectKind::Secret.path(problem.names.first()?)),
+        (Kind::Sync, _) => {
+            return Some(Query::default().link("/secrets", "q", name.trim_end_matches('*')));
+        }
+        _ => return None,
+    };
+    Some(kind.path(name))
+}
+
+fn managers(cluster: &v1::ClusterInfo, ask: &PageRequest<'_>) -> Markup {
+    let row = |manager: &v1::ManagerInfo| {
+        let status = html! {
+            @match (manager.leader, manager.reached) {
+                (true, _) => (state(Tone::Good, "leader")),
+                (_, true) => (state(Tone::Good, "reachable")),
+                _ => (state(Tone::Bad, "away")),
+            }
+            @if manager.away_since != 0 { " " span.quiet { "left " (ask.ago(manager.away_since)) } }
+            @if !manager.trouble.is_empty() { " " span.quiet { (manager.trouble) } }
+        };
+        [text(&manager.hostname), status, text(&manager.address), text(&manager.version)]
+    };
+    html! {
+        h2 { "Managers" }
+        (table(["Manager", "State", "Address", "Version"], cluster.managers.iter().map(row), &text("This manager does not know the others now.")))
+    }
+}

@@ -1,0 +1,137 @@
+//! A real Chromium without a window, driven by its DevTools protocol over two pipes. So it opens no port.
+
+use std::io::{BufRead, BufReader, Write};
+use std::path::Path;
+use std::process::{Child, ChildStdout, Command, Stdio};
+
+use base64::Engine;
+use serde_json::{Value, json};
+
+use crate::daemon::die_with_parent;
+use crate::{Ground, wait};
+
+/// A browser with one tab. It ends when it is dropped.
+#[derive(Debug)]
+pub struct Browser {
+    process: Child,
+    answers: BufReader<ChildStdout>,
+    session: Option<String>,
+    calls: u64,
+}
+
+impl Browser {
+    /// Starts it with an empty profile. It can resolve no name.
+    pub fn start(ground: &Ground) -> Self {
+        let profile = ground.folder().join("browser");
+        let mut command = Command::new("sh");
+        command.args(["-c", r#"exec chromium "$@" 3<&0 4>&1 </dev/null >/dev/null 2>&1"#, "sh"]);
+        command.args([
+            "--headless",
+            "--no-sandbox",
+            "--disable-gpu",
+            "--remote-debugging-pipe",
+            "--disable-background-networking",
+        ]);
+        command.args([
+            "--no-proxy-server",
+            "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
+            "--hide-scrollbars",
+        ]);
+        command.arg(format!("--user-data-dir={}", profile.display())).env("HOME", &profile);
+        die_with_parent(command.stdin(Stdio::piped()).stdout(Stdio::piped()), libc::SIGKILL);
+        let mut process = command.spawn().expect("a shell");
+        let answers = BufReader::new(process.stdout.take().expect("it is piped"));
+        let mut browser = Self { process, answers, session: None, calls: 0 };
+        let tab = browser.call("Target.createTarget", &json!({"url": "about:blank"}));
+        let attached = browser
+            .call("Target.attachToTarget", &json!({"targetId": tab["targetId"], "flatten": true}));
+        browser.session = attached["sessionId"].as_str().map(str::to_owned);
+        browser.call("Emulation.setFocusEmulationEnabled", &json!({"enabled": true}));
+        browser.set_screen(1200, false);
+        browser
+    }
+
+    /// Calls a method of the protocol. The result is `null` if that fails.
+    pub fn call(&mut self, method: &str, params: &Value) -> Value {
+        self.calls += 1;
+        let mut request = json!({"id": self.calls, "method": method, "params": params});
+        if let Some(session) = &self.session {
+            request["sessionId"] = session.as_str().into();
+        }
+        write!(self.process.stdin.as_mut().expect("it is piped"), "{request}\0")
+            .expect("Chromium runs");
+        loop {
+            let mut message = Vec::new();
+            self.answers.read_until(0, &mut message).expect("Chromium runs");
+            message.pop().expect("Chromium has ended; is it installed?");
+            let mut answer: Value = serde_json::from_slice(&message).expect("it speaks JSON");
+            if answer["id"] == self.calls {
+                return answer["result"].take();
+            }
+        }
+    }
+
+    /// Goes to an address.
+    pub fn open(&mut self, address: &str) {
+        self.call("Page.navigate", &json!({"url": address}));
+    }
+
+    /// The value of an expression in the page.
+    pub fn value(&mut self, script: &str) -> Value {
+        let params = json!({"expression": script, "returnByValue": true, "awaitPromise": true});
+        self.call("Runtime.evaluate", &params)["result"]["value"].take()
+    }
+
+    /// Waits until a person can read this on the page, and returns all of it. Line breaks count as spaces.
+    #[track_caller]
+    pub fn shows(&mut self, wanted: &str) -> String {
+        wait::until(wanted, || {
+            let text = self
+                .value(r"document.body.innerText.replace(/\s+/g, ' ')")
+                .as_str()
+                .unwrap_or_default()
+                .to_owned();
+            if text.contains(wanted) { Ok(text) } else { Err(text) }
+        })
+    }
+
+    /// Presses a key for each character. `\r` is Enter.
+    pub fn type_keys(&mut self, keys: &str) {
+        for key in keys.chars() {
+            let name = if key == '\r' { "Enter".to_owned() } else { key.to_string() };
+            self.call(
+                "Input.dispatchKeyEvent",
+                &json!({"type": "keyDown", "key": name, "text": key}),
+            );
+            self.call("Input.dispatchKeyEvent", &json!({"type": "keyUp", "key": name}));
+        }
+    }
+
+    /// Sets the width in pixels, and light or dark.
+    pub fn set_screen(&mut self, width: u32, is_dark: bool) {
+        self.call(
+            "Emulation.setDeviceMetricsOverride",
+            &json!({"width": width, "height": 720, "deviceScaleFactor": 1, "mobile": false}),
+        );
+        let scheme = json!({"name": "prefers-color-scheme", "value": if is_dark { "dark" } else { "light" }});
+        self.call("Emulation.setEmulatedMedia", &json!({"features": [scheme]}));
+    }
+
+    /// Saves a PNG of the screen, or of the whole page.
+    pub fn photograph(&mut self, file: &Path, is_whole: bool) {
+        let taken =
+            self.call("Page.captureScreenshot", &json!({"captureBeyondViewport": is_whole}));
+        let bytes = base64::engine::general_purpose::STANDARD
+            .decode(taken["data"].as_str().expect("a picture"));
+        std::fs::write(file, bytes.expect("it is Base64")).expect("the folder is there");
+    }
+}
+
+impl Drop for Browser {
+    fn drop(&mut self) {
+        // It ends with all its processes when its pipe closes.
+        drop(self.process.stdin.take());
+        let _copied = std::io::copy(&mut self.answers, &mut std::io::sink());
+        let _status = self.process.wait();
+    }
+}

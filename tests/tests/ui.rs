@@ -1,0 +1,298 @@
+//! `keyhole ui` in a real browser, against a real cluster. With `KEYHOLE_SCREENSHOTS=FOLDER`, the last test also saves
+//! each page.
+
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::path::PathBuf;
+use std::process::Command;
+
+use keyhole_tests::browser::Browser;
+use keyhole_tests::{Cluster, Daemon, Ground, Machine, Node, NodeOptions, plain_command, run};
+use rustix::process::Signal;
+
+struct Ui {
+    daemon: Daemon,
+    /// Such as `127.0.0.1:43117`.
+    host: String,
+    token: String,
+}
+
+impl Ui {
+    fn start(ground: &Ground, command: Command) -> Self {
+        let mut daemon = Daemon::start(ground, "ui", command);
+        let line = daemon.wait_for_word("http");
+        let (host, rest) = line.split_once("http://").unwrap().1.split_once('/').unwrap();
+        Self {
+            host: host.to_owned(),
+            token: rest.split_once('#').unwrap().1[..32].to_owned(),
+            daemon,
+        }
+    }
+
+    fn of(cluster: &Cluster) -> Self {
+        Self::start(cluster.ground(), cluster.command(["ui"]))
+    }
+
+    fn address(&self, path: &str) -> String {
+        format!("http://{}{path}#{}", self.host, self.token)
+    }
+
+    fn get(&self, path: &str, host: &str, token: &str) -> String {
+        let mut connection = TcpStream::connect(&self.host).unwrap();
+        write!(
+            connection,
+            "GET {path} HTTP/1.0\r\nHost: {host}\r\nX-Keyhole-Token: {token}\r\n\r\n"
+        )
+        .unwrap();
+        let mut answer = String::new();
+        connection.read_to_string(&mut answer).unwrap();
+        answer
+    }
+}
+
+#[test]
+fn the_bar_follows_a_rotation_and_nothing_old_stays_when_the_managers_go() {
+    let mut machine = Machine::start();
+    let tasks = [machine.web("hunter2"), machine.task("web")];
+    let read = |task: usize| tasks[task].text(machine.at("pw")).unwrap();
+    let mut ui = Ui::of(&machine.cluster);
+    let mut browser = Browser::start(machine.node.ground());
+    browser.open(&ui.address("/secrets/pw"));
+    browser.shows("0 read ○ 2 delivered");
+    browser.value("window.isSamePage = true");
+    read(0);
+    read(1);
+    browser.shows("2 read");
+    machine.rotate("pw", "hunter3");
+    browser.shows("2 outdated");
+    read(0);
+    assert!(
+        !browser
+            .shows("1 read ○ 0 delivered ? 0 waiting ? 0 unknown ! 1 outdated")
+            .contains("hunter")
+    );
+    assert_eq!(browser.value("[isSamePage, location.hash, document.cookie, document.querySelectorAll('.bar rect').length].join()"), "true,,,2");
+
+    machine.cluster.manager().signal(Signal::STOP);
+    assert!(!browser.shows("The managers do not answer").contains("outdated"));
+    machine.cluster.manager().signal(Signal::CONT);
+    browser.shows("1 outdated");
+    machine.cluster.stop(Signal::KILL);
+    assert!(!browser.shows("This page keeps trying").contains("outdated"));
+    machine.cluster.resume();
+    browser.shows("1 outdated");
+    ui.daemon.terminate();
+    assert!(!browser.shows("has ended").contains("outdated"));
+}
+
+#[test]
+fn a_search_finds_only_the_scope_and_texts_stay_text() {
+    const LABEL: &str = "note=<script>window.hit=1</script><img src=x onerror=hit=1>";
+    let machine = Machine::start();
+    let cluster = &machine.cluster;
+    cluster.fill((0..60).map(|number| format!("web-{number:02}")), b"v");
+    machine.secret("payroll", "v");
+    for name in ["web-59", "payroll"] {
+        cluster.ok(["secret", "update", "--label-add", LABEL, name]);
+    }
+    let folder = cluster.ground().folder();
+    let file = folder.join("ann.toml").display().to_string();
+    cluster.ok([
+        "operator",
+        "create",
+        "ann",
+        "--role",
+        "writer",
+        "--secrets",
+        "web-*",
+        "--out",
+        &file,
+    ]);
+    let as_ann = |words: &[&str]| {
+        let mut command = plain_command();
+        command.arg("--context-dir").arg(folder.join("contexts")).args(words);
+        command
+    };
+    assert_eq!(run(as_ann(&["context", "create", "ann", "--from", &file]), b"").code, 0);
+    let ui = Ui::start(cluster.ground(), as_ann(&["-c", "ann", "ui"]));
+    let mut browser = Browser::start(cluster.ground());
+
+    browser.open(&format!("http://{}/secrets", ui.host));
+    assert!(!browser.shows("no valid token").contains("web-"));
+    browser.open(&ui.address("/secrets"));
+    assert!(!browser.shows("web-49").contains("web-50"));
+    browser.value("document.querySelector('[rel=next]').focus()");
+    browser.type_keys("\r");
+    assert!(!browser.shows("web-59").contains("Next page"));
+    browser.type_keys("/<SCRIPT\r");
+    let found = browser.shows("Search for “<SCRIPT”");
+    assert!(
+        found.contains(LABEL) && !found.contains("payroll") && !found.contains("web-58"),
+        "{found}"
+    );
+    assert_eq!(
+        browser.value(
+            "[window.hit, document.querySelectorAll('main script, main img').length].join()"
+        ),
+        ",0"
+    );
+    for (path, text) in [
+        ("/secrets/payroll", "Not found"),
+        ("/history", "Not for your role"),
+        ("/", "scope does not show"),
+    ] {
+        browser.open(&ui.address(path));
+        browser.shows(text);
+    }
+}
+
+#[test]
+fn only_the_token_at_the_printed_host_gets_data_and_a_formula_stays_text() {
+    let machine = Machine::start();
+    let task = machine.web("one");
+    let program = task.scratch().join("=cmd");
+    std::os::unix::fs::symlink("/bin/cat", &program).unwrap();
+    assert_eq!(task.run(program.to_str().unwrap(), &[&machine.at("pw")]).unwrap().0, 0);
+    let ui = Ui::of(&machine.cluster);
+    assert!(ui.host.starts_with("127.0.0.1:"));
+    let export = "/export?format=csv&secret=pw";
+    machine.until("the read", || {
+        ui.get(export, &ui.host, &ui.token).contains(r#""read","'=cmd","pw","web""#)
+    });
+    let json = ui.get("/export?format=json&operator=0", &ui.host, &ui.token);
+    assert!(json.contains(r#""action": "secret.create""#) && !json.contains("=cmd"), "{json}");
+    let foreign = ui.host.replace("127.0.0.1", "evil.example");
+    for path in [export, "/live/secrets"] {
+        for (host, token, status) in [
+            (&ui.host, "", "401"),
+            (&ui.host, &"0".repeat(32), "401"),
+            (&foreign, &ui.token, "421"),
+        ] {
+            let answer = ui.get(path, host, token);
+            assert!(
+                answer.starts_with(&format!("HTTP/1.0 {status}")) && !answer.contains("pw"),
+                "{answer}"
+            );
+        }
+    }
+    let frame = ui.get("/secrets", &ui.host, "");
+    assert!(
+        frame.contains("default-src 'none'") && !frame.contains("pw") && !frame.contains(&ui.token),
+        "{frame}"
+    );
+}
+
+fn reader(node: &Node, service: &str, on_signal: &str) -> Daemon {
+    let file = node.path("db_password");
+    let script = format!(
+        "import signal, time; read = lambda *_: open({file:?}).read(); signal.signal(1, {on_signal}); read(); print('ready', flush=True); time.sleep(999)"
+    );
+    let mut program = Daemon::start(
+        node.ground(),
+        "app",
+        node.command(["run", "--service", service, "--", "/usr/bin/python3", "-c", &script]),
+    );
+    program.wait_for_word("ready");
+    program
+}
+
+#[test]
+fn each_page_fits_a_narrow_screen_empty_and_full() {
+    let folder = std::env::var_os("KEYHOLE_SCREENSHOTS").map(PathBuf::from);
+    let cluster = Cluster::start();
+    let ui = Ui::of(&cluster);
+    let mut browser = Browser::start(cluster.ground());
+    let look = |browser: &mut Browser, name: &str, path: &str, text: &str| {
+        browser.open(&ui.address(path));
+        browser.shows(text);
+        for (width, is_dark) in [(360, true), (1200, true), (1200, false)] {
+            browser.set_screen(width, is_dark);
+            assert_eq!(
+                browser.value("document.documentElement.scrollWidth <= innerWidth"),
+                true,
+                "{path} at {width}"
+            );
+            if let Some(folder) = &folder {
+                browser.photograph(
+                    &folder.join(format!(
+                        "{name}-{width}-{}.png",
+                        if is_dark { "dark" } else { "light" }
+                    )),
+                    true,
+                );
+            }
+        }
+    };
+    for (name, path, text) in [
+        ("empty-overview", "/", "Nothing needs you"),
+        ("empty-secrets", "/secrets", "no secret yet"),
+        ("empty-services", "/services", "no service yet"),
+        ("empty-nodes", "/nodes", "No node has joined"),
+        ("empty-search", "/search?q=x", "No name or label"),
+        ("empty-history", "/history?until=1d", "nothing for these filters"),
+    ] {
+        look(&mut browser, name, path, text);
+    }
+    for name in ["db_password", "api_key", "site.crt", "old_token"] {
+        cluster.ok_with(
+            ["secret", "create", "-l", "env=prod", "-l", "team=shop", name, "-"],
+            b"correct horse",
+        );
+    }
+    for (service, other) in [("shop", "site.crt"), ("billing", "api_key")] {
+        let options = [
+            "--secret",
+            "db_password",
+            "--secret",
+            other,
+            "--on-rotate",
+            "signal:HUP",
+            "--constraint",
+            "node.hostname!=test-1",
+        ];
+        cluster.ok(["service", "create", service].into_iter().chain(options));
+    }
+    look(&mut browser, "empty-secret", "/secrets/old_token", "no task has it");
+    let mut nodes = ["web-1", "web-2", "web-3", "batch-1"].map(|name| {
+        cluster.node_with(NodeOptions {
+            args: vec![format!("--hostname={name}")],
+            ..NodeOptions::default()
+        })
+    });
+    nodes[3].stop(Signal::TERM);
+    let mut programs = Vec::from_iter((0..11).map(|number| {
+        reader(&nodes[number % 3], if number < 8 { "shop" } else { "billing" }, "read")
+    }));
+    programs.push(reader(&nodes[2], "billing", "lambda *_: None"));
+    cluster.ok_with(
+        ["secret", "rotate", "--expires", "2099-01-01", "db_password", "-"],
+        b"battery staple",
+    );
+    look(&mut browser, "secret", "/secrets/db_password", "11 read");
+    if let Some(folder) = &folder {
+        browser.photograph(&folder.join("readme.png"), false);
+    }
+    for (name, path, text) in [
+        ("secrets", "/secrets", "old_token"),
+        ("services", "/services", "billing"),
+        ("service", "/services/billing", "signal:HUP"),
+        ("nodes", "/nodes", "away"),
+        ("node", "/nodes/web-1", "running"),
+        ("search", "/search?q=shop", "team=shop"),
+        ("history", "/history", "python3"),
+        ("overview", "/", "still in use"),
+    ] {
+        look(&mut browser, name, path, text);
+    }
+    browser.value("document.querySelector('.problems a').click()");
+    browser.shows("What it has got");
+}
+
+#[test]
+fn dev_serves_the_page_of_its_own_cluster() {
+    let ground = Ground::new();
+    let mut command = plain_command();
+    command.args(["dev", "--ui"]);
+    let ui = Ui::start(&ground, command);
+    assert!(ui.get("/export?service=dev", &ui.host, &ui.token).contains("service.create"));
+}
