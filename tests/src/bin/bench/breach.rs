@@ -29,6 +29,7 @@ pub(crate) fn measure() -> Vec<Figure> {
     tasks.wait();
     let mut commands = Vec::new();
     let mut all = Vec::new();
+    let mut reading = Vec::new();
     for round in 0..ROUNDS {
         let value = format!("{round:0BYTES$}");
         let args = new_values(&node, &value);
@@ -36,6 +37,7 @@ pub(crate) fn measure() -> Vec<Figure> {
         commands.push(timed(|| rotate(&cluster, &args)));
         read_all(&node, &tasks, value.as_bytes());
         all.push(start.elapsed().as_secs_f64());
+        reading.push(timed(|| read_all(&node, &tasks, value.as_bytes())));
     }
     vec![
         Figure::new(
@@ -44,7 +46,8 @@ pub(crate) fn measure() -> Vec<Figure> {
             median(&all),
             "s",
         )
-        .aim(Aim::AtMost(10.0)),
+        .aim(Aim::AtMost(1.5))
+        .with("reading all once more s", median(&reading)),
         Figure::new('h', "until the command ends", median(&commands), "s").aim(Aim::AtMost(2.0)),
     ]
 }

@@ -119,31 +119,31 @@ fn steady(managers: &[Cluster], runtime: &Runtime) -> Figure {
 
 /// Measures the time from `kill -9` of the leader to the answer to the next write.
 fn failover(managers: &mut [Cluster], runtime: &Runtime) -> Figure {
-    let mut took = Vec::new();
-    for round in 0..KILLS {
-        let lost = Cluster::leader(managers);
-        let other = (lost + 1) % managers.len();
-        let operator =
-            runtime.block_on(Operator::connect(managers[other].socket())).expect("it serves");
-        managers[lost].stop(Signal::KILL);
-        let started = Instant::now();
-        let mut tries = 0;
-        wait::until("a write", || {
-            tries += 1;
-            let name = format!("failover-{round}-{tries}");
-            match runtime.block_on(operator.create(&name, b"v")) {
-                Ok(_) => Ok(()),
-                Err(status) => Err(status.message().to_owned()),
-            }
-        });
-        took.push(started.elapsed().as_secs_f64());
-        managers[lost].resume();
-        caught_up(&managers[other], &managers[lost]);
-    }
+    let took = Vec::from_iter((0..KILLS).map(|round| kill_leader(managers, runtime, round)));
     Figure::new('e', "three managers: writes after kill -9 of the leader", median(&took), "s")
         .aim(Aim::AtMost(2.0))
         .with("kills", took.len() as f64)
         .with("slowest", quantile(&took, 1.0))
+}
+
+/// Returns the seconds until the next write, after the killed manager is back.
+pub(crate) fn kill_leader(managers: &mut [Cluster], runtime: &Runtime, round: usize) -> f64 {
+    let lost = Cluster::leader(managers);
+    let other = (lost + 1) % managers.len();
+    let operator =
+        runtime.block_on(Operator::connect(managers[other].socket())).expect("it serves");
+    managers[lost].stop(Signal::KILL);
+    let started = Instant::now();
+    let mut tries = 0;
+    wait::until("a write", || {
+        tries += 1;
+        let name = format!("failover-{round}-{tries}");
+        runtime.block_on(operator.create(&name, b"v")).map_err(|status| status.message().to_owned())
+    });
+    let took = started.elapsed().as_secs_f64();
+    managers[lost].resume();
+    caught_up(&managers[other], &managers[lost]);
+    took
 }
 
 fn caught_up(by: &Cluster, of: &Cluster) {

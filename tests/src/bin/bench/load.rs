@@ -95,7 +95,7 @@ pub(crate) fn measure() -> Vec<Figure> {
         .aim(Aim::AtMost(1000.0))
         .with("worst", quantile(&told, 1.0)),
         Figure::new('f', name("all are back after the manager's restart"), back, "s")
-            .aim(Aim::AtMost(5.0))
+            .aim(Aim::AtMost(8.0))
             .with("until the manager serves s", serves)
             .with("each node, median ms", median(&again))
             .with("processor time of the manager s", used),

@@ -2,13 +2,14 @@
 //! three managers, 10,000 nodes, 4,000 tasks, and 10,000 new values at once. As in the tests, the
 //! daemons, mounts and disks are real.
 //!
-//! Usage: `bench [a|b|c|d|e|f|g|h|i|j]… [--json FILE] [--gate]`. The script `scripts/bench` builds this
+//! Usage: `bench [a|b|c|d|e|f|g|h|i|j|v]… [--json FILE] [--gate]`. The script `scripts/bench` builds this
 //! program and the `keyhole` that it measures.
 //!
 //! Invariants: every aim is written in this program and nowhere else. If the benchmark compares two
 //! things, it measures them in turns. So other work on the machine slows both down.
 
 mod audit;
+mod bare;
 mod breach;
 mod cluster;
 mod create;
@@ -22,13 +23,14 @@ mod scale;
 mod swarm;
 mod tasks;
 mod templates;
+mod vault;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
 
 use figure::Report;
 
-const USAGE: &str = "usage: bench [a|b|c|d|e|f|g|h|i|j]… [--json FILE] [--gate]
+const USAGE: &str = "usage: bench [a|b|c|d|e|f|g|h|i|j|v]… [--json FILE] [--gate]
   a  open+fstat+read+close through the mount, against tmpfs
   b  from exec of `keyhole secret rotate` to the new bytes in a running task
   c  creates per second, against the disk's fdatasync and Docker Swarm
@@ -39,6 +41,7 @@ const USAGE: &str = "usage: bench [a|b|c|d|e|f|g|h|i|j]… [--json FILE] [--gate
   h  10,000 secrets rotated with one command
   i  rotations with one template and with 1,000
   j  answers from an audit with a million lines, and with ten million
+  v  deliveries, memory, writes and a lost leader, against Vault with its agent
   --json FILE  also writes the figures there
   --gate       exit 1 when a gated aim is missed";
 
@@ -73,14 +76,14 @@ fn wanted(words: &[&str]) -> Option<Wanted> {
         match *word {
             "--gate" => wanted.gate = true,
             "--json" => wanted.json = Some(words.next()?.into()),
-            "a" | "b" | "c" | "d" | "e" | "f" | "g" | "h" | "i" | "j" => {
+            "a" | "b" | "c" | "d" | "e" | "f" | "g" | "h" | "i" | "j" | "v" => {
                 wanted.parts.extend(word.chars())
             }
             _ => return None,
         }
     }
     if wanted.parts.is_empty() {
-        wanted.parts = ('a'..='j').collect();
+        wanted.parts = ('a'..='j').chain(['v']).collect();
     }
     Some(wanted)
 }
@@ -99,6 +102,7 @@ fn measure(wanted: &Wanted) -> ExitCode {
             'g' => tasks::measure(),
             'h' => breach::measure(),
             'i' => templates::measure(),
+            'v' => vault::measure(),
             _ => audit::measure(),
         });
     }
@@ -119,7 +123,7 @@ mod tests {
 
     #[test]
     fn parts_and_options_come_in_any_order_and_none_means_all() {
-        let all = Wanted { parts: ('a'..='j').collect(), ..Wanted::default() };
+        let all = Wanted { parts: ('a'..='j').chain(['v']).collect(), ..Wanted::default() };
         assert_eq!(wanted(&[]), Some(all));
         let some = Wanted { parts: vec!['c', 'a'], json: Some("x".into()), gate: true };
         assert_eq!(wanted(&["c", "--json", "x", "--gate", "a"]), Some(some));

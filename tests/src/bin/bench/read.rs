@@ -7,11 +7,13 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
-use keyhole_tests::{Machine, in_task_directories, own_directories, run};
+use keyhole_tests::{Ground, Machine, in_task_directories, own_directories, run};
 use rustix::process::Pid;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
+use crate::bare::{self, BareMount};
 use crate::cycle::{CycleSpec, Times};
 use crate::figure::{Aim, Figure, median, quantile};
 
@@ -29,7 +31,34 @@ const COUNTED: u32 = 10_000;
 pub(crate) fn measure() -> Vec<Figure> {
     let mut figures = measure_view("caller view");
     figures.extend(in_task_directories(|| measure_view("task directory")));
+    figures.extend(measure_bare());
     figures
+}
+
+/// What the kernel alone costs, and whether a thread on each CPU saves the waking of another one.
+fn measure_bare() -> Vec<Figure> {
+    let ground = Ground::new();
+    let disk = ground.small_disk("tmpfs", 8);
+    let reference = disk.at().join("file");
+    fs::write(&reference, [b'k'; bare::BYTES]).expect("the disk is ours");
+    let all = sched_getaffinity(None).expect("our own");
+    let each: Vec<_> = (0..CpuSet::MAX_CPU).filter(|cpu| all.is_set(*cpu)).map(Some).collect();
+    let ways = [
+        ("one CPU", each[0], &each[..1]),
+        ("unpinned", None, &[None]),
+        ("unpinned, a thread on each CPU", None, &each),
+    ];
+    let figure = |(name, cpu, threads): (&str, _, &[Option<usize>])| {
+        let mount = BareMount::start(&ground.folder().join(name), threads);
+        let spec = CycleSpec {
+            files: vec![mount.file(), reference.clone()],
+            cpu,
+            windows: WINDOWS,
+            cycles: CYCLES,
+        };
+        compared(&format!("4 KiB, {name}, bare FUSE loop"), &cycles(Command::new("env"), &spec))
+    };
+    ways.map(figure).into()
 }
 
 fn measure_view(view: &str) -> Vec<Figure> {
@@ -75,7 +104,10 @@ fn ratio(
 ) -> Figure {
     let files = vec![machine.node.path(file), reference];
     let spec = CycleSpec { files, cpu, windows: WINDOWS, cycles: CYCLES };
-    let times = in_task(machine, &spec);
+    compared(name, &in_task(machine, &spec))
+}
+
+fn compared(name: &str, times: &Times) -> Figure {
     let [mount, tmpfs] = times.as_slice() else { panic!("two files were measured: {times:?}") };
     let ratios: Vec<f64> = mount.iter().zip(tmpfs).map(|(mount, tmpfs)| mount / tmpfs).collect();
     Figure::new('a', name, median(&ratios), "x")
@@ -100,8 +132,12 @@ fn requests(machine: &Machine, file: &str, cpu: Option<usize>) -> f64 {
 }
 
 fn in_task(machine: &Machine, spec: &CycleSpec) -> Times {
+    cycles(machine.node.command(["run", "--service", "bench", "--"]), spec)
+}
+
+/// `command` runs the program that is added to it.
+fn cycles(mut command: Command, spec: &CycleSpec) -> Times {
     let own = std::env::current_exe().expect("this executable has a path");
-    let mut command = machine.node.command(["run", "--service", "bench", "--"]);
     command.arg(own).arg("cycle").arg(serde_json::to_string(spec).expect("plain data"));
     let ran = run(command, b"");
     assert_eq!(ran.code, 0, "the task failed: {}", ran.stderr);

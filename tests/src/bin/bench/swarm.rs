@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use keyhole_tests::engine::Docker;
 use keyhole_tests::{Ground, free_address};
-use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::UnixStream;
 
 /// 1,023 bytes `k` and one byte more, in Base64.
@@ -64,7 +64,7 @@ async fn caller(connection: UnixStream, prefix: String, end: Instant) -> u32 {
 }
 
 /// Reads one answer, and returns its first line.
-async fn answer(connection: &mut BufReader<UnixStream>) -> String {
+pub(crate) async fn answer(connection: &mut BufReader<impl AsyncRead + Unpin>) -> String {
     let mut status = String::new();
     let mut length = 0;
     connection.read_line(&mut status).await.expect("the engine answers");

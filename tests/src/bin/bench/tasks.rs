@@ -68,11 +68,11 @@ pub(crate) fn measure() -> Vec<Figure> {
         Figure::new('g', format!("memory of a node with {FEW} tasks"), memory, "MiB")
             .aim(Aim::AtMost(50.0)),
         Figure::new('g', "processor time of the node for each start or end of a task", event, "ms")
-            .aim(Aim::AtMost(5.0))
+            .aim(Aim::AtMost(1.0))
             .with("other tasks", count as f64)
             .with("to start all s", filled),
         Figure::new('g', "rotation of a secret that all of them show", median(&rotated), "ms")
-            .aim(Aim::AtMost(50.0)),
+            .aim(Aim::AtMost(30.0)),
         // As fast as 4,000 tasks in one second.
         Figure::new(
             'g',
