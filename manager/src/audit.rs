@@ -50,7 +50,7 @@ pub use file::files;
 pub use keyhole_wire::chain::ChainHead;
 pub(crate) use line::ReadLine;
 pub use nodes::node_checkpoints;
-pub(crate) use query::{AuditQuery, MAX_CHANGES, OperatorReach, row_key};
+pub(crate) use query::{AuditQuery, HIDDEN_SERVICES, MAX_CHANGES, OperatorReach, row_key};
 pub use read::{LONGEST_LINE, next_line, open};
 pub use verify::{Checkpoint, Finding, Verifier, VerifyReport};
 
@@ -310,6 +310,11 @@ impl AuditLog {
         *paid_until = next;
         self.shared.write(inner, lines);
         true
+    }
+
+    /// Writes that a node was removed before it could report its last reads.
+    pub(crate) fn reads_never_come(&self, node: NodeId) {
+        self.shared.write(self.lock(), [line::lost_reads(node.as_str(), 0)]);
     }
 
     /// Lets later lines about an operator have its name.

@@ -15,7 +15,7 @@ use keyhole_state::{
 use tokio::sync::Semaphore;
 use tonic::Status;
 
-use crate::audit::{AuditQuery, MAX_CHANGES, OperatorReach, row_key};
+use crate::audit::{AuditQuery, HIDDEN_SERVICES, MAX_CHANGES, OperatorReach, row_key};
 use crate::authz::{Action, Authorized};
 use crate::manager::Manager;
 use crate::other_managers::ClusterSessions;
@@ -195,6 +195,10 @@ pub(crate) async fn of_own_files<A: Action>(
         _ => internal("cannot read the audit", error),
     })?;
     if let Some((found, reach)) = found {
+        let is_hidden = |it: &keyhole_state::ExposedSecret| {
+            scope.has_secret_named(&it.secret) && !it.service.is_empty() && !scope.has_service_named(&it.service)
+        };
+        answer.gaps.extend(found.keys().any(is_hidden).then(|| gap(u64::MAX, HIDDEN_SERVICES)));
         answer.rows = manager.view(by, |state| exposed_rows(state, scope, found, &reach));
     }
     answer.gaps.extend((!is_written).then(|| gap(u64::MAX, "cannot write its newest lines")));

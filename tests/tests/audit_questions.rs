@@ -171,6 +171,59 @@ fn an_operator_is_named_and_a_scope_hides_the_rest() {
 }
 
 #[test]
+fn no_answer_is_silent_about_what_it_leaves_out() {
+    let mut machine = Machine::start();
+    let cluster = &machine.cluster;
+    machine.secret("db", "one");
+    machine.secret("old", "one");
+    let template = cluster.ground().folder().join("template");
+    for text in ["{{ secret `old` }} {{ secret `db` }}", "{{ secret `db` }}"] {
+        fs::write(&template, text).unwrap();
+        cluster.ok(["secret", "apply", "--template", "env", template.to_str().unwrap()]);
+    }
+    let access = ask(cluster, "secret access old --since 1d", "{{.Kind}} {{.Name}}").stdout;
+    assert!(access.contains("template env"), "{access}");
+
+    machine.service("web", &["env"]);
+    let ci = operator(cluster, "ci", "--role writer");
+    assert_eq!(ci("service update --label-add a=b web").code, 0);
+    assert_eq!(ci("cluster rotate-keys").code, 1);
+    machine.rotate("db", "two");
+    cluster.ok(["operator", "rm", "ci"]);
+    machine.rotate("db", "three");
+    answers(cluster, "audit exposed --operator ci", "{{.Secret}} {{.Versions}}", &["db 1, 2", "env 2, 3"]);
+    answers(cluster, "audit changes --actor ci", "{{.Outcome}}", &["done", "refused"]);
+    assert!(cluster.refused(["audit", "reads", "--actor", "ci"]).contains("not found"));
+
+    machine.task("web").text(machine.at("env")).unwrap();
+    let today = &humantime::format_rfc3339(std::time::SystemTime::now()).to_string()[..10];
+    answers(cluster, &format!("audit reads --secret db --until {today}"), "{{.Service}}", &["web"]);
+    answers(cluster, "audit unused --secret db", "{{.Secret}}", &[]);
+    let watch = operator(cluster, "watch", "--role auditor --services api-*");
+    for words in ["audit reads --secret db", "audit changes --secret db"] {
+        assert!(watch(words).stderr.contains("services outside your scope"), "{words}");
+    }
+
+    let _running = machine.task("web");
+    let id = machine.node.ok(["node", "status", "--format", "{{.ID}}"]);
+    machine.node.stop(Signal::TERM);
+    let cluster = &machine.cluster;
+    wait::until("the removal", || match cluster.keyhole(["node", "rm", id.trim()]) {
+        ran if ran.code == 0 => Ok(()),
+        ran => Err(ran.stderr),
+    });
+    is_incomplete(cluster, "audit reads --secret db", "could not report all reads");
+
+    machine.cluster.stop(Signal::TERM);
+    let file = machine.cluster.data().join("audit/audit-000001.jsonl");
+    let lines = fs::read_to_string(&file).unwrap();
+    let kept = lines.split_inclusive('\n').filter(|line| !line.contains("service.update"));
+    fs::write(&file, String::from_iter(kept)).unwrap();
+    machine.cluster.resume();
+    is_incomplete(&machine.cluster, "audit changes", "has damaged lines");
+}
+
+#[test]
 fn a_grant_that_a_process_has_held_since_before_the_period_is_in_use() {
     let mut machine = Machine::start();
     let task = machine.web("one");

@@ -81,7 +81,7 @@ pub(crate) enum Command {
     /// Run this machine's manager, and manage the managers of the cluster
     #[command(subcommand)]
     Manager(manager::ManagerCommand),
-    /// Verify and follow the audit of this machine's manager
+    /// Ask who changed, read or got a secret, and verify the audit
     #[command(subcommand)]
     Audit(AuditCommand),
     /// Run a command as a task of a service

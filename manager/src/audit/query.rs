@@ -23,6 +23,8 @@ pub(crate) const MAX_CHANGES: usize = 10_000;
 const MAX_READS: usize = 50_000;
 /// The most bytes of text for one change.
 const MAX_TEXT: usize = 1_000;
+/// Who may see a secret has to know if the answer leaves out some who had it.
+pub(crate) const HIDDEN_SERVICES: &str = "has rows about services outside your scope";
 const DAY: u64 = 86_400 * 1_000_000_000;
 
 /// One question to the files in a folder.
@@ -60,8 +62,16 @@ impl AuditQuery {
 
     /// The newest changes that fit the question.
     pub(crate) fn changes(&self) -> io::Result<Vec<v1::AuditRow>> {
+        let mut index = 0;
         let pick = |line| match line {
-            ScannedLine::Change(line) => self.change_row(line),
+            ScannedLine::Change(line) => {
+                index = line.index;
+                self.change_row(line)
+            }
+            // The index of the change before it gives the row its place.
+            ScannedLine::Refused(line) if !self.question.actor.is_empty() => {
+                self.change_row(ActionLine { index, ..line })
+            }
             ScannedLine::Gap(gap) => self.note_gap(&gap, Hidden::Changes).and(None),
             _ => None,
         };
@@ -93,7 +103,13 @@ impl AuditQuery {
             && (service.is_empty() || *service == line.service)
             && (node.is_empty() || is_of_node)
             && (actor.is_empty() || self.is_actor(&line.actor));
-        if !fits || !self.sees_some(&line) {
+        if !fits {
+            return None;
+        }
+        if !self.sees_some(&line) {
+            if line.secrets.iter().any(|it| self.has_secret(it)) && self.is_in_period(line.at) {
+                self.gap(u64::MAX, HIDDEN_SERVICES);
+            }
             return None;
         }
         self.found.borrow_mut().1 = true;
@@ -116,9 +132,9 @@ impl AuditQuery {
             }
         }
         line.objects.retain(is_shown);
-        if !secret.is_empty() && line.service.is_empty() {
+        if !secret.is_empty() && line.service.is_empty() && line.action != "secret.template" {
             line.objects.retain(|text| names(text, secret));
-        } else if !secret.is_empty() {
+        } else if !secret.is_empty() && !line.service.is_empty() {
             details.retain(|text| names(text, secret));
         }
         details.extend(line.why.as_ref().map(|why| format!("refused: {why}")).filter(is_shown));
@@ -180,8 +196,7 @@ impl AuditQuery {
             && (actor.is_empty()
                 || [&read.service, &read.program].contains(&actor)
                 || is_node(actor))
-            && (*until == 0 || read.first <= *until)
-            && self.scope.has_service_named(&read.service);
+            && (*until == 0 || read.first <= *until);
         let is_use = self.question.kind() == v1::AuditKind::Unused;
         if !fits || is_use && read.outcome != "allowed" {
             return;
@@ -190,10 +205,17 @@ impl AuditQuery {
         let inputs = inputs.map(|input| (&input.secret, input.version, read.secret.as_str()));
         for (name, version, through) in [(&read.secret, read.version, "")].into_iter().chain(inputs)
         {
-            if !(secret.is_empty() || secret == name) || !self.has_secret(name) {
+            // The grant of a template's result is in use, whichever of its inputs the question names.
+            if !(secret.is_empty() || secret == name || is_use) || !self.has_secret(name) {
                 continue;
             }
-            self.found.borrow_mut().1 = true;
+            if !self.scope.has_service_named(&read.service) {
+                if !is_use {
+                    self.gap(u64::MAX, HIDDEN_SERVICES);
+                }
+                continue;
+            }
+            self.found.borrow_mut().1 |= secret.is_empty() || secret == name;
             let mut row = v1::AuditRow {
                 secret: name.clone(),
                 service: read.service.clone(),
@@ -234,6 +256,7 @@ impl AuditQuery {
             Undo(keyhole_state::Undo),
             OfOperator(Box<ActionLine>),
             NewToken(u64),
+            OperatorRemoved,
             Gap,
         }
         let is_operator = |line: &ActionLine| {
@@ -245,6 +268,10 @@ impl AuditQuery {
                 self.recognise(&line);
                 if is_operator(&line) {
                     return Some(Step::OfOperator(line.into()));
+                }
+                let names_actor = line.objects.iter().any(|it| is_node(&self.question.actor, it));
+                if line.action == "operator.rm" && line.why.is_none() && names_actor {
+                    return Some(Step::OperatorRemoved);
                 }
                 party.narrow(&mut line.undo);
                 if replaces_token(&line) {
@@ -268,6 +295,7 @@ impl AuditQuery {
             match step {
                 Step::Gap => return ControlFlow::Break(()),
                 Step::Undo(undo) => walk.undo(undo),
+                Step::OperatorRemoved => walk.forget_later_versions(),
                 Step::NewToken(at) => token_end = at,
                 Step::OfOperator(line) => {
                     self.found.borrow_mut().1 = true;
@@ -296,6 +324,8 @@ impl AuditQuery {
         let is_known = (secret.is_empty() || line.secrets.contains(secret))
             && (service.is_empty() || *service == line.service || line.services.contains(service))
             && [node, actor].into_iter().all(|text| text.is_empty() || is_named(text));
+        // Operators read no values, so a question for their reads is a mistake.
+        let is_known = is_known && (actor.is_empty() || self.question.kind() == v1::AuditKind::Exposed);
         if is_known && (line.secrets.is_empty() && line.service.is_empty() || self.sees_some(line))
         {
             self.found.borrow_mut().1 = true;
@@ -309,6 +339,7 @@ impl AuditQuery {
                 name == actor || *id == self.actor_id || names_node(actor, id, name)
             }
             Who::Local { uid, login_uid, .. } => {
+                let actor = if actor == "root" { "0" } else { actor };
                 let number = actor.trim_start_matches("uid").trim_start_matches([' ', ':']).parse();
                 number.is_ok_and(|number: u32| number == *uid || Some(number) == *login_uid)
             }

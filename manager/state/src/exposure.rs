@@ -43,6 +43,8 @@ struct PastService {
     values: BTreeMap<(String, Option<u64>), AuditValue>,
     /// Whether all of `values` are among the findings.
     is_noted: bool,
+    /// For an operator: the highest version of each secret that the service has got later, by the secret's id.
+    later: BTreeMap<String, u64>,
 }
 
 /// The versions that were found, by secret.
@@ -115,6 +117,12 @@ impl Exposure {
                 let Some(shown) = service.values.get_mut(&(value.id.clone(), None)) else {
                     continue;
                 };
+                if self.party == ExposedParty::Operator {
+                    for AuditValue { id, version, .. } in [&*shown].into_iter().chain(&shown.inputs) {
+                        let highest = service.later.entry(id.clone()).or_default();
+                        *highest = (*version).max(*highest);
+                    }
+                }
                 shown.clone_from(&value);
                 if service.tasks > 0 {
                     note(&mut self.found, &value, name, "");
@@ -137,11 +145,20 @@ impl Exposure {
         touched.iter().for_each(|name| self.note_tasks(name));
     }
 
-    /// Counts all that a service has at this moment of the walk.
+    /// Counts all that a service has at this moment of the walk. For an operator, the later versions of these secrets
+    /// count too, because their change may lead to a task of their own.
     pub fn note_service(&mut self, name: &str, why: &'static str) {
-        for value in self.services.get(name).into_iter().flat_map(|it| it.values.values()) {
-            note(&mut self.found, value, name, why);
+        let Some(service) = self.services.get(name) else { return };
+        for value in service.values.values().flat_map(|it| [it].into_iter().chain(&it.inputs)) {
+            let highest = service.later.get(&value.id).filter(|_| !value.pinned).copied();
+            let versions = value.version..=highest.unwrap_or(0).max(value.version);
+            self.found.entry(exposed(value, name, why)).or_default().extend(versions);
         }
+    }
+
+    /// The walk has reached the removal of the operator. What came after it does not count for them.
+    pub fn forget_later_versions(&mut self) {
+        self.services.values_mut().for_each(|service| service.later.clear());
     }
 
     /// Counts one value.
@@ -177,11 +194,13 @@ fn key(value: &AuditValue) -> (String, Option<u64>) {
 }
 
 fn note(found: &mut ExposedVersions, value: &AuditValue, service: &str, why: &'static str) {
-    for AuditValue { secret, id, version, .. } in [value].into_iter().chain(&value.inputs) {
-        let service = service.to_owned();
-        let exposed = ExposedSecret { secret: secret.clone(), id: id.clone(), service, why };
-        found.entry(exposed).or_default().insert(*version);
+    for value in [value].into_iter().chain(&value.inputs) {
+        found.entry(exposed(value, service, why)).or_default().insert(value.version);
     }
+}
+
+fn exposed(value: &AuditValue, service: &str, why: &'static str) -> ExposedSecret {
+    ExposedSecret { secret: value.secret.clone(), id: value.id.clone(), service: service.to_owned(), why }
 }
 
 /// Who can get a secret today.

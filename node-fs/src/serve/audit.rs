@@ -80,6 +80,8 @@ pub struct OpenAttempt {
     pub service: String,
     /// The name of the secret.
     pub secret: String,
+    /// The secret's id, which tells it from an earlier one with that name.
+    pub secret_id: keyhole_domain::SecretId,
     /// The version of the secret.
     pub version: u64,
     /// The file's path below the mount point.

@@ -104,6 +104,7 @@ fn noted(
             task: file.task,
             service: service_of(&updater, file.task),
             secret: file.secret.to_string(),
+            secret_id: file.value.secret,
             version: file.value.version.get(),
             target: file.target.to_string(),
             uid: opened.uid,

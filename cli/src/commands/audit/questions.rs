@@ -98,13 +98,13 @@ pub(crate) struct AuditSearchArgs {
     /// Only this service
     #[arg(long, value_name = "NAME", value_parser = name)]
     service: Option<String>,
-    /// Only this node: host name or id, also of a removed one
+    /// Only this node: host name or id, also of a removed one (not for unused)
     #[arg(long, value_name = "NODE", value_parser = name)]
     node: Option<String>,
     /// Only who did it: an operator or a uid; for reads, a service, node or program
     #[arg(long, value_name = "NAME", value_parser = name)]
     actor: Option<String>,
-    /// End of the period, as --since
+    /// End of the period, as --since; a day counts to its end (not for unused)
     #[arg(long, value_name = "TIME", value_parser = Moment::parse)]
     until: Option<Moment>,
     #[command(flatten)]
@@ -151,13 +151,14 @@ pub(in crate::commands) enum Moment {
     Ago(Duration),
     /// Since 1970.
     At(Duration),
+    /// The beginning of a day, since 1970.
+    Day(Duration),
 }
 
 impl Moment {
     pub(in crate::commands) fn parse(text: &str) -> Result<Self, &'static str> {
-        let exact = humantime::parse_rfc3339_weak;
-        let at = exact(text).or_else(|_| exact(&format!("{text}T00:00:00Z"))).ok();
-        let at = at.and_then(|at| at.duration_since(UNIX_EPOCH).ok()).map(Self::At);
+        let exact = |text: &str| humantime::parse_rfc3339_weak(text).ok()?.duration_since(UNIX_EPOCH).ok();
+        let at = exact(text).map(Self::At).or_else(|| exact(&format!("{text}T00:00:00Z")).map(Self::Day));
         at.or_else(|| humantime::parse_duration(text).ok().map(Self::Ago)).ok_or(
             "give a time such as 30d or 12h, a day such as 2027-01-02, or 2027-01-02T15:04:05Z",
         )
@@ -168,7 +169,15 @@ impl Moment {
         let nanos = |time: Duration| u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
         match self {
             Self::Ago(time) => now.saturating_sub(nanos(time)).max(1),
-            Self::At(time) => nanos(time).max(1),
+            Self::At(time) | Self::Day(time) => nanos(time).max(1),
+        }
+    }
+
+    /// As [`Self::nanos`], but a day counts to its end.
+    pub(in crate::commands) fn last_nanos(self, now: u64) -> u64 {
+        match self {
+            Self::Day(day) => Self::At(day + Duration::from_hours(24)).nanos(now) - 1,
+            Self::Ago(_) | Self::At(_) => self.nanos(now),
         }
     }
 }
@@ -200,7 +209,7 @@ impl AuditSearchArgs {
             service: self.service.unwrap_or_default(),
             node: self.node.unwrap_or_default(),
             actor: self.actor.unwrap_or_default(),
-            until: self.until.map_or(0, |until| until.nanos(console.now())),
+            until: self.until.map_or(0, |until| until.last_nanos(console.now())),
             ..Default::default()
         };
         self.options.ask(question, columns, global, console).await
@@ -253,9 +262,9 @@ impl QuestionOptions {
         let listing = Listing::new(columns, &options)?;
         let now = console.now();
         question.since = self.since.map_or(0, |since| since.nanos(now));
-        if question.since > now || (1..question.since).contains(&question.until) {
+        if question.since > now || (1..=question.since).contains(&question.until) {
             return Err(Failure::usage(
-                "the period begins after its end; check --since, which is in UTC",
+                "the period does not begin before its end; check --since, which is in UTC",
             ));
         }
         let kind = question.kind();

@@ -71,9 +71,7 @@ impl Event {
 
 async fn time_line(ask: &mut PageRequest<'_>) -> Result<TimeLine, Failure> {
     let query = ask.query;
-    let moment = |text: &str| {
-        Moment::parse(text).map(|it| it.nanos(ask.now)).map_err(Status::invalid_argument)
-    };
+    let moment = |text: &str| Moment::parse(text).map_err(Status::invalid_argument);
     let question = v1::AuditQuestion {
         secret: query.get("secret").to_owned(),
         service: query.get("service").to_owned(),
@@ -81,11 +79,11 @@ async fn time_line(ask: &mut PageRequest<'_>) -> Result<TimeLine, Failure> {
         actor: query.get("operator").to_owned(),
         since: moment(
             Some(query.get("since")).filter(|it| !it.is_empty()).unwrap_or(DEFAULT_SINCE),
-        )?,
+        )?.nanos(ask.now),
         until: if matches!(query.get("until"), "" | "now") {
             0
         } else {
-            moment(query.get("until"))?
+            moment(query.get("until"))?.last_nanos(ask.now)
         },
         ..Default::default()
     };

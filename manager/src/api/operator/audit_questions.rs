@@ -47,9 +47,11 @@ pub(super) async fn ask(
     if let Some(unknown) =
         unknown.filter(|_| is_outside || !answer.is_known && answer.rows.is_empty())
     {
+        let gap = answer.gaps.first().filter(|_| !is_outside);
+        let gap = gap.map(|gap| format!(", which has gaps ({})", gap.why)).unwrap_or_default();
         return Err(Status::not_found(format!(
-            "{unknown} not found, neither today nor in the audit of this period; check the name, or go further back \
-             with --since"
+            "{unknown} not found, neither today nor in the audit of this period{gap}; check the name, or go further \
+             back with --since"
         )));
     }
     if question.kind() == AuditKind::Unused {
@@ -76,16 +78,18 @@ fn resolve(seen: ScopedState<'_>, question: &mut v1::AuditQuestion) -> Option<St
         state.nodes().values().any(|it| names_node(text, it.id.as_str(), &it.hostname))
     };
     let actor = question.actor.as_str();
-    let is_actor = state.find_operator(actor).is_ok()
-        || is_node(actor)
-        || actor.ends_with(|last: char| last.is_ascii_digit()) && (actor.starts_with("uid") || actor.parse::<u32>().is_ok())
-        // Any program may have any name.
-        || [AuditKind::Reads, AuditKind::Unused].contains(&question.kind());
+    let is_service = seen.find_service(actor, LookupIntent::Grant).is_ok();
+    let is_uid = actor == "root" || actor.trim_start_matches("uid").trim_start_matches([' ', ':']).parse::<u32>().is_ok();
+    let (kind_of_actor, is_actor) = match question.kind() {
+        AuditKind::Reads => ("service, node or program", is_service || is_node(actor)),
+        AuditKind::Unused => ("service", is_service),
+        _ => ("operator", state.find_operator(actor).is_ok() || is_node(actor) || is_uid),
+    };
     let unknown = [
         ("secret", &question.secret, secret.is_ok()),
         ("service", &question.service, service.is_ok()),
         ("node", &question.node, is_node(&question.node)),
-        ("operator", &question.actor, is_actor),
+        (kind_of_actor, &question.actor, is_actor),
     ];
     let unknown = unknown.into_iter().find(|(_, name, is_known)| !name.is_empty() && !is_known);
     let unknown = unknown.map(|(kind, name, _)| format!("{kind} {name}"));
@@ -175,6 +179,14 @@ async fn access(
         let secret =
             seen.find_secret(&question.secret, LookupIntent::Show).map_err(|it| rejected(&it))?;
         question.secret = secret.name.to_string();
+        let is_machine = seen.state.nodes().values().any(|it| it.hostname == actor)
+            || seen.state.members().values().any(|it| it.hostname == actor);
+        let is_known = is_machine
+            || seen.state.operators().values().any(|it| it.name.as_str() == actor)
+            || seen.services().any(|it| it.name.as_str() == actor);
+        if !actor.is_empty() && !is_known && question.since == 0 {
+            return Err(Status::not_found(format!("no service, node or operator has the name {actor}; check it")));
+        }
         let access = seen.state.access(secret.id);
         let mut rows = Vec::new();
         for (service, carrier) in
@@ -215,6 +227,11 @@ async fn access(
         question.set_kind(AuditKind::Changes);
         let changes = history::of_cluster(manager, by, &question, by.scope()).await?;
         for change in changes.rows.iter().filter(|it| it.outcome == "done") {
+            let dropped = format!("dropped input {}", question.secret);
+            if change.text.split([':', ';']).any(|detail| detail.trim() == dropped) {
+                let result = change.text.split(' ').next().unwrap_or_default();
+                rows.push(row("template", result, format!("had it as an input, which {} dropped", change.actor)));
+            }
             for (end, _) in change.text.match_indices(": revoked ") {
                 let service = change.text[..end].rsplit(' ').next().unwrap_or_default();
                 if !rows.iter().any(|row| row.action == "service" && row.actor == service) {

@@ -7,6 +7,7 @@ use std::io;
 use std::ops::ControlFlow;
 use std::path::Path;
 
+use keyhole_wire::chain::ChainedLine;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
@@ -65,6 +66,8 @@ pub(super) enum ScannedLine {
     Change(ActionLine),
     Backup(ActionLine),
     SameValues(ActionLine),
+    /// A request without the right.
+    Refused(ActionLine),
     Read(ReadLine),
     Gap(Gap),
 }
@@ -80,6 +83,7 @@ struct OtherLine {
     read: Option<ReadLine>,
     backup: Option<ActionLine>,
     same_values: Option<ActionLine>,
+    refused: Option<ActionLine>,
     file: Option<Dated>,
     snapshot: Option<Dated>,
     missing: Option<Dated>,
@@ -105,6 +109,7 @@ pub(super) fn parse(bytes: &[u8]) -> serde_json::Result<Option<(u64, Option<Scan
         line.read.map(|read| (read.at, Some(ScannedLine::Read(read)))),
         line.backup.map(|backup| (backup.at, Some(ScannedLine::Backup(backup)))),
         line.same_values.map(|same| (same.at, Some(ScannedLine::SameValues(same)))),
+        line.refused.map(|refused| (refused.at, Some(ScannedLine::Refused(refused)))),
         line.file.map(|file| (file.at, None)),
         gap(line.snapshot, Hidden::Changes, "got the earlier changes as a snapshot"),
         gap(line.missing, Hidden::All, "has lost lines of its audit"),
@@ -177,6 +182,7 @@ fn scan_file(
     // The clocks of the managers differ. So all lines count that follow one of the period.
     let mut is_inside = false;
     let mut is_damaged = false;
+    let mut previous = None;
     loop {
         match next_line(&mut reader, &mut bytes) {
             Ok(true) if bytes.ends_with(b"\n") => {}
@@ -190,6 +196,9 @@ fn scan_file(
         }
         // A crash has left half a line, and the change has got a whole one afterwards.
         is_damaged &= !bytes.starts_with(b"{\"unchained\":");
+        if let Some(ChainedLine { head, .. }) = ChainedLine::parse(bytes.trim_ascii_end()) {
+            is_damaged |= previous.replace(head.seq).is_some_and(|seq: u64| head.seq.wrapping_sub(seq) != 1);
+        }
         let parsed = parse(&bytes);
         is_damaged |= parsed.is_err();
         let Ok(Some((at, line))) = parsed else { continue };

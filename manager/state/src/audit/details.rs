@@ -61,6 +61,14 @@ impl Details {
                 details.texts.extend(tasks.iter().map(|task| format!("in task {task}")))
             }
             Command::EndTrial { reason, .. } => details.texts.push(reason.clone()),
+            Command::WriteTemplate(new) => {
+                let before = state.template(new.result.id).into_iter().flat_map(|it| &it.inputs);
+                let dropped = before.filter(|id| !new.inputs.iter().any(|it| it.secret == **id));
+                for input in dropped.filter_map(|id| state.secrets.get(id)) {
+                    details.texts.push(format!("dropped input {}", input.name));
+                    details.secrets.insert(input.id);
+                }
+            }
             Command::SyncItem(sync) => details.texts.push(format!("from {}", sync.item)),
             Command::ForgetOrigin { .. } => details.texts.push("removed its origin".to_owned()),
             Command::SetSecretLabels { id, labels, .. } => {

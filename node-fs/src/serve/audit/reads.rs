@@ -69,7 +69,7 @@ impl DailyReads {
 
     pub(super) fn note(&self, open: &OpenAttempt) {
         let mut program = open.process.as_deref().map_or("", |process| &process.program);
-        let file = self.hasher.hash_one((&open.service, &open.secret));
+        let file = self.hasher.hash_one((&open.service, open.secret_id));
         let value = (file, open.version, open.refused.is_some());
         let key = self.hasher.hash_one((value, program));
         let mut table = self.table.lock();

@@ -15,6 +15,7 @@ fn open(version: u64) -> OpenAttempt {
         task: TaskId::from_entropy([1; 16]),
         service: "web".to_owned(),
         secret: "pw\"\n".to_owned(),
+        secret_id: keyhole_domain::SecretId::from_entropy([2; 16]),
         version,
         target: "tls/pw".to_owned(),
         uid: 7,
