@@ -196,7 +196,9 @@ pub(crate) async fn of_own_files<A: Action>(
     })?;
     if let Some((found, reach)) = found {
         let is_hidden = |it: &keyhole_state::ExposedSecret| {
-            scope.has_secret_named(&it.secret) && !it.service.is_empty() && !scope.has_service_named(&it.service)
+            scope.has_secret_named(&it.secret)
+                && !it.service.is_empty()
+                && !scope.has_service_named(&it.service)
         };
         answer.gaps.extend(found.keys().any(is_hidden).then(|| gap(u64::MAX, HIDDEN_SERVICES)));
         answer.rows = manager.view(by, |state| exposed_rows(state, scope, found, &reach));

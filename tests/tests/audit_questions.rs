@@ -191,7 +191,12 @@ fn no_answer_is_silent_about_what_it_leaves_out() {
     machine.rotate("db", "two");
     cluster.ok(["operator", "rm", "ci"]);
     machine.rotate("db", "three");
-    answers(cluster, "audit exposed --operator ci", "{{.Secret}} {{.Versions}}", &["db 1, 2", "env 2, 3"]);
+    answers(
+        cluster,
+        "audit exposed --operator ci",
+        "{{.Secret}} {{.Versions}}",
+        &["db 1, 2", "env 2, 3"],
+    );
     answers(cluster, "audit changes --actor ci", "{{.Outcome}}", &["done", "refused"]);
     assert!(cluster.refused(["audit", "reads", "--actor", "ci"]).contains("not found"));
 

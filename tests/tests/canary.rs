@@ -216,7 +216,7 @@ fn no_other_task_sees_the_version_if_the_command_the_leader_or_the_node_is_kille
     let mut command = begin(&managers[0], "true");
     nodes[0].stop(Signal::KILL);
     command.wait_for_word("stays");
-    let audit = fs::read_to_string(nodes[1].data().join("audit/audit-000001.jsonl")).unwrap();
+    let audit = fs::read_to_string(nodes[1].data().join("audit/opens.jsonl")).unwrap();
     assert_eq!(
         audit.matches("\"version\":").count(),
         audit.matches("\"version\":1,").count(),
@@ -259,6 +259,43 @@ fn of_ten_containers_one_is_restarted_with_a_bad_value_and_runs_again() {
         "version 3 is on every node",
     );
     log_becomes("good\n".repeat(10));
+}
+
+/// While it stops, a job of the same service runs.
+const SLOW_UNIT: &str = "[Service]
+ExecStart=/usr/bin/keyhole run --service web -- /bin/sh -c 'cat /run/secrets/pw >>/tmp/test/log; exec sleep 999'
+ExecStop=/usr/bin/systemd-run -q --wait keyhole run --service web -- /bin/sh -c 'cat /run/secrets/pw >>/tmp/test/job'
+";
+
+#[test]
+fn only_the_successor_in_the_same_unit_takes_the_place_of_a_canary() {
+    let ground = Ground::new();
+    let systemd = Systemd::boot(&ground, &[("slow.service", SLOW_UNIT)]);
+    systemd.start_manager("one\\n");
+    systemd
+        .ok("systemctl start keyhole-node && keyhole service update web --on-rotate signal:TERM");
+    systemd.ok("keyhole service create idle --secret pw && systemctl start slow");
+    let becomes = |name: &str, lines: &str| {
+        wait::until(name, || {
+            let log = fs::read_to_string(systemd.folder().join(name)).unwrap_or_default();
+            if log == lines { Ok(()) } else { Err(log) }
+        });
+    };
+    becomes("log", "one\n");
+    let hold = "echo two | keyhole secret rotate --canary --hold pw -";
+    says(&systemd.run(hold), 1, "--on-rotate restart");
+    systemd.ok("keyhole service update web --on-rotate restart --wait");
+    says(&systemd.run(hold), 0, "service idle has no canary");
+    becomes("log", "one\ntwo\n");
+    becomes("job", "one\n");
+
+    systemd.ok("systemctl stop slow");
+    wait::until("the canary's end", || match systemd.run("keyhole status | tr -s '\\n ' ' '") {
+        ran if ran.stdout.contains("perhaps because of it") => Ok(()),
+        ran => Err(ran.stdout),
+    });
+    let template = "echo '{{ secret `pw` }}' | keyhole secret apply --template env -";
+    says(&systemd.run(template), 0, "this ends the trial of pw");
 }
 
 #[test]

@@ -325,7 +325,8 @@ impl AuditQuery {
             && (service.is_empty() || *service == line.service || line.services.contains(service))
             && [node, actor].into_iter().all(|text| text.is_empty() || is_named(text));
         // Operators read no values, so a question for their reads is a mistake.
-        let is_known = is_known && (actor.is_empty() || self.question.kind() == v1::AuditKind::Exposed);
+        let is_known =
+            is_known && (actor.is_empty() || self.question.kind() == v1::AuditKind::Exposed);
         if is_known && (line.secrets.is_empty() && line.service.is_empty() || self.sees_some(line))
         {
             self.found.borrow_mut().1 = true;

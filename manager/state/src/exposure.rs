@@ -118,7 +118,8 @@ impl Exposure {
                     continue;
                 };
                 if self.party == ExposedParty::Operator {
-                    for AuditValue { id, version, .. } in [&*shown].into_iter().chain(&shown.inputs) {
+                    for AuditValue { id, version, .. } in [&*shown].into_iter().chain(&shown.inputs)
+                    {
                         let highest = service.later.entry(id.clone()).or_default();
                         *highest = (*version).max(*highest);
                     }
@@ -200,7 +201,12 @@ fn note(found: &mut ExposedVersions, value: &AuditValue, service: &str, why: &'s
 }
 
 fn exposed(value: &AuditValue, service: &str, why: &'static str) -> ExposedSecret {
-    ExposedSecret { secret: value.secret.clone(), id: value.id.clone(), service: service.to_owned(), why }
+    ExposedSecret {
+        secret: value.secret.clone(),
+        id: value.id.clone(),
+        service: service.to_owned(),
+        why,
+    }
 }
 
 /// Who can get a secret today.

@@ -540,8 +540,19 @@ impl List<'_> {
                 continue;
             }
             let at = secret.versions.get(trial.version).map(|it| it.created_at).unwrap_or_default();
+            let runs = |task| {
+                seen.state.tasks().get(task).is_some_and(|it: &crate::Task| it.end.is_none())
+            };
+            let advice = if trial.canaries.iter().all(|it| it.may_move || runs(&it.task)) {
+                format!(
+                    "if no command judges it, end the trial, or add --to {} to pass it",
+                    trial.version
+                )
+            } else {
+                "a task that had it has ended, perhaps because of it; end the trial".to_owned()
+            };
             let text = format!(
-                "version {0} has had no verdict for {1}; if no command judges it, end the trial, or add --to {0} to pass it",
+                "version {} has had no verdict for {}; {advice}",
                 trial.version,
                 short(self.age(at))
             );
@@ -559,7 +570,10 @@ impl List<'_> {
             let age = self.age(*last_success);
             let check = format!("keyhole rotator check '{name}'");
             let (text, command) = if !is_followed {
-                ("no rotator follows its store", "systemctl status keyhole-rotator".to_owned())
+                (
+                    "no rotator follows its store; if that is wanted, free its secrets with 'secret update --origin-rm'",
+                    "systemctl status keyhole-rotator".to_owned(),
+                )
             } else if !problem.is_empty() {
                 (problem.as_str(), check)
             } else if age > every.saturating_add(ROTATION_GRACE) {

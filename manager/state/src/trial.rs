@@ -107,7 +107,13 @@ impl State {
                 return Err(refuse("its node is older than 0.3"));
             }
             let how = self.service(task.service)?.spec.labels.value(OnRotate::LABEL);
-            let may_move = how.and_then(|text| text.parse().ok()) == Some(OnRotate::Restart);
+            let how: Option<OnRotate> = how.and_then(|text| text.parse().ok());
+            if task.pod.is_none() && how.is_some() && how == "signal:TERM".parse().ok() {
+                return Err(refuse(
+                    "signal:TERM would end it, and no successor would get the version; give its service --on-rotate restart",
+                ));
+            }
+            let may_move = how == Some(OnRotate::Restart);
             Ok(Canary { task: *id, service: task.service, node: task.node, may_move })
         };
         tasks.iter().map(canary).collect()

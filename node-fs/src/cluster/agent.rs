@@ -131,7 +131,7 @@ enum Request {
     },
     Restarting {
         service: String,
-        task: Option<TaskId>,
+        task: Option<Task>,
     },
     End {
         task: TaskId,
@@ -159,8 +159,9 @@ impl AgentHandle {
         answer.await.map_err(|_| UpdaterGone)?
     }
 
-    /// Says which task of a service is being restarted for a new version, if any. The next new task is its successor.
-    pub fn set_restarting(&self, service: &str, task: Option<TaskId>) {
+    /// Says which task of a service is being restarted for a new version, if any. The next new task with its
+    /// [home](crate::memory::registry::TaskKind::home) is its successor.
+    pub fn set_restarting(&self, service: &str, task: Option<Task>) {
         // Sending fails only while this worker ends. The successor then gets the current version.
         let _ending = self.requests.send(Request::Restarting { service: service.to_owned(), task });
     }

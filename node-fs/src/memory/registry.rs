@@ -91,6 +91,15 @@ pub struct RegisteredCgroup {
 }
 
 impl TaskKind {
+    /// The cgroup of the unit or container, which stays the same after a restart. A volume does not tell it.
+    pub fn home(&self) -> Option<&Path> {
+        match self {
+            Self::Cgroup(cgroup) if cgroup.own => cgroup.path.parent(),
+            Self::Cgroup(cgroup) => Some(&cgroup.path),
+            Self::Volume(_) | Self::Pod(..) => None,
+        }
+    }
+
     /// The kind from the fields that stored tasks have.
     pub fn from_stored(cgroup: u64, path: PathBuf, own: bool, pod: Option<Pod>) -> Self {
         match (cgroup, pod) {

@@ -157,8 +157,11 @@ pub(in crate::commands) enum Moment {
 
 impl Moment {
     pub(in crate::commands) fn parse(text: &str) -> Result<Self, &'static str> {
-        let exact = |text: &str| humantime::parse_rfc3339_weak(text).ok()?.duration_since(UNIX_EPOCH).ok();
-        let at = exact(text).map(Self::At).or_else(|| exact(&format!("{text}T00:00:00Z")).map(Self::Day));
+        let exact =
+            |text: &str| humantime::parse_rfc3339_weak(text).ok()?.duration_since(UNIX_EPOCH).ok();
+        let at = exact(text)
+            .map(Self::At)
+            .or_else(|| exact(&format!("{text}T00:00:00Z")).map(Self::Day));
         at.or_else(|| humantime::parse_duration(text).ok().map(Self::Ago)).ok_or(
             "give a time such as 30d or 12h, a day such as 2027-01-02, or 2027-01-02T15:04:05Z",
         )

@@ -168,14 +168,17 @@ fn decisions(secret: &v1::SecretChanged) -> String {
 
 fn announce(statuses: &[v1::SecretDelivery], console: &mut Console) -> Result<(), Failure> {
     for v1::SecretDelivery { name, trial, .. } in statuses {
-        let Some(v1::TrialInfo { version, canaries }) = trial else { continue };
+        let Some(v1::TrialInfo { version, canaries, untried_services }) = trial else { continue };
         if canaries.is_empty() {
             console.warn(&format!("no task of the trial has {name}, so its version {version} only goes with the others"));
+        }
+        for service in untried_services {
+            console.warn(&format!("service {service} has no canary, and would get {name} untried"));
         }
         for canary in canaries {
             console.line(&format!("{name}: version {version} is on trial in {}", place(canary)))?;
             if !canary.is_told {
-                console.warn(&format!("service {} has no --on-rotate, so its program may never read {name}; reload it now", canary.service));
+                console.warn(&format!("service {} has no --on-rotate, so its program may never read {name}; reload it now, because a restart would end the trial", canary.service));
             }
         }
     }

@@ -79,7 +79,8 @@ async fn time_line(ask: &mut PageRequest<'_>) -> Result<TimeLine, Failure> {
         actor: query.get("operator").to_owned(),
         since: moment(
             Some(query.get("since")).filter(|it| !it.is_empty()).unwrap_or(DEFAULT_SINCE),
-        )?.nanos(ask.now),
+        )?
+        .nanos(ask.now),
         until: if matches!(query.get("until"), "" | "now") {
             0
         } else {

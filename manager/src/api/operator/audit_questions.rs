@@ -79,7 +79,8 @@ fn resolve(seen: ScopedState<'_>, question: &mut v1::AuditQuestion) -> Option<St
     };
     let actor = question.actor.as_str();
     let is_service = seen.find_service(actor, LookupIntent::Grant).is_ok();
-    let is_uid = actor == "root" || actor.trim_start_matches("uid").trim_start_matches([' ', ':']).parse::<u32>().is_ok();
+    let is_uid = actor == "root"
+        || actor.trim_start_matches("uid").trim_start_matches([' ', ':']).parse::<u32>().is_ok();
     let (kind_of_actor, is_actor) = match question.kind() {
         AuditKind::Reads => ("service, node or program", is_service || is_node(actor)),
         AuditKind::Unused => ("service", is_service),
@@ -185,7 +186,9 @@ async fn access(
             || seen.state.operators().values().any(|it| it.name.as_str() == actor)
             || seen.services().any(|it| it.name.as_str() == actor);
         if !actor.is_empty() && !is_known && question.since == 0 {
-            return Err(Status::not_found(format!("no service, node or operator has the name {actor}; check it")));
+            return Err(Status::not_found(format!(
+                "no service, node or operator has the name {actor}; check it"
+            )));
         }
         let access = seen.state.access(secret.id);
         let mut rows = Vec::new();
@@ -230,7 +233,11 @@ async fn access(
             let dropped = format!("dropped input {}", question.secret);
             if change.text.split([':', ';']).any(|detail| detail.trim() == dropped) {
                 let result = change.text.split(' ').next().unwrap_or_default();
-                rows.push(row("template", result, format!("had it as an input, which {} dropped", change.actor)));
+                rows.push(row(
+                    "template",
+                    result,
+                    format!("had it as an input, which {} dropped", change.actor),
+                ));
             }
             for (end, _) in change.text.match_indices(": revoked ") {
                 let service = change.text[..end].rsplit(' ').next().unwrap_or_default();

@@ -154,7 +154,21 @@ pub(super) fn describe(
             end: service.and_then(|_| end_of(canary)),
         })
     };
+    let follows = |service: &&keyhole_state::Service| {
+        let is_tried = |id| state.secrets().get(&id).is_some_and(|it| it.trial.is_some());
+        service.live_grants().any(|grant| grant.pinned.is_none() && is_tried(grant.secret))
+    };
+    let users = state.carriers_of(secret.id).flat_map(|carrier| state.users_of(carrier.id));
+    let untried: BTreeSet<String> = users
+        .filter(follows)
+        .filter(|it| {
+            seen.service(it.id).is_some()
+                && trial.canaries.iter().all(|canary| canary.service != it.id)
+        })
+        .map(|it| it.name.to_string())
+        .collect();
     Some(v1::TrialInfo {
+        untried_services: untried.into_iter().collect(),
         version: trial.version.get(),
         canaries: trial.canaries.iter().filter_map(describe).collect(),
     })

@@ -107,7 +107,8 @@ pub(super) async fn remove(
         )));
     }
     // A node reports its reads before the ends of its tasks. With tasks, it may hold reads that will never come.
-    let has_tasks = manager.view(by, |state| state.tasks_of_node(id).any(|task| task.end.is_none()));
+    let has_tasks =
+        manager.view(by, |state| state.tasks_of_node(id).any(|task| task.end.is_none()));
     manager.propose(by, Command::RemoveNode { id }).await?;
     if has_tasks && !seen.view(id).connected {
         manager.audit.reads_never_come(id);

@@ -196,6 +196,13 @@ fn new_template<A: OperatorAction>(
     let key = SealingKey::of(manager, by)?;
     let due = DueResult { key: place, name: Some(name.to_string()), inputs, is_field: false };
     let (result, mut warnings) = due.make(manager, by, &key, &template)?;
+    manager.read_scoped(by, |seen| {
+        let inputs = due.inputs.iter().filter_map(|input| seen.secret(input.key.secret));
+        let tried = inputs.filter(|input| input.trial.is_some());
+        warnings.extend(
+            tried.map(|input| format!("this ends the trial of {}; begin it again", input.name)),
+        );
+    });
     if template.inputs.is_empty() {
         warnings.push(format!(
             r#"template {name} has no {{{{ secret "NAME" }}}}, so it stays as it is"#

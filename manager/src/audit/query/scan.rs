@@ -197,7 +197,8 @@ fn scan_file(
         // A crash has left half a line, and the change has got a whole one afterwards.
         is_damaged &= !bytes.starts_with(b"{\"unchained\":");
         if let Some(ChainedLine { head, .. }) = ChainedLine::parse(bytes.trim_ascii_end()) {
-            is_damaged |= previous.replace(head.seq).is_some_and(|seq: u64| head.seq.wrapping_sub(seq) != 1);
+            is_damaged |=
+                previous.replace(head.seq).is_some_and(|seq: u64| head.seq.wrapping_sub(seq) != 1);
         }
         let parsed = parse(&bytes);
         is_damaged |= parsed.is_err();

@@ -70,7 +70,7 @@ pub(super) struct PendingTaskCalls {
     ends: BTreeMap<TaskId, PendingEnd>,
     tokens: HashMap<TaskId, PodToken>,
     /// The task that is being restarted, by its service.
-    restarting: HashMap<String, TaskId>,
+    restarting: HashMap<String, Task>,
     /// The claimed tasks. Each has the revision in which the managers recorded its claim.
     claimed: HashMap<TaskId, Revision>,
     /// Tasks that the managers did not have. The node is claiming these tasks a second time.
@@ -116,8 +116,11 @@ impl PendingTaskCalls {
                 let mut request = claim_request(&task);
                 if reply.is_none() {
                     self.again.insert(task.id);
-                } else if let Some(restarted) = self.restarting.remove(&task.service) {
-                    request.succeeds = restarted.to_string();
+                } else if let Some(restarted) = self.restarting.get(&task.service)
+                    && restarted.kind.home() == task.kind.home()
+                {
+                    request.succeeds = restarted.id.to_string();
+                    self.restarting.remove(&task.service);
                 }
                 let before = self.claims.get(&task.id);
                 let on_its_way = before.is_some_and(|before| before.on_its_way);

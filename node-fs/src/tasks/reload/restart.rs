@@ -49,12 +49,18 @@ impl Reloader {
         self.trials.begin_at_signal(task.id, &news, watched, true);
         self.told.note(assigned, LastReload { how: OnRotate::Restart, at: now() });
         tracing::info!(task = %task.id, %service, "restarting a program for a new version");
+        let pass_on_trial = || {
+            self.agent.set_restarting(&task.service, assigned.is_canary.then(|| Task::clone(task)));
+        };
         let restarted = async {
+            let has_home = task.kind.home().is_some();
+            has_home.then(pass_on_trial);
             self.end(task, way, &found).await?;
+            // Nothing tells which container has asked for a volume. So only one that starts after this end counts.
+            (!has_home).then(pass_on_trial);
             self.successor(assigned, &others, &mut readers).await;
             Ok(())
         };
-        self.agent.set_restarting(&task.service, assigned.is_canary.then_some(task.id));
         let restarted = timeout(SUCCESSOR_TIMEOUT, restarted).await;
         self.agent.set_restarting(&task.service, None);
         let why = match restarted {

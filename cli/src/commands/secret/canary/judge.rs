@@ -145,7 +145,7 @@ impl Judge {
                     format!("nothing is known of {place}, because its node does not answer")
                 }
                 None => format!(
-                    "in {}, no program of {place} has read version {version} of {name}",
+                    "in {}, no program of {place} has read version {version} of {name} (--canary-task chooses others)",
                     seconds(limit)
                 ),
             });
@@ -229,6 +229,7 @@ mod tests {
         let trial = Some(v1::TrialInfo {
             version: 9,
             canaries: vec![v1::CanaryInfo { is_running: true, ..Default::default() }],
+            untried_services: Vec::new(),
         });
         v1::SecretDelivery { name: "db".into(), tasks: vec![task], trial, ..Default::default() }
     }
