@@ -4,7 +4,8 @@ use std::fs;
 
 use keyhole_tests::{Cluster, Machine, Ran};
 
-const FILE: &str = r#"[services.api]
+const FILE: &str = r#"#name
+[services.api]
 secrets = ["source=db,field=user,target=user", "key"]
 
 [services.web]
@@ -16,7 +17,8 @@ labels = { "com.example.tier" = "front" }
 
 fn apply(cluster: &Cluster, name: &str, text: &str, options: &[&str]) -> Ran {
     let file = cluster.ground().folder().join(name);
-    fs::write(&file, text).unwrap();
+    let named = text.replacen("#name", &format!("name = {name:?}"), 1);
+    fs::write(&file, named).unwrap();
     cluster.keyhole(["service", "apply", "-f", file.to_str().unwrap()].iter().chain(options))
 }
 
@@ -37,7 +39,7 @@ fn services_match_the_file_all_or_none_and_the_second_time_nothing_happens() {
     let cluster = &machine.cluster;
     let ran = apply(cluster, "a.toml", &FILE.replace("source=key", "source=kye"), &[]);
     assert!(
-        ran.code == 1 && ran.stderr.contains("a.toml, line 5: secret kye not found"),
+        ran.code == 1 && ran.stderr.contains("a.toml, line 6: secret kye not found"),
         "{ran:?}"
     );
     let ran = apply(cluster, "a.toml", FILE, &["--dry-run"]);
@@ -82,14 +84,21 @@ fn prune_removes_only_what_this_file_has_made_and_a_field_can_change_hands() {
     let cluster = &machine.cluster;
     machine.service("manual", &[]);
     assert_eq!(apply(cluster, "a.toml", FILE, &[]).code, 0);
-    assert_eq!(apply(cluster, "b.toml", "[services.other]", &[]).code, 0);
+    assert_eq!(apply(cluster, "b.toml", "#name\n[services.other]", &[]).code, 0);
     assert!(apply(cluster, "b.toml", "[services.web]", &[]).stderr.contains("belongs to the file"));
     // After the second update, `api` has the field not even in its previous spec.
-    assert_eq!(apply(cluster, "a.toml", "[services.api]", &[]).code, 0);
-    let moved = "[services.api]\nsecrets = ['key']\n[services.new]\nsecrets = ['source=db,field=user,target=user']";
+    assert_eq!(apply(cluster, "a.toml", "#name\n[services.api]", &[]).code, 0);
+    let moved = "#name\n[services.api]\nsecrets = ['key']\n[services.new]\nsecrets = ['source=db,field=user,target=user']";
     let ran = apply(cluster, "a.toml", moved, &["--prune"]);
     assert!(ran.stdout.ends_with("web: removed\n"), "{ran:?}");
     assert_eq!(names(cluster, "service"), "api manual new other");
     assert_eq!(machine.task("new").text(machine.at("user")).as_deref(), Ok("a"));
     assert_eq!(apply(cluster, "a.toml", "", &["--prune"]).code, 1);
+    for words in ["service export", "service export api"] {
+        let exported = cluster.ok(words.split(' '));
+        let ran = apply(cluster, "c.toml", &exported, &[]);
+        assert!(ran.code == 0 && !ran.stdout.contains("updated"), "{ran:?}");
+        let ran = apply(cluster, "c.toml", &exported, &["--prune"]);
+        assert!(ran.stderr.contains("give it name"), "{ran:?}");
+    }
 }

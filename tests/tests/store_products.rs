@@ -178,10 +178,14 @@ fn a_file_of_sops_is_followed_and_its_numbers_are_doubted() {
         &shop,
         r#"age-keygen -o key; to=$(age-keygen -y key)
         printf 'db:\n  user: a\n  pin: 012345\ntoken: t\n' >plain.yaml; sops -e --age "$to" plain.yaml >shop.yaml
-        printf 'A="x" # note\n' >plain.env; sops -e --age "$to" plain.env >shop.env"#,
+        printf 'A="x" # note\n' >plain.env; sops -e --age "$to" plain.env >shop.env
+        printf 'B=x\r\n' >plain.env; sops -e --age "$to" plain.env >crlf.env
+        printf 'a: x\n---\nb: y\n' >two.yaml; sops -e -i --age "$to" two.yaml"#,
     );
     says(&import(&shop, "sops path=shop.yaml"), 0, "item db: pin is a number");
     says(&import(&shop, "sops path=shop.env"), 0, "has quotes or a comment");
+    says(&import(&shop, "sops path=crlf.env"), 0, "ends with CR");
+    says(&import(&shop, "sops path=two.yaml"), 1, "several YAML documents");
     says(&import(&shop, "sops path=plain.yaml"), 1, "not encrypted");
     says(&import(&shop, "sops path=shop.yaml admin=/dev/null HOME=x"), 1, "no setting");
     shop.configure(&format!(

@@ -189,7 +189,9 @@ fn an_item_changes_in_one_command_and_a_rollback_holds_until_it_does() {
     shop.reports("somebody else has made it");
     assert_eq!(shop.value("shop.db.password").unwrap(), "c");
     assert_eq!(shop.ask(&["check"]).code, 1);
-    let adopted = shop.ask(&["check", "--adopt", "shop.*"]);
+    assert_eq!(shop.ask(&["check", "--adopt", "shop.*", "--item", "other"]).code, 1);
+    assert_eq!(shop.value("shop.db.user").unwrap(), "mine");
+    let adopted = shop.ask(&["check", "--adopt", "shop.*", "--item", "db"]);
     assert!(adopted.code == 0 && adopted.stdout.contains("shop.*: ok, 3 secrets"), "{adopted:?}");
     shop.becomes("shop.db.user", "z");
 }

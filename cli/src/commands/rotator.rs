@@ -94,6 +94,9 @@ pub(crate) struct RotatorCheckArgs {
     /// Take over roles and secrets that somebody else has made
     #[arg(long, requires = "secrets")]
     adopt: bool,
+    /// Only this item of a store
+    #[arg(long, value_name = "NAME", requires = "secrets")]
+    item: Vec<String>,
     #[command(flatten)]
     files: RotatorFiles,
     /// Whether this process already is a task of the service 'rotator'.
@@ -211,7 +214,7 @@ impl RotatorCheckArgs {
             }
         }
         for section in &config.stores {
-            if !stores::check(&cluster, section, self.adopt, console).await? {
+            if !stores::check(&cluster, section, self.adopt, &self.item, console).await? {
                 outcome = Err(Failure::reported());
             }
         }

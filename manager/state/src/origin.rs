@@ -151,8 +151,8 @@ impl State {
             }
             None if adopt => return Ok(()),
             None => format!(
-                "somebody else has made it; to replace its value, run 'keyhole rotator check --adopt \"{}\"'",
-                item.section
+                "somebody else has made it, or has freed it; to give it the store's value, run 'keyhole rotator check --adopt \"{}\" --item {:?}'",
+                item.section, item.name
             ),
         };
         Err(Rejection::NameTaken { name: secret.name.to_string(), why })

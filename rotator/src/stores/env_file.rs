@@ -132,7 +132,7 @@ fn assignment<'a>(
     let (value, doubt) = match value.chars().next() {
         Some(quote @ ('\'' | '"')) => {
             *rest = &value[1..];
-            quoted(rest, quote, dialect)?
+            quoted(rest, quote)?
         }
         _ => unquoted(right),
     };
@@ -156,18 +156,18 @@ fn variable_in(value: &str) -> Option<&'static str> {
 }
 
 fn unquoted(text: &str) -> DoubtedValue {
-    let text = text.trim_matches(BLANKS);
     let comment = text.match_indices('#').find(|(at, _)| text[..*at].ends_with(BLANKS));
-    let value = comment.map_or(text, |(at, _)| &text[..at]).trim_end_matches(BLANKS);
+    let value = comment.map_or(text, |(at, _)| &text[..at]).trim_matches(BLANKS);
     let hash = value.contains('#').then_some("a # without quotes");
     let backticks =
         (value.starts_with('`') && value.ends_with('`')).then_some("backticks around it");
     let space = (value != value.trim()).then_some("an invisible space at its beginning or end");
-    (value.to_owned(), variable_in(value).or(hash).or(backticks).or(space))
+    let padding = (value == "=").then_some("only a =, like the last line of Base64 without quotes");
+    (value.to_owned(), variable_in(value).or(hash).or(backticks).or(space).or(padding))
 }
 
 /// `rest` begins after the opening quote.
-fn quoted(rest: &mut &str, quote: char, dialect: EnvDialect) -> Result<DoubtedValue, String> {
+fn quoted(rest: &mut &str, quote: char) -> Result<DoubtedValue, String> {
     let mut is_escaped = false;
     let is_end = |letter: char| {
         let ends = letter == quote && !is_escaped;
@@ -183,14 +183,13 @@ fn quoted(rest: &mut &str, quote: char, dialect: EnvDialect) -> Result<DoubtedVa
             "text follows the closing quote {quote}; put the value in the other kind of quotes"
         ));
     }
-    if quote == '\'' || dialect == EnvDialect::Literal {
+    if quote == '\'' {
         return Ok((value.to_owned(), None));
     }
     let backslash = value.split('\\').skip(1).any(|after| !after.starts_with('n'));
-    Ok((
-        value.replace("\\n", "\n"),
-        variable_in(value).or(backslash.then_some("a backslash before something else than n")),
-    ))
+    let doubt =
+        variable_in(value).or(backslash.then_some("a backslash before something else than n"));
+    Ok((doubt.map_or_else(|| value.replace("\\n", "\n"), |_| value.to_owned()), doubt))
 }
 
 #[cfg(test)]
@@ -230,7 +229,7 @@ mod tests {
             ("\"hun${ter}\"", "hun${ter}"),
             ("hun$$1", "hun$$1"),
             ("hun#ter", "hun#ter"),
-            (" # hun", "# hun"),
+            ("=", "="),
             ("`hun`", "`hun`"),
             ("hun\u{a0}", "hun\u{a0}"),
             (r#""hun\"ter""#, r#"hun\"ter"#),
@@ -246,6 +245,7 @@ mod tests {
             );
             assert_eq!(values(&text, EnvDialect::Literal)[1], format!("2 B={literal}"));
         }
+        assert_eq!(values("A= # set me\nB=\"1\\n2\"", EnvDialect::Literal), ["1 A=", "2 B=1\n2"]);
         let error = parse(b"A=1\nA=2", EnvDialect::Common).unwrap_err().to_string();
         assert!(error.starts_with("line 2: A has another value in line 1"), "{error}");
         assert_eq!(values("A=1\nA=2", EnvDialect::Literal), ["2 A=2"]);

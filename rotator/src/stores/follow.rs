@@ -65,6 +65,8 @@ pub struct StoreRun {
     /// The items that the cluster had when the run began.
     expected: Option<BTreeSet<String>>,
     was_overtaken: bool,
+    /// If it is not empty, all other items are left alone.
+    only: Vec<String>,
 }
 
 impl StoreRun {
@@ -74,11 +76,15 @@ impl StoreRun {
         sources: &SourcePaths,
         section: &StoreSection,
         purpose: RunPurpose,
+        only: &[String],
     ) -> Result<Self, String> {
-        let mut run = Self::default();
+        let mut run = Self { only: only.to_vec(), ..Self::default() };
         while !run.walk.is_done {
             run.walk.pause().await.map_err(|error| error.to_string())?;
             run.step(managers, sources, section, purpose).await?;
+        }
+        for name in only.iter().filter(|name| !run.walk.found.contains(*name)) {
+            run.walk.problems.push(format!("the store has no item {name}"));
         }
         if run.was_overtaken && purpose == RunPurpose::Adopt {
             run.walk.problems.push(
@@ -107,6 +113,7 @@ impl StoreRun {
             .next_page(sources, section, stamps)
             .await
             .map_err(|error| error.to_string())?;
+        items.retain(|item| self.only.is_empty() || self.only.contains(&item.name));
         self.secrets += items.iter().map(|item| item.secrets.len()).sum::<usize>();
         // An item without values has no secret that could keep its stamp.
         items.retain(|item| !item.secrets.is_empty() || seen.contains_key(item.name.as_str()));
@@ -234,7 +241,9 @@ pub async fn follow(
             Ok(()) => {
                 failures = 0;
                 next.problem = run.problem();
-                next.last_success = nanos_in(Duration::ZERO);
+                if next.problem.is_empty() {
+                    next.last_success = nanos_in(Duration::ZERO);
+                }
                 let warnings = std::mem::take(&mut run).walk.warnings;
                 let new = warnings.iter().filter(|text| !warned.contains(*text));
                 new.for_each(|why| tracing::warn!(section = name, "{why}"));

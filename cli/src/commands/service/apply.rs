@@ -22,7 +22,7 @@ pub(crate) struct ServiceApplyArgs {
     /// File with the services, or - for standard input
     #[arg(short, long, value_name = "FILE")]
     file: PathBuf,
-    /// Remove the services that this file has made, and no longer has
+    /// Remove the services that this file has made, and no longer has; the file needs a name
     #[arg(long)]
     prune: bool,
     /// Only show the difference
@@ -48,7 +48,7 @@ impl ServiceApplyArgs {
     ) -> Result<(), Failure> {
         self.wait.without_read()?;
         let ServiceFile { name, services, lines } = self.read()?;
-        let owner = name.or_else(|| self.usual_name()).unwrap_or_default();
+        let owner = name.unwrap_or_default();
         let mut manager = ManagerClient::connect(global).await?;
         manager.require_level_2("a file of services").await?;
         let request =
@@ -97,16 +97,6 @@ impl ServiceApplyArgs {
         }
         file::parse(&bytes).map_err(|why| Failure::new(format!("{name}, {why}")))
     }
-
-    /// The file's name with that of its folder, which is the same in each clone of a repository. A pipe has none.
-    fn usual_name(&self) -> Option<String> {
-        let path = self.file.canonicalize().ok().filter(|path| path.is_file())?;
-        Some(format!(
-            "{}/{}",
-            path.parent()?.file_name().unwrap_or_default().display(),
-            path.file_name()?.display()
-        ))
-    }
 }
 
 impl ServiceExportArgs {
@@ -116,15 +106,13 @@ impl ServiceExportArgs {
         console: &mut Console,
     ) -> Result<(), Failure> {
         let mut manager = ManagerClient::connect(global).await?;
-        let mut services = Vec::new();
-        if self.services.is_empty() {
-            services = manager.api.list_services(v1::ListRequest {}).await?.into_inner().services;
-        }
+        let all = manager.api.list_services(v1::ListRequest {}).await?.into_inner().services;
+        let mut services = if self.services.is_empty() { all.clone() } else { Vec::new() };
         for name in &self.services {
             services.push(
                 manager.api.inspect_service(object(name)).await.map_err(about(name))?.into_inner(),
             );
         }
-        console.print(&file::write(services).map_err(Failure::new)?)
+        console.print(&file::write(services, &all).map_err(Failure::new)?)
     }
 }

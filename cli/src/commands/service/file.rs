@@ -51,7 +51,7 @@ pub(super) fn parse(bytes: &[u8]) -> Result<ServiceFile, String> {
         std::str::from_utf8(bytes).map_err(|error| refuse(error.valid_up_to(), &not_utf8))?;
     text.find('\0').map_or(Ok(()), |at| Err(refuse(at, &not_utf8)))?;
     let form: FileForm<Spanned<String>> = toml::from_str(text).map_err(|error| {
-        let hint = "the file is TOML, as 'keyhole service export' prints it, and a name with a dot needs quotes";
+        let hint = "the file is TOML, as 'keyhole service export' prints it, and a label with a dot needs quotes";
         refuse(error.span().unwrap_or_default().start, &format!("{}; {hint}", error.message()))
     })?;
     let mut file = ServiceFile { name: form.name, ..ServiceFile::default() };
@@ -95,20 +95,29 @@ pub(super) fn parse(bytes: &[u8]) -> Result<ServiceFile, String> {
     Ok(file)
 }
 
-/// The file for these services. It has a name if they all come from the same file.
-pub(super) fn write(services: Vec<v1::ServiceInfo>) -> Result<String, String> {
+/// The file for these services. It has the name of another file only if they are exactly those of that file among
+/// `all`, because `--prune` would remove the difference.
+pub(super) fn write(
+    services: Vec<v1::ServiceInfo>,
+    all: &[v1::ServiceInfo],
+) -> Result<String, String> {
     let mut form = FileForm::default();
     let mut owners = std::collections::BTreeSet::new();
     for v1::ServiceInfo { name, spec, .. } in services {
         let v1::SpecInfo { mut labels, grants, constraints, pods } = spec.unwrap_or_default();
-        owners.extend(labels.remove(SERVICE_FILE_LABEL));
+        owners.insert(labels.remove(SERVICE_FILE_LABEL));
         let hidden =
             || format!("service {name} has a secret outside your scope; name the other services");
         let secrets = grants.iter().map(grant_text).collect::<Option<_>>().ok_or_else(hidden)?;
         let on_rotate = labels.remove(OnRotate::LABEL);
         form.services.insert(name, ServiceForm { secrets, constraints, pods, on_rotate, labels });
     }
-    form.name = owners.pop_first().filter(|_| owners.is_empty());
+    let is_whole = |owner: &String| {
+        let mut others = all.iter().filter(|it| !form.services.contains_key(&it.name));
+        others
+            .all(|it| it.spec.iter().all(|spec| spec.labels.get(SERVICE_FILE_LABEL) != Some(owner)))
+    };
+    form.name = owners.pop_first().flatten().filter(|owner| owners.is_empty() && is_whole(owner));
     toml::to_string_pretty(&form).map_err(|error| error.to_string())
 }
 

@@ -114,13 +114,11 @@ impl Plan {
         }
         let known = named(seen, name.as_str());
         let other = known.and_then(|it| it.spec.labels.value(SERVICE_FILE_LABEL));
-        if let Some(other) = other.filter(|other| *other != owner) {
-            return Err(invalid(format!(
-                "service {name} belongs to the file {other:?}: if this is that file, give it name = {other:?} as its first \
-                 line; else run 'keyhole service update --label-rm {SERVICE_FILE_LABEL} {name}'"
-            )));
-        }
-        let mut spec = spec_without_grants(wanted, seen.state.level())?;
+        let other = other.filter(|other| *other != owner);
+        // An export may have the services of several files, and leaves them with their own.
+        let mut wanted = wanted.clone();
+        wanted.labels.extend(other.map(|other| (SERVICE_FILE_LABEL.to_owned(), other.to_owned())));
+        let mut spec = spec_without_grants(&wanted, seen.state.level())?;
         let mut new_fields = Vec::new();
         for (place, input) in (0..).zip(&wanted.grants) {
             *at = Some(place);
@@ -149,6 +147,12 @@ impl Plan {
         let change = ServiceChange { id, name, expected, spec: Some(spec) };
         let mut differences = seen.state.service_differences(&change);
         differences.extend(new_fields);
+        if let Some(other) = other.filter(|_| !differences.is_empty()) {
+            return Err(invalid(format!(
+                "service {name} belongs to the file {other:?}: change it there, or run 'keyhole service update \
+                 --label-rm {SERVICE_FILE_LABEL} {name}'"
+            )));
+        }
         let word = match known {
             None => "created",
             Some(_) if differences.is_empty() => "unchanged",

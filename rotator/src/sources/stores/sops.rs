@@ -48,6 +48,10 @@ pub(super) async fn fetch(page: &mut PageBuilder<'_>) -> Result<(), Stop> {
             Failure(format!("{path} is not encrypted with SOPS, or not saved as UTF-8")).into()
         );
     }
+    // As JSON, sops prints only the first.
+    if format == "yaml" && file.windows(6).filter(|bytes| bytes == b"\nsops:").count() > 1 {
+        return Err(Failure(format!("{path} has several YAML documents; split it")).into());
+    }
     let mut command = Command::new("sops");
     command.args(["--decrypt", "--input-type", format, "--output-type", "json", "/dev/stdin"]);
     command
@@ -78,6 +82,14 @@ fn doubt(format: &str, json: &str) -> Option<&'static str> {
     if json.starts_with(|first: char| first.is_ascii_digit() || first == '-') {
         return Some(
             "is a number, and SOPS may have changed its digits (012345 becomes 5349); put it in quotes",
+        );
+    }
+    if format == "yaml" && json.ends_with("T00:00:00Z\"") {
+        return Some("is a date, to which SOPS may have added a time; put it in quotes");
+    }
+    if format == "dotenv" && json.ends_with("\\r\"") {
+        return Some(
+            "ends with CR, because the file had CRLF; save it with LF, and encrypt it again",
         );
     }
     let has_syntax = json.starts_with("\"\\\"") || json.starts_with("\"'") || json.contains(" #");
