@@ -73,6 +73,11 @@ fn the_bar_follows_a_rotation_and_nothing_old_stays_when_the_managers_go() {
     );
     assert_eq!(browser.value("[isSamePage, location.hash, document.cookie, document.querySelectorAll('.bar rect').length].join()"), "true,,,2");
 
+    machine.cluster.ok(["service", "create", "old", "--secret", "source=pw,version=1"]);
+    let pinned = machine.task("old");
+    pinned.text(machine.at("pw")).unwrap();
+    browser.shows("1 read ○ 0 delivered ○ 1 pinned");
+
     machine.cluster.manager().signal(Signal::STOP);
     assert!(!browser.shows("The managers do not answer").contains("outdated"));
     machine.cluster.manager().signal(Signal::CONT);
@@ -121,6 +126,10 @@ fn a_search_finds_only_the_scope_and_texts_stay_text() {
     assert!(!browser.shows("no valid token").contains("web-"));
     browser.open(&ui.address("/secrets"));
     assert!(!browser.shows("web-49").contains("web-50"));
+    browser.value("document.querySelector('[href$=web-07]').focus()");
+    machine.secret("web-0", "v");
+    machine.until("the new row", || !browser.shows("web-48").contains("web-49"));
+    assert_eq!(browser.value("document.activeElement.text"), "web-07");
     browser.value("document.querySelector('[rel=next]').focus()");
     browser.type_keys("\r");
     assert!(!browser.shows("web-59").contains("Next page"));
@@ -138,7 +147,7 @@ fn a_search_finds_only_the_scope_and_texts_stay_text() {
     );
     for (path, text) in [
         ("/secrets/payroll", "Not found"),
-        ("/history", "Not for your role"),
+        ("/history", "may not see this"),
         ("/", "scope does not show"),
     ] {
         browser.open(&ui.address(path));
@@ -161,6 +170,8 @@ fn only_the_token_at_the_printed_host_gets_data_and_a_formula_stays_text() {
     });
     let json = ui.get("/export?format=json&operator=0", &ui.host, &ui.token);
     assert!(json.contains(r#""action": "secret.create""#) && !json.contains("=cmd"), "{json}");
+    assert!(json.contains(r#""secret": "pw""#), "{json}");
+    assert!(ui.get("/export?since=1d&until=3d", &ui.host, &ui.token).contains("before its end"));
     let foreign = ui.host.replace("127.0.0.1", "evil.example");
     for path in [export, "/live/secrets"] {
         for (host, token, status) in [

@@ -1,7 +1,7 @@
 //! `keyhole secret`: the commands of `docker secret`, and more commands for versions.
 
 mod apply;
-mod canary;
+pub(super) mod canary;
 mod change;
 pub(super) mod delivery;
 mod import;

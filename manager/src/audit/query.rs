@@ -23,6 +23,8 @@ pub(crate) const MAX_CHANGES: usize = 10_000;
 const MAX_READS: usize = 50_000;
 /// The most bytes of text for one change.
 const MAX_TEXT: usize = 1_000;
+/// The row of a change names at most so many of its secrets.
+const MAX_NAMED_SECRETS: usize = 16;
 /// Who may see a secret has to know if the answer leaves out some who had it.
 pub(crate) const HIDDEN_SERVICES: &str = "has rows about services outside your scope";
 const DAY: u64 = 86_400 * 1_000_000_000;
@@ -145,7 +147,14 @@ impl AuditQuery {
             text.truncate(text.floor_char_boundary(MAX_TEXT));
             text += "… (--secret shows the rest)";
         }
+        let secrets = line
+            .secrets
+            .iter()
+            .filter(|it| self.has_secret(it) && (secret.is_empty() || *it == secret));
+        let node = line.objects.first().filter(|_| line.action.starts_with("node."));
         Some(v1::AuditRow {
+            secret: Vec::from_iter(secrets.take(MAX_NAMED_SECRETS).cloned()).join(" "),
+            node: node.and_then(|it| it.rsplit_once(" (")).unwrap_or_default().0.to_owned(),
             index: line.index,
             first: line.at,
             actor: line.actor.to_string(),

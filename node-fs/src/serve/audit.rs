@@ -63,6 +63,10 @@ pub struct AuditWriter {
 
 /// What the audit's thread has to do.
 #[derive(Debug)]
+#[expect(
+    clippy::large_enum_variant,
+    reason = "nearly all orders are the large one, and a box would cost each open"
+)]
 enum Order {
     Write(OpenAttempt),
     /// Let a manager know the last line, and return this line.

@@ -13,7 +13,7 @@ use keyhole_proto::v1;
 use tokio::process::Command;
 use tokio::time::{Instant, sleep, timeout};
 
-pub(super) use self::judge::place;
+pub(in crate::commands) use self::judge::place;
 use self::judge::{Finding, Judge};
 use super::delivery::WaitOptions;
 use crate::client::manager::{ManagerClient, object};

@@ -9,7 +9,7 @@ use maud::{Markup, html};
 use serde::Serialize;
 use tonic::{Code, Status};
 
-use super::parts::{Page, PageRequest, Tone, exact, link, state, table, text};
+use super::parts::{Page, PageRequest, Tone, exact, link, node_link, state, table, text};
 use super::route::{ObjectKind, Query};
 use crate::commands::audit::questions::{Moment, note, ranges};
 use crate::terminal::failure::Failure;
@@ -37,6 +37,8 @@ struct Event {
     secret: String,
     service: String,
     node: String,
+    #[serde(skip)]
+    node_id: String,
     outcome: String,
     details: String,
 }
@@ -64,8 +66,8 @@ impl Event {
                 Vec::from_iter(parts.into_iter().flatten().filter(|it| !it.is_empty())).join(", "),
             )
         };
-        let v1::AuditRow { first: at, secret, service, node, outcome, .. } = row;
-        Self { at, time: exact(at), action, by, secret, service, node, outcome, details }
+        let v1::AuditRow { first: at, secret, service, node, node_id, outcome, .. } = row;
+        Self { at, time: exact(at), action, by, secret, service, node, node_id, outcome, details }
     }
 }
 
@@ -88,6 +90,12 @@ async fn time_line(ask: &mut PageRequest<'_>) -> Result<TimeLine, Failure> {
         },
         ..Default::default()
     };
+    if question.since > ask.now || (1..=question.since).contains(&question.until) {
+        return Err(Status::invalid_argument(
+            "the period does not begin before its end; times are UTC",
+        )
+        .into());
+    }
     let mut line = TimeLine::default();
     // Operators cannot read values.
     let reads = question.actor.is_empty().then_some(AuditKind::Reads);
@@ -123,7 +131,7 @@ pub(super) async fn page(ask: &mut PageRequest<'_>) -> Result<Page, Failure> {
         Err(failure)
             if matches!(failure.grpc_code(), Some(Code::NotFound | Code::InvalidArgument)) =>
         {
-            html! { p.empty role="alert" { (state(Tone::Bad, "Check the filters:")) " " (failure.to_string()) } }
+            html! { p.empty role="alert" { (state(Tone::Bad, "Check the filters:")) " " (failure.to_string().replace("--since", "Since")) } }
         }
         Err(failure) => return Err(failure),
     };
@@ -135,7 +143,7 @@ fn events(line: &TimeLine, query: &Query, now: u64) -> Markup {
     let row = |event: &Event| {
         let what = html! {
             @if event.action == "read" {
-                (link(ObjectKind::Secret, &event.secret)) " in " (link(ObjectKind::Service, &event.service)) " on " (link(ObjectKind::Node, &event.node)) ", "
+                (link(ObjectKind::Secret, &event.secret)) " in " (link(ObjectKind::Service, &event.service)) " on " (node_link(&event.node_id, &event.node)) ", "
             }
             bdi { (event.details) }
         };
@@ -149,7 +157,7 @@ fn events(line: &TimeLine, query: &Query, now: u64) -> Markup {
     };
     let rows = line.events.iter().skip(page * PAGE_ROWS).take(PAGE_ROWS).map(row);
     html! {
-        @for gap in &line.gaps { p { (state(Tone::Doubt, "May be incomplete")) " " (gap) } }
+        @for gap in &line.gaps { p { (state(Tone::Doubt, "May be incomplete:")) " " (gap) } }
         (table(["Time (UTC)", "Action", "By", "What"], rows, &text("The audit has nothing for these filters.")))
         nav.pages aria-label="More rows, and export" {
             @if page > 0 { a.button href=(query.link("/history", "page", &(page - 1).to_string())) { "Newer" } }
@@ -171,7 +179,7 @@ pub(super) async fn export(ask: &mut PageRequest<'_>) -> Result<String, Failure>
         details,
         ..Event::default()
     });
-    let row = |Event { at: _, time, action, by, secret, service, node, outcome, details }| {
+    let row = |Event { time, action, by, secret, service, node, outcome, details, .. }| {
         [time, action, by, secret, service, node, outcome, details]
             .map(|text| csv_cell(&text))
             .join(",")

@@ -8,6 +8,7 @@ use super::parts::{
 };
 use super::route::{ObjectKind, Query};
 use crate::terminal::failure::Failure;
+use crate::terminal::render::listing::short;
 
 const PAGE_ROWS: u32 = 50;
 const SEARCH_ROWS: u32 = 10;
@@ -65,7 +66,7 @@ async fn rows(
     let first = |what: &str, how: &str| html! { "You see no " (what) " yet. " (command(how)) };
     let table = match kind {
         _ if !is_all && secrets.len() + services.len() + nodes.len() == 0 => {
-            html! { p.empty { "No name or label has this text." } }
+            html! { p.empty { @if ask.query.get("after").is_empty() { "No name or label has this text." } @else { "The list ends before this page." } } }
         }
         ObjectKind::Secret => {
             let row = |it: &v1::SecretInfo| {
@@ -114,7 +115,10 @@ async fn rows(
 pub(super) fn node_table(nodes: &[v1::NodeInfo], ask: &PageRequest<'_>) -> Markup {
     let row = |node: &v1::NodeInfo| {
         [
-            node_link(&node.id, &node.hostname),
+            html! {
+                (node_link(&node.id, &node.hostname))
+                @if nodes.iter().filter(|it| it.hostname == node.hostname).count() > 1 { " " code.quiet { (short(&node.id, false)) } }
+            },
             node_state(node, ask),
             text(node.tasks),
             text(&node.version),

@@ -53,7 +53,11 @@ pub(super) async fn service(name: &str, ask: &mut PageRequest<'_>) -> Result<Pag
     };
     let none = html! { "It has no secret yet. " (command(&format!("keyhole service update --secret-add SECRET {}", service.name))) };
     let grants = html! { h2 { "Secrets" } (table(["Secret", "File", "Owner", "Mode", "Version"], spec.grants.iter().map(row), &none)) };
-    let sections = vec![heading("service", &service.name, &facts), grants, task_table(tasks, ask)];
+    let sections = vec![
+        heading("service", &service.name, &service.name, &facts),
+        grants,
+        task_table(tasks, ask),
+    ];
     Ok(Page { title: service.name, sections })
 }
 
@@ -69,7 +73,7 @@ pub(super) async fn node(name: &str, ask: &mut PageRequest<'_>) -> Result<Page, 
             dt { "What it has got" } dd { (command(&format!("keyhole audit exposed --node {}", node.id))) }
         }
     };
-    let sections = vec![heading("node", &node.hostname, &facts), task_table(tasks, ask)];
+    let sections = vec![heading("node", &node.id, &node.hostname, &facts), task_table(tasks, ask)];
     Ok(Page { title: node.hostname, sections })
 }
 

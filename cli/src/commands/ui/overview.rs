@@ -75,9 +75,11 @@ fn problem_list(problems: &[v1::Problem]) -> Markup {
                             p {
                                 @match path_of(problem) {
                                     Some(path) if problem.name.is_empty() => a href=(path) { (problem.text) },
-                                    Some(path) => { a href=(path) { (problem.name) } " " (problem.text) },
-                                    None => { b { (problem.name) } " " (problem.text) },
+                                    Some(path) => { a href=(path) { (problem.name) } ": " (problem.text) },
+                                    None if problem.name.is_empty() => (problem.text),
+                                    None => { b { (problem.name) } ": " (problem.text) },
                                 }
+                                @if problem.text.ends_with("; there") { ", run:" }
                             }
                             (command(&problem.command))
                         }
@@ -118,7 +120,7 @@ fn managers(cluster: &v1::ClusterInfo, ask: &PageRequest<'_>) -> Markup {
                 (_, true) => (state(Tone::Good, "reachable")),
                 _ => (state(Tone::Bad, "away")),
             }
-            @if manager.away_since != 0 { " " span.quiet { "left " (ask.ago(manager.away_since)) } }
+            @if manager.away_since != 0 { span.quiet { ", left " (ask.ago(manager.away_since)) } }
             @if !manager.trouble.is_empty() { " " span.quiet { (manager.trouble) } }
         };
         [text(&manager.hostname), status, text(&manager.address), text(&manager.version)]

@@ -93,7 +93,7 @@ pub(super) fn frame(route: &Route, query: &Query) -> Markup {
                         (tab("/history", "History", *route == Route::History))
                     }
                     form role="search" action="/search" {
-                        input #search type="search" name="q" value=(query.get("q")) placeholder="Search names and labels"
+                        input #search type="search" name="q" value=(query.get("q")) placeholder="Name or label"
                             aria-label="Search names and labels" aria-keyshortcuts="/" autocomplete="off" spellcheck="false";
                     }
                 }
@@ -146,11 +146,11 @@ pub(super) fn counted(count: usize, one: &str) -> String {
     format!("{count} {one}{}", if count == 1 { "" } else { "s" })
 }
 
-/// The head of an object's page. `filter` is its field in the history.
-pub(super) fn heading(filter: &str, name: &str, facts: &Markup) -> Markup {
+/// The head of an object's page. `filter` is its field in the history, and `key` what it is called there.
+pub(super) fn heading(filter: &str, key: &str, name: &str, facts: &Markup) -> Markup {
     html! {
         p.kind { (filter) }
-        div.title { h1 { (name) } a.button href=(Query::default().link("/history", filter, name)) { "History" } }
+        div.title { h1 { (name) } a.button href=(Query::default().link("/history", filter, key)) { "History" } }
         (facts)
     }
 }
@@ -186,7 +186,7 @@ pub(super) fn text(text: impl std::fmt::Display) -> Markup {
 pub(super) fn node_state(node: &v1::NodeInfo, ask: &PageRequest<'_>) -> Markup {
     html! {
         @match (node.connected, node.availability()) {
-            (false, _) => { (state(Tone::Bad, "away")) @if node.away_since != 0 { " " span.quiet { "left " (ask.ago(node.away_since)) } } },
+            (false, _) => { (state(Tone::Bad, "away")) @if node.away_since != 0 { span.quiet { ", left " (ask.ago(node.away_since)) } } },
             (true, v1::Availability::Drain) => (state(Tone::Plain, "drained")),
             (true, v1::Availability::Pause) => (state(Tone::Plain, "paused")),
             (true, _) => (state(Tone::Good, "connected")),

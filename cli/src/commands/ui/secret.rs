@@ -4,23 +4,35 @@ use keyhole_proto::v1;
 use maud::{Markup, html};
 
 use super::parts::{
-    Page, PageRequest, Tone, command, counted, exact, heading, labels, link, links, node_link,
-    state, table, text,
+    Page, PageRequest, Tone, command, exact, heading, labels, link, links, node_link, state, table,
+    text,
 };
 use super::route::ObjectKind;
 use crate::client::manager::object;
-use crate::commands::secret::{TaskProgress, delivery, readers};
+use crate::commands::secret::{TaskProgress, canary, delivery, readers};
 use crate::terminal::failure::Failure;
 use crate::terminal::render::listing::short;
 use crate::terminal::text::{natural, size, time};
 
+/// A part of the bar.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum BarPart {
+    Of(TaskProgress),
+    /// It is `current`, but with a pinned version. So it is no evidence for the secret's current one.
+    Pinned,
+    /// The same, with a version on trial.
+    Canary,
+}
+
 /// The parts of the bar, each with its word and its tone.
-const PARTS: [(TaskProgress, &str, Tone); 5] = [
-    (TaskProgress::Read, "read", Tone::Good),
-    (TaskProgress::Delivered, "delivered", Tone::Plain),
-    (TaskProgress::Waiting, "waiting", Tone::Doubt),
-    (TaskProgress::Unknown, "unknown", Tone::Doubt),
-    (TaskProgress::Outdated, "outdated", Tone::Bad),
+const PARTS: [(BarPart, &str, Tone); 7] = [
+    (BarPart::Of(TaskProgress::Read), "read", Tone::Good),
+    (BarPart::Of(TaskProgress::Delivered), "delivered", Tone::Plain),
+    (BarPart::Pinned, "pinned", Tone::Plain),
+    (BarPart::Canary, "canary", Tone::Plain),
+    (BarPart::Of(TaskProgress::Waiting), "waiting", Tone::Doubt),
+    (BarPart::Of(TaskProgress::Unknown), "unknown", Tone::Doubt),
+    (BarPart::Of(TaskProgress::Outdated), "outdated", Tone::Bad),
 ];
 /// Of the nodes that may run a service, only so many are named.
 const SHOWN_NODES: usize = 8;
@@ -45,7 +57,7 @@ pub(super) async fn page(name: &str, ask: &mut PageRequest<'_>) -> Result<Page, 
         p { (labels(&secret.labels)) }
     };
     let sections = vec![
-        heading("secret", &secret.name, &facts),
+        heading("secret", &secret.name, &secret.name, &facts),
         rotation(&status),
         tasks(&status, ask),
         versions(&secret, ask),
@@ -54,29 +66,47 @@ pub(super) async fn page(name: &str, ask: &mut PageRequest<'_>) -> Result<Page, 
     Ok(Page { title: secret.name, sections })
 }
 
+fn part_of(task: &v1::TaskDelivery, status: &v1::SecretDelivery) -> BarPart {
+    match delivery::progress(task) {
+        progress if progress > TaskProgress::Delivered || task.entitled == status.current => {
+            BarPart::Of(progress)
+        }
+        _ if status.trial.as_ref().is_some_and(|it| it.version == task.entitled) => BarPart::Canary,
+        _ => BarPart::Pinned,
+    }
+}
+
 fn rotation(status: &v1::SecretDelivery) -> Markup {
     let counts = PARTS.map(|(part, ..)| {
-        status.tasks.iter().filter(|task| delivery::progress(task) == part).count()
+        let hidden =
+            if part == BarPart::Of(TaskProgress::Unknown) { status.hidden as usize } else { 0 };
+        hidden + status.tasks.iter().filter(|task| part_of(task, status) == part).count()
     });
+    let total: usize = counts.iter().sum();
     let summary = readers::summary(status);
     let name = &status.name;
     html! {
         div.card {
             p.summary role="status" { (summary.strip_prefix(&format!("{name}: ")).unwrap_or(&summary)) }
-            @if !status.tasks.is_empty() {
-                svg.bar viewBox={ "0 0 " (status.tasks.len()) " 1" } preserveAspectRatio="none" aria-hidden="true" {
+            @if total > 0 {
+                svg.bar viewBox={ "0 0 " (total) " 1" } preserveAspectRatio="none" aria-hidden="true" {
                     @for (place, (_, word, _)) in PARTS.iter().enumerate().filter(|(place, _)| counts[*place] > 0) {
                         rect class=(word) x=(counts[..place].iter().sum::<usize>()) width=(counts[place]) height="1" {}
                     }
                 }
                 ul.legend {
-                    @for ((_, word, tone), count) in PARTS.iter().zip(counts) {
-                        li.none[count == 0] { (state(*tone, &format!("{count} {word}"))) }
+                    @for ((part, word, tone), count) in PARTS.iter().zip(counts) {
+                        @if count > 0 || matches!(part, BarPart::Of(_)) {
+                            li.none[count == 0] { (state(*tone, &format!("{count} {word}"))) }
+                        }
                     }
                 }
             }
             @if let Some(trial) = &status.trial {
-                p { "Version " (trial.version) " is on trial in " (counted(trial.canaries.len(), "task")) ". To end that: " (command(&format!("keyhole secret rollback {name}"))) }
+                @for canary in &trial.canaries {
+                    p { "Version " (trial.version) " is on trial in " (canary::place(canary)) @if !canary.is_running { ", which has ended" } "." }
+                }
+                p { "To end the trial: " (command(&format!("keyhole secret rollback {name}"))) }
             }
             @if let Some(advice) = readers::advice(status) { p.quiet { "Reload or restart the program, or " (advice) "." } }
         }
@@ -86,7 +116,7 @@ fn rotation(status: &v1::SecretDelivery) -> Markup {
 fn tasks(status: &v1::SecretDelivery, ask: &PageRequest<'_>) -> Markup {
     let row = |task: &v1::TaskDelivery| {
         let progress = delivery::progress(task);
-        let part = PARTS.iter().find(|(part, ..)| *part == progress);
+        let part = PARTS.iter().find(|(part, ..)| *part == part_of(task, status));
         let program = task
             .reads
             .as_ref()
@@ -98,7 +128,7 @@ fn tasks(status: &v1::SecretDelivery, ask: &PageRequest<'_>) -> Markup {
             node_link(&task.node, &task.hostname),
             html! { code { @if task.pod.is_empty() { (short(&task.task, false)) } @else { (task.pod) } } },
             html! { @if task.version == 0 { "none" } @else { (task.version) } @if task.version != task.entitled { span.quiet { " → " (task.entitled) } } },
-            html! { bdi { (readers::last_read(task, ask.now)) @if let Some(program) = program { ": " (program) } } },
+            html! { bdi { (readers::last_read(task, ask.now).replacen(", Less ", ", less ", 1).replacen(", About ", ", about ", 1)) @if let Some(program) = program { ": " (program) } } },
         ]
     };
     html! {
@@ -135,8 +165,8 @@ fn who_can_get(secret: &v1::SecretInfo, access: Option<&v1::AuditAnswer>) -> Mar
     let Some(access) = access else {
         return html! {
             h2 { "Who can get it" }
-            p { "Services: " (links(ObjectKind::Service, &secret.services)) }
-            p.quiet { "Only an admin or an auditor sees the nodes and operators." }
+            p { "Services in your scope with a grant: " (links(ObjectKind::Service, &secret.services)) }
+            p.quiet { "Only an admin or an auditor sees the whole list." }
         };
     };
     let is_node = |row: &&v1::AuditRow| row.action == "node";
@@ -155,6 +185,7 @@ fn who_can_get(secret: &v1::SecretInfo, access: Option<&v1::AuditAnswer>) -> Mar
     };
     html! {
         h2 { "Who can get it" }
+        @for gap in &access.gaps { p { (state(Tone::Doubt, "May be incomplete:")) " " (gap.why) } }
         (table(["Kind", "Name", "How"], Vec::from_iter(rows.map(row)).into_iter(), &text("Nobody in your scope.")))
         @if hidden > 0 { p.quiet { (hidden) " more rows about nodes: " (command(&format!("keyhole secret access {}", secret.name))) } }
     }

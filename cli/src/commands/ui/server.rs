@@ -33,6 +33,8 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; i
                       form-action 'self'; base-uri 'none'; frame-ancestors 'none'";
 /// A large audit takes long.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
+/// The first answer of a page counts as at most this slow.
+const FIRST_ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const SECRET_INTERVAL: Duration = Duration::from_millis(300);
 const PAGE_INTERVAL: Duration = Duration::from_secs(2);
@@ -128,15 +130,18 @@ impl Site {
             (.., Some(route)) => {
                 content("text/html; charset=utf-8", frame(&route, &query).into_string())
             }
+            (_, None, _) if path != "/export" => {
+                let why = "There is no such page. The paths begin with /secrets, /services, /nodes or /history.\n";
+                (StatusCode::NOT_FOUND, why).into_response()
+            }
             _ if !has_token => StatusCode::UNAUTHORIZED.into_response(),
-            ("/export", ..) => {
+            (_, None, _) => {
                 match self.ask(&mut None, &query, async |ask| history::export(ask).await).await {
                     Ok(text) => content("text/plain; charset=utf-8", text),
                     Err(failure) => (StatusCode::BAD_GATEWAY, failure.to_string()).into_response(),
                 }
             }
             (_, Some(route), _) => content("application/x-ndjson", self.live(route, query)),
-            _ => StatusCode::NOT_FOUND.into_response(),
         }
     }
 
@@ -169,7 +174,11 @@ impl Site {
 
     /// The page again and again, each time as a line of JSON. `within` says when the next one is due.
     fn live(self: Arc<Self>, route: Route, query: Query) -> Body {
-        let next = move |(mut manager, pause): (Option<ManagerClient>, Duration)| {
+        let next = move |(mut manager, pause, before): (
+            Option<ManagerClient>,
+            Duration,
+            Duration,
+        )| {
             let site = self.clone();
             let route = route.clone();
             let query = query.clone();
@@ -178,7 +187,9 @@ impl Site {
                 let began = Instant::now();
                 let page =
                     site.ask(&mut manager, &query, async |ask| render(&route, ask).await).await;
-                let took = began.elapsed();
+                let latest = began.elapsed();
+                // One late answer may come from a manager that has hung, and must not slow the page down.
+                let took = latest.min(before);
                 let pause = match (&page, &route) {
                     (Err(failure), _) if is_away(failure) => RETRY_INTERVAL,
                     // The managers note each refusal in their audit.
@@ -191,10 +202,13 @@ impl Site {
                 let Page { title, sections } = page.unwrap_or_else(|failure| failed(&failure));
                 let html = Vec::from_iter(sections.into_iter().map(Markup::into_string));
                 let line = serde_json::json!({"title": title, "sections": html, "within": (pause + took).as_millis()});
-                Some((Ok::<_, Infallible>(format!("{line}\n")), (manager, pause)))
+                Some((Ok::<_, Infallible>(format!("{line}\n")), (manager, pause, latest)))
             }
         };
-        Body::from_stream(futures::stream::unfold((None, Duration::ZERO), next))
+        Body::from_stream(futures::stream::unfold(
+            (None, Duration::ZERO, FIRST_ANSWER_TIMEOUT),
+            next,
+        ))
     }
 }
 
@@ -225,11 +239,15 @@ fn failed(failure: &Failure) -> Page {
             "Nothing is shown, because it could be out of date. This page keeps trying.",
         ),
         Some(Code::PermissionDenied) => {
-            ("Not for your role", "This page has the rights of your context.")
+            ("Your context may not see this", "This page has its rights.")
         }
         Some(Code::Unimplemented) => ("This manager is too old", "Upgrade the managers to 0.3."),
         _ => ("Not found", "It may have been removed, or be outside your scope."),
     };
-    let section = html! { div.failure role="alert" { h1 { (title) } p { (advice) } p.quiet { (failure.to_string()) } } };
+    // The rest of a lost connection's text is about changes, and a page makes none.
+    let why = failure.to_string();
+    let why = why.split("; the change may").next().unwrap_or_default();
+    let section =
+        html! { div.failure role="alert" { h1 { (title) } p { (advice) } p.quiet { (why) } } };
     Page { title: title.to_owned(), sections: vec![section] }
 }

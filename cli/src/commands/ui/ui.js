@@ -3,6 +3,8 @@
 
 // How much later than announced the next page may come, before the present one counts as old.
 const LATE_DELAY = 2000;
+// If the next page takes longer, the present one says how old it is.
+const SLOW_DELAY = 5000;
 const DOWNLOAD_TIMEOUT = 60000;
 const main = document.getElementById('main');
 const notice = document.getElementById('notice');
@@ -27,15 +29,18 @@ function withdraw(why) {
 
 function show({ title, sections, within }) {
   document.title = `${title} · Keyhole`;
-  notice.textContent = '';
+  const age = `The managers take long to answer, so this is from ${new Date().toLocaleTimeString()}.`;
+  notice.textContent = within > SLOW_DELAY && !sections[0].includes('class="failure"') ? age : '';
   while (main.children.length > sections.length) main.lastChild.remove();
   sections.forEach((html, place) => {
     if (html === shown[place]) return;
     const section = main.children[place] ?? main.appendChild(document.createElement('section'));
-    const controls = () => [...section.querySelectorAll('a, button, input')];
-    const focused = controls().indexOf(document.activeElement);
+    // Rows move, so the focus follows what a control is, and not its place.
+    const focused = document.activeElement;
+    const twins = () => [...section.querySelectorAll('a, button, input')].filter((it) => it.isEqualNode(focused));
+    const number = twins().indexOf(focused);
     section.innerHTML = html;
-    controls()[focused]?.focus({ preventScroll: true });
+    twins()[number]?.focus({ preventScroll: true });
   });
   shown = sections;
   clearTimeout(lateTimer);

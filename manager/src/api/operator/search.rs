@@ -2,6 +2,8 @@
 //!
 //! Invariant: only the objects of the page are described, so the first page costs little however many there are.
 
+use std::collections::BTreeSet;
+
 use keyhole_domain::Labels;
 use keyhole_proto::v1;
 use keyhole_proto::v1::search_request::Of;
@@ -40,7 +42,13 @@ pub(super) async fn search(
                         seen.secret(it.id).filter(|it| fits(it.name.as_str(), &it.labels)),
                     )
                 });
-                take(all, most, |secret| secrets::info(seen, secret))
+                take(all, most, |secret| {
+                    // An input of a template would look as if nobody needed it.
+                    let users =
+                        seen.state.carriers_of(secret.id).flat_map(|it| seen.users_of(it.id));
+                    let services = BTreeSet::from_iter(users).into_iter().collect();
+                    v1::SecretInfo { services, ..secrets::info(seen, secret) }
+                })
             };
             (found.secrets, found.next) = page(manager, by, &request, piece).await;
         }

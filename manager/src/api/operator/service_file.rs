@@ -144,7 +144,7 @@ impl Plan {
             Some(service) => (service.id, service.index),
             None => (ServiceId::from_entropy(entropy()?), 0),
         };
-        let change = ServiceChange { id, name, expected, spec: Some(spec) };
+        let change = ServiceChange { id, name: name.clone(), expected, spec: Some(spec) };
         let mut differences = seen.state.service_differences(&change);
         differences.extend(new_fields);
         if let Some(other) = other.filter(|_| !differences.is_empty()) {

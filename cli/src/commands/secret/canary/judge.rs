@@ -48,7 +48,7 @@ pub(super) struct Judge {
 }
 
 /// Such as `task 6nypk45s3v3u of web on node-2`.
-pub(in crate::commands::secret) fn place(canary: &v1::CanaryInfo) -> String {
+pub(in crate::commands) fn place(canary: &v1::CanaryInfo) -> String {
     let v1::CanaryInfo { task, service, hostname, pod, .. } = canary;
     let service = if service.is_empty() { "a service that you do not see" } else { service };
     let pod = if pod.is_empty() { String::new() } else { format!(" in pod {pod}") };
