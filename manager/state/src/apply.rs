@@ -78,9 +78,7 @@ impl State {
             let Some(new) = newest.filter(|newest| newest.index == self.index) else { continue };
             new.author = match actor {
                 Actor::Operator(id) => self.operators.get(id).map(|it| it.name.to_string()),
-                Actor::Local { uid, login_uid, .. } => {
-                    Some(format!("uid {}", login_uid.unwrap_or(*uid)))
-                }
+                Actor::Local { uid, login_uid, .. } => Some(local_author(*uid, *login_uid)),
                 Actor::Node(_) | Actor::Joiner { .. } | Actor::Manager(_) => None,
             }
             .unwrap_or_default()
@@ -208,4 +206,11 @@ impl State {
     pub fn skip(&mut self, index: u64) {
         self.index = index;
     }
+}
+
+/// Inlined, Rust 1.95 turns the choice into an address, and loads from it before the loop, also for other kinds of
+/// actors. An optimised manager then crashes.
+#[inline(never)]
+fn local_author(uid: u32, login_uid: Option<u32>) -> String {
+    format!("uid {}", login_uid.unwrap_or(uid))
 }
