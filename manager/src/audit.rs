@@ -312,6 +312,11 @@ impl AuditLog {
         true
     }
 
+    /// Writes a line about a node whose new stream has needed no command.
+    pub(crate) fn node_returned(&self, node: NodeId, address: &str) {
+        self.shared.write(self.lock(), [line::returned(node.as_str(), address)]);
+    }
+
     /// Writes that a node was removed before it could report its last reads.
     pub(crate) fn reads_never_come(&self, node: NodeId) {
         self.shared.write(self.lock(), [line::lost_reads(node.as_str(), 0)]);

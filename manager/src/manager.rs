@@ -282,6 +282,15 @@ impl Manager {
         }
     }
 
+    /// As [`Self::view`], with every change that was committed before this call.
+    pub(crate) async fn view_latest<A: Action, R>(
+        &self,
+        _by: &Authorized<A>,
+        look: impl FnOnce(&State) -> R,
+    ) -> Result<R, Status> {
+        self.replica.read_latest(look).await.map_err(|error| unavailable(&error))
+    }
+
     /// As [`Self::authorize`], but first waits until this manager has every change that was
     /// committed before this call. So the handler sees all these changes.
     pub(crate) async fn authorize_latest<A: Action, T: Send + Sync>(

@@ -103,12 +103,12 @@ impl Member {
         for service in services {
             live.push(claim(&mut api, service).await?);
         }
-        self.assignments((api, exporter), live, manager).await
+        self.assignments((api, exporter), live, None, manager).await
     }
 
     /// Connects again and asks for the files of the tasks of an earlier stream.
     pub async fn come_back(&self, earlier: Stream, manager: &str) -> Result<(Stream, Assigned)> {
-        self.assignments(self.connect().await?, earlier.live, manager).await
+        self.assignments(self.connect().await?, earlier.live, earlier.last, manager).await
     }
 
     async fn connect(&self) -> Result<Connection> {
@@ -120,12 +120,13 @@ impl Member {
         &self,
         (mut api, exporter): Connection,
         live: Vec<String>,
+        last: Option<v1::RevisionRef>,
         manager: &str,
     ) -> Result<(Stream, Assigned)> {
         let keys = EdgeKeyPair::generate()?;
         let request = v1::AssignmentsRequest {
             stream_key: keys.public().as_bytes().to_vec().into(),
-            last: None,
+            last,
             live: live.clone(),
             answers: true,
             ..Default::default()
@@ -135,7 +136,7 @@ impl Member {
         let info = info.exporter(&exporter);
         let (answers, told) = mpsc::channel(4);
         tokio::spawn(async move { api.tell_reads(ReceiverStream::new(told)).await.map(drop) });
-        let mut stream = Stream { parts, answers, keys, info, opener: None, live };
+        let mut stream = Stream { parts, answers, keys, info, opener: None, live, last };
         let first = stream.next().await?;
         Ok((stream, first))
     }
@@ -160,6 +161,8 @@ pub struct Stream {
     opener: Option<StreamOpener>,
     /// The ids of the node's tasks.
     live: Vec<String>,
+    /// The revision of the last change.
+    last: Option<v1::RevisionRef>,
 }
 
 impl Stream {
@@ -187,6 +190,7 @@ impl Stream {
             }
             assigned.tasks.extend(part.tasks);
             if !part.more {
+                self.last = Some(revision);
                 return Ok(assigned);
             }
         }

@@ -150,8 +150,13 @@ async fn open(
     refuse_old_key(manager, &by)?;
     let ca_number = manager
         .view_cluster(&by, |_, cluster| Ok(ca::number_of(cluster, by.subject().authority())))?;
-    let command = Command::SyncTasks { node, live, seen: Some(last), ca_number };
-    manager.propose(&by, command).await?;
+    if has_missed_nothing(manager, &by, &live, last).await? {
+        manager.audit.node_returned(node, by.subject().address());
+    } else {
+        manager
+            .propose(&by, Command::SyncTasks { node, live, seen: Some(last), ca_number })
+            .await?;
+    }
     // Only now does this manager certainly know of all earlier streams.
     refuse_old_key(manager, &by)?;
     note_certificate(manager, &by).await?;
@@ -162,6 +167,22 @@ async fn open(
     let peer = Peer { address: by.subject().address().to_owned(), version, run: request.run };
     let ticket = manager.sessions.open(node, peer, last);
     Ok(NodeStream::new(manager.clone(), by, level, ticket, sealer, enc))
+}
+
+/// Whether a node only returns, as all do after a manager's restart, so that the log needs no entry. Then this manager has
+/// all that was committed before, also each revocation and the node's removal.
+async fn has_missed_nothing(
+    manager: &Manager,
+    by: &Authorized<act::Assignments>,
+    live: &[TaskId],
+    last: Revision,
+) -> Result<bool, Status> {
+    let is_same = |state: &State| {
+        last != Revision::default()
+            && last.incarnation == state.revision().incarnation
+            && !state.needs_sync(by.subject().id(), live)
+    };
+    Ok(manager.view(by, is_same) && manager.view_latest(by, is_same).await?)
 }
 
 fn refuse_old_key(manager: &Manager, by: &Authorized<act::Assignments>) -> Result<(), Status> {

@@ -71,6 +71,11 @@ enum Event<'a> {
     },
     NodeAudit(NodeHead<'a>),
     Read(&'a ReadLine),
+    Returned {
+        at: String,
+        node: &'a str,
+        address: &'a str,
+    },
     LostReads {
         at: String,
         node: &'a str,
@@ -354,6 +359,10 @@ pub(super) fn backup(actor: Who, recipients: &[String]) -> String {
 
 pub(super) fn read(read: &ReadLine) -> String {
     json(&Event::Read(read))
+}
+
+pub(super) fn returned(node: &str, address: &str) -> String {
+    json(&Event::Returned { at: time(clock::now()), node, address })
 }
 
 pub(super) fn lost_reads(node: &str, count: u64) -> String {

@@ -71,15 +71,18 @@ impl State {
         // Counting takes long, and is needed only for a node with very many tasks.
         let is_full =
             self.tasks.count_of_node(node) >= MAX_LIVE && self.live_tasks(node).count() >= MAX_LIVE;
-        if let Some(known) = self.tasks.get_mut(&id) {
+        if let Some(known) = self.tasks.get(&id) {
             // A node may repeat a claim for two reasons. The answer to the first claim was lost. Or
             // the task ended only because it was missing in the node's list.
             let lives = known.end.as_ref().is_none_or(|end| end.missed && !is_full);
             if known.node != node || known.service != service || known.pod != task.pod || !lives {
                 return Err(Rejection::IdTaken { kind: "task", id: id.to_string() });
             }
-            known.end = None;
-            known.claimed_index = task.claimed_index;
+            self.tasks.insert(Task {
+                end: None,
+                claimed_index: task.claimed_index,
+                ..known.clone()
+            });
             return Ok(self.claimed(id, None));
         }
         if is_full {
@@ -170,12 +173,12 @@ impl State {
     ) -> StateDelta {
         let mut change = StateDelta::rows([], Outcome::Done);
         for id in ids {
-            let Some(task) = self.tasks.get_mut(&id) else {
+            let Some(task) = self.tasks.get(&id) else {
                 continue;
             };
-            task.end = Some(TaskEnd { at, rejected: false, missed, reason: reason.to_owned() });
-            let node = task.node;
-            let service = task.service;
+            let Task { node, service, .. } = *task;
+            let end = Some(TaskEnd { at, rejected: false, missed, reason: reason.to_owned() });
+            self.tasks.insert(Task { end, ..task.clone() });
             change.nodes.insert(node);
             change.rows.insert(RowKey::Task(id));
             self.release_grants(service, id, &mut change);
@@ -187,7 +190,7 @@ impl State {
     fn forget_history(&mut self, service: ServiceId, change: &mut StateDelta) {
         let mut ended: Vec<(Timestamp, TaskId)> = self
             .tasks
-            .of_service(service)
+            .ended_of_service(service)
             .filter_map(|task| task.end.as_ref().map(|end| (end.at, task.id)))
             .collect();
         ended.sort_unstable();
@@ -201,7 +204,15 @@ impl State {
     /// Whether a node should run a task that is not in `live`.
     #[must_use]
     pub fn misses_tasks(&self, node: NodeId, live: &[TaskId]) -> bool {
+        let live: BTreeSet<&TaskId> = live.iter().collect();
         self.live_tasks(node).any(|task| !live.contains(&task.id))
+    }
+
+    /// Whether [`Command::SyncTasks`](crate::Command::SyncTasks) with this list could change something, or be refused.
+    #[must_use]
+    pub fn needs_sync(&self, node: NodeId, live: &[TaskId]) -> bool {
+        self.nodes.get(&node).is_none_or(|node| node.former_certificate)
+            || self.misses_tasks(node, live)
     }
 
     /// The nodes that may have run a task of a service. If older tasks may be forgotten, these are all

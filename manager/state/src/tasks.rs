@@ -19,6 +19,8 @@ pub(crate) struct TaskTable {
     // One set for all services, because most services have few tasks. Separate sets would waste
     // memory.
     of_service: BTreeSet<(ServiceId, TaskId)>,
+    /// A service may have thousands of running tasks, and each start or end looks at the few ended ones.
+    ended: BTreeSet<(ServiceId, TaskId)>,
 }
 
 impl Deref for TaskTable {
@@ -37,7 +39,9 @@ impl FromIterator<Task> for TaskTable {
             of_node.entry(task.node).or_default().insert(task.id);
         }
         let of_service = by_id.values().map(|task| (task.service, task.id)).collect();
-        Self { by_id, of_node, of_service }
+        let ended = by_id.values().filter(|task| task.end.is_some());
+        let ended = ended.map(|task| (task.service, task.id)).collect();
+        Self { by_id, of_node, of_service, ended }
     }
 }
 
@@ -47,10 +51,15 @@ impl TaskTable {
     pub(crate) fn insert(&mut self, task: Task) {
         self.of_node.entry(task.node).or_default().insert(task.id);
         self.of_service.insert((task.service, task.id));
+        if task.end.is_some() {
+            self.ended.insert((task.service, task.id));
+        } else {
+            self.ended.remove(&(task.service, task.id));
+        }
         self.by_id.insert(task.id, task);
     }
 
-    /// Returns a task so that it can be changed. The task's id, node and service must stay the
+    /// Returns a task so that it can be changed. The task's id, node, service and end must stay the
     /// same, because the indexes use them.
     pub(crate) fn get_mut(&mut self, id: &TaskId) -> Option<&mut Task> {
         self.by_id.get_mut(id)
@@ -59,6 +68,7 @@ impl TaskTable {
     pub(crate) fn remove(&mut self, id: &TaskId) -> Option<Task> {
         let task = self.by_id.remove(id)?;
         self.of_service.remove(&(task.service, task.id));
+        self.ended.remove(&(task.service, task.id));
         if let Some(tasks) = self.of_node.get_mut(&task.node) {
             tasks.remove(id);
             if tasks.is_empty() {
@@ -82,8 +92,21 @@ impl TaskTable {
     /// The tasks of a service in the order of their ids, including ended tasks that the state still
     /// remembers.
     pub(crate) fn of_service(&self, service: ServiceId) -> impl Iterator<Item = &Task> {
+        self.listed_in(&self.of_service, service)
+    }
+
+    /// The ended tasks of a service that the state still remembers.
+    pub(crate) fn ended_of_service(&self, service: ServiceId) -> impl Iterator<Item = &Task> {
+        self.listed_in(&self.ended, service)
+    }
+
+    fn listed_in<'a>(
+        &'a self,
+        index: &'a BTreeSet<(ServiceId, TaskId)>,
+        service: ServiceId,
+    ) -> impl Iterator<Item = &'a Task> {
         let first = (service, TaskId::MIN);
-        let own = self.of_service.range(first..).take_while(move |(of, _)| *of == service);
+        let own = index.range(first..).take_while(move |(of, _)| *of == service);
         own.filter_map(|(_, id)| self.by_id.get(id))
     }
 
