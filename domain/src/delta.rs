@@ -82,13 +82,20 @@ impl AssignmentDelta {
     }
 
     /// The values that are in the delta but not in `before`. The node lacks these values, so the
-    /// manager has to send them with the delta.
-    pub fn values(&self, before: Option<&Assignment>) -> BTreeSet<ValueKey> {
-        let named = self.grants().map(|(_, grant)| grant.value).collect();
-        match before.filter(|_| self.applies_to.is_some()) {
-            Some(before) => before.without_readers(named),
-            None => named,
-        }
+    /// manager has to send them with the delta. `is_newer` may say that a value was made after `before`,
+    /// which spares the search through all its files.
+    pub fn values(
+        &self,
+        before: Option<&Assignment>,
+        is_newer: impl Fn(&ValueKey) -> bool,
+    ) -> BTreeSet<ValueKey> {
+        let named = self.grants().map(|(_, grant)| grant.value);
+        let Some(before) = before.filter(|_| self.applies_to.is_some()) else {
+            return named.collect();
+        };
+        let (mut lacking, older): (BTreeSet<_>, _) = named.partition(is_newer);
+        lacking.extend(before.without_readers(older));
+        lacking
     }
 
     /// Applies the delta to `before`, and returns the result. `before` itself does not change.
@@ -209,9 +216,9 @@ mod tests {
             for before in [None, Some(&before)] {
                 let delta = AssignmentDelta::between(before, &after);
                 let had = before.map(Assignment::values).unwrap_or_default();
-                prop_assert!(delta.values(before).is_disjoint(&had));
+                prop_assert!(delta.values(before, |_| false).is_disjoint(&had));
                 let mut has = had;
-                has.extend(delta.values(before));
+                has.extend(delta.values(before, |_| false));
                 prop_assert!(after.values().is_subset(&has));
                 prop_assert_eq!(delta.is_empty(), before.is_some_and(|b| b.tasks == after.tasks));
                 prop_assert_eq!(delta.apply(before), Ok(after.clone()));
@@ -249,7 +256,7 @@ mod tests {
         let delta = AssignmentDelta::between(Some(&before), &after);
         assert_eq!((delta.tasks.len(), delta.removed.len()), (0, 0));
         assert_eq!(delta.grants, [(id(1), vec![grant(2, 2)])]);
-        assert_eq!(delta.values(Some(&before)), [grant(2, 2).value].into());
+        assert_eq!(delta.values(Some(&before), |_| false), [grant(2, 2).value].into());
     }
 
     #[test]
@@ -258,7 +265,7 @@ mod tests {
         let mut after = assignment(4, &[(1, vec![(1, 1)], false)]);
         after.tasks[0].on_rotate = "signal:HUP".parse().ok();
         let delta = AssignmentDelta::between(Some(&before), &after);
-        assert!(delta.values(Some(&before)).is_empty());
+        assert!(delta.values(Some(&before), |_| false).is_empty());
         assert_eq!(delta.apply(Some(&before)), Ok(after));
     }
 
@@ -268,7 +275,7 @@ mod tests {
         let mut after = before.clone();
         after.revision = Revision { incarnation: 2, index: 1 };
         let delta = AssignmentDelta::between(Some(&before), &after);
-        assert_eq!((delta.applies_to, delta.values(Some(&before)).len()), (None, 1));
+        assert_eq!((delta.applies_to, delta.values(Some(&before), |_| false).len()), (None, 1));
     }
 
     #[test]

@@ -129,8 +129,10 @@ impl State {
 
 /// Why a node of this level cannot run the tasks of a service; `None` if it can.
 pub(crate) fn too_old(service: &Service, hostname: &str, level: u32) -> Option<String> {
-    let hidden = service.live_grants().find(|grant| grant.target.is_hidden());
-    let hidden = hidden.filter(|_| level < 1)?;
+    if level >= 1 {
+        return None;
+    }
+    let hidden = service.live_grants().find(|grant| grant.target.is_hidden())?;
     Some(format!(
         "the keyhole on node {hostname} is too old for the target {}; upgrade it to {} or later",
         hidden.target,

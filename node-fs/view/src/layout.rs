@@ -21,23 +21,23 @@ pub(crate) enum LayoutNode {
     Dir(Ino),
 }
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct NamedNode {
     pub(crate) name: Box<str>,
     pub(crate) node: LayoutNode,
 }
 
 /// One directory.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct Directory {
     ino: Ino,
     pub(crate) parent: Ino,
     /// The entries, sorted by name so that a binary search finds them.
-    entries: Vec<NamedNode>,
+    entries: Arc<[NamedNode]>,
     /// The order of a listing, as pairs of a cookie and an index into `entries`. The pairs are
     /// sorted by cookie. To continue a listing, a process passes the cookie of the last entry that
     /// it got.
-    order: Vec<(u64, usize)>,
+    order: Arc<[(u64, usize)]>,
     subdirs: u32,
     newest: Timestamp,
     /// How long the kernel may cache the directory's attributes, and the names in it.
@@ -72,7 +72,8 @@ impl Directory {
 #[derive(Debug)]
 pub(crate) struct Layout {
     root: Ino,
-    dirs: BTreeMap<Ino, Directory>,
+    /// Sorted by inode number. Most layouts have one, for which a map would take ten times the memory.
+    dirs: Box<[Directory]>,
 }
 
 /// Why the files cannot be arranged in one tree.
@@ -82,6 +83,12 @@ pub(crate) enum LayoutError {
     Conflict(Target),
     /// Two directories, or a directory and a file, have the same inode number.
     Collision(Ino),
+}
+
+#[derive(Clone, Copy)]
+struct DirectoryNumbers {
+    ino: Ino,
+    parent: Ino,
 }
 
 #[derive(Clone, Copy)]
@@ -110,19 +117,54 @@ impl Layout {
             drafts.keys().map(|path| (*path, number(path))).collect();
         let ino_of = |path: &str| numbers.get(path).copied().unwrap_or(Ino::ROOT);
         let root = ino_of("");
-        let mut dirs = BTreeMap::new();
-        for (path, draft) in &drafts {
-            let ino = ino_of(path);
+        let finish = |(path, draft): (&&str, &DraftDir<'_>)| {
             let parent = if path.is_empty() { parent_of_root } else { ino_of(draft.parent) };
-            let directory = Directory { ttl, ..finish(ino, parent, draft, ino_of) };
-            if dirs.insert(ino, directory).is_some() {
-                return Err(LayoutError::Collision(ino));
+            Directory { ttl, ..finish(ino_of(path), parent, draft, ino_of) }
+        };
+        Self::of(root, drafts.iter().map(finish).collect(), files)
+    }
+
+    /// The same `files` in directories with other numbers. A task has four such layouts, and they share their names.
+    fn renumbered(
+        &self,
+        files: &[Arc<ShownFile>],
+        root: DirectoryNumbers,
+        ttl: Duration,
+        number: impl Fn(&str) -> Ino,
+    ) -> Result<Self, LayoutError> {
+        let mut dirs = Vec::with_capacity(self.dirs.len());
+        let mut left = vec![(String::new(), self.root, root)];
+        while let Some((path, old, DirectoryNumbers { ino, parent })) = left.pop() {
+            let Some(model) = self.dir(old) else { continue };
+            let mut directory = Directory { ino, parent, ttl, ..model.clone() };
+            if directory.subdirs > 0 {
+                for entry in Arc::make_mut(&mut directory.entries) {
+                    let LayoutNode::Dir(old) = entry.node else { continue };
+                    let path = if path.is_empty() {
+                        entry.name.to_string()
+                    } else {
+                        format!("{path}/{}", entry.name)
+                    };
+                    let numbers = DirectoryNumbers { ino: number(&path), parent: ino };
+                    entry.node = LayoutNode::Dir(numbers.ino);
+                    left.push((path, old, numbers));
+                }
             }
+            dirs.push(directory);
         }
-        match files.iter().find(|file| dirs.contains_key(&file.ino)) {
-            Some(file) => Err(LayoutError::Collision(file.ino)),
-            None => Ok(Self { root, dirs }),
-        }
+        Self::of(root.ino, dirs, files)
+    }
+
+    fn of(
+        root: Ino,
+        mut dirs: Vec<Directory>,
+        files: &[Arc<ShownFile>],
+    ) -> Result<Self, LayoutError> {
+        dirs.sort_unstable_by_key(|directory| directory.ino);
+        let twice = dirs.array_windows().find(|[a, b]| a.ino == b.ino).map(|[it, _]| it.ino);
+        let layout = Self { root, dirs: dirs.into() };
+        let of_file = || files.iter().map(|file| file.ino).find(|ino| layout.dir(*ino).is_some());
+        twice.or_else(of_file).map(LayoutError::Collision).map_or(Ok(layout), Err)
     }
 
     pub(crate) fn root(&self) -> Ino {
@@ -130,12 +172,16 @@ impl Layout {
     }
 
     pub(crate) fn dir(&self, ino: Ino) -> Option<&Directory> {
-        self.dirs.get(&ino)
+        self.dirs.get(self.dirs.binary_search_by_key(&ino, |directory| directory.ino).ok()?)
+    }
+
+    fn inos(&self) -> impl Iterator<Item = Ino> {
+        self.dirs.iter().map(|directory| directory.ino)
     }
 
     /// The inode numbers of all directories below the root.
     pub(crate) fn subdirectories(&self) -> impl Iterator<Item = Ino> {
-        self.dirs.keys().copied().filter(|ino| *ino != self.root)
+        self.inos().filter(|ino| *ino != self.root)
     }
 }
 
@@ -153,22 +199,29 @@ impl Layouts {
         files: &[Arc<ShownFile>],
         number: impl Fn(ViewKind, &str) -> Ino,
     ) -> Result<Self, LayoutError> {
-        let build =
-            |place, ttl| Layout::build(files, number(place, ""), ttl, |path| number(place, path));
-        Ok(Self {
-            caller_view: build(ViewKind::CallerView, Duration::ZERO)?,
-            task_directory: build(ViewKind::TaskDirectory, ENDLESS_CACHE_TIMEOUT)?,
-        })
+        let number = &number;
+        let numbers_in = |place| move |path: &str| number(place, path);
+        let place = ViewKind::CallerView;
+        let caller_view =
+            Layout::build(files, number(place, ""), Duration::ZERO, numbers_in(place))?;
+        let place = ViewKind::TaskDirectory;
+        let ino = number(place, "");
+        let root = DirectoryNumbers { ino, parent: ino };
+        let task_directory =
+            caller_view.renumbered(files, root, ENDLESS_CACHE_TIMEOUT, numbers_in(place))?;
+        Ok(Self { caller_view, task_directory })
     }
 
-    /// Arranges the files of a `.set` directory. `parent` returns the directory that contains it.
+    /// The layouts of a `.set` directory with the files of this tree. `number` is for the directories in it.
     pub(crate) fn of_set(
+        &self,
         files: &[Arc<ShownFile>],
-        parent: impl Fn(ViewKind) -> Ino,
         number: impl Fn(ViewKind, &str) -> Ino,
     ) -> Result<Self, LayoutError> {
-        let build =
-            |place| Layout::build(files, parent(place), Duration::ZERO, |path| number(place, path));
+        let build = |place| {
+            let root = DirectoryNumbers { ino: number(place, ""), parent: self.at(place).root };
+            self.caller_view.renumbered(files, root, Duration::ZERO, |path| number(place, path))
+        };
         Ok(Self {
             caller_view: build(ViewKind::CallerView)?,
             task_directory: build(ViewKind::TaskDirectory)?,
@@ -189,7 +242,7 @@ impl Layouts {
 
     /// The inode numbers of all directories in both places.
     pub(crate) fn inos(&self) -> impl Iterator<Item = Ino> {
-        self.caller_view.dirs.keys().chain(self.task_directory.dirs.keys()).copied()
+        self.caller_view.inos().chain(self.task_directory.inos())
     }
 }
 
@@ -227,7 +280,7 @@ fn drafts(files: &[Arc<ShownFile>]) -> Result<BTreeMap<&str, DraftDir<'_>>, Layo
 fn finish(ino: Ino, parent: Ino, draft: &DraftDir<'_>, ino_of: impl Fn(&str) -> Ino) -> Directory {
     // `Directory::find` needs entries that are sorted by the bytes of their names. This `BTreeMap`
     // already has them in this order.
-    let entries: Vec<NamedNode> = draft
+    let entries: Arc<[NamedNode]> = draft
         .entries
         .iter()
         .map(|(name, draft)| NamedNode {
@@ -252,7 +305,7 @@ fn finish(ino: Ino, parent: Ino, draft: &DraftDir<'_>, ino_of: impl Fn(&str) -> 
     Directory {
         ino,
         parent,
-        order,
+        order: order.into(),
         // A directory has at most one subdirectory for each grant of the task. This is much less
         // than `u32::MAX`.
         subdirs: u32::try_from(subdirs).unwrap_or(u32::MAX - 2),

@@ -65,6 +65,17 @@ impl FileSet {
     /// give the same set.
     pub(crate) fn build(
         task: TaskId,
+        files: Vec<Arc<ShownFile>>,
+        numbering: InodeNumbering,
+    ) -> Result<Self, LayoutError> {
+        let tree = Layouts::of_tree(&files, |place, path| numbering.dir(place, &task, path))?;
+        Self::beside(&tree, task, files, numbering)
+    }
+
+    /// As [`Self::build`], if the layouts of a tree with these files exist.
+    fn beside(
+        tree: &Layouts,
+        task: TaskId,
         mut files: Vec<Arc<ShownFile>>,
         numbering: InodeNumbering,
     ) -> Result<Self, LayoutError> {
@@ -78,9 +89,8 @@ impl FileSet {
             hash.update(file.ino.0.to_be_bytes());
         }
         let contents: [u8; 32] = hash.finalize().into();
-        let parent = |place| numbering.dir(place, &task, "");
         let number = |place, path: &str| numbering.set_dir(place, &task, &contents, path);
-        let layouts = Layouts::of_set(&files, parent, number)?;
+        let layouts = tree.of_set(&files, number)?;
         Ok(Self { task, files, layouts })
     }
 
@@ -146,7 +156,7 @@ impl TaskTree {
         let set = if all.is_empty() {
             None
         } else {
-            Some(Arc::new(FileSet::build(task, all, numbering)?))
+            Some(Arc::new(FileSet::beside(&layouts, task, all, numbering)?))
         };
         Ok(Self { task, source: source.clone(), incarnation, grants, files, layouts, set })
     }

@@ -43,13 +43,13 @@ impl PartSources {
     ) -> Self {
         let assignment = state.assignment(node);
         let delta = AssignmentDelta::between(before, &assignment);
-        let value = |key: ValueKey| {
-            let kept = state.secrets().get(&key.secret)?.versions.get(key.version)?;
-            Some((key, kept.value.clone()))
-        };
+        let kept = |key: &ValueKey| state.secrets().get(&key.secret)?.versions.get(key.version);
+        let value = |key: ValueKey| Some((key, kept(&key)?.value.clone()));
+        let sent = before.map_or(0, |before| before.revision.index);
+        let is_newer = |key: &ValueKey| kept(key).is_some_and(|kept| kept.index > sent);
         let members = state.members().values();
         Self {
-            values: delta.values(before).into_iter().filter_map(value).collect(),
+            values: delta.values(before, is_newer).into_iter().filter_map(value).collect(),
             managers: members.map(|member| member.address.clone()).collect(),
             ca: Vec::new(),
             cluster: cluster.clone(),
