@@ -255,6 +255,19 @@ fn a_grant_that_a_process_has_held_since_before_the_period_is_in_use() {
 }
 
 #[test]
+fn a_node_that_returns_with_its_tasks_has_a_line_but_no_log_entry() {
+    let mut machine = Machine::start();
+    let task = machine.web("one");
+    let file = machine.cluster.data().join("audit/audit-000001.jsonl");
+    let count = |text: &str| fs::read_to_string(&file).unwrap().matches(text).count();
+    machine.cluster.restart(Signal::TERM);
+    machine.until("the node's return", || count(r#"{"returned":"#) == 1);
+    machine.update("web", &["--secret-rm", "pw"]);
+    assert!(task.text(machine.at("pw")).is_err());
+    assert_eq!(count("task.sync"), 1);
+}
+
+#[test]
 fn reads_wait_for_a_manager_and_only_sixteen_names_get_a_line() {
     let mut machine = Machine::start();
     let task = machine.web("one");

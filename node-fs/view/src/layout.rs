@@ -161,7 +161,10 @@ impl Layout {
         files: &[Arc<ShownFile>],
     ) -> Result<Self, LayoutError> {
         dirs.sort_unstable_by_key(|directory| directory.ino);
-        let twice = dirs.array_windows().find(|[a, b]| a.ino == b.ino).map(|[it, _]| it.ino);
+        let twice = dirs
+            .iter()
+            .zip(dirs.iter().skip(1))
+            .find_map(|(a, b)| (a.ino == b.ino).then_some(a.ino));
         let layout = Self { root, dirs: dirs.into() };
         let of_file = || files.iter().map(|file| file.ino).find(|ino| layout.dir(*ino).is_some());
         twice.or_else(of_file).map(LayoutError::Collision).map_or(Ok(layout), Err)

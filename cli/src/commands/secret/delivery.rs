@@ -363,7 +363,7 @@ impl SecretStatusArgs {
         let is_table = self.list.format.is_none() && !self.list.quiet;
         if is_table {
             console.note(&readers::summary(&delivery));
-            for v1::TrialInfo { version, canaries } in delivery.trial.iter() {
+            for v1::TrialInfo { version, canaries, .. } in delivery.trial.iter() {
                 for canary in canaries {
                     let ended = if canary.is_running { "" } else { ", which has ended" };
                     console.note(&format!(

@@ -62,6 +62,8 @@ pub(crate) fn measure() -> Vec<Figure> {
     let took: Vec<f64> = connected.iter().map(|node| node.took).collect();
     let (reached, connected) = runtime.block_on(rotate(&operator, connected));
     let (told, connected) = runtime.block_on(status(&operator, connected));
+    let pages =
+        crate::pages::measure('f', &cluster, &["/nodes", "/search?q=load", "/services/web"]);
     let started = Instant::now();
     cluster.restart(Signal::TERM);
     let serves = started.elapsed().as_secs_f64();
@@ -99,6 +101,7 @@ pub(crate) fn measure() -> Vec<Figure> {
             .with("until the manager serves s", serves)
             .with("each node, median ms", median(&again))
             .with("processor time of the manager s", used),
+        pages,
     ]
 }
 

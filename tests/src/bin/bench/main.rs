@@ -17,6 +17,7 @@ mod cycle;
 mod figure;
 mod generation;
 mod load;
+mod pages;
 mod read;
 mod rotate;
 mod scale;

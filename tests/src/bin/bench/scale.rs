@@ -57,6 +57,11 @@ pub(crate) fn measure() -> Vec<Figure> {
     let mib = |figure: &str, value: f64| Figure::new('d', figure, value, "MiB").aim(MEMORY);
     node.stop(Signal::TERM);
     let mut figures = vec![
+        crate::pages::measure(
+            'd',
+            &cluster,
+            &["/", "/secrets", "/search?q=nothing", "/secrets/s0-0"],
+        ),
         mib("manager's memory (RSS)", manager.rss)
             .with("PSS", manager.pss)
             .with("peak", manager.peak)
