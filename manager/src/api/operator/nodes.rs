@@ -101,7 +101,8 @@ pub(super) async fn remove(
 ) -> Reply<v1::Removed> {
     let (id, hostname) = find(manager, by, &request.node)?;
     let seen = ClusterSessions::gather(manager, BTreeSet::new()).await;
-    if !request.force && seen.view(id).connected {
+    let is_connected = seen.view(id).connected;
+    if !request.force && is_connected {
         return Err(Status::failed_precondition(format!(
             "node {hostname} is connected; stop it first, or use --force"
         )));
@@ -110,7 +111,7 @@ pub(super) async fn remove(
     let has_tasks =
         manager.view(by, |state| state.tasks_of_node(id).any(|task| task.end.is_none()));
     manager.propose(by, Command::RemoveNode { id }).await?;
-    if has_tasks && !seen.view(id).connected {
+    if has_tasks && !is_connected {
         manager.audit.reads_never_come(id);
     }
     Ok(v1::Removed { id: id.to_string(), name: hostname, ..v1::Removed::default() })
