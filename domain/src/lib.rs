@@ -6,6 +6,7 @@
 //! makes no random numbers, and never holds the value of a secret.
 
 mod assignment;
+mod audit;
 mod constraint;
 mod delta;
 mod grant;
@@ -26,6 +27,7 @@ mod verdict;
 mod version;
 
 pub use assignment::{AssignedGrant, AssignedTask, Assignment, ValueKey};
+pub use audit::{AuditFacts, AuditValue, GrantChange, TaskCount, Undo};
 pub use constraint::{Constraint, ConstraintError, NodeFacts};
 pub use delta::{AssignmentDelta, DeltaError};
 pub use grant::{GrantId, GrantSpec, GrantSpecError};

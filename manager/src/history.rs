@@ -12,7 +12,6 @@ use keyhole_proto::v1::{self, AuditKind};
 use keyhole_state::{
     ExposedParty, ExposedVersions, Exposure, LookupIntent, Scope, State, names_node,
 };
-use tokio::sync::Semaphore;
 use tonic::Status;
 
 use crate::audit::{AuditQuery, HIDDEN_SERVICES, MAX_CHANGES, OperatorReach, row_key};
@@ -23,15 +22,6 @@ use crate::status::{internal, invalid};
 
 /// How long the lines of applied changes may take to reach the file.
 const LINES_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);
-
-/// A scan takes a processor and some memory, so further ones wait.
-pub(crate) struct AuditScans(Semaphore);
-
-impl Default for AuditScans {
-    fn default() -> Self {
-        Self(Semaphore::new(2))
-    }
-}
 
 /// Asks all managers, and joins their answers.
 pub(crate) async fn of_cluster<A: Action>(
@@ -161,7 +151,7 @@ pub(crate) async fn of_own_files<A: Action>(
     question: &v1::AuditQuestion,
     scope: &Scope,
 ) -> Result<v1::AuditAnswer, Status> {
-    let _turn = manager.audit_scans.0.acquire().await;
+    let _turn = manager.audit_scans.acquire().await;
     let mut query = AuditQuery::new(manager.audit.folder().into(), question.clone(), scope.clone());
     let party = match (question.node.as_str(), question.service.as_str()) {
         ("", "") => ExposedParty::Operator,

@@ -25,7 +25,6 @@ use tonic::{Request, Status};
 
 use crate::audit::AuditLog;
 use crate::authz::{Action, AuthorizationGate, Authorized, OperatorSubject, OwnWork, act};
-use crate::history::AuditScans;
 use crate::kubernetes::KubernetesApi;
 use crate::questions::NodeQuestions;
 use crate::raft::{
@@ -75,7 +74,8 @@ pub struct Manager {
     pub(crate) questions: NodeQuestions,
     pub(crate) rotators: RotatorReports,
     pub(crate) audit: Arc<AuditLog>,
-    pub(crate) audit_scans: AuditScans,
+    /// A scan takes a processor and some memory, so further ones wait.
+    pub(crate) audit_scans: tokio::sync::Semaphore,
     pub(crate) tls: LiveTls,
     pub(crate) connections: Connections,
     /// `None` outside Kubernetes.
@@ -146,7 +146,7 @@ impl Manager {
             input_key,
             sessions: NodeSessions::default(),
             questions: NodeQuestions::default(),
-            audit_scans: AuditScans::default(),
+            audit_scans: tokio::sync::Semaphore::new(2),
             rotators: RotatorReports::default(),
             gate: AuthorizationGate::new(replica.clone(), audit.clone()),
             audit,

@@ -7,14 +7,13 @@ mod undo;
 use std::collections::{BTreeMap, BTreeSet};
 
 use keyhole_domain::{SecretId, SecretName, Timestamp, ValueKey, Version};
-use serde::Serialize;
 
 use crate::{
     Actor, Command, CommandEffects, Envelope, Rejection, RenewalReason, RotateItem, RowKey,
     SourceStep, State,
 };
 use details::Details;
-pub use undo::{AuditValue, GrantChange, TaskCount, Undo};
+pub use keyhole_domain::{AuditFacts, AuditValue, GrantChange, TaskCount, Undo};
 use undo::{Look, changed_secrets, changed_services};
 
 /// One line of the audit.
@@ -38,28 +37,6 @@ pub struct AuditRecord {
     pub refused: Option<String>,
     /// What has changed.
     pub facts: AuditFacts,
-}
-
-/// What a record says beyond its objects.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
-pub struct AuditFacts {
-    /// What has changed, in words.
-    pub details: Vec<String>,
-    /// The names of the secrets that the command concerns, also as inputs of a granted result.
-    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
-    pub secrets: BTreeSet<String>,
-    /// The name of the service that the command concerns.
-    #[serde(skip_serializing_if = "String::is_empty")]
-    pub service: String,
-    /// The names of the services, if the command is for several.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub services: Vec<String>,
-    /// The values that the caller has sent.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub written: Vec<AuditValue>,
-    /// How the assignments have changed.
-    #[serde(skip_serializing_if = "Undo::is_empty")]
-    pub undo: Undo,
 }
 
 /// The part of a record that comes from the state before its command. Afterwards, an object that the command has
