@@ -166,7 +166,7 @@ fn an_operator_is_named_and_a_scope_hides_the_rest() {
     answers(cluster, "audit exposed --operator ci", EXPOSED, &exposed);
     let of_ann = ask(cluster, "audit exposed --operator ann", EXPOSED).stdout;
     assert!(of_ann.contains("payroll 1, 2 saw the token for managers no"), "{of_ann}");
-    let actions = ["secret.create", "secret.rotate", "service.update"];
+    let actions = ["audit.ask", "secret.create", "secret.rotate", "service.update"];
     answers(cluster, "audit changes --actor ci", "{{.Action}}", &actions);
 }
 

@@ -101,7 +101,7 @@ fn a_version_that_nobody_reads_does_not_spread() {
     let _job = job(&machine, JOB);
     let ran = machine.cluster.keyhole_with(["secret", "apply", "--canary=1s", "pw", "-"], b"two");
     says(&ran, 1, "has no --on-rotate");
-    says(&ran, 1, "has read version 2 of pw; version 1 stays");
+    says(&ran, 1, "has read version 2 of pw (--canary-task chooses others); version 1 stays");
     versions_become(&machine.cluster, "1");
 }
 

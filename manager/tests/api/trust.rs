@@ -381,11 +381,12 @@ async fn a_node_may_call_no_operator_rpc_and_is_recorded() {
         .into_iter()
         .filter(|line| line["refused"]["actor"]["id"] == node.id.as_str())
         .collect();
-    assert_eq!(refusals.len(), rpcs("operator"));
+    // After 50 refusals at once, the rest is only counted.
+    assert!((50..=rpcs("operator")).contains(&refusals.len()), "{}", refusals.len());
     assert!(refusals.iter().any(|line| line["refused"]["action"] == "cluster.join-token"));
     let mut operator = manager.operator().await;
     let status = operator.cluster_status(v1::ClusterStatusRequest {}).await.unwrap();
-    assert_eq!(status.into_inner().refused, refusals.len() as u64);
+    assert_eq!(status.into_inner().refused, rpcs("operator") as u64);
 }
 
 #[tokio::test(flavor = "multi_thread")]
