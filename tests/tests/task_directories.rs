@@ -18,11 +18,15 @@ fn reader(machine: &Machine, service: &str, cycles: u32) -> Child {
     command.stdout(std::process::Stdio::null()).spawn().unwrap()
 }
 
-/// The worker makes one read(2) for each request of the kernel, and few others.
-fn reads(machine: &Machine) -> f64 {
+/// The threads that serve the mount make one write(2) for each answer, and few others. Their reads also go to `/proc`.
+fn answers(machine: &Machine) -> f64 {
     let worker = machine.node.worker().unwrap();
-    let text = std::fs::read_to_string(format!("/proc/{worker}/io")).unwrap();
-    text.lines().find_map(|line| line.strip_prefix("syscr: ")).unwrap().parse().unwrap()
+    let writes = |thread: std::fs::DirEntry| {
+        let text = |name| std::fs::read_to_string(thread.path().join(name)).ok();
+        text("comm").filter(|name| name.starts_with("fuser"))?;
+        text("io")?.lines().find_map(|line| line.strip_prefix("syscw: "))?.parse::<f64>().ok()
+    };
+    std::fs::read_dir(format!("/proc/{worker}/task")).unwrap().flatten().filter_map(writes).sum()
 }
 
 #[test]
@@ -32,12 +36,12 @@ fn a_repeated_open_costs_two_requests_also_beside_a_reader_of_the_same_name() {
         drop(machine.web("hunter2"));
         machine.secret("other", "of api");
         machine.service("api", &["source=other,target=pw"]);
-        let before = reads(&machine);
+        let before = answers(&machine);
         let cycles = 5000;
         for mut reader in [reader(&machine, "web", cycles), reader(&machine, "api", cycles)] {
             assert!(reader.wait().unwrap().success());
         }
-        let each = (reads(&machine) - before) / f64::from(2 * cycles);
+        let each = (answers(&machine) - before) / f64::from(2 * cycles);
         assert!((2.0..2.2).contains(&each), "{each} requests for an open, a read and a close");
     });
 }

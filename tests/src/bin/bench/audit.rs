@@ -48,8 +48,11 @@ pub(crate) fn measure() -> Vec<Figure> {
         machine.cluster.resume();
         wait::until_within(Duration::from_secs(1800), "compressed files", || {
             let files = fs::read_dir(&folder).expect("it is there").flatten();
+            // The first file stays as it is.
+            let later =
+                files.map(|file| file.path()).filter(|path| !path.ends_with("audit-000001.jsonl"));
             let plain =
-                files.filter(|file| file.path().extension().is_some_and(|end| end != "gz")).count();
+                later.filter(|path| path.extension().is_some_and(|end| end != "gz")).count();
             (plain == 1).then_some(()).ok_or(format!("{plain} are not"))
         });
         machine.node.ok(["node", "status", "--wait"]);
