@@ -407,7 +407,12 @@ impl RaftHandle {
         loop {
             let caught_up = match self.read_index().await {
                 Err(ProposeError::NotLeader { leader: Some((leader, peer)) }) => {
-                    self.catch_up_with(leader, peer).await
+                    let term = self.leading().map_or(u64::MAX, |(term, ..)| term);
+                    tokio::select! {
+                        caught_up = self.catch_up_with(leader, peer) => caught_up,
+                        // A dead leader never answers, so stop waiting when a later term begins.
+                        () = self.until_after(term) => Err(ProposeError::NotLeader { leader: None }),
+                    }
                 }
                 here => here.map(drop),
             };
