@@ -25,7 +25,7 @@ const MAX_READS: usize = 50_000;
 const MAX_TEXT: usize = 1_000;
 /// The row of a change names at most so many of its secrets.
 const MAX_NAMED_SECRETS: usize = 16;
-/// Who may see a secret has to know if the answer leaves out some who had it.
+/// Without this gap, an auditor with a scope would take the visible services for all that had the secret.
 pub(crate) const HIDDEN_SERVICES: &str = "has rows about services outside your scope";
 const DAY: u64 = 86_400 * 1_000_000_000;
 

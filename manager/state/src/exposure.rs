@@ -209,7 +209,7 @@ fn exposed(value: &AuditValue, service: &str, why: &'static str) -> ExposedSecre
     }
 }
 
-/// Who can get a secret today.
+/// The services, nodes and operators that can get a secret today.
 #[derive(Debug)]
 pub struct SecretAccess<'a> {
     /// The services that have it, each with the secret that carries it.
@@ -229,7 +229,7 @@ impl State {
             || self.pinned_versions(id).contains(&version)
     }
 
-    /// Who can get a secret, also through the result of a template.
+    /// Lists all that can get a secret, also through the result of a template.
     pub fn access(&self, id: SecretId) -> SecretAccess<'_> {
         let mut services = Vec::new();
         for carrier in self.carriers_of(id) {
