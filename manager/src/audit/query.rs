@@ -15,7 +15,7 @@ use keyhole_proto::v1;
 use keyhole_state::{AuditValue, ExposedParty, ExposedVersions, Exposure, Scope, names_node};
 
 use super::line::{ReadLine, Who};
-use scan::{ActionLine, Gap, Hidden, ScannedLine, scan};
+use scan::{ActionLine, Gap, MissingLines, ScannedLine, scan};
 
 /// The most changes in one answer.
 pub(crate) const MAX_CHANGES: usize = 10_000;
@@ -74,7 +74,7 @@ impl AuditQuery {
             ScannedLine::Refused(line) if !self.question.actor.is_empty() => {
                 self.change_row(ActionLine { index, ..line })
             }
-            ScannedLine::Gap(gap) => self.note_gap(&gap, Hidden::Changes).and(None),
+            ScannedLine::Gap(gap) => self.note_gap(&gap, MissingLines::Changes).and(None),
             _ => None,
         };
         let mut rows = Vec::new();
@@ -187,7 +187,7 @@ impl AuditQuery {
         let pick = |line| {
             match line {
                 ScannedLine::Read(read) if read.first >= since => self.add_read(read, &mut rows),
-                ScannedLine::Gap(gap) => _ = self.note_gap(&gap, Hidden::Reads),
+                ScannedLine::Gap(gap) => _ = self.note_gap(&gap, MissingLines::Reads),
                 ScannedLine::Change(line) => self.recognise(&line),
                 _ => {}
             }
@@ -295,7 +295,7 @@ impl AuditQuery {
                 Some(Step::OfOperator(line.into()))
             }
             // What lies before a gap cannot be taken back.
-            ScannedLine::Gap(gap) => self.note_gap(&gap, Hidden::Changes).map(|()| Step::Gap),
+            ScannedLine::Gap(gap) => self.note_gap(&gap, MissingLines::Changes).map(|()| Step::Gap),
             _ => None,
         };
         let mut reach = OperatorReach::default();
@@ -378,8 +378,8 @@ impl AuditQuery {
     }
 
     /// `Some` if the gap matters for lines of this kind.
-    fn note_gap(&self, gap: &Gap, needed: Hidden) -> Option<()> {
-        [needed, Hidden::All].contains(&gap.hidden).then(|| self.gap(gap.until, gap.why))
+    fn note_gap(&self, gap: &Gap, needed: MissingLines) -> Option<()> {
+        [needed, MissingLines::All].contains(&gap.hidden).then(|| self.gap(gap.until, gap.why))
     }
 
     fn gap(&self, until: u64, why: &'static str) {

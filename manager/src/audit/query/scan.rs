@@ -17,7 +17,7 @@ use keyhole_state::{AuditValue, Undo};
 
 /// Which lines a gap may hide.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Hidden {
+pub(super) enum MissingLines {
     /// Changes, which the other managers have, too.
     Changes,
     Reads,
@@ -28,7 +28,7 @@ pub(super) enum Hidden {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Gap {
     pub(super) until: u64,
-    pub(super) hidden: Hidden,
+    pub(super) hidden: MissingLines,
     pub(super) why: &'static str,
 }
 
@@ -111,12 +111,12 @@ pub(super) fn parse(bytes: &[u8]) -> serde_json::Result<Option<(u64, Option<Scan
         line.same_values.map(|same| (same.at, Some(ScannedLine::SameValues(same)))),
         line.refused.map(|refused| (refused.at, Some(ScannedLine::Refused(refused)))),
         line.file.map(|file| (file.at, None)),
-        gap(line.snapshot, Hidden::Changes, "got the earlier changes as a snapshot"),
-        gap(line.missing, Hidden::All, "has lost lines of its audit"),
-        gap(line.rewritten, Hidden::All, "has lines that were rewritten"),
-        gap(line.unknown, Hidden::Changes, "has lines of changes that its store lacks"),
-        gap(line.lost_reads, Hidden::Reads, "has a node that could not report all reads"),
-        gap(lost.map(|at| Dated { at }), Hidden::All, "could not write some lines"),
+        gap(line.snapshot, MissingLines::Changes, "got the earlier changes as a snapshot"),
+        gap(line.missing, MissingLines::All, "has lost lines of its audit"),
+        gap(line.rewritten, MissingLines::All, "has lines that were rewritten"),
+        gap(line.unknown, MissingLines::Changes, "has lines of changes that its store lacks"),
+        gap(line.lost_reads, MissingLines::Reads, "has a node that could not report all reads"),
+        gap(lost.map(|at| Dated { at }), MissingLines::All, "could not write some lines"),
     ];
     Ok(found.into_iter().flatten().next())
 }
@@ -124,11 +124,13 @@ pub(super) fn parse(bytes: &[u8]) -> serde_json::Result<Option<(u64, Option<Scan
 /// The gap that ends with a change.
 fn gap_before(line: &ActionLine) -> Option<Gap> {
     let (hidden, why) = match (&line.details, line.action.as_str()) {
-        (None, _) => (Hidden::All, "ran a release before 0.3"),
-        (_, "cluster.restore") => (Hidden::All, "was restored from a backup"),
-        (_, "cluster.force-new") => (Hidden::All, "began a new cluster without the other managers"),
+        (None, _) => (MissingLines::All, "ran a release before 0.3"),
+        (_, "cluster.restore") => (MissingLines::All, "was restored from a backup"),
+        (_, "cluster.force-new") => {
+            (MissingLines::All, "began a new cluster without the other managers")
+        }
         (Some(details), "node.level") if !details.is_empty() => {
-            (Hidden::Reads, "had a node before 0.3, which reported no reads")
+            (MissingLines::Reads, "had a node before 0.3, which reported no reads")
         }
         _ => return None,
     };
@@ -161,7 +163,8 @@ pub(super) fn scan<T>(
         expected -= 1;
     }
     if expected > 0 {
-        let gap = Gap { until: began, hidden: Hidden::All, why: "no longer has its older files" };
+        let gap =
+            Gap { until: began, hidden: MissingLines::All, why: "no longer has its older files" };
         pick(ScannedLine::Gap(gap)).map(take);
     }
     Ok(())
@@ -174,8 +177,9 @@ fn scan_file(
     ended: u64,
     keep: &mut impl FnMut(ScannedLine),
 ) -> io::Result<u64> {
-    let damaged =
-        |until| ScannedLine::Gap(Gap { until, hidden: Hidden::All, why: "has damaged lines" });
+    let damaged = |until| {
+        ScannedLine::Gap(Gap { until, hidden: MissingLines::All, why: "has damaged lines" })
+    };
     let mut reader = open(path)?;
     let mut bytes = Vec::new();
     let mut began = None;

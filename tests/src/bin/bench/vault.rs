@@ -24,9 +24,9 @@ use crate::swarm::answer;
 
 const CHANGES: u32 = 15;
 const ROUNDS: usize = 7;
-const ROUND: Duration = Duration::from_millis(400);
+const WRITE_ROUND_INTERVAL: Duration = Duration::from_millis(400);
 const KILLS: usize = 5;
-const PATIENCE: Duration = Duration::from_secs(60);
+const VAULT_TIMEOUT: Duration = Duration::from_secs(60);
 
 struct Server {
     daemon: Option<Daemon>,
@@ -74,7 +74,7 @@ fn deliveries(machine: &mut Machine, vault: &Vault<'_>, runtime: &Runtime) -> Ve
         let value = format!("{number:01024}");
         let until = |start: Instant, read: &dyn Fn() -> Option<String>| {
             while read().as_ref() != Some(&value) {
-                assert!(start.elapsed() < PATIENCE, "the value does not come");
+                assert!(start.elapsed() < VAULT_TIMEOUT, "the value does not come");
                 std::thread::sleep(Duration::from_micros(500));
             }
             start.elapsed().as_secs_f64() * 1e3
@@ -101,7 +101,7 @@ async fn writes(machine: &Machine, vault: &Vault<'_>, callers: usize) -> Figure 
     let mut rates = [Vec::new(), Vec::new()];
     for round in 0..ROUNDS {
         let names = (0..4000).map(|number| format!("w{callers}-{round}-{number}"));
-        rates[0].push(create_all(&operators, names, ROUND).await);
+        rates[0].push(create_all(&operators, names, WRITE_ROUND_INTERVAL).await);
         let mut connections = Vec::new();
         for _ in 0..callers {
             connections.push(vault.connect(0).await);
@@ -111,7 +111,7 @@ async fn writes(machine: &Machine, vault: &Vault<'_>, callers: usize) -> Figure 
             let token = vault.token.clone();
             tokio::spawn(async move {
                 let mut count = 0_u32;
-                while start.elapsed() < ROUND {
+                while start.elapsed() < WRITE_ROUND_INTERVAL {
                     assert!(
                         put(
                             &mut connection,
@@ -154,7 +154,7 @@ fn failover(vault: &mut Vault<'_>, runtime: &Runtime) -> Figure {
         vault.servers[lost].daemon.take().expect("it runs").kill();
         let start = Instant::now();
         while !runtime.block_on(put(&mut connection, &vault.token, "failover", "v")) {
-            assert!(start.elapsed() < PATIENCE, "Vault elects no leader");
+            assert!(start.elapsed() < VAULT_TIMEOUT, "Vault elects no leader");
             std::thread::sleep(Duration::from_millis(20));
         }
         took[1].push(start.elapsed().as_secs_f64());
@@ -222,9 +222,11 @@ impl<'a> Vault<'a> {
 
     /// Repeats a command until the server is ready for it.
     fn ok(&self, server: usize, words: &[&str]) -> Value {
-        wait::until_within(PATIENCE, words[0], || match run(self.command(server, words), b"") {
-            ran if ran.code == 0 => Ok(serde_json::from_str(&ran.stdout).unwrap_or_default()),
-            ran => Err(ran.stderr),
+        wait::until_within(VAULT_TIMEOUT, words[0], || {
+            match run(self.command(server, words), b"") {
+                ran if ran.code == 0 => Ok(serde_json::from_str(&ran.stdout).unwrap_or_default()),
+                ran => Err(ran.stderr),
+            }
         })
     }
 
@@ -260,7 +262,7 @@ impl<'a> Vault<'a> {
 
     /// Waits until all three servers vote and answer.
     fn leader(&self) -> usize {
-        wait::until_within(PATIENCE, "three voters", || {
+        wait::until_within(VAULT_TIMEOUT, "three voters", || {
             let answers =
                 [0, 1, 2].map(|server| self.ok(server, &["operator", "raft", "list-peers"]));
             let servers =
