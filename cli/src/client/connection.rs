@@ -28,7 +28,12 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Connects to the manager at a unix socket.
 pub(crate) async fn manager_over_unix(path: &Path) -> Result<Channel, Failure> {
-    unix(path, ANSWER_TIMEOUT).await.map_err(|error| {
+    manager_over_unix_for(path, Duration::ZERO).await
+}
+
+/// As [`manager_over_unix`], but an answer may take longer than usual, by the time `wait`.
+pub(crate) async fn manager_over_unix_for(path: &Path, wait: Duration) -> Result<Channel, Failure> {
+    unix(path, ANSWER_TIMEOUT.saturating_add(wait)).await.map_err(|error| {
         let mend = match error.kind() {
             io::ErrorKind::PermissionDenied => {
                 "run this as root or as a member of the group keyhole"

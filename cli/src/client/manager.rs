@@ -1,6 +1,7 @@
 //! The connection to a manager, and the parts of requests that all commands need.
 
 use std::path::Path;
+use std::time::Duration;
 
 use keyhole_proto::v1;
 use keyhole_proto::v1::operator_client::OperatorClient;
@@ -31,12 +32,21 @@ pub(crate) struct ManagerClient {
 impl ManagerClient {
     /// Connects to the manager of the current context or of `--host`.
     pub(crate) async fn connect(global: &GlobalOptions) -> Result<Self, Failure> {
+        Self::connect_for(global, Duration::ZERO).await
+    }
+
+    /// As [`Self::connect`], but an answer may take longer than usual, by the time `wait`.
+    pub(crate) async fn connect_for(
+        global: &GlobalOptions,
+        wait: Duration,
+    ) -> Result<Self, Failure> {
+        let over_unix = |path| connection::manager_over_unix_for(path, wait);
         if let Some(context) = ContextStore::chosen(global)? {
             return Self::of_context(&context).await;
         }
         let (channel, exporter) = match &global.host {
-            None => (connection::manager_over_unix(Path::new(host::MANAGER_SOCKET)).await?, None),
-            Some(ManagerAddress::Unix(path)) => (connection::manager_over_unix(path).await?, None),
+            None => (over_unix(Path::new(host::MANAGER_SOCKET)).await?, None),
+            Some(ManagerAddress::Unix(path)) => (over_unix(path).await?, None),
             Some(ManagerAddress::Tcp(address)) => {
                 let live = credentials::load(global)?;
                 let (channel, exporter) = tls::connect(address, &live).await.map_err(|error| {

@@ -76,6 +76,9 @@ pub(crate) static ACCESS: Columns = Columns {
     filters: &[],
 };
 
+/// The managers read their whole audit for an answer, and give each other this long for it.
+const SCAN_TIMEOUT: Duration = Duration::from_secs(600);
+
 /// The options of all questions.
 #[derive(Debug, Args)]
 struct QuestionOptions {
@@ -271,7 +274,7 @@ impl QuestionOptions {
             ));
         }
         let kind = question.kind();
-        let mut manager = ManagerClient::connect(global).await?;
+        let mut manager = ManagerClient::connect_for(global, SCAN_TIMEOUT).await?;
         let answer = manager.api.ask_audit(question).await?.into_inner();
         let rows: Vec<_> = answer.rows.iter().map(|it| row(kind, it, now)).collect();
         // The exit code has to tell of a gap also if `head` has closed the pipe.
