@@ -30,6 +30,10 @@ pub(crate) async fn every_operator_rpc(
     let mut answers = Vec::new();
     macro_rules! ask {
         ($($method:ident $request:ident),* $(,)?) => {$(
+            // After 50 refusals, the audit has room for one line in 100 ms, and no event tells when.
+            if answers.len() >= 50 {
+                tokio::time::sleep(std::time::Duration::from_millis(100)).await;
+            }
             let answer = client.$method(v1::$request::default()).await.map(drop);
             answers.push((stringify!($method), answer));
         )*};
@@ -381,12 +385,11 @@ async fn a_node_may_call_no_operator_rpc_and_is_recorded() {
         .into_iter()
         .filter(|line| line["refused"]["actor"]["id"] == node.id.as_str())
         .collect();
-    // After 50 refusals at once, the rest is only counted.
-    assert!((50..=rpcs("operator")).contains(&refusals.len()), "{}", refusals.len());
+    assert_eq!(refusals.len(), rpcs("operator"));
     assert!(refusals.iter().any(|line| line["refused"]["action"] == "cluster.join-token"));
     let mut operator = manager.operator().await;
     let status = operator.cluster_status(v1::ClusterStatusRequest {}).await.unwrap();
-    assert_eq!(status.into_inner().refused, rpcs("operator") as u64);
+    assert_eq!(status.into_inner().refused, refusals.len() as u64);
 }
 
 #[tokio::test(flavor = "multi_thread")]
