@@ -139,6 +139,32 @@ def isolation(cluster: Cluster) -> None:
     cluster.run("kubectl delete pod -n shop told curious && keyhole service rm --force told")
 
 
+def canary(cluster: Cluster) -> None:
+    cluster.run("keyhole secret create key -", "one")
+    cluster.run("keyhole service create tried --secret key --pods shop/web --on-rotate signal:HUP")
+    read = "read -r it </run/secrets/key; echo $it; [ $it != bad ] || exit 3"
+    # A child that lasts would count as a holder of the old version.
+    program = container(f"trap '{read}' HUP; {read}; while :; do usleep 50000; done")
+    pods = ["first", "second"]
+    for pod in pods:
+        cluster.start_pod(pod, containers=[program], volumes=[volume("tried")])
+
+    def have_read(*wanted: str) -> bool:
+        """The values in the logs of the two running containers, in any order of the pods."""
+        logs = [" ".join(cluster.run(f"kubectl logs -n shop {pod}").split()) for pod in pods]
+        # If the canary has restarted just when the trial ends, it gets the signal, too.
+        assert sorted("two" if log == "two two" else log for log in logs) == list(wanted), logs
+        return True
+
+    until("both pods to read", partial(have_read, "one", "one"))
+    said = cluster.run("keyhole secret rotate --canary=2s --check 'echo checked $CANARY_POD' key -", "two")
+    assert sum(f"checked shop/{pod}" in said for pod in pods) == 1, said
+    until("both pods to read again", partial(have_read, "one two", "one two"))
+    assert "version 2 stays" in cluster.refused("printf bad | keyhole secret rotate --canary=5s key -")
+    until("one pod to run again, and the other to notice nothing", partial(have_read, "one two", "two"))
+    cluster.run("kubectl delete pod -n shop first second && keyhole service rm --force tried && keyhole secret rm key")
+
+
 @contextmanager
 def no_read_fails(cluster: Cluster) -> Iterator[None]:
     loop = f"while [ ! -e /tmp/stop ]; do cat {SECRET} {TOKEN} >/dev/null && echo read; usleep 30000; done 2>&1; echo end"
@@ -282,6 +308,7 @@ SCENES = [
     joining,
     foreign_pods,
     isolation,
+    canary,
     upgrades,
     killed_container,
     restarted_kubelet,

@@ -232,33 +232,42 @@ fn no_other_task_sees_the_version_if_the_command_the_leader_or_the_node_is_kille
 const APP: &str = r#"trap exit TERM; read -r it </run/secrets/pw; echo "$it" >>/t/log; [ "$it" != bad ] || exit 3; sleep 999 & wait"#;
 
 #[test]
-fn of_ten_containers_one_is_restarted_with_a_bad_value_and_runs_again() {
-    let ground = Ground::new();
-    let systemd = Systemd::boot(&ground, &[("dockerd.service", DOCKER)]);
-    fs::write(systemd.folder().join("app"), APP).unwrap();
-    systemd.start_manager("one\\n");
-    systemd.ok("systemctl start keyhole-node && keyhole service update web --on-rotate restart");
-    start_engine(&systemd);
-    systemd.ok("docker volume create -d keyhole web");
-    for _ in 0..10 {
-        systemd.ok("docker run -d --restart always --network none -v web:/run/secrets:ro -v /tmp/test:/t bb sh /t/app");
+fn of_ten_containers_on_two_nodes_one_is_restarted_with_a_bad_value_and_runs_again() {
+    let grounds = [Ground::new(), Ground::new()];
+    let machines = grounds.each_ref().map(|it| Systemd::boot(it, &[("dockerd.service", DOCKER)]));
+    let [one, two] = &machines;
+    one.connect(two);
+    one.ok("keyhole cluster init && echo one | keyhole secret create pw -");
+    one.ok("keyhole service create web --secret pw --on-rotate restart");
+    let token = one.ok("keyhole cluster join-token -q worker");
+    two.ok(&format!("printf '{token}' | keyhole cluster join 10.0.0.1:7070"));
+    for machine in &machines {
+        fs::write(machine.folder().join("app"), APP).unwrap();
+        start_engine(machine);
+        machine.ok("docker volume create -d keyhole web");
+        for _ in 0..5 {
+            machine.ok("docker run -d --restart always --network none -v web:/run/secrets:ro -v /tmp/test:/t bb sh /t/app");
+        }
     }
-    let log_becomes = |lines: String| {
-        wait::until_within(Duration::from_secs(60), "the log", || {
-            let log = fs::read_to_string(systemd.folder().join("log")).unwrap_or_default();
-            if log == lines { Ok(()) } else { Err(log) }
+    let logs = machines.each_ref().map(|machine| machine.folder().join("log"));
+    // Any of the two nodes may have the canary.
+    let logs_become = |lines: [&str; 2]| {
+        wait::until_within(Duration::from_secs(60), "the logs", || {
+            let mut found = logs.each_ref().map(|log| fs::read_to_string(log).unwrap_or_default());
+            found.sort_unstable();
+            if found == lines { Ok(()) } else { Err(format!("{found:?}")) }
         });
-        fs::write(systemd.folder().join("log"), "").unwrap();
+        logs.iter().for_each(|log| fs::write(log, "").unwrap());
     };
-    log_becomes("one\n".repeat(10));
-    says(&systemd.run("echo bad | keyhole secret rotate --canary=5s pw -"), 1, "version 1 stays");
-    log_becomes("bad\none\n".to_owned());
+    logs_become(["one\n".repeat(5).as_str(); 2]);
+    says(&one.run("echo bad | keyhole secret rotate --canary=5s pw -"), 1, "version 1 stays");
+    logs_become(["", "bad\none\n"]);
     says(
-        &systemd.run("echo good | keyhole secret rotate --canary=1s pw -"),
+        &one.run("echo good | keyhole secret rotate --canary=1s pw -"),
         0,
         "version 3 is on every node",
     );
-    log_becomes("good\n".repeat(10));
+    logs_become(["good\n".repeat(5).as_str(); 2]);
 }
 
 /// While it stops, a job of the same service runs.
