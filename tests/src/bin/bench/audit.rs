@@ -82,7 +82,10 @@ pub(crate) fn measure() -> Vec<Figure> {
             slowest(tenfold) / slowest(seconds),
             "times",
         )
-        .aim(Aim::AtMost(11.0)),
+        .aim(Aim::AtMost(11.0))
+        .with("changes s", tenfold[0])
+        .with("reads s", tenfold[1])
+        .with("exposed s", tenfold[2]),
         Figure::new('j', "20 reads on each of 10,000 nodes", read_bytes as f64 * 0.2, "MB a day"),
     ]
 }

@@ -20,7 +20,7 @@ use crate::figure::{Aim, Figure, median, quantile};
 /// The most grants that one service may have are 1,000.
 const SIZE: Size = Size { services: 100, grants: 1_000 };
 const CALLERS: usize = 64;
-const ROTATIONS: u32 = 20;
+const ROTATIONS: u32 = 200;
 const MEMORY: Aim = Aim::AtMost(250.0);
 const START: Aim = Aim::AtMost(2.0);
 const PATIENCE: Duration = Duration::from_secs(120);

@@ -3,12 +3,12 @@
 use std::io::Read;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use futures::stream::{self, StreamExt};
 use keyhole_proto::v1;
 use keyhole_proto::v1::control_client::ControlClient;
-use keyhole_tests::{Cluster, Node, in_task_directories};
+use keyhole_tests::{Cluster, Node, in_task_directories, wait};
 use tokio::runtime::Runtime;
 use tonic::transport::{Channel, Endpoint};
 
@@ -17,13 +17,14 @@ use crate::scale::node_memory;
 
 const TASKS: usize = 4_000;
 /// How many of them are started and ended once more, to measure one at a time.
-const EVENTS: usize = 50;
+const EVENTS: usize = 250;
 /// How many tasks an ordinary node has.
 const FEW: usize = 40;
 const BURST: usize = 1_000;
 /// How many tasks have directories of their own. There, the node has to rename a file for each task.
 const DIRECTORIES: usize = 400;
 const ROTATIONS: usize = 20;
+const BACKLOG_TIMEOUT: Duration = Duration::from_secs(120);
 /// The kernel counts processor time in units of 10 ms.
 const TICK: f64 = 10.0;
 
@@ -47,6 +48,13 @@ pub(crate) fn measure() -> Vec<Figure> {
     ids.extend(runtime.block_on(add(&control, others)));
     let filled = filled.elapsed().as_secs_f64();
     let worker = node.worker().expect("a node has a worker");
+    // The node writes each task's file once more, with its service's id. It is behind after so many starts.
+    wait::until_within(BACKLOG_TIMEOUT, "the files of all tasks", || {
+        let files = std::fs::read_dir(node.data().join("tasks")).expect("it is there").flatten();
+        let texts = files.filter_map(|file| std::fs::read_to_string(file.path()).ok());
+        let complete = texts.filter(|text| text.contains("service_id")).count();
+        (complete == count).then_some(()).ok_or(format!("{complete} are complete"))
+    });
     let before = processor_time(worker);
     runtime.block_on(async {
         for (task, id) in tasks.iter().zip(&ids).take(EVENTS) {
