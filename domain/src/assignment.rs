@@ -112,6 +112,10 @@ impl Assignment {
     pub fn changed_tasks(&self, next: &Self) -> BTreeSet<TaskId> {
         let same_history = self.revision.incarnation == next.revision.incarnation;
         let mut changed = BTreeSet::new();
+        // When a task starts or ends, the node first shows the assignment that it has already.
+        if std::ptr::eq(self, next) {
+            return changed;
+        }
         let mut after = next.tasks.iter().peekable();
         for task in &self.tasks {
             while let Some(new) = after.next_if(|new| new.id < task.id) {

@@ -56,7 +56,7 @@ pub fn value_key(record: Option<&v1::ValueRef>) -> Result<ValueKey, RecordError>
 
 /// Converts a reference to a secret's version to a message.
 pub fn value_ref(key: ValueKey) -> v1::ValueRef {
-    v1::ValueRef { secret: key.secret.to_string(), version: key.version.get() }
+    v1::ValueRef { secret: key.secret.as_str().to_owned(), version: key.version.get() }
 }
 
 /// Reads one grant of an assignment.
@@ -79,8 +79,8 @@ pub fn grant_record(grant: &AssignedGrant) -> v1::AssignedGrantRecord {
         id: grant.id.0,
         value: Some(value_ref(grant.value)),
         size: grant.size,
-        name: grant.name.to_string(),
-        target: grant.target.to_string(),
+        name: grant.name.as_str().to_owned(),
+        target: grant.target.as_str().to_owned(),
         uid: grant.uid,
         gid: grant.gid,
         mode: grant.mode.bits().into(),

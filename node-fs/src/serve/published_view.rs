@@ -15,7 +15,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use arc_swap::{ArcSwap, Guard};
 use fuser::{INodeNo, Notifier};
 use keyhole_domain::{Assignment, Selection, TaskId, Timestamp, ValueKey};
-use keyhole_view::{FileState, Ino, ShownValue, View, ViewChanges, VolumeTasks};
+use keyhole_view::{AssignedValues, FileState, Ino, ShownValue, View, ViewChanges, VolumeTasks};
 use parking_lot::Mutex;
 
 use crate::memory::handles::HandleCounts;
@@ -29,7 +29,7 @@ pub struct PublishedView {
     view: ArcSwap<View>,
     /// Locked while a thread makes a new view. Contains the assignment from which the last view was
     /// made, if there is one.
-    making: Mutex<Option<Arc<Assignment>>>,
+    making: Mutex<Option<AssignedValues>>,
     handles: HandleCounts,
     values: SealedValues,
     kernel: OnceLock<Kernel>,
@@ -99,7 +99,7 @@ impl PublishedView {
 
     /// The assignment from which the current view was made. `None` before the first one.
     pub(crate) fn assignment(&self) -> Option<Arc<Assignment>> {
-        self.making.lock().clone()
+        self.making.lock().as_ref().map(|last| Arc::clone(last.assignment()))
     }
 
     /// The values of the files. To publish an assignment, insert its values first. Only the thread
@@ -117,8 +117,8 @@ impl PublishedView {
     }
 
     /// Removes those of `values` that nobody needs any more.
-    fn forget(&self, assignment: &Assignment, values: &BTreeSet<ShownValue>) {
-        let unread = self.view().without_readers(assignment, values);
+    fn forget(&self, assigned: &AssignedValues, values: &BTreeSet<ShownValue>) {
+        let unread = self.view().without_readers(assigned, values);
         self.values.remove(&unread.difference(&self.kept.lock().values).copied().collect());
     }
 
@@ -164,18 +164,15 @@ impl PublishedView {
             self.values.insert_sealed(shown, value);
             touched.insert(shown);
         }
-        let before = last.replace(Arc::clone(&assignment));
         let view = self.view();
         let held = |ino| self.handles.held(ino);
-        let (next, mut changes) = match (before, changed) {
-            (Some(before), Selection::Only(changed)) => {
-                let incarnation = before.revision.incarnation;
-                let entries = changed.iter().flat_map(|task| before.entries(*task));
-                let values = entries.flat_map(|task| task.grants.iter()).map(|grant| grant.value);
-                touched.extend(values.map(|key| ShownValue { incarnation, key }));
+        let (next, mut changes) = match (last.as_mut(), changed) {
+            (Some(assigned), Selection::Only(changed)) => {
+                touched.extend(assigned.follow(Arc::clone(&assignment), changed));
                 view.next_for(changed, &assignment, live, now, held)
             }
             (None, _) | (_, Selection::All) => {
+                *last = Some(AssignedValues::of(Arc::clone(&assignment)));
                 touched.extend(self.values.places().into_iter().map(|(shown, _)| shown));
                 view.next(&assignment, live, now, held)
             }
@@ -187,7 +184,9 @@ impl PublishedView {
         // The new view already refuses revoked files. So the kernel can now drop its cached data,
         // and unused values can be removed.
         self.tell_kernel(&changes);
-        self.forget(&assignment, &touched);
+        if let Some(last) = &*last {
+            self.forget(last, &touched);
+        }
         changes
     }
 

@@ -14,6 +14,7 @@
 pub mod cgroup;
 pub mod readers;
 
+mod assigned_values;
 mod attr;
 mod denial;
 mod file;
@@ -27,6 +28,7 @@ mod view;
 mod volume;
 mod xattr;
 
+pub use assigned_values::AssignedValues;
 pub use attr::{
     Attr, BLOCK_BYTES, ENDLESS_CACHE_TIMEOUT, InodeKind, MountFacts, NAME_BYTES, StatFs,
 };

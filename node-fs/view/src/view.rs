@@ -25,7 +25,7 @@ mod names;
 mod saved;
 
 #[cfg(test)]
-mod fixture;
+pub(crate) mod fixture;
 #[cfg(test)]
 mod model_test;
 #[cfg(test)]
@@ -45,7 +45,7 @@ pub use saved::{KeptSet, TaskView, ViewRecord};
 
 use crate::ino::{InodeNumbering, ViewKind};
 use crate::tree::{FileSet, TaskTree};
-use crate::{FileState, Ino, MountFacts, ShownFile, ShownValue, TaskRefusal};
+use crate::{AssignedValues, FileState, Ino, MountFacts, ShownFile, ShownValue, TaskRefusal};
 
 /// The files of all tasks on this node. Each caller sees only those of its own task.
 #[derive(Debug, Clone)]
@@ -262,19 +262,15 @@ impl View {
 
     /// Returns those of `values` that no task can read any more, so their memory can be wiped.
     ///
-    /// `assignment` must be the one from which this view was made. Its values are never returned,
+    /// `assigned` must be of the assignment from which this view was made. Its values are never returned,
     /// even if their tasks do not run on this node yet.
     pub fn without_readers(
         &self,
-        assignment: &Assignment,
+        assigned: &AssignedValues,
         values: &BTreeSet<ShownValue>,
     ) -> BTreeSet<ShownValue> {
         let past = self.past_values();
-        let incarnation = assignment.revision.incarnation;
-        let (now, earlier): (Vec<ShownValue>, Vec<ShownValue>) =
-            values.difference(&past).partition(|value| value.incarnation == incarnation);
-        let unassigned = assignment.without_readers(now.iter().map(|value| value.key).collect());
-        unassigned.into_iter().map(|key| ShownValue { incarnation, key }).chain(earlier).collect()
+        values.difference(&past).filter(|value| !assigned.contains(value)).copied().collect()
     }
 
     /// Finds a file and its state by the inode number.
@@ -327,7 +323,7 @@ impl View {
             lost.extend(tree);
         }
         for tree in &lost {
-            current.remove(tree);
+            current.trees.remove(&tree.task);
         }
         let mut made = Vec::new();
         for source in others {
@@ -343,11 +339,14 @@ impl View {
                 }
             }
         }
+        for tree in &lost {
+            current.release_numbers(tree);
+        }
         (current, Difference { lost, made })
     }
 
     /// Refuses a new tree if one of its inode numbers already stands for something else. `taken`
-    /// has the numbers in the next view so far. The numbers in this view count too. The older file
+    /// has the numbers of this view's trees, and of those that the next view has so far. The older file
     /// or directory keeps its number.
     fn claim(
         &self,
@@ -359,7 +358,8 @@ impl View {
             let stands_for_other = self.owner(ino).is_some_and(|task| {
                 task != tree.task || self.file(ino).is_some() != tree.files.contains_key(&ino)
             });
-            if !own.insert(ino) || stands_for_other || taken.contains_key(&ino) {
+            let is_taken = taken.get(&ino).is_some_and(|task| *task != tree.task);
+            if !own.insert(ino) || stands_for_other || is_taken {
                 return Err(TaskRefusal::Collision { ino });
             }
         }
@@ -379,16 +379,22 @@ impl View {
 impl Current {
     fn add(&mut self, tree: Arc<TaskTree>) {
         for ino in tree.numbers() {
-            self.index.insert(ino, tree.task);
+            // After a rotation, nearly all numbers are there. Writing them would copy most of the index.
+            if !self.index.contains_key(&ino) {
+                self.index.insert(ino, tree.task);
+            }
         }
         self.trees.insert(tree.task, tree);
     }
 
-    fn remove(&mut self, tree: &TaskTree) {
-        for ino in tree.numbers() {
-            self.index.remove(&ino);
+    /// Removes the numbers of a lost tree from the index, unless the task's new tree has them.
+    fn release_numbers(&mut self, lost: &TaskTree) {
+        let next = self.trees.get(&lost.task);
+        for ino in lost.numbers() {
+            if next.is_none_or(|next| !next.files.contains_key(&ino) && next.dir(ino).is_none()) {
+                self.index.remove(&ino);
+            }
         }
-        self.trees.remove(&tree.task);
     }
 
     fn has_file(&self, file: &ShownFile) -> bool {

@@ -1,7 +1,7 @@
 //! The types for the worker's saved state, and their encoding (`node_state.proto`). Invariant: a
 //! saved state is loaded exactly as it was, or not at all.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
@@ -71,7 +71,9 @@ impl TaskState {
         let granted = self.assigned.iter().flat_map(|task| task.grants.iter());
         let assigned = granted.map(|grant| ShownValue { incarnation, key: grant.value });
         let shown = record.files.iter().map(|(file, _)| file.shown_value());
-        let values = assigned.chain(shown).filter_map(|value| Some((value, place(&value)?)));
+        // Nearly all values are in both lists.
+        let values: BTreeSet<ShownValue> = assigned.chain(shown).collect();
+        let values = values.into_iter().filter_map(|value| Some((value, place(&value)?)));
         let tasks = self.assigned.iter().cloned().collect();
         SavedState {
             assignment: Assignment { tasks, ..Assignment::default() },
@@ -113,7 +115,10 @@ impl SavedState {
             offline,
         } = self;
         let mut bytes = Vec::new();
-        let mut add = |piece: v1::NodeState| bytes.extend_from_slice(&piece.encode_to_vec());
+        let mut add = |piece: v1::NodeState| {
+            // It fails only if the buffer cannot grow.
+            let _grows = piece.encode(&mut bytes);
+        };
         let empty = v1::NodeState::default;
         add(v1::NodeState {
             revision: Some(records::revision_ref(assignment.revision)),
@@ -179,7 +184,7 @@ fn registered_task(task: &Task) -> v1::RegisteredTask {
 fn known_file(file: &ShownFile, state: FileState) -> v1::KnownFile {
     v1::KnownFile {
         ino: file.ino.0,
-        task: file.task.to_string(),
+        task: file.task.as_str().to_owned(),
         incarnation: file.incarnation,
         grant: Some(records::grant_record(&AssignedGrant {
             id: file.grant,

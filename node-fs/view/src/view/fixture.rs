@@ -22,7 +22,7 @@ pub(super) fn version(n: u64) -> Version {
 
 /// Makes the grant with the number `id`, for the secret with the same number at version `v`. The
 /// size and the owner are computed from these numbers.
-pub(super) fn grant(id: u64, target: &str, v: u64) -> AssignedGrant {
+pub(crate) fn grant(id: u64, target: &str, v: u64) -> AssignedGrant {
     let byte = u8::try_from(id).unwrap();
     AssignedGrant {
         id: GrantId(id),
@@ -36,7 +36,7 @@ pub(super) fn grant(id: u64, target: &str, v: u64) -> AssignedGrant {
     }
 }
 
-pub(super) fn assigned(n: u8, grants: Vec<AssignedGrant>) -> AssignedTask {
+pub(crate) fn assigned(n: u8, grants: Vec<AssignedGrant>) -> AssignedTask {
     AssignedTask {
         id: task(n),
         service: "web".parse().unwrap(),
@@ -47,7 +47,7 @@ pub(super) fn assigned(n: u8, grants: Vec<AssignedGrant>) -> AssignedTask {
     }
 }
 
-pub(super) fn assignment(incarnation: u64, tasks: Vec<AssignedTask>) -> Assignment {
+pub(crate) fn assignment(incarnation: u64, tasks: Vec<AssignedTask>) -> Assignment {
     Assignment { revision: Revision { incarnation, index: 1 }, tasks }
 }
 

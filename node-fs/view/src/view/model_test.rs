@@ -14,7 +14,7 @@ use super::fixture::{FACTS, assigned, assignment, grant, record, task};
 use super::{HIDDEN, NameMove, SET, View, ViewChanges};
 use crate::ino::ViewKind;
 use crate::tree::TaskTree;
-use crate::{Attr, Denial, Ino, InodeKind, ShownValue};
+use crate::{AssignedValues, Attr, Denial, Ino, InodeKind, ShownValue};
 
 const TASKS: u8 = 3;
 /// The target of each grant. `tls` conflicts with `tls/key` and `tls/cert`. The second `a`
@@ -465,10 +465,11 @@ impl Node {
 
     fn check_handles(&self) {
         let assignment = assignment(self.oracle.incarnation, self.oracle.tasks());
+        let assigned = AssignedValues::of(assignment.into());
         for handle in &self.handles {
             let expected = if handle.revoked { Err(Denial::Revoked) } else { Ok(handle.value) };
             assert_eq!(self.view.readable(handle.ino), expected, "{:?}", handle.key);
-            let unread = self.view.without_readers(&assignment, &[handle.value].into());
+            let unread = self.view.without_readers(&assigned, &[handle.value].into());
             assert!(handle.revoked || unread.is_empty(), "{:?} has a reader", handle.key);
         }
     }

@@ -213,8 +213,9 @@ fn an_ended_task_loses_everything() {
     assert_eq!(view.opendir(Some(task(1)), tls), Err(Denial::Stale));
     assert_eq!(names(&view, Some(task(1)), Ino::ROOT), [".", ".."]);
     let values = record(&old).files.iter().map(|(file, _)| file.shown_value()).collect();
-    assert_eq!(view.without_readers(&assignment(1, vec![]), &values), values);
-    assert_eq!(view.without_readers(&assignment(1, others()), &values).len(), values.len() - 1);
+    let values_of = |tasks| crate::AssignedValues::of(assignment(1, tasks).into());
+    assert_eq!(view.without_readers(&values_of(vec![]), &values), values);
+    assert_eq!(view.without_readers(&values_of(others()), &values).len(), values.len() - 1);
 }
 
 #[test]

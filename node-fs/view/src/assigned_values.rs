@@ -1,0 +1,117 @@
+//! Counts how many files of an assignment show each value. So the node knows which values it may wipe
+//! without a search through the files of all tasks.
+
+use std::collections::hash_map::Entry;
+use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
+
+use keyhole_domain::{Assignment, TaskId};
+
+use crate::ShownValue;
+
+/// An assignment, and the values that its tasks may read.
+#[derive(Debug, Default)]
+pub struct AssignedValues {
+    assignment: Arc<Assignment>,
+    /// No count is 0.
+    files: HashMap<ShownValue, u32>,
+}
+
+impl AssignedValues {
+    /// Counts all values of `assignment`.
+    pub fn of(assignment: Arc<Assignment>) -> Self {
+        let tasks = assignment.tasks.iter().map(|task| task.id).collect();
+        let mut values = Self::default();
+        values.follow(assignment, &tasks);
+        values
+    }
+
+    /// The assignment whose values these are.
+    pub fn assignment(&self) -> &Arc<Assignment> {
+        &self.assignment
+    }
+
+    /// Whether a task of the assignment may read the value.
+    pub fn contains(&self, value: &ShownValue) -> bool {
+        self.files.contains_key(value)
+    }
+
+    /// Changes to the assignment `next`, and returns the values that it does not have any more. `changed`
+    /// must have all tasks that differ, as [`Assignment::changed_tasks`] finds them.
+    pub fn follow(&mut self, next: Arc<Assignment>, changed: &BTreeSet<TaskId>) -> Vec<ShownValue> {
+        let previous = std::mem::replace(&mut self.assignment, next);
+        let mut lost = Vec::new();
+        for task in changed {
+            let mut before = values_of(&previous, *task);
+            // A rotation keeps the order of a task's files, so most pairs are equal.
+            for value in values_of(&self.assignment, *task) {
+                let replaced = before.next();
+                if replaced != Some(value) {
+                    *self.files.entry(value).or_default() += 1;
+                    lost.extend(replaced);
+                }
+            }
+            lost.extend(before);
+        }
+        lost.retain(|value| self.release(*value));
+        lost
+    }
+
+    /// Counts one file less. Returns whether it was the last one with this value.
+    fn release(&mut self, value: ShownValue) -> bool {
+        let Entry::Occupied(mut files) = self.files.entry(value) else { return false };
+        *files.get_mut() -= 1;
+        let was_last = *files.get() == 0;
+        if was_last {
+            files.remove();
+        }
+        was_last
+    }
+}
+
+fn values_of(assignment: &Assignment, task: TaskId) -> impl Iterator<Item = ShownValue> {
+    let incarnation = assignment.revision.incarnation;
+    let grants = assignment.entries(task).iter().flat_map(|task| task.grants.iter());
+    grants.map(move |grant| ShownValue { incarnation, key: grant.value })
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::view::fixture::{assigned, assignment, grant};
+
+    /// Up to three tasks, whose files show few different values in any order.
+    fn any_assignment() -> impl Strategy<Value = Assignment> {
+        let file = (1..4_u64, 1..3_u64).prop_map(|(secret, version)| grant(secret, "a", version));
+        let tasks = prop::collection::btree_map(0..3_u8, prop::collection::vec(file, 0..4), 0..4);
+        (1..3_u64, tasks).prop_map(|(incarnation, tasks)| {
+            assignment(
+                incarnation,
+                tasks.into_iter().map(|(n, files)| assigned(n, files)).collect(),
+            )
+        })
+    }
+
+    fn searched(assignment: &Assignment) -> BTreeSet<ShownValue> {
+        let incarnation = assignment.revision.incarnation;
+        assignment.values().into_iter().map(|key| ShownValue { incarnation, key }).collect()
+    }
+
+    proptest! {
+        #[test]
+        fn the_counts_agree_with_a_search(steps in prop::collection::vec(any_assignment(), 1..8)) {
+            let mut values = AssignedValues::default();
+            for next in steps {
+                let had = searched(values.assignment());
+                let has = searched(&next);
+                let changed = values.assignment().changed_tasks(&next);
+                let mut lost = values.follow(Arc::new(next), &changed);
+                lost.sort_unstable();
+                prop_assert_eq!(lost, Vec::from_iter(&had - &has));
+                prop_assert_eq!(BTreeSet::from_iter(values.files.keys().copied()), has);
+            }
+        }
+    }
+}
