@@ -1,6 +1,7 @@
 //! The limit for part a: a FUSE filesystem with one file, which does nothing but answer.
 //!
-//! As in a task's own directory, the kernel caches name, attributes and pages. So each read costs two requests.
+//! The kernel caches attributes and pages. If it caches the name too, as in a task's own directory, each read costs two
+//! requests. Otherwise it costs three, as in the caller view.
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -24,14 +25,15 @@ const RELEASE: u32 = 18;
 const INIT: u32 = 26;
 const BATCH_FORGET: u32 = 42;
 const KEEP_CACHE: u64 = 2;
-const CACHE_SECONDS: u64 = 3600;
+pub(crate) const CACHE_SECONDS: u64 = 3600;
 
 /// It is unmounted when it is dropped, which ends its threads.
 pub(crate) struct BareMount(PathBuf);
 
 impl BareMount {
     /// Serves with one thread for each entry of `cpus`. `None` lets the kernel place that thread.
-    pub(crate) fn start(at: &Path, cpus: &[Option<usize>]) -> Self {
+    /// The kernel may cache the name for `name_seconds`.
+    pub(crate) fn start(at: &Path, cpus: &[Option<usize>], name_seconds: u64) -> Self {
         std::fs::create_dir_all(at).expect("the folder is ours");
         let device = Arc::new(
             File::options().read(true).write(true).open("/dev/fuse").expect("it is there"),
@@ -44,7 +46,7 @@ impl BareMount {
             .expect("we are root");
         for cpu in cpus.iter().copied() {
             let device = device.clone();
-            std::thread::spawn(move || serve(&device, cpu));
+            std::thread::spawn(move || serve(&device, cpu, name_seconds));
         }
         Self(at.to_owned())
     }
@@ -61,7 +63,7 @@ impl Drop for BareMount {
     }
 }
 
-fn serve(mut device: &File, cpu: Option<usize>) {
+fn serve(mut device: &File, cpu: Option<usize>, name_seconds: u64) {
     if let Some(cpu) = cpu {
         let mut one = CpuSet::new();
         one.set(cpu);
@@ -77,7 +79,7 @@ fn serve(mut device: &File, cpu: Option<usize>) {
             LOOKUP => (
                 0,
                 [
-                    [2, 0, CACHE_SECONDS, CACHE_SECONDS, 0].map(u64::to_ne_bytes).concat(),
+                    [2, 0, name_seconds, CACHE_SECONDS, 0].map(u64::to_ne_bytes).concat(),
                     attributes(2),
                 ]
                 .concat(),

@@ -31,12 +31,13 @@ const COUNTED: u32 = 10_000;
 pub(crate) fn measure() -> Vec<Figure> {
     let mut figures = measure_view("caller view");
     figures.extend(in_task_directories(|| measure_view("task directory")));
-    figures.extend(measure_bare());
+    figures.extend(measure_bare(3, 0));
+    figures.extend(measure_bare(2, bare::CACHE_SECONDS));
     figures
 }
 
 /// What the kernel alone costs, and whether a thread on each CPU saves the waking of another one.
-fn measure_bare() -> Vec<Figure> {
+fn measure_bare(requests: u32, name_seconds: u64) -> Vec<Figure> {
     let ground = Ground::new();
     let disk = ground.small_disk("tmpfs", 8);
     let reference = disk.at().join("file");
@@ -49,14 +50,17 @@ fn measure_bare() -> Vec<Figure> {
         ("unpinned, a thread on each CPU", None, &each),
     ];
     let figure = |(name, cpu, threads): (&str, _, &[Option<usize>])| {
-        let mount = BareMount::start(&ground.folder().join(name), threads);
+        let mount = BareMount::start(&ground.folder().join(name), threads, name_seconds);
         let spec = CycleSpec {
             files: vec![mount.file(), reference.clone()],
             cpu,
             windows: WINDOWS,
             cycles: CYCLES,
         };
-        compared(&format!("4 KiB, {name}, bare FUSE loop"), &cycles(Command::new("env"), &spec))
+        compared(
+            &format!("4 KiB, {name}, bare FUSE loop, {requests} requests"),
+            &cycles(Command::new("env"), &spec),
+        )
     };
     ways.map(figure).into()
 }
