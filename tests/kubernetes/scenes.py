@@ -17,6 +17,7 @@ from cluster import NODES, Cluster, container, until, volume
 
 SECRET = "/run/secrets/db_password"
 TOKEN = "/run/secrets/kubernetes.io/serviceaccount/token"
+FOREIGN_DEVICES = {line.split()[2] for line in Path("/proc/self/mountinfo").read_text().splitlines()}
 ONE_FILE = [
     {"name": "s", "mountPath": "/run/secrets"},
     {"name": "s", "mountPath": "/etc/password", "subPath": "db_password"},
@@ -285,9 +286,15 @@ def unlocking(cluster: Cluster) -> None:
 
 
 def uninstall(cluster: Cluster) -> None:
+    def mounts() -> list[str]:
+        # The cluster's mount namespace began as a copy, so it also has the mounts of other nodes on this machine.
+        lines = cluster.run("cat /proc/self/mountinfo").splitlines()
+        return [line for line in lines if "fuse.keyhole" in line and line.split()[2] not in FOREIGN_DEVICES]
+
+    assert mounts()
     cluster.run("kubectl delete pod -n shop web --now")
     manual.type_sections(cluster, "Uninstall", None)
-    until("all mounts to go", lambda: "fuse.keyhole" not in cluster.run("cat /proc/self/mountinfo"))
+    until("all mounts to go", lambda: not mounts())
 
 
 def user_namespaces(cluster: Cluster) -> None:
