@@ -17,7 +17,6 @@ from cluster import NODES, Cluster, container, until, volume
 
 SECRET = "/run/secrets/db_password"
 TOKEN = "/run/secrets/kubernetes.io/serviceaccount/token"
-FOREIGN_DEVICES = {line.split()[2] for line in Path("/proc/self/mountinfo").read_text().splitlines()}
 ONE_FILE = [
     {"name": "s", "mountPath": "/run/secrets"},
     {"name": "s", "mountPath": "/etc/password", "subPath": "db_password"},
@@ -285,11 +284,17 @@ def unlocking(cluster: Cluster) -> None:
     cluster.rotate("unlocked")
 
 
+def keyhole_devices(mountinfo: str) -> set[str]:
+    return {line.split()[2] for line in mountinfo.splitlines() if "fuse.keyhole" in line}
+
+
+# The cluster's mount namespace begins as a copy, so it also has the mounts of other nodes on this machine.
+FOREIGN_DEVICES = keyhole_devices(Path("/proc/self/mountinfo").read_text())
+
+
 def uninstall(cluster: Cluster) -> None:
-    def mounts() -> list[str]:
-        # The cluster's mount namespace began as a copy, so it also has the mounts of other nodes on this machine.
-        lines = cluster.run("cat /proc/self/mountinfo").splitlines()
-        return [line for line in lines if "fuse.keyhole" in line and line.split()[2] not in FOREIGN_DEVICES]
+    def mounts() -> set[str]:
+        return keyhole_devices(cluster.run("cat /proc/self/mountinfo")) - FOREIGN_DEVICES
 
     assert mounts()
     cluster.run("kubectl delete pod -n shop web --now")
