@@ -32,8 +32,8 @@ fn what_is_new_works_after_the_level_has_risen_also_for_running_tasks() {
     let hidden = ["service", "update", "app", "--secret-add", "source=pw,target=conf/.env"];
     let refused = cluster.refused(hidden);
     assert!(refused.contains("run 'keyhole cluster update --level 1'"), "{refused}");
-    let refused = cluster.refused(["cluster", "update", "--level", "3"]);
-    assert!(refused.contains("which knows levels up to 2"), "{refused}");
+    let refused = cluster.refused(["cluster", "update", "--level", "4"]);
+    assert!(refused.contains("which knows levels up to 3"), "{refused}");
     assert_eq!(level(), "0\n");
     cluster.ok(["cluster", "update", "--level", "1"]);
     assert_eq!(level(), "1\n");

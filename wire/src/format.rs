@@ -14,7 +14,7 @@ use tonic::{Request, Status};
 pub const FORMAT: u32 = 1;
 
 /// The `user-agent` header of each request.
-pub const USER_AGENT: &str = concat!("keyhole/", env!("CARGO_PKG_VERSION"), " format/1 level/2");
+pub const USER_AGENT: &str = concat!("keyhole/", env!("CARGO_PKG_VERSION"), " format/1 level/3");
 
 /// The longest version text that is accepted, in bytes. The text needs a limit, because it may come
 /// from an unknown caller.

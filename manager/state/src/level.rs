@@ -18,7 +18,7 @@ use crate::{
 };
 
 /// The first release whose managers know each level, beginning with level 1.
-const RELEASES: [&str; NEWEST_LEVEL as usize] = ["0.2", "0.3"];
+const RELEASES: [&str; NEWEST_LEVEL as usize] = ["0.2", "0.3", "0.4"];
 
 /// The first release whose managers know a level, as a text for operators.
 pub(crate) fn release_of(level: u32) -> &'static str {

@@ -14,7 +14,11 @@ use prost_reflect::{
 use super::formats;
 
 /// The messages of each released cluster level, beginning with level 0.
-const RELEASED: [&str; 2] = ["../tests/golden/store-0.proto", "../tests/golden/store-1.proto"];
+const RELEASED: [&str; 3] = [
+    "../tests/golden/store-0.proto",
+    "../tests/golden/store-1.proto",
+    "../tests/golden/store-2.proto",
+];
 
 fn pool(file: &str) -> DescriptorPool {
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join(file);
