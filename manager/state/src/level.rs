@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 use keyhole_domain::{NEWEST_LEVEL, NodeId, ReadPattern};
 
 use crate::{
-    Command, GrantRequest, Outcome, Rejection, Role, RowKey, RunningTasks, Service, SourceStep,
+    Command, Outcome, Rejection, Role, RowKey, RunningTasks, Service, ServiceRequest, SourceStep,
     State, apply::StateDelta,
 };
 
@@ -28,57 +28,99 @@ pub(crate) fn release_of(level: u32) -> &'static str {
 
 /// The level that a command needs, with the part of the command that needs it. `None` if the
 /// managers of all releases know the whole command.
+#[deny(clippy::wildcard_enum_match_arm, reason = "a new command must be given a level")]
 fn needs(command: &Command) -> Option<(u32, String)> {
-    let hidden = |grants: &[GrantRequest]| {
-        let hidden = grants.iter().find(|grant| grant.target.is_hidden())?;
-        Some((1, format!("the target {}", hidden.target)))
-    };
-    match command {
+    let (level, what) = match command {
         Command::UpdateService { running, .. } if *running != RunningTasks::default() => {
-            Some((2, "other grants for running tasks".to_owned()))
+            (2, "other grants for running tasks")
         }
         Command::CreateService { spec, .. } | Command::UpdateService { spec, .. } => {
-            // Without `..`, a new field does not compile until it has a level here.
-            let crate::ServiceRequest { labels: _, grants, constraints, pods } = spec;
-            let told = grants.iter().find(|grant| grant.reads != ReadPattern::Once);
-            let told = told.map(|grant| format!("reads={}", grant.reads));
-            let list = constraints.iter().find(|constraint| constraint.is_list());
-            let list = list.map(|constraint| format!("the constraint '{constraint}'"));
-            let pods = pods.first().map(|pods| format!("--pods {pods}"));
-            told.or(list).or(pods).map(|what| (2, what)).or_else(|| hidden(grants))
+            return service_needs(spec);
         }
         Command::RotateAtSource { step: SourceStep::Ended { warnings, .. }, .. }
             if !warnings.is_empty() =>
         {
-            Some((2, "the warnings of an ended credential".to_owned()))
+            (2, "the warnings of an ended credential")
         }
         Command::AskRotation { .. } | Command::RotateAtSource { .. } => {
-            Some((1, "a rotation at the source".to_owned()))
+            (1, "a rotation at the source")
         }
-        Command::CreateOperator(new) if new.role == Role::Rotator => {
-            Some((1, "the role rotator".to_owned()))
-        }
-        Command::CreateOperator(new) if new.role == Role::Backup => {
-            Some((2, "the role backup".to_owned()))
-        }
-        Command::ShowToken { is_lasting: true, .. } => Some((2, "the age of a token".to_owned())),
-        Command::NoteNodeCertificate { .. } => Some((2, "the certificate of a node".to_owned())),
-        Command::ClaimTask { is_running: true, .. } => Some((2, "a waiting task".to_owned())),
-        Command::SyncItem(_) | Command::ForgetOrigin { .. } => {
-            Some((2, "an external store".to_owned()))
-        }
+        Command::CreateOperator(new) => match new.role {
+            Role::Rotator => (1, "the role rotator"),
+            Role::Backup => (2, "the role backup"),
+            Role::Admin | Role::Writer | Role::Auditor => return None,
+        },
+        Command::ShowToken { is_lasting: true, .. } => (2, "the age of a token"),
+        Command::NoteNodeCertificate { .. } => (2, "the certificate of a node"),
+        Command::ClaimTask { is_running: true, .. } => (2, "a waiting task"),
+        Command::SyncItem(_) | Command::ForgetOrigin { .. } => (2, "an external store"),
         Command::BeginTrial { .. }
         | Command::EndTrial { .. }
-        | Command::ClaimTask { succeeds: Some(_), .. } => Some((2, "a trial".to_owned())),
-        Command::ApplyServices { .. } => Some((2, "a file of services".to_owned())),
-        Command::WriteTemplate(_) => Some((2, "a template".to_owned())),
-        Command::ClaimTask { pod: Some(_), .. } => Some((2, "the task of a pod".to_owned())),
-        Command::JoinNode { machine, .. } if !machine.is_empty() => {
-            Some((2, "a node in Kubernetes".to_owned()))
-        }
-        Command::NoteLevel { .. } => Some((1, "the level of a node".to_owned())),
-        _ => None,
+        | Command::ClaimTask { succeeds: Some(_), .. } => (2, "a trial"),
+        Command::ApplyServices { .. } => (2, "a file of services"),
+        Command::WriteTemplate(_) => (2, "a template"),
+        Command::ClaimTask { pod: Some(_), .. } => (2, "the task of a pod"),
+        Command::JoinNode { machine, .. } if !machine.is_empty() => (2, "a node in Kubernetes"),
+        Command::NoteLevel { .. } => (1, "the level of a node"),
+        // The commands of level 0. This list is complete, and never grows.
+        Command::Init(_)
+        | Command::CreateSecret { .. }
+        | Command::SetSecretLabels { .. }
+        | Command::RotateSecrets { .. }
+        | Command::RollbackSecret { .. }
+        | Command::RemoveSecret { .. }
+        | Command::RollbackService { .. }
+        | Command::RemoveService { .. }
+        | Command::ClaimTask { .. }
+        | Command::EndTask { .. }
+        | Command::SyncTasks { .. }
+        | Command::RenewOperator { .. }
+        | Command::RemoveOperator { .. }
+        | Command::JoinNode { .. }
+        | Command::ChangeNode { .. }
+        | Command::RemoveNode { .. }
+        | Command::AddMember { .. }
+        | Command::PromoteMember { .. }
+        | Command::DemoteMember { .. }
+        | Command::RemoveMember { .. }
+        | Command::RotateKeyring(_)
+        | Command::Reseal { .. }
+        | Command::RenewStoreKeys(_)
+        | Command::NoteStore { .. }
+        | Command::Shred
+        | Command::ShowUnlockKey
+        | Command::NoteUnlockKey { .. }
+        | Command::TransferLeader { .. }
+        | Command::ShowToken { .. }
+        | Command::RotateToken { .. }
+        | Command::ChangeCluster(_)
+        | Command::NoteAuditHead { .. }
+        | Command::RotateCa(_)
+        | Command::NoteCertificate { .. }
+        | Command::NoteBackup { .. }
+        | Command::ForgetFormerCas
+        | Command::Restore(_)
+        | Command::ForceNewCluster { .. }
+        | Command::RaiseLevel { .. } => return None,
+    };
+    Some((level, what.to_owned()))
+}
+
+/// As [`needs`], for the settings of a service.
+fn service_needs(spec: &ServiceRequest) -> Option<(u32, String)> {
+    // Without `..`, a new field does not compile until it has a level here.
+    let ServiceRequest { labels: _, grants, constraints, pods } = spec;
+    if let Some(grant) = grants.iter().find(|grant| grant.reads != ReadPattern::Once) {
+        return Some((2, format!("reads={}", grant.reads)));
     }
+    if let Some(constraint) = constraints.iter().find(|constraint| constraint.is_list()) {
+        return Some((2, format!("the constraint '{constraint}'")));
+    }
+    if let Some(pattern) = pods.first() {
+        return Some((2, format!("--pods {pattern}")));
+    }
+    let hidden = grants.iter().find(|grant| grant.target.is_hidden())?;
+    Some((1, format!("the target {}", hidden.target)))
 }
 
 impl State {
