@@ -7,7 +7,7 @@ use std::num::NonZero;
 use std::time::{Duration, UNIX_EPOCH};
 
 use keyhole_domain::Timestamp;
-use keyhole_state::{Actor, AuditFacts, AuditRecord, AuditValue};
+use keyhole_state::{Actor, AuditFacts, AuditRecord, AuditValue, local_author};
 use keyhole_wire::chain::{ChainHead, hex, unhex};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
@@ -247,7 +247,7 @@ impl Who {
 impl std::fmt::Display for Who {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Self::Local { uid, login_uid, .. } => write!(f, "uid {}", login_uid.unwrap_or(*uid)),
+            Self::Local { uid, login_uid, .. } => f.write_str(&local_author(*uid, *login_uid)),
             Self::Operator { id, name } => f.write_str(if name.is_empty() { id } else { name }),
             Self::Node { id } => write!(f, "node {id:.12}"),
             Self::Joiner { address } => f.write_str(address),

@@ -208,9 +208,12 @@ impl State {
     }
 }
 
-/// Inlined, Rust 1.95 turns the choice into an address, and loads from it before the loop, also for other kinds of
-/// actors. An optimised manager then crashes.
+/// How a local user appears as the author of a version or of an audit event.
+///
+/// Rust 1.87 to 1.97.0 can miscompile this choice between two fields of an enum once it is inlined:
+/// the load is hoisted out of its match arm and crashes for other variants
+/// (<https://github.com/rust-lang/rust/issues/159035>).
 #[inline(never)]
-fn local_author(uid: u32, login_uid: Option<u32>) -> String {
+pub fn local_author(uid: u32, login_uid: Option<u32>) -> String {
     format!("uid {}", login_uid.unwrap_or(uid))
 }

@@ -49,7 +49,7 @@ mod templates;
 mod trial;
 mod versions;
 
-pub use apply::{CommandEffects, Outcome};
+pub use apply::{CommandEffects, Outcome, local_author};
 pub use assignment::TaskStanding;
 pub use audit::{AuditDraft, AuditFacts, AuditRecord, AuditValue, GrantChange, TaskCount, Undo};
 pub use audit_head::AuditHead;
