@@ -36,7 +36,7 @@ fn next_package(to: &Path) {
         "set -e; dpkg-deb -R \"$0\" next; rm -f next/DEBIAN/md5sums\n\
          sed -i 's/^Version: .*/Version: {NEXT}/' next/DEBIAN/control\n\
          sed -i 's/{}/{NEXT}/g' next/usr/bin/keyhole; dpkg-deb -Znone -b next next.deb",
-        env!("CARGO_PKG_VERSION")
+        regex::escape(env!("CARGO_PKG_VERSION"))
     );
     let made = Command::new("sh").args(["-c", &script]).arg(package()).current_dir(to).status();
     assert!(made.expect("sh is there").success());

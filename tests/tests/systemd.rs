@@ -1,9 +1,6 @@
 //! Units and containers have their secrets, in whatever order things start and stop. These tests boot a
 //! real systemd.
 
-use std::os::unix::fs::PermissionsExt;
-use std::path::Path;
-
 use keyhole_tests::engine::{READER, busybox, reads};
 use keyhole_tests::systemd::Systemd;
 use keyhole_tests::{Ground, is_soak, keyhole_binary, wait};
@@ -45,6 +42,10 @@ StandardOutput=file:/tmp/test/task
 StandardError=inherit
 KillMode=mixed
 ";
+/// Prints the executables of the node's processes, each once. Fails if the node does not answer.
+const NODE_PROGRAMS: &str = "set -e; keyhole node status > /dev/null
+main=$(systemctl show -P MainPID keyhole-node); children=$(pgrep -P $main)
+for pid in $main $children; do readlink /proc/$pid/exe; done | sort -u";
 pub(super) const DOCKER: &str = "[Service]
 ExecStart=/usr/sbin/dockerd --data-root /tmp/test/docker --bridge=none --iptables=false --ip6tables=false --ip-forward=false --exec-opt native.cgroupdriver=cgroupfs
 Delegate=yes
@@ -192,7 +193,7 @@ fn restarts_upgrades_and_crashes_of_the_node_disturb_no_reader() {
     let ground = Ground::new();
     let systemd = Systemd::boot(&ground, &[("task.service", TASK), ("dockerd.service", DOCKER)]);
     std::fs::write(systemd.folder().join("reader"), READER).unwrap();
-    another_version(&systemd.folder().join("new"));
+    std::fs::copy(keyhole_binary(), systemd.folder().join("new")).unwrap();
     systemd.start_manager("one\\n");
     systemd.ok("systemctl start keyhole-node && systemctl start task");
     start_engine(&systemd);
@@ -200,8 +201,6 @@ fn restarts_upgrades_and_crashes_of_the_node_disturb_no_reader() {
     systemd.ok("docker run -d --name app --network none -v web:/run/secrets:ro -v /tmp/test/reader:/reader bb sh /reader");
     let task = || std::fs::read_to_string(systemd.folder().join("task")).unwrap_or_default();
     let container = || systemd.run("docker logs app 2>&1").stdout;
-    let version = || systemd.ok("keyhole node status --format '{{.Version}}'");
-    let old = version();
 
     let wakeups = || {
         let status = systemd.ok("grep ^voluntary /proc/1/status");
@@ -218,11 +217,10 @@ fn restarts_upgrades_and_crashes_of_the_node_disturb_no_reader() {
         assert_eq!((task(), container()), <_>::default(), "after restart {turn}");
     }
     for turn in 1..=turns {
-        let (program, wanted) =
-            if turn % 2 == 1 { ("/tmp/test/new", NEW) } else { ("/opt/old/keyhole", old.trim()) };
+        let program = if turn % 2 == 1 { "/tmp/test/new" } else { "/opt/old/keyhole" };
         let how = if turn % 4 < 2 { "reload" } else { "restart" };
         systemd.ok(&format!("ln -sf {program} /usr/bin/keyhole && systemctl {how} keyhole-node"));
-        assert_eq!(version().trim(), wanted);
+        assert_eq!(systemd.ok(NODE_PROGRAMS), format!("{program}\n"));
         assert_eq!((task(), container()), <_>::default(), "after upgrade {turn}");
     }
     systemd.ok("kill -9 $(systemctl show -P MainPID keyhole-node)");
@@ -230,25 +228,6 @@ fn restarts_upgrades_and_crashes_of_the_node_disturb_no_reader() {
     systemd.ok("docker stop app && systemctl stop task");
     assert!(reads(&task()) > 100 && reads(&container()) > 100);
     systemd.ok("findmnt /run/secrets && systemctl stop keyhole-node && ! findmnt /run/secrets");
-}
-
-const NEW: &str = "9.9.9";
-
-/// Writes a copy of the program that says that it has another version.
-fn another_version(to: &Path) {
-    let mut program = std::fs::read(keyhole_binary()).unwrap();
-    let own = env!("CARGO_PKG_VERSION").as_bytes();
-    let places: Vec<usize> = program
-        .windows(own.len())
-        .enumerate()
-        .filter(|(_, it)| *it == own)
-        .map(|it| it.0)
-        .collect();
-    for at in places {
-        program[at..at + own.len()].copy_from_slice(NEW.as_bytes());
-    }
-    std::fs::write(to, program).unwrap();
-    std::fs::set_permissions(to, std::fs::Permissions::from_mode(0o755)).unwrap();
 }
 
 #[test]
