@@ -1,5 +1,5 @@
 //! A relay in front of a manager's port. It counts the bytes in both directions, including TLS, and
-//! can delay them like a slow network.
+//! can delay them like a slow network, or block large transfers.
 //!
 //! The manager advertises the relay's address, so every peer connects through the relay.
 //!
@@ -8,9 +8,9 @@
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::sync_channel;
+use std::sync::{Arc, RwLock};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -19,6 +19,10 @@ use crate::cluster::free_address;
 /// The relay holds at most this many pieces of data in one direction. After that, the sender has to
 /// wait.
 const ON_THE_WAY: usize = 1024;
+
+/// A connection counts as a large transfer once it has carried this many bytes in one direction.
+/// Heartbeats need minutes for that.
+const LARGE_TRANSFER_BYTES: usize = 256 << 10;
 
 /// How the relay slows down what it forwards.
 #[derive(Debug, Clone, Copy)]
@@ -40,6 +44,8 @@ impl Way {
 pub struct Tap {
     listener: TcpListener,
     bytes: Arc<AtomicU64>,
+    /// Large transfers wait while this is locked for writing.
+    gate: Arc<RwLock<()>>,
     way: Way,
 }
 
@@ -62,7 +68,7 @@ impl Tap {
 
     fn on(way: Way) -> Self {
         let listener = TcpListener::bind(free_address()).expect("a loopback address");
-        Self { listener, bytes: Arc::new(AtomicU64::new(0)), way }
+        Self { listener, bytes: Arc::default(), gate: Arc::default(), way }
     }
 
     /// The address where the relay listens.
@@ -74,10 +80,12 @@ impl Tap {
     pub fn pass_to(&self, target: SocketAddr) {
         let listener = self.listener.try_clone().expect("a descriptor is left");
         let count = Arc::clone(&self.bytes);
+        let gate = Arc::clone(&self.gate);
         let way = self.way;
         thread::spawn(move || {
             for near in listener.incoming().flatten() {
                 let count = Arc::clone(&count);
+                let gate = Arc::clone(&gate);
                 thread::spawn(move || {
                     // Opening a TCP connection takes one round trip, which is twice the delay.
                     thread::sleep(way.delay * 2);
@@ -90,11 +98,19 @@ impl Tap {
                         let ends = from.try_clone().and_then(|from| Ok((from, to.try_clone()?)));
                         let (from, to) = ends.expect("descriptors are left");
                         let count = Arc::clone(&count);
-                        thread::spawn(move || pass(from, to, &count, way));
+                        let gate = Arc::clone(&gate);
+                        thread::spawn(move || pass(from, to, &count, gate, way));
                     }
                 });
             }
         });
+    }
+
+    /// Runs `work` while no large transfer gets through. Other connections keep working, so a
+    /// manager still answers heartbeats, but does not receive a large log entry.
+    pub fn blocking_large_transfers<T>(&self, work: impl FnOnce() -> T) -> T {
+        let _closed = self.gate.write().expect("no earlier panic");
+        work()
     }
 
     /// The number of bytes forwarded so far, in both directions.
@@ -103,10 +119,21 @@ impl Tap {
     }
 }
 
-fn pass(mut from: TcpStream, mut to: TcpStream, count: &AtomicU64, way: Way) {
+fn pass(
+    mut from: TcpStream,
+    mut to: TcpStream,
+    count: &AtomicU64,
+    gate: Arc<RwLock<()>>,
+    way: Way,
+) {
     let (leave, arrive) = sync_channel::<(Instant, Vec<u8>)>(ON_THE_WAY);
     thread::spawn(move || {
+        let mut carried = 0;
         for (at, bytes) in arrive {
+            carried += bytes.len();
+            if carried > LARGE_TRANSFER_BYTES {
+                drop(gate.read());
+            }
             thread::sleep(at.saturating_duration_since(Instant::now()) + way.takes(bytes.len()));
             if to.write_all(&bytes).is_err() {
                 break;

@@ -585,13 +585,15 @@ fn a_manager_can_be_stopped_as_soon_as_it_was_removed() {
 fn demote_and_rm_say_when_the_vote_is_still_needed() {
     for verb in ["demote", "rm"] {
         let mut managers = Cluster::of(2);
-        let slow = managers[0].join_behind(&Tap::slow(512 << 10));
-        comes_to(&managers[0], &slow, "{{.Role}} {{.Behind}}", "Voter 0");
-        // The slow manager has to confirm the change. But it first receives these secrets, which
-        // takes about ten seconds.
-        managers[0].fill((0..14).map(|at| format!("s{at}")), &vec![7; 450 << 10]);
+        let link = Tap::default();
+        let third = managers[0].join_behind(&link);
+        comes_to(&managers[0], &third, "{{.Role}} {{.Behind}}", "Voter 0");
         let address = managers[1].address().to_string();
-        let told = managers[0].refused(["manager", verb, &address]);
+        // The third manager has to confirm the change, but is stuck at the entry before it.
+        let told = link.blocking_large_transfers(|| {
+            managers[0].ok_with(["secret", "create", "large", "-"], &vec![7; 450 << 10]);
+            managers[0].refused(["manager", verb, &address])
+        });
         assert!(told.contains("its vote still counts: keep it running"), "{told}");
         if verb == "demote" {
             assert!(told.contains("`manager ls` shows it as a learner"), "{told}");
