@@ -69,7 +69,7 @@ impl Docker {
     }
 
     fn wait(&self) {
-        wait::until("the engine", || match self.run(["version"]) {
+        wait::until_started("the engine", || match self.run(["version"]) {
             ran if ran.code == 0 => Ok(()),
             ran => Err(ran.stderr),
         });

@@ -1,8 +1,6 @@
 //! One manager and one node, which are enough for most tests. The functions run operator commands
 //! that many tests need.
 
-use std::time::Duration;
-
 use crate::cluster::Cluster;
 use crate::node::{Node, NodeOptions};
 use crate::probe::Probe;
@@ -77,10 +75,10 @@ impl Machine {
         self.node.path(name).display().to_string()
     }
 
-    /// Waits until the condition is true, for 15 seconds at most.
+    /// Waits until the condition is true.
     #[track_caller]
     pub fn until(&self, what: &str, mut is_so: impl FnMut() -> bool) {
         let ask = || is_so().then_some(()).ok_or_else(|| "it is not so".to_owned());
-        wait::until_within(Duration::from_secs(15), what, ask);
+        wait::until(what, ask);
     }
 }

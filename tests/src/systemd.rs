@@ -98,7 +98,7 @@ impl Systemd {
         systemd.first = wait::until("the first process", || {
             systemd.daemon.children().first().copied().ok_or_else(|| "none yet".to_owned())
         });
-        wait::until("systemd", || match systemd.run("systemctl is-system-running") {
+        wait::until_started("systemd", || match systemd.run("systemctl is-system-running") {
             ran if ["running\n", "degraded\n"].contains(&ran.stdout.as_str()) => Ok(()),
             ran => Err(format!("{}{}", ran.stdout, ran.stderr)),
         });

@@ -6,6 +6,10 @@ use std::time::{Duration, Instant};
 /// The usual deadline. Most things are much faster, but a busy machine may need this time.
 pub const PATIENCE: Duration = Duration::from_secs(20);
 
+/// The deadline for the start of another project's server, such as a database or a container
+/// engine. How long that takes says nothing about Keyhole.
+const SERVER_START_TIMEOUT: Duration = Duration::from_secs(180);
+
 /// The shortest and the longest pause between two checks.
 const SHORTEST: Duration = Duration::from_millis(5);
 const LONGEST: Duration = Duration::from_millis(100);
@@ -35,6 +39,11 @@ pub fn until_within<T>(
             Err(_) => std::thread::sleep((asked.elapsed() * 4).clamp(SHORTEST, LONGEST)),
         }
     }
+}
+
+/// As [`until`], for the start of another project's server.
+pub fn until_started<T>(what: &str, ask: impl FnMut() -> Result<T, String>) -> T {
+    until_within(SERVER_START_TIMEOUT, what, ask)
 }
 
 /// A short pause for a loop that observes something all the time. Without the pause, the loop would

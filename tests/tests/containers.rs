@@ -210,7 +210,7 @@ fn rotate_certificate(machine: &Machine, name: &str, to: &str, wait: &str) {
 /// As the official image does it: the password comes from a file, and the key is checked strictly.
 fn postgresql(machine: &Machine, docker: &Docker) {
     let script = "export PATH=$(echo /usr/lib/postgresql/*/bin):/usr/bin HOME=/tmp
-        initdb -A scram-sha-256 --pwfile=/run/secrets/password -D /tmp/data >/dev/null
+        initdb --no-sync -A scram-sha-256 --pwfile=/run/secrets/password -D /tmp/data >/dev/null
         exec postgres -D /tmp/data -k /tmp -c ssl=on -c ssl_cert_file=/run/secrets/tls.crt -c ssl_key_file=/run/secrets/tls.key";
     application(machine, docker, "db", "postgres", script);
     let sql = |sql: &str| {
@@ -219,7 +219,7 @@ fn postgresql(machine: &Machine, docker: &Docker) {
         );
         docker.run(["exec", "db", "sh", "-c", &psql])
     };
-    wait::until("PostgreSQL", || {
+    wait::until_started("PostgreSQL", || {
         match sql("select ssl from pg_stat_ssl where pid = pg_backend_pid()") {
             ran if ran.stdout == "t\n" => Ok(()),
             ran => Err(format!("{}{}", ran.stderr, docker.run(["logs", "db"]).stderr)),

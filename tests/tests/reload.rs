@@ -215,12 +215,16 @@ fn postgresql_below_keyhole_run_takes_a_new_certificate_and_no_login_fails() {
     machine.cluster.ok(["service", "create", "db", "--secret", &grant, "--on-rotate=signal:HUP"]);
     let port = free_address().port();
     let data = folder.join("x/db");
-    let script = r#"export PATH=$(echo /usr/lib/postgresql/*/bin):$PATH; cd /; initdb -A trust -U postgres -D "$0" >/dev/null
+    let script = r#"export PATH=$(echo /usr/lib/postgresql/*/bin):$PATH; cd /; initdb --no-sync -A trust -U postgres -D "$0" >/dev/null
         exec postgres -D "$0" -k "$0" -p $1 -c fsync=off -c ssl=on -c ssl_cert_file="$2" -c ssl_key_file="$2""#;
     let mut command = machine.node.command(["run", "--service", "db", "--uid", id.trim(), "--"]);
     command.args(["sh", "-c", script]).arg(data).arg(port.to_string());
     command.arg(machine.node.path("tls.pem"));
-    let _server = Daemon::start(machine.node.ground(), "postgres", command);
+    let server = Daemon::start(machine.node.ground(), "postgres", command);
+    wait::until_started("PostgreSQL", || match server.log() {
+        log if log.contains("ready to accept connections") => Ok(()),
+        log => Err(log),
+    });
     let mut client = Command::new("python3");
     client.args(["-c", CLIENT, &port.to_string(), "postgres", "last"]);
     let mut client = Daemon::start(machine.node.ground(), "client", client);

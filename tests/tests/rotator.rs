@@ -15,7 +15,7 @@ use rustix::process::Signal;
 const MINUTE: Duration = Duration::from_secs(60);
 /// A server with the roles of the manual.
 const SERVER: &str = r#"export PATH=$(echo /usr/lib/postgresql/*/bin):$PATH; cd /
-    printf adminpw >"$0.pw"; initdb -A scram-sha-256 --pwfile="$0.pw" -U admin -D "$0" >/dev/null
+    printf adminpw >"$0.pw"; initdb --no-sync -A scram-sha-256 --pwfile="$0.pw" -U admin -D "$0" >/dev/null
     exec postgres -D "$0" -k "$0" -p $1 -c fsync=off -c listen_addresses=127.0.0.1"#;
 const ROLES: &str =
     "CREATE ROLE shop; CREATE ROLE shop_a IN ROLE shop; ALTER ROLE shop_a SET role = shop;
@@ -56,7 +56,7 @@ impl Shop {
         let server = Daemon::start(machine.node.ground(), "postgres", command);
         let shop = Self { machine, _server: server, folder, address };
         let admin = shop.service("admin", "admin", "adminpw");
-        wait::until("the server to answer", || shop.ask(&admin, "admin", "SELECT 1"));
+        wait::until_started("PostgreSQL", || shop.ask(&admin, "admin", "SELECT 1"));
         shop.ask(&admin, "admin", ROLES).unwrap();
         shop.ask(&admin, "admin", "CREATE DATABASE shop OWNER shop").unwrap();
         shop.machine.secret("pg-admin", fs::read(&admin).unwrap());

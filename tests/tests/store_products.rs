@@ -30,7 +30,7 @@ fn server(shop: &Follower, script: &str, probe: &str) -> Daemon {
         "server",
         command(shop, &format!("exec {script}")),
     );
-    wait::until_within(Duration::from_secs(90), probe, || match run(command(shop, probe), b"") {
+    wait::until_started(probe, || match run(command(shop, probe), b"") {
         Ran { code: 0, .. } => Ok(()),
         ran => Err(ran.stderr),
     });
