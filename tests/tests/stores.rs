@@ -11,9 +11,9 @@ use base64::engine::general_purpose::STANDARD;
 use keyhole_tests::{Daemon, Machine, Ran, keyhole_binary, run, wait};
 use serde_json::{Value, json};
 
-/// It answers with a file, and notes each question. While `$GATE` exists, it waits between fetch and answer.
+/// It answers with a file, and notes each question and its time. While `$GATE` exists, it waits between fetch and answer.
 const SOURCE: &str = r#"#!/bin/sh
-cd "$FOLDER"; ask=$(cat); page=page
+cd "$FOLDER"; date +%s%3N >>times; ask=$(cat); page=page
 case $ask in *'"after":"'*) page=second;; esac
 answer=$(cat $page) || exit; echo "$ask" >>questions
 while [ -e "$GATE" ]; do touch waiting; sleep 0.05; done; echo "$answer""#;
@@ -265,6 +265,9 @@ fn a_run_goes_on_at_its_cursor_after_a_pause_and_after_a_failure() {
     shop.becomes("shop.b", "2");
     let second = &shop.questions()[1];
     assert!(second.contains(r#""known":{"a":"1"},"after":"a""#), "{second}");
+    let times = fs::read_to_string(shop.at("times")).unwrap();
+    let millis: Vec<u64> = times.lines().map(|line| line.parse().unwrap()).collect();
+    assert!(millis[1] - millis[0] >= 1000, "the store asked for a pause of a second: {millis:?}");
 }
 
 #[test]

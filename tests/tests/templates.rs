@@ -218,14 +218,16 @@ fn a_scope_needs_the_inputs_to_write_a_template_and_only_the_input_to_rotate() {
     };
     let dba = person("dba", &["db"]);
     assert_eq!(dba.ok_with(&["secret", "rotate", "db", "-"], DB.as_bytes()), "db: version 2\n");
-    for words in [
-        &["secret", "rotate", "db", "-"][..],
-        &["secret", "rm", "db"],
-        &["secret", "inspect", "db"],
-        &["secret", "status", "db"],
+    for (words, code, expected) in [
+        (&["secret", "rotate", "db", "-"][..], 1, "has no field"),
+        (&["secret", "rm", "db"], 1, "is an input of"),
+        (&["secret", "inspect", "db"], 0, r#""Name": "db""#),
+        (&["secret", "status", "db"], 0, "db: version 2"),
     ] {
         let ran = dba.keyhole(words, b"{}");
-        assert!(!(ran.stdout + &ran.stderr).contains("app.env"), "{words:?}");
+        let output = ran.stdout + &ran.stderr;
+        assert!(ran.code == code && output.contains(expected), "{words:?}: {output}");
+        assert!(!output.contains("app.env"), "{words:?}: {output}");
     }
     dba.ok(&["service", "create", "own", "--secret", "source=db,field=user"]);
     dba.ok(&["service", "rm", "own"]);

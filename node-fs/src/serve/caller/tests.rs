@@ -113,6 +113,13 @@ fn a_known_caller_is_found_through_the_descriptor_that_was_kept() {
     let first = kept_after_a_look();
     assert_eq!(first.len(), 1);
     assert_eq!(kept_after_a_look(), first);
+
+    // With another process's file in its place, the answer shows that the kept file is what is read.
+    let other_cgroup = scratch.create("other");
+    let other = Sleeper::inside(other_cgroup.path());
+    let other_file = processes::open(other.pid(), "cgroup").unwrap();
+    callers.open.lock().threads.insert(sleeper.pid(), other_file);
+    assert_eq!(callers.cgroup_of(sleeper.pid()).unwrap(), Some(other_cgroup.id()));
 }
 
 /// The name of a cgroup can be taken again while a thread is known.
