@@ -10,6 +10,7 @@ use std::sync::Mutex;
 use keyhole_manager::codec::{decode_envelope, encode_row};
 use keyhole_manager::keys::Kek;
 use keyhole_manager::store::Store;
+use keyhole_node_fs::memory::service_reads::ServiceReads;
 use keyhole_proto::v1;
 use keyhole_state::State;
 use keyhole_wire::unlock_key::parse_unlock_key;
@@ -17,11 +18,11 @@ use prost::Message;
 use tempfile::TempDir;
 
 /// The releases with a set.
-const RELEASES: [&str; 3] = ["3df7d90", "aeb4bae", "1c621bf"];
+const RELEASES: [&str; 4] = ["3df7d90", "aeb4bae", "1c621bf", "2a1432cf"];
 /// The place of the first release in [`RELEASES`] whose stores have format 2.
 const FIRST_OF_FORMAT_2: usize = 2;
 /// The sets of the releases, and of the last commit whose stores had format 1.
-const SETS: [&str; 4] = [RELEASES[0], "4f0666a", RELEASES[1], RELEASES[2]];
+const SETS: [&str; 5] = [RELEASES[0], "4f0666a", RELEASES[1], RELEASES[2], RELEASES[3]];
 
 fn golden() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("golden")
@@ -70,6 +71,22 @@ fn all_data_of_aeb4bae_opens() {
 #[test]
 fn all_data_of_1c621bf_opens() {
     opens("1c621bf");
+}
+
+#[test]
+fn all_data_of_2a1432cf_opens() {
+    opens("2a1432cf");
+}
+
+/// Only the rotator asks for this file, and only about a credential that it wants to revoke.
+#[test]
+fn a_node_of_2a1432cf_still_knows_which_version_a_service_has_read() {
+    let answers = std::fs::read_to_string(golden().join("2a1432cf.txt")).unwrap();
+    let line = answers.lines().find(|line| line.split(' ').nth(1) == Some("crashed")).unwrap();
+    let secret = line.split(' ').next().unwrap().parse().unwrap();
+    let reads = ServiceReads::open(&unpack("2a1432cf").path().join("n1")).of(secret);
+    let versions: Vec<u64> = reads.iter().map(|(_, read)| read.version.get()).collect();
+    assert_eq!(versions, [2]);
 }
 
 /// Managers of different releases apply the same log. So each command that a release has written must
