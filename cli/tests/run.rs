@@ -157,6 +157,7 @@ fn field<'a>(status: &'a str, name: &str) -> Vec<&'a str> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_command_is_this_process_in_the_tasks_cgroup_with_its_exit_code() {
     let setup = Setup::new();
     let words = ["run", "--service", "web", "--wait", "3s", "--", "sh", "-c"];
@@ -177,6 +178,7 @@ fn the_command_is_this_process_in_the_tasks_cgroup_with_its_exit_code() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_command_has_the_given_ids_only_and_no_trace_of_ours() {
     let setup = Setup::new();
     let words = ["run", "--service", "web", "--uid", "1234", "--gid", "77", "--", "cat"];
@@ -203,6 +205,7 @@ fn the_command_has_the_given_ids_only_and_no_trace_of_ours() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_refusal_is_125_with_the_nodes_words() {
     let setup = Setup::new();
     let output = setup.run(&["run", "--service", "none", "--", "true"]);
@@ -211,6 +214,7 @@ fn a_refusal_is_125_with_the_nodes_words() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn what_is_not_there_makes_no_task() {
     let setup = Setup::new();
     let output = setup.run(&["run", "--service", "web", "--", "keyhole-no-such-command"]);
@@ -222,6 +226,7 @@ fn what_is_not_there_makes_no_task() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_task_whose_command_does_not_start_is_removed() {
     let setup = Setup::new();
     let script = setup.script("#!/nonexistent/interpreter\n");
@@ -233,6 +238,7 @@ fn a_task_whose_command_does_not_start_is_removed() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_task_is_removed_also_when_the_ids_were_dropped_already() {
     let setup = Setup::new();
     let script = setup.script("#!/bin/sh\n");
@@ -245,6 +251,7 @@ fn a_task_is_removed_also_when_the_ids_were_dropped_already() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_cgroup_that_is_gone_is_named() {
     let setup = Setup::new();
     std::fs::remove_dir(&setup.cgroup.0).unwrap();

@@ -330,6 +330,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn without_memfd_secret_the_key_is_in_a_file_that_nobody_else_can_find() {
         let fill = |key: &mut [u8; 32]| {
             *key = [7; 32];

@@ -310,8 +310,11 @@ mod tests {
             // SAFETY: `none` is a valid limit, and the calls change only this child process.
             unsafe {
                 assert_eq!(libc::setrlimit(libc::RLIMIT_MEMLOCK, &raw const none), 0);
-                assert_eq!(libc::setgid(65534), 0);
-                assert_eq!(libc::setuid(65534), 0);
+                // The limit does not apply to root.
+                if libc::geteuid() == 0 {
+                    assert_eq!(libc::setgid(65534), 0);
+                    assert_eq!(libc::setuid(65534), 0);
+                }
             }
             let error = LockedMapping::new(100, Guards::None).err().unwrap().to_string();
             assert!(error.contains("RLIMIT_MEMLOCK"), "{error}");

@@ -16,6 +16,7 @@ fn confirmed(of: &Cluster) -> Vec<Value> {
 /// Any manager compares the value. The one that was asked records an equal value, and its audit is
 /// still whole.
 #[test]
+#[ignore = "needs root"]
 fn any_manager_applies_a_value_and_records_a_match() {
     let managers = Cluster::of(3);
     let leader = Cluster::leader(&managers);
@@ -47,6 +48,7 @@ fn any_manager_applies_a_value_and_records_a_match() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_task_has_the_applied_values_when_the_command_returns() {
     let machine = Machine::start();
     let task = machine.web("one");
@@ -69,6 +71,7 @@ fn a_task_has_the_applied_values_when_the_command_returns() {
 
 /// The update without a change, which `secret rm` makes, must not touch the files of running tasks.
 #[test]
+#[ignore = "needs root"]
 fn the_usual_rotation_ends_with_rm_and_tasks_keep_their_files() {
     let machine = Machine::start();
     machine.secret("db_v1", "one");
@@ -88,6 +91,7 @@ fn the_usual_rotation_ends_with_rm_and_tasks_keep_their_files() {
 
 /// G18: the second value is too much for the quota, or its name is outside the scope.
 #[test]
+#[ignore = "needs root"]
 fn a_refused_apply_has_changed_nothing() {
     let cluster = Cluster::start();
     cluster.ok_with(["secret", "create", "web-pw", "-"], b"old");

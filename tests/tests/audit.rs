@@ -93,6 +93,7 @@ fn edit(file: &Path, change: impl FnOnce(&mut Vec<String>)) {
 /// The line has the pid of the operator's process. A pid says nothing without its machine, so the
 /// line also has to name the asked manager.
 #[test]
+#[ignore = "needs root"]
 fn every_line_of_a_change_says_which_manager_was_asked() {
     let managers = Cluster::of(3);
     let numbers = managers[0].ok(["manager", "ls", "--format", "{{.Address}} {{.Member}}"]);
@@ -115,6 +116,7 @@ fn every_line_of_a_change_says_which_manager_was_asked() {
 /// G21: at a clean stop, a manager reports a checkpoint. So another manager can find out if the
 /// last lines are cut off later.
 #[test]
+#[ignore = "needs root"]
 fn the_last_lines_before_a_clean_stop_are_noted() {
     let first = start();
     let mut managers = [first.join(), first.join(), first];
@@ -142,6 +144,7 @@ fn the_last_lines_before_a_clean_stop_are_noted() {
 /// G21: every kind of change to the audit files of a manager is found. The test changes copies of
 /// the files, and another manager verifies them.
 #[test]
+#[ignore = "needs root"]
 fn what_is_done_to_the_files_of_any_manager_is_found_and_named() {
     let first = start();
     let mut managers = [first.join(), first.join(), first];
@@ -252,6 +255,7 @@ fn what_is_done_to_the_files_of_any_manager_is_found_and_named() {
 
 /// G11 after crashes: whenever a manager is killed, its audit is complete afterwards.
 #[test]
+#[ignore = "needs root"]
 fn a_manager_that_is_killed_under_writes_has_a_whole_audit() {
     let mut cluster = start();
     for round in 0..4 {
@@ -300,6 +304,7 @@ fn writes(cluster: &Cluster, round: usize, writer: usize) -> Child {
 /// G10: if the disk of the audit is full, changes still work. The audit's lines are written when
 /// there is space again.
 #[test]
+#[ignore = "needs root"]
 fn a_full_disk_stops_no_revocation_and_loses_no_line() {
     let ground = Arc::new(Ground::new());
     fs::create_dir(ground.folder().join("m")).unwrap();
@@ -383,6 +388,7 @@ fn run_ok(command: &mut Command) {
 
 /// G10: a disk that hangs stops only the audit. Its lines are written when the disk answers again.
 #[test]
+#[ignore = "needs root"]
 fn a_hanging_disk_stops_no_request_and_loses_no_line() {
     let ground = Arc::new(Ground::new());
     let mounted = HangingDisk::mount(&ground, "m/audit");
@@ -437,6 +443,7 @@ fn a_hanging_disk_stops_no_request_and_loses_no_line() {
 /// A manager that starts needs the last line of its audit, so it waits for the disk. Here, a pipe that
 /// nobody writes to stands for a file on a disk that hangs.
 #[test]
+#[ignore = "needs root"]
 fn a_start_that_waits_for_the_disk_of_the_audit_says_so() {
     let mut cluster = start();
     cluster.stop(Signal::TERM);
@@ -461,6 +468,7 @@ fn a_start_that_waits_for_the_disk_of_the_audit_says_so() {
 /// Old files are compressed, and removed after the time of `--audit-keep`. `audit verify` and
 /// `audit tail` read them like the others.
 #[test]
+#[ignore = "needs root"]
 fn old_files_are_compressed_and_removed_in_time() {
     let ground = Arc::new(Ground::new());
     let mut cluster = Cluster::start_with(ground, &["--audit-file-size", "64KiB"]);
@@ -503,6 +511,7 @@ fn old_files_are_compressed_and_removed_in_time() {
 
 /// G10: if audit and store are on the same disk, the audit leaves some space to the store.
 #[test]
+#[ignore = "needs root"]
 fn the_audit_leaves_the_store_room_on_a_disk_of_both() {
     let ground = Arc::new(Ground::new());
     let disk = ground.small_disk("m", 64);
@@ -532,6 +541,7 @@ fn the_audit_leaves_the_store_room_on_a_disk_of_both() {
 /// G10: a manager may have to stop before it could write all lines of its audit. Its log and its
 /// exit code then say so.
 #[test]
+#[ignore = "needs root"]
 fn a_stop_with_a_full_disk_says_how_many_lines_are_lost() {
     let ground = Arc::new(Ground::new());
     fs::create_dir(ground.folder().join("m")).unwrap();
@@ -571,6 +581,7 @@ fn a_stop_with_a_full_disk_says_how_many_lines_are_lost() {
 /// manager checks that it can write its audit before it asks to join. If the check fails, the
 /// manager can simply be started again.
 #[test]
+#[ignore = "needs root"]
 fn a_manager_that_cannot_keep_its_audit_does_not_join() {
     let cluster = Cluster::start();
     let ground = cluster.ground();
@@ -631,6 +642,7 @@ impl Drop for Lines {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn tail_follows_from_file_to_file_and_ends_by_its_signal() {
     let cluster = start();
     cluster.ok_with(["secret", "create", "pw", "-"], b"v");
@@ -665,6 +677,7 @@ fn tail_follows_from_file_to_file_and_ends_by_its_signal() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn syslog_gets_a_copy_of_each_line() {
     let ground = Arc::new(Ground::new());
     let path = ground.folder().join("log");

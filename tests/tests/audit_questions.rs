@@ -50,6 +50,7 @@ fn operator(cluster: &Cluster, name: &str, options: &str) -> impl Fn(&str) -> Ra
 }
 
 #[test]
+#[ignore = "needs root"]
 fn each_manager_answers_after_the_job_the_grant_and_the_node_are_gone() {
     in_task_directories(|| {
         let mut managers = Cluster::of(3);
@@ -112,6 +113,7 @@ fn each_manager_answers_after_the_job_the_grant_and_the_node_are_gone() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn an_operator_is_named_and_a_scope_hides_the_rest() {
     let machine = Machine::start();
     let cluster = &machine.cluster;
@@ -171,6 +173,7 @@ fn an_operator_is_named_and_a_scope_hides_the_rest() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn no_answer_is_silent_about_what_it_leaves_out() {
     let mut machine = Machine::start();
     let cluster = &machine.cluster;
@@ -229,6 +232,7 @@ fn no_answer_is_silent_about_what_it_leaves_out() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_grant_that_a_process_has_held_since_before_the_period_is_in_use() {
     let mut machine = Machine::start();
     let task = machine.web("one");
@@ -255,6 +259,7 @@ fn a_grant_that_a_process_has_held_since_before_the_period_is_in_use() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_node_that_returns_with_its_tasks_has_a_line_but_no_log_entry() {
     let mut machine = Machine::start();
     let task = machine.web("one");
@@ -268,6 +273,7 @@ fn a_node_that_returns_with_its_tasks_has_a_line_but_no_log_entry() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn reads_wait_for_a_manager_and_only_sixteen_names_get_a_line() {
     let mut machine = Machine::start();
     let task = machine.web("one");
@@ -294,6 +300,7 @@ fn reads_wait_for_a_manager_and_only_sixteen_names_get_a_line() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn removed_files_and_damaged_lines_are_gaps_only_for_their_period() {
     let cluster = Cluster::start_with(Arc::new(Ground::new()), &["--audit-file-size", "128KiB"]);
     let _node = cluster.node_with(NodeOptions::default());
@@ -320,6 +327,7 @@ fn removed_files_and_damaged_lines_are_gaps_only_for_their_period() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_line_names_the_user_behind_sudo() {
     let cluster = Cluster::start();
     let create = cluster.command(["secret", "create", "pw", "-"]);

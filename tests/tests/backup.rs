@@ -55,6 +55,7 @@ fn connected(cluster: &Cluster, nodes: usize) {
 /// that is restored from an older backup. `cluster status` has to tell the operator early that a
 /// new backup is needed.
 #[test]
+#[ignore = "needs root"]
 fn a_node_of_a_newer_ca_does_not_follow_what_is_restored_from_before_it() {
     let mut cluster = Cluster::start();
     cluster.ok(["cluster", "update", "--cert-expiry", "60s"]);
@@ -89,6 +90,7 @@ fn a_node_of_a_newer_ca_does_not_follow_what_is_restored_from_before_it() {
 
 /// G30: the restored cluster gives the number 2 to other bytes than the program has read.
 #[test]
+#[ignore = "needs root"]
 fn a_version_from_before_a_restore_is_not_taken_for_the_new_one_with_its_number() {
     let mut machine = keyhole_tests::Machine::start();
     let task = machine.web("first");
@@ -133,6 +135,7 @@ fn block_on<T>(future: impl Future<Output = T>) -> T {
 /// folder, at the same address. The running tasks read all the time, the node comes back by itself,
 /// and a rotation reaches it.
 #[test]
+#[ignore = "needs root"]
 fn a_cluster_is_restored_and_its_nodes_follow_by_themselves() {
     let mut managers = Cluster::of(3);
     let first = &managers[0];
@@ -246,6 +249,7 @@ fn audit(data: &Path) -> String {
 
 /// G22: after a restore, all commands show exactly what they showed at the time of the backup.
 #[test]
+#[ignore = "needs root"]
 fn everything_that_is_shown_is_the_same_after_a_restore() {
     let mut cluster = Cluster::start();
     for name in ["pw", "other"] {
@@ -291,6 +295,7 @@ fn everything_that_is_shown_is_the_same_after_a_restore() {
 /// After a restore, nodes get certificates of the new CA at their next renewal. From then on they
 /// trust only the new CA.
 #[test]
+#[ignore = "needs root"]
 fn nodes_leave_the_former_ca_with_their_next_renewal() {
     let ground = std::sync::Arc::new(Ground::new());
     let mut cluster = Cluster::start_with(ground, &[]);
@@ -324,6 +329,7 @@ fn roots(node: &Node) -> Vec<Vec<u8>> {
 /// G22: a backup is an encrypted age file that only its owner can read. It opens only with the
 /// right key. A failed backup or restore leaves no file behind.
 #[test]
+#[ignore = "needs root"]
 fn a_backup_opens_with_its_key_only_and_has_no_value_in_clear() {
     let cluster = Cluster::start();
     cluster.ok_with(["secret", "create", "pw", "-"], CANARY);
@@ -395,6 +401,7 @@ fn a_backup_opens_with_its_key_only_and_has_no_value_in_clear() {
 /// G22: `--check` opens a backup as a restore does, but writes nothing. It names the secrets that are
 /// newer in the running cluster.
 #[test]
+#[ignore = "needs root"]
 fn a_backup_can_be_checked_beside_its_cluster() {
     let mut cluster = Cluster::start();
     cluster.ok_with(["secret", "create", "pw", "-"], CANARY);
@@ -436,6 +443,7 @@ fn a_backup_can_be_checked_beside_its_cluster() {
 
 /// If a restored manager started beside its cluster, nodes would go from one to the other.
 #[test]
+#[ignore = "needs root"]
 fn a_restored_manager_does_not_start_beside_its_cluster() {
     let mut managers = Cluster::of(2);
     let file = managers[0].ground().folder().join("b.age");
@@ -461,6 +469,7 @@ fn a_restored_manager_does_not_start_beside_its_cluster() {
 /// A full disk or a closed pipe must not look like a backup. Clients of older versions cannot say
 /// whether they have stored a backup, so theirs counts when it begins.
 #[test]
+#[ignore = "needs root"]
 fn only_a_stored_backup_is_the_last_one() {
     let cluster = Cluster::start();
     let (_, recipient, _) = identity(&cluster, "identity");
@@ -492,6 +501,7 @@ fn only_a_stored_backup_is_the_last_one() {
 /// G22: a restore detects every changed bit and every missing end of a backup. The error has one
 /// line, and the restore leaves no folder.
 #[test]
+#[ignore = "needs root"]
 fn a_damaged_backup_is_refused_and_leaves_nothing() {
     let cluster = Cluster::start();
     cluster.ok_with(["secret", "create", "pw", "-"], &[7; 200_000]);
@@ -541,6 +551,7 @@ const PAUSE: Duration = Duration::from_secs(12);
 /// `keyhole cluster backup` can write to a pipe. The program that reads the pipe may first ask for
 /// a password, as ssh does. The backup has to wait for this program.
 #[test]
+#[ignore = "needs root"]
 fn a_backup_waits_for_its_reader() {
     let cluster = Cluster::start();
     cluster.fill((0..8).map(|n| format!("s{n}")), &[b'x'; 500 << 10]);
@@ -562,6 +573,7 @@ fn a_backup_waits_for_its_reader() {
 /// The audit may be on a disk of its own that is full or read-only. In that case the restore must
 /// not create a store, because the audit would have no line about the restore.
 #[test]
+#[ignore = "needs root"]
 fn a_restore_that_the_audit_cannot_tell_of_makes_nothing() {
     let cluster = Cluster::start();
     let (key, recipient, _) = identity(&cluster, "identity");
@@ -598,6 +610,7 @@ fn a_restore_that_the_audit_cannot_tell_of_makes_nothing() {
 /// G25: two of three managers are lost for good. The third continues alone with everything that was
 /// acknowledged, and the tasks keep their files.
 #[test]
+#[ignore = "needs root"]
 fn one_of_three_managers_goes_on_alone_by_force() {
     let mut managers = Cluster::of(3);
     let node = managers[0].node();

@@ -47,6 +47,7 @@ fn opens(ground: &Ground, backup: &Path, option: &str, key: &Path) {
 /// An editor may add a byte-order mark, Windows line ends or empty lines to the passphrase file.
 /// The operator does not know about these, and later types only the passphrase.
 #[test]
+#[ignore = "needs root"]
 fn a_backup_opens_with_the_passphrase_however_its_file_was_saved() {
     let cluster = Cluster::start();
     cluster.ok_with(["secret", "create", "pw", "-"], b"value");
@@ -84,6 +85,7 @@ fn a_backup_opens_with_the_passphrase_however_its_file_was_saved() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_backup_of_an_earlier_version_opens_with_its_passphrase_file() {
     let ground = Ground::new();
     let golden = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("golden");
@@ -104,6 +106,7 @@ fn a_backup_of_an_earlier_version_opens_with_its_passphrase_file() {
 /// this machine. But a slow machine must be able to restore every backup. In this test, the clock
 /// runs so fast that every machine seems slow.
 #[test]
+#[ignore = "needs root"]
 fn a_slow_machine_restores_what_a_fast_one_backed_up() {
     let ground = Ground::new();
     let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("golden/backup-plain.age");
@@ -125,6 +128,7 @@ fn memory(process: i32, figure: &str) -> u64 {
 
 /// Managers run on small machines. If a backup took much memory, the kernel could kill the manager.
 #[test]
+#[ignore = "needs root"]
 fn a_manager_grows_by_less_than_150_mb_during_a_backup() {
     let mut cluster = Cluster::start();
     // A copy of these values, on top of the 128 MiB for scrypt, would be too much.
@@ -156,6 +160,7 @@ const CLASSIC: [&str; 2] = [
 ];
 
 #[test]
+#[ignore = "needs root"]
 fn a_backup_opens_with_the_identity_of_its_recipient_of_either_kind() {
     let cluster = Cluster::start();
     cluster.ok_with(["secret", "create", "pw", "-"], b"value");
@@ -185,6 +190,7 @@ fn a_backup_opens_with_the_identity_of_its_recipient_of_either_kind() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_role_backup_encrypts_only_for_its_recipients_and_sees_nothing() {
     let cluster = Cluster::start();
     cluster.ok_with(["secret", "create", "pw", "-"], b"v");

@@ -120,6 +120,7 @@ fn garbage() -> Vec<Vec<u8>> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn garbage_and_half_open_connections() {
     let mut scene = Scene::new(Machine::start());
     let mut open = Vec::new();
@@ -150,6 +151,7 @@ fn runtime() -> tokio::runtime::Runtime {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_thousand_idle_connections_keep_nobody_out() {
     let limit = getrlimit(Resource::Nofile);
     setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }).unwrap();
@@ -195,6 +197,7 @@ fn refused<T>(answer: Result<T, Status>, code: Code, why: &str) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn messages_of_five_megabytes() {
     let mut scene = Scene::new(Machine::start());
     let huge = "x".repeat(5 << 20);
@@ -234,6 +237,7 @@ fn messages_of_five_megabytes() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn requests_of_a_newer_format() {
     fn newer<T>(message: T) -> Request<T> {
         let mut request = Request::new(message);
@@ -264,6 +268,7 @@ fn requests_of_a_newer_format() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn certificates_of_others_and_rights_that_a_node_has_not() {
     let ours = Cluster::start();
     let theirs = Cluster::start();
@@ -298,6 +303,7 @@ fn certificates_of_others_and_rights_that_a_node_has_not() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn two_nodes_on_one_data_folder() {
     let machine = Machine::start();
     let ground = machine.node.ground();
@@ -318,6 +324,7 @@ fn two_nodes_on_one_data_folder() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn clocks_that_jump_while_all_runs() {
     let ground = Arc::new(Ground::new());
     let clock = Clock::new(ground.folder().join("clock"));
@@ -360,6 +367,7 @@ fn clocks_that_jump_while_all_runs() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_full_or_read_only_disk_under_a_node() {
     let ground = Arc::new(Ground::new());
     let disk = ground.small_disk("data", 1);

@@ -27,6 +27,7 @@ fn assert_names_the_end(ran: &Ran, pid: i32) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_main_process_that_ends_after_its_signal_or_its_read_is_named() {
     let told = "trap 'read x <pw; [ $x = bad ] && exit 3' HUP; while :; do sleep 0.05; done";
     let polling = "while [ $x != bad ]; do sleep 0.05; read x <pw; done; sleep 1; exit 3";
@@ -40,6 +41,7 @@ fn a_main_process_that_ends_after_its_signal_or_its_read_is_named() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_next_worker_goes_on_watching() {
     let machine = machine("signal:HUP");
     let socket = machine.node.socket();
@@ -52,6 +54,7 @@ fn the_next_worker_goes_on_watching() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_restart_is_a_success_when_its_successor_has_survived() {
     for (value, code) in [("better", 0), ("bad", 1)] {
         let machine = machine("signal:TERM");
@@ -72,6 +75,7 @@ fn a_restart_is_a_success_when_its_successor_has_survived() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_certificate_is_not_separated_from_its_key_unnoticed() {
     let cluster = Cluster::start();
     let pair = |name: &str| {

@@ -73,6 +73,7 @@ podman import /tmp/test/image.tar bb && podman volume create --driver keyhole --
 const START: usize = 3_000;
 
 #[test]
+#[ignore = "needs root"]
 fn after_a_power_cut_every_application_has_its_secrets() {
     let cuts = if is_soak() { 20 } else { 1 };
     let seed = std::env::var("KEYHOLE_SEED").ok().and_then(|seed| seed.parse().ok());
@@ -107,6 +108,7 @@ fn after_a_power_cut_every_application_has_its_secrets() {
 
 /// The test above takes each complaint of an application for a fault of Keyhole. So the cut itself must cause none.
 #[test]
+#[ignore = "needs root"]
 fn no_process_notices_a_power_cut() {
     // The kernel kills in the order of the pids, and the sleepers give the last process time to notice.
     let unit = "[Service]\nStandardOutput=append:/tmp/test/log\nStandardError=inherit\n\

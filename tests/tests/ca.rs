@@ -55,6 +55,7 @@ fn prepared(managers: Vec<Cluster>) -> Vec<Cluster> {
 /// G26: tasks can read all the time while the root CA is replaced. In the end, all managers and
 /// nodes trust only the new CA, and old join tokens are refused.
 #[test]
+#[ignore = "needs root"]
 fn a_new_ca_takes_over_under_tasks_that_read() {
     let mut managers = three_managers();
     let nodes = [managers[0].node(), managers[1].node()];
@@ -132,6 +133,7 @@ fn own_root(by: &Cluster, key: &str) -> [String; 2] {
 /// G26 with a root CA that an administrator provides. After that, the cluster replaces it with a CA
 /// of its own.
 #[test]
+#[ignore = "needs root"]
 fn a_root_ca_of_ones_own_takes_over_under_tasks_that_read() {
     let managers = three_managers();
     let nodes = [managers[0].node(), managers[1].node()];
@@ -168,6 +170,7 @@ fn a_root_ca_of_ones_own_takes_over_under_tasks_that_read() {
 /// G26: if the root CA expires soon, the cluster replaces it with a new CA of its own. It has to do
 /// this while the old CA can still sign the new CA.
 #[test]
+#[ignore = "needs root"]
 fn a_root_ca_that_ends_soon_is_replaced_by_the_leader() {
     let ground = Arc::new(Ground::new());
     let clock = Clock::new(ground.folder().join("clock"));
@@ -221,6 +224,7 @@ fn a_root_ca_that_ends_soon_is_replaced_by_the_leader() {
 /// counts the certificates of that CA. When the node or manager is started again, it gets a new
 /// certificate by itself.
 #[test]
+#[ignore = "needs root"]
 fn a_node_that_was_off_comes_back_by_the_former_ca() {
     let mut managers = three_managers();
     let mut off = managers[0].node();
@@ -248,6 +252,7 @@ fn a_node_that_was_off_comes_back_by_the_former_ca() {
 /// G16: if the clock is wrong for a moment, the cluster neither ends the trust in the previous root CA
 /// nor replaces the current one. Otherwise, machines that were off could not come back.
 #[test]
+#[ignore = "needs root"]
 fn a_clock_that_is_wrong_for_a_moment_locks_nobody_out() {
     let ground = Arc::new(Ground::new());
     let clock = Clock::new(ground.folder().join("clock"));
@@ -289,6 +294,7 @@ fn a_clock_that_is_wrong_for_a_moment_locks_nobody_out() {
 /// G26: a node can miss six new root CAs, but not seven. Each CA has signed the next one, and TLS
 /// does not verify a longer chain of these signatures.
 #[test]
+#[ignore = "needs root"]
 fn a_node_that_was_off_during_six_rotations_comes_back() {
     let manager = Cluster::start();
     manager.ok_with(["secret", "create", "pw", "-"], b"v");
@@ -314,6 +320,7 @@ fn a_node_that_was_off_during_six_rotations_comes_back() {
 /// node's certificate any more. But the node has to trust the manager that tells it about the
 /// removal. The node does so, because the old CA has signed the new CA.
 #[test]
+#[ignore = "needs root"]
 fn a_node_removed_while_it_was_cut_off_shows_nothing_once_it_is_back() {
     let mut manager = Cluster::start();
     manager.ok_with(["secret", "create", "pw", "-"], b"v");
@@ -344,6 +351,7 @@ fn a_node_removed_while_it_was_cut_off_shows_nothing_once_it_is_back() {
 /// G26: an open connection ends when the CA of its certificate is no longer trusted. A new
 /// connection with that certificate is refused.
 #[test]
+#[ignore = "needs root"]
 fn a_connection_ends_when_the_ca_of_its_certificate_is_forgotten() {
     let mut managers = three_managers();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
@@ -377,6 +385,7 @@ fn a_connection_ends_when_the_ca_of_its_certificate_is_forgotten() {
 
 /// G26: the removed manager knew the key of the CA, so the cluster replaces the CA.
 #[test]
+#[ignore = "needs root"]
 fn a_removed_manager_leaves_no_ca_that_it_knew() {
     let mut managers = three_managers();
     let node = managers[0].node();

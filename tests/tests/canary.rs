@@ -57,6 +57,7 @@ fn says(ran: &Ran, code: i32, text: &str) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_good_value_spreads_after_its_time_and_a_bad_one_ends_one_program() {
     let machine = machine();
     let cluster = &machine.cluster;
@@ -95,6 +96,7 @@ fn a_good_value_spreads_after_its_time_and_a_bad_one_ends_one_program() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_version_that_nobody_reads_does_not_spread() {
     let machine = machine();
     machine.update("jobs", &["--on-rotate", "none"]);
@@ -110,6 +112,7 @@ fn id_of(task: &Probe) -> String {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_held_trial_has_its_results_and_is_never_lent() {
     let mut machine = machine();
     for name in ["user", "other"] {
@@ -173,6 +176,7 @@ fn start_job(node: &Node) -> Daemon {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn no_other_task_sees_the_version_if_the_command_the_leader_or_the_node_is_killed() {
     let mut managers = Cluster::of(3);
     let mut nodes = [(); 2].map(|()| managers[0].node());
@@ -232,6 +236,7 @@ fn no_other_task_sees_the_version_if_the_command_the_leader_or_the_node_is_kille
 const APP: &str = r#"trap exit TERM; read -r it </run/secrets/pw; echo "$it" >>/t/log; [ "$it" != bad ] || exit 3; sleep 999 & wait"#;
 
 #[test]
+#[ignore = "needs root"]
 fn of_ten_containers_on_two_nodes_one_is_restarted_with_a_bad_value_and_runs_again() {
     let grounds = [Ground::new(), Ground::new()];
     let machines = grounds.each_ref().map(|it| Systemd::boot(it, &[("dockerd.service", DOCKER)]));
@@ -277,6 +282,7 @@ ExecStop=/usr/bin/systemd-run -q --wait keyhole run --service web -- /bin/sh -c 
 ";
 
 #[test]
+#[ignore = "needs root"]
 fn only_the_successor_in_the_same_unit_takes_the_place_of_a_canary() {
     let ground = Ground::new();
     let systemd = Systemd::boot(&ground, &[("slow.service", SLOW_UNIT)]);
@@ -308,6 +314,7 @@ fn only_the_successor_in_the_same_unit_takes_the_place_of_a_canary() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn one_nginx_shows_an_expired_certificate_and_only_during_the_trial() {
     let machine = Machine::start();
     let folder = machine.node.ground().folder();

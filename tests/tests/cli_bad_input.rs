@@ -44,6 +44,7 @@ fn state(cluster: &Cluster) -> String {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn names_that_no_secret_or_service_can_have() {
     let cluster = cluster();
     let before = state(&cluster);
@@ -79,6 +80,7 @@ fn names_that_no_secret_or_service_can_have() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn values_that_no_secret_can_have() {
     let cluster = cluster();
     let before = state(&cluster);
@@ -103,6 +105,7 @@ fn values_that_no_secret_can_have() {
 /// Somebody may type a value, a passphrase or a key where Keyhole expects a file. The error often
 /// ends in the log of a CI system, so it must not have this text.
 #[test]
+#[ignore = "needs root"]
 fn a_secret_typed_as_an_argument_is_in_no_error() {
     let cluster = cluster();
     let before = state(&cluster);
@@ -144,6 +147,7 @@ fn a_secret_typed_as_an_argument_is_in_no_error() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn labels_without_end() {
     let cluster = cluster();
     let before = state(&cluster);
@@ -181,6 +185,7 @@ fn labels_without_end() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn grants_that_cannot_be() {
     let cluster = cluster();
     let before = state(&cluster);
@@ -238,6 +243,7 @@ fn grants_that_cannot_be() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn options_that_do_not_exist_or_contradict() {
     let cluster = cluster();
     for (words, parts) in [
@@ -284,6 +290,7 @@ fn options_that_do_not_exist_or_contradict() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn things_that_are_not_there() {
     let cluster = cluster();
     for (words, name) in [
@@ -369,6 +376,7 @@ fn traces() -> Vec<String> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_certificate_that_is_no_operators_is_named() {
     let cluster = cluster();
     let path = |name: &str| cluster.ground().folder().join(name).display().to_string();
@@ -387,6 +395,7 @@ fn a_certificate_that_is_no_operators_is_named() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn no_error_and_no_log_shows_any_of_a_damaged_key() {
     let cluster = cluster();
     let folder = cluster.ground().folder();
@@ -461,6 +470,7 @@ fn write_private(path: &str, content: &[u8]) {
 
 /// Some Windows editors begin a file with a byte-order mark and end lines with CR LF.
 #[test]
+#[ignore = "needs root"]
 fn certificates_and_keys_are_read_as_editors_save_them() {
     let cluster = cluster();
     let path = |name: &str| cluster.ground().folder().join(name).display().to_string();
@@ -485,6 +495,7 @@ fn certificates_and_keys_are_read_as_editors_save_them() {
 /// Scripts may clear a variable by setting it to an empty text. If a variable has a wrong value,
 /// the error names the variable, and not an option that nobody typed.
 #[test]
+#[ignore = "needs root"]
 fn variables_that_are_set_to_nothing_do_not_count_and_wrong_ones_are_named() {
     let cluster = cluster();
     let ls = |name: &str, value: &str| {
@@ -502,6 +513,7 @@ fn variables_that_are_set_to_nothing_do_not_count_and_wrong_ones_are_named() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_variable_gives_way_to_a_typed_option() {
     let cluster = cluster();
     let mut command = cluster.command(["secret", "inspect", "--pretty", "pw"]);

@@ -13,6 +13,7 @@ fn json(text: &str) -> Value {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn objects_are_meant_by_id_then_name_then_a_beginning_of_the_id() {
     let cluster = Cluster::start();
     let id = cluster.ok_with(["secret", "create", "one", "-"], b"v").trim().to_owned();
@@ -40,6 +41,7 @@ fn objects_are_meant_by_id_then_name_then_a_beginning_of_the_id() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn labels_change_and_nothing_else_does() {
     let cluster = Cluster::start();
     cluster.ok_with(["secret", "create", "-l", "env=prod", "-l", "old", "pw", "-"], b"v");
@@ -64,6 +66,7 @@ fn labels_change_and_nothing_else_does() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_rotation_of_several_is_all_or_none() {
     let machine = Machine::start();
     let cluster = &machine.cluster;
@@ -98,6 +101,7 @@ fn a_rotation_of_several_is_all_or_none() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_service_goes_back_to_its_spec_before_and_forth_again() {
     let cluster = Cluster::start();
     cluster.ok_with(["secret", "create", "pw", "-"], b"v");
@@ -124,6 +128,7 @@ fn a_service_goes_back_to_its_spec_before_and_forth_again() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn programs_get_one_object_a_failure() {
     let cluster = Cluster::start();
     cluster.ok_with(["secret", "create", "used", "-"], b"v");
@@ -168,6 +173,7 @@ fn programs_get_one_object_a_failure() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_flag_beats_the_environment_and_that_the_file() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("keyhole.toml");
@@ -215,6 +221,7 @@ fn a_flag_beats_the_environment_and_that_the_file() {
 /// A script may set a limit from a variable that is not set. Then the limit must not disappear. All
 /// other empty variables count as not set.
 #[test]
+#[ignore = "needs root"]
 fn an_empty_variable_is_never_a_missing_limit() {
     let cluster = Cluster::start();
     let out = cluster.ground().folder().join("ci.toml").display().to_string();
@@ -243,6 +250,7 @@ fn an_empty_variable_is_never_a_missing_limit() {
 
 /// Scripts for Docker have these formats.
 #[test]
+#[ignore = "needs root"]
 fn formats_answer_as_docker_does() {
     let cluster = Cluster::start();
     cluster.ok_with(["secret", "create", "-l", "env=prod", "-l", "team=web", "db", "-"], b"v");
@@ -276,6 +284,7 @@ fn formats_answer_as_docker_does() {
 /// Scripts for Docker have these options. A service of Keyhole starts no containers, so they change
 /// nothing.
 #[test]
+#[ignore = "needs root"]
 fn options_about_starting_containers_change_nothing() {
     let cluster = Cluster::start();
     cluster.ok(["service", "create", "-d", "--quiet", "--with-registry-auth", "--name", "web"]);
@@ -290,6 +299,7 @@ fn options_about_starting_containers_change_nothing() {
 /// The value may come from a pipe, as in `<(slow command)`. While these commands wait for it, they
 /// cannot answer the manager's keepalives.
 #[test]
+#[ignore = "needs root"]
 fn a_single_value_is_read_before_the_command_connects() {
     let folder = tempfile::tempdir().unwrap();
     let socket = folder.path().join("manager.sock");

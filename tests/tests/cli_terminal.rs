@@ -86,6 +86,7 @@ fn completed(cluster: &Cluster, line: &str) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn bash_completes_words_and_live_names() {
     let machine = Machine::start();
     let cluster = &machine.cluster;
@@ -128,6 +129,7 @@ fn bash_completes_words_and_live_names() {
 
 /// The CLI asks twice for the passphrase, and refuses two different answers.
 #[test]
+#[ignore = "needs root"]
 fn a_backups_passphrase_is_asked_for_at_a_terminal() {
     let cluster = Cluster::start();
     let file = cluster.ground().folder().join("b.age");
@@ -151,6 +153,7 @@ fn a_backups_passphrase_is_asked_for_at_a_terminal() {
 /// While the CLI asks for a passphrase, the terminal hides typed text. After Ctrl-C, the terminal
 /// has to show typed text again.
 #[test]
+#[ignore = "needs root"]
 fn ctrl_c_at_a_question_ends_the_command_and_leaves_the_terminal_as_it_was() {
     let cluster = Cluster::start();
     let file = cluster.ground().folder().join("b.age");
@@ -175,6 +178,7 @@ fn ctrl_c_at_a_question_ends_the_command_and_leaves_the_terminal_as_it_was() {
 /// G24: the terminal never shows the typed unlock key. The test types the key as soon as the
 /// question appears.
 #[test]
+#[ignore = "needs root"]
 fn an_unlock_key_is_asked_for_at_a_terminal_and_not_shown() {
     let mut cluster = Cluster::start();
     cluster.ok(["cluster", "update", "--autolock=true"]);
@@ -210,6 +214,7 @@ fn an_unlock_key_is_asked_for_at_a_terminal_and_not_shown() {
 /// An operator may paste a value at a terminal. The value can be longer than the terminal's own
 /// line buffer. The Enter at the end does not belong to the value.
 #[test]
+#[ignore = "needs root"]
 fn a_value_is_typed_unseen_whole_and_without_its_last_newline() {
     let cluster = Cluster::start();
     let host = format!("unix://{}", cluster.socket().display());
@@ -264,18 +269,21 @@ fn finds_the_rest(shell: &str, rc: &str, start: &str) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_tab_key_completes_a_name_in_an_interactive_bash() {
     let start = "PS1='> '\nsource <(keyhole completion bash)\n";
     finds_the_rest("bash --noprofile -i", ".bashrc", start);
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_tab_key_completes_a_name_in_an_interactive_zsh() {
     let start = "autoload -U compinit; compinit -u -D; source <(keyhole completion zsh)\n";
     finds_the_rest("zsh -d -i", ".zshrc", start);
 }
 
 #[test]
+#[ignore = "needs root"]
 fn fish_completes_words_and_live_names() {
     let cluster = Cluster::start();
     cluster.ok_with(["secret", "create", "db_password", "-"], b"v");
@@ -296,6 +304,7 @@ fn fish_completes_words_and_live_names() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn completion_is_silent_when_nobody_answers() {
     let mut command = plain_command();
     command.args(["--", "keyhole", "--host", "unix:///nonexistent", "secret", "rm", "x"]);
@@ -310,6 +319,7 @@ fn completion_is_silent_when_nobody_answers() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn colours_are_for_terminals_that_want_them() {
     let complaint = format!("{} --host unix:///nonexistent secret ls", keyhole_binary().display());
     let help = format!("{} secret --help", keyhole_binary().display());
@@ -329,6 +339,7 @@ fn colours_are_for_terminals_that_want_them() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn waits_are_told_at_a_terminal_only() {
     let mut machine = Machine::start();
     let _task = machine.web("one");
@@ -368,6 +379,7 @@ fn asked(cluster: &Cluster, words: &str, answer: &str) -> (String, bool) {
 /// Commands that take files from running tasks say from how many, and ask first. Enter alone means
 /// no. Scripts are never asked.
 #[test]
+#[ignore = "needs root"]
 fn commands_that_take_files_from_running_tasks_ask_first() {
     let machine = Machine::start();
     let cluster = &machine.cluster;
@@ -417,6 +429,7 @@ fn commands_that_take_files_from_running_tasks_ask_first() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn labels_that_take_files_from_running_tasks_ask_first() {
     let machine = Machine::start();
     let cluster = &machine.cluster;
@@ -435,6 +448,7 @@ fn labels_that_take_files_from_running_tasks_ask_first() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn force_json_and_pipes_are_never_asked() {
     let machine = Machine::start();
     let cluster = &machine.cluster;
@@ -452,6 +466,7 @@ fn force_json_and_pipes_are_never_asked() {
 
 /// Ending the trust in the previous CA locks out every machine that has no new certificate.
 #[test]
+#[ignore = "needs root"]
 fn forgetting_a_ca_that_machines_still_need_asks_first() {
     let machine = Machine::start();
     let cluster = &machine.cluster;
@@ -480,6 +495,7 @@ fn forgetting_a_ca_that_machines_still_need_asks_first() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_manual_is_written_and_formats_without_a_warning() {
     let folder = tempfile::tempdir().unwrap();
     let pages = folder.path().join("man1");

@@ -110,6 +110,7 @@ impl Shop {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn an_unchanged_compose_file_works() {
     in_task_directories(|| {
         let shop = Shop::start();

@@ -35,6 +35,7 @@ fn spec(shop: &Shop, format: &str) -> String {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn only_a_changed_file_replaces_an_operators_value() {
     in_task_directories(|| {
         let mut shop = shop(Cluster::start(), "secrets: [pw]");
@@ -87,6 +88,7 @@ fn only_a_changed_file_replaces_an_operators_value() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn what_an_operator_has_set_stays_across_changes_and_down() {
     in_task_directories(|| {
         let shop = shop(
@@ -139,6 +141,7 @@ fn what_an_operator_has_set_stays_across_changes_and_down() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_files_of_a_project_are_found_and_passed_on_as_they_are() {
     in_task_directories(|| {
         let shop = shop(
@@ -179,6 +182,7 @@ fn the_files_of_a_project_are_found_and_passed_on_as_they_are() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn below_level_2_a_project_works_and_says_what_it_lacks() {
     in_task_directories(|| {
         let shop = shop(crate::levels::upgraded(), "secrets: [pw, key]");

@@ -28,6 +28,7 @@ fn tasks(machine: &Machine) -> usize {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_container_has_its_secrets_before_its_application_starts() {
     in_task_directories(|| {
         Docker::hide_others();
@@ -73,6 +74,7 @@ fn a_container_has_its_secrets_before_its_application_starts() {
 
 /// While `docker cp` runs, the engine has the volume mounted where other namespaces see it.
 #[test]
+#[ignore = "needs root"]
 fn only_the_containers_own_processes_count_and_only_its_first_one_is_told() {
     in_task_directories(rotation_during_a_copy);
 }
@@ -377,6 +379,7 @@ fn restarts(machine: &mut Machine, docker: &mut Docker) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn podman_uses_volumes_too_and_leaves_dockers_alone() {
     in_task_directories(|| {
         Docker::hide_others();
@@ -435,6 +438,7 @@ fn podman_uses_volumes_too_and_leaves_dockers_alone() {
 
 /// A Swarm starts a service with secrets only where the engine reports the plugin, which nobody has used yet.
 #[test]
+#[ignore = "needs root"]
 fn a_swarm_finds_the_plugin_also_after_a_restart_of_the_engine() {
     in_task_directories(|| {
         Docker::hide_others();
@@ -468,6 +472,7 @@ fn a_swarm_finds_the_plugin_also_after_a_restart_of_the_engine() {
 
 /// If the node restarts during a request, Docker repeats the request with an empty body.
 #[test]
+#[ignore = "needs root"]
 fn a_repeated_request_without_a_body_is_refused() {
     in_task_directories(|| {
         Docker::hide_others();

@@ -14,6 +14,7 @@ const LIFE: Duration = Duration::from_secs(10);
 /// The node changes its manager and renews its certificate twice, while the copy tries to connect to
 /// each of the three managers.
 #[test]
+#[ignore = "needs root"]
 fn a_copy_of_a_node_takes_nothing_from_its_tasks() {
     let first = Cluster::start_with(Arc::new(Ground::new()), &["--cert-expiry", "10s"]);
     let mut managers = vec![first];
@@ -60,6 +61,7 @@ fn a_copy_of_a_node_takes_nothing_from_its_tasks() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn an_old_copy_of_a_node_cannot_come_back() {
     let cluster = Cluster::start_with(Arc::new(Ground::new()), &["--cert-expiry", "10s"]);
     let mut node = cluster.node();
@@ -94,6 +96,7 @@ fn leave_a_torn_copy(cluster: &mut Cluster) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_copy_of_a_running_manager_opens_only_as_a_new_cluster() {
     let mut cluster = Cluster::start();
     leave_a_torn_copy(&mut cluster);
@@ -105,6 +108,7 @@ fn a_copy_of_a_running_manager_opens_only_as_a_new_cluster() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_refused_rescue_does_not_let_the_copy_vote() {
     let mut managers = Cluster::of(3);
     leave_a_torn_copy(&mut managers[2]);

@@ -53,6 +53,7 @@ fn interrupt(daemon: &Daemon) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_command_finds_its_secrets_and_its_exit_code_is_passed_on() {
     let ground = Ground::new();
     let file = ground.folder().join("pw");
@@ -72,6 +73,7 @@ fn a_command_finds_its_secrets_and_its_exit_code_is_passed_on() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn standard_input_is_the_commands_or_a_secrets() {
     let ran = run(dev_command(&["--", "cat"]), b"input");
     assert_eq!((ran.code, ran.stdout.as_str()), (0, "input"), "{}", ran.stderr);
@@ -81,6 +83,7 @@ fn standard_input_is_the_commands_or_a_secrets() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn it_works_as_it_says_from_another_terminal() {
     let ground = Ground::new();
     let dev = Dev::start(&ground, &[]);
@@ -107,6 +110,7 @@ fn it_works_as_it_says_from_another_terminal() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn in_its_shell_every_command_works_as_typed() {
     let ground = Ground::new();
     // A real terminal also shows what is typed. So the test looks for text that is not in the typed
@@ -140,6 +144,7 @@ fn in_its_shell_every_command_works_as_typed() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn ctrl_c_leaves_nothing() {
     let ground = Ground::new();
     let (mut with_command, its) = started(&ground, &[], "exec sleep 1000");
@@ -167,6 +172,7 @@ fn ctrl_c_leaves_nothing() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn ctrl_c_while_it_starts_leaves_nothing() {
     let ground = Ground::new();
     for part in ["manager", "node"] {
@@ -194,6 +200,7 @@ fn ctrl_c_while_it_starts_leaves_nothing() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_signal_to_end_reaches_the_command() {
     let ground = Ground::new();
     let place = say_where();
@@ -204,6 +211,7 @@ fn a_signal_to_end_reaches_the_command() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn when_it_is_killed_its_parts_die_with_it() {
     let ground = Ground::new();
     // This `keyhole dev` gets a private `/run` and `/dev/shm`. Otherwise the `keyhole dev` of
@@ -230,6 +238,7 @@ fn when_it_is_killed_its_parts_die_with_it() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn when_it_is_killed_the_next_one_removes_the_rest() {
     let ground = Ground::new();
     let mount = ground.folder().join("made/secrets");
@@ -243,6 +252,7 @@ fn when_it_is_killed_the_next_one_removes_the_rest() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn when_all_of_it_is_killed_the_next_one_removes_everything() {
     let ground = Ground::new();
     let mount = ground.folder().join("made/secrets");
@@ -260,6 +270,7 @@ fn when_all_of_it_is_killed_the_next_one_removes_everything() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn when_a_daemon_is_killed_it_ends_and_says_so() {
     let ground = Ground::new();
     for part in ["manager", "node"] {
@@ -276,6 +287,7 @@ fn when_a_daemon_is_killed_it_ends_and_says_so() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_killed_worker_is_replaced_under_the_command() {
     let ground = Ground::new();
     let dev = Dev::start(&ground, &[]);
@@ -289,6 +301,7 @@ fn a_killed_worker_is_replaced_under_the_command() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn two_at_a_time_have_nothing_in_common() {
     let ground = Ground::new();
     let mut devs: Vec<Dev> = (0..2).map(|_| Dev::start(&ground, &[])).collect();
@@ -312,6 +325,7 @@ fn two_at_a_time_have_nothing_in_common() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn what_cannot_work_is_said_in_one_line_and_leaves_nothing() {
     let ground = Ground::new();
     let serving = Dev::start(&ground, &[]);

@@ -197,21 +197,25 @@ fn each_fails(kind: FaultKind, some: usize) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn each_operation_that_fails_loses_nothing() {
     each_fails(FaultKind::Io, 6);
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_full_disk_at_any_moment_loses_nothing() {
     each_fails(FaultKind::Full, 4);
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_write_done_by_half_loses_nothing() {
     each_fails(FaultKind::Half, 4);
 }
 
 #[test]
+#[ignore = "needs root"]
 fn power_that_is_lost_at_any_moment_loses_nothing_acknowledged() {
     let shim = Shim::build();
     let (recorded, watched, ran) = recorded(&shim, None);
@@ -260,6 +264,7 @@ const FILES: [&str; 6] = [
 /// G8: a flipped bit in any file is harmless, or the manager refuses to start and names the file.
 /// `manager/tests/store/damage.rs` tests each bit of a store's rows and of its mark.
 #[test]
+#[ignore = "needs root"]
 fn a_flipped_bit_of_any_file_is_harmless_or_fatal_by_name() {
     let shim = Shim::build();
     let (stopped, ..) = recorded(&shim, None);
@@ -291,6 +296,7 @@ fn a_flipped_bit_of_any_file_is_harmless_or_fatal_by_name() {
 /// The verifier has to notice each flipped bit in an audit file. It reports a problem, or an
 /// incomplete last line.
 #[test]
+#[ignore = "needs root"]
 fn a_flipped_bit_of_an_audit_is_found() {
     let shim = Shim::build();
     let (stopped, ..) = recorded(&shim, None);

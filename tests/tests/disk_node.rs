@@ -79,6 +79,7 @@ fn script(watched: &WatchedFolder, data: &Path, given: &Path, fault: Option<Faul
 }
 
 #[test]
+#[ignore = "needs root"]
 fn each_operation_that_fails_loses_nothing_of_a_node() {
     let shim = Shim::build();
     for kind in [FaultKind::Io, FaultKind::Full, FaultKind::Half] {
@@ -110,6 +111,7 @@ fn each_operation_that_fails_loses_nothing_of_a_node() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn power_that_is_lost_at_any_moment_loses_nothing_of_a_node() {
     let shim = Shim::build();
     let ground = Ground::new();

@@ -87,6 +87,7 @@ fn recorded(shim: &Shim, source: &Source, kind: Option<FaultKind>) -> (Case, Wat
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_restore_whose_disk_fails_can_be_repeated() {
     let shim = Shim::build();
     let source = Source::new();
@@ -105,6 +106,7 @@ fn a_restore_whose_disk_fails_can_be_repeated() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_restore_whose_power_is_lost_is_whole_or_is_repeated() {
     let shim = Shim::build();
     let source = Source::new();

@@ -58,6 +58,7 @@ impl Swarm {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_swarm_has_keyholes_secrets() {
     in_task_directories(|| {
         let swarm = Swarm::start();
@@ -208,6 +209,7 @@ fn stack_file(secrets: &[(&str, &str)], more: &str) -> String {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_stack_has_templates_with_the_names_of_its_file() {
     in_task_directories(|| {
         let swarm = Swarm::start();
@@ -262,6 +264,7 @@ fn a_stack_has_templates_with_the_names_of_its_file() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_stack_changes_only_what_is_its_own_and_a_refused_one_changes_nothing() {
     in_task_directories(|| {
         let swarm = Swarm::start();
@@ -355,6 +358,7 @@ fn a_stack_changes_only_what_is_its_own_and_a_refused_one_changes_nothing() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn containers_keep_their_secrets_until_they_are_replaced_or_an_operator_revokes_them() {
     in_task_directories(|| {
         let swarm = Swarm::start();
@@ -402,6 +406,7 @@ fn containers_keep_their_secrets_until_they_are_replaced_or_an_operator_revokes_
 
 /// Everything that is not about secrets is the engine's, also what takes over its connection.
 #[test]
+#[ignore = "needs root"]
 fn other_commands_are_dockers_own() {
     in_task_directories(|| {
         Docker::hide_others();
@@ -450,6 +455,7 @@ fn a_script_can_stand_for_docker(machine: &Machine, host: &str) {
 
 /// Programs that speak Docker's protocol use a socket that only its owner can open.
 #[test]
+#[ignore = "needs root"]
 fn a_served_socket_is_private_and_goes_away() {
     let machine = Machine::start();
     let socket = machine.node.ground().folder().join("docker.sock");

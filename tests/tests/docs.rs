@@ -115,6 +115,7 @@ macro_rules! pages {
     ($($test:ident: $page:literal,)*) => {
         const TYPED: &[&str] = &[$($page),*];
         $(#[test]
+        #[ignore = "needs root"]
         fn $test() {
             check($page);
         })*

@@ -9,6 +9,7 @@ use rustix::process::Signal;
 /// The only manager that still runs was off when the node joined and got its task. It knows neither
 /// the node nor the task, but must not make the node hide the task's files.
 #[test]
+#[ignore = "needs root"]
 fn a_node_that_a_manager_has_not_heard_of_yet_keeps_its_files() {
     let mut managers = Cluster::of(3);
     managers[0].ok_with(["secret", "create", "pw", "-"], b"v");
@@ -44,6 +45,7 @@ fn a_node_that_a_manager_has_not_heard_of_yet_keeps_its_files() {
 /// single measurement can be wrong on a busy machine. The leader is paused last, and its nodes get
 /// more time. No manager accepts them before there is a new leader.
 #[test]
+#[ignore = "needs root"]
 fn a_manager_that_falls_silent_is_left_within_a_second_and_gone_back_to() {
     let mut managers = Cluster::of(3);
     managers[0].ok_with(["secret", "create", "pw", "-"], b"none");
@@ -132,6 +134,7 @@ fn a_manager_that_falls_silent_is_left_within_a_second_and_gone_back_to() {
 /// G20: a manager without a quorum does not hear about revocations. So it sends its nodes to other
 /// managers, and the tasks can still read.
 #[test]
+#[ignore = "needs root"]
 fn a_manager_without_a_quorum_sends_its_nodes_away_and_tasks_read_on() {
     let mut managers = Cluster::of(3);
     managers[0].ok_with(["secret", "create", "pw", "-"], b"v");

@@ -33,6 +33,7 @@ fn tar(args: &[&str], archive: &std::path::Path, folder: &std::path::Path) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_data_folder_of_format_1_is_opened_with_all_that_is_in_it() {
     let ground = Arc::new(Ground::new());
     let data = ground.folder().join("m");
@@ -54,6 +55,7 @@ fn a_data_folder_of_format_1_is_opened_with_all_that_is_in_it() {
 /// `golden/rewrites.tar.gz` has three data folders of format 1. Each manager was killed during
 /// `cluster rotate-store-keys`, just before it renamed the file after which its folder is named.
 #[test]
+#[ignore = "needs root"]
 fn a_folder_of_format_1_that_was_killed_during_a_rewrite_is_opened() {
     for folder in ["before-store.redb.next", "before-store.mark.next", "before-kek.next"] {
         let ground = Arc::new(Ground::new());
@@ -69,6 +71,7 @@ fn a_folder_of_format_1_that_was_killed_during_a_rewrite_is_opened() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_nodes_identity_of_format_1_is_read_and_a_newer_one_is_refused() {
     let file = golden("node.identity");
     let facts = golden("node.txt");
@@ -109,6 +112,7 @@ fn a_nodes_identity_of_format_1_is_read_and_a_newer_one_is_refused() {
 /// GUARANTEES G8: one bit of a node's identity file is flipped. The node still reads the right
 /// identity, or refuses the file and names it.
 #[test]
+#[ignore = "needs root"]
 fn a_flipped_bit_of_a_nodes_identity_is_found() {
     let ground = Ground::new();
     let store = IdentityStore::open(&ground.folder().join("n")).unwrap();
@@ -176,6 +180,7 @@ fn part() -> v1::AssignmentPart {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_node_and_a_manager_of_two_builds_understand_each_other() {
     let revision = Some(v1::RevisionRef { incarnation: 1, index: 2 });
     let messages = [

@@ -54,26 +54,31 @@ fn opens(release: &str) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn all_data_of_3df7d90_opens() {
     opens("3df7d90");
 }
 
 #[test]
+#[ignore = "needs root"]
 fn all_data_of_4f0666a_opens() {
     opens("4f0666a");
 }
 
 #[test]
+#[ignore = "needs root"]
 fn all_data_of_aeb4bae_opens() {
     opens("aeb4bae");
 }
 
 #[test]
+#[ignore = "needs root"]
 fn all_data_of_1c621bf_opens() {
     opens("1c621bf");
 }
 
 #[test]
+#[ignore = "needs root"]
 fn all_data_of_2a1432cf_opens() {
     opens("2a1432cf");
 }

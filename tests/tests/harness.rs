@@ -18,6 +18,7 @@ fn stand() -> (Arc<Ground>, Probe) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn what_is_refused_in_the_mount_works_elsewhere() {
     let (ground, probe) = stand();
     let at = |name: &str| ground.folder().join(name);
@@ -65,6 +66,7 @@ fn what_is_refused_in_the_mount_works_elsewhere() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_probe_maps_forks_and_becomes_another_user() {
     let (ground, probe) = stand();
     let file = ground.folder().join("file");
@@ -97,6 +99,7 @@ fn the_probe_maps_forks_and_becomes_another_user() {
 /// with the same pid was killed, its cgroup may still be there. The test then has to take another
 /// name.
 #[test]
+#[ignore = "needs root"]
 fn a_cgroup_that_was_left_behind_is_passed_over() {
     let first = TestCgroup::fresh();
     let name = first.path().file_name().unwrap().to_str().unwrap();
@@ -109,6 +112,7 @@ fn a_cgroup_that_was_left_behind_is_passed_over() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_test_leaves_nothing_behind_when_it_panics() {
     let left = std::sync::Mutex::new(None);
     let panic = std::panic::catch_unwind(|| {
@@ -132,6 +136,7 @@ fn a_test_leaves_nothing_behind_when_it_panics() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_node_that_hangs_is_torn_down() {
     let machine = Machine::start();
     let task = machine.web("hunter2");
@@ -159,6 +164,7 @@ fn a_node_that_hangs_is_torn_down() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_cgroup_with_a_stubborn_process_is_removed() {
     let ground = Arc::new(Ground::new());
     let cgroup = TestCgroup::fresh();

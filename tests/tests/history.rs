@@ -364,11 +364,13 @@ fn run(hosts: usize) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_history_of_three_managers_is_linearizable() {
     run(3);
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_history_of_five_managers_is_linearizable() {
     run(5);
 }

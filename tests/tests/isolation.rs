@@ -331,6 +331,7 @@ async fn rotate(socket: &Path, board: &Board, end: &AtomicBool) -> Rotated {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn no_caller_sees_what_is_not_its_own_and_current() {
     stress(NodeOptions::default(), &scale(15_000, 5_000_000));
 }
@@ -338,6 +339,7 @@ fn no_caller_sees_what_is_not_its_own_and_current() {
 /// The same test for kernels before 6.13. On these kernels, the node finds out the caller's cgroup
 /// from `/proc`.
 #[test]
+#[ignore = "needs root"]
 fn nor_when_callers_are_known_by_proc() {
     let args = ["--identity", "proc"].map(str::to_owned).to_vec();
     stress(NodeOptions { args, ..NodeOptions::default() }, &scale(8_000, 1_000_000));

@@ -24,6 +24,7 @@ impl Drop for StopAtEnd<'_> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn tasks_read_on_after_a_rotation_a_restart_a_reload_and_each_death_of_the_worker() {
     let mut machine = Machine::start();
     let task = machine.web("first");

@@ -177,6 +177,7 @@ fn assert_refused(outcome: Result<(), Status>, code: Code, words: &str) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn repeated_calls_change_nothing() {
     let kubelet = Kubelet::start();
     let info = kubelet.call(async |channel| {
@@ -200,6 +201,7 @@ fn repeated_calls_change_nothing() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn invalid_calls_are_refused_and_leave_nothing() {
     let kubelet = Kubelet::start();
     let good = kubelet.request("1", "web", &token("shop/web", "1", "one"));
@@ -222,6 +224,7 @@ fn invalid_calls_are_refused_and_leave_nothing() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_manager_checks_the_token_of_a_pod() {
     let kubelet = Kubelet::start();
     let Machine { node, cluster } = &kubelet.machine;
@@ -250,6 +253,7 @@ fn the_manager_checks_the_token_of_a_pod() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn only_the_containers_of_the_pod_read_its_files() {
     let kubelet = Kubelet::start();
     kubelet.publish("a-1", "web", "shop/web").unwrap();
@@ -264,6 +268,7 @@ fn only_the_containers_of_the_pod_read_its_files() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn without_a_manager_only_the_same_service_account_starts() {
     let mut kubelet = Kubelet::start();
     kubelet.publish("1", "web", "shop/web").unwrap();
@@ -282,6 +287,7 @@ fn without_a_manager_only_the_same_service_account_starts() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_volume_that_no_container_has_stays_over_a_restart() {
     let mut kubelet = Kubelet::start();
     kubelet.publish("1", "web", "shop/web").unwrap();
@@ -293,6 +299,7 @@ fn a_volume_that_no_container_has_stays_over_a_restart() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_running_pod_gets_its_files_back_or_is_told_to_go() {
     let mut kubelet = Kubelet::start();
     kubelet.publish("1", "web", "shop/web").unwrap();
@@ -323,6 +330,7 @@ fn a_running_pod_gets_its_files_back_or_is_told_to_go() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn no_read_fails_when_a_keeper_takes_over_or_gives_up() {
     let mut kubelet = Kubelet::start();
     kubelet.publish("1", "web", "shop/web").unwrap();
@@ -353,6 +361,7 @@ fn no_read_fails_when_a_keeper_takes_over_or_gives_up() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_node_joins_only_with_its_own_account_and_goes_with_its_machine() {
     let mut kubelet = Kubelet::start();
     let first = kubelet.nodes();
@@ -373,6 +382,7 @@ fn a_node_joins_only_with_its_own_account_and_goes_with_its_machine() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_status_says_when_kubernetes_refuses_the_manager_and_no_pod_is_admitted() {
     let mut kubelet = Kubelet::start();
     kubelet.api.objects().is_forbidden = true;

@@ -40,6 +40,7 @@ fn volumes(machine: &Machine) -> Vec<PathBuf> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_container_waits_for_its_files_and_nobody_else_does() {
     in_task_directories(|| {
         Docker::hide_others();
@@ -105,6 +106,7 @@ StandardOutput=append:/tmp/test/plain
 ";
 
 #[test]
+#[ignore = "needs root"]
 fn a_unit_waits_for_its_files_and_systemd_does_not() {
     let ground = Ground::new();
     let units = [("bound.service", BOUND), ("plain.service", PLAIN)];
@@ -143,6 +145,7 @@ fn a_unit_waits_for_its_files_and_systemd_does_not() {
 
 /// A busy node may hear of the end of a unit only after the same unit has started again.
 #[test]
+#[ignore = "needs root"]
 fn a_unit_that_restarts_while_the_node_is_busy_has_its_files() {
     let ground = Ground::new();
     let systemd = Systemd::boot(&ground, &[("plain.service", PLAIN)]);

@@ -73,6 +73,7 @@ fn assert_not_in_memory(who: &str, pid: i32, needles: &[Needle]) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_canary_is_nowhere_after_it_went_the_whole_path() {
     // With this limit, the kernel writes a core file when a daemon crashes, if the daemon allows
     // it.
@@ -233,6 +234,7 @@ fn assert_not_in_files(ground: &Ground, needles: &[Needle]) {
 
 /// Checks the scanner itself: it has to find a canary on the heap of another process.
 #[test]
+#[ignore = "needs root"]
 fn the_scanner_finds_a_planted_canary() {
     let canary = canary();
     let mut keeper = Command::new(keeper_binary())

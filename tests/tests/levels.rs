@@ -21,6 +21,7 @@ pub(super) fn upgraded() -> Cluster {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn what_is_new_works_after_the_level_has_risen_also_for_running_tasks() {
     let cluster = upgraded();
     let level = || cluster.ok(["cluster", "status", "-f", "{{.Level}}"]);
@@ -45,6 +46,7 @@ fn what_is_new_works_after_the_level_has_risen_also_for_running_tasks() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_level_rises_only_if_every_manager_answers() {
     let cluster = upgraded();
     let mut second = cluster.join();

@@ -17,6 +17,7 @@ fn open_files(pid: i32) -> Vec<u64> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_task_needs_no_open_file_of_the_node() {
     let machine = Machine::start();
     let first = machine.web("kept");
@@ -31,6 +32,7 @@ fn a_task_needs_no_open_file_of_the_node() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn at_the_limit_of_open_files_running_tasks_read_on_and_new_ones_are_refused() {
     let machine = Machine::start();
     let task = machine.web("kept");

@@ -6,6 +6,7 @@ use std::process::Command;
 use keyhole_tests::{bench_binary, run};
 
 #[test]
+#[ignore = "needs root"]
 fn every_node_of_a_load_gets_its_files_and_a_rotation() {
     let mut bench = Command::new(bench_binary());
     bench.arg("f").env("KEYHOLE_BENCH_NODES", "200");

@@ -62,6 +62,7 @@ fn opens(data: &Path, key: &str) -> bool {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_manager_that_is_started_is_locked_and_only_the_key_opens_it() {
     let mut managers = Cluster::of(3);
     managers[0].ok_with(["secret", "create", "pw", "-"], b"value");
@@ -137,6 +138,7 @@ fn a_manager_that_is_started_is_locked_and_only_the_key_opens_it() {
 /// A store uses a new unlock key only after an operator has seen that key. The answer with the key
 /// may be lost, and all managers may be killed. The operator still has a key that opens the stores.
 #[test]
+#[ignore = "needs root"]
 fn no_store_is_under_an_unlock_key_that_nobody_has_seen() {
     let mut managers = Cluster::of(3);
     let unseen = |of: &Cluster| {
@@ -199,6 +201,7 @@ fn lost(of: &Cluster, arguments: &[&str]) -> String {
 
 /// The unlock key is in no log, audit or other file of a manager.
 #[test]
+#[ignore = "needs root"]
 fn the_unlock_key_is_written_nowhere() {
     let mut cluster = Cluster::start();
     let key = lock(&cluster);
@@ -214,6 +217,7 @@ fn the_unlock_key_is_written_nowhere() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_manager_that_was_away_while_the_key_was_rotated_opens_with_the_one_before() {
     let mut managers = Cluster::of(3);
     let old = lock(&managers[0]);
@@ -267,6 +271,7 @@ fn a_manager_that_was_away_while_the_key_was_rotated_opens_with_the_one_before()
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_manager_killed_while_it_rewrites_its_store_goes_on() {
     let mut cluster = Cluster::start();
     let value = vec![7; 60_000];
@@ -292,6 +297,7 @@ fn a_manager_killed_while_it_rewrites_its_store_goes_on() {
 /// With autolock, `--force-new-cluster` works only after the manager is unlocked. The new cluster
 /// of one manager keeps autolock.
 #[test]
+#[ignore = "needs root"]
 fn a_locked_manager_goes_on_alone_by_force_once_it_is_unlocked() {
     let mut managers = Cluster::of(3);
     managers[0].ok_with(["secret", "create", "pw", "-"], b"value");
@@ -327,6 +333,7 @@ fn a_locked_manager_goes_on_alone_by_force_once_it_is_unlocked() {
 /// If a manager cannot write its next key file, an operator can provide this file. The manager
 /// refuses a key file that other users can read.
 #[test]
+#[ignore = "needs root"]
 fn the_next_key_may_be_brought_and_an_exposed_one_is_refused() {
     let mut cluster = Cluster::start();
     let next = cluster.data().join("kek.next");

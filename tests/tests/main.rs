@@ -1,6 +1,5 @@
 //! All cross-process tests are one program with a module for each file. So cargo links only one
-//! program. `cargo nextest run --workspace --test system disk::` runs the tests of one file, here
-//! `disk.rs`.
+//! program. `scripts/test --test system disk::` runs the tests of one file, here `disk.rs`.
 
 mod apply;
 mod audit;

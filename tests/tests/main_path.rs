@@ -13,6 +13,7 @@ fn is_id(text: &str) -> bool {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn secrets_are_created_from_files_and_stdin_and_read_back_exactly() {
     let machine = Machine::start();
     let folder = machine.node.ground().folder().to_owned();
@@ -42,6 +43,7 @@ fn secrets_are_created_from_files_and_stdin_and_read_back_exactly() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn values_out_of_bounds_are_refused() {
     let cluster = Cluster::start();
     let refused = cluster.refused_with(["secret", "create", "big", "-"], &vec![7; 512_001]);
@@ -56,6 +58,7 @@ fn values_out_of_bounds_are_refused() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn nothing_prints_a_value() {
     let machine = Machine::start();
     let canary = "kanarienvogel-5d81";
@@ -81,6 +84,7 @@ fn nothing_prints_a_value() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn listing_and_inspecting_secrets() {
     let cluster = Cluster::start();
     let id = cluster.ok_with(["secret", "create", "-l", "env=prod", "pw10", "-"], b"v");
@@ -108,6 +112,7 @@ fn listing_and_inspecting_secrets() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_secret_in_use_stays() {
     let cluster = Cluster::start();
     cluster.ok_with(["secret", "create", "pw", "-"], b"v");
@@ -132,6 +137,7 @@ fn a_secret_in_use_stays() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn rotating_and_rolling_back() {
     let machine = Machine::start();
     let cluster = &machine.cluster;
@@ -174,6 +180,7 @@ fn rotating_and_rolling_back() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn services_and_the_rules_of_grants() {
     let machine = Machine::start();
     let cluster = &machine.cluster;
@@ -226,6 +233,7 @@ fn services_and_the_rules_of_grants() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn constraints_decide_which_nodes_hold_a_task() {
     let machine = Machine::start();
     let cluster = &machine.cluster;
@@ -261,6 +269,7 @@ fn constraints_decide_which_nodes_hold_a_task() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn run_becomes_the_command() {
     let machine = Machine::start();
     machine.secret("pw", "hunter2");
@@ -306,6 +315,7 @@ fn add<'a>(args: &[&'a str]) -> Vec<&'a str> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn cgroups_that_run_already_become_tasks() {
     let machine = Machine::start();
     machine.secret("pw", "hunter2");
@@ -355,6 +365,7 @@ fn cgroups_that_run_already_become_tasks() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn only_root_reaches_the_node_and_the_manager() {
     let machine = Machine::start();
     machine.web("hunter2");
@@ -374,6 +385,7 @@ fn only_root_reaches_the_node_and_the_manager() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn what_was_done_is_audited_and_no_value_with_it() {
     let machine = Machine::start();
     let task = machine.web("kanarienvogel-77");

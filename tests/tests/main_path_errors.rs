@@ -73,6 +73,7 @@ fn node(ground: &Ground, before: &[&str]) -> Command {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_taken_port() {
     let ground = Ground::new();
     let address = free_address();
@@ -83,6 +84,7 @@ fn a_taken_port() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn an_unusable_data_folder() {
     let ground = Ground::new();
     let listen = free_address().to_string();
@@ -99,6 +101,7 @@ fn an_unusable_data_folder() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_clock_that_is_wrong() {
     let mut machine = Machine::start();
     machine.node.stop(Signal::TERM);
@@ -132,6 +135,7 @@ fn a_clock_that_is_wrong() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_data_folder_on_a_read_only_disk() {
     let ground = Arc::new(Ground::new());
     let disk = ground.small_disk("m", 16);
@@ -147,6 +151,7 @@ fn a_data_folder_on_a_read_only_disk() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_full_disk_under_the_store_loses_nothing_that_was_acknowledged() {
     let ground = Arc::new(Ground::new());
     let disk = ground.small_disk("m", 8);
@@ -186,6 +191,7 @@ fn a_full_disk_under_the_store_loses_nothing_that_was_acknowledged() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn an_empty_data_folder_without_init() {
     let ground = Ground::new();
     let mut command = plain_command();
@@ -196,6 +202,7 @@ fn an_empty_data_folder_without_init() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn two_managers_on_one_folder() {
     let cluster = Cluster::start();
     let listen = free_address().to_string();
@@ -204,6 +211,7 @@ fn two_managers_on_one_folder() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_damaged_store_and_a_wrong_key() {
     let mut cluster = Cluster::start();
     cluster.ok_with(["secret", "create", "pw", "-"], b"v");
@@ -230,6 +238,7 @@ fn a_damaged_store_and_a_wrong_key() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn not_root() {
     let ground = Ground::new();
     let mut command = node(&ground, &[]);
@@ -238,6 +247,7 @@ fn not_root() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn an_old_kernel() {
     let ground = Ground::new();
     let command = node(&ground, &["setarch", "--uname-2.6"]);
@@ -245,6 +255,7 @@ fn an_old_kernel() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn no_fuse_device() {
     let ground = Ground::new();
     let hide = "mount -t tmpfs none /dev && exec \"$@\"";
@@ -253,6 +264,7 @@ fn no_fuse_device() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn no_cgroup_v2() {
     let ground = Ground::new();
     let hide = format!("umount -l {} && exec \"$@\"", cgroup_root().display());
@@ -262,6 +274,7 @@ fn no_cgroup_v2() {
 
 /// Such a node would start, but no task would see a secret.
 #[test]
+#[ignore = "needs root"]
 fn a_container_that_is_cut_off_from_the_machine() {
     if let Err(refusal) = check_namespaces() {
         // The tests themselves run in such a container, so the node has to refuse this one.
@@ -298,6 +311,7 @@ fn a_container_that_is_cut_off_from_the_machine() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_wrong_token() {
     let cluster = Cluster::start();
     let ground = cluster.ground();
@@ -318,6 +332,7 @@ fn a_wrong_token() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn no_manager_at_the_first_join() {
     let mut cluster = Cluster::start();
     let ground = Arc::clone(cluster.ground());
@@ -333,6 +348,7 @@ fn no_manager_at_the_first_join() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_mount_point_that_is_not_free() {
     let machine = Machine::start();
     let ground = machine.node.ground();
@@ -352,6 +368,7 @@ fn a_mount_point_that_is_not_free() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn nobody_at_the_sockets() {
     let ground = Ground::new();
     let nothing = ground.folder().join("nothing.sock");

@@ -10,6 +10,7 @@ fn is_mounted(at: &Path) -> bool {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_restarted_manager_knows_everything_and_tasks_go_on() {
     let mut machine = Machine::start();
     let task = machine.web("one");
@@ -33,6 +34,7 @@ fn a_restarted_manager_knows_everything_and_tasks_go_on() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_manager_that_is_ended_ends_cleanly() {
     let mut cluster = Cluster::start();
     cluster.ok_with(["secret", "create", "pw", "-"], b"v");
@@ -47,6 +49,7 @@ fn a_manager_that_is_ended_ends_cleanly() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_restarted_node_keeps_the_tasks_whose_cgroup_lives() {
     let mut machine = Machine::start();
     let task = machine.web("one");
@@ -61,6 +64,7 @@ fn a_restarted_node_keeps_the_tasks_whose_cgroup_lives() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_task_that_ended_while_its_node_was_down_is_dropped() {
     let mut machine = Machine::start();
     let lives = machine.web("one");
@@ -89,6 +93,7 @@ fn a_task_that_ended_while_its_node_was_down_is_dropped() {
 /// After a reboot, a node has none of its earlier tasks. The managers have to learn that these
 /// tasks are over.
 #[test]
+#[ignore = "needs root"]
 fn tasks_of_before_a_reboot_are_over() {
     let mut machine = Machine::start();
     let before = machine.web("one");
@@ -108,6 +113,7 @@ fn tasks_of_before_a_reboot_are_over() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_killed_nodes_stale_mount_is_cleaned_at_the_next_start() {
     let mut machine = Machine::start();
     let task = machine.web("one");
@@ -124,6 +130,7 @@ fn a_killed_nodes_stale_mount_is_cleaned_at_the_next_start() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_node_that_is_ended_unmounts_although_the_mount_is_in_use() {
     let mut machine = Machine::start();
     let task = machine.web("one");
@@ -137,6 +144,7 @@ fn a_node_that_is_ended_unmounts_although_the_mount_is_in_use() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_mount_is_read_only_and_strict() {
     let machine = Machine::start();
     let all = mounts();
@@ -151,6 +159,7 @@ fn the_mount_is_read_only_and_strict() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_worker_restarts_without_a_manager() {
     let mut machine = Machine::start();
     let task = machine.web("one");
@@ -177,6 +186,7 @@ fn a_worker_restarts_without_a_manager() {
 /// A manager gets SIGHUP from logrotate, from `systemctl reload`, and when its terminal is closed.
 /// It must continue.
 #[test]
+#[ignore = "needs root"]
 fn a_manager_outlives_a_hangup() {
     let mut cluster = Cluster::start();
     cluster.manager().signal(Signal::HUP);
@@ -188,6 +198,7 @@ fn a_manager_outlives_a_hangup() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn two_nodes_each_hold_their_own_tasks() {
     let cluster = Cluster::start();
     let named = |name: &str| NodeOptions {
@@ -222,6 +233,7 @@ fn two_nodes_each_hold_their_own_tasks() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_cluster_that_was_off_for_three_days_comes_back_by_itself() {
     let mut machine = Machine::start();
     let task = machine.web("one");
@@ -240,6 +252,7 @@ fn a_cluster_that_was_off_for_three_days_comes_back_by_itself() {
 /// After three days, all certificates have expired. One of the managers was demoted, so it cannot
 /// issue a certificate for itself.
 #[test]
+#[ignore = "needs root"]
 fn several_managers_that_were_off_for_three_days_come_back_by_themselves() {
     let mut managers = Cluster::of(4);
     managers[0].ok_with(["secret", "create", "pw", "-"], b"one");
@@ -279,6 +292,7 @@ fn several_managers_that_were_off_for_three_days_come_back_by_themselves() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn certificates_renew_while_all_runs() {
     let cluster = Cluster::start();
     cluster.ok(["cluster", "update", "--cert-expiry", "10s"]);

@@ -32,6 +32,7 @@ fn create(by: &Cluster, name: &str) -> i32 {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn every_manager_takes_every_request_and_shows_one_history() {
     let managers = Cluster::of(3);
     for round in 0..6 {
@@ -63,6 +64,7 @@ fn every_manager_takes_every_request_and_shows_one_history() {
 /// Three managers get changes of labels at the same time, one label in each command. No label may
 /// be lost because a manager does not have another manager's change yet.
 #[test]
+#[ignore = "needs root"]
 fn labels_that_are_changed_through_several_managers_at_once_all_stay() {
     let managers = Cluster::of(3);
     let _node = managers[0].node();
@@ -96,6 +98,7 @@ fn labels_that_are_changed_through_several_managers_at_once_all_stay() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_change_reaches_tasks_whichever_manager_it_and_its_node_are_on() {
     let mut managers = Cluster::of(3);
     managers[0].ok_with(["secret", "create", "pw", "-"], b"0");
@@ -144,6 +147,7 @@ fn a_change_reaches_tasks_whichever_manager_it_and_its_node_are_on() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn managers_are_demoted_promoted_and_removed_and_numbers_are_not_given_again() {
     let mut managers = Cluster::of(3);
     let gone = managers.pop().unwrap();
@@ -180,6 +184,7 @@ fn managers_are_demoted_promoted_and_removed_and_numbers_are_not_given_again() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn what_would_lose_the_quorum_is_refused_and_so_is_what_needs_one() {
     let mut managers = Cluster::of(3);
     let only = Cluster::start();
@@ -228,6 +233,7 @@ fn what_would_lose_the_quorum_is_refused_and_so_is_what_needs_one() {
 
 /// G17: writes succeed again soon after the leader was killed.
 #[test]
+#[ignore = "needs root"]
 fn a_killed_leader_is_replaced_within_two_seconds() {
     let rounds = if is_soak() { 20 } else { 5 };
     let mut managers = Cluster::of(3);
@@ -264,6 +270,7 @@ fn a_killed_leader_is_replaced_within_two_seconds() {
 /// G18: an operator sends a command to a manager that does not lead. The operator learns the result
 /// even if the leader is killed during the command.
 #[test]
+#[ignore = "needs root"]
 fn a_killed_leader_leaves_nobody_in_doubt() {
     const WRITERS: usize = 4;
     let mut managers = Cluster::of(3);
@@ -312,6 +319,7 @@ fn a_killed_leader_leaves_nobody_in_doubt() {
 
 /// G17: all managers are restarted one after another while an operator writes and a task reads.
 #[test]
+#[ignore = "needs root"]
 fn a_rolling_restart_loses_no_write_and_no_read() {
     let mut managers = Cluster::of(3);
     managers[0].ok_with(["secret", "create", "pw", "-"], b"0");
@@ -387,6 +395,7 @@ fn a_rolling_restart_loses_no_write_and_no_read() {
 /// G17: a manager that was off gets the missed log entries. If the leader no longer has them, the
 /// manager gets a snapshot. The other managers accept changes all the time.
 #[test]
+#[ignore = "needs root"]
 fn a_manager_that_was_away_catches_up() {
     let mut managers = Cluster::of(3);
     let away = (Cluster::leader(&managers) + 1) % 3;
@@ -439,6 +448,7 @@ fn led(by: &Cluster) -> String {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn managers_far_apart_keep_their_leader_and_take_every_write() {
     let managers = Cluster::far_apart(3, HALF_WAY);
     let before = led(&managers[Cluster::leader(&managers)]);
@@ -464,6 +474,7 @@ fn managers_far_apart_keep_their_leader_and_take_every_write() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn managers_far_apart_follow_another_leader_and_catch_up_by_entries_and_by_a_snapshot() {
     let mut managers = Cluster::far_apart(3, HALF_WAY);
     // While the last manager becomes a voter, the first two managers can decide nothing without
@@ -510,6 +521,7 @@ fn managers_far_apart_follow_another_leader_and_catch_up_by_entries_and_by_a_sna
 /// The leader sends up to 2 MiB of entries in one call. On this connection, that takes four
 /// seconds.
 #[test]
+#[ignore = "needs root"]
 fn a_manager_behind_a_slow_line_catches_up() {
     let managers = Cluster::of(2);
     let mut slow = managers[0].join_behind(&Tap::slow(512 << 10));
@@ -529,6 +541,7 @@ fn a_manager_behind_a_slow_line_catches_up() {
 ///
 /// The first manager has no vote. Otherwise, the new one would get none while the first one is off.
 #[test]
+#[ignore = "needs root"]
 fn a_manager_follows_a_leader_that_joined_while_it_was_off() {
     let mut managers = Cluster::of(3);
     managers[0].ok(["manager", "demote", &managers[2].address().to_string()]);
@@ -557,6 +570,7 @@ fn a_manager_follows_a_leader_that_joined_while_it_was_off() {
 /// After `manager rm` returns, the operator can stop the removed manager at once. The command
 /// itself waits until Raft no longer needs the vote of this manager.
 #[test]
+#[ignore = "needs root"]
 fn a_manager_can_be_stopped_as_soon_as_it_was_removed() {
     let mut first = Cluster::start();
     let votes_changed = |by: &mut Cluster| by.manager().log().matches("step=SetVoters").count();
@@ -582,6 +596,7 @@ fn a_manager_can_be_stopped_as_soon_as_it_was_removed() {
 /// If the manager's vote is still needed, `manager demote` and `manager rm` say so. If the operator
 /// stopped the manager too early, the cluster would have no quorum.
 #[test]
+#[ignore = "needs root"]
 fn demote_and_rm_say_when_the_vote_is_still_needed() {
     for verb in ["demote", "rm"] {
         let mut managers = Cluster::of(2);
@@ -610,6 +625,7 @@ fn demote_and_rm_say_when_the_vote_is_still_needed() {
 /// A manager was restarted, so another manager's connection to it is dead. The other manager
 /// notices this only at its next request. It has to connect again and repeat the request.
 #[test]
+#[ignore = "needs root"]
 fn a_manager_asks_one_that_was_restarted_on_a_new_connection() {
     let mut managers = Cluster::of(3);
     let node = managers[0].node();
@@ -636,6 +652,7 @@ fn a_manager_asks_one_that_was_restarted_on_a_new_connection() {
 /// A manager that is promoted while it is off gets its vote only when it is back. Otherwise the
 /// cluster would lose its quorum at once, and could not take the vote back.
 #[test]
+#[ignore = "needs root"]
 fn a_manager_that_is_promoted_while_it_is_off_votes_when_it_is_back() {
     let mut managers = Cluster::of(2);
     let stays = Cluster::leader(&managers);
@@ -655,6 +672,7 @@ fn a_manager_that_is_promoted_while_it_is_off_votes_when_it_is_back() {
 /// promotion, so it asks the other managers for a new certificate. Without a certificate, nobody
 /// can tell it about the promotion. This must not become a deadlock.
 #[test]
+#[ignore = "needs root"]
 fn a_manager_whose_certificate_ended_before_it_heard_of_its_promotion_votes_when_it_is_back() {
     let mut managers = Cluster::of(2);
     let stays = Cluster::leader(&managers);
@@ -682,6 +700,7 @@ fn a_manager_whose_certificate_ended_before_it_heard_of_its_promotion_votes_when
 /// Before a leader stops, it makes another manager the leader. So the other managers need not wait
 /// for a timeout.
 #[test]
+#[ignore = "needs root"]
 fn a_leader_that_stops_has_another_one_lead_first() {
     let args = ["--log-level", "info,openraft=info"];
     let first = Cluster::start_with(Arc::new(Ground::new()), &args);

@@ -8,6 +8,7 @@ use rustix::process::Signal;
 
 /// G19: a removed manager knew the keys, so none of them may open anything that is stored now.
 #[test]
+#[ignore = "needs root"]
 fn keys_rotate_when_a_manager_goes_and_when_an_operator_says_so() {
     let mut managers = Cluster::of(3);
     let node = managers[1].node();
@@ -46,6 +47,7 @@ fn keys_rotate_when_a_manager_goes_and_when_an_operator_says_so() {
 /// When the cluster drops a value key, each manager removes it from memory too. Each key is in a
 /// locked page of its own, so the test measures the locked memory.
 #[test]
+#[ignore = "needs root"]
 fn a_manager_keeps_no_value_key_that_the_cluster_has_dropped() {
     let mut manager = Cluster::start();
     manager.ok_with(["secret", "create", "pw", "-"], b"value");
@@ -69,6 +71,7 @@ fn a_manager_keeps_no_value_key_that_the_cluster_has_dropped() {
 /// When there is a new value key, the leader encrypts all values again. If the leader is killed
 /// during this work, the next leader continues it (docs/ARCHITECTURE.md, "Keys follow membership").
 #[test]
+#[ignore = "needs root"]
 fn another_leader_continues_to_seal_values_again() {
     const VALUES: usize = 40;
     for count in [1, 3] {

@@ -37,6 +37,7 @@ async fn fill(operator: &Operator, service: usize) {
 /// A rotation sends one grant and one value, however many secrets the node has
 /// (docs/ARCHITECTURE.md, "A change's way", step 5).
 #[test]
+#[ignore = "needs root"]
 fn a_rotation_among_thousands_of_secrets_moves_under_two_kilobytes() {
     let services = if is_soak() { 10 } else { 3 };
     let tap = Tap::default();

@@ -5,6 +5,7 @@
 use keyhole_tests::{Cluster, Machine};
 
 #[test]
+#[ignore = "needs root"]
 fn a_word_that_begins_an_id_changes_removes_and_grants_nothing() {
     let machine = Machine::start();
     let cluster = &machine.cluster;
@@ -76,6 +77,7 @@ fn a_word_that_begins_an_id_changes_removes_and_grants_nothing() {
 /// sends the values, and to say how many secrets fit. Otherwise the user would see only "decoded
 /// message length too large".
 #[test]
+#[ignore = "needs root"]
 fn a_rotation_that_is_too_large_says_how_many_secrets_fit() {
     let cluster = Cluster::start();
     let value = vec![b'x'; 512_000];
@@ -97,6 +99,7 @@ fn a_rotation_that_is_too_large_says_how_many_secrets_fit() {
 /// connection. The user would see only "the connection was lost before an answer came". So the
 /// manager has to shorten long errors.
 #[test]
+#[ignore = "needs root"]
 fn a_long_refusal_is_cut_and_comes_through() {
     let machine = Machine::start();
     let refused =

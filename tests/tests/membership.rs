@@ -8,6 +8,7 @@ use keyhole_tests::{
 use rustix::process::Signal;
 
 #[test]
+#[ignore = "needs root"]
 fn a_replaced_token_is_refused_and_its_nodes_stay() {
     let cluster = Cluster::start();
     let mut node = cluster.node();
@@ -48,6 +49,7 @@ fn a_replaced_token_is_refused_and_its_nodes_stay() {
 
 /// The node joined when there was only the first manager. The others came later.
 #[test]
+#[ignore = "needs root"]
 fn a_node_finds_managers_that_came_while_it_ran_also_after_a_reboot() {
     let mut managers = vec![Cluster::start()];
     let mut node = managers[0].node();
@@ -84,6 +86,7 @@ fn kept_state(supervisor: i32) -> u64 {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_removed_node_is_wiped_at_once_and_says_so_at_its_next_start() {
     let mut machine = Machine::start();
     let mut canary = vec![0; 300_000];
@@ -152,6 +155,7 @@ fn until_reached_by(leader: &Cluster) {
 /// new address, but the leader calls it at the old one. So the manager at the new address has to
 /// find the leader itself.
 #[test]
+#[ignore = "needs root"]
 fn a_manager_that_moves_while_the_lead_changes_is_found_again() {
     let mut managers = Cluster::of(3);
     let leads = Cluster::leader(&managers);
@@ -170,6 +174,7 @@ fn a_manager_that_moves_while_the_lead_changes_is_found_again() {
 /// again. Its own state still has the previous address, so it cannot see that the others have the
 /// wrong one. It has to announce its address anyway.
 #[test]
+#[ignore = "needs root"]
 fn a_manager_that_was_where_nobody_reaches_it_is_found_again_where_it_was_before() {
     let mut managers = Cluster::of(3);
     let leads = Cluster::leader(&managers);
@@ -196,6 +201,7 @@ fn a_manager_that_was_where_nobody_reaches_it_is_found_again_where_it_was_before
 /// A node joins through one manager, but later this manager may fail. So the node has to learn
 /// about managers that joined after it.
 #[test]
+#[ignore = "needs root"]
 fn a_node_goes_to_managers_that_joined_after_it() {
     let mut managers = vec![Cluster::start()];
     managers[0].ok_with(["secret", "create", "pw", "-"], b"old");
@@ -221,6 +227,7 @@ fn a_node_goes_to_managers_that_joined_after_it() {
 /// A cluster of two managers can decide something only with both votes. This includes the removal
 /// of one of them. So the removed manager must not stop too early.
 #[test]
+#[ignore = "needs root"]
 fn of_two_managers_either_can_be_removed_by_itself_or_by_the_other() {
     for (gone, asked) in [(0, 0), (0, 1), (1, 0), (1, 1)] {
         let mut managers = Cluster::of(2);
@@ -235,6 +242,7 @@ fn of_two_managers_either_can_be_removed_by_itself_or_by_the_other() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_manager_that_has_missed_a_promotion_follows_the_promoted_leader() {
     let mut managers = Cluster::of(4);
     let address = managers[3].address().to_string();
@@ -260,6 +268,7 @@ fn a_manager_that_has_missed_a_promotion_follows_the_promoted_leader() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_changed_host_name_is_refused_aloud() {
     let cluster = Cluster::start();
     let args = vec!["--hostname".to_owned(), "before".to_owned()];

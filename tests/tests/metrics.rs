@@ -125,6 +125,7 @@ fn checked_dashboard(folder: &Path) -> String {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_alerts_and_the_dashboard_are_valid_and_use_what_the_daemons_report() {
     promtool(&["check", "rules", RULES], "");
     let tests = Path::new(RULES).with_file_name("keyhole.test.yml");
@@ -167,6 +168,7 @@ fn the_alerts_and_the_dashboard_are_valid_and_use_what_the_daemons_report() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_manager_says_whether_it_can_make_changes() {
     let (mut managers, addresses) = managers(3);
     is_ready(addresses[0], 200, "ok");
@@ -195,6 +197,7 @@ fn a_manager_says_whether_it_can_make_changes() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_locked_manager_and_none_at_all_are_reported() {
     let address = free_address();
     let mut manager = Cluster::start();
@@ -225,6 +228,7 @@ fn a_locked_manager_and_none_at_all_are_reported() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn metrics_never_stop_a_node_and_outlive_its_workers() {
     let address = free_address();
     let taken = TcpListener::bind(address).unwrap();

@@ -609,6 +609,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: cases(), ..ProptestConfig::default() })]
 
     #[test]
+    #[ignore = "needs root"]
     fn a_task_sees_exactly_its_grants(steps in prop::collection::vec(steps(), 1..60)) {
         let mut world = World::new();
         for step in &steps {

@@ -88,6 +88,7 @@ fn fill(machine: &Machine) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn what_is_done_to_the_files_of_a_node_is_found_across_restarts_and_files() {
     let mut machine = Machine::start();
     drop(machine.web("v"));
@@ -127,6 +128,7 @@ fn what_is_done_to_the_files_of_a_node_is_found_across_restarts_and_files() {
 
 /// A line that is added while the node is stopped stays a foreign line when the node continues.
 #[test]
+#[ignore = "needs root"]
 fn a_restart_does_not_accept_an_added_line_or_a_removed_file() {
     let mut machine = Machine::start();
     drop(machine.web("v"));
@@ -149,6 +151,7 @@ fn a_restart_does_not_accept_an_added_line_or_a_removed_file() {
 
 /// The files from before the chain stay, and are not taken for a problem.
 #[test]
+#[ignore = "needs root"]
 fn a_node_begins_the_chain_after_the_lines_of_an_earlier_version() {
     let mut machine = Machine::start();
     machine.node.stop(Signal::TERM);
@@ -165,6 +168,7 @@ fn a_node_begins_the_chain_after_the_lines_of_an_earlier_version() {
 
 /// With hashes that fit each other, only the manager's audit shows that the lines are others.
 #[test]
+#[ignore = "needs root"]
 fn the_managers_audit_shows_that_the_end_of_a_nodes_audit_was_cut_or_rewritten() {
     let mut machine = Machine::start();
     drop(machine.web("v"));

@@ -13,6 +13,7 @@ fn machine(args: &[&str]) -> Machine {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_task_starts_with_the_files_of_an_ended_task_of_its_service() {
     let mut machine = machine(&[]);
     drop(machine.task("web"));
@@ -40,6 +41,7 @@ fn a_task_starts_with_the_files_of_an_ended_task_of_its_service() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_task_that_the_managers_refuse_later_ends_at_once() {
     let mut machine = machine(&[]);
     let before = machine.task("web");
@@ -74,6 +76,7 @@ fn a_task_that_the_managers_refuse_later_ends_at_once() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn without_a_grace_no_task_starts() {
     let mut machine = machine(&["--offline-grace", "0s"]);
     let _runs = machine.task("web");

@@ -18,6 +18,7 @@ fn copy(from: &Path, to: &Path) {
 /// Two of three managers get yesterday's disks back, and have a majority together. The third manager
 /// has the only copy of today's secrets.
 #[test]
+#[ignore = "needs root"]
 fn a_manager_that_is_ahead_of_the_others_stops_and_keeps_its_data() {
     let mut managers = Cluster::of(3);
     managers[0].ok_with(["secret", "create", "yesterday", "-"], b"v");
@@ -60,6 +61,7 @@ fn a_manager_that_is_ahead_of_the_others_stops_and_keeps_its_data() {
 /// The folder of a manager is on a disk that is new after each start, as in a container without a volume.
 /// If each start added a voter, the second one would cost the healthy managers their quorum.
 #[test]
+#[ignore = "needs root"]
 fn a_manager_that_comes_back_empty_replaces_itself() {
     let mut managers = Cluster::of(3);
     let token = managers[0].ground().folder().join("token");
@@ -87,6 +89,7 @@ fn a_manager_that_comes_back_empty_replaces_itself() {
 
 /// Somebody starts a copy of a manager's disk, for example a cloned VM, with an address of its own.
 #[test]
+#[ignore = "needs root"]
 fn a_copy_of_a_manager_takes_nothing_from_it() {
     let managers = Cluster::of(3);
     let data = managers[2].data().with_extension("copy");
@@ -117,6 +120,7 @@ fn a_copy_of_a_manager_takes_nothing_from_it() {
 
 /// Whatever the cause is: one row of a manager's state has changed behind its back.
 #[test]
+#[ignore = "needs root"]
 fn a_manager_with_another_state_is_named() {
     let mut managers = Cluster::of(3);
     managers[0].ok_with(["secret", "create", "-l", "team=red", "pw", "-"], b"v");

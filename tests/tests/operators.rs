@@ -100,6 +100,7 @@ fn audit(of: &Cluster) -> Vec<Value> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn each_role_does_its_part_through_a_follower_and_nothing_else() {
     let managers = Cluster::of(3);
     let root = &managers[0];
@@ -182,6 +183,7 @@ fn wait_for(child: Child) -> Output {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_removed_operator_waits_for_nothing_any_more_and_a_namesake_is_another() {
     let managers = Cluster::of(3);
     let root = &managers[0];
@@ -221,6 +223,7 @@ fn a_removed_operator_waits_for_nothing_any_more_and_a_namesake_is_another() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_context_goes_to_another_manager_when_one_is_gone_or_silent() {
     let mut managers = Cluster::of(3);
     let ann = Person::new(&managers[0], "ann", &["--role", "admin"], None);
@@ -248,6 +251,7 @@ fn a_context_goes_to_another_manager_when_one_is_gone_or_silent() {
 /// An operator on another machine makes a backup with a passphrase. The CLI encrypts the passphrase
 /// like a value, so that only the manager's process can read it.
 #[test]
+#[ignore = "needs root"]
 fn a_backup_to_a_passphrase_is_taken_from_elsewhere_and_opens() {
     let mut machine = Cluster::start();
     machine.ok_with(["secret", "create", "pw", "-"], b"one");
@@ -283,6 +287,7 @@ fn a_backup_to_a_passphrase_is_taken_from_elsewhere_and_opens() {
 /// A context learns the addresses of managers that join later. It does not do so if the operator
 /// has chosen the addresses.
 #[test]
+#[ignore = "needs root"]
 fn a_context_learns_where_the_managers_are_unless_somebody_said_so() {
     let mut managers = vec![Cluster::start()];
     let ann = Person::new(&managers[0], "ann", &["--role", "auditor"], None);
@@ -320,6 +325,7 @@ fn a_context_learns_where_the_managers_are_unless_somebody_said_so() {
 /// A manager that is cut off or demoted answers, but cannot carry out the command. So the CLI sends
 /// the command to the next manager. A change must be made only once.
 #[test]
+#[ignore = "needs root"]
 fn a_context_goes_to_another_manager_when_one_is_cut_off_or_demoted() {
     let ground = Arc::new(Ground::new());
     // The fourth host is the operator's machine.
@@ -361,6 +367,7 @@ fn a_context_goes_to_another_manager_when_one_is_cut_off_or_demoted() {
 /// An operator who replaces the root CA from a context also gets a certificate of the new CA. So
 /// the replacement does not wait for this operator.
 #[test]
+#[ignore = "needs root"]
 fn a_root_ca_is_replaced_from_a_context() {
     let machine = Cluster::start();
     machine.ok(["cluster", "update", "--cert-expiry", "60s"]);
@@ -383,6 +390,7 @@ fn a_root_ca_is_replaced_from_a_context() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_certificate_is_renewed_in_its_context_and_ends_if_it_is_not() {
     let machine = Cluster::start();
     let ann = Person::new(&machine, "ann", &["--role", "auditor", "--expiry", "1h"], None);

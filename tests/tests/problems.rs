@@ -87,6 +87,7 @@ fn has(manager: &Cluster, metrics: SocketAddr, kind: &str, line: &str, exit: i32
 }
 
 #[test]
+#[ignore = "needs root"]
 fn tasks_without_files_and_absent_nodes() {
     let mut watched = Watched::start();
     let Machine { node, cluster } = &watched.machine;
@@ -107,6 +108,7 @@ fn tasks_without_files_and_absent_nodes() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn old_versions_and_those_that_are_not_known() {
     let mut watched = Watched::start();
     let soon = certificate(DAY * 5);
@@ -132,6 +134,7 @@ fn old_versions_and_those_that_are_not_known() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn tasks_that_end_of_a_version() {
     let watched = Watched::start();
     let script =
@@ -146,6 +149,7 @@ fn tasks_that_end_of_a_version() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_quota_the_backup_and_secrets_without_a_service() {
     let watched = Watched::start();
     let cluster = &watched.machine.cluster;
@@ -165,6 +169,7 @@ fn the_quota_the_backup_and_secrets_without_a_service() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_rotator_that_fails() {
     let watched = Watched::start();
     let Machine { node, cluster } = &watched.machine;
@@ -196,6 +201,7 @@ printf '[api]\nsource = "token"\nevery = "1h"\n' >upper/keyhole/rotator.toml
 mount -t overlay -o lowerdir=/etc,upperdir=upper,workdir=work etc /etc && exec "$@" rotator run"#;
 
 #[test]
+#[ignore = "needs root"]
 fn a_rotation_that_is_late_or_has_no_rotator_and_a_token_that_ends() {
     let metrics = free_address();
     let mut manager = Cluster::start_with(Default::default(), &["--metrics", &metrics.to_string()]);
@@ -218,6 +224,7 @@ fn a_rotation_that_is_late_or_has_no_rotator_and_a_token_that_ends() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_shred_that_waits_for_a_person() {
     let ground = std::sync::Arc::new(keyhole_tests::Ground::new());
     let keys = ground.small_disk("keys", 1);
@@ -234,6 +241,7 @@ fn a_shred_that_waits_for_a_person() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_root_ca_that_ends() {
     let metrics = free_address();
     let mut manager = Cluster::start_with(Default::default(), &["--metrics", &metrics.to_string()]);
@@ -247,6 +255,7 @@ fn a_root_ca_that_ends() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn missing_managers_and_a_locked_one() {
     let (mut managers, addresses) = crate::metrics::managers(3);
     let leader = Cluster::leader(&managers);
@@ -274,6 +283,7 @@ fn missing_managers_and_a_locked_one() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_node_that_joins_again_gets_its_labels_from_an_admin_and_its_tasks_their_files() {
     let mut watched = Watched::start();
     let Machine { node, cluster } = &mut watched.machine;
@@ -297,6 +307,7 @@ fn a_node_that_joins_again_gets_its_labels_from_an_admin_and_its_tasks_their_fil
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_token_for_managers_that_was_shown_without_an_end_is_noted_after_a_day() {
     let metrics = free_address();
     let args = ["--metrics", &metrics.to_string()];

@@ -57,6 +57,7 @@ fn fill(machine: &Machine, numbers: &[usize], line: &str, function: &str) -> Str
 }
 
 #[test]
+#[ignore = "needs root"]
 fn files_of_settings_and_variables_give_each_password_back() {
     let machine = Machine::start();
     let passwords = passwords();
@@ -135,6 +136,7 @@ fn files_of_settings_and_variables_give_each_password_back() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn psql_logs_in_with_each_password_from_a_url_and_from_pgpass() {
     let shop = Shop::open();
     let passwords = passwords();

@@ -40,6 +40,7 @@ fn machine() -> Machine {
 /// Each script uses version 1 after the rotation, and a health check beside it reads version 2. The
 /// text is what the status names.
 #[test]
+#[ignore = "needs root"]
 fn each_way_to_keep_an_old_version_is_found() {
     for (script, program) in [
         ("read x <pw; echo ready; sleep 100; true", "sh"),
@@ -73,6 +74,7 @@ fn each_way_to_keep_an_old_version_is_found() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_rotation_waits_for_the_last_reader() {
     let machine = machine();
     let mut child =
@@ -106,6 +108,7 @@ fn a_rotation_waits_for_the_last_reader() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn readers_are_known_after_a_restart_and_unknown_while_their_node_is_away() {
     let mut machine = machine();
     let mut child = job(&machine, "x=$(cat pw); echo ready; sleep 100; true");
@@ -125,6 +128,7 @@ fn readers_are_known_after_a_restart_and_unknown_while_their_node_is_away() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_grant_says_how_its_program_reads_and_disturbs_no_open_file() {
     let machine = machine();
     let regrant = |reads: &str| {
@@ -160,6 +164,7 @@ fn a_grant_says_how_its_program_reads_and_disturbs_no_open_file() {
 
 /// The kernel cuts the name of a program after 15 bytes, also inside a letter.
 #[test]
+#[ignore = "needs root"]
 fn a_program_with_a_cut_name_is_told_and_found() {
     let machine = machine();
     machine.update("jobs", &["--on-rotate", "signal:HUP"]);
@@ -172,6 +177,7 @@ fn a_program_with_a_cut_name_is_told_and_found() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_mount_of_one_file_holds_its_version_without_a_read() {
     let machine = machine();
     let place = machine.node.ground().folder().join("mounted");
@@ -185,6 +191,7 @@ fn a_mount_of_one_file_holds_its_version_without_a_read() {
 
 /// The kernel goes on serving such a file from its cache.
 #[test]
+#[ignore = "needs root"]
 fn a_file_that_is_open_or_mapped_since_before_a_stop_of_the_node_is_not_known() {
     for is_mapped in [false, true] {
         let mut machine = machine();

@@ -192,6 +192,7 @@ fn check_list(list: &[v1::SecretInfo], books: &Books) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn nothing_acknowledged_is_lost_by_kills_under_writes() {
     // After each kill there is more to read back. With a thousand kills of one store, this would
     // take hours.
@@ -272,6 +273,7 @@ impl Drop for Trace {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn every_acknowledgement_was_synced_first() {
     const ACKS: usize = 100;
     let mut cluster = Cluster::start();

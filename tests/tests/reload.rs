@@ -29,6 +29,7 @@ fn says(app: &Daemon, lines: &[&str]) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_program_is_told_once_of_each_version_whatever_restarts() {
     let mut machine = Machine::start();
     machine.secret("pw", "a1");
@@ -82,6 +83,7 @@ const SLOW: &str = r#"trap 'echo told >> "$1"; sleep 0.3; echo reads >> "$1"; re
 read x < "$0"; echo ready; while :; do sleep 0.02; done"#;
 
 #[test]
+#[ignore = "needs root"]
 fn the_programs_of_a_service_are_told_one_after_the_other() {
     let machine = Machine::start();
     machine.secret("pw", "one\n");
@@ -103,6 +105,7 @@ fn the_programs_of_a_service_are_told_one_after_the_other() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_program_that_does_not_read_after_its_signal_is_shown() {
     let machine = Machine::start();
     machine.secret("pw", "one\n");
@@ -119,6 +122,7 @@ fn a_program_that_does_not_read_after_its_signal_is_shown() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn mistakes_in_on_rotate_are_named() {
     let machine = Machine::start();
     for (how, word) in [("signal:HUB", "HUP, INT, QUIT"), ("reboot", "signal:HUP"), ("", "none")] {
@@ -197,6 +201,7 @@ fn certificate(folder: &Path, name: &str) -> PathBuf {
 
 /// `nginx` and PostgreSQL in a container are in `containers.rs`.
 #[test]
+#[ignore = "needs root"]
 fn postgresql_below_keyhole_run_takes_a_new_certificate_and_no_login_fails() {
     let machine = Machine::start();
     let folder = machine.node.ground().folder();
@@ -256,6 +261,7 @@ frontend site
 ";
 
 #[test]
+#[ignore = "needs root"]
 fn haproxy_in_a_unit_takes_a_new_certificate_and_no_request_fails() {
     let ground = Ground::new();
     let systemd = Systemd::boot(&ground, &[("proxy.service", HAPROXY)]);
@@ -290,6 +296,7 @@ const START: &str = r#"serve() { trap "echo $1 >>/tmp/test/told" HUP; while :; d
 serve helper & sleep 0.1; serve main & echo $! >/run/app.pid"#;
 
 #[test]
+#[ignore = "needs root"]
 fn in_a_unit_the_signal_goes_to_the_main_process() {
     let ground = Ground::new();
     let systemd = Systemd::boot(&ground, &[("app.service", FORKING)]);

@@ -40,6 +40,7 @@ fn log_becomes(systemd: &Systemd, name: &str, lines: &str) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn units_take_turns_and_the_turns_stop_when_one_does_not_come_back() {
     let ground = Ground::new();
     let systemd = boot(
@@ -74,6 +75,7 @@ fn units_take_turns_and_the_turns_stop_when_one_does_not_come_back() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_successor_need_not_read_a_file_that_its_program_never_reads() {
     let ground = Ground::new();
     let systemd = boot(&ground, &[("a.service", UNIT)]);
@@ -85,6 +87,7 @@ fn a_successor_need_not_read_a_file_that_its_program_never_reads() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn containers_take_turns_also_if_one_ignores_the_signal() {
     let ground = Ground::new();
     let systemd = boot(&ground, &[("dockerd.service", DOCKER)]);

@@ -159,6 +159,7 @@ impl Shop {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn no_login_fails_while_a_password_rotates_and_the_old_one_is_refused() {
     let rotations = if is_soak() { 100 } else { 3 };
     let shop = Shop::open();
@@ -202,6 +203,7 @@ const TEMPLATE_CLIENTS: &str = r#"log_in() { psql -qtAc 'SELECT 1' "$@" >/dev/nu
     wait"#;
 
 #[test]
+#[ignore = "needs root"]
 fn no_login_fails_for_clients_of_templates_and_their_old_password_stays_while_they_have_it() {
     let shop = Shop::open();
     let file = shop.at("rotator.toml");
@@ -243,6 +245,7 @@ fn no_login_fails_for_clients_of_templates_and_their_old_password_stays_while_th
 
 /// A rotator that died has to leave no trace. The pauses let it die at other steps each time.
 #[test]
+#[ignore = "needs root"]
 fn rotators_that_die_or_work_at_the_same_time_harm_nobody() {
     let shop = Shop::open();
     let mut first = shop.rotator();
@@ -278,6 +281,7 @@ fn rotators_that_die_or_work_at_the_same_time_harm_nobody() {
 /// The files of the secrets have to work again after each of these events. `api` is rotated all the time
 /// by its interval, and `db` only on request.
 #[test]
+#[ignore = "needs root"]
 fn a_leak_a_removal_and_a_restored_backup_leave_working_passwords() {
     let mut shop = Shop::open();
     let admin = shop.folder.join("admin.conf");
@@ -348,6 +352,7 @@ fn a_leak_a_removal_and_a_restored_backup_leave_working_passwords() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn an_open_session_keeps_no_password_alive_but_a_copy_does() {
     let shop = Shop::open();
     let _rotator = shop.rotator();
@@ -383,6 +388,7 @@ fn an_open_session_keeps_no_password_alive_but_a_copy_does() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_database_that_goes_back_in_time_is_repaired() {
     let shop = Shop::open();
     let file = shop.folder.join("rotator.toml");
@@ -407,6 +413,7 @@ fn a_database_that_goes_back_in_time_is_repaired() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_role_or_a_secret_of_somebody_else_is_changed_only_after_adopt() {
     let shop = Shop::open();
     shop.as_admin("ALTER ROLE shop_a LOGIN PASSWORD 'theirs'");
@@ -433,6 +440,7 @@ fn a_role_or_a_secret_of_somebody_else_is_changed_only_after_adopt() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn status_names_the_login_of_the_old_role_until_it_ends() {
     let shop = Shop::open();
     shop.as_admin("ALTER ROLE shop LOGIN PASSWORD 'old' CONNECTION LIMIT 7");
@@ -485,6 +493,7 @@ esac
 "#;
 
 #[test]
+#[ignore = "needs root"]
 fn the_unit_runs_a_source_of_ones_own_with_a_secret() {
     let ground = Ground::new();
     let systemd = Systemd::boot(&ground, &[]);

@@ -26,6 +26,7 @@ fn is_root_because(machine: &Systemd, unit: &str, why: &str) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_manager_has_its_own_user_and_callers_have_the_groups_of_their_process() {
     let ground = Ground::new();
     let machine = Systemd::boot(&ground, &[]);
@@ -58,6 +59,7 @@ fn the_manager_has_its_own_user_and_callers_have_the_groups_of_their_process() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_key_file_elsewhere_keeps_working_with_the_sandbox_or_else_without_it() {
     let ground = Ground::new();
     let machine = Systemd::boot(&ground, &[]);
@@ -90,6 +92,7 @@ fn a_key_file_elsewhere_keeps_working_with_the_sandbox_or_else_without_it() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_rotator_has_its_own_user_unless_only_root_can_read_a_login() {
     let ground = Ground::new();
     let machine = Systemd::boot(&ground, &[]);

@@ -13,6 +13,7 @@ fn now_nanos() -> i128 {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn s31_a_files_attributes() {
     in_both_views(s31);
 }
@@ -37,6 +38,7 @@ fn s31() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn s32_a_directorys_attributes() {
     in_both_views(s32);
 }
@@ -62,6 +64,7 @@ fn s32() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn s33_the_root_is_the_same_for_everyone() {
     in_both_views(s33);
 }
@@ -85,6 +88,7 @@ fn s33() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn s34_inode_numbers() {
     in_both_views(s34);
 }
@@ -111,6 +115,7 @@ fn s34() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn s35_times_say_when_a_version_came() {
     in_both_views(s35);
 }
@@ -132,6 +137,7 @@ fn s35() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn s36_statx() {
     in_both_views(s36);
 }
@@ -151,6 +157,7 @@ fn s36() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn s37_access_judges_as_open_does() {
     in_both_views(s37);
 }
@@ -184,6 +191,7 @@ fn s37() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn s38_two_extended_attributes() {
     in_both_views(s38);
 }
@@ -215,6 +223,7 @@ fn s38() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn s39_for_others_a_file_has_no_attributes() {
     in_both_views(s39);
 }
@@ -242,6 +251,7 @@ fn s39() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn s40_statfs_says_nothing() {
     in_both_views(s40);
 }
@@ -261,6 +271,7 @@ fn s40() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn s41_there_are_no_file_handles() {
     in_both_views(s41);
 }
@@ -274,6 +285,7 @@ fn s41() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn s42_there_are_no_links() {
     in_both_views(s42);
 }

@@ -21,6 +21,7 @@ fn in_both_ways(check: fn(Machine)) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn s01_the_cgroup_makes_the_task() {
     in_both_ways(s01);
 }
@@ -44,6 +45,7 @@ fn s01(machine: Machine) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn s02_everyone_else_sees_an_empty_directory() {
     in_both_views(s02);
 }
@@ -69,6 +71,7 @@ fn s02() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn s03_a_process_is_judged_where_it_is() {
     in_both_ways(s03);
 }
@@ -89,6 +92,7 @@ fn s03(machine: Machine) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn s04_the_nearest_task_decides() {
     in_both_ways(s04);
 }
@@ -109,6 +113,7 @@ fn s04(machine: Machine) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn s05_children_and_threads_are_the_tasks() {
     in_both_ways(s05);
 }
@@ -125,6 +130,7 @@ fn s05(machine: Machine) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn s06_ids_do_not_make_a_task() {
     in_both_views(s06);
 }
@@ -149,6 +155,7 @@ fn s06() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn s07_another_pid_namespace_changes_nothing() {
     in_both_ways(s07);
 }
@@ -165,6 +172,7 @@ fn s07(machine: Machine) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn s08_another_mount_namespace_and_a_bind_change_nothing() {
     in_both_ways(s08);
 }
@@ -192,6 +200,7 @@ fn s08(machine: Machine) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn s09_another_user_namespace_changes_only_how_owners_show() {
     in_both_ways(s09);
 }
@@ -221,6 +230,7 @@ fn s09(machine: Machine) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn s10_ways_around_the_name_show_the_callers_own_files() {
     in_both_views(s10);
 }

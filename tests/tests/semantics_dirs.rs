@@ -23,6 +23,7 @@ fn rest(probe: &Probe, dir: Fd, size: usize) -> Vec<DirEntry> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn s28_a_listing_is_ones_own() {
     in_both_views(s28);
 }
@@ -50,6 +51,7 @@ fn s28() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn s29_listings_go_on_where_they_were() {
     in_both_views(s29);
 }
@@ -93,6 +95,7 @@ fn s29() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn s30_a_directorys_descriptor_carries_no_right() {
     in_both_views(s30);
 }

@@ -21,7 +21,7 @@ fn tests(folder: &Path) -> BTreeMap<u32, Vec<String>> {
             continue;
         }
         let text = fs::read_to_string(&path).unwrap();
-        for piece in text.split("#[test]\nfn s").skip(1) {
+        for piece in text.split("#[test]\n#[ignore = \"needs root\"]\nfn s").skip(1) {
             let digits = piece.split(|c: char| !c.is_ascii_digit()).next().unwrap();
             if let Ok(number) = digits.parse() {
                 let name = piece.split('(').next().unwrap();

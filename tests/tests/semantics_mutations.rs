@@ -60,6 +60,7 @@ impl Drop for Stand {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn s43_truncate_is_erofs() {
     in_both_views(s43);
 }
@@ -72,6 +73,7 @@ fn s43() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn s44_creating_is_erofs() {
     in_both_views(s44);
 }
@@ -93,6 +95,7 @@ fn s44() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn s45_removing_is_erofs() {
     in_both_views(s45);
 }
@@ -106,6 +109,7 @@ fn s45() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn s46_renaming_is_erofs() {
     in_both_views(s46);
 }
@@ -122,6 +126,7 @@ fn s46() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn s47_linking_is_erofs() {
     in_both_views(s47);
 }
@@ -135,6 +140,7 @@ fn s47() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn s48_changing_attributes_is_erofs() {
     in_both_views(s48);
 }
@@ -150,6 +156,7 @@ fn s48() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn s49_changing_extended_attributes_is_erofs() {
     in_both_views(s49);
 }
@@ -165,6 +172,7 @@ fn s49() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn s50_a_descriptor_for_reading_does_not_write() {
     in_both_views(s50);
 }
@@ -179,6 +187,7 @@ fn s50() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn s51_ioctls() {
     in_both_views(s51);
 }
@@ -195,6 +204,7 @@ fn s51() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn s52_the_mode_may_forbid_first() {
     in_both_views(s52);
 }
@@ -226,6 +236,7 @@ fn s52() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn s53_remounted_read_write_the_node_refuses() {
     in_both_views(s53);
 }

@@ -3,6 +3,7 @@
 use keyhole_tests::{ENAMETOOLONG, ENOENT, ENOTDIR, Machine, in_both_views};
 
 #[test]
+#[ignore = "needs root"]
 fn s11_a_name_exists_only_for_its_tasks() {
     in_both_views(s11);
 }
@@ -27,6 +28,7 @@ fn s11() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn s12_names_are_bytes() {
     in_both_views(s12);
 }
@@ -49,6 +51,7 @@ fn s12() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn s13_targets_with_slashes_make_directories() {
     in_both_views(s13);
 }
@@ -74,6 +77,7 @@ fn s13() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn s14_no_name_is_remembered_between_callers() {
     in_both_views(s14);
 }
@@ -96,6 +100,7 @@ fn s14() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn s15_names_come_and_go_with_their_grants() {
     in_both_views(s15);
 }
@@ -117,6 +122,7 @@ fn s15() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn s16_a_set_stays_what_it_was() {
     in_both_views(s16);
 }

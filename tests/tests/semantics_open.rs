@@ -6,6 +6,7 @@ use keyhole_tests::{
 };
 
 #[test]
+#[ignore = "needs root"]
 fn s17_opening_for_reading() {
     in_both_views(s17);
 }
@@ -29,6 +30,7 @@ fn s17() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn s18_open_for_writing_is_erofs() {
     in_both_views(s18);
 }
@@ -52,6 +54,7 @@ fn s18() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn s19_open_never_creates() {
     in_both_views(s19);
 }
@@ -72,6 +75,7 @@ fn s19() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn s20_o_path_opens_nothing() {
     in_both_views(s20);
 }
@@ -89,6 +93,7 @@ fn s20() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn s21_owner_group_and_mode_are_enforced() {
     in_both_views(s21);
 }
@@ -130,6 +135,7 @@ fn s21() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn s22_another_tasks_inode_is_eacces() {
     in_both_views(s22);
 }
@@ -153,6 +159,7 @@ fn s22() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn s23_an_old_inode_can_be_opened_until_it_is_revoked() {
     in_both_views(s23);
 }
@@ -185,6 +192,7 @@ fn s23() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn s54_nothing_can_be_executed() {
     in_both_views(s54);
 }
@@ -213,6 +221,7 @@ fn s54() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn s55_nothing_can_be_mapped_for_execution() {
     in_both_views(s55);
 }

@@ -9,6 +9,7 @@ fn bytes(len: usize) -> Vec<u8> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn s24_reads_are_exact() {
     in_both_views(s24);
 }
@@ -49,6 +50,7 @@ fn s24() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn s25_seeking() {
     in_both_views(s25);
 }
@@ -73,6 +75,7 @@ fn s25() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn s26_other_ways_to_read() {
     in_both_views(s26);
 }
@@ -103,6 +106,7 @@ fn s26() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn s27_maps() {
     in_both_views(s27);
 }

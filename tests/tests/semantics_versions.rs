@@ -25,6 +25,7 @@ fn revoked(machine: &Machine, probe: &Probe, fd: Fd) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn s56_a_descriptor_carries_the_right() {
     in_both_views(s56);
 }
@@ -49,6 +50,7 @@ fn s56() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn s57_proc_pid_fd_is_a_new_open() {
     in_both_views(s57);
 }
@@ -71,6 +73,7 @@ fn s57() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn s58_own_descriptors_can_be_opened_again() {
     in_both_views(s58);
 }
@@ -87,6 +90,7 @@ fn s58() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn s59_rotation_keeps_what_is_open() {
     in_both_views(s59);
 }
@@ -121,6 +125,7 @@ fn s59() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn s60_a_map_keeps_its_version() {
     in_both_views(s60);
 }
@@ -145,6 +150,7 @@ fn s60() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn stat_is_never_older_than_the_last_read() {
     in_both_views(|| {
         let machine = Machine::start();
@@ -167,6 +173,7 @@ fn stat_is_never_older_than_the_last_read() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn s61_rollback_gives_the_old_inode() {
     in_both_views(s61);
 }
@@ -191,6 +198,7 @@ fn s61() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn s62_a_pinned_grant_stays() {
     in_both_views(s62);
 }
@@ -210,6 +218,7 @@ fn s62() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn s63_a_changed_grant_is_a_new_one() {
     in_both_views(s63);
 }
@@ -231,6 +240,7 @@ fn s63() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn s64_two_grants_of_one_secret_are_two_files() {
     in_both_views(s64);
 }
@@ -255,6 +265,7 @@ fn s64() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn s65_a_removed_grant_is_gone_also_where_it_is_open() {
     in_both_views(s65);
 }
@@ -280,6 +291,7 @@ fn s65() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn s66_revoked_maps_raise_sigbus() {
     in_both_views(s66);
 }
@@ -305,6 +317,7 @@ fn s66() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn s67_a_removed_task_is_an_outsider() {
     in_both_views(s67);
 }
@@ -322,6 +335,7 @@ fn s67() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn s68_a_task_that_ended_takes_its_descriptors_along() {
     in_both_views(s68);
 }
@@ -348,6 +362,7 @@ fn s68() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn s69_watchers_of_the_shared_directory_see_names_of_opens() {
     in_both_views(s69);
 }
@@ -366,6 +381,7 @@ fn s69() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn s70_only_a_task_directory_reports_a_rotation() {
     in_both_views(s70);
 }
@@ -403,6 +419,7 @@ fn s70() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn s71_the_workers_death_is_not_seen() {
     in_both_views(s71);
 }
@@ -428,6 +445,7 @@ fn s71() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn s72_a_removed_node_shows_nothing() {
     in_both_views(s72);
 }
@@ -447,6 +465,7 @@ fn s72() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn s73_processes_wait_for_the_files_of_their_task() {
     in_both_views(s73);
 }

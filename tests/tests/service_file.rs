@@ -34,6 +34,7 @@ fn machine() -> Machine {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn services_match_the_file_all_or_none_and_the_second_time_nothing_happens() {
     let machine = machine();
     let cluster = &machine.cluster;
@@ -79,6 +80,7 @@ fn services_match_the_file_all_or_none_and_the_second_time_nothing_happens() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn prune_removes_only_what_this_file_has_made_and_a_field_can_change_hands() {
     let machine = machine();
     let cluster = &machine.cluster;

@@ -16,6 +16,7 @@ fn init(machine: &Systemd) -> String {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn one_command_creates_a_cluster_and_another_adds_a_machine() {
     let first = Ground::new();
     let second = Ground::new();
@@ -53,6 +54,7 @@ fn one_command_creates_a_cluster_and_another_adds_a_machine() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_manager_whose_disk_or_address_is_late_starts_by_itself_and_creates_no_cluster() {
     let ground = Ground::new();
     let machine = Systemd::boot(&ground, &[]);
@@ -95,6 +97,7 @@ fn a_manager_whose_disk_or_address_is_late_starts_by_itself_and_creates_no_clust
 }
 
 #[test]
+#[ignore = "needs root"]
 fn without_systemd_two_commands_start_the_new_cluster() {
     let ground = Ground::new();
     let machine = Systemd::boot(&ground, &[]);
@@ -112,6 +115,7 @@ fn without_systemd_two_commands_start_the_new_cluster() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_token_that_ends_lets_a_manager_join_by_a_name_whose_first_address_is_silent() {
     let first = Ground::new();
     let second = Ground::new();

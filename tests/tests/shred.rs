@@ -75,6 +75,7 @@ fn keys_of(managers: &[Cluster]) -> Vec<Kek> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn copies_of_the_old_folders_and_todays_keys_give_nothing() {
     let mut managers = Cluster::of(3);
     let id = managers[0].ok_with(["secret", "create", "gone", "-"], &[7; 400]);
@@ -129,6 +130,7 @@ fn copies_of_the_old_folders_and_todays_keys_give_nothing() {
 
 /// Shredding replaces the unlock key too. The new unlock key opens no older copy.
 #[test]
+#[ignore = "needs root"]
 fn with_autolock_todays_unlock_key_opens_no_older_copy() {
     let managers = vec![Cluster::start()];
     let cluster = &managers[0];
@@ -164,6 +166,7 @@ fn with_autolock_todays_unlock_key_opens_no_older_copy() {
 /// A manager that is off delays the shredding, and `cluster status` names this manager. A removed
 /// manager does not delay the shredding.
 #[test]
+#[ignore = "needs root"]
 fn a_manager_that_is_away_holds_it_up_until_it_is_back_or_removed() {
     let mut managers = Cluster::of(3);
     managers[2].stop(Signal::KILL);
@@ -195,6 +198,7 @@ fn a_manager_that_is_away_holds_it_up_until_it_is_back_or_removed() {
 /// While a store is rewritten with a second key, an operator may ask for new keys again. The second
 /// key already opens data that this request has to make unreadable. So the store needs a third key.
 #[test]
+#[ignore = "needs root"]
 fn a_key_that_was_the_next_one_is_not_the_next_again() {
     let cluster = Cluster::start();
     for n in 0..40 {
@@ -225,6 +229,7 @@ fn a_key_that_was_the_next_one_is_not_the_next_again() {
 /// Rewriting a store must not take the last free space from the store itself. The manager keeps
 /// working, says that space is missing, and rewrites the store when there is enough space.
 #[test]
+#[ignore = "needs root"]
 fn a_rewritten_store_leaves_room_on_the_disk() {
     let ground = Arc::new(Ground::new());
     let disk = ground.small_disk("m", 40);
@@ -251,6 +256,7 @@ fn a_rewritten_store_leaves_room_on_the_disk() {
 
 /// The log is due for a new generation, and has no room for its next step of 8 MiB either.
 #[test]
+#[ignore = "needs root"]
 fn secrets_can_be_removed_on_a_disk_without_room_for_a_snapshot() {
     let ground = Arc::new(Ground::new());
     let _disk = ground.small_disk("m", 18);
@@ -270,6 +276,7 @@ fn secrets_can_be_removed_on_a_disk_without_room_for_a_snapshot() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_log_that_has_grown_into_the_reserve_goes_when_secrets_are_removed() {
     let ground = Arc::new(Ground::new());
     let disk = ground.small_disk("m", 96);
@@ -291,6 +298,7 @@ fn a_log_that_has_grown_into_the_reserve_goes_when_secrets_are_removed() {
 /// be in the mount, and would disappear with the container. So the manager changes nothing, and
 /// says why.
 #[test]
+#[ignore = "needs root"]
 fn a_key_file_that_is_mounted_by_itself_is_left_as_it_is() {
     let ground = Arc::new(Ground::new());
     let [real, place] = ["real", "kek"].map(|name| ground.folder().join(name));
@@ -311,6 +319,7 @@ fn a_key_file_that_is_mounted_by_itself_is_left_as_it_is() {
 
 /// The new key replaces the old key in the same file, and no other key file is left.
 #[test]
+#[ignore = "needs root"]
 fn key_files_follow_each_other() {
     let cluster = Cluster::start();
     let file = cluster.data().join("kek");

@@ -29,6 +29,7 @@ fn ending(of: &Cluster) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_certificate_ends_with_its_version() {
     let cluster = Cluster::start();
     let soon = certificate(DAY * 9 + DAY / 2);
@@ -67,6 +68,7 @@ fn a_certificate_ends_with_its_version() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_password_ends_when_the_operator_says_so() {
     let cluster = Cluster::start();
     let day = |days: u32| {
@@ -90,6 +92,7 @@ fn a_password_ends_when_the_operator_says_so() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn machines_are_away_since_they_left() {
     let Machine { mut node, cluster } = Machine::start();
     // A node serves its mount before it has connected.
@@ -110,6 +113,7 @@ fn machines_are_away_since_they_left() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn any_manager_says_which_others_are_away() {
     let mut managers = Cluster::of(3);
     let leader = Cluster::leader(&managers);
@@ -130,6 +134,7 @@ fn any_manager_says_which_others_are_away() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn an_operator_with_a_scope_is_told_that_there_is_more() {
     let cluster = Cluster::start();
     for name in ["web-tls", "db"] {

@@ -153,6 +153,7 @@ fn item(name: &str, stamp: &str, fields: &[(&str, &str)]) -> Value {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn an_item_changes_in_one_command_and_a_rollback_holds_until_it_does() {
     let shop = Follower::new();
     let cluster = &shop.machine.cluster;
@@ -197,6 +198,7 @@ fn an_item_changes_in_one_command_and_a_rollback_holds_until_it_does() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn no_answer_removes_or_empties_a_secret() {
     let shop = Follower::new();
     shop.offer(&[item("a", "1", &[("x", "1"), ("y", "2")]), item("b/c", "1", &[("", "3")])]);
@@ -230,6 +232,7 @@ fn no_answer_removes_or_empties_a_secret() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_run_that_has_slept_writes_nothing_also_if_the_stamp_has_come_back() {
     let mut shop = Follower::new();
     shop.offer(&[item("pw", "A", &[("", "first")])]);
@@ -253,6 +256,7 @@ fn a_run_that_has_slept_writes_nothing_also_if_the_stamp_has_come_back() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_run_goes_on_at_its_cursor_after_a_pause_and_after_a_failure() {
     let shop = Follower::new();
     shop.write(
@@ -271,6 +275,7 @@ fn a_run_goes_on_at_its_cursor_after_a_pause_and_after_a_failure() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_rotator_stays_within_its_scope() {
     let shop = Follower::new();
     shop.write("rotator.toml", "['sho*']\nsource = 'own'");
@@ -281,6 +286,7 @@ fn a_rotator_stays_within_its_scope() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn an_import_makes_ordinary_secrets_and_replaces_only_with_force() {
     let shop = Follower::new();
     let import = |options: &str, text: &str| {

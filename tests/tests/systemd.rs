@@ -64,6 +64,7 @@ const DOCKER_RUN: &str =
 const PLUGIN: &str = "/run/docker/plugins/keyhole.sock";
 
 #[test]
+#[ignore = "needs root"]
 fn an_engine_finds_its_volumes_whether_the_node_runs_or_not() {
     let ground = Ground::new();
     let systemd = Systemd::boot(&ground, &[("dockerd.service", DOCKER)]);
@@ -103,6 +104,7 @@ fn an_engine_finds_its_volumes_whether_the_node_runs_or_not() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_container_that_starts_while_the_node_restarts_has_its_secrets() {
     let ground = Ground::new();
     let systemd = Systemd::boot(&ground, &[("dockerd.service", DOCKER)]);
@@ -145,6 +147,7 @@ echo ready; while :; do sleep 0.1; done
 ";
 
 #[test]
+#[ignore = "needs root"]
 fn at_a_shutdown_units_and_containers_read_secrets_until_they_have_stopped() {
     let ground = Ground::new();
     let systemd = Systemd::boot(&ground, &[("last.service", LAST), ("dockerd.service", DOCKER)]);
@@ -165,6 +168,7 @@ fn at_a_shutdown_units_and_containers_read_secrets_until_they_have_stopped() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_node_that_cannot_start_hangs_nobody() {
     let ground = Ground::new();
     let systemd = Systemd::boot(&ground, &[]);
@@ -189,6 +193,7 @@ fn a_node_that_cannot_start_hangs_nobody() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn restarts_upgrades_and_crashes_of_the_node_disturb_no_reader() {
     let ground = Ground::new();
     let systemd = Systemd::boot(&ground, &[("task.service", TASK), ("dockerd.service", DOCKER)]);
@@ -231,6 +236,7 @@ fn restarts_upgrades_and_crashes_of_the_node_disturb_no_reader() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_unit_has_its_secrets_before_its_program_starts() {
     let ground = Ground::new();
     let units = [

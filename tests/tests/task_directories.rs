@@ -30,6 +30,7 @@ fn answers(machine: &Machine) -> f64 {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_repeated_open_costs_two_requests_also_beside_a_reader_of_the_same_name() {
     in_task_directories(|| {
         let machine = Machine::start();
@@ -47,6 +48,7 @@ fn a_repeated_open_costs_two_requests_also_beside_a_reader_of_the_same_name() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn all_other_mounts_are_shared_with_the_host() {
     in_task_directories(|| {
         let machine = Machine::start();
@@ -72,6 +74,7 @@ fn all_other_mounts_are_shared_with_the_host() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn after_a_restart_of_the_node_a_running_task_has_its_files_again() {
     in_both_views(|| {
         let mut machine = Machine::start();
@@ -101,6 +104,7 @@ fn after_a_restart_of_the_node_a_running_task_has_its_files_again() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_dead_worker_or_mounter_loses_no_rotation() {
     in_task_directories(|| {
         let machine = Machine::start();

@@ -38,6 +38,7 @@ fn read(machine: &Machine, service: &str, name: &str) -> String {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_result_follows_each_change_of_its_inputs() {
     let machine = shop();
     let cluster = &machine.cluster;
@@ -78,6 +79,7 @@ fn a_result_follows_each_change_of_its_inputs() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_refused_command_changes_nothing() {
     let machine = shop();
     let cluster = &machine.cluster;
@@ -128,6 +130,7 @@ fn a_refused_command_changes_nothing() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn reading_a_result_counts_as_reading_its_inputs() {
     let machine = shop();
     let cluster = &machine.cluster;
@@ -167,6 +170,7 @@ fn reading_a_result_counts_as_reading_its_inputs() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_program_still_counts_after_its_service_has_moved_to_a_template_or_a_field() {
     let machine = Machine::start();
     let cluster = &machine.cluster;
@@ -189,6 +193,7 @@ fn a_program_still_counts_after_its_service_has_moved_to_a_template_or_a_field()
 }
 
 #[test]
+#[ignore = "needs root"]
 fn fields_are_files_that_change_together_and_go_with_their_grants() {
     let machine = shop();
     let cluster = &machine.cluster;
@@ -204,6 +209,7 @@ fn fields_are_files_that_change_together_and_go_with_their_grants() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_scope_needs_the_inputs_to_write_a_template_and_only_the_input_to_rotate() {
     let machine = shop();
     let cluster = &machine.cluster;
@@ -251,6 +257,7 @@ fn a_scope_needs_the_inputs_to_write_a_template_and_only_the_input_to_rotate() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_template_outlives_new_keys_and_a_restore() {
     let mut machine = shop();
     let folder = machine.node.ground().folder().display().to_string();
@@ -279,6 +286,7 @@ fn a_template_outlives_new_keys_and_a_restore() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn many_operators_rotate_the_inputs_of_one_template_at_once() {
     let machine = Machine::start();
     let names = Vec::from_iter((0..12).map(|n| format!("s{n}")));
@@ -300,6 +308,7 @@ fn many_operators_rotate_the_inputs_of_one_template_at_once() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_program_gets_its_variables_and_is_only_reported_if_nothing_would_restart_it() {
     let machine = shop();
     let run = |file: &str, script: &str| {

@@ -51,6 +51,7 @@ impl Ui {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_bar_follows_a_rotation_and_nothing_old_stays_when_the_managers_go() {
     let mut machine = Machine::start();
     let tasks = [machine.web("hunter2"), machine.task("web")];
@@ -91,6 +92,7 @@ fn the_bar_follows_a_rotation_and_nothing_old_stays_when_the_managers_go() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_search_finds_only_the_scope_and_texts_stay_text() {
     const LABEL: &str = "note=<script>window.hit=1</script><img src=x onerror=hit=1>";
     let machine = Machine::start();
@@ -156,6 +158,7 @@ fn a_search_finds_only_the_scope_and_texts_stay_text() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn only_the_token_at_the_printed_host_gets_data_and_a_formula_stays_text() {
     let machine = Machine::start();
     let task = machine.web("one");
@@ -208,6 +211,7 @@ fn reader(node: &Node, service: &str, on_signal: &str) -> Daemon {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn each_page_fits_a_narrow_screen_empty_and_full() {
     let folder = std::env::var_os("KEYHOLE_SCREENSHOTS").map(PathBuf::from);
     let cluster = Cluster::start();
@@ -300,6 +304,7 @@ fn each_page_fits_a_narrow_screen_empty_and_full() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn dev_serves_the_page_of_its_own_cluster() {
     let ground = Ground::new();
     let mut command = plain_command();

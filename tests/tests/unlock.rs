@@ -153,6 +153,7 @@ fn come_back_after_each_change_of_keys(managers: &mut [Cluster], mut cut_power: 
 }
 
 #[test]
+#[ignore = "needs root"]
 fn three_managers_with_tpms_come_back_without_a_person() {
     let ground = Arc::new(Ground::new());
     let mut managers = three(&ground, &tpm_program(&ground));
@@ -169,6 +170,7 @@ fn three_managers_with_tpms_come_back_without_a_person() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn three_managers_with_tang_come_back_without_a_person() {
     let ground = Arc::new(Ground::new());
     let (tang, program) = TangServer::new(&ground);
@@ -188,6 +190,7 @@ fn alone(ground: &Arc<Ground>, program: &str) -> (Cluster, String) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn with_another_tpm_the_unlock_key_opens_the_store_and_is_wrapped_again() {
     let ground = Arc::new(Ground::new());
     let data = ground.folder().join("m");
@@ -204,6 +207,7 @@ fn with_another_tpm_the_unlock_key_opens_the_store_and_is_wrapped_again() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_manager_waits_for_a_server_that_is_silent_and_then_late() {
     let ground = Arc::new(Ground::new());
     let (tang, program) = TangServer::new(&ground);
@@ -258,6 +262,7 @@ fn the_manuals_program_for_vault_unlocks_a_manager() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_bad_program_is_named_and_never_keeps_the_unlock_key_from_working() {
     let ground = Arc::new(Ground::new());
     let program = write_program(&ground, "exec rev");
@@ -280,6 +285,7 @@ fn a_bad_program_is_named_and_never_keeps_the_unlock_key_from_working() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_store_gets_no_key_that_its_program_does_not_give_back() {
     let ground = Arc::new(Ground::new());
     let (mut cluster, _) = alone(&ground, &write_program(&ground, "exec rev"));

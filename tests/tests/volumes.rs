@@ -80,6 +80,7 @@ fn mounts(process: &str, folder: &Path) -> Vec<(PathBuf, u32)> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn after_restarts_of_the_node_no_dead_mount_is_left() {
     in_task_directories(|| {
         let mut volumes = Volumes::start();
@@ -120,6 +121,7 @@ fn after_restarts_of_the_node_no_dead_mount_is_left() {
 
 /// Clause S71.
 #[test]
+#[ignore = "needs root"]
 fn watchers_hear_that_the_node_was_stopped_and_started() {
     in_task_directories(|| {
         let mut machine = Machine::start();
@@ -163,6 +165,7 @@ fn tables() -> usize {
 
 /// The time until all volumes are alive again must not grow with the square of their number.
 #[test]
+#[ignore = "needs root"]
 fn the_mount_table_is_not_read_again_for_each_volume() {
     in_task_directories(|| {
         let mut volumes = Volumes::start();
@@ -198,6 +201,7 @@ fn inodes(machine: &mut Machine) -> usize {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_kernel_forgets_the_files_of_ended_tasks() {
     in_task_directories(|| {
         let mut volumes = Volumes::start();

@@ -44,6 +44,7 @@ fn rotate(cluster: &Cluster, name: &str, bytes: &[u8]) -> bool {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_hundred_readers_notice_no_death_of_the_worker() {
     let kills = if is_soak() { 500 } else { 20 };
     let mut cluster = Cluster::start();
@@ -107,6 +108,7 @@ fn a_hundred_readers_notice_no_death_of_the_worker() {
 /// GUARANTEES G9 in the worst case. The node's certificate expired too long ago to be renewed. No
 /// manager answers, and nothing can be written to the data folder.
 #[test]
+#[ignore = "needs root"]
 fn a_worker_that_dies_long_after_the_certificate_ended_is_replaced_and_tasks_read_on() {
     let ground = Arc::new(Ground::new());
     let clock = Clock::new(ground.folder().join("clock"));

@@ -307,7 +307,7 @@ async fn each_change_has_one_audit_line_also_after_a_restart() {
     assert_eq!(short(&lines), expected);
     assert_eq!(lines[2]["objects"][0], "db");
     assert_eq!(lines[2]["actor"]["kind"], "local");
-    assert_eq!(lines[2]["actor"]["uid"], 0);
+    assert_eq!(lines[2]["actor"]["uid"], rustix::process::getuid().as_raw());
     assert!(lines[3]["why"].as_str().unwrap().contains("already exists"));
     manager.restart().await;
     assert_eq!(short(&manager.audit_lines()), expected);

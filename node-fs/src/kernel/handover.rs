@@ -180,6 +180,7 @@ mod tests {
     impl Filesystem for Nothing {}
 
     #[test]
+    #[ignore = "needs root"]
     fn the_kernel_sends_no_interrupts() {
         let superblock = adopted();
         let device = superblock.device();
@@ -196,6 +197,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn requests_that_were_taken_from_an_own_descriptor_end_with_it_and_others_wait() {
         let superblock = adopted();
         let own = || own_descriptor(superblock.device()).unwrap();

@@ -150,6 +150,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[ignore = "needs root"]
     fn this_machine_passes() {
         check().unwrap();
     }

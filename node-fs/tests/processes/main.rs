@@ -4,7 +4,7 @@
 //!
 //! This binary plays all roles: it starts itself with the argument `supervise`, `worker` or
 //! `reader`. Without such an argument, it runs the tests. It understands the options of libtest
-//! that cargo and nextest use.
+//! that cargo and nextest use. All its tests need root, so all count as ignored.
 #![expect(clippy::unwrap_used, reason = "a test binary")]
 
 mod deaths;
@@ -101,14 +101,16 @@ fn run_tests(args: &[String]) -> ExitCode {
         let mut filters = filters.iter().filter(|filter| **filter != "terse").copied().peekable();
         filters.peek().is_none() || filters.any(|filter| matches(&filter))
     };
-    let tests = TESTS.iter().filter(|(name, _)| !has("--ignored") && chosen(name));
-    for (name, test) in tests {
+    let runs_ignored = has("--ignored") || has("--include-ignored");
+    for (name, test) in TESTS.iter().filter(|(name, _)| chosen(name)) {
         if has("--list") {
             println!("{name}: test");
-        } else {
+        } else if runs_ignored {
             println!("test {name} ...");
             test();
             println!("test {name} ... ok");
+        } else {
+            println!("test {name} ... ignored, needs root");
         }
     }
     ExitCode::SUCCESS

@@ -202,21 +202,25 @@ async fn sees_who_uses_a_credential(server: &Server, source: &Source, made: &New
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, PostgreSQL, MariaDB and Redis"]
 async fn postgresql_keeps_the_contract() {
     keeps_the_contract(Kind::Postgres).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, PostgreSQL, MariaDB and Redis"]
 async fn mariadb_keeps_the_contract() {
     keeps_the_contract(Kind::Mysql).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, PostgreSQL, MariaDB and Redis"]
 async fn redis_keeps_the_contract() {
     keeps_the_contract(Kind::Redis).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, PostgreSQL, MariaDB and Redis"]
 async fn no_server_changes_the_roles_of_another_secret() {
     for kind in KINDS {
         let server = Server::start(kind);
@@ -234,6 +238,7 @@ async fn no_server_changes_the_roles_of_another_secret() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, PostgreSQL, MariaDB and Redis"]
 async fn a_user_of_mariadb_keeps_its_way_to_authenticate() {
     let server = Server::start(Kind::Mysql);
     server.as_root(
@@ -248,6 +253,7 @@ async fn a_user_of_mariadb_keeps_its_way_to_authenticate() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, PostgreSQL, MariaDB and Redis"]
 async fn a_server_without_tls_gets_no_password_if_tls_is_required() {
     for kind in KINDS {
         let server = Server::start(kind);
@@ -275,6 +281,7 @@ async fn error_at(kind: Kind, place: std::net::SocketAddr) -> String {
 }
 
 #[tokio::test]
+#[ignore = "needs root, PostgreSQL, MariaDB and Redis"]
 async fn a_server_that_is_down_is_reported() {
     let place = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     for kind in KINDS {
@@ -284,6 +291,7 @@ async fn a_server_that_is_down_is_reported() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, PostgreSQL, MariaDB and Redis"]
 async fn a_server_that_says_nothing_is_given_up() {
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let place = silent.local_addr().unwrap();

@@ -264,11 +264,13 @@ fn run_seeds(first: u64) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn even_seeds_have_dockers_files() {
     run_seeds(0);
 }
 
 #[test]
+#[ignore = "needs root"]
 fn odd_seeds_have_dockers_files() {
     run_seeds(1);
 }

@@ -10,6 +10,7 @@ use super::testing::{Sleeper, scratch};
 use super::*;
 
 #[test]
+#[ignore = "needs root"]
 fn the_lineage_is_read_by_id_and_ends_below_the_root() {
     let scratch = scratch();
     let parent = scratch.create("parent");
@@ -26,6 +27,7 @@ fn the_lineage_is_read_by_id_and_ends_below_the_root() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn removing_takes_empty_nested_cgroups_along_but_never_a_process() {
     let scratch = scratch();
     let cgroup = scratch.create("task");
@@ -41,6 +43,7 @@ fn removing_takes_empty_nested_cgroups_along_but_never_a_process() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_cgroup_of_an_earlier_process_is_found_again_only_under_its_id() {
     let scratch = scratch();
     let cgroup = scratch.create("task");
@@ -51,6 +54,7 @@ fn a_cgroup_of_an_earlier_process_is_found_again_only_under_its_id() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn names_with_more_than_one_plain_part_are_refused() {
     let scratch = scratch();
     for name in ["", "..", "a/b", "/a", "."] {
@@ -63,6 +67,7 @@ fn names_with_more_than_one_plain_part_are_refused() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn root_and_whatever_holds_the_node_or_a_task_is_not_adopted() {
     let scratch = scratch();
     let outer = scratch.create("outer");
@@ -93,6 +98,7 @@ fn root_and_whatever_holds_the_node_or_a_task_is_not_adopted() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_cgroup_the_node_is_in_is_refused() {
     let scratch = scratch();
     let own = scratch.root.directory_of(&scratch.root.of_process("self").unwrap());
@@ -104,6 +110,7 @@ fn the_cgroup_the_node_is_in_is_refused() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_cgroup_below_a_delegated_one_needs_consent() {
     let scratch = scratch();
     let delegated = scratch.create("user");
@@ -140,6 +147,7 @@ fn proc_lines_that_cannot_be_judged_are_no_cgroup() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn all_processes_are_killed_also_one_by_one_and_no_others() {
     let scratch = scratch();
     for kill in [kill_processes, kill_each] {

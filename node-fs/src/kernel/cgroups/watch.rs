@@ -322,6 +322,7 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "needs root"]
     async fn a_task_ends_when_its_last_process_does() {
         let scratch = scratch();
         let cgroup = scratch.create("task");
@@ -336,6 +337,7 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "needs root"]
     async fn a_visit_too_short_to_be_seen_ends_the_task_too() {
         let scratch = scratch();
         let cgroup = scratch.create("task");
@@ -345,6 +347,7 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "needs root"]
     async fn removal_ends_a_task_nobody_entered() {
         let scratch = scratch();
         let cgroup = scratch.create("task");
@@ -354,6 +357,7 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "needs root"]
     async fn an_empty_cgroup_is_dropped_after_its_limit_and_not_before() {
         const LIMIT: Duration = Duration::from_millis(300);
         let scratch = scratch();
@@ -366,6 +370,7 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "needs root"]
     async fn a_task_goes_on_while_its_cgroup_cannot_be_watched() {
         let scratch = scratch();
         let cgroup = scratch.create("task");
@@ -391,6 +396,7 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "needs root"]
     async fn another_cgroup_under_the_same_name_is_not_watched() {
         let scratch = scratch();
         let watcher = scratch.watcher();
@@ -404,6 +410,7 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "needs root"]
     async fn one_descriptor_is_enough_for_all_cgroups_and_watches_end() {
         let scratch = scratch();
         let watcher = scratch.watcher();

@@ -36,6 +36,7 @@ impl Drop for Scratch {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_attached_mount_is_read_only_and_its_detached_clone_is_not() {
     let scratch = Scratch::new();
     let path = scratch.at("deep/secrets");
@@ -64,6 +65,7 @@ fn the_attached_mount_is_read_only_and_its_detached_clone_is_not() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn detaching_takes_our_mount_even_when_covered() {
     let scratch = Scratch::new();
     let path = scratch.at("m");
@@ -81,6 +83,7 @@ fn detaching_takes_our_mount_even_when_covered() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_mount_point_is_refused_as_long_as_another_node_has_it() {
     let scratch = Scratch::new();
     let path = scratch.at("m");
@@ -101,6 +104,7 @@ fn crash_at(point: &MountPoint) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn stale_mounts_of_crashes_are_removed_also_when_stacked() {
     let scratch = Scratch::new();
     let path = scratch.at("m");
@@ -114,6 +118,7 @@ fn stale_mounts_of_crashes_are_removed_also_when_stacked() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn what_is_not_an_empty_free_directory_is_refused() {
     let scratch = Scratch::new();
     let full = scratch.at("full");

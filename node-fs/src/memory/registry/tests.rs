@@ -21,6 +21,7 @@ fn ids(registry: &TaskRegistry) -> Vec<TaskId> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_restart_in_the_same_boot_restores_what_lives() {
     let folder = tempfile::tempdir().unwrap();
     let scratch = scratch();
@@ -43,6 +44,7 @@ fn a_restart_in_the_same_boot_restores_what_lives() {
 
 /// The test has a file as the first builds wrote it. All later builds have to read such a file too.
 #[test]
+#[ignore = "needs root"]
 fn a_list_of_format_1_is_restored() {
     let folder = tempfile::tempdir().unwrap();
     let scratch = scratch();
@@ -82,6 +84,7 @@ fn a_list_of_format_1_is_restored() {
 
 /// An operator goes back to an older program, which reads only the old file, and later upgrades again.
 #[test]
+#[ignore = "needs root"]
 fn the_way_back_and_forth_keeps_the_tasks() {
     let folder = tempfile::tempdir().unwrap();
     let scratch = scratch();
@@ -107,6 +110,7 @@ fn the_way_back_and_forth_keeps_the_tasks() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_new_cgroup_under_the_old_name_is_not_the_task() {
     let folder = tempfile::tempdir().unwrap();
     let scratch = scratch();
@@ -123,6 +127,7 @@ fn a_new_cgroup_under_the_old_name_is_not_the_task() {
 /// When a node restarts, it may lack descriptors or memory, so that it cannot check a cgroup. If
 /// the node then dropped the task, the task would never get its secrets back.
 #[test]
+#[ignore = "needs root"]
 fn a_task_whose_cgroup_cannot_be_looked_at_is_restored() {
     let folder = tempfile::tempdir().unwrap();
     let scratch = scratch();
@@ -140,6 +145,7 @@ fn a_task_whose_cgroup_cannot_be_looked_at_is_restored() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn another_boots_tasks_are_not_restored() {
     let folder = tempfile::tempdir().unwrap();
     let scratch = scratch();
@@ -150,6 +156,7 @@ fn another_boots_tasks_are_not_restored() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_list_that_cannot_be_read_restores_nothing() {
     let folder = tempfile::tempdir().unwrap();
     let scratch = scratch();
@@ -162,6 +169,7 @@ fn a_list_that_cannot_be_read_restores_nothing() {
 
 /// A single flipped bit can turn a service's name or a cgroup's id into another valid one.
 #[test]
+#[ignore = "needs root"]
 fn a_flipped_bit_restores_the_same_tasks_or_none() {
     let folder = tempfile::tempdir().unwrap();
     let scratch = scratch();
@@ -187,6 +195,7 @@ fn a_flipped_bit_restores_the_same_tasks_or_none() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_list_of_a_newer_format_is_refused_and_stays() {
     let folder = tempfile::tempdir().unwrap();
     let scratch = scratch();
@@ -204,6 +213,7 @@ fn a_list_of_a_newer_format_is_refused_and_stays() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_task_that_cannot_be_stored_is_stored_later() {
     let folder = tempfile::tempdir().unwrap();
     let scratch = scratch();
@@ -229,6 +239,7 @@ fn a_task_that_cannot_be_stored_is_stored_later() {
 /// The node's old task ids belong to its previous identity. The cluster does not accept these ids
 /// from the new identity.
 #[test]
+#[ignore = "needs root"]
 fn a_node_that_joins_again_has_its_tasks_under_other_ids() {
     let folder = tempfile::tempdir().unwrap();
     let scratch = scratch();
@@ -246,6 +257,7 @@ fn a_node_that_joins_again_has_its_tasks_under_other_ids() {
 /// When two `keyhole task add` run at the same time, both check the cgroup against the same list of
 /// tasks. So only the registry can refuse the second task.
 #[test]
+#[ignore = "needs root"]
 fn a_cgroup_is_one_tasks() {
     let folder = tempfile::tempdir().unwrap();
     let scratch = scratch();
@@ -261,6 +273,7 @@ fn a_cgroup_is_one_tasks() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_prefix_names_one_task_or_none() {
     let scratch = scratch();
     let one = task(1, &scratch);

@@ -259,6 +259,7 @@ fn a_worker_killed_at_any_moment_leaves_the_old_state_or_the_new_one() {
 /// After an error, the view updater tries every second to save the state again. A failed attempt
 /// must not use the space that the next attempt needs.
 #[test]
+#[ignore = "needs root"]
 fn a_state_for_which_there_is_no_room_takes_none() {
     let file = small_memory();
     let run = key();
@@ -278,6 +279,7 @@ fn a_state_for_which_there_is_no_room_takes_none() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_task_that_was_gone_in_a_state_that_failed_is_written_again() {
     let file = small_memory();
     let run = key();

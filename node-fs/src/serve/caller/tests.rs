@@ -22,6 +22,7 @@ fn this_kernel_uses_pidfds() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_process_is_found_in_its_cgroup_and_followed_when_moved() {
     let scratch = scratch();
     let one = scratch.create("one");
@@ -41,6 +42,7 @@ fn a_process_is_found_in_its_cgroup_and_followed_when_moved() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_thread_is_found_by_its_own_id_also_in_a_threaded_cgroup() {
     let scratch = scratch();
     let domain = scratch.create("domain");
@@ -75,6 +77,7 @@ fn a_thread_is_found_by_its_own_id_also_in_a_threaded_cgroup() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn nobody_and_the_dead_are_denied() {
     let scratch = scratch();
     let cgroup = scratch.create("task");
@@ -95,6 +98,7 @@ fn nobody_and_the_dead_are_denied() {
 
 /// On a kernel without PIDFD_GET_INFO, most callers are known: their threads have opened files before.
 #[test]
+#[ignore = "needs root"]
 fn a_known_caller_is_found_through_the_descriptor_that_was_kept() {
     let scratch = scratch();
     let cgroup = scratch.create("task");
@@ -124,6 +128,7 @@ fn a_known_caller_is_found_through_the_descriptor_that_was_kept() {
 
 /// The name of a cgroup can be taken again while a thread is known.
 #[test]
+#[ignore = "needs root"]
 fn a_new_cgroup_with_an_old_name_is_another_one() {
     let scratch = scratch();
     let old = scratch.create("task");
@@ -141,6 +146,7 @@ fn a_new_cgroup_with_an_old_name_is_another_one() {
 /// The kernel can give the id of a dead thread to a new process in another cgroup. The old
 /// descriptor is still kept under this id. It must not be used for the new process.
 #[test]
+#[ignore = "needs root"]
 fn a_recycled_number_is_looked_up_afresh() {
     let scratch = scratch();
     let old = scratch.create("old");

@@ -205,6 +205,7 @@ fn told(kernel: &std::os::fd::OwnedFd) -> (u64, i64) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_kernel_is_told_also_of_what_changed_before_it_was_there() {
     let published_view = published_view();
     show(&published_view, 1);

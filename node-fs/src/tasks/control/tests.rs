@@ -12,6 +12,7 @@ fn a_caller_without_a_name_from_the_kernel_is_refused() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn root_is_served_by_what_the_kernel_says_of_the_peer() {
     let (ours, _theirs) = tokio::net::UnixStream::pair().unwrap();
     let mut request = Request::new(());

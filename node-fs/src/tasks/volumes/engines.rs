@@ -102,7 +102,10 @@ fn listens_at(pid: u32) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
+    use std::io::Read;
+    use std::os::fd::OwnedFd;
     use std::os::unix::net::{UnixListener, UnixStream};
+    use std::process::{Command, Stdio};
 
     use super::*;
 
@@ -110,13 +113,28 @@ mod tests {
     fn the_first_socket_that_listens_is_the_engines() {
         let folder = tempfile::tempdir().unwrap();
         let [first, second] = ["first", "second"].map(|name| folder.path().join(name));
-        let _pair = UnixStream::pair().unwrap();
         let api = UnixListener::bind(&first).unwrap();
-        let _other = UnixListener::bind(second).unwrap();
+        let other = UnixListener::bind(&second).unwrap();
         let _client = UnixStream::connect(&first).unwrap();
-        let found = || listens_at(std::process::id()).unwrap();
-        assert_eq!(Path::new(&found()), first);
-        drop(api);
-        assert!(found().ends_with("/second"));
+        assert_eq!(found_in_process_with(OwnedFd::from(api).into(), &other), first);
+        assert_eq!(found_in_process_with(Stdio::null(), &other), second);
+    }
+
+    /// Searches a process that has these two descriptors, and a connected socket between them. This
+    /// process itself would also have the sockets of other tests.
+    fn found_in_process_with(first: Stdio, last: &UnixListener) -> PathBuf {
+        let (mut ours, theirs) = UnixStream::pair().unwrap();
+        let mut child = Command::new("sh")
+            .args(["-c", "echo; exec sleep 600"])
+            .stdin(first)
+            .stdout(OwnedFd::from(theirs))
+            .stderr(OwnedFd::from(last.try_clone().unwrap()))
+            .spawn()
+            .unwrap();
+        ours.read_exact(&mut [0]).unwrap();
+        let found = listens_at(child.id());
+        child.kill().unwrap();
+        child.wait().unwrap();
+        found.unwrap().into()
     }
 }

@@ -33,6 +33,7 @@ fn task(scratch: &Scratch, name: &str) -> Arc<Task> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn cgroups_that_hold_more_than_one_workload_are_refused() {
     let scratch = scratch();
     let one = task(&scratch, "one");
@@ -55,6 +56,7 @@ fn cgroups_that_hold_more_than_one_workload_are_refused() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_cgroup_in_a_delegated_one_needs_a_word() {
     let scratch = scratch();
     let inner = scratch.path().join("outer/inner");
@@ -69,6 +71,7 @@ fn a_cgroup_in_a_delegated_one_needs_a_word() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_process_stands_for_the_cgroup_it_is_in() {
     let scratch = scratch();
     let cgroup = scratch.create("workload");
@@ -94,6 +97,7 @@ fn a_service_is_named_by_a_name_or_an_id() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_word_that_begins_an_id_ends_no_task() {
     let scratch = scratch();
     let task = task(&scratch, "one");
