@@ -46,6 +46,14 @@ pub fn until_started<T>(what: &str, ask: impl FnMut() -> Result<T, String>) -> T
     until_within(SERVER_START_TIMEOUT, what, ask)
 }
 
+/// Checks a time that the manual promises, but only in `scripts/soak`, which has the machine to
+/// itself. Anywhere else, the time would measure the machine.
+#[track_caller]
+pub fn judge_time(what: &str, took: Duration, limit: Duration) {
+    println!("{what} took {took:?}, and may take {limit:?}");
+    assert!(took < limit || !crate::is_soak(), "{what} took {took:?}, and may take {limit:?}");
+}
+
 /// A short pause for a loop that observes something all the time. Without the pause, the loop would
 /// take CPU time from the processes that it observes.
 pub fn a_moment() {

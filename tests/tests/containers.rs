@@ -365,7 +365,7 @@ fn restarts(machine: &mut Machine, docker: &mut Docker) {
             read(docker) == "rotated" && read_bound() == "rotated"
         });
         // On a machine that does nothing else, it takes less than two seconds.
-        assert!(start.elapsed() < Duration::from_secs(4), "{:?}", start.elapsed());
+        wait::judge_time("the return of the files", start.elapsed(), Duration::from_secs(4));
     }
     let ground = machine.node.ground().clone();
     docker.restart(&ground, Signal::KILL);

@@ -155,7 +155,7 @@ fn stress(options: NodeOptions, scale: &Scale) {
     assert!(report.fresh > 100, "the readers hardly saw a rotation: {report:?}");
     assert!(report.listings > 100 && rotated.deliveries > 100);
     let every = rotated.took / u32::try_from(rotated.rotations).expect("not so many");
-    assert!(every <= AT_LEAST, "a rotation only every {every:?}");
+    wait::judge_time("an average rotation", every, AT_LEAST);
 }
 
 fn read_all(scene: &Scene, scale: &Scale) -> Report {
@@ -294,6 +294,7 @@ async fn rotate(socket: &Path, board: &Board, end: &AtomicBool) -> Rotated {
                 }
                 let bytes = four.map(|number| value(Label { secret: number as u32, sequence }));
                 let all = [0, 1, 2, 3].map(|at| (SECRETS[four[at]], &*bytes[at]));
+                let began = Instant::now();
                 let acked = operator.rotate_all(&all).await.expect("they rotate");
                 assert_eq!(acked.len(), 4);
                 for (number, acked) in four.into_iter().zip(acked) {
@@ -301,6 +302,10 @@ async fn rotate(socket: &Path, board: &Board, end: &AtomicBool) -> Rotated {
                     rotations.fetch_add(1, Ordering::Relaxed);
                 }
                 another.notify_one();
+                // On a busy machine, the full rate would leave no CPU time for the readers.
+                if !is_soak() {
+                    tokio::time::sleep(began.elapsed() * 2).await;
+                }
             }
         }
     };

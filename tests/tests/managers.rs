@@ -264,7 +264,7 @@ fn a_killed_leader_is_replaced_within_two_seconds() {
     }
     took.sort();
     println!("writes again after {took:?}");
-    assert!(took[took.len() / 2] < Duration::from_secs(2), "{took:?}");
+    wait::judge_time("the median failover", took[took.len() / 2], Duration::from_secs(2));
 }
 
 /// G18: an operator sends a command to a manager that does not lead. The operator learns the result

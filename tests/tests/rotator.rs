@@ -20,8 +20,10 @@ const SERVER: &str = r#"export PATH=$(echo /usr/lib/postgresql/*/bin):$PATH; cd 
 const ROLES: &str =
     "CREATE ROLE shop; CREATE ROLE shop_a IN ROLE shop; ALTER ROLE shop_a SET role = shop;
     CREATE ROLE shop_b IN ROLE shop; ALTER ROLE shop_b SET role = shop;";
-/// Clients that log in with the file of their task, and count.
-const CLIENTS: &str = r#"for client in $(seq "$2"); do
+/// Clients that log in with the file of their task, and count. Debian's `/usr/bin/psql` is a Perl
+/// script, with which many clients would starve all other tests.
+const CLIENTS: &str = r#"PATH=$(echo /usr/lib/postgresql/*/bin):$PATH
+    for client in $(seq "$2"); do
         while [ ! -e "$1/stop" ]; do
             PGSERVICEFILE="$0" PGSERVICE=db psql -qtAc 'SELECT 1' >/dev/null 2>>"$1/failed" && echo >>"$1/done"
             sleep 2
@@ -161,7 +163,7 @@ impl Shop {
 #[test]
 #[ignore = "needs root"]
 fn no_login_fails_while_a_password_rotates_and_the_old_one_is_refused() {
-    let rotations = if is_soak() { 100 } else { 3 };
+    let (rotations, client_count) = if is_soak() { (100, 50) } else { (3, 5) };
     let shop = Shop::open();
     // The login of the administrator is a secret, so the command has to become a task.
     let files = ["--file", &shop.at("rotator.toml"), "--operator", &shop.at("rotator.operator")];
@@ -173,7 +175,7 @@ fn no_login_fails_while_a_password_rotates_and_the_old_one_is_refused() {
         tried.stderr
     );
     let _rotator = shop.rotator();
-    let clients = shop.clients(50);
+    let clients = shop.clients(client_count);
     for rotation in 2..2 + rotations {
         let old = shop.folder.join("old.conf");
         // A task that lived on would keep the old password.
@@ -189,13 +191,14 @@ fn no_login_fails_while_a_password_rotates_and_the_old_one_is_refused() {
             "{refused}"
         );
     }
-    assert!(shop.close(clients) > 50 * rotations);
+    assert!(shop.close(clients) > client_count * rotations);
     let back = shop.machine.cluster.refused(["secret", "rollback", "db"]);
     assert!(back.contains("was ended at its source"), "{back}");
 }
 
 /// One client reads only a template, and the other one takes user and password from a file each.
-const TEMPLATE_CLIENTS: &str = r#"log_in() { psql -qtAc 'SELECT 1' "$@" >/dev/null 2>>"$folder/failed" && echo >>"$folder/done"; }
+const TEMPLATE_CLIENTS: &str = r#"PATH=$(echo /usr/lib/postgresql/*/bin):$PATH
+    log_in() { psql -qtAc 'SELECT 1' "$@" >/dev/null 2>>"$folder/failed" && echo >>"$folder/done"; }
     folder=$1; while [ ! -e "$1/stop" ]; do (log_in "$(cat "$0/url")"); sleep 0.3; done &
     while [ ! -e "$1/stop" ]; do
         (cd "$0/.set" && PGPASSWORD=$(cat db_password) log_in -h 127.0.0.1 -p $2 -U "$(cat db_user)" shop); sleep 0.3

@@ -8,7 +8,7 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
-use keyhole_tests::{Cluster, Daemon, Ground, free_address, run, scan, wait};
+use keyhole_tests::{Clock, Cluster, Daemon, Ground, free_address, run, scan, wait};
 use rustix::process::Signal;
 
 use crate::lock::{all_written, lock, renewed, status, unlock};
@@ -80,7 +80,12 @@ impl TangServer {
         let json =
             serde_json::json!({"url": format!("http://{address}"), "thp": thumbprint.trim()});
         fs::write(&settings, json.to_string()).unwrap();
-        let script = format!("TANG_SETTINGS={} exec {} $1", settings.display(), packaged("tang"));
+        // Under the clock of a test, the many processes of clevis would be slow.
+        let script = format!(
+            "LD_PRELOAD= TANG_SETTINGS={} exec {} $1",
+            settings.display(),
+            packaged("tang")
+        );
         (Self { keys, address }, write_program(ground, &script))
     }
 
@@ -212,14 +217,22 @@ fn a_manager_waits_for_a_server_that_is_silent_and_then_late() {
     let ground = Arc::new(Ground::new());
     let (tang, program) = TangServer::new(&ground);
     let mut server = tang.start(&ground);
-    let (mut cluster, _) = alone(&ground, &program);
+    let clock = Clock::new(ground.folder().join("clock"));
+    let args = ["--unlock-with", &program];
+    let mut cluster = Cluster::start_in(ground.clone(), &args, clock.environment_with_timers());
+    lock(&cluster);
+    all_written(&cluster);
     cluster.stop(Signal::KILL);
     server.signal(Signal::STOP);
     cluster.resume_locked();
+    let callers = || shell(&format!("pgrep -cf '^curl.*{}' || true", tang.address));
+    let one_caller =
+        || wait::until("one curl", || if callers() == "1\n" { Ok(()) } else { Err(callers()) });
+    one_caller();
+    clock.set_seconds(30);
     health_becomes(&cluster, "unwrap' did not finish in 30 s, and was killed");
     // Only the second call is left.
-    let callers = || shell(&format!("pgrep -cf '^curl.*{}' || true", tang.address));
-    wait::until("one curl", || if callers() == "1\n" { Ok(()) } else { Err(callers()) });
+    one_caller();
     server.kill();
     health_becomes(&cluster, "unwrap' failed: Error communicating with");
     // The delay is what this tests: the manager must not give up.
@@ -231,7 +244,7 @@ fn a_manager_waits_for_a_server_that_is_silent_and_then_late() {
 }
 
 #[test]
-#[ignore = "scripts/soak stores installs Vault"]
+#[ignore = "scripts/test-stores installs Vault"]
 fn the_manuals_program_for_vault_unlocks_a_manager() {
     let ground = Arc::new(Ground::new());
     let address = free_address();
