@@ -11,7 +11,7 @@
 
 mod case;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
@@ -39,40 +39,6 @@ pub enum FaultKind {
     Half,
     /// The process is killed just before the operation.
     Kill,
-}
-
-impl FaultKind {
-    /// Whether a fault of this kind can hit the operation. `disk/shim.c` has the same rule.
-    fn applies_to(self, operation: &Operation) -> bool {
-        match self {
-            Self::Io | Self::Kill => true,
-            Self::Full => "wtcdrl".contains(operation.letter),
-            Self::Half => operation.letter == 'w',
-        }
-    }
-
-    /// The positions of the operations in the trace that a fault of this kind can hit (see
-    /// [`Fault::at`]). Writes, resizes and syncs are left out if the name of the file begins with
-    /// one of `files`.
-    pub fn apart_from(self, files: &[&str], trace: &[Operation]) -> Vec<u64> {
-        let mut these = BTreeSet::new();
-        let mut found = Vec::new();
-        let mut at = 0;
-        for operation in trace {
-            let made = operation.paths().0;
-            let name = made.file_name().unwrap_or_default().to_string_lossy();
-            if operation.letter == 'c' && files.iter().any(|file| name.starts_with(file)) {
-                these.insert(operation.inode);
-            }
-            if self.applies_to(operation) {
-                if operation.is_of_a_name() || !these.contains(&operation.inode) {
-                    found.push(at);
-                }
-                at += 1;
-            }
-        }
-        found
-    }
 }
 
 /// The operation that has to fail.
@@ -230,12 +196,6 @@ impl Operation {
             first: first.to_vec(),
             second: second.to_vec(),
         })
-    }
-
-    /// Whether the operation changes a name: a file or folder is created, renamed, linked or
-    /// removed.
-    pub fn is_of_a_name(&self) -> bool {
-        "cdrlu".contains(self.letter)
     }
 
     fn paths(&self) -> (PathBuf, PathBuf) {

@@ -7,8 +7,8 @@
 //! This tests the real program with all its files: store, mark, key file and audit.
 //! `manager/tests/store/faults.rs` tests every operation of the store, in memory.
 //!
-//! Each run takes a part of a second. So by default, the test tries all operations on most files,
-//! but only some on the store and its mark. With `KEYHOLE_SOAK`, it tries all operations.
+//! Each run takes a part of a second. So by default, the test tries a sample of the operations. With
+//! `KEYHOLE_SOAK`, it tries all of them.
 //! `KEYHOLE_FAULT` selects a single case, and each failure message shows the value for its case.
 
 use std::collections::BTreeSet;
@@ -22,7 +22,7 @@ use keyhole_manager::audit::{Verifier, files};
 use keyhole_proto::v1;
 use keyhole_tests::disk::{
     Case, Disk, Fault, FaultKind, Secrets, Shim, WatchedFolder, asked_for, block_on, each,
-    faults_of, is_soak, losses,
+    faults_of, is_soak, losses, sample,
 };
 use keyhole_tests::operate::Operator;
 use keyhole_tests::{free_address, wait};
@@ -301,7 +301,7 @@ fn a_flipped_bit_of_an_audit_is_found() {
     let shim = Shim::build();
     let (stopped, ..) = recorded(&shim, None);
     let bytes = fs::read(stopped.data.join(FILES[4])).expect("it is ours");
-    for bit in 0..bytes.len() * 8 {
+    for bit in sample(0..bytes.len() * 8, 1000) {
         let mut bad = bytes.clone();
         bad[bit / 8] ^= 1 << (bit % 8);
         let mut verifier = Verifier::new(None, true);

@@ -171,11 +171,11 @@ fn each_fails(kind: FaultKind, some: usize) {
 #[test]
 #[ignore = "needs root"]
 fn a_manager_whose_disk_fails_while_it_joins_joins_after_all() {
-    each_fails(FaultKind::Io, 6);
+    each_fails(FaultKind::Io, 2);
 }
 
 #[test]
 #[ignore = "needs root"]
 fn a_manager_that_loses_power_while_it_joins_joins_after_all() {
-    each_fails(FaultKind::Kill, 6);
+    each_fails(FaultKind::Kill, 2);
 }

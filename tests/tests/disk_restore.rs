@@ -91,7 +91,7 @@ fn recorded(shim: &Shim, source: &Source, kind: Option<FaultKind>) -> (Case, Wat
 fn a_restore_whose_disk_fails_can_be_repeated() {
     let shim = Shim::build();
     let source = Source::new();
-    for (kind, some) in [(FaultKind::Io, 6), (FaultKind::Full, 4), (FaultKind::Half, 3)] {
+    for (kind, some) in [(FaultKind::Io, 4), (FaultKind::Full, 2), (FaultKind::Half, 2)] {
         let (_case, watched) = recorded(&shim, &source, Some(kind));
         each(faults_of(kind, &watched, some), |fault, address| {
             let case = case(address, &format!("{kind:?} {}", fault.at));

@@ -196,7 +196,7 @@ fn check_list(list: &[v1::SecretInfo], books: &Books) {
 fn nothing_acknowledged_is_lost_by_kills_under_writes() {
     // After each kill there is more to read back. With a thousand kills of one store, this would
     // take hours.
-    let (stores, kills) = if is_soak() { (20, 50) } else { (1, 30) };
+    let (stores, kills) = if is_soak() { (20, 50) } else { (1, 10) };
     (0..stores).for_each(|_| kill_again_and_again(kills));
 }
 

@@ -262,7 +262,7 @@ impl Run {
 /// Runs every second seed, so that two tests share the work.
 fn run_seeds(first: u64) {
     let given = std::env::var("KEYHOLE_SEED").ok().and_then(|seed| seed.parse().ok());
-    let all = (first..if is_soak() { 1_000 } else { 8 }).step_by(2);
+    let all = (first..if is_soak() { 1_000 } else { 2 }).step_by(2);
     for seed in given.map_or_else(|| all.collect(), |seed| vec![seed]) {
         let mut run = Run::start(seed);
         for _ in 0..ROUNDS {

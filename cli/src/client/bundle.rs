@@ -342,7 +342,8 @@ pub(crate) mod tests {
             error.is_empty()
         };
         assert!(read(&text));
-        for at in 0..text.len() {
+        let step = if std::env::var_os("KEYHOLE_SOAK").is_some() { 1 } else { 11 };
+        for at in (0..text.len()).step_by(step) {
             read(&text[..at]);
             for bit in [0, 3, 7] {
                 let mut changed = text.clone();

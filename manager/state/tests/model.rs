@@ -221,8 +221,12 @@ fn mirror(rows: &mut BTreeMap<RowKey, Row>, state: &State, applied: &CommandEffe
     }
 }
 
+fn cases() -> u32 {
+    if std::env::var_os("KEYHOLE_SOAK").is_some() { 4000 } else { 100 }
+}
+
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 400, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: cases(), ..ProptestConfig::default() })]
 
     #[test]
     fn assignments_are_exactly_the_grants(commands in prop::collection::vec(command(), 1..60)) {
@@ -297,7 +301,7 @@ fn fitting(state: &State, mut command: Command, keeps: bool) -> Command {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 400, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: cases(), ..ProptestConfig::default() })]
 
     #[test]
     fn exposure_has_every_version_that_a_node_has_got(

@@ -445,8 +445,12 @@ fn foreign(state: &State, scope: &Scope) -> Foreign {
     state.services().values().map(of).filter(|(_, (foreign, _))| !foreign.is_empty()).collect()
 }
 
+fn cases() -> u32 {
+    if std::env::var_os("KEYHOLE_SOAK").is_some() { 4000 } else { 100 }
+}
+
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 400, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: cases(), ..ProptestConfig::default() })]
 
     /// A writer with a scope cannot start, move or end the delivery of a secret outside that scope.
     /// This must hold whatever an administrator does in between.

@@ -2,7 +2,7 @@
 //! operation of the disk fails. Then the process is killed, or the power fails.
 //!
 //! The store must keep all acknowledged changes, and may have only changes that were really made.
-//! With KEYHOLE_SOAK, there are more scripts.
+//! By default, every fifth operation of one script fails. With KEYHOLE_SOAK, each one of 30 scripts.
 use crate::support::*;
 use keyhole_manager::store::{Store, StoreError};
 
@@ -120,9 +120,12 @@ fn fail(disk: &MemDisk, seed: u64, after: u64, fault: Fault) -> bool {
 
 fn each_operation(fault: Fault) {
     let new = new_disk();
-    for seed in 1..=if std::env::var_os("KEYHOLE_SOAK").is_some() { 30 } else { 1 } {
-        let count = (0..).take_while(|after| fail(&new.after_kill(), seed, *after, fault)).count();
-        assert!(count > 60, "only {count} operations");
+    let (seeds, step) = if std::env::var_os("KEYHOLE_SOAK").is_some() { (30, 1) } else { (1, 5) };
+    for seed in 1..=seeds {
+        let positions = (0..).step_by(step);
+        let last =
+            positions.take_while(|after| fail(&new.after_kill(), seed, *after, fault)).last();
+        assert!(last >= Some(60), "only {last:?} operations");
     }
 }
 

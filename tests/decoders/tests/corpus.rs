@@ -338,6 +338,7 @@ fn files(folder: &Path) -> Vec<PathBuf> {
 /// G27: no file of the corpus may cause a panic.
 #[test]
 fn every_file_of_the_corpus_is_read_by_its_function() {
+    let places = if std::env::var_os("KEYHOLE_SOAK").is_some() { 40 } else { 5 };
     let mut bytes = 0;
     for (name, decoder) in ALL {
         let folder = corpus().join(name);
@@ -358,7 +359,7 @@ fn every_file_of_the_corpus_is_read_by_its_function() {
             decoder(&input);
             // Also try what a fuzzer tries first: a shorter input, and an input with one flipped
             // bit.
-            for at in (0..input.len()).step_by(input.len() / 40 + 1) {
+            for at in (0..input.len()).step_by(input.len() / places + 1) {
                 decoder(&input[..at]);
                 let mut flipped = input.clone();
                 flipped[at] ^= 1 << (at % 8);

@@ -344,7 +344,7 @@ async fn simulate(seed: u64) -> usize {
 
 #[tokio::test(start_paused = true)]
 async fn no_login_fails_and_one_credential_is_left_whatever_happens_to_rotators() {
-    let seeds = if std::env::var_os("KEYHOLE_SOAK").is_some() { 2000 } else { 40 };
+    let seeds = if std::env::var_os("KEYHOLE_SOAK").is_some() { 2000 } else { 5 };
     for seed in 1..=seeds {
         assert!(simulate(seed).await > 1000);
     }

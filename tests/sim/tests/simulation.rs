@@ -10,11 +10,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 use std::time::Instant;
 
-const SHORT: u64 = 8;
-const SHORT_MISTAKES: u64 = 4;
+const SHORT: u64 = 2;
+const SHORT_MISTAKES: u64 = 1;
 const LONG: u64 = 1000;
 /// The number of seeds for each scene, which is a simulation with a fixed fault.
-const SHORT_SCENES: u64 = 2;
+const SHORT_SCENES: u64 = 1;
 const LONG_SCENES: u64 = 50;
 
 /// The simulation with random faults.

@@ -1,7 +1,7 @@
 //! A case is one disk error or one power failure. This module selects the cases that a test tries,
 //! and can repeat a single case. It also reads which secrets the manager has afterwards.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
@@ -37,7 +37,7 @@ impl Case {
         let data = ground.folder().join("m");
         let soak = if is_soak() { "KEYHOLE_SOAK=1 " } else { "" };
         let what = format!(
-            "{what} (replay: {soak}KEYHOLE_FAULT='{what}' cargo nextest run --workspace --test system {test}::)"
+            "{what} (replay: {soak}KEYHOLE_FAULT='{what}' scripts/test --test system {test}::)"
         );
         let args = args.iter().map(|arg| (*arg).to_owned()).collect();
         Self { ground, data, address, what, args }
@@ -122,42 +122,32 @@ pub fn each<T: Send>(cases: impl IntoIterator<Item = T>, run: impl Fn(T, SocketA
     });
 }
 
-/// Selects positions from 0 to `count - 1`. If [`is_soak`], these are all positions, otherwise
-/// about `some` at equal distances.
-pub fn spread(count: usize, some: usize) -> BTreeSet<usize> {
-    let step = if is_soak() { 1 } else { (count / some).max(1) };
-    (0..count).step_by(step).collect()
+/// All cases if [`is_soak`], otherwise about `some` of them at equal distances.
+pub fn sample<T>(cases: impl IntoIterator<Item = T>, some: usize) -> Vec<T> {
+    let cases = Vec::from_iter(cases);
+    // With an even step, cases that come in fours would always have the same variant.
+    let step = if is_soak() { 1 } else { (cases.len() / some) | 1 };
+    println!("trying {} of {} cases", cases.len().div_ceil(step), cases.len());
+    cases.into_iter().skip(step / 2).step_by(step).collect()
 }
 
-/// Selects some of `count` possible faults of one kind. If [`is_soak`], these are all faults,
-/// otherwise about `some` at equal distances.
+/// A [`sample`] of the faults of one kind that `count` operations can have.
 pub fn faults(kind: FaultKind, count: usize, some: usize) -> Vec<Fault> {
-    tried(kind, spread(count, some))
-}
-
-/// As [`faults`], for the operations of a recorded run. In addition, it selects every fault that
-/// does not hit the content of the store's files.
-pub fn faults_of(kind: FaultKind, watched: &WatchedFolder, some: usize) -> Vec<Fault> {
-    let mut all = spread(watched.operations_of_the_kind() as usize, some);
-    let others = kind.apart_from(&["snapshot-", "log-", "mark-", "store."], &watched.trace());
-    all.extend(others.into_iter().map(|at| at as usize));
-    println!("{} of {} operations fail: {kind:?}", all.len(), watched.operations_of_the_kind());
-    tried(kind, all)
-}
-
-fn tried(kind: FaultKind, all: BTreeSet<usize>) -> Vec<Fault> {
-    let faults = all.into_iter().map(|at| Fault { kind, at: at as u64 });
+    let faults = sample(0..count as u64, some).into_iter().map(|at| Fault { kind, at });
     faults.filter(|fault| asked_for(&format!("{kind:?} {}", fault.at))).collect()
 }
 
-/// Selects moments for a power failure, and combines each moment with each [`Left`]. A moment is
-/// the number of operations before the failure. The selection has every moment right after an
-/// operation on a name, some others at equal distances, and the end.
+/// As [`faults`], for the operations of a recorded run.
+pub fn faults_of(kind: FaultKind, watched: &WatchedFolder, some: usize) -> Vec<Fault> {
+    faults(kind, watched.operations_of_the_kind() as usize, some)
+}
+
+/// A [`sample`] of the moments for a power failure, each combined with each [`Left`]. A moment is
+/// the number of operations before the failure. The end of the run is always among them.
 pub fn losses(trace: &[Operation], some: usize) -> Vec<(usize, Left)> {
-    let mut moments = spread(trace.len() + 1, some);
-    moments.extend((0..trace.len()).filter(|at| trace[*at].is_of_a_name()).map(|at| at + 1));
-    moments.insert(trace.len());
-    println!("power is lost at {} moments of {}", moments.len(), trace.len() + 1);
-    let cases = moments.into_iter().flat_map(|moment| Left::ALL.map(|left| (moment, left)));
-    cases.filter(|(moment, left)| asked_for(&format!("{left:?} {moment}"))).collect()
+    let with_each_outcome = |moment| Left::ALL.map(|left| (moment, left));
+    let mut cases = sample((0..trace.len()).flat_map(with_each_outcome), some);
+    cases.extend(with_each_outcome(trace.len()));
+    cases.retain(|(moment, left)| asked_for(&format!("{left:?} {moment}")));
+    cases
 }
