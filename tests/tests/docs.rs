@@ -18,7 +18,7 @@ use regex::Regex;
 /// Blocks that this test does not type. CI runs the demo and the tests, `scripts/soak` builds the package,
 /// `packages.rs` types the lines that install it, and `docker.rs` those for a Swarm.
 const ELSEWHERE: [&str; 4] =
-    ["scripts/demo ", "scripts/package ", "apt update && apt install ", "alias docker="];
+    ["cargo test ", "scripts/package ", "apt update && apt install ", "alias docker="];
 /// `scripts/test-kubernetes` types this page.
 const IN_KUBERNETES: &str = "docs/KUBERNETES.md";
 /// Commands that only look. A person types them later than this test, so they are repeated for a while.

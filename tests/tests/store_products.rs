@@ -1,5 +1,5 @@
 //! The built-in stores against the real Vault, SOPS and API server of Kubernetes, and against moto for AWS. Debian has
-//! none of them, so `scripts/soak stores` installs them, and runs these tests in a network namespace.
+//! none of them, so `scripts/test-stores` installs them, and runs these tests in a network namespace.
 
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -87,7 +87,7 @@ fn follow_vault(shop: &Follower, path: &str) {
 }
 
 #[test]
-#[ignore = "scripts/soak stores installs Vault"]
+#[ignore = "scripts/test-stores installs Vault"]
 fn vault_stays_the_truth_through_deletions_and_a_seal() {
     let (shop, _vault) = vault();
     says(&shop.ask(&["check"]), 1, "mistyped");
@@ -120,7 +120,7 @@ fn vault_stays_the_truth_through_deletions_and_a_seal() {
 }
 
 #[test]
-#[ignore = "scripts/soak stores installs Vault"]
+#[ignore = "scripts/test-stores installs Vault"]
 fn vaults_first_engine_is_followed_without_a_hash_of_a_value() {
     let (shop, _vault) = vault();
     shell(&shop, "vault secrets enable -path=old -version=1 kv; vault kv put old/db password=a");
@@ -133,7 +133,7 @@ fn vaults_first_engine_is_followed_without_a_hash_of_a_value() {
 }
 
 #[test]
-#[ignore = "scripts/soak stores installs Vault"]
+#[ignore = "scripts/test-stores installs Vault"]
 fn five_hundred_items_come_from_vault_also_under_a_rate_limit() {
     let (shop, _vault) = vault();
     let fill = |value: &str| {
@@ -167,7 +167,7 @@ fn five_hundred_items_come_from_vault_also_under_a_rate_limit() {
 }
 
 #[test]
-#[ignore = "scripts/soak stores installs SOPS"]
+#[ignore = "scripts/test-stores installs SOPS"]
 fn a_file_of_sops_is_followed_and_its_numbers_are_doubted() {
     let mut shop = Follower::new();
     shop.env.extend([
@@ -204,7 +204,7 @@ fn a_file_of_sops_is_followed_and_its_numbers_are_doubted() {
 }
 
 #[test]
-#[ignore = "scripts/soak stores installs moto"]
+#[ignore = "scripts/test-stores installs moto"]
 fn aws_gives_the_current_values_of_exactly_one_folder() {
     let mut shop = Follower::new();
     let address = free_address();
@@ -248,7 +248,7 @@ fn aws_gives_the_current_values_of_exactly_one_folder() {
 }
 
 #[test]
-#[ignore = "scripts/soak stores installs the API server of Kubernetes"]
+#[ignore = "scripts/test-stores installs the API server of Kubernetes"]
 fn the_secrets_of_a_namespace_are_followed() {
     let mut shop = Follower::new();
     let [client, peer, api] = [(); 3].map(|()| free_address());
