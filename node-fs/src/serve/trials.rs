@@ -299,8 +299,13 @@ impl Table {
     fn note_end(&mut self, task: TaskId, process: ProcessId, program: String, status: Option<i32>) {
         let trial = self.running.get(&task).filter(|trial| status != Some(0) || trial.is_restart);
         let Some(trial) = trial else { return };
+        // A watcher that starts late can find a process whose exit another watcher has already noted.
+        let task_id = task.to_string();
+        if self.ends.iter().any(|(end, _)| end.pid == process.pid && end.task == task_id) {
+            return;
+        }
         let end = v1::ProgramEnd {
-            task: task.to_string(),
+            task: task_id,
             service: trial.service.clone(),
             program,
             pid: process.pid,
@@ -318,5 +323,31 @@ impl Table {
             self.ends.remove(oldest.unwrap_or(0));
         }
         self.ends.push_back((end, trial.values.clone()));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// `--wait=read` expects one successor for each exit, so a second record would make it fail.
+    #[test]
+    fn an_exit_that_two_watchers_see_is_noted_once() {
+        let task = TaskId::from_entropy([1; 16]);
+        let trial = Trial {
+            service: "web".to_owned(),
+            values: BTreeMap::new(),
+            until: Instant::now(),
+            shown: now(),
+            is_restart: true,
+            watchers: 3,
+            processes: BTreeMap::new(),
+        };
+        let mut table = Table { running: [(task, trial)].into(), ends: VecDeque::new() };
+        for pid in [7, 7, 8] {
+            table.note_end(task, ProcessId { pid, start: 1 }, "sh".to_owned(), Some(0));
+        }
+        let pids: Vec<u32> = table.ends.iter().map(|(end, _)| end.pid).collect();
+        assert_eq!(pids, [7, 8]);
     }
 }
