@@ -407,12 +407,16 @@ fn a_manager_that_was_away_catches_up() {
         let name = |at| format!("s{round}-{at}");
         managers[by].fill((0..60).map(name), &value);
         if round == 1 {
-            wait::until("a snapshot", || {
-                match managers[by].ok(["cluster", "status", "-f", "{{.Raft.Snapshot}}"]) {
-                    none if none == "0\n" => Err(none),
-                    _ => Ok(()),
-                }
-            });
+            for other in [by, (by + 1) % 3] {
+                wait::until("a snapshot", || {
+                    match managers[other].ok(["cluster", "status", "-f", "{{.Raft.Snapshot}}"]) {
+                        none if none == "0\n" => Err(none),
+                        _ => Ok(()),
+                    }
+                });
+                // Until then, a manager can still read the entries before its snapshot for a while.
+                managers[other].restart(Signal::TERM);
+            }
         }
         managers[away].resume();
         managers[by].fill((60..70).map(name), b"v");
