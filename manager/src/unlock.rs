@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 
 use keyhole_secmem::Key32;
 
-pub use program::{UnlockError, UnlockProgram};
+pub use program::{ErrorOutput, UnlockError, UnlockProgram};
 
 use crate::key_file::destroy;
 use crate::keys::KeyError;

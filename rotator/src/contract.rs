@@ -2,7 +2,7 @@
 //!
 //! A source is a program with one argument, the verb. It reads one JSON object from standard input,
 //! and writes one to standard output. If something fails, its exit code is not 0, and it writes
-//! `{"error": "…"}` or a last line to standard error. This text must not contain a value.
+//! `{"error": "…"}`, which must not contain a value. Only interactive commands show its standard error.
 //!
 //! | verb | asks | answers |
 //! |---|---|---|
@@ -162,7 +162,20 @@ pub trait SourceRequest: Serialize {
     /// The verb.
     const VERB: Verb;
     /// What the source answers.
-    type Answer: DeserializeOwned;
+    type Answer: SourceAnswer;
+}
+
+/// What a source answers if it succeeds.
+pub trait SourceAnswer: DeserializeOwned {
+    /// The secret values in the answer.
+    fn values(&self) -> Vec<&[u8]> {
+        Vec::new()
+    }
+
+    /// The source's free text, which reaches logs and managers.
+    fn messages(&mut self) -> Vec<&mut String> {
+        Vec::new()
+    }
 }
 
 /// Asks for a new credential.
@@ -205,6 +218,12 @@ pub struct NewCredential {
     pub expires: Option<u64>,
 }
 
+impl SourceAnswer for NewCredential {
+    fn values(&self) -> Vec<&[u8]> {
+        vec![self.value.as_slice()]
+    }
+}
+
 /// Asks the source to log in as the applications do, and to check that the value belongs to `id`.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct TestRequest {
@@ -225,6 +244,8 @@ impl SourceRequest for TestRequest {
 /// It worked, and there is nothing to say about it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EmptyAnswer {}
+
+impl SourceAnswer for EmptyAnswer {}
 
 /// Asks who uses a credential.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -253,6 +274,12 @@ pub struct UsedBy {
     /// Why a server was not watched. It must be one at which nobody could log in.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unwatched: Vec<String>,
+}
+
+impl SourceAnswer for UsedBy {
+    fn messages(&mut self) -> Vec<&mut String> {
+        self.unwatched.iter_mut().collect()
+    }
 }
 
 /// A program that was seen with a credential.
@@ -306,6 +333,12 @@ pub struct EndAnswer {
     pub warnings: Vec<String>,
 }
 
+impl SourceAnswer for EndAnswer {
+    fn messages(&mut self) -> Vec<&mut String> {
+        self.warnings.iter_mut().collect()
+    }
+}
+
 /// Asks which credentials of this secret can log in.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ListRequest {
@@ -335,6 +368,12 @@ pub struct CredentialList {
     /// What `rotator check` should mention.
     #[serde(default)]
     pub warnings: Vec<String>,
+}
+
+impl SourceAnswer for CredentialList {
+    fn messages(&mut self) -> Vec<&mut String> {
+        self.problems.iter_mut().chain(&mut self.reminders).chain(&mut self.warnings).collect()
+    }
 }
 
 /// A credential that can log in.

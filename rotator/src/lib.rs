@@ -18,6 +18,7 @@
 pub mod check;
 pub mod config;
 pub mod contract;
+mod redaction;
 pub mod rules;
 pub mod source;
 pub mod sources;

@@ -1,20 +1,24 @@
 //! Calls a source, which is a program: one of the administrator's, or one that comes with Keyhole.
 //!
 //! Invariant: a value passes only through standard input and output, never through an argument, the
-//! environment or a file.
+//! environment or a file. A source's standard error may contain a value, so it is never part of an [`Error`].
 
 use std::ffi::OsString;
 use std::io;
 use std::path::PathBuf;
 use std::process::{ExitStatus, Stdio};
+use std::sync::Arc;
 use std::time::Duration;
 
+use keyhole_domain::Diagnosis;
+use parking_lot::Mutex;
 use rustix::process::{Pid, Signal, kill_process_group};
 use serde::Deserialize;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::process::Command;
 
-use crate::contract::{NONE_FREE, SourceRequest, Verb};
+use crate::contract::{NONE_FREE, SourceAnswer, SourceRequest, Verb};
+use crate::redaction::KnownValues;
 
 /// A source that needs longer for one verb is killed.
 pub const VERB_TIMEOUT: Duration = Duration::from_secs(30);
@@ -26,30 +30,43 @@ const MAX_ANSWER: u64 = 4 << 20;
 /// How much of the end of standard error is kept, in bytes.
 const KEPT_ERRORS: usize = 4096;
 
-/// Longest message of a source that is passed on, in characters.
-const MAX_MESSAGE: usize = 500;
-
-/// Where the sources are.
+/// Where the sources are, and what is remembered of their answers.
 #[derive(Debug, Clone)]
 pub struct SourcePaths {
-    /// The folder with the administrator's sources. A source there replaces the built-in source of the
-    /// same name.
-    pub folder: PathBuf,
-    /// The program with the built-in sources, and its first arguments. The source's name and the verb
-    /// follow them.
-    pub built_in: Vec<OsString>,
+    folder: PathBuf,
+    built_in: Vec<OsString>,
+    known: Arc<Mutex<KnownValues>>,
+    /// The end of the sources' standard error. `None` in a daemon, where nobody may see it.
+    raw_errors: Option<Arc<Mutex<Vec<u8>>>>,
 }
 
 impl Default for SourcePaths {
     fn default() -> Self {
-        Self {
-            folder: "/etc/keyhole/sources".into(),
-            built_in: ["/proc/self/exe", "rotator", "source"].map(OsString::from).to_vec(),
-        }
+        let built_in = ["/proc/self/exe", "rotator", "source"].map(OsString::from).to_vec();
+        Self::new("/etc/keyhole/sources".into(), built_in)
     }
 }
 
 impl SourcePaths {
+    /// A source in `folder` replaces the built-in source of the same name. `built_in` is the program with the
+    /// built-in sources, and its first arguments; the source's name and the verb follow them.
+    pub fn new(folder: PathBuf, built_in: Vec<OsString>) -> Self {
+        Self { folder, built_in, known: Arc::default(), raw_errors: None }
+    }
+
+    /// Keeps the sources' standard error, for a command that shows it to the person who runs it.
+    #[must_use]
+    pub fn interactive(self) -> Self {
+        Self { raw_errors: Some(Arc::default()), ..self }
+    }
+
+    /// The last lines of standard error since the previous call. They may contain values.
+    pub fn take_raw_errors(&self) -> Vec<String> {
+        let Some(kept) = &self.raw_errors else { return Vec::new() };
+        let text = String::from_utf8_lossy(&std::mem::take(&mut *kept.lock())).into_owned();
+        text.lines().filter(|line| !line.trim().is_empty()).map(str::to_owned).collect()
+    }
+
     /// Whether the source of this name comes with Keyhole.
     pub fn is_built_in(&self, name: &str) -> bool {
         !self.folder.join(name).exists()
@@ -106,17 +123,29 @@ async fn call_within<A: SourceRequest>(
     let timed_out = |_| Error::TimedOut { name: name.to_owned(), verb: A::VERB, limit };
     let output =
         asked.map_err(timed_out)?.map_err(|error| Error::Start { name: name.to_owned(), error })?;
+    if let Some(kept) = &places.raw_errors {
+        keep_end(&mut kept.lock(), &output.errors);
+    }
     if output.answer.len() as u64 > MAX_ANSWER {
         return Err(wrong(format!("it is longer than {MAX_ANSWER} bytes")));
     }
     if !output.status.success() {
-        return Err(Error::Refused(output.message(name)));
+        return Err(Error::Refused(output.message(places, name)));
     }
     // The text of the library's error can quote the value.
-    serde_json::from_slice(&output.answer).map_err(|error| {
+    let mut answer: A::Answer = serde_json::from_slice(&output.answer).map_err(|error| {
         let kind = if error.is_data() { "a field is missing or wrong" } else { "it is not JSON" };
         wrong(format!("{kind}, line {}, column {}", error.line(), error.column()))
-    })
+    })?;
+    // A built-in source quotes nobody. Redacting its fixed sentences would reveal that a value is one of their words.
+    if !places.is_built_in(name) {
+        let mut known = places.known.lock();
+        answer.values().into_iter().for_each(|value| known.learn(value));
+        for message in answer.messages() {
+            *message = known.redact(message);
+        }
+    }
+    Ok(answer)
 }
 
 /// Finds the program of a source, with its first arguments.
@@ -143,21 +172,29 @@ struct Output {
 }
 
 impl Output {
-    /// What a source says about its failure: its answer's `error`, or the last line of its errors.
-    fn message(&self, name: &str) -> String {
+    /// Why the source failed: the `error` of its answer, or else a diagnosis of its standard error.
+    fn message(&self, places: &SourcePaths, name: &str) -> String {
         #[derive(Deserialize)]
         struct ErrorAnswer {
             error: String,
         }
-        let said =
-            serde_json::from_slice::<ErrorAnswer>(&self.answer).map(|failed| failed.error).ok();
-        let errors = String::from_utf8_lossy(&self.errors);
-        let last = errors.lines().rev().find(|line| !line.trim().is_empty());
-        let message = said.or_else(|| last.map(str::to_owned)).unwrap_or_else(|| {
-            format!("the source {name} failed without a message ({})", self.status)
-        });
-        let message = message.trim().chars().take(MAX_MESSAGE);
-        message.map(|letter| if letter.is_control() { ' ' } else { letter }).collect()
+        let errors = self.errors.trim_ascii();
+        let last_line = errors.rsplit(|byte| *byte == b'\n').next().unwrap_or_default();
+        let mut message = match serde_json::from_slice::<ErrorAnswer>(&self.answer) {
+            Ok(answer) if places.is_built_in(name) => KnownValues::default().redact(&answer.error),
+            Ok(answer) => places.known.lock().redact(&answer.error),
+            Err(_) if last_line.starts_with(NONE_FREE.as_bytes()) => return NONE_FREE.to_owned(),
+            Err(_) => match Diagnosis::of(errors) {
+                Some(diagnosis) => {
+                    format!("the source {name} failed ({}): {diagnosis}", self.status)
+                }
+                None => format!("the source {name} failed ({})", self.status),
+            },
+        };
+        if !errors.is_empty() && places.raw_errors.is_none() {
+            message += " (details: 'keyhole rotator check')";
+        }
+        message
     }
 }
 
@@ -211,9 +248,13 @@ pub(crate) async fn end_of(mut from: impl AsyncRead + Unpin) -> io::Result<Vec<u
         if read == 0 {
             return Ok(kept);
         }
-        kept.extend_from_slice(&part[..read]);
-        kept.drain(..kept.len().saturating_sub(KEPT_ERRORS));
+        keep_end(&mut kept, &part[..read]);
     }
+}
+
+fn keep_end(kept: &mut Vec<u8>, more: &[u8]) {
+    kept.extend_from_slice(more);
+    kept.drain(..kept.len().saturating_sub(KEPT_ERRORS));
 }
 
 #[cfg(test)]
@@ -240,10 +281,7 @@ mod tests {
 
         fn places(&self) -> SourcePaths {
             let script = self.folder.path().join("script");
-            SourcePaths {
-                folder: self.folder.path().join("none"),
-                built_in: vec!["/bin/sh".into(), script.into()],
-            }
+            SourcePaths::new(self.folder.path().join("none"), vec!["/bin/sh".into(), script.into()])
         }
 
         async fn make(&self) -> Result<crate::contract::NewCredential, Error> {
@@ -275,10 +313,9 @@ mod tests {
     async fn a_program_in_the_folder_replaces_a_built_in_source() {
         let folder = tempfile::tempdir().unwrap();
         std::os::unix::fs::symlink("/bin/false", folder.path().join("postgres")).unwrap();
-        let places =
-            SourcePaths { folder: folder.path().into(), built_in: vec!["/bin/true".into()] };
+        let places = SourcePaths::new(folder.path().into(), vec!["/bin/true".into()]);
         let error = call(&places, "postgres", &hunter()).await.unwrap_err().to_string();
-        assert!(error.contains("the source postgres failed without a message"), "{error}");
+        assert!(error.contains("the source postgres failed (exit status: 1)"), "{error}");
         let error = call(&places, "redis", &hunter()).await.unwrap_err().to_string();
         assert!(error.contains("the source redis gave no valid answer to test"), "{error}");
         let error = call(&places, "../x", &hunter()).await.unwrap_err().to_string();
@@ -286,10 +323,18 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_failing_source_is_quoted() {
+    async fn only_the_deliberate_error_of_a_source_is_quoted() {
         for (script, wanted) in [
             (r#"echo '{"error": "no credential is free: b"}'; exit 1"#, "no credential is free: b"),
-            ("echo first >&2; echo last >&2; exit 1", "last"),
+            ("echo hunter2 >&2; echo no credential is free: hunter2 >&2; exit 1", NONE_FREE),
+            (
+                "echo hunter2 >&2; exit 3",
+                "the source mine failed (exit status: 3) (details: 'keyhole rotator check')",
+            ),
+            (
+                "echo hunter2: Connection refused >&2; exit 1",
+                "the source mine failed (exit status: 1): connection refused (details: 'keyhole rotator check')",
+            ),
         ] {
             let error = Script::new(script).make().await.unwrap_err();
             assert_eq!(error.to_string(), wanted);

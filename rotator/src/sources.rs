@@ -46,7 +46,7 @@ pub async fn run(
     let (answer, code) = match answer(name, verb, input).await {
         Ok(answer) => (answer, ExitCode::SUCCESS),
         Err(failure) => {
-            let error = serde_json::json!({"error": failure.0});
+            let error = serde_json::json!({"error": failure.to_string()});
             (error.to_string().into_bytes(), ExitCode::FAILURE)
         }
     };
@@ -63,23 +63,23 @@ async fn answer(
     verb: &str,
     mut input: impl AsyncRead + Unpin,
 ) -> Result<Vec<u8>, Failure> {
-    let verb = verb.parse().map_err(|error| Failure(format!("{error}")))?;
+    let verb = verb.parse().map_err(|error| Failure::new(format!("{error}")))?;
     let mut question = Vec::new();
     input
         .read_to_end(&mut question)
         .await
-        .map_err(|error| Failure(format!("cannot read the question: {error}")))?;
+        .map_err(|error| Failure::new(format!("cannot read the question: {error}")))?;
     match name {
         _ if stores::NAMES.contains(&name) && verb == Verb::Fetch => {
             json(&stores::fetch(name, &read(&question)?).await?)
         }
-        _ if stores::NAMES.contains(&name) => Err(Failure(format!(
+        _ if stores::NAMES.contains(&name) => Err(Failure::new(format!(
             "{name} is a store, and gives many secrets: name its section with a prefix and a star, as in [\"shop.*\"]"
         ))),
         "postgres" => answer_by::<Postgres>(verb, &question).await,
         "mysql" => answer_by::<Mysql>(verb, &question).await,
         "redis" => answer_by::<Redis>(verb, &question).await,
-        _ => Err(Failure(format!(
+        _ => Err(Failure::new(format!(
             "there is no source {name}: use postgres, mysql, redis, vault, aws, kubernetes or sops, or put a \
              program of this name into /etc/keyhole/sources"
         ))),
@@ -105,7 +105,9 @@ fn read<A: DeserializeOwned>(question: &[u8]) -> Result<A, Failure> {
     serde_json::from_slice(question).map_err(|error| {
         let line = error.line();
         let column = error.column();
-        Failure(format!("the question is not what the contract says, line {line}, column {column}"))
+        Failure::new(format!(
+            "the question is not what the contract says, line {line}, column {column}"
+        ))
     })
 }
 

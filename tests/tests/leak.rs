@@ -9,15 +9,20 @@
 //! worker (GUARANTEES, "What a memory scan finds").
 
 use std::io::{BufRead, BufReader, Write};
+use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use keyhole_tests::scan::{self, Needle};
 use keyhole_tests::{Cluster, Ground, Machine, NodeOptions, Ran, keeper_binary, wait};
 use rustix::process::{Resource, Rlimit, Signal, setrlimit};
+
+use crate::stores::Follower;
 
 /// 48 random bytes.
 fn canary() -> Vec<u8> {
@@ -257,4 +262,71 @@ fn the_scanner_finds_a_planted_canary() {
     assert!(found.hits.iter().any(|hit| hit.starts_with("first half")), "{found:?}");
     assert!(found.hits.iter().any(|hit| hit.starts_with("last half")), "{found:?}");
     assert!(absent.hits.is_empty(), "{absent:?}");
+}
+
+const QUOTED: &str = "q7Zk2mVx9Lp4Tn8Rw3Hc";
+
+/// Each program that handles values is replaced by one that quotes a value in its error, as the real ones can.
+#[test]
+#[ignore = "needs root"]
+fn the_error_output_of_other_programs_reaches_only_the_person_who_checks() {
+    let mut shop = Follower::new();
+    let script = format!("#!/bin/sh\necho 'ERROR: connection refused near {QUOTED}' >&2; exit 7");
+    std::fs::create_dir(shop.at("bin")).unwrap();
+    let programs = ["sops", "aws", "kubectl", "psql", "mariadb", "redis-cli"];
+    let files = programs.map(|name| format!("bin/{name}"));
+    for file in files.iter().map(String::as_str).chain(["etc/keyhole/sources/own"]) {
+        shop.write(file, &script);
+        std::fs::set_permissions(shop.at(file), PermissionsExt::from_mode(0o755)).unwrap();
+    }
+    shop.env.push(("PATH", format!("{}:/usr/bin:/bin", shop.at("bin"))));
+    shop.write("file.yaml", "a: ENC[x]");
+    shop.write("login", "[client]\nuser=a\npassword=b");
+    let database = |source: &str| {
+        let admin = shop.at("login");
+        format!(
+            "['shop.{source}']\nsource = '{source}'\nhost = '127.0.0.1:1'\nroles = ['a', 'b']\nadmin = '{admin}'\n"
+        )
+    };
+    let mut sections = ["postgres", "mysql", "redis"].map(database).to_vec();
+    let sops_path = format!("path = '{}'", shop.at("file.yaml"));
+    for (source, setting) in [
+        ("sops", &*sops_path),
+        ("aws", "path = ''"),
+        ("kubernetes", "namespace = 'a'"),
+        ("own", ""),
+    ] {
+        sections.push(format!("['shop.from-{source}.*']\nsource = '{source}'\n{setting}\n"));
+    }
+    shop.write("rotator.toml", &sections.concat());
+
+    let _rotator = shop.start();
+    wait::until("a diagnosis for each section", || {
+        let problems = shop.ask(&["ls", "--format", "{{.Problem}}"]).stdout;
+        let diagnosed = problems.matches("(exit status: 7): connection refused").count();
+        (diagnosed == sections.len()).then_some(()).ok_or(problems)
+    });
+    shop.assert_nowhere(QUOTED);
+    let checked = shop.ask(&["check"]);
+    assert_eq!(checked.stderr.matches(QUOTED).count(), sections.len(), "{checked:?}");
+    shop.assert_nowhere(QUOTED);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_known_value_is_removed_from_the_deliberate_error_of_a_source() {
+    let shop = Follower::new();
+    let fields = serde_json::json!({"": STANDARD.encode(QUOTED)});
+    let item = serde_json::json!({"name": "token", "stamp": "1", "fields": fields});
+    shop.write("page", &serde_json::json!({"items": [item]}).to_string());
+    let _rotator = shop.start();
+    shop.becomes("shop.token", QUOTED);
+    let item = serde_json::json!({"name": "token", "error": format!("{QUOTED} has expired")});
+    shop.write("page", &serde_json::json!({"items": [item]}).to_string());
+    shop.reports("item token: [value] has expired");
+    let source = shop.at("etc/keyhole/sources/own");
+    let script = format!("#!/bin/sh\necho '{{\"error\": \"cannot parse {QUOTED}\"}}'; exit 1");
+    std::fs::write(source, script).unwrap();
+    shop.reports("cannot parse [value]");
+    shop.assert_nowhere(QUOTED);
 }

@@ -201,6 +201,11 @@ fn a_file_of_sops_is_followed_and_its_numbers_are_doubted() {
     shell(&shop, r#"sops set shop.yaml '["zoo"]' '"z"'"#);
     shop.becomes("shop.zoo", "z");
     assert_eq!(shop.value("shop.token").unwrap(), "t");
+
+    shell(&shop, "sed -i '1i stripe: hunter2hunter2' shop.yaml");
+    shop.reports("the file has a value that is not encrypted");
+    shop.assert_nowhere("hunter2hunter2");
+    says(&shop.ask(&["check"]), 1, "hunter2hunter2");
 }
 
 #[test]

@@ -8,7 +8,7 @@ use std::process::Command;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use keyhole_tests::{Daemon, Machine, Ran, keyhole_binary, run, wait};
+use keyhole_tests::{Daemon, Machine, Ran, keyhole_binary, run, scan, wait};
 use serde_json::{Value, json};
 
 /// It answers with a file, and notes each question and its time. While `$GATE` exists, it waits between fetch and answer.
@@ -115,6 +115,18 @@ impl Follower {
         });
     }
 
+    /// Checks the logs, the audit log and the answers that other operators get.
+    #[track_caller]
+    pub(super) fn assert_nowhere(&self, value: &str) {
+        let cluster = &self.machine.cluster;
+        let status = cluster.keyhole(["status", "--format", "json"]).stdout;
+        for text in [status, self.ask(&["ls"]).stdout, cluster.ground().logs()] {
+            assert!(!text.contains(value), "{text}");
+        }
+        let found = scan::files(cluster.data(), &scan::halves("the value", value.as_bytes()));
+        assert!(found.hits.is_empty() && found.files > 3, "{found:?}");
+    }
+
     pub(super) fn versions(&self) -> String {
         self.machine
             .cluster
@@ -210,7 +222,7 @@ fn no_answer_removes_or_empties_a_secret() {
         item("z", "1", &[("", "5")]),
     ]);
     shop.becomes("shop.z", "5");
-    shop.reports("item no name: invalid secret name");
+    shop.reports("item no name: shop.no name: invalid secret name");
     shop.reports("shop.a.y is gone from its item or empty, and keeps its value; 1 more");
     shop.offer(&[
         item("a", "3", &[("x", "1"), ("y", "2")]),
@@ -264,7 +276,7 @@ fn a_run_goes_on_at_its_cursor_after_a_pause_and_after_a_failure() {
         &json!({"items": [item("a", "1", &[("", "1")])], "next": "a", "wait": 1}).to_string(),
     );
     let _rotator = shop.start();
-    shop.reports("No such file");
+    shop.reports("a file is missing");
     shop.write("second", &json!({"items": [item("b", "1", &[("", "2")])]}).to_string());
     shop.becomes("shop.b", "2");
     let second = &shop.questions()[1];

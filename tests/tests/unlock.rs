@@ -203,12 +203,17 @@ fn with_another_tpm_the_unlock_key_opens_the_store_and_is_wrapped_again() {
     let (mut cluster, key) = alone(&ground, &tpm_program(&ground));
     cluster.stop(Signal::KILL);
     tpm.kill();
-    let _other = start_tpm(&ground, &data, "second");
+    let mut other = start_tpm(&ground, &data, "second");
     cluster.resume_locked();
     health_becomes(&cluster, "unwrap' failed: the TPM cannot open the key");
     unlock(&cluster, &key);
     health_becomes(&cluster, "ok");
     cluster.restart(Signal::KILL);
+
+    cluster.stop(Signal::KILL);
+    other.kill();
+    cluster.resume_locked();
+    health_becomes(&cluster, "unwrap' failed: the TPM is missing");
 }
 
 #[test]
@@ -234,7 +239,7 @@ fn a_manager_waits_for_a_server_that_is_silent_and_then_late() {
     // Only the second call is left.
     one_caller();
     server.kill();
-    health_becomes(&cluster, "unwrap' failed: Error communicating with");
+    health_becomes(&cluster, "unwrap' failed: the Tang server does not answer");
     // The delay is what this tests: the manager must not give up.
     if std::env::var_os("KEYHOLE_SOAK").is_some() {
         std::thread::sleep(Duration::from_secs(60));
@@ -283,7 +288,11 @@ fn a_bad_program_is_named_and_never_keeps_the_unlock_key_from_working() {
     for (script, why) in [
         ("echo rubbish", "unwrap' printed no unlock key"),
         ("exec yes", "unwrap' printed more than 64 KiB"),
-        ("echo oops $(rev) >&2; exit 1", "unwrap' failed: oops ..."),
+        (r#"echo "{\"error\": \"oops $(rev)\"}"; exit 1"#, "unwrap' failed: oops ..."),
+        (
+            "echo PIN swordfish $(rev) >&2; exit 3",
+            "failed: run it by hand to see why (exit status: 3)",
+        ),
         ("exec sleep 100", "unwrap' has not answered yet"),
     ] {
         cluster.stop(Signal::KILL);
@@ -294,7 +303,7 @@ fn a_bad_program_is_named_and_never_keeps_the_unlock_key_from_working() {
         health_becomes(&cluster, "stay locked after a restart");
         assert_ne!(cluster.keyhole(["cluster", "status", "--check"]).code, 0);
     }
-    assert!(!ground.logs().contains(&key));
+    assert!(!ground.logs().contains(&key) && !ground.logs().contains("swordfish"));
 }
 
 #[test]

@@ -199,7 +199,8 @@ impl RotatorCheckArgs {
         let cluster = RotatorClient::new(global, self.files.operator)?;
         let mut outcome = Ok(());
         for (name, section) in &config.secrets {
-            match check(&cluster, &SourcePaths::default(), name, section, self.adopt).await {
+            let sources = SourcePaths::default().interactive();
+            match check(&cluster, &sources, name, section, self.adopt).await {
                 Ok(checked) => {
                     checked
                         .warnings
@@ -209,6 +210,7 @@ impl RotatorCheckArgs {
                 }
                 Err(why) => {
                     console.report(&Failure::new(format!("{name}: {why}")).about(name.as_str()), 1);
+                    console.quote(&sources.take_raw_errors());
                     outcome = Err(Failure::reported());
                 }
             }

@@ -111,6 +111,11 @@ impl Console {
         }
     }
 
+    /// Shows the error output of another program beside a failure, as a [note](Self::note).
+    pub(crate) fn quote(&mut self, lines: &[String]) {
+        lines.iter().for_each(|line| self.note(&format!("  | {line}")));
+    }
+
     /// Writes a hint to standard error, if it is a terminal.
     pub(crate) fn hint(&mut self, text: &str) {
         if self.terminal {

@@ -1,6 +1,7 @@
 //! Calls the program that wraps and unwraps the unlock key.
 //!
-//! Invariant: the key passes only through standard input and output, and no error has it.
+//! Invariant: the key passes only through standard input and output, and no error has it. The program's
+//! standard error may contain the key or a PIN, so errors only have a diagnosis of it.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -10,6 +11,7 @@ use std::process::{ExitStatus, Stdio};
 use std::str::FromStr;
 use std::time::Duration;
 
+use keyhole_domain::Diagnosis;
 use keyhole_secmem::{Key32, SecretBytes};
 use keyhole_wire::unlock_key::{UNLOCK_KEY_LEN, parse_unlock_key, unlock_key_text};
 use rustix::process::{Pid, Signal, kill_process_group};
@@ -39,14 +41,38 @@ pub enum UnlockError {
     Run { program: String, source: io::Error },
     #[error("'{program} {verb}' did not finish in {} s, and was killed", VERB_TIMEOUT.as_secs())]
     TimedOut { program: String, verb: &'static str },
-    #[error("'{program} {verb}' failed: {message}")]
-    Failed { program: String, verb: &'static str, message: String },
+    #[error("'{program} {verb}' failed: {message} ({status})")]
+    Failed {
+        program: String,
+        verb: &'static str,
+        status: ExitStatus,
+        message: String,
+        errors: ErrorOutput,
+    },
     #[error("'{program} {verb}' printed {what}")]
     Answer { program: String, verb: &'static str, what: &'static str },
     #[error("{program} has not wrapped this store's unlock key yet")]
     NotWrapped { program: String },
     #[error("cannot {doing} {}: {source}", file.display())]
     File { doing: &'static str, file: PathBuf, source: io::Error },
+}
+
+impl UnlockError {
+    /// The program's standard error, for the person who has started a test with [`UnlockProgram::check`].
+    #[must_use]
+    pub fn raw_errors(&self) -> Vec<String> {
+        let Self::Failed { errors, .. } = self else { return Vec::new() };
+        String::from_utf8_lossy(&errors.0).lines().map(str::to_owned).collect()
+    }
+}
+
+/// The beginning of a program's standard error. It is never printed by accident.
+pub struct ErrorOutput(Zeroizing<Vec<u8>>);
+
+impl fmt::Debug for ErrorOutput {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "ErrorOutput({} bytes)", self.0.len())
+    }
 }
 
 /// The value of `--unlock-with`. The file is looked for at each call, because a manager without it must still start.
@@ -145,9 +171,11 @@ impl UnlockProgram {
                 Err(self.wrong(verb, "more than 64 KiB"))
             }
             (status, answer, _) if status.success() => Ok(answer),
-            (status, _, message) => {
-                let message = message.unwrap_or_else(|| status.to_string());
-                Err(UnlockError::Failed { program, verb, message })
+            (status, answer, errors) => {
+                let message = deliberate_error(answer.as_slice())
+                    .or_else(|| Diagnosis::of(&errors.0).map(|cause| cause.to_string()))
+                    .unwrap_or_else(|| "run it by hand to see why".to_owned());
+                Err(UnlockError::Failed { program, verb, status, message, errors })
             }
         }
     }
@@ -170,12 +198,12 @@ impl Drop for ProcessGroup {
     }
 }
 
-/// The program's exit status, its answer, and its last message.
+/// The program's exit status, its answer, and its standard error.
 async fn run(
     mut command: Command,
     verb: &str,
     input: &[u8],
-) -> io::Result<(ExitStatus, SecretBytes, Option<String>)> {
+) -> io::Result<(ExitStatus, SecretBytes, ErrorOutput)> {
     command.arg(verb).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.process_group(0).spawn()?;
     let mut group = ProcessGroup(child.id().and_then(|id| Pid::from_raw(id.try_into().ok()?)));
@@ -183,10 +211,10 @@ async fn run(
     let ((mut stdin, stdout), stderr) = pipes.ok_or(io::ErrorKind::BrokenPipe)?;
     // If the program fails before it reads, its exit status says more than the broken pipe.
     let written = async move { drop(stdin.write_all(input).await) };
-    let ((), answer, message) = tokio::join!(written, answer(stdout), last_message(stderr));
+    let ((), answer, errors) = tokio::join!(written, answer(stdout), error_output(stderr));
     let status = child.wait().await?;
     group.0 = None;
-    Ok((status, answer?, message?))
+    Ok((status, answer?, errors?))
 }
 
 /// Reads at most one byte more than [`MAX_ANSWER`], straight into locked memory.
@@ -202,20 +230,21 @@ async fn answer(mut stdout: ChildStdout) -> io::Result<SecretBytes> {
     Ok(answer)
 }
 
-/// The last line of standard error, without what could be the key. `set -x` would print it.
-async fn last_message(stderr: ChildStderr) -> io::Result<Option<String>> {
+async fn error_output(stderr: ChildStderr) -> io::Result<ErrorOutput> {
     let mut start = stderr.take(MAX_ANSWER as u64);
     let mut bytes = Zeroizing::new(Vec::new());
     start.read_to_end(&mut bytes).await?;
     tokio::io::copy(&mut start.into_inner(), &mut tokio::io::sink()).await?;
-    let text = Zeroizing::new(String::from_utf8_lossy(&bytes).into_owned());
-    let is_like_key = |word: &&str| {
-        word.split(|it: char| !it.is_ascii_alphanumeric()).any(|it| it.len() >= KEY_LIKE_LEN)
+    Ok(ErrorOutput(bytes))
+}
+
+/// The text of an answer `{"error": "…"}`, without what could be the key.
+fn deliberate_error(answer: &[u8]) -> Option<String> {
+    let answer: serde_json::Value = serde_json::from_slice(answer).ok()?;
+    let is_like_key = |word: &str| {
+        word.split(|c: char| !c.is_ascii_alphanumeric()).any(|part| part.len() >= KEY_LIKE_LEN)
     };
-    Ok(text.lines().rfind(|line| !line.trim().is_empty()).map(|line| {
-        let words =
-            line.split_whitespace().map(|word| if is_like_key(&word) { "..." } else { word });
-        let line = Vec::from_iter(words).join(" ");
-        line.chars().filter(|it| !it.is_control()).take(MAX_MESSAGE).collect()
-    }))
+    let words = answer["error"].as_str()?.split_whitespace();
+    let words: Vec<_> = words.map(|word| if is_like_key(word) { "..." } else { word }).collect();
+    Some(words.join(" ").chars().filter(|c| !c.is_control()).take(MAX_MESSAGE).collect())
 }

@@ -17,7 +17,10 @@ pub(super) struct AdminFile(Vec<Zeroizing<String>>);
 impl AdminFile {
     pub(super) fn read(path: &Path) -> Result<Self, Failure> {
         let unread = |why: &dyn std::fmt::Display| {
-            Failure(format!("cannot read the administrator's login in {}: {why}", path.display()))
+            Failure::new(format!(
+                "cannot read the administrator's login in {}: {why}",
+                path.display()
+            ))
         };
         let mut bytes = Zeroizing::new(Vec::new());
         let read =

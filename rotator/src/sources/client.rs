@@ -53,7 +53,7 @@ pub(super) struct ClientProcess {
     stdin: ChildStdin,
     answers: Lines<BufReader<ChildStdout>>,
     errors: Lines<BufReader<ChildStderr>>,
-    _child: Child,
+    child: Child,
 }
 
 impl ClientProcess {
@@ -82,17 +82,17 @@ impl ClientProcess {
             .map(start)
             .find(|started| !missing(started))
             .ok_or_else(|| {
-                Failure(format!("{name} is not installed: install {}", program.package))
+                Failure::new(format!("{name} is not installed: install {}", program.package))
             })?
-            .map_err(|error| Failure(format!("cannot start {name}: {error}")))?;
-        let no_pipe = || Failure(format!("cannot start {name}: it has no pipes"));
+            .map_err(|error| Failure::new(format!("cannot start {name}: {error}")))?;
+        let no_pipe = || Failure::new(format!("cannot start {name}: it has no pipes"));
         Ok(Self {
             program,
             place: format!("{} at {host}", program.server),
             stdin: child.stdin.take().ok_or_else(no_pipe)?,
             answers: BufReader::new(child.stdout.take().ok_or_else(no_pipe)?).lines(),
             errors: BufReader::new(child.stderr.take().ok_or_else(no_pipe)?).lines(),
-            _child: child,
+            child,
         })
     }
 
@@ -113,12 +113,12 @@ impl ClientProcess {
         let Ok(answer) = tokio::time::timeout(ANSWER_TIMEOUT, self.answer(question, until)).await
         else {
             let limit = ANSWER_TIMEOUT.as_secs();
-            return Err(Failure(format!("{} did not answer within {limit} s", self.place)));
+            return Err(Failure::new(format!("{} did not answer within {limit} s", self.place)));
         };
-        answer.map_err(|why| Failure(format!("{}: {why}", self.place)))
+        answer
     }
 
-    async fn answer(&mut self, question: &str, until: Until) -> Result<Vec<String>, String> {
+    async fn answer(&mut self, question: &str, until: Until) -> Result<Vec<String>, Failure> {
         // If the client has ended, its errors say why.
         let _ = self.stdin.write_all(question.as_bytes()).await;
         let mut answer = Vec::new();
@@ -129,7 +129,7 @@ impl ClientProcess {
                 Ok(Some(error)) = self.errors.next_line() => {
                     // redis-cli does not end if it cannot connect.
                     if error.starts_with("Could not ") || error.starts_with("Invalid CA") || error.starts_with("Error:") {
-                        return Err(error);
+                        return Err(Failure::diagnose(format!("{}: the connection failed", self.place), error.as_bytes()));
                     }
                     errors.push(error);
                 }
@@ -145,20 +145,12 @@ impl ClientProcess {
         while let Ok(Some(error)) = self.errors.next_line().await {
             errors.push(error);
         }
-        Err(reason(&errors))
+        let mut what = format!("{}: {} failed", self.place, self.program.names[0]);
+        if let Ok(status) = self.child.wait().await {
+            what += &format!(" ({status})");
+        }
+        Err(Failure::diagnose(what, errors.join("\n").as_bytes()))
     }
-}
-
-/// The line with the reason. Others can quote a command.
-fn reason(errors: &[String]) -> String {
-    let marks = ["FATAL:", "ERROR:", "ERROR ", "error:"];
-    let line = errors.iter().find(|line| marks.iter().any(|mark| line.contains(mark)));
-    let Some(line) = line.or(errors.first()) else {
-        return "the connection was closed".to_owned();
-    };
-    let line = line.strip_prefix("psql: error: ").unwrap_or(line);
-    let line = line.split_once("ERROR:").map_or(line, |(_, reason)| reason);
-    line.trim().to_owned()
 }
 
 /// A file in memory that the client programs can open, and nobody without the rights of this process.
@@ -175,35 +167,13 @@ impl MemoryFile {
             file.write_all(content)?;
             Ok(Self(file))
         };
-        make().map_err(|error: io::Error| Failure(format!("cannot make a file in memory: {error}")))
+        make().map_err(|error: io::Error| {
+            Failure::new(format!("cannot make a file in memory: {error}"))
+        })
     }
 
     /// The path for a program that this process starts.
     pub(super) fn path(&self) -> PathBuf {
         format!("/proc/self/fd/{}", self.0.as_raw_fd()).into()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_reason_is_found_among_the_errors() {
-        for (errors, wanted) in [
-            (
-                "psql: error: connection to server at \"h\", port 1 failed: Connection refused\n\tIs it running?",
-                "connection to server at \"h\", port 1 failed: Connection refused",
-            ),
-            (
-                "WARNING:  x\nERROR:  role \"a\" does not exist\nLINE 1: y",
-                "role \"a\" does not exist",
-            ),
-            ("ERROR 1045 (28000): Access denied", "ERROR 1045 (28000): Access denied"),
-            ("", "the connection was closed"),
-        ] {
-            let errors: Vec<String> = errors.lines().map(str::to_owned).collect();
-            assert_eq!(reason(&errors), wanted);
-        }
     }
 }

@@ -1,12 +1,34 @@
 //! The error of the built-in sources.
 
-/// Why a source cannot do what it is asked. It contains no value.
+use std::fmt;
+use std::io::{self, Write};
+
+use keyhole_domain::Diagnosis;
+
+/// Why a source cannot do what it is asked. It contains neither a value nor text from another program.
 #[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-pub struct Failure(pub(super) String);
+#[error("{text}")]
+pub struct Failure {
+    text: String,
+    pub(super) diagnosis: Option<Diagnosis>,
+}
 
 impl Failure {
     pub(super) fn new(text: impl Into<String>) -> Self {
-        Self(text.into())
+        Self { text: text.into(), diagnosis: None }
+    }
+
+    /// Explains the error `output` of another program or a server. `what` says who failed.
+    ///
+    /// The output itself goes to this source's standard error, which only interactive commands show.
+    pub(super) fn diagnose(what: impl fmt::Display, output: &[u8]) -> Self {
+        // The diagnosis is still useful if nobody reads the pipe.
+        let _ = io::stderr().write_all(&[output, b"\n"].concat());
+        let diagnosis = Diagnosis::of(output);
+        let text = match diagnosis {
+            Some(diagnosis) => format!("{what}: {diagnosis}"),
+            None => what.to_string(),
+        };
+        Self { text, diagnosis }
     }
 }

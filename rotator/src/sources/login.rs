@@ -34,8 +34,9 @@ impl Password {
             }];
         loop {
             let mut bytes = Zeroizing::new([0; 24]);
-            getrandom::fill(&mut *bytes)
-                .map_err(|error| Failure(format!("the kernel gave no random bytes: {error}")))?;
+            getrandom::fill(&mut *bytes).map_err(|error| {
+                Failure::new(format!("the kernel gave no random bytes: {error}"))
+            })?;
             let text = Zeroizing::new(URL_SAFE_NO_PAD.encode(*bytes));
             if kinds.iter().all(|kind| text.bytes().filter(kind).count() >= 2)
                 && !text.starts_with('-')
@@ -54,7 +55,7 @@ impl Password {
     pub(super) fn scram(&self) -> Result<String, Failure> {
         let mut salt = [0; 16];
         getrandom::fill(&mut salt)
-            .map_err(|error| Failure(format!("the kernel gave no random bytes: {error}")))?;
+            .map_err(|error| Failure::new(format!("the kernel gave no random bytes: {error}")))?;
         Ok(self.scram_with(&salt))
     }
 

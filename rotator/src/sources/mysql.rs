@@ -12,6 +12,7 @@
 use std::ffi::OsString;
 use std::time::Duration;
 
+use keyhole_domain::Diagnosis;
 use tokio::time::sleep;
 use zeroize::Zeroizing;
 
@@ -95,7 +96,9 @@ async fn start(
     // MariaDB's client goes on without TLS if the server has none. It has sent no password in clear text.
     let cipher = client.ask("SHOW SESSION STATUS LIKE 'Ssl_cipher';").await?.concat();
     if settings.has_tls() && cipher.trim_end() == "Ssl_cipher" {
-        return Err(Failure(format!("MySQL at {address} has no TLS, but sslmode asks for it")));
+        return Err(Failure::new(format!(
+            "MySQL at {address} has no TLS, but sslmode asks for it"
+        )));
     }
     Ok(client)
 }
@@ -166,7 +169,7 @@ fn admin_cnf(settings: &Settings, address: &Address) -> Result<Zeroizing<String>
         .is_some_and(|line| admin::group(line).is_some() || line.starts_with("!include"))
     {
         let path = settings.admin.display();
-        return Err(Failure(format!(
+        return Err(Failure::new(format!(
             "{path} does not begin with a group: write [client], and below it user= and password="
         )));
     }
@@ -244,7 +247,7 @@ impl Mysql {
         let Account { name, plugin, definition, .. } = account;
         let plugin = if plugin.is_empty() { PLUGINS[0] } else { plugin };
         if !PLUGINS.contains(&plugin) || (self.is_mariadb && definition.contains(" OR ")) {
-            return Err(Failure(format!(
+            return Err(Failure::new(format!(
                 "{name} authenticates with {plugin} or in several ways, and a new password would change that: \
                  choose a user that has only a password"
             )));
@@ -265,7 +268,7 @@ impl Mysql {
                 format!("IDENTIFIED VIA {plugin} USING PASSWORD('{}')", password.as_str())
             }
             None => {
-                return Err(Failure(format!(
+                return Err(Failure::new(format!(
                     "MariaDB needs the password of {name} itself, and its general log would keep it: turn general_log \
                      or strict_password_validation off"
                 )));
@@ -468,7 +471,7 @@ SELECT * FROM keyhole.seen;"
         let mut client = Self::open(&self.settings, &self.address).await?;
         match client.ask(&kill).await {
             // It has just ended by itself. The caller looks again, and finds the others.
-            Err(failure) if failure.0.contains("Unknown thread id") => Ok(()),
+            Err(failure) if failure.diagnosis == Some(Diagnosis::NO_SUCH_SESSION) => Ok(()),
             killed => killed.map(drop),
         }
     }

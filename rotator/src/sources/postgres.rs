@@ -105,7 +105,7 @@ fn admin_lines(
     let path = settings.admin.display();
     let mut lines = file.lines().skip_while(|line| admin::group(line).is_none());
     if lines.next().is_none() {
-        return Err(Failure(format!(
+        return Err(Failure::new(format!(
             "{path} has no service: write [admin], and below it user= and password="
         )));
     }
@@ -116,7 +116,7 @@ fn admin_lines(
         // libpq's own message would name a file in memory.
         if !line.contains('=') || !key.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_')
         {
-            return Err(Failure(format!(
+            return Err(Failure::new(format!(
                 "{path} has a line that is not KEY=VALUE with a key of libpq, such as user=keyhole"
             )));
         }

@@ -84,7 +84,7 @@ async fn connect(
         Zeroizing::new(format!("AUTH {} {}", *quoted(&login.user), *quoted(&login.password)));
     let answer = client.ask_line(&command).await?;
     refused(&answer).map_err(|error| {
-        Failure(format!("cannot log in as {} at {address}: {error}", login.user))
+        Failure::new(format!("cannot log in as {} at {address}: {error}", login.user))
     })?;
     Ok(client)
 }
@@ -104,7 +104,7 @@ fn quoted(text: &str) -> Zeroizing<String> {
 /// Finds an error of the server in a line of its answer.
 fn refused(line: &str) -> Result<(), Failure> {
     match line.split_once("(error) ") {
-        Some((_, error)) => Err(Failure(format!("Redis refuses it: {error}"))),
+        Some((_, error)) => Err(Failure::diagnose("Redis returned an error", error.as_bytes())),
         None => Ok(()),
     }
 }
@@ -122,7 +122,7 @@ async fn save(client: &mut ClientProcess) -> Result<(), Failure> {
         return Ok(());
     }
     ask(client, "CONFIG REWRITE").await.map(drop).map_err(|failure| {
-        Failure(format!(
+        Failure::new(format!(
             "the server would forget the new password at its next start: set aclfile in redis.conf, or allow the \
              rotator's user +config|rewrite ({failure})"
         ))
@@ -140,7 +140,7 @@ struct AdminLogin {
 /// Reads the administrator's login: a URL, or lines with `user` and `password`.
 fn admin(settings: &Settings) -> Result<AdminLogin, Failure> {
     let file = AdminFile::read(&settings.admin)?;
-    let wrong = |why: &str| Failure(format!("{} {why}", settings.admin.display()));
+    let wrong = |why: &str| Failure::new(format!("{} {why}", settings.admin.display()));
     let is_url =
         |line: &str| line.split_once("://").is_some_and(|(scheme, _)| !scheme.contains('='));
     let mut admin = match file.lines().map(unquoted).collect::<Vec<_>>()[..] {
@@ -255,7 +255,7 @@ impl Server for Redis {
 
     fn prepare(settings: &mut Settings) -> Result<(), Failure> {
         settings.refuse_old_role()?;
-        let wrong = |why: &str| Err(Failure(format!("wrong sslmode in rotator.toml: {why}")));
+        let wrong = |why: &str| Err(Failure::new(format!("wrong sslmode in rotator.toml: {why}")));
         match (admin(settings)?.has_tls, settings.sslmode) {
             (true, None) => settings.sslmode = Some(SslMode::VerifyCa),
             (true, Some(SslMode::Disable)) => return wrong("the administrator's URL asks for TLS"),

@@ -28,7 +28,7 @@ pub(super) fn require_own(
         Some(other) => format!("belongs to the secret {other}"),
         None => "can log in, and this rotator has not given it its password".to_owned(),
     };
-    Err(Failure(format!(
+    Err(Failure::new(format!(
         "the role {} {why}: choose another role, or take it over with 'keyhole rotator check --adopt {}'",
         role.name, settings.name
     )))
@@ -42,12 +42,12 @@ pub(super) fn require_all(
 ) -> Result<(), Failure> {
     for name in &settings.roles {
         if name == administrator {
-            return Err(Failure(format!(
+            return Err(Failure::new(format!(
                 "{name} is the rotator's own user, and would be locked out: choose another role"
             )));
         }
         if roles.iter().all(|role| role.name != *name) {
-            return Err(Failure(format!("there is no user {name} on the server: create it")));
+            return Err(Failure::new(format!("there is no user {name} on the server: create it")));
         }
     }
     Ok(())
@@ -60,7 +60,7 @@ pub(super) fn refuse_older(run: &RunNumber, roles: &[Role]) -> Result<(), Failur
         .find_map(|role| Some((&role.name, role.run.as_ref().filter(|last| *last > run)?)))
     {
         None => Ok(()),
-        Some((name, last)) => Err(Failure(format!(
+        Some((name, last)) => Err(Failure::new(format!(
             "run {run} is too old: the newer run {last} has already changed {name}"
         ))),
     }
@@ -84,7 +84,7 @@ pub(super) fn choose<'a>(
         dead.or_else(|| unkept().find(|name| ask.now || living(name).all(was_not_delivered)));
     free.ok_or_else(|| {
         let all = settings.roles.join(" and ");
-        Failure(match unkept().count() {
+        Failure::new(match unkept().count() {
             count if count == settings.roles.len() => format!(
                 "{NONE_FREE}: {all} can log in with passwords that Keyhole does not know; end the login of one that \
                  nobody uses"

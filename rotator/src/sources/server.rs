@@ -192,14 +192,14 @@ impl<S: Server> Servers<S> {
             }
         }
         if servers.reached.is_empty() {
-            return Err(Failure(servers.failures().join("; ")));
+            return Err(Failure::new(servers.failures().join("; ")));
         }
         Ok(servers)
     }
 
     /// Why each server that has not answered is missing.
     pub(super) fn failures(&self) -> Vec<String> {
-        self.missed.iter().map(|missed| missed.failure.0.clone()).collect()
+        self.missed.iter().map(|missed| missed.failure.to_string()).collect()
     }
 
     /// The servers on which roles have to be changed.
@@ -211,7 +211,7 @@ impl<S: Server> Servers<S> {
             self.failures().iter().map(|failure| format!(" ({failure})")).collect();
         let primary = self.reached.iter_mut().find(|it| !it.facts.is_replica);
         primary.map(|it| vec![it]).ok_or_else(|| {
-            Failure(format!(
+            Failure::new(format!(
                 "only replicas answer{failures}: name each server that can be the primary in hosts"
             ))
         })

@@ -147,7 +147,7 @@ impl Settings {
     /// Checks the settings, so that their texts need no quotes in SQL and in files.
     pub(super) fn read(settings: contract::Settings) -> Result<Self, Failure> {
         let wrong =
-            |why: &dyn fmt::Display| Failure(format!("wrong settings in rotator.toml: {why}"));
+            |why: &dyn fmt::Display| Failure::new(format!("wrong settings in rotator.toml: {why}"));
         let mut settings: Self =
             serde_json::from_value(settings.into()).map_err(|error| wrong(&error))?;
         match settings.host.take() {
@@ -202,7 +202,7 @@ impl Settings {
             .chain(files)
             .find(|(_, text, extra)| !is_plain(text, extra.as_bytes()))
         {
-            Some((key, text, extra)) => Err(Failure(format!(
+            Some((key, text, extra)) => Err(Failure::new(format!(
                 "wrong {key} {text:?} in rotator.toml: only letters, digits and {extra} are allowed"
             ))),
             None => Ok(()),
@@ -258,7 +258,7 @@ impl Settings {
         if self.roles.iter().any(|known| known == role) {
             return Ok(());
         }
-        Err(Failure(format!("{role} is none of the roles of [{}] in rotator.toml", self.name)))
+        Err(Failure::new(format!("{role} is none of the roles of [{}] in rotator.toml", self.name)))
     }
 }
 
@@ -274,7 +274,7 @@ mod tests {
         let read = |key: &str, value: serde_json::Value| {
             let mut settings = good.as_object().unwrap().clone();
             settings.insert(key.into(), value);
-            Settings::read(settings).map_err(|failure| failure.0)
+            Settings::read(settings).map_err(|failure| failure.to_string())
         };
         assert_eq!(read("format", json!("url")).unwrap().format, Format::Url);
         for (key, value, wanted) in [

@@ -33,14 +33,14 @@ pub fn postgres(
     keeps_login: bool,
 ) -> Result<PostgresSetup, Failure> {
     if !is_plain(like, b"_-.") {
-        return Err(Failure(format!(
+        return Err(Failure::new(format!(
             "wrong --like {like:?}: only letters, digits and _-. are allowed; make the roles and the section by hand"
         )));
     }
     let settings = Settings::read(settings)?;
     let rotator = format!("{like}_rotator");
     if settings.roles != roles_like(like) || rotator.len() > MAX_NAME_BYTES {
-        return Err(Failure(format!(
+        return Err(Failure::new(format!(
             "the name {rotator} is too long for PostgreSQL: write the section by hand"
         )));
     }
@@ -114,5 +114,5 @@ COMMIT;
         password.as_str().as_bytes(),
         b"\n",
     ]);
-    Ok(PostgresSetup { sql, login: login.map_err(|error| Failure(error.to_string()))? })
+    Ok(PostgresSetup { sql, login: login.map_err(|error| Failure::new(error.to_string()))? })
 }

@@ -82,13 +82,15 @@ impl<'a> PageBuilder<'a> {
         let settings = &self.ask.settings;
         for (key, value) in settings.iter().filter(|(key, _)| *key != "name") {
             if !names.contains(&key.as_str()) {
-                return Err(Failure(format!(
+                return Err(Failure::new(format!(
                     "there is no setting {key:?}: use {}",
                     names.join(", ")
                 )));
             }
             if !value.is_string() {
-                return Err(Failure(format!("the setting {key} is not a text: put it in quotes")));
+                return Err(Failure::new(format!(
+                    "the setting {key} is not a text: put it in quotes"
+                )));
             }
         }
         Ok(names.map(|name| settings.get(name)?.as_str()))
@@ -153,7 +155,7 @@ fn field_values(fields: &JsonFields) -> BTreeMap<String, FieldValue> {
 async fn json_of<T: DeserializeOwned>(command: &mut Command, input: &[u8]) -> Result<T, Failure> {
     let program = command.as_std().get_program().display().to_string();
     let failed =
-        |error| Failure(format!("cannot run {program}: {error}; install it on this machine"));
+        |error| Failure::new(format!("cannot run {program}: {error}; install it on this machine"));
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
     let mut child = command.spawn().map_err(failed)?;
     let (Some(mut stdin), Some(stdout), Some(stderr)) =
@@ -167,21 +169,19 @@ async fn json_of<T: DeserializeOwned>(command: &mut Command, input: &[u8]) -> Re
     // A program that fails does not read its input, and says more than the broken pipe.
     let (_, read, errors) = tokio::join!(write, read, end_of(stderr));
     if read.map_err(failed)? == MAX_INPUT_BYTES {
-        return Err(Failure(format!(
+        return Err(Failure::new(format!(
             "{program} prints more than {} MiB; choose fewer secrets",
             MAX_INPUT_BYTES >> 20
         )));
     }
-    if !child.wait().await.map_err(failed)?.success() {
-        let errors = String::from_utf8_lossy(&errors.unwrap_or_default()).into_owned();
-        return Err(Failure(format!(
-            "{program}: {}",
-            Vec::from_iter(errors.split_whitespace()).join(" ")
-        )));
+    let status = child.wait().await.map_err(failed)?;
+    if !status.success() {
+        let what = format!("{program} failed ({status})");
+        return Err(Failure::diagnose(what, &errors.map_err(failed)?));
     }
     // The library's error could quote a value.
     serde_json::from_slice(&output).map_err(|_| {
-        Failure(format!("{program} does not print the JSON that is expected; upgrade it"))
+        Failure::new(format!("{program} does not print the JSON that is expected; upgrade it"))
     })
 }
 

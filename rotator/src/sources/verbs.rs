@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use futures::future::{join_all, try_join_all};
+use keyhole_domain::Diagnosis;
 use keyhole_secmem::SecretBytes;
 use tokio::time::{Instant, sleep};
 
@@ -84,7 +85,8 @@ pub(super) async fn make<S: Server>(ask: MakeRequest) -> Result<NewCredential, F
     if settings.format == super::settings::Format::Json {
         value = login.json(&settings, S::DEFAULT_PORT, &zeroize::Zeroizing::new(value));
     }
-    let value = SecretBytes::copy_from(&mut value).map_err(|error| Failure(error.to_string()))?;
+    let value =
+        SecretBytes::copy_from(&mut value).map_err(|error| Failure::new(error.to_string()))?;
     Ok(NewCredential { id: role.clone(), value, expires: None })
 }
 
@@ -102,7 +104,10 @@ pub(super) async fn test<S: Server>(ask: TestRequest) -> Result<EmptyAnswer, Fai
         match outcome {
             Ok(seen) if seen == ask.id => {}
             Ok(seen) => {
-                return Err(Failure(format!("the value logs in as {seen}, not as {}", ask.id)));
+                return Err(Failure::new(format!(
+                    "the value logs in as {seen}, not as {}",
+                    ask.id
+                )));
             }
             Err((failure, Reachability::Accepted)) => {
                 return Err(explain::<S>(&settings, &ask.id, failure).await);
@@ -151,10 +156,10 @@ async fn explain<S: Server>(settings: &Settings, role: &str, failure: Failure) -
         None => None,
     };
     match hosts {
-        Some(hosts) => Failure(format!(
+        Some(hosts) => Failure::new(format!(
             "{role} may log in only from {hosts}; if the rotator is elsewhere, write login-test = false ({failure})"
         )),
-        None if failure.0.contains("pg_hba.conf") => Failure(format!(
+        None if failure.diagnosis == Some(Diagnosis::NO_HBA_ENTRY) => Failure::new(format!(
             "{failure}; if only other machines may log in, write login-test = false"
         )),
         None => failure,
@@ -164,7 +169,7 @@ async fn explain<S: Server>(settings: &Settings, role: &str, failure: Failure) -
 async fn is_living<S: Server>(settings: &Settings, name: &str) -> Result<EmptyAnswer, Failure> {
     for reached in Servers::<S>::connect(settings).await?.with_own_users()? {
         if !reached.server.roles().await?.iter().any(|role| role.name == name && role.is_living) {
-            return Err(Failure(format!("{name} cannot log in at {}", reached.address)));
+            return Err(Failure::new(format!("{name} cannot log in at {}", reached.address)));
         }
     }
     Ok(EmptyAnswer {})
@@ -175,7 +180,10 @@ pub(super) async fn used<S: Server>(ask: UsedRequest) -> Result<UsedBy, Failure>
     settings.check_role(&ask.id)?;
     let Servers { mut reached, missed } = Servers::<S>::connect(&settings).await?;
     if let Some(missed) = missed.iter().find(|missed| missed.reach != Reachability::Down) {
-        return Err(Failure(format!("nobody knows who logs in at one server: {}", missed.failure)));
+        return Err(Failure::new(format!(
+            "nobody knows who logs in at one server: {}",
+            missed.failure
+        )));
     }
     let time = Duration::from_secs(ask.watch);
     let all =
@@ -183,7 +191,7 @@ pub(super) async fn used<S: Server>(ask: UsedRequest) -> Result<UsedBy, Failure>
     Ok(UsedBy {
         exact: all.iter().all(|it| it.exact),
         by: all.into_iter().flat_map(|it| it.by).collect(),
-        unwatched: missed.into_iter().map(|missed| missed.failure.0).collect(),
+        unwatched: missed.into_iter().map(|missed| missed.failure.to_string()).collect(),
     })
 }
 
@@ -293,7 +301,7 @@ async fn close_all(server: &mut impl Server, role: &str) -> Result<u64, Failure>
     let mut last_seen = begun;
     while last_seen.elapsed() < QUIET_DELAY {
         if begun.elapsed() > CLOSE_TIMEOUT {
-            return Err(Failure(format!(
+            return Err(Failure::new(format!(
                 "{role} cannot log in any more, but its sessions do not end"
             )));
         }

@@ -9,7 +9,7 @@ use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use zeroize::Zeroizing;
 
-use crate::contract::{Settings, SourceRequest, Verb};
+use crate::contract::{Settings, SourceAnswer, SourceRequest, Verb};
 
 /// Asks for the next items of a store.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -40,6 +40,18 @@ pub struct FetchedPage {
     /// The store wants a pause of so many seconds before the next question.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub wait: Option<u64>,
+}
+
+impl SourceAnswer for FetchedPage {
+    fn values(&self) -> Vec<&[u8]> {
+        let fields = self.items.iter().flat_map(|item| item.fields.iter().flatten());
+        fields.map(|(_, value)| value.as_slice()).collect()
+    }
+
+    fn messages(&mut self) -> Vec<&mut String> {
+        let items = self.items.iter_mut();
+        items.flat_map(|item| item.error.iter_mut().chain(&mut item.warnings)).collect()
+    }
 }
 
 /// One item of a store.

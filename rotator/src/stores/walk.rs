@@ -139,7 +139,7 @@ impl StoreWalk {
             }
             let secret: SecretName = secret
                 .parse()
-                .map_err(|error| shown(&format!("{error}; rename it in the store")))?;
+                .map_err(|error| shown(&format!("{secret}: {error}; rename it in the store")))?;
             if size > MAX_SECRET_BYTES {
                 return Err(format!(
                     "{secret} has {size} bytes, and a secret at most {MAX_SECRET_BYTES}"

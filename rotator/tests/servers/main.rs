@@ -29,10 +29,10 @@ fn run(number: u32) -> RunNumber {
 
 impl Source {
     async fn call<A: SourceRequest>(&self, ask: &A) -> Result<A::Answer, Error> {
-        let places = SourcePaths {
-            folder: "/nonexistent".into(),
-            built_in: vec![env!("CARGO_BIN_EXE_keyhole-source").into()],
-        };
+        let places = SourcePaths::new(
+            "/nonexistent".into(),
+            vec![env!("CARGO_BIN_EXE_keyhole-source").into()],
+        );
         source::call(&places, self.kind.source(), ask).await
     }
 
@@ -131,7 +131,7 @@ async fn keeps_the_contract(kind: Kind) {
     // The server refuses the administrator.
     let refused = Source { kind, settings: server.settings_with("wrong-hunter2") };
     let error = refused.make(4, &["b"]).await.unwrap_err().to_string();
-    assert!(error.contains("keyhole") && !error.contains("hunter2"), "{error}");
+    assert!(error.contains("the login failed") && !error.contains("hunter2"), "{error}");
 
     sees_who_uses_a_credential(&server, &source, &repeated).await;
 

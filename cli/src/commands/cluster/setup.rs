@@ -78,7 +78,8 @@ impl ClusterInitArgs {
         let mut settings =
             if has_units { UnitVariables::read()? } else { UnitVariables::default() };
         let NewManager { config, address, command } =
-            NewManager::plan(global, &mut settings, self.advertise, self.unlock_with).await?;
+            NewManager::plan(global, console, &mut settings, self.advertise, self.unlock_with)
+                .await?;
         check_no_node()?;
         app::harden_process().map_err(Failure::new)?;
         // This manager runs only until this machine's node has joined, and the store has its keys.
@@ -158,6 +159,7 @@ impl NewManager {
     /// Checks what can be checked before anything is made.
     async fn plan(
         global: &GlobalOptions,
+        console: &mut Console,
         settings: &mut UnitVariables,
         advertise: Option<String>,
         unlock_with: Option<UnlockProgram>,
@@ -177,11 +179,12 @@ impl NewManager {
             if let Some(variables) = settings.variables() {
                 program.set_variables(variables);
             }
-            program.check().await.map_err(|error| {
-                Failure::new(format!(
+            if let Err(error) = program.check().await {
+                console.quote(&error.raw_errors());
+                return Err(Failure::new(format!(
                     "the unlock program does not work, so nothing was changed: {error}"
-                ))
-            })?;
+                )));
+            }
         }
         Ok(Self { config, address, command })
     }
@@ -200,7 +203,8 @@ impl ClusterJoinArgs {
             if has_units { UnitVariables::read()? } else { UnitVariables::default() };
         let (command, manager_socket) = if self.manager {
             let NewManager { config, command, .. } =
-                NewManager::plan(global, &mut settings, self.advertise, self.unlock_with).await?;
+                NewManager::plan(global, console, &mut settings, self.advertise, self.unlock_with)
+                    .await?;
             let token = pipe(&typed_token(console, "manager")?)?;
             let join = Some(JoinManager { address: self.address, token_file: path(&token) });
             app::prepare(ManagerConfig { join, ..config.clone() }).await.map_err(Failure::new)?;

@@ -81,27 +81,30 @@ pub(super) async fn check(
 ) -> Result<bool, Failure> {
     let name = section.name.to_string();
     let purpose = if adopt { RunPurpose::Adopt } else { RunPurpose::Check };
-    let problems =
-        match StoreRun::once(cluster, &SourcePaths::default(), section, purpose, items).await {
-            Ok(run) => {
-                for secret in &run.changed {
-                    console.line(&format!("{}: version {}", secret.name, secret.version))?;
-                }
-                run.walk.warnings.iter().for_each(|text| console.warn(&format!("{name}: {text}")));
-                if run.walk.problems.is_empty() {
-                    let secrets = if run.secrets == 1 { "secret" } else { "secrets" };
-                    console.line(&format!(
-                        "{name}: ok, {} {secrets} in {}",
-                        run.secrets,
-                        section.store()
-                    ))?;
-                }
-                run.walk.problems
+    let sources = SourcePaths::default().interactive();
+    let problems = match StoreRun::once(cluster, &sources, section, purpose, items).await {
+        Ok(run) => {
+            for secret in &run.changed {
+                console.line(&format!("{}: version {}", secret.name, secret.version))?;
             }
-            Err(why) => vec![why],
-        };
+            run.walk.warnings.iter().for_each(|text| console.warn(&format!("{name}: {text}")));
+            if run.walk.problems.is_empty() {
+                let secrets = if run.secrets == 1 { "secret" } else { "secrets" };
+                console.line(&format!(
+                    "{name}: ok, {} {secrets} in {}",
+                    run.secrets,
+                    section.store()
+                ))?;
+            }
+            run.walk.problems
+        }
+        Err(why) => vec![why],
+    };
     for why in &problems {
         console.report(&Failure::new(format!("{name}: {why}")).about(&name), 1);
+    }
+    if !problems.is_empty() {
+        console.quote(&sources.take_raw_errors());
     }
     Ok(problems.is_empty())
 }

@@ -64,9 +64,19 @@ impl SecretImportArgs {
         let request =
             v1::ApplySecretsRequest { labels: labels::checked(&self.label)?, ..Default::default() };
         let mut walk = StoreWalk::default();
-        let items = match &self.env_file {
-            Some(file) => self.read_file(file, &section, &mut walk)?,
-            None => self.read_store(section, &mut walk).await?,
+        let sources = SourcePaths::default().interactive();
+        let read = match &self.env_file {
+            Some(file) => self.read_file(file, &section, &mut walk),
+            None => self.read_store(&sources, section, &mut walk).await,
+        };
+        let raw_errors = sources.take_raw_errors();
+        let items = match read {
+            Err(failure) if !raw_errors.is_empty() => {
+                console.report(&failure, 1);
+                console.quote(&raw_errors);
+                return Err(Failure::reported());
+            }
+            read => read?,
         };
         let mut manager = ManagerClient::connect(global).await?;
         // An older manager would take the trial for the real thing.
@@ -87,7 +97,10 @@ impl SecretImportArgs {
         walk.warnings.iter().for_each(|text| console.warn(text));
         walk.problems.iter().for_each(|text| console.report(&Failure::new(text), 1));
         match (walk.problems.is_empty(), items.iter().all(|item| item.secrets.is_empty())) {
-            (false, _) => Err(Failure::reported()),
+            (false, _) => {
+                console.quote(&raw_errors);
+                Err(Failure::reported())
+            }
             (true, true) => Err(Failure::new("nothing was imported, because no value was found")),
             (true, false) => Ok(()),
         }
@@ -174,6 +187,7 @@ impl SecretImportArgs {
 
     async fn read_store(
         &self,
+        sources: &SourcePaths,
         name: SectionName,
         walk: &mut StoreWalk,
     ) -> Result<Vec<NamedItem>, Failure> {
@@ -191,9 +205,7 @@ impl SecretImportArgs {
         while !walk.is_done {
             walk.pause().await.map_err(Failure::new)?;
             items.extend(
-                walk.next_page(&SourcePaths::default(), &section, BTreeMap::new())
-                    .await
-                    .map_err(Failure::new)?,
+                walk.next_page(sources, &section, BTreeMap::new()).await.map_err(Failure::new)?,
             );
         }
         Ok(items)

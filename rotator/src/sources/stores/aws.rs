@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use keyhole_domain::Diagnosis;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
@@ -111,7 +112,7 @@ pub(super) async fn fetch(page: &mut PageBuilder<'_>) -> Result<(), Stop> {
     let listed: BTreeMap<_, _> =
         secret_list.iter().filter_map(|it| Some((it.name.strip_prefix(&folder)?, it))).collect();
     if listed.is_empty() {
-        return Err(Failure(format!(
+        return Err(Failure::new(format!(
             "AWS has no secret below {path:?}: check the path and the region"
         ))
         .into());
@@ -157,7 +158,7 @@ pub(super) async fn fetch(page: &mut PageBuilder<'_>) -> Result<(), Stop> {
 async fn ask<T: DeserializeOwned>(command: &mut Command) -> Result<T, Stop> {
     json_of(command, b"").await.map_err(|failure| {
         // The command has one exit code for all errors of the service.
-        if failure.0.contains("(ThrottlingException)") {
+        if failure.diagnosis == Some(Diagnosis::THROTTLED) {
             Stop::Throttled(THROTTLED_WAIT)
         } else {
             failure.into()

@@ -60,7 +60,7 @@ impl HttpServer {
             } else {
                 ""
             };
-            Failure(format!("cannot reach {}: {why}{hint}", self.address))
+            Failure::new(format!("cannot reach {}: {why}{hint}", self.address))
         })
     }
 

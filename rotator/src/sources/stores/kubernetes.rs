@@ -49,7 +49,7 @@ pub(super) async fn fetch(page: &mut PageBuilder<'_>) -> Result<(), Stop> {
         .args(options.iter().filter_map(|(name, value)| Some(format!("--{name}={}", (*value)?))));
     let SecretList { mut items } = json_of(&mut command, b"").await?;
     if items.is_empty() {
-        return Err(Failure(format!("Kubernetes has no such Secret in the namespace {namespace}: check namespace, selector and context")).into());
+        return Err(Failure::new(format!("Kubernetes has no such Secret in the namespace {namespace}: check namespace, selector and context")).into());
     }
     items.sort_by(|a, b| a.metadata.name.cmp(&b.metadata.name));
     items.into_iter().try_for_each(|KubernetesSecret { metadata, data }| {

@@ -23,7 +23,7 @@ pub(super) async fn fetch(page: &mut PageBuilder<'_>) -> Result<(), Stop> {
         Some(format @ ("json" | "ini")) => format,
         None if path.ends_with(".env") => "dotenv",
         _ => {
-            return Err(Failure(format!(
+            return Err(Failure::new(format!(
                 "the format of {path} is not known: set format to yaml, json, dotenv or ini"
             ))
             .into());
@@ -33,24 +33,24 @@ pub(super) async fn fetch(page: &mut PageBuilder<'_>) -> Result<(), Stop> {
     let mut file = Vec::new();
     let read =
         std::fs::File::open(path).and_then(|it| it.take(MAX_FILE_BYTES + 1).read_to_end(&mut file));
-    if read.map_err(|error| Failure(format!("cannot read {path}: {error}")))? as u64
+    if read.map_err(|error| Failure::new(format!("cannot read {path}: {error}")))? as u64
         > MAX_FILE_BYTES
     {
-        return Err(Failure(format!(
+        return Err(Failure::new(format!(
             "{path} has more than {} MiB; split it",
             MAX_FILE_BYTES >> 20
         ))
         .into());
     }
-    // The errors of sops quote the lines of a file that is not its own.
     if !file.windows(4).any(|bytes| bytes == b"ENC[") {
-        return Err(
-            Failure(format!("{path} is not encrypted with SOPS, or not saved as UTF-8")).into()
-        );
+        return Err(Failure::new(format!(
+            "{path} is not encrypted with SOPS, or not saved as UTF-8"
+        ))
+        .into());
     }
     // As JSON, sops prints only the first.
     if format == "yaml" && file.windows(6).filter(|bytes| bytes == b"\nsops:").count() > 1 {
-        return Err(Failure(format!("{path} has several YAML documents; split it")).into());
+        return Err(Failure::new(format!("{path} has several YAML documents; split it")).into());
     }
     let mut command = Command::new("sops");
     command.args(["--decrypt", "--input-type", format, "--output-type", "json", "/dev/stdin"]);
@@ -59,7 +59,7 @@ pub(super) async fn fetch(page: &mut PageBuilder<'_>) -> Result<(), Stop> {
         .envs(admin.map(|key| ("SOPS_AGE_KEY_FILE", key)));
     let items: JsonFields = json_of(&mut command, &file)
         .await
-        .map_err(|failure| Failure(format!("cannot decrypt {path}: {failure}")))?;
+        .map_err(|failure| Failure::new(format!("cannot decrypt {path}: {failure}")))?;
     // This is a hash of ciphertext, so it tells nothing about a value.
     let stamp = URL_SAFE_NO_PAD.encode(Sha256::digest(&file));
     for (name, json) in items {

@@ -126,7 +126,7 @@ impl Login {
             (None, None, [token]) => Ok(Self::Token(
                 named("token").unwrap_or_else(|| Zeroizing::new((*token).to_owned())),
             )),
-            _ => Err(Failure(format!(
+            _ => Err(Failure::new(format!(
                 "{} has no login: write a token, or the two lines role_id=ID and secret_id=ID",
                 path.display()
             ))),
@@ -146,7 +146,7 @@ impl Login {
 impl Vault<'_> {
     fn set_header(&mut self, name: &'static str, value: &str) -> Result<(), Failure> {
         let unfit = || {
-            Failure(format!(
+            Failure::new(format!(
                 "the value for {name} has characters that cannot be in it; look for invisible ones"
             ))
         };
@@ -226,12 +226,12 @@ impl Vault<'_> {
         Ok(match answer.status() {
             StatusCode::NOT_FOUND => Ok(None),
             StatusCode::FORBIDDEN => {
-                Err(Failure(format!("the login works, but its policy does not allow {path}")))
+                Err(Failure::new(format!("the login works, but its policy does not allow {path}")))
             }
             status if !status.is_success() => Err(refusal(&format!("read {path}"), &answer)),
             _ => match serde_json::from_slice::<Answer<T>>(answer.body()) {
                 Ok(answer) => Ok(Some(answer.data)),
-                Err(_) => Err(Failure(format!(
+                Err(_) => Err(Failure::new(format!(
                     "the answer for {path} is not one of Vault's; check the address"
                 ))),
             },
@@ -247,7 +247,7 @@ impl Vault<'_> {
             ["kv", "generic"].contains(&it.r#type.as_str()) && path.starts_with(&it.path)
         });
         let mount = mount.ok_or_else(|| {
-            Failure(format!(
+            Failure::new(format!(
                 "{path} is in no KV engine that the login may use: check the path and the policy"
             ))
         })?;
@@ -260,7 +260,7 @@ impl Vault<'_> {
         while let Some(name) = pending.pop() {
             let read = if name.is_empty() || name.ends_with('/') {
                 match self.read::<Folder>(&format!("{folders}{name}")).await? {
-                    Ok(None) if name.is_empty() => return Err(Failure(format!(
+                    Ok(None) if name.is_empty() => return Err(Failure::new(format!(
                         "Vault has no items below {path}: the path is mistyped, names an item instead of its folder, or the folder was emptied"
                     )).into()),
                     Err(failure) if name.is_empty() => return Err(failure.into()),
@@ -277,7 +277,7 @@ impl Vault<'_> {
                 self.item(&name, &format!("{items}{name}"), has_versions).await?
             };
             if let Some(item) =
-                read.unwrap_or_else(|failure| Some(FetchedItem::failed(&name, failure.0)))
+                read.unwrap_or_else(|failure| Some(FetchedItem::failed(&name, failure.to_string())))
             {
                 page.add(item)?;
             }
@@ -308,12 +308,12 @@ impl Vault<'_> {
     }
 }
 
+/// Vault's own message may quote a part of the login, such as a secret id that was used up.
 fn refusal(what: &str, answer: &Response<Bytes>) -> Failure {
-    let said = serde_json::from_slice::<Value>(answer.body()).unwrap_or_default();
-    let why = said["errors"][0].as_str().unwrap_or("check the address");
-    Failure(format!(
-        "cannot {what}: {}: {}",
-        answer.status(),
-        Vec::from_iter(why.split_whitespace()).join(" ")
-    ))
+    let status = answer.status();
+    let body = serde_json::from_slice::<Value>(answer.body()).unwrap_or_default();
+    match body["errors"][0].as_str() {
+        Some(error) => Failure::diagnose(format!("cannot {what}: {status}"), error.as_bytes()),
+        None => Failure::new(format!("cannot {what}: {status}: check the address")),
+    }
 }
