@@ -8,6 +8,8 @@ use std::sync::Arc;
 
 use crate::limits::{MAX_LABEL_BYTES, MAX_LABELS};
 
+const NOT_SHOWN: &str = "(not shown, because it could be a value)";
+
 /// Why a text is refused as a name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages say what the fields are")]
@@ -15,10 +17,10 @@ pub enum NameError {
     #[error("{kind} name is empty")]
     Empty { kind: &'static str },
     #[error(
-        "invalid {kind} name {text:?}: only 1 to {max} characters of [{allowed}] are allowed, and the \
+        "invalid {kind} name {shown}: only 1 to {max} characters of [{allowed}] are allowed, and the \
          first and last must be [a-zA-Z0-9]"
     )]
-    Invalid { kind: &'static str, text: String, max: usize, allowed: &'static str },
+    Invalid { kind: &'static str, shown: String, max: usize, allowed: &'static str },
 }
 
 fn check(
@@ -39,7 +41,18 @@ fn check(
     if fits {
         return Ok(());
     }
-    Err(NameError::Invalid { kind, text: text.chars().take(80).collect(), max, allowed })
+    let shown = if kind == "secret" || text.contains('=') {
+        NOT_SHOWN.to_owned()
+    } else {
+        format!("{:?}", text.chars().take(80).collect::<String>())
+    };
+    Err(NameError::Invalid { kind, shown, max, allowed })
+}
+
+/// What an error may repeat of a text that was given in place of a secret's name or id. Other tools take
+/// `NAME=VALUE` there, so whatever is not a valid name may be a value.
+pub fn shown_secret_name(text: &str) -> &str {
+    if text.parse::<SecretName>().is_ok() { text } else { NOT_SHOWN }
 }
 
 macro_rules! names {

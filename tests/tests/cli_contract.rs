@@ -143,7 +143,7 @@ fn programs_get_one_object_a_failure() {
     assert_eq!(said[0]["error"], "secret none not found");
     assert_eq!((&said[1]["code"], &said[1]["exit"]), (&"FAILED_PRECONDITION".into(), &1.into()));
     for (args, code, name) in [
-        (&["secret", "create", "a b", "/dev/null"][..], "FAILED", Some("a b")),
+        (&["secret", "create", "a b", "/dev/null"][..], "FAILED", None),
         (&["secret", "create", "x", "/nonexistent"], "FAILED", Some("x")),
         (&["secret", "rotate", "none", "/etc/hostname"], "NOT_FOUND", Some("none")),
         (&["secret", "rollback", "used"], "FAILED_PRECONDITION", Some("used")),

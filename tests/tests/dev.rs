@@ -342,7 +342,7 @@ fn what_cannot_work_is_said_in_one_line_and_leaves_nothing() {
             vec!["--mount".into(), new, "--secret".into(), "pw=/nonexistent".into()],
             vec!["pw", "No such file"],
         ),
-        (vec!["--secret".into(), format!("p!w={}", file.display())], vec!["p!w"]),
+        (vec!["--secret".into(), format!("p!w={}", file.display())], vec!["invalid secret name"]),
     ];
     for (args, parts) in cases {
         let mut words: Vec<&str> = args.iter().map(String::as_str).collect();

@@ -330,3 +330,33 @@ fn a_known_value_is_removed_from_the_deliberate_error_of_a_source() {
     shop.reports("cannot parse [value]");
     shop.assert_nowhere(QUOTED);
 }
+
+/// Vault and kubectl take `NAME=VALUE`, and people swap arguments. The error may end up in the log of a CI job.
+#[test]
+#[ignore = "needs root"]
+fn a_value_that_is_typed_in_place_of_a_name_is_not_repeated() {
+    let cluster = Cluster::start();
+    cluster.ok_with(["secret", "create", "db", "-"], b"x");
+    let verbs = ["inspect", "rm", "history", "status", "access", "rollback", "rotate", "create"];
+    let others = [
+        "secret @",
+        "secret create @ -",
+        "secret create db @",
+        "secret rotate @ /missing",
+        "secret rotate db @",
+        "secret apply @ -",
+        "secret update @ --label-add a=b",
+        "service create web --secret @",
+        "service create web --secret source=@",
+    ];
+    let lines = verbs.iter().map(|verb| format!("secret {verb} @")).chain(others.map(String::from));
+    for line in lines {
+        for typed in [format!("db={QUOTED}"), format!("{QUOTED}!")] {
+            let line = format!("--output json {}", line.replace('@', &typed));
+            let ran = cluster.keyhole_with(line.split(' '), b"x");
+            assert!(ran.code != 0 && !format!("{ran:?}").contains(QUOTED), "{line}: {ran:?}");
+        }
+    }
+    let needles = scan::halves("the value", QUOTED.as_bytes());
+    assert_eq!(scan::files(cluster.ground().folder(), &needles).hits, [""; 0]);
+}

@@ -54,7 +54,7 @@ fn values_out_of_bounds_are_refused() {
     assert!(refused.contains("empty") && refused.contains("none"), "{refused}");
     assert_eq!(cluster.ok(["secret", "ls", "-q"]), "", "nothing was made");
     let refused = cluster.refused_with(["secret", "create", "pw!", "-"], b"v");
-    assert!(refused.contains("pw!"), "{refused}");
+    assert!(refused.contains("invalid secret name"), "{refused}");
 }
 
 #[test]

@@ -174,6 +174,12 @@ impl SecretCommand {
 impl SecretCreateArgs {
     async fn run(self, global: &GlobalOptions, console: &mut Console) -> Result<(), Failure> {
         value::protect_process()?;
+        if self.name.contains('=') {
+            return Err(Failure::new(
+                "invalid secret name: it contains '='; a value is never an argument, so write 'keyhole secret create \
+                 NAME FILE', or - for standard input",
+            ));
+        }
         let name: SecretName =
             self.name.parse().map_err(|error| Failure::new(error).about(&self.name))?;
         let labels = labels::checked(&self.label)?;

@@ -53,6 +53,7 @@ pub(crate) fn failure(mut error: clap::Error, place: Option<&str>, argv: &[OsStr
 fn hide_values(error: &mut clap::Error) -> Option<&'static str> {
     let (kind, is_public): (_, fn(&str) -> bool) = match error.kind() {
         ErrorKind::UnknownArgument => (ContextKind::InvalidArg, looks_like_option),
+        ErrorKind::InvalidSubcommand => (ContextKind::InvalidSubcommand, looks_like_command),
         // `--secret` of `keyhole dev`
         ErrorKind::ValueValidation if is_about(error, "--secret <NAME=FILE>") => {
             (ContextKind::InvalidValue, str::is_empty)
@@ -68,6 +69,10 @@ fn hide_values(error: &mut clap::Error) -> Option<&'static str> {
 
 fn is_about(error: &clap::Error, arg: &str) -> bool {
     matches!(error.get(ContextKind::InvalidArg), Some(ContextValue::String(text)) if text == arg)
+}
+
+fn looks_like_command(word: &str) -> bool {
+    word.chars().all(|c| c.is_ascii_alphabetic() || c == '-')
 }
 
 /// Whether the word is written like an option: `-x`, or `--` and small letters.

@@ -8,6 +8,7 @@ use std::error::Error;
 use std::fmt;
 use std::io;
 
+use keyhole_domain::SecretName;
 use keyhole_wire::http2;
 use keyhole_wire::status::code_name;
 use tonic::{Code, Status};
@@ -80,9 +81,12 @@ impl Failure {
         Self { kind, message: without_keys(&message), name: None }
     }
 
-    /// Adds the name of the object that the failure is about. The name is part of the JSON output.
+    /// Adds the name of the object that the failure is about. The name is part of the JSON output, unless it
+    /// could be a value that the message has left out.
     pub(crate) fn about(mut self, name: &str) -> Self {
-        self.name.get_or_insert_with(|| name.to_owned());
+        if name.parse::<SecretName>().is_ok() || self.message.contains(name) {
+            self.name.get_or_insert_with(|| name.to_owned());
+        }
         self
     }
 

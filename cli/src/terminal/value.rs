@@ -9,7 +9,7 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::path::Path;
 
 use clap::Args;
-use keyhole_domain::{MAX_SECRET_BYTES, ValueLenError};
+use keyhole_domain::{MAX_SECRET_BYTES, SecretName, ValueLenError};
 use keyhole_secmem::{ReadError, SecretBytes, harden};
 
 use crate::terminal::console::Console;
@@ -52,6 +52,8 @@ impl ValueOptions {
         name: &str,
         source: &Path,
     ) -> Result<SecretBytes, Failure> {
+        // The messages below repeat the name, and an invalid one may be the value.
+        name.parse::<SecretName>().map_err(Failure::new)?;
         if source.as_os_str() == "-" && io::stdin().is_terminal() {
             let question =
                 format!("Type or paste the value of {name} (it is not shown), then Ctrl-D: ");

@@ -117,7 +117,7 @@ fn create_is_refused_before_the_manager_is_asked() {
         ),
         (
             &["secret", "create", "a b", "/dev/null"],
-            "keyhole: invalid secret name \"a b\": only 1 to 64 characters of [a-zA-Z0-9-_.] are allowed, and the \
+            "keyhole: invalid secret name (not shown, because it could be a value): only 1 to 64 characters of [a-zA-Z0-9-_.] are allowed, and the \
              first and last must be [a-zA-Z0-9]\n",
             1,
         ),
@@ -224,7 +224,12 @@ fn apply_says_what_was_done_to_each_secret() {
     let ran = keyhole_at(&fake, &["secret", "apply", "-l", "env=prod", "same", path]);
     assert_eq!(ran.out, "same: new labels, version 2\n");
     let ran = keyhole(&["secret", "apply", "a b", path]);
-    assert!(ran.err.starts_with("keyhole: invalid secret name \"a b\""), "{}", ran.err);
+    assert!(
+        ran.err
+            .starts_with("keyhole: invalid secret name (not shown, because it could be a value)"),
+        "{}",
+        ran.err
+    );
 }
 
 #[test]

@@ -87,13 +87,16 @@ fn resolve(seen: ScopedState<'_>, question: &mut v1::AuditQuestion) -> Option<St
         _ => ("operator", state.find_operator(actor).is_ok() || is_node(actor) || is_uid),
     };
     let unknown = [
-        ("secret", &question.secret, secret.is_ok()),
+        ("secret", question.secret.as_str(), secret.is_ok()),
         ("service", &question.service, service.is_ok()),
         ("node", &question.node, is_node(&question.node)),
         (kind_of_actor, &question.actor, is_actor),
     ];
     let unknown = unknown.into_iter().find(|(_, name, is_known)| !name.is_empty() && !is_known);
-    let unknown = unknown.map(|(kind, name, _)| format!("{kind} {name}"));
+    let unknown = unknown.map(|(kind, name, _)| match kind {
+        "secret" => format!("secret {}", keyhole_domain::shown_secret_name(name)),
+        _ => format!("{kind} {name}"),
+    });
     question.secret = secret.unwrap_or_else(|_| std::mem::take(&mut question.secret));
     question.service = service.unwrap_or_else(|_| std::mem::take(&mut question.service));
     unknown
