@@ -125,7 +125,7 @@ impl Report {
         };
         let fitting = (2..=SHOWN).rev().map(screen).find(|text| text.lines().count() < HEIGHT);
         let mut text = fitting.unwrap_or_else(|| screen(1));
-        if self.0.problems.is_empty() {
+        if self.0.problems.iter().all(|problem| problem.exit_code == 0) {
             text += "Nothing needs you\n";
         }
         if listed.len() < self.0.problems.len() {
@@ -354,6 +354,7 @@ mod tests {
             text: "jobs on web-2 uses version 7 of 8, 2 h after the rotation".to_owned(),
             command: "keyhole secret status db".to_owned(),
             at,
+            exit_code: u32::from(kind != ProblemKind::NotUsed),
             ..Default::default()
         }
     }
@@ -374,9 +375,11 @@ mod tests {
     }
 
     #[test]
-    fn only_an_empty_list_needs_nobody_and_no_command_is_broken() {
+    fn only_notes_need_nobody_and_no_command_is_broken() {
         let first = "cluster ok: 3 managers, 12 nodes; last backup 6 h ago\n";
         assert_eq!(report(Vec::new()).pretty(NOW), format!("{first}Nothing needs you\n"));
+        let note = report(vec![problem(ProblemKind::NotUsed, "", 0)]).pretty(NOW);
+        assert!(note.contains("NOT USED") && note.ends_with("Nothing needs you\n"), "{note}");
         assert_eq!(
             report(vec![problem(ProblemKind::StillInUse, "db", 0)]).pretty(NOW),
             format!(
