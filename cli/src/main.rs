@@ -14,6 +14,7 @@ use tokio::runtime::Builder;
 use crate::commands::docker;
 use crate::options::config::{LayeredCommand, OptionsFile};
 use crate::options::global::GlobalOptions;
+use crate::options::unit_file::UnitFile;
 use crate::options::{config, global};
 use crate::parse::args::{Cli, Command};
 use crate::parse::usage::ParseEnding;
@@ -56,6 +57,11 @@ fn main() -> ExitCode {
                 console.warn(&format!(
                     "the environment variable {variable} sets no option; did you mean {meant}?"
                 ));
+            }
+            if starts_unit(&argv) {
+                // An upgrade must not stop a service, so here a line without effect is only a warning.
+                let mistakes = UnitFile::read().unwrap_or_default().mistakes(Cli::command);
+                mistakes.iter().for_each(|mistake| console.warn(mistake));
             }
             match dispatch(cli, &mut console) {
                 Ok(()) => return ExitCode::SUCCESS,
@@ -161,6 +167,13 @@ fn is_worker(argv: &[OsString]) -> bool {
     argv.get(1..3).is_some_and(|words| words == ["node", "worker"])
 }
 
+/// Whether this is the first process of a packaged unit. Only that one is sure to run as root.
+fn starts_unit(argv: &[OsString]) -> bool {
+    let is_node = argv.get(1..3).is_some_and(|words| words == ["node", "run"]);
+    let prepares = argv.last().is_some_and(|word| word == "--prepare-unit");
+    prepares || (is_node && std::env::var_os("INVOCATION_ID").is_some())
+}
+
 /// Whether the command is `run`, `dev` or `docker`. If these commands fail, their exit codes differ
 /// from those of all other commands. This function also works if the rest of the command line cannot
 /// be parsed.
@@ -238,7 +251,7 @@ async fn ask(
         Command::Secret(secret) => secret.run(global, console).await,
         Command::Service(service) => service.run(global, console).await,
         Command::Node(node) => node.run(global, console).await,
-        Command::Cluster(cluster) => cluster.run(global, console).await,
+        Command::Cluster(cluster) => cluster.run(global, console, Cli::command).await,
         Command::Task(task) => task.run(global, console).await,
         Command::Manager(manager) => manager.ask(global, console).await,
         Command::Operator(operator) => operator.run(global, console).await,

@@ -6,4 +6,5 @@ pub(crate) mod host;
 pub(crate) mod labels;
 pub(crate) mod logs;
 pub(crate) mod metrics;
+pub(crate) mod unit_file;
 pub(crate) mod wait;

@@ -139,3 +139,22 @@ fn a_token_that_ends_lets_a_manager_join_by_a_name_whose_first_address_is_silent
     assert!(join(&short).stderr.contains("the join token has expired"));
     assert_eq!(join(&token("--expiry 1h")).stdout, "This machine has joined the cluster.\n");
 }
+
+#[test]
+#[ignore = "needs root"]
+fn a_line_that_systemd_ignores_is_never_ignored_silently() {
+    let ground = Ground::new();
+    let machine = Systemd::boot(&ground, &[]);
+    machine.ok("cp /etc/default/keyhole /tmp/clean || touch /tmp/clean");
+    let add_line = "echo export KEYHOLE_MANAGER_RUN_KEK_FILE=/key/kek >> /etc/default/keyhole";
+    machine.ok(add_line);
+    let refused = machine.run("keyhole cluster init");
+    assert!(refused.code == 1 && refused.stderr.contains("because of 'export'"), "{refused:?}");
+    machine.ok("! ls /var/lib/keyhole/manager && cp /tmp/clean /etc/default/keyhole");
+    init(&machine);
+    machine.ok(add_line);
+    for unit in ["keyhole-manager", "keyhole-node"] {
+        machine.ok(&format!("systemctl restart {unit}"));
+        machine.until("a warning", &format!("journalctl -u {unit} | grep 'warning: .*export'"));
+    }
+}

@@ -16,6 +16,7 @@ use crate::client::contexts::ContextStore;
 use crate::client::manager::ManagerClient;
 use crate::commands::operator;
 use crate::options::global::GlobalOptions;
+use crate::options::unit_file::CommandLine;
 use crate::terminal::console::Console;
 use crate::terminal::failure::Failure;
 use backup::{ClusterBackupArgs, ClusterRestoreArgs};
@@ -171,10 +172,11 @@ impl ClusterCommand {
         self,
         global: &GlobalOptions,
         console: &mut Console,
+        command_line: CommandLine,
     ) -> Result<(), Failure> {
         match self {
-            Self::Init(init) => init.run(global, console).await,
-            Self::Join(join) => join.run(global, console).await,
+            Self::Init(init) => init.run(global, console, command_line).await,
+            Self::Join(join) => join.run(global, console, command_line).await,
             Self::Status(status) => status.run(global, console).await,
             Self::JoinToken(token) => token.run(global, console).await,
             Self::RotateKeys(rotate) => rotate.run(global, console).await,
@@ -185,7 +187,7 @@ impl ClusterCommand {
             Self::UnlockKey(key) => key.run(global, console).await,
             Self::Update(update) => update.run(global, console).await,
             Self::Backup(backup) => backup.run(global, console).await,
-            Self::Restore(restore) => restore.run(global, console).await,
+            Self::Restore(restore) => restore.run(global, console, command_line).await,
         }
     }
 }

@@ -24,7 +24,7 @@ use toml::{Table, Value};
 use crate::terminal::failure::Failure;
 
 pub(crate) use file::OptionsFile;
-pub(crate) use table::mistyped_variables;
+pub(crate) use table::{intended_variable, known_variables, mistyped_variables};
 
 /// Options that are ignored in the file and the environment when certain other options are typed.
 /// For example, `format` is ignored there when `--quiet` or `--pretty` is typed.

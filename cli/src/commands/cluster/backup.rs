@@ -23,6 +23,7 @@ use crate::client::credentials::expect_file;
 use crate::client::manager::ManagerClient;
 use crate::client::seal::SealPurpose;
 use crate::options::global::GlobalOptions;
+use crate::options::unit_file::CommandLine;
 use crate::terminal::console::Console;
 use crate::terminal::failure::Failure;
 use crate::terminal::prompt::{EndKey, hidden};
@@ -272,6 +273,7 @@ impl ClusterRestoreArgs {
         self,
         global: &GlobalOptions,
         console: &mut Console,
+        command_line: CommandLine,
     ) -> Result<(), Failure> {
         protect_process()?;
         let unlock = match (&self.passphrase_file, &self.identity_file) {
@@ -287,7 +289,7 @@ impl ClusterRestoreArgs {
             return check(&self.from, &unlock, global, console).await;
         };
         let kek_file = match self.kek_file {
-            None => super::setup::key_file_of_unit(&data_dir)?,
+            None => super::setup::key_file_of_unit(&data_dir, command_line)?,
             typed => typed,
         };
         let kek = kek_file.as_ref();

@@ -28,6 +28,7 @@ use crate::client::manager::ManagerClient;
 use crate::commands::cluster::lock;
 use crate::options::global::GlobalOptions;
 use crate::options::host::{ManagerAddress, host_and_port};
+use crate::options::unit_file::CommandLine;
 use crate::terminal::console::Console;
 use crate::terminal::failure::Failure;
 use crate::terminal::value::{protect_process, typed_secret};
@@ -71,12 +72,13 @@ impl ClusterInitArgs {
         self,
         global: &GlobalOptions,
         console: &mut Console,
+        command_line: CommandLine,
     ) -> Result<(), Failure> {
         check_root()?;
         requirements::check().map_err(Failure::new)?;
         let has_units = services::has_units();
         let mut settings =
-            if has_units { UnitVariables::read()? } else { UnitVariables::default() };
+            if has_units { UnitVariables::read(command_line)? } else { UnitVariables::default() };
         let NewManager { config, address, command } =
             NewManager::plan(global, console, &mut settings, self.advertise, self.unlock_with)
                 .await?;
@@ -195,12 +197,13 @@ impl ClusterJoinArgs {
         self,
         global: &GlobalOptions,
         console: &mut Console,
+        command_line: CommandLine,
     ) -> Result<(), Failure> {
         check_root()?;
         protect_process()?;
         let has_units = services::has_units();
         let mut settings =
-            if has_units { UnitVariables::read()? } else { UnitVariables::default() };
+            if has_units { UnitVariables::read(command_line)? } else { UnitVariables::default() };
         let (command, manager_socket) = if self.manager {
             let NewManager { config, command, .. } =
                 NewManager::plan(global, console, &mut settings, self.advertise, self.unlock_with)
@@ -235,11 +238,14 @@ impl ClusterJoinArgs {
 }
 
 /// The key file that the unit's options name, if its manager has this data folder.
-pub(super) fn key_file_of_unit(data_dir: &Path) -> Result<Option<PathBuf>, Failure> {
+pub(super) fn key_file_of_unit(
+    data_dir: &Path,
+    command_line: CommandLine,
+) -> Result<Option<PathBuf>, Failure> {
     if data_dir != Path::new(settings::MANAGER_FOLDER) || !services::has_units() {
         return Ok(None);
     }
-    Ok(UnitVariables::read()?.manager(None)?.kek_file)
+    Ok(UnitVariables::read(command_line)?.manager(None)?.kek_file)
 }
 
 fn check_root() -> Result<(), Failure> {

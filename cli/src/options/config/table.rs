@@ -13,37 +13,48 @@ use crate::options::global::GlobalOptions;
 pub(crate) fn mistyped_variables(line: fn() -> Command) -> Vec<(String, String)> {
     let set = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
     let set: Vec<String> = set.filter(|name| name.starts_with("KEYHOLE_")).collect();
-    let mut known = Vec::new();
     // Most people set only global options, and `line` takes long.
-    let global = GlobalOptions::augment_args(Command::new("keyhole"));
-    each(&global, &[], &mut |path, arg, long| known.push(variable_of(path, arg, long)));
-    if set.iter().all(|name| known.contains(name)) {
+    let global = known_variables(&GlobalOptions::augment_args(Command::new("keyhole")));
+    if set.iter().all(|name| global.contains(name)) {
         return Vec::new();
     }
-    each(&line(), &[], &mut |path, arg, long| known.push(variable_of(path, arg, long)));
-    beside(&set, &known)
+    beside(&set, &known_variables(&line()))
 }
 
 fn beside(set: &[String], known: &[String]) -> Vec<(String, String)> {
     let unknown = set.iter().filter(|name| !known.contains(name));
-    let near = |name: &&String| {
-        let near = known.iter().find(|known| strsim::damerau_levenshtein(name, known) <= 2);
-        near.map(|known| ((*name).clone(), known.clone()))
-    };
-    unknown.filter_map(|name| near(&name)).collect()
+    unknown.filter_map(|name| Some((name.clone(), similar(name, known)?.clone()))).collect()
 }
 
-/// Calls `see` for each option of `command` and its subcommands, in the order of the help. `path`
-/// has the words that are typed for `command`, such as `manager` and `run`.
-fn each(command: &Command, path: &[String], see: &mut impl FnMut(&[String], &Arg, &str)) {
-    for arg in command.get_arguments().filter(|arg| is_option(arg) && !arg.is_hide_set()) {
-        if let Some(long) = arg.get_long() {
-            see(path, arg, long);
-        }
+fn similar<'a>(name: &str, known: &'a [String]) -> Option<&'a String> {
+    let distance = |known: &&String| strsim::damerau_levenshtein(name, known);
+    known.iter().filter(|known| distance(known) <= 2).min_by_key(distance)
+}
+
+/// The variable of a daemon that somebody probably means with an unknown `name`. It may be mistyped, or lack the words
+/// of the command.
+pub(crate) fn intended_variable<'a>(name: &str, known: &'a [String]) -> Option<&'a String> {
+    similar(name, known).or_else(|| {
+        let option = name.strip_prefix("KEYHOLE_")?;
+        known.iter().find(|known| known.split_once("_RUN_").is_some_and(|(_, own)| own == option))
+    })
+}
+
+/// The variables of all options of `command` and its subcommands, in the order of the help.
+pub(crate) fn known_variables(command: &Command) -> Vec<String> {
+    let mut known = Vec::new();
+    collect(command, &[], &mut known);
+    known
+}
+
+/// `path` has the words that are typed for `command`, such as `manager` and `run`.
+fn collect(command: &Command, path: &[String], known: &mut Vec<String>) {
+    for arg in command.get_arguments().filter(|arg| is_option(arg)) {
+        known.extend(arg.get_long().map(|long| variable_of(path, arg, long)));
     }
     for sub in command.get_subcommands().filter(|sub| !sub.is_hide_set()) {
         let path: Vec<_> = path.iter().cloned().chain([sub.get_name().to_owned()]).collect();
-        each(sub, &path, see);
+        collect(sub, &path, known);
     }
 }
 

@@ -1,8 +1,8 @@
-//! The options of this machine's services. They are variables in the file [`FILE`], which the units
+//! The options of this machine's services. They are variables in the file [`UNIT_FILE`], which the units
 //! of systemd read.
 
 use std::fs::OpenOptions;
-use std::io::{self, ErrorKind, Write};
+use std::io::{self, Write};
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::path::Path;
 
@@ -12,9 +12,9 @@ use keyhole_manager::unlock::UnlockProgram;
 use crate::commands::manager::ManagerRunArgs;
 use crate::options::config::{LayeredCommand, UnitEnvironment};
 use crate::options::host::NODE_SOCKET;
+use crate::options::unit_file::{CommandLine, UNIT_FILE, UnitFile, quoted};
 use crate::terminal::failure::Failure;
 
-const FILE: &str = "/etc/default/keyhole";
 const ADVERTISE: &str = "KEYHOLE_MANAGER_RUN_ADVERTISE";
 const UNLOCK_WITH: &str = "KEYHOLE_MANAGER_RUN_UNLOCK_WITH";
 pub(super) const MANAGER_FOLDER: &str = "/var/lib/keyhole/manager";
@@ -30,30 +30,18 @@ pub(super) struct UnitVariables {
 }
 
 impl UnitVariables {
-    /// Reads the file of this machine's units.
-    pub(super) fn read() -> Result<Self, Failure> {
-        match std::fs::read_to_string(FILE) {
-            Ok(text) => Ok(Self::of(&text)),
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(Self::of("")),
-            Err(error) => Err(Failure::new(format!("cannot read {FILE}: {error}"))),
+    /// Reads the file of this machine's units. A line without effect is an error, because it may name the key file.
+    pub(super) fn read(command_line: CommandLine) -> Result<Self, Failure> {
+        let file = UnitFile::read()
+            .map_err(|error| Failure::new(format!("cannot read {UNIT_FILE}: {error}")))?;
+        match file.mistakes(command_line).as_slice() {
+            [] => Ok(Self::of(&file)),
+            mistakes => Err(Failure::new(mistakes.join("; "))),
         }
     }
 
-    /// The variables in a text in the format of systemd's `EnvironmentFile=`. If several lines set one, the last
-    /// line counts. An empty value counts as none.
-    fn of(text: &str) -> Self {
-        let lines = text.lines().map(str::trim).filter(|line| !line.starts_with(['#', ';']));
-        let assignments = lines.filter_map(|line| line.split_once('='));
-        let known = assignments.map(|(name, value)| {
-            let value = value.trim();
-            let quoted = ['"', '\''].into_iter().find_map(|quote| {
-                value.strip_prefix(quote).and_then(|value| value.strip_suffix(quote))
-            });
-            (name.trim().to_owned(), quoted.unwrap_or(value).to_owned())
-        });
-        let mut known: UnitEnvironment = known.collect();
-        known.retain(|_, value| !value.is_empty());
-        Self { known: Some(known), added: Vec::new() }
+    fn of(file: &UnitFile) -> Self {
+        Self { known: Some(file.variables()), added: Vec::new() }
     }
 
     fn get(&self, name: &str) -> Option<&str> {
@@ -121,18 +109,22 @@ impl UnitVariables {
             return Ok(());
         }
         let write = || -> io::Result<()> {
-            let ends =
-                std::fs::read(FILE).is_ok_and(|text| !text.is_empty() && !text.ends_with(b"\n"));
+            let ends = std::fs::read(UNIT_FILE)
+                .is_ok_and(|text| !text.is_empty() && !text.ends_with(b"\n"));
             let mut lines = if ends { "\n".to_owned() } else { String::new() };
             for (name, value) in &self.added {
-                lines += &format!("{name}={value}\n");
+                lines += &format!("{name}={}\n", quoted(value));
             }
-            if let Some(folder) = Path::new(FILE).parent() {
+            if let Some(folder) = Path::new(UNIT_FILE).parent() {
                 std::fs::create_dir_all(folder)?;
             }
-            OpenOptions::new().append(true).create(true).open(FILE)?.write_all(lines.as_bytes())
+            OpenOptions::new()
+                .append(true)
+                .create(true)
+                .open(UNIT_FILE)?
+                .write_all(lines.as_bytes())
         };
-        write().map_err(|error| Failure::new(format!("cannot write {FILE}: {error}")))
+        write().map_err(|error| Failure::new(format!("cannot write {UNIT_FILE}: {error}")))
     }
 }
 
@@ -151,9 +143,13 @@ fn own_address() -> Option<IpAddr> {
 mod tests {
     use super::*;
 
+    fn variables(text: &str) -> UnitVariables {
+        UnitVariables::of(&UnitFile::parse(text))
+    }
+
     #[test]
     fn settings_are_read_as_systemd_reads_them() {
-        let settings = UnitVariables::of(
+        let settings = variables(
             "# A comment=1\n; B=2\nKEYHOLE_NODE_RUN_HOSTNAME=one\n\n KEYHOLE_NODE_RUN_HOSTNAME = \"two x\" \n\
              KEYHOLE_MANAGER_RUN_KEK_FILE='/k'\nKEYHOLE_MANAGER_RUN_SOCKET=\nnothing",
         );
@@ -161,7 +157,7 @@ mod tests {
         let config = settings.manager(Some(Path::new("/not/the/units"))).unwrap();
         assert_eq!(config.kek_file.as_deref(), Some(Path::new("/k")));
         assert_eq!(config.socket, ManagerConfig::new("/m").socket);
-        let wrong = UnitVariables::of("KEYHOLE_MANAGER_RUN_CERT_EXPIRY=soon").manager(None);
+        let wrong = variables("KEYHOLE_MANAGER_RUN_CERT_EXPIRY=soon").manager(None);
         assert!(wrong.unwrap_err().to_string().contains("CERT_EXPIRY: invalid value 'soon'"));
     }
 
@@ -172,7 +168,7 @@ mod tests {
         std::fs::write(file.path(), options).unwrap();
         let unit =
             format!("KEYHOLE_CONFIG={}\nKEYHOLE_MANAGER_RUN_LISTEN=b:2", file.path().display());
-        let config = UnitVariables::of(&unit).manager(None).unwrap();
+        let config = variables(&unit).manager(None).unwrap();
         assert_eq!(
             (config.kek().to_str(), &*config.listen, config.init),
             (Some("/k"), "b:2", false)
@@ -185,7 +181,7 @@ mod tests {
     #[test]
     fn an_address_that_is_set_already_stays() {
         let advertised = |text: &str, typed: Option<&str>| {
-            let mut settings = UnitVariables::of(text);
+            let mut settings = variables(text);
             let mut config = settings.manager(None).unwrap();
             let address = settings.advertise(&mut config, typed.map(str::to_owned)).unwrap();
             (address, config.advertise, settings.added.len())

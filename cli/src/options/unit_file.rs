@@ -1,0 +1,235 @@
+//! Reads `/etc/default/keyhole` as systemd's `EnvironmentFile=` does, and finds the lines that have no effect.
+//!
+//! Invariant: a message names a line by its number, never by its value, which may be a PIN or a token.
+
+use std::io::{self, ErrorKind};
+use std::iter::Peekable;
+use std::str::Chars;
+
+use clap::Command;
+
+use super::config::{UnitEnvironment, intended_variable, known_variables};
+
+/// The file with the options of the packaged units.
+pub(crate) const UNIT_FILE: &str = "/etc/default/keyhole";
+const BYTE_ORDER_MARK: char = '\u{feff}';
+
+/// Builds the whole command line, which knows the names of all variables.
+pub(crate) type CommandLine = fn() -> Command;
+
+/// The lines of the file that are neither empty nor comments.
+#[derive(Default)]
+pub(crate) struct UnitFile(Vec<Line>);
+
+struct Line {
+    number: usize,
+    name: String,
+    /// `None` if the line has no `=`.
+    value: Option<String>,
+    has_comment: bool,
+}
+
+impl UnitFile {
+    /// Reads [`UNIT_FILE`]. A missing file is empty.
+    pub(crate) fn read() -> io::Result<Self> {
+        match std::fs::read(UNIT_FILE) {
+            Ok(bytes) => Ok(Self::parse(&String::from_utf8_lossy(&bytes))),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(Self::default()),
+            Err(error) => Err(error),
+        }
+    }
+
+    pub(crate) fn parse(text: &str) -> Self {
+        let mut reader = Reader { rest: text.chars().peekable(), line: 1 };
+        let mut lines = Vec::new();
+        loop {
+            reader.take_while(char::is_whitespace);
+            match reader.rest.peek() {
+                None => return Self(lines),
+                Some('#' | ';') => drop(reader.take_while(|c| !is_line_end(c))),
+                Some(_) => lines.push(reader.assignment()),
+            }
+        }
+    }
+
+    /// The variables that a unit gets. If several lines set one, the last counts. An empty value counts as none.
+    pub(crate) fn variables(&self) -> UnitEnvironment {
+        let valid = self.0.iter().filter(|line| is_name(&line.name));
+        let mut variables: UnitEnvironment =
+            valid.filter_map(|line| Some((line.name.clone(), line.value.clone()?))).collect();
+        variables.retain(|_, value| !value.is_empty());
+        variables
+    }
+
+    /// A sentence for each line that does not do what its author has meant.
+    pub(crate) fn mistakes(&self, command_line: CommandLine) -> Vec<String> {
+        if self.0.iter().any(|line| line.name.contains('\0')) {
+            return vec![format!("{UNIT_FILE} is probably saved as UTF-16; save it as UTF-8")];
+        }
+        let known = known_variables(&command_line());
+        let describe = |line: &Line| {
+            Some(format!("{UNIT_FILE}, line {}: {}", line.number, line.mistake(&known)?))
+        };
+        self.0.iter().filter_map(describe).collect()
+    }
+}
+
+impl Line {
+    fn mistake(&self, known: &[String]) -> Option<String> {
+        let name = self.name.as_str();
+        if let Some(rest) = name.strip_prefix(BYTE_ORDER_MARK) {
+            let is_harmless = rest.is_empty() || rest.starts_with(['#', ';']);
+            let why =
+                "systemd ignores it because of the byte-order mark; save the file without one";
+            return (!is_harmless).then(|| why.to_owned());
+        }
+        if name.split_whitespace().next() == Some("export") && !is_name(name) {
+            return Some("systemd ignores it because of 'export'; remove that word".to_owned());
+        }
+        if self.value.is_none() || !is_name(name) {
+            return Some("systemd ignores it; write NAME=VALUE".to_owned());
+        }
+        if known.iter().any(|known| known == name) {
+            let why =
+                "systemd takes the comment for a part of the value; put it on a line of its own";
+            return self.has_comment.then(|| why.to_owned());
+        }
+        if let Some(meant) = intended_variable(&name.to_ascii_uppercase(), known) {
+            return Some(format!("{name} sets no option; did you mean {meant}?"));
+        }
+        // Other names may belong to an unlock program or a source.
+        let daemons = ["KEYHOLE_MANAGER_", "KEYHOLE_NODE_", "KEYHOLE_ROTATOR_"];
+        daemons
+            .iter()
+            .any(|prefix| name.starts_with(prefix))
+            .then(|| format!("{name} sets no option; 'man keyhole' lists the options"))
+    }
+}
+
+struct Reader<'a> {
+    rest: Peekable<Chars<'a>>,
+    line: usize,
+}
+
+impl Reader<'_> {
+    fn next_if(&mut self, is_wanted: impl Fn(char) -> bool) -> Option<char> {
+        let next = self.rest.next_if(|c| is_wanted(*c))?;
+        self.line += usize::from(next == '\n');
+        Some(next)
+    }
+
+    fn take_while(&mut self, is_wanted: impl Fn(char) -> bool) -> String {
+        std::iter::from_fn(|| self.next_if(&is_wanted)).collect()
+    }
+
+    fn assignment(&mut self) -> Line {
+        let number = self.line;
+        let name = self.take_while(|c| c != '=' && !is_line_end(c)).trim_end().to_owned();
+        if self.next_if(|c| c == '=').is_none() {
+            return Line { number, name, value: None, has_comment: false };
+        }
+        let mut value = String::new();
+        // Quotes count only at the beginning of the value, and directly after other quotes.
+        let has_comment = loop {
+            let spaces = self.take_while(|c| c == ' ' || c == '\t');
+            match self.next_if(|c| c == '\'' || c == '"') {
+                Some('\'') => value += &self.take_while(|c| c != '\''),
+                Some(_) => value += &self.unescape(|c| c == '"', |c| "\"\\`$".contains(c)),
+                None => {
+                    let plain = self.unescape(is_line_end, |_| true);
+                    value += plain.trim_end();
+                    break format!("{spaces}{plain}").replace('\t', " ").contains(" #");
+                }
+            }
+            self.next_if(|_| true);
+        };
+        Line { number, name, value: Some(value), has_comment }
+    }
+
+    fn unescape(&mut self, is_end: fn(char) -> bool, is_escapable: fn(char) -> bool) -> String {
+        let mut text = String::new();
+        while let Some(next) = self.next_if(|c| !is_end(c)) {
+            if next != '\\' {
+                text.push(next);
+                continue;
+            }
+            match self.next_if(|_| true) {
+                None | Some('\n') => {}
+                Some(escaped) if is_escapable(escaped) => text.push(escaped),
+                Some(other) => text.extend(['\\', other]),
+            }
+        }
+        text
+    }
+}
+
+fn is_line_end(c: char) -> bool {
+    c == '\n' || c == '\r'
+}
+
+fn is_name(text: &str) -> bool {
+    text.starts_with(|c: char| !c.is_ascii_digit())
+        && text.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')
+}
+
+/// A value as it has to stand in the file.
+pub(crate) fn quoted(value: &str) -> String {
+    if value.chars().all(|c| c.is_ascii_alphanumeric() || "/-_.:[]".contains(c)) {
+        value.to_owned()
+    } else {
+        format!("\"{}\"", value.replace('\\', "\\\\").replace('"', "\\\""))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::CommandFactory;
+
+    use super::*;
+    use crate::parse::args::Cli;
+
+    fn mistakes(text: &str) -> Vec<String> {
+        UnitFile::parse(text).mistakes(Cli::command)
+    }
+
+    #[test]
+    fn values_are_read_as_systemd_reads_them() {
+        let text = format!(
+            "# A=1\n; B=2\nC=one\r\n\n C = \"two x\" \nD='a\n\\b'\nE=\nF=a\\\nb\\ c\nexport G=1\nH={}\nI=a\"b",
+            quoted("a \"b\" \\ $c")
+        );
+        let variables = UnitFile::parse(&text).variables();
+        let pairs: Vec<_> = variables.iter().map(|(name, value)| (&**name, &**value)).collect();
+        let expected =
+            [("C", "two x"), ("D", "a\n\\b"), ("F", "ab c"), ("H", "a \"b\" \\ $c"), ("I", "a\"b")];
+        assert_eq!(pairs, expected);
+    }
+
+    #[test]
+    fn a_line_without_effect_is_reported_without_its_value() {
+        for (line, why) in [
+            ("export KEYHOLE_MANAGER_RUN_KEK_FILE=hunter2", "'export'"),
+            ("export HSM_PIN=hunter2", "'export'"),
+            ("\u{feff}KEYHOLE_MANAGER_RUN_KEK_FILE=hunter2", "byte-order mark"),
+            ("KEYHOLE_MANAGER_RUN_KEK_FILE: hunter2", "write NAME=VALUE"),
+            ("KEYHOLE_MANAGER_RUN_KEK_FILE=hunter2 # stick", "comment"),
+            ("KEYHOLE_MANAGER_RUN_KEK_FILE='hunter2' # stick", "comment"),
+            ("KEYHOLE_MANAGER_RUN_KEY_FILE=hunter2", "mean KEYHOLE_MANAGER_RUN_KEK_FILE?"),
+            ("KEYHOEL_MANAGER_RUN_KEK_FILE=hunter2", "mean KEYHOLE_MANAGER_RUN_KEK_FILE?"),
+            ("keyhole_manager_run_kek_file=hunter2", "mean KEYHOLE_MANAGER_RUN_KEK_FILE?"),
+            ("KEYHOLE_KEK_FILE=hunter2", "mean KEYHOLE_MANAGER_RUN_KEK_FILE?"),
+            ("KEYHOLE_MANAGER_RUN_STICK=hunter2", "sets no option"),
+        ] {
+            let found = mistakes(&format!("{line}\nHSM_PIN=1\n")).concat();
+            assert!(found.contains("line 1: ") && found.contains(why), "{line}: {found}");
+            assert!(!found.contains("hunter2"), "{found}");
+        }
+        assert!(mistakes("K\0E\0Y\0=\0").concat().contains("UTF-16"));
+    }
+
+    #[test]
+    fn comments_and_the_variables_of_other_programs_are_no_mistakes() {
+        let text = "\u{feff}# a=b\r\nKEYHOLE_HSM_PIN=1\r\nVAULT_TOKEN='a\nb'\nKEYHOLE_NODE_RUN_OWN_NAMESPACES=1\nKEYHOLE_CONFIG=/a#b";
+        assert_eq!(mistakes(text), [""; 0]);
+    }
+}
