@@ -215,7 +215,7 @@ fn dispatch(cli: Cli, console: &mut Console) -> Result<(), Failure> {
         Command::Run(run) => return run.run(&global, console),
         Command::Dev(dev) => return dev.run(&global, console),
         Command::DevPart(part) => return part.run(),
-        Command::Manager(manager) => match manager.daemon() {
+        Command::Manager(manager) => match manager.daemon(Cli::command) {
             Ok(outcome) => return outcome,
             Err(manager) => Command::Manager(manager),
         },

@@ -15,6 +15,7 @@ mod kubernetes;
 mod locked;
 mod restore;
 
+pub use crate::background::next_start::{ServiceUnit, UnitReport};
 pub use config::{JoinManager, ManagerConfig};
 pub use error::StartError;
 pub use restore::{RestoreError, RestoreOptions, RestoreSummary, check, restore};
@@ -23,6 +24,7 @@ use std::fs;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::FutureExt;
@@ -47,6 +49,7 @@ use crate::background::audit_head::{keep_noted, note};
 use crate::background::certificate::keep_renewed;
 use crate::background::contact::log_contact;
 use crate::background::kubernetes::follow_kubernetes;
+use crate::background::next_start::{StartCheck, watch_next_start};
 use crate::background::quorum::watch_quorum;
 use crate::background::root_ca::keep_ca;
 use crate::background::state_digest::watch_states;
@@ -54,7 +57,6 @@ use crate::background::store_keys::{KeyPlaces, keep_store_keys};
 use crate::background::trust::keep_roots;
 use crate::background::value_keys::keep_keyring;
 use crate::background::wrapped_key::{TestedWrappedKeys, keep_wrapped_key};
-use crate::key_file::KeyFile;
 use crate::manager::Manager;
 use crate::raft::{RaftHandle, keep_membership};
 use crate::store::Store;
@@ -224,12 +226,11 @@ async fn start_unlocked(
     tasks.spawn(log_contact(manager.clone(), Authorized::of_member(manager.own.member)));
     tasks.spawn(keep_keyring(manager.clone(), Authorized::of_member(manager.own.member)));
     let by = Authorized::of_member(manager.own.member);
-    let tested = by_program.map(|number| (number, tokio::time::Instant::now()));
     let wrapped =
-        config.wrapped_keys().map(|keys| Arc::new(TestedWrappedKeys { keys, tested }.into()));
-    let file = KeyFile::new(config.kek());
-    let place = KeyPlaces { file, folder: config.data_dir.clone(), wrapped };
+        config.wrapped_keys().map(|keys| Arc::new(TestedWrappedKeys::new(keys, by_program).into()));
+    let place = KeyPlaces { file: config.kek(), folder: config.data_dir.clone(), wrapped };
     if let Some(wrapped) = place.wrapped.clone() {
+        manager.has_unlock_program.store(true, Ordering::Relaxed);
         let untested =
             "may stay locked after a restart, because its unlock program has not answered yet";
         *manager.unlock_trouble.lock() = is_untested.then(|| untested.to_owned());
@@ -237,6 +238,12 @@ async fn start_unlocked(
         tasks.spawn(keep_wrapped_key(manager.clone(), by, wrapped));
     }
     tasks.spawn(keep_store_keys(manager.clone(), by, place));
+    let check = StartCheck::new(replica.store(), config.kek(), config.unit.clone());
+    tasks.spawn(watch_next_start(
+        manager.clone(),
+        Authorized::of_member(manager.own.member),
+        check,
+    ));
     tasks.spawn(keep_noted(manager.clone(), Authorized::of_member(manager.own.member)));
     tasks.spawn(follow_kubernetes(manager.clone(), Authorized::of_member(manager.own.member)));
     tasks.spawn(keep_membership(replica.clone()));

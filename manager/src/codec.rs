@@ -14,6 +14,7 @@ mod wire;
 use std::io;
 
 use keyhole_domain::NEWEST_LEVEL;
+use keyhole_proto::v1;
 use prost::encoding::{DecodeContext, decode_key, skip_field};
 
 pub use command::{decode_envelope, encode_envelope};
@@ -98,4 +99,23 @@ fn level_in(level: u32) -> Result<u32> {
          version here"
     );
     Err(DecodeError::newer("level", why))
+}
+
+/// A line of `keyhole status` as a message.
+pub(crate) fn problem_out(problem: keyhole_state::problems::Problem) -> v1::Problem {
+    let (version, current) = problem.versions.map_or((0, 0), |(old, now)| (old.get(), now.get()));
+    v1::Problem {
+        kind: problem.kind.word().to_owned(),
+        heading: problem.kind.heading().to_owned(),
+        exit_code: problem.exit_code().into(),
+        subject: problem.subject.to_owned(),
+        name: problem.name,
+        text: problem.text,
+        command: problem.command,
+        at: problem.at.0,
+        names: problem.names,
+        hostname: problem.hostname,
+        version,
+        current,
+    }
 }

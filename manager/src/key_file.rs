@@ -48,6 +48,13 @@ impl KeyFile {
         Ok(next)
     }
 
+    /// Whether [`Self::key_for`] would find a key that opens this store. This changes no file.
+    pub(crate) fn opens(&self, sealed: &SealedStore) -> Result<bool, KeyError> {
+        let opens = |file| Kek::open(file).map(|kek| sealed.opens_with(&kek));
+        let present = opens(&self.file);
+        if matches!(opens(&self.next), Ok(true)) { Ok(true) } else { present }
+    }
+
     /// The next key. An operator or an earlier attempt may have put a key into the file for it.
     /// Then this key is used. Otherwise, a new key is made and written to that file.
     pub fn next(&self) -> Result<Kek, KeyError> {

@@ -13,6 +13,7 @@ use keyhole_domain::{ClusterId, NodeId, Revision, Selection, Timestamp};
 use keyhole_proto::v1;
 use keyhole_proto::v1::peer_client::PeerClient;
 use keyhole_secmem::Key32;
+use keyhole_state::problems::Problem;
 use keyhole_state::{Actor, Cluster, Command, Envelope, Outcome, Rejection, ScopedState, State};
 use keyhole_wire::seal::EdgeKeyPair;
 use keyhole_wire::tls::{ChosenConnections, Connections, LiveTls, Role};
@@ -84,6 +85,9 @@ pub struct Manager {
     pub(crate) kubernetes_trouble: Mutex<Option<String>>,
     /// Why this manager would not unlock itself, although it has a program for that.
     pub(crate) unlock_trouble: Mutex<Option<String>>,
+    /// What the last check of this manager's own machine has found.
+    pub(crate) own_problems: Mutex<Vec<Problem>>,
+    pub(crate) has_unlock_program: AtomicBool,
     /// Held by a command that is made again, because another one was faster.
     pub(crate) repetitions: tokio::sync::Mutex<()>,
     gate: AuthorizationGate,
@@ -140,6 +144,8 @@ impl Manager {
             kubernetes,
             kubernetes_trouble: Mutex::default(),
             unlock_trouble: Mutex::default(),
+            own_problems: Mutex::default(),
+            has_unlock_program: AtomicBool::new(false),
             repetitions: tokio::sync::Mutex::default(),
             own,
             keyring,

@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -24,7 +25,7 @@ use tonic::Status;
 use tonic::transport::Channel;
 
 use crate::authz::{Action, Authorized};
-use crate::codec::{revision_in, revision_out};
+use crate::codec::{problem_out, revision_in, revision_out};
 use crate::manager::Manager;
 use crate::raft::{Peer, StateDigest};
 use crate::sessions::{self, NodeSessions, Peer as NodePeer, SessionView, ShownSecrets};
@@ -126,6 +127,16 @@ impl ClusterSessions {
     /// What a manager is doing to its store, by its own report.
     pub(crate) fn store_work(&self, member: u64) -> &str {
         self.said.get(&member).map_or("", |said| &said.store_work)
+    }
+
+    /// What a manager has found on its own machine.
+    pub(crate) fn problems(&self, member: u64) -> &[v1::Problem] {
+        self.said.get(&member).map_or(&[], |said| &said.problems)
+    }
+
+    /// Whether a manager runs with `--unlock-with`. `None` if it has not said so.
+    pub(crate) fn has_unlock_program(&self, member: u64) -> Option<bool> {
+        self.said.get(&member)?.has_unlock_program
     }
 
     /// Why managers would not unlock themselves, by their own reports.
@@ -303,6 +314,8 @@ fn of_itself(manager: &Manager) -> v1::SessionsReply {
         slow_disk,
         kubernetes_trouble: manager.kubernetes_trouble.lock().clone().unwrap_or_default(),
         unlock_trouble: manager.unlock_trouble.lock().clone().unwrap_or_default(),
+        problems: manager.own_problems.lock().iter().cloned().map(problem_out).collect(),
+        has_unlock_program: Some(manager.has_unlock_program.load(Ordering::Relaxed)),
         voters: manager.voters().into_iter().collect(),
         level: NEWEST_LEVEL,
         version: env!("CARGO_PKG_VERSION").to_owned(),

@@ -7,7 +7,7 @@ mod program;
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use keyhole_secmem::Key32;
@@ -59,6 +59,14 @@ impl WrappedKeys {
             File::open(&self.folder)?.sync_all()
         };
         write().map_err(|source| UnlockError::File { doing: "write", file, source })
+    }
+
+    /// When the program and the wrapped key were last changed. `None` stands for a missing file.
+    pub(crate) fn change_times(&self, number: u64) -> [Option<(i64, i64)>; 2] {
+        let changed = |file: PathBuf| {
+            fs::metadata(file).ok().map(|found| (found.ctime(), found.ctime_nsec()))
+        };
+        [self.program.file().and_then(changed), changed(self.file(number))]
     }
 
     fn file(&self, number: u64) -> PathBuf {

@@ -102,6 +102,13 @@ groups:
         annotations:
           summary: "Secrets in {{ $labels.job }} may differ from those of their external store"
           description: "To see which, and what to do, run: keyhole status"
+      - alert: KeyholeManagerCannotRestart
+        expr: max by (job) (keyhole_problems{kind="next_start"}) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "A manager of {{ $labels.job }} may not start again; do not restart it"
+          description: "To save its data while it runs, follow: keyhole status"
       - alert: KeyholeStoreWaits
         expr: max by (job) (keyhole_problems{kind="store"}) > 0
         for: 1h

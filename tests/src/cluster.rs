@@ -176,6 +176,11 @@ impl Cluster {
         })
     }
 
+    /// Drops the further arguments, for later starts and for the managers that join this one.
+    pub fn clear_args(&mut self) {
+        self.args.clear();
+    }
+
     /// Starts another manager that joins this manager's cluster, and waits until it is ready.
     pub fn join(&self) -> Self {
         self.join_at(ManagerPaths { on: self.on.clone(), ..ManagerPaths::here(self.env.clone()) })

@@ -6,7 +6,7 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use keyhole_state::problems::ProblemKind;
+use keyhole_state::problems::{Problem, ProblemKind};
 use keyhole_tests::{Cluster, Node, NodeOptions, free_address, wait};
 use regex::Regex;
 use rustix::process::Signal;
@@ -161,7 +161,10 @@ fn the_alerts_and_the_dashboard_are_valid_and_use_what_the_daemons_report() {
         Regex::new(r"keyhole_\w+").unwrap().find_iter(&all).map(|it| it.as_str()).collect();
     let missing: Vec<_> = used.iter().filter(|name| !reported.contains(**name)).collect();
     assert!(used.len() >= 18 && missing.is_empty(), "{missing:?} of {used:?} in {reported:?}");
-    for kind in ProblemKind::ALL.iter().filter(|kind| **kind < ProblemKind::NotUsed) {
+    let is_note = |kind| Problem::new(kind, "", "", "").exit_code() == 0;
+    for kind in
+        ProblemKind::ALL.iter().filter(|kind| !is_note(**kind) && **kind != ProblemKind::NotShown)
+    {
         let metric = format!("keyhole_problems{{kind=\"{}\"}}", kind.word());
         assert!(rules.contains(&metric), "no alert has {metric}");
     }

@@ -327,3 +327,43 @@ fn a_token_for_managers_that_was_shown_without_an_end_is_noted_after_a_day() {
     cluster.ok(command.split(' ').skip(1));
     assert!(!cluster.ok(["status"]).contains("OLD TOKEN"));
 }
+
+#[test]
+#[ignore = "needs root"]
+fn a_key_file_that_would_not_open_the_database() {
+    let mut watched = Watched::start();
+    let key_file = watched.machine.cluster.data().join("kek");
+    let old = std::fs::read(&key_file).unwrap();
+    watched.obey("keyhole cluster rotate-store-keys --wait");
+    std::fs::write(&key_file, old).unwrap();
+    let command = watched.has("next_start", "does not open its database");
+    let health = watched.machine.cluster.keyhole(["cluster", "status", "--check"]);
+    assert_eq!((health.code, &*health.stdout), (1, "manager 1 must not be restarted yet\n"));
+    watched.obey(&command);
+    watched.is_well();
+
+    std::fs::remove_file(&key_file).unwrap();
+    watched.obey(&watched.has("next_start", "cannot open the key file"));
+    watched.machine.cluster.restart(Signal::KILL);
+    watched.machine.rotate("pw", "two");
+}
+
+#[test]
+#[ignore = "needs root"]
+fn database_files_that_were_replaced_or_damaged() {
+    let watched = Watched::start();
+    let data = watched.machine.cluster.data();
+    std::fs::copy(data.join("log-1"), data.join("copy")).unwrap();
+    std::fs::rename(data.join("copy"), data.join("log-1")).unwrap();
+    watched.has("next_start", "it was replaced by another file");
+    watched.back_up();
+    watched.obey("keyhole cluster rotate-store-keys --wait");
+    watched.is_well();
+
+    let mut bytes = std::fs::read(data.join("snapshot-2")).unwrap();
+    let middle = bytes.len() / 2;
+    bytes[middle] ^= 1;
+    std::fs::write(data.join("snapshot-2"), bytes).unwrap();
+    watched.has("next_start", "snapshot-2 is damaged");
+    watched.back_up();
+}

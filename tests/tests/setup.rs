@@ -158,3 +158,22 @@ fn a_line_that_systemd_ignores_is_never_ignored_silently() {
         machine.until("a warning", &format!("journalctl -u {unit} | grep 'warning: .*export'"));
     }
 }
+
+#[test]
+#[ignore = "needs root"]
+fn status_sees_settings_that_would_break_the_next_start() {
+    let ground = Ground::new();
+    let machine = Systemd::boot(&ground, &[]);
+    init(&machine);
+    let shows = |text: &str| {
+        machine.until(text, &format!("keyhole status --format json | grep '{text}'"));
+    };
+    machine.ok("cp /etc/default/keyhole /tmp/clean && systemctl disable -q keyhole-manager");
+    machine.ok("echo KEYHOLE_MANAGER_RUN_KEK_FILE=/key/kek >> /etc/default/keyhole");
+    machine.ok("echo KEYHOLE_MANAGER_RUN_LISTNE=:1 >> /etc/default/keyhole");
+    shows("its settings now name the key file /key/kek");
+    shows("did you mean KEYHOLE_MANAGER_RUN_LISTEN");
+    machine.ok("cp /tmp/clean /etc/default/keyhole");
+    machine.until("a healthy cluster", "keyhole cluster status --check");
+    shows("its unit is not enabled");
+}

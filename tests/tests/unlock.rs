@@ -329,3 +329,23 @@ fn a_store_gets_no_key_that_its_program_does_not_give_back() {
     all_written(&cluster);
     assert_eq!(wrapped_keys(&cluster), 0);
 }
+
+#[test]
+#[ignore = "needs root"]
+fn a_lost_wrapped_key_is_written_again_and_a_manager_without_a_program_is_noted() {
+    let ground = Arc::new(Ground::new());
+    let (mut cluster, _) = alone(&ground, &write_program(&ground, "exec rev"));
+    fs::remove_file(cluster.data().join("wrapped-key-1")).unwrap();
+    wait::until("a new wrapped key", || {
+        let size = fs::metadata(cluster.data().join("wrapped-key-1")).map_or(0, |file| file.len());
+        (size > 0).then_some(()).ok_or(String::new())
+    });
+    cluster.restart(Signal::KILL);
+
+    cluster.clear_args();
+    let _manual = cluster.join();
+    wait::until("the note", || {
+        let status = cluster.keyhole(["status"]).stdout;
+        status.contains("MANUAL START").then_some(()).ok_or(status)
+    });
+}

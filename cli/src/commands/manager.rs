@@ -2,10 +2,12 @@
 //! manage the managers of the cluster.
 
 pub(crate) mod managed;
+mod next_start;
 pub(crate) mod sandbox;
 mod unit;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
@@ -14,13 +16,19 @@ use keyhole_manager::kubernetes::KubernetesConfig;
 use keyhole_manager::unlock::UnlockProgram;
 
 use crate::commands::audit::AuditOptions;
+use crate::options::config::{LayeredCommand, UnitEnvironment};
 use crate::options::global::GlobalOptions;
 use crate::options::host::host_and_port;
 use crate::options::logs::LogOptions;
 use crate::options::metrics::MetricsOptions;
+use crate::options::unit_file::CommandLine;
 use crate::terminal::console::Console;
 use crate::terminal::failure::Failure;
 use managed::{ManagerSelection, ManagerTransferLeaderArgs};
+use next_start::PackagedUnit;
+
+/// The data directory of the packaged manager.
+pub(crate) const UNIT_DATA_DIR: &str = "/var/lib/keyhole/manager";
 
 /// The commands below `keyhole manager`.
 #[derive(Debug, Subcommand)]
@@ -122,9 +130,9 @@ pub(crate) struct ManagerRunArgs {
 impl ManagerCommand {
     /// Runs the manager if the command is `run`, and returns when the manager has ended. Gives back
     /// any other command.
-    pub(crate) fn daemon(self) -> Result<Result<(), Failure>, Self> {
+    pub(crate) fn daemon(self, command_line: CommandLine) -> Result<Result<(), Failure>, Self> {
         match self {
-            Self::Run(options) => Ok(options.run()),
+            Self::Run(options) => Ok(options.run(command_line)),
             other => Err(other),
         }
     }
@@ -149,14 +157,25 @@ impl ManagerCommand {
 
 impl ManagerRunArgs {
     /// Runs the manager until it ends.
-    fn run(self) -> Result<(), Failure> {
+    fn run(self, command_line: CommandLine) -> Result<(), Failure> {
         if self.prepare_unit {
             return unit::prepare(&self.config()?);
         }
         let logs = self.logs.clone();
-        let config = self.config()?;
+        let mut config = self.config()?;
         logs.start()?;
+        if let Some(unit) = PackagedUnit::of_this_process(command_line) {
+            config.unit = Some(Arc::new(unit));
+        }
         start(config)
+    }
+
+    /// The options with which the packaged unit starts a manager, if it has these variables.
+    pub(crate) fn of_unit(variables: &UnitEnvironment) -> Result<ManagerConfig, Failure> {
+        let words = ["--existing", "--data-dir", UNIT_DATA_DIR];
+        let file = variables.get("KEYHOLE_CONFIG").map(Path::new);
+        LayeredCommand::foresee::<Self>(&["manager", "run"], &words, file, Some(variables))?
+            .config()
     }
 
     pub(crate) fn config(self) -> Result<ManagerConfig, Failure> {

@@ -185,6 +185,7 @@ fn manager(letter: char, member: u64) -> ManagerInfo {
         store_work: String::new(),
         version: if leader { "0.2.0" } else { "0.1.0" }.to_owned(),
         away_since: 0,
+        ..Default::default()
     }
 }
 
@@ -223,7 +224,7 @@ type Answer<T> = Result<Response<T>, Status>;
 /// to any other request has no name, like the answers of older managers.
 fn removed(letter: char, typed: &str) -> Response<Removed> {
     let name = if typed == id(letter) { format!("name-of-{letter}") } else { String::new() };
-    Response::new(Removed { id: id(letter), name, services: Vec::new() })
+    Response::new(Removed { is_in_kubernetes: false, id: id(letter), name, services: Vec::new() })
 }
 
 #[tonic::async_trait]

@@ -3,10 +3,12 @@
 //! Invariant: invalid options are refused before anything on the machine is changed.
 
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::StartError;
 use crate::audit::AuditConfig;
+use crate::background::next_start::ServiceUnit;
 use crate::ca::check_lifetime;
 use crate::kubernetes::KubernetesConfig;
 use crate::unlock::{UnlockProgram, WrappedKeys};
@@ -55,6 +57,8 @@ pub struct ManagerConfig {
     pub audit: AuditConfig,
     /// The address of the pages for metrics and health checks, `host:port`. `None` if there are none.
     pub metrics: Option<String>,
+    /// The unit that has started this manager, if it is the packaged one.
+    pub unit: Option<Arc<dyn ServiceUnit>>,
 }
 
 impl ManagerConfig {
@@ -75,6 +79,7 @@ impl ManagerConfig {
             cert_expiry: Duration::from_secs(crate::ca::DEFAULT_CERTIFICATE_SECONDS),
             audit: AuditConfig::default(),
             metrics: None,
+            unit: None,
         }
     }
 

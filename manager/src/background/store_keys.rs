@@ -35,7 +35,8 @@ const RETRY_DELAYS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs
 
 /// Where this machine keeps what opens the store.
 pub(crate) struct KeyPlaces {
-    pub(crate) file: KeyFile,
+    /// A link is followed anew each time, as the next start will.
+    pub(crate) file: PathBuf,
     /// The data folder, which may have wrapped keys from a start with `--unlock-with`.
     pub(crate) folder: PathBuf,
     pub(crate) wrapped: Option<SharedWrappedKeys>,
@@ -149,7 +150,7 @@ async fn step(
 /// Moves the key that opens the store to the key file, and destroys the previous key. For a locked
 /// store, this destroys all key files, and the wrapped keys of earlier stores.
 fn settle_key_file(sealed: &SealedStore, place: &KeyPlaces) -> Result<(), String> {
-    let settled = place.file.settle(sealed);
+    let settled = KeyFile::new(place.file.clone()).settle(sealed);
     settled.and_then(|()| destroy_others(&place.folder, sealed.sealed_for())).map_err(|error| {
         format!("the store is under new keys, but the previous key still exists: {error}")
     })
@@ -201,7 +202,7 @@ async fn write_anew(
     let kek = if locked {
         unlock_key(manager, by, number)?
     } else {
-        place.file.next().map_err(|error| {
+        KeyFile::new(place.file.clone()).next().map_err(|error| {
             format!("{error}; if only you can write there, put a key beside it (docs/KEYS.md)")
         })?
     };

@@ -1,14 +1,14 @@
 //! Keeps this manager able to unlock itself, and says so if it is not.
 //!
 //! Invariant: a manager with `--unlock-with` reports no trouble only if its program has given back the key of
-//! the present store, within the last hour.
+//! the present store, within the last hour and since the program or the wrapped key was last changed.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use keyhole_secmem::Key32;
 use tokio::sync::Mutex;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::authz::{Authorized, OwnWork};
 use crate::manager::Manager;
@@ -16,7 +16,7 @@ use crate::unlock::{UnlockError, WrappedKeys};
 
 /// How often the program has to prove that it still works.
 const CHECK_INTERVAL: Duration = Duration::from_secs(3600);
-/// The pause after a failure.
+/// The pause after a failure, and between two looks at the files.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 const NO_AUTOLOCK: &str =
     "has --unlock-with, but keeps a key file; type 'keyhole cluster update --autolock=true'";
@@ -27,17 +27,43 @@ pub(crate) type SharedWrappedKeys = Arc<Mutex<TestedWrappedKeys>>;
 
 /// See [`SharedWrappedKeys`].
 pub(crate) struct TestedWrappedKeys {
-    pub(crate) keys: WrappedKeys,
-    /// The number of the unlock key that the program has given back last, and when.
-    pub(crate) tested: Option<(u64, Instant)>,
+    keys: WrappedKeys,
+    /// The last time that the program has given back an unlock key.
+    tested: Option<Test>,
+}
+
+struct Test {
+    number: u64,
+    at: Instant,
+    change_times: [Option<(i64, i64)>; 2],
 }
 
 impl TestedWrappedKeys {
+    /// `tested` is the number of the unlock key that the program has just given back.
+    pub(crate) fn new(keys: WrappedKeys, tested: Option<u64>) -> Self {
+        let tested = tested.map(|number| Test::passed(&keys, number));
+        Self { keys, tested }
+    }
+
     pub(super) async fn keep(&mut self, number: u64, key: &Key32) -> Result<(), UnlockError> {
         self.tested = None;
         self.keys.keep(number, key).await?;
-        self.tested = Some((number, Instant::now()));
+        self.tested = Some(Test::passed(&self.keys, number));
         Ok(())
+    }
+
+    fn is_tested(&self, number: u64) -> bool {
+        self.tested.as_ref().is_some_and(|test| {
+            test.number == number
+                && test.at.elapsed() < CHECK_INTERVAL
+                && test.change_times == self.keys.change_times(number)
+        })
+    }
+}
+
+impl Test {
+    fn passed(keys: &WrappedKeys, number: u64) -> Self {
+        Self { number, at: Instant::now(), change_times: keys.change_times(number) }
     }
 }
 
@@ -53,7 +79,7 @@ pub(crate) async fn keep_wrapped_key(
         let has_no_autolock = manager
             .view(&by, |state| state.cluster().is_some_and(|it| it.store_keys.unlock.is_none()));
         let trouble = match &outcome {
-            Ok(_) => has_no_autolock.then(|| NO_AUTOLOCK.to_owned()),
+            Ok(()) => has_no_autolock.then(|| NO_AUTOLOCK.to_owned()),
             Err(why) => Some(format!("would stay locked after a restart: {why}")),
         };
         let before = std::mem::replace(&mut *manager.unlock_trouble.lock(), trouble.clone());
@@ -61,26 +87,21 @@ pub(crate) async fn keep_wrapped_key(
             tracing::warn!("this manager {why}");
         }
         match outcome {
-            Ok(due) if matches!(timeout_at(due, changes.changed()).await, Ok(Err(_))) => return,
-            Ok(_) => {}
+            Ok(()) if matches!(timeout(RETRY_DELAY, changes.changed()).await, Ok(Err(_))) => return,
+            Ok(()) => {}
             Err(_) => sleep(RETRY_DELAY).await,
         }
     }
 }
 
-/// Returns when the next test is due.
 async fn test_if_due(
     manager: &Manager,
     by: &Authorized<OwnWork>,
     wrapped: &mut TestedWrappedKeys,
-) -> Result<Instant, UnlockError> {
+) -> Result<(), UnlockError> {
     let (store, kek) = manager.own_replica(by).store().keys();
-    match wrapped.tested {
-        _ if !store.locked => {}
-        Some((number, at)) if number == store.number && at.elapsed() < CHECK_INTERVAL => {
-            return Ok(at + CHECK_INTERVAL);
-        }
-        _ => wrapped.keep(store.number, kek.key()).await?,
+    if store.locked && !wrapped.is_tested(store.number) {
+        wrapped.keep(store.number, kek.key()).await?;
     }
-    Ok(Instant::now() + CHECK_INTERVAL)
+    Ok(())
 }

@@ -44,6 +44,10 @@ pub trait DiskFile: Send + Sync {
     fn sync(&self) -> io::Result<()>;
     /// Tries to extend the file with zeros to `size` bytes. This only makes later flushes faster.
     fn reserve(&self, size: u64);
+    /// Whether `found` describes this very file, and not a copy.
+    fn is_same(&self, _found: &fs::Metadata) -> bool {
+        true
+    }
 }
 
 impl dyn Disk + '_ {
@@ -151,6 +155,10 @@ impl DiskFile for RealFile {
     fn reserve(&self, size: u64) {
         // Some file systems cannot do this. On a full disk, the next write may still fit.
         let _ = fallocate(&self.0, FallocateFlags::empty(), 0, size);
+    }
+
+    fn is_same(&self, found: &fs::Metadata) -> bool {
+        self.0.metadata().is_ok_and(|own| (own.dev(), own.ino()) == (found.dev(), found.ino()))
     }
 }
 

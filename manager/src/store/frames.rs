@@ -76,6 +76,13 @@ impl FrameFile {
         Ok(Arc::new(Self { file, name, key: key.clone(), header: key.header.bytes(kind) }))
     }
 
+    pub(super) fn check_header(&self) -> Result<(), StoreError> {
+        if self.bytes(0..self.header.len() as u64)? != self.header {
+            return Err(self.damaged("its header has changed"));
+        }
+        Ok(())
+    }
+
     pub(super) fn start(&self) -> FrameEnd {
         FrameEnd { at: self.header.len() as u64, number: 0, tag: last_tag(&self.header) }
     }

@@ -3,6 +3,7 @@
 //!
 //! Invariant: everything that was acknowledged is on disk, complete and authentic. Otherwise the
 //! store refuses to open.
+mod check;
 mod disk;
 mod error;
 mod frames;
@@ -71,6 +72,7 @@ struct Memory {
     disk: Option<Arc<dyn Disk>>,
     snapshot: Arc<Snapshot>,
     log: log_index::LogIndex,
+    log_file: Arc<frames::FrameFile>,
     log_size: u64,
     dropped: Option<LogPosition>,
     /// Unlike the other fields, only what is on disk.

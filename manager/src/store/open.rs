@@ -166,6 +166,7 @@ impl Store {
             snapshot,
             dropped: found.index.purged,
             log: found.index,
+            log_file: log.file.clone(),
             log_size: log.end.at,
             vote: found.vote,
             reached: found.reached,

@@ -151,6 +151,7 @@ impl StoreWriter {
         self.marked = None;
         let mut memory = self.shared.lock();
         memory.log.written(next.frames);
+        memory.log_file = self.log.file.clone();
         memory.log_size = self.log.end.at;
         memory.dropped = next.purged;
         memory.snapshot = Arc::new(next.snapshot);

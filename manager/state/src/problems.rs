@@ -124,7 +124,9 @@ impl List<'_> {
                 );
                 self.add(Problem { at: since, ..away });
             }
+            self.problems.extend(manager.problems.iter().cloned());
         }
+        self.manual_unlocks(&facts.managers);
         let Some(cluster) = state.cluster().filter(|_| facts.can_change) else { return };
         self.stores(facts);
         if self.is_within(SOON_FOR_CA, facts.ca_ends) {
@@ -200,6 +202,24 @@ impl List<'_> {
                 format!("{percent}% of it is used"),
                 command,
             ));
+        }
+    }
+
+    /// Whoever has given some managers an unlock program probably expects all of them to start by themselves.
+    fn manual_unlocks(&mut self, managers: &[ManagerFacts]) {
+        if !managers.iter().any(|manager| manager.has_unlock_program == Some(true)) {
+            return;
+        }
+        for manager in managers {
+            let is_locked = self.seen.state.store_written(manager.member).under.locked;
+            if is_locked && manager.has_unlock_program == Some(false) {
+                self.add(Problem::new(
+                    ProblemKind::ManualStart,
+                    &manager.hostname,
+                    "stays locked after a restart, unlike the others; for auto-unlock, see --unlock-with",
+                    "keyhole manager run --help",
+                ));
+            }
         }
     }
 

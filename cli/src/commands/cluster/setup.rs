@@ -26,6 +26,7 @@ use keyhole_wire::token::JoinToken;
 use crate::client::connection::manager_over_unix;
 use crate::client::manager::ManagerClient;
 use crate::commands::cluster::lock;
+use crate::commands::manager::UNIT_DATA_DIR;
 use crate::options::global::GlobalOptions;
 use crate::options::host::{ManagerAddress, host_and_port};
 use crate::options::unit_file::CommandLine;
@@ -242,7 +243,7 @@ pub(super) fn key_file_of_unit(
     data_dir: &Path,
     command_line: CommandLine,
 ) -> Result<Option<PathBuf>, Failure> {
-    if data_dir != Path::new(settings::MANAGER_FOLDER) || !services::has_units() {
+    if data_dir != Path::new(UNIT_DATA_DIR) || !services::has_units() {
         return Ok(None);
     }
     Ok(UnitVariables::read(command_line)?.manager(None)?.kek_file)

@@ -89,8 +89,19 @@ fn health(
         format!("new pods and machines may fail, because manager {member} is out of step with Kubernetes: {why}")
     });
     let locked = seen.unlock_troubles().map(|(member, why)| format!("manager {member} {why}"));
-    let problems: Vec<String> =
-        health.into_iter().chain(slow).chain(lagging).chain(apart).chain(locked).collect();
+    // Scripts that restart managers one at a time look only at the health.
+    let unsafe_restarts = managers
+        .iter()
+        .filter(|manager| manager.problems.iter().any(|problem| problem.exit_code > 0))
+        .map(|manager| format!("manager {} must not be restarted yet", manager.member));
+    let problems: Vec<String> = health
+        .into_iter()
+        .chain(slow)
+        .chain(lagging)
+        .chain(apart)
+        .chain(locked)
+        .chain(unsafe_restarts)
+        .collect();
     if problems.is_empty() { "ok".to_owned() } else { problems.join("; ") }
 }
 

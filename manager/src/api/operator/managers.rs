@@ -258,7 +258,13 @@ impl ManagerFacts<'_> {
             store_work: said(ClusterSessions::store_work),
             version: said(|said, member| said.version(member).unwrap_or_default()),
             away_since: if reached { 0 } else { self.away_since(member, progress) },
+            problems: self.problems(member).to_vec(),
+            has_unlock_program: self.said.and_then(|said| said.has_unlock_program(member.id)),
         }
+    }
+
+    fn problems(&self, member: &Member) -> &[v1::Problem] {
+        self.said.map_or(&[], |said| said.problems(member.id))
     }
 
     /// When a manager stopped answering, in nanoseconds since 1970. 0 if this is not known.
@@ -298,7 +304,10 @@ impl ManagerFacts<'_> {
                 "it votes once it has caught up and all other voters are in reach"
             }
             _ if voter != member.voter => "it votes until the change is committed",
-            _ => "",
+            _ => {
+                let problem = self.problems(member).iter().find(|problem| problem.exit_code > 0);
+                problem.map_or("", |problem| &problem.text)
+            }
         };
         text.to_owned()
     }

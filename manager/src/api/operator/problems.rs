@@ -14,6 +14,7 @@ use tonic::Status;
 use super::cluster_info::{self, can_change};
 use crate::authz::{Action, Authorized};
 use crate::clock;
+use crate::codec::problem_out;
 use crate::labels::expiry::VersionExpiries;
 use crate::manager::{Manager, PIECE};
 use crate::other_managers::ClusterSessions;
@@ -107,30 +108,14 @@ pub(super) fn of_locked(cluster: v1::ClusterInfo) -> v1::ProblemList {
     }
 }
 
-fn problem_out(problem: Problem) -> v1::Problem {
-    let (version, current) = problem.versions.map_or((0, 0), |(old, now)| (old.get(), now.get()));
-    v1::Problem {
-        kind: problem.kind.word().to_owned(),
-        heading: problem.kind.heading().to_owned(),
-        exit_code: problem.exit_code().into(),
-        subject: problem.subject.to_owned(),
-        name: problem.name,
-        text: problem.text,
-        command: problem.command,
-        at: problem.at.0,
-        names: problem.names,
-        hostname: problem.hostname,
-        version,
-        current,
-    }
-}
-
 fn cluster_facts(cluster: &v1::ClusterInfo, is_current: bool) -> ClusterFacts {
     let manager = |manager: &v1::ManagerInfo| ManagerFacts {
         member: manager.member,
         hostname: manager.hostname.clone(),
         away: (!manager.reached).then_some(Absence { since: Timestamp(manager.away_since) }),
         store_work: manager.store_work.clone(),
+        problems: manager.problems.iter().map(|problem| reported_by(manager, problem)).collect(),
+        has_unlock_program: manager.has_unlock_program,
     };
     let health = match cluster.health.as_str() {
         "ok" if !is_current => "no leader has confirmed that this manager has the newest changes",
@@ -143,6 +128,13 @@ fn cluster_facts(cluster: &v1::ClusterInfo, is_current: bool) -> ClusterFacts {
         ca_ends: Timestamp(cluster.ca_expires_at),
         certificate_ends: Timestamp(cluster.certificate_expires_at),
     }
+}
+
+fn reported_by(manager: &v1::ManagerInfo, problem: &v1::Problem) -> Problem {
+    // A newer manager may know more kinds.
+    let kind = ProblemKind::ALL.iter().find(|kind| kind.word() == problem.kind);
+    let kind = kind.copied().unwrap_or(ProblemKind::Cluster);
+    Problem::new(kind, &manager.hostname, &problem.text, &problem.command)
 }
 
 fn answer_of(node: NodeId, sessions: &ClusterSessions, answers: &NodeAnswers) -> NodeAnswer {

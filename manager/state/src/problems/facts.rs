@@ -7,6 +7,8 @@ use keyhole_domain::{
     NodeId, SecretId, SecretName, SectionName, ServiceId, Timestamp, ValueKey, Verdict, Version,
 };
 
+use super::Problem;
+
 /// All that was found out for one list.
 #[derive(Debug, Clone, Default)]
 pub struct ProblemFacts {
@@ -75,6 +77,10 @@ pub struct ManagerFacts {
     pub away: Option<Absence>,
     /// What it does to its store, or what that waits for. Empty if there is nothing to do.
     pub store_work: String,
+    /// What it has found on its own machine.
+    pub problems: Vec<Problem>,
+    /// Whether it runs with `--unlock-with`. `None` if it has not said so.
+    pub has_unlock_program: Option<bool>,
 }
 
 /// A machine is away.

@@ -38,6 +38,8 @@ kinds! {
     NoQuorum "no_quorum" "CLUSTER";
     /// The managers work, but not as they should.
     Cluster "cluster" "CLUSTER";
+    /// A running manager would not start again, or not as its operator has meant.
+    NextStart "next_start" "NEXT START";
     /// Running tasks have lost their files, or wait for them.
     NoFiles "no_files" "NO FILES";
     /// Tasks end just after they have got a new version.
@@ -72,6 +74,8 @@ kinds! {
     RootCa "root_ca" "ENDS SOON";
     /// A value in use, a certificate or the trust in a certificate ends soon.
     EndsSoon "ends_soon" "ENDS SOON";
+    /// A manager needs a person after a reboot. This is only a note.
+    ManualStart "manual_start" "MANUAL START";
     /// No service has some secrets. This is only a note.
     NotUsed "not_used" "NOT USED";
     /// The join token for managers was shown long ago. This is only a note, because scripts may need the token.
@@ -129,7 +133,7 @@ impl Problem {
     pub fn exit_code(&self) -> u8 {
         match self.kind {
             ProblemKind::Locked | ProblemKind::NoQuorum => 2,
-            ProblemKind::NotUsed | ProblemKind::OldToken => 0,
+            ProblemKind::ManualStart | ProblemKind::NotUsed | ProblemKind::OldToken => 0,
             _ => 1,
         }
     }

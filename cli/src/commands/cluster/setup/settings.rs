@@ -17,9 +17,6 @@ use crate::terminal::failure::Failure;
 
 const ADVERTISE: &str = "KEYHOLE_MANAGER_RUN_ADVERTISE";
 const UNLOCK_WITH: &str = "KEYHOLE_MANAGER_RUN_UNLOCK_WITH";
-pub(super) const MANAGER_FOLDER: &str = "/var/lib/keyhole/manager";
-/// What the manager's unit has on its command line.
-const UNIT_OPTIONS: [&str; 3] = ["--existing", "--data-dir", MANAGER_FOLDER];
 
 /// The variables of a file, and those that will be added to it.
 #[derive(Debug, Default)]
@@ -51,13 +48,17 @@ impl UnitVariables {
     /// The options with which this machine's manager will start. `file` is the options file of this process, which
     /// a unit does not get.
     pub(super) fn manager(&self, file: Option<&Path>) -> Result<ManagerConfig, Failure> {
-        let (words, file) = match self.known {
-            Some(_) => (&UNIT_OPTIONS[..], self.get("KEYHOLE_CONFIG").map(Path::new)),
-            None => (&UNIT_OPTIONS[..1], file),
+        let config = match &self.known {
+            Some(variables) => ManagerRunArgs::of_unit(variables)?,
+            None => LayeredCommand::foresee::<ManagerRunArgs>(
+                &["manager", "run"],
+                &["--existing"],
+                file,
+                None,
+            )?
+            .config()?,
         };
-        let options: ManagerRunArgs =
-            LayeredCommand::foresee(&["manager", "run"], words, file, self.known.as_ref())?;
-        Ok(ManagerConfig { force_new_cluster: false, metrics: None, ..options.config()? })
+        Ok(ManagerConfig { force_new_cluster: false, metrics: None, ..config })
     }
 
     /// Decides at which address other machines reach this machine's manager, and remembers it for all

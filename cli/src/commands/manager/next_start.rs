@@ -1,0 +1,78 @@
+//! Tells the packaged manager how systemd would start it the next time.
+
+use std::fs;
+use std::path::Path;
+
+use keyhole_manager::app::{ManagerConfig, ServiceUnit, UnitReport};
+use keyhole_manager::problems::{Problem, ProblemKind};
+
+use super::ManagerRunArgs;
+use crate::options::unit_file::{CommandLine, UNIT_FILE, UnitFile};
+
+const UNIT: &str = "keyhole-manager.service";
+
+/// The unit `keyhole-manager`, seen from its own process.
+#[derive(Debug)]
+pub(super) struct PackagedUnit {
+    command_line: CommandLine,
+    /// What the settings said at the start. A drop-in may add to them, so only their changes count.
+    at_start: Option<ManagerConfig>,
+}
+
+impl PackagedUnit {
+    /// `None` if something else has started this process.
+    pub(super) fn of_this_process(command_line: CommandLine) -> Option<Self> {
+        let cgroups = fs::read_to_string("/proc/self/cgroup").ok()?;
+        if !cgroups.lines().any(|line| line.rsplit('/').next() == Some(UNIT)) {
+            return None;
+        }
+        let variables = UnitFile::read().ok().map(|file| file.variables());
+        let at_start = variables.and_then(|variables| ManagerRunArgs::of_unit(&variables).ok());
+        Some(Self { command_line, at_start })
+    }
+
+    fn compare_settings(&self, at_start: &ManagerConfig, file: &UnitFile, report: &mut UnitReport) {
+        let mut texts: Vec<String> = file.mistakes(self.command_line);
+        match ManagerRunArgs::of_unit(&file.variables()) {
+            Err(error) => texts.push(format!("would not start again: {error}")),
+            Ok(next) => {
+                if next.kek() != at_start.kek() {
+                    report.key_file = Some(next.kek());
+                }
+                if at_start.unlock_with.is_some() && next.unlock_with.is_none() {
+                    let text = "its settings no longer name its unlock program, so it would stay locked; there";
+                    report.problems.push(settings_problem(ProblemKind::ManualStart, text));
+                }
+            }
+        }
+        let problem =
+            |text: &String| settings_problem(ProblemKind::NextStart, &format!("{text}; there"));
+        report.problems.extend(texts.iter().map(problem));
+    }
+}
+
+impl ServiceUnit for PackagedUnit {
+    fn inspect(&self) -> UnitReport {
+        let mut report = UnitReport::default();
+        // If the file has a PIN, only root can read it.
+        if let (Some(at_start), Ok(file)) = (&self.at_start, UnitFile::read()) {
+            self.compare_settings(at_start, &file, &mut report);
+        }
+        if !is_enabled() {
+            let text = "its unit is not enabled, so it does not start after a reboot; there";
+            let command = "systemctl enable keyhole-manager";
+            report.problems.push(Problem::new(ProblemKind::ManualStart, "", text, command));
+        }
+        report
+    }
+}
+
+fn settings_problem(kind: ProblemKind, text: &str) -> Problem {
+    Problem::new(kind, "", text, format!("editor {UNIT_FILE}"))
+}
+
+/// Whether a directory such as `multi-user.target.wants` has a link to the unit.
+fn is_enabled() -> bool {
+    let Ok(entries) = fs::read_dir(Path::new("/etc/systemd/system")) else { return true };
+    entries.flatten().any(|entry| entry.path().join(UNIT).is_symlink())
+}

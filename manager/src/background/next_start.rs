@@ -1,0 +1,151 @@
+//! Checks that this manager could start again, while its memory can still save the data.
+//!
+//! Invariant: the check changes neither the database nor a key file.
+
+use std::fmt;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use keyhole_state::problems::{Problem, ProblemKind};
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep};
+
+use crate::authz::{Authorized, OwnWork};
+use crate::key_file::KeyFile;
+use crate::keys::KeyError;
+use crate::manager::Manager;
+use crate::store::{Store, StoreError};
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// How often the whole database is read.
+const READ_INTERVAL: Duration = Duration::from_secs(3600);
+/// A finding counts only if it lasts this long, because a change of keys or of the generation has several steps.
+const CONFIRM_DELAY: Duration = Duration::from_secs(1);
+
+/// The service manager's unit that will start this manager the next time.
+pub trait ServiceUnit: fmt::Debug + Send + Sync {
+    /// Reads the unit's present settings. This may block.
+    fn inspect(&self) -> UnitReport;
+}
+
+/// How the next start will differ from this one.
+#[derive(Debug, Default)]
+pub struct UnitReport {
+    /// The key file that the settings name now, if they have changed.
+    pub key_file: Option<PathBuf>,
+    /// What else `keyhole status` should show.
+    pub problems: Vec<Problem>,
+}
+
+/// Finds what would keep this manager from starting.
+pub(crate) struct StartCheck {
+    key_file: PathBuf,
+    unit: Option<Arc<dyn ServiceUnit>>,
+    /// When the database was last found whole, and when its snapshot had been changed then.
+    last_read: Option<(Instant, Option<SystemTime>)>,
+}
+
+impl StartCheck {
+    /// A start has just read the whole database.
+    pub(crate) fn new(
+        store: &Store,
+        key_file: PathBuf,
+        unit: Option<Arc<dyn ServiceUnit>>,
+    ) -> Self {
+        let last_read = store.check_names().ok().map(|changed| (Instant::now(), changed));
+        Self { key_file, unit, last_read }
+    }
+
+    fn problems(&mut self, store: &Store) -> Vec<Problem> {
+        let unit = self.unit.as_ref().map(|unit| unit.inspect()).unwrap_or_default();
+        let mut problems = Vec::new();
+        if let Err(error) = self.check_database(store) {
+            let text =
+                format!("would not start again: {error}; while it still runs, make a backup");
+            problems.push(blocker(text, "keyhole cluster backup --help"));
+        }
+        problems.extend(check_key_file(store, &self.key_file, unit.key_file.as_deref()));
+        problems.extend(unit.problems);
+        problems
+    }
+
+    fn check_database(&mut self, store: &Store) -> Result<(), StoreError> {
+        let changed = store.check_names()?;
+        if self.last_read.is_some_and(|(at, then)| at.elapsed() < READ_INTERVAL && then == changed)
+        {
+            return Ok(());
+        }
+        store.check_content()?;
+        self.last_read = Some((Instant::now(), changed));
+        Ok(())
+    }
+}
+
+/// `next` is the key file of the next start, if that is another one than `present`.
+fn check_key_file(store: &Store, present: &Path, next: Option<&Path>) -> Option<Problem> {
+    let sealed = store.as_sealed();
+    if sealed.is_locked() {
+        return None;
+    }
+    let file = next.unwrap_or(present);
+    let name = file.display();
+    let why = match KeyFile::new(file.to_owned()).opens(&sealed) {
+        Ok(true) => return None,
+        _ if next.is_some() => {
+            let text = format!(
+                "would not start again: its settings now name the key file {name}, but its key is in {}; there",
+                present.display()
+            );
+            return Some(blocker(text, "editor /etc/default/keyhole"));
+        }
+        Ok(false) => format!("the key in {name} does not open its database"),
+        Err(error) if is_about_rights(&error) => {
+            let user = rustix::process::geteuid().as_raw();
+            let text = format!("may not start again: {error}; there");
+            return Some(blocker(text, &format!("chown {user} '{name}' && chmod 600 '{name}'")));
+        }
+        Err(error) => error.to_string(),
+    };
+    let text = format!(
+        "would not start again: {why}; put the right file back, or write a new key while it still runs"
+    );
+    Some(blocker(text, "keyhole cluster rotate-store-keys --wait"))
+}
+
+fn is_about_rights(error: &KeyError) -> bool {
+    match error {
+        KeyError::Io { source, .. } => source.kind() == ErrorKind::PermissionDenied,
+        error => matches!(error, KeyError::Exposed { .. }),
+    }
+}
+
+fn blocker(text: String, command: &str) -> Problem {
+    Problem::new(ProblemKind::NextStart, "", text, command)
+}
+
+/// Runs for as long as the manager does.
+pub(crate) async fn watch_next_start(
+    manager: Arc<Manager>,
+    by: Authorized<OwnWork>,
+    mut check: StartCheck,
+) {
+    let mut previous = Vec::new();
+    loop {
+        let replica = manager.own_replica(&by).clone();
+        let checked = spawn_blocking(move || (check.problems(replica.store()), check)).await;
+        let Ok((found, returned)) = checked else { return };
+        check = returned;
+        let is_confirmed =
+            |problem: &&Problem| problem.exit_code() == 0 || previous.contains(*problem);
+        let confirmed: Vec<Problem> = found.iter().filter(is_confirmed).cloned().collect();
+        let pause = if confirmed == found { CHECK_INTERVAL } else { CONFIRM_DELAY };
+        let before = std::mem::replace(&mut *manager.own_problems.lock(), confirmed.clone());
+        for new in confirmed.iter().filter(|new| new.exit_code() > 0 && !before.contains(new)) {
+            tracing::error!("this manager {}: {}", new.text, new.command);
+        }
+        previous = found;
+        sleep(pause).await;
+    }
+}
