@@ -117,6 +117,14 @@ impl ClusterSessions {
         watched.filter_map(|it| Some((it.secret.parse().ok()?, every(it.every_seconds)))).collect()
     }
 
+    /// Whether a rotator has just reported that it runs as root. Only [`Self::gather_with_away`] asks for that.
+    pub(crate) fn has_unsandboxed_rotator(&self) -> bool {
+        self.said.values().any(|said| {
+            said.watched.iter().any(|secret| secret.is_unsandboxed)
+                || said.sections.iter().any(|section| section.is_followed && section.is_unsandboxed)
+        })
+    }
+
     /// The newest report about each section that follows an external store. Only [`Self::gather_with_away`] asks for them.
     pub(crate) fn sections(&self) -> BTreeMap<SectionName, v1::SectionReport> {
         let mut reports: Vec<_> = self.said.values().flat_map(|said| &said.sections).collect();

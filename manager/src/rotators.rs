@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use keyhole_domain::{SecretName, SectionName};
 use keyhole_proto::v1;
+use keyhole_proto::v1::rotate_at_source_request::Watch;
 use parking_lot::Mutex;
 
 /// A rotator that has missed three reports is taken to be gone.
@@ -17,15 +18,13 @@ const SECTION_TIMEOUT: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 /// The last reports, each with the time at which it came.
 #[derive(Debug, Default)]
 pub(crate) struct RotatorReports {
-    /// With the seconds between two rotations.
-    secrets: Mutex<BTreeMap<SecretName, (Instant, u64)>>,
+    secrets: Mutex<BTreeMap<SecretName, (Instant, Watch)>>,
     sections: Mutex<BTreeMap<SectionName, (Instant, v1::SectionReport)>>,
 }
 
 impl RotatorReports {
-    /// `every` is 0 for a secret that is rotated only on request.
-    pub(crate) fn note(&self, secret: SecretName, every: u64) {
-        self.secrets.lock().insert(secret, (Instant::now(), every));
+    pub(crate) fn note(&self, secret: SecretName, watch: Watch) {
+        self.secrets.lock().insert(secret, (Instant::now(), watch));
     }
 
     pub(crate) fn note_section(&self, section: SectionName, mut report: v1::SectionReport) {
@@ -49,9 +48,10 @@ impl RotatorReports {
     pub(crate) fn recent(&self) -> Vec<v1::WatchedSecret> {
         let mut reports = self.secrets.lock();
         reports.retain(|_, (at, _)| at.elapsed() < REPORT_TIMEOUT);
-        let watched = |(secret, (_, every)): (&SecretName, &(Instant, u64))| v1::WatchedSecret {
+        let watched = |(secret, (_, watch)): (&SecretName, &(Instant, Watch))| v1::WatchedSecret {
             secret: secret.to_string(),
-            every_seconds: *every,
+            every_seconds: watch.every_seconds,
+            is_unsandboxed: watch.is_unsandboxed,
         };
         reports.iter().map(watched).collect()
     }

@@ -23,6 +23,15 @@ fn has_low_exposure(machine: &Systemd, unit: &str) {
 fn is_root_because(machine: &Systemd, unit: &str, why: &str) {
     assert_eq!(user(machine, unit), "root");
     machine.until(why, &format!("journalctl -u {unit} | grep 'without its own user.*{why}'"));
+    machine.until("the note", &format!("keyhole status | grep 'journalctl -u {unit} -g sandbox'"));
+}
+
+#[track_caller]
+fn refuses_because(machine: &Systemd, unit: &str, why: &str) {
+    assert_ne!(machine.run(&format!("systemctl restart {unit}")).code, 0);
+    machine
+        .until(why, &format!("journalctl -u {unit} | grep 'cannot start in its sandbox.*{why}'"));
+    machine.ok(&format!("systemctl stop {unit} && systemctl show -P User {unit} | grep -x {unit}"));
 }
 
 #[test]
@@ -111,6 +120,53 @@ fn the_rotator_has_its_own_user_unless_only_root_can_read_a_login() {
     assert_eq!(user(&machine, "keyhole-rotator"), "keyhole-rotator");
 
     machine.ok("keyhole service update rotator --secret-rm rotator-db --secret-add source=rotator-db,mode=0400");
-    machine.ok("systemctl restart keyhole-rotator");
+    refuses_because(&machine, "keyhole-rotator", "the mode of /run/secrets/rotator-db");
+
+    // A rotator of an older release has never run in its sandbox, and keeps working.
+    machine.ok("rm /var/lib/keyhole/.keyhole-rotator.sandboxed && systemctl start keyhole-rotator");
     is_root_because(&machine, "keyhole-rotator", "the mode of /run/secrets/rotator-db");
+}
+
+#[test]
+#[ignore = "needs root"]
+fn the_user_of_a_unit_cannot_make_it_root() {
+    let ground = Ground::new();
+    let machine = Systemd::boot(&ground, &[]);
+    let add = "keyhole rotator add --source postgres --host 127.0.0.1 --like shop db";
+    machine.ok(&format!("keyhole cluster init && {add} && systemctl start keyhole-rotator"));
+    let as_user = |unit: &str, command: &str| {
+        machine.ok(&format!(
+            "cd /var/lib/keyhole && setpriv --reuid {unit} --regid {unit} --clear-groups {command}"
+        ));
+    };
+    as_user("keyhole-manager", "chmod 600 manager/audit manager");
+    machine.ok(RESTART);
+    assert_eq!(user(&machine, "keyhole-manager"), "keyhole-manager");
+
+    machine.ok("systemctl stop keyhole-rotator");
+    as_user("keyhole-rotator", "rm rotator/operator");
+    machine.ok("systemctl start keyhole-rotator; systemctl stop keyhole-rotator");
+    assert_eq!(machine.ok("systemctl show -P User keyhole-rotator"), "keyhole-rotator\n");
+
+    // Root has made this link for something else.
+    machine.ok("ln -s /var/log/keyhole /var/lib/keyhole/manager/logs");
+    as_user("keyhole-manager", "mv manager/logs manager/kek");
+    refuses_because(&machine, "keyhole-manager", "shares its folder");
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_manager_waits_for_a_tpm_that_is_late() {
+    let ground = Ground::new();
+    let machine = Systemd::boot(&ground, &[]);
+    machine.ok("keyhole cluster init && systemctl stop keyhole-manager");
+    machine.ok("echo KEYHOLE_MANAGER_RUN_UNLOCK_WITH=tpm >> /etc/default/keyhole");
+    // The unit's first step runs in a /dev of its own, where the device still belongs to root.
+    let prepare = "/usr/bin/keyhole manager run --existing --data-dir /var/lib/keyhole/manager --prepare-unit";
+    machine.ok(&format!(
+        "unshare -m sh -c 'mount -t tmpfs none /dev && mknod -m 666 /dev/null c 1 3 && touch /dev/tpmrm0 &&
+        KEYHOLE_MANAGER_RUN_UNLOCK_WITH=tpm {prepare} 2>&1 | {{ grep -q waiting && chgrp 4711 /dev/tpmrm0; cat; }}'"
+    ));
+    let settings = machine.ok("systemctl show -p User -p SupplementaryGroups keyhole-manager");
+    assert!(settings.contains("User=keyhole-manager") && settings.contains("=4711"), "{settings}");
 }

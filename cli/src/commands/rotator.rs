@@ -26,6 +26,7 @@ use keyhole_rotator::sources;
 use keyhole_rotator::work::{self, Managers};
 use tokio::time::{Instant, sleep_until};
 
+use crate::commands::manager::sandbox::is_unsandboxed;
 use crate::options::global::GlobalOptions;
 use crate::options::logs::LogOptions;
 use crate::terminal::console::Console;
@@ -165,7 +166,8 @@ async fn report(cluster: &RotatorClient, sections: &BTreeMap<SecretName, Section
         let next = Instant::now() + REPORT_INTERVAL;
         for (name, section) in sections {
             let every_seconds = section.every.map_or(0, |every| every.as_secs().max(1));
-            if let Err(why) = cluster.step(name, Step::Watch(Watch { every_seconds })).await {
+            let watch = Watch { every_seconds, is_unsandboxed: is_unsandboxed() };
+            if let Err(why) = cluster.step(name, Step::Watch(watch)).await {
                 tracing::debug!(secret = %name, %why, "cannot report to the managers");
             }
         }

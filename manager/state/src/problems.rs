@@ -127,6 +127,14 @@ impl List<'_> {
             self.problems.extend(manager.problems.iter().cloned());
         }
         self.manual_unlocks(&facts.managers);
+        if self.facts.has_unsandboxed_rotator {
+            self.add(Problem::new(
+                ProblemKind::NoSandbox,
+                "",
+                "a rotator runs without its own user and sandbox; for the reason, on its machine",
+                "journalctl -u keyhole-rotator -g sandbox",
+            ));
+        }
         let Some(cluster) = state.cluster().filter(|_| facts.can_change) else { return };
         self.stores(facts);
         if self.is_within(SOON_FOR_CA, facts.ca_ends) {

@@ -7,6 +7,7 @@ use keyhole_manager::app::{ManagerConfig, ServiceUnit, UnitReport};
 use keyhole_manager::problems::{Problem, ProblemKind};
 
 use super::ManagerRunArgs;
+use super::sandbox::is_unsandboxed;
 use crate::options::unit_file::{CommandLine, UNIT_FILE, UnitFile};
 
 const UNIT: &str = "keyhole-manager.service";
@@ -57,6 +58,11 @@ impl ServiceUnit for PackagedUnit {
         // If the file has a PIN, only root can read it.
         if let (Some(at_start), Ok(file)) = (&self.at_start, UnitFile::read()) {
             self.compare_settings(at_start, &file, &mut report);
+        }
+        if is_unsandboxed() {
+            let text = "its manager runs without its own user and sandbox; for the reason, there";
+            let command = "journalctl -u keyhole-manager -g sandbox";
+            report.problems.push(Problem::new(ProblemKind::NoSandbox, "", text, command));
         }
         if !is_enabled() {
             let text = "its unit is not enabled, so it does not start after a reboot; there";

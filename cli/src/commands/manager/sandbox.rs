@@ -1,15 +1,17 @@
-//! Prepares the start of a packaged unit, as root: gives its user the folders that its options name, and tells systemd
-//! of them in a drop-in. A unit whose options that user could not follow runs as root, and its log says why.
+//! Prepares the start of a packaged unit, as root: gives its user the directories that its options name, and tells
+//! systemd of them in a drop-in. If root has chosen options that this user could not follow, the unit runs as root.
 //!
-//! Invariant: nothing that the unit's user can write leads to more rights for that user. So only root's links are followed.
+//! Invariant: nothing that the unit's user can write leads to more rights for that user. So only root's links are followed,
+//! and a unit that has run in its sandbox leaves it only for a cause that root alone controls (ADR 21).
 
 use std::fs::{self, Metadata};
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::{MetadataExt, PermissionsExt, lchown, symlink};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, lchown, symlink};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use nix::unistd::User;
+use rustix::fs::OFlags;
 
 use crate::terminal::failure::Failure;
 
@@ -22,13 +24,28 @@ const AS_ROOT: &str = "User=\nCapabilityBoundingSet=~\nNoNewPrivileges=no\nProte
     PrivateTmp=no\nPrivateDevices=no\nProtectClock=no\nProtectControlGroups=no\nProtectHostname=no\n\
     ProtectKernelLogs=no\nProtectKernelModules=no\nProtectKernelTunables=no\nRestrictAddressFamilies=\n\
     RestrictNamespaces=no\nMemoryDenyWriteExecute=no\nRemoveIPC=no\nSystemCallFilter=\nUMask=0022\n";
+/// The drop-in that chooses root sets this variable, so that the daemon can report it.
+const UNSANDBOXED: &str = "RUNS_WITHOUT_KEYHOLE_SANDBOX";
+/// The kernel follows at most so many links.
+const MAX_LINKS: u32 = 40;
+const OWNER_ALL: u32 = 0o700;
 const OTHERS_READ: u32 = 0o004;
 const OTHERS_WRITE: u32 = 0o002;
 const OTHERS_ENTER: u32 = 0o001;
 
 /// Why a unit cannot run as its own user, and what would change that.
 #[derive(Debug)]
-pub(crate) struct NeedsRoot(pub(crate) String);
+pub(crate) enum Obstacle {
+    /// Only root can have caused it.
+    ChosenByRoot(String),
+    /// The unit's user or an operator of the cluster may have caused it.
+    Untrusted(String),
+}
+
+/// Whether this daemon was started by a unit that has fallen back to root.
+pub(crate) fn is_unsandboxed() -> bool {
+    std::env::var_os(UNSANDBOXED).is_some()
+}
 
 /// The user of a unit, and the lines that its drop-in gets.
 pub(crate) struct UnitSandbox {
@@ -42,7 +59,7 @@ impl UnitSandbox {
     /// `unit` is also the name of the user. `fit` asks for all that the unit's options need.
     pub(crate) fn prepare(
         unit: &str,
-        fit: impl FnOnce(&mut Self) -> Result<(), NeedsRoot>,
+        fit: impl FnOnce(&mut Self) -> Result<(), Obstacle>,
     ) -> Result<(), Failure> {
         // Drop-ins are read in the order of their names, so those of the operator win.
         let folder = PathBuf::from(format!("/run/systemd/system/{unit}.service.d"));
@@ -54,10 +71,23 @@ impl UnitSandbox {
             }
             fit(&mut sandbox).map(|()| sandbox.settings)
         });
-        let settings = fitted.unwrap_or_else(|NeedsRoot(why)| {
-            eprintln!("keyhole: warning: {unit} runs without its own user and sandbox: {why}");
-            AS_ROOT.to_owned()
-        });
+        // It lies where only root can write, and outlives a reboot.
+        let marker = PathBuf::from(format!("/var/lib/keyhole/.{unit}.sandboxed"));
+        let (settings, marked) = match fitted {
+            Ok(settings) => (settings, mark(&marker)),
+            Err(Obstacle::Untrusted(why)) if marker.exists() => {
+                return Err(Failure::new(format!(
+                    "{unit} cannot start in its sandbox: {why}. To run it as root instead, set User=root with \
+                     'systemctl edit {unit}'"
+                )));
+            }
+            Err(Obstacle::Untrusted(why) | Obstacle::ChosenByRoot(why)) => {
+                eprintln!("keyhole: warning: {unit} runs without its own user and sandbox: {why}");
+                (format!("{AS_ROOT}Environment={UNSANDBOXED}=1\n"), remove(&marker))
+            }
+        };
+        marked
+            .map_err(|error| Failure::new(format!("cannot write {}: {error}", marker.display())))?;
         let text = if settings.is_empty() { settings } else { format!("[Service]\n{settings}") };
         if text == before {
             return Ok(());
@@ -73,24 +103,26 @@ impl UnitSandbox {
             })
     }
 
-    fn of(unit: &str, was_root: bool) -> Result<Self, NeedsRoot> {
+    fn of(unit: &str, was_root: bool) -> Result<Self, Obstacle> {
         let show = |property| {
-            systemctl(&["show", "--value", "--property", property, unit])
-                .map_err(|error| NeedsRoot(format!("systemctl does not show it: {error}")))
+            systemctl(&["show", "--value", "--property", property, unit]).map_err(|error| {
+                Obstacle::Untrusted(format!("systemctl does not show it: {error}"))
+            })
         };
         let named = show("User")?;
         if named != unit && !(named.is_empty() && was_root) {
-            return Err(NeedsRoot("a drop-in sets User=".to_owned()));
+            return Err(Obstacle::ChosenByRoot("a drop-in sets User=".to_owned()));
         }
         let mut own: Vec<String> = std::env::args().collect();
         own.pop();
         if !show("ExecStart")?.contains(&format!("argv[]={} ;", own.join(" "))) {
             let why = "a drop-in replaces its command; put the options into /etc/default/keyhole";
-            return Err(NeedsRoot(why.to_owned()));
+            return Err(Obstacle::ChosenByRoot(why.to_owned()));
         }
         let user = User::from_name(unit).ok().flatten();
-        let user =
-            user.ok_or_else(|| NeedsRoot("its user is missing; run systemd-sysusers".into()))?;
+        let user = user.ok_or_else(|| {
+            Obstacle::Untrusted("its user is missing; run systemd-sysusers".into())
+        })?;
         // A command of root may have made these only for root. What is in them has its own mode.
         for folder in ["/var/lib/keyhole", "/run/keyhole"] {
             let closed = fs::metadata(folder).ok().filter(|it| it.mode() & OTHERS_ENTER == 0);
@@ -112,21 +144,22 @@ impl UnitSandbox {
     }
 
     /// Checks that the user can read a file, if it exists.
-    pub(crate) fn read(&self, file: &Path) -> Result<(), NeedsRoot> {
+    pub(crate) fn read(&self, file: &Path) -> Result<(), Obstacle> {
         self.reach(file, OTHERS_READ)
     }
 
     /// Checks that the user can send to a socket, if it exists.
-    pub(crate) fn send_to(&self, socket: &Path) -> Result<(), NeedsRoot> {
+    pub(crate) fn send_to(&self, socket: &Path) -> Result<(), Obstacle> {
         self.reach(socket, OTHERS_WRITE)
     }
 
-    fn reach(&self, path: &Path, right: u32) -> Result<(), NeedsRoot> {
+    fn reach(&self, path: &Path, right: u32) -> Result<(), Obstacle> {
         let real = path.canonicalize().unwrap_or_else(|_| path.to_owned());
+        let obstacle = |why| Err(self.obstacle_at(path, why));
         for path in [path, &real] {
             if let Some(hidden) = HIDDEN.iter().find(|hidden| path.starts_with(hidden)) {
                 let why = format!("the sandbox hides {hidden}; move {} out of it", path.display());
-                return Err(NeedsRoot(why));
+                return obstacle(why);
             }
         }
         let folders = path.ancestors().skip(1).chain(real.ancestors().skip(1));
@@ -134,10 +167,32 @@ impl UnitSandbox {
             if fs::metadata(path).is_ok_and(|found| !self.may(&found, right)) {
                 let name = &self.user.name;
                 let path = path.display();
-                return Err(NeedsRoot(format!("the mode of {path} keeps {name} out; open it")));
+                return obstacle(format!("the mode of {path} keeps {name} out; open it"));
             }
         }
         Ok(())
+    }
+
+    /// An obstacle on the way to `path`.
+    fn obstacle_at(&self, path: &Path, why: String) -> Obstacle {
+        if self.is_untrusted(path, MAX_LINKS) {
+            Obstacle::Untrusted(why)
+        } else {
+            Obstacle::ChosenByRoot(why)
+        }
+    }
+
+    /// Whether somebody else than root can change where `path` leads, or its mode. The user can also rename root's
+    /// links in its own directories, and operators set the modes in `/run/secrets`.
+    fn is_untrusted(&self, path: &Path, links_left: u32) -> bool {
+        path.ancestors().any(|part| {
+            let leads_on = |target: PathBuf| {
+                links_left == 0 || self.is_untrusted(&part.with_file_name(target), links_left - 1)
+            };
+            part == Path::new("/run/secrets")
+                || fs::symlink_metadata(part).is_ok_and(|found| self.owns(&found))
+                || fs::read_link(part).is_ok_and(leads_on)
+        })
     }
 
     fn may(&self, found: &Metadata, right: u32) -> bool {
@@ -151,17 +206,21 @@ impl UnitSandbox {
     }
 
     /// Gives the user a folder with the files in it, and lets it write there. A missing folder may come later.
-    pub(crate) fn take(&mut self, folder: &Path) -> Result<(), NeedsRoot> {
-        let folder = follow_roots_links(folder);
+    pub(crate) fn take(&mut self, folder: &Path) -> Result<(), Obstacle> {
+        let named = folder;
+        let folder = follow_roots_links(named);
         if !fs::symlink_metadata(&folder).is_ok_and(|found| found.is_dir()) {
             return Ok(());
         }
-        self.reach(&folder, 0)?;
+        self.reach(named, 0)?;
         let real = folder.canonicalize().map_err(refused(&folder))?;
         let is_plain =
             |text: &&str| !text.contains(|c: char| c.is_control() || "\"%\\".contains(c));
         let text = real.to_str().filter(is_plain).ok_or_else(|| {
-            NeedsRoot(format!("systemd would misread the path {}; rename it", real.display()))
+            self.obstacle_at(
+                named,
+                format!("systemd would misread the path {}; rename it", real.display()),
+            )
         })?;
         let files = fs::read_dir(&real).map_err(refused(&real))?.flatten();
         let files = files.filter(|file| file.file_type().is_ok_and(|kind| kind.is_file()));
@@ -171,6 +230,7 @@ impl UnitSandbox {
                 lchown(&path, Some(uid.as_raw()), Some(gid.as_raw())).map_err(refused(&path))?;
             }
         }
+        open_to_owner(&real).map_err(refused(&real))?;
         if !self.writable.iter().any(|known| real.starts_with(known)) {
             self.set(&format!("ReadWritePaths=\"-{text}\""));
             self.writable.push(real);
@@ -179,8 +239,8 @@ impl UnitSandbox {
     }
 
     /// As [`Self::take`], for the folder of a file that the unit replaces by `FILE.next` or `FILE.new`.
-    pub(crate) fn take_folder_of(&mut self, file: &Path) -> Result<(), NeedsRoot> {
-        let file = follow_roots_links(file);
+    pub(crate) fn take_folder_of(&mut self, named: &Path) -> Result<(), Obstacle> {
+        let file = follow_roots_links(named);
         let (Some(folder), Some(name)) = (file.parent(), file.file_name()) else { return Ok(()) };
         let Ok(found) = fs::metadata(folder) else { return Ok(()) };
         let is_ours = |other: io::Result<fs::DirEntry>| {
@@ -192,14 +252,18 @@ impl UnitSandbox {
             && !SHARED.iter().any(|shared| folder == Path::new(shared));
         if !is_alone && !self.owns(&found) {
             let why = format!("{} shares its folder; give it one of its own", file.display());
-            return Err(NeedsRoot(why));
+            return Err(self.obstacle_at(named, why));
         }
-        self.take(folder)
+        // The way to the directory counts too, and only `named` has it.
+        self.take(folder).map_err(|obstacle| match obstacle {
+            Obstacle::ChosenByRoot(why) => self.obstacle_at(named, why),
+            untrusted @ Obstacle::Untrusted(_) => untrusted,
+        })
     }
 
     /// Makes `path` a link to `target`, in a folder of the user. So the user can replace the file, but not its
     /// neighbours. A file that is at `path` moves there.
-    pub(crate) fn divert(&mut self, path: &Path, target: &Path) -> Result<(), NeedsRoot> {
+    pub(crate) fn divert(&mut self, path: &Path, target: &Path) -> Result<(), Obstacle> {
         let place = path.parent().unwrap_or(path).join(target);
         let folder = place.parent().unwrap_or(&place);
         let made = || {
@@ -223,8 +287,26 @@ impl UnitSandbox {
     }
 }
 
+/// Repairs a `chmod 600` of a directory. It goes by a descriptor, because the user could put a link in its place.
+fn open_to_owner(folder: &Path) -> io::Result<()> {
+    let flags = (OFlags::DIRECTORY | OFlags::NOFOLLOW).bits().cast_signed();
+    let folder = fs::File::options().read(true).custom_flags(flags).open(folder)?;
+    let mode = folder.metadata()?.mode();
+    if mode & OWNER_ALL == OWNER_ALL {
+        return Ok(());
+    }
+    folder.set_permissions(fs::Permissions::from_mode(mode | OWNER_ALL))
+}
+
+fn mark(marker: &Path) -> io::Result<()> {
+    // Without this directory, there is no data yet, and the unit does not start.
+    if marker.exists() || marker.parent().is_some_and(|folder| !folder.exists()) {
+        return Ok(());
+    }
+    fs::File::create(marker)?.sync_all()
+}
+
 fn copy_private(from: &Path, to: &Path) -> io::Result<()> {
-    use std::os::unix::fs::OpenOptionsExt;
     remove(to)?;
     let mut copy = fs::File::options().write(true).create_new(true).mode(0o600).open(to)?;
     io::copy(&mut fs::File::open(from)?, &mut copy)?;
@@ -238,10 +320,10 @@ fn remove(file: &Path) -> io::Result<()> {
     }
 }
 
-/// Where a link leads, also if nothing is there. The kernel follows at most 40 links, too.
+/// Where a link leads, also if nothing is there.
 fn follow_roots_links(path: &Path) -> PathBuf {
     let mut path = path.to_owned();
-    for _ in 0..40 {
+    for _ in 0..MAX_LINKS {
         let is_roots = fs::symlink_metadata(&path).is_ok_and(|found| found.uid() == 0);
         let Some(target) = fs::read_link(&path).ok().filter(|_| is_roots) else { break };
         path.pop();
@@ -250,8 +332,9 @@ fn follow_roots_links(path: &Path) -> PathBuf {
     path
 }
 
-fn refused(path: impl AsRef<Path>) -> impl FnOnce(io::Error) -> NeedsRoot {
-    move |error| NeedsRoot(format!("cannot give it {}: {error}", path.as_ref().display()))
+/// The user can cause such errors, for example by filling the disk.
+pub(super) fn refused(path: impl AsRef<Path>) -> impl FnOnce(io::Error) -> Obstacle {
+    move |error| Obstacle::Untrusted(format!("cannot give it {}: {error}", path.as_ref().display()))
 }
 
 fn systemctl(words: &[&str]) -> io::Result<String> {

@@ -3,15 +3,22 @@
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::path::Path;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
 
 use keyhole_manager::app::ManagerConfig;
 use keyhole_manager::authz::operator_group;
 use keyhole_manager::keys::USER;
+use nix::unistd::Group;
+use rustix::fs::{major, minor};
 
-use super::sandbox::{NeedsRoot, UnitSandbox};
+use super::sandbox::{Obstacle, UnitSandbox, refused};
 use crate::terminal::failure::Failure;
 
 const TPM: &str = "/dev/tpmrm0";
+const TPM_GROUP: &str = "tss";
+/// Well below the 90 seconds that systemd allows for a start.
+const TPM_TIMEOUT: Duration = Duration::from_secs(30);
 /// Lower ports need a capability.
 const FIRST_FREE_PORT: u16 = 1024;
 
@@ -35,35 +42,61 @@ pub(super) fn prepare(config: &ManagerConfig) -> Result<(), Failure> {
     })
 }
 
-fn fit_unlock_program(sandbox: &mut UnitSandbox, config: &ManagerConfig) -> Result<(), NeedsRoot> {
+fn fit_unlock_program(sandbox: &mut UnitSandbox, config: &ManagerConfig) -> Result<(), Obstacle> {
     let Some(program) = &config.unlock_with else { return Ok(()) };
     if let Some(file) = program.file() {
         sandbox.read(&file)?;
     }
     // The modes of the devices still protect them. ProtectClock= would allow only the clock.
     sandbox.set("PrivateDevices=no\nProtectClock=no");
+    let needs_device = program.to_string() == "tpm" && std::env::var_os("TPM2TOOLS_TCTI").is_none();
+    if needs_device {
+        wait_for_tpm();
+    }
     match fs::metadata(TPM).map(|device| device.gid()) {
-        Ok(0) if program.to_string() == "tpm" => {
-            return Err(NeedsRoot(format!(
+        Ok(0) if needs_device => {
+            return Err(Obstacle::ChosenByRoot(format!(
                 "only root may use {TPM}; give it a group, such as tss"
             )));
         }
         Ok(gid @ 1..) => sandbox.set(&format!("SupplementaryGroups={gid}")),
+        // The manager has to start anyway, so that the unlock key works. A device that comes even later gets this group.
+        Err(_)
+            if needs_device && Group::from_name(TPM_GROUP).is_ok_and(|group| group.is_some()) =>
+        {
+            sandbox.set(&format!("SupplementaryGroups={TPM_GROUP}"));
+        }
         _ => {}
     }
     Ok(())
 }
 
+/// At boot, the device may be missing, or still belong to root because udev has not applied its rules yet.
+fn wait_for_tpm() {
+    let is_ready = |device: fs::Metadata| {
+        let record = format!("/run/udev/data/c{}:{}", major(device.rdev()), minor(device.rdev()));
+        device.gid() != 0 || Path::new(&record).exists()
+    };
+    let deadline = Instant::now() + TPM_TIMEOUT;
+    let mut has_said = false;
+    while !fs::metadata(TPM).is_ok_and(is_ready) && Instant::now() < deadline {
+        if !std::mem::replace(&mut has_said, true) {
+            eprintln!("keyhole: waiting up to {} s for {TPM}", TPM_TIMEOUT.as_secs());
+        }
+        sleep(Duration::from_millis(100));
+    }
+}
+
 /// Whoever could write beside the node's sockets could answer in the node's place.
-fn fit_socket(sandbox: &mut UnitSandbox, config: &ManagerConfig) -> Result<(), NeedsRoot> {
+fn fit_socket(sandbox: &mut UnitSandbox, config: &ManagerConfig) -> Result<(), Obstacle> {
     if config.socket != ManagerConfig::new("").socket {
         let why = format!("its socket is {}; use the default", config.socket.display());
-        return Err(NeedsRoot(why));
+        return Err(Obstacle::ChosenByRoot(why));
     }
     sandbox.divert(&config.socket, Path::new("manager/manager.sock"))?;
     // The socket inherits the group.
     let folder = config.socket.with_file_name("manager");
     chown(&folder, None, operator_group())
         .and_then(|()| fs::set_permissions(&folder, fs::Permissions::from_mode(0o2755)))
-        .map_err(|error| NeedsRoot(format!("cannot give it {}: {error}", folder.display())))
+        .map_err(refused(&folder))
 }

@@ -15,6 +15,7 @@ use super::cluster::{REPORT_INTERVAL, RotatorClient};
 use crate::client::manager::ManagerClient;
 use crate::client::seal::SealPurpose;
 use crate::client::secrets::{seal, values_of};
+use crate::commands::manager::sandbox::is_unsandboxed;
 use crate::terminal::console::Console;
 use crate::terminal::failure::Failure;
 
@@ -56,6 +57,7 @@ pub(super) async fn follow(cluster: &RotatorClient, section: &StoreSection) {
     let (report, mut reports) = watch::channel(v1::SectionReport {
         section: section.name.to_string(),
         every_seconds: section.every.as_secs(),
+        is_unsandboxed: is_unsandboxed(),
         ..Default::default()
     });
     let tell = async {

@@ -7,7 +7,7 @@ use keyhole_rotator::source::SourcePaths;
 
 use super::RotatorFiles;
 use super::cluster::OPERATOR;
-use crate::commands::manager::sandbox::{NeedsRoot, UnitSandbox};
+use crate::commands::manager::sandbox::{Obstacle, UnitSandbox};
 use crate::terminal::failure::Failure;
 
 /// The rotator renews its credentials file, but must not change its own settings or sources in `/etc/keyhole`.
@@ -19,7 +19,9 @@ pub(super) fn prepare(files: &RotatorFiles, config: &RotatorConfig) -> Result<()
         sandbox.read(&files.file)?;
         for (source, settings) in config.sources() {
             if !SourcePaths::default().is_built_in(source) {
-                return Err(NeedsRoot(format!("{source} is your own source, which may need root")));
+                return Err(Obstacle::ChosenByRoot(format!(
+                    "{source} is your own source, which may need root"
+                )));
             }
             // Only the path of SOPS is one of this machine.
             let settings = settings.iter().filter(|(key, _)| *key != "path" || source == "sops");
@@ -28,10 +30,13 @@ pub(super) fn prepare(files: &RotatorFiles, config: &RotatorConfig) -> Result<()
         }
         match &files.operator {
             Some(file) if file != Path::new(OPERATOR) => sandbox.take_folder_of(file),
-            _ if Path::new(OPERATOR).exists() => {
+            // The user can remove the file behind the link.
+            _ if Path::new(OPERATOR).symlink_metadata().is_ok() => {
                 sandbox.divert(Path::new(OPERATOR), Path::new(OWN_OPERATOR))
             }
-            _ => Err(NeedsRoot(format!("it has no operator of its own in {OPERATOR}"))),
+            _ => {
+                Err(Obstacle::ChosenByRoot(format!("it has no operator of its own in {OPERATOR}")))
+            }
         }
     })
 }

@@ -55,6 +55,7 @@ pub(crate) async fn list<A: Action>(
         cluster: cluster.as_ref().map(|cluster| cluster_facts(cluster, is_current)),
         nodes: nodes.iter().map(|node| (*node, answer_of(*node, &sessions, &answers))).collect(),
         rotators: sessions.rotators(),
+        has_unsandboxed_rotator: sessions.has_unsandboxed_rotator(),
         ..ProblemFacts::default()
     };
     add_secrets(manager, by, viewer.scope, &mut facts).await;

@@ -169,7 +169,7 @@ pub(super) async fn step(
             Ok(v1::RotateAtSourceReply::default())
         }
         Step::Watch(watch) => {
-            manager.rotators.note(name.clone(), watch.every_seconds);
+            manager.rotators.note(name.clone(), watch);
             Ok(v1::RotateAtSourceReply::default())
         }
         Step::Failed(problem) => {

@@ -32,6 +32,8 @@ pub struct ProblemFacts {
     pub expiries: Vec<(ValueKey, Timestamp)>,
     /// The secrets for which a rotator has just reported, with the nanoseconds between two rotations.
     pub rotators: BTreeMap<SecretName, Option<u64>>,
+    /// Whether the unit of one of these rotators has fallen back to root.
+    pub has_unsandboxed_rotator: bool,
     /// The sections that follow an external store, or from which a visible secret comes.
     pub sections: BTreeMap<SectionName, SectionFacts>,
     /// The secrets that no visible service has. What was not changed for the longest time comes first.

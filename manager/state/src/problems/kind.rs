@@ -74,6 +74,8 @@ kinds! {
     RootCa "root_ca" "ENDS SOON";
     /// A value in use, a certificate or the trust in a certificate ends soon.
     EndsSoon "ends_soon" "ENDS SOON";
+    /// A packaged manager or rotator runs as root. This is only a note.
+    NoSandbox "no_sandbox" "NO SANDBOX";
     /// A manager needs a person after a reboot. This is only a note.
     ManualStart "manual_start" "MANUAL START";
     /// No service has some secrets. This is only a note.
@@ -133,7 +135,10 @@ impl Problem {
     pub fn exit_code(&self) -> u8 {
         match self.kind {
             ProblemKind::Locked | ProblemKind::NoQuorum => 2,
-            ProblemKind::ManualStart | ProblemKind::NotUsed | ProblemKind::OldToken => 0,
+            ProblemKind::NoSandbox
+            | ProblemKind::ManualStart
+            | ProblemKind::NotUsed
+            | ProblemKind::OldToken => 0,
             _ => 1,
         }
     }
