@@ -4,6 +4,7 @@ use keyhole_tests::Ground;
 use keyhole_tests::systemd::Systemd;
 
 const PRERM: &str = include_str!("../../packaging/scripts/prerm");
+const POSTRM: &str = include_str!("../../packaging/scripts/postrm");
 const READ: &str = "keyhole run --service web -- cat /run/secrets/db_password";
 
 /// Starts a cluster as the first page of the manual says.
@@ -94,6 +95,11 @@ fn a_manager_whose_disk_or_address_is_late_starts_by_itself_and_creates_no_clust
 
     std::fs::write(machine.folder().join("prerm"), PRERM).unwrap();
     machine.ok("sh /tmp/test/prerm remove && ! pgrep -x keyhole");
+    std::fs::write(machine.folder().join("postrm"), POSTRM).unwrap();
+    machine.ok("sh /tmp/test/postrm purge && grep KEK_FILE=/key/kek /etc/default/keyhole");
+    machine.ok(
+        "rm -r /var/lib/keyhole/manager && sh /tmp/test/postrm purge && ! ls /etc/default/keyhole",
+    );
 }
 
 #[test]
