@@ -183,3 +183,17 @@ fn status_sees_settings_that_would_break_the_next_start() {
     machine.until("a healthy cluster", "keyhole cluster status --check");
     shows("its unit is not enabled");
 }
+
+#[test]
+#[ignore = "needs root"]
+fn init_keeps_the_key_file_where_it_is_told_to() {
+    let ground = Ground::new();
+    let machine = Systemd::boot(&ground, &[]);
+    let init = "cd /mnt && keyhole cluster init --kek-file 'my stick/kek'";
+    let refused = machine.run(init);
+    assert!(refused.stderr.contains("its directory does not exist"), "{refused:?}");
+    let said = machine.ok(&format!("mkdir '/mnt/my stick' && {init}"));
+    assert!(said.contains("The key file is /mnt/my stick/kek"), "{said}");
+    machine.ok("systemctl restart keyhole-manager && keyhole cluster status --wait --check");
+    machine.ok("! ls /var/lib/keyhole/manager/kek");
+}

@@ -49,6 +49,9 @@ pub(crate) struct ClusterInitArgs {
     /// Keep no key file, and let this program unlock the manager: tpm, tang, or your own
     #[arg(long, value_name = "NAME")]
     unlock_with: Option<UnlockProgram>,
+    /// Keep the key file here, best in a directory of its own on another device [default: in the data folder]
+    #[arg(long, value_name = "FILE", conflicts_with = "unlock_with")]
+    kek_file: Option<PathBuf>,
 }
 
 /// Arguments of `keyhole cluster join`.
@@ -66,6 +69,16 @@ pub(crate) struct ClusterJoinArgs {
     /// With autolock, let this program unlock the manager: tpm, tang, or your own
     #[arg(long, value_name = "NAME", requires = "manager")]
     unlock_with: Option<UnlockProgram>,
+    /// Keep the key file here, best in a directory of its own on another device [default: in the data folder]
+    #[arg(long, value_name = "FILE", requires = "manager")]
+    kek_file: Option<PathBuf>,
+}
+
+/// The options for a new manager that were typed.
+struct ManagerChoices {
+    advertise: Option<String>,
+    unlock_with: Option<UnlockProgram>,
+    kek_file: Option<PathBuf>,
 }
 
 impl ClusterInitArgs {
@@ -80,9 +93,13 @@ impl ClusterInitArgs {
         let has_units = services::has_units();
         let mut settings =
             if has_units { UnitVariables::read(command_line)? } else { UnitVariables::default() };
+        let choices = ManagerChoices {
+            advertise: self.advertise,
+            unlock_with: self.unlock_with,
+            kek_file: self.kek_file,
+        };
         let NewManager { config, address, command } =
-            NewManager::plan(global, console, &mut settings, self.advertise, self.unlock_with)
-                .await?;
+            NewManager::plan(global, console, &mut settings, choices).await?;
         check_no_node()?;
         app::harden_process().map_err(Failure::new)?;
         // This manager runs only until this machine's node has joined, and the store has its keys.
@@ -164,8 +181,7 @@ impl NewManager {
         global: &GlobalOptions,
         console: &mut Console,
         settings: &mut UnitVariables,
-        advertise: Option<String>,
-        unlock_with: Option<UnlockProgram>,
+        ManagerChoices { advertise, unlock_with, kek_file }: ManagerChoices,
     ) -> Result<Self, Failure> {
         let mut config = settings.manager(global.config.as_deref())?;
         if Store::exists(&config.data_dir) {
@@ -174,6 +190,9 @@ impl NewManager {
         let mut command = "keyhole manager run".to_owned();
         let address = settings.advertise(&mut config, advertise);
         command.extend(address.as_ref().map(|address| format!(" --advertise {address}")));
+        if let Some(file) = kek_file {
+            command += &format!(" --kek-file {}", settings.kek_file(&mut config, &file)?.display());
+        }
         if let Some(program) = unlock_with {
             command += &format!(" --unlock-with {program}");
             settings.unlock_with(&mut config, program);
@@ -206,9 +225,13 @@ impl ClusterJoinArgs {
         let mut settings =
             if has_units { UnitVariables::read(command_line)? } else { UnitVariables::default() };
         let (command, manager_socket) = if self.manager {
+            let choices = ManagerChoices {
+                advertise: self.advertise,
+                unlock_with: self.unlock_with,
+                kek_file: self.kek_file,
+            };
             let NewManager { config, command, .. } =
-                NewManager::plan(global, console, &mut settings, self.advertise, self.unlock_with)
-                    .await?;
+                NewManager::plan(global, console, &mut settings, choices).await?;
             let token = pipe(&typed_token(console, "manager")?)?;
             let join = Some(JoinManager { address: self.address, token_file: path(&token) });
             app::prepare(ManagerConfig { join, ..config.clone() }).await.map_err(Failure::new)?;

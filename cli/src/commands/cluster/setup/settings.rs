@@ -4,7 +4,7 @@
 use std::fs::OpenOptions;
 use std::io::{self, Write};
 use std::net::{IpAddr, SocketAddr, UdpSocket};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use keyhole_manager::app::ManagerConfig;
 use keyhole_manager::unlock::UnlockProgram;
@@ -16,6 +16,7 @@ use crate::options::unit_file::{CommandLine, UNIT_FILE, UnitFile, quoted};
 use crate::terminal::failure::Failure;
 
 const ADVERTISE: &str = "KEYHOLE_MANAGER_RUN_ADVERTISE";
+const KEK_FILE: &str = "KEYHOLE_MANAGER_RUN_KEK_FILE";
 const UNLOCK_WITH: &str = "KEYHOLE_MANAGER_RUN_UNLOCK_WITH";
 
 /// The variables of a file, and those that will be added to it.
@@ -80,6 +81,27 @@ impl UnitVariables {
         self.added.push((ADVERTISE, address.clone()));
         config.advertise = Some(address.clone());
         Some(address)
+    }
+
+    /// Remembers the key file for all later starts, and returns its absolute path.
+    pub(super) fn kek_file(
+        &mut self,
+        config: &mut ManagerConfig,
+        file: &Path,
+    ) -> Result<PathBuf, Failure> {
+        let wrong = |why: &str| Failure::new(format!("--kek-file {}: {why}", file.display()));
+        let absolute = std::path::absolute(file).map_err(|error| wrong(&error.to_string()))?;
+        if absolute.is_dir() {
+            return Err(wrong("this is a directory; name a file in it"));
+        }
+        // Creating it could hide that its device is not mounted.
+        if absolute.parent().is_some_and(|folder| !folder.is_dir() && folder != config.data_dir) {
+            return Err(wrong("its directory does not exist; mount or create it first"));
+        }
+        let text = absolute.to_str().ok_or_else(|| wrong("the path is not UTF-8"))?;
+        self.added.push((KEK_FILE, text.to_owned()));
+        config.kek_file = Some(absolute.clone());
+        Ok(absolute)
     }
 
     /// Remembers the unlock program for all later starts.
