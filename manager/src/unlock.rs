@@ -49,16 +49,7 @@ impl WrappedKeys {
             Err(silent @ UnlockError::TimedOut { .. }) => return Err(silent),
             Ok(_) | Err(_) => Some(self.program.wrap_key(key).await?),
         };
-        // Half a file is no worse than the one before, which did not open.
-        let write = || {
-            let mut options = OpenOptions::new();
-            options.write(true).create(true).truncate(new.is_some()).mode(0o600);
-            let mut handle = options.open(&file)?;
-            handle.write_all(new.as_deref().unwrap_or_default())?;
-            handle.sync_all()?;
-            File::open(&self.folder)?.sync_all()
-        };
-        write().map_err(|source| UnlockError::File { doing: "write", file, source })
+        write_wrapped(file, &self.folder, new.as_deref())
     }
 
     /// When the program and the wrapped key were last changed. `None` stands for a missing file.
@@ -70,8 +61,55 @@ impl WrappedKeys {
     }
 
     fn file(&self, number: u64) -> PathBuf {
-        self.folder.join(format!("{PREFIX}{number}"))
+        file_in(&self.folder, number)
     }
+}
+
+/// The unlock key of a store that does not exist yet. Its program has wrapped it, and given it back.
+pub struct FirstUnlockKey {
+    pub(crate) key: Key32,
+    wrapped: Vec<u8>,
+}
+
+impl FirstUnlockKey {
+    pub(crate) const NUMBER: u64 = 1;
+
+    /// Generates the key, and tries both verbs of the program with it.
+    pub async fn new(program: &UnlockProgram) -> Result<Self, UnlockError> {
+        let key = program.generate_key()?;
+        Ok(Self { wrapped: program.wrap_key(&key).await?, key })
+    }
+
+    /// The key that the operator has to keep.
+    #[must_use]
+    pub fn key(&self) -> &Key32 {
+        &self.key
+    }
+
+    pub(crate) fn file_in(folder: &Path) -> PathBuf {
+        file_in(folder, Self::NUMBER)
+    }
+
+    pub(crate) fn write(&self, folder: &Path) -> Result<(), UnlockError> {
+        write_wrapped(Self::file_in(folder), folder, Some(&self.wrapped))
+    }
+}
+
+fn file_in(folder: &Path, number: u64) -> PathBuf {
+    folder.join(format!("{PREFIX}{number}"))
+}
+
+/// Without `new`, the file is only synced. Half a file is no worse than the one before, which did not open.
+fn write_wrapped(file: PathBuf, folder: &Path, new: Option<&[u8]>) -> Result<(), UnlockError> {
+    let write = || {
+        let mut options = OpenOptions::new();
+        options.write(true).create(true).truncate(new.is_some()).mode(0o600);
+        let mut handle = options.open(&file)?;
+        handle.write_all(new.unwrap_or_default())?;
+        handle.sync_all()?;
+        File::open(folder)?.sync_all()
+    };
+    write().map_err(|source| UnlockError::File { doing: "write", file, source })
 }
 
 /// Overwrites and removes each wrapped key that does not open a store with these keys.

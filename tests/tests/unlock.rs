@@ -349,3 +349,58 @@ fn a_lost_wrapped_key_is_written_again_and_a_manager_without_a_program_is_noted(
         status.contains("MANUAL START").then_some(()).ok_or(status)
     });
 }
+
+#[test]
+#[ignore = "needs root"]
+fn a_restore_keeps_autolock_or_says_that_it_is_off() {
+    let ground = Arc::new(Ground::new());
+    let program = write_program(&ground, "exec rev");
+    let (mut cluster, _) = alone(&ground, &program);
+    cluster.ok_with(["secret", "create", "pw", "-"], b"value");
+    let [phrase, backup] =
+        ["phrase", "backup"].map(|name| ground.folder().join(name).display().to_string());
+    fs::write(&phrase, "a long passphrase for the test").unwrap();
+    cluster.ok(["cluster", "backup", "--passphrase-file", &phrase, &backup]);
+    let data = cluster.data().display().to_string();
+    let restore = |cluster: &mut Cluster, options: &[&str]| {
+        cluster.stop(Signal::KILL);
+        fs::remove_dir_all(&data).unwrap();
+        let words = [
+            "cluster",
+            "restore",
+            "--from",
+            &backup,
+            "--passphrase-file",
+            &phrase,
+            "--data-dir",
+            &data,
+        ];
+        let ran = cluster.keyhole(words.iter().chain(options));
+        assert_eq!(ran.code, 0, "{ran:?}");
+        ran
+    };
+
+    let restored = restore(&mut cluster, &["--unlock-with", &program]);
+    assert!(restored.stderr.is_empty() && !cluster.data().join("kek").exists(), "{restored:?}");
+    cluster.resume();
+    health_becomes(&cluster, "ok");
+    cluster.ok_with(["secret", "rotate", "pw", "-"], b"next");
+    cluster.ok(["audit", "verify", "--data-dir", &data]);
+    cluster.clear_args();
+    cluster.stop(Signal::KILL);
+    cluster.resume_locked();
+    unlock(&cluster, restored.stdout.split_whitespace().last().unwrap());
+
+    let restored = restore(&mut cluster, &[]);
+    assert!(restored.stderr.contains("the cluster had autolock"), "{restored:?}");
+    cluster.resume();
+    let note_becomes = |cluster: &Cluster, is_wanted: bool| {
+        wait::until("the note", || {
+            let status = cluster.keyhole(["status"]).stdout;
+            (status.contains("KEY FILE") == is_wanted).then_some(()).ok_or(status)
+        });
+    };
+    note_becomes(&cluster, true);
+    lock(&cluster);
+    note_becomes(&cluster, false);
+}

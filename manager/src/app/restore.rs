@@ -16,7 +16,8 @@ use futures::future::join_all;
 use keyhole_domain::{ClusterId, NodeId, SecretId, Timestamp, ValueKey, Version};
 use keyhole_secmem::{Key32, SecretBytes};
 use keyhole_state::{
-    AuditDraft, AuditRecord, Command, Envelope, Member, Restoration, Row, State, TokenRole,
+    AuditDraft, AuditRecord, Command, Envelope, Member, NewStoreKeys, RenewalReason, Restoration,
+    Row, State, TokenRole,
 };
 use keyhole_wire::seal::EdgeKeyPair;
 use keyhole_wire::tls::claimed_cluster;
@@ -27,11 +28,14 @@ use super::folder::{
 };
 use super::force::CONNECT_TIMEOUT;
 use crate::audit::{AuditConfig, AuditLog, ChainHead, Unwritten, files};
+use crate::background::next_start::LOST_AUTOLOCK;
+use crate::background::store_keys::UNLOCK_KEY;
 use crate::backup::{BackupError, BackupKey, BackupReader};
 use crate::keys::Kek;
 use crate::raft::{RaftHandle, fill};
 use crate::seal::{KeyPurpose, open_value, seal_key_for_members, seal_value};
-use crate::store::{self, Folder, LogPosition, Store, StoreIdentity};
+use crate::store::{self, Folder, LogPosition, SealedFor, Store, StoreIdentity};
+use crate::unlock::FirstUnlockKey;
 use crate::{ca, clock};
 
 /// The name of a list in a restored store. It has the addresses of the managers in the backup, one on
@@ -39,8 +43,7 @@ use crate::{ca, clock};
 const PREVIOUS_MANAGERS: &str = "previous managers";
 
 /// The options of `keyhole cluster restore`.
-#[derive(Debug)]
-pub struct RestoreOptions {
+pub struct RestoreOptions<'a> {
     /// The folder for the new store. It has to be empty or missing.
     pub data_dir: PathBuf,
     /// The backup's file.
@@ -50,6 +53,8 @@ pub struct RestoreOptions {
     /// The key file, whose key encrypts the store's key. By default, this is `kek` in the data
     /// folder.
     pub kek_file: Option<PathBuf>,
+    /// Turns autolock on with this key. Then no key file is ever written.
+    pub autolock: Option<&'a FirstUnlockKey>,
 }
 
 /// What was restored.
@@ -68,6 +73,8 @@ pub struct RestoreSummary {
     pub services: usize,
     /// How many nodes the cluster has.
     pub nodes: usize,
+    /// Whether the backed-up cluster had autolock, and the restored one does not.
+    pub has_lost_autolock: bool,
 }
 
 /// Why nothing was restored.
@@ -88,7 +95,7 @@ pub enum RestoreError {
 }
 
 /// Makes a store in the data folder from a backup. No manager may run on that folder.
-pub fn restore(options: RestoreOptions) -> Result<RestoreSummary, RestoreError> {
+pub fn restore(options: RestoreOptions<'_>) -> Result<RestoreSummary, RestoreError> {
     let folder = &options.data_dir;
     let new = !folder.exists();
     let made = DirBuilder::new().recursive(true).mode(0o700).create(folder);
@@ -109,22 +116,29 @@ pub fn restore(options: RestoreOptions) -> Result<RestoreSummary, RestoreError> 
     restored
 }
 
-fn restore_in(options: &RestoreOptions, kek_file: &Path) -> Result<RestoreSummary, RestoreError> {
+fn restore_in(
+    options: &RestoreOptions<'_>,
+    kek_file: &Path,
+) -> Result<RestoreSummary, RestoreError> {
     let folder = &options.data_dir;
     check_empty(folder, kek_file)?;
-    let prepared = PreparedRestore::from(&options.from, &options.unlock)?;
+    let prepared = PreparedRestore::from(&options.from, &options.unlock, options.autolock)?;
     let identity = StoreIdentity {
         cluster: prepared.restored.cluster.to_string(),
         manager: prepared.member.node.to_string(),
         member: prepared.member.id,
     };
-    let store = make(folder, kek_file, &identity, &prepared)?;
+    let store = make(options, kek_file, &identity, &prepared)?;
     let lines = folder.join("audit");
     let had_lines = lines.exists();
-    let record = prepared.record.as_ref();
-    let placed = begin_audit(&lines, identity, record)
-        .and_then(|()| Ok(store.begin_store().map_err(StartError::Store)?));
+    let placed = begin_audit(&lines, identity, &prepared.records).and_then(|()| {
+        if let Some(key) = options.autolock {
+            key.write(folder).map_err(|error| StartError::system("lock the store", error))?;
+        }
+        Ok(store.begin_store().map_err(StartError::Store)?)
+    });
     if placed.is_err() && !Store::exists(folder) {
+        let _ = fs::remove_file(FirstUnlockKey::file_in(folder));
         // Before this restore, the folder had no lines of an audit.
         for (_, file) in files(&lines).unwrap_or_default() {
             let _ = fs::remove_file(file);
@@ -139,7 +153,7 @@ fn restore_in(options: &RestoreOptions, kek_file: &Path) -> Result<RestoreSummar
 
 /// Reads and checks a backup completely, as [`restore`] does, but writes nothing.
 pub fn check(from: &Path, unlock: &BackupKey) -> Result<RestoreSummary, RestoreError> {
-    PreparedRestore::from(from, unlock).map(|prepared| prepared.restored)
+    PreparedRestore::from(from, unlock, None).map(|prepared| prepared.restored)
 }
 
 /// A checked backup, with everything that is new after its restore.
@@ -148,32 +162,46 @@ struct PreparedRestore {
     at: LogPosition,
     member: Member,
     pair: EdgeKeyPair,
-    /// The audit's record of the restore.
-    record: Option<AuditRecord>,
+    /// The audit's records of the restore.
+    records: Vec<AuditRecord>,
     /// The addresses of the managers in the backup, one on each line.
     previous: String,
     restored: RestoreSummary,
 }
 
 impl PreparedRestore {
-    fn from(file: &Path, unlock: &BackupKey) -> Result<Self, RestoreError> {
+    fn from(
+        file: &Path,
+        unlock: &BackupKey,
+        autolock: Option<&FirstUnlockKey>,
+    ) -> Result<Self, RestoreError> {
         let bad = |source| RestoreError::Backup { file: file.display().to_string(), source };
         let opened = File::open(file).map_err(|e| bad(BackupError::Io(e)))?;
         let reader = BackupReader::open(io::BufReader::new(opened), unlock).map_err(bad)?;
         let (mut state, keys) = read(reader).map_err(bad)?;
         let managers = state.members().values();
         let previous = managers.flat_map(|manager| [manager.address.as_str(), "\n"]).collect();
-        let at = LogPosition { term: keys.header.term + 1, index: keys.header.index + 1 };
+        let had_autolock =
+            state.cluster().is_some_and(|cluster| cluster.store_keys.unlock.is_some());
         let pair = EdgeKeyPair::generate().map_err(|e| failed(&e))?;
         let (member, restoration) = restoration(&state, &keys, &pair).map_err(bad)?;
-        let command = Command::Restore(Box::new(restoration));
-        let actor = this_process();
-        let via = member.id;
-        let envelope = Envelope { at: clock::now(), actor, via, command };
-        let draft = AuditDraft::begin(&state, at.index, &envelope);
-        let result = state.apply(at.index, &envelope);
-        let sound = result.as_ref().map_err(ToString::to_string).and_then(|_| state.invariants());
-        sound.map_err(|why| bad(BackupError::Damaged(why)))?;
+        let mut commands = vec![Command::Restore(Box::new(restoration))];
+        if let Some((key, cluster)) = autolock.zip(state.cluster()) {
+            commands.extend(turn_autolock_on(&cluster.id, key, &member)?);
+        }
+        let mut at = LogPosition { term: keys.header.term + 1, index: keys.header.index };
+        let mut records = Vec::new();
+        for command in commands {
+            at.index += 1;
+            let envelope =
+                Envelope { at: clock::now(), actor: this_process(), via: member.id, command };
+            let draft = AuditDraft::begin(&state, at.index, &envelope);
+            let result = state.apply(at.index, &envelope);
+            let sound =
+                result.as_ref().map_err(ToString::to_string).and_then(|_| state.invariants());
+            sound.map_err(|why| bad(BackupError::Damaged(why)))?;
+            records.extend(draft.map(|draft| draft.finish(&state, &envelope.command, &result)));
+        }
         let Some(cluster) = state.cluster() else {
             return Err(bad(BackupError::Damaged("it has no cluster".to_owned())));
         };
@@ -184,10 +212,24 @@ impl PreparedRestore {
             secrets: state.secrets().values().map(|secret| (secret.id, secret.last)).collect(),
             services: state.services().len(),
             nodes: state.nodes().len(),
+            has_lost_autolock: had_autolock && autolock.is_none(),
         };
-        let record = draft.map(|draft| draft.finish(&state, &envelope.command, &result));
-        Ok(Self { state, at, member, pair, record, previous, restored })
+        Ok(Self { state, at, member, pair, records, previous, restored })
     }
+}
+
+/// What `cluster update --autolock=true` and showing the key would propose.
+fn turn_autolock_on(
+    cluster: &ClusterId,
+    key: &FirstUnlockKey,
+    member: &Member,
+) -> Result<[Command; 2], StartError> {
+    let number = FirstUnlockKey::NUMBER;
+    let key = key.key.to_secret().map_err(|e| failed(&e))?;
+    let sealed = seal_key_for_members(cluster, KeyPurpose::Unlock(number), &key, [member]);
+    let unlock = Some(sealed.map_err(|e| failed(&e))?);
+    let keys = NewStoreKeys { number, unlock, why: RenewalReason::Autolock };
+    Ok([Command::RenewStoreKeys(Box::new(keys)), Command::NoteUnlockKey { number }])
 }
 
 fn check_empty(folder: &Path, kek: &Path) -> Result<(), RestoreError> {
@@ -293,16 +335,30 @@ fn restoration(
 
 /// Writes the files of the new store. The folder does not count as having a store yet.
 fn make(
-    folder: &Path,
+    options: &RestoreOptions<'_>,
     kek_file: &Path,
     identity: &StoreIdentity,
-    PreparedRestore { state, at, member, pair, previous, .. }: &PreparedRestore,
+    PreparedRestore { state, at, member, pair, previous, restored, .. }: &PreparedRestore,
 ) -> Result<store::PreparedGeneration, StartError> {
-    let kek = Kek::open_or_create(kek_file)?;
-    let draft = Store::first_draft(Folder::lock(folder)?, identity, &kek)?;
+    let (kek, sealed_for) = match options.autolock {
+        None => (Kek::open_or_create(kek_file)?, SealedFor::default()),
+        Some(first) => {
+            let copy = first.key.to_secret().and_then(|key| Key32::from_secret(&key));
+            let copy =
+                copy.map_err(|e| failed(&e))?.ok_or_else(|| failed(&"a key has another length"))?;
+            (
+                Kek::from_key(copy, UNLOCK_KEY),
+                SealedFor { number: FirstUnlockKey::NUMBER, locked: true },
+            )
+        }
+    };
+    let draft = Store::first_draft(Folder::lock(&options.data_dir)?, identity, &kek, sealed_for)?;
     let key = pair.secret().to_secret().map_err(|e| failed(&e))?;
     let previous = SecretBytes::copy_from(&mut previous.clone().into_bytes());
-    let own = vec![(MEMBER_KEY, key), (PREVIOUS_MANAGERS, previous.map_err(|e| failed(&e))?)];
+    let mut own = vec![(MEMBER_KEY, key), (PREVIOUS_MANAGERS, previous.map_err(|e| failed(&e))?)];
+    if restored.has_lost_autolock {
+        own.push((LOST_AUTOLOCK, SecretBytes::zeroed(1).map_err(|e| failed(&e))?));
+    }
     fill(draft, state, *at, member, own).map_err(|e| StartError::system("write the store", e))
 }
 
@@ -310,12 +366,12 @@ fn make(
 fn begin_audit(
     folder: &Path,
     identity: StoreIdentity,
-    record: Option<&AuditRecord>,
+    records: &[AuditRecord],
 ) -> Result<(), RestoreError> {
     let opened = AuditLog::open(folder, &AuditConfig::default());
     let lines = opened.map_err(|e| folder_error("keep the audit in", folder, e))?;
     lines.begin(identity, ChainHead::default());
-    lines.applied(record);
+    lines.applied(records);
     Ok(lines.close()?)
 }
 

@@ -1,6 +1,6 @@
 //! Checks that this manager could start again, while its memory can still save the data.
 //!
-//! Invariant: the check changes neither the database nor a key file.
+//! Invariant: the check changes neither the replicated state nor a key file.
 
 use std::fmt;
 use std::io::ErrorKind;
@@ -17,6 +17,9 @@ use crate::key_file::KeyFile;
 use crate::keys::KeyError;
 use crate::manager::Manager;
 use crate::store::{Store, StoreError};
+
+/// A restore that has dropped autolock leaves this among the store's own secrets, until the store is locked again.
+pub(crate) const LOST_AUTOLOCK: &str = "restored without autolock";
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// How often the whole database is read.
@@ -68,6 +71,7 @@ impl StartCheck {
         }
         problems.extend(check_key_file(store, &self.key_file, unit.key_file.as_deref()));
         problems.extend(unit.problems);
+        problems.extend(lost_autolock(store));
         problems
     }
 
@@ -112,6 +116,17 @@ fn check_key_file(store: &Store, present: &Path, next: Option<&Path>) -> Option<
         "would not start again: {why}; put the right file back, or write a new key while it still runs"
     );
     Some(blocker(text, "keyhole cluster rotate-store-keys --wait"))
+}
+
+fn lost_autolock(store: &Store) -> Option<Problem> {
+    store.local_get(LOST_AUTOLOCK).ok().flatten()?;
+    if store.as_sealed().is_locked() {
+        // If this fails, the next check repeats it.
+        store.local_put(LOST_AUTOLOCK, None, Box::new(drop));
+        return None;
+    }
+    let text = "had autolock before its restore, and now a key file opens its database";
+    Some(Problem::new(ProblemKind::KeyFile, "", text, "keyhole cluster update --autolock=true"))
 }
 
 fn is_about_rights(error: &KeyError) -> bool {

@@ -154,7 +154,9 @@ mod tests {
             manager: member(1).node.to_string(),
             member: 1,
         };
-        let draft = Store::first_draft(Folder::lock(folder).unwrap(), &identity, kek).unwrap();
+        let draft =
+            Store::first_draft(Folder::lock(folder).unwrap(), &identity, kek, Default::default())
+                .unwrap();
         let at = |index| LogPosition { term: 1, index };
         fill(draft, &two_managers(), at(2), &member(1), Vec::new()).unwrap().begin_store().unwrap();
         let store = Store::open(folder, kek, Box::new(|_| ()), &|_, _| Ok(())).unwrap();

@@ -44,7 +44,7 @@ impl Store {
         identity: &StoreIdentity,
         kek: &Kek,
     ) -> Result<(), StoreError> {
-        let draft = Self::first_draft(disk, identity, kek)?;
+        let draft = Self::first_draft(disk, identity, kek, SealedFor::default())?;
         draft.complete(None, &OwnSecrets::new(), Vec::new())?.begin_store()
     }
 
@@ -53,11 +53,12 @@ impl Store {
         disk: Arc<dyn Disk>,
         identity: &StoreIdentity,
         kek: &Kek,
+        sealed_for: SealedFor,
     ) -> Result<DraftGeneration, StoreError> {
         if has_store(&disk.names()?) {
             return Err(StoreError::AlreadyInitialised { folder: disk.folder() });
         }
-        let key = GenerationKey::new(identity.clone(), 1, kek, SealedFor::default())?;
+        let key = GenerationKey::new(identity.clone(), 1, kek, sealed_for)?;
         DraftGeneration::new(disk, key, None)
     }
 

@@ -58,7 +58,7 @@ pub enum UnlockError {
 }
 
 impl UnlockError {
-    /// The program's standard error, for the person who has started a test with [`UnlockProgram::check`].
+    /// The program's standard error, for the person who sets the program up.
     #[must_use]
     pub fn raw_errors(&self) -> Vec<String> {
         let Self::Failed { errors, .. } = self else { return Vec::new() };
@@ -118,10 +118,8 @@ impl UnlockProgram {
         self.variables = Some(variables);
     }
 
-    /// Tries both verbs with a key that opens nothing.
-    pub async fn check(&self) -> Result<(), UnlockError> {
-        let key = Key32::generate().map_err(|error| self.not_run(io::Error::other(error)))?;
-        self.wrap_key(&key).await.map(drop)
+    pub(super) fn generate_key(&self) -> Result<Key32, UnlockError> {
+        Key32::generate().map_err(|error| self.not_run(io::Error::other(error)))
     }
 
     /// The program's file. `None` if no folder has its name.

@@ -13,12 +13,16 @@ use std::path::{Path, PathBuf};
 use clap::{ArgGroup, Args};
 use keyhole_manager::app;
 use keyhole_manager::backup::{BackupKey, only_line};
+use keyhole_manager::unlock::UnlockProgram;
 use keyhole_proto::v1;
 use keyhole_secmem::SecretBytes;
+use keyhole_wire::unlock_key::unlock_key_text;
 use rustix::fs::{AtFlags, CWD, OFlags, RenameFlags, fsync, linkat, renameat_with};
 use rustix::io::Errno;
 use tonic::Streaming;
 
+use super::lock::show_first_key;
+use super::setup::RestoredKeys;
 use crate::client::credentials::expect_file;
 use crate::client::manager::ManagerClient;
 use crate::client::seal::SealPurpose;
@@ -61,7 +65,7 @@ pub(crate) struct ClusterRestoreArgs {
     #[arg(long, value_name = "DIR", required_unless_present = "check")]
     data_dir: Option<PathBuf>,
     /// Only check the backup, and compare it with the cluster
-    #[arg(long, conflicts_with_all = ["data_dir", "kek_file"])]
+    #[arg(long, conflicts_with_all = ["data_dir", "kek_file", "unlock_with"])]
     check: bool,
     /// File with the backup's passphrase, or - for standard input
     #[arg(long, value_name = "FILE", group = "unlock")]
@@ -72,6 +76,9 @@ pub(crate) struct ClusterRestoreArgs {
     /// File with the key that encrypts the store's keys, mode 0600 [default: in the data folder]
     #[arg(long, value_name = "FILE")]
     kek_file: Option<PathBuf>,
+    /// Keep no key file, and let this program unlock the manager: tpm, tang, or your own
+    #[arg(long, value_name = "NAME", conflicts_with = "kek_file")]
+    unlock_with: Option<UnlockProgram>,
 }
 
 impl ClusterBackupArgs {
@@ -288,28 +295,53 @@ impl ClusterRestoreArgs {
         let Some(data_dir) = self.data_dir else {
             return check(&self.from, &unlock, global, console).await;
         };
-        let kek_file = match self.kek_file {
-            None => super::setup::key_file_of_unit(&data_dir, command_line)?,
-            typed => typed,
+        let kek_file = self.kek_file.as_deref();
+        let keys = RestoredKeys::plan(console, command_line, &data_dir, kek_file, self.unlock_with)
+            .await?;
+        let options = app::RestoreOptions {
+            data_dir: data_dir.clone(),
+            from: self.from,
+            unlock,
+            kek_file: keys.config.kek_file.clone(),
+            autolock: keys.autolock.as_ref(),
         };
-        let kek = kek_file.as_ref();
-        let kek = kek.map_or_else(String::new, |file| format!(" --kek-file {}", file.display()));
-        let options =
-            app::RestoreOptions { data_dir: data_dir.clone(), from: self.from, unlock, kek_file };
         let restored = app::restore(options);
         let restored = restored.map_err(|error| Failure::new(error.to_string()))?;
-        let app::RestoreSummary { cluster, incarnation, taken_at, secrets, services, nodes } =
-            restored;
+        let app::RestoreSummary {
+            cluster,
+            incarnation,
+            taken_at,
+            secrets,
+            services,
+            nodes,
+            has_lost_autolock,
+        } = restored;
         console.line(&format!(
             "restored cluster {cluster} as of {}: incarnation {incarnation}, {} secrets, {services} services, {nodes} nodes",
             time::rfc3339(taken_at.0),
             secrets.len()
         ))?;
-        console.hint(&format!(
-            "Start it with: keyhole manager run --data-dir {}{kek} --listen HOST:PORT",
-            data_dir.display()
-        ));
-        Ok(())
+        let mut start = format!("keyhole manager run --data-dir {}", data_dir.display());
+        if let (Some(key), Some(program)) = (&keys.autolock, &keys.config.unlock_with) {
+            let text = unlock_key_text(key.key()).map_err(Failure::new)?;
+            show_first_key(
+                console,
+                program,
+                std::str::from_utf8(text.as_slice()).map_err(Failure::new)?,
+            )?;
+            start += &format!(" --unlock-with {program}");
+        } else if let Some(file) = &keys.config.kek_file {
+            start += &format!(" --kek-file {}", file.display());
+        }
+        if has_lost_autolock {
+            console.warn(&format!(
+                "the cluster had autolock, but now the key file {} opens its database. Restore again with \
+                 --unlock-with, or run 'keyhole cluster update --autolock=true' when the manager runs",
+                keys.config.kek().display()
+            ));
+        }
+        console.hint(&format!("Start it with: {start} --listen HOST:PORT"));
+        keys.save()
     }
 }
 

@@ -143,6 +143,16 @@ pub(super) async fn show(
     seen(manager, number).await
 }
 
+pub(super) fn show_first_key(
+    console: &mut Console,
+    program: &UnlockProgram,
+    key: &str,
+) -> Result<(), Failure> {
+    console.print(&Zeroizing::new(format!(
+        "Keep this unlock key away from the managers. You need it if {program} ever fails:\n\n    {key}\n\n"
+    )))
+}
+
 /// Turns autolock on in a cluster that was just created, and waits until its only store is locked.
 pub(super) async fn lock_new_cluster(
     manager: &mut ManagerClient,
@@ -152,10 +162,7 @@ pub(super) async fn lock_new_cluster(
     let request = v1::UpdateClusterRequest { autolock: Some(true), ..Default::default() };
     manager.api.update_cluster(request).await?;
     let (key, number) = fetch(manager, false).await?;
-    console.print(&Zeroizing::new(format!(
-        "Keep this unlock key away from the managers. You need it if {program} ever fails:\n\n    {}\n\n",
-        key.as_str()
-    )))?;
+    show_first_key(console, program, &key)?;
     seen(manager, number).await?;
     let until = Instant::now() + LOCK_TIMEOUT;
     loop {

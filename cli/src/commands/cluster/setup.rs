@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use keyhole_manager::app::{self, JoinManager, ManagerConfig};
 use keyhole_manager::store::Store;
-use keyhole_manager::unlock::UnlockProgram;
+use keyhole_manager::unlock::{FirstUnlockKey, UnlockProgram};
 use keyhole_node_fs::cluster::join::{IdentityStore, Membership};
 use keyhole_node_fs::memory::registry;
 use keyhole_node_fs::serve::requirements;
@@ -198,15 +198,7 @@ impl NewManager {
             settings.unlock_with(&mut config, program);
         }
         if let Some(program) = &mut config.unlock_with {
-            if let Some(variables) = settings.variables() {
-                program.set_variables(variables);
-            }
-            if let Err(error) = program.check().await {
-                console.quote(&error.raw_errors());
-                return Err(Failure::new(format!(
-                    "the unlock program does not work, so nothing was changed: {error}"
-                )));
-            }
+            first_unlock_key(console, settings, program).await?;
         }
         Ok(Self { config, address, command })
     }
@@ -261,15 +253,62 @@ impl ClusterJoinArgs {
     }
 }
 
-/// The key file that the unit's options name, if its manager has this data folder.
-pub(super) fn key_file_of_unit(
-    data_dir: &Path,
-    command_line: CommandLine,
-) -> Result<Option<PathBuf>, Failure> {
-    if data_dir != Path::new(UNIT_DATA_DIR) || !services::has_units() {
-        return Ok(None);
+/// Tries the program as the manager's unit will run it.
+async fn first_unlock_key(
+    console: &mut Console,
+    settings: &UnitVariables,
+    program: &mut UnlockProgram,
+) -> Result<FirstUnlockKey, Failure> {
+    if let Some(variables) = settings.variables() {
+        program.set_variables(variables);
     }
-    Ok(UnitVariables::read(command_line)?.manager(None)?.kek_file)
+    FirstUnlockKey::new(program).await.map_err(|error| {
+        console.quote(&error.raw_errors());
+        Failure::new(format!("the unlock program does not work, so nothing was changed: {error}"))
+    })
+}
+
+/// How the database of a restored manager is opened.
+pub(super) struct RestoredKeys {
+    pub(super) config: ManagerConfig,
+    pub(super) autolock: Option<FirstUnlockKey>,
+    settings: UnitVariables,
+    is_for_unit: bool,
+}
+
+impl RestoredKeys {
+    /// Without a typed key file, that of the unit counts, if the unit has this data directory.
+    pub(super) async fn plan(
+        console: &mut Console,
+        command_line: CommandLine,
+        data_dir: &Path,
+        kek_file: Option<&Path>,
+        unlock_with: Option<UnlockProgram>,
+    ) -> Result<Self, Failure> {
+        let is_default =
+            std::path::absolute(data_dir).is_ok_and(|path| path == Path::new(UNIT_DATA_DIR));
+        let is_for_unit = is_default && services::has_units();
+        let mut config = ManagerConfig::new(data_dir);
+        let mut settings = UnitVariables::default();
+        if is_for_unit {
+            settings = UnitVariables::read(command_line)?;
+            config.kek_file = settings.manager(None)?.kek_file;
+        }
+        if let Some(file) = kek_file {
+            settings.kek_file(&mut config, file)?;
+        }
+        let mut autolock = None;
+        if let Some(mut program) = unlock_with {
+            autolock = Some(first_unlock_key(console, &settings, &mut program).await?);
+            settings.unlock_with(&mut config, program);
+        }
+        Ok(Self { config, autolock, settings, is_for_unit })
+    }
+
+    /// Tells the unit of the typed options, so that it can open the database.
+    pub(super) fn save(&self) -> Result<(), Failure> {
+        if self.is_for_unit { self.settings.save() } else { Ok(()) }
+    }
 }
 
 fn check_root() -> Result<(), Failure> {

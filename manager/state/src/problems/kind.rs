@@ -74,6 +74,8 @@ kinds! {
     RootCa "root_ca" "ENDS SOON";
     /// A value in use, a certificate or the trust in a certificate ends soon.
     EndsSoon "ends_soon" "ENDS SOON";
+    /// A restore has turned autolock off. This is only a note.
+    KeyFile "key_file" "KEY FILE";
     /// A packaged manager or rotator runs as root. This is only a note.
     NoSandbox "no_sandbox" "NO SANDBOX";
     /// A manager needs a person after a reboot. This is only a note.
@@ -135,7 +137,8 @@ impl Problem {
     pub fn exit_code(&self) -> u8 {
         match self.kind {
             ProblemKind::Locked | ProblemKind::NoQuorum => 2,
-            ProblemKind::NoSandbox
+            ProblemKind::KeyFile
+            | ProblemKind::NoSandbox
             | ProblemKind::ManualStart
             | ProblemKind::NotUsed
             | ProblemKind::OldToken => 0,
