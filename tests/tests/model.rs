@@ -214,7 +214,7 @@ fn command(step: &Step, state: &State) -> Option<Command> {
                 ..NodeChange::default()
             },
         },
-        Step::RemoveNode(n) => Command::RemoveNode { id: node(*n) },
+        Step::RemoveNode(n) => Command::RemoveNode { id: node(*n), is_forced: false },
         Step::Deny(deny) => Command::ChangeCluster(ClusterChange {
             unconstrained: Some(if *deny {
                 UnconstrainedPolicy::Deny

@@ -367,3 +367,17 @@ fn database_files_that_were_replaced_or_damaged() {
     watched.has("next_start", "snapshot-2 is damaged");
     watched.back_up();
 }
+
+#[test]
+#[ignore = "needs root"]
+fn a_node_that_joins_under_the_name_of_a_forcibly_removed_one() {
+    let watched = Watched::start();
+    let cluster = &watched.machine.cluster;
+    let hostname = cluster.ok(["node", "ls", "--format", "{{.Hostname}}"]);
+    let removed = cluster.keyhole(["node", "rm", "--force", hostname.trim()]);
+    assert!(removed.stderr.contains("the join token still works"), "{removed:?}");
+    watched.is_well();
+    let args = vec!["--hostname".to_owned(), hostname.trim().to_owned()];
+    let _again = cluster.node_with(NodeOptions { args, ..NodeOptions::default() });
+    watched.obey(&has(cluster, watched.metrics, "rejoined", "Nothing needs you", 0));
+}

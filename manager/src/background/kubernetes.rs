@@ -67,7 +67,7 @@ async fn compare(
     let machines = api.machines().await.map_err(|error| error.to_string())?;
     for (id, _) in nodes.into_iter().filter(|(_, machine)| !machines.contains(machine)) {
         tracing::warn!(node = %id, "removing a node, because Kubernetes no longer has its machine");
-        manager.propose_if_due(by, Command::RemoveNode { id }).await?;
+        manager.propose_if_due(by, Command::RemoveNode { id, is_forced: false }).await?;
     }
     Ok(())
 }

@@ -39,7 +39,7 @@ oneof!(Command as envelope::Command,
         RenewOperator { id, not_after, ca_number }
         RemoveOperator { id }
         JoinNode { id, hostname, machine }
-        RemoveNode { id }
+        RemoveNode { id, is_forced }
         AddMember { member, keys }
         RemoveMember { id, voters }
         Reseal { items }

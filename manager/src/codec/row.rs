@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use keyhole_domain::{Timestamp, Version};
 use keyhole_proto::v1::{self, rotation_row, row, store_keys};
 use keyhole_state::{
-    AuditHead, Canary, Cluster, Credential, CredentialLife, Node, Origin, RetainedGrants, Rotation,
-    RotationRequest, Row, Secret, SecretVersion, Service, Shred, StoreItem, StoreKeys, StoreUnder,
-    StoreWritten, Task, TaskEnd, Template, VersionTrial,
+    AuditHead, Canary, Cluster, Credential, CredentialLife, ForcedRemoval, Node, Origin,
+    RetainedGrants, Rotation, RotationRequest, Row, Secret, SecretVersion, Service, Shred,
+    StoreItem, StoreKeys, StoreUnder, StoreWritten, Task, TaskEnd, Template, VersionTrial,
 };
 use prost::Message;
 
@@ -75,8 +75,9 @@ record!(Cluster as v1::ClusterRow, "cluster." {
     manager_token, unconstrained, quota_bytes, certificate_seconds, next_grant, next_member, rekey,
     store_keys, audit_heads, former_cas, forgotten_cas, ca_number, ca_since, keys_since,
     new_ca_due, uncertified_operators, removed_at, uncertified, removed_managers, last_backup_at,
-    manager_token_shown_at
+    manager_token_shown_at, forced_removals
 });
+record!(ForcedRemoval as v1::ForcedRemoval, "forced_removal." { hostname, at });
 record!(Node as v1::NodeRow, "node." {
     id, hostname, labels, availability, joined_at, index, former_certificate, level, machine,
     certified_since

@@ -334,7 +334,7 @@ impl State {
                 vec![known.map_or(format!("{id}"), |known| format!("{} ({id})", known.name))]
             }
             Command::JoinNode { id, hostname, .. } => vec![format!("{hostname} ({id})")],
-            Command::ChangeNode { id, .. } | Command::RemoveNode { id } => vec![node(id)],
+            Command::ChangeNode { id, .. } | Command::RemoveNode { id, .. } => vec![node(id)],
             Command::AddMember { member, .. } => {
                 vec![format!("{} ({})", member.hostname, member.node)]
             }

@@ -7,8 +7,8 @@ use std::fmt;
 use keyhole_domain::{ClusterId, NodeId, Timestamp};
 
 use crate::{
-    AuditHead, ClusterChange, InitCluster, Outcome, Rejection, RowKey, State, StoreKeys,
-    apply::StateDelta,
+    AuditHead, ClusterChange, ForcedRemoval, InitCluster, Outcome, Rejection, RowKey, State,
+    StoreKeys, apply::StateDelta,
 };
 
 /// A key that is encrypted for one manager, with HPKE and the manager's public key.
@@ -115,6 +115,8 @@ pub struct Cluster {
     pub manager_token: TokenRecord,
     /// When an operator first got this token without an end. `None` before cluster level 2.
     pub manager_token_shown_at: Option<Timestamp>,
+    /// The last nodes that were removed with `--force`, oldest first. Empty before cluster level 3.
+    pub forced_removals: Vec<ForcedRemoval>,
     /// Whether a service without constraints may run on any node.
     pub unconstrained: UnconstrainedPolicy,
     /// The limit for the size of all stored values together, in bytes.
@@ -248,6 +250,7 @@ impl State {
             worker_token: init.worker_token.clone(),
             manager_token: init.manager_token.clone(),
             manager_token_shown_at: None,
+            forced_removals: Vec::new(),
             unconstrained: UnconstrainedPolicy::Allow,
             quota_bytes: keyhole_domain::DEFAULT_QUOTA_BYTES,
             certificate_seconds: init.certificate_seconds,

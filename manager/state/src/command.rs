@@ -206,7 +206,7 @@ pub enum Command {
     /// An operator changes the labels or the availability of a node.
     ChangeNode { id: NodeId, change: NodeChange },
     /// Removes a node and its tasks.
-    RemoveNode { id: NodeId },
+    RemoveNode { id: NodeId, is_forced: bool },
     /// Adds a manager that joined. Its Raft id must be the next free id.
     AddMember { member: Member, keys: MemberKeys },
     /// Gives a manager a vote, and copies of the cluster's keys that only this manager can decrypt.

@@ -61,6 +61,7 @@ fn needs(command: &Command) -> Option<(u32, String)> {
         Command::WriteTemplate(_) => (2, "a template"),
         Command::ClaimTask { pod: Some(_), .. } => (2, "the task of a pod"),
         Command::JoinNode { machine, .. } if !machine.is_empty() => (2, "a node in Kubernetes"),
+        Command::RemoveNode { is_forced: true, .. } => (3, "the record of a forced removal"),
         Command::NoteLevel { .. } => (1, "the level of a node"),
         // The commands of level 0. This list is complete, and never grows.
         Command::Init(_)

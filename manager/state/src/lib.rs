@@ -65,7 +65,7 @@ pub use exposure::{
 };
 pub use keyring::{NewKey, PlacedValue, ResealItem};
 pub use member::{Health, Member, MemberKeys, MembershipStep, RaftMembers};
-pub use node::{Availability, Node};
+pub use node::{Availability, ForcedRemoval, Node};
 pub use operator::{Operator, Role};
 pub use origin::{ItemSync, NewField, Origin, StoreItem};
 pub use permit::Act;

@@ -47,6 +47,18 @@ pub struct Node {
     pub certified_since: u64,
 }
 
+/// A node that an operator removed with `--force`. Its machine may be in other hands, and may still have the join token.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ForcedRemoval {
+    /// The host name that the node had.
+    pub hostname: String,
+    /// When it was removed.
+    pub at: Timestamp,
+}
+
+/// So many forced removals are remembered.
+const KEPT_FORCED_REMOVALS: usize = 100;
+
 impl Node {
     /// Whether the node has gone on to a later certificate than the one that begins at `not_before`. Then only an old
     /// copy of its folder has this one.
@@ -148,6 +160,23 @@ impl State {
         let node = self.nodes.get_mut(&id).ok_or(Rejection::NotAMember { node: id })?;
         node.certified_since = not_before;
         Ok(StateDelta::rows([RowKey::Node(id)], Outcome::Node(id)))
+    }
+
+    pub(crate) fn force_remove_node(
+        &mut self,
+        at: Timestamp,
+        id: NodeId,
+    ) -> Result<StateDelta, Rejection> {
+        let hostname = self.nodes.get(&id).ok_or_else(|| not_found(id))?.hostname.clone();
+        let removals = &mut self.cluster_mut()?.forced_removals;
+        removals.retain(|removal| removal.hostname != hostname);
+        if removals.len() == KEPT_FORCED_REMOVALS {
+            removals.remove(0);
+        }
+        removals.push(ForcedRemoval { hostname, at });
+        let mut change = self.remove_node(id)?;
+        change.rows.insert(RowKey::Cluster);
+        Ok(change)
     }
 
     pub(crate) fn remove_node(&mut self, id: NodeId) -> Result<StateDelta, Rejection> {

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use keyhole_domain::{NodeId, SecretId, ServiceId, Timestamp, Verdict, Version};
 
-use crate::{CredentialLife, Rotation, ScopedState, Secret, ShredStanding};
+use crate::{CredentialLife, ForcedRemoval, Rotation, ScopedState, Secret, ShredStanding};
 
 mod facts;
 mod kind;
@@ -36,6 +36,8 @@ const ROTATION_GRACE: u64 = 5 * MINUTE;
 const FAILED_STARTS: usize = 3;
 /// After this time, a version is no longer suspected when new tasks fail.
 const SUSPICION: u64 = 7 * DAY;
+/// For so long, a node that has taken the name of a forcibly removed one is noted.
+const REJOIN_NOTE_AGE: u64 = 30 * DAY;
 
 /// What needs a person, the worst first, as far as the scope shows it.
 pub fn problems(seen: ScopedState<'_>, facts: &ProblemFacts) -> Vec<Problem> {
@@ -137,6 +139,7 @@ impl List<'_> {
         }
         let Some(cluster) = state.cluster().filter(|_| facts.can_change) else { return };
         self.stores(facts);
+        self.rejoined_nodes(&cluster.forced_removals);
         if self.is_within(SOON_FOR_CA, facts.ca_ends) {
             let what = "after that, no machine can connect";
             let ending = self.ending(
@@ -227,6 +230,26 @@ impl List<'_> {
                     "stays locked after a restart, unlike the others; for auto-unlock, see --unlock-with",
                     "keyhole manager run --help",
                 ));
+            }
+        }
+    }
+
+    /// In Kubernetes, a machine joins again by itself, and without a join token.
+    fn rejoined_nodes(&mut self, removals: &[ForcedRemoval]) {
+        for node in self.seen.state.nodes().values().filter(|node| node.machine.is_empty()) {
+            let age = self.age(node.joined_at);
+            let follows = |removal: &ForcedRemoval| {
+                removal.hostname == node.hostname && removal.at <= node.joined_at
+            };
+            if age < REJOIN_NOTE_AGE && removals.iter().any(follows) {
+                let text = format!(
+                    "joined {} ago under the name of a forcibly removed node; if you did not join it, remove it and \
+                     replace the token",
+                    short(age)
+                );
+                let command = "keyhole cluster join-token --rotate worker";
+                let note = Problem::new(ProblemKind::Rejoined, &node.hostname, text, command);
+                self.add(Problem { at: node.joined_at, ..note });
             }
         }
     }

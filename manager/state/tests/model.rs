@@ -146,7 +146,7 @@ fn command() -> impl Strategy<Value = Command> {
                 availability: Some([Availability::Active, Availability::Pause, Availability::Drain][a as usize]),
             },
         }),
-        1 => (0..NODES).prop_map(|n| Command::RemoveNode { id: node(n) }),
+        1 => (0..NODES).prop_map(|n| Command::RemoveNode { id: node(n), is_forced: false }),
         1 => (1..6u64).prop_map(|id| Command::AddMember {
             member: Member {
                 id, node: node(200 + id as u8), hostname: format!("m{id}"), address: format!("m{id}:1"), seal_key: [0; 32],

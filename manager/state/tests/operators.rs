@@ -208,7 +208,7 @@ fn commands(cluster: &Cluster) -> Vec<(Act, Command)> {
         (Act::RollbackService, Command::RollbackService { id: service(1) }),
         (Act::RemoveService, Command::RemoveService { id: service(1) }),
         (Act::UpdateNode, Command::ChangeNode { id: node, change: NodeChange::default() }),
-        (Act::RemoveNode, Command::RemoveNode { id: node }),
+        (Act::RemoveNode, Command::RemoveNode { id: node, is_forced: false }),
         (Act::DemoteManager, Command::DemoteMember { id: 7, voters: [].into() }),
         (Act::RemoveManager, Command::RemoveMember { id: 7, voters: [].into() }),
         (Act::TransferLeader, Command::TransferLeader { to: 7 }),

@@ -374,6 +374,12 @@ impl NodeRmArgs {
             let request = v1::RemoveNodeRequest { node: name.to_owned(), force };
             let removed = manager.api.remove_node(request).await?.into_inner();
             console.note(&format!("If it was in other hands, this lists what to rotate: keyhole audit exposed --node {}", removed.id));
+            if force && !removed.is_in_kubernetes {
+                console.warn(
+                    "the join token still works, so this machine can join again; replace the token: keyhole cluster \
+                     join-token --rotate worker",
+                );
+            }
             console.line(&removed_name(removed, name))
         };
         for_each(console, &self.nodes, remove).await.1

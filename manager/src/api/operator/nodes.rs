@@ -110,11 +110,19 @@ pub(super) async fn remove(
     // A node reports its reads before the ends of its tasks. With tasks, it may hold reads that will never come.
     let has_tasks =
         manager.view(by, |state| state.tasks_of_node(id).any(|task| task.end.is_none()));
-    manager.propose(by, Command::RemoveNode { id }).await?;
+    let is_forced = request.force && manager.view(by, State::level) >= 3;
+    let is_in_kubernetes = manager
+        .view(by, |state| state.nodes().get(&id).is_some_and(|node| !node.machine.is_empty()));
+    manager.propose(by, Command::RemoveNode { id, is_forced }).await?;
     if has_tasks && !is_connected {
         manager.audit.reads_never_come(id);
     }
-    Ok(v1::Removed { id: id.to_string(), name: hostname, ..v1::Removed::default() })
+    Ok(v1::Removed {
+        id: id.to_string(),
+        name: hostname,
+        is_in_kubernetes,
+        ..v1::Removed::default()
+    })
 }
 
 fn find<A: Action>(manager: &Manager, by: &Authorized<A>, text: &str) -> Reply<(NodeId, String)> {

@@ -451,7 +451,7 @@ pub(super) async fn remove(
     };
     let removed = manager.propose(by, Command::RemoveSecret { id }).await;
     removed.map_err(|refused| services::in_use(manager, by, id, refused))?;
-    Ok(v1::Removed { id: id.to_string(), name, services })
+    Ok(v1::Removed { id: id.to_string(), name, services, is_in_kubernetes: false })
 }
 
 pub(super) async fn list(

@@ -163,7 +163,7 @@ fn history() -> Vec<Command> {
             address: Some((1, "b:2".into())),
         }),
         Command::RemoveService { id: service },
-        Command::RemoveNode { id: node },
+        Command::RemoveNode { id: node, is_forced: false },
         Command::AddMember { member: second, keys: keys.clone() },
         Command::DemoteMember { id: 2, voters: [].into() },
         Command::PromoteMember { id: 2, keys: keys.clone() },
@@ -352,6 +352,10 @@ fn history() -> Vec<Command> {
     ]);
     all.extend(external_store(all.len() as u64));
     all.extend(trial());
+    all.extend([
+        Command::RaiseLevel { level: 3, members: [3].into() },
+        Command::RemoveNode { id: node, is_forced: true },
+    ]);
     all
 }
 

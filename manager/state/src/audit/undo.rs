@@ -113,7 +113,7 @@ fn touched_tasks<'a>(state: &'a State, command: &Command) -> Vec<&'a Task> {
         Command::SyncTasks { node, .. }
         | Command::NoteLevel { node, .. }
         | Command::ChangeNode { id: node, .. }
-        | Command::RemoveNode { id: node } => state.live_tasks(*node).collect(),
+        | Command::RemoveNode { id: node, .. } => state.live_tasks(*node).collect(),
         Command::JoinNode { hostname, machine, .. } if !machine.is_empty() => {
             let namesakes = state.nodes.values().filter(|node| node.hostname == *hostname);
             namesakes.flat_map(|node| state.live_tasks(node.id)).collect()

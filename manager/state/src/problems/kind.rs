@@ -74,6 +74,8 @@ kinds! {
     RootCa "root_ca" "ENDS SOON";
     /// A value in use, a certificate or the trust in a certificate ends soon.
     EndsSoon "ends_soon" "ENDS SOON";
+    /// A node has joined under the name of a forcibly removed one. This is only a note.
+    Rejoined "rejoined" "REJOINED";
     /// A restore has turned autolock off. This is only a note.
     KeyFile "key_file" "KEY FILE";
     /// A packaged manager or rotator runs as root. This is only a note.
@@ -137,7 +139,8 @@ impl Problem {
     pub fn exit_code(&self) -> u8 {
         match self.kind {
             ProblemKind::Locked | ProblemKind::NoQuorum => 2,
-            ProblemKind::KeyFile
+            ProblemKind::Rejoined
+            | ProblemKind::KeyFile
             | ProblemKind::NoSandbox
             | ProblemKind::ManualStart
             | ProblemKind::NotUsed

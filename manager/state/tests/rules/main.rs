@@ -404,7 +404,7 @@ fn a_removed_node_gets_nothing() {
     cluster.serve(1, vec![grant(1, "a", None)], &[]).unwrap();
     cluster.claim(1, 1, 1).unwrap();
     let on = NodeId::from_entropy(id(1));
-    let applied = cluster.run(Command::RemoveNode { id: on }).unwrap();
+    let applied = cluster.run(Command::RemoveNode { id: on, is_forced: false }).unwrap();
     assert!(applied.nodes.contains(&on));
     assert!(cluster.state.assignment(on).tasks.is_empty());
     assert!(matches!(cluster.claim(2, 1, 1), Err(Rejection::NotAMember { .. })));

@@ -525,7 +525,7 @@ fn a_manager_passes_on_only_what_its_caller_may() {
         (Actor::Node(other), sync(other)),
         (Actor::Node(node), remove()),
         (joiner(), Command::RemoveMember { id: 1, voters: [1].into() }),
-        (joiner(), Command::RemoveNode { id: node }),
+        (joiner(), Command::RemoveNode { id: node, is_forced: false }),
         (Actor::Manager(1), address(1)),
         (Actor::Manager(2), address(1)),
         (Actor::Manager(2), head(1)),

@@ -70,7 +70,7 @@ fn a_running_task_keeps_its_grants_and_their_secrets_until_it_ends() {
     assert!(matches!(cluster.remove(0), Err(Rejection::InUse { .. })));
     end(&mut cluster, 1, 1).unwrap();
     cluster.remove(0).unwrap();
-    cluster.run(Command::RemoveNode { id: NodeId::from_entropy(id(2)) }).unwrap();
+    cluster.run(Command::RemoveNode { id: NodeId::from_entropy(id(2)), is_forced: false }).unwrap();
     assert_eq!(service(&cluster).retained, []);
 }
 
