@@ -342,7 +342,7 @@ fn no_manager_at_the_first_join() {
     cluster.stop(Signal::TERM);
     let mut node = Daemon::start(&ground, "node", command);
     let line = node.wait_for_word("waiting");
-    names(&line, &[&address, "connection refused", "keyhole manager run"]);
+    names(&line, &[&address, "connection refused", "stopped, waits to be unlocked"]);
     cluster.resume();
     node.wait_for_word("ready");
 }

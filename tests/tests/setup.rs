@@ -197,3 +197,38 @@ fn init_keeps_the_key_file_where_it_is_told_to() {
     machine.ok("systemctl restart keyhole-manager && keyhole cluster status --wait --check");
     machine.ok("! ls /var/lib/keyhole/manager/kek");
 }
+
+#[test]
+#[ignore = "needs root"]
+fn without_a_manager_the_advice_fits_the_machine() {
+    let first = Ground::new();
+    let second = Ground::new();
+    let one = Systemd::boot(&first, &[]);
+    let two = Systemd::boot(&second, &[]);
+    one.connect(&two);
+    let empty = one.run("keyhole status");
+    assert!(empty.stderr.contains("'keyhole cluster init'"), "{empty:?}");
+    init(&one);
+    let token = one.ok("keyhole cluster join-token -q worker");
+    two.ok(&format!("printf '{token}' | keyhole cluster join 10.0.0.1:7070"));
+    let on_node = two.run("keyhole status --check");
+    assert!(on_node.code == 2 && on_node.stdout.contains("10.0.0.1:7070"), "{on_node:?}");
+    assert!(on_node.stderr.contains("this machine has only a node"), "{on_node:?}");
+
+    // A timer sets no HOME.
+    one.ok("keyhole operator create ci --role writer --out /tmp/test/ci.toml");
+    std::fs::copy(one.folder().join("ci.toml"), two.folder().join("ci.toml")).unwrap();
+    let use_context =
+        "keyhole context create ci --from /tmp/test/ci.toml && keyhole context use ci";
+    for machine in [&one, &two] {
+        machine.ok(&format!("export HOME=$(getent passwd root | cut -d: -f6); {use_context}"));
+    }
+    two.ok(
+        "systemd-run -q --wait keyhole operator renew && systemd-run -q --wait keyhole secret ls",
+    );
+    one.ok("systemd-run -q --wait keyhole cluster join-token -q worker");
+
+    one.ok("systemctl stop keyhole-manager");
+    let stopped = one.run("keyhole --context default status");
+    assert!(stopped.stderr.contains("systemctl status keyhole-manager"), "{stopped:?}");
+}

@@ -404,3 +404,19 @@ fn a_restore_keeps_autolock_or_says_that_it_is_off() {
     lock(&cluster);
     note_becomes(&cluster, false);
 }
+
+#[test]
+#[ignore = "needs root"]
+fn a_locked_manager_is_not_described_as_stopped() {
+    let mut managers = Cluster::of(2);
+    lock(&managers[0]);
+    all_written(&managers[0]);
+    managers[1].stop(Signal::KILL);
+    managers[1].resume_locked();
+    wait::until("a word of the lock", || {
+        let status = managers[0].keyhole(["status", "--format", "json"]).stdout;
+        let trouble = managers[0].keyhole(["manager", "ls", "--format", "{{.Trouble}}"]).stdout;
+        let is_said = status.contains("be locked") && trouble.contains("waits to be unlocked");
+        is_said.then_some(()).ok_or(status + &trouble)
+    });
+}

@@ -20,6 +20,7 @@ use tokio::time::{sleep, timeout};
 use tonic::Code;
 use tonic::transport::{Channel, Endpoint};
 
+use crate::options::host::MANAGER_SOCKET;
 use crate::terminal::failure::Failure;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -37,6 +38,9 @@ pub(crate) async fn manager_over_unix_for(path: &Path, wait: Duration) -> Result
         let mend = match error.kind() {
             io::ErrorKind::PermissionDenied => {
                 "run this as root or as a member of the group keyhole"
+            }
+            _ if path == Path::new(MANAGER_SOCKET) => {
+                "is it running? see 'systemctl status keyhole-manager'"
             }
             _ => "is it running? set --host or KEYHOLE_HOST if it is elsewhere",
         };

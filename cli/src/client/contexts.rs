@@ -18,6 +18,7 @@ use crate::client::bundle::{CredentialBundle, NewFile};
 use crate::client::connection;
 use crate::client::connection::UnusableManager;
 use crate::options::global::GlobalOptions;
+use crate::options::host::has_manager;
 use crate::terminal::failure::Failure;
 use crate::terminal::text::time;
 
@@ -49,10 +50,11 @@ impl ContextStore {
         if let Some(folder) = &global.context_dir {
             return Ok(Self { folder: folder.clone(), meant });
         }
-        let home = std::env::var_os("HOME").filter(|home| !home.is_empty()).ok_or_else(|| {
-            Failure::new("the folder of contexts is unknown: set HOME or KEYHOLE_CONTEXT_DIR")
+        // Without HOME, as under a systemd timer, this asks the user database.
+        let home = std::env::home_dir().filter(|home| home.is_absolute()).ok_or_else(|| {
+            Failure::new("the directory of contexts is unknown: set HOME or KEYHOLE_CONTEXT_DIR")
         })?;
-        Ok(Self { folder: PathBuf::from(home).join(".keyhole/contexts"), meant })
+        Ok(Self { folder: home.join(".keyhole/contexts"), meant })
     }
 
     /// The context that this command uses. `None` if the command uses the socket on this machine,
@@ -61,14 +63,23 @@ impl ContextStore {
         if global.host.is_some() {
             return Ok(None);
         }
+        // On a manager's machine, timers have always used its socket, whatever the current context is.
+        let has_home = std::env::var_os("HOME").is_some_and(|home| !home.is_empty());
+        let is_named = global.context.is_some() || global.context_dir.is_some();
+        if !has_home && !is_named && has_manager() {
+            return Ok(None);
+        }
         let contexts = match Self::of(global) {
             Ok(contexts) => contexts,
-            // Without a home folder, `context use` cannot have set a context. So this command uses
-            // the default context.
+            // Without a home directory, `context use` cannot have set a context.
             Err(_) if global.context.is_none() => return Ok(None),
             Err(failure) => return Err(failure),
         };
-        let name = contexts.meant()?;
+        let name = match contexts.meant() {
+            // A service's user may not be able to read its home directory.
+            Err(_) if !has_home && !is_named => return Ok(None),
+            name => name?,
+        };
         if name == DEFAULT {
             return Ok(None);
         }

@@ -45,6 +45,7 @@ impl ManagerClient {
             return Self::of_context(&context).await;
         }
         let (channel, exporter) = match &global.host {
+            None if !host::has_manager() => return Err(no_manager_here(global)),
             None => (over_unix(Path::new(host::MANAGER_SOCKET)).await?, None),
             Some(ManagerAddress::Unix(path)) => (over_unix(path).await?, None),
             Some(ManagerAddress::Tcp(address)) => {
@@ -116,4 +117,19 @@ pub(crate) async fn renewed_bundle(context: &Context) -> Result<(Context, u64), 
     let folder = context.folder.clone();
     let context = Context { name, folder, bundle };
     Ok((context, renewed.operator.unwrap_or_default().expires_at))
+}
+
+/// The advice depends on what this machine has instead of a manager.
+fn no_manager_here(global: &GlobalOptions) -> Failure {
+    let remote = "a context ('keyhole context create --help'), --host or KEYHOLE_HOST";
+    let why = if global.node_socket.exists() || Path::new("/var/lib/keyhole/node").exists() {
+        format!(
+            "this machine has only a node. Run the command on a manager's machine, or use {remote}"
+        )
+    } else {
+        format!(
+            "this machine has none. Create a cluster with 'keyhole cluster init', or reach one with {remote}"
+        )
+    };
+    Failure::new(format!("cannot reach the manager at unix://{}: {why}", host::MANAGER_SOCKET))
 }

@@ -18,7 +18,7 @@ use keyhole_manager::unlock::UnlockProgram;
 use crate::commands::audit::AuditOptions;
 use crate::options::config::{LayeredCommand, UnitEnvironment};
 use crate::options::global::GlobalOptions;
-use crate::options::host::host_and_port;
+use crate::options::host::{UNIT_DATA_DIR, host_and_port};
 use crate::options::logs::LogOptions;
 use crate::options::metrics::MetricsOptions;
 use crate::options::unit_file::CommandLine;
@@ -26,9 +26,6 @@ use crate::terminal::console::Console;
 use crate::terminal::failure::Failure;
 use managed::{ManagerSelection, ManagerTransferLeaderArgs};
 use next_start::PackagedUnit;
-
-/// The data directory of the packaged manager.
-pub(crate) const UNIT_DATA_DIR: &str = "/var/lib/keyhole/manager";
 
 /// The commands below `keyhole manager`.
 #[derive(Debug, Subcommand)]

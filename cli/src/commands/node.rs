@@ -314,6 +314,11 @@ async fn reload(global: &GlobalOptions, console: &mut Console) -> Result<(), Fai
     console.print(&format!("{version}\n"))
 }
 
+/// What `keyhole node status` prints.
+pub(super) async fn describe(global: &GlobalOptions, now: u64) -> Result<String, Failure> {
+    Ok(pretty(&ask(global).await?, now))
+}
+
 async fn ask(global: &GlobalOptions) -> Result<v1::NodeStatusReply, Failure> {
     let mut node = connection::node(&global.node_socket).await?;
     Ok(node.node_status(v1::NodeStatusRequest {}).await?.into_inner())

@@ -12,8 +12,9 @@ use tonic::Code;
 
 use crate::client::manager::ManagerClient;
 use crate::commands::cluster::status::{NOTHING_CHANGES, checked, exit_code};
+use crate::commands::node;
 use crate::options::global::GlobalOptions;
-use crate::terminal::console::Console;
+use crate::terminal::console::{Console, OutputFormat};
 use crate::terminal::failure::Failure;
 use crate::terminal::render::datum::Datum;
 use crate::terminal::render::inspect::InspectFormat;
@@ -80,11 +81,31 @@ impl StatusArgs {
     /// Returns the exit code for `--check`.
     async fn show(&self, global: &GlobalOptions, console: &mut Console) -> Result<u8, Failure> {
         let inspection = InspectFormat::of_one(self.format.as_deref(), console.output)?;
-        let report = Report(ask(&mut ManagerClient::connect(global).await?).await?);
+        let mut manager = match ManagerClient::connect(global).await {
+            Ok(manager) => manager,
+            Err(failure) => {
+                if self.format.is_none() && console.output == OutputFormat::Text {
+                    show_own_node(global, console).await?;
+                }
+                return Err(failure);
+            }
+        };
+        let report = Report(ask(&mut manager).await?);
         let worst = report.0.problems.iter().map(|problem| problem.exit_code).max();
         let now = console.now();
         console.print(&inspection.show(&[report], Report::datum, |report| report.pretty(now))?)?;
         Ok(u8::try_from(worst.unwrap_or(0)).unwrap_or(NOTHING_CHANGES))
+    }
+}
+
+/// Without a manager, this machine's node is all that can be shown.
+async fn show_own_node(global: &GlobalOptions, console: &mut Console) -> Result<(), Failure> {
+    if global.host.is_some() || global.context.is_some() {
+        return Ok(());
+    }
+    match node::describe(global, console.now()).await {
+        Ok(text) => console.print(&format!("This machine's node:\n{text}")),
+        Err(_) => Ok(()),
     }
 }
 

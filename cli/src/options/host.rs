@@ -66,6 +66,14 @@ impl fmt::Display for ManagerAddress {
     }
 }
 
+/// The data directory of the packaged manager.
+pub(crate) const UNIT_DATA_DIR: &str = "/var/lib/keyhole/manager";
+
+/// Whether this machine has a manager in the default places, even a stopped one.
+pub(crate) fn has_manager() -> bool {
+    [MANAGER_SOCKET, UNIT_DATA_DIR].iter().any(|path| std::path::Path::new(path).exists())
+}
+
 #[cfg(test)]
 mod tests {
     use clap::Parser;

@@ -117,13 +117,16 @@ impl List<'_> {
         }
         for manager in &facts.managers {
             if let Some(Absence { since }) = manager.away {
-                let name = &manager.hostname;
-                let away = Problem::new(
-                    ProblemKind::ManagerAway,
-                    name,
-                    "does not answer",
-                    "keyhole manager ls",
-                );
+                // A locked manager does not listen on its port.
+                let (text, command) = if state.store_written(manager.member).under.locked {
+                    (
+                        "does not answer; it may have restarted and be locked; there",
+                        "keyhole status",
+                    )
+                } else {
+                    ("does not answer", "keyhole manager ls")
+                };
+                let away = Problem::new(ProblemKind::ManagerAway, &manager.hostname, text, command);
                 self.add(Problem { at: since, ..away });
             }
             self.problems.extend(manager.problems.iter().cloned());

@@ -55,7 +55,7 @@ pub enum ConnectError {
     #[error("{addr}: {source}; give the address of a manager as HOST:PORT")]
     Address { addr: String, source: io::Error },
     #[error(
-        "{addr}: connection refused; is `keyhole manager run` started there, with this --listen address?"
+        "{addr}: connection refused; the manager there is stopped, waits to be unlocked, or has another --listen address"
     )]
     Refused { addr: String },
     #[error(
