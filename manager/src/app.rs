@@ -58,7 +58,7 @@ use crate::background::trust::keep_roots;
 use crate::background::value_keys::keep_keyring;
 use crate::background::wrapped_key::{TestedWrappedKeys, keep_wrapped_key};
 use crate::manager::Manager;
-use crate::raft::{RaftHandle, keep_membership};
+use crate::raft::{RaftHandle, keep_membership, resign_when_stalled};
 use crate::store::Store;
 use init::{OpenedStore, announce_address, refuse_copy};
 use locked::UnlockedStore;
@@ -247,6 +247,7 @@ async fn start_unlocked(
     tasks.spawn(keep_noted(manager.clone(), Authorized::of_member(manager.own.member)));
     tasks.spawn(follow_kubernetes(manager.clone(), Authorized::of_member(manager.own.member)));
     tasks.spawn(keep_membership(replica.clone()));
+    tasks.spawn(resign_when_stalled(replica.clone()));
     tasks.spawn(announce_address(replica.clone(), manager.own.clone()));
     let (close_socket, socket_closing) = watch::channel(false);
     let (close_port, port_closing) = watch::channel(false);

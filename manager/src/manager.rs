@@ -30,7 +30,7 @@ use crate::kubernetes::KubernetesApi;
 use crate::questions::NodeQuestions;
 use crate::raft::{
     self, FollowerProgress, Peer, PeerCalls, Peers, ProposeError, RaftHandle, RaftStatus,
-    SnapshotData, StateChange, StateDigest, unavailable,
+    SnapshotData, Stall, StateChange, StateDigest, unavailable,
 };
 use crate::rotators::RotatorReports;
 use crate::seal::Keyring;
@@ -383,6 +383,11 @@ impl Manager {
                 matched: member.matched,
                 silent: member.silent_millis.map(Duration::from_millis),
                 went_back: member.went_back,
+                stall: match (member.takes_no_entries, member.cannot_call_leader) {
+                    (true, _) => Some(Stall::TakesNoEntries),
+                    (_, true) => Some(Stall::CannotCallLeader),
+                    _ => None,
+                },
                 failure: member.failure,
                 failing: member.failing_millis.map(Duration::from_millis),
             };

@@ -122,6 +122,15 @@ impl Network {
         self.hub.done(&format!("tc qdisc replace dev line{host} {LINE}"));
     }
 
+    /// Drops the packets of more than 1,000 bytes that this host sends or should receive, as a tunnel with a wrong MTU
+    /// does. Nobody is told.
+    pub fn lose_large_packets(&self, host: usize) {
+        for host in &self.hosts {
+            host.ip("link set eth0 gso_max_segs 1");
+        }
+        self.hub.ip(&format!("link set line{host} mtu 1000"));
+    }
+
     /// Ends all cuts, and gives all connections their full speed again.
     pub fn heal(&self) {
         for (from, host) in self.hosts.iter().enumerate() {

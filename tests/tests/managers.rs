@@ -6,8 +6,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
+use keyhole_tests::network::Network;
 use keyhole_tests::operate::fill;
-use keyhole_tests::{Cluster, Ground, Tap, is_soak, run, wait};
+use keyhole_tests::{Clock, Cluster, Ground, Tap, is_soak, run, wait};
 use rustix::process::Signal;
 
 /// What manager `by` shows in a field about manager `of`.
@@ -724,4 +725,27 @@ fn a_leader_that_stops_has_another_one_lead_first() {
     let next = Cluster::leader(&managers);
     assert_ne!(next, stopped);
     assert_eq!(asked(&mut managers[next]), before[next] + 1, "it found out by itself");
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_leader_whose_large_packets_are_lost_gives_way() {
+    let ground = Arc::new(Ground::new());
+    let network = Network::new(3);
+    let clocks = [0, 1, 2].map(|host| Clock::new(ground.folder().join(format!("clock{host}"))));
+    let managers = Cluster::on_network(&ground, &network, &clocks);
+    let leader = Cluster::leader(&managers);
+    network.lose_large_packets(leader);
+    managers[leader].keyhole_with(["secret", "create", "certificate", "-"], &[b'x'; 3000]);
+
+    let other = &managers[(leader + 1) % 3];
+    wait::until_within(Duration::from_secs(60), "a change", || {
+        let ran = other.keyhole_with(["secret", "apply", "large", "-"], &[b'y'; 3000]);
+        (ran.code == 0).then_some(()).ok_or(ran.stderr)
+    });
+    wait::until("a report", || {
+        let health = other.keyhole(["cluster", "status", "--check"]).stdout;
+        assert!(!health.contains("remove"), "{health}");
+        health.contains("out of reach: 1").then_some(()).ok_or(health)
+    });
 }

@@ -11,7 +11,7 @@ use crate::codec::decode_envelope;
 use crate::history;
 use crate::manager::Manager;
 use crate::other_managers;
-use crate::raft::{FollowerProgress, LogCommand};
+use crate::raft::{FollowerProgress, LogCommand, Stall};
 use crate::reads;
 use crate::status::invalid;
 use keyhole_proto::v1;
@@ -155,6 +155,8 @@ impl v1::peer_server::Peer for PeerApi {
             matched: progress.matched,
             silent_millis: progress.silent.map(|silent| silent.as_millis() as u64),
             went_back: progress.went_back,
+            takes_no_entries: progress.stall == Some(Stall::TakesNoEntries),
+            cannot_call_leader: progress.stall == Some(Stall::CannotCallLeader),
             failure: progress.failure,
             failing_millis: progress.failing.map(|failing| failing.as_millis() as u64),
         };

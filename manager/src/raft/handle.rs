@@ -589,6 +589,10 @@ impl RaftHandle {
                 progress.failure = failure.why;
             }
         }
+        for (member, progress) in &mut status.others {
+            progress.stall =
+                self.peers.stalls().of_follower(*member, progress.matched < status.last_log);
+        }
         status
     }
 

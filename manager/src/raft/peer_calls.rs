@@ -69,8 +69,14 @@ impl PeerCalls {
         let call = codec::append_in(request).map_err(|error| self.refuse(&error))?;
         let positions = call.entries.iter().map(|entry| entry.log_id).chain(call.prev_log_id);
         self.0.stop_if_ahead(&call.vote, positions).map_err(Status::failed_precondition)?;
+        let leader = call.vote.leader_id.voted_for;
         let reply = self.0.raft().append_entries(call).await.map_err(stopped)?;
-        Ok(codec::appended_out(reply))
+        let stalls = self.0.peers().stalls();
+        stalls.note_heartbeat(leader, false);
+        Ok(v1::AppendReply {
+            cannot_call_leader: stalls.cannot_call(leader),
+            ..codec::appended_out(reply)
+        })
     }
 
     /// Answers a candidate that asks for this manager's vote.

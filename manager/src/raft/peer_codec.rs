@@ -49,7 +49,7 @@ pub(super) fn appended_out(reply: Appended) -> v1::AppendReply {
         Appended::Conflict => Outcome::Conflict(true),
         Appended::HigherVote(vote) => Outcome::Higher(vote_out(&vote)),
     };
-    v1::AppendReply { outcome: Some(outcome) }
+    v1::AppendReply { outcome: Some(outcome), cannot_call_leader: false }
 }
 
 pub(super) fn appended_in(reply: v1::AppendReply) -> io::Result<Appended> {

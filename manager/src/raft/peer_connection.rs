@@ -73,6 +73,15 @@ pub enum PeerError {
 }
 
 impl PeerError {
+    /// Whether the network has failed, and not the other manager has refused.
+    pub(super) fn is_unanswered(&self) -> bool {
+        match self {
+            Self::Connect(_) | Self::TimedOut(_) => true,
+            Self::Status(status) => std::error::Error::source(status).is_some(),
+            Self::Unready { .. } | Self::Content(_) => false,
+        }
+    }
+
     /// Whether the call certainly had no effect.
     pub(crate) fn not_sent(&self) -> bool {
         match self {

@@ -14,6 +14,7 @@ use super::peer_codec as codec;
 use super::peer_connection::{ExpectedPeer, PeerConnection, PeerDialer, PeerError};
 use super::shared_state::SharedState;
 use super::snapshot::SnapshotData;
+use super::stalls::{Stalls, Work};
 use super::types::{LogCommand, Peer, TypeConfig, Vote};
 use super::wire::{vote_in, vote_out};
 use crate::codec::encode_envelope;
@@ -36,9 +37,11 @@ use prost::Message;
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::io;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
+use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
@@ -89,6 +92,9 @@ struct Inner {
     /// How far each member has acknowledged the log, while this manager leads.
     acknowledged: Mutex<BTreeMap<u64, PeerAcknowledgement>>,
     failures: PeerFailures,
+    stalls: Stalls,
+    /// Whether this leader sends neither heartbeats nor entries, so that the others elect another one.
+    is_muted: AtomicBool,
 }
 
 /// What a member has acknowledged in one term, in which this manager led.
@@ -170,6 +176,14 @@ impl Peers {
         self.inner.failures.all()
     }
 
+    pub(super) fn stalls(&self) -> &Stalls {
+        &self.inner.stalls
+    }
+
+    pub(super) fn set_muted(&self, is_muted: bool) {
+        self.inner.is_muted.store(is_muted, Ordering::Relaxed);
+    }
+
     /// Asks the leader of `term` to propose a command.
     pub(super) async fn propose(
         &self,
@@ -182,7 +196,11 @@ impl Peers {
         let request = v1::ProposeRequest { envelope, proposal: command.proposal, term };
         let limit = after(carrying(PROPOSE_TIMEOUT, request.encoded_len()));
         let call = |mut client: PeerClient<Channel>| async move { client.propose(request).await };
-        self.call(leader, peer, Lane::Log, limit, call).await
+        let began = Instant::now();
+        let answer = self.call(leader, peer, Lane::Log, limit, call).await;
+        let was_answered = !answer.as_ref().is_err_and(PeerError::is_unanswered);
+        self.stalls().note(leader, Work::Forward, began, was_answered);
+        answer
     }
 
     /// Asks the leader for the read index. This manager must have applied all entries up to this
@@ -277,7 +295,11 @@ impl Peers {
             return Ok(line.clone());
         }
         let callee = ExpectedPeer { cluster: *cluster, name: peer.name.clone(), address };
-        let line = Arc::new(PeerConnection::open(dial.clone(), callee));
+        // The callers may have given up before the attempt ends, so they cannot note its result.
+        let stalls = self.stalls().clone();
+        let began = Instant::now();
+        let on_end = move |is_connected| stalls.note(member, Work::Connect, began, is_connected);
+        let line = Arc::new(PeerConnection::open(dial.clone(), callee, on_end));
         lines.insert((member, lane), line.clone());
         Ok(line)
     }
@@ -364,7 +386,10 @@ impl RaftPeer {
             let vote = reply.vote.ok_or_else(|| io::Error::other("an answer without a vote"))?;
             Ok(SnapshotResponse::new(vote_in(vote)?))
         };
-        self.call((self.lane, standstill), call, understand).await
+        let began = Instant::now();
+        let installed = self.call((self.lane, standstill), call, understand).await;
+        self.peers.stalls().note(self.target, Work::Replicate, began, installed.is_ok());
+        installed
     }
 
     async fn call<R, T, F>(
@@ -397,6 +422,10 @@ impl RaftNetworkV2<TypeConfig> for RaftPeer {
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
+        if self.peers.inner.is_muted.load(Ordering::Relaxed) {
+            return Err(Unreachable::new(&io::Error::other("this leader gives way")).into());
+        }
+        let has_entries = !rpc.entries.is_empty();
         let before = rpc.prev_log_id.map_or(0, |id| id.index);
         let last = rpc.entries.last().map_or(before, |entry| entry.log_id.index);
         let term = rpc.vote.leader_id.term;
@@ -407,7 +436,17 @@ impl RaftNetworkV2<TypeConfig> for RaftPeer {
             carrying(APPEND_TIMEOUT, request.encoded_len())
         };
         let call = |mut client: PeerClient<Channel>| async move { client.append(request).await };
-        let reply = self.call((self.lane, after(within)), call, codec::appended_in).await?;
+        let understand = |reply: v1::AppendReply| {
+            self.peers.stalls().note_heartbeat(self.target, reply.cannot_call_leader);
+            codec::appended_in(reply)
+        };
+        let began = Instant::now();
+        let reply = self.call((self.lane, after(within)), call, understand).await;
+        // An empty call that succeeds says nothing about large ones.
+        if self.lane == Lane::Log && (has_entries || reply.is_err()) {
+            self.peers.stalls().note(self.target, Work::Replicate, began, reply.is_ok());
+        }
+        let reply = reply?;
         let at = match &reply {
             AppendEntriesResponse::Success => Some(Ok(last)),
             AppendEntriesResponse::PartialSuccess(last) => last.map(|id| Ok(id.index)),

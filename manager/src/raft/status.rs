@@ -55,13 +55,26 @@ pub struct FollowerProgress {
     pub failure: String,
     /// How long ago the first call to the member failed after its last answer. `None` if it answers.
     pub failing: Option<Duration>,
+    /// Why the member is of no use, although it answers heartbeats.
+    pub stall: Option<Stall>,
+}
+
+/// Why a follower that answers heartbeats is of no use.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Stall {
+    /// Log entries or snapshots do not reach it.
+    TakesNoEntries,
+    /// Its own calls do not reach the leader, so it can serve no requests.
+    CannotCallLeader,
 }
 
 impl FollowerProgress {
     /// Whether the member answers the leader and can follow it.
     #[must_use]
     pub fn is_reached(&self) -> bool {
-        !self.went_back && self.silent.is_some_and(|silent| silent < REACH_TIMEOUT)
+        !self.went_back
+            && self.stall.is_none()
+            && self.silent.is_some_and(|silent| silent < REACH_TIMEOUT)
     }
 }
 

@@ -118,7 +118,12 @@ impl List<'_> {
         for manager in &facts.managers {
             if let Some(Absence { since }) = manager.away {
                 // A locked manager does not listen on its port.
-                let (text, command) = if state.store_written(manager.member).under.locked {
+                let (text, command) = if manager.is_stalled {
+                    (
+                        "answers heartbeats, but cannot work with the leader; check the network",
+                        "keyhole manager ls",
+                    )
+                } else if state.store_written(manager.member).under.locked {
                     (
                         "does not answer; it may have restarted and be locked; there",
                         "keyhole status",

@@ -81,9 +81,7 @@ fn health(
     let slow = slow.filter(|(_, slow)| !slow.is_empty());
     let slow = slow.map(|(member, slow)| format!("the disk of manager {member} is slow: {slow}"));
     let lagging = lagging.iter().map(|member| {
-        format!(
-            "manager {member} lacks the newest changes; if this stays, remove it and join it again"
-        )
+        format!("manager {member} lacks the newest changes; it may still be catching up")
     });
     let apart = seen.kubernetes_troubles().map(|(member, why)| {
         format!("new pods and machines may fail, because manager {member} is out of step with Kubernetes: {why}")

@@ -14,7 +14,7 @@ use crate::authz::{Action, Authorized, act};
 use crate::clock;
 use crate::manager::Manager;
 use crate::other_managers::ClusterSessions;
-use crate::raft::{FollowerProgress, PeerFailure, REACH_TIMEOUT, RaftStatus};
+use crate::raft::{FollowerProgress, PeerFailure, REACH_TIMEOUT, RaftStatus, Stall};
 use crate::seal::seal_keys_for;
 use crate::status::{internal, rejected};
 
@@ -258,6 +258,7 @@ impl ManagerFacts<'_> {
             store_work: said(ClusterSessions::store_work),
             version: said(|said, member| said.version(member).unwrap_or_default()),
             away_since: if reached { 0 } else { self.away_since(member, progress) },
+            is_stalled: progress.is_some_and(|progress| progress.stall.is_some()),
             problems: self.problems(member).to_vec(),
             has_unlock_program: self.said.and_then(|said| said.has_unlock_program(member.id)),
         }
@@ -286,6 +287,13 @@ impl ManagerFacts<'_> {
             }
             // A manager with a slow disk may answer the leader too late.
             _ if !slow.is_empty() => return format!("its disk is slow: {slow}"),
+            Some(Some(FollowerProgress { stall: Some(Stall::TakesNoEntries), .. })) => {
+                "it answers heartbeats, but changes do not reach it: check the MTU and the bandwidth between the managers"
+            }
+            Some(Some(FollowerProgress { stall: Some(Stall::CannotCallLeader), .. })) => {
+                "it answers heartbeats, but its calls do not reach the leader: check the MTU, the firewall and the \
+                 leader's address"
+            }
             None => match self.failures.get(&member.id) {
                 Some(failure) => {
                     return format!(

@@ -116,6 +116,7 @@ fn cluster_facts(cluster: &v1::ClusterInfo, is_current: bool) -> ClusterFacts {
         away: (!manager.reached).then_some(Absence { since: Timestamp(manager.away_since) }),
         store_work: manager.store_work.clone(),
         problems: manager.problems.iter().map(|problem| reported_by(manager, problem)).collect(),
+        is_stalled: manager.is_stalled,
         has_unlock_program: manager.has_unlock_program,
     };
     let health = match cluster.health.as_str() {

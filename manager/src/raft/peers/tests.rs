@@ -121,7 +121,10 @@ impl PeerCalls for Other {
         if self.0.silent.load(SeqCst) {
             std::future::pending::<()>().await;
         }
-        Ok(Response::new(v1::AppendReply { outcome: Some(Outcome::Success(true)) }))
+        Ok(Response::new(v1::AppendReply {
+            cannot_call_leader: false,
+            outcome: Some(Outcome::Success(true)),
+        }))
     }
 
     async fn vote(&self, _request: Request<v1::VoteRequest>) -> Reply<v1::VoteReply> {

@@ -79,6 +79,8 @@ pub struct ManagerFacts {
     pub away: Option<Absence>,
     /// What it does to its store, or what that waits for. Empty if there is nothing to do.
     pub store_work: String,
+    /// Whether it counts as away although it answers heartbeats.
+    pub is_stalled: bool,
     /// What it has found on its own machine.
     pub problems: Vec<Problem>,
     /// Whether it runs with `--unlock-with`. `None` if it has not said so.

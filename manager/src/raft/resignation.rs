@@ -1,0 +1,77 @@
+//! Makes a leader give way that cannot commit or serve, although its heartbeats are answered (ADR 6).
+//!
+//! Invariant: it gives way only if the others could elect a leader without it, and ever more rarely if that does not help.
+
+use std::time::Duration;
+
+use openraft::async_runtime::watch::WatchReceiver;
+use tokio::time::{Instant, sleep};
+
+use super::handle::RaftHandle;
+use super::status::{REACH_TIMEOUT, RaftStatus};
+
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// Time enough for the leader's lease to end, and for several rounds of an election.
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The pause after the first resignation, and the longest one.
+const PAUSES: [Duration; 2] = [Duration::from_secs(60), Duration::from_secs(960)];
+
+/// Runs until Raft stops.
+pub async fn resign_when_stalled(replica: RaftHandle) {
+    let [first, longest] = PAUSES;
+    let mut pause = first;
+    let mut server = replica.raft().server_metrics();
+    loop {
+        let watching_since = Instant::now();
+        loop {
+            // A follower, or a leader without others, need not wake up for this.
+            let leads_others = server.wait_until(|now| {
+                now.state.is_leader() && now.membership_config.nodes().count() > 1
+            });
+            if leads_others.await.is_err() {
+                return;
+            }
+            if should_resign(&replica.status()) {
+                break;
+            }
+            sleep(CHECK_INTERVAL).await;
+        }
+        if watching_since.elapsed() > longest {
+            pause = first;
+        }
+        resign(&replica).await;
+        sleep(pause).await;
+        pause = (pause * 2).min(longest);
+    }
+}
+
+fn should_resign(status: &RaftStatus) -> bool {
+    let voters = status.others.iter().filter(|(member, _)| status.voters.contains(member));
+    let answering: Vec<_> = voters
+        .map(|(_, follower)| follower)
+        .filter(|follower| {
+            !follower.went_back && follower.silent.is_some_and(|silent| silent < REACH_TIMEOUT)
+        })
+        .collect();
+    let working = answering.iter().filter(|follower| follower.stall.is_none()).count();
+    let majority = status.voters.len() / 2 + 1;
+    status.is_leader && working + 1 < majority && answering.len() >= majority
+}
+
+/// A transfer of leadership would need a follower with the whole log, which is just what is missing.
+async fn resign(replica: &RaftHandle) {
+    tracing::warn!(
+        "most managers answer heartbeats, but cannot work with this leader; giving way to another one. Check the MTU, the \
+         bandwidth and the firewalls between the managers"
+    );
+    let settings = replica.raft().runtime_config();
+    // With the longest log, this manager would win the election again.
+    settings.elect(false);
+    replica.peers().set_muted(true);
+    let own = replica.identity().member;
+    replica
+        .wait_status(SILENCE_TIMEOUT, |status| status.leader.is_some_and(|leader| leader != own))
+        .await;
+    replica.peers().set_muted(false);
+    settings.elect(true);
+}

@@ -1,0 +1,164 @@
+//! Notices links that carry heartbeats but no work, as under a wrong MTU or behind a one-way firewall (ADR 6).
+//!
+//! Invariant: only calls that failed while heartbeats were flowing count. Each call's time limit grows with its size, so
+//! a link or disk that is merely slow is not stalled.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use super::status::{REACH_TIMEOUT, Stall};
+
+/// Calls of one kind have to fail for this long, without a success between them.
+const STALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// A failure is forgotten if no other one follows in this time, plus twice the time that the call took.
+const FAILURE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// What a call to another manager is for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Work {
+    Replicate,
+    Forward,
+    Connect,
+}
+
+/// The links to the other managers, by Raft id.
+#[derive(Clone, Default)]
+pub(super) struct Stalls(Arc<Mutex<BTreeMap<u64, Link>>>);
+
+struct Link {
+    /// Heartbeats have flowed without a gap from `since` until `last_heartbeat`.
+    since: Instant,
+    last_heartbeat: Instant,
+    failures: BTreeMap<Work, Failures>,
+    /// What the follower has said in its last answer.
+    cannot_call_leader: bool,
+}
+
+struct Failures {
+    first_began: Instant,
+    last_ended: Instant,
+    /// One call that ran into its time limit may have met a moment's trouble.
+    is_repeated: bool,
+    expires: Instant,
+}
+
+impl Stalls {
+    /// Notes a heartbeat that `member` has sent or answered.
+    pub(super) fn note_heartbeat(&self, member: u64, cannot_call_leader: bool) {
+        let now = Instant::now();
+        let new = || Link {
+            since: now,
+            last_heartbeat: now,
+            failures: BTreeMap::new(),
+            cannot_call_leader,
+        };
+        let mut links = self.0.lock();
+        let link = links.entry(member).or_insert_with(new);
+        if !link.has_heartbeats() {
+            *link = new();
+        }
+        link.last_heartbeat = now;
+        link.cannot_call_leader = cannot_call_leader;
+    }
+
+    /// Notes the end of a call. Any answer shows that the link works, even a refusal.
+    pub(super) fn note(&self, member: u64, work: Work, began: Instant, was_answered: bool) {
+        if !was_answered {
+            self.note_failure(member, work, began);
+        } else if let Some(link) = self.0.lock().get_mut(&member) {
+            link.failures.remove(&work);
+        }
+    }
+
+    fn note_failure(&self, member: u64, work: Work, began: Instant) {
+        let mut links = self.0.lock();
+        let Some(link) = links.get_mut(&member).filter(|link| link.since <= began) else { return };
+        let now = Instant::now();
+        let earlier = link.failures.get(&work).filter(|earlier| now < earlier.expires);
+        let failures = Failures {
+            first_began: earlier.map_or(began, |earlier| earlier.first_began),
+            last_ended: now,
+            is_repeated: earlier
+                .is_some_and(|earlier| earlier.is_repeated || earlier.last_ended <= began),
+            expires: now + FAILURE_TIMEOUT + 2 * (now - began),
+        };
+        link.failures.insert(work, failures);
+    }
+
+    /// On a follower: whether its calls to the leader keep failing.
+    pub(super) fn cannot_call(&self, leader: u64) -> bool {
+        self.0
+            .lock()
+            .get(&leader)
+            .is_some_and(|link| link.fails(Work::Forward) || link.fails(Work::Connect))
+    }
+
+    /// On the leader: why a follower is of no use. `is_behind` says whether there is anything to send to it.
+    pub(super) fn of_follower(&self, member: u64, is_behind: bool) -> Option<Stall> {
+        let links = self.0.lock();
+        let link = links.get(&member).filter(|link| link.has_heartbeats())?;
+        if is_behind && link.fails(Work::Replicate) {
+            return Some(Stall::TakesNoEntries);
+        }
+        link.cannot_call_leader.then_some(Stall::CannotCallLeader)
+    }
+}
+
+impl Link {
+    fn has_heartbeats(&self) -> bool {
+        self.last_heartbeat.elapsed() < REACH_TIMEOUT
+    }
+
+    fn fails(&self, work: Work) -> bool {
+        self.failures.get(&work).is_some_and(|failures| {
+            failures.is_repeated
+                && failures.last_ended - failures.first_began >= STALL_TIMEOUT
+                && Instant::now() < failures.expires
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::advance;
+
+    use super::*;
+
+    /// A call that fails after so many seconds, while heartbeats flow.
+    async fn fail_after(stalls: &Stalls, seconds: u64) {
+        stalls.note_heartbeat(2, false);
+        let began = Instant::now();
+        for _ in 0..seconds {
+            advance(Duration::from_secs(1)).await;
+            stalls.note_heartbeat(2, false);
+        }
+        stalls.note_failure(2, Work::Replicate, began);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_repeated_failures_without_a_success_are_a_stall() {
+        let stalls = Stalls::default();
+        fail_after(&stalls, 60).await;
+        assert_eq!(stalls.of_follower(2, true), None);
+        stalls.note(2, Work::Replicate, Instant::now(), true);
+        fail_after(&stalls, 3).await;
+        assert_eq!(stalls.of_follower(2, true), None);
+        fail_after(&stalls, 3).await;
+        assert_eq!(stalls.of_follower(2, true), Some(Stall::TakesNoEntries));
+        assert_eq!(stalls.of_follower(2, false), None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn failures_from_before_a_gap_in_the_heartbeats_do_not_count() {
+        let stalls = Stalls::default();
+        fail_after(&stalls, 3).await;
+        fail_after(&stalls, 3).await;
+        advance(REACH_TIMEOUT).await;
+        stalls.note_heartbeat(2, false);
+        assert_eq!(stalls.of_follower(2, true), None);
+    }
+}
