@@ -14,6 +14,7 @@ use turmoil::Sim;
 use crate::cast::{self, MANAGERS, manager_host};
 use crate::dice::Dice;
 use crate::manager;
+use crate::network::SMALL_PACKET;
 use crate::world::{Order, World};
 use mistakes::Mistakes;
 
@@ -62,7 +63,7 @@ impl Faults {
     }
 
     fn happen(&mut self, sim: &mut Sim<'_>, now: u64) {
-        match self.dice.below(20) {
+        match self.dice.below(21) {
             0..4 => self.crash(sim, now),
             4..9 => self.cut(sim),
             9..11 => self.repair(sim),
@@ -76,8 +77,19 @@ impl Faults {
             }
             13 => self.slow_down(),
             14..16 => self.order(Order::HandOver),
+            16 => self.limit_packets(),
             _ => self.change_members(),
         }
+    }
+
+    /// Drops a manager's large packets, or lets nobody connect to it.
+    fn limit_packets(&mut self) {
+        let member = self.leader().unwrap_or_else(|| self.any());
+        let is_firewall = self.dice.once_in(2);
+        let limit = |other| {
+            if is_firewall { ((other, member), 0) } else { ((member, other), SMALL_PACKET) }
+        };
+        self.world.lock().packet_limits = (1..=MANAGERS).map(limit).collect();
     }
 
     /// Makes each disk slow or fast, at random.
@@ -233,6 +245,7 @@ impl Faults {
             }
         }
         sim.set_fail_rate(0.0);
+        self.world.lock().packet_limits.clear();
         sim.set_max_message_latency(Duration::from_millis(4));
         self.world.lock().slow.values_mut().for_each(|slow| *slow = false);
         let down: Vec<u64> = self.down.keys().copied().collect();

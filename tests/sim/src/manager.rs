@@ -7,7 +7,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use keyhole_manager::raft::{Peers, REACH_TIMEOUT, RaftHandle, StartOptions, keep_membership};
+use keyhole_manager::raft::{
+    Peers, REACH_TIMEOUT, RaftHandle, StartOptions, keep_membership, resign_when_stalled,
+};
 use keyhole_manager::store::{OnFatal, RowLoader, Store, StoreWriter};
 use keyhole_state::{Command, State};
 use tokio::time::{sleep, timeout};
@@ -77,7 +79,11 @@ pub(crate) async fn live(world: World, member: u64) -> turmoil::Result {
     let options = OPTIONS[dice.below(OPTIONS.len() as u64) as usize];
     let replica = RaftHandle::start(open, network, options, Arc::new(|_| ()), on_stop).await;
     let replica = match replica {
-        Ok(replica) => replica.with_peers(peers, cast::cluster(), SimDial),
+        Ok(replica) => replica.with_peers(
+            peers,
+            cast::cluster(),
+            SimDial { world: world.clone(), from: member },
+        ),
         Err(error) => {
             world.broken(format!("m{member} does not start: {error}"));
             return Ok(());
@@ -86,6 +92,7 @@ pub(crate) async fn live(world: World, member: u64) -> turmoil::Result {
     let store = opened.expect("it was opened");
     world.lock().running.insert(member, Running { replica: replica.clone(), store });
     tokio::spawn(keep_membership(replica.clone()));
+    tokio::spawn(resign_when_stalled(replica.clone()));
     tokio::spawn(watch_quorum(replica.clone()));
     tokio::spawn(nodes::dispatch(world.clone(), replica.clone()));
     tokio::spawn(follow_orders(world.clone(), member, replica.clone()));

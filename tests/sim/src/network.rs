@@ -43,12 +43,17 @@ use crate::world::World;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const KEEPALIVE: Duration = Duration::from_secs(5);
 const MAX_CALL: usize = 16 << 20;
+/// Under a wrong MTU, this is the largest write that arrives. Heartbeats are smaller, and many entries are larger.
+pub(crate) const SMALL_PACKET: usize = 450;
 /// The port on which managers listen for each other.
 pub(crate) const PORT: u16 = 7000;
 
 /// Connects to another manager over the simulated network. There are no certificates, so the
 /// address alone identifies the other manager.
-pub(crate) struct SimDial;
+pub(crate) struct SimDial {
+    pub(crate) world: World,
+    pub(crate) from: u64,
+}
 
 #[tonic::async_trait]
 impl PeerDialer for SimDial {
@@ -59,13 +64,19 @@ impl PeerDialer for SimDial {
     async fn dial(&self, address: &str) -> Result<ManagerConnection, ConnectError> {
         let timed_out =
             |_| ConnectError::TimedOut { addr: address.to_owned(), within: CONNECT_TIMEOUT };
-        tokio::time::timeout(CONNECT_TIMEOUT, connect(address)).await.map_err(timed_out)?
+        tokio::time::timeout(CONNECT_TIMEOUT, connect(self, address)).await.map_err(timed_out)?
     }
 }
 
-async fn connect(address: &str) -> Result<ManagerConnection, ConnectError> {
+async fn connect(dial: &SimDial, address: &str) -> Result<ManagerConnection, ConnectError> {
     let network = |source| ConnectError::Network { addr: address.to_owned(), source };
+    let to = (1..=cast::MANAGERS).find(|member| cast::peer(*member).address == address);
+    let link = (dial.from, to.expect("only managers are called"));
+    if dial.world.lock().packet_limits.get(&link) == Some(&0) {
+        return std::future::pending().await;
+    }
     let stream = TcpStream::connect(address).await.map_err(network)?;
+    let stream = Outgoing { stream, world: dial.world.clone(), link, is_stuck: false };
     let endpoint = Endpoint::from_static("http://manager")
         .http2_keep_alive_interval(KEEPALIVE)
         .keep_alive_timeout(KEEPALIVE)
@@ -385,5 +396,46 @@ impl AsyncWrite for Incoming {
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.0).poll_shutdown(cx)
+    }
+}
+
+/// A connection that a manager has made. Nothing gets past a packet that was too large, because TCP keeps the order.
+struct Outgoing {
+    stream: TcpStream,
+    world: World,
+    link: (u64, u64),
+    is_stuck: bool,
+}
+
+impl AsyncRead for Outgoing {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_read(cx, buffer)
+    }
+}
+
+impl AsyncWrite for Outgoing {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        let limit = self.world.lock().packet_limits.get(&self.link).copied();
+        self.is_stuck |= limit.is_some_and(|limit| bytes.len() > limit);
+        if self.is_stuck {
+            return Poll::Ready(Ok(bytes.len()));
+        }
+        Pin::new(&mut self.stream).poll_write(cx, bytes)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(cx)
     }
 }

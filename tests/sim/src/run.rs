@@ -85,6 +85,10 @@ impl Watched<'_> {
             Scene::Faults => self.faults(),
             Scene::OneInReach => self.one_in_reach(),
             Scene::Back => self.back(),
+            Scene::LargePackets => self.large_packets(),
+            Scene::Firewall => self.firewall(),
+            Scene::NobodyIsBetter => self.nobody_is_better(),
+            Scene::Slow => self.slow(),
             Scene::Mistakes => self.mistakes(),
         }
     }

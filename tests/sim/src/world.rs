@@ -100,6 +100,8 @@ pub(crate) struct Inner {
     pub(crate) orders: BTreeMap<u64, VecDeque<Order>>,
     /// Whether each manager's disk is slow.
     pub(crate) slow: BTreeMap<u64, bool>,
+    /// The largest write that arrives on the connections that one manager makes to another. With 0, it cannot connect.
+    pub(crate) packet_limits: BTreeMap<(u64, u64), usize>,
     /// The changes of assignments (deltas) that managers send to nodes, by number. Only the numbers
     /// go over the simulated network.
     pub(crate) letters: BTreeMap<u64, AssignmentDelta>,
@@ -143,6 +145,7 @@ impl World {
                 lives: BTreeMap::new(),
                 orders: BTreeMap::new(),
                 slow: BTreeMap::new(),
+                packet_limits: BTreeMap::new(),
                 letters: BTreeMap::new(),
                 next_letter: 1,
                 next_secret: 1,

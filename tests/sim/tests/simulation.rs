@@ -128,3 +128,16 @@ fn a_majority_that_is_connected_leads_though_the_old_leader_reaches_one_of_it() 
 fn a_manager_that_comes_back_does_not_change_the_leader() {
     must_end_well("back");
 }
+
+/// ADR 6: heartbeats alone do not keep a leader in place.
+#[test]
+fn a_leader_that_cannot_commit_or_be_called_gives_way() {
+    must_end_well("large-packets");
+    must_end_well("firewall");
+}
+
+#[test]
+fn a_slow_or_hopeless_network_causes_no_string_of_elections() {
+    must_end_well("slow");
+    must_end_well("nobody-is-better");
+}

@@ -3,9 +3,11 @@
 //!
 //! Invariant: all invariants are checked after each step, as in every other run.
 use std::str::FromStr;
+use std::time::Duration;
 
 use super::Watched;
 use crate::cast::{FOUNDERS, MANAGERS, manager_host};
+use crate::network::SMALL_PACKET;
 use crate::world::Order;
 
 /// The fault that a simulation is about.
@@ -18,6 +20,14 @@ pub(crate) enum Scene {
     OneInReach,
     /// A manager reaches the others again after it was isolated for a while.
     Back,
+    /// The leader's large packets are lost.
+    LargePackets,
+    /// The leader can connect to the others, but they cannot connect to it.
+    Firewall,
+    /// The large packets of all managers are lost.
+    NobodyIsBetter,
+    /// The leader's disk and all links are slow.
+    Slow,
     /// People put old disks back, empty data folders and turn clocks.
     Mistakes,
 }
@@ -30,6 +40,10 @@ impl FromStr for Scene {
             "faults" => Ok(Self::Faults),
             "one-in-reach" => Ok(Self::OneInReach),
             "back" => Ok(Self::Back),
+            "large-packets" => Ok(Self::LargePackets),
+            "firewall" => Ok(Self::Firewall),
+            "nobody-is-better" => Ok(Self::NobodyIsBetter),
+            "slow" => Ok(Self::Slow),
             "mistakes" => Ok(Self::Mistakes),
             _ => Err(()),
         }
@@ -47,6 +61,12 @@ const ELECTED: u64 = 12_000;
 const AWAY: u64 = 6_000;
 /// Time limit for the manager to catch up after it is connected again, in simulated milliseconds.
 const BACK: u64 = 5_000;
+/// Time limit for a stalled leader to be replaced, in simulated milliseconds.
+const REPLACED: u64 = 25_000;
+/// How long a fault lasts that no election can cure, in simulated milliseconds.
+const INCURABLE: u64 = 50_000;
+/// How long the cluster is slow, in simulated milliseconds. A stall would show after a third of this time.
+const SLOW: u64 = 20_000;
 
 impl Watched<'_> {
     /// A leader that has lost its majority must not prevent a connected majority from electing
@@ -73,10 +93,7 @@ impl Watched<'_> {
         let (leader, term) = self.leads()?;
         let away = leader % FOUNDERS + 1;
         self.cut(away, (1..=MANAGERS).filter(|id| *id != away));
-        let end = self.now + AWAY;
-        while self.now < end {
-            self.step()?;
-        }
+        self.run_for(AWAY)?;
         self.repair();
         let there = self.read(leader, |state| state.index());
         self.until(BACK, "who was away does not catch up", |sim| {
@@ -87,6 +104,67 @@ impl Watched<'_> {
         } else {
             Err(format!("m{away} came back, and the lead went\n{}", self.picture()))
         }
+    }
+
+    pub(super) fn large_packets(&mut self) -> Result<(), String> {
+        self.replace_stalled_leader(|leader, other| ((leader, other), SMALL_PACKET))
+    }
+
+    pub(super) fn firewall(&mut self) -> Result<(), String> {
+        self.replace_stalled_leader(|leader, other| ((other, leader), 0))
+    }
+
+    fn replace_stalled_leader(
+        &mut self,
+        limit: fn(u64, u64) -> ((u64, u64), usize),
+    ) -> Result<(), String> {
+        let (leader, term) = self.leads()?;
+        self.world.lock().packet_limits =
+            (1..=FOUNDERS).map(|other| limit(leader, other)).collect();
+        self.until(REPLACED, "the stalled leader stays", |sim| sim.newest_term() > term)?;
+        let other = leader % FOUNDERS + 1;
+        self.world.lock().orders.entry(other).or_default().push_back(Order::Prove);
+        self.until(ELECTED, "the others take no write", |sim| {
+            sim.world.lock().proven.contains_key(&other)
+        })
+    }
+
+    /// Each manager may try once whether another one does better.
+    pub(super) fn nobody_is_better(&mut self) -> Result<(), String> {
+        let links = (1..=FOUNDERS)
+            .flat_map(|from| (1..=FOUNDERS).map(move |to| ((from, to), SMALL_PACKET)));
+        self.world.lock().packet_limits = links.collect();
+        self.allow_new_leaders(FOUNDERS, INCURABLE)
+    }
+
+    pub(super) fn slow(&mut self) -> Result<(), String> {
+        let (leader, _) = self.leads()?;
+        self.world.lock().slow.insert(leader, true);
+        self.sim.set_max_message_latency(Duration::from_millis(50));
+        self.allow_new_leaders(0, SLOW)
+    }
+
+    fn allow_new_leaders(&mut self, most: u64, time: u64) -> Result<(), String> {
+        let before = self.world.lock().watch.led_terms();
+        self.run_for(time)?;
+        let new = self.world.lock().watch.led_terms() - before;
+        if new > most {
+            return Err(format!("{new} new leaders in {time} ms\n{}", self.picture()));
+        }
+        Ok(())
+    }
+
+    fn run_for(&mut self, time: u64) -> Result<(), String> {
+        let end = self.now + time;
+        while self.now < end {
+            self.step()?;
+        }
+        Ok(())
+    }
+
+    fn newest_term(&self) -> u64 {
+        let world = self.world.lock();
+        world.running.values().map(|running| running.replica.status().term).max().unwrap_or(0)
     }
 
     /// The leader and its term.
