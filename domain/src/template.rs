@@ -12,7 +12,7 @@ use crate::{MAX_SECRET_BYTES, SecretName};
 pub const MAX_TEMPLATE_INPUTS: usize = 256;
 /// Largest number of templates that are made from one secret.
 pub const MAX_TEMPLATES_OF_INPUT: usize = 1_000;
-/// Largest size of all results of one secret, in bytes. They change in one call of Raft, which takes 16 MiB.
+/// Largest size of all results of one secret, in bytes. They change in one entry of the Raft log.
 pub const MAX_RESULTS_BYTES: u64 = 8 << 20;
 /// These limit the work for one template.
 const MAX_PLACEHOLDERS: usize = 1_000;

@@ -46,6 +46,7 @@ mod main_path_life;
 mod managers;
 mod managers_keys;
 mod many_secrets;
+mod maximums;
 mod meaning;
 mod membership;
 mod metrics;

@@ -8,7 +8,7 @@ use super::digest::StateDigest;
 use super::log::{LogStore, on_disk};
 use super::machine::StateMachine;
 use super::outcomes::{ProposalFate, SentProposal};
-use super::peer_connection::PeerDialer;
+use super::peer_connection::{PeerDialer, max_command};
 use super::peers::Peers;
 use super::policy::{StartOptions, raft_config};
 use super::scan::RowScan;
@@ -16,6 +16,7 @@ use super::shared_state::{LogObserver, SharedState, StateChange};
 use super::snapshot::SnapshotData;
 use super::status::{FollowerProgress, REACH_TIMEOUT, RaftStatus, status};
 use super::types::{LogCommand, LogId, OnStop, Peer, TypeConfig, Vote, position};
+use crate::codec::encode_envelope;
 use crate::store::{LogPosition, OnFatal, RowLoader, Store, StoreError, StoreIdentity};
 use keyhole_domain::ClusterId;
 use keyhole_secmem::SecretBytes;
@@ -30,6 +31,7 @@ use openraft::impls::ProgressResponder;
 use openraft::metrics::RaftServerMetrics;
 use openraft::network::NetSnapshot;
 use openraft::{Raft, RaftMetrics, RaftNetworkFactory, ReadPolicy};
+use prost::Message;
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
@@ -62,6 +64,10 @@ pub enum ProposeError {
     Unknown { why: String },
     #[error("this manager is stopping: {reason}")]
     Stopped { reason: String },
+    #[error(
+        "the change has {bytes} bytes as the managers store it, and the limit is {limit}; split it into several commands"
+    )]
+    TooLarge { bytes: usize, limit: usize },
 }
 
 fn leader_hint(leader: &Option<(u64, Peer)>) -> String {
@@ -228,6 +234,12 @@ impl RaftHandle {
     /// committed and this manager has applied it. The command is done only once, even if the leader
     /// changes while this function waits.
     pub async fn propose(&self, envelope: Envelope) -> Result<CommittedCommand, ProposeError> {
+        // An entry that no call can carry would block all entries behind it.
+        let bytes = encode_envelope(&envelope).encoded_len();
+        let limit = max_command(self.read(State::level));
+        if bytes > limit {
+            return Err(ProposeError::TooLarge { bytes, limit });
+        }
         let envelope = Arc::new(envelope);
         let command = LogCommand { envelope, proposal: fresh_proposal()? };
         let mut leader_retry = self.leader_retry();

@@ -33,6 +33,7 @@ fn ended(error: Fatal<TypeConfig>) -> Status {
 pub(crate) fn unavailable(error: &ProposeError) -> Status {
     let code = match error {
         ProposeError::Unknown { .. } => Code::Unknown,
+        ProposeError::TooLarge { .. } => Code::InvalidArgument,
         // The leader refused this manager, not the caller. So the caller must not see
         // `PermissionDenied`.
         ProposeError::Refused { .. }

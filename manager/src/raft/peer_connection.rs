@@ -39,7 +39,13 @@ const SILENCE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Largest message between managers, in bytes. Entries are sent in batches of up to 2 MiB, but a
 /// single entry may be larger.
-pub(crate) const MAX_CALL: usize = 16 << 20;
+pub(crate) const MAX_CALL: usize = 21 << 20;
+
+/// The largest encoded command, in bytes. It leaves room for the rest of a call. Below cluster level 3, another manager may
+/// take only calls of 16 MiB.
+pub(super) const fn max_command(level: u32) -> usize {
+    if level < 3 { (16 << 20) - (4 << 10) } else { 20 << 20 }
+}
 
 /// Why there is no connection to another manager.
 #[derive(Debug, thiserror::Error)]
@@ -157,8 +163,12 @@ pub(super) struct PeerConnection {
 }
 
 impl PeerConnection {
-    /// Starts to make a connection.
-    pub(super) fn open(dial: Arc<dyn PeerDialer>, callee: ExpectedPeer) -> Self {
+    /// Starts to make a connection. `on_end` learns whether that has worked.
+    pub(super) fn open(
+        dial: Arc<dyn PeerDialer>,
+        callee: ExpectedPeer,
+        on_end: impl FnOnce(bool) + Send + 'static,
+    ) -> Self {
         let address = callee.address.clone();
         let identity = dial.identity();
         let (tell, made) = watch::channel(None);
@@ -166,6 +176,7 @@ impl PeerConnection {
         // may be shorter than that.
         tokio::spawn(async move {
             let called = callee.called(&*dial).await.map_err(Arc::new);
+            on_end(called.is_ok());
             tell.send_replace(Some(called));
         });
         Self { address, identity, made, unanswered: Mutex::default() }

@@ -585,3 +585,14 @@ async fn a_manager_stops_at_a_level_that_it_does_not_know() {
     assert!(refused.contains("Nothing is lost") && refused.contains(&why), "{refused}");
     assert!(!refused.contains("damaged"), "{refused}");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_command_that_no_call_could_carry_never_enters_the_log() {
+    let folder = new_folder();
+    let raft = start(folder.path()).await;
+    fill(&raft, 1, 100).await;
+    let before = raft.applied().borrow().to_owned();
+    assert!(matches!(raft.propose(secret(2, 20 << 20)).await, Err(ProposeError::TooLarge { .. })));
+    assert_eq!(raft.propose(secret(3, 100)).await.unwrap().index, before + 1);
+    raft.shutdown().await.unwrap();
+}

@@ -42,7 +42,7 @@ use crate::world::World;
 /// This value and the next two are the same as in a real manager.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const KEEPALIVE: Duration = Duration::from_secs(5);
-const MAX_CALL: usize = 16 << 20;
+const MAX_CALL: usize = 21 << 20;
 /// Under a wrong MTU, this is the largest write that arrives. Heartbeats are smaller, and many entries are larger.
 pub(crate) const SMALL_PACKET: usize = 450;
 /// The port on which managers listen for each other.
