@@ -53,8 +53,8 @@ pub use selection::Selection;
 pub use taken::TakenVersions;
 pub use target::{Target, TargetError};
 pub use template::{
-    MAX_RESULTS_BYTES, MAX_TEMPLATE_INPUTS, MAX_TEMPLATES_OF_INPUT, ParsedTemplate, Placeholder,
-    TemplateError, TemplateFunction, TemplatePart, field_template,
+    MAX_RENDER_BYTES, MAX_RESULTS_BYTES, MAX_TEMPLATE_INPUTS, MAX_TEMPLATES_OF_INPUT,
+    ParsedTemplate, Placeholder, TemplateError, TemplateFunction, TemplatePart, field_template,
 };
 pub use verdict::Verdict;
 pub use version::{Revision, Timestamp, Version, VersionError};

@@ -14,6 +14,10 @@ pub const MAX_TEMPLATE_INPUTS: usize = 256;
 pub const MAX_TEMPLATES_OF_INPUT: usize = 1_000;
 /// Largest size of all results of one secret, in bytes. They change in one entry of the Raft log.
 pub const MAX_RESULTS_BYTES: u64 = 8 << 20;
+/// The most that rendering may read for one command, in bytes; see [`ParsedTemplate::work_bytes`].
+pub const MAX_RENDER_BYTES: u64 = 1 << 30;
+/// A step costs at least a page of locked memory, however small its value is.
+const MIN_STEP_BYTES: u64 = 4096;
 /// These limit the work for one template.
 const MAX_PLACEHOLDERS: usize = 1_000;
 const MAX_FUNCTIONS: usize = 8;
@@ -28,6 +32,20 @@ pub struct ParsedTemplate<'a> {
     pub inputs: Vec<SecretName>,
     /// What the result consists of.
     pub parts: Vec<TemplatePart<'a>>,
+}
+
+impl ParsedTemplate<'_> {
+    /// How much rendering reads: each placeholder's input once, and once more for each function. `size_of` gives the size of
+    /// the input with this number.
+    pub fn work_bytes(&self, size_of: impl Fn(usize) -> u64) -> u64 {
+        let work = |part: &TemplatePart<'_>| match part {
+            TemplatePart::Text(text) => text.len() as u64,
+            TemplatePart::Value(place) => {
+                size_of(place.input).max(MIN_STEP_BYTES) * (1 + place.functions.len() as u64)
+            }
+        };
+        self.parts.iter().map(work).sum()
+    }
 }
 
 /// A piece of a result.

@@ -54,3 +54,66 @@ fn the_largest_rotation_is_replicated() {
         );
     }
 }
+
+fn apply_template(cluster: &Cluster, name: &str, text: &str) -> Ran {
+    cluster.keyhole_with(["secret", "apply", "--template", name, "-"], text.as_bytes())
+}
+
+fn placeholders(names: impl Iterator<Item = String>) -> String {
+    names.map(|name| format!("{{{{ secret \"{name}\" }}}}\n")).collect()
+}
+
+#[test]
+#[ignore = "needs root"]
+fn templates_work_up_to_their_limits() {
+    let cluster = Cluster::start();
+    let input = |number: usize| format!("in{number}");
+    cluster.fill((0..257).map(input), b"x");
+    succeeds(apply_template(&cluster, "inputs", &placeholders((0..256).map(input))));
+    is_refused(apply_template(&cluster, "inputs", &placeholders((0..257).map(input))), "256");
+
+    cluster.ok_with(["secret", "create", "often", "-"], b"x");
+    let with_functions = |count| format!("{{{{ secret \"often\"{} }}}}", " | trim".repeat(count));
+    succeeds(apply_template(&cluster, "busy", &with_functions(8).repeat(1000)));
+    is_refused(apply_template(&cluster, "busy", &with_functions(8).repeat(1001)), "000");
+    is_refused(apply_template(&cluster, "busy", &with_functions(9)), "8");
+    let padded = write(&cluster, "padded", " ".repeat(511_999) + "x");
+    is_refused(cluster.keyhole(["secret", "rotate", "often", &padded]), "more than 1 GiB");
+
+    let largest = write(&cluster, "largest", [b'x'; 512_000]);
+    cluster.ok(["secret", "create", "largest", &largest]);
+    succeeds(apply_template(&cluster, "large", r#"{{ secret "largest" }}"#));
+    is_refused(apply_template(&cluster, "large", r#"{{ secret "largest" }}."#), "512,000");
+
+    let text = write(&cluster, "text", r#"{{ secret "in256" }}"#);
+    succeeds(repeat(&cluster, "secret apply --template", 1000, |number| {
+        format!("result{number}={text}")
+    }));
+    is_refused(apply_template(&cluster, "one-more", r#"{{ secret "in256" }}"#), "000");
+    cluster.ok_with(["secret", "rotate", "in256", "-"], b"y");
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_service_works_with_all_its_limits_at_once() {
+    let managers = Cluster::of(2);
+    let cluster = &managers[0];
+    cluster.ok_with(["secret", "create", "pw", "-"], b"x");
+    let create = |[grants, constraints, labels]: [usize; 3]| {
+        let directories = format!("{}/", "d".repeat(254)).repeat(4);
+        let grant = |number| format!("--secret=source=pw,target={directories}{number:04}");
+        let constraint =
+            |number| format!("--constraint=node.labels.k{number:03}!={}", "v".repeat(490));
+        let label = |number| format!("--label=k{number:03}={}", "v".repeat(508));
+        let options = (0..grants)
+            .map(grant)
+            .chain((0..constraints).map(constraint))
+            .chain((0..labels).map(label));
+        cluster.keyhole(["service", "create", "web"].map(str::to_owned).into_iter().chain(options))
+    };
+    is_refused(create([1001, 1, 1]), "000");
+    is_refused(create([1, 129, 1]), "128");
+    is_refused(create([1, 1, 129]), "128");
+    succeeds(create([1000, 128, 128]));
+    managers[1].ok_with(["secret", "rotate", "pw", "-"], b"y");
+}

@@ -7,11 +7,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::sync::Arc;
 
-use keyhole_domain::{MAX_RESULTS_BYTES, ParsedTemplate, Placeholder, SecretId, ValueKey, Version};
+use keyhole_domain::{
+    MAX_RENDER_BYTES, MAX_RESULTS_BYTES, ParsedTemplate, Placeholder, SecretId, ValueKey, Version,
+};
 use keyhole_proto::v1;
 use keyhole_secmem::SecretBytes;
 use keyhole_state::{Rejection, RotateItem, ScopedState, SealedValue, Secret, Template};
+use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::MutexGuard;
+use tokio::task::block_in_place;
 use tonic::Status;
 
 use super::OperatorAction;
@@ -54,6 +58,32 @@ pub(super) struct DueResult {
     pub(super) is_field: bool,
 }
 
+/// How much rendering has read for one command so far, in bytes.
+#[derive(Debug, Default)]
+pub(super) struct RenderBudget(u64);
+
+impl RenderBudget {
+    fn spend(&mut self, bytes: u64) -> Result<(), Status> {
+        self.0 += bytes;
+        if self.0 > MAX_RENDER_BYTES {
+            return Err(Status::failed_precondition(format!(
+                "rendering the templates of this change would read more than {} GiB, because each placeholder reads its \
+                 whole input; split large inputs into several secrets",
+                MAX_RENDER_BYTES >> 30
+            )));
+        }
+        Ok(())
+    }
+}
+
+/// Runs work that may take seconds, while other threads answer heartbeats and requests.
+pub(super) fn off_runtime<T>(work: impl FnOnce() -> T) -> T {
+    match Handle::current().runtime_flavor() {
+        RuntimeFlavor::MultiThread => block_in_place(work),
+        _ => work(),
+    }
+}
+
 impl DueResult {
     /// The sealed result, and the warnings about it.
     pub(super) fn make<A: OperatorAction>(
@@ -62,7 +92,12 @@ impl DueResult {
         by: &Authorized<A>,
         key: &SealingKey,
         template: &ParsedTemplate<'_>,
+        budget: &mut RenderBudget,
     ) -> Result<(RotateItem, Vec<String>), Status> {
+        budget
+            .spend(template.work_bytes(|number| {
+                self.inputs.get(number).map_or(0, |input| input.value.size())
+            }))?;
         let open = |number: usize| -> Result<SecretBytes, Status> {
             let input = self
                 .inputs
@@ -131,16 +166,30 @@ pub(super) fn of<A: OperatorAction>(
     by: &Authorized<A>,
     changed: &[RotateItem],
 ) -> Result<(Vec<RotateItem>, ResultReport), Status> {
+    let due = manager.read_scoped(by, |seen| due(seen, changed));
+    if due.is_empty() {
+        return Ok(Default::default());
+    }
+    off_runtime(|| render_all(manager, by, due))
+}
+
+fn render_all<A: OperatorAction>(
+    manager: &Manager,
+    by: &Authorized<A>,
+    due: Vec<(DueResult, Arc<SealedValue>)>,
+) -> Result<(Vec<RotateItem>, ResultReport), Status> {
+    let mut budget = RenderBudget::default();
     let mut results = Vec::new();
     let mut report = ResultReport::default();
     let mut size = 0;
-    for (due, text) in manager.read_scoped(by, |seen| due(seen, changed)) {
+    for (due, text) in due {
         let text =
             open_stored(manager, by, ValueKey { version: Version::TEMPLATE, ..due.key }, &text)?;
         let template = ParsedTemplate::parse(text.as_slice());
         let template =
             template.map_err(|error| internal("cannot read a stored template", error))?;
-        let (result, warnings) = due.make(manager, by, &SealingKey::of(manager, by)?, &template)?;
+        let (result, warnings) =
+            due.make(manager, by, &SealingKey::of(manager, by)?, &template, &mut budget)?;
         size += result.value.size();
         if size > MAX_RESULTS_BYTES {
             return Err(rejected(&Rejection::ResultsTooLarge));

@@ -195,7 +195,8 @@ fn new_template<A: OperatorAction>(
         .map_err(|error| invalid(format!("template {name}, {error}")))?;
     let key = SealingKey::of(manager, by)?;
     let due = DueResult { key: place, name: Some(name.to_string()), inputs, is_field: false };
-    let (result, mut warnings) = due.make(manager, by, &key, &template)?;
+    let (result, mut warnings) =
+        results::off_runtime(|| due.make(manager, by, &key, &template, &mut Default::default()))?;
     manager.read_scoped(by, |seen| {
         let inputs = due.inputs.iter().filter_map(|input| seen.secret(input.key.secret));
         let tried = inputs.filter(|input| input.trial.is_some());
