@@ -5,7 +5,7 @@
 //! delays only the first one, by [`DISK_TIMEOUT`]. The new lines wait in memory and are written later.
 //! Operators see the problem in `keyhole cluster status`. One thread does all I/O (`keeper`).
 //!
-//! A change has only one line, even if it is applied again after a restart. Lines have the names of
+//! A change is recorded only once, even if it is applied again after a restart. Lines have the names of
 //! secrets, but never their values.
 //!
 //! Each line has a hash, which depends on the line before it ([`keyhole_wire::chain`]). The cluster regularly
@@ -17,6 +17,7 @@ mod keeper;
 mod line;
 mod nodes;
 mod old;
+mod parts;
 mod query;
 mod queue;
 mod read;
@@ -88,6 +89,8 @@ const STRANGER_INTERVAL: Duration = Duration::from_secs(10);
 /// starts or ends.
 const NODE_LINE_INTERVAL: Duration = Duration::from_secs(600);
 
+/// So many names and versions fit into one line.
+const SAME_VALUES_PER_LINE: usize = 10_000;
 /// How many reads of one node get their lines at once.
 const READ_BURST: u32 = 100_000;
 /// After these, one more gets a line in each such period, which is about 30 MB a day.
@@ -210,24 +213,28 @@ impl AuditLog {
                 continue;
             }
             inner.last = record.index;
-            let line = line::change(record);
-            match inner.again.pop_front() {
-                None => {}
-                Some(known) if known == line.as_bytes() => continue,
-                Some(known) if known == line::former_change(record).as_bytes() => continue,
-                // The old lines must have the same changes in the same order. If one differs, it and
-                // all old lines after it are not trusted, and all changes from here on get new lines.
-                Some(other) => {
-                    inner.again.clear();
-                    let index = line::index(&other).unwrap_or_default();
-                    lines.push(line::unknown(index));
-                    tracing::error!(
-                        index,
-                        "the audit has a line for a change that the store does not have"
-                    );
-                }
+            if inner.again.front().is_some_and(|known| line::is_whole_change(record, known)) {
+                inner.again.pop_front();
+                continue;
             }
-            lines.push(line);
+            for line in line::change(record) {
+                match inner.again.pop_front() {
+                    None => {}
+                    Some(known) if known == line.as_bytes() => continue,
+                    // The old lines must have the same changes in the same order. If one differs, it and
+                    // all old lines after it are not trusted, and all changes from here on get new lines.
+                    Some(other) => {
+                        inner.again.clear();
+                        let index = line::index(&other).unwrap_or_default();
+                        lines.push(line::unknown(index));
+                        tracing::error!(
+                            index,
+                            "the audit has a line for a change that the store does not have"
+                        );
+                    }
+                }
+                lines.push(line);
+            }
         }
         self.shared.write(inner, lines);
     }
@@ -277,7 +284,11 @@ impl AuditLog {
     /// Writes a line about an operator who sent the values that these secrets already have. So the
     /// operator now knows these values.
     pub(crate) fn same_values(&self, by: &Actor, action: &'static str, secrets: &[String]) {
-        self.shared.write(self.lock(), [line::same_values(self.who(by), action, secrets)]);
+        let lines = secrets
+            .chunks(SAME_VALUES_PER_LINE)
+            .map(|secrets| line::same_values(self.who(by), action, secrets));
+        let lines: Vec<String> = lines.collect();
+        self.shared.write(self.lock(), lines);
     }
 
     /// Writes the last line of a node's audit, so that nobody can later rewrite the node's file

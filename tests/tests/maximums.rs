@@ -117,3 +117,24 @@ fn a_service_works_with_all_its_limits_at_once() {
     succeeds(create([1000, 128, 128]));
     managers[1].ok_with(["secret", "rotate", "pw", "-"], b"y");
 }
+
+#[test]
+#[ignore = "needs root"]
+fn the_audit_log_keeps_every_fact_of_a_very_large_change() {
+    let cluster = Cluster::start();
+    let input = |number: usize| format!("{number:064}");
+    cluster.fill((0..256).map(input), b"x");
+    succeeds(apply_template(&cluster, "app.env", &placeholders((0..256).map(input))));
+    let services: String =
+        (0..60).map(|number| format!("[services.s{number}]\nsecrets = ['app.env']\n")).collect();
+    cluster.ok(["service", "apply", "-f", &write(&cluster, "services.toml", services)]);
+
+    let log = fs::read_to_string(cluster.data().join("audit/audit-000001.jsonl")).unwrap();
+    assert!(log.len() > 2 << 20 && log.lines().all(|line| line.len() <= 1 << 20));
+    cluster.ok(["audit", "verify", "--data-dir", &cluster.data().display().to_string()]);
+    for service in ["s0", "s59"] {
+        let changes =
+            cluster.ok(["audit", "changes", "--service", service, "--format", "{{.Change}}"]);
+        assert!(changes.lines().count() == 1 && changes.contains("granted app.env"), "{changes}");
+    }
+}

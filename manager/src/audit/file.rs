@@ -171,7 +171,9 @@ impl AuditFile {
         if statx(&self.file, "", AtFlags::EMPTY_PATH, StatxFlags::NLINK)?.stx_nlink == 0 {
             self.leave()?;
         }
-        if self.whole >= self.limit && !self.torn && self.number < u32::MAX {
+        // Readers go through one file at a time, so the parts of a change stay together.
+        let is_full = self.whole >= self.limit && !line::continues_change(record);
+        if is_full && !self.torn && self.number < u32::MAX {
             self.next_file()?;
         }
         let piece = self.piece()?;

@@ -13,14 +13,17 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use super::Checkpoint;
+use super::parts::{self, MAX_LINE_BYTES, Part, PartNumber};
 use crate::clock;
 use crate::store::StoreIdentity;
 
-const CHANGE_START: &str = "{\"index\":";
+pub(super) const CHANGE_START: &str = "{\"index\":";
 
 #[derive(Serialize)]
 struct ChangeLine<'a> {
     index: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    part: Option<PartNumber>,
     at: String,
     actor: Who,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -316,27 +319,57 @@ fn json(value: &impl Serialize) -> String {
     serde_json::to_string(value).unwrap_or_default()
 }
 
-pub(super) fn change(record: &AuditRecord) -> String {
-    change_with(record, &record.operator, Some(&record.facts))
+/// The lines of a change. Only a very large change has more than one.
+pub(super) fn change(record: &AuditRecord) -> Vec<String> {
+    let whole = whole_change(record);
+    if whole.len() <= MAX_LINE_BYTES {
+        return vec![whole];
+    }
+    let parts = parts::split(&record.objects, &record.facts);
+    let line = |(number, part): (usize, &Part)| {
+        json(&ChangeLine {
+            part: Some(PartNumber { number, of: parts.len() }),
+            objects: &part.objects,
+            facts: Some(&part.facts),
+            ..ChangeLine::of(record)
+        })
+    };
+    (1..).zip(&parts).map(line).collect()
 }
 
-/// The line that a release before 0.3 has written for a change.
-pub(super) fn former_change(record: &AuditRecord) -> String {
-    change_with(record, "", None)
+/// Whether `line` has the whole of this change. Releases before 0.4 never split one.
+pub(super) fn is_whole_change(record: &AuditRecord, line: &[u8]) -> bool {
+    let before_0_3 =
+        ChangeLine { actor: Who::new(&record.actor, ""), facts: None, ..ChangeLine::of(record) };
+    line == whole_change(record).as_bytes() || line == json(&before_0_3).as_bytes()
 }
 
-fn change_with(record: &AuditRecord, operator: &str, facts: Option<&AuditFacts>) -> String {
-    json(&ChangeLine {
-        index: record.index,
-        at: time(record.at),
-        actor: Who::new(&record.actor, operator),
-        via: NonZero::new(record.via),
-        action: record.action,
-        objects: &record.objects,
-        outcome: record.refused.as_ref().map_or("done", |_| "refused"),
-        why: record.refused.as_deref(),
-        facts,
-    })
+fn whole_change(record: &AuditRecord) -> String {
+    json(&ChangeLine::of(record))
+}
+
+impl<'a> ChangeLine<'a> {
+    fn of(record: &'a AuditRecord) -> Self {
+        Self {
+            index: record.index,
+            part: None,
+            at: time(record.at),
+            actor: Who::new(&record.actor, &record.operator),
+            via: NonZero::new(record.via),
+            action: record.action,
+            objects: &record.objects,
+            outcome: record.refused.as_ref().map_or("done", |_| "refused"),
+            why: record.refused.as_deref(),
+            facts: Some(&record.facts),
+        }
+    }
+}
+
+/// Whether this is a further part of the change in the line before it.
+pub(super) fn continues_change(line: &str) -> bool {
+    let after_index = line.strip_prefix(CHANGE_START).and_then(|rest| rest.split_once(','));
+    let number = after_index.and_then(|(_, rest)| rest.strip_prefix("\"part\":{\"number\":"));
+    number.is_some_and(|number| !number.starts_with("1,"))
 }
 
 pub(super) fn refusal(actor: Who, via: u64, action: &str, why: &str, suppressed: u64) -> String {

@@ -1,6 +1,6 @@
 //! Reads the files of an audit, also compressed ones.
 //!
-//! Invariant: a file cannot make its reader use more memory than [`LONGEST_LINE`] and a few buffers,
+//! Invariant: a file cannot make its reader use more memory than [`LONGEST_OLD_CHANGE`] and a few buffers,
 //! however much a compressed file contains.
 
 use std::fs::File;
@@ -9,8 +9,12 @@ use std::path::Path;
 
 use flate2::bufread::MultiGzDecoder;
 
+use super::line::CHANGE_START;
+
 /// The longest piece of a line that is read at once, in bytes. The audit writes no line of this length.
 pub const LONGEST_LINE: usize = 16 << 20;
+/// Release 0.3 wrote each change into one line, however long that was.
+const LONGEST_OLD_CHANGE: u64 = 1 << 30;
 const BUFFER_BYTES: usize = 1 << 16;
 /// The first bytes of each gzip file. No line begins with them.
 const GZIP: &[u8] = &[0x1f, 0x8b];
@@ -43,7 +47,14 @@ pub fn open(path: &Path) -> io::Result<Box<dyn BufRead + Send>> {
 /// The reader failed.
 pub fn next_line(reader: &mut impl BufRead, line: &mut Vec<u8>) -> io::Result<bool> {
     line.clear();
-    Ok(reader.take(LONGEST_LINE as u64).read_until(b'\n', line)? > 0)
+    reader.take(LONGEST_LINE as u64).read_until(b'\n', line)?;
+    if line.len() == LONGEST_LINE
+        && line.starts_with(CHANGE_START.as_bytes())
+        && !line.ends_with(b"\n")
+    {
+        reader.take(LONGEST_OLD_CHANGE - LONGEST_LINE as u64).read_until(b'\n', line)?;
+    }
+    Ok(!line.is_empty())
 }
 
 struct UnpackedFile<R>(MultiGzDecoder<R>);

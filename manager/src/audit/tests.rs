@@ -591,7 +591,7 @@ fn a_forged_change_at_the_end_silences_no_later_one_and_is_found() {
         audit.applied([&record(4)]);
         audit.applied([&record(5)]);
         let forged = AuditRecord { action: "secret.rm", ..record(index) };
-        let line = noted(&audit).head.extend(&line::change(&forged)).0;
+        let line = noted(&audit).head.extend(&line::change(&forged)[0]).0;
         drop(audit);
         edit(folder.path(), 1, |lines| lines.push(line));
         assert_eq!(verified(folder.path(), &[]), WHOLE, "all hashes fit");
@@ -693,4 +693,38 @@ fn a_node_that_reports_all_the_time_gets_only_some_lines() {
         |node: NodeId| lines.iter().filter(|l| l["node_audit"]["node"] == node.as_str()).count();
     assert_eq!([of(often), of(once)], [BURST as usize, 1]);
     assert_eq!(lines.last().unwrap()["node_audit"]["line"], 9);
+}
+
+fn large_record(index: u64, details: usize) -> AuditRecord {
+    let mut record = record(index);
+    record.facts.details = (0..details).map(|number| format!("{number:01000}")).collect();
+    record
+}
+
+#[test]
+fn a_large_change_is_split_within_one_file_and_written_only_once() {
+    let folder = tempfile::tempdir().unwrap();
+    let change = large_record(1, 2500);
+    opened(folder.path()).applied([&change]);
+    let audit = opened(folder.path());
+    audit.resume_after(0);
+    audit.applied([&change]);
+
+    let lines = lines(folder.path());
+    assert!(lines.len() == 3 && lines.iter().all(|line| line.to_string().len() < 1 << 20));
+    let details = lines.iter().flat_map(|line| line["details"].as_array().unwrap());
+    assert!(details.eq(&change.facts.details));
+    assert_eq!(files(folder.path()).unwrap().len(), 1);
+}
+
+#[test]
+fn a_long_line_of_release_0_3_is_read_whole() {
+    let folder = tempfile::tempdir().unwrap();
+    let line = format!(r#"{{"index":1,"details":["{}"]}}"#, "x".repeat(LONGEST_LINE));
+    let audit = opened(folder.path());
+    audit.shared.write(audit.lock(), [line]);
+    drop(audit);
+    opened(folder.path()).applied([&record(2)]);
+    assert_eq!(verified(folder.path(), &[]), (vec![], vec![]));
+    assert_eq!(lines(folder.path()).len(), 2);
 }

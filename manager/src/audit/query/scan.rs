@@ -12,6 +12,7 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 
 use crate::audit::line::{ReadLine, Who, nanos};
+use crate::audit::parts::{PartNumber, append_grants};
 use crate::audit::{files, next_line, open};
 use keyhole_state::{AuditValue, Undo};
 
@@ -37,6 +38,8 @@ pub(super) struct Gap {
 pub(super) struct ActionLine {
     #[serde(default)]
     pub(super) index: u64,
+    /// `None` if the line has the whole change.
+    pub(super) part: Option<PartNumber>,
     #[serde(deserialize_with = "nanos")]
     pub(super) at: u64,
     pub(super) actor: Who,
@@ -58,6 +61,52 @@ pub(super) struct ActionLine {
     pub(super) written: Vec<AuditValue>,
     #[serde(default)]
     pub(super) undo: Undo,
+}
+
+impl ActionLine {
+    fn is_followed_by(&self, next: &Self) -> bool {
+        let expected =
+            self.part.map(|part| PartNumber { number: part.number.saturating_add(1), ..part });
+        self.index == next.index && expected == next.part
+    }
+
+    fn append(&mut self, next: Self) {
+        let Self { part, objects, details, secrets, services, written, undo, .. } = next;
+        self.part = part;
+        self.objects.extend(objects);
+        self.details.get_or_insert_default().extend(details.into_iter().flatten());
+        self.secrets.extend(secrets);
+        self.services.extend(services);
+        self.written.extend(written);
+        self.undo.tasks.extend(undo.tasks);
+        self.undo.replaced.extend(undo.replaced);
+        undo.grants.into_iter().for_each(|change| append_grants(&mut self.undo.grants, change));
+    }
+}
+
+/// Puts the parts of a change together again.
+#[derive(Default)]
+struct PartJoiner(Option<ActionLine>);
+
+impl PartJoiner {
+    /// Returns the change when it is complete. Sets `is_damaged` if a part is missing.
+    fn join(&mut self, line: ActionLine, is_damaged: &mut bool) -> Option<ActionLine> {
+        let change = match self.0.take() {
+            Some(mut begun) if begun.is_followed_by(&line) => {
+                begun.append(line);
+                begun
+            }
+            begun => {
+                *is_damaged |= begun.is_some() || line.part.is_some_and(|part| part.number != 1);
+                line
+            }
+        };
+        if change.part.is_some_and(|part| part.number < part.of) {
+            self.0 = Some(change);
+            return None;
+        }
+        Some(change)
+    }
 }
 
 /// A line that a question may need.
@@ -187,6 +236,7 @@ fn scan_file(
     let mut is_inside = false;
     let mut is_damaged = false;
     let mut previous = None;
+    let mut parts = PartJoiner::default();
     loop {
         match next_line(&mut reader, &mut bytes) {
             Ok(true) if bytes.ends_with(b"\n") => {}
@@ -207,6 +257,12 @@ fn scan_file(
         let parsed = parse(&bytes);
         is_damaged |= parsed.is_err();
         let Ok(Some((at, line))) = parsed else { continue };
+        let line = match line {
+            Some(ScannedLine::Change(part)) => {
+                parts.join(part, &mut is_damaged).map(ScannedLine::Change)
+            }
+            other => other,
+        };
         began.get_or_insert(at);
         is_inside |= at >= since;
         if std::mem::take(&mut is_damaged) && is_inside {
@@ -217,7 +273,7 @@ fn scan_file(
         keep(line);
         gap.into_iter().for_each(|gap| keep(ScannedLine::Gap(gap)));
     }
-    if is_damaged {
+    if is_damaged || parts.0.is_some() {
         keep(damaged(ended));
     }
     Ok(began.unwrap_or(ended))

@@ -87,7 +87,9 @@ impl AuditQuery {
                     .filter(|it| it.contains(" from "))
                     .flat_map(|it| it.split(' '));
                 let inputs = words.step_by(3);
-                self.sees_some(&line)
+                // The names that a part concerns may stand in another part.
+                line.part.is_none()
+                    && self.sees_some(&line)
                     && line.why.is_none()
                     && line.services.iter().all(|it| has_service(it))
                     && line
