@@ -118,6 +118,8 @@ impl Watched<'_> {
         &mut self,
         limit: fn(u64, u64) -> ((u64, u64), usize),
     ) -> Result<(), String> {
+        // While the third manager is being promoted, the others cannot elect a leader without the first one.
+        self.until(JOINING, "the last promotion does not finish", Self::has_settled_voters)?;
         let (leader, term) = self.leads()?;
         self.world.lock().packet_limits =
             (1..=FOUNDERS).map(|other| limit(leader, other)).collect();
@@ -183,6 +185,14 @@ impl Watched<'_> {
             let status = running.replica.status();
             let votes = status.members.iter().filter(|(_, (_, votes))| *votes);
             votes.map(|(id, _)| *id).eq(1..=last)
+        })
+    }
+
+    fn has_settled_voters(&self) -> bool {
+        let world = self.world.lock();
+        world.running.iter().filter(|(id, _)| **id <= FOUNDERS).all(|(_, running)| {
+            let status = running.replica.status();
+            !status.joint && status.voters.iter().copied().eq(1..=FOUNDERS)
         })
     }
 
