@@ -124,6 +124,7 @@ fn a_secret_typed_as_an_argument_is_in_no_error() {
         &["secret", "rotate", &item, secret],
         &["secret", "rotate", "pw=-", &format!("{secret}=")],
         &["secret", "update", "pw", secret],
+        &["service", "update", "web", "--secret-rm", &item],
         &["dev", "--secret", secret],
         &["run", "--service", "web", "--", &format!("PGPASSWORD={secret}"), "psql"],
         &["cluster", "unlock", secret],

@@ -10,7 +10,7 @@ use std::str::FromStr;
 
 use keyhole_domain::{
     Constraint, FileMode, GrantId, MAX_CONSTRAINTS, OnRotate, ReadPattern, SecretId, ServiceId,
-    ServiceName, Target, Version,
+    ServiceName, Target, Version, shown_secret_name,
 };
 use keyhole_proto::v1;
 use keyhole_state::{
@@ -265,8 +265,14 @@ fn updated(
         let removed = named_grants(seen, kept.iter().copied(), text);
         let retained = named_grants(seen, service.retained_grants(), text);
         if removed.is_empty() && retained.is_empty() {
+            // A target is not a valid secret name, but only `NAME=VALUE` looks like a value.
+            let shown = if text.contains('=') {
+                shown_secret_name(text).to_owned()
+            } else {
+                format!("{text:?}")
+            };
             return Err(Status::not_found(format!(
-                "service {} has no grant with the secret or the target {text:?}",
+                "service {} has no grant with the secret or the target {shown}",
                 service.name
             )));
         }
