@@ -380,4 +380,6 @@ fn a_node_that_joins_under_the_name_of_a_forcibly_removed_one() {
     let args = vec!["--hostname".to_owned(), hostname.trim().to_owned()];
     let _again = cluster.node_with(NodeOptions { args, ..NodeOptions::default() });
     watched.obey(&has(cluster, watched.metrics, "rejoined", "Nothing needs you", 0));
+    assert_eq!(cluster.ok(["node", "ls", "-q"]), "", "the advice has to shut the node out");
+    watched.is_well();
 }

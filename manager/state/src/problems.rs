@@ -251,11 +251,11 @@ impl List<'_> {
             };
             if age < REJOIN_NOTE_AGE && removals.iter().any(follows) {
                 let text = format!(
-                    "joined {} ago under the name of a forcibly removed node; if you did not join it, remove it and \
-                     replace the token",
+                    "joined {} ago under the name of a forcibly removed node; if you did not join it, run 'keyhole \
+                     cluster join-token --rotate worker', and then remove it",
                     short(age)
                 );
-                let command = "keyhole cluster join-token --rotate worker";
+                let command = format!("keyhole node rm --force {}", node.id);
                 let note = Problem::new(ProblemKind::Rejoined, &node.hostname, text, command);
                 self.add(Problem { at: node.joined_at, ..note });
             }

@@ -376,8 +376,8 @@ impl NodeRmArgs {
             console.note(&format!("If it was in other hands, this lists what to rotate: keyhole audit exposed --node {}", removed.id));
             if force && !removed.is_in_kubernetes {
                 console.warn(
-                    "the join token still works, so this machine can join again; replace the token: keyhole cluster \
-                     join-token --rotate worker",
+                    "the join token still works, so this machine can join again; if you have not done so yet, replace \
+                     the token: keyhole cluster join-token --rotate worker",
                 );
             }
             console.line(&removed_name(removed, name))
