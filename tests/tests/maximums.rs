@@ -25,6 +25,16 @@ fn is_refused(ran: Ran, limit: &str) {
     assert!(ran.code != 0 && ran.stderr.contains(limit), "{}", ran.stderr);
 }
 
+/// Each template is a write of its own, so a slow disk cannot finish hundreds within the timeout of one request.
+fn create_templates(cluster: &Cluster, count: usize, text: &str) {
+    let file = write(cluster, "text", text);
+    let items: Vec<_> = (0..count).map(|number| format!("result{number}={file}")).collect();
+    for batch in items.chunks(25) {
+        let items = batch.iter().map(String::as_str);
+        cluster.ok(["secret", "apply", "--template"].into_iter().chain(items));
+    }
+}
+
 #[test]
 #[ignore = "needs root"]
 fn the_largest_rotation_is_replicated() {
@@ -33,10 +43,7 @@ fn the_largest_rotation_is_replicated() {
     let one = write(cluster, "one", "a");
     let inputs = format!("secret apply shared={one} rest={one}");
     succeeds(repeat(cluster, &inputs, 16, |number| format!("big{number}={one}")));
-    let text = write(cluster, "text", r#"{{ secret "shared" }}"#);
-    succeeds(repeat(cluster, "secret apply --template", 200, |number| {
-        format!("result{number}={text}")
-    }));
+    create_templates(cluster, 200, r#"{{ secret "shared" }}"#);
 
     let big = write(cluster, "big", [b'b'; 512_000]);
     let rest = write(cluster, "rest", [b'c'; 150_000]);
@@ -85,10 +92,7 @@ fn templates_work_up_to_their_limits() {
     succeeds(apply_template(&cluster, "large", r#"{{ secret "largest" }}"#));
     is_refused(apply_template(&cluster, "large", r#"{{ secret "largest" }}."#), "512,000");
 
-    let text = write(&cluster, "text", r#"{{ secret "in256" }}"#);
-    succeeds(repeat(&cluster, "secret apply --template", 1000, |number| {
-        format!("result{number}={text}")
-    }));
+    create_templates(&cluster, 1000, r#"{{ secret "in256" }}"#);
     is_refused(apply_template(&cluster, "one-more", r#"{{ secret "in256" }}"#), "000");
     cluster.ok_with(["secret", "rotate", "in256", "-"], b"y");
 }
