@@ -379,7 +379,11 @@ fn a_node_that_joins_under_the_name_of_a_forcibly_removed_one() {
     watched.is_well();
     let args = vec!["--hostname".to_owned(), hostname.trim().to_owned()];
     let _again = cluster.node_with(NodeOptions { args, ..NodeOptions::default() });
-    watched.obey(&has(cluster, watched.metrics, "rejoined", "Nothing needs you", 0));
-    assert_eq!(cluster.ok(["node", "ls", "-q"]), "", "the advice has to shut the node out");
+    let id = cluster.ok(["node", "ls", "-q"]);
+    let removal = format!("keyhole node rm --force {}", id.trim());
+    watched.obey(&has(cluster, watched.metrics, "rejoined", &removal, 0));
+    assert_eq!(cluster.ok(["node", "ls", "-q"]), id, "the join may have been deliberate");
+    assert!(cluster.ok(["status"]).contains("Nothing needs you"));
+    watched.obey(&removal);
     watched.is_well();
 }

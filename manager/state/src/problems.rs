@@ -252,10 +252,12 @@ impl List<'_> {
             if age < REJOIN_NOTE_AGE && removals.iter().any(follows) {
                 let text = format!(
                     "joined {} ago under the name of a forcibly removed node; if you did not join it, run 'keyhole \
-                     cluster join-token --rotate worker', and then remove it",
-                    short(age)
+                     cluster join-token --rotate worker' and 'keyhole node rm --force {}'",
+                    short(age),
+                    node.id
                 );
-                let command = format!("keyhole node rm --force {}", node.id);
+                // The join may have been deliberate, so the command that people copy changes nothing.
+                let command = format!("keyhole node inspect {}", node.id);
                 let note = Problem::new(ProblemKind::Rejoined, &node.hostname, text, command);
                 self.add(Problem { at: node.joined_at, ..note });
             }
