@@ -132,7 +132,8 @@ fn first_use(distribution: &str) {
     );
     machine.ok("ls /var/lib/keyhole/node && apt-get purge -y keyhole");
     assert_eq!(machine.ok("ls /var/lib/keyhole"), "manager\n");
-    assert_eq!(machine.run("ls /etc/default/keyhole /usr/bin/keyhole").stdout, "");
+    let left = machine.run("ls /etc/default/keyhole /usr/bin/keyhole").stdout;
+    assert_eq!(left, "/etc/default/keyhole\n", "it says how the manager's data is opened");
 }
 
 #[test]
