@@ -108,6 +108,12 @@ impl v1::dispatch_server::Dispatch for DispatchApi {
             self.0.audit.node_reported(node, &ChainHead { seq: last.seq, hash });
         }
         self.0.sessions.reported(node, revision);
+        let confirms = |state: &State| {
+            state.nodes().get(&node).is_some_and(|node| node.confirms_revocation(revision))
+        };
+        if self.0.view(&by, confirms) {
+            self.0.propose(&by, Command::ConfirmRevocations { node, revision }).await?;
+        }
         let has_reads = reads::write(&self.0, &by, request.reads, request.lost_reads).await?;
         Ok(Response::new(v1::ReportReply { has_reads }))
     }

@@ -58,6 +58,7 @@ oneof!(Command as envelope::Command,
         RotateAtSource { id, step }
         NoteLevel { node, level }
         NoteNodeCertificate { node, not_before }
+        ConfirmRevocations { node, revision }
         ForgetOrigin { id }
         BeginTrial { items, results, tasks }
         EndTrial { id, version, has_passed, reason }

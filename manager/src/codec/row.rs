@@ -6,8 +6,9 @@ use keyhole_domain::{Timestamp, Version};
 use keyhole_proto::v1::{self, rotation_row, row, store_keys};
 use keyhole_state::{
     AuditHead, Canary, Cluster, Credential, CredentialLife, ForcedRemoval, Node, Origin,
-    RetainedGrants, Rotation, RotationRequest, Row, Secret, SecretVersion, Service, Shred,
-    StoreItem, StoreKeys, StoreUnder, StoreWritten, Task, TaskEnd, Template, VersionTrial,
+    RetainedGrants, Revocation, RevokedSecret, Rotation, RotationRequest, Row, Secret,
+    SecretVersion, Service, Shred, StoreItem, StoreKeys, StoreUnder, StoreWritten, Task, TaskEnd,
+    Template, VersionTrial,
 };
 use prost::Message;
 
@@ -80,7 +81,13 @@ record!(Cluster as v1::ClusterRow, "cluster." {
 record!(ForcedRemoval as v1::ForcedRemoval, "forced_removal." { hostname, at });
 record!(Node as v1::NodeRow, "node." {
     id, hostname, labels, availability, joined_at, index, former_certificate, level, machine,
-    certified_since
+    certified_since, served, revocations
+});
+record!(Revocation as v1::RevocationRecord, "node.revocation." {
+    service, name, secrets, tasks, unconfirmed
+});
+record!(RevokedSecret as v1::revocation_record::Secret, "node.revocation.secret." {
+    id, inputs, reads
 });
 record!(RetainedGrants as v1::RetainedGrantsRecord, "service.retained." { tasks, grants });
 record!(Rotation as v1::RotationRow, "rotation." { secret, name, asked, run, credentials, problem });

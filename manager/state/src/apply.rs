@@ -62,8 +62,10 @@ impl State {
             return Err(Rejection::NotInitialised);
         }
         self.permit(envelope)?;
+        let entitlements = self.entitlements_at_stake(&envelope.command);
         let ran = self.run(index, envelope);
-        let effects = ran.map_err(|refused| self.in_words_for(&envelope.actor, refused))?;
+        let mut effects = ran.map_err(|refused| self.in_words_for(&envelope.actor, refused))?;
+        self.track_revocations(&envelope.command, entitlements, &mut effects);
         if self.level >= 2 {
             self.sign_versions(&envelope.actor, &effects);
         }
@@ -198,6 +200,9 @@ impl State {
             Command::NoteLevel { node, level } => self.note_level(*node, *level),
             Command::NoteNodeCertificate { node, not_before } => {
                 self.note_node_certificate(*node, *not_before)
+            }
+            Command::ConfirmRevocations { node, revision } => {
+                self.confirm_revocations(*node, *revision)
             }
         }
     }

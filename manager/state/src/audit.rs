@@ -53,10 +53,9 @@ pub struct AuditDraft {
 impl AuditDraft {
     /// Call this before the command is applied at the log index `index`.
     ///
-    /// `None` for two kinds of commands, which have no record. With [`Command::NoteCertificate`], a
-    /// manager reports its new certificate. With [`Command::NoteAuditHead`], a manager reports the last
-    /// line of its own audit. A record of this report would be a new last line. The manager would have
-    /// to report that line too, and so on without end.
+    /// `None` for the commands without a record, in which a machine only reports about itself:
+    /// [`Command::NoteCertificate`], [`Command::ConfirmRevocations`] and [`Command::NoteAuditHead`]. A
+    /// record of the last would be a new last line, which the manager would have to report again.
     pub fn begin(state: &State, index: u64, envelope: &Envelope) -> Option<Self> {
         let Envelope { at, actor, via, command } = envelope;
         let action = action(command)?;
@@ -223,7 +222,9 @@ fn action(command: &Command) -> Option<&'static str> {
         Command::Restore(_) => "cluster.restore",
         Command::ForceNewCluster { .. } => "cluster.force-new",
         Command::RotateCa(_) => "cluster.ca.rotate",
-        Command::NoteAuditHead { .. } | Command::NoteCertificate { .. } => return None,
+        Command::NoteAuditHead { .. }
+        | Command::NoteCertificate { .. }
+        | Command::ConfirmRevocations { .. } => return None,
     })
 }
 
@@ -355,6 +356,7 @@ impl State {
             Command::ChangeCluster(_)
             | Command::ForgetFormerCas
             | Command::NoteAuditHead { .. }
+            | Command::ConfirmRevocations { .. }
             | Command::NoteCertificate { .. } => Vec::new(),
             Command::RotateCa(new) => vec![format!("CA {}", new.number)],
             Command::RaiseLevel { level, .. } => vec![format!("level {level}")],

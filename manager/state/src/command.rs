@@ -275,6 +275,8 @@ pub enum Command {
     NoteLevel { node: NodeId, level: u32 },
     /// A node uses the certificate that begins at `not_before`, in Unix seconds. Its older ones are refused from then on.
     NoteNodeCertificate { node: NodeId, not_before: u64 },
+    /// A node shows this revision, so it has carried out all revocations up to it.
+    ConfirmRevocations { node: NodeId, revision: Revision },
     /// A rotator gives the secrets of an item the values that its store has.
     SyncItem(Box<crate::ItemSync>),
     /// As [`Self::RotateSecrets`], but only these tasks see the new versions.

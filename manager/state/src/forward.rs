@@ -47,6 +47,7 @@ impl State {
                 | Command::EndTask { node, .. }
                 | Command::SyncTasks { node, .. }
                 | Command::NoteLevel { node, .. }
+                | Command::ConfirmRevocations { node, .. }
                 | Command::NoteNodeCertificate { node, .. }
                     if node == id && self.nodes.contains_key(id) =>
                 {

@@ -62,6 +62,7 @@ fn needs(command: &Command) -> Option<(u32, String)> {
         Command::ClaimTask { pod: Some(_), .. } => (2, "the task of a pod"),
         Command::JoinNode { machine, .. } if !machine.is_empty() => (2, "a node in Kubernetes"),
         Command::RemoveNode { is_forced: true, .. } => (3, "the record of a forced removal"),
+        Command::ConfirmRevocations { .. } => (3, "the confirmation of a revocation"),
         Command::NoteLevel { .. } => (1, "the level of a node"),
         // The commands of level 0. This list is complete, and never grows.
         Command::Init(_)
@@ -156,10 +157,14 @@ impl State {
         if level < self.level {
             return Err(Rejection::LevelFalls { level, current: self.level });
         }
-        self.level = level;
         // Wake the streams of all nodes, so that the managers note the nodes' levels.
         let nodes = self.nodes.keys().copied().collect();
-        Ok(StateDelta { nodes, ..StateDelta::rows([RowKey::Level], Outcome::Done) })
+        let mut change = StateDelta { nodes, ..StateDelta::rows([RowKey::Level], Outcome::Done) };
+        if self.level < 3 && level >= 3 {
+            self.begin_tracking_revocations(&mut change);
+        }
+        self.level = level;
+        Ok(change)
     }
 
     pub(crate) fn note_level(&mut self, id: NodeId, level: u32) -> Result<StateDelta, Rejection> {

@@ -2,10 +2,12 @@
 //! constraints of services choose nodes by label. So a node that could change its own labels could
 //! give itself access to secrets.
 
-use keyhole_domain::{Labels, NodeFacts, NodeId, Timestamp};
+use std::collections::BTreeSet;
+
+use keyhole_domain::{Labels, NodeFacts, NodeId, ServiceId, Timestamp};
 
 use crate::{
-    NodeChange, Outcome, Rejection, RowKey, State,
+    NodeChange, Outcome, Rejection, Revocation, RowKey, State,
     apply::{ApplyMoment, StateDelta},
 };
 
@@ -45,6 +47,10 @@ pub struct Node {
     /// When the certificate of the node's last stream begins, in Unix seconds. 0 for its first certificate, and before
     /// cluster level 2.
     pub certified_since: u64,
+    /// The services that the node has run, and whose files it may have cached. Empty before cluster level 3.
+    pub served: BTreeSet<ServiceId>,
+    /// What the node or its processes may still have without a grant. Empty before cluster level 3.
+    pub revocations: Vec<Revocation>,
 }
 
 /// A node that an operator removed with `--force`. Its machine may be in other hands, and may still have the join token.
@@ -102,6 +108,8 @@ impl State {
             level: 0,
             machine: machine.to_owned(),
             certified_since: 0,
+            served: BTreeSet::new(),
+            revocations: Vec::new(),
         };
         // Kubernetes has one machine with each name, so the previous node never comes back.
         let is_previous = |other: &&Node| {

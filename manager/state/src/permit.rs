@@ -144,6 +144,7 @@ pub(crate) fn act(command: &Command) -> Option<Act> {
         | Command::EndTask { .. }
         | Command::SyncTasks { .. }
         | Command::NoteLevel { .. }
+        | Command::ConfirmRevocations { .. }
         | Command::NoteNodeCertificate { .. }
         | Command::JoinNode { .. }
         | Command::AddMember { .. }

@@ -14,7 +14,7 @@ const HISTORY: usize = 5;
 
 /// How many running tasks a node may have. Without this limit, somebody with a stolen node key
 /// could fill the managers' memory with claims.
-const MAX_LIVE: usize = 4096;
+pub(crate) const MAX_LIVE: usize = 4096;
 
 /// Why a new task gets no files on a paused node.
 pub(crate) const PAUSED: &str = "the node is paused and takes no new tasks";
@@ -213,6 +213,7 @@ impl State {
     pub fn needs_sync(&self, node: NodeId, live: &[TaskId]) -> bool {
         self.nodes.get(&node).is_none_or(|node| node.former_certificate)
             || self.misses_tasks(node, live)
+            || self.revocations_need_sync(node, live)
     }
 
     /// The nodes that may have run a task of a service. If older tasks may be forgotten, these are all

@@ -95,6 +95,8 @@ fn node(n: usize) -> Row {
         level: 0,
         machine: String::new(),
         certified_since: 0,
+        served: Default::default(),
+        revocations: Vec::new(),
     })
 }
 

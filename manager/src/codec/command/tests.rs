@@ -352,10 +352,9 @@ fn history() -> Vec<Command> {
     ]);
     all.extend(external_store(all.len() as u64));
     all.extend(trial());
-    all.extend([
-        Command::RaiseLevel { level: 3, members: [3].into() },
-        Command::RemoveNode { id: node, is_forced: true },
-    ]);
+    all.push(Command::RaiseLevel { level: 3, members: [3].into() });
+    all.extend(revocation());
+    all.push(Command::RemoveNode { id: node, is_forced: true });
     all
 }
 
@@ -464,6 +463,37 @@ fn external_store(index: u64) -> Vec<Command> {
         Command::ForgetOrigin { id: user },
         service(0, Some(spec)),
         service(index + 5, None),
+    ]
+}
+
+/// It needs the node and the template of `trial`.
+fn revocation() -> Vec<Command> {
+    let node = NodeId::from_entropy([35; 16]);
+    let service = ServiceId::from_entropy([39; 16]);
+    let grant = GrantRequest {
+        secret: SecretId::from_entropy([34; 16]),
+        target: "login".parse().unwrap(),
+        uid: 0,
+        gid: 0,
+        mode: keyhole_domain::FileMode::DEFAULT,
+        pinned: None,
+        reads: keyhole_domain::ReadPattern::EachUse,
+    };
+    let constraints = vec!["node.hostname==delta".parse().unwrap()];
+    let spec = ServiceRequest { grants: vec![grant], constraints, ..Default::default() };
+    vec![
+        Command::CreateService { id: service, name: "revoked".parse().unwrap(), spec },
+        Command::ClaimTask {
+            id: TaskId::from_entropy([40; 16]),
+            service,
+            node,
+            cgroup: "/z".into(),
+            pod: None,
+            is_running: false,
+            succeeds: None,
+        },
+        Command::RemoveService { id: service },
+        Command::ConfirmRevocations { node, revision: Revision { incarnation: 3, index: 1_000 } },
     ]
 }
 

@@ -7,6 +7,7 @@ mod managers;
 mod naming;
 mod pods;
 mod retained;
+mod revocations;
 mod rotations;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,0 +1,394 @@
+//! Records what a node may still have after it has lost the right to it.
+//!
+//! A node that is offline goes on serving its files, and a process keeps what it has read. Neither
+//! shows in today's grants and tasks.
+//!
+//! Invariant: from cluster level 3 on, a revocation stays until the node has confirmed it and all
+//! tasks that ran before it have ended.
+
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
+
+use keyhole_domain::{
+    NodeId, PodPattern, ReadPattern, Revision, SecretId, ServiceId, ServiceName, TaskId,
+};
+
+use crate::apply::StateDelta;
+use crate::task::MAX_LIVE;
+use crate::{Command, Grant, Node, Outcome, Rejection, RowKey, Service, State};
+
+/// The secrets that one service has lost on one node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Revocation {
+    /// The service, which may have been removed.
+    pub service: ServiceId,
+    /// The service's name.
+    pub name: ServiceName,
+    /// The lost secrets, in the order of their ids.
+    pub secrets: Vec<RevokedSecret>,
+    /// The tasks that may have read these secrets, and have not ended.
+    pub tasks: BTreeSet<TaskId>,
+    /// The revision of the latest loss, until the node has confirmed it.
+    pub unconfirmed: Option<Revision>,
+}
+
+/// A secret of a lost grant.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RevokedSecret {
+    /// The secret, which may have been removed.
+    pub id: SecretId,
+    /// The inputs of its template. The result of a `field=` is erased with its last grant.
+    pub inputs: BTreeSet<SecretId>,
+    /// How the programs used the file.
+    pub reads: ReadPattern,
+}
+
+/// What the nodes could get before a command that may revoke something.
+#[derive(Debug, Default)]
+pub(crate) struct Entitlements(BTreeMap<ServiceId, Entitlement>);
+
+#[derive(Debug)]
+struct Entitlement {
+    name: ServiceName,
+    secrets: Vec<RevokedSecret>,
+    pods: Vec<PodPattern>,
+    /// The nodes that have served the service and were allowed to, with their running tasks.
+    nodes: BTreeMap<NodeId, BTreeSet<TaskId>>,
+}
+
+impl Revocation {
+    fn merge(&mut self, later: Self) {
+        self.secrets.retain(|old| later.secrets.iter().all(|new| new.id != old.id));
+        self.secrets.extend(later.secrets);
+        self.secrets.sort_by_key(|secret| secret.id);
+        self.tasks.extend(later.tasks);
+        self.unconfirmed = later.unconfirmed;
+    }
+
+    fn is_over(&self) -> bool {
+        self.unconfirmed.is_none() && self.tasks.is_empty()
+    }
+}
+
+impl Node {
+    /// Whether a node that shows `revision` has carried out a revocation that it has not confirmed yet.
+    pub fn confirms_revocation(&self, revision: Revision) -> bool {
+        let mut unconfirmed = self.revocations.iter().filter_map(|lost| lost.unconfirmed);
+        unconfirmed.any(|lost_at| lost_at <= revision)
+    }
+
+    fn add_revocation(&mut self, new: Revocation) {
+        match self.revocations.iter_mut().find(|known| known.service == new.service) {
+            Some(known) => known.merge(new),
+            None => self.revocations.push(new),
+        }
+    }
+}
+
+impl State {
+    /// All revocations that may still matter, each with its node.
+    ///
+    /// Below cluster level 3 none are stored. They are then estimated from each service's previous
+    /// spec, and never count as confirmed.
+    pub fn revocations(&self) -> Vec<(NodeId, Cow<'_, Revocation>)> {
+        if self.level < 3 {
+            let estimated = self.services.values().flat_map(|service| self.estimate(service));
+            return estimated.map(|(node, lost)| (node, Cow::Owned(lost))).collect();
+        }
+        let stored = self.nodes.values().flat_map(|node| {
+            node.revocations.iter().map(|revocation| (node.id, Cow::Borrowed(revocation)))
+        });
+        stored.collect()
+    }
+
+    /// For each of these services, the nodes that have run one of its tasks.
+    pub fn nodes_that_served(
+        &self,
+        services: &BTreeSet<ServiceId>,
+    ) -> BTreeMap<ServiceId, BTreeSet<NodeId>> {
+        let mut served: BTreeMap<ServiceId, BTreeSet<NodeId>> = BTreeMap::new();
+        if self.level < 3 {
+            let known = services.iter().filter_map(|id| self.services.get(id));
+            served.extend(known.map(|service| (service.id, self.remembered_nodes(service.id))));
+        }
+        for node in self.nodes.values() {
+            for service in node.served.intersection(services) {
+                served.entry(*service).or_default().insert(node.id);
+            }
+        }
+        served
+    }
+
+    /// Whether the tasks of a service may get its secrets on this node.
+    pub fn may_serve(&self, node: NodeId, service: &Service) -> bool {
+        self.nodes.get(&node).is_some_and(|node| self.refusal(service, node).is_none())
+    }
+
+    /// Whether a task of this service on this node may get this secret.
+    pub fn is_entitled(&self, node: NodeId, service: ServiceId, secret: SecretId) -> bool {
+        self.services.get(&service).is_some_and(|service| {
+            service.live_grants().any(|grant| grant.secret == secret)
+                && self.may_serve(node, service)
+        })
+    }
+
+    /// Call this before a command is applied, and [`Self::track_revocations`] after it.
+    pub(crate) fn entitlements_at_stake(&self, command: &Command) -> Entitlements {
+        if self.level < 3 {
+            return Entitlements::default();
+        }
+        let of_services = |services: BTreeSet<ServiceId>| match services.len() {
+            0 => BTreeMap::new(),
+            _ => self.nodes_that_served(&services),
+        };
+        // Retained grants go with their last task.
+        let retaining = |node: &NodeId| {
+            let services = self.live_tasks(*node).map(|task| task.service);
+            services.filter(|id| self.has_retained_grants(*id)).collect()
+        };
+        let served = match command {
+            Command::UpdateService { id, .. }
+            | Command::RollbackService { id }
+            | Command::RemoveService { id } => of_services([*id].into()),
+            Command::ApplyServices { changes } => {
+                of_services(changes.iter().map(|change| change.id).collect())
+            }
+            Command::ChangeCluster(change) if change.unconstrained.is_some() => {
+                of_services(self.services.keys().copied().collect())
+            }
+            Command::EndTask { id, .. } => {
+                let service = self.tasks.get(id).map(|task| task.service);
+                of_services(
+                    service.into_iter().filter(|id| self.has_retained_grants(*id)).collect(),
+                )
+            }
+            Command::SyncTasks { node, .. } | Command::RemoveNode { id: node, .. } => {
+                of_services(retaining(node))
+            }
+            Command::ChangeNode { id: node, .. } | Command::NoteLevel { node, .. } => {
+                let services = self.nodes.get(node).into_iter().flat_map(|node| &node.served);
+                services.map(|service| (*service, [*node].into())).collect()
+            }
+            _ => BTreeMap::new(),
+        };
+        let entitlements = served
+            .into_iter()
+            .filter_map(|(id, nodes)| Some((id, self.entitlement(self.services.get(&id)?, nodes))));
+        Entitlements(entitlements.collect())
+    }
+
+    /// Brings the records of the nodes up to date after a command has succeeded.
+    pub(crate) fn track_revocations(
+        &mut self,
+        command: &Command,
+        before: Entitlements,
+        change: &mut StateDelta,
+    ) {
+        if self.level < 3 {
+            return;
+        }
+        for (service, entitlement) in before.0 {
+            self.record_losses(service, entitlement, change);
+        }
+        match command {
+            Command::ClaimTask { id, service, node, .. }
+                if self.tasks.get(id).is_some_and(|task| task.end.is_none()) =>
+            {
+                if self.nodes.get_mut(node).is_some_and(|node| node.served.insert(*service)) {
+                    change.rows.insert(RowKey::Node(*node));
+                }
+            }
+            Command::EndTask { id, node, .. } => {
+                let mut revocations = self.stored_revocations(*node).to_vec();
+                for revocation in &mut revocations {
+                    revocation.tasks.remove(id);
+                }
+                self.store_revocations(*node, revocations, change);
+            }
+            Command::SyncTasks { node, live, .. } => {
+                let revocations = self.synced_revocations(*node, live);
+                self.store_revocations(*node, revocations, change);
+            }
+            _ => {}
+        }
+    }
+
+    pub(crate) fn confirm_revocations(
+        &mut self,
+        node: NodeId,
+        revision: Revision,
+    ) -> Result<StateDelta, Rejection> {
+        let known = self.nodes.get(&node).ok_or(Rejection::NotAMember { node })?;
+        let mut revocations = known.revocations.clone();
+        for revocation in &mut revocations {
+            revocation.unconfirmed.take_if(|lost_at| *lost_at <= revision);
+        }
+        let mut change = StateDelta::rows([], Outcome::Done);
+        self.store_revocations(node, revocations, &mut change);
+        Ok(change)
+    }
+
+    /// Call this just before the cluster level becomes 3.
+    pub(crate) fn begin_tracking_revocations(&mut self, change: &mut StateDelta) {
+        let estimated: Vec<_> =
+            self.services.values().flat_map(|service| self.estimate(service)).collect();
+        let served = self.nodes_that_served(&self.services.keys().copied().collect());
+        for (service, nodes) in served {
+            for node in nodes {
+                if let Some(known) = self.nodes.get_mut(&node) {
+                    known.served.insert(service);
+                    change.rows.insert(RowKey::Node(node));
+                }
+            }
+        }
+        // The nodes have to confirm again, because 0.3 has not told them to empty their caches.
+        let unconfirmed = Some(self.revision());
+        for (node, revocation) in estimated {
+            if let Some(known) = self.nodes.get_mut(&node) {
+                known.add_revocation(Revocation { unconfirmed, ..revocation });
+            }
+        }
+    }
+
+    /// Whether the node's list of running tasks changes one of its revocations.
+    pub(crate) fn revocations_need_sync(&self, node: NodeId, live: &[TaskId]) -> bool {
+        self.synced_revocations(node, live) != self.stored_revocations(node)
+    }
+
+    fn synced_revocations(&self, node: NodeId, live: &[TaskId]) -> Vec<Revocation> {
+        let mut revocations = self.stored_revocations(node).to_vec();
+        let runs = |id: &TaskId| self.tasks.get(id).is_some_and(|task| task.end.is_none());
+        for revocation in &mut revocations {
+            let listed: BTreeSet<&TaskId> = live.iter().collect();
+            revocation.tasks.retain(|task| listed.contains(task) || runs(task));
+            if revocation.unconfirmed.is_some() {
+                // These may have started from the node's cache while it was offline.
+                revocation.tasks.extend(live.iter().filter(|task| !runs(task)).take(MAX_LIVE));
+            }
+        }
+        revocations
+    }
+
+    fn stored_revocations(&self, node: NodeId) -> &[Revocation] {
+        self.nodes.get(&node).map_or(&[], |node| &node.revocations)
+    }
+
+    fn store_revocations(
+        &mut self,
+        node: NodeId,
+        mut revocations: Vec<Revocation>,
+        change: &mut StateDelta,
+    ) {
+        revocations.retain(|revocation| !revocation.is_over());
+        if let Some(known) = self.nodes.get_mut(&node)
+            && known.revocations != revocations
+        {
+            known.revocations = revocations;
+            change.rows.insert(RowKey::Node(node));
+        }
+    }
+
+    fn has_retained_grants(&self, service: ServiceId) -> bool {
+        self.services.get(&service).is_some_and(|service| !service.retained.is_empty())
+    }
+
+    fn entitlement(&self, service: &Service, nodes: BTreeSet<NodeId>) -> Entitlement {
+        let allowed = nodes.into_iter().filter(|node| self.may_serve(*node, service));
+        let nodes = allowed.map(|node| (node, self.running_tasks(node, service.id))).collect();
+        Entitlement {
+            name: service.name.clone(),
+            secrets: self.secrets_of(service.live_grants()),
+            pods: service.spec.pods.clone(),
+            nodes,
+        }
+    }
+
+    fn record_losses(&mut self, id: ServiceId, before: Entitlement, change: &mut StateDelta) {
+        let service = self.services.get(&id);
+        let admitting = service.filter(|service| !excludes_pods(&before.pods, &service.spec.pods));
+        let granted: BTreeSet<SecretId> = admitting
+            .into_iter()
+            .flat_map(Service::live_grants)
+            .map(|grant| grant.secret)
+            .collect();
+        let mut losses = Vec::new();
+        for (node, tasks) in before.nodes {
+            let may_serve = admitting.is_some_and(|service| self.may_serve(node, service));
+            let lost = before.secrets.iter().filter(|had| !may_serve || !granted.contains(&had.id));
+            let secrets: Vec<_> = lost.cloned().collect();
+            if !secrets.is_empty() {
+                let name = before.name.clone();
+                let unconfirmed = Some(self.revision());
+                losses.push((node, Revocation { service: id, name, secrets, tasks, unconfirmed }));
+            }
+        }
+        if service.is_none() {
+            for node in self.nodes.values_mut() {
+                if node.served.remove(&id) {
+                    change.rows.insert(RowKey::Node(node.id));
+                }
+            }
+        }
+        for (node, revocation) in losses {
+            if let Some(known) = self.nodes.get_mut(&node) {
+                known.add_revocation(revocation);
+                change.rows.insert(RowKey::Node(node));
+                change.nodes.insert(node);
+            }
+        }
+    }
+
+    fn estimate(&self, service: &Service) -> Vec<(NodeId, Revocation)> {
+        let nodes = self.remembered_nodes(service.id);
+        if nodes.is_empty() {
+            return Vec::new();
+        }
+        let had = self.secrets_of(service.all_grants());
+        let granted: BTreeSet<SecretId> = service.live_grants().map(|grant| grant.secret).collect();
+        let revocation = |node: &Node| {
+            let may_serve = self.may_serve(node.id, service);
+            let lost = had.iter().filter(|had| !may_serve || !granted.contains(&had.id));
+            let secrets: Vec<_> = lost.cloned().collect();
+            let index = if may_serve { service.index } else { service.index.max(node.index) };
+            (!secrets.is_empty()).then(|| Revocation {
+                service: service.id,
+                name: service.name.clone(),
+                secrets,
+                tasks: self.running_tasks(node.id, service.id),
+                unconfirmed: Some(Revision { index, ..self.revision() }),
+            })
+        };
+        nodes.into_iter().filter_map(|id| Some((id, revocation(self.nodes.get(&id)?)?))).collect()
+    }
+
+    /// The nodes of the tasks of a service that run or have run, as far as the state remembers them.
+    fn remembered_nodes(&self, service: ServiceId) -> BTreeSet<NodeId> {
+        let tasks = self.tasks.of_service(service);
+        let started = tasks.filter(|task| task.end.as_ref().is_none_or(|end| !end.rejected));
+        started.map(|task| task.node).collect()
+    }
+
+    fn running_tasks(&self, node: NodeId, service: ServiceId) -> BTreeSet<TaskId> {
+        self.live_tasks(node).filter(|task| task.service == service).map(|task| task.id).collect()
+    }
+
+    /// Of several grants of one secret, the strictest `reads=` counts.
+    fn secrets_of<'a>(&self, grants: impl Iterator<Item = &'a Grant>) -> Vec<RevokedSecret> {
+        let mut patterns: BTreeMap<SecretId, ReadPattern> = BTreeMap::new();
+        for grant in grants {
+            let pattern = patterns.entry(grant.secret).or_insert(grant.reads);
+            *pattern = grant.reads.min(*pattern);
+        }
+        let secret = |(id, reads)| {
+            let inputs = self.template(id).into_iter().flat_map(|template| template.all_inputs());
+            RevokedSecret { id, inputs: inputs.collect(), reads }
+        };
+        patterns.into_iter().map(secret).collect()
+    }
+}
+
+/// Whether a task that `before` admits may be refused by `after`. Without patterns, a service is only
+/// for tasks that are not pods.
+fn excludes_pods(before: &[PodPattern], after: &[PodPattern]) -> bool {
+    before.is_empty() != after.is_empty() || before.iter().any(|pattern| !after.contains(pattern))
+}
