@@ -174,6 +174,7 @@ fn part() -> v1::AssignmentPart {
         managers: vec!["127.0.0.1:7070".into()],
         changed_grants: vec![v1::ChangedGrantsRecord { task: "w".repeat(25), grants: vec![grant] }],
         ca: vec![10; 20].into(),
+        revoked: Vec::new(),
         question: None,
         hostname: String::new(),
     }

@@ -77,6 +77,22 @@ fn a_task_that_the_managers_refuse_later_ends_at_once() {
 
 #[test]
 #[ignore = "needs root"]
+fn a_revocation_empties_the_cache_of_a_connected_node() {
+    let mut machine = machine(&[]);
+    drop(machine.task("web"));
+    drop(machine.task("api"));
+    let running = |service| ["service", "ps", service, "-f", "desired-state=running", "-q"];
+    machine.until("the tasks to end", || {
+        ["web", "api"].iter().all(|service| machine.cluster.ok(running(service)).is_empty())
+    });
+    machine.cluster.ok(["service", "update", "--wait", "--secret-rm", "pw", "web"]);
+    machine.cluster.stop(Signal::KILL);
+    assert!(machine.node.try_task("web", &["--wait", "3s"]).is_err());
+    assert_eq!(machine.task("api").text(machine.node.path("pw")).as_deref(), Ok("v"));
+}
+
+#[test]
+#[ignore = "needs root"]
 fn without_a_grace_no_task_starts() {
     let mut machine = machine(&["--offline-grace", "0s"]);
     let _runs = machine.task("web");

@@ -17,7 +17,8 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, TryRecvError, channel}
 use std::time::{Duration, Instant};
 
 use keyhole_domain::{
-    Assignment, Pod, Revision, Selection, ServiceId, TaskId, Timestamp, ValueKey,
+    Assignment, Pod, Revision, SecretId, Selection, ServiceId, ServiceName, TaskId, Timestamp,
+    ValueKey,
 };
 use keyhole_view::{OfflineTasks, ShownValue, TaskEnd, TaskRefusal, View};
 use tokio::sync::{oneshot, watch};
@@ -41,6 +42,8 @@ pub struct AssignmentChange {
     pub assignment: Arc<Assignment>,
     /// The values that came with the assignment.
     pub values: Vec<(ValueKey, SealedInMemory)>,
+    /// The secrets that services have lost on this node.
+    pub revoked: Vec<(ServiceName, BTreeSet<SecretId>)>,
 }
 
 impl AssignmentChange {
@@ -53,7 +56,8 @@ impl AssignmentChange {
         for key in newer.assignment.without_readers(values.keys().copied().collect()) {
             values.remove(&key);
         }
-        Self { assignment: newer.assignment, values: values.into_iter().collect() }
+        let revoked = [self.revoked, newer.revoked].concat();
+        Self { assignment: newer.assignment, values: values.into_iter().collect(), revoked }
     }
 
     fn is_of(&self, incarnation: u64) -> bool {
@@ -546,7 +550,7 @@ impl ViewUpdater {
     /// incarnation, the same version may have other bytes. These bytes are shown in a new file,
     /// which replaces the old file in one step.
     fn assign(&mut self, change: AssignmentChange) {
-        let AssignmentChange { assignment, mut values } = change;
+        let AssignmentChange { assignment, mut values, revoked } = change;
         let incarnation = assignment.revision.incarnation;
         for (key, value) in &mut values {
             if let Some(held) =
@@ -561,6 +565,9 @@ impl ViewUpdater {
         if self.assignment.revision.incarnation != incarnation {
             // The same versions may have other values now.
             self.offline = OfflineTasks::default();
+        }
+        for (service, secrets) in &revoked {
+            self.offline.revoke(service, secrets);
         }
         self.assignment = assignment;
         self.offline.assigned(&self.assignment, self.registry.ids());

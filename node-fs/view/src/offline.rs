@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use keyhole_domain::{
-    AssignedTask, Assignment, ServiceId, ServiceName, TaskId, Timestamp, ValueKey,
+    AssignedTask, Assignment, SecretId, ServiceId, ServiceName, TaskId, Timestamp, ValueKey,
 };
 
 /// The end of a task whose files may be needed again.
@@ -77,6 +77,19 @@ impl OfflineTasks {
             is_canary: false,
         };
         self.started.insert(id, refused);
+    }
+
+    /// Forgets the files of a service that has lost secrets, and takes these secrets from its tasks
+    /// that no manager knows yet.
+    pub fn revoke(&mut self, service: &ServiceName, secrets: &BTreeSet<SecretId>) {
+        self.ended.remove(service);
+        for task in self.started.values_mut().filter(|task| task.service == *service) {
+            let kept = task.grants.iter().filter(|grant| !secrets.contains(&grant.value.secret));
+            let kept: Arc<[_]> = kept.cloned().collect();
+            // As with a canary, no other task may start with these files: some are missing.
+            task.is_canary |= kept.len() < task.grants.len();
+            task.grants = kept;
+        }
     }
 
     /// The task that was started with [`OfflineTasks::start`].

@@ -7,7 +7,9 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use keyhole_domain::{AssignedGrant, Assignment, AssignmentDelta, NodeId, TaskId, ValueKey};
+use keyhole_domain::{
+    AssignedGrant, Assignment, AssignmentDelta, NodeId, Revision, TaskId, ValueKey,
+};
 use keyhole_proto::v1;
 use keyhole_state::{Cluster, SealedValue, State};
 use keyhole_wire::records::{grant_record, task_record, value_ref};
@@ -27,6 +29,7 @@ pub(super) struct PartSources {
     pub(super) delta: AssignmentDelta,
     cluster: Cluster,
     values: VecDeque<(ValueKey, Arc<SealedValue>)>,
+    pub(super) revoked: VecDeque<v1::assignment_part::Revoked>,
     pub(super) managers: Vec<String>,
     /// The id of the root CA's key. Empty if the node knows this id already.
     pub(super) ca: Vec<u8>,
@@ -50,6 +53,7 @@ impl PartSources {
         let members = state.members().values();
         Self {
             values: delta.values(before, is_newer).into_iter().filter_map(value).collect(),
+            revoked: revoked_since(state, node, before.map(|before| before.revision)),
             managers: members.map(|member| member.address.clone()).collect(),
             ca: Vec::new(),
             cluster: cluster.clone(),
@@ -57,6 +61,26 @@ impl PartSources {
             delta,
         }
     }
+}
+
+/// The unconfirmed revocations that this stream has not had yet.
+fn revoked_since(
+    state: &State,
+    node: NodeId,
+    sent: Option<Revision>,
+) -> VecDeque<v1::assignment_part::Revoked> {
+    let revocations = state.nodes().get(&node).into_iter().flat_map(|node| &node.revocations);
+    let revoked =
+        revocations.filter(|revocation| revocation.unconfirmed > sent).map(|revocation| {
+            let secrets = revocation.secrets.iter().map(|secret| secret.id);
+            let lost =
+                secrets.filter(|secret| !state.is_entitled(node, revocation.service, *secret));
+            v1::assignment_part::Revoked {
+                service: revocation.name.to_string(),
+                secrets: lost.map(|secret| secret.to_string()).collect(),
+            }
+        });
+    revoked.collect()
 }
 
 /// Makes the messages of one change, one after the other.
@@ -103,6 +127,12 @@ impl AssignmentParts {
         };
         let mut bytes = 0;
         while bytes < PART_BYTES
+            && let Some(revoked) = self.sources.revoked.pop_front()
+        {
+            bytes += prost::Message::encoded_len(&revoked);
+            part.revoked.push(revoked);
+        }
+        while bytes < PART_BYTES
             && let Some(task) = self.tasks.pop_front()
         {
             bytes += prost::Message::encoded_len(&task);
@@ -121,8 +151,10 @@ impl AssignmentParts {
             bytes += record.ciphertext.len();
             part.values.push(record);
         }
-        part.more =
-            !self.tasks.is_empty() || !self.grants.is_empty() || !self.sources.values.is_empty();
+        part.more = !self.sources.revoked.is_empty()
+            || !self.tasks.is_empty()
+            || !self.grants.is_empty()
+            || !self.sources.values.is_empty();
         self.done = !part.more;
         Ok(Some(part))
     }

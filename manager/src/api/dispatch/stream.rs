@@ -138,7 +138,11 @@ impl NodeStream {
         } else {
             self.managers.clone_from(&sources.managers);
         }
-        if sources.delta.is_empty() && sources.managers.is_empty() && sources.ca.is_empty() {
+        if sources.delta.is_empty()
+            && sources.revoked.is_empty()
+            && sources.managers.is_empty()
+            && sources.ca.is_empty()
+        {
             self.ticket.finish(wanted, revision, None);
             return Ok(());
         }

@@ -6,10 +6,12 @@
 //! values. The revision of the change is never older than the newest revision that the node has
 //! seen.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use keyhole_domain::{Assignment, AssignmentDelta, DeltaError, Revision, TaskId, ValueKey};
+use keyhole_domain::{
+    Assignment, AssignmentDelta, DeltaError, Revision, SecretId, ServiceName, TaskId, ValueKey,
+};
 use keyhole_proto::v1;
 use keyhole_wire::records::{self, RecordError};
 use keyhole_wire::seal::{Aad, EdgeKeyPair, SealError, SealInfo, StreamOpener};
@@ -86,6 +88,7 @@ pub(super) struct ChangeAssembly {
 struct Partial {
     delta: AssignmentDelta,
     values: BTreeMap<ValueKey, (SealedInMemory, usize)>,
+    revoked: Vec<(ServiceName, BTreeSet<SecretId>)>,
 }
 
 impl ChangeAssembly {
@@ -116,6 +119,11 @@ impl ChangeAssembly {
         }
         for id in &part.removed_tasks {
             partial.delta.removed.push(records::parse("task id", id)?);
+        }
+        for record in &part.revoked {
+            let secrets = record.secrets.iter().map(|id| records::parse("secret id", id));
+            let secrets = secrets.collect::<Result<_, _>>()?;
+            partial.revoked.push((records::parse("service name", &record.service)?, secrets));
         }
         for record in &part.values {
             let key = records::value_key(record.key.as_ref())?;
@@ -175,11 +183,11 @@ impl ChangeAssembly {
             return Err(StreamError::WentBack { offered: results_in, seen: self.seen });
         }
         let delta = AssignmentDelta { applies_to, results_in, ..AssignmentDelta::default() };
-        Ok(Partial { delta, values: BTreeMap::new() })
+        Ok(Partial { delta, values: BTreeMap::new(), revoked: Vec::new() })
     }
 
     fn finish(&mut self, partial: Partial) -> Result<AssignmentChange, StreamError> {
-        let Partial { delta, values } = partial;
+        let Partial { delta, values, revoked } = partial;
         let base = self.base.as_deref().filter(|_| delta.applies_to.is_some());
         let mut absent = BTreeMap::new();
         for (task, grant) in delta.grants() {
@@ -202,7 +210,7 @@ impl ChangeAssembly {
         self.seen = assignment.revision;
         self.base = Some(Arc::clone(&assignment));
         let values = values.into_iter().map(|(key, (sealed, _))| (key, sealed)).collect();
-        Ok(AssignmentChange { assignment, values })
+        Ok(AssignmentChange { assignment, values, revoked })
     }
 }
 

@@ -122,6 +122,7 @@ fn change(
     let sealed = updater.published_view().values().seal(key(version), plain).unwrap();
     let tasks = vec![assigned(1, version, bytes.len())];
     AssignmentChange {
+        revoked: Vec::new(),
         assignment: Arc::new(Assignment { revision, tasks }),
         values: vec![(key(version), sealed)],
     }
@@ -175,6 +176,7 @@ fn the_values_of_an_ended_task_stay_only_as_long_as_a_change_may_build_on_them()
             let tasks = vec![assigned(1, 1, 3), assigned(2, 1, 3)];
             let assignment = Assignment { revision: at(1, 4), tasks };
             updater.step(Event::Assigned(AssignmentChange {
+                revoked: Vec::new(),
                 assignment: Arc::new(assignment),
                 values: Vec::new(),
             }));
@@ -182,6 +184,7 @@ fn the_values_of_an_ended_task_stay_only_as_long_as_a_change_may_build_on_them()
             assert_eq!(read(&handle, ino).unwrap(), b"one");
             let assignment = Assignment { revision: at(1, 5), tasks: Vec::new() };
             updater.step(Event::Assigned(AssignmentChange {
+                revoked: Vec::new(),
                 assignment: Arc::new(assignment),
                 values: Vec::new(),
             }));
@@ -277,6 +280,7 @@ fn what_was_revoked_stays_revoked_for_the_next_worker() {
     handle.published_view().hold(ino).unwrap();
     let revoked = Assignment { revision: at(1, 4), tasks: Vec::new() };
     updater.step(Event::Assigned(AssignmentChange {
+        revoked: Vec::new(),
         assignment: Arc::new(revoked),
         values: Vec::new(),
     }));
@@ -338,7 +342,11 @@ async fn waiting_for_a_task_ends_with_its_files_or_with_the_reason() {
     refused.rejected = Some("not here".to_owned());
     let assignment = Assignment { revision: at(1, 4), tasks: vec![refused] };
     handle
-        .assign(AssignmentChange { assignment: Arc::new(assignment), values: Vec::new() })
+        .assign(AssignmentChange {
+            revoked: Vec::new(),
+            assignment: Arc::new(assignment),
+            values: Vec::new(),
+        })
         .unwrap();
     assert_eq!(handle.shown(Some(at(1, 3))).await, Ok(at(1, 4)));
     let refusal = handle.settled(id).await.unwrap().unwrap_err();
