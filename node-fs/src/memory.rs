@@ -6,6 +6,7 @@ pub mod reader_journal;
 pub mod registry;
 pub mod reload_history;
 pub mod service_reads;
+pub mod state_file;
 pub mod state_memfd;
 pub mod value_memory;
 pub mod values;

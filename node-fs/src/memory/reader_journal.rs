@@ -14,11 +14,11 @@ use keyhole_view::readers::{Readers, ReadersChange};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use super::registry::{OLD_FILE, replace_file};
+use super::registry::OLD_FILE;
+use super::state_file::{StateContent, StateFile, Stored, from_whole};
 
 /// The format has no names of fields. So raise this number with each change of the types in [`Readers`].
 const FORMAT: u32 = 1;
-const FILE: &str = "readers";
 /// The journal is rewritten when it has grown to twice its size, and by at least this many bytes.
 const LEAST_GROWTH: u64 = 1 << 20;
 
@@ -29,6 +29,23 @@ pub struct WorkerNumber {
     pub run: u64,
     /// How many workers the run has had, with this one.
     pub starts: u64,
+}
+
+/// The content of the file `readers`.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct SavedReaders {
+    /// Binds the table to one start of one node.
+    stamp: [u8; 32],
+    table: Readers,
+}
+
+impl StateContent for SavedReaders {
+    const NAME: &str = "readers";
+    const FORMAT: u32 = FORMAT;
+
+    fn from_release_0_3(bytes: &[u8]) -> Option<Self> {
+        from_whole(bytes)
+    }
 }
 
 /// The table of readers, with its journal.
@@ -65,10 +82,11 @@ impl JournaledReaders {
     /// The table that this node has left when it stopped. `None` if there is none to trust. Call this
     /// before the tasks are restored.
     pub fn of_previous_run(data_dir: &Path, node: &str) -> Option<Readers> {
-        let bytes = std::fs::read(data_dir.join(FILE)).ok()?;
-        std::fs::remove_file(data_dir.join(FILE)).ok()?;
-        let (digest, table) = bytes.split_first_chunk()?;
-        (*digest == stamp(data_dir, node, table).ok()?).then(|| postcard::from_bytes(table).ok())?
+        let file = StateFile::<SavedReaders>::new(data_dir);
+        let saved = file.load();
+        file.remove().ok()?;
+        let Stored::Loaded(Some(saved)) = saved else { return None };
+        (saved.stamp == stamp(data_dir, node, &saved.table).ok()?).then_some(saved.table)
     }
 
     /// Continues with this table.
@@ -104,8 +122,8 @@ impl JournaledReaders {
 
     /// Leaves the table for the node's next start. Call this after the old list of tasks was written.
     pub fn leave(&self, data_dir: &Path, node: &str) -> io::Result<()> {
-        let table = postcard::to_allocvec(&self.table).map_err(io::Error::other)?;
-        replace_file(&data_dir.join(FILE), &[&stamp(data_dir, node, &table)?[..], &table].concat())
+        let stamp = stamp(data_dir, node, &self.table)?;
+        StateFile::new(data_dir).save(&SavedReaders { stamp, table: self.table.clone() })
     }
 
     fn rewrite(&mut self) {
@@ -136,7 +154,8 @@ impl JournaledReaders {
 
 /// Binds a table to this node, and to the time of the old list of tasks. A node of an earlier release
 /// knows nothing of the table, but it removes or rewrites that list.
-fn stamp(data_dir: &Path, node: &str, table: &[u8]) -> io::Result<[u8; 32]> {
+fn stamp(data_dir: &Path, node: &str, table: &Readers) -> io::Result<[u8; 32]> {
+    let table = postcard::to_allocvec(table).map_err(io::Error::other)?;
     let list = std::fs::metadata(data_dir.join(OLD_FILE))?;
     let context = format!("{FORMAT} {node} {}.{}\n", list.mtime(), list.mtime_nsec());
     Ok(Sha256::new_with_prefix(context).chain_update(table).finalize().into())

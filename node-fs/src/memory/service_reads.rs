@@ -4,8 +4,7 @@
 //! rotator asks whether the service has read a newer version since.
 
 use std::collections::BTreeMap;
-use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,11 +13,9 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
-use super::registry::replace_file;
+use super::state_file::{StateContent, StateFile, Stored, from_whole};
+use crate::kernel::clock::now;
 
-const FILE: &str = "service-reads";
-/// The format has no names of fields. So raise this number with each change of [`Table`].
-const FORMAT: u32 = 1;
 /// Changes within this time are written together.
 const SAVE_DELAY: Duration = Duration::from_secs(1);
 /// With more entries, the older half is forgotten. Most of those are of services that are gone.
@@ -35,40 +32,62 @@ pub struct ServiceRead {
     pub at: Timestamp,
 }
 
-/// By secret, and by the id or the name of the service.
-type Table = BTreeMap<(SecretId, String), ServiceRead>;
+/// The content of the file `service-reads`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SavedServiceReads {
+    /// By secret, and by the id or the name of the service.
+    reads: BTreeMap<(SecretId, String), ServiceRead>,
+    /// When the node found that an earlier file was lost.
+    lost_at: Option<Timestamp>,
+}
+
+impl StateContent for SavedServiceReads {
+    const NAME: &str = "service-reads";
+    const FORMAT: u32 = 2;
+
+    fn from_release_0_3(bytes: &[u8]) -> Option<Self> {
+        let (1_u32, reads) = from_whole(bytes)? else { return None };
+        Some(Self { reads, lost_at: None })
+    }
+}
 
 /// The last reads of all services on this node.
 #[derive(Debug)]
 pub struct ServiceReads {
-    path: PathBuf,
-    table: Mutex<Table>,
+    file: StateFile<SavedServiceReads>,
+    table: Mutex<SavedServiceReads>,
     changed: Notify,
     /// What the file has. It is locked during a write.
-    saved: Mutex<Table>,
+    saved: Mutex<SavedServiceReads>,
 }
 
 impl ServiceReads {
-    /// Goes on with the file of the data folder. A file that cannot be read counts as empty.
+    /// Continues with the file in the data directory.
     pub fn open(data_dir: &Path) -> Self {
-        let path = data_dir.join(FILE);
-        let bytes = std::fs::read(&path).unwrap_or_default();
-        let saved = postcard::from_bytes::<(u32, Table)>(&bytes).ok().filter(|it| it.0 == FORMAT);
-        if saved.is_none() && !bytes.is_empty() {
-            tracing::warn!(path = %path.display(), "cannot read which services may have copied a secret");
-        }
-        let table = saved.map(|(_, table)| table).unwrap_or_default();
-        Self {
-            path,
-            table: Mutex::new(table.clone()),
+        let file = StateFile::<SavedServiceReads>::new(data_dir);
+        let (saved, found_lost_at) = match file.load() {
+            Stored::Loaded(saved) => (saved.unwrap_or_default(), None),
+            Stored::Lost => (SavedServiceReads::default(), Some(now())),
+        };
+        let table = SavedServiceReads { lost_at: found_lost_at.or(saved.lost_at), ..saved.clone() };
+        let reads = Self {
+            file,
+            table: Mutex::new(table),
             changed: Notify::new(),
-            saved: Mutex::new(table),
-        }
+            saved: Mutex::new(saved),
+        };
+        reads.save();
+        reads
+    }
+
+    /// Reads before this time may be missing.
+    pub fn lost_at(&self) -> Option<Timestamp> {
+        self.table.lock().lost_at
     }
 
     /// Notes a read. Another read of the same version changes nothing.
     pub fn note(&self, secret: SecretId, service: String, read: ServiceRead) {
-        let mut table = self.table.lock();
+        let table = &mut self.table.lock().reads;
         let key = (secret, service);
         let is_same =
             |it: &ServiceRead| (it.incarnation, it.version) == (read.incarnation, read.version);
@@ -86,7 +105,7 @@ impl ServiceReads {
 
     /// The last read of a secret by each service.
     pub fn of(&self, secret: SecretId) -> Vec<(String, ServiceRead)> {
-        let table = self.table.lock();
+        let table = &self.table.lock().reads;
         let reads = table.range((secret, String::new())..).take_while(|((id, _), _)| *id == secret);
         reads.map(|((_, service), read)| (service.clone(), *read)).collect()
     }
@@ -108,8 +127,7 @@ impl ServiceReads {
         if *saved == table {
             return;
         }
-        let bytes = postcard::to_allocvec(&(FORMAT, &table)).map_err(io::Error::other);
-        match bytes.and_then(|bytes| replace_file(&self.path, &bytes)) {
+        match self.file.save(&table) {
             Ok(()) => *saved = table,
             Err(error) => {
                 tracing::warn!(%error, "the next worker would not know which services may have copied a secret")
@@ -144,7 +162,11 @@ mod tests {
         reads.save();
         let expected = [("a".to_owned(), read(2, 3)), ("b".to_owned(), read(1, 2))];
         assert_eq!(ServiceReads::open(folder.path()).of(secret), expected);
-        std::fs::write(folder.path().join(FILE), b"\x01\xff\xff\xff").unwrap();
-        assert_eq!(ServiceReads::open(folder.path()).of(secret), []);
+        assert_eq!(reads.lost_at(), None);
+
+        std::fs::write(folder.path().join(SavedServiceReads::NAME), b"\x01\xff\xff\xff").unwrap();
+        let damaged = ServiceReads::open(folder.path());
+        assert!(damaged.of(secret).is_empty() && damaged.lost_at().is_some());
+        assert_eq!(ServiceReads::open(folder.path()).lost_at(), damaged.lost_at());
     }
 }

@@ -28,7 +28,7 @@ use tokio::sync::{oneshot, watch};
 
 use log::AuditLog;
 pub use log::files;
-pub use reads::DailyReads;
+pub use reads::{DailyReads, UnreportedReads};
 
 use crate::serve::caller::Process;
 

@@ -23,6 +23,7 @@ use tokio::runtime::Handle;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
+pub use self::file::SavedTrials;
 use crate::kernel::cgroups::CgroupRoot;
 use crate::kernel::clock::now;
 use crate::kernel::processes::{ProcessStat, TICKS_PER_SECOND, tick};
@@ -84,6 +85,8 @@ struct Table {
     running: BTreeMap<TaskId, Trial>,
     /// The oldest comes first.
     ends: VecDeque<(v1::ProgramEnd, BTreeMap<SecretId, Version>)>,
+    /// When the node found that its file was lost.
+    lost_at: Option<Timestamp>,
 }
 
 #[derive(Debug)]
@@ -200,6 +203,11 @@ impl Trials {
             }
             Some(_) => v1::Trial::OfNewProcess,
         }
+    }
+
+    /// Ends before this time may be missing, although they would still be reported.
+    pub fn lost_at(&self) -> Option<Timestamp> {
+        self.table.lock().lost_at.filter(|at| now().0.saturating_sub(at.0) < KEPT_NANOS)
     }
 
     /// The recent ends after a version of this secret. Without a secret, each end names one of its values.
@@ -343,7 +351,7 @@ mod tests {
             watchers: 3,
             processes: BTreeMap::new(),
         };
-        let mut table = Table { running: [(task, trial)].into(), ends: VecDeque::new() };
+        let mut table = Table { running: [(task, trial)].into(), ..Table::default() };
         for pid in [7, 7, 8] {
             table.note_end(task, ProcessId { pid, start: 1 }, "sh".to_owned(), Some(0));
         }

@@ -20,7 +20,7 @@ mod store;
 pub type Decoder = fn(&[u8]);
 
 /// All functions. Each has the name of its fuzz target, which is also the name of its corpus.
-pub const ALL: [(&str, Decoder); 19] = [
+pub const ALL: [(&str, Decoder); 20] = [
     ("assignment", node::assignment),
     ("audit", manager::audit),
     ("backup", manager::backup),
@@ -37,6 +37,7 @@ pub const ALL: [(&str, Decoder); 19] = [
     ("root", root::root),
     ("seal", shared::seal),
     ("snapshot", manager::snapshot),
+    ("state_file", node::state_file),
     ("store", store::store),
     ("template", manager::template),
     ("text", shared::text),

@@ -13,9 +13,14 @@ use keyhole_node_fs::cluster::join::IdentityStore;
 use keyhole_node_fs::kernel::cgroups::CgroupRoot;
 use keyhole_node_fs::kernel::mountinfo;
 use keyhole_node_fs::memory::handles::HandleCounts;
+use keyhole_node_fs::memory::reader_journal::SavedReaders;
 use keyhole_node_fs::memory::registry::TaskRegistry;
+use keyhole_node_fs::memory::service_reads::SavedServiceReads;
+use keyhole_node_fs::memory::state_file::{self, StateContent, StateFile, Stored};
 use keyhole_node_fs::memory::state_memfd::{SavedState, StateMemory};
 use keyhole_node_fs::memory::values::SealedValues;
+use keyhole_node_fs::serve::audit::UnreportedReads;
+use keyhole_node_fs::serve::trials::SavedTrials;
 use keyhole_proto::v1;
 use keyhole_secmem::{Key32, SecretBytes, SecretFd};
 use keyhole_view::Ino;
@@ -111,4 +116,20 @@ pub(crate) fn proc(bytes: &[u8]) {
             assert!(path.contains(&path) && path.ancestors().count() <= path.as_str().len());
         }
     }
+}
+
+/// Reads the bytes as each of the node's state files. Without the marker, they count as files of
+/// release 0.3, which reach the same decoders without a checksum.
+pub(crate) fn state_file(bytes: &[u8]) {
+    fn read<T: StateContent + std::fmt::Debug>(bytes: &[u8]) {
+        let Some(content) = state_file::decode::<T>(bytes) else { return };
+        let directory = TempDir::new().expect("a directory");
+        let file = StateFile::new(directory.path());
+        file.save(&content).expect("it is saved");
+        assert_eq!(format!("{:?}", file.load()), format!("{:?}", Stored::Loaded(Some(content))));
+    }
+    read::<SavedReaders>(bytes);
+    read::<SavedServiceReads>(bytes);
+    read::<SavedTrials>(bytes);
+    read::<UnreportedReads>(bytes);
 }

@@ -129,6 +129,9 @@ fn seeds(name: &str) -> Vec<Vec<u8>> {
             let whole = compressed(AUDIT.as_bytes());
             vec![whole[..whole.len() / 2].to_vec(), whole, compressed(&last_line(7))]
         }
+        "state_file" => {
+            ["readers", "service-reads", "trials", "unreported-reads"].map(node_file).into()
+        }
         "store" => store_changes(),
         "proc" => text(&[
             MOUNTS,
@@ -153,6 +156,25 @@ fn seeds(name: &str) -> Vec<Vec<u8>> {
         ]),
         other => panic!("the target {other} has no seeds"),
     }
+}
+
+/// A state file that a node of release 0.3 has written.
+fn node_file(name: &str) -> Vec<u8> {
+    fs::read(repository().join("tests/golden/node-files-0.3").join(name)).expect("it is there")
+}
+
+#[test]
+fn the_state_files_of_release_0_3_are_read() {
+    use keyhole_node_fs::memory::state_file::{StateContent, decode};
+    use keyhole_node_fs::{memory, serve};
+
+    fn is_read<T: StateContent>() -> bool {
+        decode::<T>(&node_file(T::NAME)).is_some()
+    }
+    assert!(is_read::<memory::reader_journal::SavedReaders>());
+    assert!(is_read::<memory::service_reads::SavedServiceReads>());
+    assert!(is_read::<serve::trials::SavedTrials>());
+    assert!(is_read::<serve::audit::UnreportedReads>());
 }
 
 fn compressed(bytes: &[u8]) -> Vec<u8> {

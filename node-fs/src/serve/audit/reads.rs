@@ -5,19 +5,19 @@
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::hash::{BuildHasher, RandomState};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use keyhole_proto::v1;
 use parking_lot::Mutex;
 use prost::Message;
+use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
 use super::OpenAttempt;
-use crate::memory::registry::replace_file;
+use crate::memory::state_file::{StateContent, StateFile, Stored};
 
-const FILE: &str = "unreported-reads";
 const DAY: u64 = 86_400 * 1_000_000_000;
 /// A process chooses its name, so it could make any number of lines.
 const MAX_PROGRAMS: usize = 16;
@@ -45,10 +45,25 @@ struct Table {
     lost: u64,
 }
 
+/// The content of the file `unreported-reads`: an encoded [`v1::ReportRequest`].
+#[derive(Debug, Serialize, Deserialize)]
+pub struct UnreportedReads(Vec<u8>);
+
+impl StateContent for UnreportedReads {
+    const NAME: &str = "unreported-reads";
+    const FORMAT: u32 = 1;
+
+    fn from_release_0_3(bytes: &[u8]) -> Option<Self> {
+        // Protobuf skips what it does not know, so it would take much damage for an empty report.
+        let report = v1::ReportRequest::decode(bytes).ok()?;
+        (report.encoded_len() == bytes.len()).then(|| Self(bytes.to_vec()))
+    }
+}
+
 /// The reads of today, and those that wait for a manager.
 #[derive(Debug)]
 pub struct DailyReads {
-    path: PathBuf,
+    file: StateFile<UnreportedReads>,
     hasher: RandomState,
     table: Mutex<Table>,
     added: Notify,
@@ -58,13 +73,17 @@ pub struct DailyReads {
 impl DailyReads {
     /// Goes on with what the previous worker could not report.
     pub fn open(data_dir: &Path) -> Self {
-        let path = data_dir.join(FILE);
-        let saved = v1::ReportRequest::decode(&*std::fs::read(&path).unwrap_or_default());
+        let file = StateFile::<UnreportedReads>::new(data_dir);
+        let saved = match file.load() {
+            Stored::Loaded(None) => Some(v1::ReportRequest::default()),
+            Stored::Loaded(Some(saved)) => v1::ReportRequest::decode(&*saved.0).ok(),
+            Stored::Lost => None,
+        };
         let saved = saved.unwrap_or(v1::ReportRequest { lost_reads: 1, ..Default::default() });
         let table =
             Table { waiting: saved.reads.into(), lost: saved.lost_reads, ..Table::default() };
         let [added, changed] = [Notify::new(), Notify::new()];
-        Self { path, hasher: RandomState::new(), table: Mutex::new(table), added, changed }
+        Self { file, hasher: RandomState::new(), table: Mutex::new(table), added, changed }
     }
 
     pub(super) fn note(&self, open: &OpenAttempt) {
@@ -154,10 +173,10 @@ impl DailyReads {
         static SAVING: Mutex<()> = Mutex::new(());
         let _alone = SAVING.lock();
         let bytes = self.report(usize::MAX).encode_to_vec();
-        let saved = match (bytes.is_empty(), self.path.exists()) {
-            (true, false) => Ok(()),
-            (true, true) => std::fs::remove_file(&self.path),
-            (false, _) => replace_file(&self.path, &bytes),
+        let saved = if bytes.is_empty() {
+            self.file.remove()
+        } else {
+            self.file.save(&UnreportedReads(bytes))
         };
         if let Err(error) = saved {
             tracing::warn!(%error, "the next worker would not report the reads that wait for a manager");

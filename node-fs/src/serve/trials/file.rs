@@ -3,7 +3,6 @@
 //! Invariant: a process that was on trial is watched again by the next worker, or else counts as ended.
 
 use std::collections::BTreeMap;
-use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,22 +15,32 @@ use serde::{Deserialize, Serialize};
 
 use super::{HeldProcess, KEPT_NANOS, Trials};
 use crate::kernel::clock::now;
+use crate::memory::state_file::{StateContent, StateFile, Stored, from_whole};
 
-const FILE: &str = "trials";
-/// The format has no names of fields. So raise this number with each change of [`SavedTrials`].
-const FORMAT: u32 = 1;
 /// Changes within this time are written together.
 const SAVE_DELAY: Duration = Duration::from_millis(50);
 
 type Values = BTreeMap<SecretId, Version>;
 
+/// The content of the file `trials`.
 #[derive(Debug, Serialize, Deserialize)]
-struct SavedTrials {
-    format: u32,
+pub struct SavedTrials {
     at: Timestamp,
     running: Vec<SavedTrial>,
     /// Each end is an encoded [`v1::ProgramEnd`].
     ends: Vec<(Vec<u8>, Values)>,
+    /// When the node found that an earlier file was lost.
+    lost_at: Option<Timestamp>,
+}
+
+impl StateContent for SavedTrials {
+    const NAME: &str = "trials";
+    const FORMAT: u32 = 2;
+
+    fn from_release_0_3(bytes: &[u8]) -> Option<Self> {
+        let (1_u32, at, running, ends) = from_whole(bytes)? else { return None };
+        Some(Self { at, running, ends, lost_at: None })
+    }
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -47,11 +56,16 @@ struct SavedTrial {
 impl Trials {
     /// Goes on with what the previous worker has saved.
     pub fn resume(self: &Arc<Self>, data_dir: &Path) {
-        let bytes = std::fs::read(data_dir.join(FILE)).unwrap_or_default();
-        let is_usable =
-            |it: &SavedTrials| it.format == FORMAT && now().0.saturating_sub(it.at.0) < KEPT_NANOS;
-        let Some(saved) = postcard::from_bytes(&bytes).ok().filter(is_usable) else { return };
         let mut table = self.table.lock();
+        let saved = match StateFile::<SavedTrials>::new(data_dir).load() {
+            Stored::Loaded(Some(saved)) if now().0.saturating_sub(saved.at.0) < KEPT_NANOS => saved,
+            Stored::Loaded(_) => return,
+            Stored::Lost => {
+                table.lost_at = Some(now());
+                return self.changed.notify_one();
+            }
+        };
+        table.lost_at = saved.lost_at;
         for (end, values) in saved.ends {
             table.ends.extend(v1::ProgramEnd::decode(&*end).ok().map(|end| (end, values)));
         }
@@ -100,24 +114,18 @@ impl Trials {
         });
         let ends = table.ends.iter().map(|(end, values)| (end.encode_to_vec(), values.clone()));
         let saved = SavedTrials {
-            format: FORMAT,
             at: now(),
             running: running.collect(),
             ends: ends.collect(),
+            lost_at: table.lost_at,
         };
         drop(table);
-        if let Err(error) = write(&data_dir.join(FILE), &saved) {
+        let file = StateFile::new(data_dir);
+        let is_empty =
+            saved.running.is_empty() && saved.ends.is_empty() && self.lost_at().is_none();
+        let written = if is_empty { file.remove() } else { file.save(&saved) };
+        if let Err(error) = written {
             tracing::warn!(%error, "the next worker would not know which programs have ended of a version");
         }
     }
-}
-
-/// Needs no flush, because no process outlives a power failure.
-fn write(path: &Path, saved: &SavedTrials) -> io::Result<()> {
-    if saved.running.is_empty() && saved.ends.is_empty() {
-        return if path.exists() { std::fs::remove_file(path) } else { Ok(()) };
-    }
-    let next = path.with_extension("next");
-    std::fs::write(&next, postcard::to_allocvec(saved).map_err(io::Error::other)?)?;
-    std::fs::rename(next, path)
 }
