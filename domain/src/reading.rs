@@ -19,6 +19,8 @@ pub enum HoldKind {
     Orphan,
     /// Its parent still runs, and had the version at the fork.
     Fork,
+    /// A container of its pod has read the file and exited, and may have left a copy in a shared volume.
+    InitContainer,
 }
 
 /// How a service's programs use a file: the field `reads=` of a grant. The strictest comes first.
@@ -45,7 +47,7 @@ impl ReadPattern {
     pub fn counts(self, hold: HoldKind) -> bool {
         match hold {
             HoldKind::Open | HoldKind::Mount => true,
-            HoldKind::Read | HoldKind::Orphan => self != Self::EachUse,
+            HoldKind::Read | HoldKind::Orphan | HoldKind::InitContainer => self != Self::EachUse,
             HoldKind::Fork => self == Self::Once,
         }
     }

@@ -82,8 +82,16 @@ pub(crate) async fn gather(
     let here = manager.questions.ask(question, nodes);
     let (mut told, there) = tokio::join!(here, other_managers::ask_all(manager, request));
     for node in there.into_iter().flat_map(|(_, reply)| reply.told) {
-        let v1::NodeReads { node, reads, complete, ends, without_files, service_reads, restarts } =
-            node;
+        let v1::NodeReads {
+            node,
+            reads,
+            complete,
+            ends,
+            without_files,
+            service_reads,
+            restarts,
+            lost,
+        } = node;
         if let Ok(id) = node.parse() {
             let answer = v1::ReadsAnswer {
                 question: 0,
@@ -93,6 +101,7 @@ pub(crate) async fn gather(
                 without_files,
                 service_reads,
                 restarts,
+                lost,
             };
             told.0.entry(id).or_insert(answer);
         }
@@ -118,6 +127,7 @@ pub(crate) async fn tell(
             without_files,
             service_reads,
             restarts,
+            lost,
         } = answer;
         v1::NodeReads {
             node: node.to_string(),
@@ -127,6 +137,7 @@ pub(crate) async fn tell(
             without_files,
             service_reads,
             restarts,
+            lost,
         }
     });
     v1::SessionsReply { told: told.collect(), ..v1::SessionsReply::default() }

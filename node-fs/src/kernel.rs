@@ -2,6 +2,7 @@
 
 pub mod cgroups;
 pub mod clock;
+pub mod docker_engines;
 pub mod handover;
 pub mod mount;
 pub mod mountinfo;

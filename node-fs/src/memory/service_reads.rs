@@ -85,6 +85,11 @@ impl ServiceReads {
         self.table.lock().lost_at
     }
 
+    /// The time of the newest read.
+    pub fn newest(&self) -> Option<Timestamp> {
+        self.table.lock().reads.values().map(|read| read.at).max()
+    }
+
     /// Notes a read. Another read of the same version changes nothing.
     pub fn note(&self, secret: SecretId, service: String, read: ServiceRead) {
         let table = &mut self.table.lock().reads;

@@ -6,6 +6,7 @@
 mod answer;
 mod dead;
 mod open;
+mod workloads;
 
 use std::collections::BTreeSet;
 use std::io;
@@ -15,13 +16,14 @@ use std::time::Duration;
 
 use keyhole_domain::{SecretId, TaskId};
 use keyhole_view::ShownFile;
-use keyhole_view::readers::{Process, ProcessCensus, Read, ReadersChange};
+use keyhole_view::readers::{HeldValue, Process, ProcessCensus, Read, ReadersChange, RecentOpens};
 use parking_lot::Mutex;
 
+pub use self::workloads::Workloads;
 use crate::kernel::clock::now;
 use crate::kernel::processes::moment;
 use crate::memory::reader_journal::JournaledReaders;
-use crate::memory::registry::Task;
+use crate::memory::registry::{LiveTasks, Task};
 use crate::memory::reload_history::ReloadHistory;
 use crate::memory::service_reads::{ServiceRead, ServiceReads};
 use crate::serve::members::{MemberSearch, TaskMembers};
@@ -35,9 +37,11 @@ const FORGET_INTERVAL: Duration = Duration::from_secs(60);
 #[derive(Debug, Clone)]
 pub struct ReaderBook {
     readers: Arc<Mutex<JournaledReaders>>,
+    opens: Arc<Mutex<RecentOpens>>,
     programs: Arc<ReloadHistory>,
     trials: Arc<Trials>,
     services: Arc<ServiceReads>,
+    workloads: Arc<Workloads>,
     mount: PathBuf,
     /// The tasks that may still have files of an earlier mount.
     older_than_mount: Arc<Mutex<BTreeSet<TaskId>>>,
@@ -50,15 +54,18 @@ impl ReaderBook {
         programs: Arc<ReloadHistory>,
         trials: Arc<Trials>,
         services: Arc<ServiceReads>,
+        workloads: Workloads,
         mount: PathBuf,
         older_than_mount: BTreeSet<TaskId>,
     ) -> Self {
         let older_than_mount = Arc::new(Mutex::new(older_than_mount));
         Self {
             readers: Arc::new(Mutex::new(readers)),
+            opens: Arc::default(),
             programs,
             trials,
             services,
+            workloads: Arc::new(workloads),
             mount,
             older_than_mount,
         }
@@ -78,6 +85,7 @@ impl ReaderBook {
             Read { task, secret: file.value.secret, value: file.held_value(), shown, at: now() };
         let unknown = Process::UNKNOWN;
         let process = process.unwrap_or(&unknown);
+        self.opens.lock().record(&read, container);
         let mut readers = self.readers.lock();
         if readers.unjournaled().repeat(&read, process) {
             return;
@@ -85,17 +93,41 @@ impl ReaderBook {
         if readers.table().is_first(&read) {
             self.trials.begin_at_read(file, process, container);
             if let Some(task) = updater.tasks().get(&task) {
-                let service =
-                    task.service_id.map_or_else(|| task.service.clone(), |id| id.to_string());
                 let last = ServiceRead {
                     incarnation: file.incarnation,
                     version: file.value.version,
                     at: read.at,
                 };
-                self.services.note(read.secret, service, last);
+                self.services.note(read.secret, service_of(task), last);
             }
         }
         readers.apply(&ReadersChange::Read(read, process.clone(), moment()));
+    }
+
+    /// Restores what the running tasks know of a lost record of their services' reads.
+    pub fn refill_service_reads(&self, tasks: &LiveTasks) {
+        if self.services.lost_at().is_none() {
+            return;
+        }
+        let readers = self.readers.lock();
+        let mut reads = Vec::new();
+        for task in tasks.values() {
+            for (secret, last) in readers.table().last_reads(task.id) {
+                let HeldValue::Version { incarnation, version } = last.value else { continue };
+                let service = service_of(task);
+                if self.services.of(secret).iter().all(|(known, _)| *known != service) {
+                    reads.push((
+                        secret,
+                        service,
+                        ServiceRead { incarnation, version, at: last.at },
+                    ));
+                }
+            }
+        }
+        reads.sort_by_key(|(.., read)| read.at);
+        for (secret, service, read) in reads {
+            self.services.note(secret, service, read);
+        }
     }
 
     /// Forgets ended processes and tasks from time to time.
@@ -126,7 +158,10 @@ impl ReaderBook {
         for id in known {
             match live.get(&id) {
                 Some(task) => drop(self.count(task, None, &mut search)),
-                None => self.readers.lock().apply(&ReadersChange::Ended(id)),
+                None => {
+                    self.readers.lock().apply(&ReadersChange::Ended(id));
+                    self.opens.lock().forget(id);
+                }
             }
         }
         self.readers.lock().compact();
@@ -148,4 +183,9 @@ impl ReaderBook {
         }
         (members, census)
     }
+}
+
+/// The id of a task's service, or its name if no manager has told the id yet.
+fn service_of(task: &Task) -> String {
+    task.service_id.map_or_else(|| task.service.clone(), |id| id.to_string())
 }

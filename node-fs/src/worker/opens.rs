@@ -17,7 +17,7 @@ use crate::serve::audit::{Audit, OpenAttempt};
 use crate::serve::caller::CallerResolver;
 use crate::serve::fuse::OnOpen;
 use crate::serve::fuse::OpenedFile;
-use crate::serve::readers::ReaderBook;
+use crate::serve::readers::{ReaderBook, Workloads};
 use crate::serve::trials::Trials;
 use crate::serve::view_updater::UpdaterHandle;
 use crate::tasks::reload::{AwaitedReads, Reloader};
@@ -52,9 +52,11 @@ impl ReadTracking {
             told.clone(),
             trials.clone(),
             service_reads,
+            Workloads::new(root.clone(), config.volume_plugin.clone()),
             config.mount.clone(),
             older_than_mount,
         );
+        readers.refill_service_reads(&updater.tasks());
         runtime.spawn(readers.clone().keep(updater.clone()));
         Self { readers, trials, told, reads, updater: updater.clone() }
     }

@@ -14,6 +14,7 @@
 //! finds nobody who may have it.
 
 mod history;
+mod opens;
 mod process;
 #[cfg(test)]
 mod tests;
@@ -24,6 +25,7 @@ use keyhole_domain::{HoldKind, SecretId, TaskId, Timestamp, Version};
 use serde::{Deserialize, Serialize};
 
 use history::{SecretHistory, TaskFamily};
+pub use opens::RecentOpens;
 pub use process::{KernelMoment, Lineage, Process, ProcessCensus, ProcessId};
 
 /// What a process has of a secret.
@@ -163,6 +165,12 @@ impl Readers {
     /// The newest read of a secret in a task.
     pub fn last(&self, task: TaskId, secret: SecretId) -> Option<&LastRead> {
         self.history(task, secret)?.last.as_ref()
+    }
+
+    /// The newest read of each secret in a task.
+    pub fn last_reads(&self, task: TaskId) -> impl Iterator<Item = (SecretId, &LastRead)> {
+        let secrets = self.0.get(&task).into_iter().flat_map(|task| &task.secrets);
+        secrets.filter_map(|(secret, history)| Some((*secret, history.last.as_ref()?)))
     }
 
     /// The processes of which the table knows. A process keeps its memory if it leaves the task's cgroup,

@@ -81,6 +81,7 @@ fn way(holder: &v1::Holder) -> &'static str {
         HoldKind::Open => " (open)",
         HoldKind::Mount => " (mounted)",
         HoldKind::Orphan | HoldKind::Fork => " (inherited)",
+        HoldKind::InitContainer => " (init container)",
     }
 }
 

@@ -6,9 +6,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use keyhole_domain::{HoldKind, SecretId, TaskId, ValueKey};
+use keyhole_domain::{HoldKind, SecretId, TaskId, Timestamp, ValueKey};
 use keyhole_proto::v1;
-use keyhole_view::readers::{HeldValue, Holder};
+use keyhole_view::readers::{HeldValue, Holder, ProcessId};
 use keyhole_view::{FileState, ShownFile, TaskRefusal, View};
 use keyhole_wire::records::hold_kind_out;
 use prost::Message;
@@ -36,6 +36,8 @@ const MAX_REFUSAL_CHARS: usize = 200;
 const MAX_SERVICE_READS: usize = 1000;
 /// A new task gets its files within this time.
 const USUAL_WAIT_NANOS: u64 = 3_000_000_000;
+/// For so long, a lost record is reported as a problem of the node, unless a task reads something.
+const RECENT_LOSS_NANOS: u64 = 600_000_000_000;
 
 type PastFiles<'a> = Vec<(&'a ShownFile, FileState)>;
 
@@ -47,7 +49,8 @@ struct Inquiry<'a> {
     question: &'a v1::ReadsQuestion,
     view: &'a View,
     search: MemberSearch,
-    named: usize,
+    /// Whether the answer has room for names, and for several processes of each task.
+    has_room: bool,
 }
 
 impl ReaderBook {
@@ -58,15 +61,14 @@ impl ReaderBook {
         let tasks = updater.tasks();
         let assignment = updater.assignment();
         let secret = question.secret.parse().ok();
-        let is_few = secret.is_some() && tasks.values().count() <= FEW_TASKS;
-        let named = if is_few { NAMED } else { 1 };
+        let has_room = secret.is_some() && tasks.values().count() <= FEW_TASKS;
         let mut inquiry = Inquiry {
             book: self,
             secret,
             question,
             view: &view,
             search: MemberSearch::default(),
-            named,
+            has_room,
         };
         let mut past: BTreeMap<TaskId, PastFiles<'_>> = BTreeMap::new();
         for (file, state) in view.past_files().filter(|(file, _)| inquiry.is_asked(file)) {
@@ -101,9 +103,27 @@ impl ReaderBook {
             }
             Some(secret) => answer.service_reads = self.service_reads(secret, &view),
         }
+        answer.lost = self.lost_records(&tasks);
         // Last, because a trial that has ended meanwhile has its result by now.
         answer.ends = self.trials.ends(secret);
         answer
+    }
+
+    fn lost_records(&self, tasks: &LiveTasks) -> Option<v1::LostRecords> {
+        let service_reads = self.services.lost_at();
+        let ends = self.trials.lost_at();
+        let lost_at = service_reads.max(ends)?;
+        let has_read_since = |task: &Arc<Task>| {
+            self.readers.lock().table().last_reads(task.id).any(|(_, last)| last.at > lost_at)
+        };
+        let nanos = |at: Option<Timestamp>| at.map_or(0, |at| at.0);
+        Some(v1::LostRecords {
+            service_reads_at: nanos(service_reads),
+            ends_at: nanos(ends),
+            is_recent: now().0.saturating_sub(lost_at.0) < RECENT_LOSS_NANOS
+                && self.services.newest() <= Some(lost_at)
+                && !tasks.values().any(has_read_since),
+        })
     }
 
     /// One reason for each service. A task that was left alone counts as long as it is among the `outdated`.
@@ -159,10 +179,10 @@ impl<'a> Inquiry<'a> {
             shown.entry(file.value.secret).or_default().push(file.held_value());
         }
         // The processes of a task that has lost the file may still have what they have read.
-        let has_read = |secret| self.book.readers.lock().table().last(task.id, secret).is_some();
-        if let Some(secret) = self.secret.filter(|it| !self.view.shows(task.id) || has_read(*it)) {
+        for secret in self.maybe_read(task.id) {
             shown.entry(secret).or_default();
         }
+        let has_read = |secret| self.book.readers.lock().table().last(task.id, secret).is_some();
         let mut doubtful: BTreeSet<SecretId> =
             past.iter().map(|(file, _)| file.value.secret).collect();
         let v1::ReadsQuestion { with_readers, readers_of, .. } = self.question;
@@ -196,9 +216,10 @@ impl<'a> Inquiry<'a> {
         }
         let reads = shown.into_iter().filter_map(|(secret, shown)| {
             let all = holders.remove(&secret).unwrap_or_default().into_iter();
-            let (mut readers, holders): (Vec<_>, Vec<_>) =
+            let (mut readers, mut holders): (Vec<_>, Vec<_>) =
                 all.partition(|holder| shown.contains(&holder.value));
             readers.retain(|_| with_readers);
+            holders.extend(self.init_container(task, secret, &shown));
             let checked = members.is_complete || !doubtful.contains(&secret);
             let is_news = self.secret.is_some() || !holders.is_empty() || !checked;
             is_news.then(|| v1::SecretReads {
@@ -206,10 +227,41 @@ impl<'a> Inquiry<'a> {
                 holders: self.named(holders, &members),
                 readers: self.named(readers, &members),
                 checked,
-                ..self.last_read(task.id, secret)
+                ..self.details(task, secret, &members)
             })
         });
         reads.collect()
+    }
+
+    /// Those secrets of the question that a task may have read, whether or not it still shows them.
+    fn maybe_read(&self, task: TaskId) -> Vec<SecretId> {
+        let readers = self.book.readers.lock();
+        let is_unrecorded = readers.table().has_unrecorded(task);
+        let Some(secret) = self.secret else {
+            let recorded = readers.table().last_reads(task).map(|(secret, _)| secret);
+            let revoked = self.question.revoked.iter().filter(|_| is_unrecorded);
+            return recorded.chain(revoked.filter_map(|id| id.parse().ok())).collect();
+        };
+        let has_read = readers.table().last(task, secret).is_some();
+        if has_read || is_unrecorded || !self.view.shows(task) { vec![secret] } else { Vec::new() }
+    }
+
+    /// The pod as a holder, if its last read was of a version that it no longer shows, and a container
+    /// that made this read has exited. Without a record of the containers, one may have.
+    fn init_container(&self, task: &Task, secret: SecretId, shown: &[HeldValue]) -> Option<Holder> {
+        task.pod()?;
+        let last = self.book.readers.lock().table().last(task.id, secret)?.clone();
+        if shown.contains(&last.value) {
+            return None;
+        }
+        let containers = self.book.opens.lock().containers(task.id, secret).cloned();
+        let has_exited = |container: &String| self.book.workloads.has_exited(container);
+        containers.is_none_or(|containers| containers.iter().any(has_exited)).then_some(Holder {
+            process: ProcessId::UNKNOWN,
+            value: last.value,
+            kind: HoldKind::InitContainer,
+            at: last.at,
+        })
     }
 
     /// Adds the processes that can still read replaced files. `is_older` says that they may have files of an
@@ -262,21 +314,33 @@ impl<'a> Inquiry<'a> {
         Ok(())
     }
 
-    fn last_read(&self, task: TaskId, secret: SecretId) -> v1::SecretReads {
+    /// All but the holders. A question about all secrets gets only the ids.
+    fn details(&self, task: &Task, secret: SecretId, members: &TaskMembers) -> v1::SecretReads {
         let mut reads = v1::SecretReads {
-            task: task.to_string(),
+            task: task.id.to_string(),
             secret: secret.to_string(),
             ..Default::default()
         };
         if self.secret.is_none() {
             return reads;
         }
-        if let Some(last) = self.book.readers.lock().table().last(task, secret) {
+        if self.has_room {
+            let process = members.processes.keys().next().copied();
+            reads.service.clone_from(&task.service);
+            reads.unit = self.book.workloads.unit(task).unwrap_or_default();
+            let opens = self.book.opens.lock();
+            let reader = opens.containers(task.id, secret).and_then(|all| all.first().cloned());
+            drop(opens);
+            let container = self.book.workloads.container(task, process, reader.as_deref());
+            reads.container = container.unwrap_or_default();
+        }
+        reads.opens_repeatedly = self.book.opens.lock().is_repeated(task.id, secret);
+        if let Some(last) = self.book.readers.lock().table().last(task.id, secret) {
             reads.version = self.version(last.value).0;
             reads.at = last.at.0;
             reads.program.clone_from(&last.program);
         }
-        if let Some(told) = self.book.programs.last(task) {
+        if let Some(told) = self.book.programs.last(task.id) {
             reads.told = told.how.to_string();
             reads.told_at = told.at.0;
         }
@@ -298,9 +362,10 @@ impl<'a> Inquiry<'a> {
 
     fn named(&self, holders: Vec<Holder>, members: &TaskMembers) -> Vec<v1::Holder> {
         let mut groups: BTreeMap<(HoldKind, HeldValue), Vec<v1::Holder>> = BTreeMap::new();
+        let named = if self.has_room { NAMED } else { 1 };
         for Holder { process, value, kind, at } in holders {
             let group = groups.entry((kind, value)).or_default();
-            if let Some(last) = group.get_mut(self.named - 1) {
+            if let Some(last) = group.get_mut(named - 1) {
                 last.more += 1;
                 continue;
             }

@@ -1,0 +1,93 @@
+//! How each task has opened the version that it read last. A new worker starts without this record.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use keyhole_domain::{SecretId, TaskId, Timestamp};
+
+use super::{HeldValue, Read};
+
+/// Opens within this time are one occasion. nginx opens a certificate once for each `server` block.
+const OCCASION_NANOS: u64 = 1_000_000_000;
+/// A start and a few reloads must stay below this.
+const REPEATED: u32 = 5;
+/// A container that restarts in a loop gets a new cgroup each time.
+const MAX_CONTAINERS: usize = 16;
+
+/// The opens of all tasks on a node.
+#[derive(Debug, Default)]
+pub struct RecentOpens(BTreeMap<(TaskId, SecretId), Opens>);
+
+#[derive(Debug)]
+struct Opens {
+    value: HeldValue,
+    occasions: u32,
+    occasion_began: Timestamp,
+    containers: BTreeSet<String>,
+}
+
+impl RecentOpens {
+    /// Records an open. `container` is the reader's cgroup, if the file is in a volume.
+    pub fn record(&mut self, read: &Read, container: Option<&str>) {
+        let first = || Opens {
+            value: read.value,
+            occasions: 1,
+            occasion_began: read.at,
+            containers: BTreeSet::new(),
+        };
+        let opens = self.0.entry((read.task, read.secret)).or_insert_with(first);
+        if opens.value != read.value {
+            *opens = first();
+        }
+        if read.at.0.saturating_sub(opens.occasion_began.0) >= OCCASION_NANOS {
+            opens.occasions = opens.occasions.saturating_add(1);
+            opens.occasion_began = read.at;
+        }
+        if let Some(container) = container
+            && opens.containers.len() < MAX_CONTAINERS
+            && !opens.containers.contains(container)
+        {
+            opens.containers.insert(container.to_owned());
+        }
+    }
+
+    /// Whether the task has opened one version on several occasions.
+    pub fn is_repeated(&self, task: TaskId, secret: SecretId) -> bool {
+        self.0.get(&(task, secret)).is_some_and(|opens| opens.occasions >= REPEATED)
+    }
+
+    /// The cgroups of the containers that have opened the last version. `None` if there is no record.
+    pub fn containers(&self, task: TaskId, secret: SecretId) -> Option<&BTreeSet<String>> {
+        self.0.get(&(task, secret)).map(|opens| &opens.containers)
+    }
+
+    /// Forgets a task that has ended.
+    pub fn forget(&mut self, task: TaskId) {
+        self.0.retain(|(of, _), _| *of != task);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use keyhole_domain::Version;
+
+    use super::*;
+
+    #[test]
+    fn only_opens_of_one_version_on_several_occasions_are_repeated() {
+        let mut opens = RecentOpens::default();
+        let mut open = |version, millis: u64| {
+            let value =
+                HeldValue::Version { incarnation: 1, version: Version::new(version).unwrap() };
+            let at = Timestamp(millis * 1_000_000);
+            opens.record(
+                &Read { task: TaskId::MIN, secret: SecretId::MIN, value, shown: at, at },
+                None,
+            );
+            opens.is_repeated(TaskId::MIN, SecretId::MIN)
+        };
+        assert!((0..50).all(|millis| !open(1, millis)), "a start");
+        assert!((1..=3).all(|minute| !open(1, minute * 60_000)), "reloads");
+        assert!(open(1, 181_000));
+        assert!(!open(2, 182_000));
+    }
+}
