@@ -20,8 +20,9 @@ ALLOWED = {
     "seal": {"domain", "secmem"},
     "wire": {"domain", "proto", "secmem", "seal"},
     "state": {"domain"},
+    "evidence": {"domain", "state"},
     "view": {"domain"},
-    "manager": {"domain", "proto", "secmem", "state", "wire", "memdisk"},
+    "manager": {"domain", "proto", "secmem", "state", "evidence", "wire", "memdisk"},
     "node-fs": {"domain", "proto", "secmem", "view", "wire"},
     "rotator": {"domain", "proto", "secmem"},
     "cli": {"domain", "proto", "secmem", "wire", "manager", "node-fs", "rotator"},
@@ -31,7 +32,12 @@ ALLOWED = {
     "tests": {"domain", "proto", "secmem", "wire", "state", "view", "manager", "node-fs"},
 }
 # What pure crates may use of the world, outside tests.
-PURE = {"domain": {"serde", "thiserror"}, "state": {"parking_lot", "thiserror"}, "view": {"serde", "sha2", "thiserror"}}
+PURE = {
+    "domain": {"serde", "thiserror"},
+    "state": {"parking_lot", "thiserror"},
+    "evidence": set(),
+    "view": {"serde", "sha2", "thiserror"},
+}
 # Members that may override the workspace's ban on unsafe code.
 UNSAFE = {"secmem", "node-fs", "sim", "tests"}
 # The modules of a program by layer, the highest first.

@@ -1,0 +1,65 @@
+//! Which reasons matter to which command.
+
+use crate::Reason;
+
+/// Somebody who asks who has a secret.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Caller {
+    /// `--wait` after a new version of a secret.
+    RotationWait,
+    /// `--wait` after a change of a service, which may be a revocation.
+    ServiceWait,
+    /// `--wait=read`, and `secret status`, which shows what that waits for.
+    ReadWait,
+    /// The rotator, before it revokes a password.
+    Rotator,
+    /// `keyhole status`. It has its own lines for nodes that are offline or silent.
+    Status,
+    /// `secret access`, for holders without a grant.
+    Access,
+}
+
+/// What a holder means to a caller.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Effect {
+    /// The caller waits, refuses or reports a problem.
+    Blocks,
+    /// The caller goes on, but names the holder and does not say "nobody".
+    Mentioned,
+    /// The caller goes on.
+    Ignored,
+}
+
+impl Caller {
+    /// What a holder with this reason means to this caller.
+    pub fn effect(self, reason: &Reason) -> Effect {
+        use Effect::{Blocks as B, Ignored as I, Mentioned as M};
+        #[rustfmt::skip]
+        let [rotation_wait, service_wait, read_wait, rotator, status, access] = match reason {
+            Reason::File                            => [B, B, B, B, I, M],
+            Reason::FilePending                     => [B, B, B, I, I, I],
+            Reason::Revocation { has_tasks: true }  => [B, B, B, B, I, M],
+            Reason::Revocation { has_tasks: false } => [I, B, B, B, I, M],
+            Reason::OfflineCache                    => [I, I, B, B, I, M],
+            Reason::OfflineTask                     => [I, I, B, B, I, M],
+            Reason::Unanswered                      => [I, I, B, B, I, M],
+            Reason::Process(_) | Reason::Unchecked  => [I, I, B, B, B, M],
+            Reason::Pin                             => [I, I, M, B, I, I],
+            Reason::Copy | Reason::LostReads        => [I, I, M, B, I, I],
+            Reason::ForgottenTask                   => [I, I, I, B, I, I],
+        };
+        match self {
+            Self::RotationWait => rotation_wait,
+            Self::ServiceWait => service_wait,
+            Self::ReadWait => read_wait,
+            Self::Rotator => rotator,
+            Self::Status => status,
+            Self::Access => access,
+        }
+    }
+
+    /// Whether a holder with this reason blocks this caller.
+    pub fn is_blocked_by(self, reason: &Reason) -> bool {
+        self.effect(reason) == Effect::Blocks
+    }
+}

@@ -1,0 +1,85 @@
+//! The nodes for which `--wait` waits.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use keyhole_domain::{NodeId, SecretId, ServiceId};
+use keyhole_state::{Grant, Revocation, State, Task, TaskStanding};
+
+use crate::routes::contents_of;
+use crate::{Caller, Reason};
+
+/// What a command has changed.
+#[derive(Debug, Clone)]
+pub enum Change {
+    /// These secrets have other current versions.
+    Secrets(BTreeSet<SecretId>),
+    /// These secrets were rotated or revoked: `secret status --wait` does not know which wait it continues.
+    SecretsOrGrants(BTreeSet<SecretId>),
+    /// These services were changed or removed.
+    Services(BTreeSet<ServiceId>),
+    /// The command does not say; releases before 0.4 send this for services.
+    Unknown,
+}
+
+/// The nodes whose files a change affects, or that have not confirmed an earlier loss.
+///
+/// These are the blocking [`holders`](crate::holders) of the change, found by service instead of by
+/// secret: one command may change thousands of secrets on thousands of nodes.
+pub fn awaited_nodes(state: &State, change: &Change) -> BTreeSet<NodeId> {
+    let revocations = state.revocations();
+    let is_affected = |revocation: &Revocation| match change {
+        Change::Secrets(secrets) | Change::SecretsOrGrants(secrets) => {
+            let mut lost = revocation.secrets.iter().flat_map(|lost| contents_of(state, lost));
+            lost.any(|secret| secrets.contains(&secret))
+        }
+        Change::Services(services) => services.contains(&revocation.service),
+        Change::Unknown => true,
+    };
+    let (caller, tasks): (_, Vec<&Task>) = match change {
+        Change::Secrets(secrets) => (Caller::RotationWait, followers(state, secrets)),
+        Change::SecretsOrGrants(secrets) => (Caller::ServiceWait, followers(state, secrets)),
+        Change::Services(services) if state.level() >= 3 || all_exist(state, services) => {
+            let tasks = services.iter().flat_map(|service| state.tasks_of_service(*service));
+            (Caller::ServiceWait, tasks.collect())
+        }
+        // Below cluster level 3, nothing records where a removed service has run.
+        Change::Services(_) | Change::Unknown => {
+            (Caller::ServiceWait, state.tasks().values().collect())
+        }
+    };
+    let admitted = tasks.into_iter().filter(|task| state.standing(task) == TaskStanding::Admitted);
+    let files = admitted.map(|task| (task.node, Reason::File));
+    let unconfirmed =
+        revocations.iter().filter(|(_, lost)| lost.unconfirmed.is_some() && is_affected(lost));
+    let losses = unconfirmed
+        .map(|(node, lost)| (*node, Reason::Revocation { has_tasks: !lost.tasks.is_empty() }));
+    let blocking = files.chain(losses).filter(|(_, reason)| caller.is_blocked_by(reason));
+    blocking.map(|(node, _)| node).collect()
+}
+
+fn all_exist(state: &State, services: &BTreeSet<ServiceId>) -> bool {
+    services.iter().all(|service| state.services().contains_key(service))
+}
+
+/// The tasks with a file that follows one of these secrets, also through a result.
+fn followers<'a>(state: &'a State, secrets: &BTreeSet<SecretId>) -> Vec<&'a Task> {
+    let results = secrets.iter().flat_map(|id| state.templates_of(*id)).map(|made| made.secret);
+    let changed: BTreeSet<SecretId> = results.chain(secrets.iter().copied()).collect();
+    let users = changed.iter().flat_map(|secret| state.users_of(*secret));
+    let users: BTreeMap<_, _> = users.map(|service| (service.id, service)).collect();
+    let follows = |grants: &[Grant]| {
+        grants.iter().any(|grant| grant.pinned.is_none() && changed.contains(&grant.secret))
+    };
+    let mut tasks = Vec::new();
+    for service in users.into_values() {
+        let spec_follows = follows(&service.spec.grants);
+        tasks.extend(state.tasks_of_service(service.id).filter(|task| {
+            if service.retained.is_empty() {
+                spec_follows
+            } else {
+                follows(service.grants_of(task.id))
+            }
+        }));
+    }
+    tasks
+}

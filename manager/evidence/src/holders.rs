@@ -1,0 +1,258 @@
+//! The rules for who may have which version.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use keyhole_domain::{NodeId, ReadPattern, SecretId, ServiceId, TaskId, Timestamp, Version};
+use keyhole_state::{LookupIntent, Secret, Service, State};
+
+use crate::routes::{Link, Route, contents_of, grantees, routes};
+use crate::{Answer, Carrier, Doubt, HeldVersion, Holder, Process, Reason, Reports, TaskReads};
+
+type Finding = (HeldVersion, Reason);
+
+/// Everything that may have a version of a secret, also through the result of a template.
+///
+/// A process that has the version in its task's files is not listed; the file stands for it.
+pub fn holders(state: &State, reports: &Reports, secret: &Secret) -> Vec<Holder> {
+    let routes = routes(state, secret.id);
+    let mut holders = Vec::new();
+    for route in &routes {
+        let task = if let Link::Task { id, .. } = route.link { Some(id) } else { None };
+        let findings = on_route(route, Carrier::new(state, route.carrier, secret), reports);
+        holders.extend(findings.into_iter().map(|(version, reason)| Holder {
+            service: route.service_name.clone(),
+            service_id: Some(route.service),
+            node: Some(route.node),
+            task,
+            carrier: route.carrier,
+            version,
+            reason,
+        }));
+    }
+    holders.extend(in_unclaimed_tasks(state, reports, secret, &routes));
+    holders.extend(of_services(state, reports, secret, &routes));
+    holders
+}
+
+/// The holders in a node's report about one task, each with its secret.
+///
+/// This is the part of [`holders`] that `keyhole status` needs. It asks about all secrets at once, and
+/// nodes then report only the tasks that may have an old version.
+pub fn reported_holders<'a>(
+    state: &'a State,
+    node: NodeId,
+    task: TaskId,
+    carrier: SecretId,
+    reads: &TaskReads,
+) -> Vec<(&'a Secret, Holder)> {
+    let known = state.tasks().get(&task).filter(|task| task.node == node);
+    let Some(service) = known.and_then(|task| state.services().get(&task.service)) else {
+        return Vec::new();
+    };
+    let revocations = state.nodes().get(&node).into_iter().flat_map(|node| &node.revocations);
+    let lost = revocations.filter(|revocation| revocation.tasks.contains(&task));
+    let lost = lost.flat_map(|revocation| &revocation.secrets).find(|lost| lost.id == carrier);
+    let granted = service.live_grants().filter(|grant| grant.secret == carrier);
+    let pattern = granted.map(|grant| grant.reads).min().or(lost.map(|lost| lost.reads));
+    if pattern.is_none() && !shows_secret(reads) {
+        return Vec::new();
+    }
+    let secrets: BTreeSet<SecretId> = match lost {
+        Some(lost) => contents_of(state, lost).collect(),
+        None => state.ingredients_of(carrier).map(|secret| secret.id).collect(),
+    };
+    let mut holders = Vec::new();
+    for secret in secrets.iter().filter_map(|id| state.secrets().get(id)) {
+        let findings =
+            in_task(reads, Carrier::new(state, carrier, secret), pattern.unwrap_or_default());
+        for finding in findings {
+            let holder = of_service(service, carrier, finding);
+            holders.push((secret, Holder { node: Some(node), task: Some(task), ..holder }));
+        }
+    }
+    holders
+}
+
+fn on_route(route: &Route, carrier: Carrier<'_>, reports: &Reports) -> Vec<Finding> {
+    let report = reports.get(&route.node);
+    let answer = report.and_then(|report| report.answers.get(&route.carrier));
+    let reason = match route.link {
+        Link::Task { .. } if report.is_none() => Reason::OfflineTask,
+        Link::Task { id, is_entitled } => match answer.and_then(|answer| answer.tasks.get(&id)) {
+            Some(reads) => {
+                let mut findings = in_task(reads, carrier, route.reads);
+                if is_entitled && reads.files.is_empty() {
+                    findings.push((HeldVersion::Any, Reason::FilePending));
+                }
+                return findings;
+            }
+            None if is_entitled || answer.is_none_or(|answer| !answer.is_complete) => {
+                Reason::Unanswered
+            }
+            None => return Vec::new(),
+        },
+        Link::Revoked { at, has_tasks } if report.is_none_or(|report| report.confirmed < at) => {
+            Reason::Revocation { has_tasks }
+        }
+        _ if answer.is_some() => return Vec::new(),
+        Link::Served { is_entitled: true } if report.is_none() => Reason::OfflineCache,
+        // The node may have tasks that it has started while it was offline.
+        Link::Served { is_entitled: true } | Link::Revoked { .. } => Reason::Unanswered,
+        Link::Served { is_entitled: false } | Link::MayHaveServed => Reason::ForgottenTask,
+    };
+    vec![(HeldVersion::Any, reason)]
+}
+
+fn in_task(reads: &TaskReads, carrier: Carrier<'_>, pattern: ReadPattern) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for file in &reads.files {
+        let version = file.map_or(Some(HeldVersion::Any), |version| carrier.contents(version));
+        findings.extend(version.map(|version| (version, Reason::File)));
+    }
+    for process in reads.processes.iter().filter(|process| pattern.counts(process.kind)) {
+        let version = match process.version.map(|version| carrier.contents(version)) {
+            Ok(None) => continue,
+            Ok(Some(held)) => held.exact().ok_or(Doubt::Pruned),
+            Err(doubt) => Err(doubt),
+        };
+        let held = version.map_or(HeldVersion::Any, HeldVersion::Exactly);
+        findings.push((held, Reason::Process(Process { version, ..process.clone() })));
+    }
+    if !reads.is_checked {
+        findings.push((HeldVersion::Any, Reason::Unchecked));
+    }
+    findings
+}
+
+/// A node may report tasks that the state does not have yet, because they started while it was offline.
+fn in_unclaimed_tasks(
+    state: &State,
+    reports: &Reports,
+    secret: &Secret,
+    routes: &[Route],
+) -> Vec<Holder> {
+    let routed = routes.iter().filter_map(|route| match route.link {
+        Link::Task { id, .. } => Some((route.node, route.carrier, id)),
+        _ => None,
+    });
+    let routed: BTreeSet<_> = routed.collect();
+    let mut holders = Vec::new();
+    for (node, carrier, answer) in answers(reports) {
+        for (task, reads) in &answer.tasks {
+            if !shows_secret(reads) || routed.contains(&(node, carrier, *task)) {
+                continue;
+            }
+            let name = reads.service.as_deref().unwrap_or_default();
+            let service = state.find_service(name, LookupIntent::Grant).ok();
+            let pattern = service.and_then(|known| state.read_patterns(known.id).remove(&carrier));
+            let findings =
+                in_task(reads, Carrier::new(state, carrier, secret), pattern.unwrap_or_default());
+            holders.extend(findings.into_iter().map(|(version, reason)| Holder {
+                service: service.map_or(name, |known| known.name.as_str()).to_owned(),
+                service_id: service.map(|known| known.id),
+                node: Some(node),
+                task: Some(*task),
+                carrier,
+                version,
+                reason,
+            }));
+        }
+    }
+    holders
+}
+
+/// Whether a report alone shows that a task has had the secret. Nodes also list the tasks of which they have no
+/// record, whatever their service.
+fn shows_secret(reads: &TaskReads) -> bool {
+    !reads.files.is_empty()
+        || reads.processes.iter().any(|process| process.version != Err(Doubt::Unrecorded))
+}
+
+/// Pins, and copies: an installer writes a password into a configuration file, and never reads it again.
+fn of_services(state: &State, reports: &Reports, secret: &Secret, routes: &[Route]) -> Vec<Holder> {
+    let histories = read_histories(state, reports, routes);
+    let mut holders = Vec::new();
+    for (id, service, pattern) in grantees(state, secret.id) {
+        let carrier = Carrier::new(state, id, secret);
+        let grants = service.live_grants().filter(|grant| grant.secret == id);
+        let pins: BTreeSet<Version> = grants.filter_map(|grant| grant.pinned).collect();
+        let pinned = pins.into_iter().filter_map(|pin| carrier.contents(pin));
+        let mut findings: Vec<Finding> = pinned.map(|version| (version, Reason::Pin)).collect();
+        if let Some(history) = histories.get(&(id, service.id))
+            && pattern != ReadPattern::EachUse
+        {
+            let copied = history.last.and_then(|(_, version)| carrier.contents(version));
+            findings.extend(copied.map(|version| (version, Reason::Copy)));
+            let last_read = history.last.map_or(service.created_at, |(at, _)| at);
+            let lost_at = history.lost_at.filter(|lost_at| last_read < *lost_at);
+            if let Some(newest) = lost_at.and_then(|at| newest_before(secret, at)) {
+                findings.push((HeldVersion::UpTo(newest), Reason::LostReads));
+            }
+        }
+        holders.extend(findings.into_iter().map(|finding| of_service(service, id, finding)));
+    }
+    holders
+}
+
+/// What one service has read of one carrier, on all nodes together.
+#[derive(Default)]
+struct ReadHistory {
+    last: Option<(Timestamp, Version)>,
+    /// When a node of the service has lost its record, which has no read of the service now.
+    lost_at: Option<Timestamp>,
+}
+
+fn read_histories(
+    state: &State,
+    reports: &Reports,
+    routes: &[Route],
+) -> BTreeMap<(SecretId, ServiceId), ReadHistory> {
+    let mut histories: BTreeMap<_, ReadHistory> = BTreeMap::new();
+    let mut recorded = BTreeSet::new();
+    for (node, carrier, answer) in answers(reports) {
+        for read in &answer.service_reads {
+            let Ok(service) = state.find_service(&read.service, LookupIntent::Grant) else {
+                continue;
+            };
+            let history = histories.entry((carrier, service.id)).or_default();
+            history.last = history.last.max(Some((read.at, read.version)));
+            recorded.insert((node, carrier, service.id));
+        }
+    }
+    for Route { carrier, service, node, .. } in routes {
+        let answer = reports.get(node).and_then(|report| report.answers.get(carrier));
+        if let Some(lost_at) = answer.and_then(|answer| answer.reads_lost_at)
+            && !recorded.contains(&(*node, *carrier, *service))
+        {
+            let history = histories.entry((*carrier, *service)).or_default();
+            history.lost_at = history.lost_at.max(Some(lost_at));
+        }
+    }
+    histories
+}
+
+/// The newest version that may have existed at a time.
+fn newest_before(secret: &Secret, at: Timestamp) -> Option<Version> {
+    match secret.versions.iter().find(|(_, version)| version.created_at > at) {
+        Some((later, _)) => Version::new(later.get() - 1),
+        None => Some(secret.last),
+    }
+}
+
+fn answers(reports: &Reports) -> impl Iterator<Item = (NodeId, SecretId, &Answer)> {
+    reports.iter().flat_map(|(node, report)| {
+        report.answers.iter().map(|(carrier, answer)| (*node, *carrier, answer))
+    })
+}
+
+fn of_service(service: &Service, carrier: SecretId, (version, reason): Finding) -> Holder {
+    Holder {
+        service: service.name.to_string(),
+        service_id: Some(service.id),
+        node: None,
+        task: None,
+        carrier,
+        version,
+        reason,
+    }
+}

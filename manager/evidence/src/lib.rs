@@ -1,0 +1,22 @@
+//! Answers "who has this secret?" from the replicated state and the reports of nodes.
+//!
+//! [`holders`] lists everything that may have a version, each with a [`Reason`]. [`Caller::effect`]
+//! says which reasons block which command. [`questions`] says which nodes to ask first.
+//!
+//! Invariant: a missing report never removes a holder. This crate does no I/O.
+
+mod caller;
+mod carrier;
+mod delivery;
+mod holder;
+mod holders;
+mod reports;
+mod routes;
+
+pub use caller::{Caller, Effect};
+pub use carrier::Carrier;
+pub use delivery::{Change, awaited_nodes};
+pub use holder::{HeldVersion, Holder, Reason};
+pub use holders::{holders, reported_holders};
+pub use reports::{Answer, Doubt, NodeReport, Process, Reports, ServiceRead, TaskReads};
+pub use routes::{questions, revoked_secrets};

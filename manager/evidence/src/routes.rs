@@ -1,0 +1,113 @@
+//! The ways in which a secret may have reached a node. They follow from the state alone.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use keyhole_domain::{NodeId, ReadPattern, Revision, SecretId, ServiceId, TaskId};
+use keyhole_state::{Revocation, RevokedSecret, Service, State, TaskStanding};
+
+/// One service on one node, which may have the secret in one carrier.
+#[derive(Debug)]
+pub(crate) struct Route {
+    pub(crate) carrier: SecretId,
+    pub(crate) service: ServiceId,
+    pub(crate) service_name: String,
+    pub(crate) node: NodeId,
+    pub(crate) reads: ReadPattern,
+    pub(crate) link: Link,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Link {
+    /// A task runs. It may have lost the secret, or wait for it.
+    Task { id: TaskId, is_entitled: bool },
+    /// The service has lost the secret at this revision, and the state has no confirmation.
+    Revoked { at: Revision, has_tasks: bool },
+    /// The node has run the service.
+    Served { is_entitled: bool },
+    /// The node may have run the service before the state recorded that.
+    MayHaveServed,
+}
+
+/// The nodes to ask about each secret in which tasks may have this one.
+pub fn questions(state: &State, secret: SecretId) -> BTreeMap<SecretId, BTreeSet<NodeId>> {
+    let mut questions: BTreeMap<SecretId, BTreeSet<NodeId>> = BTreeMap::new();
+    for route in routes(state, secret) {
+        questions.entry(route.carrier).or_default().insert(route.node);
+    }
+    questions
+}
+
+/// The secrets that running tasks have lost. A question about all secrets has to name them.
+pub fn revoked_secrets(state: &State) -> BTreeSet<SecretId> {
+    let revocations = state.nodes().values().flat_map(|node| &node.revocations);
+    let with_tasks = revocations.filter(|revocation| !revocation.tasks.is_empty());
+    with_tasks.flat_map(|revocation| &revocation.secrets).map(|secret| secret.id).collect()
+}
+
+/// Each carrier of a secret with each service that has a grant of it.
+pub(crate) fn grantees(
+    state: &State,
+    secret: SecretId,
+) -> impl Iterator<Item = (SecretId, &Service, ReadPattern)> {
+    state.carriers_of(secret).flat_map(move |carrier| {
+        state.users_of(carrier.id).filter_map(|service| {
+            let grants = service.live_grants().filter(|grant| grant.secret == carrier.id);
+            Some((carrier.id, service, grants.map(|grant| grant.reads).min()?))
+        })
+    })
+}
+
+/// All routes of a secret. A task has at most one for each carrier.
+pub(crate) fn routes(state: &State, secret: SecretId) -> Vec<Route> {
+    let grantees: Vec<_> = grantees(state, secret).collect();
+    let served =
+        state.nodes_that_served(&grantees.iter().map(|(_, service, _)| service.id).collect());
+    let mut routes = Vec::new();
+    let mut tasks = BTreeSet::new();
+    for (carrier, service, reads) in grantees {
+        let mut add = |node, link| {
+            let service_name = service.name.to_string();
+            routes.push(Route { carrier, service: service.id, service_name, node, reads, link });
+        };
+        for task in state.tasks_of_service(service.id).filter(|task| task.end.is_none()) {
+            let is_entitled = state.standing(task) == TaskStanding::Admitted
+                && service.grants_of(task.id).iter().any(|grant| grant.secret == carrier);
+            add(task.node, Link::Task { id: task.id, is_entitled });
+            tasks.insert((carrier, task.node, task.id));
+        }
+        let served = served.get(&service.id);
+        for node in served.into_iter().flatten() {
+            add(*node, Link::Served { is_entitled: state.may_serve(*node, service) });
+        }
+        for node in state.past_nodes(service) {
+            if served.is_none_or(|served| !served.contains(&node)) {
+                add(node, Link::MayHaveServed);
+            }
+        }
+    }
+    for (node, revocation) in state.revocations() {
+        let Revocation { service, name, secrets, tasks: lost_by, unconfirmed } = &*revocation;
+        for lost in secrets.iter().filter(|lost| contents_of(state, lost).any(|id| id == secret)) {
+            let has_tasks = !lost_by.is_empty();
+            let revoked = unconfirmed.map(|at| Link::Revoked { at, has_tasks });
+            let unlisted = lost_by.iter().filter(|id| tasks.insert((lost.id, node, **id)));
+            let links =
+                unlisted.map(|id| Link::Task { id: *id, is_entitled: false }).chain(revoked);
+            routes.extend(links.map(|link| Route {
+                carrier: lost.id,
+                service: *service,
+                service_name: name.to_string(),
+                node,
+                reads: lost.reads,
+                link,
+            }));
+        }
+    }
+    routes
+}
+
+/// A lost secret, and all that it may have been made from.
+pub(crate) fn contents_of(state: &State, lost: &RevokedSecret) -> impl Iterator<Item = SecretId> {
+    let today = state.ingredients_of(lost.id).map(|secret| secret.id);
+    today.chain(lost.inputs.iter().copied())
+}
