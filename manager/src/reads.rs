@@ -4,46 +4,21 @@
 //! times a second. Invariant: a node can speak only about its own tasks, and a node that does not answer
 //! in time is missing in the result.
 
-mod results;
+mod inquiry;
+mod records;
 
 use std::collections::BTreeSet;
 
-use keyhole_domain::{NodeId, ReadPattern};
+use keyhole_domain::NodeId;
 use keyhole_proto::v1;
 use keyhole_state::State;
-use keyhole_wire::records::hold_kind_in;
 
-pub(crate) use results::{SecretCarrier, gather_each};
+pub(crate) use inquiry::{Inquiry, gather_each, reported_holders};
+pub(crate) use records::process_out;
 
 use crate::manager::Manager;
 use crate::other_managers;
 use crate::questions::NodeAnswers;
-
-/// What a task has read, with only those holders that count for programs with this pattern.
-pub(crate) fn counted(reads: &v1::SecretReads, pattern: ReadPattern) -> v1::SecretReads {
-    let mut counted = reads.clone();
-    counted.holders.retain(|holder| pattern.counts(hold_kind_in(holder)));
-    counted
-}
-
-/// Why processes may have versions that the holders do not name. `None` if they cannot.
-pub(crate) fn doubt(reads: &v1::SecretReads) -> Option<String> {
-    let Some(holder) = reads.holders.iter().find(|holder| holder.version == 0) else {
-        let why = if reads.shown.is_empty() && reads.version != 0 {
-            "its node is too old to find all processes"
-        } else {
-            "its node could not look at all processes"
-        };
-        return (!reads.checked).then(|| why.to_owned());
-    };
-    let when = match holder.doubt() {
-        v1::Doubt::Pruned => "has a version of its file whose inputs are not known",
-        v1::Doubt::Restored => "has read before the restore",
-        _ if holder.open => "has a file open from before its node was stopped",
-        v1::Doubt::Unrecorded | v1::Doubt::None => "is older than its node's record of reads",
-    };
-    Some(format!("{}, pid {}, {when}", holder.program, holder.pid))
-}
 
 /// The ends that a node reports after the current versions of their secrets.
 pub(crate) fn current_ends(

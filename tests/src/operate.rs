@@ -145,7 +145,11 @@ impl Operator {
         &self,
         revision: v1::RevisionRef,
     ) -> Result<v1::DeliveryProgress, Status> {
-        let request = v1::WatchDeliveryRequest { revision: Some(revision), secrets: Vec::new() };
+        let request = v1::WatchDeliveryRequest {
+            revision: Some(revision),
+            secrets: Vec::new(),
+            ..Default::default()
+        };
         let mut stream = self.api.clone().watch_delivery(request).await?.into_inner();
         let mut last = v1::DeliveryProgress::default();
         while let Some(progress) = stream.message().await? {

@@ -23,6 +23,7 @@ pub(crate) mod problems;
 mod results;
 mod rotations;
 mod search;
+mod secret_status;
 mod secrets;
 mod service_file;
 mod services;
@@ -250,8 +251,8 @@ operator_api! {
     remove_secret(RemoveSecretRequest) -> Removed: RemoveSecret, secrets::remove;
     list_secrets(ListRequest) -> SecretList: ListSecrets, secrets::list;
     inspect_secret(ObjectRequest) -> SecretInfo: InspectSecret, secrets::inspect;
-    secret_status(ObjectRequest) -> SecretDelivery: SecretStatus, delivery::secret_status;
-    list_old_versions(ListRequest) -> OldVersionList: ListOldVersions, delivery::old_versions;
+    secret_status(ObjectRequest) -> SecretDelivery: SecretStatus, secret_status::secret_status;
+    list_old_versions(ListRequest) -> OldVersionList: ListOldVersions, secret_status::old_versions;
     ask_rotation(AskRotationRequest) -> RotationList: AskRotation, rotations::ask;
     list_rotations(ListRequest) -> RotationList: ListRotations, rotations::list;
     rotate_at_source(RotateAtSourceRequest) -> RotateAtSourceReply: RotateAtSource, rotations::step;

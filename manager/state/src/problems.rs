@@ -327,6 +327,10 @@ impl List<'_> {
                 NodeAnswer::Silent => {
                     not_asked("does not say what its tasks have read; there", "keyhole node status")
                 }
+                NodeAnswer::LostRecords => not_asked(
+                    "has lost a record of what its tasks have read; this clears at the next read, or in 10 minutes; there",
+                    "journalctl -u keyhole-node -g 'state file'",
+                ),
                 NodeAnswer::Cut => not_asked(
                     "has more old versions in use than it can list",
                     &format!("keyhole node ps {id}"),

@@ -159,7 +159,11 @@ async fn operators_see_how_far_a_change_came() {
     let tasks = operator.node_tasks(object("alpha")).await.unwrap().into_inner();
     assert_eq!(state(tasks, 1), "Running");
     let changed = rotate(&mut operator, "db", b"two").await.unwrap();
-    let watch = v1::WatchDeliveryRequest { revision: changed.revision, secrets: vec!["db".into()] };
+    let watch = v1::WatchDeliveryRequest {
+        revision: changed.revision,
+        secrets: vec!["db".into()],
+        ..Default::default()
+    };
     let mut progress = operator.watch_delivery(watch).await.unwrap().into_inner();
     let now = progress.message().await.unwrap().unwrap();
     assert_eq!((now.nodes, now.delivered), (2, 0));
@@ -183,7 +187,11 @@ async fn operators_see_how_far_a_change_came() {
     assert_eq!(node.revision, Some(second.revision));
     // No task has this secret, so the node `alpha` need not report the change.
     let foreign = create(&mut operator, "foreign", b"x").await.unwrap();
-    let watch = v1::WatchDeliveryRequest { revision: foreign.revision, secrets: vec![] };
+    let watch = v1::WatchDeliveryRequest {
+        revision: foreign.revision,
+        secrets: vec![],
+        ..Default::default()
+    };
     let mut progress = operator.watch_delivery(watch).await.unwrap().into_inner();
     soon("delivery", async {
         while let Some(now) = progress.message().await.unwrap() {

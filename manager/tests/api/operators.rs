@@ -139,7 +139,11 @@ async fn a_scope_shows_and_changes_its_own_names_only() {
         refused(ann.service_tasks(object(text)).await, Code::NotFound, &nothing);
         refused(ann.rollback_service(object(text)).await, Code::NotFound, &nothing);
         refused(ann.remove_service(object(text)).await, Code::NotFound, &nothing);
-        let watch = v1::WatchDeliveryRequest { revision: None, secrets: vec![text.into()] };
+        let watch = v1::WatchDeliveryRequest {
+            revision: None,
+            secrets: vec![text.into()],
+            ..Default::default()
+        };
         refused(ann.watch_delivery(watch).await.map(drop), Code::NotFound, &nothing);
     }
     let foreign = v1::CreateServiceRequest {
@@ -197,7 +201,7 @@ async fn a_removed_operator_is_shut_out_at_once_also_under_the_same_name() {
     // This node never reports the change, so the watch goes on until the manager ends it.
     let _silent = node.open(&manager, &[task(1)]).await;
     let revision = rotate(&mut root, "db", b"two").await.unwrap().revision;
-    let request = v1::WatchDeliveryRequest { revision, secrets: vec![] };
+    let request = v1::WatchDeliveryRequest { revision, secrets: vec![], ..Default::default() };
     let mut watch = ann.watch_delivery(request).await.unwrap().into_inner();
     assert_eq!(soon("progress", watch.message()).await.unwrap().unwrap().waiting, ["alpha"]);
 

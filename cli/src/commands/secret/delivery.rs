@@ -108,7 +108,7 @@ impl WaitOptions {
         let revision = revisions.max_by_key(|r| (r.incarnation, r.index));
         let secrets = changed.iter().map(|c| c.id.clone()).collect();
         let began = Instant::now();
-        self.until(manager, console, v1::WatchDeliveryRequest { revision, secrets }).await?;
+        self.until(manager, console, v1::WatchDeliveryRequest { revision, secrets, ..Default::default() }).await?;
         match self.wait {
             Some(WaitFor::Read) => self.until_read(manager, console, changed, began).await,
             _ => Ok(()),

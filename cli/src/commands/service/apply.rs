@@ -76,7 +76,7 @@ impl ServiceApplyArgs {
             .until(
                 &mut manager,
                 console,
-                v1::WatchDeliveryRequest { revision, secrets: Vec::new() },
+                v1::WatchDeliveryRequest { revision, secrets: Vec::new(), ..Default::default() },
             )
             .await
     }

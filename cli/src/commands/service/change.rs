@@ -238,7 +238,7 @@ impl ServiceRollbackArgs {
 /// A request to wait for all nodes with tasks. The request does not name the service's secrets.
 /// Otherwise it would miss a node that has just lost its last secret.
 fn everywhere(changed: &v1::ServiceChanged) -> v1::WatchDeliveryRequest {
-    v1::WatchDeliveryRequest { revision: changed.revision, secrets: Vec::new() }
+    v1::WatchDeliveryRequest { revision: changed.revision, secrets: Vec::new(), ..Default::default() }
 }
 
 /// A manager before 0.3 would drop these without a word, and give away more than the operator wants.

@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use keyhole_domain::{NodeId, SecretId};
+use keyhole_evidence::{Effect, Holder, Reason, questions};
 use keyhole_proto::v1::{self, AuditKind};
 use keyhole_state::{LookupIntent, ScopedState, names_node};
 use tonic::Status;
@@ -12,7 +13,7 @@ use tonic::Status;
 use crate::authz::{Authorized, act};
 use crate::history::{self, gap};
 use crate::manager::Manager;
-use crate::reads;
+use crate::reads::{self, Inquiry};
 use crate::status::{invalid, rejected};
 
 type Caller = Authorized<act::AskAudit>;
@@ -179,6 +180,11 @@ async fn access(
         ..Default::default()
     };
     let actor = std::mem::take(&mut question.actor);
+    let questions = manager.read_scoped(by, |seen| {
+        let secret = seen.find_secret(&question.secret, LookupIntent::Show);
+        secret.map(|secret| questions(seen.state, secret.id)).unwrap_or_default()
+    });
+    let inquiry = Inquiry::make(manager, &v1::ReadsQuestion::default(), questions).await;
     let mut rows = manager.read_scoped(by, |seen| {
         let secret =
             seen.find_secret(&question.secret, LookupIntent::Show).map_err(|it| rejected(&it))?;
@@ -215,6 +221,10 @@ async fn access(
                 hostname,
                 format!("may run {}", Vec::from_iter(services).join(", ")),
             ));
+        }
+        let holders = inquiry.holders(seen.state, secret);
+        for (hostname, text) in holders_without_grant(seen, &holders) {
+            rows.push(row("node", hostname, text));
         }
         for (operator, way) in access.operators.iter().filter(|_| !by.scope().is_limited()) {
             rows.push(row("operator", operator.name.as_str(), format!("{}: {way}", operator.role)));
@@ -263,4 +273,29 @@ async fn access(
     }
     rows.retain(|row| is_wanted(&actor, &row.actor));
     Ok(v1::AuditAnswer { rows, gaps, ..Default::default() })
+}
+
+/// The nodes that may still have a secret for a service that may no longer get it there, each with the reason.
+fn holders_without_grant<'a>(seen: ScopedState<'a>, holders: &[Holder]) -> Vec<(&'a str, String)> {
+    let mut reasons = BTreeMap::new();
+    for holder in holders {
+        let Some(node) = holder.node.and_then(|node| seen.state.nodes().get(&node)) else {
+            continue;
+        };
+        let is_entitled = |service| seen.state.is_entitled(node.id, service, holder.carrier);
+        if keyhole_evidence::Caller::Access.effect(&holder.reason) == Effect::Ignored
+            || holder.service_id.is_some_and(is_entitled)
+            || !seen.has_service_named(&holder.service)
+        {
+            continue;
+        }
+        let place = (node.hostname.as_str(), node.id, holder.service.as_str());
+        if matches!(holder.reason, Reason::Revocation { .. } | Reason::File) {
+            reasons.insert(place, "has not confirmed the revocation for");
+        } else {
+            reasons.entry(place).or_insert("may still have it in a process of");
+        }
+    }
+    let rows = reasons.into_iter();
+    rows.map(|((hostname, _, service), why)| (hostname, format!("{why} {service}"))).collect()
 }

@@ -1,8 +1,9 @@
 //! Collects the facts for the list of problems, whose rules are in `keyhole_state::problems`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
-use keyhole_domain::{NodeId, SecretId, Timestamp, ValueKey, Verdict, Version};
+use keyhole_domain::{NodeId, SecretId, Timestamp, ValueKey, Verdict};
+use keyhole_evidence::{Caller, revoked_secrets};
 use keyhole_proto::v1;
 use keyhole_state::problems::{
     Absence, ClusterFacts, DoubtfulUse, ManagerFacts, NodeAnswer, OldUse, Problem, ProblemFacts,
@@ -37,6 +38,8 @@ pub(crate) async fn list<A: Action>(
     is_current: bool,
 ) -> Result<v1::ProblemList, Status> {
     let nodes: BTreeSet<NodeId> = manager.view(by, |state| state.nodes().keys().copied().collect());
+    let revoked = manager.view(by, revoked_secrets).iter().map(ToString::to_string).collect();
+    let question = v1::ReadsQuestion { revoked, ..Default::default() };
     let cluster = async {
         if viewer.sees_cluster {
             cluster_info::describe(manager, by).await.map(Some)
@@ -47,7 +50,7 @@ pub(crate) async fn list<A: Action>(
     let (cluster, sessions, answers) = tokio::join!(
         cluster,
         ClusterSessions::gather_with_away(manager),
-        reads::gather(manager, v1::ReadsQuestion::default(), &nodes)
+        reads::gather(manager, question, &nodes)
     );
     let cluster = cluster?;
     let mut facts = ProblemFacts {
@@ -141,6 +144,7 @@ fn reported_by(manager: &v1::ManagerInfo, problem: &v1::Problem) -> Problem {
 
 fn answer_of(node: NodeId, sessions: &ClusterSessions, answers: &NodeAnswers) -> NodeAnswer {
     match answers.of_node(node) {
+        Some(answer) if answer.lost.is_some_and(|lost| lost.is_recent) => NodeAnswer::LostRecords,
         Some(answer) if answer.complete => NodeAnswer::Complete,
         Some(answer) if answer.reads.iter().any(|reads| reads.checked) => NodeAnswer::Cut,
         Some(_) => NodeAnswer::TooOld,
@@ -190,7 +194,6 @@ async fn add_secrets<A: Action>(
 }
 
 fn add_answers(state: &State, answers: &NodeAnswers, facts: &mut ProblemFacts) {
-    let mut patterns = BTreeMap::new();
     for (node, answer) in answers.all() {
         facts.without_files.extend(answer.without_files.iter().map(|task| TaskWithoutFiles {
             node,
@@ -202,35 +205,17 @@ fn add_answers(state: &State, answers: &NodeAnswers, facts: &mut ProblemFacts) {
             service: it.service.clone(),
             why: it.why.clone(),
         }));
-        for reads in &answer.reads {
-            let task = reads.task.parse().ok().and_then(|task| state.tasks().get(&task));
-            let (Some(task), Ok(secret)) =
-                (task.filter(|task| task.node == node), reads.secret.parse())
-            else {
-                continue;
-            };
-            let service = task.service;
-            let patterns = patterns.entry(service).or_insert_with(|| state.read_patterns(service));
-            let counted = reads::counted(reads, patterns.get(&secret).copied().unwrap_or_default());
-            let Some(carrier) = state.secrets().get(&secret) else { continue };
-            for known in state.ingredients_of(secret) {
-                let counted =
-                    reads::SecretCarrier { secret: known, carrier }.reads(counted.clone());
-                let secret = known.id;
-                let versions =
-                    counted.holders.iter().filter_map(|holder| Version::new(holder.version));
-                // Releases before 0.3 also list the processes with the current version.
-                let old: BTreeSet<Version> =
-                    versions.filter(|version| *version != known.current).collect();
-                facts.old_uses.extend(old.into_iter().map(|version| OldUse {
-                    secret,
-                    service,
-                    node,
-                    version,
-                }));
-                if answer.complete && reads::doubt(&counted).is_some() {
-                    facts.doubtful_uses.push(DoubtfulUse { secret, service, node });
+        for (secret, holder) in reads::reported_holders(state, node, answer) {
+            let blocks = Caller::Status.is_blocked_by(&holder.reason);
+            let Some(service) = holder.service_id.filter(|_| blocks) else { continue };
+            match holder.version.exact() {
+                Some(version) if version == secret.current => {}
+                Some(version) => {
+                    facts.old_uses.push(OldUse { secret: secret.id, service, node, version })
                 }
+                // An incomplete answer has a line of its own.
+                None if !answer.complete => {}
+                None => facts.doubtful_uses.push(DoubtfulUse { secret: secret.id, service, node }),
             }
         }
         let end = |end: v1::ProgramEnd| {

@@ -87,6 +87,7 @@ fn plan(seen: ScopedState<'_>, request: &v1::ApplyServicesRequest) -> Result<Pla
         plan.items.push(Item {
             name: name.to_string(),
             change: "removed".to_owned(),
+            id: service.id.to_string(),
             ..Default::default()
         });
         plan.changes.push(ServiceChange {
@@ -165,6 +166,7 @@ impl Plan {
             change: word.to_owned(),
             differences,
             warnings: Vec::new(),
+            id: id.to_string(),
         });
         Ok(())
     }

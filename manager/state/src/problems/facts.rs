@@ -99,6 +99,8 @@ pub struct Absence {
 pub enum NodeAnswer {
     /// With all that it knows.
     Complete,
+    /// With what is left after one of its state files was damaged.
+    LostRecords,
     /// With as much as fits into an answer.
     Cut,
     /// As releases before 0.3 do, which miss some processes.

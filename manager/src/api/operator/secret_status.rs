@@ -1,0 +1,166 @@
+//! Shows which version of a secret each task has, and who else may have one.
+//!
+//! Invariant: each holder that blocks `--wait=read` has an entry among the tasks, or counts as hidden. So
+//! the CLIs of older releases wait for it, too.
+
+mod rows;
+
+use std::collections::BTreeSet;
+
+use keyhole_domain::{NodeId, Version};
+use keyhole_evidence::{Caller, Effect, Holder, Reason, questions};
+use keyhole_proto::v1::{self, idle_holder};
+use keyhole_state::{LookupIntent, ScopedState, Secret, State, Task};
+use tonic::Status;
+
+use super::canaries;
+use crate::authz::{Authorized, act};
+use crate::codec::revision_out;
+use crate::manager::Manager;
+use crate::questions::NodeAnswers;
+use crate::reads::Inquiry;
+use crate::status::rejected;
+use crate::{clock, reads};
+
+/// How long nodes remember the ends of programs.
+const ENDS_KEPT_NANOS: u64 = 600 * 1_000_000_000;
+
+pub(super) async fn secret_status(
+    manager: &Manager,
+    by: &Authorized<act::SecretStatus>,
+    request: v1::ObjectRequest,
+) -> Result<v1::SecretDelivery, Status> {
+    let (form, questions) = manager.read_scoped(by, |known| {
+        let secret = known.find_secret(&request.object, LookupIntent::Show);
+        let secret = secret.map_err(|e| rejected(&e))?;
+        let canaries = secret.trial.iter().flat_map(|trial| &trial.canaries);
+        let form = canaries::readers_of(canaries.map(|canary| canary.task));
+        Ok::<_, Status>((form, questions(known.state, secret.id)))
+    })?;
+    let inquiry = Inquiry::make(manager, &form, questions).await;
+    manager.read_scoped(by, |known| {
+        let secret = known.find_secret(&request.object, LookupIntent::Show);
+        let secret = secret.map_err(|e| rejected(&e))?;
+        let holders = inquiry.holders(known.state, secret);
+        let (tasks, hidden) = rows::of_holders(known, secret, &inquiry, &holders);
+        let mut status = v1::SecretDelivery {
+            id: secret.id.to_string(),
+            name: secret.name.to_string(),
+            current: secret.current.get(),
+            previous: known.state.rollback_target(secret.id).map_or(0, Version::get),
+            trial: canaries::describe(known, secret, &inquiry.answers),
+            revision: Some(revision_out(known.state.revision())),
+            tasks,
+            hidden,
+            idle: holders.iter().filter_map(|holder| idle_holder(known, secret, holder)).collect(),
+            ..Default::default()
+        };
+        for (carrier, asked, answers) in &inquiry.answers {
+            let Some(carrier) = known.state.secrets().get(carrier) else { continue };
+            // A later change of another input is not this secret's fault.
+            if known.state.cause_of(carrier.id) == secret.id || carrier.id == secret.id {
+                add_ends(&mut status, known, carrier, asked, answers);
+            }
+        }
+        // A program with several results of this secret has ended only once.
+        let mut ended = BTreeSet::new();
+        status.ends.retain(|end| ended.insert((end.task.clone(), end.pid, end.started_at)));
+        status.silent.sort();
+        status.silent.dedup();
+        Ok(status)
+    })
+}
+
+fn idle_holder(known: ScopedState<'_>, secret: &Secret, holder: &Holder) -> Option<v1::IdleHolder> {
+    if Caller::ReadWait.effect(&holder.reason) != Effect::Mentioned {
+        return None;
+    }
+    let reason = match holder.reason {
+        Reason::Pin => idle_holder::Reason::Pin,
+        Reason::LostReads => idle_holder::Reason::LostReads,
+        _ => idle_holder::Reason::Copy,
+    };
+    let is_current = !holder.version.may_differ_from(secret.current);
+    let version = if is_current { Some(secret.current) } else { holder.version.exact() };
+    let is_seen = known.has_service_named(&holder.service);
+    (is_seen || !is_current).then(|| v1::IdleHolder {
+        service: if is_seen { holder.service.clone() } else { String::new() },
+        reason: reason.into(),
+        version: version.map_or(0, Version::get),
+    })
+}
+
+/// Adds the programs that have ended after the current version of `carrier`.
+fn add_ends(
+    status: &mut v1::SecretDelivery,
+    known: ScopedState<'_>,
+    carrier: &Secret,
+    asked: &BTreeSet<NodeId>,
+    answers: &NodeAnswers,
+) {
+    let state = known.state;
+    for end in answers.all().flat_map(|(node, answer)| reads::current_ends(state, node, answer)) {
+        if known.find_service(&end.service, LookupIntent::Grant).is_ok() {
+            status.ends.push(v1::ProgramEnd {
+                secret: status.id.clone(),
+                version: status.current,
+                ..end
+            });
+        } else {
+            status.hidden += u32::from(end.ran_before);
+        }
+    }
+    let is_silent = |task: &&Task| {
+        task.claimed_at < carrier.current_since()
+            && asked.contains(&task.node)
+            && answers.of_node(task.node).is_none_or(|answer| {
+                let ends_lost_at = answer.lost.map_or(0, |lost| lost.ends_at);
+                !answer.complete || ends_lost_at > carrier.current_since().0
+            })
+    };
+    let silent = recently_ended(state, carrier).filter(is_silent);
+    status
+        .silent
+        .extend(silent.filter_map(|task| Some(state.nodes().get(&task.node)?.hostname.clone())));
+}
+
+/// The tasks with this secret that have ended since its current version came, as long as their nodes
+/// remember how.
+fn recently_ended<'a>(
+    state: &'a State,
+    secret: &Secret,
+) -> impl Iterator<Item = &'a Task> + use<'a> {
+    let since = secret.current_since().0.max(clock::now().0.saturating_sub(ENDS_KEPT_NANOS));
+    let tasks = state.users_of(secret.id).flat_map(|user| state.tasks_of_service(user.id));
+    tasks
+        .filter(move |task| task.end.as_ref().is_some_and(|end| !end.rejected && end.at.0 >= since))
+}
+
+/// The old versions that are still in use, as far as the caller may see them. Only the CLI of 0.2 asks.
+pub(super) async fn old_versions(
+    manager: &Manager,
+    by: &Authorized<act::ListOldVersions>,
+    _: v1::ListRequest,
+) -> Result<v1::OldVersionList, Status> {
+    let nodes = manager.view(by, |state| state.nodes().keys().copied().collect());
+    let answers = reads::gather(manager, v1::ReadsQuestion::default(), &nodes).await;
+    manager.read_scoped(by, |known| {
+        let old = |(secret, holder): (&Secret, Holder)| {
+            known.secret(secret.id).filter(|_| Caller::Status.is_blocked_by(&holder.reason))?;
+            Some(v1::OldVersion {
+                secret: secret.name.to_string(),
+                service: known.service(holder.service_id?)?.name.to_string(),
+                hostname: known.state.nodes().get(&holder.node?)?.hostname.clone(),
+                version: holder.version.exact().filter(|held| *held != secret.current)?.get(),
+                current: secret.current.get(),
+                since: secret.current_since().0,
+            })
+        };
+        let holders = answers
+            .all()
+            .flat_map(|(node, answer)| reads::reported_holders(known.state, node, answer));
+        let mut versions: Vec<_> = holders.filter_map(old).collect();
+        versions.dedup();
+        Ok(v1::OldVersionList { versions })
+    })
+}

@@ -1,0 +1,98 @@
+//! Gathers the inputs from which `keyhole_evidence` finds the holders of a secret.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use futures::stream::{self, StreamExt};
+use keyhole_domain::{NodeId, SecretId};
+use keyhole_evidence::{Holder, NodeReport, Reports};
+use keyhole_proto::v1;
+use keyhole_state::{Secret, State};
+
+use super::records::{answer_in, reads_in};
+use crate::manager::Manager;
+use crate::other_managers::ClusterSessions;
+use crate::questions::NodeAnswers;
+
+/// How many questions a node gets at the same time.
+const CONCURRENT_QUESTIONS: usize = 8;
+
+/// What the managers and the nodes have said about one secret.
+pub(crate) struct Inquiry {
+    pub(crate) sessions: ClusterSessions,
+    /// For each carrier of the secret, the nodes that were asked and their answers.
+    pub(crate) answers: Vec<(SecretId, BTreeSet<NodeId>, NodeAnswers)>,
+}
+
+impl Inquiry {
+    /// Asks the [`questions`](keyhole_evidence::questions) of a secret. `form` has the rest of each question.
+    pub(crate) async fn make(
+        manager: &Manager,
+        form: &v1::ReadsQuestion,
+        questions: BTreeMap<SecretId, BTreeSet<NodeId>>,
+    ) -> Self {
+        // In this order, so that no node has looked at an older view than the one that it has confirmed.
+        let nodes = questions.values().flatten().copied().collect();
+        let sessions = ClusterSessions::gather(manager, nodes).await;
+        let answers = gather_each(manager, form, questions.into_iter().collect()).await;
+        Self { sessions, answers }
+    }
+
+    pub(crate) fn holders(&self, state: &State, secret: &Secret) -> Vec<Holder> {
+        let mut reports = Reports::new();
+        for node in state.nodes().keys() {
+            let session = self.sessions.view(*node);
+            if session.connected {
+                reports.insert(
+                    *node,
+                    NodeReport { confirmed: session.revision, ..Default::default() },
+                );
+            }
+        }
+        for (carrier, _, answers) in &self.answers {
+            for (node, answer) in answers.all() {
+                if let Some(report) = reports.get_mut(&node) {
+                    report.answers.insert(*carrier, answer_in(answer));
+                }
+            }
+        }
+        keyhole_evidence::holders(state, &reports, secret)
+    }
+}
+
+/// The holders in a node's answer about all secrets, each with its secret.
+pub(crate) fn reported_holders<'a>(
+    state: &'a State,
+    node: NodeId,
+    answer: &v1::ReadsAnswer,
+) -> Vec<(&'a Secret, Holder)> {
+    let mut holders = Vec::new();
+    for reads in &answer.reads {
+        let (Ok(task), Ok(carrier)) = (reads.task.parse(), reads.secret.parse()) else { continue };
+        holders.extend(keyhole_evidence::reported_holders(
+            state,
+            node,
+            task,
+            carrier,
+            &reads_in(reads),
+        ));
+    }
+    holders
+}
+
+/// Asks the nodes of each of these secrets about it. `form` has the rest of the question.
+pub(crate) async fn gather_each(
+    manager: &Manager,
+    form: &v1::ReadsQuestion,
+    questions: Vec<(SecretId, BTreeSet<NodeId>)>,
+) -> Vec<(SecretId, BTreeSet<NodeId>, NodeAnswers)> {
+    let ask = |(secret, nodes): (SecretId, BTreeSet<NodeId>)| async move {
+        let answers = if nodes.is_empty() {
+            NodeAnswers::default()
+        } else {
+            let question = v1::ReadsQuestion { secret: secret.to_string(), ..form.clone() };
+            super::gather(manager, question, &nodes).await
+        };
+        (secret, nodes, answers)
+    };
+    stream::iter(questions).map(ask).buffered(CONCURRENT_QUESTIONS).collect().await
+}

@@ -1,0 +1,60 @@
+//! Converts the answers of nodes for `keyhole_evidence`, and back.
+
+use keyhole_domain::{HoldKind, Timestamp, Version};
+use keyhole_evidence::{Answer, Doubt, Process, ServiceRead, TaskReads};
+use keyhole_proto::v1;
+use keyhole_wire::records::{hold_kind_in, hold_kind_out};
+
+pub(super) fn answer_in(answer: &v1::ReadsAnswer) -> Answer {
+    let task = |reads: &v1::SecretReads| Some((reads.task.parse().ok()?, reads_in(reads)));
+    let service_read = |read: &v1::ServiceRead| {
+        let version = Version::new(read.version)?;
+        Some(ServiceRead { service: read.service.clone(), version, at: Timestamp(read.at) })
+    };
+    let lost_at = answer.lost.map(|lost| lost.service_reads_at).filter(|at| *at != 0);
+    Answer {
+        is_complete: answer.complete,
+        tasks: answer.reads.iter().filter_map(task).collect(),
+        service_reads: answer.service_reads.iter().filter_map(service_read).collect(),
+        reads_lost_at: lost_at.map(Timestamp),
+    }
+}
+
+pub(super) fn reads_in(reads: &v1::SecretReads) -> TaskReads {
+    TaskReads {
+        service: Some(reads.service.clone()).filter(|name| !name.is_empty()),
+        files: reads.shown.iter().map(|number| Version::new(*number)).collect(),
+        processes: reads.holders.iter().map(process_in).collect(),
+        is_checked: reads.checked,
+    }
+}
+
+fn process_in(holder: &v1::Holder) -> Process {
+    let doubt = match holder.doubt() {
+        v1::Doubt::Pruned => Doubt::Pruned,
+        v1::Doubt::Restored => Doubt::Restored,
+        v1::Doubt::Unrecorded | v1::Doubt::None => Doubt::Unrecorded,
+    };
+    Process {
+        pid: Some(holder.pid).filter(|pid| *pid != 0),
+        program: holder.program.clone(),
+        version: Version::new(holder.version).ok_or(doubt),
+        kind: hold_kind_in(holder),
+        read_at: Timestamp(holder.at),
+        more: holder.more,
+    }
+}
+
+/// The record of a process. `None` if its version is unknown.
+pub(crate) fn process_out(process: &Process) -> Option<v1::Holder> {
+    Some(v1::Holder {
+        version: process.version.ok()?.get(),
+        at: process.read_at.0,
+        program: process.program.clone(),
+        pid: process.pid.unwrap_or(0),
+        open: process.kind == HoldKind::Open,
+        kind: hold_kind_out(process.kind).into(),
+        more: process.more,
+        doubt: v1::Doubt::None.into(),
+    })
+}
