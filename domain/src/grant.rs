@@ -135,6 +135,16 @@ impl<'a> Fields<'a> {
     }
 }
 
+impl GrantSpec {
+    /// Whether a spec has `reads=`, and leaves out the owner, the mode and the version.
+    pub fn sets_only_reads(text: &str) -> bool {
+        Fields::read(text).is_ok_and(|fields| {
+            let file_settings = [fields.uid, fields.gid, fields.mode, fields.version];
+            fields.reads.is_some() && file_settings.iter().all(Option::is_none)
+        })
+    }
+}
+
 impl FromStr for GrantSpec {
     type Err = GrantSpecError;
 

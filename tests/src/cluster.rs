@@ -357,7 +357,7 @@ impl Cluster {
         ran.stdout
     }
 
-    /// Runs the CLI and returns its one line on stderr. Panics unless the exit code is 1.
+    /// Runs the CLI and returns its one message on stderr, with its indented details. Panics unless the exit code is 1.
     #[track_caller]
     pub fn refused<S: AsRef<OsStr>>(&self, args: impl IntoIterator<Item = S>) -> String {
         self.refused_with(args, b"")
@@ -373,7 +373,8 @@ impl Cluster {
         let args: Vec<_> = args.into_iter().map(|arg| arg.as_ref().to_owned()).collect();
         let ran = self.keyhole_with(&args, stdin);
         assert_eq!(ran.code, 1, "keyhole {args:?}: {}{}", ran.stdout, ran.stderr);
-        assert_eq!(ran.stderr.trim_end().lines().count(), 1, "one line: {}", ran.stderr);
+        let unindented = ran.stderr.trim_end().lines().filter(|line| !line.starts_with("  "));
+        assert_eq!(unindented.count(), 1, "one message: {}", ran.stderr);
         ran.stderr.trim_end().to_owned()
     }
 }

@@ -349,7 +349,10 @@ fn waits_are_told_at_a_terminal_only() {
     let seen = at_terminal(&rotate, &[], "");
     assert!(seen.stdout.contains("\r\x1b[Kdelivered to 1 of 1 nodes\r\x1b[K"), "{seen:?}");
     let ran = machine.cluster.keyhole(["secret", "rotate", "--wait", "pw", "/etc/hostname"]);
-    assert_eq!((ran.stdout.as_str(), ran.stderr.as_str()), ("pw: version 3\n", ""));
+    assert_eq!(
+        (ran.stdout.as_str(), ran.stderr.as_str()),
+        ("pw: version 3\n", "delivered to 1 node\n")
+    );
     machine.cluster.stop(Signal::TERM);
     let socket = machine.node.socket().display().to_string();
     let words = ["run", "--service", "other", "--wait", "2s", "--", "true"];

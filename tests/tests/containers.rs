@@ -233,6 +233,10 @@ fn postgresql(machine: &Machine, docker: &Docker) {
         docker.run(["exec", "db", "sh", "-c", ask]).stdout.replace(' ', "")
     };
     assert!(name().contains("CN=one"), "{}", name());
+    wait::until("the container's name", || {
+        let names = machine.cluster.ok(["secret", "status", "--format", "{{.Workload}}", "db_crt"]);
+        if names == "db\n" { Ok(()) } else { Err(names) }
+    });
     rotate_certificate(machine, "db", "two", "--wait");
     machine.until("the new certificate", || name().contains("CN=two"));
     docker.ok(["rm", "-f", "db"]);

@@ -269,6 +269,25 @@ fn only_the_containers_of_the_pod_read_its_files() {
 
 #[test]
 #[ignore = "needs root"]
+fn a_pod_keeps_what_a_container_that_has_exited_has_read() {
+    let kubelet = Kubelet::start();
+    let machine = &kubelet.machine;
+    kubelet.publish("a-1", "web", "shop/web").unwrap();
+    let state =
+        || machine.cluster.ok(["secret", "status", "--format", "{{.State}}: {{.LastRead}}", "pw"]);
+    let (init, pw) = kubelet.container("a-1", "a-1");
+    init.text(&pw).unwrap();
+    drop(init);
+    machine.rotate("pw", "new");
+    machine.until("the pod to be outdated", || state().contains("init container"));
+    assert!(state().starts_with("outdated: version 1"), "{}", state());
+    let (app, pw) = kubelet.container("a-1", "a-1");
+    app.text(&pw).unwrap();
+    assert!(state().starts_with("current"), "{}", state());
+}
+
+#[test]
+#[ignore = "needs root"]
 fn without_a_manager_only_the_same_service_account_starts() {
     let mut kubelet = Kubelet::start();
     kubelet.publish("1", "web", "shop/web").unwrap();

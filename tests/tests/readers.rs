@@ -141,7 +141,7 @@ fn a_grant_says_how_its_program_reads_and_disturbs_no_open_file() {
     let mut parent = job(&machine, script);
     machine.rotate("pw", "two");
     until(&machine, "outdated", &format!("sh, pid {}", parent.pid()));
-    assert!(advice().contains("give its grant reads=each-use"), "{}", advice());
+    assert!(advice().contains("--on-rotate") && !advice().contains("each-use"), "{}", advice());
     regrant("each-use");
     until(&machine, "current", "");
     regrant("ignore-forks");
@@ -150,7 +150,7 @@ fn a_grant_says_how_its_program_reads_and_disturbs_no_open_file() {
     until(&machine, "current", "version 2");
     regrant("once");
     until(&machine, "outdated", "(inherited)");
-    assert!(advice().contains("give its grant reads=ignore-forks"), "{}", advice());
+    assert!(advice().contains("source=pw,target=pw,reads=ignore-forks jobs"), "{}", advice());
 
     let probe = machine.task("jobs");
     let file = probe.open(machine.at("pw"), libc::O_RDONLY).unwrap();
@@ -160,6 +160,78 @@ fn a_grant_says_how_its_program_reads_and_disturbs_no_open_file() {
     machine.rotate("pw", "three");
     until(&machine, "outdated", &format!("pid {} (open)", probe.pid()));
     assert_eq!(probe.pread(file, 9, 0).unwrap(), b"two");
+}
+
+#[test]
+#[ignore = "needs root"]
+fn the_advice_for_repeated_opens_keeps_owner_and_mode() {
+    let machine = Machine::start();
+    machine.secret("pw", "one");
+    machine.service("jobs", &["source=pw,target=db/pw,uid=7,mode=0400"]);
+    let task = machine.task("jobs");
+    let before = task.stat(machine.at("db/pw"));
+    let advice = wait::until("the advice", || {
+        let began = std::time::Instant::now();
+        machine.until("opens on five occasions", || {
+            task.text(machine.at("db/pw")).is_ok() && began.elapsed().as_millis() > 5_000
+        });
+        machine.rotate("pw", format!("{began:?}"));
+        let said = machine.cluster.keyhole(["secret", "status", "pw"]).stderr;
+        said.split_once("at each use: keyhole ")
+            .map(|(_, command)| command.trim().to_owned())
+            .ok_or(said)
+    });
+    machine.cluster.ok(advice.split(' ').chain(["--wait"]));
+    until(&machine, "current", "");
+    let settings = |stat: keyhole_tests::FileStat| (stat.uid, stat.mode);
+    assert_eq!(task.stat(machine.at("db/pw")).map(settings), before.map(settings));
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_success_states_its_evidence_and_mentions_idle_services() {
+    let machine = machine();
+    machine.service("nightly", &["source=pw,version=1"]);
+    let rotate = ["secret", "rotate", "--wait=read", "pw", "-"];
+    let ran = machine.cluster.keyhole_with(rotate, b"two");
+    let expected =
+        "pw: no task has read version 2\npw: nightly pins version 1, so its tasks still get that\n";
+    assert_eq!((ran.code, ran.stderr.as_str()), (0, expected));
+
+    let task = machine.task("jobs");
+    task.text(machine.at("pw")).unwrap();
+    machine.rotate("pw", "three");
+    let finish = ["secret", "status", "--wait=read", "--wait-timeout=11s", "pw"];
+    let late = machine.cluster.keyhole(finish);
+    assert!(late.code == 1 && late.stderr.contains("still waiting after 1"), "{late:?}");
+    task.text(machine.at("pw")).unwrap();
+    let done = machine.cluster.keyhole(finish);
+    assert!(done.code == 0 && done.stderr.contains("1 task has read version 3"), "{done:?}");
+    assert!(!done.stderr.contains("nobody"), "{done:?}");
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_damaged_record_is_unknown_until_there_is_new_evidence() {
+    let mut machine = machine();
+    let run_job = |machine: &Machine| machine.task("jobs").text(machine.at("pw")).unwrap();
+    run_job(&machine);
+    machine.until("the job's end", || status(&machine).is_empty());
+    machine.node.stop(Signal::TERM);
+    std::fs::write(machine.node.data().join("service-reads"), "damaged").unwrap();
+    machine.node.resume();
+    machine.node.ok(["node", "status", "--wait"]);
+    machine.rotate("pw", "two");
+    let said = || {
+        machine.cluster.keyhole(["secret", "status", "pw"]).stderr + &machine.cluster.ok(["status"])
+    };
+    machine.until("both commands to report the loss", || {
+        ["lost its record of what jobs last read", "has lost a record"]
+            .iter()
+            .all(|text| said().contains(text))
+    });
+    run_job(&machine);
+    machine.until("the loss to clear", || !said().contains("lost"));
 }
 
 /// The kernel cuts the name of a program after 15 bytes, also inside a letter.

@@ -165,8 +165,10 @@ fn reading_a_result_counts_as_reading_its_inputs() {
         state("key").contains("pending") || state("key").contains("outdated"),
         "it still has a former input"
     );
-    task.text(machine.at("app.env")).unwrap();
-    assert_eq!(state("key"), "");
+    // The rotation of a former input does not wait for the node.
+    machine.until("the task to drop the former input", || {
+        task.text(machine.at("app.env")).is_ok() && state("key").is_empty()
+    });
 }
 
 #[test]

@@ -1,19 +1,22 @@
 //! `keyhole secret`: the commands of `docker secret`, and more commands for versions.
 
+pub(super) mod advice;
 mod apply;
 pub(super) mod canary;
 mod change;
-pub(super) mod delivery;
+mod delivery;
 mod import;
 pub(super) mod readers;
 mod remove;
 mod renew;
 mod rotate;
 mod show;
+pub(super) mod status;
 mod survival;
 mod values;
 
-pub(super) use delivery::{TaskProgress, WaitOptions};
+pub(super) use delivery::WaitOptions;
+pub(super) use status::TaskProgress;
 
 use clap::{Args, Subcommand};
 use keyhole_domain::SecretName;
@@ -105,8 +108,8 @@ pub(crate) enum SecretCommand {
     #[command(after_help = crate::terminal::help::list("Examples:\n  \
         keyhole secret status db_password\n  \
         keyhole secret status -q -f state=outdated db_password   # ids of tasks with an old version\n\n\
-        States: current, outdated, unknown, behind, pending, unreachable. Only current is good news.", &delivery::COLUMNS))]
-    Status(delivery::SecretStatusArgs),
+        States: current, outdated, unknown, behind, pending, unreachable, revoked. Only current is good news.", &status::COLUMNS))]
+    Status(status::SecretStatusArgs),
 }
 
 /// Arguments of `keyhole secret create`.

@@ -22,6 +22,9 @@ pub(crate) enum OutputFormat {
     Json,
 }
 
+const FIRST_WAIT_REPORT: Duration = Duration::from_secs(10);
+const WAIT_REPORT_INTERVAL: Duration = Duration::from_secs(30);
+
 /// A command's standard output, standard error and clock.
 pub(crate) struct Console {
     out: Box<dyn Write>,
@@ -29,6 +32,7 @@ pub(crate) struct Console {
     terminal: bool,
     colours: bool,
     now: fn() -> u64,
+    next_wait_report: Duration,
     /// The format of error messages and of lists.
     pub(crate) output: OutputFormat,
 }
@@ -42,6 +46,7 @@ impl Console {
             terminal: io::stderr().is_terminal(),
             colours: colours(&io::stderr()),
             now: time::now,
+            next_wait_report: FIRST_WAIT_REPORT,
             output: OutputFormat::Text,
         }
     }
@@ -49,7 +54,15 @@ impl Console {
     /// Streams and a clock for a test.
     #[cfg(test)]
     pub(crate) fn of(out: Box<dyn Write>, err: Box<dyn Write>, now: fn() -> u64) -> Self {
-        Self { out, err, terminal: false, colours: false, now, output: OutputFormat::Text }
+        Self {
+            out,
+            err,
+            terminal: false,
+            colours: false,
+            now,
+            next_wait_report: FIRST_WAIT_REPORT,
+            output: OutputFormat::Text,
+        }
     }
 
     /// The current time in nanoseconds since 1970-01-01 UTC.
@@ -87,6 +100,16 @@ impl Console {
             let text = crate::terminal::text::printable(text);
             let _ = write!(self.err, "\r\x1b[K{text}");
             let _ = self.err.flush();
+        }
+    }
+
+    /// As [`Self::progress`], for a wait that has lasted for `waited`. Without a terminal, this writes a line
+    /// from time to time, so that the log of a script shows what it waits for.
+    pub(crate) fn waiting(&mut self, text: &str, waited: Duration) {
+        self.progress(text);
+        if !self.terminal && waited >= self.next_wait_report {
+            self.next_wait_report = waited + WAIT_REPORT_INTERVAL;
+            self.note(&format!("still waiting after {} s: {text}", waited.as_secs()));
         }
     }
 
@@ -162,6 +185,7 @@ impl Console {
             OutputFormat::Json => failure.json(exit).to_string(),
         };
         let _ = writeln!(self.err, "{line}");
+        failure.details().iter().for_each(|line| self.note(&format!("  {line}")));
     }
 
     fn bold(&self, text: &str) -> String {

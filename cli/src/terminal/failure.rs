@@ -21,6 +21,8 @@ use crate::terminal::text::redact::without_keys;
 pub(crate) struct Failure {
     kind: Kind,
     message: String,
+    /// Further lines, for an answer that is too long for one.
+    details: Vec<String>,
     name: Option<String>,
 }
 
@@ -78,7 +80,17 @@ impl Failure {
 
     fn of(kind: Kind, message: impl fmt::Display) -> Self {
         let message = printable(&message.to_string());
-        Self { kind, message: without_keys(&message), name: None }
+        Self { kind, message: without_keys(&message), details: Vec::new(), name: None }
+    }
+
+    /// Adds lines that are printed below the message.
+    pub(crate) fn with_details(mut self, lines: impl IntoIterator<Item = String>) -> Self {
+        self.details.extend(lines.into_iter().map(|line| without_keys(&printable(&line))));
+        self
+    }
+
+    pub(crate) fn details(&self) -> &[String] {
+        &self.details
     }
 
     /// Adds the name of the object that the failure is about. The name is part of the JSON output, unless it
@@ -92,8 +104,9 @@ impl Failure {
 
     /// The failure as JSON: message, code, exit code, and the object's name if there is one.
     pub(crate) fn json(&self, exit: u8) -> serde_json::Value {
-        let mut said =
-            serde_json::json!({"error": self.message, "code": self.code(), "exit": exit});
+        let details = self.details.iter().map(|line| line.trim());
+        let error = Vec::from_iter([self.message.as_str()].into_iter().chain(details)).join("; ");
+        let mut said = serde_json::json!({"error": error, "code": self.code(), "exit": exit});
         if let Some(name) = &self.name {
             said["name"] = name.as_str().into();
         }

@@ -27,3 +27,12 @@ pub(crate) fn manager_status(manager: &v1::ManagerInfo) -> &'static str {
 pub(crate) fn manager_role(manager: &v1::ManagerInfo) -> &'static str {
     if manager.voter { "Voter" } else { "Learner" }
 }
+
+/// Quotes a text, if a shell would not read it as one word.
+pub(crate) fn shell_word(text: &str) -> String {
+    if text.chars().all(|letter| letter.is_ascii_alphanumeric() || "@_-.,=/:".contains(letter)) {
+        text.to_owned()
+    } else {
+        format!("'{}'", text.replace('\'', r"'\''"))
+    }
+}

@@ -243,15 +243,16 @@ fn history_and_status_tell_versions() {
     let ran = keyhole(&["secret", "status", "db10"]);
     assert_eq!(
         ran.out,
-        "TASK           SERVICE   NODE      VERSION   ENTITLED   STATE         LAST READ\n\
-         xxxxxxxxxxxx   web       alpha     3         3          unknown       not known: the manager is too old to tell\n\
-         yyyyyyyyyyyy   web       alpha     2         3          behind        version 1, 2 minutes ago: ja va, pid 7\n\
-         zzzzzzzzzzzz   web       alpha     -         3          unreachable   not known\n"
+        "TASK           SERVICE   NODE      VERSION   ENTITLED   STATE         LAST READ                                   USES\n\
+         xxxxxxxxxxxx   web       alpha     3         3          unknown       not known: the manager is too old to tell   ?\n\
+         yyyyyyyyyyyy   web       alpha     2         3          behind        version 1, 2 minutes ago: ja va, pid 7      1\n\
+         zzzzzzzzzzzz   web       alpha     -         3          unreachable   not known                                   ?\n"
     );
     assert_eq!(
         ran.err,
         "db10: 2 of 3 tasks may not have version 3 yet; 1 of 3 tasks still uses an old one\n\
-         Reload or restart the program, or if web reads the file at each use, give its grant reads=each-use.\n"
+         To update web on alpha:\n  now:     reload or restart the program\n  \
+         always:  let Keyhole notify it; see --on-rotate in 'keyhole service update --help'\n"
     );
 }
 

@@ -31,7 +31,7 @@ fn every_list_is_a_line_of_json_for_each_row() {
         out(&["secret", "status", "--format", "json", "-f", "state=behind", "db10"]),
         format!(
             "{{\"ID\":\"yyyyyyyyyyyy\",\"Service\":\"web\",\"Node\":\"alpha\",\"NodeID\":\"{N}\",\"Version\":\"2\",\
-             \"Entitled\":\"3\",\"State\":\"behind\",\"LastRead\":\"version 1, 2 minutes ago: ja va, pid 7\",\"Pod\":\"\",\"Template\":\"\"}}\n"
+             \"Entitled\":\"3\",\"State\":\"behind\",\"LastRead\":\"version 1, 2 minutes ago: ja va, pid 7\",\"Pod\":\"\",\"Template\":\"\",\"Uses\":\"1\",\"Workload\":\"\"}}\n"
         )
     );
     assert_eq!(

@@ -6,6 +6,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::environment::DevEnvironment;
+use crate::terminal::text::shell_word;
 
 /// How long a command may take to end after SIGTERM or SIGHUP.
 const TERM_TIMEOUT: Duration = Duration::from_secs(10);
@@ -50,11 +51,8 @@ pub(super) fn hint(place: &DevEnvironment, more: &str) -> String {
     )
 }
 
-/// Quotes a path so that a shell reads it as one word.
 fn quoted(path: impl AsRef<Path>) -> String {
-    let text = path.as_ref().display().to_string();
-    let plain = |c: char| c.is_ascii_alphanumeric() || "/:._-".contains(c);
-    if text.chars().all(plain) { text } else { format!("'{}'", text.replace('\'', r"'\''")) }
+    shell_word(&path.as_ref().display().to_string())
 }
 
 #[cfg(test)]

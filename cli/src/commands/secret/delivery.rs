@@ -1,23 +1,17 @@
-//! Shows which version of a secret the nodes have: `--wait` after a change, and
-//! `keyhole secret status`.
+//! `--wait` after a change.
 
+use std::collections::BTreeMap;
 use std::str::FromStr;
 use std::time::Duration;
 
 use clap::Args;
-use keyhole_domain::Verdict;
 use keyhole_proto::v1;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::{readers, survival};
-use crate::client::manager::{ManagerClient, about, object};
-use crate::options::global::GlobalOptions;
+use super::{advice, readers, survival};
+use crate::client::manager::{ManagerClient, object};
 use crate::terminal::console::Console;
 use crate::terminal::failure::Failure;
-use crate::terminal::render::datum::Datum;
-use crate::terminal::render::filter::{Filter, FilterSubject};
-use crate::terminal::render::listing::{Columns, ListOptions, Listing, cell, short};
-use crate::terminal::text::natural;
 
 /// Options for waiting until a change has reached the nodes.
 #[derive(Debug, Args)]
@@ -28,6 +22,9 @@ pub(crate) struct WaitOptions {
     /// Stop waiting after this time, with exit code 1
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration, requires = "wait")]
     wait_timeout: Option<Duration>,
+    /// Whether the caller reports the delivery in its own words.
+    #[arg(skip)]
+    is_quiet: bool,
 }
 
 /// What `--wait` waits for.
@@ -79,7 +76,7 @@ impl WaitOptions {
 
     /// These options with `--wait`, unless they say more or switch it off.
     pub(super) fn at_least_shown(&self) -> Self {
-        Self { wait: self.wait.or(Some(WaitFor::Shown)), ..*self }
+        Self { wait: self.wait.or(Some(WaitFor::Shown)), is_quiet: true, ..*self }
     }
 
     /// How long to wait at most.
@@ -104,11 +101,27 @@ impl WaitOptions {
         console: &mut Console,
         changed: &[v1::SecretChanged],
     ) -> Result<(), Failure> {
+        self.run_for_secrets(manager, console, changed, false).await
+    }
+
+    /// As [`Self::run`]. A wait that `is_resumed` may also be that of a revocation.
+    pub(super) async fn run_for_secrets(
+        &self,
+        manager: &mut ManagerClient,
+        console: &mut Console,
+        changed: &[v1::SecretChanged],
+        is_resumed: bool,
+    ) -> Result<(), Failure> {
         let revisions = changed.iter().filter_map(|c| c.revision);
         let revision = revisions.max_by_key(|r| (r.incarnation, r.index));
         let secrets = changed.iter().map(|c| c.id.clone()).collect();
         let began = Instant::now();
-        self.until(manager, console, v1::WatchDeliveryRequest { revision, secrets, ..Default::default() }).await?;
+        self.until(
+            manager,
+            console,
+            v1::WatchDeliveryRequest { revision, secrets, services: Vec::new(), is_resumed },
+        )
+        .await?;
         match self.wait {
             Some(WaitFor::Read) => self.until_read(manager, console, changed, began).await,
             _ => Ok(()),
@@ -132,27 +145,36 @@ impl WaitOptions {
                 })?;
                 look.add(secret, status.get_ref())?;
             }
-            let open: Vec<&String> =
-                look.users.iter().chain(&look.unproven).chain(&look.lacking).collect();
+            let users = look.users.keys();
+            let open: Vec<&String> = users.chain(&look.unproven).chain(&look.lacking).collect();
             let is_only_lacking = open.len() == look.lacking.len();
             let limit = self.wait_timeout.or(is_only_lacking.then_some(SUCCESSOR_TIMEOUT));
             // A short limit must not fail only because the last program has to be watched for a moment.
             let grace = if look.users.is_empty() { TRIAL_TIMEOUT } else { Duration::ZERO };
             let is_late = limit.is_some_and(|limit| began.elapsed() >= limit.saturating_add(grace));
             if let (Some(first), true) = (open.first(), look.deaths.is_empty() && !is_late) {
-                console.progress(&format!("{} left, such as {first}", open.len()));
+                console.waiting(&format!("{} left, such as {first}", open.len()), began.elapsed());
                 sleep(LOOK_INTERVAL).await;
                 continue;
             }
             console.progress("");
-            return look.outcome();
+            return look.outcome(console);
         }
     }
 
-    /// With `--wait`, waits until the nodes have the revision in `request`. A revision is one state
-    /// of the cluster. If `request` names secrets, only nodes with one of these secrets count.
-    /// Otherwise all nodes with tasks count.
-    pub(in crate::commands) async fn until(
+    /// With `--wait`, waits until the nodes that a change of these services affects have its revision.
+    pub(in crate::commands) async fn run_for_services(
+        &self,
+        manager: &mut ManagerClient,
+        console: &mut Console,
+        revision: Option<v1::RevisionRef>,
+        services: Vec<String>,
+    ) -> Result<(), Failure> {
+        let request = v1::WatchDeliveryRequest { revision, services, ..Default::default() };
+        self.until(manager, console, request).await
+    }
+
+    async fn until(
         &self,
         manager: &mut ManagerClient,
         console: &mut Console,
@@ -166,20 +188,20 @@ impl WaitOptions {
         };
         let mut stream = manager.api.watch_delivery(request).await.map_err(failed)?.into_inner();
         let patience = self.wait_timeout.unwrap_or(MAX_WAIT_TIMEOUT).min(MAX_WAIT_TIMEOUT);
-        let deadline = Instant::now() + patience;
+        let began = Instant::now();
+        let deadline = began + patience;
         let mut last = v1::DeliveryProgress::default();
         let ended = loop {
-            match timeout_at(deadline, stream.message()).await {
+            match timeout_at(deadline.min(Instant::now() + LOOK_INTERVAL), stream.message()).await {
+                Err(_) if Instant::now() < deadline => {}
                 // Only nodes without a connection are left.
                 Err(_) if last.waiting.is_empty() && !last.unreachable.is_empty() => break Ok(()),
                 Err(_) => break Err(Failure::new(late(&last, patience))),
                 Ok(Err(status)) => break Err(failed(status)),
                 Ok(Ok(None)) => break Ok(()),
-                Ok(Ok(Some(progress))) => {
-                    console.progress(&progress_line(&progress));
-                    last = progress;
-                }
+                Ok(Ok(Some(progress))) => last = progress,
             }
+            console.waiting(&progress_line(&last), began.elapsed());
         };
         console.progress("");
         ended?;
@@ -195,21 +217,31 @@ impl WaitOptions {
                 last.waiting.join(", ")
             )));
         }
+        if self.wait == Some(WaitFor::Shown) && !self.is_quiet {
+            console.note(&match last.nodes {
+                0 => "no running task is affected".to_owned(),
+                1 => "delivered to 1 node".to_owned(),
+                nodes => format!("delivered to {nodes} nodes"),
+            });
+        }
         Ok(())
     }
 }
 
-/// What one look at the changed secrets has shown. Each text begins with the name of its secret.
+/// What one look at the changed secrets has shown.
 #[derive(Default)]
 struct Look {
-    users: Vec<String>,
+    /// Each task with an old version, and the names of the secrets of which that is true.
+    users: BTreeMap<String, Vec<String>>,
     unproven: Vec<String>,
     /// Restarted programs without a successor.
     lacking: Vec<String>,
     deaths: Vec<String>,
     /// The commands that take the change back.
     rollbacks: Vec<String>,
-    advice: Option<String>,
+    advice: Vec<String>,
+    /// What a success rests on.
+    evidence: Vec<String>,
 }
 
 impl Look {
@@ -226,17 +258,23 @@ impl Look {
             )));
         }
         let named = |texts: Vec<String>| texts.into_iter().map(|text| format!("{name}: {text}"));
-        self.users.extend(named(readers::users(status)));
+        for user in readers::users(status) {
+            self.users.entry(user).or_default().push(name.clone());
+        }
+        self.evidence.extend(named(vec![readers::evidence(status)]));
+        self.evidence.extend(named(readers::idle_holders(status)));
         self.unproven.extend(named(survival::unproven(status)));
         self.lacking.extend(named(survival::without_successor(status)));
         self.deaths.extend(named(survival::deaths(status)));
         self.rollbacks
             .extend((status.previous != 0).then(|| format!("'keyhole secret rollback {name}'")));
-        self.advice = self.advice.take().or_else(|| readers::advice(status));
+        if self.advice.is_empty() {
+            self.advice = advice::lines(status);
+        }
         Ok(())
     }
 
-    fn outcome(self) -> Result<(), Failure> {
+    fn outcome(self, console: &mut Console) -> Result<(), Failure> {
         let back = match self.rollbacks.as_slice() {
             [] => "rotate to a value that works".to_owned(),
             rollbacks => format!("go back with {}", some_of(rollbacks, " and ")),
@@ -244,16 +282,20 @@ impl Look {
         let why = if !self.deaths.is_empty() {
             format!("programs have ended: {}; {back}", some_of(&self.deaths, "; "))
         } else if !self.users.is_empty() {
-            let advice = self.advice.map(|advice| format!(", or {advice}")).unwrap_or_default();
-            let users = some_of(&self.users, "; ");
-            format!(
-                "old versions are still in use: {users}; restart or reload these programs{advice}"
-            )
+            let users =
+                self.users.iter().map(|(user, names)| format!("{}: {user}", names.join(", ")));
+            let mut lines: Vec<String> = users.take(NAMED).collect();
+            if self.users.len() > NAMED {
+                lines.push(format!("and {} more", self.users.len() - NAMED));
+            }
+            let failure = Failure::new("the change is made, but old versions are still in use");
+            return Err(failure.with_details(lines).with_details(self.advice));
         } else if !self.lacking.is_empty() {
             format!("programs have ended: {}; start them, or {back}", some_of(&self.lacking, "; "))
         } else if !self.unproven.is_empty() {
             format!("its outcome is not known for {}", some_of(&self.unproven, "; "))
         } else {
+            self.evidence.iter().for_each(|line| console.note(line));
             return Ok(());
         };
         Err(Failure::new(format!("the change is made, but {why}")))
@@ -290,158 +332,4 @@ fn late(last: &v1::DeliveryProgress, patience: Duration) -> String {
         "gave up after {} waiting for {waiting}; the change is made: check its delivery with 'keyhole secret status'",
         humantime::format_duration(patience)
     )
-}
-
-/// Arguments of `keyhole secret status`.
-#[derive(Debug, Args)]
-pub(crate) struct SecretStatusArgs {
-    /// Name, id or beginning of the id
-    secret: String,
-    /// Print whole ids
-    #[arg(long)]
-    no_trunc: bool,
-    #[command(flatten)]
-    list: ListOptions,
-}
-
-pub(super) static COLUMNS: Columns = Columns {
-    headings: &[
-        ("ID", "TASK"),
-        ("Service", "SERVICE"),
-        ("Node", "NODE"),
-        ("NodeID", "NODE ID"),
-        ("Version", "VERSION"),
-        ("Entitled", "ENTITLED"),
-        ("State", "STATE"),
-        ("LastRead", "LAST READ"),
-        ("Pod", "POD"),
-        ("Template", "TEMPLATE"),
-    ],
-    table: &[
-        "ID", "Service", "Pod", "Template", "Node", "Version", "Entitled", "State", "LastRead",
-    ],
-    filters: &["id", "service", "node", "state"],
-};
-
-impl SecretStatusArgs {
-    pub(super) async fn run(
-        self,
-        global: &GlobalOptions,
-        console: &mut Console,
-    ) -> Result<(), Failure> {
-        let listing = Listing::new(&COLUMNS, &self.list)?;
-        // An empty list would look like good news.
-        Filter::check_values(&self.list.filters, "state", &STATES).map_err(Failure::usage)?;
-        let mut manager = ManagerClient::connect(global).await?;
-        let delivery = manager.api.secret_status(object(&self.secret)).await;
-        let mut delivery = delivery.map_err(about(&self.secret))?.into_inner();
-        delivery.tasks.sort_by(|a, b| {
-            let by = |x: &v1::TaskDelivery, y: &v1::TaskDelivery| {
-                natural::compare(&x.service, &y.service)
-            };
-            by(a, b)
-                .then_with(|| natural::compare(&a.hostname, &b.hostname))
-                .then_with(|| a.task.cmp(&b.task))
-        });
-        let whole = self.no_trunc || self.list.quiet;
-        let rows = delivery.tasks.iter().filter(|task| {
-            let others = [
-                ("service", task.service.as_str()),
-                ("node", &task.hostname),
-                ("state", state(task)),
-            ];
-            let subject = FilterSubject {
-                id: &task.task,
-                name: &task.service,
-                labels: None,
-                others: &others,
-            };
-            Filter::admit(&self.list.filters, &subject)
-        });
-        let now = console.now();
-        let rows: Vec<_> = rows.map(|task| row(task, whole, now)).collect();
-        let is_table = self.list.format.is_none() && !self.list.quiet;
-        if is_table {
-            console.note(&readers::summary(&delivery));
-            for v1::TrialInfo { version, canaries, .. } in delivery.trial.iter() {
-                for canary in canaries {
-                    let ended = if canary.is_running { "" } else { ", which has ended" };
-                    console.note(&format!(
-                        "{}: version {version} is on trial in {}{ended}",
-                        delivery.name,
-                        super::canary::place(canary)
-                    ));
-                }
-            }
-        } else if let Some(hidden) = readers::hidden(&delivery) {
-            console.warn(&format!("the list lacks {hidden}"));
-        }
-        console.print(&listing.show(&rows)?)?;
-        if let (Some(advice), true) = (readers::advice(&delivery), is_table) {
-            console.note(&format!("Reload or restart the program, or {advice}."));
-        }
-        Ok(())
-    }
-}
-
-const STATES: [&str; 6] = ["current", "outdated", "unknown", "behind", "pending", "unreachable"];
-
-fn state(task: &v1::TaskDelivery) -> &'static str {
-    match task {
-        v1::TaskDelivery { connected: false, .. } => "unreachable",
-        v1::TaskDelivery { version: 0, .. } => "pending",
-        v1::TaskDelivery { version, entitled, .. } if version == entitled => {
-            match readers::is_outdated(task) {
-                Verdict::Yes => "outdated",
-                Verdict::NotKnown => "unknown",
-                Verdict::No => "current",
-            }
-        }
-        _ => "behind",
-    }
-}
-
-/// How far a task has come with the version that it should have, from the best to the worst.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(in crate::commands) enum TaskProgress {
-    /// It is `current`, and has read the version.
-    Read,
-    /// It is `current`, because no process has any version.
-    Delivered,
-    /// It is `behind` or `pending`.
-    Waiting,
-    /// It is `unknown` or `unreachable`.
-    Unknown,
-    Outdated,
-}
-
-pub(in crate::commands) fn progress(task: &v1::TaskDelivery) -> TaskProgress {
-    let has_read = task.reads.as_ref().is_some_and(|reads| reads.version == task.version);
-    match readers::is_outdated(task) {
-        _ if !task.connected => TaskProgress::Unknown,
-        _ if task.version == 0 || task.version != task.entitled => TaskProgress::Waiting,
-        Verdict::Yes => TaskProgress::Outdated,
-        Verdict::NotKnown => TaskProgress::Unknown,
-        Verdict::No if has_read => TaskProgress::Read,
-        Verdict::No => TaskProgress::Delivered,
-    }
-}
-
-fn row(task: &v1::TaskDelivery, whole: bool, now: u64) -> Datum {
-    let version = match task.version {
-        0 => "-".to_owned(),
-        version => version.to_string(),
-    };
-    Datum::Record(vec![
-        ("ID", cell(short(&task.task, whole))),
-        ("Service", cell(&task.service)),
-        ("Node", cell(&task.hostname)),
-        ("NodeID", cell(&task.node)),
-        ("Version", version.into()),
-        ("Entitled", task.entitled.to_string().into()),
-        ("State", state(task).into()),
-        ("LastRead", cell(&readers::last_read(task, now))),
-        ("Pod", cell(&task.pod)),
-        ("Template", cell(&task.template)),
-    ])
 }

@@ -1,7 +1,9 @@
 //! Who still has an old version of a secret: a part of `secret status`, and `--wait=read`.
 
-use keyhole_domain::{HoldKind, ReadPattern, Verdict};
-use keyhole_proto::v1;
+use std::collections::{BTreeMap, BTreeSet};
+
+use keyhole_domain::{HoldKind, Verdict};
+use keyhole_proto::v1::{self, idle_holder};
 use keyhole_wire::records::hold_kind_in;
 
 use crate::terminal::text::time;
@@ -43,7 +45,7 @@ fn doubt(task: &v1::TaskDelivery) -> &str {
 pub(in crate::commands) fn last_read(task: &v1::TaskDelivery, now: u64) -> String {
     let reads = match (&task.reads, is_outdated(task)) {
         (Some(reads), Verdict::Yes | Verdict::No) => reads,
-        _ if !task.connected => return "not known".to_owned(),
+        _ if !task.connected && !task.task.is_empty() => return "not known".to_owned(),
         _ => return format!("not known: {}", doubt(task)),
     };
     let mut old: Vec<_> = outdated(task).collect();
@@ -81,54 +83,168 @@ fn way(holder: &v1::Holder) -> &'static str {
         HoldKind::Open => " (open)",
         HoldKind::Mount => " (mounted)",
         HoldKind::Orphan | HoldKind::Fork => " (inherited)",
-        HoldKind::InitContainer => " (init container)",
+        HoldKind::InitContainer => {
+            " (read by a container that has exited, such as an init container)"
+        }
     }
 }
 
 fn name(holder: &v1::Holder) -> String {
     match (holder.program.as_str(), holder.pid) {
+        _ if hold_kind_in(holder) == HoldKind::InitContainer => "the pod".to_owned(),
         (_, 0) => "a process that is not known".to_owned(),
         ("", pid) => format!("pid {pid}"),
         (program, pid) => format!("{program}, pid {pid}"),
     }
 }
 
-/// Why a secret may still be in use in an old version. Each text names a process, a task or a node. Empty
-/// if nobody has an old version.
-pub(super) fn users(secret: &v1::SecretDelivery) -> Vec<String> {
-    let mut users = Vec::new();
-    for task in &secret.tasks {
-        let v1::TaskDelivery { service, hostname, version, pod, .. } = task;
-        let place = match pod.as_str() {
-            "" => format!("{service} on {hostname}"),
-            pod => format!("{service} in pod {pod} on {hostname}"),
-        };
-        if !task.connected {
-            users.push(format!("{place}, which is not connected"));
-            continue;
-        }
-        users.extend(outdated(task).map(|holder| {
-            let more = match holder.more {
-                0 => String::new(),
-                more => format!(", as have {more} more"),
-            };
-            format!("{place}: {} has version {}{}{more}", name(holder), holder.version, way(holder))
-        }));
-        match (*version, is_outdated(task)) {
-            (0, _) if task.entitled != 0 => users.push(format!("{place}, which has no files yet")),
-            (1.., _) if *version != secret.current => {
-                users.push(format!("{place}, whose files show version {version}"));
-            }
-            (_, Verdict::NotKnown) => {
-                users.push(format!("{place}, where it is not known: {}", doubt(task)))
-            }
-            _ => {}
+/// The versions that the processes of a task use, as far as they are known.
+pub(super) fn used_versions(task: &v1::TaskDelivery) -> String {
+    let Some(reads) = task.reads.as_ref().filter(|_| is_outdated(task) != Verdict::NotKnown) else {
+        return "?".to_owned();
+    };
+    let mut versions: BTreeSet<u64> = outdated(task).map(|holder| holder.version).collect();
+    if reads.version != 0 && (task.is_revoked || reads.version == task.version) {
+        versions.insert(reads.version);
+    }
+    match Vec::from_iter(versions.iter().map(u64::to_string)).join(",") {
+        none if none.is_empty() => "-".to_owned(),
+        versions => versions,
+    }
+}
+
+/// The unit or container of a task.
+pub(in crate::commands) fn workload(task: &v1::TaskDelivery) -> Option<&str> {
+    let reads = task.reads.as_ref()?;
+    [&reads.unit, &reads.container].into_iter().find(|name| !name.is_empty()).map(String::as_str)
+}
+
+/// The entries of each task, in the order of their first ones. An entry for a node counts like a task.
+pub(super) fn by_task(secret: &v1::SecretDelivery) -> Vec<Vec<&v1::TaskDelivery>> {
+    let mut places = BTreeMap::new();
+    let mut tasks: Vec<Vec<_>> = Vec::new();
+    for file in &secret.tasks {
+        let place = *places.entry((&file.node, &file.service, &file.task)).or_insert(tasks.len());
+        match tasks.get_mut(place) {
+            Some(files) => files.push(file),
+            None => tasks.push(vec![file]),
         }
     }
+    tasks
+}
+
+/// Where a task runs, such as `web on db1 (nginx.service)`.
+pub(super) fn place(task: &v1::TaskDelivery) -> String {
+    let v1::TaskDelivery { service, hostname, pod, .. } = task;
+    match workload(task) {
+        _ if !pod.is_empty() => format!("{service} in pod {pod} on {hostname}"),
+        Some(workload) => format!("{service} on {hostname} ({workload})"),
+        None => format!("{service} on {hostname}"),
+    }
+}
+
+/// Why a secret may still be in use in an old version, with one text for each task or node. Empty if
+/// nothing has an old version.
+pub(super) fn users(secret: &v1::SecretDelivery) -> Vec<String> {
+    let describe = |files: Vec<&v1::TaskDelivery>| {
+        old_processes(&files)
+            .or_else(|| files.iter().find_map(|file| obstacle(file, secret.current)))
+    };
+    let mut users: Vec<String> = by_task(secret).into_iter().filter_map(describe).collect();
     users.sort();
     users.dedup();
     users.extend(hidden(secret));
     users
+}
+
+/// Names the first process of a task that has an old version, and counts the others.
+fn old_processes(files: &[&v1::TaskDelivery]) -> Option<String> {
+    let file = files.first().filter(|file| file.connected)?;
+    let all = || files.iter().flat_map(|file| outdated(file));
+    let first = all().min_by_key(|holder| (holder.version, hold_kind_in(holder), holder.pid))?;
+    let processes: BTreeMap<u32, u32> = all().map(|holder| (holder.pid, 1 + holder.more)).collect();
+    let more = match processes.values().sum::<u32>() - 1 {
+        0 => String::new(),
+        1 => ", and 1 more process is outdated".to_owned(),
+        more => format!(", and {more} more processes are outdated"),
+    };
+    let place = place(files.iter().find(|file| file.reads.is_some()).unwrap_or(file));
+    Some(format!("{place}: {} has version {}{}{more}", name(first), first.version, way(first)))
+}
+
+/// Why a file without outdated processes still stands in the way.
+fn obstacle(file: &v1::TaskDelivery, current: u64) -> Option<String> {
+    let why = match (file.version, is_outdated(file)) {
+        _ if !file.connected && file.task.is_empty() => {
+            format!("which is not connected: {}", doubt(file))
+        }
+        _ if !file.connected => "which is not connected".to_owned(),
+        (0, _) if file.entitled != 0 => "which has no files yet".to_owned(),
+        (version @ 1.., _) if version != current => format!("whose files show version {version}"),
+        (_, Verdict::NotKnown) => format!("where it is not known: {}", doubt(file)),
+        _ => return None,
+    };
+    Some(format!("{}, {why}", place(file)))
+}
+
+/// The services that may use an old version later, although no running task of theirs has it.
+pub(in crate::commands) fn idle_holders(secret: &v1::SecretDelivery) -> Vec<String> {
+    let tried = secret.trial.as_ref().map(|trial| trial.version);
+    let is_old = |holder: &&v1::IdleHolder| {
+        holder.version != secret.current && Some(holder.version) != tried
+    };
+    let old_files =
+        secret.tasks.iter().filter(|file| uses_old(file, secret.current) != Verdict::No);
+    let listed: BTreeSet<&str> = old_files.map(|file| file.service.as_str()).collect();
+    let mut texts = BTreeMap::new();
+    for holder in secret.idle.iter().filter(is_old) {
+        let service = if holder.service.is_empty() {
+            "a service outside your scope"
+        } else {
+            &holder.service
+        };
+        let version = match holder.version {
+            0 => "an unknown version".to_owned(),
+            version => format!("version {version}"),
+        };
+        let text = match holder.reason() {
+            idle_holder::Reason::Pin => {
+                format!("{service} pins {version}, so its tasks still get that")
+            }
+            _ if listed.contains(service) => continue,
+            idle_holder::Reason::Copy => {
+                format!("{service} last read {version}, and may have kept a copy")
+            }
+            idle_holder::Reason::LostReads => {
+                format!(
+                    "a node has lost its record of what {service} last read, so a copy may exist"
+                )
+            }
+        };
+        // The manager lists pins first, and a pin explains the last read.
+        texts.entry((service, holder.version)).or_insert(text);
+    }
+    texts.into_values().collect()
+}
+
+/// Who has read the current version. "No task" is the only sign that the wrong secret was rotated.
+pub(super) fn evidence(secret: &v1::SecretDelivery) -> String {
+    let current = secret.current;
+    let has_read = |file: &&v1::TaskDelivery| {
+        file.reads.as_ref().is_some_and(|reads| reads.version == current)
+    };
+    let readers = by_task(secret).iter().filter(|files| files.iter().any(has_read)).count();
+    let is_ended_reader = |holder: &&v1::IdleHolder| {
+        holder.reason() == idle_holder::Reason::Copy && holder.version == current
+    };
+    match (readers, secret.idle.iter().find(is_ended_reader)) {
+        (0, Some(job)) => {
+            format!("a task of {} has read version {current}, and has ended", job.service)
+        }
+        (0, None) => format!("no task has read version {current}"),
+        (1, _) => format!("1 task has read version {current}"),
+        (readers, _) => format!("{readers} tasks have read version {current}"),
+    }
 }
 
 /// Says how many tasks the operator cannot see.
@@ -142,36 +258,49 @@ pub(super) fn hidden(secret: &v1::SecretDelivery) -> Option<String> {
 
 /// How far the current version has come, in one line.
 pub(in crate::commands) fn summary(secret: &v1::SecretDelivery) -> String {
-    let v1::SecretDelivery { name, current, tasks, .. } = secret;
-    let count = tasks.len();
-    let late = tasks.iter().filter(|task| task.version != task.entitled || !task.connected).count();
-    let delivered = match late {
-        0 => format!("version {current} is on every node"),
-        late => format!("{late} of {count} tasks may not have version {current} yet"),
+    let v1::SecretDelivery { name, current, .. } = secret;
+    let (nodes, tasks): (Vec<_>, Vec<_>) = by_task(secret)
+        .into_iter()
+        .partition(|files| files.iter().all(|file| file.task.is_empty()));
+    let of_all = |some: usize| {
+        format!("{some} of {} task{}", tasks.len(), if tasks.len() == 1 { "" } else { "s" })
+    };
+    let is_late = |file: &&v1::TaskDelivery| file.version != file.entitled || !file.connected;
+    let delivered = match tasks.iter().filter(|files| files.iter().any(is_late)).count() {
+        0 if nodes.is_empty() => format!("version {current} is on every node"),
+        0 => format!("version {current} is on every node with a known task"),
+        late => format!("{} may not have version {current} yet", of_all(late)),
     };
     let tried = secret.trial.as_ref().map(|trial| trial.version);
-    let wanted =
-        |task: &v1::TaskDelivery| tried.filter(|it| *it == task.entitled).unwrap_or(*current);
-    let count_of =
-        |verdict| tasks.iter().filter(|task| uses_old(task, wanted(task)) == verdict).count();
-    let old = count_of(Verdict::Yes);
-    let unknown = count_of(Verdict::NotKnown);
-    let verb = if old == 1 { "uses" } else { "use" };
-    let used = match (old, unknown) {
-        (0, 0) => "nobody uses an old one".to_owned(),
-        (0, unknown) => {
-            format!("for {unknown} of {count} tasks it is not known what they have read")
-        }
-        (old, _) => format!("{old} of {count} tasks still {verb} an old one"),
+    let verdict_of = |files: &[&v1::TaskDelivery]| {
+        let wanted = |file: &v1::TaskDelivery| {
+            tried.filter(|tried| *tried == file.entitled).unwrap_or(*current)
+        };
+        Verdict::any(files.iter().map(|file| uses_old(file, wanted(file))))
     };
-    let line = match (count, hidden(secret)) {
-        (0, None) => format!("{name}: version {current}; no task has it"),
+    let count_of = |verdict| tasks.iter().filter(|files| verdict_of(files) == verdict).count();
+    let is_all = nodes.is_empty() && idle_holders(secret).is_empty();
+    let used = match (count_of(Verdict::Yes), count_of(Verdict::NotKnown)) {
+        (0, 0) if is_all => "nobody uses an old one".to_owned(),
+        (0, 0) => "no known process uses an old one".to_owned(),
+        (0, unknown) => format!("for {} it is not known what they have read", of_all(unknown)),
+        (1, _) => format!("{} still uses an old one", of_all(1)),
+        (old, _) => format!("{} still use an old one", of_all(old)),
+    };
+    let mut line = match (tasks.len(), hidden(secret)) {
+        (0, None) if is_all => format!("{name}: version {current}; no task has it"),
+        (0, None) => format!("{name}: version {current}; no task is known to run"),
         (0, Some(hidden)) => format!("{name}: version {current}; nothing is known of {hidden}"),
         (_, None) => format!("{name}: {delivered}; {used}"),
         (_, Some(hidden)) => {
             format!("{name}: in your scope, {delivered}; {used}; nothing is known of {hidden}")
         }
     };
+    match BTreeSet::from_iter(nodes.iter().flatten().map(|entry| &entry.node)).len() {
+        0 => {}
+        1 => line += "; 1 node may still have an old one",
+        nodes => line += &format!("; {nodes} nodes may still have an old one"),
+    }
     let has_failed =
         |end: &&v1::ProgramEnd| !end.restart && (end.ran_before || end.status.is_some());
     match secret.ends.iter().filter(has_failed).count() {
@@ -179,26 +308,6 @@ pub(in crate::commands) fn summary(secret: &v1::SecretDelivery) -> String {
         1 => line + "; 1 program has ended just after it got this version",
         ended => line + &format!("; {ended} programs have ended just after they got this version"),
     }
-}
-
-/// Names the setting of a grant with which the outdated processes of a service would not count.
-pub(in crate::commands) fn advice(secret: &v1::SecretDelivery) -> Option<String> {
-    secret.tasks.iter().find_map(|task| {
-        let helps = |pattern: ReadPattern| {
-            let mut holders = outdated(task).peekable();
-            holders.peek().is_some() && holders.all(|holder| !pattern.counts(hold_kind_in(holder)))
-        };
-        let service = &task.service;
-        if helps(ReadPattern::IgnoreForks) {
-            return Some(format!(
-                "see in the log of {service} whether it has refused the new version, because its children \
-                 have kept the old one; only if they never use it, give its grant reads=ignore-forks"
-            ));
-        }
-        helps(ReadPattern::EachUse).then(|| {
-            format!("if {service} reads the file at each use, give its grant reads=each-use")
-        })
-    })
 }
 
 #[cfg(test)]
@@ -222,6 +331,7 @@ mod tests {
             ..Default::default()
         };
         v1::TaskDelivery {
+            task: format!("task with {} holders", holders.len()),
             service: "jobs".into(),
             hostname: "web-2".into(),
             version: 8,
@@ -265,6 +375,33 @@ mod tests {
             summary(&secret(vec![current, old])),
             "db: version 8 is on every node; 1 of 2 tasks still uses an old one"
         );
+    }
+
+    #[test]
+    fn the_files_and_processes_of_a_task_are_one_user() {
+        let direct = task(&[(7, "postgres", 908), (7, "postgres", 909)]);
+        let through = v1::TaskDelivery { template: "env".into(), ..direct.clone() };
+        let secret = secret(vec![direct, through]);
+        assert!(summary(&secret).ends_with("1 of 1 task still uses an old one"));
+        let expected =
+            "jobs on web-2: postgres, pid 908 has version 7, and 1 more process is outdated";
+        assert_eq!(users(&secret), [expected]);
+    }
+
+    #[test]
+    fn an_idle_holder_is_mentioned_and_blocks_nothing() {
+        let reason = idle_holder::Reason::Pin.into();
+        let pin = v1::IdleHolder { service: "nightly".into(), reason, version: 7 };
+        for tasks in [vec![], vec![task(&[])]] {
+            let secret = v1::SecretDelivery { idle: vec![pin.clone()], ..secret(tasks) };
+            let summary = summary(&secret);
+            assert!(!summary.contains("nobody") && !summary.contains("no task has"), "{summary}");
+            assert_eq!(
+                idle_holders(&secret),
+                ["nightly pins version 7, so its tasks still get that"]
+            );
+            assert_eq!(users(&secret), [""; 0]);
+        }
     }
 
     #[test]

@@ -72,13 +72,11 @@ impl ServiceApplyArgs {
         if revision.is_none() {
             return Ok(());
         }
-        self.wait
-            .until(
-                &mut manager,
-                console,
-                v1::WatchDeliveryRequest { revision, secrets: Vec::new(), ..Default::default() },
-            )
-            .await
+        // Managers before 0.4 send no ids, and ignore them.
+        let changed =
+            items.into_iter().filter(|item| item.change != "unchanged" && !item.id.is_empty());
+        let services = changed.map(|item| item.id).collect();
+        self.wait.run_for_services(&mut manager, console, revision, services).await
     }
 
     fn read(&self) -> Result<ServiceFile, Failure> {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use clap::Args;
-use keyhole_domain::{OnRotate, OnRotateError, PodPattern};
+use keyhole_domain::{GrantSpec, OnRotate, OnRotateError, PodPattern};
 use keyhole_proto::v1;
 
 use super::{constraints, grants};
@@ -206,6 +206,7 @@ impl ServiceUpdateArgs {
         let mut manager = ManagerClient::connect(global).await?;
         let has_pods = !(request.pods_add.is_empty() && request.pods_rm.is_empty());
         require_level(&mut manager, has_pods, &request.secret_add).await?;
+        keep_file_settings(&mut manager, &self.secret_add, &mut request).await?;
         let name = request.service.clone();
         let has_reads = has_reads(&request.secret_add);
         let changed = manager.api.update_service(request).await;
@@ -215,7 +216,7 @@ impl ServiceUpdateArgs {
         if has_reads {
             confirm_reads(&mut manager, &changed).await?;
         }
-        self.wait.until(&mut manager, console, everywhere(&changed)).await
+        self.wait.run_for_services(&mut manager, console, changed.revision, vec![changed.id]).await
     }
 }
 
@@ -231,14 +232,8 @@ impl ServiceRollbackArgs {
         let changed = changed.map_err(about(&self.service))?.into_inner();
         warn(console, &changed);
         console.line(&changed.name)?;
-        self.wait.until(&mut manager, console, everywhere(&changed)).await
+        self.wait.run_for_services(&mut manager, console, changed.revision, vec![changed.id]).await
     }
-}
-
-/// A request to wait for all nodes with tasks. The request does not name the service's secrets.
-/// Otherwise it would miss a node that has just lost its last secret.
-fn everywhere(changed: &v1::ServiceChanged) -> v1::WatchDeliveryRequest {
-    v1::WatchDeliveryRequest { revision: changed.revision, secrets: Vec::new(), ..Default::default() }
 }
 
 /// A manager before 0.3 would drop these without a word, and give away more than the operator wants.
@@ -252,6 +247,42 @@ async fn require_level(
     }
     if grants.iter().any(|grant| grant.field.is_some()) {
         manager.require_level_2("field=").await?;
+    }
+    Ok(())
+}
+
+/// A `--secret-add` that sets only `reads=` for a file that the service has keeps the file's owner, mode and pin.
+async fn keep_file_settings(
+    manager: &mut ManagerClient,
+    specs: &[String],
+    request: &mut v1::UpdateServiceRequest,
+) -> Result<(), Failure> {
+    if !specs.iter().any(|spec| GrantSpec::sets_only_reads(spec)) {
+        return Ok(());
+    }
+    let service = manager.api.inspect_service(object(&request.service)).await;
+    let service = service.map_err(about(&request.service))?.into_inner();
+    let mut present = service.spec.unwrap_or_default().grants;
+    present.retain(|grant| {
+        let names = [&grant.secret_name, &grant.secret_id, &grant.field_source];
+        !request.secret_rm.iter().any(|removed| names.contains(&removed))
+    });
+    for (spec, added) in specs.iter().zip(&mut request.secret_add) {
+        let is_same_file = |grant: &&v1::GrantInfo| {
+            let has_source = match added.field {
+                Some(_) => grant.field == added.field && grant.field_source == added.source,
+                None => grant.secret_name == added.source,
+            };
+            has_source && grant.target == added.target
+        };
+        if let Some(grant) =
+            present.iter().find(is_same_file).filter(|_| GrantSpec::sets_only_reads(spec))
+        {
+            added.uid = grant.uid;
+            added.gid = grant.gid;
+            added.mode = grant.mode;
+            added.pinned = grant.pinned;
+        }
     }
     Ok(())
 }

@@ -9,7 +9,7 @@ use super::parts::{
 };
 use super::route::ObjectKind;
 use crate::client::manager::object;
-use crate::commands::secret::{TaskProgress, canary, delivery, readers};
+use crate::commands::secret::{TaskProgress, advice, canary, readers, status};
 use crate::terminal::failure::Failure;
 use crate::terminal::render::listing::short;
 use crate::terminal::text::{natural, size, time};
@@ -46,7 +46,8 @@ pub(super) async fn page(name: &str, ask: &mut PageRequest<'_>) -> Result<Page, 
     };
     let access = ask.audit(question).await?;
     let mut status = ask.manager.api.secret_status(object(&secret.id)).await?.into_inner();
-    let order = |task: &v1::TaskDelivery| std::cmp::Reverse(delivery::progress(task));
+    status.tasks = status::one_per_task(&status);
+    let order = |task: &v1::TaskDelivery| std::cmp::Reverse(status::progress(task));
     status.tasks.sort_by(|a, b| {
         (order(a), &a.service)
             .cmp(&(order(b), &b.service))
@@ -67,7 +68,7 @@ pub(super) async fn page(name: &str, ask: &mut PageRequest<'_>) -> Result<Page, 
 }
 
 fn part_of(task: &v1::TaskDelivery, status: &v1::SecretDelivery) -> BarPart {
-    match delivery::progress(task) {
+    match status::progress(task) {
         progress if progress > TaskProgress::Delivered || task.entitled == status.current => {
             BarPart::Of(progress)
         }
@@ -108,14 +109,15 @@ fn rotation(status: &v1::SecretDelivery) -> Markup {
                 }
                 p { "To end the trial: " (command(&format!("keyhole secret rollback {name}"))) }
             }
-            @if let Some(advice) = readers::advice(status) { p.quiet { "Reload or restart the program, or " (advice) "." } }
+            @for text in readers::idle_holders(status) { p { (text) "." } }
+            @for line in advice::lines(status) { p.quiet { (line) } }
         }
     }
 }
 
 fn tasks(status: &v1::SecretDelivery, ask: &PageRequest<'_>) -> Markup {
     let row = |task: &v1::TaskDelivery| {
-        let progress = delivery::progress(task);
+        let progress = status::progress(task);
         let part = PARTS.iter().find(|(part, ..)| *part == part_of(task, status));
         let program = task
             .reads
@@ -126,7 +128,7 @@ fn tasks(status: &v1::SecretDelivery, ask: &PageRequest<'_>) -> Markup {
             html! { @if let Some((_, word, tone)) = part { (state(*tone, word)) } },
             html! { (link(ObjectKind::Service, &task.service)) @if !task.template.is_empty() { span.quiet { " through " (task.template) } } },
             node_link(&task.node, &task.hostname),
-            html! { code { @if task.pod.is_empty() { (short(&task.task, false)) } @else { (task.pod) } } },
+            html! { code { @if task.pod.is_empty() { (short(&task.task, false)) } @else { (task.pod) } } @if let Some(name) = readers::workload(task) { " " (name) } },
             html! { @if task.version == 0 { "none" } @else { (task.version) } @if task.version != task.entitled { span.quiet { " → " (task.entitled) } } },
             html! { bdi { (readers::last_read(task, ask.now).replacen(", Less ", ", less ", 1).replacen(", About ", ", about ", 1)) @if let Some(program) = program { ": " (program) } } },
         ]

@@ -38,7 +38,7 @@ impl ListOptions {
 }
 
 /// A default table has these fields only if a row has a value, because most lists have none.
-const RARE_FIELDS: [&str; 6] = ["Pod", "Pods", "Template", "Author", "Note", "Because"];
+const RARE_FIELDS: [&str; 7] = ["Pod", "Pods", "Template", "Author", "Note", "Because", "Workload"];
 
 /// The columns and filters of one kind of list.
 pub(crate) struct Columns {

@@ -1,0 +1,107 @@
+//! What to do about a task that still has an old version.
+//!
+//! Invariant: a command here does no harm if it is copied without thought. `reads=each-use` would hide a
+//! program that reads only at its start, and a signal kills a program that does not expect it.
+
+use keyhole_domain::{HoldKind, ReadPattern, SecretName};
+use keyhole_proto::v1;
+use keyhole_wire::records::hold_kind_in;
+
+use super::readers::{outdated, place};
+use crate::terminal::text::shell_word;
+
+/// The advice for the first outdated task. Empty if there is none.
+pub(in crate::commands) fn lines(secret: &v1::SecretDelivery) -> Vec<String> {
+    let is_outdated = |task: &&v1::TaskDelivery| task.connected && outdated(task).next().is_some();
+    let Some((task, reads)) =
+        secret.tasks.iter().filter(is_outdated).find_map(|task| Some((task, task.reads.as_ref()?)))
+    else {
+        return Vec::new();
+    };
+    let service = &task.service;
+    let needs_restart = task.is_revoked
+        || outdated(task).any(|holder| hold_kind_in(holder) == HoldKind::InitContainer);
+    let action = if needs_restart { "restart" } else { "reload or restart" };
+    let now = match (reads.unit.as_str(), reads.container.as_str()) {
+        ("", "") if task.pod.is_empty() => format!("{action} the program"),
+        ("", "") if needs_restart => {
+            "replace the pod, as with 'kubectl rollout restart'".to_owned()
+        }
+        ("", "") => "reload the program, or replace the pod".to_owned(),
+        ("", container) => format!("{action} the container {container}"),
+        (unit, _) if needs_restart => format!("systemctl restart {}", shell_word(unit)),
+        (unit, _) => format!("systemctl reload-or-restart {}", shell_word(unit)),
+    };
+    let mut lines = vec![format!("To update {}:", place(task)), format!("  now:     {now}")];
+    if task.is_revoked {
+        lines.push(format!(
+            "The task no longer gets this secret; see 'keyhole service ps {service}'."
+        ));
+    }
+    if needs_restart {
+        return lines;
+    }
+    if task.on_rotate.is_empty() {
+        lines.push(match reads.unit.as_str() {
+            "" => "  always:  let Keyhole notify it; see --on-rotate in 'keyhole service update --help'".to_owned(),
+            _ => format!("  always:  keyhole service update --on-rotate reload {service}"),
+        });
+    }
+    let helps =
+        |pattern: ReadPattern| outdated(task).all(|holder| !pattern.counts(hold_kind_in(holder)));
+    if helps(ReadPattern::IgnoreForks) {
+        lines.push("Only its children have the old version. Check in its log that it has accepted the new one.".to_owned());
+        lines.push(format!(
+            "If the children never use it: {}",
+            set_reads(secret, task, ReadPattern::IgnoreForks)
+        ));
+    } else if reads.opens_repeatedly && helps(ReadPattern::EachUse) {
+        lines.push(format!(
+            "It opens the file repeatedly. A wrong reads= hides old versions, so only if it does so at each use: {}",
+            set_reads(secret, task, ReadPattern::EachUse)
+        ));
+    }
+    lines
+}
+
+fn set_reads(secret: &v1::SecretDelivery, task: &v1::TaskDelivery, reads: ReadPattern) -> String {
+    let source = if task.template.is_empty() { &secret.name } else { &task.template };
+    // Older managers do not tell the target, and a template may be outside the caller's scope.
+    if task.target.is_empty() || source.parse::<SecretName>().is_err() {
+        return format!("give its grant reads={reads}");
+    }
+    let grant = shell_word(&format!("source={source},target={},reads={reads}", task.target));
+    format!("keyhole service update --secret-add {grant} {}", task.service)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn advice(reads: v1::SecretReads) -> String {
+        let holders = vec![v1::Holder { version: 1, pid: 5, ..Default::default() }];
+        let task = v1::TaskDelivery {
+            service: "web".into(),
+            hostname: "box".into(),
+            target: "tls/key".into(),
+            version: 2,
+            connected: true,
+            reads: Some(v1::SecretReads { holders, ..reads }),
+            ..Default::default()
+        };
+        lines(&v1::SecretDelivery { name: "key".into(), tasks: vec![task], ..Default::default() })
+            .join("\n")
+    }
+
+    #[test]
+    fn a_reload_comes_first_and_each_use_needs_evidence() {
+        let unit = v1::SecretReads { unit: r"a\x2db.service".into(), ..Default::default() };
+        let expected = r"To update web on box (a\x2db.service):
+  now:     systemctl reload-or-restart 'a\x2db.service'
+  always:  keyhole service update --on-rotate reload web";
+        assert_eq!(advice(unit.clone()), expected);
+        let repeated = advice(v1::SecretReads { opens_repeatedly: true, ..unit });
+        assert!(repeated.starts_with(expected), "{repeated}");
+        assert!(repeated.ends_with("--secret-add source=key,target=tls/key,reads=each-use web"));
+    }
+}

@@ -1,0 +1,238 @@
+//! `keyhole secret status`: one row for each task that has a secret.
+
+use std::collections::BTreeSet;
+
+use clap::Args;
+use keyhole_domain::Verdict;
+use keyhole_proto::v1;
+
+use super::delivery::WaitOptions;
+use super::{advice, readers};
+use crate::client::manager::{ManagerClient, about, object};
+use crate::options::global::GlobalOptions;
+use crate::terminal::console::Console;
+use crate::terminal::failure::Failure;
+use crate::terminal::render::datum::Datum;
+use crate::terminal::render::filter::{Filter, FilterSubject};
+use crate::terminal::render::listing::{Columns, ListOptions, Listing, cell, short};
+use crate::terminal::text::natural;
+
+/// Arguments of `keyhole secret status`.
+#[derive(Debug, Args)]
+pub(crate) struct SecretStatusArgs {
+    /// Name, id or beginning of the id
+    secret: String,
+    /// Print whole ids
+    #[arg(long)]
+    no_trunc: bool,
+    #[command(flatten)]
+    wait: WaitOptions,
+    #[command(flatten)]
+    list: ListOptions,
+}
+
+pub(super) static COLUMNS: Columns = Columns {
+    headings: &[
+        ("ID", "TASK"),
+        ("Service", "SERVICE"),
+        ("Node", "NODE"),
+        ("NodeID", "NODE ID"),
+        ("Version", "VERSION"),
+        ("Entitled", "ENTITLED"),
+        ("State", "STATE"),
+        ("LastRead", "LAST READ"),
+        ("Pod", "POD"),
+        ("Template", "TEMPLATE"),
+        ("Uses", "USES"),
+        ("Workload", "NAME"),
+    ],
+    table: &[
+        "ID", "Service", "Pod", "Template", "Node", "Version", "Entitled", "State", "LastRead",
+        "Uses", "Workload",
+    ],
+    filters: &["id", "service", "node", "state"],
+};
+
+impl SecretStatusArgs {
+    pub(super) async fn run(
+        self,
+        global: &GlobalOptions,
+        console: &mut Console,
+    ) -> Result<(), Failure> {
+        let listing = Listing::new(&COLUMNS, &self.list)?;
+        // An empty list would look like good news.
+        Filter::check_values(&self.list.filters, "state", &STATES).map_err(Failure::usage)?;
+        let mut manager = ManagerClient::connect(global).await?;
+        let mut delivery = self.ask(&mut manager).await?;
+        let mut outcome = Ok(());
+        if self.wait.is_on() {
+            outcome = self
+                .wait
+                .run_for_secrets(&mut manager, console, &[last_change(&delivery)?], true)
+                .await;
+            delivery = self.ask(&mut manager).await?;
+        }
+        delivery.tasks.sort_by(|a, b| {
+            let by = |x: &v1::TaskDelivery, y: &v1::TaskDelivery| {
+                natural::compare(&x.service, &y.service)
+            };
+            by(a, b)
+                .then_with(|| natural::compare(&a.hostname, &b.hostname))
+                .then_with(|| a.task.cmp(&b.task))
+        });
+        let whole = self.no_trunc || self.list.quiet;
+        let tasks = one_per_task(&delivery);
+        // A row for a node has no id to print.
+        let rows =
+            tasks.iter().filter(|task| !(self.list.quiet && task.task.is_empty())).filter(|task| {
+                let others = [
+                    ("service", task.service.as_str()),
+                    ("node", &task.hostname),
+                    ("state", state(task)),
+                ];
+                let subject = FilterSubject {
+                    id: &task.task,
+                    name: &task.service,
+                    labels: None,
+                    others: &others,
+                };
+                Filter::admit(&self.list.filters, &subject)
+            });
+        let now = console.now();
+        let rows: Vec<_> = rows.map(|task| row(task, whole, now)).collect();
+        let is_table = self.list.format.is_none() && !self.list.quiet;
+        if is_table {
+            console.note(&readers::summary(&delivery));
+            for text in readers::idle_holders(&delivery) {
+                console.note(&format!("{}: {text}", delivery.name));
+            }
+            for v1::TrialInfo { version, canaries, .. } in delivery.trial.iter() {
+                for canary in canaries {
+                    let ended = if canary.is_running { "" } else { ", which has ended" };
+                    console.note(&format!(
+                        "{}: version {version} is on trial in {}{ended}",
+                        delivery.name,
+                        super::canary::place(canary)
+                    ));
+                }
+            }
+        } else if let Some(hidden) = readers::hidden(&delivery) {
+            console.warn(&format!("the list lacks {hidden}"));
+        }
+        console.print(&listing.show(&rows)?)?;
+        // The error of a wait has the same advice.
+        if is_table && outcome.is_ok() {
+            advice::lines(&delivery).iter().for_each(|line| console.note(line));
+        }
+        outcome
+    }
+
+    async fn ask(&self, manager: &mut ManagerClient) -> Result<v1::SecretDelivery, Failure> {
+        let delivery = manager.api.secret_status(object(&self.secret)).await;
+        Ok(delivery.map_err(about(&self.secret))?.into_inner())
+    }
+}
+
+fn last_change(delivery: &v1::SecretDelivery) -> Result<v1::SecretChanged, Failure> {
+    let revision = delivery.revision.ok_or_else(|| {
+        Failure::new("this manager is too old for 'secret status --wait': upgrade it to 0.4")
+    })?;
+    Ok(v1::SecretChanged {
+        id: delivery.id.clone(),
+        name: delivery.name.clone(),
+        version: delivery.current,
+        revision: Some(revision),
+        ..Default::default()
+    })
+}
+
+/// A task may have a secret in several files. The one that is furthest behind stands for the task, with the
+/// names of all templates.
+pub(in crate::commands) fn one_per_task(delivery: &v1::SecretDelivery) -> Vec<v1::TaskDelivery> {
+    let merge = |files: Vec<&v1::TaskDelivery>| {
+        let lag = |file: &&&v1::TaskDelivery| {
+            let progress = progress(file);
+            let trouble = Some(progress).filter(|progress| *progress > TaskProgress::Delivered);
+            let is_pinned = file.version != delivery.current;
+            // Without trouble, a file that was read says more than one that was not.
+            (trouble, !file.is_revoked, is_pinned, progress == TaskProgress::Read)
+        };
+        let templates =
+            files.iter().map(|file| file.template.as_str()).filter(|name| !name.is_empty());
+        let template = Vec::from_iter(BTreeSet::from_iter(templates)).join(",");
+        let worst = files.iter().max_by_key(lag)?;
+        Some(v1::TaskDelivery { template, ..(*worst).clone() })
+    };
+    readers::by_task(delivery).into_iter().filter_map(merge).collect()
+}
+
+const STATES: [&str; 7] =
+    ["current", "outdated", "unknown", "behind", "pending", "unreachable", "revoked"];
+
+fn state(task: &v1::TaskDelivery) -> &'static str {
+    match task {
+        v1::TaskDelivery { connected: false, .. } => "unreachable",
+        v1::TaskDelivery { version: 0, is_revoked: true, .. } => match readers::is_outdated(task) {
+            Verdict::Yes => "outdated",
+            Verdict::NotKnown => "unknown",
+            Verdict::No => "revoked",
+        },
+        v1::TaskDelivery { version: 0, .. } => "pending",
+        v1::TaskDelivery { version, entitled, .. } if version == entitled => {
+            match readers::is_outdated(task) {
+                Verdict::Yes => "outdated",
+                Verdict::NotKnown => "unknown",
+                Verdict::No => "current",
+            }
+        }
+        _ => "behind",
+    }
+}
+
+/// How far a task has come with the version that it should have, from the best to the worst.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(in crate::commands) enum TaskProgress {
+    /// It is `current`, and has read the version.
+    Read,
+    /// It is `current`, because no process has any version.
+    Delivered,
+    /// It is `behind` or `pending`.
+    Waiting,
+    /// It is `unknown` or `unreachable`.
+    Unknown,
+    Outdated,
+}
+
+pub(in crate::commands) fn progress(task: &v1::TaskDelivery) -> TaskProgress {
+    let has_read = task.reads.as_ref().is_some_and(|reads| reads.version == task.version);
+    match readers::is_outdated(task) {
+        _ if !task.connected => TaskProgress::Unknown,
+        _ if task.version != task.entitled => TaskProgress::Waiting,
+        _ if task.version == 0 && !task.is_revoked => TaskProgress::Waiting,
+        Verdict::Yes => TaskProgress::Outdated,
+        Verdict::NotKnown => TaskProgress::Unknown,
+        Verdict::No if has_read => TaskProgress::Read,
+        Verdict::No => TaskProgress::Delivered,
+    }
+}
+
+fn row(task: &v1::TaskDelivery, whole: bool, now: u64) -> Datum {
+    let version = match task.version {
+        0 => "-".to_owned(),
+        version => version.to_string(),
+    };
+    Datum::Record(vec![
+        ("ID", cell(short(&task.task, whole))),
+        ("Service", cell(&task.service)),
+        ("Node", cell(&task.hostname)),
+        ("NodeID", cell(&task.node)),
+        ("Version", version.into()),
+        ("Entitled", task.entitled.to_string().into()),
+        ("State", state(task).into()),
+        ("LastRead", cell(&readers::last_read(task, now))),
+        ("Pod", cell(&task.pod)),
+        ("Template", cell(&task.template)),
+        ("Uses", readers::used_versions(task).into()),
+        ("Workload", cell(readers::workload(task).unwrap_or_default())),
+    ])
+}
