@@ -114,6 +114,12 @@ impl Network {
         }
     }
 
+    /// As [`Self::isolate`], but the host notices it at once where the kernel can close its sockets.
+    pub fn unplug(&self, host: usize) {
+        self.isolate(host);
+        let _without_kernel_support = self.hosts[host].tried("ss --tcp --kill");
+    }
+
     /// Limits a host to 50 kB per second in each direction. Packets wait for up to 0.4 s. Packets
     /// that would wait longer are lost.
     pub fn slow(&self, host: usize) {

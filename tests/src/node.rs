@@ -33,6 +33,8 @@ pub struct NodeOptions {
     pub days: i32,
     /// The data folder. `None` stands for a new folder.
     pub data: Option<PathBuf>,
+    /// The command prefix of the node's host in a private network. Empty for this machine.
+    pub on: Vec<String>,
 }
 
 /// A running node. When this value is dropped, the node gets SIGTERM. If the node hangs, its FUSE
@@ -201,7 +203,7 @@ fn data(folder: &Path, options: &NodeOptions) -> PathBuf {
 
 /// `keyhole node run` for a node with this folder.
 fn command(folder: &Path, manager: &str, cgroups: &Path, options: &NodeOptions) -> Command {
-    let mut command = plain_command();
+    let mut command = crate::command_on(&options.on);
     command.args(["node", "run", "--data-dir"]).arg(data(folder, options));
     command.arg("--mount").arg(folder.join("secrets"));
     command.arg("--control-socket").arg(folder.join("n.sock"));

@@ -3,6 +3,8 @@
 //!
 //! `KEYHOLE_SEED` repeats one run. `KEYHOLE_SOAK` makes it 1,000 seeds.
 
+mod cluster;
+
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::net::{UnixListener, UnixStream};
