@@ -191,10 +191,10 @@ impl State {
             self.record_losses(service, entitlement, change);
         }
         match command {
-            Command::ClaimTask { id, service, node, .. }
-                if self.tasks.get(id).is_some_and(|task| task.end.is_none()) =>
-            {
-                if self.nodes.get_mut(node).is_some_and(|node| node.served.insert(*service)) {
+            Command::ClaimTask { id, service, node, .. } => {
+                let runs = self.tasks.get(id).is_some_and(|task| task.end.is_none());
+                if runs && self.nodes.get_mut(node).is_some_and(|node| node.served.insert(*service))
+                {
                     change.rows.insert(RowKey::Node(*node));
                 }
             }
