@@ -5,14 +5,18 @@
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::path::Path;
 use std::sync::Arc;
 use std::thread;
+use std::time::Duration;
 
 use keyhole_domain::KEPT_VERSIONS;
 use keyhole_proto::v1::{self, rotate_at_source_request};
 use keyhole_tests::network::Network;
 use keyhole_tests::operate::Operator;
-use keyhole_tests::{Clock, Cluster, Ground, Node, NodeOptions, Probe, Ran, is_soak, wait};
+use keyhole_tests::{
+    Clock, Cluster, Ground, Node, NodeOptions, Probe, Ran, is_soak, plain_command, wait,
+};
 use rustix::process::Signal;
 
 use crate::history::Choices;
@@ -20,6 +24,7 @@ use crate::history::Choices;
 const MANAGERS: usize = 3;
 const NODES: usize = 2;
 const STEPS: usize = 16;
+const PATIENCE: Duration = Duration::from_secs(120);
 /// Each service with the secret that it has as the file `pw`. `env` is the result of a template.
 const SERVICES: [(&str, &str); 2] = [("web", "pw"), ("api", "env")];
 /// The kinds of problems with which `keyhole status` says that something may have an old version.
@@ -66,6 +71,16 @@ fn section((service, secret): (&str, &str), more: &str) -> String {
     format!("[services.{service}]\nsecrets = ['source={secret},target=pw{more}']\n")
 }
 
+/// Runs a command until it has an answer. The managers may be electing a leader, also after a mere delay.
+fn patiently(socket: &Path, command: &str, stdin: &[u8]) -> Ran {
+    wait::until_within(PATIENCE, command, || {
+        let mut keyhole = plain_command();
+        keyhole.arg(format!("--host=unix://{}", socket.display())).args(command.split(' '));
+        let ran = keyhole_tests::run(keyhole, stdin);
+        if ran.code == 0 || !ran.stdout.is_empty() { Ok(ran) } else { Err(ran.stderr) }
+    })
+}
+
 impl Run {
     fn start(seed: u64) -> Self {
         let network = Network::new(MANAGERS + NODES);
@@ -82,8 +97,8 @@ impl Run {
             })
         };
         let nodes = (0..NODES).map(join).collect();
-        managers[0].ok_with(["secret", "create", "pw", "-"], b"x");
-        managers[0].ok_with(["secret", "apply", "--template", "env", "-"], br#"{{ secret "pw" }}"#);
+        patiently(managers[0].socket(), "secret apply pw -", b"x");
+        patiently(managers[0].socket(), "secret apply --template env -", br#"{{ secret "pw" }}"#);
         let mut run = Self {
             tasks: Vec::new(),
             nodes,
@@ -104,7 +119,7 @@ impl Run {
     }
 
     fn keyhole(&self, command: &str) -> Ran {
-        self.managers[0].keyhole(command.split(' '))
+        patiently(self.managers[0].socket(), command, b"")
     }
 
     #[track_caller]
@@ -163,9 +178,10 @@ impl Run {
 
     fn rotate(&mut self, wait: &str) -> Ran {
         self.version += 1;
-        let command = format!("secret rotate {wait} pw -");
+        // Unlike `rotate`, `apply` can be repeated.
+        let command = format!("secret apply {wait} pw -");
         let ran =
-            self.managers[0].keyhole_with(command.split(' '), "x".repeat(self.version).as_bytes());
+            patiently(self.managers[0].socket(), &command, "x".repeat(self.version).as_bytes());
         self.assert(ran.stdout.contains(&format!("version {}", self.version)), &ran.stderr);
         ran
     }
@@ -218,10 +234,6 @@ impl Run {
     fn restart_leader(&mut self) {
         let leader = Cluster::leader(&self.managers);
         self.managers[leader].restart(Signal::KILL);
-        wait::until("a leader", || {
-            let ran = self.keyhole("secret update --label-add tried=yes pw");
-            if ran.code == 0 { Ok(()) } else { Err(ran.stderr) }
-        });
     }
 
     fn until_connected(&self, node: usize) {
@@ -236,7 +248,7 @@ impl Run {
     }
 
     fn set_availability(&self, node: usize, availability: &str) {
-        self.managers[0].ok(["node", "update", "--availability", availability, &hostname(node)]);
+        self.keyhole(&format!("node update --availability {availability} {}", hostname(node)));
     }
 
     fn step(&mut self) {
@@ -299,12 +311,15 @@ impl Run {
         };
         let step = Some(rotate_at_source_request::Step::End(end));
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        runtime.block_on(async {
-            let mut api = Operator::connect(self.managers[0].socket()).await.unwrap().api();
-            let reply =
-                api.rotate_at_source(v1::RotateAtSourceRequest { secret: "pw".into(), step }).await;
-            reply.unwrap().into_inner().needed_by
-        })
+        let request = v1::RotateAtSourceRequest { secret: "pw".into(), step };
+        let ask = async || {
+            let mut api = Operator::connect(self.managers[0].socket()).await?.api();
+            api.rotate_at_source(request.clone()).await
+        };
+        let reply = wait::until_within(PATIENCE, "an answer for the rotator", || {
+            runtime.block_on(ask()).map_err(|status| status.to_string())
+        });
+        reply.into_inner().needed_by
     }
 
     fn check(&mut self) {
@@ -322,11 +337,9 @@ impl Run {
             ]);
         }
         let (answers, needed): (Vec<Ran>, Vec<_>) = thread::scope(|scope| {
-            let ask = |command: &&str| {
-                let command = self.managers[0].command(command.split(' '));
-                scope.spawn(move || keyhole_tests::run(command, b""))
-            };
-            let asked: Vec<_> = commands.iter().map(ask).collect();
+            let socket = self.managers[0].socket();
+            let ask = |command: &'static str| scope.spawn(move || patiently(socket, command, b""));
+            let asked: Vec<_> = commands.iter().copied().map(ask).collect();
             let needed = old.iter().map(|version| (*version, self.needed_by(*version))).collect();
             (asked.into_iter().map(|answer| answer.join().unwrap()).collect(), needed)
         });
@@ -364,7 +377,7 @@ impl Run {
         {
             self.start_task(node, service);
         }
-        wait::until("all answers to be clean", || {
+        wait::until_within(PATIENCE, "all answers to be clean", || {
             // A task that was refused gets no files again.
             self.tasks.retain(|task| task.probe.stat(self.nodes[task.node].path("pw")).is_ok());
             self.read_again();
@@ -402,7 +415,7 @@ fn no_command_misses_a_holder() {
         Err(_) => (0..if is_soak() { 200 } else { 2 }).collect(),
     };
     thread::scope(|scope| {
-        for share in seeds.chunks(seeds.len().div_ceil(8)) {
+        for share in seeds.chunks(seeds.len().div_ceil(4)) {
             scope.spawn(move || {
                 for seed in share {
                     let mut run = Run::start(*seed);
