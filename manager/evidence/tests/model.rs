@@ -414,6 +414,8 @@ fn an_offline_cache_delays_a_revocation_but_no_rotation() {
     assert_eq!(awaited_nodes(&world.state, &rotation), [].into());
     world.step(&Step::Revoke(0));
     assert_eq!(awaited_nodes(&world.state, &rotation), [].into());
+    let is_revocation = |holder: &Holder| holder.reason == Reason::Revocation { has_tasks: false };
+    assert!(world.holders(world.state.revision()).iter().any(is_revocation));
     let resumed = Change::SecretsOrGrants([secret()].into());
     assert_eq!(awaited_nodes(&world.state, &resumed), [node(0)].into());
     let [revoked, foreign] = world.services.map(|service| Change::Services([service].into()));
