@@ -373,8 +373,7 @@ impl Cluster {
         let args: Vec<_> = args.into_iter().map(|arg| arg.as_ref().to_owned()).collect();
         let ran = self.keyhole_with(&args, stdin);
         assert_eq!(ran.code, 1, "keyhole {args:?}: {}{}", ran.stdout, ran.stderr);
-        let unindented = ran.stderr.trim_end().lines().filter(|line| !line.starts_with("  "));
-        assert_eq!(unindented.count(), 1, "one message: {}", ran.stderr);
+        assert_eq!(ran.stderr.trim_end().lines().count(), 1, "one line: {}", ran.stderr);
         ran.stderr.trim_end().to_owned()
     }
 }

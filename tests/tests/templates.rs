@@ -29,6 +29,16 @@ pub(super) fn write(cluster: &Cluster, name: &str, text: &str) -> String {
     cluster.ok_with(["secret", "apply", "--template", "--wait", name, "-"], text.as_bytes())
 }
 
+/// Rotates with a `--wait=read` that must fail, and returns its error.
+#[track_caller]
+fn failed_wait(cluster: &Cluster, secret: &str, value: &str) -> String {
+    let words = ["secret", "rotate", "--wait=read", "--wait-timeout=1s", secret, "-"];
+    let ran = cluster.keyhole_with(words, value.as_bytes());
+    assert_eq!(ran.code, 1, "{}", ran.stderr);
+    assert!(ran.stderr.contains("old versions are still in use"), "{}", ran.stderr);
+    ran.stderr
+}
+
 fn versions(cluster: &Cluster) -> String {
     cluster.ok(["secret", "ls", "--format", "{{.Name}}:{{.Version}}"]).replace('\n', " ")
 }
@@ -152,8 +162,7 @@ fn reading_a_result_counts_as_reading_its_inputs() {
         status.contains("STILL IN USE   key") && !status.contains("no service has"),
         "{status}"
     );
-    let waited = cluster
-        .refused_with(["secret", "rotate", "--wait=read", "--wait-timeout=1s", "key", "-"], b"3");
+    let waited = failed_wait(cluster, "key", "3");
     assert!(waited.contains("has version 1"), "{waited}");
     // The version that the task has is pruned now.
     (0..12).for_each(|_| machine.rotate("key", "more"));
@@ -161,14 +170,9 @@ fn reading_a_result_counts_as_reading_its_inputs() {
     task.text(machine.at("app.env")).unwrap();
     write(cluster, "app.env", "{{ secret `db` }}");
     machine.rotate("key", "last");
-    assert!(
-        state("key").contains("pending") || state("key").contains("outdated"),
-        "it still has a former input"
-    );
-    // The rotation of a former input does not wait for the node.
-    machine.until("the task to drop the former input", || {
-        task.text(machine.at("app.env")).is_ok() && state("key").is_empty()
-    });
+    assert!(state("key").contains("outdated"), "it still has a former input: {}", state("key"));
+    task.text(machine.at("app.env")).unwrap();
+    assert_eq!(state("key"), "");
 }
 
 #[test]
@@ -186,8 +190,7 @@ fn a_program_still_counts_after_its_service_has_moved_to_a_template_or_a_field()
     write(cluster, "conf", "KEY={{ secret `key` }}");
     machine.update("web", &["--secret-rm", "db", "--secret-add", "source=db,field=user"]);
     for (secret, why) in [("key", "whose inputs are not known"), ("db", "has version 1")] {
-        let words = ["secret", "rotate", "--wait=read", "--wait-timeout=1s", secret, "-"];
-        let waited = cluster.refused_with(words, DB.as_bytes());
+        let waited = failed_wait(cluster, secret, DB);
         assert!(waited.contains(why), "{waited}");
     }
     let refusal = cluster.refused_with(["secret", "rotate", "db", "-"], b"{}");
