@@ -219,7 +219,7 @@ impl WaitOptions {
         }
         if self.wait == Some(WaitFor::Shown) && !self.is_quiet {
             console.note(&match last.nodes {
-                0 => "no running task is affected".to_owned(),
+                0 => "no known task is affected".to_owned(),
                 1 => "delivered to 1 node".to_owned(),
                 nodes => format!("delivered to {nodes} nodes"),
             });
