@@ -279,7 +279,7 @@ impl World {
                 files: task.file.map(Some).into_iter().collect(),
                 processes: task
                     .memory
-                    .filter(|_| task.memory != task.file)
+                    .filter(|version| Some(*version) != task.file)
                     .map(process)
                     .into_iter()
                     .collect(),

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use super::processes;
 
-/// The folder in which engines look for sockets of plugins.
+/// The directory in which engines look for sockets of plugins.
 const PLUGINS: &str = "run/docker/plugins";
 /// The flags of a socket that listens, in `/proc/PID/net/unix`.
 const LISTENS: &str = "00010000";
@@ -14,7 +14,7 @@ const LISTENS: &str = "00010000";
 /// The pids of the engines that find this plugin, each with the path of its socket. An engine in another
 /// container usually has plugins of its own.
 pub fn using_plugin(plugin: &Path) -> BTreeMap<u32, PathBuf> {
-    let file = |path: &Path| std::fs::metadata(path).map(|it| (it.dev(), it.ino())).ok();
+    let file = |path: &Path| std::fs::metadata(path).map(|file| (file.dev(), file.ino())).ok();
     let (Some(ours), Some(name)) = (file(plugin), plugin.file_name()) else {
         return BTreeMap::new();
     };
@@ -60,8 +60,8 @@ mod tests {
 
     #[test]
     fn the_first_socket_that_listens_is_the_engines() {
-        let folder = tempfile::tempdir().unwrap();
-        let [first, second] = ["first", "second"].map(|name| folder.path().join(name));
+        let directory = tempfile::tempdir().unwrap();
+        let [first, second] = ["first", "second"].map(|name| directory.path().join(name));
         let api = UnixListener::bind(&first).unwrap();
         let other = UnixListener::bind(&second).unwrap();
         let _client = UnixStream::connect(&first).unwrap();

@@ -100,8 +100,9 @@ fn name(holder: &v1::Holder) -> String {
 
 /// The versions that the processes of a task use, as far as they are known.
 pub(super) fn used_versions(task: &v1::TaskDelivery) -> String {
-    let Some(reads) = task.reads.as_ref().filter(|_| is_outdated(task) != Verdict::NotKnown) else {
-        return "?".to_owned();
+    let reads = match &task.reads {
+        Some(reads) if is_outdated(task) != Verdict::NotKnown => reads,
+        _ => return "?".to_owned(),
     };
     let mut versions: BTreeSet<u64> = outdated(task).map(|holder| holder.version).collect();
     if reads.version != 0 && (task.is_revoked || reads.version == task.version) {

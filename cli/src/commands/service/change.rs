@@ -275,8 +275,8 @@ async fn keep_file_settings(
             };
             has_source && grant.target == added.target
         };
-        if let Some(grant) =
-            present.iter().find(is_same_file).filter(|_| GrantSpec::sets_only_reads(spec))
+        if GrantSpec::sets_only_reads(spec)
+            && let Some(grant) = present.iter().find(is_same_file)
         {
             added.uid = grant.uid;
             added.gid = grant.gid;

@@ -206,8 +206,10 @@ fn add_answers(state: &State, answers: &NodeAnswers, facts: &mut ProblemFacts) {
             why: it.why.clone(),
         }));
         for (secret, holder) in reads::reported_holders(state, node, answer) {
-            let blocks = Caller::Status.is_blocked_by(&holder.reason);
-            let Some(service) = holder.service_id.filter(|_| blocks) else { continue };
+            if !Caller::Status.is_blocked_by(&holder.reason) {
+                continue;
+            }
+            let Some(service) = holder.service_id else { continue };
             match holder.version.exact() {
                 Some(version) if version == secret.current => {}
                 Some(version) => {

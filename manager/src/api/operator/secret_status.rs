@@ -146,7 +146,9 @@ pub(super) async fn old_versions(
     let answers = reads::gather(manager, v1::ReadsQuestion::default(), &nodes).await;
     manager.read_scoped(by, |known| {
         let old = |(secret, holder): (&Secret, Holder)| {
-            known.secret(secret.id).filter(|_| Caller::Status.is_blocked_by(&holder.reason))?;
+            if known.secret(secret.id).is_none() || !Caller::Status.is_blocked_by(&holder.reason) {
+                return None;
+            }
             Some(v1::OldVersion {
                 secret: secret.name.to_string(),
                 service: known.service(holder.service_id?)?.name.to_string(),

@@ -238,9 +238,13 @@ impl<'a> Inquiry<'a> {
         let readers = self.book.readers.lock();
         let is_unrecorded = readers.table().has_unrecorded(task);
         let Some(secret) = self.secret else {
-            let recorded = readers.table().last_reads(task).map(|(secret, _)| secret);
-            let revoked = self.question.revoked.iter().filter(|_| is_unrecorded);
-            return recorded.chain(revoked.filter_map(|id| id.parse().ok())).collect();
+            let mut secrets: Vec<SecretId> =
+                readers.table().last_reads(task).map(|(secret, _)| secret).collect();
+            if is_unrecorded {
+                let revoked = self.question.revoked.iter();
+                secrets.extend(revoked.filter_map(|id| id.parse::<SecretId>().ok()));
+            }
+            return secrets;
         };
         let has_read = readers.table().last(task, secret).is_some();
         if has_read || is_unrecorded || !self.view.shows(task) { vec![secret] } else { Vec::new() }

@@ -79,6 +79,9 @@ impl Workloads {
         process: Option<u32>,
         reader: Option<&str>,
     ) -> Option<String> {
+        if task.pod().is_some() {
+            return None;
+        }
         let cgroup = match (task.cgroup(), process) {
             (Some(cgroup), _) => self.cgroups.cgroup_of(&cgroup.path).ok()?,
             (None, Some(pid)) => self.cgroups.of_process(&pid.to_string()).ok()?,
@@ -86,8 +89,7 @@ impl Workloads {
         };
         // The id is in the path, whatever the engine's cgroup driver and `--cgroup-parent` are.
         let mut words = cgroup.as_str().rsplit(|letter: char| !letter.is_ascii_hexdigit());
-        let id =
-            words.find(|word| word.len() == CONTAINER_ID_LEN).filter(|_| task.pod().is_none())?;
+        let id = words.find(|word| word.len() == CONTAINER_ID_LEN)?;
         Some(self.docker_name(id).unwrap_or_else(|| id[..SHORT_ID_LEN].to_owned()))
     }
 
