@@ -3,6 +3,8 @@
 use keyhole_tests::{Daemon, Machine, wait};
 use rustix::process::Signal;
 
+use crate::operators::Person;
+
 /// Starts a shell script as a task of the service `jobs`, in the folder of its secrets, and waits until it
 /// says `ready`.
 pub(super) fn job(machine: &Machine, script: &str) -> Daemon {
@@ -197,6 +199,10 @@ fn a_success_states_its_evidence_and_mentions_idle_services() {
     let expected =
         "pw: no task has read version 2\npw: nightly pins version 1, so its tasks still get that\n";
     assert_eq!((ran.code, ran.stderr.as_str()), (0, expected));
+    let scope = ["--role", "auditor", "--services", "jobs"];
+    let auditor = Person::new(&machine.cluster, "watch", &scope, None);
+    let seen = auditor.keyhole(&["secret", "status", "pw"], b"").stderr;
+    assert!(seen.contains("a service outside your scope pins another version"), "{seen}");
 
     let task = machine.task("jobs");
     task.text(machine.at("pw")).unwrap();

@@ -205,6 +205,7 @@ pub(in crate::commands) fn idle_holders(secret: &v1::SecretDelivery) -> Vec<Stri
             &holder.service
         };
         let version = match holder.version {
+            0 if holder.service.is_empty() => "another version".to_owned(),
             0 => "an unknown version".to_owned(),
             version => format!("version {version}"),
         };

@@ -62,8 +62,14 @@ fn change_of(known: ScopedState<'_>, request: &v1::WatchDeliveryRequest) -> Repl
     if request.services.is_empty() {
         return Ok(Change::Unknown);
     }
-    let services = request.services.iter().map(|id| id.parse().map_err(invalid));
-    services.collect::<Reply<_>>().map(Change::Services)
+    let visible = |text: &String| {
+        let id = text.parse().map_err(invalid)?;
+        if known.hides_service(id) {
+            return Err(Status::not_found(format!("no service has the id {id}")));
+        }
+        Ok(id)
+    };
+    request.services.iter().map(visible).collect::<Reply<_>>().map(Change::Services)
 }
 
 async fn follow(

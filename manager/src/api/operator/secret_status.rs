@@ -81,10 +81,13 @@ fn idle_holder(known: ScopedState<'_>, secret: &Secret, holder: &Holder) -> Opti
         _ => idle_holder::Reason::Copy,
     };
     let is_current = !holder.version.may_differ_from(secret.current);
+    if !known.has_service_named(&holder.service) {
+        let hidden = v1::IdleHolder { reason: reason.into(), ..Default::default() };
+        return (!is_current).then_some(hidden);
+    }
     let version = if is_current { Some(secret.current) } else { holder.version.exact() };
-    let is_seen = known.has_service_named(&holder.service);
-    (is_seen || !is_current).then(|| v1::IdleHolder {
-        service: if is_seen { holder.service.clone() } else { String::new() },
+    Some(v1::IdleHolder {
+        service: holder.service.clone(),
         reason: reason.into(),
         version: version.map_or(0, Version::get),
     })
