@@ -177,6 +177,12 @@ fn state(task: &v1::TaskDelivery) -> &'static str {
             Verdict::NotKnown => "unknown",
             Verdict::No => "revoked",
         },
+        // Its template no longer has the secret as an input.
+        v1::TaskDelivery { version: 0, entitled: 0, .. }
+            if readers::is_outdated(task) == Verdict::Yes =>
+        {
+            "outdated"
+        }
         v1::TaskDelivery { version: 0, .. } => "pending",
         v1::TaskDelivery { version, entitled, .. } if version == entitled => {
             match readers::is_outdated(task) {
