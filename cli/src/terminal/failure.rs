@@ -21,6 +21,8 @@ use crate::terminal::text::redact::without_keys;
 pub(crate) struct Failure {
     kind: Kind,
     message: String,
+    /// Whether the request may have been carried out although no answer came.
+    is_outcome_unknown: bool,
     /// Further lines, for an answer that is too long for one.
     details: Vec<String>,
     name: Option<String>,
@@ -80,13 +82,24 @@ impl Failure {
 
     fn of(kind: Kind, message: impl fmt::Display) -> Self {
         let message = printable(&message.to_string());
-        Self { kind, message: without_keys(&message), details: Vec::new(), name: None }
+        Self {
+            kind,
+            message: without_keys(&message),
+            is_outcome_unknown: false,
+            details: Vec::new(),
+            name: None,
+        }
     }
 
     /// Adds lines that are printed below the message.
     pub(crate) fn with_details(mut self, lines: impl IntoIterator<Item = String>) -> Self {
         self.details.extend(lines.into_iter().map(|line| without_keys(&printable(&line))));
         self
+    }
+
+    /// What went wrong, without the advice for a change whose outcome is unknown.
+    pub(crate) fn cause(&self) -> &str {
+        &self.message
     }
 
     pub(crate) fn details(&self) -> &[String] {
@@ -105,7 +118,8 @@ impl Failure {
     /// The failure as JSON: message, code, exit code, and the object's name if there is one.
     pub(crate) fn json(&self, exit: u8) -> serde_json::Value {
         let details = self.details.iter().map(|line| line.trim());
-        let error = Vec::from_iter([self.message.as_str()].into_iter().chain(details)).join("; ");
+        let message = self.to_string();
+        let error = Vec::from_iter([message.as_str()].into_iter().chain(details)).join("; ");
         let mut said = serde_json::json!({"error": error, "code": self.code(), "exit": exit});
         if let Some(name) = &self.name {
             said["name"] = name.as_str().into();
@@ -161,7 +175,13 @@ impl Failure {
 
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.message)
+        f.write_str(&self.message)?;
+        if self.is_outcome_unknown {
+            f.write_str(
+                "; the change may or may not have been made: check, then repeat it if necessary",
+            )?;
+        }
+        Ok(())
     }
 }
 
@@ -197,8 +217,25 @@ fn why(status: &Status) -> &str {
 
 impl From<Status> for Failure {
     fn from(status: Status) -> Self {
-        Self::of(Kind::Status(status.code()), wording(&status))
+        let kind = Kind::Status(status.code());
+        match missing_answer(&status) {
+            Some(cause) => Self { is_outcome_unknown: true, ..Self::of(kind, cause) },
+            None => Self::of(kind, wording(&status)),
+        }
     }
+}
+
+/// Why no answer came to a request that was sent.
+fn missing_answer(status: &Status) -> Option<String> {
+    if http2::never_sent(status) {
+        return None;
+    }
+    if let Some(cause) = status.source() {
+        return Some(format!("the connection was lost before an answer came ({})", root(cause)));
+    }
+    // tonic has no code of its own for this.
+    let is_timeout = status.code() == Code::Cancelled && status.message() == "Timeout expired";
+    is_timeout.then(|| "no answer came in time".to_owned())
 }
 
 /// The text of an error for the operator. It says what happened to the connection, or repeats the
@@ -209,22 +246,11 @@ fn wording(status: &Status) -> String {
                 nothing was done: try again"
             .to_owned();
     }
-    if let Some(cause) = status.source() {
-        return format!(
-            "the connection was lost before an answer came ({}); the change may or may not have been made: \
-             check, then repeat it if necessary",
-            root(cause)
-        );
-    }
     match (status.code(), status.message()) {
         (Code::Unimplemented, _) => {
             "the other side does not know this request; it runs another version of keyhole: update the older of the \
              two"
             .to_owned()
-        }
-        (Code::Cancelled, "Timeout expired") => {
-            "no answer came in time; the change may or may not have been made: check, then repeat it if necessary"
-                .to_owned()
         }
         (code, "") => format!("the request failed with {}, without a reason", code_name(code)),
         (_, message) => message.to_owned(),

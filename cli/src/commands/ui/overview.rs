@@ -79,7 +79,7 @@ fn problem_list(problems: &[v1::Problem]) -> Markup {
                                     None if problem.name.is_empty() => (problem.text),
                                     None => { b { (problem.name) } ": " (problem.text) },
                                 }
-                                @if problem.text.ends_with("; there") { ", run:" }
+                                @if !problem.command.is_empty() { ":" }
                             }
                             (command(&problem.command))
                         }

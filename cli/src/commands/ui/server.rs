@@ -244,9 +244,8 @@ fn failed(failure: &Failure) -> Page {
         Some(Code::Unimplemented) => ("This manager is too old", "Upgrade the managers to 0.3."),
         _ => ("Not found", "It may have been removed, or be outside your scope."),
     };
-    // The rest of a lost connection's text is about changes, and a page makes none.
-    let why = failure.to_string();
-    let why = why.split("; the change may").next().unwrap_or_default();
+    // A page makes no changes.
+    let why = failure.cause();
     let section =
         html! { div.failure role="alert" { h1 { (title) } p { (advice) } p.quiet { (why) } } };
     Page { title: title.to_owned(), sections: vec![section] }

@@ -54,8 +54,7 @@ impl HttpServer {
     ) -> Result<Response<Bytes>, Failure> {
         let answer = tokio::time::timeout(CALL_TIMEOUT, self.exchange(method, path, body)).await;
         answer.unwrap_or_else(|_| Err("no answer in time".into())).map_err(|why| {
-            let why = why.to_string();
-            let hint = if why.contains("UnknownIssuer") {
+            let hint = if has_unknown_issuer(&why) {
                 "; name the file of its CA with the setting ca"
             } else {
                 ""
@@ -124,6 +123,14 @@ impl HttpServer {
             _ => Ok(roots),
         }
     }
+}
+
+fn has_unknown_issuer(error: &AnyError) -> bool {
+    let cause = error.downcast_ref::<std::io::Error>().and_then(std::io::Error::get_ref);
+    matches!(
+        cause.and_then(|cause| cause.downcast_ref()),
+        Some(rustls::Error::InvalidCertificate(rustls::CertificateError::UnknownIssuer))
+    )
 }
 
 async fn handshake(
