@@ -186,7 +186,7 @@ pub(crate) async fn of_own_files<A: Action>(
     })?;
     if let Some((found, reach)) = found {
         let is_hidden = |it: &keyhole_state::ExposedSecret| {
-            scope.has_secret_named(&it.secret)
+            scope.has_secret_named(&it.secret, None)
                 && !it.service.is_empty()
                 && !scope.has_service_named(&it.service)
         };
@@ -209,7 +209,7 @@ fn exposed_rows(
         let known = if id.is_empty() { named() } else { id.parse().ok() };
         let mut numbers = versions.iter().filter_map(|number| Version::new(*number));
         let is_in_use = known.is_some_and(|id| numbers.any(|version| state.is_in_use(id, version)));
-        if scope.has_secret_named(&secret)
+        if scope.has_secret_named(&secret, None)
             && (service.is_empty() || scope.has_service_named(&service))
         {
             let secret_id = known.map_or_else(|| "gone".to_owned(), |id| id.to_string());

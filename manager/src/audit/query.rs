@@ -369,7 +369,7 @@ impl AuditQuery {
     }
 
     fn has_secret(&self, name: &str) -> bool {
-        self.scope.has_secret_named(name)
+        self.scope.has_secret_named(name, None)
     }
 
     fn is_in_period(&self, at: u64) -> bool {

@@ -359,10 +359,8 @@ impl PermissionCheck<'_> {
         service: &str,
         mut secrets: impl Iterator<Item = SecretId>,
     ) -> Result<(), Rejection> {
-        let foreign = |id: SecretId| {
-            let name = self.state.secrets.get(&id).map(|secret| self.state.name_for_scope(secret));
-            name.is_some_and(|name| !self.operator.scope.has_secret(name))
-        };
+        let seen = self.state.scoped_to(&self.operator.scope);
+        let foreign = |id| self.state.secrets.contains_key(&id) && seen.secret(id).is_none();
         self.within(!secrets.any(foreign), || {
             format!("a secret that service {service} grants or granted before")
         })

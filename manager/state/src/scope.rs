@@ -123,7 +123,7 @@ impl Scope {
 
     /// Whether a secret with this name is in the scope.
     pub fn has_secret(&self, name: &SecretName) -> bool {
-        has(&self.secrets, name.as_str())
+        self.has_secret_named(name.as_str(), None)
     }
 
     /// Whether all names that a section can give are in the scope. Its reports may name any of its items.
@@ -133,9 +133,10 @@ impl Scope {
         self.secrets.is_empty() || self.secrets.iter().any(covers)
     }
 
-    /// As [`Self::has_secret`], for a name from the audit.
-    pub fn has_secret_named(&self, name: &str) -> bool {
-        has(&self.secrets, name)
+    /// Whether a secret is in the scope. A field belongs to the secret that it is a `field_of`, whatever its own
+    /// name is. This decides for the state and for the audit.
+    pub fn has_secret_named(&self, name: &str, field_of: Option<&str>) -> bool {
+        has(&self.secrets, field_of.unwrap_or(name))
     }
 
     /// As [`Self::has_service`], for a name from the audit.
@@ -190,7 +191,8 @@ impl State {
 
 impl<'a> ScopedState<'a> {
     fn has_secret(self, secret: &Secret) -> bool {
-        self.scope.has_secret(self.state.name_for_scope(secret))
+        let source = self.state.source_of_field(secret.id).map(|source| source.name.as_str());
+        self.scope.has_secret_named(secret.name.as_str(), source)
     }
 
     /// Whether a secret of this name is in the scope. It need not exist.

@@ -233,7 +233,7 @@ impl State {
     }
 
     /// The tasks of a node that have not ended.
-    pub(crate) fn live_tasks(&self, node: NodeId) -> impl Iterator<Item = &Task> {
+    pub fn live_tasks(&self, node: NodeId) -> impl Iterator<Item = &Task> {
         self.tasks.of_node(node).filter(|task| task.end.is_none())
     }
 }

@@ -118,10 +118,9 @@ impl State {
         input().unwrap_or(id)
     }
 
-    /// The name that decides whether a secret is in a scope. A field is a part of its source.
-    pub(crate) fn name_for_scope<'a>(&'a self, secret: &'a Secret) -> &'a SecretName {
-        let source = self.template(secret.id).and_then(Template::source_of_field);
-        &source.and_then(|id| self.secrets.get(&id)).unwrap_or(secret).name
+    /// The secret of which this one is a field.
+    pub fn source_of_field(&self, id: SecretId) -> Option<&Secret> {
+        self.secrets.get(&self.template(id)?.source_of_field()?)
     }
 
     pub(crate) fn write_template(
@@ -264,7 +263,7 @@ impl State {
     }
 
     /// What a version of this secret is made from if it is made now.
-    pub(crate) fn current_inputs(&self, id: SecretId) -> Vec<ValueKey> {
+    pub fn current_inputs(&self, id: SecretId) -> Vec<ValueKey> {
         let inputs = self.template(id).into_iter().flat_map(|template| &template.inputs);
         inputs
             .filter_map(|id| Some(ValueKey { secret: *id, version: self.secrets.get(id)?.current }))

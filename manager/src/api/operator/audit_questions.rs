@@ -42,7 +42,7 @@ pub(super) async fn ask(
     let unknown = manager.read_scoped(by, |seen| resolve(seen, &mut question));
     // The audit would tell that a name outside the scope exists, and which results are made from it.
     let scope = by.scope();
-    let is_outside = (!question.secret.is_empty() && !scope.has_secret_named(&question.secret))
+    let is_outside = (!question.secret.is_empty() && !scope.has_secret_named(&question.secret, None))
         || (!question.service.is_empty() && !scope.has_service_named(&question.service));
     let mut answer = history::of_cluster(manager, by, &question, scope).await?;
     if let Some(unknown) =
