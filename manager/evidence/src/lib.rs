@@ -1,10 +1,12 @@
 //! Answers "who has this secret?" from the replicated state and the reports of nodes.
 //!
 //! [`holders`] lists everything that may have a version, each with a [`Reason`]. [`Caller::effect`]
-//! says which reasons block which command. [`questions`] says which nodes to ask first.
+//! says which reasons block which command. [`questions`] says which nodes to ask first. [`audit`] answers
+//! the same question for the past.
 //!
 //! Invariant: a missing report never removes a holder. This crate does no I/O.
 
+pub mod audit;
 mod caller;
 mod carrier;
 mod delivery;

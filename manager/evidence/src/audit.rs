@@ -1,0 +1,19 @@
+//! The audit log as typed events, and the questions that are answered from them.
+//!
+//! A [`Draft`] makes the [`Event`] of a command, and [`Event::lines`] encodes it. A [`Decoder`] reads the lines of
+//! all releases back. A [`Query`] removes what the viewer may not see, and only then filters and renders events.
+//! The manager owns the files, and offers them as a [`Log`].
+
+mod event;
+mod text;
+mod undo;
+
+pub use event::{
+    Change, ChangeKind, Event, Facts, Format, Grant, MachineRef, Object, Refusal, RefusalKind,
+    Rights, Route, SecretRef, ServiceRef, Token, Who,
+};
+pub use text::shortened;
+pub use undo::{GrantChange, TaskCount, Undo, Value};
+
+/// Nodes report their reads from this cluster level on.
+pub const READS_LEVEL: u32 = 2;

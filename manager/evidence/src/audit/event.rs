@@ -1,0 +1,402 @@
+//! What the audit records about a command, as data.
+//!
+//! Invariant: an event never contains a secret value. The name of a secret or service appears only in a
+//! field that is meant for it, or in text that [`scope`](super::scope) removes.
+
+use std::borrow::Cow;
+
+use keyhole_state::Actor;
+use serde::{Deserialize, Serialize};
+
+use super::undo::{Undo, Value};
+
+/// The longest address of a caller without a certificate, in characters.
+const MAX_ADDRESS_CHARS: usize = 500;
+
+/// A command, or a request that one manager has handled alone.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Event {
+    /// The command's index in the Raft log. 0 for a request that is not in the log.
+    pub index: u64,
+    /// Nanoseconds since 1970, by the clock of the manager that was asked.
+    pub at: u64,
+    /// Who has asked.
+    pub actor: Who,
+    /// The Raft id of the manager that was asked. 0 if it is unknown.
+    pub via: u64,
+    /// What was asked, as `object.verb`.
+    pub action: Cow<'static, str>,
+    /// What it was about, and what has changed.
+    pub facts: Facts,
+    /// The values that the caller has sent.
+    pub written: Vec<Value>,
+    /// How the files of tasks have changed.
+    pub undo: Undo,
+    /// How much of this its line has.
+    pub format: Format,
+}
+
+/// The generations of lines.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Format {
+    /// Releases before 0.3 wrote only the objects.
+    ObjectsOnly,
+    /// Below cluster level 3, the facts are written as text.
+    Text,
+    /// The line also has [`Facts`].
+    Typed,
+}
+
+/// The caller of a command.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase", tag = "kind")]
+#[expect(missing_docs, reason = "these are the variants of `Actor`")]
+pub enum Who {
+    Local {
+        uid: u32,
+        gid: u32,
+        pid: u32,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        login_uid: Option<u32>,
+    },
+    Operator {
+        id: String,
+        #[serde(default, skip_serializing_if = "String::is_empty")]
+        name: String,
+    },
+    Node {
+        id: String,
+    },
+    Joiner {
+        address: String,
+    },
+    Manager {
+        member: u64,
+    },
+}
+
+/// The typed part of an event.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Facts {
+    /// What the command names.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub objects: Vec<Object>,
+    /// What it has changed, or would have changed if it had not been refused.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub changes: Vec<Change>,
+    /// The secrets that it concerns, also as inputs of a granted result.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub secrets: Vec<SecretRef>,
+    /// `None` if it has succeeded.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub refusal: Option<Refusal>,
+    /// Where an operator's command may have sent secrets.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub routes: Vec<Route>,
+}
+
+/// A secret. Its name may be used again after its removal, but not its id.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct SecretRef {
+    /// Empty in old lines.
+    pub id: String,
+    /// The id, if there is no such secret.
+    pub name: String,
+    /// The name of the secret of which this is a field.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub field_of: Option<String>,
+}
+
+/// A service.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ServiceRef {
+    /// Empty in old lines.
+    pub id: String,
+    /// Empty if there is no such service.
+    pub name: String,
+}
+
+/// A node or a manager.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MachineRef {
+    /// The id in its certificate.
+    pub id: String,
+    /// `None` if there is no such machine.
+    pub hostname: Option<String>,
+}
+
+/// The role and the scope of an operator.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Rights {
+    /// As `operator create --role` takes it.
+    pub role: String,
+    /// The patterns for secrets.
+    pub secrets: Vec<String>,
+    /// The patterns for services.
+    pub services: Vec<String>,
+}
+
+/// Who may join with a token.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Token {
+    /// Nodes.
+    Worker,
+    /// Managers.
+    Manager,
+}
+
+/// Something that a command names.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[expect(missing_docs, reason = "most variants are named after what they contain")]
+pub enum Object {
+    Secret(SecretRef),
+    Version(Value),
+    /// The caller has sent the value that this version already has.
+    Unchanged(Value),
+    Service(ServiceRef),
+    Task {
+        id: String,
+        service: ServiceRef,
+    },
+    Node(MachineRef),
+    Manager(MachineRef),
+    Operator {
+        id: String,
+        name: Option<String>,
+        rights: Option<Rights>,
+    },
+    Token(Token),
+    /// A number, a word or a key, such as `epoch 2`.
+    Setting(String),
+    /// Free text, which may name anything.
+    Text(String),
+}
+
+/// One thing that a command has changed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Change {
+    /// The name of the service that it concerns.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub service: Option<String>,
+    /// What has changed.
+    pub what: ChangeKind,
+}
+
+/// The kinds of [`Change`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[expect(missing_docs, reason = "`text.rs` has the sentence for each variant")]
+pub enum ChangeKind {
+    Created,
+    Removed,
+    Granted(Grant),
+    Revoked(Grant),
+    /// A constraint, a pod pattern or the label of a node.
+    ItemAdded {
+        list: String,
+        item: String,
+    },
+    ItemRemoved {
+        list: String,
+        item: String,
+    },
+    /// The values of labels stay out, because they can be long, and people put anything there.
+    LabelSet {
+        key: String,
+    },
+    LabelRemoved {
+        key: String,
+    },
+    Setting {
+        name: String,
+        value: String,
+    },
+    CanaryTask {
+        task: String,
+    },
+    /// A command other than a verdict has ended the canary of this version.
+    CanaryEnded(Value),
+    InputDropped(SecretRef),
+    Synced {
+        item: String,
+    },
+    OriginRemoved,
+    RolledBack {
+        version: u64,
+    },
+    TaskEnded {
+        task: String,
+    },
+    NodeUpgraded {
+        from_level: u32,
+    },
+    TokenWithoutEnd,
+    /// Free text, which may name anything. `secrets` are those that it is about.
+    Text {
+        text: String,
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        secrets: Vec<SecretRef>,
+    },
+}
+
+/// A file of a service.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "these are the fields of `GrantRequest`")]
+pub struct Grant {
+    pub secret: SecretRef,
+    /// All that the secret's template was ever made from.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub inputs: Vec<SecretRef>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pinned: Option<u64>,
+    pub target: String,
+    pub uid: u32,
+    pub gid: u32,
+    pub mode: u32,
+    /// `None` for the default.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reads: Option<String>,
+}
+
+/// Why a command was refused.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Refusal {
+    /// The kind of the reason.
+    pub kind: RefusalKind,
+    /// The first services or templates that still use the secret.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub users: Vec<Object>,
+    /// What the caller was told. A line has it as `why`.
+    #[serde(skip)]
+    pub text: Option<String>,
+}
+
+/// The kinds of [`Refusal`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[expect(missing_docs, reason = "these are the variants of `RejectionKind`")]
+pub enum RefusalKind {
+    NotFound,
+    AlreadyExists,
+    FailedPrecondition,
+    Aborted,
+    InvalidArgument,
+    ResourceExhausted,
+    PermissionDenied,
+    /// An old line does not say.
+    Unknown,
+}
+
+/// Something whose secrets an operator may have directed to a place of their choice.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Route {
+    /// The service with this name.
+    Service(String),
+    /// The node with this id.
+    Node(String),
+    /// The result with this id, whichever service gets it later.
+    Result(String),
+    /// An old line does not tell all routes.
+    Unknown,
+}
+
+impl Event {
+    /// An event without facts.
+    pub fn new(index: u64, at: u64, actor: Who, action: impl Into<Cow<'static, str>>) -> Self {
+        Self {
+            index,
+            at,
+            actor,
+            via: 0,
+            action: action.into(),
+            facts: Facts::default(),
+            written: Vec::new(),
+            undo: Undo::default(),
+            format: Format::Typed,
+        }
+    }
+
+    /// Whether this is one command for several services.
+    pub(super) fn is_service_file(&self) -> bool {
+        self.action == "service.apply"
+    }
+
+    pub(super) fn is_done(&self) -> bool {
+        self.facts.refusal.is_none()
+    }
+
+    pub(super) fn values_mut(&mut self) -> impl Iterator<Item = &mut Value> {
+        let grants = self.undo.grants.iter_mut();
+        let granted = grants.flat_map(|change| change.came.iter_mut().chain(&mut change.went));
+        granted.chain(&mut self.undo.replaced).chain(&mut self.written)
+    }
+}
+
+impl Who {
+    /// `name` is that of an operator, if it is known.
+    pub fn new(actor: &Actor, name: Option<&str>) -> Self {
+        match actor {
+            &Actor::Local { uid, gid, pid, login_uid } => Self::Local { uid, gid, pid, login_uid },
+            Actor::Operator(id) => {
+                Self::Operator { id: id.to_string(), name: name.unwrap_or_default().to_owned() }
+            }
+            Actor::Node(id) => Self::Node { id: id.to_string() },
+            Actor::Joiner { address } => {
+                Self::Joiner { address: super::text::shortened(address, MAX_ADDRESS_CHARS) }
+            }
+            Actor::Manager(member) => Self::Manager { member: *member },
+        }
+    }
+}
+
+impl Facts {
+    /// The services among the objects. A task stands for its service.
+    pub(super) fn services(&self) -> impl Iterator<Item = &ServiceRef> {
+        self.objects.iter().filter_map(Object::service)
+    }
+}
+
+impl Object {
+    pub(super) fn service(&self) -> Option<&ServiceRef> {
+        match self {
+            Self::Service(service) | Self::Task { service, .. } => Some(service),
+            _ => None,
+        }
+    }
+
+    /// The secrets that this object is or is made from.
+    pub(super) fn secrets(&self) -> Vec<SecretRef> {
+        match self {
+            Self::Secret(secret) => vec![secret.clone()],
+            Self::Version(value) | Self::Unchanged(value) => {
+                value.with_inputs().map(Value::secret_ref).collect()
+            }
+            _ => Vec::new(),
+        }
+    }
+}
+
+impl Change {
+    /// The secrets that this change is about.
+    pub(super) fn secrets(&self) -> Vec<SecretRef> {
+        match &self.what {
+            ChangeKind::Granted(grant) | ChangeKind::Revoked(grant) => {
+                [&grant.secret].into_iter().chain(&grant.inputs).cloned().collect()
+            }
+            ChangeKind::CanaryEnded(value) => value.with_inputs().map(Value::secret_ref).collect(),
+            ChangeKind::InputDropped(secret) => vec![secret.clone()],
+            ChangeKind::Text { secrets, .. } => secrets.clone(),
+            _ => Vec::new(),
+        }
+    }
+}
+
+impl From<ChangeKind> for Change {
+    fn from(what: ChangeKind) -> Self {
+        Self { service: None, what }
+    }
+}
