@@ -5,6 +5,7 @@
 //! The manager owns the files, and offers them as a [`Log`].
 
 mod event;
+mod record;
 mod text;
 mod undo;
 
@@ -12,6 +13,7 @@ pub use event::{
     Change, ChangeKind, Event, Facts, Format, Grant, MachineRef, Object, Refusal, RefusalKind,
     Rights, Route, SecretRef, ServiceRef, Token, Who,
 };
+pub use record::{Draft, service_changes};
 pub use text::shortened;
 pub use undo::{GrantChange, TaskCount, Undo, Value};
 

@@ -1,0 +1,210 @@
+//! Makes the event of a command from the state before and after it.
+
+mod changes;
+mod deliveries;
+mod objects;
+mod routes;
+
+use std::collections::BTreeSet;
+
+use keyhole_domain::{SecretId, ServiceId, Version};
+use keyhole_state::{
+    Actor, Command, CommandEffects, Envelope, Rejection, RejectionKind, RowKey, State,
+    UnconstrainedPolicy,
+};
+
+pub use changes::service_changes;
+pub(super) use deliveries::{count_tasks, granted_values};
+pub(super) use objects::rights_of;
+
+use super::event::{
+    ChangeKind, Event, Facts, Format, Object, Refusal, RefusalKind, SecretRef, ServiceRef, Who,
+};
+use super::undo::Value;
+use changes::ChangeList;
+use deliveries::Deliveries;
+
+/// Below this cluster level, a manager may go back to a release that would not recognise typed lines.
+const TYPED_LEVEL: u32 = 3;
+/// A refusal lists at most so many users of a secret.
+const MAX_USERS: usize = 100;
+
+/// The part of an event that comes from the state before its command. Afterwards, an object that the command
+/// has removed has no name any more.
+#[derive(Debug)]
+pub struct Draft {
+    event: Event,
+    secrets: BTreeSet<SecretRef>,
+    changes: ChangeList,
+    deliveries: Deliveries,
+    /// The versions that canaries have.
+    canaries: Vec<(SecretId, Version)>,
+    policy: Option<UnconstrainedPolicy>,
+}
+
+impl Draft {
+    /// Call this before the command is applied at the log index `index`.
+    ///
+    /// `None` for the commands without an event, in which a machine only reports about itself. An event for
+    /// [`Command::NoteAuditHead`] would be a new last line, which the manager would have to report again.
+    pub fn begin(state: &State, index: u64, envelope: &Envelope) -> Option<Self> {
+        let Envelope { at, actor, via, command } = envelope;
+        let action = objects::action(command)?;
+        let name = match actor {
+            Actor::Operator(id) => state.operators().get(id).map(|known| known.name.as_str()),
+            _ => None,
+        };
+        let event = Event {
+            via: *via,
+            facts: Facts { objects: objects::objects(state, command), ..Facts::default() },
+            ..Event::new(index, at.0, Who::new(actor, name), action)
+        };
+        let changes = ChangeList::of(state, command);
+        let named = objects::named_secrets(state, command).into_iter();
+        let named = named.chain(changes.secrets.iter().copied());
+        Some(Self {
+            event,
+            secrets: named.filter_map(|id| SecretRef::of(state, id)).collect(),
+            changes,
+            deliveries: Deliveries::before(state, command),
+            canaries: state.trials().map(|(secret, trial)| (secret.id, trial.version)).collect(),
+            policy: state.cluster().map(|cluster| cluster.unconstrained),
+        })
+    }
+
+    /// Call this with the state that has applied or refused the command.
+    pub fn finish(
+        mut self,
+        state: &State,
+        command: &Command,
+        result: &Result<CommandEffects, Rejection>,
+    ) -> Event {
+        let is_typed = state.level() >= TYPED_LEVEL;
+        match result {
+            Err(rejection) => self.event.facts.refusal = Some(refusal(state, rejection)),
+            Ok(effects) => {
+                self.changes.add_effects(command, effects);
+                self.add_new_versions(state, effects);
+                if is_typed && !matches!(command, Command::EndTrial { .. }) {
+                    self.add_ended_canaries(state);
+                }
+                self.event.undo = self.deliveries.undo(state, command);
+                if matches!(self.event.actor, Who::Operator { .. } | Who::Local { .. }) {
+                    self.event.facts.routes = routes::of(state, effects, &self.event, self.policy);
+                }
+            }
+        }
+        let mut event = self.event;
+        event.facts.changes = self.changes.changes;
+        event.facts.secrets = self.secrets.into_iter().collect();
+        if !is_typed {
+            event.format = Format::Text;
+            event.values_mut().for_each(|value| value.field_of = None);
+        }
+        event
+    }
+
+    fn add_new_versions(&mut self, state: &State, effects: &CommandEffects) {
+        for row in &effects.rows {
+            let RowKey::Version(id, version) = *row else { continue };
+            let stored = state.secrets().get(&id).and_then(|secret| secret.versions.get(version));
+            if stored.is_none_or(|stored| stored.index != self.event.index) {
+                continue;
+            }
+            let Some(value) = Value::stored(state, id, version) else { continue };
+            self.secrets.insert(value.secret_ref());
+            if value.inputs.is_empty() {
+                self.event.written.push(value);
+            }
+        }
+    }
+
+    fn add_ended_canaries(&mut self, state: &State) {
+        for &(id, version) in &self.canaries {
+            let trial = state.secrets().get(&id).and_then(|secret| secret.trial.as_ref());
+            if trial.is_some_and(|trial| trial.version == version) {
+                continue;
+            }
+            let Some(secret) = SecretRef::of(state, id) else { continue };
+            self.secrets.insert(secret.clone());
+            self.changes.add(None, ChangeKind::CanaryEnded(Value::of(secret, version.get())));
+        }
+    }
+}
+
+fn refusal(state: &State, rejection: &Rejection) -> Refusal {
+    let kind = match rejection.kind() {
+        RejectionKind::NotFound => RefusalKind::NotFound,
+        RejectionKind::AlreadyExists => RefusalKind::AlreadyExists,
+        RejectionKind::FailedPrecondition => RefusalKind::FailedPrecondition,
+        RejectionKind::Aborted => RefusalKind::Aborted,
+        RejectionKind::InvalidArgument => RefusalKind::InvalidArgument,
+        RejectionKind::ResourceExhausted => RefusalKind::ResourceExhausted,
+        RejectionKind::PermissionDenied => RefusalKind::PermissionDenied,
+    };
+    let service = |name: &String| {
+        let service = state.find_service(name, keyhole_state::LookupIntent::Grant).ok()?;
+        Some(Object::Service(ServiceRef::of(state, service.id)))
+    };
+    let template = |name: &String| {
+        SecretRef::of(state, state.secret_id(&name.parse().ok()?)?).map(Object::Secret)
+    };
+    let users = match rejection {
+        Rejection::InUse { services, .. } => {
+            services.iter().filter_map(service).take(MAX_USERS).collect()
+        }
+        Rejection::IsInput { templates, .. } => {
+            templates.iter().filter_map(template).take(MAX_USERS).collect()
+        }
+        _ => Vec::new(),
+    };
+    Refusal { kind, users, text: Some(rejection.to_string()) }
+}
+
+impl SecretRef {
+    /// `None` if there is no such secret.
+    pub fn of(state: &State, id: SecretId) -> Option<Self> {
+        Some(Self {
+            id: id.to_string(),
+            name: state.secrets().get(&id)?.name.to_string(),
+            field_of: state.source_of_field(id).map(|source| source.name.to_string()),
+        })
+    }
+
+    fn or_id(state: &State, id: SecretId) -> Self {
+        Self::of(state, id).unwrap_or_else(|| Self::named(id, &id))
+    }
+
+    fn named(id: SecretId, name: &impl ToString) -> Self {
+        Self { id: id.to_string(), name: name.to_string(), field_of: None }
+    }
+}
+
+impl ServiceRef {
+    fn of(state: &State, id: ServiceId) -> Self {
+        let name = state.services().get(&id).map(|service| service.name.to_string());
+        Self { id: id.to_string(), name: name.unwrap_or_default() }
+    }
+}
+
+impl Value {
+    /// A version of a secret that is no field, without its inputs.
+    pub fn plain(id: SecretId, name: &impl ToString, version: Version) -> Self {
+        Self::of(SecretRef::named(id, name), version.get())
+    }
+
+    /// A version of a secret with its inputs. Those of a version that is no longer stored have the number 0.
+    pub fn stored(state: &State, id: SecretId, version: Version) -> Option<Self> {
+        let plain = |id, version| Some(Self::of(SecretRef::of(state, id)?, version));
+        let inputs = match state.secrets().get(&id)?.versions.get(version) {
+            Some(stored) => {
+                let inputs = stored.inputs.iter();
+                inputs.filter_map(|input| plain(input.secret, input.version.get())).collect()
+            }
+            None => {
+                state.ingredients_of(id).skip(1).filter_map(|input| plain(input.id, 0)).collect()
+            }
+        };
+        Some(Self { inputs, ..plain(id, version.get())? })
+    }
+}

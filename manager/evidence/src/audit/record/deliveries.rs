@@ -1,0 +1,219 @@
+//! Computes the [`Undo`] of a command: the difference between what nodes get before and after it.
+//!
+//! Invariant: a command's [`Footprint`] covers everything that it can change in any assignment.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use keyhole_domain::{NodeId, SecretId, ServiceId, Version};
+use keyhole_state::{Command, RotateItem, Service, SourceStep, State, Task, TaskStanding};
+
+use crate::audit::undo::{GrantChange, TaskCount, Undo, Value};
+
+/// The part of the state that one command may change.
+#[derive(Default)]
+pub(super) struct Footprint<'a> {
+    /// The secrets that get another current version.
+    pub(super) secrets: Vec<SecretId>,
+    /// The services whose tasks may get other values for another reason.
+    services: Vec<ServiceId>,
+    /// The tasks that may get or lose their files.
+    tasks: Vec<&'a Task>,
+}
+
+impl<'a> Footprint<'a> {
+    /// The match is exhaustive, so that a new command cannot change an assignment unnoticed.
+    pub(super) fn of(state: &'a State, command: &Command) -> Self {
+        let secrets = |first: &[SecretId], more: &[&[RotateItem]]| {
+            let more = more.iter().copied().flatten().map(|item| item.id);
+            Self { secrets: first.iter().copied().chain(more).collect(), ..Self::default() }
+        };
+        let services = |services: Vec<ServiceId>| {
+            let tasks = services.iter().flat_map(|id| state.tasks_of_service(*id)).collect();
+            Self { services, tasks, ..Self::default() }
+        };
+        let tasks = |tasks: Vec<&'a Task>| Self { tasks, ..Self::default() };
+        match command {
+            Command::RotateSecrets { items, results } => secrets(&[], &[items, results]),
+            Command::RollbackSecret { id, results, .. }
+            | Command::RotateAtSource { id, step: SourceStep::Deliver { results, .. } } => {
+                secrets(&[*id], &[results])
+            }
+            Command::SyncItem(sync) => secrets(&[], &[&sync.changed, &sync.results]),
+            Command::EndTrial { id, has_passed: true, .. } => secrets(&state.tried_with(*id), &[]),
+            Command::WriteTemplate(new) => secrets(&[new.result.id], &[]),
+            Command::BeginTrial { tasks, .. } => {
+                let canaries = tasks.iter().filter_map(|id| state.tasks().get(id));
+                Self { services: canaries.map(|task| task.service).collect(), ..Self::default() }
+            }
+            Command::CreateService { id, .. }
+            | Command::UpdateService { id, .. }
+            | Command::RollbackService { id }
+            | Command::RemoveService { id } => services(vec![*id]),
+            Command::ApplyServices { changes } => {
+                services(changes.iter().map(|change| change.id).collect())
+            }
+            Command::ClaimTask { id, .. } | Command::EndTask { id, .. } => {
+                tasks(state.tasks().get(id).into_iter().collect())
+            }
+            Command::SyncTasks { node, .. }
+            | Command::NoteLevel { node, .. }
+            | Command::ChangeNode { id: node, .. }
+            | Command::RemoveNode { id: node, .. } => tasks(state.live_tasks(*node).collect()),
+            Command::JoinNode { hostname, machine, .. } if !machine.is_empty() => {
+                let replaced = state.nodes().values().filter(|node| node.hostname == *hostname);
+                tasks(replaced.flat_map(|node| state.live_tasks(node.id)).collect())
+            }
+            Command::ChangeCluster(_) | Command::RaiseLevel { .. } => {
+                tasks(state.tasks().values().collect())
+            }
+            // No query goes back beyond these two.
+            Command::Restore(_) | Command::ForceNewCluster { .. } => Self::default(),
+            Command::Init(_)
+            | Command::CreateSecret { .. }
+            | Command::SetSecretLabels { .. }
+            | Command::RemoveSecret { .. }
+            | Command::ForgetOrigin { .. }
+            | Command::AskRotation { .. }
+            | Command::RotateAtSource { .. }
+            | Command::EndTrial { .. }
+            | Command::JoinNode { .. }
+            | Command::NoteNodeCertificate { .. }
+            | Command::ConfirmRevocations { .. }
+            | Command::CreateOperator(_)
+            | Command::RenewOperator { .. }
+            | Command::RemoveOperator { .. }
+            | Command::AddMember { .. }
+            | Command::PromoteMember { .. }
+            | Command::DemoteMember { .. }
+            | Command::RemoveMember { .. }
+            | Command::TransferLeader { .. }
+            | Command::RotateKeyring(_)
+            | Command::Reseal { .. }
+            | Command::RenewStoreKeys(_)
+            | Command::NoteStore { .. }
+            | Command::Shred
+            | Command::ShowUnlockKey
+            | Command::NoteUnlockKey { .. }
+            | Command::ShowToken { .. }
+            | Command::RotateToken { .. }
+            | Command::NoteAuditHead { .. }
+            | Command::RotateCa(_)
+            | Command::NoteCertificate { .. }
+            | Command::NoteBackup { .. }
+            | Command::ForgetFormerCas => Self::default(),
+        }
+    }
+}
+
+/// What nodes get within a command's footprint.
+#[derive(Debug)]
+pub(super) struct Deliveries {
+    tasks: BTreeMap<(NodeId, ServiceId), TaskCount>,
+    services: BTreeMap<ServiceId, Option<ServiceValues>>,
+    current: Vec<Value>,
+}
+
+#[derive(Debug, Default)]
+struct ServiceValues {
+    name: String,
+    values: BTreeSet<Value>,
+}
+
+impl Deliveries {
+    pub(super) fn before(state: &State, command: &Command) -> Self {
+        let Footprint { secrets, services, tasks } = Footprint::of(state, command);
+        // Retained grants go with their last task.
+        let of_tasks = tasks.iter().filter_map(|task| state.services().get(&task.service));
+        let retaining = of_tasks.filter(|service| !service.retained.is_empty());
+        // Many commands end a canary, and canaries are few.
+        let canaries = state.trials().flat_map(|(_, trial)| &trial.canaries);
+        let services: BTreeSet<_> = services
+            .into_iter()
+            .chain(retaining.map(|service| service.id))
+            .chain(canaries.map(|canary| canary.service))
+            .collect();
+        let granted = secrets.into_iter().filter(|id| state.users_of(*id).next().is_some());
+        Self {
+            tasks: count_tasks(state, tasks),
+            services: services.into_iter().map(|id| (id, ServiceValues::of(state, id))).collect(),
+            current: granted.filter_map(|id| granted_value(state, id, None)).collect(),
+        }
+    }
+
+    /// Compares these deliveries with those of `state`, which has applied the command.
+    pub(super) fn undo(&mut self, state: &State, command: &Command) -> Undo {
+        let mut tasks = count_tasks(state, Footprint::of(state, command).tasks);
+        for (key, before) in std::mem::take(&mut self.tasks) {
+            let more = before.more;
+            tasks.entry(key).or_insert(TaskCount { more: 0, ..before }).more -= more;
+        }
+        let mut grants = Vec::new();
+        for (id, before) in std::mem::take(&mut self.services) {
+            let now = ServiceValues::of(state, id).unwrap_or_default();
+            let before =
+                before.unwrap_or(ServiceValues { name: now.name, values: BTreeSet::new() });
+            if before.values != now.values {
+                grants.push(GrantChange {
+                    service: before.name,
+                    came: now.values.difference(&before.values).cloned().collect(),
+                    went: before.values.difference(&now.values).cloned().collect(),
+                });
+            }
+        }
+        Undo {
+            tasks: tasks.into_values().filter(|count| count.more != 0).collect(),
+            grants,
+            replaced: std::mem::take(&mut self.current),
+        }
+    }
+}
+
+impl ServiceValues {
+    fn of(state: &State, id: ServiceId) -> Option<Self> {
+        let service = state.services().get(&id)?;
+        Some(Self { name: service.name.to_string(), values: granted_values(state, service) })
+    }
+}
+
+fn granted_value(state: &State, id: SecretId, pinned: Option<Version>) -> Option<Value> {
+    let version = pinned.unwrap_or(state.secrets().get(&id)?.current);
+    Some(Value { pinned: pinned.is_some(), ..Value::stored(state, id, version)? })
+}
+
+/// The values that some task of a service gets now. The version of a canary counts as pinned.
+pub(in crate::audit) fn granted_values(state: &State, service: &Service) -> BTreeSet<Value> {
+    let mut values = BTreeSet::new();
+    for grant in service.live_grants() {
+        values.extend(granted_value(state, grant.secret, grant.pinned));
+        if grant.pinned.is_none()
+            && let Some(trial) = state.secrets().get(&grant.secret).and_then(|s| s.trial.as_ref())
+            && trial.canaries.iter().any(|canary| canary.service == service.id)
+        {
+            values.extend(granted_value(state, grant.secret, Some(trial.version)));
+        }
+    }
+    values
+}
+
+/// How many of these tasks have files, for each node and service.
+pub(in crate::audit) fn count_tasks<'a>(
+    state: &State,
+    tasks: impl IntoIterator<Item = &'a Task>,
+) -> BTreeMap<(NodeId, ServiceId), TaskCount> {
+    let mut counts = BTreeMap::new();
+    for task in tasks.into_iter().filter(|task| state.standing(task) == TaskStanding::Admitted) {
+        let (Some(node), Some(service)) =
+            (state.nodes().get(&task.node), state.services().get(&task.service))
+        else {
+            continue;
+        };
+        let count = counts.entry((node.id, service.id)).or_insert_with(|| TaskCount {
+            node: node.id.to_string(),
+            hostname: node.hostname.clone(),
+            service: service.name.to_string(),
+            more: 0,
+        });
+        count.more += 1;
+    }
+    counts
+}

@@ -1,0 +1,335 @@
+//! The name of each command, and the objects that it names.
+
+use std::collections::BTreeMap;
+
+use keyhole_domain::{NodeId, SecretId, ValueKey, Version};
+use keyhole_state::{
+    Command, ItemSync, Member, NewTemplate, Operator, RenewalReason, RotateItem, SourceStep, State,
+    TokenRole,
+};
+
+use super::deliveries::Footprint;
+use crate::audit::event::{MachineRef, Object, Rights, SecretRef, ServiceRef, Token};
+use crate::audit::undo::Value;
+
+pub(super) fn action(command: &Command) -> Option<&'static str> {
+    Some(match command {
+        Command::Init(_) => "cluster.init",
+        Command::CreateSecret { .. } => "secret.create",
+        Command::SetSecretLabels { .. } | Command::ForgetOrigin { .. } => "secret.update",
+        Command::BeginTrial { .. } => "secret.trial",
+        Command::EndTrial { has_passed: true, .. } => "secret.trial-passed",
+        Command::EndTrial { has_passed: false, .. } => "secret.trial-failed",
+        Command::SyncItem(_) => "secret.sync",
+        Command::ApplyServices { .. } => "service.apply",
+        Command::RotateSecrets { .. } => "secret.rotate",
+        Command::WriteTemplate(_) => "secret.template",
+        Command::RollbackSecret { .. } => "secret.rollback",
+        Command::RemoveSecret { .. } => "secret.rm",
+        Command::CreateService { .. } => "service.create",
+        Command::UpdateService { .. } => "service.update",
+        Command::RollbackService { .. } => "service.rollback",
+        Command::RemoveService { .. } => "service.rm",
+        Command::ClaimTask { .. } => "task.claim",
+        Command::EndTask { .. } => "task.end",
+        Command::SyncTasks { .. } => "task.sync",
+        Command::CreateOperator(_) => "operator.create",
+        Command::RenewOperator { .. } => "operator.renew",
+        Command::RemoveOperator { .. } => "operator.rm",
+        Command::JoinNode { .. } => "node.join",
+        Command::ChangeNode { .. } => "node.update",
+        Command::RemoveNode { .. } => "node.rm",
+        Command::AddMember { .. } => "manager.join",
+        Command::PromoteMember { .. } => "manager.promote",
+        Command::DemoteMember { .. } => "manager.demote",
+        Command::RotateKeyring(_) => "cluster.rotate-keys",
+        Command::Reseal { .. } => "cluster.reseal",
+        Command::RemoveMember { .. } => "manager.rm",
+        Command::RenewStoreKeys(new) => match new.why {
+            RenewalReason::Autolock => "cluster.autolock.on",
+            RenewalReason::NoAutolock => "cluster.autolock.off",
+            RenewalReason::UnlockKey => "cluster.unlock-key.rotate",
+            RenewalReason::Stores => "cluster.rotate-store-keys",
+            RenewalReason::Shred => "cluster.shred.stores",
+        },
+        Command::NoteStore { .. } => "manager.store-written",
+        Command::Shred => "cluster.shred",
+        Command::ShowUnlockKey => "cluster.unlock-key.show",
+        Command::NoteUnlockKey { .. } => "cluster.unlock-key.seen",
+        Command::TransferLeader { .. } => "manager.transfer-leader",
+        Command::ShowToken { .. } => "cluster.join-token.show",
+        Command::RotateToken { .. } => "cluster.join-token.rotate",
+        Command::ChangeCluster(_) => "cluster.update",
+        Command::NoteBackup { .. } => "cluster.backup",
+        Command::ForgetFormerCas => "cluster.forget-former-cas",
+        Command::RaiseLevel { .. } => "cluster.level",
+        Command::NoteLevel { .. } => "node.level",
+        Command::NoteNodeCertificate { .. } => "node.certificate",
+        Command::AskRotation { .. } => "secret.ask",
+        Command::RotateAtSource { step, .. } => match step {
+            SourceStep::Begin { .. } => "secret.run",
+            SourceStep::Deliver { .. } => "secret.rotate",
+            SourceStep::Ending { .. } => "secret.ending",
+            SourceStep::Ended { .. } => "secret.ended",
+            SourceStep::Failed { .. } => "secret.run-failed",
+        },
+        Command::Restore(_) => "cluster.restore",
+        Command::ForceNewCluster { .. } => "cluster.force-new",
+        Command::RotateCa(_) => "cluster.ca.rotate",
+        Command::NoteAuditHead { .. }
+        | Command::NoteCertificate { .. }
+        | Command::ConfirmRevocations { .. } => return None,
+    })
+}
+
+/// The secrets that a command names or gives another current version.
+pub(super) fn named_secrets(state: &State, command: &Command) -> Vec<SecretId> {
+    let mut named = Footprint::of(state, command).secrets;
+    match command {
+        Command::SetSecretLabels { id, .. }
+        | Command::RemoveSecret { id }
+        | Command::ForgetOrigin { id }
+        | Command::RotateAtSource { id, .. } => named.push(*id),
+        Command::SyncItem(sync) => named.extend(sync.same.iter().map(|same| same.secret)),
+        Command::EndTrial { id, .. } => {
+            named.extend(state.tried_with(*id).into_iter().chain([*id]))
+        }
+        Command::BeginTrial { items, .. } => named.extend(items.iter().map(|item| item.id)),
+        Command::AskRotation { ids, .. } => named.extend(ids),
+        Command::WriteTemplate(new) => named.extend(new.inputs.iter().map(|input| input.secret)),
+        _ => {}
+    }
+    named
+}
+
+pub(super) fn objects(state: &State, command: &Command) -> Vec<Object> {
+    let secret = |id: &SecretId| Object::Secret(SecretRef::or_id(state, *id));
+    let service = |id| Object::Service(ServiceRef::of(state, id));
+    match command {
+        Command::Init(init) => vec![Object::Setting(init.id.to_string())],
+        Command::CreateSecret { id, name, .. } => vec![Object::Secret(SecretRef::named(*id, name))],
+        Command::SetSecretLabels { id, .. }
+        | Command::ForgetOrigin { id }
+        | Command::RemoveSecret { id } => vec![secret(id)],
+        Command::SyncItem(sync) => synced(state, sync),
+        Command::RollbackSecret { id, to, results } => {
+            let changed = to.iter().map(|version| (*id, *version)).collect();
+            [secret(id)].into_iter().chain(made_from(state, &changed, results)).collect()
+        }
+        Command::EndTrial { id, .. } => {
+            let all = state.tried_with(*id);
+            if all.is_empty() {
+                return vec![secret(id)];
+            }
+            let tried = state.trials().filter(|(secret, _)| all.contains(&secret.id));
+            tried.map(|(secret, trial)| version(state, secret.id, trial.version)).collect()
+        }
+        Command::RotateSecrets { items, results } | Command::BeginTrial { items, results, .. } => {
+            let versions = items.iter().map(|item| version(state, item.id, item.version));
+            versions.chain(made_from(state, &versions_of(items), results)).collect()
+        }
+        Command::WriteTemplate(new) => vec![written_template(state, new)],
+        Command::AskRotation { ids, now } => {
+            let mut objects: Vec<_> = ids.iter().map(secret).collect();
+            if *now {
+                objects.push(Object::Setting("now".to_owned()));
+            }
+            objects
+        }
+        Command::RotateAtSource { id, step } => source_step(state, *id, step),
+        Command::CreateService { id, name, .. } => {
+            vec![Object::Service(ServiceRef { id: id.to_string(), name: name.to_string() })]
+        }
+        Command::ApplyServices { changes } => changes
+            .iter()
+            .map(|change| ServiceRef { id: change.id.to_string(), name: change.name.to_string() })
+            .map(Object::Service)
+            .collect(),
+        Command::UpdateService { id, .. }
+        | Command::RollbackService { id }
+        | Command::RemoveService { id } => vec![service(*id)],
+        Command::ClaimTask { id, service: of, node: on, pod, .. } => {
+            let task = Object::Task { id: id.to_string(), service: ServiceRef::of(state, *of) };
+            let pod = pod.iter().map(|pod| Object::Setting(format!("pod {pod}")));
+            [task, service(*of), node(state, on)].into_iter().chain(pod).collect()
+        }
+        Command::EndTask { id, node: on, .. } => {
+            let service = state.tasks().get(id).map(|task| ServiceRef::of(state, task.service));
+            let task = Object::Task { id: id.to_string(), service: service.unwrap_or_default() };
+            vec![task, node(state, on)]
+        }
+        Command::SyncTasks { node: id, .. }
+        | Command::NoteNodeCertificate { node: id, .. }
+        | Command::ChangeNode { id, .. }
+        | Command::RemoveNode { id, .. } => vec![node(state, id)],
+        Command::JoinNode { id, hostname, .. } => {
+            vec![Object::Node(MachineRef { id: id.to_string(), hostname: Some(hostname.clone()) })]
+        }
+        Command::NoteLevel { node: id, level } => vec![node(state, id), numbered("level", level)],
+        Command::CreateOperator(new) => new_operator(new),
+        Command::RenewOperator { id, .. } | Command::RemoveOperator { id } => {
+            vec![operator(*id, state.operators().get(id))]
+        }
+        Command::AddMember { member, .. } => vec![manager(member)],
+        Command::Restore(new) => vec![manager(&new.member)],
+        Command::TransferLeader { to: 0 } => Vec::new(),
+        Command::PromoteMember { id, .. }
+        | Command::DemoteMember { id, .. }
+        | Command::RemoveMember { id, .. }
+        | Command::ForceNewCluster { member: id }
+        | Command::TransferLeader { to: id } => vec![member(state, *id)],
+        Command::NoteStore { member: id, under } => {
+            vec![member(state, *id), numbered("store keys", under.number)]
+        }
+        Command::RotateKeyring(new) => vec![numbered("epoch", new.epoch)],
+        Command::Reseal { items } => vec![Object::Setting(format!("{} values", items.len()))],
+        Command::RenewStoreKeys(new) => vec![numbered("store keys", new.number)],
+        Command::NoteUnlockKey { number } => vec![numbered("store keys", number)],
+        Command::RotateCa(new) => vec![numbered("CA", new.number)],
+        Command::RaiseLevel { level, .. } => vec![numbered("level", level)],
+        Command::ShowToken { role, .. } | Command::RotateToken { role, .. } => match role {
+            TokenRole::Worker => vec![Object::Token(Token::Worker)],
+            TokenRole::Manager => vec![Object::Token(Token::Manager)],
+        },
+        Command::NoteBackup { recipients } if recipients.is_empty() => {
+            vec![Object::Setting("to a passphrase".to_owned())]
+        }
+        Command::NoteBackup { recipients } => {
+            recipients.iter().cloned().map(Object::Setting).collect()
+        }
+        Command::Shred
+        | Command::ShowUnlockKey
+        | Command::ChangeCluster(_)
+        | Command::ForgetFormerCas
+        | Command::NoteAuditHead { .. }
+        | Command::ConfirmRevocations { .. }
+        | Command::NoteCertificate { .. } => Vec::new(),
+    }
+}
+
+fn version(state: &State, id: SecretId, version: Version) -> Object {
+    Object::Version(Value::of(SecretRef::or_id(state, id), version.get()))
+}
+
+fn versions_of(items: &[RotateItem]) -> BTreeMap<SecretId, Version> {
+    items.iter().map(|item| (item.id, item.version)).collect()
+}
+
+/// The results of templates. `changed` has the versions that the command gives to their inputs.
+fn made_from(
+    state: &State,
+    changed: &BTreeMap<SecretId, Version>,
+    results: &[RotateItem],
+) -> Vec<Object> {
+    let describe = |item: &RotateItem| {
+        let mut inputs = state.current_inputs(item.id);
+        for input in &mut inputs {
+            input.version = changed.get(&input.secret).copied().unwrap_or(input.version);
+        }
+        Some(result(state, SecretRef::of(state, item.id)?, item.version, &inputs))
+    };
+    results.iter().filter_map(describe).collect()
+}
+
+fn result(state: &State, secret: SecretRef, version: Version, inputs: &[ValueKey]) -> Object {
+    let input =
+        |key: &ValueKey| Some(Value::of(SecretRef::of(state, key.secret)?, key.version.get()));
+    let inputs = inputs.iter().filter_map(input).collect();
+    Object::Version(Value { inputs, ..Value::of(secret, version.get()) })
+}
+
+fn written_template(state: &State, new: &NewTemplate) -> Object {
+    let mut secret = SecretRef::named(new.result.id, &new.name);
+    if new.field.is_some() {
+        secret.field_of =
+            new.inputs.first().map(|input| SecretRef::or_id(state, input.secret).name);
+    }
+    result(state, secret, new.result.version, &new.inputs)
+}
+
+fn synced(state: &State, sync: &ItemSync) -> Vec<Object> {
+    let new = sync.new.iter().map(|field| {
+        Object::Version(Value::of(SecretRef::named(field.id, &field.name), Version::FIRST.get()))
+    });
+    let changed = sync.changed.iter().map(|item| version(state, item.id, item.version));
+    let same = sync.same.iter().map(|key| {
+        Object::Unchanged(Value::of(SecretRef::or_id(state, key.secret), key.version.get()))
+    });
+    let results = made_from(state, &versions_of(&sync.changed), &sync.results);
+    new.chain(changed).chain(same).chain(results).collect()
+}
+
+fn source_step(state: &State, id: SecretId, step: &SourceStep) -> Vec<Object> {
+    let rotation = state.rotations().get(&id);
+    let secret = match rotation {
+        Some(rotation) => SecretRef::named(id, &rotation.name),
+        None => SecretRef::or_id(state, id),
+    };
+    let numbered = |version: &Version| Object::Version(Value::of(secret.clone(), version.get()));
+    let credential = |version| {
+        let known = rotation.and_then(|rotation| rotation.credentials.get(version));
+        Object::Setting(known.map(|known| known.id.clone()).unwrap_or_default())
+    };
+    match step {
+        SourceStep::Begin { name } => vec![Object::Secret(SecretRef::named(id, name))],
+        SourceStep::Deliver { credential, version, results, .. } => {
+            let results = made_from(state, &[(id, *version)].into(), results);
+            [numbered(version), Object::Setting(credential.clone())]
+                .into_iter()
+                .chain(results)
+                .collect()
+        }
+        SourceStep::Ending { version, .. } => vec![numbered(version), credential(version)],
+        SourceStep::Ended { version, evidence, .. } => {
+            vec![numbered(version), credential(version), Object::Text(evidence.clone())]
+        }
+        SourceStep::Failed { problem } => {
+            vec![Object::Secret(secret.clone()), Object::Text(problem.clone())]
+        }
+    }
+}
+
+fn new_operator(new: &Operator) -> Vec<Object> {
+    let secrets = new.scope.secrets().iter().map(|pattern| format!("secrets {pattern}"));
+    let services = new.scope.services().iter().map(|pattern| format!("services {pattern}"));
+    let role = [new.role.to_string()].into_iter();
+    let texts = role.chain(secrets).chain(services).chain(new.recipients.iter().cloned());
+    [operator(new.id, Some(new))].into_iter().chain(texts.map(Object::Text)).collect()
+}
+
+fn operator(id: NodeId, known: Option<&Operator>) -> Object {
+    Object::Operator {
+        id: id.to_string(),
+        name: known.map(|known| known.name.to_string()),
+        rights: known.map(rights_of),
+    }
+}
+
+pub(in crate::audit) fn rights_of(operator: &Operator) -> Rights {
+    Rights {
+        role: operator.role.to_string(),
+        secrets: operator.scope.secrets().iter().map(ToString::to_string).collect(),
+        services: operator.scope.services().iter().map(ToString::to_string).collect(),
+    }
+}
+
+fn node(state: &State, id: &NodeId) -> Object {
+    let hostname = state.nodes().get(id).map(|node| node.hostname.clone());
+    Object::Node(MachineRef { id: id.to_string(), hostname })
+}
+
+fn member(state: &State, id: u64) -> Object {
+    let unknown = || Object::Manager(MachineRef { id: id.to_string(), hostname: None });
+    state.members().get(&id).map_or_else(unknown, manager)
+}
+
+fn manager(member: &Member) -> Object {
+    Object::Manager(MachineRef {
+        id: member.node.to_string(),
+        hostname: Some(member.hostname.clone()),
+    })
+}
+
+fn numbered(name: &str, number: impl std::fmt::Display) -> Object {
+    Object::Setting(format!("{name} {number}"))
+}

@@ -1,0 +1,71 @@
+//! Finds out where a command may have redirected secrets.
+//!
+//! Invariant: the answer follows from the rows that the command has written, and not from its kind. The store
+//! saves only these rows, so no command can have an effect without them.
+
+use std::collections::BTreeSet;
+
+use keyhole_state::{CommandEffects, RowKey, State, UnconstrainedPolicy};
+
+use crate::audit::event::{Event, Route};
+
+/// `state` has applied the command. `policy` is from before it.
+pub(super) fn of(
+    state: &State,
+    effects: &CommandEffects,
+    event: &Event,
+    policy: Option<UnconstrainedPolicy>,
+) -> Vec<Route> {
+    let mut services: BTreeSet<&str> = BTreeSet::new();
+    let mut routes = Vec::new();
+    let mut has_removed_service = false;
+    for row in &effects.rows {
+        match row {
+            RowKey::Service(id) => match state.services().get(id) {
+                Some(service) => _ = services.insert(service.name.as_str()),
+                None => has_removed_service = true,
+            },
+            // A node's row also has its revocations, which do not change its index.
+            RowKey::Node(id) => {
+                if state.nodes().get(id).is_some_and(|node| node.index == event.index) {
+                    routes.push(Route::Node(id.to_string()));
+                }
+            }
+            // The text of a field is fixed. A template's row also changes when a former input is removed.
+            RowKey::Template(id) => {
+                if state.source_of_field(*id).is_none()
+                    && effects.rows.contains(&RowKey::Secret(*id))
+                    && state.template(*id).is_some()
+                {
+                    routes.push(Route::Result(id.to_string()));
+                    services.extend(state.users_of(*id).map(|user| user.name.as_str()));
+                }
+            }
+            RowKey::Cluster => {
+                if policy != state.cluster().map(|cluster| cluster.unconstrained) {
+                    let all = state.services().values();
+                    let unconstrained = all.filter(|service| service.spec.is_unconstrained());
+                    services.extend(unconstrained.map(|service| service.name.as_str()));
+                }
+            }
+            // These decide which version goes out, or who may ask. Tasks that get files by them follow below.
+            RowKey::Secret(_)
+            | RowKey::Version(..)
+            | RowKey::Rotation(_)
+            | RowKey::Task(_)
+            | RowKey::Operator(_)
+            | RowKey::Member(_)
+            | RowKey::Level => {}
+        }
+    }
+    if has_removed_service {
+        services.extend(event.facts.services().map(|service| service.name.as_str()));
+    }
+    for admitted in event.undo.tasks.iter().filter(|count| count.more > 0) {
+        if !routes.contains(&Route::Node(admitted.node.clone())) {
+            services.insert(&admitted.service);
+        }
+    }
+    routes.extend(services.into_iter().map(|name| Route::Service(name.to_owned())));
+    routes
+}
