@@ -4,15 +4,23 @@
 //! all releases back. A [`Query`] removes what the viewer may not see, and only then filters and renders events.
 //! The manager owns the files, and offers them as a [`Log`].
 
+mod decode;
+mod encode;
 mod event;
+mod gap;
+mod legacy;
+mod parts;
 mod record;
 mod text;
 mod undo;
 
+pub use decode::{Decoded, Decoder, Entry, Needs, Read, parse_time};
+pub use encode::{CHANGE_START, format_time};
 pub use event::{
     Change, ChangeKind, Event, Facts, Format, Grant, MachineRef, Object, Refusal, RefusalKind,
     Rights, Route, SecretRef, ServiceRef, Token, Who,
 };
+pub use gap::{Gap, Gaps, Missing};
 pub use record::{Draft, service_changes};
 pub use text::shortened;
 pub use undo::{GrantChange, TaskCount, Undo, Value};

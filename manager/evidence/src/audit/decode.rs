@@ -1,0 +1,336 @@
+//! Reads the lines of a file, in their order.
+//!
+//! Invariant: a line that says that others are missing, or that cannot be read, becomes a [`Gap`].
+
+use serde::de::IgnoredAny;
+use serde::{Deserialize, Serialize};
+
+use super::encode::{CHANGE_START, format_time};
+use super::event::{ChangeKind, Event, Facts, Format, Object, Who};
+use super::gap::{Gap, Missing};
+use super::legacy::{self, TextFields};
+use super::parts::PartNumber;
+use super::undo::{Undo, Value};
+
+/// A line that a question may need.
+#[derive(Debug)]
+pub enum Entry {
+    /// A command. All managers have it.
+    Change(Event),
+    /// Only the manager that was asked has this: a backup that begins, a confirmed value, or a request
+    /// without the right.
+    Request(Event),
+    /// Only the manager of the node has this.
+    Read(Read),
+    /// Some lines may be missing.
+    Gap(Gap),
+}
+
+/// The first read of a day, as a node has reported it.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "docs/AUDIT-FORMAT.md describes the fields")]
+pub struct Read {
+    /// When the report came.
+    #[serde(serialize_with = "write_time", deserialize_with = "read_time")]
+    pub at: u64,
+    /// The time of the read, by the node's clock.
+    #[serde(serialize_with = "write_time", deserialize_with = "read_time")]
+    pub first: u64,
+    pub node: String,
+    pub hostname: String,
+    pub service: String,
+    pub secret: String,
+    pub version: u64,
+    pub program: String,
+    pub outcome: String,
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub count: u64,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub inputs: Vec<Value>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub secret_id: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub field_of: Option<String>,
+    /// The secret was removed before the report came, so nobody knows what it was made from.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub removed: bool,
+}
+
+/// The kinds of lines that a question needs besides the commands of operators. Most lines are of these kinds,
+/// and are skipped unread if they are not needed.
+#[derive(Debug, Clone, Copy)]
+pub struct Needs {
+    /// What nodes have read.
+    pub reads: bool,
+    /// The starts and ends of tasks.
+    pub tasks: bool,
+}
+
+/// The line of a command or a request, with the fields of all releases.
+#[derive(Deserialize)]
+struct EventLine {
+    #[serde(default)]
+    index: u64,
+    part: Option<PartNumber>,
+    #[serde(deserialize_with = "read_time")]
+    at: u64,
+    actor: Who,
+    #[serde(default)]
+    via: u64,
+    action: Option<String>,
+    #[serde(default)]
+    objects: Vec<String>,
+    why: Option<String>,
+    details: Option<Vec<String>>,
+    #[serde(default)]
+    secrets: Vec<String>,
+    service: Option<String>,
+    #[serde(default)]
+    written: Vec<Value>,
+    #[serde(default)]
+    undo: Undo,
+    facts: Option<Facts>,
+    /// Only in `same_values`.
+    values: Option<Vec<Value>>,
+    /// Only in `refused`.
+    #[serde(default)]
+    suppressed: u64,
+}
+
+#[derive(Deserialize)]
+struct Dated {
+    #[serde(deserialize_with = "read_time")]
+    at: u64,
+}
+
+#[derive(Deserialize)]
+struct OtherLine {
+    read: Option<Read>,
+    backup: Option<EventLine>,
+    same_values: Option<EventLine>,
+    refused: Option<EventLine>,
+    file: Option<Dated>,
+    snapshot: Option<Dated>,
+    missing: Option<Dated>,
+    rewritten: Option<Dated>,
+    unknown: Option<Dated>,
+    lost_reads: Option<Dated>,
+    lost: Option<IgnoredAny>,
+    suppressed: Option<IgnoredAny>,
+    at: Option<String>,
+}
+
+/// What one line has added.
+#[derive(Debug, Default)]
+pub struct Decoded {
+    /// The time of the line, if it was read.
+    pub at: Option<u64>,
+    /// Its content, and then a gap that ends with it.
+    pub entries: [Option<Entry>; 2],
+    /// Whether it cannot be read, or a part before it is missing.
+    pub is_damaged: bool,
+}
+
+/// Decodes the lines of one file.
+pub struct Decoder {
+    needs: Needs,
+    /// The parts of a large event so far.
+    begun: Option<EventLine>,
+}
+
+const SUPPRESSED: &str = "has only counted some refused requests, because there were too many";
+
+impl Decoder {
+    /// A decoder for the first line of a file.
+    pub fn new(needs: Needs) -> Self {
+        Self { needs, begun: None }
+    }
+
+    /// Whether the last line was a part that needs further ones.
+    pub fn is_inside_event(&self) -> bool {
+        self.begun.is_some()
+    }
+
+    /// Decodes the next line, unless it is of a kind that is not needed.
+    pub fn decode(&mut self, line: &[u8]) -> Decoded {
+        let Needs { reads, tasks } = self.needs;
+        if (!reads && line.starts_with(b"{\"read\":")) || (!tasks && is_about_task(line)) {
+            return Decoded::default();
+        }
+        self.decode_any(line)
+    }
+
+    /// Decodes the next line.
+    pub fn decode_any(&mut self, line: &[u8]) -> Decoded {
+        let decoded = if line.starts_with(CHANGE_START.as_bytes()) {
+            serde_json::from_slice(line).map(|line| self.change(line))
+        } else {
+            serde_json::from_slice(line).map(OtherLine::decoded)
+        };
+        decoded.unwrap_or(Decoded { is_damaged: true, ..Decoded::default() })
+    }
+
+    fn change(&mut self, line: EventLine) -> Decoded {
+        let mut decoded = Decoded { at: Some(line.at), ..Decoded::default() };
+        let line = match self.begun.take() {
+            Some(mut begun)
+                if begun.index == line.index && begun.part.map(PartNumber::next) == line.part =>
+            {
+                begun.append(line);
+                begun
+            }
+            begun => {
+                decoded.is_damaged =
+                    begun.is_some() || line.part.is_some_and(|part| part.number != 1);
+                line
+            }
+        };
+        if line.part.is_some_and(|part| part.number < part.of) {
+            self.begun = Some(line);
+        } else {
+            let event = line.into_event();
+            let gap = gap_before(&event);
+            decoded.entries = [Some(Entry::Change(event)), gap.map(Entry::Gap)];
+        }
+        decoded
+    }
+}
+
+impl EventLine {
+    fn append(&mut self, next: Self) {
+        self.part = next.part;
+        self.objects.extend(next.objects);
+        self.details.get_or_insert_default().extend(next.details.into_iter().flatten());
+        self.secrets.extend(next.secrets);
+        self.written.extend(next.written);
+        self.undo.tasks.extend(next.undo.tasks);
+        self.undo.replaced.extend(next.undo.replaced);
+        for change in next.undo.grants {
+            self.undo.append_grants(change);
+        }
+        if let (Some(facts), Some(next)) = (&mut self.facts, next.facts) {
+            facts.append(next);
+        }
+    }
+
+    fn into_event(self) -> Event {
+        // The line of a backup that begins has no action.
+        let action = self.action.unwrap_or_else(|| "cluster.backup".to_owned());
+        let mut event = Event {
+            via: self.via,
+            written: self.written,
+            undo: self.undo,
+            ..Event::new(self.index, self.at, self.actor, action)
+        };
+        match self.facts {
+            Some(facts) => {
+                event.facts = facts;
+                if let Some(refusal) = &mut event.facts.refusal {
+                    refusal.text = self.why;
+                }
+            }
+            None => {
+                let Self { objects, why, details, secrets, service, .. } = self;
+                legacy::complete(
+                    &mut event,
+                    TextFields { objects, why, details, secrets, service },
+                );
+            }
+        }
+        event
+    }
+
+    fn into_same_values(mut self) -> Event {
+        let old = || self.objects.iter().filter_map(|text| legacy::version(text)).collect();
+        let values: Vec<Value> = self.values.take().unwrap_or_else(old);
+        let objects = values.into_iter().map(Object::Unchanged).collect();
+        Self { facts: Some(Facts { objects, ..Facts::default() }), ..self }.into_event()
+    }
+}
+
+impl OtherLine {
+    fn decoded(self) -> Decoded {
+        let one = |at, entry| Decoded { at: Some(at), entries: [entry, None], is_damaged: false };
+        let request = |event: Event| one(event.at, Some(Entry::Request(event)));
+        if let Some(mut read) = self.read {
+            if read.secret_id.is_none() {
+                read.field_of = legacy::source_of_field(&read.secret, &read.inputs);
+            }
+            return one(read.at, Some(Entry::Read(read)));
+        }
+        if let Some(refused) = self.refused {
+            let follows_gap = refused.suppressed > 0;
+            let gap = Gap::new(refused.at, Missing::Refusals, SUPPRESSED);
+            let mut decoded = request(refused.into_event());
+            decoded.entries[1] = follows_gap.then_some(Entry::Gap(gap));
+            return decoded;
+        }
+        if let Some(backup) = self.backup {
+            return request(backup.into_event());
+        }
+        if let Some(same) = self.same_values {
+            return request(same.into_same_values());
+        }
+        if let Some(file) = self.file {
+            return one(file.at, None);
+        }
+        let at = self.at.as_deref().and_then(parse_time);
+        let time = |dated: Option<Dated>| dated.map(|dated| dated.at);
+        let gaps = [
+            (time(self.snapshot), Missing::Changes, "got the earlier changes as a snapshot"),
+            (time(self.missing), Missing::All, "has lost lines of its audit"),
+            (time(self.rewritten), Missing::All, "has lines that were rewritten"),
+            (time(self.unknown), Missing::Changes, "has lines of changes that its store lacks"),
+            (time(self.lost_reads), Missing::Reads, "has a node that could not report all reads"),
+            (self.lost.and(at), Missing::All, "could not write some lines"),
+            (self.suppressed.and(at), Missing::Refusals, SUPPRESSED),
+        ];
+        let gap = gaps.into_iter().find_map(|(at, missing, why)| Some(Gap::new(at?, missing, why)));
+        gap.map_or_else(Decoded::default, |gap| one(gap.until, Some(Entry::Gap(gap))))
+    }
+}
+
+/// The gap that ends with a command.
+fn gap_before(event: &Event) -> Option<Gap> {
+    let had_old_node = event.facts.changes.iter().any(|change| {
+        matches!(change.what, ChangeKind::NodeUpgraded { from_level } if from_level < super::READS_LEVEL)
+    });
+    let (missing, why) = match &*event.action {
+        _ if event.format == Format::ObjectsOnly => (Missing::All, "ran a release before 0.3"),
+        _ if had_old_node => (Missing::Reads, "had a node before 0.3, which reported no reads"),
+        "cluster.restore" => (Missing::All, "was restored from a backup"),
+        "cluster.force-new" => (Missing::All, "began a new cluster without the other managers"),
+        "node.join" if !event.undo.tasks.is_empty() => {
+            (Missing::Reads, "had a node that was replaced before it could report all reads")
+        }
+        _ => return None,
+    };
+    Some(Gap::new(event.at, missing, why))
+}
+
+/// JSON escapes the quotes in a text, so only the field itself can match.
+fn is_about_task(line: &[u8]) -> bool {
+    /// The fields of a node's command end before this.
+    const HEAD_BYTES: usize = 200;
+    let head = line.get(..HEAD_BYTES).unwrap_or(line);
+    line.starts_with(CHANGE_START.as_bytes())
+        && str::from_utf8(head).is_ok_and(|head| head.contains(",\"action\":\"task."))
+}
+
+fn is_zero(count: &u64) -> bool {
+    *count == 0
+}
+
+fn write_time<S: serde::Serializer>(nanos: &u64, to: S) -> Result<S::Ok, S::Error> {
+    to.serialize_str(&format_time(*nanos))
+}
+
+fn read_time<'de, D: serde::Deserializer<'de>>(from: D) -> Result<u64, D::Error> {
+    parse_time(<&str>::deserialize(from)?).ok_or_else(|| serde::de::Error::custom("not a time"))
+}
+
+/// The opposite of [`format_time`].
+pub fn parse_time(text: &str) -> Option<u64> {
+    let at = humantime::parse_rfc3339(text).ok()?.duration_since(std::time::UNIX_EPOCH).ok()?;
+    u64::try_from(at.as_nanos()).ok()
+}

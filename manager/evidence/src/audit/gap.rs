@@ -1,0 +1,66 @@
+//! What may be missing in an answer.
+
+use std::collections::BTreeMap;
+
+/// Some lines up to a time may be missing on one manager.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Gap {
+    /// Nanoseconds since 1970. [`Gap::ALWAYS`] if even the newest lines may be missing.
+    pub until: u64,
+    /// Which kinds of lines.
+    pub missing: Missing,
+    /// The reason, as the end of a sentence that begins with the manager.
+    pub why: &'static str,
+}
+
+/// The kinds of lines that a gap may hide.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Missing {
+    /// Commands, which the other managers have, too.
+    Changes,
+    /// Reads.
+    Reads,
+    /// Requests without the right.
+    Refusals,
+    /// Any line.
+    All,
+}
+
+impl Gap {
+    /// No period is complete.
+    pub const ALWAYS: u64 = u64::MAX;
+
+    /// Without this gap, a viewer would take the visible services for all that had a secret.
+    pub(super) const HIDDEN_SERVICES: Self =
+        Self::new(Self::ALWAYS, Missing::All, "has rows about services outside your scope");
+
+    /// A gap that ends at `until`.
+    pub const fn new(until: u64, missing: Missing, why: &'static str) -> Self {
+        Self { until, missing, why }
+    }
+
+    pub(super) fn may_hide(&self, kind: Missing) -> bool {
+        self.missing == kind || self.missing == Missing::All
+    }
+}
+
+/// The newest gap for each reason.
+#[derive(Debug, Default)]
+pub struct Gaps(BTreeMap<&'static str, Gap>);
+
+impl Gaps {
+    /// Adds a gap, unless there is a newer one with its reason.
+    pub fn add(&mut self, gap: Gap) {
+        let newest = self.0.entry(gap.why).or_insert(gap);
+        newest.until = newest.until.max(gap.until);
+    }
+
+    pub(super) fn remove(&mut self, why: &str) {
+        self.0.remove(why);
+    }
+
+    /// The gaps, in the order of their reasons.
+    pub fn iter(&self) -> impl Iterator<Item = &Gap> {
+        self.0.values()
+    }
+}
