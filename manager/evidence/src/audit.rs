@@ -11,6 +11,7 @@ mod gap;
 mod legacy;
 mod parts;
 mod record;
+mod scope;
 mod text;
 mod undo;
 
