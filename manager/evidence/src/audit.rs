@@ -10,6 +10,7 @@ mod event;
 mod gap;
 mod legacy;
 mod parts;
+mod query;
 mod record;
 mod scope;
 mod text;
@@ -22,6 +23,11 @@ pub use event::{
     Rights, Route, SecretRef, ServiceRef, Token, Who,
 };
 pub use gap::{Gap, Gaps, Missing};
+pub use query::{
+    Answer, ChangeRow, Log, MAX_CHANGES,
+    Query, Question, ReadRow, SecretNames, TOO_MANY_CHANGES, day_start,
+    end_of_day, is_line_visible, names_node, parse_uid,
+};
 pub use record::{Draft, service_changes};
 pub use text::shortened;
 pub use undo::{GrantChange, TaskCount, Undo, Value};

@@ -1,0 +1,216 @@
+//! `audit reads`, and the reads that `audit unused` looks for.
+
+use std::collections::{BTreeMap, HashMap};
+use std::io;
+
+use keyhole_state::State;
+
+use super::{Answer, Log, Query, names_node};
+use crate::audit::decode::{Entry, Needs, Read};
+use crate::audit::gap::{Gap, Gaps, Missing};
+use crate::audit::undo::Value;
+
+/// The most rows in one answer.
+const MAX_ROWS: usize = 50_000;
+const DAY: u64 = 86_400 * 1_000_000_000;
+/// Stands for the id of a removed secret in a line without ids.
+const EARLIER_SECRET: &str = "gone";
+
+const TOO_MANY: Gap = Gap::new(
+    Gap::ALWAYS,
+    Missing::Reads,
+    "has more reads than one answer takes; name a secret, service or node",
+);
+const REMOVED_BEFORE_REPORT: &str =
+    "has a read of a secret that was removed before the report came, so its inputs are unknown";
+
+/// A node reports only the first read of each day. So a question about reads begins with a day.
+pub fn day_start(at: u64) -> u64 {
+    at / DAY * DAY
+}
+
+/// A lost report also hides the later reads of its day.
+pub fn end_of_day(at: u64) -> u64 {
+    day_start(at).saturating_add(DAY - 1)
+}
+
+/// The reads of one version by one program on one node, on all days.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[expect(missing_docs, reason = "these are the fields of `Read`")]
+pub struct ReadRow {
+    pub secret: String,
+    pub secret_id: String,
+    /// Whether another secret has the name now.
+    pub is_of_earlier_secret: bool,
+    pub service: String,
+    pub node: String,
+    pub hostname: String,
+    pub version: u64,
+    pub program: String,
+    pub outcome: String,
+    /// The result through which the secret was read.
+    pub through: Option<String>,
+    pub first: u64,
+    pub last: u64,
+    pub count: u64,
+}
+
+/// The id that each name has today, and since when.
+#[derive(Debug)]
+pub struct SecretNames(HashMap<String, (String, u64)>);
+
+impl SecretNames {
+    /// Copies the names, so that the state is not locked while the files are read.
+    pub fn of(state: &State) -> Self {
+        let secrets = state.secrets().values();
+        Self(secrets.map(|s| (s.name.to_string(), (s.id.to_string(), s.created_at.0))).collect())
+    }
+
+    fn id_at(&self, name: &str, at: u64) -> &str {
+        let known = self.0.get(name).filter(|(_, created_at)| *created_at <= at);
+        known.map_or(EARLIER_SECRET, |(id, _)| id)
+    }
+
+    fn is_reused(&self, value: &Value) -> bool {
+        self.0.get(&value.secret).is_some_and(|(id, _)| *id != value.id)
+    }
+}
+
+/// The rows so far. Their keys have no times.
+type Rows = BTreeMap<ReadRow, (u64, u64, u64)>;
+
+impl Query {
+    /// The reads that fit the question. A result counts as its inputs, too.
+    pub fn reads(&self, log: &impl Log, names: &SecretNames) -> io::Result<Answer<Vec<ReadRow>>> {
+        self.collect_reads(log, names, |read, value, rows, gaps| {
+            for secret in value.with_inputs() {
+                if !self.question.wants_value(secret) || !secret.is_in(&self.scope) {
+                    continue;
+                }
+                if !self.scope.has_service_named(&read.service) {
+                    // For a question about one service, the gap would tell that it exists.
+                    if self.question.service.is_none()
+                        && self.question.actor.as_ref() != Some(&read.service)
+                    {
+                        gaps.add(Gap::HIDDEN_SERVICES);
+                    }
+                    continue;
+                }
+                let is_input = secret.id != value.id && value.is_in(&self.scope);
+                let row = ReadRow {
+                    node: read.node.clone(),
+                    hostname: read.hostname.clone(),
+                    version: secret.version,
+                    program: read.program.clone(),
+                    outcome: read.outcome.clone(),
+                    through: is_input.then(|| value.secret.clone()),
+                    ..ReadRow::of(secret, read, names)
+                };
+                if rows.len() < MAX_ROWS || rows.contains_key(&row) {
+                    add(rows, row, read);
+                } else {
+                    gaps.add(TOO_MANY);
+                }
+            }
+        })
+    }
+
+    /// Each service with each secret that it has read as a file. The rows have no other fields.
+    pub fn used_grants(
+        &self,
+        log: &impl Log,
+        names: &SecretNames,
+    ) -> io::Result<Answer<Vec<ReadRow>>> {
+        let mut answer = self.collect_reads(log, names, |read, value, rows, _| {
+            if read.outcome == "allowed"
+                && value.is_in(&self.scope)
+                && self.scope.has_service_named(&read.service)
+            {
+                add(rows, ReadRow::of(value, read, names), read);
+            }
+        })?;
+        // A removed secret has no grants.
+        answer.gaps.remove(REMOVED_BEFORE_REPORT);
+        Ok(answer)
+    }
+
+    fn collect_reads(
+        &self,
+        log: &impl Log,
+        names: &SecretNames,
+        mut add_read: impl FnMut(&Read, &Value, &mut Rows, &mut Gaps),
+    ) -> io::Result<Answer<Vec<ReadRow>>> {
+        let question = &self.question;
+        let since = day_start(question.since);
+        let mut rows = Rows::new();
+        let mut gaps = Gaps::default();
+        let mut is_known = false;
+        log.for_each(since, Needs { reads: true, tasks: false }, |entry| match entry {
+            Entry::Read(mut read) if read.first >= since && self.is_asked_for(&read) => {
+                let value = take_value(&mut read, names);
+                let is_hidden = read.removed && self.scope.is_limited();
+                if is_hidden || read.removed && !question.wants_value(&value) {
+                    gaps.add(Gap::new(
+                        end_of_day(read.first),
+                        Missing::Reads,
+                        REMOVED_BEFORE_REPORT,
+                    ));
+                } else {
+                    add_read(&read, &value, &mut rows, &mut gaps);
+                }
+            }
+            Entry::Gap(gap) if gap.may_hide(Missing::Reads) => {
+                gaps.add(Gap { until: end_of_day(gap.until), ..gap });
+            }
+            // Operators read no values, so a question for their reads is a mistake.
+            Entry::Change(event) if question.actor.is_none() && !is_known => {
+                is_known = self.recognises(event.facts);
+            }
+            _ => {}
+        })?;
+        let rows = rows.into_iter();
+        let found = rows.map(|(row, (first, last, count))| ReadRow { first, last, count, ..row });
+        Ok(Answer { found: found.collect(), gaps, is_known })
+    }
+
+    fn is_asked_for(&self, read: &Read) -> bool {
+        let question = &self.question;
+        let is_node = |text: &String| names_node(text, &read.node, &read.hostname);
+        let is_reader = |text| [&read.service, &read.program].contains(&text) || is_node(text);
+        question.service.as_ref().is_none_or(|service| *service == read.service)
+            && question.node.as_ref().is_none_or(is_node)
+            && question.actor.as_ref().is_none_or(is_reader)
+            && question.until.is_none_or(|until| read.first <= until)
+    }
+}
+
+impl ReadRow {
+    fn of(secret: &Value, read: &Read, names: &SecretNames) -> Self {
+        Self {
+            is_of_earlier_secret: names.is_reused(secret),
+            secret: secret.secret.clone(),
+            secret_id: secret.id.clone(),
+            service: read.service.clone(),
+            ..Self::default()
+        }
+    }
+}
+
+fn take_value(read: &mut Read, names: &SecretNames) -> Value {
+    let id = read.secret_id.take().unwrap_or_else(|| names.id_at(&read.secret, read.at).to_owned());
+    Value {
+        secret: std::mem::take(&mut read.secret),
+        id,
+        version: read.version,
+        pinned: false,
+        inputs: std::mem::take(&mut read.inputs),
+        field_of: read.field_of.take(),
+    }
+}
+
+fn add(rows: &mut Rows, row: ReadRow, read: &Read) {
+    let (first, last, count) = rows.entry(row).or_insert((u64::MAX, 0, 0));
+    *first = read.first.min(*first);
+    *last = read.first.max(*last);
+    *count = read.count.max(*count);
+}
