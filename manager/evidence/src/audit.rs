@@ -24,8 +24,8 @@ pub use event::{
 };
 pub use gap::{Gap, Gaps, Missing};
 pub use query::{
-    Answer, ChangeRow, Log, MAX_CHANGES,
-    Query, Question, ReadRow, SecretNames, TOO_MANY_CHANGES, day_start,
+    AccessKind, AccessRow, Answer, Cause, ChangeRow, ExposedRow, Exposure, Log, MAX_CHANGES,
+    Present, Query, Question, ReadRow, SecretNames, TOO_MANY_CHANGES, access_today, day_start,
     end_of_day, is_line_visible, names_node, parse_uid,
 };
 pub use record::{Draft, service_changes};

@@ -2,8 +2,12 @@
 //!
 //! Invariant: an answer has nothing from outside the viewer's scope, and names each gap that may hide a row.
 
+mod access;
 mod changes;
+mod exposed;
+mod operator;
 mod reads;
+mod walk;
 
 use std::io;
 use std::ops::ControlFlow;
@@ -11,8 +15,11 @@ use std::ops::ControlFlow;
 use keyhole_domain::SHORT_ID_LEN;
 use keyhole_state::{LookupIntent, Scope, State};
 
+pub use access::{AccessKind, AccessRow, access_today};
 pub use changes::{ChangeRow, MAX_CHANGES, TOO_MANY_CHANGES};
+pub use exposed::{ExposedRow, Exposure};
 pub use reads::{ReadRow, SecretNames, day_start, end_of_day};
+pub use walk::{Cause, Present};
 
 use super::decode::{Decoder, Entry, Needs};
 use super::event::{Facts, MachineRef, Object, SecretRef, Who};

@@ -1,0 +1,213 @@
+//! `secret access`: who can get a secret today, and who has lost it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+
+use keyhole_domain::SecretId;
+use keyhole_state::{Grant, Ingredient, Node, Role, Scope, Secret, Service, State};
+
+use super::walk::{Present, Walk, Watch};
+use super::{Answer, Log, Query};
+use crate::audit::event::{ChangeKind, Event, Object, Who};
+use crate::audit::gap::{Gap, Gaps};
+use crate::{Caller, Effect, Holder, Reason};
+
+/// Somebody who can get a secret, or could.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct AccessRow {
+    /// What they are.
+    pub kind: AccessKind,
+    /// Their name or host name.
+    pub name: String,
+    /// How they get it, as the end of a sentence.
+    pub how: String,
+}
+
+/// The kinds of [`AccessRow`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[expect(missing_docs, reason = "the names say it")]
+pub enum AccessKind {
+    Service,
+    Node,
+    Operator,
+    Manager,
+    Template,
+}
+
+impl AccessKind {
+    /// The word in the column KIND.
+    pub fn word(self) -> &'static str {
+        match self {
+            Self::Service => "service",
+            Self::Node => "node",
+            Self::Operator => "operator",
+            Self::Manager => "manager",
+            Self::Template => "template",
+        }
+    }
+
+    fn row(self, name: impl ToString, how: impl Into<String>) -> AccessRow {
+        AccessRow { kind: self, name: name.to_string(), how: how.into() }
+    }
+}
+
+/// All that can get a secret today, also through the result of a template, as far as the scope shows them.
+pub fn access_today(
+    state: &State,
+    scope: &Scope,
+    secret: SecretId,
+    holders: &[Holder],
+) -> Vec<AccessRow> {
+    let seen = state.scoped_to(scope);
+    let mut services = grantees(state, secret);
+    services.retain(|(service, _)| seen.service(service.id).is_some());
+    let mut rows = Vec::new();
+    for (service, carrier) in &services {
+        let how = match seen.secret(carrier.id) {
+            Some(carrier) if carrier.id == secret => "has a grant".to_owned(),
+            Some(carrier) => format!("has a grant of {}", carrier.name),
+            None => "has a grant of a template's result".to_owned(),
+        };
+        rows.push(AccessKind::Service.row(&service.name, how));
+    }
+    let mut nodes: Vec<&Node> = state.nodes().values().collect();
+    nodes.sort_by_key(|node| &node.hostname);
+    for node in nodes {
+        let admitted = services.iter().filter(|(service, _)| may_run(state, node, service));
+        let names: BTreeSet<&str> = admitted.map(|(service, _)| service.name.as_str()).collect();
+        if !names.is_empty() {
+            let names: Vec<&str> = names.into_iter().collect();
+            rows.push(
+                AccessKind::Node.row(&node.hostname, format!("may run {}", names.join(", "))),
+            );
+        }
+    }
+    rows.extend(nodes_without_grant(state, scope, holders));
+    if !scope.is_limited() {
+        for operator in state.operators().values() {
+            if let Some(way) = way_to_secret(state, operator.role, &operator.scope, secret) {
+                let how = format!("{}: {way}", operator.role);
+                rows.push(AccessKind::Operator.row(&operator.name, how));
+            }
+        }
+    }
+    for member in state.members().values().filter(|member| member.voter) {
+        rows.push(
+            AccessKind::Manager.row(&member.hostname, "root and the group keyhole are admins"),
+        );
+    }
+    rows
+}
+
+/// The services that have a secret, each with the secret that carries it.
+fn grantees(state: &State, secret: SecretId) -> Vec<(&Service, &Secret)> {
+    let mut services = Vec::new();
+    for carrier in state.carriers_of(secret) {
+        let carries = |grant: &Grant| {
+            let version = grant.pinned.unwrap_or(carrier.current);
+            grant.secret == carrier.id && carrier.ingredient(version, secret) != Ingredient::Absent
+        };
+        let users = state.users_of(carrier.id).filter(|user| user.live_grants().any(carries));
+        services.extend(users.map(|service| (service, carrier)));
+    }
+    services
+}
+
+fn may_run(state: &State, node: &Node, service: &Service) -> bool {
+    let fits_pods = service.spec.pods.is_empty() || !node.machine.is_empty();
+    fits_pods && state.may_serve(node.id, service)
+}
+
+/// The nodes that may still have a secret for a service that may no longer get it there.
+fn nodes_without_grant(state: &State, scope: &Scope, holders: &[Holder]) -> Vec<AccessRow> {
+    let mut reasons = BTreeMap::new();
+    for holder in holders {
+        let Some(node) = holder.node.and_then(|node| state.nodes().get(&node)) else { continue };
+        let is_entitled = |service| state.is_entitled(node.id, service, holder.carrier);
+        if Caller::Access.effect(&holder.reason) == Effect::Ignored
+            || holder.service_id.is_some_and(is_entitled)
+            || !scope.has_service_named(&holder.service)
+        {
+            continue;
+        }
+        let place = (&node.hostname, node.id, &holder.service);
+        if matches!(holder.reason, Reason::Revocation { .. } | Reason::File) {
+            reasons.insert(place, "has not confirmed the revocation for");
+        } else {
+            reasons.entry(place).or_insert("may still have it in a process of");
+        }
+    }
+    reasons
+        .into_iter()
+        .map(|((hostname, _, service), why)| {
+            AccessKind::Node.row(hostname, format!("{why} {service}"))
+        })
+        .collect()
+}
+
+/// How an operator with this role and scope could get a secret.
+pub(super) fn way_to_secret(
+    state: &State,
+    role: Role,
+    scope: &Scope,
+    secret: SecretId,
+) -> Option<&'static str> {
+    let seen = state.scoped_to(scope);
+    match role {
+        Role::Admin | Role::Writer => state
+            .carriers_of(secret)
+            .any(|carrier| seen.secret(carrier.id).is_some())
+            .then_some("can grant it to a task"),
+        Role::Rotator => {
+            let known = seen.secret(secret)?;
+            let has_source = state.rotations().contains_key(&secret) || known.origin.is_some();
+            has_source.then_some("makes its values")
+        }
+        Role::Backup => Some("makes backups, which its recipients can open"),
+        Role::Auditor => None,
+    }
+}
+
+impl Query {
+    /// The services and templates that have lost the question's secret in the period.
+    pub fn lost_access(
+        &self,
+        log: &impl Log,
+        present: Present,
+    ) -> io::Result<Answer<Vec<AccessRow>>> {
+        let watch = Watch::Secret(self.question.clone());
+        let mut gaps = Gaps::default();
+        // Who has taken the secret from each service. `None` if the service still has it.
+        let mut services: BTreeMap<String, Option<String>> = BTreeMap::new();
+        let after = |walk: &mut Walk<'_>, actor: Option<&Who>| {
+            for finding in std::mem::take(&mut walk.findings.0).into_keys() {
+                if let Some(service) = finding.service {
+                    services.entry(service).or_insert_with(|| actor.map(ToString::to_string));
+                }
+            }
+        };
+        let mut rows = BTreeSet::new();
+        let see = |event| rows.extend(self.dropping_template(event));
+        self.walk_back(log, present, &watch, &mut gaps, after, see)?;
+        for (service, actor) in services {
+            if !self.scope.has_service_named(&service) {
+                gaps.add(Gap::HIDDEN_SERVICES);
+            } else if let Some(actor) = actor {
+                rows.insert(
+                    AccessKind::Service.row(service, format!("had a grant, which {actor} revoked")),
+                );
+            }
+        }
+        Ok(Answer { found: rows.into_iter().collect(), gaps, is_known: true })
+    }
+
+    fn dropping_template(&self, event: Event) -> Option<AccessRow> {
+        let is_dropped = |what: &ChangeKind| matches!(what, ChangeKind::InputDropped(input) if self.question.wants(&input.name, &input.id));
+        if !event.is_done() || !event.facts.changes.iter().any(|change| is_dropped(&change.what)) {
+            return None;
+        }
+        let Some(Object::Version(result)) = event.facts.objects.first() else { return None };
+        let how = format!("had it as an input, which {} dropped", event.actor);
+        result.is_in(&self.scope).then(|| AccessKind::Template.row(&result.secret, how))
+    }
+}

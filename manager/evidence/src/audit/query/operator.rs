@@ -1,0 +1,313 @@
+//! What an operator has done that may have shown them a value.
+//!
+//! Whoever writes a version knows it. Whoever changes a [`Route`] may have led it to a machine of their own, so
+//! they may know all that has gone this way until their removal.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+
+use keyhole_state::{Role, Scope, Secret, State};
+
+use super::access::way_to_secret;
+use super::walk::{Cause, Finding, Findings, Watch};
+use super::{Log, Query, names_node, parse_uid};
+use crate::audit::decode::{Entry, Needs};
+use crate::audit::event::{Event, Object, Rights, Route, SecretRef, Token};
+use crate::audit::gap::{Gap, Gaps, Missing};
+
+const UNKNOWN_ROUTES: &str = "has a template or setting of theirs from before cluster level 3, whose line does not say which services it affected";
+const UNKNOWN_RIGHTS: Gap = Gap::new(
+    Gap::ALWAYS,
+    Missing::Changes,
+    "does not have their role and scope in this period; go back to their creation with --since",
+);
+
+/// A point in the history. A line of one manager has no index.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct Moment {
+    at: u64,
+    index: u64,
+}
+
+impl Moment {
+    const NEVER: Self = Self { at: u64::MAX, index: u64::MAX };
+
+    fn of(event: &Event) -> Self {
+        Self { at: event.at, index: event.index }
+    }
+}
+
+/// When the operator saw one kind of join token, and when anybody replaced it.
+#[derive(Debug, Default)]
+struct TokenHistory {
+    seen: Vec<Moment>,
+    replaced: Vec<Moment>,
+}
+
+impl TokenHistory {
+    /// The periods in which they had a valid token.
+    fn periods(&self) -> impl Iterator<Item = (Moment, Moment)> {
+        self.seen.iter().map(|seen| {
+            let later = self.replaced.iter().filter(|replaced| replaced.index > seen.index);
+            (*seen, later.min().copied().unwrap_or(Moment::NEVER))
+        })
+    }
+}
+
+/// What the lines of the period say about one operator, or about all that have had one name.
+#[derive(Debug, Default)]
+pub(super) struct Influence {
+    name: String,
+    has_lines: bool,
+    /// Whether they can still give commands.
+    is_present: bool,
+    /// The index of their removal.
+    removed: Option<u64>,
+    /// By the operator's id.
+    rights: BTreeMap<String, Rights>,
+    sent: Findings,
+    /// The index of their first change of each route.
+    routes: BTreeMap<Route, (u64, Cause)>,
+    backups: Vec<Moment>,
+    worker_token: TokenHistory,
+    manager_token: TokenHistory,
+    /// The ids of the nodes that have joined, by log index.
+    joins: BTreeMap<u64, String>,
+    /// When each secret was created, by its id.
+    created: BTreeMap<String, u64>,
+    removed_secrets: Vec<(SecretRef, u64)>,
+}
+
+impl Influence {
+    /// Reads the lines up to the log index `last`.
+    pub(super) fn of(
+        query: &Query,
+        log: &impl Log,
+        last: u64,
+        gaps: &mut Gaps,
+    ) -> io::Result<Self> {
+        let name = query.question.actor.clone().unwrap_or_default();
+        let is_present = query.actor_id.is_some() || parse_uid(&name).is_some();
+        let mut influence = Self { name, is_present, ..Self::default() };
+        let needs = Needs { reads: false, tasks: false };
+        let mut snapshot_at = 0;
+        log.for_each(query.question.since, needs, |entry| match entry {
+            Entry::Change(event) | Entry::Request(event)
+                if event.is_done() && event.index <= last =>
+            {
+                influence.add_any(&event);
+                if query.is_actor(&event.actor) {
+                    influence.add_own(event, gaps);
+                }
+            }
+            Entry::Gap(gap) if gap.may_hide(Missing::Changes) => {
+                gaps.add(gap);
+                if gap.missing == Missing::Changes {
+                    snapshot_at = gap.until.max(snapshot_at);
+                }
+            }
+            _ => {}
+        })?;
+        // Their removal or a new token may be among the changes that only other managers have.
+        if snapshot_at > 0 {
+            influence.worker_token.seen.retain(|seen| seen.at > snapshot_at);
+            influence.manager_token.seen.retain(|seen| seen.at > snapshot_at);
+            if !is_present && influence.removed.is_none() {
+                influence.routes.clear();
+            }
+        }
+        if !is_present && influence.has_lines && influence.rights.is_empty() {
+            gaps.add(UNKNOWN_RIGHTS);
+        }
+        Ok(influence)
+    }
+
+    pub(super) fn is_known(&self) -> bool {
+        self.has_lines
+    }
+
+    /// Notes what matters in anybody's command.
+    fn add_any(&mut self, event: &Event) {
+        let moment = Moment::of(event);
+        for first in event.written.iter().filter(|value| value.version == 1) {
+            self.created.insert(first.id.clone(), event.at);
+        }
+        match (&*event.action, event.facts.objects.first()) {
+            (action, Some(Object::Operator { id, name: Some(name), rights }))
+                if names_node(&self.name, id, name) =>
+            {
+                self.has_lines = true;
+                if let Some(rights) = rights {
+                    self.rights.insert(id.clone(), rights.clone());
+                }
+                if action == "operator.rm" {
+                    self.removed = self.removed.max(Some(event.index));
+                }
+            }
+            ("node.join", Some(Object::Node(node))) => {
+                self.joins.insert(event.index, node.id.clone());
+            }
+            ("secret.rm", Some(Object::Secret(secret))) => {
+                self.removed_secrets.push((secret.clone(), event.at));
+            }
+            ("cluster.join-token.rotate", Some(Object::Token(token))) => {
+                self.token(*token).replaced.push(moment);
+            }
+            ("cluster.rotate-keys", _) => {
+                self.worker_token.replaced.push(moment);
+                self.manager_token.replaced.push(moment);
+            }
+            _ => {}
+        }
+    }
+
+    fn add_own(&mut self, event: Event, gaps: &mut Gaps) {
+        self.has_lines = true;
+        let moment = Moment::of(&event);
+        if event.action == "cluster.backup" {
+            self.backups.push(moment);
+        }
+        for value in &event.written {
+            self.sent.add(value, None, Cause::Wrote);
+        }
+        for object in &event.facts.objects {
+            match object {
+                Object::Unchanged(value) => self.sent.add(value, None, Cause::SentSame),
+                Object::Token(token) => self.token(*token).seen.push(moment),
+                _ => {}
+            }
+        }
+        let routes = &event.facts.routes;
+        let named: BTreeSet<&String> =
+            event.facts.services().map(|service| &service.name).collect();
+        let has_template = routes.iter().any(|route| matches!(route, Route::Result(_)));
+        for route in routes {
+            let cause = match route {
+                Route::Service(name) if named.contains(name) => Cause::ChangedService,
+                Route::Service(_) if has_template => Cause::ChangedTemplate,
+                Route::Service(_) => Cause::ChangedAdmission,
+                Route::Result(_) => Cause::ChangedTemplate,
+                Route::Node(_) => Cause::ChangedNode,
+                Route::Unknown => {
+                    gaps.add(Gap::new(event.at, Missing::Changes, UNKNOWN_ROUTES));
+                    continue;
+                }
+            };
+            add_route(&mut self.routes, route.clone(), event.index, cause);
+        }
+    }
+
+    fn token(&mut self, token: Token) -> &mut TokenHistory {
+        match token {
+            Token::Worker => &mut self.worker_token,
+            Token::Manager => &mut self.manager_token,
+        }
+    }
+
+    /// What the walk has to look for.
+    pub(super) fn watch(&self) -> Watch {
+        let until = if self.is_present { u64::MAX } else { self.removed.unwrap_or(u64::MAX) };
+        let mut routes = self.routes.clone();
+        // A node that has joined with a token that they knew may be their own.
+        for (seen, replaced) in self.worker_token.periods() {
+            let joins = self.joins.range(seen.index..);
+            for (index, node) in joins.take_while(|(index, _)| **index < replaced.index.min(until))
+            {
+                add_route(&mut routes, Route::Node(node.clone()), *index, Cause::WorkerToken);
+            }
+        }
+        Watch::Routes { routes, until }
+    }
+
+    /// Adds the values that they have sent, and all that a backup or a manager of theirs has had.
+    pub(super) fn add_findings(mut self, state: &State, findings: &mut Findings) {
+        findings.0.append(&mut self.sent.0);
+        let backups = self.backups.iter().map(|backup| (*backup, *backup)).collect();
+        let tokens = self.manager_token.periods().collect();
+        for (periods, cause) in [(backups, Cause::Backup), (tokens, Cause::ManagerToken)] {
+            let periods: Vec<(Moment, Moment)> = periods;
+            let Some(first) = periods.iter().map(|(from, _)| from.at).min() else { continue };
+            let Some(last) = periods.iter().map(|(_, until)| *until).max() else { continue };
+            let mut add = |secret, versions: BTreeSet<u64>| {
+                if !versions.is_empty() {
+                    findings.0.insert(Finding { secret, service: None, cause }, versions);
+                }
+            };
+            for secret in state.secrets().values() {
+                if let Some(secret_ref) = SecretRef::of(state, secret.id) {
+                    add(secret_ref, (1..=newest_at(secret, last)).collect());
+                }
+            }
+            for (secret, removed_at) in &self.removed_secrets {
+                let created_at = self.created.get(&secret.id).copied().unwrap_or(0);
+                if *removed_at >= first && created_at <= last.at {
+                    add(secret.clone(), [0].into());
+                }
+            }
+        }
+    }
+
+    /// How much their role and scope could reach, as a sentence.
+    pub(super) fn reach(&self, state: &State, viewer: &Scope) -> Option<String> {
+        let name = &self.name;
+        let visible: Vec<&Secret> = state.scoped_to(viewer).secrets().collect();
+        let mut all: Vec<Rights> = self.rights.values().cloned().collect();
+        match state.find_operator(name) {
+            Ok(known) if !self.rights.contains_key(known.id.as_str()) => {
+                all.push(crate::audit::record::rights_of(known));
+            }
+            Err(_) if all.is_empty() => {
+                let text =
+                    format!("{name} is a user on a manager, and so could reach every secret");
+                return parse_uid(name).map(|_| text);
+            }
+            _ => {}
+        }
+        let parsed: Vec<(Role, Scope)> = all.iter().filter_map(Rights::parse).collect();
+        let reached = visible.iter().filter(|secret| {
+            parsed
+                .iter()
+                .any(|(role, scope)| way_to_secret(state, *role, scope, secret.id).is_some())
+        });
+        let share = format!("{} of today's {} secrets", reached.count(), visible.len());
+        // The patterns of another scope may have names outside the viewer's.
+        Some(if viewer.is_limited() {
+            format!("the role and scope of {name} could reach {share} in your scope")
+        } else {
+            let rights: Vec<String> = all.iter().map(Rights::describe).collect();
+            format!("as {}, {name} could reach {share}", rights.join(" and as "))
+        })
+    }
+}
+
+fn add_route(routes: &mut BTreeMap<Route, (u64, Cause)>, route: Route, index: u64, cause: Cause) {
+    let first = routes.entry(route).or_insert((index, cause));
+    *first = (index, cause).min(*first);
+}
+
+/// The newest version that may have existed at a moment, or 0. A canary's version has the time of its verdict, so
+/// the index counts, too.
+fn newest_at(secret: &Secret, moment: Moment) -> u64 {
+    let mut versions = secret.versions.iter();
+    match versions
+        .find(|(_, stored)| stored.created_at.0 > moment.at && stored.index > moment.index)
+    {
+        _ if secret.created_at.0 > moment.at => 0,
+        Some((later, _)) => later.get() - 1,
+        None => secret.last.get(),
+    }
+}
+
+impl Rights {
+    fn parse(&self) -> Option<(Role, Scope)> {
+        let role = Role::ALL.into_iter().find(|role| role.to_string() == self.role)?;
+        Some((role, Scope::new(&self.secrets, &self.services).ok()?))
+    }
+
+    fn describe(&self) -> String {
+        match self.secrets.as_slice() {
+            [] => self.role.clone(),
+            patterns => format!("{} for {}", self.role, patterns.join(", ")),
+        }
+    }
+}

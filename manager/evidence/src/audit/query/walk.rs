@@ -1,0 +1,291 @@
+//! Begins with today's grants and tasks, and takes the changes back, the newest first.
+//!
+//! Invariant: the walk finds every value that [`State::assignment`] has given to a watched service or node in
+//! between. During a rolling update, it also counts the grants that only the other tasks of the service had.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use keyhole_state::State;
+
+use super::{Question, names_node};
+use crate::audit::event::{Route, SecretRef};
+use crate::audit::record::{count_tasks, granted_values};
+use crate::audit::undo::{TaskCount, Undo, Value};
+
+/// Why somebody may know a version.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[expect(missing_docs, reason = "`Display` has the sentence for each variant")]
+pub enum Cause {
+    /// A task has got it.
+    Delivered,
+    Wrote,
+    SentSame,
+    ChangedService,
+    ChangedTemplate,
+    ChangedNode,
+    ChangedAdmission,
+    WorkerToken,
+    ManagerToken,
+    Backup,
+}
+
+impl fmt::Display for Cause {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Delivered => "",
+            Self::Wrote => "wrote it",
+            Self::SentSame => "sent the same value",
+            Self::ChangedService => "changed the service",
+            Self::ChangedTemplate => "changed its template",
+            Self::ChangedNode => "changed its node",
+            Self::ChangedAdmission => "changed where it may run",
+            Self::WorkerToken => "saw its node's join token",
+            Self::ManagerToken => "saw the token for managers",
+            Self::Backup => "made a backup",
+        })
+    }
+}
+
+/// One way in which somebody has got a secret.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Finding {
+    pub(super) secret: SecretRef,
+    pub(super) service: Option<String>,
+    pub(super) cause: Cause,
+}
+
+/// The versions that were found.
+#[derive(Debug, Default)]
+pub(super) struct Findings(pub(super) BTreeMap<Finding, BTreeSet<u64>>);
+
+impl Findings {
+    /// Adds a value and its inputs.
+    pub(super) fn add(&mut self, value: &Value, service: Option<&str>, cause: Cause) {
+        for value in value.with_inputs() {
+            let finding =
+                Finding { secret: value.secret_ref(), service: service.map(Into::into), cause };
+            self.0.entry(finding).or_default().insert(value.version);
+        }
+    }
+}
+
+/// Whose values the walk looks for.
+#[derive(Debug)]
+pub(super) enum Watch {
+    /// The tasks on all nodes that have had this host name, id or beginning of an id.
+    Node(String),
+    /// The tasks of all services that have had this name.
+    Service(String),
+    /// The services with this secret, whether or not they have tasks.
+    Secret(Question),
+    /// Each route from a log index on, and before the index `until`.
+    Routes { routes: BTreeMap<Route, (u64, Cause)>, until: u64 },
+}
+
+impl Watch {
+    /// Drops what cannot matter, because a walk keeps the changes of a whole file in memory.
+    pub(super) fn narrow(&self, undo: &mut Undo) {
+        undo.tasks.retain(|count| self.has_tasks(count));
+        if let Self::Service(name) = self {
+            undo.grants.retain(|change| change.service == *name);
+        }
+    }
+
+    fn has_tasks(&self, count: &TaskCount) -> bool {
+        match self {
+            Self::Node(text) => names_node(text, &count.node, &count.hostname),
+            Self::Service(name) => *name == count.service,
+            Self::Secret(_) => false,
+            Self::Routes { routes, .. } => routes.contains_key(&Route::Node(count.node.clone())),
+        }
+    }
+
+    /// Why all values of a service count, just before the change with this index.
+    fn cause_for_service(&self, name: &str, service: &PastService, index: u64) -> Option<Cause> {
+        let mut nodes = service.tasks.iter().filter(|(_, tasks)| **tasks > 0).map(|(node, _)| node);
+        match self {
+            Self::Node(_) | Self::Service(_) => nodes.next().map(|_| Cause::Delivered),
+            Self::Secret(_) => None,
+            Self::Routes { .. } => {
+                self.cause_for_route(&Route::Service(name.to_owned()), index).or_else(|| {
+                    nodes.find_map(|id| self.cause_for_route(&Route::Node(id.clone()), index))
+                })
+            }
+        }
+    }
+
+    /// Why a value counts, whichever service has it.
+    fn cause_for_value(&self, value: &Value, index: u64) -> Option<Cause> {
+        match self {
+            Self::Node(_) | Self::Service(_) => None,
+            Self::Secret(question) => value
+                .with_inputs()
+                .any(|value| question.wants_value(value))
+                .then_some(Cause::Delivered),
+            Self::Routes { .. } => self.cause_for_route(&Route::Result(value.id.clone()), index),
+        }
+    }
+
+    fn cause_for_route(&self, route: &Route, index: u64) -> Option<Cause> {
+        let Self::Routes { routes, .. } = self else { return None };
+        routes.get(route).filter(|(from, _)| *from <= index).map(|(_, cause)| *cause)
+    }
+}
+
+/// The grants and tasks at one log index. It is a copy, so that the state is not locked during the walk.
+#[derive(Debug)]
+pub struct Present {
+    pub(super) index: u64,
+    services: Vec<(String, BTreeSet<Value>)>,
+    tasks: Vec<TaskCount>,
+}
+
+impl Present {
+    /// With a `service`, only that one is copied.
+    pub fn of(state: &State, service: Option<&str>) -> Self {
+        let services = state.services().values();
+        let wanted = services.filter(|one| service.is_none_or(|name| one.name.as_str() == name));
+        Self {
+            index: state.index(),
+            services: wanted
+                .map(|one| (one.name.to_string(), granted_values(state, one)))
+                .collect(),
+            tasks: count_tasks(state, state.tasks().values()).into_values().collect(),
+        }
+    }
+}
+
+/// A service at the moment that the walk has reached.
+#[derive(Debug, Default)]
+struct PastService {
+    /// How many of its tasks have files, on each watched node.
+    tasks: BTreeMap<String, i64>,
+    /// By the secret's id and the pinned version.
+    values: BTreeMap<(String, Option<u64>), Value>,
+    /// Whether all of `values` are among the findings.
+    is_found: bool,
+}
+
+/// A walk back through the changes.
+#[derive(Debug)]
+pub(super) struct Walk<'a> {
+    watch: &'a Watch,
+    /// The index of the last change that was taken back. `None` while the walk is after the watched period.
+    index: Option<u64>,
+    services: BTreeMap<String, PastService>,
+    /// The services that have ever had a secret, by its id.
+    users: BTreeMap<String, BTreeSet<String>>,
+    pub(super) findings: Findings,
+}
+
+impl<'a> Walk<'a> {
+    pub(super) fn new(present: Present, watch: &'a Watch) -> Self {
+        let mut walk = Self {
+            watch,
+            index: None,
+            services: BTreeMap::new(),
+            users: BTreeMap::new(),
+            findings: Findings::default(),
+        };
+        for (name, values) in present.services {
+            values.into_iter().for_each(|value| walk.grant(&name, value));
+        }
+        for count in present.tasks.into_iter().filter(|count| watch.has_tasks(count)) {
+            walk.add_tasks(&count, count.more);
+        }
+        if !matches!(watch, Watch::Routes { .. }) {
+            walk.enter_period();
+        }
+        walk
+    }
+
+    /// Takes back the newest change that was not taken back yet. It has to be [narrowed](Watch::narrow).
+    pub(super) fn undo(&mut self, index: u64, undo: Undo) {
+        if matches!(self.watch, Watch::Routes { until, .. } if index < *until) {
+            self.enter_period();
+        }
+        self.index = self.index.map(|_| index);
+        // The tasks come first, because a service must not count with tasks that it has got with this change.
+        for count in &undo.tasks {
+            self.add_tasks(count, count.more.saturating_neg());
+        }
+        for value in undo.replaced {
+            let users = self.users.get(&value.id).cloned().unwrap_or_default();
+            let followed = key(&value);
+            for name in users {
+                if self.services.get(&name).is_some_and(|user| user.values.contains_key(&followed))
+                {
+                    self.grant(&name, value.clone());
+                }
+            }
+        }
+        for change in undo.grants {
+            let service = self.services.entry(change.service.clone()).or_default();
+            for value in &change.came {
+                service.values.remove(&key(value));
+            }
+            change.went.into_iter().for_each(|value| self.grant(&change.service, value));
+        }
+        for count in undo.tasks.iter().filter(|count| count.more < 0) {
+            self.find_all(&count.service);
+        }
+    }
+
+    /// All that was found.
+    pub(super) fn finish(mut self) -> Findings {
+        self.enter_period();
+        self.findings
+    }
+
+    fn enter_period(&mut self) {
+        if self.index.is_none() {
+            self.index = Some(u64::MAX);
+            let names: Vec<String> = self.services.keys().cloned().collect();
+            names.iter().for_each(|name| self.find_all(name));
+        }
+    }
+
+    fn add_tasks(&mut self, count: &TaskCount, more: i64) {
+        let tasks = &mut self.services.entry(count.service.clone()).or_default().tasks;
+        let on_node = tasks.entry(count.node.clone()).or_default();
+        *on_node = on_node.saturating_add(more);
+        if *on_node == 0 {
+            tasks.remove(&count.node);
+        }
+    }
+
+    fn grant(&mut self, name: &str, value: Value) {
+        self.users.entry(value.id.clone()).or_default().insert(name.to_owned());
+        let service = self.services.entry(name.to_owned()).or_default();
+        let cause = self.index.and_then(|index| {
+            let of_service = self.watch.cause_for_service(name, service, index);
+            of_service.or_else(|| self.watch.cause_for_value(&value, index))
+        });
+        match cause {
+            Some(cause) => self.findings.add(&value, Some(name), cause),
+            None => service.is_found = false,
+        }
+        service.values.insert(key(&value), value);
+    }
+
+    fn find_all(&mut self, name: &str) {
+        let (Some(index), Some(service)) = (self.index, self.services.get_mut(name)) else {
+            return;
+        };
+        if service.is_found {
+            return;
+        }
+        let of_service = self.watch.cause_for_service(name, service, index);
+        for value in service.values.values() {
+            if let Some(cause) = of_service.or_else(|| self.watch.cause_for_value(value, index)) {
+                self.findings.add(value, Some(name), cause);
+            }
+        }
+        service.is_found = of_service.is_some();
+    }
+}
+
+fn key(value: &Value) -> (String, Option<u64>) {
+    (value.id.clone(), value.pinned.then_some(value.version))
+}
