@@ -17,6 +17,8 @@ pub enum Caller {
     Status,
     /// `secret access`, for holders without a grant.
     Access,
+    /// `audit exposed`, for its column STILL IN USE.
+    Exposed,
 }
 
 /// What a holder means to a caller.
@@ -35,18 +37,18 @@ impl Caller {
     pub fn effect(self, reason: &Reason) -> Effect {
         use Effect::{Blocks as B, Ignored as I, Mentioned as M};
         #[rustfmt::skip]
-        let [rotation_wait, service_wait, read_wait, rotator, status, access] = match reason {
-            Reason::File                            => [B, B, B, B, I, M],
-            Reason::FilePending                     => [B, B, B, I, I, I],
-            Reason::Revocation { has_tasks: true }  => [B, B, B, B, I, M],
-            Reason::Revocation { has_tasks: false } => [I, B, B, B, I, M],
-            Reason::OfflineCache                    => [I, I, B, B, I, M],
-            Reason::OfflineTask                     => [I, I, B, B, I, M],
-            Reason::Unanswered                      => [I, I, B, B, I, M],
-            Reason::Process(_) | Reason::Unchecked  => [I, I, B, B, B, M],
-            Reason::Pin                             => [I, I, M, B, I, I],
-            Reason::Copy | Reason::LostReads        => [I, I, M, B, I, I],
-            Reason::ForgottenTask                   => [I, I, I, B, I, I],
+        let [rotation_wait, service_wait, read_wait, rotator, status, access, exposed] = match reason {
+            Reason::File                            => [B, B, B, B, I, M, B],
+            Reason::FilePending                     => [B, B, B, I, I, I, I],
+            Reason::Revocation { has_tasks: true }  => [B, B, B, B, I, M, B],
+            Reason::Revocation { has_tasks: false } => [I, B, B, B, I, M, B],
+            Reason::OfflineCache                    => [I, I, B, B, I, M, B],
+            Reason::OfflineTask                     => [I, I, B, B, I, M, B],
+            Reason::Unanswered                      => [I, I, B, B, I, M, B],
+            Reason::Process(_) | Reason::Unchecked  => [I, I, B, B, B, M, B],
+            Reason::Pin                             => [I, I, M, B, I, I, B],
+            Reason::Copy | Reason::LostReads        => [I, I, M, B, I, I, I],
+            Reason::ForgottenTask                   => [I, I, I, B, I, I, I],
         };
         match self {
             Self::RotationWait => rotation_wait,
@@ -55,6 +57,7 @@ impl Caller {
             Self::Rotator => rotator,
             Self::Status => status,
             Self::Access => access,
+            Self::Exposed => exposed,
         }
     }
 

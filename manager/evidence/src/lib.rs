@@ -12,6 +12,7 @@ mod carrier;
 mod delivery;
 mod holder;
 mod holders;
+mod in_use;
 mod reports;
 mod routes;
 
@@ -20,5 +21,6 @@ pub use carrier::Carrier;
 pub use delivery::{Change, awaited_nodes};
 pub use holder::{HeldVersion, Holder, Reason};
 pub use holders::{holders, reported_holders};
+pub use in_use::{KnownTo, StillInUse, is_given_out, known_to, still_in_use};
 pub use reports::{Answer, Doubt, NodeReport, Process, Reports, ServiceRead, TaskReads};
 pub use routes::{questions, revoked_secrets};

@@ -92,7 +92,8 @@ record!(RevokedSecret as v1::revocation_record::Secret, "node.revocation.secret.
 record!(RetainedGrants as v1::RetainedGrantsRecord, "service.retained." { tasks, grants });
 record!(Rotation as v1::RotationRow, "rotation." { secret, name, asked, run, credentials, problem });
 record!(Secret as v1::SecretRow, "secret." {
-    id, name, labels, created_at, updated_at, index, current, last, origin, trial; versions
+    id, name, labels, created_at, updated_at, index, current, last, origin, trial, on_removed_node;
+    versions
 });
 record!(VersionTrial as v1::TrialRecord, "trial." { version, index, canaries });
 record!(Canary as v1::trial_record::Canary, "canary." { task, service, node, may_move });

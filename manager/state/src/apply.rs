@@ -159,7 +159,7 @@ impl State {
                 self.join_node(moment, *id, hostname, machine)
             }
             Command::ChangeNode { id, change } => self.change_node(index, *id, change),
-            Command::RemoveNode { id, is_forced: false } => self.remove_node(*id),
+            Command::RemoveNode { id, is_forced: false } => self.retire_node(*id),
             Command::RemoveNode { id, is_forced: true } => self.force_remove_node(at, *id),
             Command::AddMember { member, keys } => self.add_member(member, keys),
             Command::PromoteMember { id, keys } => self.promote(*id, keys),

@@ -4,10 +4,10 @@
 
 use std::collections::BTreeSet;
 
-use keyhole_domain::{Labels, NodeFacts, NodeId, ServiceId, Timestamp};
+use keyhole_domain::{Labels, NodeFacts, NodeId, SecretId, ServiceId, Timestamp};
 
 use crate::{
-    NodeChange, Outcome, Rejection, Revocation, RowKey, State,
+    NodeChange, Outcome, Rejection, Revocation, RowKey, Service, State,
     apply::{ApplyMoment, StateDelta},
 };
 
@@ -182,12 +182,35 @@ impl State {
             removals.remove(0);
         }
         removals.push(ForcedRemoval { hostname, at });
-        let mut change = self.remove_node(id)?;
+        let mut change = self.retire_node(id)?;
         change.rows.insert(RowKey::Cluster);
         Ok(change)
     }
 
-    pub(crate) fn remove_node(&mut self, id: NodeId) -> Result<StateDelta, Rejection> {
+    /// Removes a node for an operator. Its machine may be in other hands, so its secrets remember that.
+    pub(crate) fn retire_node(&mut self, id: NodeId) -> Result<StateDelta, Rejection> {
+        let secrets = self.nodes.get(&id).map(|node| self.secrets_on(node)).unwrap_or_default();
+        let mut change = self.remove_node(id)?;
+        for id in secrets {
+            if let Some(secret) = self.secrets.get_mut(&id) {
+                secret.on_removed_node = Some(secret.last);
+                change.rows.insert(RowKey::Secret(id));
+            }
+        }
+        Ok(change)
+    }
+
+    /// The secrets that a node may have had, also as inputs. Empty before cluster level 3.
+    fn secrets_on(&self, node: &Node) -> BTreeSet<SecretId> {
+        let services = node.served.iter().filter_map(|id| self.services.get(id));
+        let granted = services.flat_map(Service::all_grants).map(|grant| grant.secret);
+        let revoked = node.revocations.iter().flat_map(|revocation| &revocation.secrets);
+        let files = granted.chain(revoked.clone().map(|lost| lost.id));
+        let ingredients = files.flat_map(|id| self.ingredients_of(id)).map(|secret| secret.id);
+        ingredients.chain(revoked.flat_map(|lost| lost.inputs.iter().copied())).collect()
+    }
+
+    fn remove_node(&mut self, id: NodeId) -> Result<StateDelta, Rejection> {
         if self.nodes.remove(&id).is_none() {
             return Err(not_found(id));
         }

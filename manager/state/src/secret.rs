@@ -88,6 +88,8 @@ pub struct Secret {
     pub origin: Option<Box<crate::Origin>>,
     /// The version that only some tasks see.
     pub trial: Option<Box<crate::VersionTrial>>,
+    /// The newest version that a removed node may have had. `None` before cluster level 3.
+    pub on_removed_node: Option<Version>,
 }
 
 impl Secret {
@@ -179,6 +181,7 @@ impl State {
                 versions,
                 origin: None,
                 trial: None,
+                on_removed_node: None,
             },
         );
         let rows = [RowKey::Secret(id), RowKey::Version(id, Version::FIRST)];

@@ -33,6 +33,7 @@ fn secret(n: usize) -> [Row; 2] {
         versions: Versions::default(),
         origin: None,
         trial: None,
+        on_removed_node: None,
     };
     let version = SecretVersion {
         created_at: Timestamp(1),

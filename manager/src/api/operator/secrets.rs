@@ -12,6 +12,7 @@ use keyhole_domain::{
     ClusterId, Labels, SecretId, SecretName, Timestamp, ValueKey, ValueLenError, Version,
     check_value_len,
 };
+use keyhole_evidence::{KnownTo, known_to};
 use keyhole_proto::v1;
 use keyhole_secmem::{Key32, SecretBytes};
 use keyhole_state::{
@@ -364,6 +365,9 @@ pub(super) async fn rollback(
         }
         let mut warnings = ValueWarnings::default();
         warnings.extend(pairs.check(true)?);
+        if let Some(target) = &target {
+            warnings.extend(manager.view(by, |state| exposure_warnings(state, id, target.version)));
+        }
         let (results, mut report) = results::of(manager, by, target.as_slice())?;
         let to = target.filter(|_| !results.is_empty()).map(|it| it.version).or(asked);
         match manager.propose(by, Command::RollbackSecret { id, to, results }).await {
@@ -376,6 +380,29 @@ pub(super) async fn rollback(
             Err(refused) => return Err(refused.into()),
         }
     }
+}
+
+fn exposure_warnings(state: &State, id: SecretId, version: Version) -> Vec<(SecretId, String)> {
+    let Some(secret) = state.secrets().get(&id) else { return Vec::new() };
+    let warning = |known| {
+        let (who, option) = match known {
+            KnownTo::RemovedOperator(name) => (
+                format!("was written by the removed operator {name}"),
+                format!("--operator {name}"),
+            ),
+            KnownTo::RemovedNode => {
+                ("may have been on a removed node".to_owned(), "--node NODE".to_owned())
+            }
+        };
+        let name = &secret.name;
+        (
+            id,
+            format!(
+                "version {version} of {name} {who}; if it may be in other hands, rotate it, and see 'keyhole audit exposed {option}'"
+            ),
+        )
+    };
+    known_to(state, secret, version).into_iter().map(warning).collect()
 }
 
 async fn end_trial(

@@ -1,0 +1,99 @@
+//! Whether a version that somebody else knows is still worth something to them.
+
+use std::collections::BTreeSet;
+
+use keyhole_domain::{OperatorName, SecretId, Version};
+use keyhole_state::{Secret, State};
+
+use crate::{Caller, Holder};
+
+/// Why a rotation has not made an exposed version useless.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum StillInUse {
+    /// This version, which is given out, has the same bytes as the exposed one.
+    SameValue {
+        /// The version that is given out.
+        version: Version,
+        /// The exposed version.
+        exposed: Version,
+    },
+    /// The exposed version is no longer stored, and no stored version shows that the value has ever changed.
+    NeverChanged(Version),
+    /// Something may still have this exposed version, so it is probably still accepted.
+    Held(Version),
+}
+
+/// Why a version may be known outside the cluster.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum KnownTo {
+    /// The operator with this name has written it, and was removed.
+    RemovedOperator(String),
+    /// A node that was removed has had the secret while this version existed.
+    RemovedNode,
+}
+
+/// Whether one of these versions is current, pinned or in a canary, or its source still accepts it. The number 0
+/// stands for any version.
+pub fn is_given_out(state: &State, secret: SecretId, versions: &[u64]) -> bool {
+    let mut given = given_out(state, secret).into_iter();
+    given.any(|version| versions.contains(&version.get()) || versions.contains(&0))
+}
+
+fn given_out(state: &State, id: SecretId) -> BTreeSet<Version> {
+    let mut versions = state.pinned_versions(id);
+    if let Some(secret) = state.secrets().get(&id) {
+        versions.insert(secret.current);
+        versions.extend(secret.trial.as_ref().map(|trial| trial.version));
+    }
+    if let Some(rotation) = state.rotations().get(&id) {
+        versions.extend(rotation.living().map(|(version, _)| version));
+    }
+    versions
+}
+
+/// Judges exposed versions of which none [is given out](is_given_out). `have_same_value` compares two stored
+/// versions.
+pub fn still_in_use(
+    state: &State,
+    secret: &Secret,
+    exposed: &[u64],
+    holders: &[Holder],
+    have_same_value: impl Fn(Version, Version) -> bool,
+) -> Option<StillInUse> {
+    let exposed = || exposed.iter().filter_map(|number| Version::new(*number));
+    let is_stored = |version: &Version| secret.versions.contains(*version);
+    for version in given_out(state, secret.id).into_iter().filter(is_stored) {
+        if let Some(exposed) =
+            exposed().filter(is_stored).find(|old| have_same_value(*old, version))
+        {
+            return Some(StillInUse::SameValue { version, exposed });
+        }
+    }
+    if let Some(pruned) = exposed().rfind(|version| !is_stored(version))
+        && secret.versions.len() > 1
+        && secret.versions.numbers().all(|version| have_same_value(version, secret.current))
+    {
+        return Some(StillInUse::NeverChanged(pruned));
+    }
+    let blocking = || holders.iter().filter(|holder| Caller::Exposed.is_blocked_by(&holder.reason));
+    exposed()
+        .rfind(|old| blocking().any(|holder| holder.version.may_be(*old)))
+        .map(StillInUse::Held)
+}
+
+/// Who may know a stored version although they have lost their access, as far as the state can tell.
+pub fn known_to(state: &State, secret: &Secret, version: Version) -> Vec<KnownTo> {
+    let Some(stored) = secret.versions.get(version) else { return Vec::new() };
+    let mut known = Vec::new();
+    // A user on a manager is no operator. And a name can be used again.
+    if let Ok(author) = stored.author.parse::<OperatorName>() {
+        let mut operators = state.operators().values();
+        if !operators.any(|one| one.name == author && one.created_at <= stored.created_at) {
+            known.push(KnownTo::RemovedOperator(author.to_string()));
+        }
+    }
+    if secret.on_removed_node.is_some_and(|newest| version <= newest) {
+        known.push(KnownTo::RemovedNode);
+    }
+    known
+}
