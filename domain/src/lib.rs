@@ -6,7 +6,6 @@
 //! makes no random numbers, and never holds the value of a secret.
 
 mod assignment;
-mod audit;
 mod constraint;
 mod delta;
 mod diagnosis;
@@ -28,7 +27,6 @@ mod verdict;
 mod version;
 
 pub use assignment::{AssignedGrant, AssignedTask, Assignment, ValueKey};
-pub use audit::{AuditFacts, AuditValue, GrantChange, TaskCount, Undo};
 pub use constraint::{Constraint, ConstraintError, NodeFacts};
 pub use delta::{AssignmentDelta, DeltaError};
 pub use diagnosis::Diagnosis;

@@ -17,11 +17,11 @@ mod keeper;
 mod line;
 mod nodes;
 mod old;
-mod parts;
-mod query;
 mod queue;
 mod read;
+mod scan;
 mod syslog;
+mod tail;
 #[cfg(test)]
 mod tests;
 mod verify;
@@ -35,7 +35,8 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
 use keyhole_domain::NodeId;
-use keyhole_state::{Actor, AuditRecord, Envelope, State};
+use keyhole_evidence::audit::{Event, Read, Value, Who};
+use keyhole_state::{Actor, Envelope, State};
 use parking_lot::{Mutex, MutexGuard};
 
 use file::AuditFile;
@@ -49,10 +50,10 @@ use crate::store::StoreIdentity;
 
 pub use file::files;
 pub use keyhole_wire::chain::ChainHead;
-pub(crate) use line::ReadLine;
 pub use nodes::node_checkpoints;
-pub(crate) use query::{AuditQuery, HIDDEN_SERVICES, MAX_CHANGES, OperatorReach, row_key};
 pub use read::{LONGEST_LINE, next_line, open};
+pub use scan::AuditFiles;
+pub(crate) use tail::tail;
 pub use verify::{Checkpoint, Finding, Verifier, VerifyReport};
 
 /// The default size of an audit file, in bytes. When a file has reached this size, the next line
@@ -90,7 +91,7 @@ const STRANGER_INTERVAL: Duration = Duration::from_secs(10);
 const NODE_LINE_INTERVAL: Duration = Duration::from_secs(600);
 
 /// So many names and versions fit into one line.
-const SAME_VALUES_PER_LINE: usize = 10_000;
+const SAME_VALUES_PER_LINE: usize = 4_000;
 /// How many reads of one node get their lines at once.
 const READ_BURST: u32 = 100_000;
 /// After these, one more gets a line in each such period, which is about 30 MB a day.
@@ -205,7 +206,7 @@ impl AuditLog {
     }
 
     /// Writes a line for each applied command that has no line yet, and waits for the disk only once.
-    pub fn applied<'r>(&self, records: impl IntoIterator<Item = &'r AuditRecord>) {
+    pub fn applied<'r>(&self, records: impl IntoIterator<Item = &'r Event>) {
         let mut inner = self.lock();
         let mut lines = Vec::new();
         for record in records {
@@ -213,11 +214,11 @@ impl AuditLog {
                 continue;
             }
             inner.last = record.index;
-            if inner.again.front().is_some_and(|known| line::is_whole_change(record, known)) {
+            if inner.again.front().is_some_and(|known| record.is_written_as(known)) {
                 inner.again.pop_front();
                 continue;
             }
-            for line in line::change(record) {
+            for line in record.lines() {
                 match inner.again.pop_front() {
                     None => {}
                     Some(known) if known == line.as_bytes() => continue,
@@ -283,10 +284,10 @@ impl AuditLog {
 
     /// Writes a line about an operator who sent the values that these secrets already have. So the
     /// operator now knows these values.
-    pub(crate) fn same_values(&self, by: &Actor, action: &'static str, secrets: &[String]) {
-        let lines = secrets
+    pub(crate) fn same_values(&self, by: &Actor, action: &'static str, values: &[Value]) {
+        let lines = values
             .chunks(SAME_VALUES_PER_LINE)
-            .map(|secrets| line::same_values(self.who(by), action, secrets));
+            .map(|values| line::same_values(self.who(by), action, values));
         let lines: Vec<String> = lines.collect();
         self.shared.write(self.lock(), lines);
     }
@@ -305,7 +306,7 @@ impl AuditLog {
 
     /// Writes the reads that a node reports, and returns whether it has. They must neither push out the lines of
     /// changes nor fill the disk, and the node keeps what is refused here.
-    pub(crate) fn reads_reported(&self, node: NodeId, reads: &[ReadLine], lost: u64) -> bool {
+    pub(crate) fn reads_reported(&self, node: NodeId, reads: &[Read], lost: u64) -> bool {
         let lost = (lost > 0).then(|| line::lost_reads(node.as_str(), lost));
         let lines: Vec<String> = reads.iter().map(line::read).chain(lost).collect();
         let mut inner = self.lock();
@@ -338,10 +339,10 @@ impl AuditLog {
         self.operators.lock().insert(id, name);
     }
 
-    fn who(&self, actor: &Actor) -> line::Who {
+    fn who(&self, actor: &Actor) -> Who {
         let operators = self.operators.lock();
         let name = if let Actor::Operator(id) = actor { operators.get(id) } else { None };
-        line::Who::new(actor, name.map_or("", String::as_str))
+        Who::new(actor, name.map(String::as_str))
     }
 
     pub(crate) fn folder(&self) -> &Path {

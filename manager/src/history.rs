@@ -1,27 +1,28 @@
 //! Answers questions about the past from the audits of all managers.
 //!
-//! Each manager has all changes, but only the reads of its own nodes. Invariant: an answer names all that could be
-//! missing in it, so an empty answer without gaps means "nobody".
+//! Each manager has all changes, but only the reads of its own nodes and the requests that it was sent.
+//! Invariant: an answer names all that could be missing in it, so an empty answer without gaps means "nobody".
 
+mod own_files;
+
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
-use std::io;
 
 use futures::future::join_all;
-use keyhole_domain::Version;
-use keyhole_proto::v1::{self, AuditKind};
-use keyhole_state::{
-    ExposedParty, ExposedVersions, Exposure, LookupIntent, Scope, State, names_node,
+use keyhole_evidence::audit::{
+    Gap, MAX_CHANGES, READS_LEVEL, TOO_MANY_CHANGES, day_start, end_of_day, names_node,
 };
-use tonic::Status;
+use keyhole_proto::v1::{self, AuditKind};
+use keyhole_state::{Pattern, Scope};
+use tonic::{Code, Status};
 
-use crate::audit::{AuditQuery, HIDDEN_SERVICES, MAX_CHANGES, OperatorReach, row_key};
+pub(crate) use own_files::{access_row, of_own_files};
+
 use crate::authz::{Action, Authorized};
 use crate::manager::Manager;
 use crate::other_managers::ClusterSessions;
-use crate::status::{internal, invalid};
 
-/// How long the lines of applied changes may take to reach the file.
-const LINES_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);
+const OLDER_RELEASE: &str = "runs a release before 0.4, which cannot answer this question";
 
 /// Asks all managers, and joins their answers.
 pub(crate) async fn of_cluster<A: Action>(
@@ -30,7 +31,7 @@ pub(crate) async fn of_cluster<A: Action>(
     question: &v1::AuditQuestion,
     scope: &Scope,
 ) -> Result<v1::AuditAnswer, Status> {
-    let patterns = |all: &[keyhole_state::Pattern]| all.iter().map(ToString::to_string).collect();
+    let patterns = |all: &[Pattern]| all.iter().map(ToString::to_string).collect();
     let request = v1::ScopedAuditQuestion {
         question: Some(question.clone()),
         secrets: patterns(scope.secrets()),
@@ -38,68 +39,140 @@ pub(crate) async fn of_cluster<A: Action>(
     };
     let others = manager.other_managers().into_iter().map(|(member, peer)| {
         let request = request.clone();
-        async move { (member, manager.peers().ask_audit(member, &peer, request).await) }
+        async move {
+            let answer = manager.peers().ask_audit(member, &peer, request).await;
+            (member, usable_part(member, answer, question, scope))
+        }
     });
     let (own, others) = tokio::join!(of_own_files(manager, by, question, scope), join_all(others));
-    let needs_all = question.kind() != AuditKind::Changes
-        && (question.kind() != AuditKind::Exposed || !question.actor.is_empty());
     let mut joined = v1::AuditAnswer::default();
     let mut gaps_of_each = Vec::new();
-    for (member, answer) in [(manager.own.member, Ok(own?))].into_iter().chain(others) {
-        let mut answer = answer.unwrap_or_else(|status| {
-            tracing::debug!(member, why = status.message(), "a manager's audit is not known");
-            let why = match status.code() {
-                tonic::Code::Unimplemented => "runs a release before 0.3",
-                _ => "does not answer",
-            };
-            v1::AuditAnswer { gaps: vec![gap(u64::MAX, why)], ..Default::default() }
-        });
+    for (member, mut answer) in [(manager.own.member, own?)].into_iter().chain(others) {
         let name = manager.view(by, |state| {
-            state.members().get(&member).map(|it| format!("{} ({})", it.hostname, it.address))
+            let known = state.members().get(&member)?;
+            Some(format!("{} ({})", known.hostname, known.address))
         });
         let name = name.unwrap_or_else(|| member.to_string());
         answer.gaps.iter_mut().for_each(|gap| gap.why = format!("manager {name} {}", gap.why));
         joined.is_known |= answer.is_known;
         joined.rows.append(&mut answer.rows);
+        if joined.notes.is_empty() {
+            joined.notes = answer.notes;
+        }
         gaps_of_each.push(answer.gaps);
     }
-    joined.rows = merge(question.kind(), joined.rows);
-    if needs_all {
-        joined.gaps = gaps_of_each.concat();
-        let removed = manager.view(by, |state| state.cluster().and_then(|it| it.removed_at));
-        let removed = removed.filter(|at| at.0 >= question.since);
-        joined
-            .gaps
-            .extend(removed.map(|at| gap(at.0, "a manager was removed, and its audit with it")));
-    } else {
-        let end = |gaps: &Vec<v1::AuditGap>| gaps.iter().map(|gap| gap.until).max();
-        joined.gaps = gaps_of_each.into_iter().min_by_key(end).unwrap_or_default();
-    }
-    if [AuditKind::Reads, AuditKind::Unused].contains(&question.kind()) {
+    joined.gaps = remaining_gaps(question, gaps_of_each);
+    joined.gaps.extend(removed_manager(manager, by, question));
+    if is_about_reads(question) {
         joined.gaps.extend(silent_nodes(manager, by, question).await);
+    }
+    match question.kind() {
+        AuditKind::Changes => merge_changes(&mut joined),
+        kind => joined.rows = merge_rows(kind, joined.rows),
     }
     Ok(joined)
 }
 
 pub(crate) fn gap(until: u64, why: impl Into<String>) -> v1::AuditGap {
-    v1::AuditGap { until, why: why.into() }
+    v1::AuditGap { until, why: why.into(), only_changes: false }
 }
 
-fn merge(kind: AuditKind, rows: Vec<v1::AuditRow>) -> Vec<v1::AuditRow> {
-    if kind == AuditKind::Changes {
-        let mut rows = rows;
-        // Of two lines for one change, that of the newer release has more to say.
-        rows.sort_by_key(|row| {
-            (std::cmp::Reverse((row.index, row.first)), usize::MAX - row.text.len())
-        });
-        rows.dedup_by_key(|row| (row.index, row.first));
-        rows.truncate(MAX_CHANGES);
-        rows.reverse();
-        return rows;
+fn is_about_reads(question: &v1::AuditQuestion) -> bool {
+    [AuditKind::Reads, AuditKind::Unused].contains(&question.kind())
+}
+
+/// Whether the answer needs lines that only one manager has.
+fn needs_all_managers(question: &v1::AuditQuestion) -> bool {
+    is_about_reads(question) || !question.actor.is_empty()
+}
+
+/// What another manager's answer is worth.
+fn usable_part(
+    member: u64,
+    answer: Result<v1::AuditAnswer, Status>,
+    question: &v1::AuditQuestion,
+    scope: &Scope,
+) -> v1::AuditAnswer {
+    let why = match answer {
+        Ok(answer) if answer.is_from_events => return answer,
+        // Release 0.3 applied a scope to its sentences, and missed some names.
+        Ok(_) if scope.is_limited() => OLDER_RELEASE,
+        Ok(mut answer) => {
+            // It also missed some ways in which an operator redirects secrets.
+            if question.kind() == AuditKind::Exposed && !question.actor.is_empty() {
+                answer
+                    .gaps
+                    .push(v1::AuditGap { only_changes: true, ..gap(Gap::ALWAYS, OLDER_RELEASE) });
+            }
+            return answer;
+        }
+        Err(status) => {
+            tracing::debug!(member, why = status.message(), "a manager's audit is not known");
+            match status.code() {
+                Code::Unimplemented => "runs a release before 0.3",
+                Code::InvalidArgument => OLDER_RELEASE,
+                _ => "does not answer",
+            }
+        }
+    };
+    v1::AuditAnswer { gaps: vec![gap(Gap::ALWAYS, why)], ..Default::default() }
+}
+
+/// For the changes, the manager with the longest complete history is enough.
+fn remaining_gaps(
+    question: &v1::AuditQuestion,
+    of_each: Vec<Vec<v1::AuditGap>>,
+) -> Vec<v1::AuditGap> {
+    let mut gaps = Vec::new();
+    if needs_all_managers(question) {
+        gaps.extend(of_each.iter().flatten().filter(|gap| !gap.only_changes).cloned());
     }
+    if !is_about_reads(question) {
+        let end = |gaps: &Vec<v1::AuditGap>| gaps.iter().map(|gap| gap.until).max();
+        let mut best = of_each.into_iter().min_by_key(end).unwrap_or_default();
+        best.retain(|gap| !gaps.contains(gap));
+        gaps.append(&mut best);
+    }
+    gaps
+}
+
+fn removed_manager<A: Action>(
+    manager: &Manager,
+    by: &Authorized<A>,
+    question: &v1::AuditQuestion,
+) -> Option<v1::AuditGap> {
+    let removed_at = manager.view(by, |state| state.cluster()?.removed_at)?.0;
+    let (since, until) = if is_about_reads(question) {
+        (day_start(question.since), end_of_day(removed_at))
+    } else {
+        (question.since, removed_at)
+    };
+    (needs_all_managers(question) && removed_at >= since)
+        .then(|| gap(until, "a manager was removed, and its audit with it"))
+}
+
+/// Leaves one row for each change, the oldest first.
+fn merge_changes(answer: &mut v1::AuditAnswer) {
+    let rows = &mut answer.rows;
+    // Of two lines for one change, that of the newer release has more to say.
+    rows.sort_by_key(|row| Reverse((row.index, row.first, row.text.len())));
+    rows.dedup_by_key(|row| (row.index, row.first));
+    if let Some(left_out) = rows.get(MAX_CHANGES) {
+        answer.gaps.push(gap(left_out.first, format!("the cluster {TOO_MANY_CHANGES}")));
+    }
+    rows.truncate(MAX_CHANGES);
+    rows.reverse();
+}
+
+/// Joins the rows that differ only in their times, counts and, unless they are reads, versions.
+fn merge_rows(kind: AuditKind, rows: Vec<v1::AuditRow>) -> Vec<v1::AuditRow> {
     let mut merged = BTreeMap::<_, v1::AuditRow>::new();
     for row in rows {
-        let known = merged.entry(row_key(&row)).or_insert_with(|| row.clone());
+        let version = if kind == AuditKind::Reads { row.versions.first().copied() } else { None };
+        let subject = [&row.secret, &row.secret_id, &row.service, &row.node_id].map(String::clone);
+        let rest =
+            [&row.program, &row.outcome, &row.action, &row.actor, &row.text].map(String::clone);
+        let known = merged.entry((subject, version, rest)).or_insert_with(|| row.clone());
         known.first = known.first.min(row.first);
         known.last = known.last.max(row.last);
         known.count = known.count.max(row.count);
@@ -122,127 +195,26 @@ async fn silent_nodes<A: Action>(
     let mut silent = BTreeMap::<_, Vec<String>>::new();
     manager.view(by, |state| {
         for node in state.nodes().values() {
+            if !question.node.is_empty()
+                && !names_node(&question.node, node.id.as_str(), &node.hostname)
+            {
+                continue;
+            }
             let session = sessions.view(node.id);
-            let is_old = ["0.1.", "0.2."].iter().any(|old| session.peer.version.starts_with(old));
-            let why = match (session.connected, is_old || session.peer.version.is_empty()) {
-                _ if !question.node.is_empty()
-                    && !names_node(&question.node, node.id.as_str(), &node.hostname) =>
-                {
-                    continue;
-                }
-                (false, _) => "is not connected, and may have reads to report",
-                (true, true) => "runs a release before 0.3, which reports no reads",
-                (true, false) => continue,
+            // Managers before 0.4 do not tell the level of a session, and cluster level 0 stores none.
+            let why = if !session.connected {
+                "is not connected, and may have reads to report"
+            } else if session.peer.level.max(node.level) < READS_LEVEL {
+                "runs a release before 0.3, which reports no reads"
+            } else {
+                continue;
             };
             silent.entry(why).or_default().push(node.hostname.clone());
         }
     });
     let describe = |(why, names): (&str, Vec<String>)| {
         let more = (names.len() > 1).then(|| format!(", like {} more,", names.len() - 1));
-        gap(u64::MAX, format!("node {}{} {why}", names[0], more.unwrap_or_default()))
+        gap(Gap::ALWAYS, format!("node {}{} {why}", names[0], more.unwrap_or_default()))
     };
     silent.into_iter().map(describe).collect()
-}
-
-/// Answers from the files of this manager.
-pub(crate) async fn of_own_files<A: Action>(
-    manager: &Manager,
-    by: &Authorized<A>,
-    question: &v1::AuditQuestion,
-    scope: &Scope,
-) -> Result<v1::AuditAnswer, Status> {
-    let _turn = manager.audit_scans.acquire().await;
-    let mut query = AuditQuery::new(manager.audit.folder().into(), question.clone(), scope.clone());
-    let party = match (question.node.as_str(), question.service.as_str()) {
-        ("", "") => ExposedParty::Operator,
-        ("", service) => ExposedParty::Service(service.to_owned()),
-        (node, _) => ExposedParty::Node(node.to_owned()),
-    };
-    let kind = question.kind();
-    let (index, walk) = manager.view(by, |state| {
-        let operator = state.find_operator(&question.actor).map(|it| it.id);
-        let node = || state.find_node(&question.actor, LookupIntent::Change).map(|it| it.id);
-        query.actor_id = operator.or_else(|_| node()).map(|id| id.to_string()).unwrap_or_default();
-        (state.index(), (kind == AuditKind::Exposed).then(|| Exposure::new(state, party.clone())))
-    });
-    let is_written =
-        manager.wait_applied(by, index, LINES_TIMEOUT).await && manager.audit.waits().is_none();
-    let scanned = tokio::task::spawn_blocking(move || -> io::Result<_> {
-        let (rows, found) = match (kind, walk) {
-            (_, Some(walk)) => (Vec::new(), Some(query.exposed(walk, &party, index)?)),
-            (AuditKind::Changes, _) => (query.changes()?, None),
-            (AuditKind::Reads | AuditKind::Unused, _) => (query.reads()?, None),
-            (AuditKind::Tail, _) => return Ok((query.tail()?, None)),
-            _ => return Err(io::ErrorKind::Unsupported.into()),
-        };
-        Ok((query.answer(rows), found))
-    });
-    let scanned = scanned.await.map_err(|error| internal("cannot read the audit", error))?;
-    let (mut answer, found) = scanned.map_err(|error| match error.kind() {
-        io::ErrorKind::Unsupported => {
-            invalid("this manager does not know the question; upgrade it")
-        }
-        _ => internal("cannot read the audit", error),
-    })?;
-    if let Some((found, reach)) = found {
-        let is_hidden = |it: &keyhole_state::ExposedSecret| {
-            scope.has_secret_named(&it.secret, None)
-                && !it.service.is_empty()
-                && !scope.has_service_named(&it.service)
-        };
-        answer.gaps.extend(found.keys().any(is_hidden).then(|| gap(u64::MAX, HIDDEN_SERVICES)));
-        answer.rows = manager.view(by, |state| exposed_rows(state, scope, found, &reach));
-    }
-    answer.gaps.extend((!is_written).then(|| gap(u64::MAX, "cannot write its newest lines")));
-    Ok(answer)
-}
-
-fn exposed_rows(
-    state: &State,
-    scope: &Scope,
-    found: ExposedVersions,
-    reach: &OperatorReach,
-) -> Vec<v1::AuditRow> {
-    let mut rows = Vec::new();
-    let mut add = |secret: String, id: String, service: String, why: &str, versions: Vec<u64>| {
-        let named = || state.find_secret(&secret, LookupIntent::Grant).ok().map(|it| it.id);
-        let known = if id.is_empty() { named() } else { id.parse().ok() };
-        let mut numbers = versions.iter().filter_map(|number| Version::new(*number));
-        let is_in_use = known.is_some_and(|id| numbers.any(|version| state.is_in_use(id, version)));
-        if scope.has_secret_named(&secret, None)
-            && (service.is_empty() || scope.has_service_named(&service))
-        {
-            let secret_id = known.map_or_else(|| "gone".to_owned(), |id| id.to_string());
-            let text = why.to_owned();
-            rows.push(v1::AuditRow {
-                secret,
-                secret_id,
-                service,
-                text,
-                versions,
-                is_in_use,
-                ..Default::default()
-            });
-        }
-    };
-    for (exposed, versions) in found {
-        add(
-            exposed.secret,
-            exposed.id,
-            exposed.service,
-            exposed.why,
-            versions.into_iter().collect(),
-        );
-    }
-    for (until, why) in
-        [(reach.backup, "made a backup"), (reach.token, "saw the token for managers")]
-    {
-        let Some(until) = until else { continue };
-        for secret in state.secrets().values().filter(|secret| secret.created_at.0 <= until) {
-            let older = secret.versions.iter().filter(|(_, kept)| kept.created_at.0 <= until);
-            let versions = older.map(|(version, _)| version.get()).collect();
-            add(secret.name.to_string(), secret.id.to_string(), String::new(), why, versions);
-        }
-    }
-    rows
 }

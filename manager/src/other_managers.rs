@@ -301,7 +301,12 @@ fn session_in(session: v1::NodeSession) -> Option<(NodeId, SessionView)> {
     };
     let view = SessionView {
         connected: true,
-        peer: NodePeer { address: session.address, version: session.version, run: 0 },
+        peer: NodePeer {
+            address: session.address,
+            version: session.version,
+            level: session.level,
+            run: 0,
+        },
         revision: revision_in(session.revision),
         shown: ShownSecrets::There(Arc::new(session.shown.into_iter().filter_map(task).collect())),
     };
@@ -356,6 +361,7 @@ pub(crate) fn tell(manager: &Manager, request: &v1::SessionsRequest) -> v1::Sess
             node: node.to_string(),
             address: view.peer.address,
             version: view.peer.version,
+            level: view.peer.level,
             revision: Some(revision_out(view.revision)),
             shown: shown.into_iter().map(task).collect(),
         }

@@ -57,6 +57,8 @@ pub struct Peer {
     pub address: String,
     /// The version of keyhole that the node reports.
     pub version: String,
+    /// The newest cluster level that the node knows.
+    pub level: u32,
     /// The number that the node drew when it started. 0 if it is too old to have one.
     pub run: u64,
 }

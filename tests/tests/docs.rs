@@ -218,7 +218,8 @@ fn every_link_leads_somewhere() {
 fn every_action_of_the_audit_is_listed() {
     let page = fs::read_to_string(root().join("docs/AUDIT-FORMAT.md")).unwrap();
     let (changes, _) = page.split_once("## Other lines").unwrap();
-    let code = fs::read_to_string(root().join("manager/state/src/audit.rs")).unwrap();
+    let code =
+        fs::read_to_string(root().join("manager/evidence/src/audit/record/objects.rs")).unwrap();
     let action = Regex::new(r#"=> "([a-z]+\.[a-z.-]+)""#).unwrap();
     assert!(action.is_match(&code));
     for found in action.captures_iter(&code) {

@@ -7,12 +7,14 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Mutex;
 
+use keyhole_evidence::audit::{CHANGE_START, Draft};
 use keyhole_manager::codec::{decode_envelope, encode_row};
 use keyhole_manager::keys::Kek;
 use keyhole_manager::store::Store;
 use keyhole_node_fs::memory::service_reads::ServiceReads;
 use keyhole_proto::v1;
 use keyhole_state::State;
+use keyhole_wire::chain::ChainedLine;
 use keyhole_wire::unlock_key::parse_unlock_key;
 use prost::Message;
 use tempfile::TempDir;
@@ -148,6 +150,39 @@ fn each_log_of_format_2_leads_to_the_same_rows_as_in_its_release() {
         }
         assert_same_rows(release, &then, &now);
     }
+}
+
+/// After a restart, a manager writes the lines of its last commands again, and compares them with its files. A
+/// difference would look like a forged line, after an upgrade and after going back.
+#[test]
+fn below_level_3_each_command_has_the_audit_line_of_2a1432cf() {
+    let directory = unpack("2a1432cf");
+    let data = directory.path().join("early");
+    let kek = Kek::open(&data.join("kek")).unwrap();
+    let store = Store::open(&data, &kek, Box::new(|_| ()), &|_, _| Ok(())).unwrap();
+    let file = std::fs::read_to_string(data.join("audit/audit-000001.jsonl")).unwrap();
+    let changes = file.lines().filter(|line| line.starts_with(CHANGE_START));
+    let then = changes.map(|line| ChainedLine::parse(line.as_bytes()).unwrap().record());
+    let then: Vec<String> = then.map(|record| String::from_utf8(record).unwrap()).collect();
+    let last: serde_json::Value = serde_json::from_str(then.last().unwrap()).unwrap();
+    let mut state = State::default();
+    let mut now = Vec::new();
+    for entry in store.read_log(0..last["index"].as_u64().unwrap() + 1, u64::MAX).unwrap() {
+        let index = entry.position.index;
+        let payload = v1::LogEntry::decode(entry.data).unwrap().payload.unwrap();
+        let v1::log_entry::Payload::Command(command) = payload else {
+            state.skip(index);
+            continue;
+        };
+        let envelope = decode_envelope(command).unwrap();
+        let draft = Draft::begin(&state, index, &envelope);
+        let result = state.apply(index, &envelope);
+        if let Some(draft) = draft {
+            now.extend(draft.finish(&state, &envelope.command, &result).lines());
+        }
+    }
+    assert_eq!(then.len(), now.len());
+    then.iter().zip(&now).for_each(|(then, now)| assert_eq!(then, now));
 }
 
 fn unpack(release: &str) -> TempDir {

@@ -170,7 +170,8 @@ async fn open(
     let exporter = by.subject().exporter();
     let info = stream_info(&own.cluster, own.manager.as_str(), node.as_str(), exporter);
     let (sealer, enc) = StreamSealer::new(&key, &info).map_err(invalid)?;
-    let peer = Peer { address: by.subject().address().to_owned(), version, run: request.run };
+    let peer =
+        Peer { address: by.subject().address().to_owned(), version, level, run: request.run };
     let ticket = manager.sessions.open(node, peer, last);
     Ok(NodeStream::new(manager.clone(), by, level, ticket, sealer, enc))
 }

@@ -14,10 +14,10 @@ use std::sync::Arc;
 
 use futures::future::join_all;
 use keyhole_domain::{ClusterId, NodeId, SecretId, Timestamp, ValueKey, Version};
+use keyhole_evidence::audit::{Draft, Event};
 use keyhole_secmem::{Key32, SecretBytes};
 use keyhole_state::{
-    AuditDraft, AuditRecord, Command, Envelope, Member, NewStoreKeys, RenewalReason, Restoration,
-    Row, State, TokenRole,
+    Command, Envelope, Member, NewStoreKeys, RenewalReason, Restoration, Row, State, TokenRole,
 };
 use keyhole_wire::seal::EdgeKeyPair;
 use keyhole_wire::tls::claimed_cluster;
@@ -163,7 +163,7 @@ struct PreparedRestore {
     member: Member,
     pair: EdgeKeyPair,
     /// The audit's records of the restore.
-    records: Vec<AuditRecord>,
+    records: Vec<Event>,
     /// The addresses of the managers in the backup, one on each line.
     previous: String,
     restored: RestoreSummary,
@@ -195,7 +195,7 @@ impl PreparedRestore {
             at.index += 1;
             let envelope =
                 Envelope { at: clock::now(), actor: this_process(), via: member.id, command };
-            let draft = AuditDraft::begin(&state, at.index, &envelope);
+            let draft = Draft::begin(&state, at.index, &envelope);
             let result = state.apply(at.index, &envelope);
             let sound =
                 result.as_ref().map_err(ToString::to_string).and_then(|_| state.invariants());
@@ -366,7 +366,7 @@ fn make(
 fn begin_audit(
     folder: &Path,
     identity: StoreIdentity,
-    records: &[AuditRecord],
+    records: &[Event],
 ) -> Result<(), RestoreError> {
     let opened = AuditLog::open(folder, &AuditConfig::default());
     let lines = opened.map_err(|e| folder_error("keep the audit in", folder, e))?;

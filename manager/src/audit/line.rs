@@ -1,41 +1,16 @@
-//! The records of the audit as JSON, before the chain adds their numbers and hashes.
-//!
-//! Invariant: the record of a change begins with the change's log index. After a restart, the
-//! indexes show which changes already have a line.
+//! The lines that are not about a command, as JSON, before the chain adds their numbers and hashes.
 
 use std::num::NonZero;
-use std::time::{Duration, UNIX_EPOCH};
 
 use keyhole_domain::Timestamp;
-use keyhole_state::{Actor, AuditFacts, AuditRecord, AuditValue, local_author};
+use keyhole_evidence::audit::{CHANGE_START, Read, Value, Who, format_time, parse_time, shortened};
 use keyhole_wire::chain::{ChainHead, hex, unhex};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use super::Checkpoint;
-use super::parts::{self, MAX_LINE_BYTES, Part, PartNumber};
 use crate::clock;
 use crate::store::StoreIdentity;
-
-pub(super) const CHANGE_START: &str = "{\"index\":";
-
-#[derive(Serialize)]
-struct ChangeLine<'a> {
-    index: u64,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    part: Option<PartNumber>,
-    at: String,
-    actor: Who,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    via: Option<NonZero<u64>>,
-    action: &'a str,
-    objects: &'a [String],
-    outcome: &'a str,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    why: Option<&'a str>,
-    #[serde(flatten)]
-    facts: Option<&'a AuditFacts>,
-}
 
 /// What has happened without a change of the replicated state.
 #[derive(Serialize)]
@@ -64,7 +39,8 @@ enum Event<'a> {
         actor: Who,
         action: &'a str,
         /// Each secret with the version that has the value.
-        objects: &'a [String],
+        objects: Vec<String>,
+        values: &'a [Value],
     },
     Backup {
         at: String,
@@ -73,7 +49,7 @@ enum Event<'a> {
         recipients: &'a [String],
     },
     NodeAudit(NodeHead<'a>),
-    Read(&'a ReadLine),
+    Read(&'a Read),
     Returned {
         at: String,
         node: &'a str,
@@ -208,161 +184,17 @@ pub(super) enum OfItself {
     Removed(RemovedLines),
 }
 
-#[derive(Debug, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase", tag = "kind")]
-pub(super) enum Who {
-    Local {
-        uid: u32,
-        gid: u32,
-        pid: u32,
-        #[serde(skip_serializing_if = "Option::is_none")]
-        login_uid: Option<u32>,
-    },
-    Operator {
-        id: String,
-        #[serde(default, skip_serializing_if = "String::is_empty")]
-        name: String,
-    },
-    Node {
-        id: String,
-    },
-    Joiner {
-        address: String,
-    },
-    Manager {
-        member: u64,
-    },
-}
-
-impl Who {
-    /// `name` is that of an operator, if it is known.
-    pub(super) fn new(actor: &Actor, name: &str) -> Self {
-        match actor {
-            &Actor::Local { uid, gid, pid, login_uid } => Self::Local { uid, gid, pid, login_uid },
-            Actor::Operator(id) => Self::Operator { id: id.to_string(), name: name.to_owned() },
-            Actor::Node(id) => Self::Node { id: id.to_string() },
-            Actor::Joiner { address } => Self::Joiner { address: beginning(address) },
-            Actor::Manager(member) => Self::Manager { member: *member },
-        }
-    }
-}
-
-impl std::fmt::Display for Who {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::Local { uid, login_uid, .. } => f.write_str(&local_author(*uid, *login_uid)),
-            Self::Operator { id, name } => f.write_str(if name.is_empty() { id } else { name }),
-            Self::Node { id } => write!(f, "node {id:.12}"),
-            Self::Joiner { address } => f.write_str(address),
-            Self::Manager { member } => write!(f, "manager {member}"),
-        }
-    }
-}
-
-/// The first read of a day, as a node has reported it.
-#[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct ReadLine {
-    /// When the report came.
-    #[serde(serialize_with = "rfc3339", deserialize_with = "nanos")]
-    pub(crate) at: u64,
-    /// The time of the read, by the node's clock.
-    #[serde(serialize_with = "rfc3339", deserialize_with = "nanos")]
-    pub(crate) first: u64,
-    pub(crate) node: String,
-    pub(crate) hostname: String,
-    pub(crate) service: String,
-    pub(crate) secret: String,
-    pub(crate) version: u64,
-    pub(crate) program: String,
-    pub(crate) outcome: String,
-    #[serde(default, skip_serializing_if = "is_zero")]
-    pub(crate) count: u64,
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub(crate) inputs: Vec<AuditValue>,
-}
-
-fn is_zero(count: &u64) -> bool {
-    *count == 0
-}
-
-fn rfc3339<S: serde::Serializer>(nanos: &u64, to: S) -> Result<S::Ok, S::Error> {
-    to.serialize_str(&time(Timestamp(*nanos)))
-}
-
-pub(super) fn nanos<'de, D: serde::Deserializer<'de>>(from: D) -> Result<u64, D::Error> {
-    parse_time(<&str>::deserialize(from)?).ok_or_else(|| serde::de::Error::custom("not a time"))
-}
-
-pub(super) fn parse_time(text: &str) -> Option<u64> {
-    let at = humantime::parse_rfc3339(text).ok()?.duration_since(UNIX_EPOCH).ok()?;
-    u64::try_from(at.as_nanos()).ok()
-}
-
 /// The largest number of characters in a text that a caller can influence. Without a limit, such a
 /// text could be as long as the caller's whole request.
-const SAID: usize = 500;
-
-fn beginning(text: &str) -> String {
-    let mut said: String = text.chars().take(SAID).collect();
-    if said.len() < text.len() {
-        said.push('…');
-    }
-    said
-}
+const MAX_REASON_CHARS: usize = 500;
 
 fn time(at: Timestamp) -> String {
-    humantime::format_rfc3339_nanos(UNIX_EPOCH + Duration::from_nanos(at.0)).to_string()
+    format_time(at.0)
 }
 
 /// Encodes a value as JSON. This cannot fail for the types in this module.
 fn json(value: &impl Serialize) -> String {
     serde_json::to_string(value).unwrap_or_default()
-}
-
-/// The lines of a change. Only a very large change has more than one.
-pub(super) fn change(record: &AuditRecord) -> Vec<String> {
-    let whole = whole_change(record);
-    if whole.len() <= MAX_LINE_BYTES {
-        return vec![whole];
-    }
-    let parts = parts::split(&record.objects, &record.facts);
-    let line = |(number, part): (usize, &Part)| {
-        json(&ChangeLine {
-            part: Some(PartNumber { number, of: parts.len() }),
-            objects: &part.objects,
-            facts: Some(&part.facts),
-            ..ChangeLine::of(record)
-        })
-    };
-    (1..).zip(&parts).map(line).collect()
-}
-
-/// Whether `line` has the whole of this change. Releases before 0.4 never split one.
-pub(super) fn is_whole_change(record: &AuditRecord, line: &[u8]) -> bool {
-    let before_0_3 =
-        ChangeLine { actor: Who::new(&record.actor, ""), facts: None, ..ChangeLine::of(record) };
-    line == whole_change(record).as_bytes() || line == json(&before_0_3).as_bytes()
-}
-
-fn whole_change(record: &AuditRecord) -> String {
-    json(&ChangeLine::of(record))
-}
-
-impl<'a> ChangeLine<'a> {
-    fn of(record: &'a AuditRecord) -> Self {
-        Self {
-            index: record.index,
-            part: None,
-            at: time(record.at),
-            actor: Who::new(&record.actor, &record.operator),
-            via: NonZero::new(record.via),
-            action: record.action,
-            objects: &record.objects,
-            outcome: record.refused.as_ref().map_or("done", |_| "refused"),
-            why: record.refused.as_deref(),
-            facts: Some(&record.facts),
-        }
-    }
 }
 
 /// Whether this is a further part of the change in the line before it.
@@ -374,7 +206,7 @@ pub(super) fn continues_change(line: &str) -> bool {
 
 pub(super) fn refusal(actor: Who, via: u64, action: &str, why: &str, suppressed: u64) -> String {
     let at = time(clock::now());
-    let why = &beginning(why);
+    let why = &shortened(why, MAX_REASON_CHARS);
     json(&Event::Refused { at, actor, via: NonZero::new(via), action, why, suppressed })
 }
 
@@ -382,15 +214,16 @@ pub(super) fn unlocked(actor: Who, program: Option<&str>) -> String {
     json(&Event::Unlocked { at: time(clock::now()), actor, program })
 }
 
-pub(super) fn same_values(actor: Who, action: &str, objects: &[String]) -> String {
-    json(&Event::SameValues { at: time(clock::now()), actor, action, objects })
+pub(super) fn same_values(actor: Who, action: &str, values: &[Value]) -> String {
+    let objects = values.iter().map(ToString::to_string).collect();
+    json(&Event::SameValues { at: time(clock::now()), actor, action, objects, values })
 }
 
 pub(super) fn backup(actor: Who, recipients: &[String]) -> String {
     json(&Event::Backup { at: time(clock::now()), actor, recipients })
 }
 
-pub(super) fn read(read: &ReadLine) -> String {
+pub(super) fn read(read: &Read) -> String {
     json(&Event::Read(read))
 }
 

@@ -8,8 +8,7 @@ use std::io::{self, BufRead, BufReader, Read};
 use std::path::Path;
 
 use flate2::bufread::MultiGzDecoder;
-
-use super::line::CHANGE_START;
+use keyhole_evidence::audit::CHANGE_START;
 
 /// The longest piece of a line that is read at once, in bytes. The audit writes no line of this length.
 pub const LONGEST_LINE: usize = 16 << 20;

@@ -3,22 +3,18 @@
 mod old_files;
 
 use super::*;
-use keyhole_domain::Timestamp;
+use keyhole_evidence::audit::{ChangeKind, Facts, Format, Object};
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::UnixDatagram;
 
-fn record(index: u64) -> AuditRecord {
-    AuditRecord {
-        index,
-        at: Timestamp(1_790_000_000_123_456_789),
-        actor: Actor::Local { uid: 0, gid: 0, pid: 7, login_uid: None },
+fn record(index: u64) -> Event {
+    let actor = Who::Local { uid: 0, gid: 0, pid: 7, login_uid: None };
+    Event {
         via: 2,
-        action: "secret.create",
-        objects: vec!["db\"x".into()],
-        refused: None,
-        facts: Default::default(),
-        operator: String::new(),
+        facts: Facts { objects: vec![Object::Text("db\"x".into())], ..Facts::default() },
+        format: Format::Text,
+        ..Event::new(index, 1_790_000_000_123_456_789, actor, "secret.create")
     }
 }
 
@@ -284,7 +280,8 @@ fn a_flood_of_strangers_hides_no_refusal_of_somebody() {
     for _ in 0..1000 {
         audit.refused(&stranger, "secret.rm", "no");
     }
-    audit.refused(&record(1).actor, "secret.rm", "no");
+    let local = Actor::Local { uid: 0, gid: 0, pid: 7, login_uid: None };
+    audit.refused(&local, "secret.rm", "no");
     let lines = lines(folder.path());
     assert_eq!(lines.len(), BURST as usize + 1);
     assert_eq!(lines[BURST as usize]["refused"]["actor"]["pid"], 7, "{lines:?}");
@@ -590,8 +587,8 @@ fn a_forged_change_at_the_end_silences_no_later_one_and_is_found() {
         let audit = opened(folder.path());
         audit.applied([&record(4)]);
         audit.applied([&record(5)]);
-        let forged = AuditRecord { action: "secret.rm", ..record(index) };
-        let line = noted(&audit).head.extend(&line::change(&forged)[0]).0;
+        let forged = Event { action: "secret.rm".into(), ..record(index) };
+        let line = noted(&audit).head.extend(&forged.lines()[0]).0;
         drop(audit);
         edit(folder.path(), 1, |lines| lines.push(line));
         assert_eq!(verified(folder.path(), &[]), WHOLE, "all hashes fit");
@@ -695,16 +692,18 @@ fn a_node_that_reports_all_the_time_gets_only_some_lines() {
     assert_eq!(lines.last().unwrap()["node_audit"]["line"], 9);
 }
 
-fn large_record(index: u64, details: usize) -> AuditRecord {
-    let mut record = record(index);
-    record.facts.details = (0..details).map(|number| format!("{number:01000}")).collect();
+fn large_record(index: u64, details: &[String]) -> Event {
+    let mut record = Event { format: Format::Typed, ..record(index) };
+    let change = |text: &String| ChangeKind::Text { text: text.clone(), secrets: vec![] }.into();
+    record.facts.changes = details.iter().map(change).collect();
     record
 }
 
 #[test]
 fn a_large_change_is_split_within_one_file_and_written_only_once() {
     let folder = tempfile::tempdir().unwrap();
-    let change = large_record(1, 2500);
+    let texts: Vec<String> = (0..1200).map(|number| format!("{number:01000}")).collect();
+    let change = large_record(1, &texts);
     opened(folder.path()).applied([&change]);
     let audit = opened(folder.path());
     audit.resume_after(0);
@@ -713,7 +712,7 @@ fn a_large_change_is_split_within_one_file_and_written_only_once() {
     let lines = lines(folder.path());
     assert!(lines.len() == 3 && lines.iter().all(|line| line.to_string().len() < 1 << 20));
     let details = lines.iter().flat_map(|line| line["details"].as_array().unwrap());
-    assert!(details.eq(&change.facts.details));
+    assert!(details.eq(&texts));
     assert_eq!(files(folder.path()).unwrap().len(), 1);
 }
 

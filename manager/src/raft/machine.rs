@@ -16,8 +16,9 @@ use super::types::{
 use crate::codec::row_from_bytes;
 use crate::store::{RowLoader, Store, StoreError};
 use futures::{Stream, TryStreamExt};
+use keyhole_evidence::audit::Draft;
 use keyhole_secmem::give_back_free_memory;
-use keyhole_state::{AuditDraft, CommandEffects, RowKey, State};
+use keyhole_state::{CommandEffects, RowKey, State};
 use openraft::alias::SnapshotOf;
 use openraft::entry::RaftEntry;
 use openraft::storage::{EntryResponder, RaftStateMachine};
@@ -88,7 +89,7 @@ impl StateMachine {
         for (entry, _) in entries {
             let index = entry.index();
             let envelope = command_in(entry).map(|it| &it.envelope);
-            let draft = envelope.and_then(|it| AuditDraft::begin(&self.live.state(), index, it));
+            let draft = envelope.and_then(|it| Draft::begin(&self.live.state(), index, it));
             let response = self.live.change(|state| advance(state, &mut tip.meta, entry));
             if let (Some(envelope), Some(draft), Some(result)) = (envelope, draft, &response) {
                 records.push(draft.finish(&self.live.state(), &envelope.command, result));

@@ -7,7 +7,8 @@ use super::digest::DigestHistory;
 use super::outcomes::ProposalOutcomes;
 use super::types::SnapshotMeta;
 use keyhole_domain::NodeId;
-use keyhole_state::{AuditRecord, RowKey, State};
+use keyhole_evidence::audit::Event;
+use keyhole_state::{RowKey, State};
 use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,8 +20,8 @@ pub enum LogEvent<'a> {
     /// The store was opened, and its state has all entries up to this index. The later entries are
     /// applied next. Some of them may already have been applied before the restart.
     Opened(u64),
-    /// The audit records of commands that were applied together.
-    Applied(&'a [AuditRecord]),
+    /// The audit events of commands that were applied together.
+    Applied(&'a [Event]),
     /// A snapshot has replaced the entries in this range of indexes. So this manager does not apply
     /// these entries one by one.
     Skipped {

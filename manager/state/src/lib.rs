@@ -11,12 +11,10 @@
 
 mod apply;
 mod assignment;
-mod audit;
 mod audit_head;
 mod ca;
 mod cluster;
 mod command;
-mod exposure;
 #[doc(hidden)]
 pub mod fixture;
 mod forward;
@@ -52,7 +50,6 @@ mod versions;
 
 pub use apply::{CommandEffects, Outcome, local_author};
 pub use assignment::TaskStanding;
-pub use audit::{AuditDraft, AuditFacts, AuditRecord, AuditValue, GrantChange, TaskCount, Undo};
 pub use audit_head::AuditHead;
 pub use ca::NewCa;
 pub use cluster::{
@@ -60,9 +57,6 @@ pub use cluster::{
 };
 pub use command::{
     Actor, ClusterChange, Command, Envelope, GrantRequest, InitCluster, NodeChange, RotateItem,
-};
-pub use exposure::{
-    ExposedParty, ExposedSecret, ExposedVersions, Exposure, SecretAccess, names_node,
 };
 pub use keyring::{NewKey, PlacedValue, ResealItem};
 pub use member::{Health, Member, MemberKeys, MembershipStep, RaftMembers};

@@ -5,9 +5,13 @@
 #![expect(clippy::unwrap_used, reason = "a step that fails here fails the test")]
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::ControlFlow;
 
 use keyhole_domain::{
     Constraint, FileMode, Labels, NodeId, Revision, SecretId, ServiceId, TaskId, Timestamp, Version,
+};
+use keyhole_evidence::audit::{
+    Decoder, Draft, Entry, Log, Missing, Needs, Present, Query, Question,
 };
 use keyhole_state::*;
 use proptest::prelude::*;
@@ -300,6 +304,86 @@ fn fitting(state: &State, mut command: Command, keeps: bool) -> Command {
     command
 }
 
+/// A state with the lines of its commands.
+struct Audited {
+    state: State,
+    lines: Vec<String>,
+}
+
+/// A node, a service, a secret's id and a version.
+type Delivery = (NodeId, String, String, u64);
+
+impl Audited {
+    fn at_level(level: u32) -> Self {
+        let mut state = State::default();
+        state.apply(1, &init()).unwrap();
+        state.apply(2, &envelope(Command::RaiseLevel { level, members: [1].into() })).unwrap();
+        Self { state, lines: Vec::new() }
+    }
+
+    fn apply(&mut self, envelope: &Envelope) {
+        let index = self.state.index() + 1;
+        let draft = Draft::begin(&self.state, index, envelope);
+        let result = self.state.apply(index, envelope);
+        if let Some(draft) = draft {
+            self.lines.extend(draft.finish(&self.state, &envelope.command, &result).lines());
+        }
+    }
+
+    fn deliveries(&self) -> BTreeSet<Delivery> {
+        let mut all = BTreeSet::new();
+        for on in (0..NODES).map(node) {
+            for task in self.state.assignment(on).tasks {
+                for value in task.grants.iter().map(|grant| grant.value) {
+                    all.insert((
+                        on,
+                        task.service.to_string(),
+                        value.secret.to_string(),
+                        value.version.get(),
+                    ));
+                }
+            }
+        }
+        all
+    }
+
+    /// Each service, secret and version in the answer, and whether it is complete.
+    fn exposed(&self, question: Question) -> (BTreeSet<(String, String, u64)>, bool) {
+        let query = Query::new(&self.state, question, Scope::ALL);
+        let mut answer = query.exposed(self, Present::of(&self.state, None)).unwrap();
+        let mut found = BTreeSet::new();
+        for row in answer.found.rows(&self.state, &query, &mut answer.gaps) {
+            let service = row.service.unwrap_or_default();
+            let secret = row.secret_id.unwrap();
+            found.extend(
+                row.versions.iter().map(|version| (service.clone(), secret.clone(), *version)),
+            );
+        }
+        (found, answer.gaps.iter().all(|gap| gap.missing == Missing::Reads))
+    }
+}
+
+impl Log for Audited {
+    fn scan<T>(
+        &self,
+        _since: u64,
+        needs: Needs,
+        _most: usize,
+        pick: impl FnMut(Entry) -> Option<T>,
+        take: impl FnMut(T) -> ControlFlow<()>,
+    ) -> std::io::Result<()> {
+        let mut decoder = Decoder::new(needs);
+        let entries = self.lines.iter().flat_map(|line| {
+            let decoded = decoder.decode(line.as_bytes());
+            assert!(!decoded.is_damaged, "{line}");
+            decoded.entries.into_iter().flatten()
+        });
+        let picked: Vec<T> = entries.filter_map(pick).collect();
+        let _ = picked.into_iter().rev().try_for_each(take);
+        Ok(())
+    }
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { cases: cases(), ..ProptestConfig::default() })]
 
@@ -308,41 +392,63 @@ proptest! {
         commands in prop::collection::vec(command(), 1..200),
         keeps in any::<bool>(),
         since in 0..100usize,
+        level in 2..=3u32,
     ) {
-        let mut state = State::default();
-        state.apply(1, &init()).unwrap();
-        state.apply(2, &envelope(Command::RaiseLevel { level: 2, members: [1].into() })).unwrap();
-        let mut undos = Vec::new();
+        let mut audited = Audited::at_level(level);
         let mut given = BTreeSet::new();
-        let mut note = |state: &State| {
-            for on in (0..NODES).map(node) {
-                for task in state.assignment(on).tasks {
-                    let values = task.grants.iter().map(|grant| grant.value);
-                    given.extend(values.map(|it| (on, task.service.to_string(), it.secret.to_string(), it.version.get())));
-                }
-            }
-        };
         for (at, command) in commands.into_iter().enumerate() {
-            let envelope = envelope(fitting(&state, command, keeps));
-            let index = at as u64 + 3;
             if at >= since {
-                note(&state);
+                given.extend(audited.deliveries());
             }
-            let draft = AuditDraft::begin(&state, index, &envelope).filter(|_| at >= since);
-            let result = state.apply(index, &envelope);
-            undos.extend(draft.map(|draft| draft.finish(&state, &envelope.command, &result).facts.undo));
+            audited.apply(&envelope(fitting(&audited.state, command, keeps)));
+            if at < since {
+                audited.lines.clear();
+            }
         }
-        note(&state);
+        given.extend(audited.deliveries());
         let mut found = BTreeSet::new();
         for on in (0..NODES).map(node) {
-            let mut walk = Exposure::new(&state, ExposedParty::Node(on.to_string()));
-            undos.iter().rev().for_each(|undo| walk.undo(undo.clone()));
-            for (exposed, versions) in walk.finish() {
-                found.extend(versions.into_iter().map(|it| (on, exposed.service.clone(), exposed.id.clone(), it)));
-            }
+            let (rows, is_complete) = audited.exposed(Question { node: Some(on.to_string()), ..Question::default() });
+            prop_assert!(is_complete);
+            found.extend(rows.into_iter().map(|(service, secret, version)| (on, service, secret, version)));
         }
         prop_assert!(found.is_superset(&given), "{:?}", given.difference(&found));
         // Only a rolling update makes it find more.
         prop_assert!(keeps || found == given, "{:?}", found.difference(&given));
+    }
+
+    /// The test does not know which commands redirect secrets. It sees that a node has begun to get one.
+    #[test]
+    fn exposure_has_all_that_follows_a_new_way_that_an_operator_has_opened(
+        commands in prop::collection::vec((command(), 0..4u32), 1..200),
+        level in 2..=3u32,
+    ) {
+        let mut audited = Audited::at_level(level);
+        let mut opened = BTreeSet::new();
+        let mut given = BTreeSet::new();
+        for (command, uid) in commands {
+            let ways = |audited: &Audited| -> BTreeSet<_> {
+                audited.deliveries().into_iter().map(|(on, service, secret, _)| (on, service, secret)).collect()
+            };
+            let before = ways(&audited);
+            let command = fitting(&audited.state, command, false);
+            let actor = match command {
+                Command::ClaimTask { node, .. } | Command::NoteLevel { node, .. } => Actor::Node(node),
+                _ => Actor::Local { uid, gid: 0, pid: 1, login_uid: None },
+            };
+            let is_theirs = matches!(actor, Actor::Local { uid: 1, .. });
+            audited.apply(&Envelope { actor, ..envelope(command) });
+            if is_theirs {
+                opened.extend(ways(&audited).difference(&before).map(|(on, service, _)| (*on, service.clone())));
+            }
+            for (on, service, secret, version) in audited.deliveries() {
+                if opened.contains(&(on, service.clone())) {
+                    given.insert((service, secret, version));
+                }
+            }
+        }
+        let (found, is_complete) = audited.exposed(Question { actor: Some("1".into()), ..Question::default() });
+        prop_assert!(is_complete || level < 3);
+        prop_assert!(!is_complete || found.is_superset(&given), "{:?}", given.difference(&found));
     }
 }

@@ -8,9 +8,9 @@ use std::sync::LazyLock;
 
 use age::pq::Identity;
 use age::secrecy::ExposeSecret;
-use keyhole_domain::Timestamp;
+use keyhole_evidence::audit::{Event, Present, Query, Question, SecretNames, Who};
 use keyhole_manager::audit::{
-    AuditConfig, AuditLog, ChainHead, LEAST_FILE_BYTES, Verifier, VerifyReport, files,
+    AuditConfig, AuditFiles, AuditLog, ChainHead, LEAST_FILE_BYTES, Verifier, VerifyReport, files,
     node_checkpoints, open,
 };
 use keyhole_manager::backup::{BackupKey, BackupReader};
@@ -22,7 +22,7 @@ use keyhole_manager::raft::{SnapshotData, SnapshotInput, decoders};
 use keyhole_manager::store::StoreIdentity;
 use keyhole_proto::v1;
 use keyhole_secmem::SecretBytes;
-use keyhole_state::{Actor, AuditRecord, State};
+use keyhole_state::{Scope, State};
 use prost::Message;
 use tempfile::TempDir;
 
@@ -138,24 +138,36 @@ fn verify_and_continue<'a>(files: impl IntoIterator<Item = (String, &'a [u8])>) 
     let found = [false, true].map(|all| verify(Verifier::new(None, all)));
     verify(Verifier::of_node(None, true));
     let _damaged = node_checkpoints(&written(), &written());
+    ask_all_questions(&AuditFiles(folder.into()));
     assert!(found.iter().flat_map(|it| &it.problems).all(|problem| !problem.what.is_empty()));
     let config = AuditConfig { file_bytes: LEAST_FILE_BYTES, ..AuditConfig::default() };
     let audit = AuditLog::open(folder, &config).expect("any bytes are followed");
     let writer = StoreIdentity { cluster: "c".into(), manager: "m".into(), member: 1 };
     audit.begin(writer, ChainHead { seq: 3, hash: [7; 32] });
     audit.resume_after(7);
-    audit.applied([&AuditRecord {
-        index: LAST_INDEX,
-        at: Timestamp(1),
-        actor: Actor::Manager(1),
-        via: 0,
-        action: "x",
-        objects: Vec::new(),
-        refused: None,
-        facts: Default::default(),
-        operator: String::new(),
-    }]);
+    audit.applied([&Event::new(LAST_INDEX, 1, Who::Manager { member: 1 }, "x")]);
     verify(Verifier::new(None, false)).lines > found[0].lines
+}
+
+/// Damaged files may make a query fail, but not panic.
+fn ask_all_questions(files: &AuditFiles) {
+    let mut state = State::default();
+    state.skip(LAST_INDEX);
+    let named = |name: &str| Some(name.to_owned());
+    let questions = [
+        Question { actor: named("0"), ..Question::default() },
+        Question { secret: named("pw"), service: named("web"), ..Question::default() },
+    ];
+    let limited = Scope::new(&["p*".to_owned()], &[]).expect("it is a pattern");
+    for question in questions {
+        for scope in [Scope::ALL, limited.clone()] {
+            let query = Query::new(&state, question.clone(), scope);
+            let _ = query.changes(files);
+            let _ = query.reads(files, &SecretNames::of(&state));
+            let _ = query.exposed(files, Present::of(&state, None));
+            let _ = query.lost_access(files, Present::of(&state, None));
+        }
+    }
 }
 
 const LAST_INDEX: u64 = u64::MAX;

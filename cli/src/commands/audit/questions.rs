@@ -2,6 +2,7 @@
 //!
 //! Invariant: if anything may be missing in an answer, the command says from when on it is complete, and exits with 1.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, UNIX_EPOCH};
 
 use clap::{ArgGroup, Args};
@@ -44,6 +45,7 @@ const READ_HEADINGS: &[(&str, &str)] = &[
     ("NodeID", "NODE ID"),
     ("FirstAt", "FIRST AT"),
     ("LastAt", "LAST AT"),
+    ("SecretID", "SECRET ID"),
 ];
 pub(super) static READS: Columns = Columns {
     headings: READ_HEADINGS,
@@ -61,6 +63,7 @@ pub(super) static EXPOSED: Columns = Columns {
         ("Service", "SERVICE"),
         ("Because", "BECAUSE"),
         ("StillInUse", "STILL IN USE"),
+        ("SecretID", "SECRET ID"),
     ],
     table: &["Secret", "Versions", "Service", "Because", "StillInUse"],
     filters: &[],
@@ -279,6 +282,15 @@ impl QuestionOptions {
         let rows: Vec<_> = answer.rows.iter().map(|it| row(kind, it, now)).collect();
         // The exit code has to tell of a gap also if `head` has closed the pipe.
         let printed = console.print(&listing.show(&rows)?);
+        if kind == AuditKind::Exposed {
+            let earlier = answer.rows.iter().filter(|row| row.is_of_earlier_secret);
+            for name in earlier.map(|row| &row.secret).collect::<BTreeSet<_>>() {
+                console.note(&format!(
+                    "{name}: an earlier secret had this name; --format 'table {{{{.Secret}}}}\\t{{{{.Versions}}}}\\t{{{{.SecretID}}}}' tells them apart"
+                ));
+            }
+        }
+        answer.notes.iter().for_each(|note| console.note(note));
         let Some(until) = answer.gaps.iter().map(|gap| gap.until).max() else { return printed };
         let reasons = Vec::from_iter(answer.gaps.iter().map(|gap| gap.why.as_str())).join("; ");
         Err(Failure::new(match until {
@@ -318,6 +330,7 @@ fn row(kind: AuditKind, row: &v1::AuditRow, now: u64) -> Datum {
             ("NodeID", cell(&row.node_id)),
             ("FirstAt", Datum::time(row.first)),
             ("LastAt", Datum::time(row.last)),
+            ("SecretID", cell(&row.secret_id)),
         ],
         AuditKind::Exposed => vec![
             secret,
@@ -325,6 +338,7 @@ fn row(kind: AuditKind, row: &v1::AuditRow, now: u64) -> Datum {
             service,
             ("Because", cell(&row.text)),
             ("StillInUse", if row.is_in_use { "yes" } else { "no" }.into()),
+            ("SecretID", cell(&row.secret_id)),
         ],
         AuditKind::Unused => vec![service, secret, ("Tasks", row.count.into())],
         _ => {
@@ -335,6 +349,7 @@ fn row(kind: AuditKind, row: &v1::AuditRow, now: u64) -> Datum {
 
 pub(in crate::commands) fn note(read: &v1::AuditRow) -> String {
     let notes = [
+        read.is_of_earlier_secret.then(|| "an earlier secret with this name".to_owned()),
         (read.outcome == "refused").then(|| "refused".to_owned()),
         (!read.text.is_empty()).then(|| format!("in {}", read.text)),
         (read.count > 0).then(|| format!("{} or more opens a day", read.count)),

@@ -3,11 +3,11 @@
 //! Invariant: the node's id and name come from its certificate. All else is the node's word, of limited length.
 
 use keyhole_domain::Version;
+use keyhole_evidence::audit::{Read, SecretRef, Value};
 use keyhole_proto::v1;
 use keyhole_state::{LookupIntent, State};
 use tonic::Status;
 
-use crate::audit::ReadLine;
 use crate::authz::{Authorized, act};
 use crate::clock;
 use crate::manager::Manager;
@@ -36,9 +36,13 @@ pub(super) async fn write(
     let line = |state: &State, read: v1::ReportedRead| {
         let name = |text: &str| text.chars().take(MAX_NAME).collect::<String>();
         let service = state.find_service(&read.service, LookupIntent::Grant);
-        let secret = state.find_secret(&read.secret, LookupIntent::Grant).ok();
-        let value = secret.and_then(|it| state.audit_value(it.id, Version::new(read.version)));
-        ReadLine {
+        // Nodes before 0.4 send only the name.
+        let named = || state.secret_id(&read.secret.parse().ok()?);
+        let id = read.secret_id.parse().ok().or_else(named);
+        let secret = id.and_then(|id| SecretRef::of(state, id));
+        let value = id.zip(Version::new(read.version));
+        let value = value.and_then(|(id, version)| Value::stored(state, id, version));
+        Read {
             at,
             // A clock that is ahead must not move a read into the future.
             first: read.at.min(at),
@@ -51,6 +55,9 @@ pub(super) async fn write(
             outcome: if read.is_refused { "refused" } else { "allowed" }.to_owned(),
             count: read.count,
             inputs: value.map(|value| value.inputs).unwrap_or_default(),
+            secret_id: id.map(|id| id.to_string()),
+            removed: secret.is_none(),
+            field_of: secret.and_then(|secret| secret.field_of),
         }
     };
     let lines: Vec<_> =

@@ -11,6 +11,7 @@ use futures::future::join_all;
 use keyhole_domain::{
     Labels, Revision, SecretId, SecretName, TakenVersions, Timestamp, ValueKey, Version,
 };
+use keyhole_evidence::audit::Value;
 use keyhole_proto::v1;
 use keyhole_secmem::SecretBytes;
 use keyhole_state::{Command, LookupIntent, Rejection, RotateItem, ScopedState, Secret};
@@ -178,8 +179,8 @@ struct ToDo {
 /// The items of the request whose values are equal to the present ones.
 #[derive(Default)]
 struct Same {
-    /// Their names and versions, for the audit.
-    versions: Vec<String>,
+    /// Their versions, for the audit.
+    versions: Vec<Value>,
     /// Those whose expiry is not noted yet.
     expiring: Vec<ExpiringVersion>,
 }
@@ -408,7 +409,7 @@ impl Work<'_> {
                 Some(secret) if !is_same && file != FileState::Changed => {
                     to_do.warnings.forget(id);
                     if let FileState::Unchanged(version) = file {
-                        same.versions.push(format!("{} v{version}", secret.name));
+                        same.versions.push(Value::plain(secret.id, &secret.name, version));
                         to_do.kept.push(place);
                     } else {
                         to_do.warnings.extend([(id, secret.doubt())]);
@@ -417,7 +418,7 @@ impl Work<'_> {
                 }
                 Some(secret) if is_same => {
                     let ExistingSecret { id, current: version, .. } = *secret;
-                    same.versions.push(format!("{} v{version}", secret.name));
+                    same.versions.push(Value::plain(id, &secret.name, version));
                     let mut unchanged = secret.unchanged();
                     // Without --expires, an earlier --expires stays.
                     let is_new = |at: &Timestamp| match request.expires_at {

@@ -3,6 +3,7 @@
 //! Invariant: the whole file is checked before anything is written, and all services change in one command.
 
 use keyhole_domain::{SERVICE_FILE_LABEL, ServiceId, ServiceName};
+use keyhole_evidence::audit::{ChangeKind, service_changes};
 use keyhole_proto::v1;
 use keyhole_proto::v1::services_applied::{Fault, Item};
 use keyhole_state::{Command, LookupIntent, ScopedState, Service, ServiceChange};
@@ -146,7 +147,13 @@ impl Plan {
             None => (ServiceId::from_entropy(entropy()?), 0),
         };
         let change = ServiceChange { id, name: name.clone(), expected, spec: Some(spec) };
-        let mut differences = seen.state.service_differences(&change);
+        let mut changes = service_changes(seen.state, &change);
+        if known.is_none() {
+            changes.retain(
+                |what| !matches!(what, ChangeKind::LabelSet { key } if key == SERVICE_FILE_LABEL),
+            );
+        }
+        let mut differences: Vec<String> = changes.iter().map(ToString::to_string).collect();
         differences.extend(new_fields);
         if let Some(other) = other.filter(|_| !differences.is_empty()) {
             return Err(invalid(format!(
@@ -160,7 +167,6 @@ impl Plan {
             Some(_) => "updated",
         };
         self.changes.extend((known.is_none() || !differences.is_empty()).then_some(change));
-        differences.retain(|text| known.is_some() || !text.ends_with(SERVICE_FILE_LABEL));
         self.items.push(Item {
             name: wanted.name.clone(),
             change: word.to_owned(),

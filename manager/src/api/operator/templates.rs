@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use keyhole_domain::{
     Labels, ParsedTemplate, Revision, SecretId, SecretName, ValueKey, Version, field_template,
 };
+use keyhole_evidence::audit::Value;
 use keyhole_proto::v1;
 use keyhole_secmem::SecretBytes;
 use keyhole_state::{Command, LookupIntent, NewTemplate, Rejection, ScopedState, Secret};
@@ -142,7 +143,7 @@ fn plan(
         manager.audit.same_values(
             by.actor(),
             act::ApplySecrets::NAME,
-            &[format!("{} v{}", secret.name, secret.current)],
+            &[Value::plain(secret.id, &secret.name, secret.current)],
         );
         let revision = Some(revision_out(Revision { incarnation, index: secret.index }));
         answer.secret = Some(v1::SecretChanged {

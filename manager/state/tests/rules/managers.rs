@@ -655,5 +655,5 @@ fn heads_of_the_audit_rise_and_old_ones_are_thinned() {
     assert_eq!(cluster.run(head(2)).unwrap_err(), Rejection::NoMember { id: 2 });
     let envelope =
         Envelope { at: Timestamp(1), actor: Actor::Manager(1), via: 1, command: note(1001) };
-    assert!(keyhole_state::AuditDraft::begin(&State::default(), 1, &envelope).is_none());
+    assert!(keyhole_evidence::audit::Draft::begin(&State::default(), 1, &envelope).is_none());
 }

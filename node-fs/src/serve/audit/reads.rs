@@ -123,6 +123,7 @@ impl DailyReads {
             at: open.at.0,
             service: open.service.clone(),
             secret: open.secret.clone(),
+            secret_id: open.secret_id.to_string(),
             version: open.version,
             program: program.to_owned(),
             is_refused: open.refused.is_some(),

@@ -1,0 +1,114 @@
+//! Completes the column STILL IN USE of `audit exposed` with what only the nodes and the values can tell.
+
+use std::collections::BTreeMap;
+
+use futures::stream::{self, StreamExt};
+use keyhole_domain::{SecretId, ValueKey, Version};
+use keyhole_evidence::{Holder, Reports, StillInUse, holders, questions, still_in_use};
+use keyhole_proto::v1;
+use keyhole_secmem::SecretBytes;
+use keyhole_state::Secret;
+use tonic::Status;
+
+use super::Caller;
+use crate::api::operator::secrets::open_stored;
+use crate::manager::Manager;
+use crate::reads::Inquiry;
+
+/// How many secrets the nodes are asked about at the same time.
+const CONCURRENT_SECRETS: usize = 8;
+/// So many secrets get a note with the reason.
+const MAX_NOTES: usize = 20;
+
+pub(super) async fn complete(
+    manager: &Manager,
+    by: &Caller,
+    answer: &mut v1::AuditAnswer,
+) -> Result<(), Status> {
+    let mut rows: BTreeMap<SecretId, Vec<&mut v1::AuditRow>> = BTreeMap::new();
+    for row in answer.rows.iter_mut().filter(|row| !row.is_in_use) {
+        if let Ok(id) = row.secret_id.parse() {
+            rows.entry(id).or_default().push(row);
+        }
+    }
+    let ids: Vec<SecretId> = rows.keys().copied().collect();
+    let mut inquiries = stream::iter(ids)
+        .map(|id| async move { (id, holders_of(manager, by, id).await) })
+        .buffered(CONCURRENT_SECRETS);
+    let mut notes = BTreeMap::new();
+    while let Some((id, holders)) = inquiries.next().await {
+        let Some(secret) = manager.view(by, |state| state.secrets().get(&id).cloned()) else {
+            continue;
+        };
+        let first_with_value = first_versions_of_values(manager, by, &secret)?;
+        let have_same_value =
+            |one, other| first_with_value.get(&one) == first_with_value.get(&other);
+        for row in rows.remove(&id).unwrap_or_default() {
+            let reason = manager.view(by, |state| {
+                still_in_use(state, &secret, &row.versions, &holders, have_same_value)
+            });
+            if let Some(reason) = reason {
+                row.is_in_use = true;
+                notes.entry(row.secret.clone()).or_insert_with(|| note(&row.secret, reason));
+            }
+        }
+    }
+    let more = notes.len().saturating_sub(MAX_NOTES);
+    answer.notes.extend(notes.into_values().take(MAX_NOTES));
+    if more > 0 {
+        answer.notes.push(format!("{more} more secrets are still in use for such reasons"));
+    }
+    Ok(())
+}
+
+async fn holders_of(manager: &Manager, by: &Caller, id: SecretId) -> Vec<Holder> {
+    let questions = manager.view(by, |state| questions(state, id));
+    // After a backup, most secrets are on no node.
+    let mut inquiry = None;
+    if !questions.is_empty() {
+        inquiry = Some(Inquiry::make(manager, &v1::ReadsQuestion::default(), questions).await);
+    }
+    manager.view(by, |state| match (state.secrets().get(&id), &inquiry) {
+        (None, _) => Vec::new(),
+        (Some(secret), Some(inquiry)) => inquiry.holders(state, secret),
+        (Some(secret), None) => holders(state, &Reports::new(), secret),
+    })
+}
+
+/// For each stored version, the first one with the same bytes.
+fn first_versions_of_values(
+    manager: &Manager,
+    by: &Caller,
+    secret: &Secret,
+) -> Result<BTreeMap<Version, Version>, Status> {
+    let mut values: Vec<(Version, SecretBytes)> = Vec::new();
+    let mut firsts = BTreeMap::new();
+    for (version, stored) in secret.versions.iter() {
+        let value =
+            open_stored(manager, by, ValueKey { secret: secret.id, version }, &stored.value)?;
+        let first = values.iter().find(|(_, known)| *known == value).map(|(first, _)| *first);
+        firsts.insert(version, first.unwrap_or(version));
+        if first.is_none() {
+            values.push((version, value));
+        }
+    }
+    Ok(firsts)
+}
+
+fn note(name: &str, reason: StillInUse) -> String {
+    match reason {
+        StillInUse::SameValue { version, exposed } => {
+            format!(
+                "{name}: version {version} has the same value as version {exposed}; rotate it to a new one"
+            )
+        }
+        StillInUse::NeverChanged(exposed) => format!(
+            "{name}: all stored versions have one value, which may be that of version {exposed}; rotate it to a new one"
+        ),
+        StillInUse::Held(exposed) => {
+            format!(
+                "{name}: something may still have version {exposed}; see 'keyhole secret status {name}'"
+            )
+        }
+    }
+}

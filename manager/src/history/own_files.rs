@@ -1,0 +1,192 @@
+//! Answers a question from the files of this manager.
+
+use std::io;
+use std::time::Duration;
+
+use keyhole_evidence::audit::{
+    AccessRow, Answer, ChangeRow, ExposedRow, Gap, Missing, Present, Query, Question, ReadRow,
+    SecretNames,
+};
+use keyhole_evidence::is_given_out;
+use keyhole_proto::v1::{self, AuditKind};
+use keyhole_state::{Scope, State};
+use tonic::Status;
+
+use super::gap;
+use crate::audit::{self, AuditFiles};
+use crate::authz::{Action, Authorized};
+use crate::manager::Manager;
+use crate::status::{internal, invalid};
+
+/// How long the lines of applied changes may take to reach the file.
+const LINES_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// What a question needs of the state. All of it is from one log index.
+enum Prepared {
+    Changes,
+    Reads(SecretNames),
+    Unused(SecretNames),
+    Exposed(Present),
+    Access(Present),
+    Tail,
+}
+
+pub(crate) async fn of_own_files<A: Action>(
+    manager: &Manager,
+    by: &Authorized<A>,
+    question: &v1::AuditQuestion,
+    scope: &Scope,
+) -> Result<v1::AuditAnswer, Status> {
+    let _turn = manager.audit_scans.acquire().await;
+    let (index, query, prepared) = manager.view(by, |state| {
+        let query = Query::new(state, question_in(question), scope.clone());
+        prepare(state, question).map(|prepared| (state.index(), query, prepared))
+    })?;
+    let is_written =
+        manager.wait_applied(by, index, LINES_TIMEOUT).await && manager.audit.waits().is_none();
+    let files = AuditFiles(manager.audit.folder().into());
+    let mut answer = match prepared {
+        Prepared::Changes => answer_out(read(move || query.changes(&files)).await?, change_row),
+        Prepared::Reads(names) => {
+            answer_out(read(move || query.reads(&files, &names)).await?, read_row)
+        }
+        Prepared::Unused(names) => {
+            answer_out(read(move || query.used_grants(&files, &names)).await?, read_row)
+        }
+        Prepared::Access(present) => {
+            answer_out(read(move || query.lost_access(&files, present)).await?, access_row)
+        }
+        Prepared::Exposed(present) => {
+            let scan = move || query.exposed(&files, present).map(|answer| (query, answer));
+            let (query, Answer { found, mut gaps, is_known }) = read(scan).await?;
+            manager.view(by, |state| {
+                let notes = found.reach(state, scope).into_iter().collect();
+                let found = found.rows(state, &query, &mut gaps);
+                let answer =
+                    answer_out(Answer { found, gaps, is_known }, |row| exposed_row(state, row));
+                v1::AuditAnswer { notes, ..answer }
+            })
+        }
+        Prepared::Tail => {
+            let question = question.clone();
+            let scope = scope.clone();
+            read(move || audit::tail(&files.0, &question, &scope)).await?
+        }
+    };
+    if !is_written {
+        answer.gaps.push(gap(Gap::ALWAYS, "cannot write its newest lines"));
+    }
+    Ok(answer)
+}
+
+fn prepare(state: &State, question: &v1::AuditQuestion) -> Result<Prepared, Status> {
+    Ok(match question.kind() {
+        AuditKind::Changes => Prepared::Changes,
+        AuditKind::Reads => Prepared::Reads(SecretNames::of(state)),
+        AuditKind::Unused => Prepared::Unused(SecretNames::of(state)),
+        AuditKind::Exposed => {
+            Prepared::Exposed(Present::of(state, given(&question.service).as_deref()))
+        }
+        AuditKind::Access => Prepared::Access(Present::of(state, None)),
+        AuditKind::Tail => Prepared::Tail,
+        AuditKind::Unspecified => {
+            return Err(invalid("this manager does not know the question; upgrade it"));
+        }
+    })
+}
+
+async fn read<T: Send + 'static>(
+    scan: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> Result<T, Status> {
+    let scanned = tokio::task::spawn_blocking(scan).await.map_err(io::Error::other);
+    scanned.flatten().map_err(|error| internal("cannot read the audit", error))
+}
+
+fn given(text: &str) -> Option<String> {
+    (!text.is_empty()).then(|| text.to_owned())
+}
+
+fn question_in(question: &v1::AuditQuestion) -> Question {
+    Question {
+        since: question.since,
+        until: (question.until != 0).then_some(question.until),
+        secret: given(&question.secret),
+        secret_id: given(&question.secret_id),
+        service: given(&question.service),
+        node: given(&question.node),
+        actor: given(&question.actor),
+    }
+}
+
+fn answer_out<R>(answer: Answer<Vec<R>>, row: impl Fn(R) -> v1::AuditRow) -> v1::AuditAnswer {
+    let gaps = answer.gaps.iter().map(|found| v1::AuditGap {
+        only_changes: found.missing == Missing::Changes,
+        ..gap(found.until, found.why)
+    });
+    v1::AuditAnswer {
+        gaps: gaps.collect(),
+        rows: answer.found.into_iter().map(row).collect(),
+        is_known: answer.is_known,
+        is_from_events: true,
+        ..Default::default()
+    }
+}
+
+fn change_row(row: ChangeRow) -> v1::AuditRow {
+    v1::AuditRow {
+        index: row.index,
+        first: row.at,
+        actor: row.actor,
+        action: row.action,
+        text: row.text,
+        secret: row.secrets.join(" "),
+        service: row.service.unwrap_or_default(),
+        node: row.node.unwrap_or_default(),
+        outcome: if row.is_refused { "refused" } else { "done" }.to_owned(),
+        ..Default::default()
+    }
+}
+
+fn read_row(row: ReadRow) -> v1::AuditRow {
+    v1::AuditRow {
+        first: row.first,
+        last: row.last,
+        text: row.through.unwrap_or_default(),
+        secret: row.secret,
+        secret_id: row.secret_id,
+        is_of_earlier_secret: row.is_of_earlier_secret,
+        versions: vec![row.version],
+        service: row.service,
+        node: row.hostname,
+        node_id: row.node,
+        program: row.program,
+        outcome: row.outcome,
+        count: row.count,
+        ..Default::default()
+    }
+}
+
+fn exposed_row(state: &State, row: ExposedRow) -> v1::AuditRow {
+    let versions: Vec<u64> = row.versions.into_iter().collect();
+    let id = row.secret_id.as_ref().and_then(|id| id.parse().ok());
+    let today = row.secret.parse().ok().and_then(|name| state.secret_id(&name));
+    v1::AuditRow {
+        is_in_use: id.is_some_and(|id| is_given_out(state, id, &versions)),
+        is_of_earlier_secret: today.is_some() && today != id,
+        secret: row.secret,
+        secret_id: row.secret_id.unwrap_or_else(|| "gone".to_owned()),
+        service: row.service.unwrap_or_default(),
+        text: row.cause.to_string(),
+        versions,
+        ..Default::default()
+    }
+}
+
+pub(crate) fn access_row(row: AccessRow) -> v1::AuditRow {
+    v1::AuditRow {
+        action: row.kind.word().to_owned(),
+        actor: row.name,
+        text: row.how,
+        ..Default::default()
+    }
+}
