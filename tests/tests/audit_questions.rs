@@ -3,11 +3,16 @@
 use std::fs;
 use std::sync::Arc;
 
+use keyhole_domain::KEPT_VERSIONS;
 use keyhole_tests::engine::DockerMachine;
 use keyhole_tests::{
     Cluster, Ground, Machine, NodeOptions, Ran, in_task_directories, plain_command, run, wait,
 };
 use rustix::process::Signal;
+
+use crate::canary::id_of;
+use crate::operators::Person;
+use crate::templates::write;
 
 const EXPOSED: &str = "{{.Secret}} {{.Versions}} {{.Service}}{{.Because}} {{.StillInUse}}";
 const READS: &str = "{{.Secret}} {{.Version}} {{.Service}} {{.Program}} {{.Note}}";
@@ -163,6 +168,7 @@ fn an_operator_is_named_and_a_scope_hides_the_rest() {
     cluster.ok(["cluster", "join-token", "--rotate", "--expiry", "1h", "manager"]);
     machine.rotate("payroll", "three");
     cluster.ok(["operator", "rm", "ci", "ann"]);
+    task.text(machine.at("web-env")).unwrap();
     let exposed =
         ["web-db 2 wrote it yes", "web-key 1 apichanged the service yes", "web-key 1 wrote it yes"];
     answers(cluster, "audit exposed --operator ci", EXPOSED, &exposed);
@@ -229,6 +235,144 @@ fn no_answer_is_silent_about_what_it_leaves_out() {
     fs::write(&file, String::from_iter(kept)).unwrap();
     machine.cluster.resume();
     is_incomplete(&machine.cluster, "audit changes", "has damaged lines");
+}
+
+#[test]
+#[ignore = "needs root"]
+fn an_operator_is_exposed_to_all_that_follows_a_template_or_a_node_of_theirs() {
+    let machine = Machine::start();
+    let cluster = &machine.cluster;
+    for name in ["db", "payroll", "later", "zoned"] {
+        machine.secret(name, "one");
+    }
+    write(cluster, "env", "{{ secret `db` }}");
+    machine.service("web", &["env"]);
+    let bob = Person::new(cluster, "bob", &["--role", "writer", "--secrets", "*"], None);
+    bob.ok_with(&["secret", "apply", "--template", "env", "-"], b"{{ secret `payroll` }}");
+    machine.update("web", &["--secret-add", "later"]);
+    machine.service("api", &["env", "db"]);
+    machine.rotate("payroll", "two");
+    cluster.ok(["operator", "rm", "bob"]);
+    machine.rotate("payroll", "three");
+    let of_bob = [
+        "db 1 webchanged its template yes",
+        "env 1-3 webchanged its template no",
+        "env 2, 3 apichanged its template no",
+        "later 1 webchanged its template yes",
+        "payroll 1, 2 apichanged its template no",
+        "payroll 1, 2 webchanged its template no",
+    ];
+    answers(cluster, "audit exposed --operator bob", EXPOSED, &of_bob);
+    let reach = ask(cluster, "audit exposed --operator bob", EXPOSED).stderr;
+    assert_eq!(reach, "as writer for *, bob could reach 5 of today's 5 secrets\n");
+
+    cluster.ok(["service", "create", "job", "--secret=zoned", "--constraint=node.labels.zone==a"]);
+    let ann = Person::new(cluster, "ann", &["--role", "admin"], None);
+    ann.ok(&["node", "update", "--label-add=zone=a", cluster.ok(["node", "ls", "-q"]).trim()]);
+    answers(cluster, "audit exposed --operator ann", EXPOSED, &[]);
+    let _job = machine.task("job");
+    answers(cluster, "audit exposed --operator ann", EXPOSED, &["zoned 1 jobchanged its node yes"]);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn an_exposed_version_is_in_use_while_its_value_is_current_or_a_process_has_it() {
+    let mut machine = Machine::start();
+    let task = machine.web("one");
+    let cluster = &machine.cluster;
+    let bob = Person::new(cluster, "bob", &["--role", "writer"], None);
+    bob.ok_with(&["secret", "rotate", "--wait", "pw", "-"], b"known");
+    task.text(machine.at("pw")).unwrap();
+    cluster.ok(["operator", "rm", "bob"]);
+    let expect = |in_use: &str, note: &str| {
+        let ran = ask(cluster, "audit exposed --operator bob", "{{.Versions}} {{.StillInUse}}");
+        assert!(ran.stdout == format!("2 {in_use}\n") && ran.stderr.contains(note), "{ran:?}");
+    };
+    machine.rotate("pw", "known");
+    expect("yes", "pw: version 3 has the same value as version 2");
+    (0..KEPT_VERSIONS).for_each(|_| machine.rotate("pw", "known"));
+    expect("yes", "pw: all stored versions have one value");
+    machine.rotate("pw", "new");
+    expect("yes", "pw: something may still have version 2");
+    task.text(machine.at("pw")).unwrap();
+    expect("no", "");
+
+    let rollback = |cluster: &Cluster| cluster.keyhole(["secret", "rollback", "pw"]).stderr;
+    assert_eq!(rollback(cluster), "");
+    let eve = Person::new(cluster, "eve", &["--role", "writer"], None);
+    eve.ok_with(&["secret", "rotate", "pw", "-"], b"eve knows it");
+    cluster.ok(["operator", "rm", "eve"]);
+    machine.rotate("pw", "newer");
+    assert!(rollback(cluster).contains("was written by the removed operator eve"));
+    machine.node.stop(Signal::TERM);
+    let cluster = &machine.cluster;
+    cluster.ok(["node", "rm", "--force", cluster.ok(["node", "ls", "-q"]).trim()]);
+    cluster.ok_with(["secret", "rotate", "pw", "-"], b"safe");
+    cluster.ok_with(["secret", "rotate", "pw", "-"], b"safe, too");
+    assert_eq!(rollback(cluster), "");
+    assert!(rollback(cluster).contains("may have been on a removed node"));
+}
+
+#[test]
+#[ignore = "needs root"]
+fn two_secrets_with_one_name_stay_apart() {
+    let machine = Machine::start();
+    let cluster = &machine.cluster;
+    let task = machine.web("one");
+    task.text(machine.at("pw")).unwrap();
+    answers(cluster, "audit reads", "{{.Secret}}", &["pw"]);
+    task.end();
+    cluster.ok(["service", "rm", "--force", "web"]);
+    cluster.ok(["secret", "rm", "pw"]);
+    machine.secret("pw", "two");
+    machine.service("web", &["pw"]);
+    answers(cluster, "audit unused", "{{.Secret}}", &["pw"]);
+    machine.task("web").text(machine.at("pw")).unwrap();
+    let format = "{{.Version}} {{.Note}}";
+    answers(
+        cluster,
+        "audit reads --secret pw",
+        format,
+        &["1", "1 an earlier secret with this name"],
+    );
+    let id = cluster.ok(["secret", "ls", "-q"]);
+    answers(cluster, &format!("audit reads --secret {}", id.trim()), format, &["1"]);
+    let changes = format!("audit changes --secret {}", id.trim());
+    answers(cluster, &changes, "{{.Action}}", &["secret.create", "service.create"]);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_command_that_ends_a_canary_says_so() {
+    let machine = Machine::start();
+    let cluster = &machine.cluster;
+    let task = machine.web("one");
+    cluster
+        .ok_with(["secret", "rotate", "--hold", "--canary-task", &id_of(&task), "pw", "-"], b"two");
+    machine.rotate("pw", "three");
+    let changes = ask(cluster, "audit changes --secret pw", "{{.Change}}").stdout;
+    assert_eq!(changes.lines().last(), Some("pw v3: ended the canary of pw v2"));
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_removed_manager_hides_its_requests_and_the_reads_of_its_last_day() {
+    let mut managers = Cluster::of(3);
+    let gone = managers
+        .iter()
+        .position(|one| one.address() != managers[Cluster::leader(&managers)].address());
+    let mut gone = managers.remove(gone.unwrap());
+    let list = managers[0].ok(["manager", "ls", "--format", "{{.Address}} {{.ID}}"]);
+    let id =
+        list.lines().find_map(|row| row.strip_prefix(&format!("{} ", gone.address()))).unwrap();
+    gone.stop(Signal::TERM);
+    is_incomplete(&managers[0], "audit changes --actor 0", "does not answer");
+    managers[0].ok(["manager", "rm", id]);
+    is_incomplete(&managers[0], "audit changes --actor 0", "a manager was removed");
+    assert_eq!(managers[0].keyhole(["audit", "changes"]).code, 0);
+    // A node does not report a read again on the same day, so no earlier time would do.
+    let said = is_incomplete(&managers[0], "audit reads", "a manager was removed").stderr;
+    assert!(said.contains("T00:00:00Z"), "{said}");
 }
 
 #[test]

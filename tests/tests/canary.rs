@@ -107,7 +107,7 @@ fn a_version_that_nobody_reads_does_not_spread() {
     versions_become(&machine.cluster, "1");
 }
 
-fn id_of(task: &Probe) -> String {
+pub(super) fn id_of(task: &Probe) -> String {
     task.cgroup().file_name().unwrap().to_str().unwrap().to_owned()
 }
 
