@@ -4,6 +4,7 @@
 mod apply;
 mod audit;
 mod audit_questions;
+mod audit_truth;
 mod backup;
 mod backup_keys;
 mod bad_input;
