@@ -26,16 +26,17 @@ ALLOWED = {
     "node-fs": {"domain", "proto", "secmem", "view", "wire"},
     "rotator": {"domain", "proto", "secmem"},
     "cli": {"domain", "proto", "secmem", "wire", "manager", "node-fs", "rotator"},
-    "decoders": {"domain", "proto", "secmem", "wire", "state", "view", "manager", "node-fs", "rotator", "memdisk"},
+    "decoders": {"domain", "proto", "secmem", "wire", "state", "evidence", "view", "manager", "node-fs", "rotator",
+                 "memdisk"},
     "sim": {"domain", "proto", "secmem", "wire", "state", "manager", "rotator", "memdisk"},
     "memdisk": {"manager"},
-    "tests": {"domain", "proto", "secmem", "wire", "state", "view", "manager", "node-fs"},
+    "tests": {"domain", "proto", "secmem", "wire", "state", "evidence", "view", "manager", "node-fs"},
 }
 # What pure crates may use of the world, outside tests.
 PURE = {
     "domain": {"serde", "thiserror"},
     "state": {"parking_lot", "thiserror"},
-    "evidence": set(),
+    "evidence": {"humantime", "serde", "serde_json"},
     "view": {"serde", "sha2", "thiserror"},
 }
 # Members that may override the workspace's ban on unsafe code.

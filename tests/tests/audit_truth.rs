@@ -212,6 +212,14 @@ impl Run {
         }
     }
 
+    /// This mostly fails, and the refusal names the services and templates that use the secret.
+    fn renew(&mut self, name: &'static str) {
+        if self.act(&format!("secret rm {name}"), "", &[name]) {
+            self.actor = None;
+            self.write(name, "create");
+        }
+    }
+
     fn write_template(&mut self, result: &'static str) {
         let inputs: BTreeSet<&str> = [self.pick(&PLAIN), self.pick(&PLAIN)].into();
         let calls: String =
@@ -281,13 +289,7 @@ impl Run {
         match action {
             "rotate" | "import" => self.write(plain, action),
             "rollback" => _ = self.act(&format!("secret rollback {plain}"), "", &[plain]),
-            // This mostly fails, and the refusal names the services and templates that use the secret.
-            "renew" => {
-                if self.act(&format!("secret rm {plain}"), "", &[plain]) {
-                    self.actor = None;
-                    self.write(plain, "create");
-                }
-            }
+            "renew" => self.renew(plain),
             "template" => {
                 let result = self.pick(&RESULTS);
                 self.write_template(result);

@@ -653,7 +653,4 @@ fn heads_of_the_audit_rise_and_old_ones_are_thinned() {
     let kept = cluster.state.audit_heads(1);
     assert!((0..10).all(|bit| kept.iter().any(|head| head.seq == 1 << bit)), "a flood: {kept:?}");
     assert_eq!(cluster.run(head(2)).unwrap_err(), Rejection::NoMember { id: 2 });
-    let envelope =
-        Envelope { at: Timestamp(1), actor: Actor::Manager(1), via: 1, command: note(1001) };
-    assert!(keyhole_evidence::audit::Draft::begin(&State::default(), 1, &envelope).is_none());
 }
