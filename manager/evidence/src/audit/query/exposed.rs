@@ -69,7 +69,7 @@ impl Query {
                 }
             },
         )?;
-        Ok(Answer { found: Exposure { findings: walk.finish(), operator }, gaps, is_known })
+        Ok(Answer { found: Exposure { findings: walk.findings, operator }, gaps, is_known })
     }
 
     /// Takes back all changes of the period. `see` gets each event, in no particular order. `after` is called
@@ -102,13 +102,19 @@ impl Query {
             }
             _ => None,
         };
+        let mut is_cut_off = false;
         let take = |step: ControlFlow<(), Step>| {
+            is_cut_off = step.is_break();
             let Step { index, undo, actor } = step?;
             walk.undo(index, undo);
             after(&mut walk, actor.as_deref());
             ControlFlow::Continue(())
         };
         log.scan(self.question.since, Needs { reads: false, tasks: true }, usize::MAX, pick, take)?;
+        // No change between the beginning of the period and the operator's removal may have had an undo.
+        if !is_cut_off {
+            walk.enter_period();
+        }
         Ok(walk)
     }
 }

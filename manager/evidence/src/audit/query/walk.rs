@@ -194,7 +194,7 @@ impl<'a> Walk<'a> {
         for count in present.tasks.into_iter().filter(|count| watch.has_tasks(count)) {
             walk.add_tasks(&count, count.more);
         }
-        if !matches!(watch, Watch::Routes { .. }) {
+        if !matches!(watch, Watch::Routes { until, .. } if *until < u64::MAX) {
             walk.enter_period();
         }
         walk
@@ -232,13 +232,8 @@ impl<'a> Walk<'a> {
         }
     }
 
-    /// All that was found.
-    pub(super) fn finish(mut self) -> Findings {
-        self.enter_period();
-        self.findings
-    }
-
-    fn enter_period(&mut self) {
+    /// From now on, what the walk passes counts.
+    pub(super) fn enter_period(&mut self) {
         if self.index.is_none() {
             self.index = Some(u64::MAX);
             let names: Vec<String> = self.services.keys().cloned().collect();
