@@ -263,8 +263,15 @@ fn an_operator_is_exposed_to_all_that_follows_a_template_or_a_node_of_theirs() {
         "payroll 1, 2 webchanged its template no",
     ];
     answers(cluster, "audit exposed --operator bob", EXPOSED, &of_bob);
-    let reach = ask(cluster, "audit exposed --operator bob", EXPOSED).stderr;
-    assert_eq!(reach, "as writer for *, bob could reach 5 of today's 5 secrets\n");
+    let notes = ask(cluster, "audit exposed --operator bob", EXPOSED).stderr;
+    assert!(
+        notes.starts_with(
+            "as writer for *, bob could reach 5 of today's 5 secrets\ntheir changes still apply"
+        ),
+        "{notes}"
+    );
+    let since = || humantime::format_rfc3339_nanos(std::time::SystemTime::now());
+    answers(cluster, &format!("audit exposed --operator bob --since {}", since()), EXPOSED, &[]);
 
     cluster.ok(["service", "create", "job", "--secret=zoned", "--constraint=node.labels.zone==a"]);
     let ann = Person::new(cluster, "ann", &["--role", "admin"], None);
@@ -272,6 +279,12 @@ fn an_operator_is_exposed_to_all_that_follows_a_template_or_a_node_of_theirs() {
     answers(cluster, "audit exposed --operator ann", EXPOSED, &[]);
     let _job = machine.task("job");
     answers(cluster, "audit exposed --operator ann", EXPOSED, &["zoned 1 jobchanged its node yes"]);
+    let later = format!("audit exposed --operator ann --since {}", since());
+    machine.rotate("zoned", "two");
+    answers(cluster, &later, EXPOSED, &["zoned 1, 2 jobchanged its node yes"]);
+    ann.ok(&["cluster", "join-token", "worker"]);
+    let notes = ask(cluster, &later, EXPOSED).stderr;
+    assert!(notes.contains("join-token --rotate worker"), "{notes}");
 }
 
 #[test]

@@ -60,8 +60,12 @@ pub(crate) async fn of_own_files<A: Action>(
             let scan = move || query.exposed(&files, present).map(|answer| (query, answer));
             let (query, Answer { found, mut gaps, is_known }) = read(scan).await?;
             manager.view(by, |state| {
-                let notes = found.reach(state, scope).into_iter().collect();
+                let mut notes = found.notes(state, scope);
                 let found = found.rows(state, &query, &mut gaps);
+                // A scope hides the operators who have done nothing in it.
+                if scope.is_limited() && found.is_empty() {
+                    notes.clear();
+                }
                 let answer =
                     answer_out(Answer { found, gaps, is_known }, |row| exposed_row(state, row));
                 v1::AuditAnswer { notes, ..answer }

@@ -120,9 +120,9 @@ impl Query {
 }
 
 impl Exposure {
-    /// How much the operator's role and scope could reach, as a sentence.
-    pub fn reach(&self, state: &State, scope: &Scope) -> Option<String> {
-        self.operator.as_ref()?.reach(state, scope)
+    /// For an operator, how much they could reach and what remains of their access, in sentences.
+    pub fn notes(&self, state: &State, scope: &Scope) -> Vec<String> {
+        self.operator.as_ref().map(|operator| operator.notes(state, scope)).unwrap_or_default()
     }
 
     /// The rows that the viewer may see.

@@ -1,14 +1,16 @@
 //! What an operator has done that may have shown them a value.
 //!
 //! Whoever writes a version knows it. Whoever changes a [`Route`] may have led it to a machine of their own, so
-//! they may know all that has gone this way until their removal.
+//! they may know all that has gone this way until their removal. That holds also for a route from before the
+//! period of the question.
+
+mod notes;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
-use keyhole_state::{Role, Scope, Secret, State};
+use keyhole_state::{Secret, State};
 
-use super::access::way_to_secret;
 use super::walk::{Cause, Finding, Findings, Watch};
 use super::{Log, Query, names_node, parse_uid};
 use crate::audit::decode::{Entry, Needs};
@@ -16,11 +18,8 @@ use crate::audit::event::{Event, Object, Rights, Route, SecretRef, Token};
 use crate::audit::gap::{Gap, Gaps, Missing};
 
 const UNKNOWN_ROUTES: &str = "has a template or setting of theirs from before cluster level 3, whose line does not say which services it affected";
-const UNKNOWN_RIGHTS: Gap = Gap::new(
-    Gap::ALWAYS,
-    Missing::Changes,
-    "does not have their role and scope in this period; go back to their creation with --since",
-);
+const UNKNOWN_RIGHTS: Gap =
+    Gap::new(Gap::ALWAYS, Missing::Changes, "no longer has the line with their role and scope");
 
 /// A point in the history. A line of one manager has no index.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -54,15 +53,21 @@ impl TokenHistory {
     }
 }
 
-/// What the lines of the period say about one operator, or about all that have had one name.
+/// What the lines say about one operator, or about all that have had one name.
 #[derive(Debug, Default)]
 pub(super) struct Influence {
     name: String,
+    /// The beginning of the period.
+    since: u64,
     has_lines: bool,
     /// Whether they can still give commands.
     is_present: bool,
-    /// The index of their removal.
-    removed: Option<u64>,
+    created_at: Option<u64>,
+    removed: Option<Moment>,
+    /// Up to this time before the period, some of their routes may be unknown.
+    unknown_until: Option<u64>,
+    /// The names of the operators that they have created.
+    created_operators: BTreeSet<String>,
     /// By the operator's id.
     rights: BTreeMap<String, Rights>,
     sent: Findings,
@@ -88,10 +93,11 @@ impl Influence {
     ) -> io::Result<Self> {
         let name = query.question.actor.clone().unwrap_or_default();
         let is_present = query.actor_id.is_some() || parse_uid(&name).is_some();
-        let mut influence = Self { name, is_present, ..Self::default() };
+        let since = query.question.since;
+        let mut influence = Self { name, since, is_present, ..Self::default() };
         let needs = Needs { reads: false, tasks: false };
         let mut snapshot_at = 0;
-        log.for_each(query.question.since, needs, |entry| match entry {
+        log.for_each(0, needs, |entry| match entry {
             Entry::Change(event) | Entry::Request(event)
                 if event.is_done() && event.index <= last =>
             {
@@ -101,9 +107,11 @@ impl Influence {
                 }
             }
             Entry::Gap(gap) if gap.may_hide(Missing::Changes) => {
-                gaps.add(gap);
                 if gap.missing == Missing::Changes {
                     snapshot_at = gap.until.max(snapshot_at);
+                }
+                if gap.missing == Missing::All || gap.until >= since {
+                    influence.add_gap(gap, gaps);
                 }
             }
             _ => {}
@@ -126,6 +134,15 @@ impl Influence {
         self.has_lines
     }
 
+    /// A gap before the period must not make every later period incomplete, so it only gets a note.
+    fn add_gap(&mut self, gap: Gap, gaps: &mut Gaps) {
+        if gap.until >= self.since {
+            gaps.add(gap);
+        } else {
+            self.unknown_until = self.unknown_until.max(Some(gap.until));
+        }
+    }
+
     /// Notes what matters in anybody's command.
     fn add_any(&mut self, event: &Event) {
         let moment = Moment::of(event);
@@ -140,8 +157,12 @@ impl Influence {
                 if let Some(rights) = rights {
                     self.rights.insert(id.clone(), rights.clone());
                 }
-                if action == "operator.rm" {
-                    self.removed = self.removed.max(Some(event.index));
+                match action {
+                    "operator.rm" => self.removed = self.removed.max(Some(moment)),
+                    "operator.create" if self.created_at.is_none_or(|at| event.at < at) => {
+                        self.created_at = Some(event.at);
+                    }
+                    _ => {}
                 }
             }
             ("node.join", Some(Object::Node(node))) => {
@@ -164,18 +185,17 @@ impl Influence {
     fn add_own(&mut self, event: Event, gaps: &mut Gaps) {
         self.has_lines = true;
         let moment = Moment::of(&event);
-        if event.action == "cluster.backup" {
-            self.backups.push(moment);
+        if event.at >= self.since {
+            self.add_values(&event);
         }
-        for value in &event.written {
-            self.sent.add(value, None, Cause::Wrote);
-        }
-        for object in &event.facts.objects {
-            match object {
-                Object::Unchanged(value) => self.sent.add(value, None, Cause::SentSame),
-                Object::Token(token) => self.token(*token).seen.push(moment),
-                _ => {}
+        match event.facts.objects.first() {
+            Some(Object::Token(token)) => self.token(*token).seen.push(moment),
+            Some(Object::Operator { name: Some(name), .. })
+                if event.action == "operator.create" =>
+            {
+                self.created_operators.insert(name.clone());
             }
+            _ => {}
         }
         let routes = &event.facts.routes;
         let named: BTreeSet<&String> =
@@ -189,11 +209,25 @@ impl Influence {
                 Route::Result(_) => Cause::ChangedTemplate,
                 Route::Node(_) => Cause::ChangedNode,
                 Route::Unknown => {
-                    gaps.add(Gap::new(event.at, Missing::Changes, UNKNOWN_ROUTES));
+                    self.add_gap(Gap::new(event.at, Missing::Changes, UNKNOWN_ROUTES), gaps);
                     continue;
                 }
             };
             add_route(&mut self.routes, route.clone(), event.index, cause);
+        }
+    }
+
+    fn add_values(&mut self, event: &Event) {
+        if event.action == "cluster.backup" {
+            self.backups.push(Moment::of(event));
+        }
+        for value in &event.written {
+            self.sent.add(value, None, Cause::Wrote);
+        }
+        for object in &event.facts.objects {
+            if let Object::Unchanged(value) = object {
+                self.sent.add(value, None, Cause::SentSame);
+            }
         }
     }
 
@@ -206,7 +240,14 @@ impl Influence {
 
     /// What the walk has to look for.
     pub(super) fn watch(&self) -> Watch {
-        let until = if self.is_present { u64::MAX } else { self.removed.unwrap_or(u64::MAX) };
+        let end = match self.removed {
+            Some(removed) if !self.is_present => removed,
+            _ => Moment::NEVER,
+        };
+        let until = end.index;
+        if end.at < self.since {
+            return Watch::Routes { routes: BTreeMap::new(), until };
+        }
         let mut routes = self.routes.clone();
         // A node that has joined with a token that they knew may be their own.
         for (seen, replaced) in self.worker_token.periods() {
@@ -223,10 +264,12 @@ impl Influence {
     pub(super) fn add_findings(mut self, state: &State, findings: &mut Findings) {
         findings.0.append(&mut self.sent.0);
         let backups = self.backups.iter().map(|backup| (*backup, *backup)).collect();
-        let tokens = self.manager_token.periods().collect();
+        let tokens = self.manager_token.periods().filter(|(_, end)| end.at >= self.since).collect();
         for (periods, cause) in [(backups, Cause::Backup), (tokens, Cause::ManagerToken)] {
             let periods: Vec<(Moment, Moment)> = periods;
-            let Some(first) = periods.iter().map(|(from, _)| from.at).min() else { continue };
+            let Some(first) = periods.iter().map(|(from, _)| from.at.max(self.since)).min() else {
+                continue;
+            };
             let Some(last) = periods.iter().map(|(_, until)| *until).max() else { continue };
             let mut add = |secret, versions: BTreeSet<u64>| {
                 if !versions.is_empty() {
@@ -246,38 +289,6 @@ impl Influence {
             }
         }
     }
-
-    /// How much their role and scope could reach, as a sentence.
-    pub(super) fn reach(&self, state: &State, viewer: &Scope) -> Option<String> {
-        let name = &self.name;
-        let visible: Vec<&Secret> = state.scoped_to(viewer).secrets().collect();
-        let mut all: Vec<Rights> = self.rights.values().cloned().collect();
-        match state.find_operator(name) {
-            Ok(known) if !self.rights.contains_key(known.id.as_str()) => {
-                all.push(crate::audit::record::rights_of(known));
-            }
-            Err(_) if all.is_empty() => {
-                let text =
-                    format!("{name} is a user on a manager, and so could reach every secret");
-                return parse_uid(name).map(|_| text);
-            }
-            _ => {}
-        }
-        let parsed: Vec<(Role, Scope)> = all.iter().filter_map(Rights::parse).collect();
-        let reached = visible.iter().filter(|secret| {
-            parsed
-                .iter()
-                .any(|(role, scope)| way_to_secret(state, *role, scope, secret.id).is_some())
-        });
-        let share = format!("{} of today's {} secrets", reached.count(), visible.len());
-        // The patterns of another scope may have names outside the viewer's.
-        Some(if viewer.is_limited() {
-            format!("the role and scope of {name} could reach {share} in your scope")
-        } else {
-            let rights: Vec<String> = all.iter().map(Rights::describe).collect();
-            format!("as {}, {name} could reach {share}", rights.join(" and as "))
-        })
-    }
 }
 
 fn add_route(routes: &mut BTreeMap<Route, (u64, Cause)>, route: Route, index: u64, cause: Cause) {
@@ -295,19 +306,5 @@ fn newest_at(secret: &Secret, moment: Moment) -> u64 {
         _ if secret.created_at.0 > moment.at => 0,
         Some((later, _)) => later.get() - 1,
         None => secret.last.get(),
-    }
-}
-
-impl Rights {
-    fn parse(&self) -> Option<(Role, Scope)> {
-        let role = Role::ALL.into_iter().find(|role| role.to_string() == self.role)?;
-        Some((role, Scope::new(&self.secrets, &self.services).ok()?))
-    }
-
-    fn describe(&self) -> String {
-        match self.secrets.as_slice() {
-            [] => self.role.clone(),
-            patterns => format!("{} for {}", self.role, patterns.join(", ")),
-        }
     }
 }

@@ -1,0 +1,94 @@
+//! What the reader has to know about an operator beside the list of versions.
+
+use std::collections::BTreeSet;
+
+use keyhole_state::{Role, Scope, Secret, State};
+
+use super::{Influence, Moment};
+use crate::audit::encode::format_time;
+use crate::audit::event::Rights;
+use crate::audit::query::access::way_to_secret;
+use crate::audit::query::parse_uid;
+use crate::audit::record::rights_of;
+
+impl Influence {
+    /// One sentence for each thing that the rows do not show.
+    pub(in crate::audit::query) fn notes(&self, state: &State, viewer: &Scope) -> Vec<String> {
+        let name = &self.name;
+        let mut notes: Vec<String> = self.reach(state, viewer).into_iter().collect();
+        if let Some(until) = self.unknown_until
+            && self.created_at.is_none_or(|at| at <= until)
+        {
+            notes.push(format!(
+                "the audit does not show all that {name} has redirected up to {:.19}Z, which may still apply",
+                format_time(until)
+            ));
+        }
+        if !self.is_present && !self.routes.is_empty() {
+            notes.push(format!(
+                "their changes still apply, and may send new values to them, too; before you rotate, review \
+                 'keyhole audit changes --actor {name}'"
+            ));
+        }
+        if viewer.is_limited() {
+            return notes;
+        }
+        for (token, history) in [("worker", &self.worker_token), ("manager", &self.manager_token)] {
+            if history.periods().any(|(_, replaced)| replaced == Moment::NEVER) {
+                notes.push(format!(
+                    "they have seen a join token that was not replaced; before you rotate, run \
+                     'keyhole cluster join-token --rotate {token}'"
+                ));
+            }
+        }
+        let operators = state.operators().values().map(|operator| operator.name.as_str());
+        let created: Vec<&str> =
+            operators.filter(|one| self.created_operators.contains(*one)).collect();
+        if !created.is_empty() {
+            notes.push(format!(
+                "they have created these operators, and may have kept their files: {}",
+                created.join(", ")
+            ));
+        }
+        notes
+    }
+
+    /// How much their role and scope could reach.
+    fn reach(&self, state: &State, viewer: &Scope) -> Option<String> {
+        let name = &self.name;
+        let mut all: Vec<Rights> = self.rights.values().cloned().collect();
+        all.extend(state.find_operator(name).map(rights_of));
+        if all.is_empty() {
+            parse_uid(name)?;
+            return Some(format!("{name} is a user on a manager, and so could reach every secret"));
+        }
+        let parsed: Vec<(Role, Scope)> = all.iter().filter_map(Rights::parse).collect();
+        let visible: Vec<&Secret> = state.scoped_to(viewer).secrets().collect();
+        let reached = visible.iter().filter(|secret| {
+            parsed
+                .iter()
+                .any(|(role, scope)| way_to_secret(state, *role, scope, secret.id).is_some())
+        });
+        let share = format!("{} of today's {} secrets", reached.count(), visible.len());
+        // The patterns of another scope may have names outside the viewer's.
+        if viewer.is_limited() {
+            return Some(format!("the role and scope of {name} could reach {share} in your scope"));
+        }
+        let rights: BTreeSet<String> = all.iter().map(Rights::describe).collect();
+        Some(format!("as {}, {name} could reach {share}", Vec::from_iter(rights).join(" and as ")))
+    }
+}
+
+impl Rights {
+    fn parse(&self) -> Option<(Role, Scope)> {
+        let role = Role::ALL.into_iter().find(|role| role.to_string() == self.role)?;
+        Some((role, Scope::new(&self.secrets, &self.services).ok()?))
+    }
+
+    fn describe(&self) -> String {
+        match self.secrets.as_slice() {
+            [] => self.role.clone(),
+            patterns => format!("{} for {}", self.role, patterns.join(", ")),
+        }
+    }
+}
