@@ -286,7 +286,7 @@ impl QuestionOptions {
             let earlier = answer.rows.iter().filter(|row| row.is_of_earlier_secret);
             for name in earlier.map(|row| &row.secret).collect::<BTreeSet<_>>() {
                 console.note(&format!(
-                    "{name}: an earlier secret had this name; --format 'table {{{{.Secret}}}}\\t{{{{.Versions}}}}\\t{{{{.SecretID}}}}' tells them apart"
+                    "{name}: an earlier secret had this name, and its values cannot be compared with today's; --format 'table {{{{.Secret}}}}\\t{{{{.Versions}}}}\\t{{{{.SecretID}}}}' tells them apart"
                 ));
             }
         }
@@ -298,7 +298,9 @@ impl QuestionOptions {
             _ => {
                 let next = UNIX_EPOCH + Duration::from_nanos(until) + Duration::from_secs(1);
                 let next = humantime::format_rfc3339_seconds(next);
-                format!("the answer is complete only with --since {next}: {reasons}")
+                // A gap in the reads lasts to the end of its day.
+                let ahead = if until > now { ", which has not come yet" } else { "" };
+                format!("the answer is complete only with --since {next}{ahead}: {reasons}")
             }
         }))
     }

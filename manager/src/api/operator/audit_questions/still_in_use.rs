@@ -40,6 +40,7 @@ pub(super) async fn complete(
         let Some(secret) = manager.view(by, |state| state.secrets().get(&id).cloned()) else {
             continue;
         };
+        let is_result = manager.view(by, |state| state.template(id).is_some());
         let first_with_value = first_versions_of_values(manager, by, &secret)?;
         let have_same_value =
             |one, other| first_with_value.get(&one) == first_with_value.get(&other);
@@ -49,7 +50,9 @@ pub(super) async fn complete(
             });
             if let Some(reason) = reason {
                 row.is_in_use = true;
-                notes.entry(row.secret.clone()).or_insert_with(|| note(&row.secret, reason));
+                notes
+                    .entry(row.secret.clone())
+                    .or_insert_with(|| note(&row.secret, is_result, reason));
             }
         }
     }
@@ -95,15 +98,18 @@ fn first_versions_of_values(
     Ok(firsts)
 }
 
-fn note(name: &str, reason: StillInUse) -> String {
+fn note(name: &str, is_result: bool, reason: StillInUse) -> String {
+    let advice = if is_result {
+        "change that in its input, unless it is no secret, such as a user name"
+    } else {
+        "rotate it to a new one"
+    };
     match reason {
         StillInUse::SameValue { version, exposed } => {
-            format!(
-                "{name}: version {version} has the same value as version {exposed}; rotate it to a new one"
-            )
+            format!("{name}: version {version} has the same value as version {exposed}; {advice}")
         }
         StillInUse::NeverChanged(exposed) => format!(
-            "{name}: all stored versions have one value, which may be that of version {exposed}; rotate it to a new one"
+            "{name}: all stored versions have one value, which may be that of version {exposed}; {advice}"
         ),
         StillInUse::Held(exposed) => {
             format!(
