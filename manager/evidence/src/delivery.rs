@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use keyhole_domain::{NodeId, SecretId, ServiceId};
+use keyhole_domain::{NodeId, SecretId, ServiceName};
 use keyhole_state::{Grant, Revocation, State, Task, TaskStanding};
 
 use crate::routes::contents_of;
@@ -15,8 +15,8 @@ pub enum Change {
     Secrets(BTreeSet<SecretId>),
     /// These secrets were rotated or revoked: `secret status --wait` does not know which wait it continues.
     SecretsOrGrants(BTreeSet<SecretId>),
-    /// These services were changed or removed.
-    Services(BTreeSet<ServiceId>),
+    /// These services were changed or removed. An offline node may still serve an earlier one with such a name.
+    Services(BTreeSet<ServiceName>),
     /// The command does not say; releases before 0.4 send this for services.
     Unknown,
 }
@@ -32,14 +32,15 @@ pub fn awaited_nodes(state: &State, change: &Change) -> BTreeSet<NodeId> {
             let mut lost = revocation.secrets.iter().flat_map(|lost| contents_of(state, lost));
             lost.any(|secret| secrets.contains(&secret))
         }
-        Change::Services(services) => services.contains(&revocation.service),
+        Change::Services(services) => services.contains(&revocation.name),
         Change::Unknown => true,
     };
     let (caller, tasks): (_, Vec<&Task>) = match change {
         Change::Secrets(secrets) => (Caller::RotationWait, followers(state, secrets)),
         Change::SecretsOrGrants(secrets) => (Caller::ServiceWait, followers(state, secrets)),
         Change::Services(services) if state.level() >= 3 || all_exist(state, services) => {
-            let tasks = services.iter().flat_map(|service| state.tasks_of_service(*service));
+            let known = services.iter().filter_map(|name| state.service_id(name));
+            let tasks = known.flat_map(|service| state.tasks_of_service(service));
             (Caller::ServiceWait, tasks.collect())
         }
         // Below cluster level 3, nothing records where a removed service has run.
@@ -57,8 +58,8 @@ pub fn awaited_nodes(state: &State, change: &Change) -> BTreeSet<NodeId> {
     blocking.map(|(node, _)| node).collect()
 }
 
-fn all_exist(state: &State, services: &BTreeSet<ServiceId>) -> bool {
-    services.iter().all(|service| state.services().contains_key(service))
+fn all_exist(state: &State, services: &BTreeSet<ServiceName>) -> bool {
+    services.iter().all(|name| state.service_id(name).is_some())
 }
 
 /// The tasks with a file that follows one of these secrets, also through a result.

@@ -321,8 +321,8 @@ impl World {
 
     /// A node that serves a secret without the right to it is awaited, and a node that has never had it is not.
     fn check_waits(&self, services: [ServiceId; SERVICES as usize]) {
-        for service in services {
-            let awaited = awaited_nodes(&self.state, &Change::Services([service].into()));
+        for (number, service) in (0..).zip(services) {
+            let awaited = awaited_nodes(&self.state, &change_of(number));
             for (node, machine) in &self.machines {
                 let is_stale = !machine.files(Some(service)).is_empty()
                     && !self.state.is_entitled(*node, service, secret());
@@ -418,7 +418,22 @@ fn an_offline_cache_delays_a_revocation_but_no_rotation() {
     assert!(world.holders(world.state.revision()).iter().any(is_revocation));
     let resumed = Change::SecretsOrGrants([secret()].into());
     assert_eq!(awaited_nodes(&world.state, &resumed), [node(0)].into());
-    let [revoked, foreign] = world.services.map(|service| Change::Services([service].into()));
+    let [revoked, foreign] = [0, 1].map(change_of);
     assert_eq!(awaited_nodes(&world.state, &revoked), [node(0)].into());
     assert_eq!(awaited_nodes(&world.state, &foreign), [].into());
+}
+
+fn change_of(service: u8) -> Change {
+    Change::Services([format!("service{service}").parse().unwrap()].into())
+}
+
+#[test]
+fn a_change_also_waits_for_the_removal_of_an_earlier_service_with_the_name() {
+    let mut world = World::new();
+    for step in
+        [Step::Start { service: 0, node: 0 }, Step::Cut(0), Step::Remove(0), Step::Revoke(0)]
+    {
+        world.step(&step);
+    }
+    assert_eq!(awaited_nodes(&world.state, &change_of(0)), [node(0)].into());
 }

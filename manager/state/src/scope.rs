@@ -232,16 +232,6 @@ impl<'a> ScopedState<'a> {
         self.state.services.get(&id).filter(|service| self.scope.has_service(&service.name))
     }
 
-    /// Whether this id belongs to a service outside the scope. A removed service counts as long as a
-    /// revocation names it.
-    pub fn hides_service(self, id: ServiceId) -> bool {
-        if let Some(service) = self.state.services.get(&id) {
-            return !self.scope.has_service(&service.name);
-        }
-        let mut revocations = self.state.nodes.values().flat_map(|node| &node.revocations);
-        revocations.any(|lost| lost.service == id && !self.scope.has_service(&lost.name))
-    }
-
     /// Finds the secret that an operator named. The whole id is tried first, then the name, then
     /// the beginning of an id. `intent` decides how long this beginning must be.
     pub fn find_secret(self, text: &str, intent: LookupIntent) -> Result<&'a Secret, Rejection> {

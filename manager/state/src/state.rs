@@ -87,6 +87,11 @@ impl State {
         &self.services
     }
 
+    /// The id of the service with this name.
+    pub fn service_id(&self, name: &keyhole_domain::ServiceName) -> Option<ServiceId> {
+        self.service_names.get(name).copied()
+    }
+
     /// All tasks by id, including the ended tasks that are still remembered.
     pub fn tasks(&self) -> &BTreeMap<TaskId, Task> {
         &self.tasks

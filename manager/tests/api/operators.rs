@@ -146,9 +146,8 @@ async fn a_scope_shows_and_changes_its_own_names_only() {
         };
         refused(ann.watch_delivery(watch).await.map(drop), Code::NotFound, &nothing);
     }
-    let api = root.inspect_service(object("api_1")).await.unwrap().into_inner().id;
-    let watch = v1::WatchDeliveryRequest { services: vec![api], ..Default::default() };
-    refused(ann.watch_delivery(watch).await.map(drop), Code::NotFound, "no service has the id");
+    let watch = v1::WatchDeliveryRequest { services: vec!["api_1".into()], ..Default::default() };
+    refused(ann.watch_delivery(watch).await.map(drop), Code::NotFound, "api_1 not found");
     let foreign = v1::CreateServiceRequest {
         name: "web-2".into(),
         grants: vec![grant("db_1")],

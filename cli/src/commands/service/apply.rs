@@ -72,10 +72,8 @@ impl ServiceApplyArgs {
         if revision.is_none() {
             return Ok(());
         }
-        // Managers before 0.4 send no ids, and ignore them.
-        let changed =
-            items.into_iter().filter(|item| item.change != "unchanged" && !item.id.is_empty());
-        let services = changed.map(|item| item.id).collect();
+        let changed = items.into_iter().filter(|item| item.change != "unchanged");
+        let services = changed.map(|item| item.name).collect();
         self.wait.run_for_services(&mut manager, console, revision, services).await
     }
 

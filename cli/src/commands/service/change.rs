@@ -216,7 +216,9 @@ impl ServiceUpdateArgs {
         if has_reads {
             confirm_reads(&mut manager, &changed).await?;
         }
-        self.wait.run_for_services(&mut manager, console, changed.revision, vec![changed.id]).await
+        self.wait
+            .run_for_services(&mut manager, console, changed.revision, vec![changed.name])
+            .await
     }
 }
 
@@ -232,7 +234,9 @@ impl ServiceRollbackArgs {
         let changed = changed.map_err(about(&self.service))?.into_inner();
         warn(console, &changed);
         console.line(&changed.name)?;
-        self.wait.run_for_services(&mut manager, console, changed.revision, vec![changed.id]).await
+        self.wait
+            .run_for_services(&mut manager, console, changed.revision, vec![changed.name])
+            .await
     }
 }
 

@@ -63,11 +63,10 @@ fn change_of(known: ScopedState<'_>, request: &v1::WatchDeliveryRequest) -> Repl
         return Ok(Change::Unknown);
     }
     let visible = |text: &String| {
-        let id = text.parse().map_err(invalid)?;
-        if known.hides_service(id) {
-            return Err(Status::not_found(format!("no service has the id {id}")));
+        if !known.has_service_named(text) {
+            return Err(Status::not_found(format!("service {text:.80} not found")));
         }
-        Ok(id)
+        text.parse().map_err(invalid)
     };
     request.services.iter().map(visible).collect::<Reply<_>>().map(Change::Services)
 }

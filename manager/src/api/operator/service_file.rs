@@ -88,7 +88,6 @@ fn plan(seen: ScopedState<'_>, request: &v1::ApplyServicesRequest) -> Result<Pla
         plan.items.push(Item {
             name: name.to_string(),
             change: "removed".to_owned(),
-            id: service.id.to_string(),
             ..Default::default()
         });
         plan.changes.push(ServiceChange {
@@ -172,7 +171,6 @@ impl Plan {
             change: word.to_owned(),
             differences,
             warnings: Vec::new(),
-            id: id.to_string(),
         });
         Ok(())
     }
