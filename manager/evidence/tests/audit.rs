@@ -242,5 +242,7 @@ fn an_old_line_hides_its_text_from_a_scope_and_admits_what_it_cannot_tell() {
     let of_root = Question { actor: Some("root".into()), ..Question::default() };
     assert!(audited.exposed(of_root.clone()).1);
     audited.apply(&envelope(Command::ChangeCluster(ClusterChange::default())));
-    assert!(!audited.exposed(of_root).1);
+    assert!(!audited.exposed(of_root.clone()).1);
+    let later = Question { since: u64::MAX / 2, ..of_root };
+    assert!(!audited.exposed(later).1, "the change still applies in a later period");
 }

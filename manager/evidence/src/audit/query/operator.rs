@@ -18,6 +18,11 @@ use crate::audit::event::{Event, Object, Rights, Route, SecretRef, Token};
 use crate::audit::gap::{Gap, Gaps, Missing};
 
 const UNKNOWN_ROUTES: &str = "has a template or setting of theirs from before cluster level 3, whose line does not say which services it affected";
+const EARLIER_ROUTES: Gap = Gap::new(
+    Gap::ALWAYS,
+    Missing::Changes,
+    "does not show all their earlier changes, which may still redirect secrets",
+);
 const UNKNOWN_RIGHTS: Gap =
     Gap::new(Gap::ALWAYS, Missing::Changes, "no longer has the line with their role and scope");
 
@@ -64,7 +69,7 @@ pub(super) struct Influence {
     is_present: bool,
     created_at: Option<u64>,
     removed: Option<Moment>,
-    /// Up to this time before the period, some of their routes may be unknown.
+    /// Up to this time, some of their routes may be unknown.
     unknown_until: Option<u64>,
     /// The names of the operators that they have created.
     created_operators: BTreeSet<String>,
@@ -110,9 +115,7 @@ impl Influence {
                 if gap.missing == Missing::Changes {
                     snapshot_at = gap.until.max(snapshot_at);
                 }
-                if gap.missing == Missing::All || gap.until >= since {
-                    influence.add_gap(gap, gaps);
-                }
+                influence.add_gap(gap, gaps);
             }
             _ => {}
         })?;
@@ -127,6 +130,9 @@ impl Influence {
         if !is_present && influence.has_lines && influence.rights.is_empty() {
             gaps.add(UNKNOWN_RIGHTS);
         }
+        if influence.may_have_hidden_routes() {
+            gaps.add(EARLIER_ROUTES);
+        }
         Ok(influence)
     }
 
@@ -134,13 +140,19 @@ impl Influence {
         self.has_lines
     }
 
-    /// A gap before the period must not make every later period incomplete, so it only gets a note.
     fn add_gap(&mut self, gap: Gap, gaps: &mut Gaps) {
         if gap.until >= self.since {
             gaps.add(gap);
-        } else {
-            self.unknown_until = self.unknown_until.max(Some(gap.until));
         }
+        self.unknown_until = self.unknown_until.max(Some(gap.until));
+    }
+
+    /// A route lasts until its operator is removed, so a later `--since` does not get past a gap.
+    fn may_have_hidden_routes(&self) -> bool {
+        let Some(until) = self.unknown_until else { return false };
+        let was_created_later = self.created_at.is_some_and(|at| at > until);
+        let left_at = self.removed.map_or(until, |removed| removed.at);
+        !was_created_later && (self.is_present || left_at >= self.since)
     }
 
     /// Notes what matters in anybody's command.

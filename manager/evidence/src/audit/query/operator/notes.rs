@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use keyhole_state::{Role, Scope, Secret, State};
 
 use super::{Influence, Moment};
-use crate::audit::encode::format_time;
 use crate::audit::event::Rights;
 use crate::audit::query::access::way_to_secret;
 use crate::audit::query::parse_uid;
@@ -16,14 +15,6 @@ impl Influence {
     pub(in crate::audit::query) fn notes(&self, state: &State, viewer: &Scope) -> Vec<String> {
         let name = &self.name;
         let mut notes: Vec<String> = self.reach(state, viewer).into_iter().collect();
-        if let Some(until) = self.unknown_until
-            && self.created_at.is_none_or(|at| at <= until)
-        {
-            notes.push(format!(
-                "the audit does not show all that {name} has redirected up to {:.19}Z, which may still apply",
-                format_time(until)
-            ));
-        }
         if !self.is_present && !self.routes.is_empty() {
             notes.push(format!(
                 "their changes still apply, and may send new values to them, too; before you rotate, review \
