@@ -49,7 +49,7 @@ pub(super) async fn write(
             node: node.to_string(),
             hostname: state.nodes().get(&node).map(|it| it.hostname.clone()).unwrap_or_default(),
             service: name(service.map_or(read.service.as_str(), |it| it.name.as_str())),
-            secret: name(&read.secret),
+            secret: name(secret.as_ref().map_or(&read.secret, |known| &known.name)),
             version: read.version,
             program: name(&read.program),
             outcome: if read.is_refused { "refused" } else { "allowed" }.to_owned(),
