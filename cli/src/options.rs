@@ -7,4 +7,5 @@ pub(crate) mod labels;
 pub(crate) mod logs;
 pub(crate) mod metrics;
 pub(crate) mod unit_file;
+pub(crate) mod update;
 pub(crate) mod wait;

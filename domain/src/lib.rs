@@ -23,6 +23,7 @@ mod selection;
 mod taken;
 mod target;
 mod template;
+mod update_config;
 mod verdict;
 mod version;
 
@@ -54,5 +55,6 @@ pub use template::{
     MAX_RENDER_BYTES, MAX_RESULTS_BYTES, MAX_TEMPLATE_INPUTS, MAX_TEMPLATES_OF_INPUT,
     ParsedTemplate, Placeholder, TemplateError, TemplateFunction, TemplatePart, field_template,
 };
+pub use update_config::UpdateConfig;
 pub use verdict::Verdict;
 pub use version::{Revision, Timestamp, Version, VersionError};

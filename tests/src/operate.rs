@@ -135,6 +135,7 @@ impl Operator {
             grants: grants.iter().map(grant).collect(),
             constraints: Vec::new(),
             pods: Vec::new(),
+            update: Default::default(),
         };
         self.api.clone().create_service(request).await.map(drop)
     }

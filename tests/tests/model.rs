@@ -167,6 +167,7 @@ fn command(step: &Step, state: &State) -> Option<Command> {
                 grants: requests(grants),
                 constraints: constraints(zones),
                 pods: Vec::new(),
+                update: Default::default(),
             },
         },
         Step::UpdateService(n, grants, zones, fresh) => {
@@ -180,6 +181,7 @@ fn command(step: &Step, state: &State) -> Option<Command> {
                     grants: requests(grants),
                     constraints: constraints(zones),
                     pods: Vec::new(),
+                    update: Default::default(),
                 },
             }
         }

@@ -5,7 +5,8 @@
 //! Nothing is skipped or guessed.
 
 use keyhole_domain::{
-    AssignedGrant, AssignedTask, FileMode, GrantId, Revision, TaskId, ValueKey, Version,
+    AssignedGrant, AssignedTask, FileMode, GrantId, Revision, TaskId, UpdateConfig, ValueKey,
+    Version,
 };
 use keyhole_domain::{HoldKind, Verdict};
 use keyhole_proto::v1;
@@ -57,6 +58,18 @@ pub fn value_key(record: Option<&v1::ValueRef>) -> Result<ValueKey, RecordError>
 /// Converts a reference to a secret's version to a message.
 pub fn value_ref(key: ValueKey) -> v1::ValueRef {
     v1::ValueRef { secret: key.secret.as_str().to_owned(), version: key.version.get() }
+}
+
+/// Reads the settings of a service's rollouts.
+pub fn update_config(record: Option<v1::UpdateConfig>) -> UpdateConfig {
+    let v1::UpdateConfig { parallelism, monitor_millis } = record.unwrap_or_default();
+    UpdateConfig { parallelism, monitor_millis }
+}
+
+/// The defaults have no message, because managers below cluster level 3 do not know it.
+pub fn update_config_record(config: UpdateConfig) -> Option<v1::UpdateConfig> {
+    let UpdateConfig { parallelism, monitor_millis } = config;
+    (config != UpdateConfig::default()).then_some(v1::UpdateConfig { parallelism, monitor_millis })
 }
 
 /// Reads one grant of an assignment.

@@ -70,13 +70,14 @@ impl ManagerClient {
         Self { api, exporter }
     }
 
-    /// Refuses `what` below cluster level 2. An older manager would drop it from the request without a word.
-    pub(crate) async fn require_level_2(&mut self, what: &str) -> Result<(), Failure> {
-        if self.receiver().await?.level >= 2 {
+    /// Refuses `what` below a cluster level. An older manager would silently drop it from the request.
+    pub(crate) async fn require_level(&mut self, level: u32, what: &str) -> Result<(), Failure> {
+        if self.receiver().await?.level >= level {
             return Ok(());
         }
         Err(Failure::new(format!(
-            "{what} needs cluster level 2: upgrade all managers to 0.3, then run 'keyhole cluster update --level 2'"
+            "{what} needs cluster level {level}: upgrade all managers to 0.{}, then run 'keyhole cluster update --level {level}'",
+            level + 1
         )))
     }
 

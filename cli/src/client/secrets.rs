@@ -88,7 +88,7 @@ pub(crate) async fn apply<V: Borrow<SecretBytes>>(
     request: v1::ApplySecretsRequest,
 ) -> Result<Vec<AppliedSecret>, Failure> {
     if request.template {
-        manager.require_level_2("a template").await?;
+        manager.require_level(2, "a template").await?;
     }
     let items = seal(&manager.receiver().await?, SealPurpose::Apply, items)?;
     let refused = refused(&items);

@@ -140,6 +140,7 @@ fn service(constraints: &[&str]) -> ServiceInfo {
             grants: vec![grant],
             constraints: constraints.iter().map(|c| (*c).to_owned()).collect(),
             pods: Vec::new(),
+            update: Default::default(),
         }),
         previous: None,
         running: 2,

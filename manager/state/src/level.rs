@@ -10,7 +10,7 @@
 
 use std::collections::BTreeSet;
 
-use keyhole_domain::{NEWEST_LEVEL, NodeId, ReadPattern};
+use keyhole_domain::{NEWEST_LEVEL, NodeId, ReadPattern, UpdateConfig};
 
 use crate::{
     Command, Outcome, Rejection, Role, RowKey, RunningTasks, Service, ServiceRequest, SourceStep,
@@ -31,8 +31,8 @@ pub(crate) fn release_of(level: u32) -> &'static str {
 #[deny(clippy::wildcard_enum_match_arm, reason = "a new command must be given a level")]
 fn needs(command: &Command) -> Option<(u32, String)> {
     let (level, what) = match command {
-        Command::UpdateService { running, .. } if *running != RunningTasks::default() => {
-            (2, "other grants for running tasks")
+        Command::UpdateService { running, spec, .. } if *running != RunningTasks::default() => {
+            return with_specs((2, "other grants for running tasks"), [spec]);
         }
         Command::CreateService { spec, .. } | Command::UpdateService { spec, .. } => {
             return service_needs(spec);
@@ -57,7 +57,10 @@ fn needs(command: &Command) -> Option<(u32, String)> {
         Command::BeginTrial { .. }
         | Command::EndTrial { .. }
         | Command::ClaimTask { succeeds: Some(_), .. } => (2, "a trial"),
-        Command::ApplyServices { .. } => (2, "a file of services"),
+        Command::ApplyServices { changes } => {
+            let specs = changes.iter().filter_map(|change| change.spec.as_ref());
+            return with_specs((2, "a file of services"), specs);
+        }
         Command::WriteTemplate(_) => (2, "a template"),
         Command::ClaimTask { pod: Some(_), .. } => (2, "the task of a pod"),
         Command::JoinNode { machine, .. } if !machine.is_empty() => (2, "a node in Kubernetes"),
@@ -108,10 +111,22 @@ fn needs(command: &Command) -> Option<(u32, String)> {
     Some((level, what.to_owned()))
 }
 
+/// What a command needs by itself, unless one of its specs needs a higher level.
+fn with_specs<'a>(
+    (level, what): (u32, &str),
+    specs: impl IntoIterator<Item = &'a ServiceRequest>,
+) -> Option<(u32, String)> {
+    let higher = specs.into_iter().filter_map(service_needs).filter(|(needed, _)| *needed > level);
+    higher.max().or_else(|| Some((level, what.to_owned())))
+}
+
 /// As [`needs`], for the settings of a service.
 fn service_needs(spec: &ServiceRequest) -> Option<(u32, String)> {
     // Without `..`, a new field does not compile until it has a level here.
-    let ServiceRequest { labels: _, grants, constraints, pods } = spec;
+    let ServiceRequest { labels: _, grants, constraints, pods, update } = spec;
+    if *update != UpdateConfig::default() {
+        return Some((3, "--update-parallelism or --update-monitor".to_owned()));
+    }
     if let Some(grant) = grants.iter().find(|grant| grant.reads != ReadPattern::Once) {
         return Some((2, format!("reads={}", grant.reads)));
     }

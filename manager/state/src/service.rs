@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use keyhole_domain::{
     Constraint, FileMode, GrantId, Labels, MAX_CONSTRAINT_BYTES, MAX_CONSTRAINTS, MAX_GRANTS,
-    PodPattern, ReadPattern, SecretId, ServiceId, ServiceName, Target, Timestamp, Version,
+    PodPattern, ReadPattern, SecretId, ServiceId, ServiceName, Target, Timestamp, UpdateConfig,
+    Version,
 };
 
 use crate::{
@@ -69,6 +70,8 @@ pub struct ServiceSpec {
     pub constraints: Vec<Constraint>,
     /// If there are any, only these pods get the secrets. Otherwise no pod does.
     pub pods: Vec<PodPattern>,
+    /// How fast the tasks get a new version.
+    pub update: UpdateConfig,
 }
 
 /// A service: a named set of secrets for its tasks.
@@ -112,6 +115,8 @@ pub struct ServiceRequest {
     pub constraints: Vec<Constraint>,
     /// As in [`ServiceSpec`].
     pub pods: Vec<PodPattern>,
+    /// As in [`ServiceSpec`].
+    pub update: UpdateConfig,
 }
 
 impl ServiceSpec {
@@ -122,12 +127,13 @@ impl ServiceSpec {
 
     /// A request that changes nothing.
     pub fn request(&self) -> ServiceRequest {
-        let Self { labels, grants, constraints, pods } = self.clone();
+        let Self { labels, grants, constraints, pods, update } = self.clone();
         ServiceRequest {
             labels,
             grants: grants.iter().map(Grant::request).collect(),
             constraints,
             pods,
+            update,
         }
     }
 }
@@ -189,9 +195,9 @@ impl State {
         before: &[Grant],
     ) -> Result<ServiceSpec, Rejection> {
         self.check_spec(request)?;
-        let ServiceRequest { labels, grants, constraints, pods } = request.clone();
+        let ServiceRequest { labels, grants, constraints, pods, update } = request.clone();
         let grants = self.number_grants(&grants, before)?;
-        Ok(ServiceSpec { labels, grants, constraints, pods })
+        Ok(ServiceSpec { labels, grants, constraints, pods, update })
     }
 
     /// Checks that a service may have this spec.

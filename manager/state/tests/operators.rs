@@ -52,6 +52,7 @@ fn serve(n: u8, name: &str, grants: &[u8]) -> Command {
             grants: grants.iter().map(|n| grant(*n)).collect(),
             constraints: vec![],
             pods: Vec::new(),
+            update: Default::default(),
         },
     }
 }
@@ -151,6 +152,7 @@ impl Cluster {
                 grants: grants.iter().map(|n| grant(*n)).collect(),
                 constraints: on.iter().map(|text| text.parse().unwrap()).collect(),
                 pods: Vec::new(),
+                update: Default::default(),
             },
         }
     }

@@ -122,6 +122,7 @@ impl Wish {
                     grants: vec![grant],
                     constraints: vec![],
                     pods: vec![],
+                    update: Default::default(),
                 };
                 Command::CreateService { id: service, name: "web".parse().unwrap(), spec }
             }

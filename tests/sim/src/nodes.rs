@@ -55,6 +55,7 @@ pub(crate) fn beginning() -> Vec<Command> {
                 grants: vec![grant],
                 constraints: Vec::new(),
                 pods: Vec::new(),
+                update: Default::default(),
             },
         },
     ];

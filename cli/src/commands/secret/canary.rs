@@ -68,7 +68,7 @@ impl CanaryOptions {
             return Ok(None);
         }
         // An older manager would give the value to all tasks.
-        manager.require_level_2("--canary").await?;
+        manager.require_level(2, "--canary").await?;
         Ok(Some(v1::TrialRequest { tasks: self.canary_task.clone() }))
     }
 

@@ -73,7 +73,7 @@ impl SecretUpdateArgs {
         let label_add = labels::checked(&self.label_add)?;
         let mut manager = ManagerClient::connect(global).await?;
         if self.origin_rm {
-            manager.require_level_2("--origin-rm").await?;
+            manager.require_level(2, "--origin-rm").await?;
         }
         let name = self.secret;
         let request = v1::UpdateSecretRequest {

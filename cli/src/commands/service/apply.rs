@@ -50,7 +50,10 @@ impl ServiceApplyArgs {
         let ServiceFile { name, services, lines } = self.read()?;
         let owner = name.unwrap_or_default();
         let mut manager = ManagerClient::connect(global).await?;
-        manager.require_level_2("a file of services").await?;
+        manager.require_level(2, "a file of services").await?;
+        if services.iter().any(|service| service.update.is_some()) {
+            manager.require_level(3, "update-parallelism or update-monitor").await?;
+        }
         let request =
             v1::ApplyServicesRequest { services, owner, prune: self.prune, dry_run: self.dry_run };
         let v1::ServicesApplied { items, revision, fault } =

@@ -11,6 +11,7 @@ use crate::client::manager::{ManagerClient, about, object};
 use crate::commands::secret::WaitOptions;
 use crate::options::global::GlobalOptions;
 use crate::options::labels::{self, Label};
+use crate::options::update::{UPDATE_OPTIONS, UpdateOptions};
 use crate::terminal::console::Console;
 use crate::terminal::failure::Failure;
 
@@ -58,6 +59,8 @@ pub(crate) struct ServiceCreateArgs {
     #[arg(long, value_name = "HOW", value_parser = on_rotate)]
     on_rotate: Option<Choice>,
     #[command(flatten)]
+    update: UpdateOptions,
+    #[command(flatten)]
     _docker: DockerOptions,
 }
 
@@ -91,6 +94,8 @@ pub(crate) struct ServiceUpdateArgs {
     /// Tell programs of new versions: signal:HUP, reload for units, restart, or none
     #[arg(long, value_name = "HOW", value_parser = on_rotate)]
     on_rotate: Option<Choice>,
+    #[command(flatten)]
+    update: UpdateOptions,
     #[command(flatten)]
     wait: WaitOptions,
     #[command(flatten)]
@@ -147,9 +152,13 @@ impl ServiceCreateArgs {
             grants: grants(&self.secret)?,
             constraints: constraints(&self.constraint)?,
             pods: self.pods.iter().map(ToString::to_string).collect(),
+            update: self.update.applied_to(None),
         };
         let mut manager = ManagerClient::connect(global).await?;
         require_level(&mut manager, !request.pods.is_empty(), &request.grants).await?;
+        if request.update.is_some() {
+            manager.require_level(3, UPDATE_OPTIONS).await?;
+        }
         let has_reads = has_reads(&request.grants);
         let made = manager.api.create_service(request).await;
         let made = made.map_err(about(name.as_str()))?.into_inner();
@@ -177,6 +186,7 @@ impl ServiceUpdateArgs {
             pods_rm: self.pods_rm.iter().map(ToString::to_string).collect(),
             pods_add: self.pods_add.iter().map(ToString::to_string).collect(),
             label_rm: self.label_rm,
+            update: self.update.applied_to(None),
             label_add,
             ..Default::default()
         };
@@ -200,12 +210,18 @@ impl ServiceUpdateArgs {
         if request == unchanged {
             return Err(Failure::usage(
                 "nothing to update: give --secret-add, --secret-rm, --constraint-add, --constraint-rm, --label-add, \
-                 --label-rm, --pods-add, --pods-rm or --on-rotate",
+                 --label-rm, --pods-add, --pods-rm, --update-parallelism, --update-monitor or --on-rotate",
             ));
         }
         let mut manager = ManagerClient::connect(global).await?;
         let has_pods = !(request.pods_add.is_empty() && request.pods_rm.is_empty());
         require_level(&mut manager, has_pods, &request.secret_add).await?;
+        if request.update.is_some() {
+            manager.require_level(3, UPDATE_OPTIONS).await?;
+            let found = manager.api.inspect_service(object(&request.service)).await;
+            let found = found.map_err(about(&request.service))?.into_inner();
+            request.update = self.update.applied_to(found.spec.and_then(|spec| spec.update));
+        }
         keep_file_settings(&mut manager, &self.secret_add, &mut request).await?;
         let name = request.service.clone();
         let has_reads = has_reads(&request.secret_add);
@@ -247,10 +263,10 @@ async fn require_level(
     grants: &[v1::GrantInput],
 ) -> Result<(), Failure> {
     if has_pods {
-        manager.require_level_2("--pods").await?;
+        manager.require_level(2, "--pods").await?;
     }
     if grants.iter().any(|grant| grant.field.is_some()) {
-        manager.require_level_2("field=").await?;
+        manager.require_level(2, "field=").await?;
     }
     Ok(())
 }

@@ -2,12 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use keyhole_domain::{OnRotate, PodPattern, SERVICE_FILE_LABEL, ServiceName};
+use keyhole_domain::{OnRotate, PodPattern, SERVICE_FILE_LABEL, ServiceName, UpdateConfig};
 use keyhole_proto::v1;
+use keyhole_wire::records::{update_config, update_config_record};
 use serde::{Deserialize, Serialize};
 use toml::Spanned;
 
 use super::{constraints, grants};
+use crate::options::update::{format_monitor, parse_monitor};
 
 #[derive(Debug, Default, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, bound(deserialize = "T: Deserialize<'de> + Ord"))]
@@ -27,6 +29,8 @@ struct ServiceForm<T> {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pods: Vec<T>,
     on_rotate: Option<T>,
+    update_parallelism: Option<u32>,
+    update_monitor: Option<T>,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     labels: BTreeMap<String, String>,
 }
@@ -88,6 +92,13 @@ pub(super) fn parse(bytes: &[u8]) -> Result<ServiceFile, String> {
                 text.get_ref().parse::<OnRotate>().map_err(|error| refuse(at(&text), &error))?;
             request.labels.insert(OnRotate::LABEL.to_owned(), how.to_string());
         }
+        let mut update =
+            UpdateConfig { parallelism: service.update_parallelism, monitor_millis: None };
+        if let Some(text) = &service.update_monitor {
+            update.monitor_millis =
+                Some(parse_monitor(text.get_ref()).map_err(|error| refuse(at(text), &error))?);
+        }
+        request.update = update_config_record(update);
         file.services.push(request);
         file.lines
             .push((line(at(&name)), service.secrets.iter().map(|text| line(at(text))).collect()));
@@ -104,13 +115,24 @@ pub(super) fn write(
     let mut form = FileForm::default();
     let mut owners = std::collections::BTreeSet::new();
     for v1::ServiceInfo { name, spec, .. } in services {
-        let v1::SpecInfo { mut labels, grants, constraints, pods } = spec.unwrap_or_default();
+        let v1::SpecInfo { mut labels, grants, constraints, pods, update } =
+            spec.unwrap_or_default();
         owners.insert(labels.remove(SERVICE_FILE_LABEL));
         let hidden =
             || format!("service {name} has a secret outside your scope; name the other services");
         let secrets = grants.iter().map(grant_text).collect::<Option<_>>().ok_or_else(hidden)?;
         let on_rotate = labels.remove(OnRotate::LABEL);
-        form.services.insert(name, ServiceForm { secrets, constraints, pods, on_rotate, labels });
+        let update = update_config(update);
+        let service = ServiceForm {
+            secrets,
+            constraints,
+            pods,
+            on_rotate,
+            update_parallelism: update.parallelism,
+            update_monitor: update.monitor_millis.map(format_monitor),
+            labels,
+        };
+        form.services.insert(name, service);
     }
     let is_whole = |owner: &String| {
         let mut others = all.iter().filter(|it| !form.services.contains_key(&it.name));

@@ -6,6 +6,7 @@ use keyhole_proto::v1;
 use crate::client::manager::{ManagerClient, object};
 use crate::options::global::GlobalOptions;
 use crate::options::labels;
+use crate::options::update::format_monitor;
 use crate::terminal::console::{Console, for_each};
 use crate::terminal::failure::Failure;
 use crate::terminal::render::datum::Datum;
@@ -140,7 +141,23 @@ fn spec_datum(name: &str, spec: &v1::SpecInfo) -> Datum {
         ("Secrets", Datum::List(spec.grants.iter().map(grant_datum).collect())),
         ("Constraints", Datum::texts(&spec.constraints)),
         ("Pods", Datum::texts(&spec.pods)),
+        ("UpdateConfig", spec.update.map_or(Datum::Null, update_datum)),
     ])
+}
+
+/// As in Docker, the monitor period is in nanoseconds.
+fn update_datum(update: v1::UpdateConfig) -> Datum {
+    let monitor = update.monitor_millis.map(|millis| millis.saturating_mul(1_000_000));
+    Datum::Record(vec![
+        ("Parallelism", update.parallelism.map_or(Datum::Null, Into::into)),
+        ("Monitor", monitor.map_or(Datum::Null, Into::into)),
+    ])
+}
+
+fn update_lines(update: v1::UpdateConfig) -> Vec<String> {
+    let parallelism = update.parallelism.map(|count| format!("parallelism {count}"));
+    let monitor = update.monitor_millis.map(|millis| format!("monitor {}", format_monitor(millis)));
+    parallelism.into_iter().chain(monitor).collect()
 }
 
 fn grant_datum(grant: &v1::GrantInfo) -> Datum {
@@ -186,6 +203,7 @@ fn pretty(service: &v1::ServiceInfo) -> String {
         + &pretty_list("Labels", &labels::pairs(&spec.labels))
         + &pretty_list("Constraints", &spec.constraints)
         + &pretty_list("Pods", &spec.pods)
+        + &pretty_list("Updates", &update_lines(spec.update.unwrap_or_default()))
         + &pretty_list("Secrets", &grants)
         + &retained.collect::<String>()
 }

@@ -17,6 +17,7 @@ use keyhole_state::{
     Command, Grant, GrantRequest, LookupIntent, Node, Rejection, RunningTasks, ScopedState,
     Service, ServiceRequest, ServiceSpec, State, Task, TaskStanding, UnconstrainedPolicy,
 };
+use keyhole_wire::records::{update_config, update_config_record};
 use tonic::Status;
 
 use super::OperatorAction;
@@ -59,6 +60,7 @@ pub(super) fn spec_without_grants(
         grants: Vec::new(),
         constraints: constraints.collect::<Reply<_>>()?,
         pods: changed_list(&[], &[], &request.pods, |_| String::new())?,
+        update: update_config(request.update),
     })
 }
 
@@ -299,6 +301,7 @@ fn updated(
         if request.keep_running { RunningTasks::Keep } else { RunningTasks::Follow { revoked } };
     let spec = ServiceRequest {
         labels: labels::changed(&spec.labels, &request.label_rm, &request.label_add)?,
+        update: if request.update.is_some() { update_config(request.update) } else { spec.update },
         grants: wanted,
         constraints: changed_list(
             &spec.constraints,
@@ -518,5 +521,6 @@ fn spec(seen: ScopedState<'_>, spec: &ServiceSpec) -> v1::SpecInfo {
         grants: grant_infos(seen, &spec.grants),
         constraints: spec.constraints.iter().map(ToString::to_string).collect(),
         pods: spec.pods.iter().map(ToString::to_string).collect(),
+        update: update_config_record(spec.update),
     }
 }

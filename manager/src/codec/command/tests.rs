@@ -125,6 +125,7 @@ fn history() -> Vec<Command> {
                 grants: grants(secret),
                 constraints,
                 pods: Vec::new(),
+                update: Default::default(),
             },
         },
         Command::UpdateService {
@@ -136,6 +137,7 @@ fn history() -> Vec<Command> {
                 grants: grants(secret),
                 constraints: vec![],
                 pods: Vec::new(),
+                update: Default::default(),
             },
         },
         Command::RollbackService { id: service },
@@ -282,6 +284,7 @@ fn history() -> Vec<Command> {
                 grants: grants(secret).into_iter().map(each_use).collect(),
                 constraints: vec![],
                 pods: Vec::new(),
+                update: Default::default(),
             },
         },
     ]);
@@ -295,6 +298,7 @@ fn history() -> Vec<Command> {
             grants: vec![],
             constraints: vec!["node.hostname in alpha,beta".parse().unwrap()],
             pods: Vec::new(),
+            update: Default::default(),
         },
     };
     let task = TaskId::from_entropy([14; 16]);
@@ -520,6 +524,7 @@ fn trial() -> Vec<Command> {
         grants: vec![grant],
         constraints: vec!["node.hostname==delta".parse().unwrap()],
         pods: Vec::new(),
+        update: Default::default(),
     };
     let claim = |id, succeeds| Command::ClaimTask {
         id,
@@ -577,6 +582,7 @@ fn pod_on_its_machine() -> [Command; 4] {
         grants: vec![],
         constraints: vec![],
         pods: vec!["shop/*".parse().unwrap()],
+        update: Default::default(),
     };
     let id = TaskId::from_entropy([17; 16]);
     [

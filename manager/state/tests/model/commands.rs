@@ -113,13 +113,13 @@ pub(crate) fn command() -> impl Strategy<Value = Command> {
         3 => (0..3u8, grants(), constraints()).prop_map(move |(n, grants, constraints)| {
             Command::CreateService {
                 id: service(n), name: name(n).parse().unwrap(),
-                spec: ServiceRequest { labels: Labels::default(), grants, constraints, pods: Vec::new() },
+                spec: ServiceRequest { labels: Labels::default(), grants, constraints, pods: Vec::new(), update: Default::default() },
             }
         }),
         3 => (0..3u8, 1..60u64, grants(), constraints()).prop_map(|(n, expected, grants, constraints)| {
             Command::UpdateService {
                 id: service(n), expected, running: RunningTasks::default(),
-                spec: ServiceRequest { labels: Labels::default(), grants, constraints, pods: Vec::new() },
+                spec: ServiceRequest { labels: Labels::default(), grants, constraints, pods: Vec::new(), update: Default::default() },
             }
         }),
         1 => (0..3u8).prop_map(|n| Command::RollbackService { id: service(n) }),

@@ -111,6 +111,7 @@ impl Cluster {
                 grants,
                 constraints: on.iter().map(|text| text.parse().unwrap()).collect(),
                 pods: Vec::new(),
+                update: Default::default(),
             },
         })
     }
@@ -123,7 +124,13 @@ impl Cluster {
             running: RunningTasks::default(),
             id,
             expected,
-            spec: ServiceRequest { labels, grants, constraints: vec![], pods: Vec::new() },
+            spec: ServiceRequest {
+                labels,
+                grants,
+                constraints: vec![],
+                pods: Vec::new(),
+                update: Default::default(),
+            },
         })
     }
 
@@ -304,6 +311,7 @@ fn constraints_have_a_limit_in_number_and_in_bytes() {
             grants: vec![],
             constraints: of(&numbered),
             pods: Vec::new(),
+            update: Default::default(),
         },
     });
     assert!(matches!(refused, Err(Rejection::TooManyConstraints { count: 129, .. })));
@@ -367,6 +375,7 @@ fn labels_and_specs_made_of_what_is_no_more_are_refused() {
             grants: vec![],
             constraints: vec![],
             pods: Vec::new(),
+            update: Default::default(),
         },
     };
     let at = |state: &State| {

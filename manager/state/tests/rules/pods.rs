@@ -25,6 +25,7 @@ fn spec(pods: &[&str]) -> ServiceRequest {
         grants: vec![grant(1, "db", None)],
         constraints: vec![],
         pods: pods.iter().map(|text| text.parse().unwrap()).collect(),
+        update: Default::default(),
     }
 }
 

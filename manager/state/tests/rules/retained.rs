@@ -36,7 +36,13 @@ fn update(
         id,
         expected,
         running,
-        spec: ServiceRequest { labels, grants, constraints: vec![], pods: Vec::new() },
+        spec: ServiceRequest {
+            labels,
+            grants,
+            constraints: vec![],
+            pods: Vec::new(),
+            update: Default::default(),
+        },
     })
 }
 

@@ -178,6 +178,7 @@ fn create(
         grants: spec.grants.iter().map(input_of).collect(),
         constraints: spec.constraints,
         pods: Vec::new(),
+        update: spec.update,
     }));
 }
 

@@ -74,12 +74,14 @@ impl Keyhole {
                 grants,
                 constraints,
                 pods,
+                update,
             }) => {
                 let spec = Some(v1::SpecInfo {
                     labels,
                     grants: grants.into_iter().map(grant).collect(),
                     constraints,
                     pods,
+                    update,
                 });
                 let service = v1::ServiceInfo {
                     id: name.clone(),
@@ -117,6 +119,7 @@ impl Keyhole {
             grants,
             constraints: vec![],
             pods: Vec::new(),
+            update: Default::default(),
         };
         self.make(PlanStep::CreateService(request));
     }

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
+use std::time::Duration;
 
-use keyhole_domain::{Labels, NodeId, ReadPattern, SecretId, ServiceId, TaskId};
+use keyhole_domain::{Labels, NodeId, ReadPattern, SecretId, ServiceId, TaskId, UpdateConfig};
 use keyhole_state::{
     ClusterChange, Command, CommandEffects, GrantRequest, NewTemplate, NodeChange, Outcome, RowKey,
     ServiceChange, ServiceRequest, State,
@@ -149,6 +150,7 @@ impl ChangeList {
         }
         self.add_items(service, "constraint", &before.constraints, &next.constraints);
         self.add_items(service, "pods", &before.pods, &next.pods);
+        self.add_items(service, "update", &update_items(before.update), &update_items(next.update));
         self.add_label_keys(service, &before.labels, &next.labels);
     }
 
@@ -244,6 +246,12 @@ impl ChangeList {
             self.add(service, ChangeKind::LabelSet { key: key.clone() });
         }
     }
+}
+
+fn update_items(config: UpdateConfig) -> Vec<String> {
+    let parallelism = config.parallelism.map(|count| format!("parallelism={count}"));
+    let monitor = config.monitor_millis.map(Duration::from_millis).map(humantime::format_duration);
+    parallelism.into_iter().chain(monitor.map(|time| format!("monitor={time}"))).collect()
 }
 
 fn text(text: String) -> ChangeKind {
