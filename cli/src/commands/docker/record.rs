@@ -112,6 +112,10 @@ pub(super) struct ServiceRecord {
     pub(super) constraints: Vec<String>,
     #[serde(skip_serializing_if = "is_default")]
     pub(super) on_rotate: Option<String>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub(super) parallelism: Option<u32>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub(super) monitor_millis: Option<u64>,
     /// Files that only the old containers need, where tasks cannot keep their own grants.
     #[serde(skip_serializing_if = "is_default")]
     pub(super) leaving: Vec<WantedFile>,

@@ -129,6 +129,10 @@ pub(super) fn record(spec: &Value, secrets: &[Value]) -> Result<ServiceRecord, F
         files: secrets.iter().map(file).collect::<Result<_, _>>()?,
         constraints: constraints(spec).filter_map(hostname).collect(),
         on_rotate: labels.iter().find_map(|it| it[OnRotate::LABEL].as_str()).map(str::to_owned),
+        parallelism: spec["UpdateConfig"]["Parallelism"]
+            .as_u64()
+            .and_then(|count| count.try_into().ok()),
+        monitor_millis: spec["UpdateConfig"]["Monitor"].as_u64().map(|nanos| nanos / 1_000_000),
         ..ServiceRecord::default()
     })
 }

@@ -14,6 +14,7 @@ use serde_json::{Value, json};
 use crate::commands::docker::http::{items, text};
 use crate::commands::docker::layout::{self, FileTarget, VolumeMount, project_volume, unique_name};
 use crate::commands::docker::record::{FileAccess, ServiceRecord, WantedFile};
+use crate::options::update::parse_monitor;
 
 /// The label of a container with the list of its files. It makes Docker Compose replace the containers if
 /// they get other files, because most applications read them only at their start.
@@ -135,6 +136,11 @@ impl ComposeService {
             places.push(place);
         }
         record.on_rotate = service["labels"][OnRotate::LABEL].as_str().map(str::to_owned);
+        let update = &service["deploy"]["update_config"];
+        record.parallelism = update["parallelism"].as_u64().and_then(|count| count.try_into().ok());
+        let monitor = update["monitor"].as_str().map(parse_monitor).transpose();
+        record.monitor_millis =
+            monitor.map_err(|error| format!("deploy.update_config.monitor: {error}"))?;
         let volumes = layout::volumes(
             &project_volume(&keyhole),
             &Vec::from_iter(&places),

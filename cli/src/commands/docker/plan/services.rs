@@ -2,8 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use keyhole_domain::{Constraint, Labels, NodeFacts, NodeId, OnRotate};
+use keyhole_domain::{Constraint, Labels, NodeFacts, NodeId, OnRotate, UpdateConfig};
 use keyhole_proto::v1;
+use keyhole_wire::records::{update_config, update_config_record};
 
 use super::grants::{self, MergedGrants, file_of, input_of};
 use super::types::*;
@@ -229,12 +230,27 @@ fn merge(
             spec.constraints.push(constraint.clone());
         }
     }
-    let is_dockers = spec.labels.get(OnRotate::LABEL) == before.on_rotate.as_ref();
-    if record.on_rotate != before.on_rotate && (is_dockers || record.on_rotate.is_some()) {
-        set_label(spec, OnRotate::LABEL, record.on_rotate.clone());
+    let mut on_rotate = spec.labels.get(OnRotate::LABEL).cloned();
+    merge_setting(&mut on_rotate, before.on_rotate.clone(), record.on_rotate.clone());
+    set_label(spec, OnRotate::LABEL, on_rotate);
+    // Below level 3 these settings are Docker's alone. The first change after the upgrade applies them.
+    if facts.level < 3 {
+        record.parallelism = None;
+        record.monitor_millis = None;
     }
+    let mut update = update_config(spec.update);
+    merge_setting(&mut update.parallelism, before.parallelism, record.parallelism);
+    merge_setting(&mut update.monitor_millis, before.monitor_millis, record.monitor_millis);
+    spec.update = update_config_record(update);
     set_label(spec, RECORD_LABEL, record.label());
     warnings
+}
+
+/// An operator's setting stays until Docker's side gets a new value.
+fn merge_setting<T: PartialEq>(setting: &mut Option<T>, before: Option<T>, wanted: Option<T>) {
+    if wanted != before && (*setting == before || wanted.is_some()) {
+        *setting = wanted;
+    }
 }
 
 fn set_label(spec: &mut v1::SpecInfo, key: &str, value: Option<String>) {
@@ -302,7 +318,10 @@ fn drop_dockers_grants(record: &mut ServiceRecord, spec: &mut v1::SpecInfo) {
 fn has_operators_settings(record: &ServiceRecord, spec: &v1::SpecInfo) -> bool {
     let ours = [PROJECT_LABEL, STACK_LABEL, SWARM_LABEL, RECORD_LABEL, OnRotate::LABEL];
     let set = |constraints: &[String]| constraints.iter().cloned().collect::<BTreeSet<_>>();
+    let update =
+        UpdateConfig { parallelism: record.parallelism, monitor_millis: record.monitor_millis };
     !record.files.is_empty()
+        || update_config(spec.update) != update
         || !spec.grants.is_empty()
         || set(&spec.constraints) != set(&record.constraints)
         || spec.labels.get(OnRotate::LABEL) != record.on_rotate.as_ref()
@@ -379,6 +398,7 @@ fn update(service: &v1::ServiceInfo, next: &v1::SpecInfo, can_retain: bool) -> O
             .cloned()
             .collect(),
         label_add: next.labels.clone(),
+        update: (next.update != spec.update).then(|| next.update.unwrap_or_default()),
         ..unchanged.clone()
     };
     request.label_add.retain(|key, value| spec.labels.get(key) != Some(value));
