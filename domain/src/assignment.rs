@@ -59,15 +59,18 @@ pub struct AssignedTask {
     pub on_rotate: Option<OnRotate>,
     /// Whether it sees a version on trial. Then no other task may get its files.
     pub is_canary: bool,
+    /// Whether `on_rotate` has to wait, because a certificate among the files does not match its key.
+    pub is_held: bool,
 }
 
 /// First checks whether both tasks share one list of grants in memory, which is fast. Most tasks
 /// have not changed since the previous assignment, and share the list of grants with it.
 impl PartialEq for AssignedTask {
     fn eq(&self, other: &Self) -> bool {
-        let Self { id, service, grants, rejected, on_rotate, is_canary } = self;
+        let Self { id, service, grants, rejected, on_rotate, is_canary, is_held } = self;
         (id, service, rejected, on_rotate, is_canary)
             == (&other.id, &other.service, &other.rejected, &other.on_rotate, &other.is_canary)
+            && *is_held == other.is_held
             && (Arc::ptr_eq(grants, &other.grants) || *grants == other.grants)
     }
 }

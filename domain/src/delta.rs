@@ -145,7 +145,8 @@ fn changed_grants(had: &AssignedTask, has: &AssignedTask) -> Option<Vec<Assigned
     let same_task = had.service == has.service
         && had.rejected == has.rejected
         && had.on_rotate == has.on_rotate
-        && had.is_canary == has.is_canary;
+        && had.is_canary == has.is_canary
+        && had.is_held == has.is_held;
     if !same_task || !same_ids() {
         return None;
     }
@@ -193,6 +194,7 @@ mod tests {
             rejected: rejected.then(|| "no".to_owned()),
             on_rotate: None,
             is_canary: false,
+            is_held: false,
         };
         let tasks: BTreeMap<TaskId, AssignedTask> =
             tasks.iter().map(task).map(|task| (task.id, task)).collect();

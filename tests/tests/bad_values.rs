@@ -93,13 +93,13 @@ fn a_certificate_is_not_separated_from_its_key_unnoticed() {
     let versions = || cluster.ok(["secret", "inspect", "-f", "{{.CurrentVersion}}", "crt", "key"]);
     for verb in ["rotate", "apply"] {
         let refusal = cluster.refused(["secret", verb, &crt3, &key2]);
-        assert!(refusal.contains("would no longer fit each other"), "{refusal}");
+        assert!(refusal.contains("would no longer match"), "{refusal}");
         assert_eq!(versions(), "1\n1\n");
     }
     let warnings = |items: &[&str]| {
         let ran = cluster.keyhole(["secret", "rotate"].iter().chain(items));
         assert_eq!(ran.code, 0, "{ran:?}");
-        ran.stderr.matches("no longer fit each other").count()
+        ran.stderr.matches("no longer match").count()
     };
     assert_eq!(warnings(&[&crt2]), 1);
     assert_eq!(warnings(&[&key2]), 0);

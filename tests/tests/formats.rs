@@ -166,6 +166,7 @@ fn part() -> v1::AssignmentPart {
             rejected: "why".into(),
             on_rotate: String::new(),
             is_canary: false,
+            is_held: false,
         }],
         removed_tasks: vec!["u".repeat(25)],
         values: vec![v1::ValueRecord { key: value(), ciphertext: vec![9; 19].into() }],

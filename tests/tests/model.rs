@@ -152,6 +152,7 @@ fn command(step: &Step, state: &State) -> Option<Command> {
         Step::Rotate(items) => Command::RotateSecrets {
             items: items.iter().map(|item| rotation(item, state)).collect(),
             results: Vec::new(),
+            mismatches: Vec::new(),
         },
         Step::Rollback(n, to) => Command::RollbackSecret {
             id: secret(*n),

@@ -110,6 +110,7 @@ pub fn task(record: &v1::AssignedTaskRecord) -> Result<AssignedTask, RecordError
         // A newer manager may know more. The task needs its files in any case.
         on_rotate: record.on_rotate.parse().ok(),
         is_canary: record.is_canary,
+        is_held: record.is_held,
     })
 }
 
@@ -130,6 +131,7 @@ pub fn task_record(task: &AssignedTask) -> v1::AssignedTaskRecord {
         rejected: task.rejected.clone().unwrap_or_default(),
         on_rotate: task.on_rotate.map(|how| how.to_string()).unwrap_or_default(),
         is_canary: task.is_canary,
+        is_held: task.is_held,
     }
 }
 

@@ -228,7 +228,11 @@ impl World {
             Step::Rotate => {
                 let version = self.current().next();
                 let items = vec![RotateItem { id: secret(), version, value: value() }];
-                self.run(Command::RotateSecrets { items, results: Vec::new() });
+                self.run(Command::RotateSecrets {
+                    items,
+                    results: Vec::new(),
+                    mismatches: Vec::new(),
+                });
             }
             Step::Grant { service, is_pinned } => {
                 let wanted = self.spec(is_pinned);

@@ -27,7 +27,7 @@ oneof!(Command as envelope::Command,
     fields {
         CreateSecret { id, name, labels, value }
         SetSecretLabels { id, expected, labels }
-        RotateSecrets { items, results }
+        RotateSecrets { items, results, mismatches }
         RollbackSecret { id, to, results }
         RemoveSecret { id }
         CreateService { id, name, spec }
@@ -60,7 +60,7 @@ oneof!(Command as envelope::Command,
         NoteNodeCertificate { node, not_before }
         ConfirmRevocations { node, revision }
         ForgetOrigin { id }
-        BeginTrial { items, results, tasks }
+        BeginTrial { items, results, tasks, mismatches }
         EndTrial { id, version, has_passed, reason }
         ApplyServices { changes }
     }

@@ -76,7 +76,7 @@ record!(Cluster as v1::ClusterRow, "cluster." {
     manager_token, unconstrained, quota_bytes, certificate_seconds, next_grant, next_member, rekey,
     store_keys, audit_heads, former_cas, forgotten_cas, ca_number, ca_since, keys_since,
     new_ca_due, uncertified_operators, removed_at, uncertified, removed_managers, last_backup_at,
-    manager_token_shown_at, forced_removals
+    manager_token_shown_at, forced_removals, mismatches
 });
 record!(ForcedRemoval as v1::ForcedRemoval, "forced_removal." { hostname, at });
 record!(Node as v1::NodeRow, "node." {

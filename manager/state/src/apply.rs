@@ -66,6 +66,7 @@ impl State {
         let ran = self.run(index, envelope);
         let mut effects = ran.map_err(|refused| self.in_words_for(&envelope.actor, refused))?;
         self.track_revocations(&envelope.command, entitlements, &mut effects);
+        self.track_mismatches(&envelope.command, &mut effects);
         if self.level >= 2 {
             self.sign_versions(&envelope.actor, &effects);
         }
@@ -99,7 +100,7 @@ impl State {
             Command::SetSecretLabels { id, expected, labels } => {
                 self.set_secret_labels(moment, *id, *expected, labels)
             }
-            Command::RotateSecrets { items, results } => {
+            Command::RotateSecrets { items, results, .. } => {
                 self.rotate_secrets(moment, items, results)
             }
             Command::WriteTemplate(new) => self.write_template(moment, new),
@@ -140,7 +141,7 @@ impl State {
                 succeeds.iter().for_each(|canary| self.move_trials(*canary, *id, &mut change));
                 Ok(change)
             }
-            Command::BeginTrial { items, results, tasks } => {
+            Command::BeginTrial { items, results, tasks, .. } => {
                 self.begin_trial(moment, items, results, tasks)
             }
             Command::EndTrial { id, version, has_passed, .. } => {

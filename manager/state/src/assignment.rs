@@ -151,6 +151,7 @@ impl State {
             rejected,
             on_rotate: on_rotate.and_then(|text| text.parse().ok()),
             is_canary,
+            is_held: self.holding_mismatch(service).is_some(),
         })
     }
 

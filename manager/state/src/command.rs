@@ -9,7 +9,7 @@ use keyhole_domain::{
 };
 
 use crate::{
-    Availability, Member, MemberKeys, NewCa, NewKey, NewStoreKeys, Operator, ResealItem,
+    Availability, Member, MemberKeys, Mismatch, NewCa, NewKey, NewStoreKeys, Operator, ResealItem,
     Restoration, SealedKey, SealedValue, SourceStep, StoreUnder, TokenRecord, TokenRole,
     UnconstrainedPolicy,
 };
@@ -147,7 +147,7 @@ pub enum Command {
     /// Adds a new version to one or more secrets. If one of the new versions is refused, no secret
     /// is changed. `results` has the next version of each secret that a template makes from them, in the
     /// order of their ids.
-    RotateSecrets { items: Vec<RotateItem>, results: Vec<RotateItem> },
+    RotateSecrets { items: Vec<RotateItem>, results: Vec<RotateItem>, mismatches: Vec<Mismatch> },
     /// Gives a secret a template, or another one. The secret is created if it does not exist.
     WriteTemplate(Box<crate::NewTemplate>),
     /// Makes another stored version of a secret the current one. If `to` is `None`, this is the
@@ -280,7 +280,12 @@ pub enum Command {
     /// A rotator gives the secrets of an item the values that its store has.
     SyncItem(Box<crate::ItemSync>),
     /// As [`Self::RotateSecrets`], but only these tasks see the new versions.
-    BeginTrial { items: Vec<RotateItem>, results: Vec<RotateItem>, tasks: BTreeSet<TaskId> },
+    BeginTrial {
+        items: Vec<RotateItem>,
+        results: Vec<RotateItem>,
+        tasks: BTreeSet<TaskId>,
+        mismatches: Vec<Mismatch>,
+    },
     /// The verdict on this version, and on all that are on trial with it. `reason` is for the audit.
     EndTrial { id: SecretId, version: Version, has_passed: bool, reason: String },
     /// A secret no longer follows its store, and keeps its value.

@@ -30,6 +30,9 @@ pub(crate) fn release_of(level: u32) -> &'static str {
 /// managers of all releases know the whole command.
 #[deny(clippy::wildcard_enum_match_arm, reason = "a new command must be given a level")]
 fn needs(command: &Command) -> Option<(u32, String)> {
+    if !command.mismatches().is_empty() {
+        return Some((3, "the record of a certificate without its key".to_owned()));
+    }
     let (level, what) = match command {
         Command::UpdateService { running, spec, .. } if *running != RunningTasks::default() => {
             return with_specs((2, "other grants for running tasks"), [spec]);

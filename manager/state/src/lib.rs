@@ -22,6 +22,7 @@ mod invariants;
 mod keyring;
 mod level;
 mod member;
+mod mismatch;
 mod node;
 mod operator;
 mod origin;
@@ -60,6 +61,7 @@ pub use command::{
 };
 pub use keyring::{NewKey, PlacedValue, ResealItem};
 pub use member::{Health, Member, MemberKeys, MembershipStep, RaftMembers};
+pub use mismatch::Mismatch;
 pub use node::{Availability, ForcedRemoval, Node};
 pub use operator::{Operator, Role};
 pub use origin::{ItemSync, NewField, Origin, StoreItem};

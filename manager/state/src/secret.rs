@@ -326,7 +326,7 @@ impl State {
                     added += value.size();
                     self.check_quota(added, 1)?;
                 }
-                Command::RotateSecrets { items, results } => {
+                Command::RotateSecrets { items, results, .. } => {
                     self.check_rotation(items, results, added)?
                 }
                 Command::ApplyServices { changes } => self.check_service_changes(changes)?,

@@ -186,6 +186,7 @@ fn rotate(n: u8, to: u64) -> Command {
     Command::RotateSecrets {
         items: vec![RotateItem { id: secret(n), version, value: value() }],
         results: Vec::new(),
+        mismatches: Vec::new(),
     }
 }
 
@@ -326,7 +327,11 @@ fn names_out_of_the_scope_are_neither_changed_nor_known() {
         });
         cluster.refused(
             n,
-            Command::RotateSecrets { items: both.to_vec(), results: Vec::new() },
+            Command::RotateSecrets {
+                items: both.to_vec(),
+                results: Vec::new(),
+                mismatches: Vec::new(),
+            },
             "not found",
         );
     }

@@ -81,7 +81,11 @@ impl Wish {
                     version: it.version,
                     value: value(vec![1]),
                 });
-                Command::RotateSecrets { items: items.collect(), results: results(state, &changed) }
+                Command::RotateSecrets {
+                    items: items.collect(),
+                    results: results(state, &changed),
+                    mismatches: Vec::new(),
+                }
             }
             Self::Rollback(n) => {
                 let version = state.rollback_target(id(*n))?;
@@ -247,14 +251,14 @@ fn the_limits_keep_each_input_able_to_rotate() {
     (1000..1016).for_each(|n| cluster.write(n, &[1], 512_000).unwrap());
     assert!(matches!(cluster.write(1016, &[1], 512_000), Err(Rejection::TooManyResults { .. })));
     cluster.write(1016, &[1, 2], 1).unwrap();
-    let Some(Command::RotateSecrets { items, mut results }) =
+    let Some(Command::RotateSecrets { items, mut results, .. }) =
         Wish::Rotate([2].into()).command(&cluster.state)
     else {
         panic!()
     };
     results[0].value = value(vec![0; 512_000]);
     assert_eq!(
-        cluster.run(Command::RotateSecrets { items, results }),
+        cluster.run(Command::RotateSecrets { items, results, mismatches: Vec::new() }),
         Err(Rejection::ResultsTooLarge)
     );
     (0..INPUTS).for_each(|n| cluster.grant(Wish::Rotate([n].into())).unwrap());

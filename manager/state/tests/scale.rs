@@ -151,7 +151,11 @@ const WORK: [(&str, Work); 4] = [
             version: secret.last.next(),
             value: SealedValue { epoch: 1, salt: [0; 32], ciphertext: vec![0; 17] },
         });
-        let command = Command::RotateSecrets { items: items.collect(), results: Vec::new() };
+        let command = Command::RotateSecrets {
+            items: items.collect(),
+            results: Vec::new(),
+            mismatches: Vec::new(),
+        };
         state.apply(2, &envelope(command)).unwrap().rows.len() / 2
     }),
 ];

@@ -205,6 +205,7 @@ mod tests {
             rejected: None,
             on_rotate: "signal:HUP".parse().ok(),
             is_canary: false,
+            is_held: false,
         }
     }
 

@@ -149,7 +149,9 @@ impl Reloader {
             sleep(POLL_INTERVAL).await;
         };
         // The files may have changed again meanwhile, and the program reads those of now.
-        let Some(assigned) = self.assigned(id).filter(|task| self.told.is_outdated(task)) else {
+        let Some(assigned) =
+            self.assigned(id).filter(|task| !task.is_held && self.told.is_outdated(task))
+        else {
             return;
         };
         let signal = match how {

@@ -144,5 +144,6 @@ fn assigned(cgroup: u64, version: u64) -> AssignedTask {
         rejected: None,
         on_rotate: None,
         is_canary: false,
+        is_held: false,
     }
 }

@@ -75,6 +75,7 @@ impl OfflineTasks {
             rejected: Some(reason),
             on_rotate: None,
             is_canary: false,
+            is_held: false,
         };
         self.started.insert(id, refused);
     }
@@ -180,6 +181,7 @@ mod tests {
             rejected: None,
             on_rotate: None,
             is_canary: false,
+            is_held: false,
         }
     }
 

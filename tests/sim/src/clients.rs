@@ -93,6 +93,7 @@ async fn rotate(world: &World, member: u64, replica: &RaftHandle, dice: &mut Dic
     let command = Command::RotateSecrets {
         items: vec![RotateItem { id, version, value }],
         results: Vec::new(),
+        mismatches: Vec::new(),
     };
     write(world, member, replica, command, Some(Kept { id, version, mark })).await;
 }

@@ -14,7 +14,7 @@ use keyhole_domain::{
 use keyhole_evidence::audit::Value;
 use keyhole_proto::v1;
 use keyhole_secmem::SecretBytes;
-use keyhole_state::{Command, LookupIntent, Rejection, RotateItem, ScopedState, Secret};
+use keyhole_state::{Command, LookupIntent, Mismatch, Rejection, RotateItem, ScopedState, Secret};
 use tonic::Status;
 
 use super::key_pairs::KeyPairs;
@@ -162,6 +162,7 @@ struct Work<'a> {
 #[derive(Default)]
 struct ToDo {
     rotations: Vec<(usize, RotateItem)>,
+    mismatches: Vec<Mismatch>,
     /// The new versions that expire at a known time.
     expiring: Vec<ExpiringVersion>,
     new: Vec<(usize, Command)>,
@@ -197,14 +198,28 @@ impl Work<'_> {
         if !same.versions.is_empty() {
             manager.audit.same_values(by.actor(), act::ApplySecrets::NAME, &same.versions);
         }
-        let ToDo { rotations, expiring, new, unchanged, dated, kept, mut taken, warnings } = to_do?;
+        let ToDo {
+            rotations,
+            mismatches,
+            expiring,
+            new,
+            unchanged,
+            dated,
+            kept,
+            mut taken,
+            warnings,
+        } = to_do?;
         let (rotated, items): (Vec<usize>, Vec<RotateItem>) = rotations.into_iter().unzip();
         let created: Vec<usize> = new.iter().map(|(place, _)| *place).collect();
         taken.extend(items.iter().map(|item| (item.id, item.version)));
         let (places, mut commands): (Vec<usize>, Vec<Command>) =
             self.label_changes(&found).chain(new).unzip();
         let (results, mut report) = results::of(manager, by, &items)?;
-        commands.extend((!items.is_empty()).then_some(Command::RotateSecrets { items, results }));
+        commands.extend((!items.is_empty()).then_some(Command::RotateSecrets {
+            items,
+            results,
+            mismatches,
+        }));
         let mut commands = manager.check_together(by, commands)?;
         let mut rotation = commands.split_off(places.len()).pop();
 
@@ -444,7 +459,9 @@ impl Work<'_> {
                 }
             }
         }
-        to_do.warnings.extend(pairs.check(request.force)?);
+        let broken = pairs.check(to_do.rotations.iter().map(|(_, item)| item), request.force)?;
+        to_do.warnings.extend(broken.warnings);
+        to_do.mismatches = broken.mismatches;
         Ok(to_do)
     }
 

@@ -24,17 +24,22 @@ pub(super) async fn on_trial<A: OperatorAction>(
     rotation: Command,
     request: Option<&v1::TrialRequest>,
 ) -> Result<Command, Status> {
-    let (items, results, request) = match (rotation, request) {
-        (Command::RotateSecrets { items, results }, Some(request)) => (items, results, request),
-        (rotation, _) => return Ok(rotation),
+    let Some(request) = request else { return Ok(rotation) };
+    let Command::RotateSecrets { items, results, mismatches } = rotation else {
+        return Ok(rotation);
     };
+    if mismatches.iter().any(|mismatch| !mismatch.is_forced) {
+        return Err(refusal(
+            "a certificate would not match its key; rotate both with one command, or add --force",
+        ));
+    }
     let secrets = items.iter().chain(&results).map(|item| item.id).collect();
     let tasks = if request.tasks.is_empty() {
         choose(manager, by, &secrets).await?
     } else {
         manager.read_scoped(by, |seen| named(seen, &secrets, &request.tasks))?
     };
-    Ok(Command::BeginTrial { items, results, tasks })
+    Ok(Command::BeginTrial { items, results, tasks, mismatches })
 }
 
 fn named(

@@ -1,11 +1,12 @@
 //! Notices when a change separates a certificate from its private key.
 //!
-//! Invariant: only a pair that has fitted can be broken. So secrets that are no pair never get in the way.
+//! Invariant: only a pair that has matched can be broken. So secrets that are no pair never get in the way.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use keyhole_domain::{SecretId, Version};
+use keyhole_domain::{SecretId, ValueKey, Version};
 use keyhole_secmem::SecretBytes;
+use keyhole_state::{Mismatch, RotateItem, State};
 use tonic::Status;
 
 use super::OperatorAction;
@@ -25,28 +26,45 @@ pub(super) struct KeyPairs<'a, A: OperatorAction> {
     before: BTreeMap<SecretId, PublicKeys>,
     /// What each gets.
     after: BTreeMap<SecretId, PublicKeys>,
+    /// The pairs that are broken already.
+    known: Vec<Mismatch>,
+}
+
+/// The pairs that are broken after a command.
+#[derive(Debug, Default)]
+pub(super) struct BrokenPairs {
+    /// Each with a secret of the command.
+    pub(super) warnings: Vec<(SecretId, String)>,
+    /// Empty below cluster level 3.
+    pub(super) mismatches: Vec<Mismatch>,
 }
 
 impl<'a, A: OperatorAction> KeyPairs<'a, A> {
     pub(super) fn new(manager: &'a Manager, by: &'a Authorized<A>) -> Self {
-        Self { manager, by, before: BTreeMap::new(), after: BTreeMap::new() }
+        let known = manager.view(by, |state| state.mismatches().to_vec());
+        Self { manager, by, before: BTreeMap::new(), after: BTreeMap::new(), known }
     }
 
     /// Notes that the command gives this value to a secret, also if the secret has it already.
     pub(super) fn bring(&mut self, id: SecretId, value: &SecretBytes) -> Result<(), Status> {
         let before = self.current(id)?;
-        if before != PublicKeys::default() {
+        if before != PublicKeys::default() || self.known.iter().any(|pair| pair.involves(id)) {
             self.before.insert(id, before);
             self.after.insert(id, PublicKeys::of(value.as_slice()));
         }
         Ok(())
     }
 
-    /// The warnings, each with a secret of the command. It is an error if the command itself brings a
-    /// certificate and a key that do not fit, unless `force` is set.
-    pub(super) fn check(mut self, force: bool) -> Result<Vec<(SecretId, String)>, Status> {
-        if self.before == self.after {
-            return Ok(Vec::new());
+    /// `items` are the versions that the command makes current. It is an error if the command itself brings a
+    /// certificate and a key that do not match, unless `force` is set.
+    pub(super) fn check<'i>(
+        mut self,
+        items: impl IntoIterator<Item = &'i RotateItem>,
+        force: bool,
+    ) -> Result<BrokenPairs, Status> {
+        self.known.retain(|pair| self.after.keys().any(|id| pair.involves(*id)));
+        if self.before == self.after && self.known.is_empty() {
+            return Ok(BrokenPairs::default());
         }
         let partners: BTreeSet<SecretId> = self.manager.view(self.by, |state| {
             let carriers: Vec<SecretId> =
@@ -70,17 +88,57 @@ impl<'a, A: OperatorAction> KeyPairs<'a, A> {
         for (id, before) in &self.before {
             before.of_private_key.iter().for_each(|key| keys.entry(key).or_default().push(*id));
         }
-        let mut warnings = Vec::new();
+        let mut pairs: BTreeSet<_> =
+            self.known.iter().map(|pair| (pair.certificate.secret, pair.key.secret)).collect();
         for (certificate, before) in &self.before {
-            let fitted = before.certified.iter().filter_map(|key| keys.get(key)).flatten();
-            for key in fitted.collect::<BTreeSet<_>>() {
-                warnings.extend(self.judge(*certificate, *key, force)?);
+            let matching = before.certified.iter().filter_map(|key| keys.get(key)).flatten();
+            pairs.extend(matching.map(|key| (*certificate, *key)));
+        }
+        let versions = items.into_iter().map(|item| (item.id, item.version)).collect();
+        let mut broken = BrokenPairs::default();
+        for (certificate, key) in pairs {
+            let Some(warning) = self.judge(certificate, key, force)? else { continue };
+            broken.warnings.push(warning);
+            if !(force && self.is_dissolved(certificate, key)) {
+                let record =
+                    |state: &State| self.record(state, [certificate, key], &versions, force);
+                broken.mismatches.extend(self.manager.view(self.by, record));
             }
         }
-        Ok(warnings)
+        Ok(broken)
     }
 
-    /// Judges a certificate and a key that fit each other now.
+    /// Whether one half becomes something else. With `--force`, the two secrets are then no pair any more.
+    fn is_dissolved(&self, certificate: SecretId, key: SecretId) -> bool {
+        self.after.get(&certificate).is_some_and(|keys| keys.certified.is_empty())
+            || self.after.get(&key).is_some_and(|keys| keys.of_private_key.is_none())
+    }
+
+    fn record(
+        &self,
+        state: &State,
+        pair: [SecretId; 2],
+        versions: &BTreeMap<SecretId, Version>,
+        is_forced: bool,
+    ) -> Option<Mismatch> {
+        if state.level() < 3 {
+            return None;
+        }
+        let [certificate, key] = pair.map(|secret| {
+            Some(ValueKey { secret, version: state.secrets().get(&secret)?.current })
+        });
+        let current = [certificate?, key?];
+        let known = self.known.iter().find(|known| [known.certificate, known.key] == current);
+        let [matching_certificate, matching_key] =
+            known.map_or(current, Mismatch::last_match).map(|value| value.version);
+        let [certificate, key] = current.map(|value| ValueKey {
+            version: *versions.get(&value.secret).unwrap_or(&value.version),
+            ..value
+        });
+        Some(Mismatch { certificate, key, matching_certificate, matching_key, is_forced })
+    }
+
+    /// The warning, if a pair does not match after the command.
     fn judge(
         &self,
         certificate: SecretId,
@@ -105,13 +163,12 @@ impl<'a, A: OperatorAction> KeyPairs<'a, A> {
             && [first, second].iter().any(|it| it.of_private_key.is_some());
         if brings_both && !force {
             return Err(Status::failed_precondition(format!(
-                "{pair} would no longer fit each other, so nothing was changed; check the files, or add --force"
+                "{pair} would no longer match, so nothing was changed; check the files, or add --force"
             )));
         }
         let changed = if self.after.contains_key(&certificate) { certificate } else { key };
-        let warning = format!(
-            "{pair} no longer fit each other, so TLS fails with them; change the other one, too"
-        );
+        let warning =
+            format!("{pair} no longer match, so TLS fails with them; change the other one, too");
         Ok(Some((changed, warning)))
     }
 

@@ -16,7 +16,8 @@ use keyhole_evidence::{KnownTo, known_to};
 use keyhole_proto::v1;
 use keyhole_secmem::{Key32, SecretBytes};
 use keyhole_state::{
-    Command, LookupIntent, Outcome, Rejection, RotateItem, ScopedState, SealedValue, Secret, State,
+    Command, LookupIntent, Mismatch, Outcome, Rejection, RotateItem, ScopedState, SealedValue,
+    Secret, State,
 };
 use keyhole_wire::seal::SealInfo;
 use tonic::Status;
@@ -168,9 +169,10 @@ pub(super) async fn rotate(
     let mut attempt = 1;
     loop {
         let _turn = results::turn(manager, attempt).await;
-        let (items, expiring, mut warnings) = rotation(manager, by, &request)?;
+        let SealedRotation { items, mismatches, expiring, mut warnings } =
+            rotation(manager, by, &request)?;
         let (results, mut report) = results::of(manager, by, &items)?;
-        let rotation = Command::RotateSecrets { items, results };
+        let rotation = Command::RotateSecrets { items, results, mismatches };
         let rotation = canaries::on_trial(manager, by, rotation, request.trial.as_ref()).await?;
         match manager.propose(by, rotation).await {
             Ok(done) => {
@@ -299,13 +301,19 @@ pub(super) async fn note_expiries<A: Action>(
     join_all(all.into_iter().map(note)).await;
 }
 
-/// The values, each sealed for the next version of its secret, those versions that expire at a known
-/// time, and the warnings.
+/// The values of a request, each sealed for the next version of its secret.
+struct SealedRotation {
+    items: Vec<RotateItem>,
+    mismatches: Vec<Mismatch>,
+    expiring: Vec<ExpiringVersion>,
+    warnings: ValueWarnings,
+}
+
 fn rotation(
     manager: &Manager,
     by: &Authorized<act::RotateSecrets>,
     request: &v1::RotateSecretsRequest,
-) -> Reply<(Vec<RotateItem>, Vec<ExpiringVersion>, ValueWarnings)> {
+) -> Reply<SealedRotation> {
     let items = &request.items;
     let key = SealingKey::of(manager, by)?;
     let next: Vec<(SecretId, Version)> = manager.read_scoped(by, |seen| {
@@ -330,9 +338,10 @@ fn rotation(
         expiring.extend(expires.map(|at| ExpiringVersion { id, version, at }));
         Ok(RotateItem { id, version, value })
     });
-    let sealed = sealed.collect::<Reply<_>>()?;
-    warnings.extend(pairs.check(request.force)?);
-    Ok((sealed, expiring, warnings))
+    let items = sealed.collect::<Reply<Vec<_>>>()?;
+    let broken = pairs.check(&items, request.force)?;
+    warnings.extend(broken.warnings);
+    Ok(SealedRotation { items, mismatches: broken.mismatches, expiring, warnings })
 }
 
 pub(super) async fn rollback(
@@ -364,7 +373,7 @@ pub(super) async fn rollback(
             )?;
         }
         let mut warnings = ValueWarnings::default();
-        warnings.extend(pairs.check(true)?);
+        warnings.extend(pairs.check(&target, true)?.warnings);
         if let Some(target) = &target {
             warnings.extend(manager.view(by, |state| exposure_warnings(state, id, target.version)));
         }

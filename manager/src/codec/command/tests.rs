@@ -105,6 +105,7 @@ fn history() -> Vec<Command> {
         Command::RotateSecrets {
             items: vec![RotateItem { id: secret, version: Version::FIRST.next(), value: value(3) }],
             results: Vec::new(),
+            mismatches: Vec::new(),
         },
         Command::RollbackSecret { id: secret, to: Some(Version::FIRST), results: Vec::new() },
         Command::RemoveSecret { id: spare },
@@ -267,6 +268,7 @@ fn history() -> Vec<Command> {
                 value: SealedValue { epoch: 2, ..value(4) },
             }],
             results: Vec::new(),
+            mismatches: Vec::new(),
         },
     ];
     let run = Revision { incarnation: 3, index: all.len() as u64 + 1 };
@@ -394,7 +396,11 @@ fn templates(index: u64) -> Vec<Command> {
         write("result", 0, first, None, item(result, 1)),
         write("result", index + 3, second, None, item(result, 2)),
         write("first.field.a", 0, first, Some("a"), item(field, 1)),
-        Command::RotateSecrets { items: vec![item(second, 2)], results: vec![item(result, 3)] },
+        Command::RotateSecrets {
+            items: vec![item(second, 2)],
+            results: vec![item(result, 3)],
+            mismatches: Vec::new(),
+        },
         Command::RollbackSecret {
             id: second,
             to: Some(Version::FIRST),
@@ -539,6 +545,7 @@ fn trial() -> Vec<Command> {
         items: vec![item(user, number)],
         results: vec![item(result, number)],
         tasks: [task].into(),
+        mismatches: Vec::new(),
     };
     let end = |number, has_passed| Command::EndTrial {
         id: user,
@@ -617,7 +624,7 @@ fn rotation_with_warning(id: SecretId, run: Revision) -> Vec<Command> {
             value: value(7),
             results: Vec::new(),
         }),
-        Command::RotateSecrets { items: vec![item], results: Vec::new() },
+        Command::RotateSecrets { items: vec![item], results: Vec::new(), mismatches: Vec::new() },
         source(SourceStep::Ending { version, now: true }),
         source(SourceStep::Ended { version, evidence: "none".into(), warnings }),
     ]
@@ -640,7 +647,7 @@ fn rotation(id: SecretId, run: Revision) -> Vec<Command> {
             value: value(5),
             results: Vec::new(),
         }),
-        Command::RotateSecrets { items: vec![item], results: Vec::new() },
+        Command::RotateSecrets { items: vec![item], results: Vec::new(), mismatches: Vec::new() },
         source(SourceStep::Ending { version: version(4), now: true }),
         source(SourceStep::Ended {
             version: version(4),

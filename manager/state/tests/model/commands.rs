@@ -104,7 +104,7 @@ pub(crate) fn command() -> impl Strategy<Value = Command> {
         6 => prop::collection::vec((0..4u8, 1..6u64), 1..3).prop_map(|items| Command::RotateSecrets {
             items: items.into_iter().map(|(n, version)| RotateItem {
                 id: secret(n), version: Version::new(version).unwrap(), value: value(1),
-            }).collect(), results: Vec::new() }),
+            }).collect(), results: Vec::new(), mismatches: Vec::new() }),
         2 => (0..4u8, prop::option::of(1..5u64)).prop_map(|(n, to)| Command::RollbackSecret {
             id: secret(n), to: to.and_then(Version::new), results: Vec::new() }),
         1 => (0..4u8).prop_map(|n| Command::RemoveSecret { id: secret(n) }),

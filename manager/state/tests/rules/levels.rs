@@ -183,6 +183,7 @@ fn at_the_quota_a_value_can_be_rotated_to_one_that_is_not_larger() {
             value: value(size),
         }],
         results: Vec::new(),
+        mismatches: Vec::new(),
     };
     assert!(matches!(cluster.run(rotate(2, 1)), Err(Rejection::Quota { .. })));
     raise(&mut cluster, 1, &[1]).unwrap();

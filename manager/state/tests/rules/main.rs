@@ -94,7 +94,11 @@ impl Cluster {
             version: Version::new(to).unwrap(),
             value: value(1),
         };
-        self.run(Command::RotateSecrets { items: vec![item], results: Vec::new() })
+        self.run(Command::RotateSecrets {
+            items: vec![item],
+            results: Vec::new(),
+            mismatches: Vec::new(),
+        })
     }
 
     fn serve(
@@ -217,6 +221,7 @@ fn several_rotations_in_one_command_are_all_or_none() {
     let both = |b: u64| Command::RotateSecrets {
         items: vec![item(1, 2), item(2, b)],
         results: Vec::new(),
+        mismatches: Vec::new(),
     };
     assert!(cluster.run(both(9)).is_err());
     assert_eq!(cluster.secret(1).current, Version::FIRST);

@@ -105,7 +105,13 @@ fn all_of_this_needs_level_2() {
         let secret = SecretId::from_entropy(id(1));
         let item = RotateItem { id: secret, version: Version::FIRST.next(), value: value(0) };
         assert_eq!(
-            cluster.run(Command::RotateSecrets { items: vec![item], results: Vec::new() }).is_ok(),
+            cluster
+                .run(Command::RotateSecrets {
+                    items: vec![item],
+                    results: Vec::new(),
+                    mismatches: Vec::new()
+                })
+                .is_ok(),
             is_known
         );
 

@@ -109,6 +109,7 @@ fn state(n: u8) -> Left {
         rejected: None,
         on_rotate: None,
         is_canary: false,
+        is_held: false,
     };
     let assignment = Assignment {
         revision: Revision { incarnation: 1, index: n.into() },

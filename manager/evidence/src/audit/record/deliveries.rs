@@ -33,7 +33,7 @@ impl<'a> Footprint<'a> {
         };
         let tasks = |tasks: Vec<&'a Task>| Self { tasks, ..Self::default() };
         match command {
-            Command::RotateSecrets { items, results } => secrets(&[], &[items, results]),
+            Command::RotateSecrets { items, results, .. } => secrets(&[], &[items, results]),
             Command::RollbackSecret { id, results, .. }
             | Command::RotateAtSource { id, step: SourceStep::Deliver { results, .. } } => {
                 secrets(&[*id], &[results])

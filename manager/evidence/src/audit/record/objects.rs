@@ -124,7 +124,8 @@ pub(super) fn objects(state: &State, command: &Command) -> Vec<Object> {
             let tried = state.trials().filter(|(secret, _)| all.contains(&secret.id));
             tried.map(|(secret, trial)| version(state, secret.id, trial.version)).collect()
         }
-        Command::RotateSecrets { items, results } | Command::BeginTrial { items, results, .. } => {
+        Command::RotateSecrets { items, results, .. }
+        | Command::BeginTrial { items, results, .. } => {
             let versions = items.iter().map(|item| version(state, item.id, item.version));
             versions.chain(made_from(state, &versions_of(items), results)).collect()
         }

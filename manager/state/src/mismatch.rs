@@ -1,0 +1,103 @@
+//! Certificates that do not match their keys. The state cannot see values, so a command says which pairs it breaks.
+//!
+//! Invariant: a mismatch is stored only while both of its versions are current or canary versions.
+
+use keyhole_domain::{SecretId, ValueKey, Version};
+
+use crate::apply::StateDelta;
+use crate::{Command, Ingredient, RowKey, Service, State};
+
+/// A certificate and a key that once matched, and no longer do. Both may be in one secret.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Mismatch {
+    /// The certificate.
+    pub certificate: ValueKey,
+    /// The private key.
+    pub key: ValueKey,
+    /// The certificate's version when the pair last matched.
+    pub matching_certificate: Version,
+    /// The key's version when the pair last matched.
+    pub matching_key: Version,
+    /// Whether programs are notified all the same.
+    pub is_forced: bool,
+}
+
+impl Mismatch {
+    /// The certificate and the key that last matched.
+    pub fn last_match(&self) -> [ValueKey; 2] {
+        [
+            ValueKey { version: self.matching_certificate, ..self.certificate },
+            ValueKey { version: self.matching_key, ..self.key },
+        ]
+    }
+
+    /// The secret that has changed, if the other one has not. The second command may still come.
+    pub fn changed_half(&self) -> Option<SecretId> {
+        let [certificate, key] = self.last_match();
+        match (certificate == self.certificate, key == self.key) {
+            (false, true) => Some(certificate.secret),
+            (true, false) => Some(key.secret),
+            _ => None,
+        }
+    }
+
+    /// Whether this secret has the certificate or the key.
+    pub fn involves(&self, secret: SecretId) -> bool {
+        [self.certificate.secret, self.key.secret].contains(&secret)
+    }
+}
+
+impl Command {
+    pub(crate) fn mismatches(&self) -> &[Mismatch] {
+        match self {
+            Self::RotateSecrets { mismatches, .. } | Self::BeginTrial { mismatches, .. } => {
+                mismatches
+            }
+            _ => &[],
+        }
+    }
+}
+
+impl State {
+    /// All broken pairs.
+    pub fn mismatches(&self) -> &[Mismatch] {
+        self.cluster.as_ref().map_or(&[], |cluster| &cluster.mismatches)
+    }
+
+    /// Whether a service gets both halves of a broken pair, also through templates.
+    pub fn has_mismatch(&self, service: &Service, mismatch: &Mismatch) -> bool {
+        [mismatch.certificate, mismatch.key].iter().all(|value| {
+            service.live_grants().any(|grant| {
+                self.secrets.get(&grant.secret).is_some_and(|carrier| {
+                    let shown = grant.pinned.unwrap_or(carrier.current);
+                    carrier.ingredient(shown, value.secret) == Ingredient::Version(value.version)
+                })
+            })
+        })
+    }
+
+    /// The broken pair because of which a service's programs are neither notified nor restarted.
+    pub fn holding_mismatch(&self, service: &Service) -> Option<&Mismatch> {
+        let mut all = self.mismatches().iter();
+        all.find(|mismatch| !mismatch.is_forced && self.has_mismatch(service, mismatch))
+    }
+
+    pub(crate) fn track_mismatches(&mut self, command: &Command, change: &mut StateDelta) {
+        let is_in_effect = |value: ValueKey| {
+            self.secrets.get(&value.secret).is_some_and(|secret| {
+                secret.current == value.version
+                    || secret.trial.as_ref().is_some_and(|trial| trial.version == value.version)
+            })
+        };
+        let mut next = self.mismatches().to_vec();
+        for new in command.mismatches() {
+            next.retain(|known| (known.certificate, known.key) != (new.certificate, new.key));
+            next.push(*new);
+        }
+        next.retain(|mismatch| is_in_effect(mismatch.certificate) && is_in_effect(mismatch.key));
+        if let Some(cluster) = self.cluster.as_mut().filter(|cluster| cluster.mismatches != next) {
+            cluster.mismatches = next;
+            change.rows.insert(RowKey::Cluster);
+        }
+    }
+}
