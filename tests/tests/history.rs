@@ -83,6 +83,7 @@ async fn ask(operator: &Operator, name: &str, input: Input) -> Result<Output, St
                 to: 0,
                 reason: String::new(),
                 trial: 0,
+                force: false,
             };
             Output::Version(operator.api().rollback_secret(request).await?.into_inner().version)
         }

@@ -64,7 +64,8 @@ pub(crate) enum SecretCommand {
     /// Make an earlier version current again, or decide a trial
     #[command(after_help = "Examples:\n  \
         keyhole secret rollback db_password            # the previous version\n  \
-        keyhole secret rollback db_password --to 3")]
+        keyhole secret rollback db_password --to 3\n  \
+        keyhole secret rollback site.crt=4 site.key=2  # both in one step")]
     Rollback(change::SecretRollbackArgs),
     /// Change the labels of a secret, or free it from its store
     #[command(after_help = "Examples:\n  \

@@ -283,6 +283,10 @@ impl Operator for Fake {
         Ok(Response::new(SecretsApplied { items: applied }))
     }
 
+    async fn rollback_secrets(&self, _: Request<RollbackSecretsRequest>) -> Answer<SecretsChanged> {
+        Err(Status::unimplemented("as a manager of 0.3 answers"))
+    }
+
     async fn rollback_secret(
         &self,
         request: Request<RollbackSecretRequest>,

@@ -21,6 +21,7 @@ mod operators;
 mod origins;
 pub(crate) mod problems;
 mod results;
+mod rollbacks;
 mod rotations;
 mod search;
 mod secret_status;
@@ -246,7 +247,8 @@ operator_api! {
     create_secret(CreateSecretRequest) -> SecretChanged: CreateSecret, secrets::create;
     rotate_secrets(RotateSecretsRequest) -> SecretsChanged: RotateSecrets, secrets::rotate;
     apply_secrets(ApplySecretsRequest) -> SecretsApplied: ApplySecrets, apply::apply;
-    rollback_secret(RollbackSecretRequest) -> SecretChanged: RollbackSecret, secrets::rollback;
+    rollback_secret(RollbackSecretRequest) -> SecretChanged: RollbackSecret, rollbacks::one;
+    rollback_secrets(RollbackSecretsRequest) -> SecretsChanged: RollbackSecret, rollbacks::several;
     update_secret(UpdateSecretRequest) -> SecretChanged: UpdateSecret, secrets::update;
     remove_secret(RemoveSecretRequest) -> Removed: RemoveSecret, secrets::remove;
     list_secrets(ListRequest) -> SecretList: ListSecrets, secrets::list;

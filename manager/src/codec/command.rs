@@ -29,6 +29,7 @@ oneof!(Command as envelope::Command,
         SetSecretLabels { id, expected, labels }
         RotateSecrets { items, results, mismatches }
         RollbackSecret { id, to, results }
+        RollbackSecrets { targets, results, mismatches }
         RemoveSecret { id }
         CreateService { id, name, spec }
         RollbackService { id }

@@ -107,6 +107,9 @@ impl State {
             Command::RollbackSecret { id, to, results } => {
                 self.rollback_secret(moment, *id, *to, results)
             }
+            Command::RollbackSecrets { targets, results, .. } => {
+                self.rollback_secrets(moment, targets, results)
+            }
             Command::RemoveSecret { id } => self.remove_secret(*id),
             Command::CreateService { id, name, spec } => {
                 self.create_service(moment, *id, name, spec)

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use keyhole_domain::{
     ClusterId, FileMode, Labels, NodeId, ReadPattern, Revision, SecretId, SecretName, ServiceId,
-    ServiceName, Target, TaskId, Timestamp, Version,
+    ServiceName, Target, TaskId, Timestamp, ValueKey, Version,
 };
 
 use crate::{
@@ -153,6 +153,8 @@ pub enum Command {
     /// Makes another stored version of a secret the current one. If `to` is `None`, this is the
     /// stored version before the current one. `results` is as in [`Self::RotateSecrets`], and needs `to`.
     RollbackSecret { id: SecretId, to: Option<Version>, results: Vec<RotateItem> },
+    /// Makes these stored versions current in one step. `results` follow from those that are not current yet.
+    RollbackSecrets { targets: Vec<ValueKey>, results: Vec<RotateItem>, mismatches: Vec<Mismatch> },
     /// Removes a secret. The command is refused while a service uses the secret.
     RemoveSecret { id: SecretId },
     /// Creates a service.

@@ -50,9 +50,9 @@ impl Mismatch {
 impl Command {
     pub(crate) fn mismatches(&self) -> &[Mismatch] {
         match self {
-            Self::RotateSecrets { mismatches, .. } | Self::BeginTrial { mismatches, .. } => {
-                mismatches
-            }
+            Self::RotateSecrets { mismatches, .. }
+            | Self::RollbackSecrets { mismatches, .. }
+            | Self::BeginTrial { mismatches, .. } => mismatches,
             _ => &[],
         }
     }

@@ -106,7 +106,9 @@ pub(crate) fn act(command: &Command) -> Option<Act> {
         Command::ApplyServices { .. } => Act::ApplyServices,
         Command::RotateSecrets { .. } | Command::BeginTrial { .. } => Act::RotateSecrets,
         Command::WriteTemplate(_) => Act::ApplySecrets,
-        Command::RollbackSecret { .. } | Command::EndTrial { .. } => Act::RollbackSecret,
+        Command::RollbackSecret { .. }
+        | Command::RollbackSecrets { .. }
+        | Command::EndTrial { .. } => Act::RollbackSecret,
         Command::AskRotation { .. } => Act::AskRotation,
         Command::RotateAtSource { .. } => Act::RotateAtSource,
         Command::RemoveSecret { .. } => Act::RemoveSecret,
@@ -232,6 +234,9 @@ impl State {
                 by.within(!has_passed || inputs.all(|it| by.secret(it).is_ok()), || {
                     "another secret of this trial".to_owned()
                 })
+            }
+            Command::RollbackSecrets { targets, .. } => {
+                targets.iter().try_for_each(|target| by.secret(target.secret))
             }
             Command::WriteTemplate(new) => by.template(new),
             Command::AskRotation { ids, .. } => ids.iter().try_for_each(|id| by.secret(*id)),

@@ -342,9 +342,35 @@ impl State {
 
     /// The version to which `secret rollback` would lead. `None` if it would be refused.
     pub fn rollback_target(&self, id: SecretId) -> Option<Version> {
-        let secret = self.secrets.get(&id).filter(|_| self.template(id).is_none())?;
-        let before = secret.versions.numbers().rfind(|version| secret.is_before(*version));
-        before.filter(|version| !self.versions_over(id).contains(version))
+        self.check_rollback(id, None).ok()
+    }
+
+    /// The version that a rollback makes current: `to`, or else the previous one.
+    ///
+    /// # Errors
+    /// If there is no such version, or it cannot become current.
+    pub fn check_rollback(&self, id: SecretId, to: Option<Version>) -> Result<Version, Rejection> {
+        let secret = self.secret(id)?;
+        let name = secret.name.to_string();
+        if self.template(id).is_some() {
+            return Err(Rejection::IsResult { name });
+        }
+        let previous = secret.versions.numbers().rfind(|version| secret.is_before(*version));
+        match to.or(previous) {
+            None => {
+                Err(Rejection::NothingBefore { name, current: secret.current, kept: secret.kept() })
+            }
+            Some(version) if self.versions_over(id).contains(&version) => {
+                Err(Rejection::Ended { name, version })
+            }
+            Some(version)
+                if secret.trial.as_ref().is_some_and(|trial| trial.version == version) =>
+            {
+                Err(Rejection::OnTrial { name, version })
+            }
+            Some(version) if secret.versions.contains(version) => Ok(version),
+            Some(version) => Err(Rejection::NoVersion { name, version, kept: secret.kept() }),
+        }
     }
 
     pub(crate) fn rollback_secret(
@@ -354,49 +380,61 @@ impl State {
         to: Option<Version>,
         results: &[RotateItem],
     ) -> Result<StateDelta, Rejection> {
-        let nodes = self.secret_changes(id);
-        let over = self.versions_over(id);
-        let secret = self.secret(id)?;
-        let name = secret.name.to_string();
-        if self.template(id).is_some() {
-            return Err(Rejection::IsResult { name });
-        }
-        if to.is_none() && !results.is_empty() {
+        self.secret(id)?;
+        if to.is_none() && !results.is_empty() && self.template(id).is_none() {
             return Err(Rejection::ResultsRaced);
         }
-        let current = secret.current;
-        let to = match to {
-            Some(version) if over.contains(&version) => {
-                return Err(Rejection::Ended { name, version });
+        let version = self.check_rollback(id, to)?;
+        self.make_current(moment, vec![(id, version)], results)
+    }
+
+    /// A target that is current already changes nothing, so the command can be repeated.
+    pub(crate) fn rollback_secrets(
+        &mut self,
+        moment: ApplyMoment,
+        targets: &[ValueKey],
+        results: &[RotateItem],
+    ) -> Result<StateDelta, Rejection> {
+        let mut seen = BTreeSet::new();
+        let mut changed = Vec::new();
+        for &ValueKey { secret: id, version } in targets {
+            self.check_rollback(id, Some(version))?;
+            let secret = self.secret(id)?;
+            if !seen.insert(id) {
+                return Err(Rejection::Twice { name: secret.name.to_string() });
             }
-            Some(version) if secret.trial.as_ref().is_some_and(|it| it.version == version) => {
-                return Err(Rejection::OnTrial { name, version });
+            if secret.current != version {
+                changed.push((id, version));
             }
-            Some(version) if secret.versions.contains(version) => version,
-            Some(version) => {
-                return Err(Rejection::NoVersion { name, version, kept: secret.kept() });
-            }
-            None => match secret.versions.numbers().rfind(|version| secret.is_before(*version)) {
-                Some(version) if over.contains(&version) => {
-                    return Err(Rejection::Ended { name, version });
-                }
-                Some(version) => version,
-                None => {
-                    return Err(Rejection::NothingBefore { name, current, kept: secret.kept() });
-                }
-            },
-        };
-        self.check_results(&[id], results)?;
+        }
+        let mut change = self.make_current(moment, changed, results)?;
+        seen.into_iter().for_each(|id| self.drop_trial(id, &mut change));
+        change.outcome = Outcome::Secrets(
+            targets.iter().map(|target| (target.secret, target.version)).collect(),
+        );
+        Ok(change)
+    }
+
+    fn make_current(
+        &mut self,
+        moment: ApplyMoment,
+        versions: Vec<(SecretId, Version)>,
+        results: &[RotateItem],
+    ) -> Result<StateDelta, Rejection> {
+        self.check_results(&Vec::from_iter(versions.iter().map(|(id, _)| *id)), results)?;
         if !results.is_empty() {
             self.check_versions(results.iter().collect(), 0)?;
         }
-        let secret = self.secret_mut(id)?;
-        secret.current = to;
-        secret.updated_at = moment.at;
-        secret.index = moment.index;
-        let outcome = Outcome::Secrets(vec![(id, to)]);
-        let mut change = StateDelta { nodes, ..StateDelta::rows([RowKey::Secret(id)], outcome) };
-        self.drop_trial(id, &mut change);
+        let mut change = StateDelta::rows([], Outcome::Secrets(versions.clone()));
+        for (id, version) in versions {
+            change.nodes.extend(self.secret_changes(id));
+            change.rows.insert(RowKey::Secret(id));
+            let secret = self.secret_mut(id)?;
+            secret.current = version;
+            secret.updated_at = moment.at;
+            secret.index = moment.index;
+            self.drop_trial(id, &mut change);
+        }
         results.iter().try_for_each(|result| self.add_version(moment, result, &mut change))?;
         Ok(change)
     }

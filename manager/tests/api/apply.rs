@@ -75,8 +75,13 @@ async fn apply_creates_rotates_or_leaves_a_secret_and_the_audit_has_every_match(
         [("rotated", 3), ("same", 1)]
     );
     assert_eq!(confirmed(&manager), [line, r#""secret.apply" ["b v1"]"#]);
-    let back =
-        v1::RollbackSecretRequest { secret: "a".into(), to: 2, reason: String::new(), trial: 0 };
+    let back = v1::RollbackSecretRequest {
+        secret: "a".into(),
+        to: 2,
+        reason: String::new(),
+        trial: 0,
+        force: false,
+    };
     operator.rollback_secret(back).await.unwrap();
     assert_eq!(apply(&mut operator, &[("a", b"two")]).await, [("same", 2)]);
     operator.rotate_keys(v1::RotateKeysRequest::default()).await.unwrap();

@@ -66,8 +66,13 @@ async fn a_rotation_among_many_moves_one_secret_and_a_new_stream_all() {
     assert_eq!((third.complete, third.new_values, third.tasks.len()), (false, 0, 2));
     assert_eq!(third.file(&task(2), "s7"), Some(&[b'y'; 64][..]));
     // After a rollback to a version that the node has dropped, the value is sent again.
-    let back =
-        v1::RollbackSecretRequest { secret: "s7".into(), to: 1, reason: String::new(), trial: 0 };
+    let back = v1::RollbackSecretRequest {
+        secret: "s7".into(),
+        to: 1,
+        reason: String::new(),
+        trial: 0,
+        force: false,
+    };
     operator.rollback_secret(back).await.unwrap();
     let fourth = stream.next().await.unwrap();
     assert_eq!((fourth.complete, fourth.new_values), (false, 1));

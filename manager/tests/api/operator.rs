@@ -26,6 +26,7 @@ async fn a_secret_lives_through_create_rotate_rollback_and_rm_and_a_restart() {
     let sizes: Vec<u64> = info.versions.iter().map(|version| version.size).collect();
     assert_eq!(sizes, [3, 4]);
     let back = v1::RollbackSecretRequest {
+        force: false,
         secret: made.id[..12].to_owned(),
         to: 0,
         reason: String::new(),
@@ -67,11 +68,21 @@ async fn every_kind_of_refusal_has_its_code() {
     refused(create(&mut operator, "db", b"x").await, Code::AlreadyExists, "db already exists");
     refused(create(&mut operator, "d b", b"x").await, Code::InvalidArgument, "invalid secret name");
     refused(rotate(&mut operator, "nope", b"x").await, Code::NotFound, "secret nope not found");
-    let back =
-        v1::RollbackSecretRequest { secret: "db".into(), to: 0, reason: String::new(), trial: 0 };
+    let back = v1::RollbackSecretRequest {
+        secret: "db".into(),
+        to: 0,
+        reason: String::new(),
+        trial: 0,
+        force: false,
+    };
     refused(operator.rollback_secret(back).await, Code::FailedPrecondition, "no version before 1");
-    let back =
-        v1::RollbackSecretRequest { secret: "db".into(), to: 9, reason: String::new(), trial: 0 };
+    let back = v1::RollbackSecretRequest {
+        secret: "db".into(),
+        to: 9,
+        reason: String::new(),
+        trial: 0,
+        force: false,
+    };
     refused(operator.rollback_secret(back).await, Code::NotFound, "no version 9");
     service(&mut operator, "web", &["db"], &[]).await;
     let used = operator.remove_secret(unused("db")).await;

@@ -2,6 +2,7 @@
 
 use clap::Args;
 use keyhole_proto::v1;
+use keyhole_proto::v1::rollback_secrets_request::Item;
 
 use crate::client::manager::{ManagerClient, about};
 use crate::options::global::GlobalOptions;
@@ -12,8 +13,12 @@ use crate::terminal::failure::Failure;
 /// Arguments of `keyhole secret rollback`.
 #[derive(Debug, Args)]
 pub(crate) struct SecretRollbackArgs {
-    /// Name or id; the first 12 characters of the id are enough
-    secret: String,
+    /// Secrets by name or id, which change in one step
+    #[arg(required = true, value_name = "SECRET[=VERSION]")]
+    secrets: Vec<String>,
+    /// Accept a certificate and a key that do not match, and notify programs
+    #[arg(long)]
+    force: bool,
     /// Version to make current [default: the previous one; during a trial, it only ends]
     #[arg(long, value_name = "VERSION", value_parser = clap::value_parser!(u64).range(1..))]
     to: Option<u64>,
@@ -43,19 +48,47 @@ impl SecretRollbackArgs {
         global: &GlobalOptions,
         console: &mut Console,
     ) -> Result<(), Failure> {
+        let items = self.items()?;
+        let force = self.force;
         let mut manager = ManagerClient::connect(global).await?;
-        let name = self.secret;
-        let request = v1::RollbackSecretRequest {
-            secret: name.clone(),
-            to: self.to.unwrap_or(0),
-            ..Default::default()
+        let changed = if let [Item { secret, to }] = &items[..] {
+            let request = v1::RollbackSecretRequest {
+                secret: secret.clone(),
+                to: *to,
+                force,
+                ..Default::default()
+            };
+            vec![manager.api.rollback_secret(request).await.map_err(about(secret))?.into_inner()]
+        } else {
+            manager.require_level(3, "a rollback of several secrets").await?;
+            let request = v1::RollbackSecretsRequest { items, force };
+            manager.api.rollback_secrets(request).await?.into_inner().secrets
         };
-        let changed = manager.api.rollback_secret(request).await;
-        let changed = changed.map_err(about(&name))?.into_inner();
-        console.line(&format!("{}: version {}", changed.name, changed.version))?;
-        console.print(&crate::client::secrets::result_lines(std::slice::from_ref(&changed)))?;
-        changed.warnings.iter().for_each(|text| console.warn(text));
-        self.wait.run(&mut manager, console, &[changed]).await
+        for secret in &changed {
+            console.line(&format!("{}: version {}", secret.name, secret.version))?;
+        }
+        console.print(&crate::client::secrets::result_lines(&changed))?;
+        changed.iter().flat_map(|secret| &secret.warnings).for_each(|text| console.warn(text));
+        self.wait.run(&mut manager, console, &changed).await
+    }
+
+    fn items(&self) -> Result<Vec<Item>, Failure> {
+        if self.to.is_some() && !matches!(&self.secrets[..], [only] if !only.contains('=')) {
+            return Err(Failure::usage(
+                "--to is for one secret; for several, write SECRET=VERSION for each",
+            ));
+        }
+        let item = |text: &String| match text.split_once('=') {
+            None => Ok(Item { secret: text.clone(), to: self.to.unwrap_or(0) }),
+            Some((secret, version)) => match version.parse() {
+                Ok(to @ 1..) => Ok(Item { secret: secret.to_owned(), to }),
+                // The text may be a value, so it is not repeated.
+                _ => Err(Failure::usage(
+                    "SECRET=VERSION needs a number from 'keyhole secret history'",
+                )),
+            },
+        };
+        self.secrets.iter().map(item).collect()
     }
 }
 

@@ -227,6 +227,11 @@ pub enum ChangeKind {
     RolledBack {
         version: u64,
     },
+    /// One of several secrets of a rollback.
+    SecretRolledBack {
+        secret: SecretRef,
+        version: u64,
+    },
     TaskEnded {
         task: String,
     },

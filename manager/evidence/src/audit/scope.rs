@@ -80,7 +80,11 @@ impl Change {
             ChangeKind::Granted(grant) => ChangeKind::Granted(grant.restricted(scope)?),
             ChangeKind::Revoked(grant) => ChangeKind::Revoked(grant.restricted(scope)?),
             ChangeKind::CanaryEnded(value) => ChangeKind::CanaryEnded(value.restricted(scope)?),
-            ChangeKind::InputDropped(secret) if !secret.is_in(scope) => return None,
+            ChangeKind::InputDropped(secret) | ChangeKind::SecretRolledBack { secret, .. }
+                if !secret.is_in(scope) =>
+            {
+                return None;
+            }
             ChangeKind::Text { .. } => return None,
             what @ (ChangeKind::InputDropped(_)
             | ChangeKind::Created
@@ -94,6 +98,7 @@ impl Change {
             | ChangeKind::Synced { .. }
             | ChangeKind::OriginRemoved
             | ChangeKind::RolledBack { .. }
+            | ChangeKind::SecretRolledBack { .. }
             | ChangeKind::TaskEnded { .. }
             | ChangeKind::NodeUpgraded { .. }
             | ChangeKind::TokenWithoutEnd) => what,

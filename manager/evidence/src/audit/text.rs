@@ -120,6 +120,9 @@ impl Display for ChangeKind {
             Self::Synced { item } => write!(f, "from {item}"),
             Self::OriginRemoved => f.write_str("removed its origin"),
             Self::RolledBack { version } => write!(f, "back to v{version}"),
+            Self::SecretRolledBack { secret, version } => {
+                write!(f, "{} back to v{version}", secret.name)
+            }
             Self::TaskEnded { task } => write!(f, "ended task {task}"),
             Self::NodeUpgraded { from_level } => write!(f, "upgraded from level {from_level}"),
             Self::TokenWithoutEnd => f.write_str("without an end"),

@@ -12,7 +12,6 @@ use keyhole_domain::{
     ClusterId, Labels, SecretId, SecretName, Timestamp, ValueKey, ValueLenError, Version,
     check_value_len,
 };
-use keyhole_evidence::{KnownTo, known_to};
 use keyhole_proto::v1;
 use keyhole_secmem::{Key32, SecretBytes};
 use keyhole_state::{
@@ -344,109 +343,6 @@ fn rotation(
     Ok(SealedRotation { items, mismatches: broken.mismatches, expiring, warnings })
 }
 
-pub(super) async fn rollback(
-    manager: &Manager,
-    by: &Authorized<act::RollbackSecret>,
-    request: v1::RollbackSecretRequest,
-) -> Reply<v1::SecretChanged> {
-    let (id, _) = find(manager, by, &request.secret)?;
-    let asked = Version::new(request.to);
-    let tried = manager.view(by, |state| Some(state.secrets().get(&id)?.trial.as_ref()?.version));
-    if let Some(version) =
-        Version::new(request.trial).or(tried.filter(|it| asked.is_none_or(|to| to == *it)))
-    {
-        return end_trial(manager, by, id, version, asked == Some(version), &request.reason).await;
-    }
-    let mut attempt = 1;
-    loop {
-        let _turn = results::turn(manager, attempt).await;
-        let target = manager.view(by, |state| {
-            let version = asked.or_else(|| state.rollback_target(id))?;
-            let value = SealedValue::clone(&state.secrets().get(&id)?.versions.get(version)?.value);
-            Some(RotateItem { id, version, value })
-        });
-        let mut pairs = KeyPairs::new(manager, by);
-        if let Some(RotateItem { version, value, .. }) = &target {
-            pairs.bring(
-                id,
-                &open_stored(manager, by, ValueKey { secret: id, version: *version }, value)?,
-            )?;
-        }
-        let mut warnings = ValueWarnings::default();
-        warnings.extend(pairs.check(&target, true)?.warnings);
-        if let Some(target) = &target {
-            warnings.extend(manager.view(by, |state| exposure_warnings(state, id, target.version)));
-        }
-        let (results, mut report) = results::of(manager, by, target.as_slice())?;
-        let to = target.filter(|_| !results.is_empty()).map(|it| it.version).or(asked);
-        match manager.propose(by, Command::RollbackSecret { id, to, results }).await {
-            Ok(done) => return Ok(warnings.add_to(report.add_to(changed(manager, by, &done)?))),
-            Err(CommandRefusal::Rejected(why))
-                if results::was_overtaken(&why) && attempt < ATTEMPTS =>
-            {
-                attempt += 1
-            }
-            Err(refused) => return Err(refused.into()),
-        }
-    }
-}
-
-fn exposure_warnings(state: &State, id: SecretId, version: Version) -> Vec<(SecretId, String)> {
-    let Some(secret) = state.secrets().get(&id) else { return Vec::new() };
-    let warning = |known| {
-        let (who, option) = match known {
-            KnownTo::RemovedOperator(name) => (
-                format!("was written by the removed operator {name}"),
-                format!("--operator {name}"),
-            ),
-            KnownTo::RemovedNode => {
-                ("may have been on a removed node".to_owned(), "--node NODE".to_owned())
-            }
-        };
-        let name = &secret.name;
-        (
-            id,
-            format!(
-                "version {version} of {name} {who}; if it may be in other hands, rotate it, and see 'keyhole audit exposed {option}'"
-            ),
-        )
-    };
-    known_to(state, secret, version).into_iter().map(warning).collect()
-}
-
-async fn end_trial(
-    manager: &Manager,
-    by: &Authorized<act::RollbackSecret>,
-    id: SecretId,
-    version: Version,
-    has_passed: bool,
-    reason: &str,
-) -> Reply<v1::SecretChanged> {
-    const MAX_REASON_CHARS: usize = 1000;
-    let reason = if reason.is_empty() { "decided by hand" } else { reason };
-    let reason = reason.chars().filter(|it| !it.is_control()).take(MAX_REASON_CHARS).collect();
-    let others = manager.read_scoped(by, |seen| {
-        let others = seen.state.tried_with(id).into_iter().filter(|other| *other != id);
-        let version = |it: &Secret| if has_passed { it.last } else { it.current }.get();
-        others
-            .filter_map(|id| seen.secret(id))
-            .map(|it| v1::ResultVersion { name: it.name.to_string(), version: version(it) })
-            .collect()
-    });
-    let done =
-        match manager.propose(by, Command::EndTrial { id, version, has_passed, reason }).await {
-            // The caller repeats its verdict if the answer is lost.
-            Err(CommandRefusal::Rejected(Rejection::NoTrial { current, .. }))
-                if has_passed == (current == version) =>
-            {
-                let outcome = Outcome::Secrets(vec![(id, current)]);
-                AppliedCommand { revision: manager.view(by, State::revision), outcome }
-            }
-            done => done?,
-        };
-    Ok(v1::SecretChanged { results: others, ..changed(manager, by, &done)? })
-}
-
 pub(super) async fn update(
     manager: &Manager,
     by: &Authorized<act::UpdateSecret>,
@@ -514,7 +410,7 @@ pub(super) async fn inspect(
 }
 
 /// The id and the name of the secret to change.
-fn find<A: OperatorAction>(
+pub(super) fn find<A: OperatorAction>(
     manager: &Manager,
     by: &Authorized<A>,
     text: &str,

@@ -82,6 +82,15 @@ impl ChangeList {
                     self.add(service.as_deref(), ChangeKind::CanaryTask { task: id.to_string() });
                 }
             }
+            Command::RollbackSecrets { targets, .. } if targets.len() > 1 => {
+                for target in targets {
+                    let secret = SecretRef::or_id(state, target.secret);
+                    self.add(
+                        None,
+                        ChangeKind::SecretRolledBack { secret, version: target.version.get() },
+                    );
+                }
+            }
             Command::EndTrial { reason, .. } => self.add(None, text(reason.clone())),
             Command::WriteTemplate(new) => self.add_dropped_inputs(state, new),
             Command::SyncItem(sync) => {
@@ -117,8 +126,11 @@ impl ChangeList {
     /// Adds what only the result of the command shows.
     pub(super) fn add_effects(&mut self, command: &Command, effects: &CommandEffects) {
         match (command, &effects.outcome) {
-            (Command::RollbackSecret { .. }, Outcome::Secrets(current)) => {
-                if let Some((_, version)) = current.first() {
+            (
+                Command::RollbackSecret { .. } | Command::RollbackSecrets { .. },
+                Outcome::Secrets(current),
+            ) => {
+                if let [(_, version)] = current[..] {
                     self.add(None, ChangeKind::RolledBack { version: version.get() });
                 }
             }

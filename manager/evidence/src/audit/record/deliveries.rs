@@ -38,6 +38,9 @@ impl<'a> Footprint<'a> {
             | Command::RotateAtSource { id, step: SourceStep::Deliver { results, .. } } => {
                 secrets(&[*id], &[results])
             }
+            Command::RollbackSecrets { targets, results, .. } => {
+                secrets(&Vec::from_iter(targets.iter().map(|target| target.secret)), &[results])
+            }
             Command::SyncItem(sync) => secrets(&[], &[&sync.changed, &sync.results]),
             Command::EndTrial { id, has_passed: true, .. } => secrets(&state.tried_with(*id), &[]),
             Command::WriteTemplate(new) => secrets(&[new.result.id], &[]),

@@ -24,7 +24,7 @@ pub(super) fn action(command: &Command) -> Option<&'static str> {
         Command::ApplyServices { .. } => "service.apply",
         Command::RotateSecrets { .. } => "secret.rotate",
         Command::WriteTemplate(_) => "secret.template",
-        Command::RollbackSecret { .. } => "secret.rollback",
+        Command::RollbackSecret { .. } | Command::RollbackSecrets { .. } => "secret.rollback",
         Command::RemoveSecret { .. } => "secret.rm",
         Command::CreateService { .. } => "service.create",
         Command::UpdateService { .. } => "service.update",
@@ -112,6 +112,14 @@ pub(super) fn objects(state: &State, command: &Command) -> Vec<Object> {
         | Command::ForgetOrigin { id }
         | Command::RemoveSecret { id } => vec![secret(id)],
         Command::SyncItem(sync) => synced(state, sync),
+        Command::RollbackSecrets { targets, results, .. } => {
+            let changed = targets.iter().map(|target| (target.secret, target.version)).collect();
+            targets
+                .iter()
+                .map(|target| secret(&target.secret))
+                .chain(made_from(state, &changed, results))
+                .collect()
+        }
         Command::RollbackSecret { id, to, results } => {
             let changed = to.iter().map(|version| (*id, *version)).collect();
             [secret(id)].into_iter().chain(made_from(state, &changed, results)).collect()

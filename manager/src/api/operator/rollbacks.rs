@@ -1,0 +1,180 @@
+//! Makes stored versions current again, and records the verdicts on canary versions.
+//!
+//! Invariant: a request that names its versions changes nothing when it is repeated.
+
+use keyhole_domain::{SecretId, ValueKey, Version};
+use keyhole_evidence::{KnownTo, known_to};
+use keyhole_proto::v1;
+use keyhole_state::{Command, Outcome, Rejection, RotateItem, SealedValue, Secret, State};
+use tonic::Status;
+
+use super::key_pairs::KeyPairs;
+use super::results;
+use super::secrets::{ValueWarnings, all_changed, changed, find, open_stored};
+use crate::authz::{Authorized, act};
+use crate::manager::{ATTEMPTS, AppliedCommand, CommandRefusal, Manager};
+use crate::status::{invalid, rejected};
+
+type By = Authorized<act::RollbackSecret>;
+type Reply<T> = Result<T, Status>;
+
+pub(super) async fn one(
+    manager: &Manager,
+    by: &By,
+    request: v1::RollbackSecretRequest,
+) -> Reply<v1::SecretChanged> {
+    let (id, _) = find(manager, by, &request.secret)?;
+    let asked = Version::new(request.to);
+    let decided = manager.view(by, |state| {
+        let secret = state.secrets().get(&id)?;
+        let tried = secret.trial.as_ref()?.version;
+        asked.is_none_or(|to| to == tried || to == secret.current).then_some(tried)
+    });
+    if let Some(version) = Version::new(request.trial).or(decided) {
+        return end_trial(manager, by, id, version, asked == Some(version), &request.reason).await;
+    }
+    Ok(roll_back(manager, by, &[(id, asked)], request.force).await?.pop().unwrap_or_default())
+}
+
+pub(super) async fn several(
+    manager: &Manager,
+    by: &By,
+    request: v1::RollbackSecretsRequest,
+) -> Reply<v1::SecretsChanged> {
+    if request.items.is_empty() {
+        return Err(invalid("no secret to roll back was named"));
+    }
+    let mut asked = Vec::new();
+    for item in &request.items {
+        asked.push((find(manager, by, &item.secret)?.0, Version::new(item.to)));
+    }
+    Ok(v1::SecretsChanged { secrets: roll_back(manager, by, &asked, request.force).await? })
+}
+
+async fn roll_back(
+    manager: &Manager,
+    by: &By,
+    asked: &[(SecretId, Option<Version>)],
+    force: bool,
+) -> Reply<Vec<v1::SecretChanged>> {
+    let mut attempt = 1;
+    loop {
+        let _turn = results::turn(manager, attempt).await;
+        let (targets, items) =
+            manager.view(by, |state| resolve(state, asked)).map_err(|why| rejected(&why))?;
+        let mut pairs = KeyPairs::new(manager, by);
+        let mut warnings = ValueWarnings::default();
+        for &RotateItem { id, version, ref value } in &items {
+            pairs.bring(id, &open_stored(manager, by, ValueKey { secret: id, version }, value)?)?;
+            warnings.extend(manager.view(by, |state| exposure_warnings(state, id, version)));
+        }
+        let broken = pairs.check(&items, force)?;
+        warnings.extend(broken.warnings);
+        let (results, mut report) = results::of(manager, by, &items)?;
+        let command = match targets[..] {
+            [ValueKey { secret: id, version }] if manager.view(by, State::level) < 3 => {
+                // This command would render the results again, and their programs would be notified.
+                if items.is_empty() {
+                    return all_changed(manager, by, &unchanged(manager, by, id, version));
+                }
+                Command::RollbackSecret { id, to: Some(version), results }
+            }
+            _ => Command::RollbackSecrets { targets, results, mismatches: broken.mismatches },
+        };
+        match manager.propose(by, command).await {
+            Ok(done) => {
+                let secrets = all_changed(manager, by, &done)?.into_iter();
+                return Ok(secrets.map(|secret| warnings.add_to(report.add_to(secret))).collect());
+            }
+            Err(CommandRefusal::Rejected(why))
+                if results::was_overtaken(&why) && attempt < ATTEMPTS =>
+            {
+                attempt += 1
+            }
+            Err(refused) => return Err(refused.into()),
+        }
+    }
+}
+
+/// The version for each secret, and the values of those that are not current yet.
+fn resolve(
+    state: &State,
+    asked: &[(SecretId, Option<Version>)],
+) -> Result<(Vec<ValueKey>, Vec<RotateItem>), Rejection> {
+    let mut targets = Vec::new();
+    let mut items = Vec::new();
+    for &(id, to) in asked {
+        let secret = state.secrets().get(&id);
+        // During a canary, going back means staying at the current version.
+        let kept = secret.filter(|secret| secret.trial.is_some()).map(|secret| secret.current);
+        let version = state.check_rollback(id, to.or(kept))?;
+        targets.push(ValueKey { secret: id, version });
+        if let Some(secret) = secret
+            && secret.current != version
+            && let Some(stored) = secret.versions.get(version)
+        {
+            items.push(RotateItem { id, version, value: SealedValue::clone(&stored.value) });
+        }
+    }
+    Ok((targets, items))
+}
+
+fn unchanged(manager: &Manager, by: &By, id: SecretId, current: Version) -> AppliedCommand {
+    let outcome = Outcome::Secrets(vec![(id, current)]);
+    AppliedCommand { revision: manager.view(by, State::revision), outcome }
+}
+
+fn exposure_warnings(state: &State, id: SecretId, version: Version) -> Vec<(SecretId, String)> {
+    let Some(secret) = state.secrets().get(&id) else { return Vec::new() };
+    let warning = |known| {
+        let (who, option) = match known {
+            KnownTo::RemovedOperator(name) => (
+                format!("was written by the removed operator {name}"),
+                format!("--operator {name}"),
+            ),
+            KnownTo::RemovedNode => {
+                ("may have been on a removed node".to_owned(), "--node NODE".to_owned())
+            }
+        };
+        let name = &secret.name;
+        (
+            id,
+            format!(
+                "version {version} of {name} {who}; if it may be in other hands, rotate it, and see 'keyhole audit exposed {option}'"
+            ),
+        )
+    };
+    known_to(state, secret, version).into_iter().map(warning).collect()
+}
+
+async fn end_trial(
+    manager: &Manager,
+    by: &By,
+    id: SecretId,
+    version: Version,
+    has_passed: bool,
+    reason: &str,
+) -> Reply<v1::SecretChanged> {
+    const MAX_REASON_CHARS: usize = 1000;
+    let reason = if reason.is_empty() { "decided by hand" } else { reason };
+    let reason = reason.chars().filter(|it| !it.is_control()).take(MAX_REASON_CHARS).collect();
+    let others = manager.read_scoped(by, |seen| {
+        let others = seen.state.tried_with(id).into_iter().filter(|other| *other != id);
+        let version = |it: &Secret| if has_passed { it.last } else { it.current }.get();
+        others
+            .filter_map(|id| seen.secret(id))
+            .map(|it| v1::ResultVersion { name: it.name.to_string(), version: version(it) })
+            .collect()
+    });
+    let done =
+        match manager.propose(by, Command::EndTrial { id, version, has_passed, reason }).await {
+            // The caller repeats its verdict if the answer is lost.
+            Err(CommandRefusal::Rejected(Rejection::NoTrial { current, .. }))
+                if has_passed == (current == version) =>
+            {
+                unchanged(manager, by, id, current)
+            }
+            done => done?,
+        };
+    Ok(v1::SecretChanged { results: others, ..changed(manager, by, &done)? })
+}
