@@ -18,6 +18,7 @@ mod name;
 mod on_rotate;
 mod pod;
 mod reading;
+mod rollback;
 mod section;
 mod selection;
 mod taken;
@@ -47,6 +48,7 @@ pub use name::{
 pub use on_rotate::{OnRotate, OnRotateError, SignalName};
 pub use pod::{KUBERNETES_NAME, Pod, PodPattern, PodPatternError};
 pub use reading::{HoldKind, ReadPattern, ReadPatternError};
+pub use rollback::rollback_command;
 pub use section::{SectionName, SectionNameError};
 pub use selection::Selection;
 pub use taken::TakenVersions;

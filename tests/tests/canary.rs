@@ -208,7 +208,7 @@ fn no_other_task_sees_the_version_if_the_command_the_leader_or_the_node_is_kille
     versions_become(&managers[0], "12");
     assert_eq!(begin(&managers[0], "kill -9 $PPID").wait().code(), None);
     versions_become(&managers[0], "13");
-    says(&managers[0].keyhole(["status"]), 0, "keyhole secret rollback pw");
+    says(&managers[0].keyhole(["status"]), 0, "keyhole secret rollback --to 1 pw");
 
     let leader = Cluster::leader(&managers);
     let mut command = begin(&managers[(leader + 1) % 3], "false");

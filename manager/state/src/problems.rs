@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use keyhole_domain::{NodeId, SecretId, ServiceId, Timestamp, Verdict, Version};
+use keyhole_domain::{NodeId, SecretId, ServiceId, Timestamp, Verdict, Version, rollback_command};
 
 use crate::{CredentialLife, ForcedRemoval, Rotation, ScopedState, Secret, ShredStanding};
 
@@ -402,7 +402,7 @@ impl List<'_> {
                 }
             };
             let command = match self.seen.state.rollback_target(secret.id) {
-                Some(_) => format!("keyhole secret rollback {name}"),
+                Some(previous) => rollback_command(&[(name, previous)]),
                 None => format!("keyhole service ps {}", service.name),
             };
             let ending = Problem::new(ProblemKind::TasksEnd, service.name.as_str(), text, command);
@@ -610,7 +610,7 @@ impl List<'_> {
             };
             let advice = if trial.canaries.iter().all(|it| it.may_move || runs(&it.task)) {
                 format!(
-                    "if no command judges it, end the trial, or add --to {} to pass it",
+                    "if no command judges it, pass it with --to {}, or end the trial",
                     trial.version
                 )
             } else {
@@ -621,7 +621,7 @@ impl List<'_> {
                 trial.version,
                 short(self.age(at))
             );
-            let command = format!("keyhole secret rollback {}", secret.name);
+            let command = rollback_command(&[(&secret.name, secret.current)]);
             self.add(Problem {
                 at,
                 ..Problem::new(ProblemKind::Trial, secret.name.as_str(), text, command)

@@ -324,7 +324,7 @@ impl<'a> Reconciler<'a> {
             )),
             secrets::SecretChange::Rotated if !self.facts.knows_origins => self.session.warn(&format!(
                 "secret {name} has its file's value now, because a manager older than 0.3 cannot tell whether the file \
-                 has changed; if that has undone a rotation, type 'keyhole secret rollback {name}'"
+                 has changed; if that has undone a rotation, find its version with 'keyhole secret history {name}', and roll back"
             )),
             _ => self.session.hint(&format!("Secret {applied}")),
         }

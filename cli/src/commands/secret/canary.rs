@@ -9,6 +9,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use clap::{ArgGroup, Args};
+use keyhole_domain::rollback_command;
 use keyhole_proto::v1;
 use tokio::process::Command;
 use tokio::time::{Instant, sleep, timeout};
@@ -86,7 +87,8 @@ impl CanaryOptions {
         let statuses = trial.look().await?;
         announce(&statuses, console)?;
         if self.hold {
-            console.note(&format!("To decide, run {}.", decisions(first)));
+            let current = statuses.first().map_or(0, |status| status.current);
+            console.note(&format!("To decide, run {}.", decisions(first, current)));
             return Ok(());
         }
         let verdict = tokio::select! {
@@ -159,11 +161,10 @@ impl CanaryOptions {
     }
 }
 
-fn decisions(secret: &v1::SecretChanged) -> String {
-    let v1::SecretChanged { name, version, .. } = secret;
-    format!(
-        "'keyhole secret rollback {name}' to end the trial, or 'keyhole secret rollback --to {version} {name}' to make it current"
-    )
+fn decisions(secret: &v1::SecretChanged, current: u64) -> String {
+    let [end, pass] =
+        [current, secret.version].map(|version| rollback_command(&[(&secret.name, version)]));
+    format!("'{end}' to end the trial, or '{pass}' to make it current")
 }
 
 fn announce(statuses: &[v1::SecretDelivery], console: &mut Console) -> Result<(), Failure> {
@@ -217,9 +218,8 @@ impl Trial<'_> {
                 Err(_) => "no answer in time".to_owned(),
             };
             if began.elapsed() > MANAGER_TIMEOUT {
-                let decide = self.secrets.first().map(decisions).unwrap_or_default();
                 return Err(Failure::new(format!(
-                    "the managers do not answer ({why}); if 'keyhole status' still shows the trial, run {decide}"
+                    "the managers do not answer ({why}); if 'keyhole status' still shows the trial, follow its advice"
                 )));
             }
             sleep(LOOK_INTERVAL).await;
@@ -255,7 +255,8 @@ impl Trial<'_> {
             self.secrets.first().cloned().unwrap_or_default();
         let (Ok(reason) | Err(reason)) = verdict.clone();
         let to = if verdict.is_ok() { version } else { 0 };
-        let request = v1::RollbackSecretRequest { secret: id, to, trial: version, reason };
+        let request =
+            v1::RollbackSecretRequest { secret: id, to, trial: version, reason, force: false };
         self.ask(async |manager| manager.api.rollback_secret(request.clone()).await).await
     }
 }

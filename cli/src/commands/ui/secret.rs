@@ -1,5 +1,6 @@
 //! The page of one secret: how far its version has come, its tasks, its versions, and who can get it.
 
+use keyhole_domain::rollback_command;
 use keyhole_proto::v1;
 use maud::{Markup, html};
 
@@ -107,7 +108,7 @@ fn rotation(status: &v1::SecretDelivery) -> Markup {
                 @for canary in &trial.canaries {
                     p { "Version " (trial.version) " is on trial in " (canary::place(canary)) @if !canary.is_running { ", which has ended" } "." }
                 }
-                p { "To end the trial: " (command(&format!("keyhole secret rollback {name}"))) }
+                p { "To end the trial: " (command(&rollback_command(&[(name, status.current)]))) }
             }
             @for text in readers::idle_holders(status) { p { (text) "." } }
             @for line in advice::lines(status) { p.quiet { (line) } }
