@@ -225,7 +225,7 @@ type Answer<T> = Result<Response<T>, Status>;
 /// to any other request has no name, like the answers of older managers.
 fn removed(letter: char, typed: &str) -> Response<Removed> {
     let name = if typed == id(letter) { format!("name-of-{letter}") } else { String::new() };
-    Response::new(Removed { is_in_kubernetes: false, id: id(letter), name, services: Vec::new() })
+    Response::new(Removed { id: id(letter), name, ..Removed::default() })
 }
 
 #[tonic::async_trait]

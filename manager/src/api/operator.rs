@@ -12,6 +12,7 @@ mod cluster;
 mod cluster_info;
 mod credential_users;
 mod delivery;
+mod ended_canaries;
 mod key_pairs;
 mod lock;
 mod locked;
@@ -94,7 +95,7 @@ fn note_hidden<A: OperatorAction>(manager: &Manager, by: &Authorized<A>, why: &S
 }
 
 macro_rules! operator_api {
-    ($($method:ident($request:ident) -> $reply:ident: $action:ident, $handler:path;)*) => {
+    ($($method:ident($request:ident) -> $reply:ident: $action:ident, $handler:path $(, $wrapper:path)?;)*) => {
         #[tonic::async_trait]
         impl v1::operator_server::Operator for OperatorApi {
             $(async fn $method(
@@ -102,7 +103,9 @@ macro_rules! operator_api {
                 request: Request<v1::$request>,
             ) -> Result<Response<v1::$reply>, Status> {
                 let by = self.authorize::<act::$action, _>(&request).await?;
-                let done = $handler(&self.0, &by, request.into_inner()).await;
+                let work = $handler(&self.0, &by, request.into_inner());
+                $(let work = $wrapper(&self.0, &by, Box::pin(work));)?
+                let done = work.await;
                 done.inspect_err(|why| note_hidden(&self.0, &by, why)).map(Response::new).map_err(with_short_message)
             })*
 
@@ -245,12 +248,12 @@ macro_rules! operator_api {
 
 operator_api! {
     create_secret(CreateSecretRequest) -> SecretChanged: CreateSecret, secrets::create;
-    rotate_secrets(RotateSecretsRequest) -> SecretsChanged: RotateSecrets, secrets::rotate;
-    apply_secrets(ApplySecretsRequest) -> SecretsApplied: ApplySecrets, apply::apply;
+    rotate_secrets(RotateSecretsRequest) -> SecretsChanged: RotateSecrets, secrets::rotate, ended_canaries::reporting;
+    apply_secrets(ApplySecretsRequest) -> SecretsApplied: ApplySecrets, apply::apply, ended_canaries::reporting;
     rollback_secret(RollbackSecretRequest) -> SecretChanged: RollbackSecret, rollbacks::one;
-    rollback_secrets(RollbackSecretsRequest) -> SecretsChanged: RollbackSecret, rollbacks::several;
+    rollback_secrets(RollbackSecretsRequest) -> SecretsChanged: RollbackSecret, rollbacks::several, ended_canaries::reporting;
     update_secret(UpdateSecretRequest) -> SecretChanged: UpdateSecret, secrets::update;
-    remove_secret(RemoveSecretRequest) -> Removed: RemoveSecret, secrets::remove;
+    remove_secret(RemoveSecretRequest) -> Removed: RemoveSecret, secrets::remove, ended_canaries::reporting;
     list_secrets(ListRequest) -> SecretList: ListSecrets, secrets::list;
     inspect_secret(ObjectRequest) -> SecretInfo: InspectSecret, secrets::inspect;
     secret_status(ObjectRequest) -> SecretDelivery: SecretStatus, secret_status::secret_status;
@@ -259,11 +262,11 @@ operator_api! {
     list_rotations(ListRequest) -> RotationList: ListRotations, rotations::list;
     rotate_at_source(RotateAtSourceRequest) -> RotateAtSourceReply: RotateAtSource, rotations::step;
     follow_store(FollowStoreRequest) -> FollowStoreReply: FollowStore, stores::follow;
-    apply_services(ApplyServicesRequest) -> ServicesApplied: ApplyServices, service_file::apply;
-    create_service(CreateServiceRequest) -> ServiceChanged: CreateService, services::create;
-    update_service(UpdateServiceRequest) -> ServiceChanged: UpdateService, services::update;
+    apply_services(ApplyServicesRequest) -> ServicesApplied: ApplyServices, service_file::apply, ended_canaries::reporting;
+    create_service(CreateServiceRequest) -> ServiceChanged: CreateService, services::create, ended_canaries::reporting;
+    update_service(UpdateServiceRequest) -> ServiceChanged: UpdateService, services::update, ended_canaries::reporting;
     rollback_service(ObjectRequest) -> ServiceChanged: RollbackService, services::rollback;
-    remove_service(ObjectRequest) -> Removed: RemoveService, services::remove;
+    remove_service(ObjectRequest) -> Removed: RemoveService, services::remove, ended_canaries::reporting;
     list_services(ListRequest) -> ServiceList: ListServices, services::list;
     inspect_service(ObjectRequest) -> ServiceInfo: InspectService, services::inspect;
     service_tasks(ObjectRequest) -> TaskList: ServiceTasks, tasks::of_service;

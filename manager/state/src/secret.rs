@@ -59,7 +59,7 @@ pub struct SecretVersion {
     pub value: Arc<SealedValue>,
     /// The name of the operator who has made it, or `uid N`. Empty for versions from before cluster level 2.
     pub author: Box<str>,
-    /// Whether its trial has ended without making it current.
+    /// Whether it has failed as a canary version. Below cluster level 3, so has one whose trial another command ended.
     pub has_failed: bool,
 }
 

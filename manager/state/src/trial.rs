@@ -184,7 +184,7 @@ impl State {
         let current = if has_passed { version } else { secret.current };
         let mut change = StateDelta::rows([], Outcome::Secrets(vec![(id, current)]));
         if !has_passed {
-            self.drop_trial(id, &mut change);
+            self.close_trial(id, true, &mut change);
             return Ok(change);
         }
         let all = self.tried_with(id);
@@ -210,10 +210,14 @@ impl State {
         Ok(change)
     }
 
-    /// Ends the trial of a secret, and of those that are tried with it, as failed. Does nothing if there is none.
+    /// Ends the trial of a secret, and of those that are tried with it, without a verdict. Does nothing if there is none.
     pub(crate) fn drop_trial(&mut self, id: SecretId, change: &mut StateDelta) {
+        self.close_trial(id, self.level < 3, change);
+    }
+
+    fn close_trial(&mut self, id: SecretId, has_failed: bool, change: &mut StateDelta) {
         for id in self.tried_with(id) {
-            self.take_trial(id, change, |tried| tried.has_failed = true);
+            self.take_trial(id, change, |tried| tried.has_failed = has_failed);
         }
     }
 

@@ -28,6 +28,7 @@ impl SecretRmArgs {
             if let Some(warning) = lost_rollbacks(&removed) {
                 console.warn(&warning);
             }
+            removed.warnings.iter().for_each(|warning| console.warn(warning));
             console.line(&removed.name)
         };
         for_each(console, &self.secrets, remove).await.1

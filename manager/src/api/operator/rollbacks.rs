@@ -9,8 +9,8 @@ use keyhole_state::{Command, Outcome, Rejection, RotateItem, SealedValue, Secret
 use tonic::Status;
 
 use super::key_pairs::KeyPairs;
-use super::results;
 use super::secrets::{ValueWarnings, all_changed, changed, find, open_stored};
+use super::{ended_canaries, results};
 use crate::authz::{Authorized, act};
 use crate::manager::{ATTEMPTS, AppliedCommand, CommandRefusal, Manager};
 use crate::status::{invalid, rejected};
@@ -33,7 +33,10 @@ pub(super) async fn one(
     if let Some(version) = Version::new(request.trial).or(decided) {
         return end_trial(manager, by, id, version, asked == Some(version), &request.reason).await;
     }
-    Ok(roll_back(manager, by, &[(id, asked)], request.force).await?.pop().unwrap_or_default())
+    let change = async {
+        Ok(roll_back(manager, by, &[(id, asked)], request.force).await?.pop().unwrap_or_default())
+    };
+    ended_canaries::reporting(manager, by, change).await
 }
 
 pub(super) async fn several(

@@ -383,7 +383,7 @@ pub(super) async fn remove(
     };
     let removed = manager.propose(by, Command::RemoveSecret { id }).await;
     removed.map_err(|refused| services::in_use(manager, by, id, refused))?;
-    Ok(v1::Removed { id: id.to_string(), name, services, is_in_kubernetes: false })
+    Ok(v1::Removed { id: id.to_string(), name, services, ..v1::Removed::default() })
 }
 
 pub(super) async fn list(

@@ -198,13 +198,6 @@ fn new_template<A: OperatorAction>(
     let due = DueResult { key: place, name: Some(name.to_string()), inputs, is_field: false };
     let (result, mut warnings) =
         results::off_runtime(|| due.make(manager, by, &key, &template, &mut Default::default()))?;
-    manager.read_scoped(by, |seen| {
-        let inputs = due.inputs.iter().filter_map(|input| seen.secret(input.key.secret));
-        let tried = inputs.filter(|input| input.trial.is_some());
-        warnings.extend(
-            tried.map(|input| format!("this ends the trial of {}; begin it again", input.name)),
-        );
-    });
     if template.inputs.is_empty() {
         warnings.push(format!(
             r#"template {name} has no {{{{ secret "NAME" }}}}, so it stays as it is"#
