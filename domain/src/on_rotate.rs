@@ -35,13 +35,20 @@ pub enum OnRotate {
     Signal(SignalName),
     /// It asks systemd to reload the unit that the task belongs to.
     Reload,
-    /// It restarts the task's unit, or ends its container, so that its restart policy starts it again.
+    /// It has the task's unit, container or pod restarted.
     Restart,
 }
 
 impl OnRotate {
     /// The key of the label in which a service keeps this setting.
     pub const LABEL: &str = "keyhole.on-rotate";
+    /// `signal:TERM`.
+    pub const TERMINATE: Self = Self::Signal(SignalName(15));
+
+    /// Whether the program exits, and a successor reads the new version.
+    pub fn is_restart(self) -> bool {
+        [Self::Restart, Self::TERMINATE].contains(&self)
+    }
 }
 
 /// A text that is not an [`OnRotate`].

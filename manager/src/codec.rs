@@ -8,6 +8,7 @@
 
 mod command;
 mod parts;
+mod rollout;
 mod row;
 mod wire;
 

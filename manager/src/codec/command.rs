@@ -60,6 +60,7 @@ oneof!(Command as envelope::Command,
         NoteLevel { node, level }
         NoteNodeCertificate { node, not_before }
         ConfirmRevocations { node, revision }
+        UpdateRollouts { updates }
         ForgetOrigin { id }
         BeginTrial { items, results, tasks, mismatches }
         EndTrial { id, version, has_passed, reason }

@@ -37,7 +37,7 @@ pub fn row_from_bytes(bytes: &[u8]) -> Result<Row> {
 
 oneof!(Row as row::Row,
     fields {}
-    records { Cluster Member Secret Service Task Node Operator Rotation Template }
+    records { Cluster Member Secret Service Task Node Operator Rotation Template Rollout }
     to_wire {
         Row::Version(id, number, kept) => row::Row::Version(v1::VersionRow {
             secret: id.to_wire(),

@@ -99,7 +99,9 @@ impl StateMachine {
                 tip.changed.iter_mut().for_each(|changed| changed.extend(rows));
                 Arc::make_mut(&mut change.nodes).extend(nodes);
                 let is_caller = |key: &_| matches!(key, RowKey::Operator(_) | RowKey::Member(_));
-                let is_secret = |key: &_| matches!(key, RowKey::Secret(_) | RowKey::Version(..));
+                let is_secret = |key: &_| {
+                    matches!(key, RowKey::Secret(_) | RowKey::Version(..) | RowKey::Rollout(_))
+                };
                 change.callers |= rows.iter().any(is_caller);
                 change.only_secrets &= !rows.is_empty() && rows.iter().all(is_secret);
             } else {

@@ -162,6 +162,7 @@ pub(crate) fn row_key_bytes(key: &RowKey) -> Vec<u8> {
         RowKey::Level => "level".to_owned(),
         RowKey::Rotation(id) => format!("rotation/{id}"),
         RowKey::Template(id) => format!("template/{id}"),
+        RowKey::Rollout(id) => format!("rollout/{id}"),
     }
     .into_bytes()
 }

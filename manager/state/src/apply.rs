@@ -63,9 +63,13 @@ impl State {
         }
         self.permit(envelope)?;
         let entitlements = self.entitlements_at_stake(&envelope.command);
+        let is_urgent = self.is_urgent(&envelope.command);
         let ran = self.run(index, envelope);
+        let switches = std::mem::take(&mut self.switches);
         let mut effects = ran.map_err(|refused| self.in_words_for(&envelope.actor, refused))?;
         self.track_revocations(&envelope.command, entitlements, &mut effects);
+        // In this order, because the way back needs the mismatch that this command repairs.
+        self.track_rollouts(envelope, switches, is_urgent, &mut effects);
         self.track_mismatches(&envelope.command, &mut effects);
         if self.level >= 2 {
             self.sign_versions(&envelope.actor, &effects);
@@ -205,6 +209,7 @@ impl State {
             Command::NoteNodeCertificate { node, not_before } => {
                 self.note_node_certificate(*node, *not_before)
             }
+            Command::UpdateRollouts { updates } => self.update_rollouts(updates),
             Command::ConfirmRevocations { node, revision } => {
                 self.confirm_revocations(*node, *revision)
             }

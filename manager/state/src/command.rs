@@ -279,6 +279,8 @@ pub enum Command {
     NoteNodeCertificate { node: NodeId, not_before: u64 },
     /// A node shows this revision, so it has carried out all revocations up to it.
     ConfirmRevocations { node: NodeId, revision: Revision },
+    /// The leader records how far some rollouts have come.
+    UpdateRollouts { updates: Vec<crate::RolloutUpdate> },
     /// A rotator gives the secrets of an item the values that its store has.
     SyncItem(Box<crate::ItemSync>),
     /// As [`Self::RotateSecrets`], but only these tasks see the new versions.

@@ -70,6 +70,7 @@ fn needs(command: &Command) -> Option<(u32, String)> {
         Command::RemoveNode { is_forced: true, .. } => (3, "the record of a forced removal"),
         Command::ConfirmRevocations { .. } => (3, "the confirmation of a revocation"),
         Command::RollbackSecrets { .. } => (3, "a rollback of several secrets"),
+        Command::UpdateRollouts { .. } => (3, "a rollout"),
         Command::NoteLevel { .. } => (1, "the level of a node"),
         // The commands of level 0. This list is complete, and never grows.
         Command::Init(_)

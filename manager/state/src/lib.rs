@@ -33,6 +33,7 @@ mod resolve;
 mod restore;
 mod retained;
 mod revocation;
+mod rollout;
 mod rotation;
 mod row;
 mod scope;
@@ -71,6 +72,10 @@ pub use resolve::LookupIntent;
 pub use restore::Restoration;
 pub use retained::{RetainedGrants, RunningTasks};
 pub use revocation::{Revocation, RevokedSecret};
+pub use rollout::{
+    ChangedSecret, Finding, FindingKind, Platform, ReplicaRef, Restart, Rollout, RolloutChange,
+    RolloutProgress, RolloutUpdate, ServiceFailure,
+};
 pub use rotation::{Credential, CredentialLife, Rotation, RotationRequest, SourceStep};
 pub use row::{Row, RowKey};
 pub use scope::{Pattern, Scope, ScopeError, ScopedState};

@@ -146,6 +146,7 @@ pub(crate) fn act(command: &Command) -> Option<Act> {
         | Command::EndTask { .. }
         | Command::SyncTasks { .. }
         | Command::NoteLevel { .. }
+        | Command::UpdateRollouts { .. }
         | Command::ConfirmRevocations { .. }
         | Command::NoteNodeCertificate { .. }
         | Command::JoinNode { .. }

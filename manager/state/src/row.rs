@@ -4,7 +4,8 @@
 use keyhole_domain::{NodeId, SecretId, ServiceId, TaskId, Version};
 
 use crate::{
-    Cluster, Member, Node, Operator, Rotation, Secret, SecretVersion, Service, Task, Template,
+    Cluster, Member, Node, Operator, Rollout, Rotation, Secret, SecretVersion, Service, Task,
+    Template,
 };
 
 /// The key of a row.
@@ -22,6 +23,7 @@ pub enum RowKey {
     Level,
     Rotation(SecretId),
     Template(SecretId),
+    Rollout(ServiceId),
 }
 
 /// The content of a row.
@@ -42,6 +44,7 @@ pub enum Row {
     Level(u32),
     Rotation(Rotation),
     Template(Template),
+    Rollout(Box<Rollout>),
 }
 
 impl Row {
@@ -59,6 +62,7 @@ impl Row {
             Self::Level(_) => RowKey::Level,
             Self::Rotation(rotation) => RowKey::Rotation(rotation.secret),
             Self::Template(template) => RowKey::Template(template.secret),
+            Self::Rollout(rollout) => RowKey::Rollout(rollout.service),
         }
     }
 }

@@ -255,6 +255,7 @@ impl State {
         secret.updated_at = at;
         secret.index = index;
         self.values.add(&item.value);
+        self.switches.insert(item.id, after);
         change.rows.extend([RowKey::Secret(item.id), RowKey::Version(item.id, item.version)]);
         self.prune_versions([item.id].into(), change);
         Ok(())
@@ -434,6 +435,7 @@ impl State {
             secret.updated_at = moment.at;
             secret.index = moment.index;
             self.drop_trial(id, &mut change);
+            self.switches.insert(id, None);
         }
         results.iter().try_for_each(|result| self.add_version(moment, result, &mut change))?;
         Ok(change)

@@ -8,11 +8,13 @@ use keyhole_domain::{NodeId, Revision, SecretId, SecretName, ServiceId, ServiceN
 
 use crate::assignment::ResolvedGrants;
 use crate::keyring::ValueCount;
+use crate::rollout::Switches;
 use crate::services::ServiceTable;
 use crate::tasks::TaskTable;
 use crate::templates::TemplateTable;
 use crate::{
-    Cluster, Member, Node, Operator, Rotation, Row, RowKey, Secret, Service, Task, Versions,
+    Cluster, Member, Node, Operator, Rollout, Rotation, Row, RowKey, Secret, Service, Task,
+    Versions,
 };
 
 /// The cluster's state at one log index. Managers that applied the same log have equal states.
@@ -33,6 +35,9 @@ pub struct State {
     pub(crate) operators: BTreeMap<NodeId, Operator>,
     pub(crate) rotations: BTreeMap<SecretId, Rotation>,
     pub(crate) templates: TemplateTable,
+    pub(crate) rollouts: BTreeMap<ServiceId, Rollout>,
+    /// Empty between two commands.
+    pub(crate) switches: Switches,
     /// The total size of all stored values, and the number of values under each value key. The size
     /// is for the quota, and the numbers are for key rotation.
     pub(crate) values: ValueCount,
@@ -166,6 +171,9 @@ impl State {
                 Row::Rotation(rotation) => {
                     state.rotations.insert(rotation.secret, rotation);
                 }
+                Row::Rollout(rollout) => {
+                    state.rollouts.insert(rollout.service, *rollout);
+                }
                 Row::Template(template) => {
                     state.values.add(&template.text);
                     state.templates.insert(template);
@@ -221,6 +229,7 @@ impl State {
             RowKey::Level => (self.level > 0).then_some(Row::Level(self.level)),
             RowKey::Rotation(id) => self.rotations.get(&id).cloned().map(Row::Rotation),
             RowKey::Template(id) => self.templates.get(&id).cloned().map(Row::Template),
+            RowKey::Rollout(id) => self.rollouts.get(&id).cloned().map(Box::new).map(Row::Rollout),
         }
     }
 
@@ -264,6 +273,7 @@ impl State {
             .chain((self.level > 0).then_some(RowKey::Level))
             .chain(keys!(self.rotations, RowKey::Rotation))
             .chain(keys!(self.templates, RowKey::Template))
+            .chain(keys!(self.rollouts, RowKey::Rollout))
             .filter(move |key| Some(*key) > after)
     }
 }

@@ -106,9 +106,8 @@ impl State {
             if self.nodes.get(&task.node).is_none_or(|node| node.level < 2) {
                 return Err(refuse("its node is older than 0.3"));
             }
-            let how = self.service(task.service)?.spec.labels.value(OnRotate::LABEL);
-            let how: Option<OnRotate> = how.and_then(|text| text.parse().ok());
-            if task.pod.is_none() && how.is_some() && how == "signal:TERM".parse().ok() {
+            let how = self.service(task.service)?.spec.on_rotate();
+            if task.pod.is_none() && how == Some(OnRotate::TERMINATE) {
                 return Err(refuse(
                     "signal:TERM would end it, and no successor would get the version; give its service --on-rotate restart",
                 ));
@@ -157,6 +156,8 @@ impl State {
                 index,
                 canaries: canaries.clone(),
             }));
+            let current = secret.current;
+            self.switches.insert(*id, Some(current));
             self.values.add(value);
             self.on_trial.insert(*id);
             change.rows.extend([RowKey::Secret(*id), RowKey::Version(*id, *version)]);
@@ -198,13 +199,14 @@ impl State {
             else {
                 continue;
             };
-            secret.current = secret.last;
+            let previous = std::mem::replace(&mut secret.current, secret.last);
             secret.updated_at = moment.at;
             secret.index = moment.index;
             // A rotation of another input may be on its way, with a result from the values before this verdict.
             if has_other_inputs {
                 secret.last = secret.last.next();
             }
+            self.switches.insert(*id, Some(previous));
         }
         self.prune_versions(all.into_iter().collect(), &mut change);
         Ok(change)
@@ -230,6 +232,7 @@ impl State {
         self.on_trial.remove(&id);
         let secret = self.secrets.get_mut(&id)?;
         let trial = secret.trial.take()?;
+        self.switches.entry(id).or_default();
         mark(secret.versions.newest_mut()?);
         change.rows.extend([RowKey::Secret(id), RowKey::Version(id, trial.version)]);
         change.nodes.extend(trial.canaries.iter().map(|canary| canary.node));

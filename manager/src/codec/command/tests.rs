@@ -2,6 +2,7 @@
 //! golden files.
 
 mod levels;
+mod rollout;
 
 use super::*;
 use crate::codec::{decode_row, encode_row};
@@ -361,6 +362,7 @@ fn history() -> Vec<Command> {
     all.push(Command::RaiseLevel { level: 3, members: [3].into() });
     all.extend(revocation());
     all.push(Command::RemoveNode { id: node, is_forced: true });
+    all.extend(rollout::commands(all.len() as u64));
     all
 }
 

@@ -81,6 +81,7 @@ impl<'a> Footprint<'a> {
             | Command::EndTrial { .. }
             | Command::JoinNode { .. }
             | Command::NoteNodeCertificate { .. }
+            | Command::UpdateRollouts { .. }
             | Command::ConfirmRevocations { .. }
             | Command::CreateOperator(_)
             | Command::RenewOperator { .. }

@@ -78,6 +78,7 @@ pub(super) fn action(command: &Command) -> Option<&'static str> {
         Command::RotateCa(_) => "cluster.ca.rotate",
         Command::NoteAuditHead { .. }
         | Command::NoteCertificate { .. }
+        | Command::UpdateRollouts { .. }
         | Command::ConfirmRevocations { .. } => return None,
     })
 }
@@ -211,6 +212,7 @@ pub(super) fn objects(state: &State, command: &Command) -> Vec<Object> {
         | Command::ChangeCluster(_)
         | Command::ForgetFormerCas
         | Command::NoteAuditHead { .. }
+        | Command::UpdateRollouts { .. }
         | Command::ConfirmRevocations { .. }
         | Command::NoteCertificate { .. } => Vec::new(),
     }

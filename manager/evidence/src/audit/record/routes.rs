@@ -52,6 +52,7 @@ pub(super) fn of(
             RowKey::Secret(_)
             | RowKey::Version(..)
             | RowKey::Rotation(_)
+            | RowKey::Rollout(_)
             | RowKey::Task(_)
             | RowKey::Operator(_)
             | RowKey::Member(_)

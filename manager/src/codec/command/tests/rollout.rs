@@ -1,0 +1,109 @@
+//! The part of the history that writes every field of a rollout and of a mismatch.
+
+use keyhole_domain::{
+    NodeId, Revision, SecretId, ServiceId, TaskId, Timestamp, UpdateConfig, ValueKey, Version,
+};
+use keyhole_state::{
+    ChangedSecret, Command, Finding, FindingKind, ItemSync, Mismatch, NewField, Platform,
+    ReplicaRef, Restart, RolloutChange, RolloutProgress, RolloutUpdate, RotateItem, SealedValue,
+    ServiceFailure, ServiceRequest, StoreItem,
+};
+
+/// It needs the service of `trial`. `index` is that of the command before these.
+pub(super) fn commands(index: u64) -> Vec<Command> {
+    let [user, result] = [30, 34].map(|n| SecretId::from_entropy([n; 16]));
+    let task = TaskId::from_entropy([38; 16]);
+    let key = |number| ValueKey { secret: user, version: Version::new(number).unwrap() };
+    let items = |id, number| {
+        let value = SealedValue { epoch: 2, ..super::value(9) };
+        vec![RotateItem { id, version: Version::new(number).unwrap(), value }]
+    };
+    let mismatches = |number| {
+        vec![Mismatch {
+            certificate: key(number),
+            key: key(number),
+            matching_certificate: Version::FIRST,
+            matching_key: Version::FIRST,
+            is_forced: true,
+        }]
+    };
+    let replica = ReplicaRef {
+        node: NodeId::from_entropy([35; 16]),
+        task,
+        name: "web.service".into(),
+        run: "7.8".into(),
+        platform: Platform::Unit,
+    };
+    let finding = Finding {
+        replica: replica.clone(),
+        kind: FindingKind::Crashed,
+        detail: Some("why".into()),
+    };
+    let change = RolloutChange {
+        revision: Revision { incarnation: 3, index },
+        at: Timestamp(1),
+        secrets: vec![ChangedSecret { id: user, previous: Some(Version::FIRST) }],
+        is_urgent: true,
+        is_canary: true,
+    };
+    let progress = Some(RolloutProgress {
+        restarts: vec![Restart {
+            replica: replica.clone(),
+            since: 2,
+            change: 3,
+            refusal: Some("no".into()),
+        }],
+        pause: Some(finding.clone()),
+        failure: Some(ServiceFailure { change, finding, lost: vec![replica], since: 4 }),
+        active_at: Timestamp(5),
+        judged_until: Timestamp(6),
+        skipped: 7,
+    });
+    let service = ServiceId::from_entropy([36; 16]);
+    let update = UpdateConfig { parallelism: Some(0), monitor_millis: Some(8) };
+    vec![
+        Command::RotateSecrets {
+            items: items(user, 4),
+            results: items(result, 4),
+            mismatches: mismatches(4),
+        },
+        Command::UpdateRollouts {
+            updates: vec![RolloutUpdate { service, expected: index + 1, progress }],
+        },
+        Command::RollbackSecrets {
+            targets: vec![key(3)],
+            results: items(result, 5),
+            mismatches: mismatches(3),
+        },
+        Command::BeginTrial {
+            items: items(user, 5),
+            results: items(result, 6),
+            tasks: [task].into(),
+            mismatches: mismatches(5),
+        },
+        Command::SyncItem(Box::new(ItemSync {
+            item: StoreItem {
+                section: "tls_*".parse().unwrap(),
+                store: "vault".into(),
+                name: "site".into(),
+                stamp: "1".into(),
+            },
+            seen: 0,
+            adopt: false,
+            new: vec![NewField {
+                id: SecretId::from_entropy([42; 16]),
+                name: "tls_site".parse().unwrap(),
+                value: items(user, 1).remove(0).value,
+            }],
+            changed: vec![],
+            same: vec![],
+            results: vec![],
+            mismatches: mismatches(3),
+        })),
+        Command::CreateService {
+            id: ServiceId::from_entropy([41; 16]),
+            name: "paced".parse().unwrap(),
+            spec: ServiceRequest { update, ..Default::default() },
+        },
+    ]
+}

@@ -1,0 +1,43 @@
+//! The messages of a rollout.
+
+use keyhole_proto::v1;
+use keyhole_state::{
+    ChangedSecret, Finding, FindingKind, Platform, ReplicaRef, Restart, Rollout, RolloutChange,
+    RolloutProgress, RolloutUpdate, ServiceFailure,
+};
+
+use super::Result;
+use super::wire::{WireForm, convert, enumeration, mandatory, record};
+
+enumeration!(Platform as v1::Platform { Unit, Container, Pod, Supervised, Job, Process });
+enumeration!(FindingKind as v1::FindingKind {
+    UnhandledSignal, Crashed, KeepsExiting, RestartFailed, Refused, Missing, Unhealthy, Unread, Stopping, Monitored
+});
+
+record!(Rollout as v1::RolloutRow, "rollout." {
+    service, index, secrets, change, earlier, progress
+});
+record!(RolloutChange as v1::RolloutChange, "rollout." {
+    revision, at, secrets, is_urgent, is_canary
+});
+record!(ChangedSecret as v1::ChangedSecret, "rollout." {
+    id, previous
+});
+record!(RolloutProgress as v1::RolloutProgress, "rollout." {
+    restarts, pause, failure, active_at, judged_until, skipped
+});
+record!(ReplicaRef as v1::ReplicaRef, "rollout." {
+    node, task, name, run, platform
+});
+record!(Restart as v1::RestartRecord, "rollout." {
+    replica, since, change, refusal
+});
+record!(Finding as v1::FindingRecord, "rollout." {
+    replica, kind, detail
+});
+record!(ServiceFailure as v1::ServiceFailure, "rollout." {
+    change, finding, lost, since
+});
+record!(RolloutUpdate as v1::RolloutUpdate, "rollout." {
+    service, expected, progress
+});

@@ -1,0 +1,232 @@
+//! A rollout follows one service after a change of its files, until its tasks have been healthy with them.
+//!
+//! A command that changes the files begins the rollout. The leader then records its progress, by the rules in
+//! `keyhole_evidence::rollout`. Invariant: a restart is recorded before it is ordered, so the next leader knows it.
+
+mod track;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use keyhole_domain::{NodeId, OnRotate, Revision, SecretId, ServiceId, TaskId, Timestamp, Version};
+
+pub(crate) use self::track::Switches;
+use crate::apply::StateDelta;
+use crate::{Outcome, Rejection, RowKey, ServiceSpec, State};
+
+/// The rollout of one service, from cluster level 3 on.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Rollout {
+    /// The service.
+    pub service: ServiceId,
+    /// The log index of the last change of this row.
+    pub index: u64,
+    /// The secrets in the service's files that have changed since the rollout began.
+    pub secrets: BTreeSet<SecretId>,
+    /// The latest change.
+    pub change: RolloutChange,
+    /// Some changes before it, oldest first. A crash may be reported only after the rollback.
+    pub earlier: Vec<RolloutChange>,
+    /// What the leader has recorded.
+    pub progress: RolloutProgress,
+}
+
+/// One command that has changed a service's files.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct RolloutChange {
+    /// The command's revision.
+    pub revision: Revision,
+    /// The command's time.
+    pub at: Timestamp,
+    /// The secrets that it has touched.
+    pub secrets: Vec<ChangedSecret>,
+    /// Whether the old password is revoked at once, so that waiting gains nothing.
+    pub is_urgent: bool,
+    /// Whether only canaries have got it.
+    pub is_canary: bool,
+}
+
+/// One secret of a change.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ChangedSecret {
+    /// The secret.
+    pub id: SecretId,
+    /// The version to go back to. A rollback has none, because it has left its version for a reason.
+    pub previous: Option<Version>,
+}
+
+/// The part of a rollout that the leader writes.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct RolloutProgress {
+    /// The current batch. It outlasts a new change, so that a second bad value meets the same replicas.
+    pub restarts: Vec<Restart>,
+    /// Why no further replica is restarted.
+    pub pause: Option<Finding>,
+    /// What a change has broken.
+    pub failure: Option<ServiceFailure>,
+    /// When a change came, a batch began or finished, or a node returned.
+    pub active_at: Timestamp,
+    /// Faults up to this time are over, or an operator has dismissed them.
+    pub judged_until: Timestamp,
+    /// How many nodes and tasks cannot get the change now.
+    pub skipped: u32,
+}
+
+/// What runs a replica, and so how it is restarted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Platform {
+    /// A systemd unit, which keeps its name.
+    Unit,
+    /// A container whose engine restarts it under the same name.
+    Container,
+    /// A pod that its controller replaces after an eviction.
+    Pod,
+    /// A container or pod that can only be signalled, in the hope that a successor comes.
+    Supervised,
+    /// A job or a one-off container, which is never restarted.
+    Job,
+    /// A plain process. Only `signal:TERM` says that something starts it again.
+    Process,
+}
+
+/// One run of a unit, container, pod or program. A task has several if containers share its volume.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ReplicaRef {
+    /// Its node.
+    pub node: NodeId,
+    /// Its task.
+    pub task: TaskId,
+    /// Its name on the platform.
+    pub name: String,
+    /// Identifies its main process on the node.
+    pub run: String,
+    /// What runs it.
+    pub platform: Platform,
+}
+
+/// A restart whose successor has not proved itself yet.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Restart {
+    /// The run that is replaced.
+    pub replica: ReplicaRef,
+    /// Only a task that was claimed after this log index can be a successor under another name.
+    pub since: u64,
+    /// The log index of the change for which it is ordered.
+    pub change: u64,
+    /// Why the platform has not done it.
+    pub refusal: Option<String>,
+}
+
+/// Why a replica does not count as healthy with a change.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Finding {
+    /// The replica.
+    pub replica: ReplicaRef,
+    /// What was found.
+    pub kind: FindingKind,
+    /// The platform's own words, which are only shown.
+    pub detail: Option<String>,
+}
+
+/// The kinds of [`Finding`], the worst first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum FindingKind {
+    /// The signal of `--on-rotate` has killed it.
+    UnhandledSignal,
+    /// It has exited with an error.
+    Crashed,
+    /// It exits again and again.
+    KeepsExiting,
+    /// The platform could not restart it, or it has stopped again.
+    RestartFailed,
+    /// Kubernetes refuses its eviction.
+    Refused,
+    /// It has stopped, and nothing runs in its place.
+    Missing,
+    /// It runs, but is not healthy.
+    Unhealthy,
+    /// It has not read the new version.
+    Unread,
+    /// It is to be restarted, and still runs.
+    Stopping,
+    /// It is healthy, but not yet for the monitor period.
+    Monitored,
+}
+
+/// A service that was healthy before a change, and is not after it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ServiceFailure {
+    /// The change.
+    pub change: RolloutChange,
+    /// The first fault.
+    pub finding: Finding,
+    /// The replicas that have to run again before the service counts as healthy.
+    pub lost: Vec<ReplicaRef>,
+    /// As in [`Restart`], for the successors of `lost`.
+    pub since: u64,
+}
+
+/// The leader's next record of one rollout.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RolloutUpdate {
+    /// The service.
+    pub service: ServiceId,
+    /// The [`Rollout::index`] on which it is based.
+    pub expected: u64,
+    /// `None` if the rollout is over.
+    pub progress: Option<RolloutProgress>,
+}
+
+impl ServiceSpec {
+    /// How the service's programs learn of new versions.
+    pub fn on_rotate(&self) -> Option<OnRotate> {
+        self.labels.value(OnRotate::LABEL)?.parse().ok()
+    }
+
+    /// Whether a new version interrupts the service's programs, so that the leader paces it.
+    pub fn is_paced(&self) -> bool {
+        self.on_rotate().is_some_and(OnRotate::is_restart)
+    }
+}
+
+impl RolloutProgress {
+    /// Whether the rollout is paused, or the service has failed.
+    pub fn needs_attention(&self) -> bool {
+        self.pause.is_some() || self.failure.is_some()
+    }
+}
+
+impl State {
+    /// The rollouts that are not over.
+    pub fn rollouts(&self) -> &BTreeMap<ServiceId, Rollout> {
+        &self.rollouts
+    }
+
+    /// Whether a node takes part in rollouts. Any other node restarts its tasks by itself.
+    pub fn joins_rollouts(&self, node: NodeId) -> bool {
+        self.level >= 3 && self.nodes.get(&node).is_some_and(|node| node.level >= 3)
+    }
+
+    /// An update that another command has overtaken is dropped, and the leader decides again.
+    pub(crate) fn update_rollouts(
+        &mut self,
+        updates: &[RolloutUpdate],
+    ) -> Result<StateDelta, Rejection> {
+        let mut change = StateDelta::rows([], Outcome::Done);
+        for RolloutUpdate { service, expected, progress } in updates {
+            let Some(rollout) =
+                self.rollouts.get_mut(service).filter(|rollout| rollout.index == *expected)
+            else {
+                continue;
+            };
+            change.rows.insert(RowKey::Rollout(*service));
+            match progress {
+                Some(progress) => {
+                    rollout.progress = progress.clone();
+                    rollout.index = self.index;
+                }
+                None => _ = self.rollouts.remove(service),
+            }
+        }
+        Ok(change)
+    }
+}

@@ -1,0 +1,213 @@
+//! Begins rollouts for the services whose files a command has changed.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use keyhole_domain::{SecretId, ServiceId, Timestamp, Version};
+
+use super::{ChangedSecret, Rollout, RolloutChange, RolloutProgress};
+use crate::apply::StateDelta;
+use crate::{Command, Envelope, Grant, RowKey, Service, State};
+
+const MAX_EARLIER_CHANGES: usize = 3;
+/// Of a command with more secrets, each service records only its own.
+const MAX_SHARED_SECRETS: usize = 16;
+
+/// The secrets of which the running command has shown tasks another version, each with its way back.
+pub(crate) type Switches = BTreeMap<SecretId, Option<Version>>;
+
+impl State {
+    /// Whether a command delivers the credential of `rotate --now`. Ask before the command is applied.
+    pub(crate) fn is_urgent(&self, command: &Command) -> bool {
+        let Command::RotateAtSource { id, .. } = command else { return false };
+        self.rotations.get(id).and_then(|rotation| rotation.asked).is_some_and(|asked| asked.now)
+    }
+
+    pub(crate) fn track_rollouts(
+        &mut self,
+        envelope: &Envelope,
+        mut switches: Switches,
+        is_urgent: bool,
+        delta: &mut StateDelta,
+    ) {
+        if self.level < 3 {
+            return;
+        }
+        let change = RolloutChange {
+            revision: self.revision(),
+            at: envelope.at,
+            secrets: Vec::new(),
+            is_urgent,
+            is_canary: matches!(envelope.command, Command::BeginTrial { .. }),
+        };
+        if matches!(envelope.command, Command::Restore(_) | Command::ForceNewCluster { .. }) {
+            // Tasks may have versions that this history never had.
+            delta.rows.extend(std::mem::take(&mut self.rollouts).into_keys().map(RowKey::Rollout));
+            let paced = self.services.values().filter(|service| service.spec.is_paced());
+            switches.extend(paced.flat_map(Service::live_grants).map(|grant| (grant.secret, None)));
+        }
+        let mut affected: BTreeMap<ServiceId, BTreeSet<SecretId>> = BTreeMap::new();
+        let users = switches.keys().flat_map(|id| self.services.users_of(*id));
+        for (id, service) in BTreeMap::from_iter(users.map(|service| (service.id, service))) {
+            let following = service.live_grants().filter(|grant| grant.pinned.is_none());
+            affected.insert(
+                id,
+                following
+                    .map(|grant| grant.secret)
+                    .filter(|id| switches.contains_key(id))
+                    .collect(),
+            );
+        }
+        let services = delta.rows.iter().filter_map(|row| match row {
+            RowKey::Service(id) => Some(*id),
+            _ => None,
+        });
+        for id in Vec::from_iter(services) {
+            affected.entry(id).or_default().extend(self.follow_spec(id, envelope.at, delta));
+        }
+        for (service, carriers) in affected {
+            if !carriers.is_empty() && self.tasks.of_service(service).next().is_some() {
+                let secrets = self.changed_secrets(service, &carriers, &switches);
+                self.begin_rollout(
+                    service,
+                    carriers,
+                    RolloutChange { secrets, ..change.clone() },
+                    delta,
+                );
+            }
+        }
+        if let Command::RollbackSecrets { targets, .. } = &envelope.command {
+            self.resume_rollouts(
+                &targets.iter().map(|target| target.secret).collect(),
+                &change,
+                delta,
+            );
+        }
+    }
+
+    /// Follows a write of a service's row. Returns the secrets of the files that have other content now.
+    fn follow_spec(
+        &mut self,
+        id: ServiceId,
+        at: Timestamp,
+        delta: &mut StateDelta,
+    ) -> BTreeSet<SecretId> {
+        let Some(service) = self.services.get(&id) else {
+            delta.rows.extend(self.rollouts.remove(&id).map(|_| RowKey::Rollout(id)));
+            return BTreeSet::new();
+        };
+        let (Some(before), true) = (&service.previous, service.index == self.index) else {
+            return BTreeSet::new();
+        };
+        if before.is_paced() != service.spec.is_paced() {
+            // A new `--on-rotate` holds from the next rotation on.
+            delta.rows.extend(self.rollouts.remove(&id).map(|_| RowKey::Rollout(id)));
+        } else if let Some(rollout) = self.rollouts.get_mut(&id) {
+            // The pause stays: an unrelated update must not give a bad value to the next replica.
+            if rollout.progress.pause.is_some() {
+                rollout.progress.restarts.clear();
+            }
+            rollout.progress.failure = None;
+            rollout.progress.judged_until = at;
+            rollout.index = self.index;
+            delta.rows.insert(RowKey::Rollout(id));
+        }
+        let content = |grant: &Grant| {
+            let current = self.secrets.get(&grant.secret).map(|secret| secret.current);
+            (grant.secret, grant.pinned.or(current))
+        };
+        let old: BTreeMap<_, _> =
+            before.grants.iter().map(|grant| (&grant.target, grant)).collect();
+        let pairs =
+            service.spec.grants.iter().filter_map(|new| Some((*old.get(&new.target)?, new)));
+        pairs
+            .filter(|(old, new)| content(old) != content(new))
+            .flat_map(|(old, new)| [old.secret, new.secret])
+            .collect()
+    }
+
+    /// What an operator would name to take the change back: the inputs, rather than the results of templates.
+    fn changed_secrets(
+        &self,
+        service: ServiceId,
+        carriers: &BTreeSet<SecretId>,
+        switches: &Switches,
+    ) -> Vec<ChangedSecret> {
+        let mut secrets: Switches = if switches.len() <= MAX_SHARED_SECRETS {
+            switches.clone()
+        } else {
+            let own = carriers.iter().flat_map(|id| self.ingredients_of(*id));
+            own.filter_map(|secret| Some((secret.id, *switches.get(&secret.id)?))).collect()
+        };
+        secrets.retain(|id, _| self.template(*id).is_none());
+        if secrets.is_empty() {
+            secrets.extend(carriers.iter().map(|id| (*id, None)));
+        }
+        // The way back leads past a change that has failed too, and to both halves of a pair.
+        if secrets.values().any(Option::is_some) {
+            for mismatch in self.mismatches() {
+                if secrets.keys().any(|id| mismatch.involves(*id)) {
+                    secrets.extend(
+                        mismatch.last_match().map(|value| (value.secret, Some(value.version))),
+                    );
+                }
+            }
+            if let Some(Rollout { change, progress, .. }) = self.rollouts.get(&service)
+                && (progress.pause.is_some()
+                    || progress.failure.as_ref().is_some_and(|failure| failure.change == *change))
+            {
+                let failed = change.secrets.iter().filter(|secret| secret.previous.is_some());
+                secrets.extend(failed.map(|secret| (secret.id, secret.previous)));
+            }
+        }
+        secrets.into_iter().map(|(id, previous)| ChangedSecret { id, previous }).collect()
+    }
+
+    fn begin_rollout(
+        &mut self,
+        service: ServiceId,
+        carriers: BTreeSet<SecretId>,
+        change: RolloutChange,
+        delta: &mut StateDelta,
+    ) {
+        let (mut secrets, mut earlier, progress) = match self.rollouts.remove(&service) {
+            Some(mut known) => {
+                known.earlier.push(known.change);
+                (known.secrets, known.earlier, known.progress)
+            }
+            None => Default::default(),
+        };
+        secrets.retain(|id| self.secrets.contains_key(id));
+        secrets.extend(carriers);
+        earlier.drain(..earlier.len().saturating_sub(MAX_EARLIER_CHANGES));
+        let progress = RolloutProgress { pause: None, active_at: change.at, ..progress };
+        self.rollouts.insert(
+            service,
+            Rollout { service, index: self.index, secrets, change, earlier, progress },
+        );
+        delta.rows.insert(RowKey::Rollout(service));
+    }
+
+    /// A rollback to the current version changes no file, but tries a paused rollout again.
+    fn resume_rollouts(
+        &mut self,
+        named: &BTreeSet<SecretId>,
+        change: &RolloutChange,
+        delta: &mut StateDelta,
+    ) {
+        let is_resumed = |rollout: &&Rollout| {
+            let mut inputs = rollout.secrets.iter().flat_map(|id| self.ingredients_of(*id));
+            rollout.progress.pause.is_some() && inputs.any(|secret| named.contains(&secret.id))
+        };
+        let resumed = self.rollouts.values().filter(is_resumed);
+        for (service, secrets) in
+            Vec::from_iter(resumed.map(|rollout| (rollout.service, rollout.change.secrets.clone())))
+        {
+            self.begin_rollout(
+                service,
+                BTreeSet::new(),
+                RolloutChange { secrets, ..change.clone() },
+                delta,
+            );
+        }
+    }
+}
