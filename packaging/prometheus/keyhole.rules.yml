@@ -50,6 +50,27 @@ groups:
         annotations:
           summary: "Tasks in {{ $labels.job }} were not restarted for a new version, or did not come back"
           description: "To see which, run: keyhole status"
+      - alert: KeyholeKeyMismatch
+        expr: max by (job) (keyhole_problems{kind="mismatch"}) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "A certificate in {{ $labels.job }} does not match its key"
+          description: "To see which, and what to do, run: keyhole status"
+      - alert: KeyholeStartsRefused
+        expr: max by (job) (keyhole_problems{kind="refused"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Tasks in {{ $labels.job }} are refused their secrets, and cannot start"
+          description: "To see which, and what to do, run: keyhole status"
+      - alert: KeyholeRolloutSlow
+        expr: max by (job) (keyhole_problems{kind="rollout"}) > 0
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "Tasks in {{ $labels.job }} have been restarting for a new version for an hour"
+          description: "To see which, and what to do, run: keyhole status"
       - alert: KeyholeExpired
         expr: max by (job) (keyhole_problems{kind="ended"}) > 0
         for: 5m

@@ -45,6 +45,9 @@ tests:
       - {series: 'keyhole_problems{job="a", instance="m1", kind="no_files"}', values: "1x120"}
       - {series: 'keyhole_problems{job="a", instance="m1", kind="tasks_end"}', values: "1x120"}
       - {series: 'keyhole_problems{job="a", instance="m1", kind="restart"}', values: "1x120"}
+      - {series: 'keyhole_problems{job="a", instance="m1", kind="rollout"}', values: "1x120"}
+      - {series: 'keyhole_problems{job="a", instance="m1", kind="refused"}', values: "1x120"}
+      - {series: 'keyhole_problems{job="a", instance="m1", kind="mismatch"}', values: "1x120"}
       - {series: 'keyhole_problems{job="a", instance="m1", kind="ended"}', values: "1x120"}
       - {series: 'keyhole_problems{job="a", instance="m1", kind="manager_away"}', values: "1x120"}
       - {series: 'keyhole_problems{job="a", instance="m1", kind="node_away"}', values: "1x120"}
@@ -113,6 +116,9 @@ tests:
           - {labels: '{alertname="KeyholeTasksWithoutFiles"}', value: 1}
           - {labels: '{alertname="KeyholeTasksEnd"}', value: 1}
           - {labels: '{alertname="KeyholeRestartsStopped"}', value: 1}
+          - {labels: '{alertname="KeyholeRolloutSlow"}', value: 1}
+          - {labels: '{alertname="KeyholeStartsRefused"}', value: 1}
+          - {labels: '{alertname="KeyholeKeyMismatch"}', value: 1}
           - {labels: '{alertname="KeyholeExpired"}', value: 1}
           - {labels: '{alertname="KeyholeNotKnown"}', value: 2}
           - {labels: '{alertname="KeyholeRotationStuck"}', value: 1}

@@ -169,7 +169,7 @@ enumeration!(RenewalReason as envelope::renew_store_keys::Why {
 record!(InitCluster as envelope::Init, "" {
     id, ca_certificate, ca_key, value_key, worker_token, manager_token, certificate_seconds, member
 });
-record!(ItemSync as envelope::SyncItem, "" { item, seen, adopt, new, changed, same, results });
+record!(ItemSync as envelope::SyncItem, "" { item, seen, adopt, new, changed, same, results, mismatches });
 record!(NewField as envelope::sync_item::NewField, "field." { id, name, value });
 record!(ServiceChange as envelope::apply_services::Change, "change." { id, name, expected, spec });
 record!(NewCa as envelope::RotateCa, "" { number as ca_number, certificate, key, former });

@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use keyhole_domain::{
-    AssignedGrant, AssignedTask, Assignment, Labels, NodeId, OnRotate, Pod, SecretId, ServiceId,
-    ValueKey,
+    AssignedGrant, AssignedTask, Assignment, Constraint, Labels, NodeId, OnRotate, Pod, SecretId,
+    ServiceId, ValueKey,
 };
 use parking_lot::Mutex;
 
@@ -97,6 +97,14 @@ impl State {
             .filter_map(|task| self.services.get(&task.service))
             .filter(loses)
             .count()
+    }
+
+    /// A constraint that no node meets, as after a typing error. `None` while the cluster has no node.
+    pub fn unmet_constraint<'a>(&self, service: &'a Service) -> Option<&'a Constraint> {
+        service.spec.constraints.iter().find(|constraint| {
+            !self.nodes.is_empty()
+                && !self.nodes.values().any(|node| constraint.admits(&node.facts(), self.level))
+        })
     }
 
     pub(crate) fn refusal(&self, service: &Service, node: &Node) -> Option<String> {

@@ -5,7 +5,7 @@
 use keyhole_domain::{SecretId, ValueKey, Version};
 
 use crate::apply::StateDelta;
-use crate::{Command, Ingredient, RowKey, Service, State};
+use crate::{Command, Ingredient, RowKey, ScopedState, Service, State};
 
 /// A certificate and a key that once matched, and no longer do. Both may be in one secret.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -53,6 +53,7 @@ impl Command {
             Self::RotateSecrets { mismatches, .. }
             | Self::RollbackSecrets { mismatches, .. }
             | Self::BeginTrial { mismatches, .. } => mismatches,
+            Self::SyncItem(sync) => &sync.mismatches,
             _ => &[],
         }
     }
@@ -99,5 +100,16 @@ impl State {
             cluster.mismatches = next;
             change.rows.insert(RowKey::Cluster);
         }
+    }
+}
+
+impl ScopedState<'_> {
+    /// A broken pair in words.
+    pub fn describe_mismatch(&self, mismatch: &Mismatch) -> String {
+        let [certificate, key] = [mismatch.certificate, mismatch.key].map(|value| {
+            self.secret(value.secret)
+                .map_or("a secret outside your scope", |secret| secret.name.as_str())
+        });
+        format!("the certificate in {certificate} does not match the key in {key}")
     }
 }

@@ -67,6 +67,8 @@ pub struct ItemSync {
     pub same: Vec<keyhole_domain::ValueKey>,
     /// As in [`crate::Command::RotateSecrets`].
     pub results: Vec<RotateItem>,
+    /// The pairs of certificate and key that this breaks.
+    pub mismatches: Vec<crate::Mismatch>,
 }
 
 impl ItemSync {

@@ -4,16 +4,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use keyhole_domain::{NodeId, SecretId, ServiceId, Timestamp, Verdict, Version, rollback_command};
+use keyhole_domain::{NodeId, SecretId, ServiceId, Timestamp, Version, rollback_command};
 
 use crate::{CredentialLife, ForcedRemoval, Rotation, ScopedState, Secret, ShredStanding};
 
 mod facts;
 mod kind;
+mod services;
+mod without_rollouts;
 
 pub use facts::{
     Absence, ClusterFacts, DoubtfulUse, ManagerFacts, NodeAnswer, OldUse, ProblemFacts, ProgramEnd,
-    SectionFacts, StoppedRestart, TaskWithoutFiles,
+    RefusedStart, SectionFacts, StoppedRestart, TaskWithoutFiles,
 };
 pub use kind::{Problem, ProblemKind};
 
@@ -32,10 +34,6 @@ const MAX_BACKUP_AGE: u64 = 26 * HOUR;
 const NEARLY_FULL_PERCENT: u64 = 95;
 /// A rotation may be this late.
 const ROTATION_GRACE: u64 = 5 * MINUTE;
-/// So many new tasks have to fail before a version is suspected of it.
-const FAILED_STARTS: usize = 3;
-/// After this time, a version is no longer suspected when new tasks fail.
-const SUSPICION: u64 = 7 * DAY;
 /// For so long, a node that has taken the name of a forcibly removed one is noted.
 const REJOIN_NOTE_AGE: u64 = 30 * DAY;
 
@@ -57,6 +55,10 @@ pub fn problems(seen: ScopedState<'_>, facts: &ProblemFacts) -> Vec<Problem> {
         list.tasks();
         list.ends();
         list.restarts();
+        list.problems.extend(facts.rollouts.iter().cloned());
+        list.mismatches();
+        list.refused_starts();
+        list.unmet_constraints();
         list.old_versions();
         list.expiries();
         list.rotations();
@@ -376,55 +378,6 @@ impl List<'_> {
         }
     }
 
-    fn ends(&mut self) {
-        let mut groups: BTreeMap<(ServiceId, SecretId), Vec<&ProgramEnd>> = BTreeMap::new();
-        for end in self.facts.ends.iter().filter(|end| !end.is_restart) {
-            groups.entry((end.service, end.secret)).or_default().push(end);
-        }
-        for ((service, secret), ends) in groups {
-            let (Some(service), Some(secret)) =
-                (self.seen.service(service), self.seen.secret(secret))
-            else {
-                continue;
-            };
-            let failed = ends.iter().filter(|end| end.has_failed == Verdict::Yes).count();
-            let is_suspected =
-                secret.last > Version::FIRST && self.age(secret.current_since()) < SUSPICION;
-            if !is_suspected || failed < FAILED_STARTS && !ends.iter().any(|end| end.ran_before) {
-                continue;
-            }
-            let name = &secret.name;
-            let version = secret.current;
-            let text = match ends.len() {
-                1 => format!("a task ended just after it got version {version} of {name}"),
-                count => {
-                    format!("{count} tasks ended just after they got version {version} of {name}")
-                }
-            };
-            let command = match self.seen.state.rollback_target(secret.id) {
-                Some(previous) => rollback_command(&[(name, previous)]),
-                None => format!("keyhole service ps {}", service.name),
-            };
-            let ending = Problem::new(ProblemKind::TasksEnd, service.name.as_str(), text, command);
-            self.add(Problem { at: secret.current_since(), ..ending });
-        }
-    }
-
-    fn restarts(&mut self) {
-        for StoppedRestart { node, service, why } in &self.facts.restarts {
-            let Ok(service) = self.seen.find_service(service, crate::LookupIntent::Grant) else {
-                continue;
-            };
-            let hostname = self.hostname(*node);
-            let text = format!("on {hostname}, {why}");
-            let command = format!("keyhole service ps {}", service.name);
-            self.add(Problem {
-                hostname,
-                ..Problem::new(ProblemKind::Restart, service.name.as_str(), text, command)
-            });
-        }
-    }
-
     fn old_versions(&mut self) {
         let mut oldest: BTreeMap<(SecretId, ServiceId, NodeId), Version> = BTreeMap::new();
         for OldUse { secret, service, node, version } in &self.facts.old_uses {
@@ -496,6 +449,13 @@ impl List<'_> {
         let mut old: BTreeMap<(SecretId, Version), BTreeSet<ServiceId>> = BTreeMap::new();
         for OldUse { secret, service, version, .. } in &self.facts.old_uses {
             old.entry((*secret, *version)).or_default().insert(*service);
+        }
+        // A server that has refused a broken pair still serves the old certificate.
+        for mismatch in self.seen.state.mismatches() {
+            let [certificate, _] = mismatch.last_match();
+            old.entry((certificate.secret, certificate.version))
+                .or_default()
+                .extend(self.services_with(mismatch));
         }
         let mut ending: Vec<_> = self.facts.expiries.iter().collect();
         ending.sort_by_key(|(_, at)| *at);

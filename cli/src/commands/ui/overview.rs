@@ -99,8 +99,12 @@ fn path_of(problem: &v1::Problem) -> Option<String> {
         Kind::ALL.iter().find(|kind| kind.word() == problem.kind)?,
         problem.subject.as_str(),
     ) {
-        (Kind::StillInUse | Kind::Rotation | Kind::Trial, _) | (_, "secret") => ObjectKind::Secret,
-        (Kind::NoFiles | Kind::TasksEnd | Kind::Restart, _) => ObjectKind::Service,
+        (Kind::StillInUse | Kind::Rotation | Kind::Trial | Kind::Mismatch, _) | (_, "secret") => {
+            ObjectKind::Secret
+        }
+        (Kind::NoFiles | Kind::TasksEnd | Kind::Restart | Kind::Rollout | Kind::NoNode, _) => {
+            ObjectKind::Service
+        }
         (Kind::NotKnown, _) if !problem.hostname.is_empty() => ObjectKind::Service,
         (Kind::NodeAway | Kind::NotKnown, _) | (_, "node") if !name.is_empty() => ObjectKind::Node,
         (Kind::NotUsed, _) => return Some(ObjectKind::Secret.path(problem.names.first()?)),

@@ -424,8 +424,15 @@ fn changed<A: Action>(
 }
 
 pub(super) fn warnings(state: &State, service: &Service) -> Vec<String> {
-    let all = [unconstrained(state, service), other_case(state, service), unmeetable(service)];
-    all.into_iter().flatten().collect()
+    let unmet = || {
+        let constraint = state.unmet_constraint(service)?;
+        Some(format!(
+            "no node meets the constraint {constraint}, so service {} cannot start yet; see 'keyhole node ls'",
+            service.name
+        ))
+    };
+    let nowhere = unmeetable(service).or_else(|| other_case(state, service)).or_else(unmet);
+    unconstrained(state, service).into_iter().chain(nowhere).collect()
 }
 
 /// People write two constraints for two machines, but a node has to meet all of them.

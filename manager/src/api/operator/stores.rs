@@ -8,7 +8,9 @@ use keyhole_domain::{SecretId, SecretName, SectionName, ValueKey, Version};
 use keyhole_proto::v1;
 use keyhole_proto::v1::follow_store_request::{Step, Write};
 use keyhole_secmem::SecretBytes;
-use keyhole_state::{Command, ItemSync, NewField, Rejection, RotateItem, State, StoreItem};
+use keyhole_state::{
+    Command, ItemSync, Mismatch, NewField, Rejection, RotateItem, State, StoreItem,
+};
 use tonic::Status;
 
 use super::key_pairs::KeyPairs;
@@ -190,6 +192,7 @@ fn plan(
         changed: Vec::new(),
         same: Vec::new(),
         results: Vec::new(),
+        mismatches: Vec::new(),
     };
     let key = SealingKey::of(manager, by)?;
     let mut expiring = Vec::new();
@@ -221,6 +224,9 @@ fn plan(
         }
     }
     // The store is the truth, and a certificate and its key may be in two items.
-    warnings.extend(pairs.check(true)?);
+    let broken = pairs.check(&sync.changed, true)?;
+    warnings.extend(broken.warnings);
+    sync.mismatches
+        .extend(broken.mismatches.into_iter().map(|pair| Mismatch { is_forced: false, ..pair }));
     Ok((sync, expiring, warnings))
 }

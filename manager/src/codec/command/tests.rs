@@ -445,6 +445,7 @@ fn external_store(index: u64) -> Vec<Command> {
         changed: vec![],
         same: vec![],
         results: vec![],
+        mismatches: vec![],
     };
     let service = |expected, spec| {
         let id = ServiceId::from_entropy([33; 16]);

@@ -4,7 +4,8 @@
 use std::collections::BTreeMap;
 
 use keyhole_domain::{
-    NodeId, SecretId, SecretName, SectionName, ServiceId, Timestamp, ValueKey, Verdict, Version,
+    NodeId, SecretId, SecretName, SectionName, ServiceId, ServiceName, Timestamp, ValueKey,
+    Verdict, Version,
 };
 
 use super::Problem;
@@ -20,6 +21,10 @@ pub struct ProblemFacts {
     pub nodes: BTreeMap<NodeId, NodeAnswer>,
     /// The running tasks that see no files.
     pub without_files: Vec<TaskWithoutFiles>,
+    /// The lines about the rollouts of visible services.
+    pub rollouts: Vec<Problem>,
+    /// The recent starts whose services did not exist.
+    pub unknown_services: Vec<RefusedStart>,
     /// The services that nodes have not restarted.
     pub restarts: Vec<StoppedRestart>,
     /// The recent ends after current versions.
@@ -120,6 +125,15 @@ pub struct TaskWithoutFiles {
     pub service: String,
     /// Why it has none. `None` if it waits for them.
     pub refusal: Option<String>,
+}
+
+/// A task has asked for a service that does not exist.
+#[derive(Debug, Clone)]
+pub struct RefusedStart {
+    /// Its node.
+    pub node: NodeId,
+    /// The name that it has asked for.
+    pub service: ServiceName,
 }
 
 /// A node has not restarted tasks as their service asks.

@@ -42,10 +42,16 @@ kinds! {
     NextStart "next_start" "NEXT START";
     /// Running tasks have lost their files, or wait for them.
     NoFiles "no_files" "NO FILES";
-    /// Tasks end just after they have got a new version.
+    /// Tasks have crashed or turned unhealthy after a change.
     TasksEnd "tasks_end" "TASKS END";
     /// `--on-rotate restart` has stopped, or cannot restart a task.
     Restart "restart" "RESTART";
+    /// A certificate does not match its key.
+    Mismatch "mismatch" "MISMATCH";
+    /// A task was refused its start.
+    Refused "refused" "REFUSED";
+    /// Tasks are being restarted for a new version.
+    Rollout "rollout" "ROLLOUT";
     /// A value in use or a certificate has expired.
     Ended "ended" "ENDED";
     /// A manager does not answer.
@@ -82,6 +88,8 @@ kinds! {
     NoSandbox "no_sandbox" "NO SANDBOX";
     /// A manager needs a person after a reboot. This is only a note.
     ManualStart "manual_start" "MANUAL START";
+    /// No node meets the constraints of a service. This is only a note.
+    NoNode "no_node" "NO NODE";
     /// No service has some secrets. This is only a note.
     NotUsed "not_used" "NOT USED";
     /// The join token for managers was shown long ago. This is only a note, because scripts may need the token.
@@ -144,6 +152,7 @@ impl Problem {
             | ProblemKind::NoSandbox
             | ProblemKind::ManualStart
             | ProblemKind::NotUsed
+            | ProblemKind::NoNode
             | ProblemKind::OldToken => 0,
             _ => 1,
         }

@@ -1,0 +1,132 @@
+//! The lines about services that cannot start, or have a broken pair.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use keyhole_domain::{ServiceId, Timestamp, ValueKey, rollback_command};
+
+use super::{List, MINUTE, Problem, ProblemKind, RefusedStart, short};
+use crate::{LookupIntent, Mismatch, Task, TaskStanding};
+
+/// The kubelet tries a waiting pod again every two minutes, so its line stays.
+const REFUSAL_AGE: u64 = 10 * MINUTE;
+/// Each service is compared with all nodes, so only the most recently changed ones are.
+const MAX_COMPARED_SERVICES: usize = 100;
+
+impl List<'_> {
+    pub(super) fn services_with(&self, mismatch: &Mismatch) -> BTreeSet<ServiceId> {
+        let state = self.seen.state;
+        let users = state
+            .carriers_of(mismatch.certificate.secret)
+            .flat_map(|carrier| state.users_of(carrier.id));
+        users
+            .filter(|service| state.has_mismatch(service, mismatch))
+            .map(|service| service.id)
+            .collect()
+    }
+
+    pub(super) fn mismatches(&mut self) {
+        let seen = self.seen;
+        for mismatch in seen.state.mismatches() {
+            let Some(secret) =
+                seen.secret(mismatch.certificate.secret).or(seen.secret(mismatch.key.secret))
+            else {
+                continue;
+            };
+            if self.services_with(mismatch).is_empty() {
+                continue;
+            }
+            let target = |value: ValueKey| {
+                let version = seen.state.check_rollback(value.secret, Some(value.version)).ok()?;
+                Some((&seen.secret(value.secret)?.name, version))
+            };
+            let targets: Option<BTreeSet<_>> =
+                mismatch.last_match().into_iter().map(target).collect();
+            let command = match targets {
+                Some(targets) => rollback_command(&Vec::from_iter(targets)),
+                None => format!("keyhole secret history {}", secret.name),
+            };
+            let held = if mismatch.is_forced { "" } else { ", so programs are not notified" };
+            let text = format!(
+                "{}{held}; rotate the other file, or go back",
+                seen.describe_mismatch(mismatch)
+            );
+            self.add(Problem::new(ProblemKind::Mismatch, secret.name.as_str(), text, command));
+        }
+    }
+
+    /// A refusal counts only while the same start would be refused again.
+    pub(super) fn refused_starts(&mut self) {
+        let state = self.seen.state;
+        if state.level() < 3 {
+            return;
+        }
+        let mut newest: BTreeMap<_, (Timestamp, &Task, String)> = BTreeMap::new();
+        for task in state.tasks().values() {
+            let Some(end) =
+                task.end.as_ref().filter(|end| end.rejected && self.age(end.at) < REFUSAL_AGE)
+            else {
+                continue;
+            };
+            let waits_for_node = state
+                .nodes()
+                .get(&task.node)
+                .is_some_and(|node| node.availability == crate::Availability::Pause);
+            if let TaskStanding::Rejected(why) =
+                state.standing(&Task { end: None, waits_for_node, ..task.clone() })
+                && newest.get(&(task.service, task.node)).is_none_or(|(at, ..)| *at < end.at)
+            {
+                newest.insert((task.service, task.node), (end.at, task, why));
+            }
+        }
+        for (at, task, why) in newest.into_values() {
+            let Some(service) = self.seen.service(task.service) else { continue };
+            let hostname = self.hostname(task.node);
+            let who =
+                task.pod.as_ref().map_or_else(|| "a task".to_owned(), |pod| format!("pod {pod}"));
+            let text =
+                format!("{who} on {hostname} could not start {} ago: {why}", short(self.age(at)));
+            let command = format!("keyhole service ps {}", service.name);
+            self.add(Problem {
+                at,
+                hostname,
+                ..Problem::new(ProblemKind::Refused, service.name.as_str(), text, command)
+            });
+        }
+        for RefusedStart { node, service } in &self.facts.unknown_services {
+            let name = service.as_str();
+            if self.seen.has_service_named(name)
+                && self.seen.find_service(name, LookupIntent::Grant).is_err()
+            {
+                let hostname = self.hostname(*node);
+                let text = format!(
+                    "a task on {hostname} could not start, because there is no such service"
+                );
+                self.add(Problem {
+                    hostname,
+                    ..Problem::new(ProblemKind::Refused, name, text, "keyhole service ls")
+                });
+            }
+        }
+    }
+
+    pub(super) fn unmet_constraints(&mut self) {
+        let seen = self.seen;
+        let mut idle: Vec<_> = seen.services().collect();
+        idle.retain(|service| {
+            seen.state.tasks_of_service(service.id).all(|task| task.end.is_some())
+        });
+        idle.sort_by_key(|service| Reverse(service.index));
+        for service in idle.into_iter().take(MAX_COMPARED_SERVICES) {
+            if let Some(constraint) = seen.state.unmet_constraint(service) {
+                let text = format!("no node meets its constraint {constraint}");
+                self.add(Problem::new(
+                    ProblemKind::NoNode,
+                    service.name.as_str(),
+                    text,
+                    "keyhole node ls",
+                ));
+            }
+        }
+    }
+}
