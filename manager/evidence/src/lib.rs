@@ -2,7 +2,7 @@
 //!
 //! [`holders`] lists everything that may have a version, each with a [`Reason`]. [`Caller::effect`]
 //! says which reasons block which command. [`questions`] says which nodes to ask first. [`audit`] answers
-//! the same question for the past.
+//! the same question for the past. [`rollout`] answers "is this service healthy?".
 //!
 //! Invariant: a missing report never removes a holder. This crate does no I/O.
 
@@ -14,6 +14,7 @@ mod holder;
 mod holders;
 mod in_use;
 mod reports;
+pub mod rollout;
 mod routes;
 
 pub use caller::{Caller, Effect};

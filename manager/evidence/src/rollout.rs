@@ -1,0 +1,186 @@
+//! Answers "is this service healthy?" after a change, and decides which replica restarts next.
+//!
+//! The leader records what [`assess`] returns. `--wait=read`, canaries and `keyhole status` only show it.
+//!
+//! Invariant: a healthy replica is restarted only while every replica that this rollout has stopped or lost has
+//! a healthy successor. `rotate --now` is the one exception.
+
+mod faults;
+mod observation;
+mod pacing;
+mod successors;
+mod text;
+
+use std::time::Duration;
+
+use keyhole_domain::{NodeId, OnRotate, TaskId, Timestamp};
+use keyhole_state::{
+    Finding, FindingKind, Mismatch, Platform, ReplicaRef, Rollout, RolloutProgress, Service, State,
+    TaskStanding,
+};
+
+pub use observation::{Exit, ExitStatus, FailedOrder, Health, Observation, Receipt, Replica};
+pub use text::Report;
+
+/// A fault within this time of getting a change counts against the change.
+pub const WATCH_PERIOD: Duration = Duration::from_secs(600);
+/// A failure is over when the service has been healthy for this long.
+const RECOVERY_PERIOD: Duration = Duration::from_secs(60);
+/// A rollout pauses if one step takes longer.
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// Where the latest change stands.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Phase {
+    /// No program is notified until this pair matches.
+    Held(Mismatch),
+    /// The change does not work, or the rollout is paused.
+    Failed(Finding),
+    /// A replica has yet to prove itself.
+    Waiting(Finding),
+    /// This node has to answer first.
+    Unanswered(NodeId),
+    /// All replicas that have got the change have been healthy for the monitor period.
+    Healthy,
+}
+
+/// The result of one look at a rollout.
+#[derive(Debug, Clone)]
+pub struct Assessment {
+    /// What the leader has to record. Restarts are ordered only after that.
+    pub progress: RolloutProgress,
+    /// Where the latest change stands.
+    pub phase: Phase,
+    /// Whether the rollout can be forgotten.
+    pub is_over: bool,
+    /// How many replicas have been healthy with the change for the monitor period.
+    pub healthy: usize,
+    /// How many replicas have yet to be restarted.
+    pub outdated: usize,
+    /// The outdated replicas that would not come back.
+    pub left_alone: Vec<ReplicaRef>,
+}
+
+/// The inputs of one assessment.
+#[derive(Clone, Copy)]
+struct Inputs<'a> {
+    state: &'a State,
+    service: &'a Service,
+    rollout: &'a Rollout,
+    seen: &'a Observation,
+}
+
+/// Judges a service, and takes its rollout one step further.
+pub fn assess(
+    state: &State,
+    service: &Service,
+    rollout: &Rollout,
+    seen: &Observation,
+) -> Assessment {
+    let inputs = Inputs { state, service, rollout, seen };
+    let mut progress = rollout.progress.clone();
+    progress.skipped = inputs.skipped();
+    if progress.skipped < rollout.progress.skipped {
+        progress.active_at = seen.now;
+    }
+    let faults = inputs.faults();
+    inputs.track_failure(&faults, &mut progress);
+    let phase = match state.holding_mismatch(service) {
+        Some(mismatch) => Phase::Held(*mismatch),
+        None => inputs.advance(&faults, &mut progress),
+    };
+    let is_proven =
+        |replica: &&Replica| inputs.has_change(replica) && inputs.doubt(replica).is_none();
+    let left_alone = inputs.outdated().filter(|replica| !inputs.comes_back(&replica.id));
+    Assessment {
+        is_over: !matches!(phase, Phase::Held(_))
+            && !progress.needs_attention()
+            && progress.restarts.is_empty()
+            && progress.skipped == 0
+            && seen.silent.is_empty()
+            && inputs.outdated().next().is_none()
+            && between(progress.active_at, seen.now)
+                > WATCH_PERIOD.saturating_add(inputs.monitor()),
+        healthy: seen.replicas.iter().filter(is_proven).count(),
+        outdated: inputs.due().count(),
+        left_alone: left_alone.map(|replica| replica.id.clone()).collect(),
+        progress,
+        phase,
+    }
+}
+
+impl<'a> Inputs<'a> {
+    fn monitor(self) -> Duration {
+        self.service.spec.update.monitor(self.service.spec.is_paced())
+    }
+
+    /// A task without files, as on a drained node, needs its restart when it gets them back.
+    fn skipped(self) -> u32 {
+        let running =
+            self.state.tasks_of_service(self.service.id).filter(|task| task.end.is_none());
+        let refused = running.filter(|task| self.state.standing(task) != TaskStanding::Admitted);
+        (self.seen.offline.len() + refused.count()).try_into().unwrap_or(u32::MAX)
+    }
+
+    fn has_answered(self, node: NodeId) -> bool {
+        !self.seen.silent.contains(&node) && !self.seen.offline.contains(&node)
+    }
+
+    fn has_change(self, replica: &Replica) -> bool {
+        replica.receipt.revision >= self.rollout.change.revision && !self.needs_restart(replica)
+    }
+
+    fn needs_restart(self, replica: &Replica) -> bool {
+        replica.is_outdated && self.service.spec.is_paced()
+    }
+
+    fn outdated(self) -> impl Iterator<Item = &'a Replica> {
+        self.seen.replicas.iter().filter(move |replica| self.needs_restart(replica))
+    }
+
+    /// The replicas that this rollout still has to restart.
+    fn due(self) -> impl Iterator<Item = &'a Replica> {
+        self.outdated().filter(move |replica| self.comes_back(&replica.id))
+    }
+
+    /// Whether a replica is meant to keep running, and something can start it again.
+    fn comes_back(self, replica: &ReplicaRef) -> bool {
+        match replica.platform {
+            Platform::Unit | Platform::Container | Platform::Pod | Platform::Supervised => true,
+            Platform::Process => self.service.spec.on_rotate() == Some(OnRotate::TERMINATE),
+            Platform::Job => false,
+        }
+    }
+
+    /// A start that takes too long has failed.
+    fn health(self, replica: &Replica) -> Health {
+        let is_late = between(replica.health_since, replica.observed_at) > PROGRESS_TIMEOUT;
+        if replica.health == Health::Starting && is_late {
+            Health::Unhealthy
+        } else {
+            replica.health
+        }
+    }
+
+    /// `None` if the replica has been healthy for the monitor period since it got its newest version.
+    fn doubt(self, replica: &Replica) -> Option<Finding> {
+        if replica.health != Health::Healthy {
+            return Some(finding(&replica.id, FindingKind::Unhealthy, replica.detail.clone()));
+        }
+        let watched = between(replica.health_since.max(replica.receipt.at), replica.observed_at);
+        (watched < self.monitor()).then(|| finding(&replica.id, FindingKind::Monitored, None))
+    }
+
+    fn replicas_of(self, task: TaskId) -> impl Iterator<Item = &'a Replica> {
+        self.seen.replicas.iter().filter(move |replica| replica.id.task == task)
+    }
+}
+
+fn finding(replica: &ReplicaRef, kind: FindingKind, detail: Option<String>) -> Finding {
+    Finding { replica: replica.clone(), kind, detail }
+}
+
+/// Zero if `later` is not later.
+fn between(earlier: Timestamp, later: Timestamp) -> Duration {
+    Duration::from_nanos(later.0.saturating_sub(earlier.0))
+}

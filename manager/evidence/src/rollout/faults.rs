@@ -1,0 +1,221 @@
+//! Decides which exits and failing checks count against a change, and when a service has recovered.
+
+use keyhole_domain::{OnRotate, Timestamp};
+use keyhole_state::{
+    Finding, FindingKind, Platform, RolloutChange, RolloutProgress, ServiceFailure,
+};
+
+use super::successors::{Occupant, is_same_place, is_same_run, keeps_name};
+use super::{
+    Exit, ExitStatus, Health, Inputs, RECOVERY_PERIOD, Receipt, Replica, WATCH_PERIOD, between,
+    finding,
+};
+
+/// So many exits are a loop.
+const REPEATED_EXITS: usize = 3;
+/// SIGINT, SIGKILL and SIGTERM, with which people and platforms stop programs.
+const STOP_SIGNALS: [i32; 3] = [2, 9, 15];
+/// A shell or an init process reports its child's signal as this number plus the signal.
+const SIGNAL_CODE_BASE: i32 = 128;
+/// This bounds the size of a rollout's row.
+const MAX_LOST: usize = 1024;
+
+/// Something that has gone wrong in a replica after it got a change.
+pub(super) struct Fault<'a> {
+    pub(super) change: &'a RolloutChange,
+    pub(super) finding: Finding,
+    pub(super) exit: Option<&'a Exit>,
+    started_at: Timestamp,
+    at: Timestamp,
+}
+
+impl Fault<'_> {
+    pub(super) fn ran_before(&self) -> bool {
+        self.started_at <= self.change.at
+    }
+}
+
+impl ExitStatus {
+    fn signal(self) -> Option<i32> {
+        match self {
+            Self::Signal(signal) => Some(signal),
+            Self::Code(code) if code > SIGNAL_CODE_BASE => Some(code - SIGNAL_CODE_BASE),
+            _ => None,
+        }
+    }
+
+    fn is_error(self) -> bool {
+        !matches!(self, Self::Code(0) | Self::Stopped | Self::Unknown)
+            && self.signal().is_none_or(|signal| !STOP_SIGNALS.contains(&signal))
+    }
+}
+
+impl<'a> Inputs<'a> {
+    /// The faults that are not over or dismissed, oldest first.
+    pub(super) fn faults(self) -> Vec<Fault<'a>> {
+        let exits = self.seen.exits.iter().filter_map(|exit| self.exit_fault(exit));
+        let checks = self.seen.replicas.iter().filter_map(|replica| self.health_fault(replica));
+        let mut faults: Vec<_> = exits.chain(checks).collect();
+        faults.retain(|fault| fault.at > self.rollout.progress.judged_until);
+        faults.sort_by_key(|fault| fault.at);
+        faults
+    }
+
+    /// The newest change that a replica had got. A replica that starts much later says nothing about it.
+    fn change_of(self, receipt: Receipt, started_at: Timestamp) -> Option<&'a RolloutChange> {
+        let rollout = self.rollout;
+        if between(rollout.progress.active_at, started_at) > WATCH_PERIOD {
+            return None;
+        }
+        rollout
+            .earlier
+            .iter()
+            .chain([&rollout.change])
+            .rfind(|change| change.revision <= receipt.revision)
+    }
+
+    fn exit_fault(self, exit: &'a Exit) -> Option<Fault<'a>> {
+        let change = self.change_of(exit.receipt, exit.started_at)?;
+        let mut restarts = self.rollout.progress.restarts.iter();
+        if restarts.any(|restart| is_same_run(&restart.replica, &exit.id)) {
+            return None;
+        }
+        let ran_before = exit.started_at <= change.at;
+        let repeats = |is_alike: &dyn Fn(&Exit) -> bool| {
+            let same_change = self.seen.exits.iter().filter(|other| {
+                (change.revision..=exit.receipt.revision).contains(&other.receipt.revision)
+            });
+            same_change.filter(|other| is_alike(other)).nth(REPEATED_EXITS - 1).is_some()
+        };
+        let kind = match exit.status {
+            ExitStatus::Stopped => return None,
+            status if ran_before && self.is_own_signal(status) => FindingKind::UnhandledSignal,
+            ExitStatus::Unknown if ran_before => FindingKind::Crashed,
+            status if status.is_error() && (ran_before || self.comes_back(&exit.id)) => {
+                FindingKind::Crashed
+            }
+            // One failed command, such as a `grep` under `keyhole run`, is no outage.
+            status if status.is_error() && repeats(&|other| other.status.is_error()) => {
+                FindingKind::KeepsExiting
+            }
+            _ if exit.is_restarted
+                && repeats(&|other| other.is_restarted && is_same_place(&other.id, &exit.id)) =>
+            {
+                FindingKind::KeepsExiting
+            }
+            _ => return None,
+        };
+        let finding = finding(&exit.id, kind, Some(exit.status.to_string()));
+        Some(Fault { change, finding, exit: Some(exit), started_at: exit.started_at, at: exit.at })
+    }
+
+    fn is_own_signal(self, status: ExitStatus) -> bool {
+        match self.service.spec.on_rotate() {
+            Some(how @ OnRotate::Signal(signal)) => {
+                !how.is_restart() && status.signal() == Some(signal.number())
+            }
+            _ => false,
+        }
+    }
+
+    fn health_fault(self, replica: &Replica) -> Option<Fault<'a>> {
+        let Replica { receipt, started_at, health_since, .. } = *replica;
+        let change = self.change_of(receipt, started_at)?;
+        let progress = &self.rollout.progress;
+        // A successor may fail its checks while it starts. The rollout's own timeout judges it.
+        let may_be_starting =
+            !progress.restarts.is_empty() && progress.pause.is_none() && started_at > change.at;
+        let has_turned = self.health(replica) == Health::Unhealthy
+            && health_since >= change.at
+            && between(receipt.at, health_since) <= WATCH_PERIOD;
+        if !has_turned || may_be_starting || replica.id.platform == Platform::Job {
+            return None;
+        }
+        let finding = finding(&replica.id, FindingKind::Unhealthy, replica.detail.clone());
+        Some(Fault { change, finding, exit: None, started_at, at: health_since })
+    }
+
+    /// A change is not to blame for a crash loop that began before it.
+    fn was_healthy_before(self, fault: &Fault<'_>) -> bool {
+        let is_earlier_crash = |exit: &&Exit| {
+            exit.status.is_error()
+                && exit.id.platform == fault.finding.replica.platform
+                && (!keeps_name(&exit.id) || is_same_place(&exit.id, &fault.finding.replica))
+                && exit.receipt.revision < fault.change.revision
+                && exit.at <= fault.started_at
+                && between(exit.at, fault.change.at) < RECOVERY_PERIOD
+        };
+        self.seen.exits.iter().filter(is_earlier_crash).count() < REPEATED_EXITS
+    }
+
+    pub(super) fn track_failure(self, faults: &[Fault<'_>], progress: &mut RolloutProgress) {
+        for fault in faults {
+            if progress.failure.is_none() && !self.was_healthy_before(fault) {
+                continue;
+            }
+            let failure = progress.failure.get_or_insert_with(|| ServiceFailure {
+                change: fault.change.clone(),
+                finding: fault.finding.clone(),
+                lost: Vec::new(),
+                since: fault.change.revision.index,
+            });
+            if failure.change.revision < fault.change.revision {
+                failure.change = fault.change.clone();
+                failure.finding = fault.finding.clone();
+            }
+            // Without a lasting name, each round of a crash loop would count as one more replica.
+            let replica = &fault.finding.replica;
+            let is_first_round = fault.ran_before() && fault.change.revision.index == failure.since;
+            if fault.exit.is_some()
+                && replica.platform != Platform::Job
+                && (keeps_name(replica) || is_first_round)
+                && failure.lost.len() < MAX_LOST
+                && !failure.lost.iter().any(|lost| is_same_place(lost, replica))
+            {
+                failure.lost.push(replica.clone());
+            }
+        }
+        if progress.failure.as_ref().is_some_and(|failure| self.has_recovered(failure)) {
+            progress.failure = None;
+            // Between the last fault and now, far enough from both for any difference between clocks.
+            let margin = (RECOVERY_PERIOD / 2).as_nanos().try_into().unwrap_or(u64::MAX);
+            progress.judged_until = Timestamp(self.seen.now.0.saturating_sub(margin));
+        }
+    }
+
+    pub(super) fn occupants_of_lost(self, failure: &ServiceFailure) -> Vec<Occupant<'a>> {
+        self.occupants(failure.lost.iter().map(|lost| (lost, failure.since)))
+    }
+
+    /// No running replica is no evidence, unless a job has succeeded since.
+    fn has_recovered(self, failure: &ServiceFailure) -> bool {
+        let seen = self.seen;
+        let is_steady = |replica: &Replica| {
+            replica.health == Health::Healthy
+                && between(replica.health_since, replica.observed_at) >= RECOVERY_PERIOD
+        };
+        let crashes = seen
+            .exits
+            .iter()
+            .filter(|exit| exit.status.is_error() || self.exit_fault(exit).is_some());
+        let last_crash = crashes.map(|exit| exit.at).max().unwrap_or(failure.change.at);
+        let has_succeeded =
+            |exit: &Exit| exit.status == ExitStatus::Code(0) && exit.started_at > last_crash;
+        let is_well = |replica: &Replica| {
+            if is_same_place(&replica.id, &failure.finding.replica) {
+                is_steady(replica)
+            } else {
+                replica.health == Health::Healthy || replica.health_since < failure.change.at
+            }
+        };
+        seen.silent.is_empty()
+            && self.has_answered(failure.finding.replica.node)
+            && between(last_crash, seen.now) >= RECOVERY_PERIOD
+            && seen.replicas.iter().all(is_well)
+            && self
+                .occupants_of_lost(failure)
+                .iter()
+                .all(|occupant| occupant.replica().is_some_and(is_steady))
+            && (seen.replicas.iter().any(is_steady) || seen.exits.iter().any(has_succeeded))
+    }
+}

@@ -1,0 +1,251 @@
+//! Decides when a batch of restarts is done, which replicas come next, and when a rollout pauses.
+
+use std::cmp::Reverse;
+
+use keyhole_state::{Finding, FindingKind, Platform, ReplicaRef, Restart, RolloutProgress};
+
+use super::faults::Fault;
+use super::successors::{Occupant, is_same_place, keeps_name};
+use super::{Health, Inputs, PROGRESS_TIMEOUT, Phase, Replica, between, finding};
+
+/// This bounds the size of a rollout's row, and of a question to the nodes.
+const MAX_BATCH: usize = 1024;
+
+impl<'a> Inputs<'a> {
+    pub(super) fn advance(self, faults: &[Fault<'_>], progress: &mut RolloutProgress) -> Phase {
+        self.bring_back(faults, progress);
+        let mut obstacles = self.follow_batch(progress);
+        obstacles.extend(self.other_obstacles(progress));
+        let obstacle = obstacles.into_iter().min_by_key(|obstacle| obstacle.kind);
+        let fatal = self.fatal(faults, obstacle.as_ref(), progress);
+        let has_work = !progress.restarts.is_empty() || self.due().next().is_some();
+        // The replicas of a node that is offline may still need their restart.
+        let may_have_work =
+            self.service.spec.is_paced() && (progress.skipped > 0 || !self.seen.silent.is_empty());
+        if !has_work && !may_have_work {
+            progress.pause = None;
+        } else if has_work && progress.pause.is_none() && !self.rollout.change.is_urgent {
+            progress.pause.clone_from(&fatal);
+        }
+        if progress.pause.is_none() {
+            self.begin_restarts(obstacle.is_none(), progress);
+        }
+        let begun = progress
+            .restarts
+            .first()
+            .map(|restart| finding(&restart.replica, FindingKind::Stopping, None));
+        match (progress.pause.clone().or(fatal), obstacle.or(begun), self.seen.silent.first()) {
+            (Some(cause), ..) => Phase::Failed(cause),
+            (None, _, Some(node)) => Phase::Unanswered(*node),
+            (None, Some(obstacle), None) => Phase::Waiting(obstacle),
+            (None, None, None) => Phase::Healthy,
+        }
+    }
+
+    fn order(self, replica: &ReplicaRef) -> Restart {
+        let mut replica = replica.clone();
+        // The replacement of a canary pod would get the current version.
+        let task = self.state.tasks().get(&replica.task);
+        if replica.platform == Platform::Pod && task.is_some_and(|task| self.state.is_canary(task))
+        {
+            replica.platform = Platform::Supervised;
+        }
+        Restart {
+            replica,
+            since: self.state.index(),
+            change: self.rollout.change.revision.index,
+            refusal: None,
+        }
+    }
+
+    /// Starts the units and containers that an earlier change has left down.
+    fn bring_back(self, faults: &[Fault<'_>], progress: &mut RolloutProgress) {
+        for fault in faults {
+            let Some(exit) = fault.exit.filter(|exit| exit.can_start && keeps_name(&exit.id))
+            else {
+                continue;
+            };
+            if fault.change.revision < self.rollout.change.revision
+                && (fault.change.is_canary || self.service.spec.on_rotate().is_some())
+                && progress.pause.is_none()
+                && progress.restarts.len() < MAX_BATCH
+                && !progress
+                    .restarts
+                    .iter()
+                    .any(|restart| is_same_place(&restart.replica, &exit.id))
+            {
+                progress.restarts.push(self.order(&exit.id));
+            }
+        }
+    }
+
+    fn occupants_of_batch(self, progress: &RolloutProgress) -> Vec<Occupant<'a>> {
+        self.occupants(progress.restarts.iter().map(|restart| (&restart.replica, restart.since)))
+    }
+
+    /// Returns what the batch waits for. It ends as a whole, because successors without a name are interchangeable.
+    fn follow_batch(self, progress: &mut RolloutProgress) -> Vec<Finding> {
+        if progress.restarts.is_empty() {
+            return Vec::new();
+        }
+        let mut obstacles = Vec::new();
+        let occupants = self.occupants_of_batch(progress);
+        for (mut restart, occupant) in
+            std::mem::take(&mut progress.restarts).into_iter().zip(occupants)
+        {
+            if !self.is_needless(&restart, occupant) {
+                obstacles.extend(self.follow_restart(&mut restart, occupant));
+                progress.restarts.push(restart);
+            }
+        }
+        if obstacles.is_empty() {
+            progress.restarts.clear();
+            progress.active_at = self.seen.now;
+        }
+        obstacles
+    }
+
+    fn failed_order(self, restart: &Restart) -> Option<&'a Option<String>> {
+        let ReplicaRef { task, run, .. } = &restart.replica;
+        let mut orders = self.seen.failed_orders.iter();
+        orders.find(|order| order.task == *task && order.run == *run).map(|order| &order.why)
+    }
+
+    /// An order that a node may be carrying out cannot be taken back. A refused one can.
+    fn is_needless(self, restart: &Restart, occupant: Occupant<'_>) -> bool {
+        match occupant {
+            Occupant::Original(replica) => !replica.is_outdated && restart.refusal.is_some(),
+            Occupant::Successor(_) => false,
+            Occupant::Nobody => {
+                self.failed_order(restart) == Some(&None)
+                    || keeps_name(&restart.replica)
+                        && !self.state.nodes().contains_key(&restart.replica.node)
+            }
+        }
+    }
+
+    fn follow_restart(self, restart: &mut Restart, occupant: Occupant<'_>) -> Option<Finding> {
+        let change = self.rollout.change.revision.index;
+        // Only a new change restarts a successor. So one that stays outdated cannot cause a loop.
+        if restart.change != change
+            && self.seen.silent.is_empty()
+            && self.has_answered(restart.replica.node)
+        {
+            if let Some(replica) = occupant.replica().filter(|replica| self.needs_restart(replica))
+            {
+                *restart = self.order(&replica.id);
+                return Some(finding(&replica.id, FindingKind::Stopping, None));
+            }
+            restart.change = change;
+            restart.refusal = None;
+        }
+        match (occupant, self.failed_order(restart)) {
+            (Occupant::Successor(replica), _) => {
+                let is_unread = replica.is_outdated || !replica.has_read;
+                if is_unread && replica.health == Health::Healthy {
+                    return Some(finding(&replica.id, FindingKind::Unread, None));
+                }
+                self.doubt(replica)
+            }
+            (_, Some(why)) => {
+                restart.refusal.clone_from(why);
+                Some(finding(&restart.replica, FindingKind::RestartFailed, why.clone()))
+            }
+            (Occupant::Original(_), None) => {
+                let kind = if restart.refusal.is_some() {
+                    FindingKind::Refused
+                } else {
+                    FindingKind::Stopping
+                };
+                Some(finding(&restart.replica, kind, restart.refusal.clone()))
+            }
+            (Occupant::Nobody, None) => {
+                let detail = (!self.has_answered(restart.replica.node))
+                    .then(|| "its node does not answer".to_owned());
+                Some(finding(&restart.replica, FindingKind::Missing, detail))
+            }
+        }
+    }
+
+    /// The replicas outside the batch that are down, or have yet to prove themselves.
+    fn other_obstacles(self, progress: &RolloutProgress) -> Vec<Finding> {
+        let mut obstacles = Vec::new();
+        if let Some(failure) = &progress.failure {
+            for (lost, occupant) in failure.lost.iter().zip(self.occupants_of_lost(failure)) {
+                obstacles.extend(match occupant.replica() {
+                    Some(replica) => self.doubt(replica),
+                    None => Some(finding(lost, FindingKind::Missing, None)),
+                });
+            }
+        }
+        let is_restarting = self.due().next().is_some();
+        for replica in &self.seen.replicas {
+            let Some(doubt) = self.doubt(replica) else { continue };
+            let counts = match self.health(replica) {
+                // New jobs may start all the time, and must not keep anybody waiting.
+                Health::Healthy => {
+                    self.has_change(replica) && replica.started_at <= self.rollout.change.at
+                }
+                _ if replica.id.platform == Platform::Job => false,
+                Health::Unhealthy => self.has_change(replica),
+                Health::Starting | Health::Unknown => self.has_change(replica) || is_restarting,
+            };
+            if counts {
+                obstacles.push(doubt);
+            }
+        }
+        obstacles
+    }
+
+    /// Why the latest change has failed.
+    fn fatal(
+        self,
+        faults: &[Fault<'_>],
+        obstacle: Option<&Finding>,
+        progress: &RolloutProgress,
+    ) -> Option<Finding> {
+        let is_fatal = |fault: &&Fault<'_>| {
+            let counts = if self.service.spec.is_paced() {
+                fault.exit.is_some() && self.comes_back(&fault.finding.replica)
+            } else {
+                fault.ran_before()
+                    || fault.exit.is_some() && self.comes_back(&fault.finding.replica)
+            };
+            counts && fault.change.revision == self.rollout.change.revision
+        };
+        let is_late = between(progress.active_at, self.seen.now) > PROGRESS_TIMEOUT;
+        let hopeless = obstacle.filter(|obstacle| match obstacle.kind {
+            FindingKind::RestartFailed => true,
+            FindingKind::Monitored => false,
+            _ => is_late,
+        });
+        faults.iter().find(is_fatal).map(|fault| &fault.finding).or(hopeless).cloned()
+    }
+
+    /// `is_whole` says that no replica is missing or in doubt.
+    fn begin_restarts(self, is_whole: bool, progress: &mut RolloutProgress) {
+        let busy: Vec<&Replica> =
+            self.occupants_of_batch(progress).into_iter().filter_map(Occupant::replica).collect();
+        let mut due: Vec<&Replica> =
+            self.due().filter(|replica| busy.iter().all(|other| other.id != replica.id)).collect();
+        // After a bad value, the youngest replicas are the ones that have it.
+        due.sort_by_key(|replica| Reverse(replica.started_at));
+        let with =
+            |health| due.iter().copied().filter(move |replica| self.health(replica) == health);
+        let size = self.service.spec.update.batch_size();
+        let may_begin = progress.restarts.is_empty() && self.seen.silent.is_empty();
+        let next: Vec<&Replica> = if self.rollout.change.is_urgent {
+            due.iter().copied().filter(|replica| replica.health != Health::Unknown).collect()
+        } else if !may_begin || with(Health::Unhealthy).next().is_some() {
+            with(Health::Unhealthy).collect()
+        } else if is_whole {
+            with(Health::Healthy).take(size).collect()
+        } else {
+            with(Health::Starting).take(size).collect()
+        };
+        for replica in next.into_iter().take(MAX_BATCH.saturating_sub(progress.restarts.len())) {
+            progress.restarts.push(self.order(&replica.id));
+            progress.active_at = self.seen.now;
+        }
+    }
+}

@@ -1,0 +1,89 @@
+//! Finds what runs in the place of a replica that was restarted or has crashed.
+//!
+//! Invariant: one running replica stands in for at most one other.
+
+use std::collections::BTreeMap;
+
+use keyhole_state::{Platform, ReplicaRef};
+
+use super::{Inputs, Replica};
+
+/// What is in a replica's place now.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Occupant<'a> {
+    Original(&'a Replica),
+    Successor(&'a Replica),
+    Nobody,
+}
+
+impl<'a> Occupant<'a> {
+    pub(super) fn replica(self) -> Option<&'a Replica> {
+        match self {
+            Self::Original(replica) | Self::Successor(replica) => Some(replica),
+            Self::Nobody => None,
+        }
+    }
+}
+
+pub(super) fn is_same_place(one: &ReplicaRef, other: &ReplicaRef) -> bool {
+    one.node == other.node && one.name == other.name
+}
+
+/// A pod that is to be evicted stays the same while its containers restart.
+pub(super) fn is_same_run(original: &ReplicaRef, other: &ReplicaRef) -> bool {
+    if original.platform == Platform::Pod {
+        original.task == other.task
+    } else {
+        is_same_place(original, other) && original.run == other.run
+    }
+}
+
+pub(super) fn keeps_name(replica: &ReplicaRef) -> bool {
+    matches!(replica.platform, Platform::Unit | Platform::Container)
+}
+
+impl<'a> Inputs<'a> {
+    /// The occupant of each place. Under another name, only a task claimed after the given log index counts.
+    pub(super) fn occupants<'p>(
+        self,
+        places: impl Iterator<Item = (&'p ReplicaRef, u64)>,
+    ) -> Vec<Occupant<'a>> {
+        let mut free: BTreeMap<_, Vec<&Replica>> = BTreeMap::new();
+        for replica in &self.seen.replicas {
+            free.entry((replica.id.node, replica.id.name.clone())).or_default().push(replica);
+        }
+        let by_name = places.map(|(place, since)| {
+            (place, since, free.remove(&(place.node, place.name.clone())).unwrap_or_default())
+        });
+        let by_name: Vec<_> = by_name.collect();
+        // The oldest come first, so that a passing command does not take the place of a real successor.
+        let mut free: Vec<&Replica> = free.into_values().flatten().collect();
+        free.sort_by_key(|replica| replica.started_at);
+        let mut occupants = Vec::new();
+        for (place, since, named) in by_name {
+            let is_new = |replica: &&Replica| {
+                replica.id.platform == place.platform
+                    && self
+                        .state
+                        .tasks()
+                        .get(&replica.id.task)
+                        .is_some_and(|task| task.claimed_index > since)
+            };
+            let original = named.iter().find(|replica| is_same_run(place, &replica.id));
+            let successor =
+                named.iter().max_by_key(|replica| (replica.is_outdated, replica.has_read));
+            occupants.push(match (original, successor) {
+                (Some(original), _) => Occupant::Original(original),
+                (None, Some(successor)) => Occupant::Successor(successor),
+                (None, None) if keeps_name(place) || !self.has_answered(place.node) => {
+                    Occupant::Nobody
+                }
+                (None, None) => match free.iter().position(is_new) {
+                    Some(position) => Occupant::Successor(free.remove(position)),
+                    None => Occupant::Nobody,
+                },
+            });
+        }
+        occupants
+    }
+}

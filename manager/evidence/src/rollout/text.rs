@@ -1,0 +1,288 @@
+//! Puts an assessment into words, as far as a scope shows its secrets.
+
+use std::fmt;
+
+use keyhole_domain::{NodeId, Version, rollback_command};
+use keyhole_state::problems::{Problem, ProblemKind};
+use keyhole_state::{
+    Finding, FindingKind, Platform, ReplicaRef, Rollout, RolloutChange, ScopedState, Secret,
+    Service, ServiceFailure, Task,
+};
+
+use super::{Assessment, ExitStatus, Inputs, Observation, Phase, assess};
+
+const NO_POD_RIGHTS: &str = "the managers may not read or evict its pods, so pods restart in place, without regard to disruption budgets; upgrade the Helm chart";
+
+/// An assessment for one viewer.
+pub struct Report<'a> {
+    viewer: ScopedState<'a>,
+    inputs: Inputs<'a>,
+    /// What the words are about.
+    pub assessment: Assessment,
+}
+
+impl fmt::Display for ExitStatus {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Code(code) => write!(f, "exit code {code}"),
+            Self::Signal(signal) => write!(f, "signal {signal}"),
+            Self::OutOfMemory => f.write_str("out of memory"),
+            Self::Stopped => f.write_str("stopped"),
+            Self::Unknown => f.write_str("exit code unknown"),
+        }
+    }
+}
+
+impl<'a> Report<'a> {
+    /// Assesses a service. The caller checks that the viewer may see it.
+    pub fn new(
+        viewer: ScopedState<'a>,
+        service: &'a Service,
+        rollout: &'a Rollout,
+        seen: &'a Observation,
+    ) -> Self {
+        let state = viewer.state;
+        Self {
+            viewer,
+            inputs: Inputs { state, service, rollout, seen },
+            assessment: assess(state, service, rollout, seen),
+        }
+    }
+
+    /// Where the latest change stands. `None` if no replica has got it.
+    pub fn summary(&self) -> Option<String> {
+        let Assessment { phase, healthy, outdated, progress, .. } = &self.assessment;
+        let monitor = humantime::format_duration(self.inputs.monitor());
+        Some(match phase {
+            Phase::Held(mismatch) => format!(
+                "its programs are not notified, because {}",
+                self.viewer.describe_mismatch(mismatch)
+            ),
+            Phase::Failed(cause) if progress.pause.is_some() => {
+                let rest = match outdated {
+                    0 => String::new(),
+                    1 => "; 1 task keeps its old version".to_owned(),
+                    _ => format!("; {outdated} tasks keep their old version"),
+                };
+                format!("the rollout is paused, because {}{rest}", self.describe(cause))
+            }
+            Phase::Waiting(obstacle) if self.inputs.service.spec.is_paced() => {
+                format!("{healthy} updated, {outdated} outdated; {}", self.describe(obstacle))
+            }
+            Phase::Failed(finding) | Phase::Waiting(finding) => self.describe(finding),
+            Phase::Unanswered(node) => {
+                format!("node {} has not reported the health of its tasks", self.hostname(*node))
+            }
+            Phase::Healthy => match healthy {
+                0 => return None,
+                1 => format!("1 task has stayed healthy for {monitor}"),
+                _ => format!("{healthy} tasks have each stayed healthy for {monitor}"),
+            },
+        })
+    }
+
+    /// What to do if the latest change does not work, with one command in each line.
+    pub fn advice(&self) -> Vec<String> {
+        let change = &self.inputs.rollout.change;
+        let finding = match &self.assessment.phase {
+            Phase::Failed(finding) | Phase::Waiting(finding) => finding,
+            _ => return Vec::new(),
+        };
+        let (purpose, command) = self.remedy(change, finding);
+        let mut lines = vec![format!("{purpose}: {command}")];
+        if let (Some(_), Some(retry)) = (&self.assessment.progress.pause, self.retry()) {
+            lines.push(format!("to try again: {retry}"));
+        }
+        if finding.kind == FindingKind::Missing && self.assessment.progress.needs_attention() {
+            lines.push(format!("if that task is not meant to run again: {}", self.dismissal()));
+        }
+        lines
+    }
+
+    /// What the rollout leaves out.
+    pub fn notes(&self) -> Vec<String> {
+        let Inputs { state, service, seen, .. } = self.inputs;
+        let mut notes = Vec::from_iter(
+            self.assessment.left_alone.first().map(|replica| self.why_left(replica)),
+        );
+        let has_task =
+            |node: &&NodeId| state.live_tasks(**node).any(|task| task.service == service.id);
+        if let Some(node) = seen.offline.iter().find(has_task) {
+            notes.push(format!(
+                "node {} is offline, so its tasks are skipped until it is back",
+                self.hostname(*node)
+            ));
+        }
+        if seen.is_without_pod_rights {
+            notes.push(NO_POD_RIGHTS.to_owned());
+        }
+        notes
+    }
+
+    /// Why a canary does not count as healthy. `None` if it does.
+    pub fn doubt_about(&self, canary: &Task) -> Option<String> {
+        let mut replicas = self.inputs.replicas_of(canary.id).peekable();
+        if replicas.peek().is_none() {
+            return Some(format!(
+                "node {} reports no running program of the canary",
+                self.hostname(canary.node)
+            ));
+        }
+        replicas.find_map(|replica| self.inputs.doubt(replica)).map(|doubt| self.describe(&doubt))
+    }
+
+    /// The lines for `keyhole status`.
+    pub fn problems(&self) -> Vec<Problem> {
+        let Inputs { service, rollout, seen, .. } = self.inputs;
+        let Assessment { progress, phase, left_alone, .. } = &self.assessment;
+        let line = |kind, text: String, command| Problem {
+            at: rollout.change.at,
+            ..Problem::new(kind, service.name.as_str(), text, command)
+        };
+        let mut problems =
+            Vec::from_iter(progress.failure.as_ref().map(|failure| self.failure_line(failure)));
+        let summary = self.summary().unwrap_or_default();
+        if let (Some(cause), Phase::Failed(_)) = (&progress.pause, phase) {
+            let (purpose, command) = self.remedy(&rollout.change, cause);
+            problems.push(line(ProblemKind::Restart, format!("{summary}; {purpose}"), command));
+        } else if !progress.restarts.is_empty() {
+            let command = match self.secrets(&rollout.change).next() {
+                Some((secret, _)) => format!("keyhole secret status --wait=read {}", secret.name),
+                None => self.task_list(),
+            };
+            problems.push(line(ProblemKind::Rollout, summary, command));
+        }
+        if let Some(replica) =
+            left_alone.iter().find(|replica| replica.platform == Platform::Process)
+        {
+            problems.push(line(ProblemKind::Restart, self.why_left(replica), self.task_list()));
+        }
+        if seen.is_without_pod_rights && service.spec.is_paced() {
+            problems.push(line(ProblemKind::Restart, NO_POD_RIGHTS.to_owned(), self.task_list()));
+        }
+        problems
+    }
+
+    fn failure_line(&self, failure: &ServiceFailure) -> Problem {
+        let ServiceFailure { change, finding, .. } = failure;
+        let names: Vec<String> =
+            self.secrets(change).map(|(secret, _)| secret.name.to_string()).collect();
+        let changed = match &names[..] {
+            [] => "a secret".to_owned(),
+            [first, _, _, _, _, _, ..] => format!("{first} and {} more", names.len() - 1),
+            _ => names.join(", "),
+        };
+        let latest = &self.inputs.rollout.change;
+        let is_replaced = latest.revision != change.revision
+            && change.secrets.iter().all(|old| latest.secrets.iter().any(|new| new.id == old.id));
+        let (purpose, command) = if is_replaced && finding.kind != FindingKind::UnhandledSignal {
+            let dismissal = self.dismissal();
+            (
+                format!(
+                    "this clears when its tasks have been healthy for a minute, or with '{dismissal}'"
+                ),
+                self.task_list(),
+            )
+        } else {
+            let (purpose, command) = self.remedy(change, finding);
+            (purpose.to_owned(), command)
+        };
+        let text = format!("after a change of {changed}, {}; {purpose}", self.describe(finding));
+        Problem {
+            at: change.at,
+            names,
+            hostname: self.hostname(finding.replica.node),
+            ..Problem::new(ProblemKind::TasksEnd, self.inputs.service.name.as_str(), text, command)
+        }
+    }
+
+    /// A command, after its purpose.
+    fn remedy(&self, change: &RolloutChange, finding: &Finding) -> (&'static str, String) {
+        if finding.kind == FindingKind::UnhandledSignal {
+            let how = if self.inputs.comes_back(&finding.replica) { "restart" } else { "none" };
+            let name = &self.inputs.service.name;
+            return (
+                "start it again, and give it a handler or stop the signals",
+                format!("keyhole service update --on-rotate {how} {name}"),
+            );
+        }
+        let way_back = self.secrets(change).filter_map(|(secret, previous)| {
+            Some((&secret.name, self.inputs.state.check_rollback(secret.id, Some(previous?)).ok()?))
+        });
+        match &Vec::from_iter(way_back)[..] {
+            [] => ("see its log, and its tasks", self.task_list()),
+            targets => ("to go back", rollback_command(targets)),
+        }
+    }
+
+    fn retry(&self) -> Option<String> {
+        let Inputs { state, rollout, .. } = self.inputs;
+        let mut inputs = rollout.secrets.iter().flat_map(|id| state.ingredients_of(*id));
+        let secret = inputs.find(|secret| {
+            state.template(secret.id).is_none() && self.viewer.secret(secret.id).is_some()
+        })?;
+        Some(rollback_command(&[(&secret.name, secret.current)]))
+    }
+
+    fn dismissal(&self) -> String {
+        format!("keyhole service update --force {}", self.inputs.service.name)
+    }
+
+    fn task_list(&self) -> String {
+        format!("keyhole service ps {}", self.inputs.service.name)
+    }
+
+    fn secrets(
+        &self,
+        change: &RolloutChange,
+    ) -> impl Iterator<Item = (&'a Secret, Option<Version>)> {
+        change
+            .secrets
+            .iter()
+            .filter_map(|changed| Some((self.viewer.secret(changed.id)?, changed.previous)))
+    }
+
+    fn describe(&self, finding: &Finding) -> String {
+        let what = match finding.kind {
+            FindingKind::UnhandledSignal => {
+                "was killed by the signal of --on-rotate, which it does not handle"
+            }
+            FindingKind::Crashed => "has exited",
+            FindingKind::KeepsExiting => "keeps exiting",
+            FindingKind::RestartFailed => "has failed to restart",
+            FindingKind::Refused => "may not be stopped",
+            FindingKind::Missing => "has no running successor",
+            FindingKind::Unhealthy => "is not healthy",
+            FindingKind::Unread => "has not read the new version",
+            FindingKind::Stopping => "is being restarted",
+            FindingKind::Monitored => "is healthy, and being monitored",
+        };
+        let place = self.place(&finding.replica);
+        match &finding.detail {
+            Some(detail) => format!("{place} {what} ({detail})"),
+            None => format!("{place} {what}"),
+        }
+    }
+
+    fn why_left(&self, replica: &ReplicaRef) -> String {
+        let why = match replica.platform {
+            Platform::Job => "it is a job or a one-off container",
+            _ => {
+                "it is neither a unit nor a container of a reachable engine, so nothing would start it again"
+            }
+        };
+        format!("{} is not restarted: {why}", self.place(replica))
+    }
+
+    fn place(&self, replica: &ReplicaRef) -> String {
+        format!("{} on {}", replica.name, self.hostname(replica.node))
+    }
+
+    fn hostname(&self, node: NodeId) -> String {
+        self.inputs
+            .state
+            .nodes()
+            .get(&node)
+            .map_or_else(|| node.to_string(), |node| node.hostname.clone())
+    }
+}
