@@ -4,6 +4,7 @@ pub mod cgroups;
 pub mod clock;
 pub mod docker_engines;
 pub mod handover;
+pub mod held_process;
 pub mod mount;
 pub mod mountinfo;
 pub mod processes;

@@ -5,6 +5,7 @@ pub mod audit;
 pub mod caller;
 pub mod containers;
 pub mod fuse;
+pub mod main_processes;
 pub mod members;
 pub mod mounter;
 pub mod published_view;

@@ -7,7 +7,6 @@
 mod file;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::os::fd::OwnedFd;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +16,6 @@ use keyhole_proto::v1;
 use keyhole_view::ShownFile;
 use keyhole_view::readers::{Process, ProcessId};
 use parking_lot::Mutex;
-use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use tokio::net::unix::pipe::Receiver;
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
@@ -26,8 +24,7 @@ use tokio::time::{Instant, timeout_at};
 pub use self::file::SavedTrials;
 use crate::kernel::cgroups::CgroupRoot;
 use crate::kernel::clock::now;
-use crate::kernel::processes::{ProcessStat, TICKS_PER_SECOND, tick};
-use crate::kernel::sys::pidfd_exit_status;
+use crate::kernel::held_process::{HeldProcess, TICK_NANOS, started_at};
 use crate::serve::members::TaskMembers;
 use crate::serve::view_updater::UpdaterHandle;
 
@@ -35,39 +32,8 @@ use crate::serve::view_updater::UpdaterHandle;
 const TRIAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long an end is reported, in nanoseconds. Docker restarts a container at least once a minute.
 const KEPT_NANOS: u64 = 600 * 1_000_000_000;
-const TICK_NANOS: u64 = 1_000_000_000 / TICKS_PER_SECOND;
 /// How many ends are kept.
 const KEPT_ENDS: usize = 256;
-
-/// A process that can be waited for, although it is no child of the node.
-#[derive(Debug)]
-pub struct HeldProcess {
-    /// Stands for this process for ever, also if another process gets its number.
-    pub pidfd: OwnedFd,
-    /// Names the process.
-    pub id: ProcessId,
-    /// The name of its program.
-    pub program: String,
-}
-
-impl HeldProcess {
-    /// `None` if the process is gone.
-    pub fn hold(id: ProcessId) -> Option<Self> {
-        let pidfd =
-            pidfd_open(Pid::from_raw(id.pid.try_into().ok()?)?, PidfdFlags::empty()).ok()?;
-        let stat = ProcessStat::read(id.pid).ok().filter(|stat| stat.start == id.start)?;
-        Some(Self { pidfd, id, program: stat.program })
-    }
-
-    /// How the process has ended, as from wait(2). Older kernels tell this only until its parent has
-    /// waited for it.
-    fn exit_status(&self) -> Option<i32> {
-        let dead = ProcessStat::read(self.id.pid)
-            .ok()
-            .filter(|it| it.is_dead && it.start == self.id.start);
-        dead.and_then(|stat| stat.exit_status).or_else(|| pidfd_exit_status(&self.pidfd))
-    }
-}
 
 /// The trials of all tasks, and their recent results.
 #[derive(Debug)]
@@ -108,11 +74,6 @@ impl Trial {
     fn ran_before(&self, process: ProcessId) -> bool {
         started_at(process).0 <= self.shown.0 + TICK_NANOS
     }
-}
-
-fn started_at(process: ProcessId) -> Timestamp {
-    let age = tick().saturating_sub(process.start).saturating_mul(TICK_NANOS);
-    Timestamp(now().0.saturating_sub(age))
 }
 
 impl Trials {

@@ -24,9 +24,10 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::cluster::agent::AgentHandle;
 use crate::kernel::cgroups::CgroupRoot;
 use crate::kernel::clock::now;
+use crate::kernel::held_process::HeldProcess;
 use crate::memory::registry::Task;
 use crate::memory::reload_history::{LastReload, ReloadHistory};
-use crate::serve::trials::{HeldProcess, Trials};
+use crate::serve::trials::Trials;
 use crate::serve::view_updater::UpdaterHandle;
 use program::ReloadError;
 

@@ -3,7 +3,6 @@
 //! Invariant: a signal reaches only a process that was in the task when the signal was sent. A pidfd stands
 //! for one process for ever, also if another process gets its number.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::process::{Command, Stdio};
 
 use keyhole_domain::SignalName;
@@ -11,11 +10,11 @@ use keyhole_view::cgroup::{Runtime, identify};
 use rustix::process::{Signal, pidfd_send_signal};
 
 use crate::kernel::cgroups::CgroupRoot;
-use crate::kernel::mountinfo;
-use crate::kernel::processes::{ProcessStat, TICKS_PER_SECOND, numbers, read_text, tick};
+use crate::kernel::held_process::HeldProcess;
+use crate::kernel::processes::{TICKS_PER_SECOND, read_text, tick};
 use crate::memory::registry::{Task, TaskKind};
+use crate::serve::main_processes::{first, first_of_each_container};
 use crate::serve::members::{MemberSearch, TaskMembers, pod_of, volumes_of};
-use crate::serve::trials::HeldProcess;
 
 /// The name of a container's first process until the container runtime executes the application there.
 const RUNTIME: &str = "runc:[";
@@ -141,33 +140,6 @@ fn main_in(unit: &str, members: &TaskMembers) -> Option<u32> {
     systemctl.args(["show", "--property=MainPID", "--value", "--", unit]).stdin(Stdio::null());
     let pid = String::from_utf8(systemctl.output().ok()?.stdout).ok()?.trim().parse().ok()?;
     members.processes.contains_key(&pid).then_some(pid)
-}
-
-/// A process whose parent has the volume is no container of its own, also if it is in a sandbox. Nor is
-/// one that `docker exec` has put into a container's cgroup.
-fn first_of_each_container(members: &TaskMembers) -> Vec<u32> {
-    let cgroup = |pid: u32| read_text(pid, "cgroup").ok();
-    let of_number_one: BTreeSet<_> =
-        members.tops().filter(|(pid, _)| is_number_one(*pid)).map(|(pid, _)| cgroup(pid)).collect();
-    let mut namespaces: BTreeMap<Option<u64>, Vec<(u32, &ProcessStat)>> = BTreeMap::new();
-    for (pid, stat) in members.tops() {
-        if is_number_one(pid) || !of_number_one.contains(&cgroup(pid)) {
-            namespaces.entry(mountinfo::number_of(pid)).or_default().push((pid, stat));
-        }
-    }
-    namespaces.into_values().filter_map(first).collect()
-}
-
-/// Number 1 in a pid namespace of their own, or else the oldest. `keyhole run` becomes this process. If it
-/// has ended, it is what it has left, such as a daemon.
-fn first<'a>(tops: impl IntoIterator<Item = (u32, &'a ProcessStat)>) -> Option<u32> {
-    let first = tops.into_iter().min_by_key(|(pid, stat)| (!is_number_one(*pid), stat.start, *pid));
-    first.map(|(pid, _)| pid)
-}
-
-/// Whether it is the first process of a pid namespace below that of the node.
-fn is_number_one(pid: u32) -> bool {
-    numbers(pid).is_ok_and(|numbers| matches!(numbers[..], [_, .., 1]))
 }
 
 pub(super) fn is_runtime(process: &HeldProcess) -> bool {

@@ -16,9 +16,9 @@ use tokio::time::timeout;
 use super::Reloader;
 use super::program::{self, RestartWay};
 use crate::kernel::clock::now;
+use crate::kernel::held_process::HeldProcess;
 use crate::memory::registry::Task;
 use crate::memory::reload_history::LastReload;
-use crate::serve::trials::HeldProcess;
 
 /// How long it may take until the successor has read. After that, the other tasks are left alone.
 const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(60);
