@@ -1,8 +1,9 @@
-//! What the node needs from the kernel: system calls, mounts, cgroups and the clock.
+//! What the node needs from its machine: system calls, mounts, cgroups, the clock, systemd and container engines.
 
 pub mod cgroups;
 pub mod clock;
 pub mod docker_engines;
+pub mod engine;
 pub mod handover;
 pub mod held_process;
 pub mod mount;
@@ -10,3 +11,4 @@ pub mod mountinfo;
 pub mod processes;
 pub mod shortage;
 pub mod sys;
+pub mod systemd;

@@ -15,3 +15,4 @@ pub mod second_looks;
 pub mod trials;
 pub mod view_updater;
 pub mod waiting;
+pub mod workload;

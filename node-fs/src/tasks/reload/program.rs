@@ -3,8 +3,6 @@
 //! Invariant: a signal reaches only a process that was in the task when the signal was sent. A pidfd stands
 //! for one process for ever, also if another process gets its number.
 
-use std::process::{Command, Stdio};
-
 use keyhole_domain::SignalName;
 use keyhole_view::cgroup::{Runtime, identify};
 use rustix::process::{Signal, pidfd_send_signal};
@@ -12,6 +10,7 @@ use rustix::process::{Signal, pidfd_send_signal};
 use crate::kernel::cgroups::CgroupRoot;
 use crate::kernel::held_process::HeldProcess;
 use crate::kernel::processes::{TICKS_PER_SECOND, read_text, tick};
+use crate::kernel::systemd::systemctl;
 use crate::memory::registry::{Task, TaskKind};
 use crate::serve::main_processes::{first, first_of_each_container};
 use crate::serve::members::{MemberSearch, TaskMembers, pod_of, volumes_of};
@@ -107,14 +106,10 @@ pub(super) fn restart_way(root: &CgroupRoot, task: &Task) -> Option<RestartWay> 
 
 /// Asks systemd to do something with a unit, and returns the unit's name without waiting for it.
 pub(super) fn ask_systemd(verb: &'static str, unit: String) -> Result<String, ReloadError> {
-    let mut systemctl = Command::new("systemctl");
-    systemctl.args([verb, "--no-block", "--", &unit]).stdin(Stdio::null());
-    let why = match systemctl.output() {
-        Ok(done) if done.status.success() => return Ok(unit),
-        Ok(done) => String::from_utf8_lossy(&done.stderr).trim().replace('\n', " "),
-        Err(error) => error.to_string(),
-    };
-    Err(ReloadError::Systemctl { verb, unit, why })
+    match systemctl(&[verb, "--no-block", "--", &unit]) {
+        Ok(_) => Ok(unit),
+        Err(error) => Err(ReloadError::Systemctl { verb, unit, why: error.to_string() }),
+    }
 }
 
 fn to_kernel(signal: SignalName) -> Option<Signal> {
@@ -136,9 +131,11 @@ fn main_of_unit(root: &CgroupRoot, task: &Task, members: &TaskMembers) -> Option
 }
 
 fn main_in(unit: &str, members: &TaskMembers) -> Option<u32> {
-    let mut systemctl = Command::new("systemctl");
-    systemctl.args(["show", "--property=MainPID", "--value", "--", unit]).stdin(Stdio::null());
-    let pid = String::from_utf8(systemctl.output().ok()?.stdout).ok()?.trim().parse().ok()?;
+    let pid = systemctl(&["show", "--property=MainPID", "--value", "--", unit])
+        .ok()?
+        .trim()
+        .parse()
+        .ok()?;
     members.processes.contains_key(&pid).then_some(pid)
 }
 

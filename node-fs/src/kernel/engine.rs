@@ -1,0 +1,180 @@
+//! The few calls that a node makes to the socket of Docker or Podman.
+//!
+//! Invariant: each call has a timeout, and the environment of a container is never decoded.
+
+use std::collections::BTreeMap;
+use std::io::{self, Read, Write};
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use keyhole_domain::Timestamp;
+use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
+use serde::Deserialize;
+
+const INSPECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// The engine answers when the container has stopped within its own timeout, and has started again.
+const RESTART_TIMEOUT: Duration = Duration::from_secs(3600);
+const DEFAULT_STOP_SECONDS: i64 = 10;
+const MAX_ANSWER_BYTES: u64 = 16 << 20;
+const NANOS_PER_SECOND: u64 = 1_000_000_000;
+/// A stop may take this many seconds between its signal and the exit.
+const STOP_SECONDS: u64 = 60;
+
+/// A container, as its engine describes it.
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub struct Container {
+    #[serde(skip)]
+    socket: PathBuf,
+    id: String,
+    name: String,
+    /// Whether it runs, and how well.
+    pub state: ContainerState,
+    /// How often its restart policy has started it.
+    pub restart_count: u64,
+    config: Config,
+    host_config: HostConfig,
+}
+
+/// The field `State` of a container.
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+#[expect(missing_docs, reason = "the names are those of the engine's API")]
+pub struct ContainerState {
+    pub status: String,
+    pub pid: u32,
+    pub exit_code: i32,
+    #[serde(rename = "OOMKilled")]
+    pub oom_killed: bool,
+    pub health: Option<ContainerHealth>,
+}
+
+/// The result of a container's health checks.
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+#[expect(missing_docs, reason = "the names are those of the engine's API")]
+pub struct ContainerHealth {
+    pub status: String,
+    pub failing_streak: u32,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct Config {
+    labels: Option<BTreeMap<String, String>>,
+    stop_timeout: Option<i64>,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct HostConfig {
+    auto_remove: bool,
+    restart_policy: RestartPolicy,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct RestartPolicy {
+    name: String,
+}
+
+impl Container {
+    /// `id` has only hexadecimal digits. The error is `NotFound` if there is no such container or socket.
+    pub fn inspect(socket: &Path, id: &str) -> io::Result<Self> {
+        let body = call(socket, &format!("GET /containers/{id}/json"), INSPECT_TIMEOUT)?;
+        // The parser's error could quote the answer.
+        let found = serde_json::from_str(&body).map_err(|_| io::ErrorKind::InvalidData)?;
+        Ok(Self { socket: socket.to_owned(), id: id.to_owned(), ..found })
+    }
+
+    /// Its name.
+    pub fn name(&self) -> &str {
+        self.name.trim_start_matches('/')
+    }
+
+    /// Whether a Swarm replaces it when it exits.
+    pub fn is_swarm_task(&self) -> bool {
+        self.label("com.docker.swarm.task.id").is_some()
+    }
+
+    /// Whether it comes from `run --rm` or `compose run`.
+    pub fn is_one_off(&self) -> bool {
+        self.host_config.auto_remove || self.label("com.docker.compose.oneoff") == Some("True")
+    }
+
+    /// Whether its restart policy starts it again after any exit.
+    pub fn always_restarts(&self) -> bool {
+        ["always", "unless-stopped"].contains(&self.host_config.restart_policy.name.as_str())
+    }
+
+    /// Whether it has exited, also if it waits for an automatic restart.
+    pub fn is_down(&self) -> bool {
+        ["exited", "stopped", "dead", "restarting"].contains(&self.state.status.as_str())
+    }
+
+    /// Stops the container with its own signal and timeout, if it runs, and starts it.
+    pub fn restart(&self) -> io::Result<()> {
+        // Without `t`, Podman 4 kills the container at once.
+        let seconds = self.config.stop_timeout.unwrap_or(DEFAULT_STOP_SECONDS);
+        call(
+            &self.socket,
+            &format!("POST /containers/{}/restart?t={seconds}", self.id),
+            RESTART_TIMEOUT,
+        )
+        .map(drop)
+    }
+
+    fn label(&self, key: &str) -> Option<&str> {
+        self.config.labels.as_ref()?.get(key).map(String::as_str)
+    }
+}
+
+/// Whether the engine has signalled a container shortly before its exit, as `docker stop` does. Many programs
+/// then exit with an error.
+pub fn was_stopped(
+    socket: &Path,
+    id: &str,
+    started_at: Timestamp,
+    exited_at: Timestamp,
+) -> io::Result<bool> {
+    let since = started_at.0.max(exited_at.0.saturating_sub(STOP_SECONDS * NANOS_PER_SECOND));
+    // The engine may log the signal just after the exit. It waits for an end that is in the future.
+    let until = exited_at.0 + NANOS_PER_SECOND / 10;
+    let [since, until] =
+        [since, until].map(|at| format!("{}.{:09}", at / NANOS_PER_SECOND, at % NANOS_PER_SECOND));
+    let filters = format!(r#"{{"container":["{id}"],"event":["kill"]}}"#);
+    let filters: String = filters.bytes().map(|byte| format!("%{byte:02X}")).collect();
+    let events = call(
+        socket,
+        &format!("GET /events?since={since}&until={until}&filters={filters}"),
+        INSPECT_TIMEOUT,
+    )?;
+    Ok(!events.trim().is_empty())
+}
+
+/// Sends a method and a path, and returns the body of the answer.
+pub fn call(socket: &Path, request: &str, timeout: Duration) -> io::Result<String> {
+    // A blocking connect would wait for ever if a hung engine's queue is full.
+    let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
+    let engine = rustix::net::socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)?;
+    rustix::net::connect(&engine, &SocketAddrUnix::new(socket)?)?;
+    let mut engine = UnixStream::from(engine);
+    engine.set_nonblocking(false)?;
+    engine.set_read_timeout(Some(timeout))?;
+    // HTTP/1.0 has no chunks.
+    engine.write_all(
+        format!("{request} HTTP/1.0\r\nHost: docker\r\nContent-Length: 0\r\n\r\n").as_bytes(),
+    )?;
+    let mut response = String::new();
+    engine.take(MAX_ANSWER_BYTES).read_to_string(&mut response)?;
+    let (head, body) = response.split_once("\r\n\r\n").ok_or(io::ErrorKind::InvalidData)?;
+    match head.split(' ').nth(1).and_then(|code| code.parse::<u16>().ok()) {
+        Some(200..300) => Ok(body.to_owned()),
+        Some(404) => Err(io::ErrorKind::NotFound.into()),
+        _ => {
+            let refusal: serde_json::Value = serde_json::from_str(body).unwrap_or_default();
+            Err(io::Error::other(refusal["message"].as_str().unwrap_or("the engine refuses")))
+        }
+    }
+}
