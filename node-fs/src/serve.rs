@@ -4,6 +4,7 @@ mod answers;
 pub mod audit;
 pub mod caller;
 pub mod containers;
+pub mod exits;
 pub mod fuse;
 pub mod main_processes;
 pub mod members;

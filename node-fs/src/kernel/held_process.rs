@@ -1,10 +1,13 @@
 //! Waits for a process that is no child of the node.
 
 use std::os::fd::OwnedFd;
+use std::time::{Duration, Instant};
 
 use keyhole_domain::Timestamp;
 use keyhole_view::readers::ProcessId;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
+use tokio::net::unix::pipe::Receiver;
 
 use super::clock::now;
 use super::processes::{ProcessStat, TICKS_PER_SECOND, tick};
@@ -31,6 +34,29 @@ impl HeldProcess {
             pidfd_open(Pid::from_raw(id.pid.try_into().ok()?)?, PidfdFlags::empty()).ok()?;
         let stat = ProcessStat::read(id.pid).ok().filter(|stat| stat.start == id.start)?;
         Some(Self { pidfd, id, program: stat.program })
+    }
+
+    /// Another hold on the same process, also if it has exited.
+    pub fn try_clone(&self) -> std::io::Result<Self> {
+        Ok(Self { pidfd: self.pidfd.try_clone()?, id: self.id, program: self.program.clone() })
+    }
+
+    /// Waits until the process has exited.
+    pub async fn exited(&self) -> std::io::Result<()> {
+        // A pidfd is no pipe, but it becomes readable like one when its process exits.
+        Receiver::from_owned_fd_unchecked(self.pidfd.try_clone()?)?.readable().await
+    }
+
+    /// Blocks until the process has exited, for this time at most.
+    pub fn exits_within(&self, limit: Duration) -> bool {
+        let began = Instant::now();
+        loop {
+            let left = Timespec::try_from(limit.saturating_sub(began.elapsed())).ok();
+            match poll(&mut [PollFd::new(&self.pidfd, PollFlags::IN)], left.as_ref()) {
+                Err(rustix::io::Errno::INTR) => {}
+                ready => return ready == Ok(1),
+            }
+        }
     }
 
     /// How the process has ended, as from wait(2). Older kernels tell this only until its parent has

@@ -100,6 +100,14 @@ impl ReaderBook {
                 };
                 self.services.note(read.secret, service_of(task), last);
             }
+        } else if readers
+            .table()
+            .last(task, read.secret)
+            .is_some_and(|last| last.value != read.value)
+            && self.trials.exits.has_older_receipt(task)
+        {
+            // After a rollback, a file may come back with its first time.
+            self.trials.exits.note_receipt(task);
         }
         readers.apply(&ReadersChange::Read(read, process.clone(), moment()));
     }

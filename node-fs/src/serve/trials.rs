@@ -1,5 +1,6 @@
 //! Watches whether the main process of a task survives a new version. Its *trial* begins with its signal,
-//! or with the task's first read of the version, and lasts [`TRIAL_TIMEOUT`].
+//! or with the task's first read of the version, and lasts [`TRIAL_TIMEOUT`]. Rollouts use the longer watch
+//! of [`Exits`], which begins here, too. This one serves managers and CLIs that know no rollouts.
 //!
 //! Invariant: the end of a process is noted before its trial is over. So whoever sees no trial and then no
 //! end knows that the process has survived.
@@ -25,6 +26,7 @@ pub use self::file::SavedTrials;
 use crate::kernel::cgroups::CgroupRoot;
 use crate::kernel::clock::now;
 use crate::kernel::held_process::{HeldProcess, TICK_NANOS, started_at};
+use crate::serve::exits::Exits;
 use crate::serve::members::TaskMembers;
 use crate::serve::view_updater::UpdaterHandle;
 
@@ -38,6 +40,8 @@ const KEPT_ENDS: usize = 256;
 /// The trials of all tasks, and their recent results.
 #[derive(Debug)]
 pub struct Trials {
+    /// The longer watch of the same processes.
+    pub exits: Arc<Exits>,
     cgroups: Arc<CgroupRoot>,
     updater: UpdaterHandle,
     runtime: Handle,
@@ -80,6 +84,7 @@ impl Trials {
     /// The processes are watched on `runtime`.
     pub fn new(cgroups: Arc<CgroupRoot>, updater: UpdaterHandle, runtime: Handle) -> Arc<Self> {
         Arc::new(Self {
+            exits: Exits::new(cgroups.clone(), updater.clone(), runtime.clone()),
             cgroups,
             updater,
             runtime,
@@ -97,6 +102,7 @@ impl Trials {
         reader: &Process,
         container: Option<&str>,
     ) {
+        self.exits.note_receipt(file.task);
         let mut table = self.table.lock();
         let trial = self.prolong(&mut table, file.task, [file.value], file.shown);
         if trial.watchers > 0 {
@@ -106,14 +112,13 @@ impl Trials {
         drop(table);
         // The main process may be dead before anybody has searched for it. Most likely, it is this one.
         let top = HeldProcess::hold(reader.ancestors.last().copied().unwrap_or(reader.id));
+        let registered = self.updater.tasks().get(&file.task).cloned();
         let cgroup: Option<PathBuf> = match container {
             Some(path) => Some(self.cgroups.path().join(path.trim_start_matches('/'))),
-            None => self
-                .updater
-                .tasks()
-                .get(&file.task)
-                .and_then(|task| Some(task.cgroup()?.path.clone())),
+            None => registered.as_ref().and_then(|task| Some(task.cgroup()?.path.clone())),
         };
+        let container = container.map(str::to_owned);
+        let exits = self.exits.clone();
         let trials = self.clone();
         let task = file.task;
         self.runtime.spawn(async move {
@@ -126,7 +131,11 @@ impl Trials {
                 let is_older = |id: &ProcessId| {
                     top.as_ref().is_none_or(|top| id.birth_order() < top.id.birth_order())
                 };
-                oldest.filter(is_older).and_then(HeldProcess::hold).or(top)
+                let main = oldest.filter(is_older).and_then(HeldProcess::hold).or(top)?;
+                if let Some(task) = registered {
+                    exits.watch(exits.describe(&task, &main, container.as_deref()), &main);
+                }
+                Some(main)
             };
             let main = tokio::task::spawn_blocking(search).await.ok().flatten();
             trials.watch(task, main).await;
@@ -145,6 +154,12 @@ impl Trials {
         let values: BTreeSet<ValueKey> = values.iter().copied().collect();
         let files = view.files(task).filter(|file| values.contains(&file.value));
         let shown = files.map(|file| file.shown).max().unwrap_or_else(now);
+        if let (Some(registered), false) = (self.updater.tasks().get(&task), is_restart) {
+            self.exits.note_receipt(task);
+            for program in &programs {
+                self.exits.watch(self.exits.describe(registered, program, None), program);
+            }
+        }
         for program in programs {
             let mut table = self.table.lock();
             let trial = self.prolong(&mut table, task, values.iter().copied(), shown);

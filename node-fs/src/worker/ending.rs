@@ -72,6 +72,7 @@ pub(super) async fn end_on_signal(
             }
             ends.audit.reads().save();
             ends.trials.save(&data_dir);
+            ends.trials.exits.save(&data_dir);
             ends.readers.save_service_reads();
             ends.give_back();
             std::process::exit(0);

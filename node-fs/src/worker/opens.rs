@@ -44,6 +44,8 @@ impl ReadTracking {
         let reads = Arc::new(AwaitedReads::default());
         let trials = Trials::new(root.clone(), updater.clone(), runtime.clone());
         trials.resume(&config.data_dir);
+        trials.exits.resume(&config.data_dir);
+        runtime.spawn(trials.exits.clone().keep_saved(config.data_dir.as_path().into()));
         runtime.spawn(trials.clone().keep_saved(config.data_dir.as_path().into()));
         let service_reads = Arc::new(ServiceReads::open(&config.data_dir));
         runtime.spawn(service_reads.clone().keep_saved());

@@ -20,6 +20,7 @@ use keyhole_node_fs::memory::state_file::{self, StateContent, StateFile, Stored}
 use keyhole_node_fs::memory::state_memfd::{SavedState, StateMemory};
 use keyhole_node_fs::memory::values::SealedValues;
 use keyhole_node_fs::serve::audit::UnreportedReads;
+use keyhole_node_fs::serve::exits::SavedExits;
 use keyhole_node_fs::serve::trials::SavedTrials;
 use keyhole_proto::v1;
 use keyhole_secmem::{Key32, SecretBytes, SecretFd};
@@ -131,5 +132,6 @@ pub(crate) fn state_file(bytes: &[u8]) {
     read::<SavedReaders>(bytes);
     read::<SavedServiceReads>(bytes);
     read::<SavedTrials>(bytes);
+    read::<SavedExits>(bytes);
     read::<UnreportedReads>(bytes);
 }

@@ -111,7 +111,7 @@ impl ReaderBook {
 
     fn lost_records(&self, tasks: &LiveTasks) -> Option<v1::LostRecords> {
         let service_reads = self.services.lost_at();
-        let ends = self.trials.lost_at();
+        let ends = self.trials.lost_at().max(self.trials.exits.lost_at());
         let lost_at = service_reads.max(ends)?;
         let has_read_since = |task: &Arc<Task>| {
             self.readers.lock().table().last_reads(task.id).any(|(_, last)| last.at > lost_at)

@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use keyhole_domain::{AssignedTask, OnRotate, TaskId};
 use rustix::process::{Signal, pidfd_send_signal};
-use tokio::net::unix::pipe::Receiver;
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::time::timeout;
 
@@ -97,8 +96,7 @@ impl Reloader {
         };
         let ended = async || {
             for process in found {
-                // A pidfd is no pipe, but it becomes readable like one, when its process ends.
-                Receiver::from_owned_fd_unchecked(process.pidfd.try_clone()?)?.readable().await?;
+                process.exited().await?;
             }
             std::io::Result::Ok(())
         };

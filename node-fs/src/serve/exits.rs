@@ -1,0 +1,263 @@
+//! Records how the main processes of tasks exit after they have got a version. The managers judge the exits.
+//!
+//! Invariant: a process that a worker has watched is watched by the next one, or is recorded as exited.
+
+mod file;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use keyhole_domain::{TaskId, Timestamp};
+use keyhole_view::readers::ProcessId;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::runtime::Handle;
+use tokio::sync::Notify;
+
+pub use self::file::SavedExits;
+use crate::kernel::cgroups::CgroupRoot;
+use crate::kernel::clock::now;
+use crate::kernel::held_process::{HeldProcess, started_at};
+use crate::memory::registry::Task;
+use crate::serve::view_updater::UpdaterHandle;
+use crate::serve::workload::Workload;
+
+/// A later exit says nothing about a version.
+const WATCH_NANOS: u64 = 600 * 1_000_000_000;
+const MAX_EXITS: usize = 512;
+/// Enough to recognise a crash loop, before and after a change.
+const MAX_EXITS_PER_WORKLOAD: usize = 16;
+
+type WatchKey = (TaskId, ProcessId);
+
+/// When a task was last notified, or first read a version.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+pub struct Receipt {
+    /// The incarnation and index of the revision that the node showed.
+    pub revision: (u64, u64),
+    /// The time.
+    pub at: Timestamp,
+}
+
+/// One run of a task's main process.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Run {
+    /// The task.
+    pub task: TaskId,
+    /// The name of its service.
+    pub service: String,
+    /// The process.
+    pub process: ProcessId,
+    /// The name of its program.
+    pub program: String,
+    /// What runs it.
+    pub workload: Workload,
+    /// Whether the node has been told to restart it.
+    pub is_ordered: bool,
+}
+
+/// A run that is over.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Exit {
+    /// The run.
+    pub run: Run,
+    /// When it started.
+    pub started_at: Timestamp,
+    /// When the node noticed the exit.
+    pub at: Timestamp,
+    /// As from wait(2), if the kernel tells.
+    pub status: Option<i32>,
+    /// The task's last receipt before the exit.
+    pub receipt: Receipt,
+    /// The encoded report, once the platform has been asked. The platform forgets the exit at the next start.
+    pub report: Option<Vec<u8>>,
+    /// Whether its unit or container has run since.
+    pub is_replaced: bool,
+}
+
+/// The watched processes of all tasks, and their recent exits.
+#[derive(Debug)]
+pub struct Exits {
+    cgroups: Arc<CgroupRoot>,
+    updater: UpdaterHandle,
+    runtime: Handle,
+    table: Mutex<Table>,
+    changed: Notify,
+    saving: Mutex<()>,
+}
+
+#[derive(Debug, Default)]
+struct Table {
+    receipts: BTreeMap<TaskId, Receipt>,
+    watched: BTreeMap<WatchKey, (Run, Option<Arc<HeldProcess>>)>,
+    /// The oldest comes first.
+    exits: Vec<Exit>,
+    /// When the node found that its file was lost.
+    lost_at: Option<Timestamp>,
+}
+
+impl Exits {
+    /// The processes are watched on `runtime`.
+    pub fn new(cgroups: Arc<CgroupRoot>, updater: UpdaterHandle, runtime: Handle) -> Arc<Self> {
+        Arc::new(Self {
+            cgroups,
+            updater,
+            runtime,
+            table: Mutex::default(),
+            changed: Notify::new(),
+            saving: Mutex::default(),
+        })
+    }
+
+    /// Notes that a task gets a version now.
+    pub fn note_receipt(&self, task: TaskId) {
+        let receipt = Receipt { revision: self.revision(), at: now() };
+        self.table.lock().receipts.insert(task, receipt);
+        self.changed.notify_one();
+    }
+
+    /// Whether the node has shown another revision since the task's last receipt.
+    pub fn has_older_receipt(&self, task: TaskId) -> bool {
+        self.receipt(task).is_none_or(|receipt| receipt.revision < self.revision())
+    }
+
+    /// The last receipt of a task.
+    pub fn receipt(&self, task: TaskId) -> Option<Receipt> {
+        self.table.lock().receipts.get(&task).copied()
+    }
+
+    /// Describes a process of a task. `container` is its cgroup, in case the process is gone already.
+    pub fn describe(&self, task: &Task, process: &HeldProcess, container: Option<&str>) -> Run {
+        let cgroup = self.cgroups.of_process(&process.id.pid.to_string()).ok();
+        let cgroup = container.or(cgroup.as_ref().map(|path| path.as_str()));
+        let service =
+            self.updater.assignment().find(task.id).map(|assigned| assigned.service.to_string());
+        Run {
+            task: task.id,
+            service: service.unwrap_or_else(|| task.service.clone()),
+            process: process.id,
+            program: process.program.clone(),
+            workload: Workload::identify(&self.cgroups, task, cgroup),
+            is_ordered: false,
+        }
+    }
+
+    /// Watches a run until it exits. Of a run that is watched already, only the description changes.
+    pub fn watch(self: &Arc<Self>, run: Run, process: &HeldProcess) {
+        let key = (run.task, run.process);
+        let mut table = self.table.lock();
+        if let Some((known, _)) = table.watched.get_mut(&key) {
+            *known = Run { is_ordered: known.is_ordered, ..run };
+        } else if table.exit_mut(key).is_none()
+            && let Ok(process) = process.try_clone()
+        {
+            let process = Arc::new(process);
+            table.watched.insert(key, (run, Some(process.clone())));
+            self.runtime.spawn(self.clone().wait_for(key, process));
+            self.changed.notify_one();
+        }
+    }
+
+    /// Notes that the node stops these processes, in every task that they belong to.
+    pub fn note_order(&self, processes: &[ProcessId]) {
+        for (run, _) in self.table.lock().watched.values_mut() {
+            run.is_ordered |= processes.contains(&run.process);
+        }
+        self.changed.notify_one();
+    }
+
+    /// The exits of some services. It has every watched process that had exited before this call.
+    pub fn recent(&self, is_wanted: impl Fn(&str) -> bool) -> Vec<Exit> {
+        let table = self.table.lock();
+        let watched = table.watched.iter().filter(|(_, (run, _))| is_wanted(&run.service));
+        let watched: Vec<_> =
+            watched.filter_map(|(key, (_, process))| Some((*key, process.clone()?))).collect();
+        drop(table);
+        for (key, process) in watched {
+            if process.exits_within(Duration::ZERO) {
+                self.record(key, process.exit_status());
+            }
+        }
+        self.table
+            .lock()
+            .exits
+            .iter()
+            .filter(|exit| is_wanted(&exit.run.service))
+            .cloned()
+            .collect()
+    }
+
+    /// Keeps what has been found out about an exit.
+    pub fn update(&self, exit: &Exit) {
+        if let Some(known) = self.table.lock().exit_mut((exit.run.task, exit.run.process))
+            && (known.is_replaced, &known.report) != (exit.is_replaced, &exit.report)
+        {
+            known.clone_from(exit);
+            self.changed.notify_one();
+        }
+    }
+
+    /// Exits before this time may be missing, although they would still count.
+    pub fn lost_at(&self) -> Option<Timestamp> {
+        self.table.lock().lost_at.filter(|at| now().0.saturating_sub(at.0) < WATCH_NANOS)
+    }
+
+    fn revision(&self) -> (u64, u64) {
+        let revision = self.updater.published_view().view().revision();
+        (revision.incarnation, revision.index)
+    }
+
+    async fn wait_for(self: Arc<Self>, key: WatchKey, process: Arc<HeldProcess>) {
+        // After an error, `recent` still finds the exit.
+        if process.exited().await.is_ok() {
+            self.record(key, process.exit_status());
+        }
+    }
+
+    fn record(&self, key: WatchKey, status: Option<i32>) {
+        let mut table = self.table.lock();
+        let Some((run, _)) = table.watched.remove(&key) else { return };
+        let receipt = table.receipts.get(&run.task).copied().unwrap_or_default();
+        let at = now();
+        if run.is_ordered || at.0.saturating_sub(receipt.at.0) < WATCH_NANOS {
+            let started_at = started_at(run.process);
+            table.push(Exit {
+                run,
+                started_at,
+                at,
+                status,
+                receipt,
+                report: None,
+                is_replaced: false,
+            });
+        }
+        self.changed.notify_one();
+    }
+}
+
+impl Table {
+    fn exit_mut(&mut self, key: WatchKey) -> Option<&mut Exit> {
+        self.exits.iter_mut().find(|exit| (exit.run.task, exit.run.process) == key)
+    }
+
+    /// Finished jobs must not push out a crash, and a crash loop must not push out the restart that began it.
+    fn push(&mut self, new: Exit) {
+        let is_alike = |exit: &Exit| {
+            (&exit.run.service, &exit.run.workload, exit.run.is_ordered)
+                == (&new.run.service, &new.run.workload, new.run.is_ordered)
+        };
+        let is_crowded =
+            self.exits.iter().filter(|exit| is_alike(exit)).count() >= MAX_EXITS_PER_WORKLOAD;
+        if is_crowded || self.exits.len() >= MAX_EXITS {
+            let candidates =
+                self.exits.iter().enumerate().filter(|(_, exit)| !is_crowded || is_alike(exit));
+            if let Some((position, _)) =
+                candidates.min_by_key(|(_, exit)| exit.run.is_ordered || exit.status != Some(0))
+            {
+                self.exits.remove(position);
+            }
+        }
+        self.exits.push(new);
+    }
+}
