@@ -66,6 +66,8 @@ pub(crate) async fn gather(
             service_reads,
             restarts,
             lost,
+            health,
+            unknown_services,
         } = node;
         if let Ok(id) = node.parse() {
             let answer = v1::ReadsAnswer {
@@ -77,6 +79,8 @@ pub(crate) async fn gather(
                 service_reads,
                 restarts,
                 lost,
+                health,
+                unknown_services,
             };
             told.0.entry(id).or_insert(answer);
         }
@@ -103,6 +107,8 @@ pub(crate) async fn tell(
             service_reads,
             restarts,
             lost,
+            health,
+            unknown_services,
         } = answer;
         v1::NodeReads {
             node: node.to_string(),
@@ -113,6 +119,8 @@ pub(crate) async fn tell(
             service_reads,
             restarts,
             lost,
+            health,
+            unknown_services,
         }
     });
     v1::SessionsReply { told: told.collect(), ..v1::SessionsReply::default() }

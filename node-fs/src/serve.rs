@@ -6,6 +6,7 @@ pub mod caller;
 pub mod containers;
 pub mod exits;
 pub mod fuse;
+pub mod health;
 pub mod main_processes;
 pub mod members;
 pub mod mounter;

@@ -42,6 +42,7 @@ use crate::serve::audit::{self, Audit, AuditError};
 use crate::serve::caller::CallerResolver;
 use crate::serve::containers::VolumeUsers;
 use crate::serve::fuse::SecretsFilesystem;
+use crate::serve::health::Surveyor;
 use crate::serve::mounter::{Mounter, MounterCommand};
 use crate::serve::waiting::WaitingRequests;
 use crate::tasks::control::{NodeFacts, TaskControl};
@@ -183,14 +184,20 @@ fn serve(config_fd: RawFd, mounter: MounterCommand) -> Result<(), WorkerError> {
     connected.map_err(failed("start the sweeper"))?;
     view.updater.start().map_err(failed("start the view updater"))?;
 
+    let (surveyor, health) = Surveyor::new(tracking.health_sources(root.clone(), &config));
     let (agent, agent_handle) = agent::agent(
         membership.clone(),
         config.hostname(),
         run,
         view.handle.clone(),
         tracking.readers.clone(),
+        health,
         &audit,
     );
+    let handle = agent_handle.clone();
+    let started = surveyor
+        .start(Arc::new(move |task| handle.set_restarting(&task.service, Some(task.clone()))));
+    started.map_err(failed("start the thread for health reports"))?;
     runtime.spawn(audit.reads().keep_saved());
     if let Some(paths) = config.kubernetes.clone() {
         let identity = store.path().to_owned();

@@ -11,6 +11,7 @@ mod backoff;
 mod choice;
 mod session;
 mod task_calls;
+mod unknown_services;
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -26,9 +27,11 @@ use backoff::Backoff;
 use choice::{SilenceLimits, addresses};
 use task_calls::PendingTaskCalls;
 
+use self::unknown_services::UnknownServices;
 use crate::cluster::join::Membership;
 use crate::memory::registry::Task;
 use crate::serve::audit::{Audit, DailyReads};
+use crate::serve::health::HealthReports;
 use crate::serve::readers::ReaderBook;
 use crate::serve::view_updater::{AssignmentChange, UpdaterGone, UpdaterHandle};
 
@@ -143,6 +146,7 @@ enum Request {
 /// same agent.
 #[derive(Debug, Clone)]
 pub struct AgentHandle {
+    unknown_services: UnknownServices,
     requests: mpsc::UnboundedSender<Request>,
     status: watch::Receiver<AgentStatus>,
     managers: watch::Receiver<Vec<String>>,
@@ -154,9 +158,14 @@ impl AgentHandle {
     /// Claims `task`: tells a manager that this node runs the task. The task must already be
     /// registered on this node. Waits until a manager has answered, without a time limit.
     pub async fn claim(&self, task: Task) -> Result<(), ClaimError> {
+        let service = task.service.clone();
         let (reply, answer) = oneshot::channel();
         self.requests.send(Request::Claim { task, reply: Some(reply) }).map_err(|_| UpdaterGone)?;
-        answer.await.map_err(|_| UpdaterGone)?
+        let outcome = answer.await.map_err(|_| UpdaterGone)?;
+        if matches!(outcome, Err(ClaimError::UnknownService(_))) {
+            self.unknown_services.note(service);
+        }
+        outcome
     }
 
     /// Says which task of a service is being restarted for a new version, if any. The next new task with its
@@ -220,6 +229,8 @@ pub struct Agent {
     membership: Membership,
     updater: UpdaterHandle,
     readers: ReaderBook,
+    health: HealthReports,
+    unknown_services: UnknownServices,
     /// The managers' addresses from the node's settings.
     configured: Vec<String>,
     /// The newest revision that a manager has sent to this node. The node refuses assignments of
@@ -258,6 +269,7 @@ pub fn agent(
     run: u64,
     updater: UpdaterHandle,
     readers: ReaderBook,
+    health: HealthReports,
     audit: &Audit,
 ) -> (Agent, AgentHandle) {
     let (requests, receiver) = mpsc::unbounded_channel();
@@ -267,6 +279,7 @@ pub fn agent(
     let (managers, managers_out) = watch::channel(known);
     let (ca, ca_out) = watch::channel(Vec::new());
     let (audit_known, audit_known_out) = watch::channel(ChainHead::default());
+    let unknown_services = UnknownServices::default();
     let seen = updater.revision();
     // The tasks of the previous worker count as claimed. But a claim may have been lost when that
     // worker ended. Then the task is missing in the next assignment, and the agent claims the task
@@ -276,6 +289,8 @@ pub fn agent(
         membership,
         updater,
         readers,
+        health,
+        unknown_services: unknown_services.clone(),
         configured,
         seen,
         hostname,
@@ -293,6 +308,7 @@ pub fn agent(
         ca,
     };
     let handle = AgentHandle {
+        unknown_services,
         requests,
         status: status_out,
         managers: managers_out,

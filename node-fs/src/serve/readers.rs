@@ -6,6 +6,7 @@
 mod answer;
 mod dead;
 mod open;
+mod version_use;
 mod workloads;
 
 use std::collections::BTreeSet;
@@ -19,6 +20,7 @@ use keyhole_view::ShownFile;
 use keyhole_view::readers::{HeldValue, Process, ProcessCensus, Read, ReadersChange, RecentOpens};
 use parking_lot::Mutex;
 
+pub use self::version_use::VersionUse;
 pub use self::workloads::Workloads;
 use crate::kernel::clock::now;
 use crate::kernel::processes::moment;

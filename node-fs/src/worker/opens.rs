@@ -17,6 +17,7 @@ use crate::serve::audit::{Audit, OpenAttempt};
 use crate::serve::caller::CallerResolver;
 use crate::serve::fuse::OnOpen;
 use crate::serve::fuse::OpenedFile;
+use crate::serve::health::Sources;
 use crate::serve::readers::{ReaderBook, Workloads};
 use crate::serve::trials::Trials;
 use crate::serve::view_updater::UpdaterHandle;
@@ -72,6 +73,16 @@ impl ReadTracking {
             self.trials.clone(),
             agent,
         )
+    }
+
+    pub(super) fn health_sources(&self, cgroups: Arc<CgroupRoot>, config: &NodeConfig) -> Sources {
+        Sources {
+            cgroups,
+            updater: self.updater.clone(),
+            readers: self.readers.clone(),
+            trials: self.trials.clone(),
+            plugin: config.volume_plugin.clone(),
+        }
     }
 
     /// The function that the filesystem calls for each open.

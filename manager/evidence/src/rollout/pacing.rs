@@ -1,6 +1,7 @@
 //! Decides when a batch of restarts is done, which replicas come next, and when a rollout pauses.
 
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 
 use keyhole_state::{Finding, FindingKind, Platform, ReplicaRef, Restart, RolloutProgress};
 
@@ -117,9 +118,9 @@ impl<'a> Inputs<'a> {
             Occupant::Original(replica) => !replica.is_outdated && restart.refusal.is_some(),
             Occupant::Successor(_) => false,
             Occupant::Nobody => {
-                self.failed_order(restart) == Some(&None)
-                    || keeps_name(&restart.replica)
-                        && !self.state.nodes().contains_key(&restart.replica.node)
+                keeps_name(&restart.replica)
+                    && (self.failed_order(restart) == Some(&None)
+                        || !self.state.nodes().contains_key(&restart.replica.node))
             }
         }
     }
@@ -139,7 +140,15 @@ impl<'a> Inputs<'a> {
             restart.change = change;
             restart.refusal = None;
         }
-        match (occupant, self.failed_order(restart)) {
+        // The managers may have lost the right to evict.
+        if let Occupant::Original(replica) = occupant
+            && (restart.replica.platform, replica.id.platform)
+                == (Platform::Pod, Platform::Supervised)
+            && self.seen.is_without_pod_rights
+        {
+            *restart = self.order(&replica.id);
+        }
+        match (occupant, self.failed_order(restart).filter(|why| why.is_some())) {
             (Occupant::Successor(replica), _) => {
                 let is_unread = replica.is_outdated || !replica.has_read;
                 if is_unread && replica.health == Health::Healthy {
@@ -224,10 +233,16 @@ impl<'a> Inputs<'a> {
 
     /// `is_whole` says that no replica is missing or in doubt.
     fn begin_restarts(self, is_whole: bool, progress: &mut RolloutProgress) {
-        let busy: Vec<&Replica> =
-            self.occupants_of_batch(progress).into_iter().filter_map(Occupant::replica).collect();
+        // A container with several volumes is several tasks, and restarts once.
+        let place = |replica: &'a Replica| (replica.id.node, &replica.id.name);
+        let mut taken: BTreeSet<_> = self
+            .occupants_of_batch(progress)
+            .into_iter()
+            .filter_map(Occupant::replica)
+            .map(place)
+            .collect();
         let mut due: Vec<&Replica> =
-            self.due().filter(|replica| busy.iter().all(|other| other.id != replica.id)).collect();
+            self.due().filter(|replica| taken.insert(place(replica))).collect();
         // After a bad value, the youngest replicas are the ones that have it.
         due.sort_by_key(|replica| Reverse(replica.started_at));
         let with =

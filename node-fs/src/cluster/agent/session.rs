@@ -353,9 +353,21 @@ impl Agent {
     fn answer(&self, answers: mpsc::Sender<v1::ReadsAnswer>, question: v1::ReadsQuestion) {
         let readers = self.readers.clone();
         let updater = self.updater.clone();
+        let health = self.health.clone();
+        let unknown_services =
+            if question.secret.is_empty() { self.unknown_services.recent() } else { Vec::new() };
         tokio::spawn(async move {
-            let work = move || readers.answer(&question, &updater);
-            if let Ok(answer) = tokio::task::spawn_blocking(work).await {
+            let answer = if question.health.is_empty() {
+                let work = move || v1::ReadsAnswer {
+                    unknown_services,
+                    ..readers.answer(&question, &updater)
+                };
+                tokio::task::spawn_blocking(work).await
+            } else {
+                let health = health.answer(question.health).await;
+                Ok(v1::ReadsAnswer { question: question.number, health, ..Default::default() })
+            };
+            if let Ok(answer) = answer {
                 let _ended = answers.send(answer).await;
             }
         });

@@ -48,7 +48,7 @@ struct Inquiry<'a> {
     secret: Option<SecretId>,
     question: &'a v1::ReadsQuestion,
     view: &'a View,
-    search: MemberSearch,
+    search: &'a mut MemberSearch,
     /// Whether the answer has room for names, and for several processes of each task.
     has_room: bool,
 }
@@ -67,7 +67,7 @@ impl ReaderBook {
             secret,
             question,
             view: &view,
-            search: MemberSearch::default(),
+            search: &mut MemberSearch::default(),
             has_room,
         };
         let mut past: BTreeMap<TaskId, PastFiles<'_>> = BTreeMap::new();
@@ -201,7 +201,7 @@ impl<'a> Inquiry<'a> {
         let mut holders: BTreeMap<SecretId, Vec<Holder>> = BTreeMap::new();
         if !doubtful.is_empty() {
             let census;
-            (members, census) = self.book.count(task, self.secret, &mut self.search);
+            (members, census) = self.book.count(task, self.secret, self.search);
             // Descriptors come first, because a process may read through one and then close it.
             if let Err(error) =
                 self.add_open_files(task, past, is_older, &mut members, &mut holders)
@@ -312,7 +312,7 @@ impl<'a> Inquiry<'a> {
             }
             Ok(())
         })?;
-        if !has_dead && members.is_complete && self.view.shows(task.id) {
+        if is_older && !has_dead && members.is_complete && self.view.shows(task.id) {
             self.book.older_than_mount.lock().remove(&task.id);
         }
         Ok(())
@@ -389,6 +389,24 @@ impl<'a> Inquiry<'a> {
         }
         groups.into_values().flatten().collect()
     }
+}
+
+/// The processes of a task that can still read a replaced file, by secret.
+pub(super) fn open_files(
+    book: &ReaderBook,
+    view: &View,
+    task: &Task,
+    members: &mut TaskMembers,
+    search: &mut MemberSearch,
+) -> BTreeMap<SecretId, Vec<Holder>> {
+    let question = &v1::ReadsQuestion::default();
+    let mut inquiry = Inquiry { book, secret: None, question, view, search, has_room: false };
+    let past = view.past_files().filter(|(file, _)| file.task == task.id).collect();
+    let mut holders = BTreeMap::new();
+    if let Err(error) = inquiry.add_open_files(task, &past, false, members, &mut holders) {
+        tracing::debug!(task = %task.id, %error, "cannot see which files its processes have open");
+    }
+    holders
 }
 
 /// The running tasks that are refused, or have waited for some time.

@@ -60,6 +60,11 @@ impl RecentOpens {
         self.0.get(&(task, secret)).map(|opens| &opens.containers)
     }
 
+    /// As [`Self::containers`], but `None` if the list may have been cut.
+    pub fn all_containers(&self, task: TaskId, secret: SecretId) -> Option<&BTreeSet<String>> {
+        self.containers(task, secret).filter(|containers| containers.len() < MAX_CONTAINERS)
+    }
+
     /// Forgets a task that has ended.
     pub fn forget(&mut self, task: TaskId) {
         self.0.retain(|(of, _), _| *of != task);

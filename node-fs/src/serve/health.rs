@@ -1,0 +1,205 @@
+//! Reports the health of a service's replicas to the managers, and carries out the leader's restarts.
+//!
+//! Invariant: only this module's own threads wait for systemd or an engine, and they hold no lock meanwhile. So a
+//! platform that hangs delays no read and no mount.
+
+mod exits;
+mod orders;
+mod platforms;
+mod replicas;
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::time::{Duration, Instant};
+
+use keyhole_domain::{TaskId, Timestamp};
+use keyhole_proto::v1;
+use keyhole_view::readers::ProcessId;
+use prost::Message;
+use tokio::sync::watch;
+
+use self::orders::Orders;
+pub use self::orders::SetRestarting;
+use self::platforms::Platforms;
+use self::replicas::{HealthHistory, Search};
+use crate::kernel::cgroups::CgroupRoot;
+use crate::kernel::clock::now;
+use crate::serve::exits::Receipt;
+use crate::serve::readers::ReaderBook;
+use crate::serve::trials::Trials;
+use crate::serve::view_updater::UpdaterHandle;
+
+/// A manager waits 800 ms. If a survey takes longer than this, the answer has the previous one.
+const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
+const REPORT_LIFETIME: Duration = Duration::from_secs(15);
+/// A manager takes messages of 1 MiB.
+const MAX_ANSWER_BYTES: usize = 900 << 10;
+
+type Surveys = BTreeMap<String, Survey>;
+
+/// The latest look at one service.
+#[derive(Debug)]
+struct Survey {
+    change: u64,
+    began: Instant,
+    report: v1::HealthReport,
+}
+
+/// Answers questions about health. Clones share one [`Surveyor`].
+#[derive(Debug, Clone)]
+pub struct HealthReports {
+    questions: Sender<Vec<v1::HealthQuestion>>,
+    surveys: watch::Receiver<Surveys>,
+}
+
+/// Asks the platforms, on a thread of its own.
+#[derive(Debug)]
+pub struct Surveyor {
+    questions: Receiver<Vec<v1::HealthQuestion>>,
+    surveys: watch::Sender<Surveys>,
+    sources: Sources,
+}
+
+/// What a survey reads.
+#[derive(Debug, Clone)]
+pub struct Sources {
+    /// The cgroup hierarchy.
+    pub cgroups: Arc<CgroupRoot>,
+    /// The tasks and their files.
+    pub updater: UpdaterHandle,
+    /// Who has read what.
+    pub readers: ReaderBook,
+    /// Which programs have exited.
+    pub trials: Arc<Trials>,
+    /// The socket of the volume plugin, by which the node recognises its Docker engines.
+    pub plugin: Option<PathBuf>,
+}
+
+impl HealthReports {
+    /// The reports that are ready in time. The manager asks again for the others.
+    pub async fn answer(mut self, questions: Vec<v1::HealthQuestion>) -> Vec<v1::HealthReport> {
+        let asked = Instant::now();
+        let asked_at = now().0;
+        let _ending = self.questions.send(questions.clone());
+        let is_fresh = |surveys: &Surveys| {
+            questions.iter().all(|question| {
+                matching(surveys, question).is_some_and(|survey| survey.began >= asked)
+            })
+        };
+        drop(tokio::time::timeout(ANSWER_TIMEOUT, self.surveys.wait_for(is_fresh)).await);
+        let surveys = self.surveys.borrow();
+        let mut reports = Vec::new();
+        let mut bytes = 0;
+        for survey in questions.iter().filter_map(|question| matching(&surveys, question)) {
+            bytes += survey.report.encoded_len();
+            if bytes <= MAX_ANSWER_BYTES {
+                reports.push(v1::HealthReport { asked_at, ..survey.report.clone() });
+            }
+        }
+        reports
+    }
+}
+
+fn matching<'a>(surveys: &'a Surveys, question: &v1::HealthQuestion) -> Option<&'a Survey> {
+    surveys.get(&question.service).filter(|survey| {
+        survey.change == question.change && survey.began.elapsed() < REPORT_LIFETIME
+    })
+}
+
+impl Surveyor {
+    /// Nothing is answered before [`Self::start`].
+    pub fn new(sources: Sources) -> (Self, HealthReports) {
+        let (sender, questions) = channel();
+        let (surveys, receiver) = watch::channel(Surveys::new());
+        (
+            Self { questions, surveys, sources },
+            HealthReports { questions: sender, surveys: receiver },
+        )
+    }
+
+    /// Starts the thread.
+    pub fn start(self, set_restarting: SetRestarting) -> io::Result<()> {
+        let mut orders = Orders::new(set_restarting);
+        let mut history = HealthHistory::default();
+        let work = move || {
+            while let Ok(first) = self.questions.recv() {
+                let mut waiting: Vec<_> =
+                    first.into_iter().chain(self.questions.try_iter().flatten()).collect();
+                // Of several questions about one service, the leader's newest one wins.
+                waiting.sort_by_key(|question| (question.change, question.may_act));
+                let questions = waiting
+                    .into_iter()
+                    .map(|question| (question.service.clone(), question))
+                    .collect();
+                self.survey(&questions, &mut orders, &mut history);
+            }
+        };
+        std::thread::Builder::new().name("health".to_owned()).spawn(work).map(drop)
+    }
+
+    fn survey(
+        &self,
+        questions: &BTreeMap<String, v1::HealthQuestion>,
+        orders: &mut Orders,
+        history: &mut HealthHistory,
+    ) {
+        let began = Instant::now();
+        let observed_at = now().0;
+        let sources = &self.sources;
+        orders.collect_outcomes();
+        history.forget_old();
+        let mut platforms = Platforms::new(sources.plugin.clone());
+        let mut all_replicas = Search::new(sources, &mut platforms, history).replicas(questions);
+        // In this order, so that a process that exits meanwhile is in at least one of the lists.
+        let mut all_exits = sources.trials.exits.recent(|service| questions.contains_key(service));
+        for (service, question) in questions {
+            let replicas = all_replicas.remove(service).unwrap_or_default();
+            let mut exits: Vec<_> =
+                all_exits.extract_if(.., |exit| exit.run.service == *service).collect();
+            let report = v1::HealthReport {
+                service: service.clone(),
+                asked_at: 0,
+                observed_at,
+                exits: exits::report(&mut exits, &replicas, &mut platforms),
+                failed_orders: orders.follow(question, &replicas, &exits, &mut platforms, sources),
+                replicas: replicas.into_iter().map(|replica| replica.report).collect(),
+            };
+            exits.iter().for_each(|exit| sources.trials.exits.update(exit));
+            self.surveys.send_modify(|surveys| {
+                surveys.retain(|_, survey| survey.began.elapsed() < REPORT_LIFETIME);
+                surveys.insert(service.clone(), Survey { change: question.change, began, report });
+            });
+        }
+    }
+}
+
+/// How the managers refer to a run.
+fn run_key(process: ProcessId) -> String {
+    format!("{}.{}", process.pid, process.start)
+}
+
+fn run_report(
+    task: TaskId,
+    process: ProcessId,
+    status: &platforms::Status,
+    started_at: Timestamp,
+    receipt: Receipt,
+) -> v1::RunReport {
+    let id = v1::ReplicaRef {
+        node: String::new(),
+        task: task.to_string(),
+        name: status.name.clone(),
+        run: run_key(process),
+        platform: status.platform.into(),
+    };
+    let (incarnation, index) = receipt.revision;
+    v1::RunReport {
+        id: Some(id),
+        started_at: started_at.0,
+        received: Some(v1::RevisionRef { incarnation, index }),
+        received_at: receipt.at.0,
+    }
+}

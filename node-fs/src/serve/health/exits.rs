@@ -1,0 +1,105 @@
+//! Adds to an exit what its platform knows: whether it was deliberate, and whether the workload is still down.
+
+use std::collections::BTreeSet;
+
+use keyhole_proto::v1::{self, Platform};
+use prost::Message;
+
+use super::platforms::{Answer, Platforms};
+use super::replicas::Replica;
+use super::run_report;
+use crate::serve::exits::Exit;
+use crate::serve::workload::Workload;
+
+/// Where wait(2) has the exit code.
+const EXIT_CODE_SHIFT: u32 = 8;
+
+/// Reports the exits of one service, and notes in each what need not be asked again.
+pub(super) fn report(
+    exits: &mut [Exit],
+    replicas: &[Replica],
+    platforms: &mut Platforms,
+) -> Vec<v1::ExitReport> {
+    let has_exited =
+        |replica: &&Replica| exits.iter().any(|exit| exit.run.process == replica.run.process);
+    let running: Vec<&Replica> = replicas.iter().filter(|replica| !has_exited(replica)).collect();
+    let mut later: BTreeSet<Workload> =
+        running.iter().map(|replica| replica.run.workload.clone()).collect();
+    let mut reports = Vec::new();
+    for exit in exits.iter_mut().rev() {
+        exit.is_replaced |= !later.insert(exit.run.workload.clone());
+        let known = exit.report.as_deref().and_then(|bytes| v1::ExitReport::decode(bytes).ok());
+        let mut report = known.unwrap_or_else(|| classify(exit, &running, platforms));
+        if !exit.is_replaced && !report.is_stopped {
+            let answer = platforms.ask(&exit.run.workload);
+            exit.is_replaced = matches!(answer, Answer::Removed);
+            report.can_start = answer.why_down().is_some();
+        }
+        reports.push(report);
+    }
+    reports
+}
+
+fn classify(exit: &mut Exit, running: &[&Replica], platforms: &mut Platforms) -> v1::ExitReport {
+    let run = &exit.run;
+    let answer = platforms.ask(&run.workload);
+    let mut status = answer.status(run);
+    let mut report = v1::ExitReport {
+        at: exit.at.0,
+        status: exit.status,
+        is_stopped: run.is_ordered,
+        ..Default::default()
+    };
+    // The platform may not have noticed the exit yet.
+    let mut is_final = true;
+    match &answer {
+        Answer::Unit(unit) => {
+            let pid = u64::from(run.process.pid);
+            is_final = unit.number("MainPID") != pid && unit.text("ActiveState") != "deactivating";
+            report.is_restarted =
+                unit.number("NRestarts") > 0 || unit.text("SubState") == "auto-restart";
+            if unit.number("ExecMainPID") == pid {
+                report.is_out_of_memory = unit.text("Result") == "oom-kill";
+
+                let shift = if unit.number("ExecMainCode") == libc::CLD_EXITED as u64 {
+                    EXIT_CODE_SHIFT
+                } else {
+                    0
+                };
+                report.status =
+                    report.status.or(i32::try_from(unit.number("ExecMainStatus") << shift).ok());
+            } else if !report.is_restarted
+                && running.iter().any(|replica| {
+                    (replica.run.task, &replica.run.workload) == (run.task, &run.workload)
+                })
+            {
+                // It was a helper, such as an `ExecStartPre=`, and the unit has gone on.
+                report.is_stopped = true;
+            }
+            report.is_stopped |=
+                unit.was_stopped() && !exit.is_replaced && !report.is_out_of_memory;
+        }
+        Answer::Container(container) => {
+            is_final = container.state.pid != run.process.pid;
+            report.is_restarted = container.restart_count > 0;
+            if container.is_down() && !exit.is_replaced {
+                report.is_out_of_memory = container.state.oom_killed;
+                report.status =
+                    report.status.or(Some(container.state.exit_code << EXIT_CODE_SHIFT));
+            }
+        }
+        // Without its name, no successor could be recognised.
+        Answer::Silent => {
+            is_final = false;
+            status.platform = Platform::Job;
+        }
+        Answer::Removed | Answer::NoPlatform => {}
+    }
+    report.is_stopped =
+        report.is_stopped || report.status != Some(0) && platforms.was_stopped(exit);
+    report.run = Some(run_report(run.task, run.process, &status, exit.started_at, exit.receipt));
+    if is_final {
+        exit.report = Some(report.encode_to_vec());
+    }
+    report
+}

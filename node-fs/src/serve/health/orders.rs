@@ -1,0 +1,223 @@
+//! Carries out the restarts that the leader orders.
+//!
+//! Invariant: an order names only a run of one of this node's tasks. The node itself knows which unit or container
+//! that is, so no manager can make it restart anything else.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+use std::thread::{Builder, JoinHandle};
+use std::time::{Duration, Instant};
+
+use keyhole_proto::v1;
+use rustix::process::{Signal, pidfd_send_signal};
+
+use super::platforms::{Answer, Platforms};
+use super::replicas::Replica;
+use super::{Sources, run_key};
+use crate::kernel::engine::Container;
+use crate::kernel::held_process::HeldProcess;
+use crate::kernel::systemd::systemctl;
+use crate::memory::registry::Task;
+use crate::serve::exits::{Exit, Run};
+
+/// How long a container may take to exit if no engine restarts it, as with `docker stop`.
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+/// An order is forgotten when no manager has mentioned it for this long.
+const ORDER_LIFETIME: Duration = Duration::from_secs(3600);
+
+/// Says that a canary restarts, so that its successor takes its place.
+pub type SetRestarting = Arc<dyn Fn(&Task) + Send + Sync>;
+
+/// The orders that this worker has begun, by task, run and change.
+pub(super) struct Orders {
+    set_restarting: SetRestarting,
+    begun: BTreeMap<(String, String, u64), Order>,
+}
+
+struct Order {
+    /// `None` when the platform has answered.
+    work: Option<JoinHandle<io::Result<()>>>,
+    error: Option<String>,
+    /// After a mere signal, a workload is down until its restart policy acts.
+    is_signal: bool,
+    mentioned: Instant,
+}
+
+enum Action {
+    Unit { name: String, verb: &'static str, resets: bool },
+    Container(Box<Container>),
+    Signal { processes: Vec<HeldProcess>, kills: bool },
+}
+
+impl Orders {
+    pub(super) fn new(set_restarting: SetRestarting) -> Self {
+        Self { set_restarting, begun: BTreeMap::new() }
+    }
+
+    /// Call this before the platforms are asked. Otherwise the middle of a restart could pass for its result.
+    pub(super) fn collect_outcomes(&mut self) {
+        self.begun.retain(|_, order| order.mentioned.elapsed() < ORDER_LIFETIME);
+        for order in self.begun.values_mut() {
+            if let Some(Ok(Err(error))) =
+                order.work.take_if(|work| work.is_finished()).map(JoinHandle::join)
+            {
+                tracing::warn!(%error, "a restart for a new version has failed");
+                order.error = Some(error.to_string());
+            }
+        }
+    }
+
+    /// Begins the new orders of a question, and returns those that have failed.
+    pub(super) fn follow(
+        &mut self,
+        question: &v1::HealthQuestion,
+        replicas: &[Replica],
+        exits: &[Exit],
+        platforms: &mut Platforms,
+        sources: &Sources,
+    ) -> Vec<v1::FailedOrder> {
+        let mut failed = Vec::new();
+        for order in &question.orders {
+            let is_named =
+                |run: &Run| run.task.as_str() == order.task && run_key(run.process) == order.run;
+            let replica = replicas.iter().find(|replica| is_named(&replica.run));
+            let exited = exits.iter().map(|exit| &exit.run).find(|run| is_named(run));
+            let Some(run) = replica.map(|replica| &replica.run).or(exited) else { continue };
+            let answer = platforms.ask(&run.workload);
+            let key = (order.task.clone(), order.run.clone(), question.change);
+            let mut fail = |why| failed.push(v1::FailedOrder { order: Some(order.clone()), why });
+            let begun = self.begun.get_mut(&key);
+            if replica.is_none() && matches!(answer, Answer::Removed) {
+                fail(None);
+            } else if let Some(begun) = begun {
+                begun.mentioned = Instant::now();
+                let is_done = begun.work.is_none() && !begun.is_signal;
+                if let (true, Some(why)) =
+                    (is_done, begun.error.clone().or_else(|| answer.why_down()))
+                {
+                    fail(Some(why));
+                }
+            } else if question.may_act
+                && let Some(action) = Action::choose(answer, replica, question.only_term)
+            {
+                tracing::info!(task = %run.task, service = run.service, workload = ?run.workload, "restarting a program for a new version");
+                match self.begin(action, replica, sources) {
+                    Ok(begun) => _ = self.begun.insert(key, begun),
+                    Err(error) => fail(Some(error.to_string())),
+                }
+            }
+        }
+        failed
+    }
+
+    fn begin(
+        &self,
+        action: Action,
+        replica: Option<&Replica>,
+        sources: &Sources,
+    ) -> io::Result<Order> {
+        if let Some(replica) = replica {
+            sources.trials.exits.note_order(&replica.processes);
+            if let Some(assigned) = sources.updater.assignment().find(replica.task.id) {
+                let values: Vec<_> = assigned.grants.iter().map(|grant| grant.value).collect();
+                sources.trials.begin_at_signal(assigned.id, &values, hold(replica), true);
+                if assigned.is_canary && replica.task.pod().is_none() {
+                    self.pass_on_canary(replica)?;
+                }
+            }
+        }
+        let is_signal = matches!(action, Action::Signal { .. });
+        let work = Builder::new().name("restart".to_owned()).spawn(move || action.run())?;
+        Ok(Order { work: Some(work), error: None, is_signal, mentioned: Instant::now() })
+    }
+
+    /// Nothing tells which container has asked for a volume. So only one that starts after the canary's exit counts.
+    fn pass_on_canary(&self, canary: &Replica) -> io::Result<()> {
+        let task = canary.task.clone();
+        let set_restarting = self.set_restarting.clone();
+        if task.kind.home().is_some() {
+            set_restarting(&task);
+            return Ok(());
+        }
+        let processes = hold(canary);
+        let wait = move || {
+            if processes.iter().all(|process| process.exits_within(ORDER_LIFETIME)) {
+                set_restarting(&task);
+            }
+        };
+        Builder::new().name("canary".to_owned()).spawn(wait).map(drop)
+    }
+}
+
+fn hold(replica: &Replica) -> Vec<HeldProcess> {
+    replica.processes.iter().copied().filter_map(HeldProcess::hold).collect()
+}
+
+impl Action {
+    /// `replica` is the run that is to be replaced, if it still runs. `None` if nothing can or need be done now.
+    fn choose(answer: Answer, replica: Option<&Replica>, only_term: bool) -> Option<Self> {
+        let is_down = answer.why_down().is_some();
+        // The leader has checked this too, but an engine may have gone since.
+        let comes_back = |replica: &Replica| match replica.status.platform {
+            v1::Platform::Job => false,
+            v1::Platform::Process => only_term,
+            _ => true,
+        };
+        if !replica.map_or(is_down, comes_back) {
+            return None;
+        }
+        // With `signal:TERM`, the platform restarts only what would otherwise stay down.
+        let prefers_signal = only_term && !is_down;
+        match answer {
+            Answer::Silent => None,
+            // Somebody is stopping it, perhaps an earlier worker for this order.
+            Answer::Unit(unit) if unit.text("ActiveState") == "deactivating" => None,
+            Answer::Unit(unit) if !(prefers_signal && unit.text("Restart") == "always") => {
+                Some(Self::Unit {
+                    name: unit.text("Id").to_owned(),
+                    verb: if unit.text("ActiveState") == "active" {
+                        "try-restart"
+                    } else {
+                        "restart"
+                    },
+                    // systemd would forget a transient unit together with its failure.
+                    resets: unit.text("ActiveState") != "active" && unit.text("Transient") != "yes",
+                })
+            }
+            Answer::Container(container)
+                if !(container.is_swarm_task()
+                    || prefers_signal && container.always_restarts()) =>
+            {
+                Some(Self::Container(container))
+            }
+            _ => Some(Self::Signal { processes: hold(replica?), kills: !only_term }),
+        }
+    }
+
+    fn run(self) -> io::Result<()> {
+        match self {
+            Self::Unit { name, verb, resets } => {
+                // A crash loop may have used up the unit's start limit. An inactive unit may not be loaded.
+                if resets {
+                    let _not_loaded = systemctl(&["reset-failed", "--", &name]);
+                }
+                systemctl(&[verb, "--", &name]).map(drop)
+            }
+            Self::Container(container) => container.restart(),
+            Self::Signal { processes, kills } => {
+                let send = |signal| {
+                    for process in &processes {
+                        let _exited = pidfd_send_signal(&process.pidfd, signal);
+                    }
+                };
+                send(Signal::TERM);
+                // The first process of a container ignores a signal for which it has no handler.
+                if kills && !processes.iter().all(|process| process.exits_within(STOP_TIMEOUT)) {
+                    send(Signal::KILL);
+                }
+                Ok(())
+            }
+        }
+    }
+}

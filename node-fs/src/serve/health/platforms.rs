@@ -1,0 +1,272 @@
+//! Asks systemd and the container engines about workloads, each at most once in a survey.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+
+use keyhole_domain::SHORT_ID_LEN;
+use keyhole_proto::v1::{Platform, ReplicaHealth};
+
+use crate::kernel::cgroups::CgroupRoot;
+use crate::kernel::docker_engines;
+use crate::kernel::engine::{self, Container};
+use crate::kernel::processes::{self, ProcessStat};
+use crate::kernel::systemd::{self, UnitState};
+use crate::serve::exits::{Exit, Run};
+use crate::serve::workload::{Workload, service_unit};
+
+const DOCKER_SOCKET: &str = "/run/docker.sock";
+const PODMAN_SOCKET: &str = "/run/podman/podman.sock";
+/// This directory exists if systemd runs the machine; see sd_booted(3).
+const SYSTEMD_MARKER: &str = "/run/systemd/system";
+
+/// A platform's answer about one workload.
+#[derive(Debug, Clone)]
+pub(super) enum Answer {
+    Unit(UnitState),
+    Container(Box<Container>),
+    /// The platform does not know the workload.
+    Removed,
+    /// The platform does not answer.
+    Silent,
+    /// There is no platform to ask.
+    NoPlatform,
+}
+
+/// What an answer means for a run.
+#[derive(Debug, Clone)]
+pub(super) struct Status {
+    pub(super) name: String,
+    pub(super) platform: Platform,
+    pub(super) health: ReplicaHealth,
+    pub(super) detail: Option<String>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Platforms {
+    plugin: Option<PathBuf>,
+    docker_sockets: Option<Vec<PathBuf>>,
+    /// The arguments of each `docker` client, by pid.
+    docker_clients: Option<BTreeMap<u32, Vec<String>>>,
+    /// The sockets that have timed out.
+    hung: BTreeSet<PathBuf>,
+    answers: BTreeMap<Workload, Answer>,
+}
+
+impl Answer {
+    /// The platform's words, if the workload has stopped.
+    pub(super) fn why_down(&self) -> Option<String> {
+        match self {
+            Self::Unit(unit) if unit.is_down() => Some(unit.describe()),
+            Self::Container(container) if container.is_down() => {
+                Some(format!("exit code {}", container.state.exit_code))
+            }
+            _ => None,
+        }
+    }
+
+    pub(super) fn status(&self, run: &Run) -> Status {
+        let short = |id: &str| id.chars().take(SHORT_ID_LEN).collect();
+        let (name, platform) = match (self, &run.workload) {
+            (Self::Unit(unit), Workload::Unit(name)) if unit.is_job() => {
+                (name.clone(), Platform::Job)
+            }
+            (Self::Unit(_) | Self::Silent, Workload::Unit(name)) => (name.clone(), Platform::Unit),
+            (Self::Container(container), _) => {
+                (container.name().to_owned(), container_platform(container))
+            }
+            (Self::Silent, Workload::Docker(id) | Workload::Podman(id)) => {
+                (short(id), Platform::Container)
+            }
+            (Self::NoPlatform | Self::Removed, Workload::Podman(id)) => {
+                (short(id), Platform::Supervised)
+            }
+            (Self::Removed, Workload::Docker(id)) => (short(id), Platform::Job),
+            // The managers ask Kubernetes.
+            (_, Workload::Pod(name)) => (name.clone(), Platform::Supervised),
+            _ => (format!("{}, pid {},", run.program, run.process.pid), Platform::Process),
+        };
+        let (health, detail) = match self {
+            Self::Unit(unit) => (unit_health(unit), unit.describe()),
+            Self::Container(container) => container_health(container),
+            Self::Silent => {
+                (ReplicaHealth::Unknown, "its engine or systemd does not answer".to_owned())
+            }
+            Self::Removed | Self::NoPlatform => (ReplicaHealth::Healthy, String::new()),
+        };
+        Status {
+            name,
+            platform,
+            health,
+            detail: (health != ReplicaHealth::Healthy).then_some(detail),
+        }
+    }
+}
+
+fn container_platform(container: &Container) -> Platform {
+    if container.is_swarm_task() {
+        Platform::Supervised
+    } else if container.is_one_off() {
+        Platform::Job
+    } else {
+        Platform::Container
+    }
+}
+
+fn unit_health(unit: &UnitState) -> ReplicaHealth {
+    match unit.text("ActiveState") {
+        "active" => ReplicaHealth::Healthy,
+        "activating" if unit.is_job() => ReplicaHealth::Healthy,
+        "activating" => ReplicaHealth::Starting,
+        _ => ReplicaHealth::Unknown,
+    }
+}
+
+fn container_health(container: &Container) -> (ReplicaHealth, String) {
+    if container.state.status != "running" {
+        return (ReplicaHealth::Unknown, container.state.status.clone());
+    }
+    let check = container.state.health.clone().unwrap_or_default();
+    let (health, detail) = match check.status.as_str() {
+        "starting" => (ReplicaHealth::Starting, "its health check has not passed yet"),
+        "unhealthy" => (ReplicaHealth::Unhealthy, "its health check fails"),
+        _ if check.failing_streak > 0 => {
+            (ReplicaHealth::Unknown, "its last health check has failed")
+        }
+        _ => (ReplicaHealth::Healthy, ""),
+    };
+    (health, detail.to_owned())
+}
+
+impl Platforms {
+    pub(super) fn new(plugin: Option<PathBuf>) -> Self {
+        Self { plugin, ..Self::default() }
+    }
+
+    /// One call of `systemctl` for many units is far cheaper than one for each.
+    pub(super) fn load_units(&mut self, names: &[&str]) {
+        let states = Path::new(SYSTEMD_MARKER).exists().then(|| systemd::show(names));
+        for name in names {
+            let answer = match &states {
+                None => Answer::NoPlatform,
+                Some(Ok(states)) => {
+                    states.get(*name).cloned().map_or(Answer::Removed, Answer::Unit)
+                }
+                Some(Err(_)) => Answer::Silent,
+            };
+            self.answers.insert(Workload::Unit((*name).to_owned()), answer);
+        }
+    }
+
+    pub(super) fn ask(&mut self, workload: &Workload) -> Answer {
+        match workload {
+            _ if self.answers.contains_key(workload) => {}
+            Workload::Unit(name) => self.load_units(&[name]),
+            Workload::Docker(id) | Workload::Podman(id) => {
+                let answer = self.inspect(workload, id);
+                self.answers.insert(workload.clone(), answer);
+            }
+            Workload::Pod(_) | Workload::Process => {}
+        }
+        self.answers.get(workload).cloned().unwrap_or(Answer::NoPlatform)
+    }
+
+    /// Whether somebody has asked Docker to stop the container of this exit.
+    pub(super) fn was_stopped(&mut self, exit: &Exit) -> bool {
+        let Workload::Docker(id) = &exit.run.workload else { return false };
+        let sockets = self.sockets(&exit.run.workload);
+        let mut answering = sockets.iter().filter(|socket| !self.hung.contains(*socket));
+        answering.any(|socket| {
+            engine::was_stopped(socket, id, exit.started_at, exit.at).unwrap_or(false)
+        })
+    }
+
+    /// The unit that runs a container. Its main process is Podman's monitor, or a client that names the container.
+    pub(super) fn unit_of_container(
+        &mut self,
+        root: &CgroupRoot,
+        run: &Run,
+        name: &str,
+    ) -> Option<Workload> {
+        let candidates: Vec<u32> = match run.workload {
+            Workload::Podman(_) => vec![ProcessStat::read(run.process.pid).ok()?.parent],
+            Workload::Docker(_) => {
+                let clients = self.docker_clients.get_or_insert_with(docker_clients).iter();
+                clients
+                    .filter(|(_, arguments)| runs_container(arguments, name))
+                    .map(|(pid, _)| *pid)
+                    .collect()
+            }
+            _ => return None,
+        };
+        candidates.into_iter().find_map(|pid| {
+            let unit = Workload::Unit(service_unit(&root.of_process(&pid.to_string()).ok()?)?);
+            matches!(self.ask(&unit), Answer::Unit(state) if state.number("MainPID") == u64::from(pid)).then_some(unit)
+        })
+    }
+
+    fn inspect(&mut self, workload: &Workload, id: &str) -> Answer {
+        let mut answer = Answer::NoPlatform;
+        let sockets = self.sockets(workload);
+        for socket in &sockets {
+            if self.hung.contains(socket) || !socket.exists() {
+                continue;
+            }
+            match Container::inspect(socket, id) {
+                Ok(container) => return Answer::Container(container.into()),
+                Err(error) if error.kind() == ErrorKind::NotFound => answer = Answer::Removed,
+                Err(error) if error.kind() == ErrorKind::ConnectionRefused => {}
+                Err(error) => {
+                    tracing::debug!(%error, socket = %socket.display(), "a container engine does not answer");
+                    self.hung.insert(socket.clone());
+                }
+            }
+        }
+        if sockets.iter().any(|socket| self.hung.contains(socket)) {
+            Answer::Silent
+        } else {
+            answer
+        }
+    }
+
+    fn sockets(&mut self, workload: &Workload) -> Vec<PathBuf> {
+        if matches!(workload, Workload::Podman(_)) {
+            return vec![PODMAN_SOCKET.into()];
+        }
+        let find = || match &self.plugin {
+            Some(plugin) => docker_engines::using_plugin(plugin).into_values().collect(),
+            None => vec![DOCKER_SOCKET.into()],
+        };
+        self.docker_sockets.get_or_insert_with(find).clone()
+    }
+}
+
+/// Any user can call a program `docker`, so only those of root count.
+fn docker_clients() -> BTreeMap<u32, Vec<String>> {
+    let client = |pid| {
+        if processes::read(pid, "comm").ok()? != b"docker\n" || processes::owner(pid).ok()? != 0 {
+            return None;
+        }
+        Some((
+            pid,
+            processes::read_text(pid, "cmdline")
+                .ok()?
+                .split(['\0', '='])
+                .map(str::to_owned)
+                .collect(),
+        ))
+    };
+    processes::all().unwrap_or_default().into_iter().filter_map(client).collect()
+}
+
+/// Whether these are the arguments of `docker run --name NAME` or `docker start NAME`.
+fn runs_container(arguments: &[String], name: &str) -> bool {
+    match arguments {
+        [_, verb, rest @ ..] if verb == "start" => rest.iter().any(|argument| argument == name),
+        _ => arguments
+            .iter()
+            .skip_while(|argument| *argument != "--name")
+            .nth(1)
+            .is_some_and(|given| given == name),
+    }
+}

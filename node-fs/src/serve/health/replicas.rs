@@ -1,0 +1,240 @@
+//! Finds the running replicas of services, with their health and their versions.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use keyhole_domain::{ReadPattern, SecretId, TaskId, Timestamp};
+use keyhole_proto::v1::{self, ReplicaHealth};
+use keyhole_view::readers::ProcessId;
+
+use super::platforms::{Answer, Platforms, Status};
+use super::{Sources, run_report};
+use crate::kernel::clock::now;
+use crate::kernel::held_process::{HeldProcess, started_at};
+use crate::memory::registry::{Task, TaskKind};
+use crate::serve::exits::Run;
+use crate::serve::main_processes::{first, first_of_each_container};
+use crate::serve::members::{MemberSearch, TaskMembers};
+use crate::serve::readers::VersionUse;
+use crate::serve::workload::Workload;
+
+/// After so long without a look, nobody knows when a replica's health has changed.
+const HISTORY_LIFETIME: Duration = Duration::from_secs(180);
+
+/// A running replica.
+#[derive(Debug)]
+pub(super) struct Replica {
+    pub(super) task: Arc<Task>,
+    pub(super) run: Run,
+    /// A pod has one main process for each container, and none between two starts.
+    pub(super) processes: Vec<ProcessId>,
+    pub(super) status: Status,
+    pub(super) report: v1::ReplicaReport,
+}
+
+/// The health of each run, since when it has had it, and when it was last seen.
+#[derive(Debug, Default)]
+pub(super) struct HealthHistory(BTreeMap<(TaskId, ProcessId), (ReplicaHealth, Timestamp, Instant)>);
+
+impl HealthHistory {
+    pub(super) fn forget_old(&mut self) {
+        self.0.retain(|_, (.., seen)| seen.elapsed() < HISTORY_LIFETIME);
+    }
+
+    /// A run that is healthy at first sight may only just have become so. Any other may never have been.
+    fn since(&mut self, run: &Run, health: ReplicaHealth, started_at: Timestamp) -> Timestamp {
+        let key = (run.task, run.process);
+        let since = match self.0.get(&key) {
+            Some((known, since, _)) if *known == health => *since,
+            None if health != ReplicaHealth::Healthy || run.workload == Workload::Process => {
+                started_at
+            }
+            _ => now(),
+        };
+        self.0.insert(key, (health, since, Instant::now()));
+        since
+    }
+}
+
+/// The work on one survey.
+pub(super) struct Search<'a> {
+    sources: &'a Sources,
+    platforms: &'a mut Platforms,
+    history: &'a mut HealthHistory,
+    members: MemberSearch,
+}
+
+impl<'a> Search<'a> {
+    pub(super) fn new(
+        sources: &'a Sources,
+        platforms: &'a mut Platforms,
+        history: &'a mut HealthHistory,
+    ) -> Self {
+        Self { sources, platforms, history, members: MemberSearch::default() }
+    }
+
+    /// The replicas of each of these services.
+    pub(super) fn replicas(
+        mut self,
+        questions: &BTreeMap<String, v1::HealthQuestion>,
+    ) -> BTreeMap<String, Vec<Replica>> {
+        let live = self.sources.updater.tasks();
+        let mut tasks = Vec::new();
+        for assigned in
+            self.sources.updater.assignment().tasks.iter().filter(|task| task.rejected.is_none())
+        {
+            if let (Some(question), Some(task)) =
+                (questions.get(assigned.service.as_str()), live.get(&assigned.id))
+            {
+                tasks.push((question, task, Workload::identify(&self.sources.cgroups, task, None)));
+            }
+        }
+        let units = tasks.iter().filter_map(|(.., workload)| match workload {
+            Workload::Unit(name) => Some(name.as_str()),
+            _ => None,
+        });
+        self.platforms.load_units(&Vec::from_iter(units));
+        let mut replicas: BTreeMap<String, Vec<Replica>> = BTreeMap::new();
+        for (question, task, workload) in tasks {
+            let (members, used) = self.sources.readers.version_use(
+                task,
+                &patterns(question),
+                &self.sources.updater,
+                &mut self.members,
+            );
+            for pids in self.main_processes(task, &workload, &members) {
+                let replica = self.replica(task, &pids, &members, &used);
+                replicas.entry(question.service.clone()).or_default().extend(replica);
+            }
+        }
+        replicas
+    }
+
+    /// The main processes of each replica in a task. Podman's containers share one volume, and so one task.
+    fn main_processes(
+        &mut self,
+        task: &Task,
+        workload: &Workload,
+        members: &TaskMembers,
+    ) -> Vec<Vec<u32>> {
+        match task.kind {
+            TaskKind::Pod(..) => vec![first_of_each_container(members)],
+            TaskKind::Volume(_) => {
+                first_of_each_container(members).into_iter().map(|pid| vec![pid]).collect()
+            }
+            TaskKind::Cgroup(_) => {
+                let of_unit = match self.platforms.ask(workload) {
+                    Answer::Unit(unit) => u32::try_from(unit.number("MainPID")).ok(),
+                    _ => None,
+                };
+                let main = of_unit
+                    .filter(|pid| members.processes.contains_key(pid))
+                    .or_else(|| first(members.tops()));
+                main.into_iter().map(|pid| vec![pid]).collect()
+            }
+        }
+    }
+
+    fn replica(
+        &mut self,
+        task: &Arc<Task>,
+        pids: &[u32],
+        members: &TaskMembers,
+        used: &VersionUse,
+    ) -> Option<Replica> {
+        let exits = &self.sources.trials.exits;
+        let mut held: Vec<HeldProcess> = pids
+            .iter()
+            .filter_map(|pid| HeldProcess::hold(members.processes.get(pid)?.id(*pid)))
+            .collect();
+        held.sort_by_key(|process| process.id.birth_order());
+        let (run, status) = match held.first() {
+            Some(main) => self.describe(task, main)?,
+            None => idle_pod(task)?,
+        };
+        let container = self.sources.cgroups.of_process(&run.process.pid.to_string()).ok();
+        let container = container.filter(|_| matches!(task.kind, TaskKind::Volume(_)));
+        let has_read = used.has_read(container.as_ref());
+        // A killed worker may have lost the receipt.
+        if has_read && exits.receipt(task.id).is_none() {
+            exits.note_receipt(task.id);
+        }
+        for process in &held {
+            exits.watch(Run { process: process.id, ..run.clone() }, process);
+        }
+        let started_at = held.last().map_or(task.since, |newest| started_at(newest.id));
+        let receipt = exits.receipt(task.id).unwrap_or_default();
+        let report = v1::ReplicaReport {
+            run: Some(run_report(task.id, run.process, &status, started_at, receipt)),
+            health: status.health.into(),
+            health_since: self.history.since(&run, status.health, started_at).max(started_at).0,
+            detail: status.detail.clone(),
+            is_outdated: used.is_outdated(container.as_ref(), &self.sources.cgroups),
+            has_read,
+        };
+        Some(Replica {
+            task: task.clone(),
+            run,
+            processes: held.iter().map(|process| process.id).collect(),
+            status,
+            report,
+        })
+    }
+
+    /// `None` if the process is only a helper of its container, or a leftover.
+    fn describe(&mut self, task: &Task, main: &HeldProcess) -> Option<(Run, Status)> {
+        let mut run = self.sources.trials.exits.describe(task, main, None);
+        let is_own_cgroup = task.cgroup().is_some_and(|cgroup| cgroup.own);
+        match self.platforms.ask(&run.workload) {
+            Answer::Container(container) if container.state.pid != main.id.pid => return None,
+            // As with `ExecStartPost=keyhole run`.
+            Answer::Unit(unit)
+                if is_own_cgroup && ![0, main.id.pid.into()].contains(&unit.number("MainPID")) =>
+            {
+                run.workload = Workload::Process
+            }
+            Answer::Unit(unit) if unit.is_down() => return None,
+            _ => {}
+        }
+        let mut status = self.platforms.ask(&run.workload).status(&run);
+        if let Some(unit) =
+            self.platforms.unit_of_container(&self.sources.cgroups, &run, &status.name)
+        {
+            run.workload = unit;
+            let of_unit = self.platforms.ask(&run.workload).status(&run);
+            status = match of_unit.health {
+                ReplicaHealth::Healthy => {
+                    Status { health: status.health, detail: status.detail, ..of_unit }
+                }
+                _ => of_unit,
+            };
+        }
+        Some((run, status))
+    }
+}
+
+/// A pod stays a replica while none of its containers runs. `None` for any other task.
+fn idle_pod(task: &Task) -> Option<(Run, Status)> {
+    let run = Run {
+        task: task.id,
+        service: task.service.clone(),
+        process: ProcessId::UNKNOWN,
+        program: String::new(),
+        workload: Workload::Pod(task.pod()?.to_string()),
+        is_ordered: false,
+    };
+    let detail = Some("none of its containers with the volume runs".to_owned());
+    let status =
+        Status { health: ReplicaHealth::Starting, detail, ..Answer::NoPlatform.status(&run) };
+    Some((run, status))
+}
+
+fn patterns(question: &v1::HealthQuestion) -> BTreeMap<SecretId, ReadPattern> {
+    let secrets = question.secrets.iter();
+    secrets
+        .filter_map(|(id, reads)| {
+            Some((id.parse().ok()?, ReadPattern::from_record(reads).unwrap_or_default()))
+        })
+        .collect()
+}

@@ -1,0 +1,92 @@
+//! Whether a task needs a restart for some secrets, and whether it has read their new versions.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use keyhole_domain::{HoldKind, ReadPattern, SecretId, Version};
+use keyhole_view::cgroup::CgroupPath;
+use keyhole_view::readers::HeldValue;
+
+use super::ReaderBook;
+use super::answer::open_files;
+use crate::kernel::cgroups::CgroupRoot;
+use crate::memory::registry::Task;
+use crate::serve::members::{MemberSearch, TaskMembers};
+use crate::serve::view_updater::UpdaterHandle;
+
+/// What a task has of some secrets.
+#[derive(Debug, Default)]
+pub struct VersionUse {
+    /// The processes that may hold another version than the files.
+    holders: BTreeSet<u32>,
+    /// Whether the last read was of another version. A helper that has exited may have left a copy.
+    has_old_read: bool,
+    /// The containers that have read a shown version. Empty if they are unknown, and `None` if nobody has.
+    readers: Option<BTreeSet<String>>,
+}
+
+impl VersionUse {
+    /// Whether the task, or one of its containers, may have another version than the files.
+    pub fn is_outdated(&self, container: Option<&CgroupPath>, cgroups: &CgroupRoot) -> bool {
+        let is_inside = |pid: &u32| {
+            container.is_none_or(|container| {
+                cgroups.of_process(&pid.to_string()).is_ok_and(|own| container.contains(&own))
+            })
+        };
+        self.has_old_read || self.holders.iter().any(is_inside)
+    }
+
+    /// Whether the task, or one of its containers, has read a shown version.
+    pub fn has_read(&self, container: Option<&CgroupPath>) -> bool {
+        match (&self.readers, container) {
+            (Some(readers), Some(container)) if !readers.is_empty() => {
+                readers.iter().any(|reader| reader.starts_with(container.as_str()))
+            }
+            (readers, _) => readers.is_some(),
+        }
+    }
+}
+
+impl ReaderBook {
+    /// Looks at the processes of a task.
+    pub fn version_use(
+        &self,
+        task: &Task,
+        secrets: &BTreeMap<SecretId, ReadPattern>,
+        updater: &UpdaterHandle,
+        search: &mut MemberSearch,
+    ) -> (TaskMembers, VersionUse) {
+        let view = updater.published_view().view().clone();
+        let shown: BTreeSet<(SecretId, Version)> =
+            view.files(task.id).map(|file| (file.value.secret, file.value.version)).collect();
+        // The numbers decide, so that a restore does not restart every task.
+        let is_shown = |secret, value| matches!(value, HeldValue::Version { version, .. } if shown.contains(&(secret, version)));
+        let own = search.of(task);
+        let (mut members, census) = self.count(task, None, search);
+        let mut open = open_files(self, &view, task, &mut members, search);
+        let mut used = VersionUse::default();
+        for (&secret, pattern) in secrets {
+            let readers = self.readers.lock();
+            let mut holders = readers.table().holders(task.id, secret, &census);
+            let last = readers.table().last(task.id, secret).map(|last| last.value);
+            drop(readers);
+            holders.extend(open.remove(&secret).unwrap_or_default());
+            holders.retain(|holder| pattern.counts(holder.kind) && !is_shown(secret, holder.value));
+            used.holders.extend(holders.iter().map(|holder| holder.process.pid));
+            match last {
+                Some(value) if is_shown(secret, value) => {
+                    let opens = self.opens.lock();
+                    used.readers.get_or_insert_default().extend(
+                        opens.all_containers(task.id, secret).into_iter().flatten().cloned(),
+                    );
+                }
+                // A pod that restarts in place never reads a secret again that it has lost.
+                Some(_) => {
+                    used.has_old_read |=
+                        pattern.counts(HoldKind::Read) && shown.iter().any(|(id, _)| *id == secret)
+                }
+                None => {}
+            }
+        }
+        (own, used)
+    }
+}
