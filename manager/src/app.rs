@@ -51,6 +51,7 @@ use crate::background::contact::log_contact;
 use crate::background::kubernetes::follow_kubernetes;
 use crate::background::next_start::{StartCheck, watch_next_start};
 use crate::background::quorum::watch_quorum;
+use crate::background::rollouts::lead_rollouts;
 use crate::background::root_ca::keep_ca;
 use crate::background::state_digest::watch_states;
 use crate::background::store_keys::{KeyPlaces, keep_store_keys};
@@ -246,6 +247,7 @@ async fn start_unlocked(
     ));
     tasks.spawn(keep_noted(manager.clone(), Authorized::of_member(manager.own.member)));
     tasks.spawn(follow_kubernetes(manager.clone(), Authorized::of_member(manager.own.member)));
+    tasks.spawn(lead_rollouts(manager.clone(), Authorized::of_member(manager.own.member)));
     tasks.spawn(keep_membership(replica.clone()));
     tasks.spawn(resign_when_stalled(replica.clone()));
     tasks.spawn(announce_address(replica.clone(), manager.own.clone()));

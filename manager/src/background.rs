@@ -6,6 +6,7 @@ pub(crate) mod contact;
 pub(crate) mod kubernetes;
 pub(crate) mod next_start;
 pub(crate) mod quorum;
+pub(crate) mod rollouts;
 pub(crate) mod root_ca;
 pub(crate) mod state_digest;
 pub(crate) mod store_keys;

@@ -20,6 +20,7 @@ use prost::encoding::{DecodeContext, decode_key, skip_field};
 
 pub use command::{decode_envelope, encode_envelope};
 pub(crate) use keyhole_wire::records::{revision as revision_in, revision_ref as revision_out};
+pub(crate) use rollout::replica_in;
 pub use row::{decode_row, encode_row, row_from_bytes};
 pub use wire::WireForm;
 

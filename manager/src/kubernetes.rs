@@ -4,6 +4,7 @@
 //! admitted.
 
 mod https;
+mod pods;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -16,6 +17,7 @@ use serde_json::{Value, json};
 
 pub(crate) use https::ApiError;
 use https::ApiServer;
+pub(crate) use pods::{PodAnswer, PodStatus};
 
 /// A token of Kubernetes has about 1 KiB.
 const MAX_TOKEN_BYTES: usize = 16 << 10;

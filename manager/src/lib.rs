@@ -25,6 +25,7 @@ pub mod other_managers;
 mod questions;
 pub mod raft;
 mod reads;
+mod rollouts;
 mod rotators;
 pub mod seal;
 pub mod sessions;

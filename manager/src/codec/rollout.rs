@@ -41,3 +41,8 @@ record!(ServiceFailure as v1::ServiceFailure, "rollout." {
 record!(RolloutUpdate as v1::RolloutUpdate, "rollout." {
     service, expected, progress
 });
+
+/// The replica in a node's report. `None` if a field is invalid.
+pub(crate) fn replica_in(record: v1::ReplicaRef) -> Option<ReplicaRef> {
+    ReplicaRef::from_wire(record, "replica").ok()
+}

@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use keyhole_domain::{
-    AssignedGrant, AssignedTask, Assignment, Constraint, Labels, NodeId, OnRotate, Pod, SecretId,
-    ServiceId, ValueKey,
+    AssignedGrant, AssignedTask, Assignment, Constraint, Labels, NodeId, Pod, SecretId, ServiceId,
+    ValueKey,
 };
 use parking_lot::Mutex;
 
@@ -151,13 +151,17 @@ impl State {
             Ok(grants) => (grants, None),
             Err(reason) => ([].into(), Some(reason)),
         };
-        let on_rotate = service.spec.labels.value(OnRotate::LABEL);
+        // The leader orders each restart, unless the node knows no rollouts.
+        let on_rotate = service
+            .spec
+            .on_rotate()
+            .filter(|how| !(how.is_restart() && self.joins_rollouts(task.node)));
         Some(AssignedTask {
             id: task.id,
             service: service.name.clone(),
             grants,
             rejected,
-            on_rotate: on_rotate.and_then(|text| text.parse().ok()),
+            on_rotate,
             is_canary,
             is_held: self.holding_mismatch(service).is_some(),
         })

@@ -188,6 +188,18 @@ impl ServiceSpec {
     }
 }
 
+impl Rollout {
+    /// The runs that are to be replaced for the latest change.
+    pub fn ordered(&self) -> impl Iterator<Item = &ReplicaRef> {
+        let current = self
+            .progress
+            .restarts
+            .iter()
+            .filter(|restart| restart.change == self.change.revision.index);
+        current.map(|restart| &restart.replica)
+    }
+}
+
 impl RolloutProgress {
     /// Whether the rollout is paused, or the service has failed.
     pub fn needs_attention(&self) -> bool {

@@ -1,4 +1,4 @@
-//! `--on-rotate restart`, for programs that read their files only at their start.
+//! `--on-rotate restart` below cluster level 3. From that level on, the leader orders restarts; see `serve::health`.
 //!
 //! Invariants: a program is ended only if systemd or a container engine can start it again. Of the tasks of one
 //! service on this node, the next one is ended only after the successor of the last one has read.

@@ -1,0 +1,174 @@
+//! The leader observes each rollout, records its next step, and evicts pods.
+//!
+//! Invariant: it acts only on restarts that were in the replicated state before its look began. It keeps nothing
+//! but a schedule, so the next leader continues at the same step.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use keyhole_domain::{Revision, ServiceId};
+use keyhole_evidence::rollout::{Assessment, Phase, WATCH_PERIOD, assess};
+use keyhole_state::{Command, Platform, RolloutProgress, RolloutUpdate, State};
+use tokio::time::{Instant, sleep, timeout_at};
+
+use crate::authz::{Authorized, OwnWork};
+use crate::manager::Manager;
+use crate::rollouts::{ObservedRollout, Purpose, SERVICES_PER_QUESTION, observe, plain};
+
+/// A stream of commands must not make the leader go through all rollouts after each one.
+const COALESCE_DELAY: Duration = Duration::from_millis(50);
+/// The time between two looks while replicas restart.
+const RESTART_INTERVAL: Duration = Duration::from_millis(250);
+/// The same while the service is only watched.
+const WATCH_INTERVAL: Duration = Duration::from_secs(2);
+/// The same for a rollout that only waits for an operator or an offline node.
+const IDLE_INTERVAL: Duration = Duration::from_secs(10);
+/// A look costs more with each task, so this many tasks add one interval.
+const TASKS_PER_INTERVAL: f64 = 200.0;
+
+/// When a rollout is due.
+#[derive(Debug, Clone, Copy)]
+struct NextLook {
+    change: Revision,
+    at: Instant,
+    is_restarting: bool,
+}
+
+enum Step {
+    /// The rollout stays due, so that new restarts are ordered at once.
+    Record(Box<RolloutUpdate>),
+    Wait(NextLook),
+}
+
+type Schedule = BTreeMap<ServiceId, NextLook>;
+
+pub(crate) async fn lead_rollouts(manager: Arc<Manager>, by: Authorized<OwnWork>) {
+    let mut schedule = Schedule::new();
+    let replica = manager.own_replica(&by);
+    loop {
+        let mut changes = replica.subscribe();
+        // A new leader applies a blank entry, which wakes this loop.
+        let due = if replica.status().is_leader {
+            manager.view(&by, |state| due_services(state, &mut schedule))
+        } else {
+            schedule.clear();
+            Vec::new()
+        };
+        // A leader that was cut off may have an old state.
+        if due.is_empty() || manager.catch_up(&by).await.is_err() {
+            let next = schedule.values().map(|next| next.at).min();
+            let _woken =
+                timeout_at(next.unwrap_or(Instant::now() + IDLE_INTERVAL), changes.recv()).await;
+            sleep(COALESCE_DELAY).await;
+            continue;
+        }
+        let mut updates = Vec::new();
+        for observed in observe(&manager, &by, &due, Purpose::Advance).await {
+            match advance(&manager, &by, &observed).await {
+                Some(Step::Record(update)) => updates.push(*update),
+                Some(Step::Wait(next)) => _ = schedule.insert(observed.rollout.service, next),
+                None => {}
+            }
+        }
+        if !updates.is_empty()
+            && let Err(why) = manager.propose_if_due(&by, Command::UpdateRollouts { updates }).await
+        {
+            tracing::debug!(why, "cannot record the progress of rollouts");
+            sleep(RESTART_INTERVAL).await;
+        }
+    }
+}
+
+fn due_services(state: &State, schedule: &mut Schedule) -> Vec<ServiceId> {
+    let now = Instant::now();
+    schedule.retain(|id, next| {
+        state.rollouts().get(id).is_some_and(|rollout| rollout.change.revision == next.change)
+    });
+    for (id, rollout) in state.rollouts() {
+        schedule.entry(*id).or_insert_with(|| {
+            let is_restarting =
+                state.services().get(id).is_some_and(|service| service.spec.is_paced());
+            // The first look at a large service must not slow down the delivery of its change.
+            let delay = if is_restarting {
+                Duration::ZERO
+            } else {
+                WATCH_INTERVAL.mul_f64(size(state, *id))
+            };
+            NextLook { change: rollout.change.revision, at: now + delay, is_restarting }
+        });
+    }
+    let mut due: Vec<_> = schedule.iter().filter(|(_, next)| next.at <= now).collect();
+    due.sort_by_key(|(_, next)| (!next.is_restarting, next.at));
+    due.into_iter().take(SERVICES_PER_QUESTION).map(|(id, _)| *id).collect()
+}
+
+fn size(state: &State, service: ServiceId) -> f64 {
+    state.tasks_of_service(service).count() as f64 / TASKS_PER_INTERVAL
+}
+
+/// `None` if a command has changed the rollout meanwhile.
+async fn advance(
+    manager: &Manager,
+    by: &Authorized<OwnWork>,
+    observed: &ObservedRollout,
+) -> Option<Step> {
+    let ObservedRollout { rollout, seen, .. } = observed;
+    let (assessment, is_paced, size) = manager.view(by, |state| {
+        let service = state.services().get(&rollout.service)?;
+        let is_current = state.rollouts().get(&service.id)?.index == rollout.index;
+        is_current.then(|| {
+            (
+                assess(state, service, rollout, seen),
+                service.spec.is_paced(),
+                size(state, service.id),
+            )
+        })
+    })?;
+    let Assessment { mut progress, phase, is_over, .. } = assessment;
+    if progress.pause.is_none() {
+        evict(manager, by, observed, &mut progress).await;
+    }
+    if is_over || progress != rollout.progress {
+        let update = RolloutUpdate {
+            service: rollout.service,
+            expected: rollout.index,
+            progress: (!is_over).then_some(progress),
+        };
+        return Some(Step::Record(update.into()));
+    }
+    let is_idle =
+        Duration::from_nanos(seen.now.0.saturating_sub(progress.active_at.0)) > WATCH_PERIOD;
+    let is_restarting =
+        is_paced && !is_idle && matches!(phase, Phase::Waiting(_) | Phase::Unanswered(_));
+    let interval = match (is_restarting, is_idle) {
+        (true, _) => RESTART_INTERVAL,
+        (false, false) => WATCH_INTERVAL,
+        (false, true) => IDLE_INTERVAL,
+    };
+    let at = Instant::now() + interval.mul_f64(1.0 + size);
+    Some(Step::Wait(NextLook { change: rollout.change.revision, at, is_restarting }))
+}
+
+/// Evicts the pods of the batch that still run, and notes each refusal.
+async fn evict(
+    manager: &Manager,
+    by: &Authorized<OwnWork>,
+    observed: &ObservedRollout,
+    progress: &mut RolloutProgress,
+) {
+    let Some(api) = &manager.kubernetes else { return };
+    for restart in &mut progress.restarts {
+        let task = restart.replica.task;
+        if restart.replica.platform == Platform::Pod
+            && observed.rollout.ordered().any(|ordered| *ordered == restart.replica)
+            && observed.seen.replicas.iter().any(|replica| replica.id.task == task)
+            && let Some(pod) = manager.view(by, |state| state.tasks().get(&task)?.pod.clone())
+        {
+            restart.refusal = api.evict(&pod).await.err().map(|error| plain(&error.to_string()));
+            if restart.refusal.is_none() {
+                tracing::info!(%pod, %task, "evicted a pod for a new version");
+            }
+        }
+    }
+}

@@ -1,0 +1,127 @@
+//! Reads and evicts the pods of tasks.
+//!
+//! Invariant: a pod is identified by its UID, because another pod may get its name.
+
+use std::time::UNIX_EPOCH;
+
+use hyper::{Method, StatusCode};
+use keyhole_domain::{Pod, Timestamp};
+use serde_json::{Value, json};
+
+use super::{ApiError, KubernetesApi};
+
+/// The kubelet may report that a pod is not ready this long after it has restarted a container.
+const STATUS_LAG_NANOS: u64 = 2_000_000_000;
+
+/// What Kubernetes says about a pod.
+#[derive(Debug, Clone)]
+pub(crate) enum PodAnswer {
+    Found(PodStatus),
+    /// It is deleted, or being deleted.
+    Gone,
+    Forbidden,
+}
+
+/// Kubernetes rounds all times down to seconds.
+#[derive(Debug, Clone)]
+pub(crate) struct PodStatus {
+    pub(crate) is_job: bool,
+    pub(crate) has_controller: bool,
+    pub(crate) is_ready: bool,
+    /// When it last became ready, or stopped being so.
+    pub(crate) since: Timestamp,
+    /// Whether it was ready after its containers had started, or keeps crashing.
+    pub(crate) is_past_start: bool,
+    /// Why a container does not run, such as `CrashLoopBackOff`.
+    pub(crate) waiting: Option<String>,
+}
+
+impl KubernetesApi {
+    pub(crate) async fn pod(&self, pod: &Pod) -> Result<PodAnswer, ApiError> {
+        match self.server.call(Method::GET, &path(pod), None).await {
+            Ok(found)
+                if found["metadata"]["uid"] == pod.uid
+                    && found["metadata"]["deletionTimestamp"].is_null() =>
+            {
+                Ok(PodAnswer::Found(status(&found)))
+            }
+            Ok(_) | Err(ApiError::Refused { status: StatusCode::NOT_FOUND, .. }) => {
+                Ok(PodAnswer::Gone)
+            }
+            Err(ApiError::Refused { status: StatusCode::FORBIDDEN, .. }) => {
+                Ok(PodAnswer::Forbidden)
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// A refused eviction does not tell this: an admission webhook refuses with the same status as RBAC.
+    pub(crate) async fn may_evict(&self, namespace: &str) -> Result<bool, ApiError> {
+        let review = json!({
+            "apiVersion": "authorization.k8s.io/v1",
+            "kind": "SelfSubjectAccessReview",
+            "spec": {"resourceAttributes": {"namespace": namespace, "verb": "create", "resource": "pods", "subresource": "eviction"}},
+        });
+        let path = "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews";
+        let answer = self.server.call(Method::POST, path, Some(&review)).await?;
+        answer["status"]["allowed"].as_bool().ok_or(ApiError::Unreadable)
+    }
+
+    pub(crate) async fn evict(&self, pod: &Pod) -> Result<(), ApiError> {
+        let eviction = json!({
+            "apiVersion": "policy/v1",
+            "kind": "Eviction",
+            "metadata": {"name": pod.name, "namespace": pod.namespace},
+            "deleteOptions": {"preconditions": {"uid": pod.uid}},
+        });
+        match self
+            .server
+            .call(Method::POST, &format!("{}/eviction", path(pod)), Some(&eviction))
+            .await
+        {
+            Ok(_) | Err(ApiError::Refused { status: StatusCode::NOT_FOUND, .. }) => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+}
+
+fn path(pod: &Pod) -> String {
+    format!("/api/v1/namespaces/{}/pods/{}", pod.namespace, pod.name)
+}
+
+fn status(pod: &Value) -> PodStatus {
+    let ready = items(&pod["status"]["conditions"])
+        .find(|condition| condition["type"] == "Ready")
+        .unwrap_or(&Value::Null);
+    let since = time(&ready["lastTransitionTime"]).unwrap_or_default();
+    let containers = || {
+        items(&pod["status"]["initContainerStatuses"])
+            .chain(items(&pod["status"]["containerStatuses"]))
+    };
+    let started = containers()
+        .filter_map(|container| time(&container["state"]["running"]["startedAt"]))
+        .max();
+    let waiting =
+        containers().find_map(|container| container["state"]["waiting"]["reason"].as_str());
+    PodStatus {
+        is_job: pod["spec"]["restartPolicy"] != "Always",
+        // The eviction of a static pod's mirror stops nothing.
+        has_controller: items(&pod["metadata"]["ownerReferences"])
+            .any(|owner| owner["controller"] == true && owner["kind"] != "Node"),
+        is_ready: ready["status"] == "True",
+        since,
+        is_past_start: waiting == Some("CrashLoopBackOff")
+            || started.is_some_and(|started| since.0 > started.0 + STATUS_LAG_NANOS),
+        waiting: waiting.map(str::to_owned),
+    }
+}
+
+fn items(list: &Value) -> impl Iterator<Item = &Value> {
+    list.as_array().into_iter().flatten()
+}
+
+fn time(text: &Value) -> Option<Timestamp> {
+    let since_epoch =
+        humantime::parse_rfc3339(text.as_str()?).ok()?.duration_since(UNIX_EPOCH).ok()?;
+    since_epoch.as_nanos().try_into().ok().map(Timestamp)
+}

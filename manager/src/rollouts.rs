@@ -1,0 +1,144 @@
+//! Gathers the observations from which `keyhole_evidence::rollout` judges services.
+//!
+//! Invariant: a node is asked only after it has confirmed the change, so its answer is about the new files.
+
+mod pods;
+mod records;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use keyhole_domain::{NodeId, OnRotate, ServiceId};
+use keyhole_evidence::rollout::Observation;
+use keyhole_proto::v1;
+use keyhole_state::{Platform, Rollout, State};
+
+pub(crate) use self::records::plain;
+use crate::authz::{Action, Authorized};
+use crate::manager::Manager;
+use crate::other_managers::ClusterSessions;
+use crate::{clock, reads};
+
+/// How many services one question to the nodes is about.
+pub(crate) const SERVICES_PER_QUESTION: usize = 32;
+
+/// A rollout as it was when the nodes were asked, and what they have said.
+pub(crate) struct ObservedRollout {
+    pub(crate) rollout: Rollout,
+    pub(crate) seen: Observation,
+    /// How long before the question the oldest report was made, in nanoseconds.
+    pub(crate) age: u64,
+}
+
+/// Whether the nodes also carry out the recorded restarts. Only the leader's own work makes them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Purpose {
+    Show,
+    Advance,
+}
+
+/// The rollouts of these services, with all their nodes still silent.
+pub(crate) fn unobserved(state: &State, services: &[ServiceId]) -> Vec<ObservedRollout> {
+    let mut served = state.nodes_that_served(&services.iter().copied().collect());
+    let rollouts = services.iter().filter_map(|id| state.rollouts().get(id));
+    let unobserved = rollouts.map(|rollout| {
+        let mut silent = served.remove(&rollout.service).unwrap_or_default();
+        silent.extend(state.tasks_of_service(rollout.service).map(|task| task.node));
+        silent.retain(|node| state.joins_rollouts(*node));
+        ObservedRollout {
+            rollout: rollout.clone(),
+            seen: Observation { now: clock::now(), silent, ..Default::default() },
+            age: 0,
+        }
+    });
+    unobserved.collect()
+}
+
+/// Asks the nodes and Kubernetes about those of these services that have a rollout.
+pub(crate) async fn observe<A: Action>(
+    manager: &Manager,
+    by: &Authorized<A>,
+    services: &[ServiceId],
+    purpose: Purpose,
+) -> Vec<ObservedRollout> {
+    let mut all = manager.view(by, |state| unobserved(state, services));
+    if all.is_empty() {
+        return all;
+    }
+    let sessions = ClusterSessions::gather(manager, BTreeSet::new()).await;
+    for chunk in all.chunks_mut(SERVICES_PER_QUESTION) {
+        let nodes = nodes_to_ask(chunk, &sessions);
+        let questions: BTreeMap<ServiceId, v1::HealthQuestion> = manager.view(by, |state| {
+            chunk
+                .iter()
+                .filter_map(|one| {
+                    Some((one.rollout.service, question(state, &one.rollout, purpose)?))
+                })
+                .collect()
+        });
+        let question = v1::ReadsQuestion {
+            health: questions.values().cloned().collect(),
+            ..Default::default()
+        };
+        let now = clock::now();
+        let answers = reads::gather(manager, question, &nodes).await;
+        for observed in chunk {
+            let Some(question) = questions.get(&observed.rollout.service) else { continue };
+            observed.seen.now = now;
+            manager.view(by, |state| {
+                for (node, answer) in answers.all() {
+                    if let Some(report) =
+                        answer.health.iter().find(|report| report.service == question.service)
+                    {
+                        records::add_report(state, observed, node, report);
+                    }
+                }
+            });
+        }
+    }
+    pods::add_statuses(manager, by, &mut all).await;
+    all
+}
+
+/// Also sorts out the nodes that are offline.
+fn nodes_to_ask(rollouts: &mut [ObservedRollout], sessions: &ClusterSessions) -> BTreeSet<NodeId> {
+    let mut connected = BTreeSet::new();
+    let mut behind = BTreeSet::new();
+    for ObservedRollout { rollout, seen, .. } in rollouts {
+        for node in std::mem::take(&mut seen.silent) {
+            let session = sessions.view(node);
+            if !session.connected {
+                seen.offline.insert(node);
+                continue;
+            }
+            seen.silent.insert(node);
+            connected.insert(node);
+            if session.revision < rollout.change.revision {
+                behind.insert(node);
+            }
+        }
+    }
+    &connected - &behind
+}
+
+fn question(state: &State, rollout: &Rollout, purpose: Purpose) -> Option<v1::HealthQuestion> {
+    let service = state.services().get(&rollout.service)?;
+    let patterns = state.read_patterns(service.id);
+    let secrets = rollout
+        .secrets
+        .iter()
+        .map(|id| (id.to_string(), patterns.get(id).copied().unwrap_or_default().record()));
+    let of_nodes = rollout.ordered().filter(|replica| replica.platform != Platform::Pod);
+    Some(v1::HealthQuestion {
+        service: service.name.to_string(),
+        change: rollout.change.revision.index,
+        secrets: secrets.collect(),
+        orders: of_nodes
+            .map(|replica| v1::RestartOrder {
+                task: replica.task.to_string(),
+                run: replica.run.clone(),
+            })
+            .collect(),
+        may_act: purpose == Purpose::Advance && rollout.progress.pause.is_none(),
+        only_term: service.spec.on_rotate() == Some(OnRotate::TERMINATE),
+    })
+}

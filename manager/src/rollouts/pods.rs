@@ -1,0 +1,123 @@
+//! Adds what Kubernetes says to the nodes' reports about pods. Nodes have no access to its API.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use futures::stream::{self, StreamExt, TryStreamExt};
+use keyhole_domain::{OnRotate, Pod, TaskId, Timestamp};
+use keyhole_evidence::rollout::{Health, Observation, Replica};
+use keyhole_state::Platform;
+
+use super::{ObservedRollout, plain};
+use crate::authz::{Action, Authorized};
+use crate::kubernetes::{ApiError, KubernetesApi, PodAnswer, PodStatus};
+use crate::manager::Manager;
+
+/// The other connections stay free for the tokens of pods that start.
+const CONCURRENT_CALLS: usize = 4;
+const SECOND_NANOS: u64 = 1_000_000_000;
+
+pub(super) async fn add_statuses<A: Action>(
+    manager: &Manager,
+    by: &Authorized<A>,
+    rollouts: &mut [ObservedRollout],
+) {
+    // After one failure, the other services do not wait for the same timeout.
+    let mut api = manager
+        .kubernetes
+        .as_ref()
+        .ok_or_else(|| "this manager does not run in Kubernetes".to_owned());
+    for ObservedRollout { rollout, seen, .. } in rollouts {
+        let (pods, evicts) = manager.view(by, |state| {
+            let spec = state.services().get(&rollout.service).map(|service| &service.spec);
+            let running = state.tasks_of_service(rollout.service).filter(|task| task.end.is_none());
+            let pods: BTreeMap<TaskId, Pod> =
+                running.filter_map(|task| Some((task.id, task.pod.clone()?))).collect();
+            if spec.is_some_and(|spec| !spec.pods.is_empty()) {
+                // Somebody has deleted the other pods, so their exits were deliberate.
+                seen.exits.retain(|exit| pods.contains_key(&exit.id.task));
+                seen.replicas.retain(|replica| pods.contains_key(&replica.id.task));
+            }
+            (pods, spec.and_then(|spec| spec.on_rotate()) == Some(OnRotate::Restart))
+        });
+        if let Ok(working) = api
+            && let Err(error) = ask(working, &pods, evicts, seen).await
+        {
+            api = Err(plain(&error.to_string()));
+        }
+        if let Err(why) = &api {
+            seen.exits.retain(|exit| !pods.contains_key(&exit.id.task));
+            for replica in
+                seen.replicas.iter_mut().filter(|replica| pods.contains_key(&replica.id.task))
+            {
+                replica.health = Health::Unknown;
+                replica.detail = Some(why.clone());
+            }
+        }
+    }
+}
+
+async fn ask(
+    api: &KubernetesApi,
+    pods: &BTreeMap<TaskId, Pod>,
+    evicts: bool,
+    seen: &mut Observation,
+) -> Result<(), ApiError> {
+    let calls = stream::iter(pods.clone())
+        .map(|(task, pod)| async move { api.pod(&pod).await.map(|answer| (task, answer)) });
+    let answers: BTreeMap<TaskId, PodAnswer> =
+        calls.buffer_unordered(CONCURRENT_CALLS).try_collect().await?;
+    let mut evictable = BTreeSet::new();
+    if evicts {
+        let namespaces: BTreeSet<String> = pods.values().map(|pod| pod.namespace.clone()).collect();
+        for namespace in namespaces {
+            if api.may_evict(&namespace).await? {
+                evictable.insert(namespace);
+            } else {
+                seen.is_without_pod_rights = true;
+            }
+        }
+    }
+    seen.is_without_pod_rights |=
+        answers.values().any(|answer| matches!(answer, PodAnswer::Forbidden));
+    let platform = |task, status: &PodStatus| {
+        if status.is_job {
+            Platform::Job
+        } else if status.has_controller
+            && pods.get(&task).is_some_and(|pod| evictable.contains(&pod.namespace))
+        {
+            Platform::Pod
+        } else {
+            Platform::Supervised
+        }
+    };
+    seen.replicas.retain(|replica| !matches!(answers.get(&replica.id.task), Some(PodAnswer::Gone)));
+    seen.exits.retain(|exit| !matches!(answers.get(&exit.id.task), Some(PodAnswer::Gone)));
+    for replica in &mut seen.replicas {
+        if let Some(PodAnswer::Found(status)) = answers.get(&replica.id.task) {
+            replica.id.platform = platform(replica.id.task, status);
+            set_health(replica, status);
+        }
+    }
+    for exit in &mut seen.exits {
+        if let Some(PodAnswer::Found(status)) = answers.get(&exit.id.task) {
+            exit.id.platform = platform(exit.id.task, status);
+            exit.is_restarted = !status.is_ready && status.is_past_start && !status.is_job;
+        }
+    }
+    Ok(())
+}
+
+fn set_health(replica: &mut Replica, status: &PodStatus) {
+    let since = Timestamp(status.since.0 + SECOND_NANOS).min(replica.observed_at);
+    if status.is_ready {
+        // The node notices a container's exit before Kubernetes does.
+        replica.health_since = since.max(replica.health_since);
+        replica.health = Health::Healthy;
+        replica.detail = None;
+    } else {
+        replica.health_since = since;
+        replica.health = if status.is_past_start { Health::Unhealthy } else { Health::Starting };
+        replica.detail =
+            Some(status.waiting.as_deref().map_or_else(|| "it is not ready".to_owned(), plain));
+    }
+}

@@ -1,0 +1,110 @@
+//! Converts a node's report for `keyhole_evidence::rollout`.
+//!
+//! Invariant: a node speaks only about its own tasks, and only for a service that it has run.
+
+use std::os::unix::process::ExitStatusExt;
+
+use keyhole_domain::{NodeId, Timestamp};
+use keyhole_evidence::rollout::{Exit, ExitStatus, FailedOrder, Health, Receipt, Replica};
+use keyhole_proto::v1;
+use keyhole_state::{Platform, ReplicaRef, State};
+
+use super::ObservedRollout;
+use crate::codec::{replica_in, revision_in};
+
+const MAX_TEXT_CHARS: usize = 320;
+/// A node keeps no more.
+const MAX_EXITS: usize = 512;
+
+pub(super) fn add_report(
+    state: &State,
+    observed: &mut ObservedRollout,
+    node: NodeId,
+    report: &v1::HealthReport,
+) {
+    let ObservedRollout { rollout, seen, age } = observed;
+    if !seen.silent.remove(&node) {
+        return;
+    }
+    *age = report.asked_at.saturating_sub(report.observed_at).max(*age);
+    let now = seen.now;
+    // The two clocks may differ by any amount.
+    let time = |at: u64| Timestamp(now.0.saturating_add(at).saturating_sub(report.asked_at));
+    let run_in = |run: &Option<v1::RunReport>| {
+        let run = run.as_ref()?;
+        let id = replica_in(v1::ReplicaRef { node: node.to_string(), ..run.id.clone()? })?;
+        let id = ReplicaRef { name: plain(&id.name), run: plain(&id.run), ..id };
+        // The state remembers only a few of the tasks that have ended.
+        let is_own = state
+            .tasks()
+            .get(&id.task)
+            .is_none_or(|task| (task.node, task.service) == (node, rollout.service));
+        let receipt = Receipt { revision: revision_in(run.received), at: time(run.received_at) };
+        (is_own && id.platform != Platform::Pod).then(|| (id, time(run.started_at), receipt))
+    };
+    for replica in &report.replicas {
+        let Some((id, started_at, receipt)) = run_in(&replica.run) else { continue };
+        seen.replicas.push(Replica {
+            id,
+            started_at,
+            receipt,
+            observed_at: time(report.observed_at),
+            health: health_in(replica.health()),
+            health_since: time(replica.health_since),
+            detail: replica.detail.as_deref().map(plain),
+            is_outdated: replica.is_outdated,
+            has_read: replica.has_read,
+        });
+    }
+    for exit in report.exits.iter().take(MAX_EXITS) {
+        let Some((id, started_at, receipt)) = run_in(&exit.run) else { continue };
+        let v1::ExitReport { at, is_restarted, can_start, .. } = *exit;
+        seen.exits.push(Exit {
+            id,
+            started_at,
+            receipt,
+            at: time(at),
+            status: status_in(exit),
+            is_restarted,
+            can_start,
+        });
+    }
+    for v1::FailedOrder { order, why } in &report.failed_orders {
+        let Some(order) = order else { continue };
+        if let Some(own) = rollout
+            .ordered()
+            .find(|replica| replica.node == node && replica.task.as_str() == order.task)
+        {
+            seen.failed_orders.push(FailedOrder {
+                task: own.task,
+                run: order.run.clone(),
+                why: why.as_deref().map(plain),
+            });
+        }
+    }
+}
+
+/// Somebody else's text, fit for the replicated state and for a terminal.
+pub(crate) fn plain(text: &str) -> String {
+    text.chars().filter(|letter| !letter.is_control()).take(MAX_TEXT_CHARS).collect()
+}
+
+fn health_in(health: v1::ReplicaHealth) -> Health {
+    match health {
+        v1::ReplicaHealth::Healthy => Health::Healthy,
+        v1::ReplicaHealth::Starting => Health::Starting,
+        v1::ReplicaHealth::Unhealthy => Health::Unhealthy,
+        v1::ReplicaHealth::Unknown => Health::Unknown,
+    }
+}
+
+fn status_in(exit: &v1::ExitReport) -> ExitStatus {
+    let status = exit.status.map(std::process::ExitStatus::from_raw);
+    match (status.and_then(|status| status.code()), status.and_then(|status| status.signal())) {
+        _ if exit.is_stopped => ExitStatus::Stopped,
+        _ if exit.is_out_of_memory => ExitStatus::OutOfMemory,
+        (Some(code), _) => ExitStatus::Code(code),
+        (None, Some(signal)) => ExitStatus::Signal(signal),
+        (None, None) => ExitStatus::Unknown,
+    }
+}
