@@ -35,6 +35,7 @@ pub(crate) fn current_ends(
         let is_recent =
             task.map_or(end.at >= since.0, |it| it.end.as_ref().is_none_or(|end| end.at >= since));
         (end.version == secret.current.get() && is_recent).then(|| v1::ProgramEnd {
+            is_in_rollout: state.joins_rollouts(node),
             hostname: state.nodes().get(&node).map(|it| it.hostname.clone()).unwrap_or_default(),
             ran_before: end.ran_before
                 && task.map_or(end.started_at, |it| it.claimed_at.0) < since.0,

@@ -137,6 +137,7 @@ impl ServiceRmArgs {
         let mut manager = ManagerClient::connect(global).await?;
         let remove = async |console: &mut Console, name: &str| {
             let removed = manager.api.remove_service(object(name)).await?.into_inner();
+            removed.warnings.iter().for_each(|warning| console.warn(warning));
             console.line(&removed_name(removed, name))
         };
         for_each(console, &self.services, remove).await.1

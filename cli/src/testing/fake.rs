@@ -368,6 +368,10 @@ impl Operator for Fake {
         Ok(Response::new(OldVersionList::default()))
     }
 
+    async fn rollout_status(&self, _: Request<RolloutStatusRequest>) -> Answer<RolloutList> {
+        Err(Status::unimplemented("as a manager of 0.3 answers"))
+    }
+
     async fn secret_status(&self, _: Request<ObjectRequest>) -> Answer<SecretDelivery> {
         let delivery = |letter, version, connected| TaskDelivery {
             task: id(letter),

@@ -23,6 +23,7 @@ mod origins;
 pub(crate) mod problems;
 mod results;
 mod rollbacks;
+mod rollouts;
 mod rotations;
 mod search;
 mod secret_status;
@@ -257,6 +258,7 @@ operator_api! {
     list_secrets(ListRequest) -> SecretList: ListSecrets, secrets::list;
     inspect_secret(ObjectRequest) -> SecretInfo: InspectSecret, secrets::inspect;
     secret_status(ObjectRequest) -> SecretDelivery: SecretStatus, secret_status::secret_status;
+    rollout_status(RolloutStatusRequest) -> RolloutList: SecretStatus, rollouts::status;
     list_old_versions(ListRequest) -> OldVersionList: ListOldVersions, secret_status::old_versions;
     ask_rotation(AskRotationRequest) -> RotationList: AskRotation, rotations::ask;
     list_rotations(ListRequest) -> RotationList: ListRotations, rotations::list;

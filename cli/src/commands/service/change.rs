@@ -192,6 +192,7 @@ impl ServiceUpdateArgs {
         };
         let unchanged =
             v1::UpdateServiceRequest { service: request.service.clone(), ..Default::default() };
+        let mut dismisses_failure = false;
         let takes_label_away = self.on_rotate == Some(None);
         if takes_label_away || (request == unchanged && self.docker.force) {
             let mut manager = ManagerClient::connect(global).await?;
@@ -202,12 +203,13 @@ impl ServiceUpdateArgs {
             if takes_label_away && has_label && !request.label_rm.contains(&label) {
                 request.label_rm.push(label);
             }
-            if request == unchanged {
+            dismisses_failure = self.docker.force && found.has_failed_rollout;
+            if request == unchanged && !dismisses_failure {
                 // Docker restarts the containers with --force. Here, it is enough that the service exists.
                 return console.line(&found.name);
             }
         }
-        if request == unchanged {
+        if request == unchanged && !dismisses_failure {
             return Err(Failure::usage(
                 "nothing to update: give --secret-add, --secret-rm, --constraint-add, --constraint-rm, --label-add, \
                  --label-rm, --pods-add, --pods-rm, --update-parallelism, --update-monitor or --on-rotate",

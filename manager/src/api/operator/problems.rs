@@ -7,12 +7,14 @@ use keyhole_evidence::{Caller, revoked_secrets};
 use keyhole_proto::v1;
 use keyhole_state::problems::{
     Absence, ClusterFacts, DoubtfulUse, ManagerFacts, NodeAnswer, OldUse, Problem, ProblemFacts,
-    ProblemKind, ProgramEnd, SOON, SectionFacts, StoppedRestart, TaskWithoutFiles, problems,
+    ProblemKind, ProgramEnd, RefusedStart, SOON, SectionFacts, StoppedRestart, TaskWithoutFiles,
+    problems,
 };
 use keyhole_state::{LookupIntent, Scope, State};
 use tonic::Status;
 
 use super::cluster_info::{self, can_change};
+use super::rollouts;
 use crate::authz::{Action, Authorized};
 use crate::clock;
 use crate::codec::problem_out;
@@ -61,6 +63,9 @@ pub(crate) async fn list<A: Action>(
         has_unsandboxed_rotator: sessions.has_unsandboxed_rotator(),
         ..ProblemFacts::default()
     };
+    if is_current {
+        facts.rollouts = rollouts::problems(manager, by, viewer.scope).await;
+    }
     add_secrets(manager, by, viewer.scope, &mut facts).await;
     let sections = add_sections(&sessions, viewer.scope, &mut facts);
     let problems = manager.view(by, |state| {
@@ -200,6 +205,8 @@ fn add_answers(state: &State, answers: &NodeAnswers, facts: &mut ProblemFacts) {
             service: task.service.clone(),
             refusal: task.refusal.clone(),
         }));
+        let unknown = answer.unknown_services.iter().filter_map(|name| name.parse().ok());
+        facts.unknown_services.extend(unknown.map(|service| RefusedStart { node, service }));
         facts.restarts.extend(answer.restarts.iter().map(|it| StoppedRestart {
             node,
             service: it.service.clone(),
@@ -233,6 +240,10 @@ fn add_answers(state: &State, answers: &NodeAnswers, facts: &mut ProblemFacts) {
                 is_restart: end.restart,
             })
         };
-        facts.ends.extend(reads::current_ends(state, node, answer).filter_map(end));
+        facts.ends.extend(
+            reads::current_ends(state, node, answer)
+                .filter(|end| !end.is_in_rollout)
+                .filter_map(end),
+        );
     }
 }

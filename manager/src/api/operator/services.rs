@@ -497,6 +497,10 @@ pub(super) fn info(seen: ScopedState<'_>, service: &Service) -> v1::ServiceInfo 
         previous: service.previous.as_ref().map(|before| spec(seen, before)),
         running: u32::try_from(running).unwrap_or(u32::MAX),
         retained: retained.collect(),
+        has_failed_rollout: state
+            .rollouts()
+            .get(&service.id)
+            .is_some_and(|rollout| rollout.progress.needs_attention()),
     }
 }
 

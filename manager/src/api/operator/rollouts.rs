@@ -1,0 +1,107 @@
+//! Shows the health of services after a change. It asks afresh, because the leader's record may be seconds old.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+
+use keyhole_evidence::rollout::{Phase, Report};
+use keyhole_proto::v1::{self, rollout_info};
+use keyhole_state::problems::Problem;
+use keyhole_state::{LookupIntent, Scope, ScopedState};
+use tonic::Status;
+
+use crate::authz::{Action, Authorized, act};
+use crate::manager::Manager;
+use crate::rollouts::{ObservedRollout, Purpose, SERVICES_PER_QUESTION, observe, unobserved};
+use crate::status::rejected;
+
+pub(super) async fn status(
+    manager: &Manager,
+    by: &Authorized<act::SecretStatus>,
+    request: v1::RolloutStatusRequest,
+) -> Result<v1::RolloutList, Status> {
+    let services = manager.read_scoped(by, |seen| {
+        let mut carriers = BTreeSet::new();
+        for text in &request.secrets {
+            let secret =
+                seen.find_secret(text, LookupIntent::Show).map_err(|why| rejected(&why))?;
+            carriers.extend(seen.state.carriers_of(secret.id).map(|carrier| carrier.id));
+        }
+        let affected = seen
+            .state
+            .rollouts()
+            .values()
+            .filter(|rollout| !rollout.secrets.is_disjoint(&carriers));
+        Ok::<Vec<_>, Status>(affected.map(|rollout| rollout.service).collect())
+    })?;
+    let observed = observe(manager, by, &services, Purpose::Show).await;
+    let rollouts =
+        manager.read_scoped(by, |seen| observed.iter().filter_map(|one| info(seen, one)).collect());
+    Ok(v1::RolloutList { rollouts, age: observed.iter().map(|one| one.age).max().unwrap_or(0) })
+}
+
+fn info(seen: ScopedState<'_>, observed: &ObservedRollout) -> Option<v1::RolloutInfo> {
+    let state = seen.state;
+    let service = state.services().get(&observed.rollout.service)?;
+    let report = Report::new(seen, service, &observed.rollout, &observed.seen);
+    let (phase, changed_half) = match report.assessment.phase {
+        Phase::Healthy => (rollout_info::Phase::Healthy, None),
+        Phase::Waiting(_) | Phase::Unanswered(_) => (rollout_info::Phase::Waiting, None),
+        Phase::Failed(_) => (rollout_info::Phase::Failed, None),
+        Phase::Held(mismatch) => {
+            (rollout_info::Phase::Held, mismatch.changed_half().and_then(|id| seen.secret(id)))
+        }
+    };
+    let info = v1::RolloutInfo {
+        phase: phase.into(),
+        changed_half: changed_half.map(|secret| secret.id.to_string()),
+        ..Default::default()
+    };
+    if seen.service(service.id).is_none() {
+        return (phase != rollout_info::Phase::Healthy).then_some(info);
+    }
+    let canaries = state
+        .tasks_of_service(service.id)
+        .filter(|task| state.is_canary(task) && state.joins_rollouts(task.node));
+    Some(v1::RolloutInfo {
+        service: service.name.to_string(),
+        summary: report.summary(),
+        advice: report.advice(),
+        notes: report.notes(),
+        canary_doubts: canaries
+            .filter_map(|task| Some((task.id.to_string(), report.doubt_about(task)?)))
+            .collect(),
+        ..info
+    })
+}
+
+/// The lines for `keyhole status`. Beyond the most recent rollouts, they come from the leader's record.
+pub(super) async fn problems<A: Action>(
+    manager: &Manager,
+    by: &Authorized<A>,
+    scope: &Scope,
+) -> Vec<Problem> {
+    let (recent, mut observed) = manager.view(by, |state| {
+        let seen = state.scoped_to(scope);
+        let mut visible: Vec<_> = state
+            .rollouts()
+            .values()
+            .filter(|rollout| seen.service(rollout.service).is_some())
+            .collect();
+        visible.sort_by_key(|rollout| Reverse(rollout.index));
+        let mut older = visible.split_off(visible.len().min(SERVICES_PER_QUESTION));
+        older.retain(|rollout| {
+            rollout.progress.needs_attention() || !rollout.progress.restarts.is_empty()
+        });
+        let [recent, older] =
+            [visible, older].map(|all| Vec::from_iter(all.iter().map(|rollout| rollout.service)));
+        (recent, unobserved(state, &older))
+    });
+    observed.extend(observe(manager, by, &recent, Purpose::Show).await);
+    manager.view(by, |state| {
+        let viewer = state.scoped_to(scope);
+        let lines = observed.iter().filter_map(|ObservedRollout { rollout, seen, .. }| {
+            Some(Report::new(viewer, viewer.service(rollout.service)?, rollout, seen).problems())
+        });
+        lines.flatten().collect()
+    })
+}
