@@ -79,6 +79,20 @@ pub(crate) fn result_lines(changed: &[v1::SecretChanged]) -> String {
     results.map(|result| format!("{}: version {}\n", result.name, result.version)).collect()
 }
 
+/// The health of the services that have got these secrets. Managers before 0.4 have no rollouts.
+pub(crate) async fn rollouts(
+    manager: &mut ManagerClient,
+    changed: &[v1::SecretChanged],
+) -> Result<tonic::Response<v1::RolloutList>, tonic::Status> {
+    let secrets = changed.iter().map(|secret| secret.id.clone()).collect();
+    match manager.api.rollout_status(v1::RolloutStatusRequest { secrets }).await {
+        Err(status) if status.code() == tonic::Code::Unimplemented => {
+            Ok(v1::RolloutList::default().into())
+        }
+        answer => answer,
+    }
+}
+
 /// Creates each secret that does not exist, and rotates each one that has another value. `items` are
 /// names and values, and `request` has everything else. The result has the order of `items`. Each value
 /// is sealed before the next one is taken.

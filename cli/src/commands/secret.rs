@@ -6,6 +6,7 @@ pub(super) mod canary;
 mod change;
 mod delivery;
 mod import;
+mod read_wait;
 pub(super) mod readers;
 mod remove;
 mod renew;

@@ -3,7 +3,7 @@
 //! Invariant: a command here does no harm if it is copied without thought. `reads=each-use` would hide a
 //! program that reads only at its start, and a signal kills a program that does not expect it.
 
-use keyhole_domain::{HoldKind, ReadPattern, SecretName};
+use keyhole_domain::{HoldKind, OnRotate, ReadPattern, SecretName};
 use keyhole_proto::v1;
 use keyhole_wire::records::hold_kind_in;
 
@@ -19,6 +19,12 @@ pub(in crate::commands) fn lines(secret: &v1::SecretDelivery) -> Vec<String> {
         return Vec::new();
     };
     let service = &task.service;
+    // A restart by hand would take down the replicas that a paused rollout protects.
+    if !task.is_revoked && task.on_rotate.parse().is_ok_and(OnRotate::is_restart) {
+        return vec![format!(
+            "Keyhole restarts the tasks of {service}; before you restart one by hand, see 'keyhole status'."
+        )];
+    }
     let needs_restart = task.is_revoked
         || outdated(task).any(|holder| hold_kind_in(holder) == HoldKind::InitContainer);
     let action = if needs_restart { "restart" } else { "reload or restart" };

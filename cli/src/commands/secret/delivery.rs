@@ -1,22 +1,21 @@
 //! `--wait` after a change.
 
-use std::collections::BTreeMap;
 use std::str::FromStr;
 use std::time::Duration;
 
 use clap::Args;
 use keyhole_proto::v1;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, timeout_at};
 
-use super::{advice, readers, survival};
-use crate::client::manager::{ManagerClient, object};
+use super::read_wait;
+use crate::client::manager::ManagerClient;
 use crate::terminal::console::Console;
 use crate::terminal::failure::Failure;
 
 /// Options for waiting until a change has reached the nodes.
 #[derive(Debug, Args)]
 pub(crate) struct WaitOptions {
-    /// Wait until all nodes show the change; with =read, until nobody has an old version
+    /// Wait until all nodes show the change; with =read, until nobody has an old version and the tasks are healthy
     #[arg(long, value_name = "read", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     wait: Option<WaitFor>,
     /// Stop waiting after this time, with exit code 1
@@ -52,14 +51,8 @@ impl FromStr for WaitFor {
     }
 }
 
-/// The time between two looks at who has read a secret.
+/// The time between two reports of progress.
 const LOOK_INTERVAL: Duration = Duration::from_millis(500);
-/// How long a restarted program may take to read the new version, without `--wait-timeout`.
-const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(60);
-/// How much longer than `--wait-timeout` the command waits to see that programs survive.
-const TRIAL_TIMEOUT: Duration = Duration::from_secs(3);
-/// How many programs an error names.
-const NAMED: usize = 20;
 /// The longest wait is 100 years. The sum of a larger limit and the current time could overflow.
 const MAX_WAIT_TIMEOUT: Duration = Duration::from_secs(3_600 * 24 * 36_500);
 
@@ -123,42 +116,10 @@ impl WaitOptions {
         )
         .await?;
         match self.wait {
-            Some(WaitFor::Read) => self.until_read(manager, console, changed, began).await,
+            Some(WaitFor::Read) => {
+                read_wait::run(manager, console, changed, began, self.wait_timeout).await
+            }
             _ => Ok(()),
-        }
-    }
-
-    /// Waits until no process has an old version of the secrets, and the programs have survived the new one.
-    async fn until_read(
-        &self,
-        manager: &mut ManagerClient,
-        console: &mut Console,
-        changed: &[v1::SecretChanged],
-        began: Instant,
-    ) -> Result<(), Failure> {
-        loop {
-            let mut look = Look::default();
-            for secret in changed {
-                let status = manager.api.secret_status(object(&secret.id)).await;
-                let status = status.map_err(|status| {
-                    Failure::while_waiting("the change is made", "secret status", &status)
-                })?;
-                look.add(secret, status.get_ref())?;
-            }
-            let users = look.users.keys();
-            let open: Vec<&String> = users.chain(&look.unproven).chain(&look.lacking).collect();
-            let is_only_lacking = open.len() == look.lacking.len();
-            let limit = self.wait_timeout.or(is_only_lacking.then_some(SUCCESSOR_TIMEOUT));
-            // A short limit must not fail only because the last program has to be watched for a moment.
-            let grace = if look.users.is_empty() { TRIAL_TIMEOUT } else { Duration::ZERO };
-            let is_late = limit.is_some_and(|limit| began.elapsed() >= limit.saturating_add(grace));
-            if let (Some(first), true) = (open.first(), look.deaths.is_empty() && !is_late) {
-                console.waiting(&format!("{} left, such as {first}", open.len()), began.elapsed());
-                sleep(LOOK_INTERVAL).await;
-                continue;
-            }
-            console.progress("");
-            return look.outcome(console);
         }
     }
 
@@ -225,89 +186,6 @@ impl WaitOptions {
             });
         }
         Ok(())
-    }
-}
-
-/// What one look at the changed secrets has shown.
-#[derive(Default)]
-struct Look {
-    /// Each task with an old version, and the names of the secrets of which that is true.
-    users: BTreeMap<String, Vec<String>>,
-    unproven: Vec<String>,
-    /// Restarted programs without a successor.
-    lacking: Vec<String>,
-    deaths: Vec<String>,
-    /// The commands that take the change back.
-    rollbacks: Vec<String>,
-    advice: Vec<String>,
-    /// What a success rests on.
-    evidence: Vec<String>,
-}
-
-impl Look {
-    fn add(
-        &mut self,
-        changed: &v1::SecretChanged,
-        status: &v1::SecretDelivery,
-    ) -> Result<(), Failure> {
-        let name = &changed.name;
-        if status.current != changed.version {
-            return Err(Failure::new(format!(
-                "{name} was changed again meanwhile, and is at version {} now; see 'keyhole secret status {name}'",
-                status.current
-            )));
-        }
-        let named = |texts: Vec<String>| texts.into_iter().map(|text| format!("{name}: {text}"));
-        for user in readers::users(status) {
-            self.users.entry(user).or_default().push(name.clone());
-        }
-        self.evidence.extend(named(vec![readers::evidence(status)]));
-        self.evidence.extend(named(readers::idle_holders(status)));
-        self.unproven.extend(named(survival::unproven(status)));
-        self.lacking.extend(named(survival::without_successor(status)));
-        self.deaths.extend(named(survival::deaths(status)));
-        self.rollbacks
-            .extend((status.previous != 0).then(|| format!("'keyhole secret rollback {name}'")));
-        if self.advice.is_empty() {
-            self.advice = advice::lines(status);
-        }
-        Ok(())
-    }
-
-    fn outcome(self, console: &mut Console) -> Result<(), Failure> {
-        let back = match self.rollbacks.as_slice() {
-            [] => "rotate to a value that works".to_owned(),
-            rollbacks => format!("go back with {}", some_of(rollbacks, " and ")),
-        };
-        let why = if !self.deaths.is_empty() {
-            format!("programs have ended: {}; {back}", some_of(&self.deaths, "; "))
-        } else if !self.users.is_empty() {
-            let users =
-                self.users.iter().map(|(user, names)| format!("{}: {user}", names.join(", ")));
-            let mut lines: Vec<String> = users.take(NAMED).collect();
-            if self.users.len() > NAMED {
-                lines.push(format!("and {} more", self.users.len() - NAMED));
-            }
-            let failure = Failure::new("the change is made, but old versions are still in use");
-            return Err(failure.with_details(lines).with_details(self.advice));
-        } else if !self.lacking.is_empty() {
-            format!("programs have ended: {}; start them, or {back}", some_of(&self.lacking, "; "))
-        } else if !self.unproven.is_empty() {
-            format!("its outcome is not known for {}", some_of(&self.unproven, "; "))
-        } else {
-            self.evidence.iter().for_each(|line| console.note(line));
-            return Ok(());
-        };
-        Err(Failure::new(format!("the change is made, but {why}")))
-    }
-}
-
-/// The first texts, and how many more there are.
-fn some_of(texts: &[String], between: &str) -> String {
-    let (named, more) = texts.split_at(texts.len().min(NAMED));
-    match more.len() {
-        0 => named.join(between),
-        more => format!("{}{between}{more} more", named.join(between)),
     }
 }
 

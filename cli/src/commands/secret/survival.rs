@@ -1,13 +1,17 @@
-//! Whether programs have survived a new version: the other half of `--wait=read`.
+//! Whether programs have survived their first moments with a new version. Exits count here only below cluster
+//! level 3 and on nodes before 0.4; otherwise a rollout judges them.
 //!
 //! Invariant: a program that has ended has no old version any more, but that is no success.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
+use std::time::Duration;
 
 use keyhole_proto::v1;
 
+/// How long a restarted program may take to read the new version, without `--wait-timeout`.
+pub(super) const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(60);
 /// A successor may have read this many nanoseconds before its node noted the end of its predecessor.
 const OVERLAP: u64 = 2_000_000_000;
 
@@ -16,8 +20,7 @@ const OVERLAP: u64 = 2_000_000_000;
 pub(super) fn deaths(secret: &v1::SecretDelivery) -> Vec<String> {
     let follows_restart =
         |end: &v1::ProgramEnd| restarts(secret).any(|it| it.service == end.service);
-    let died =
-        secret.ends.iter().filter(|end| !end.restart && (end.ran_before || follows_restart(end)));
+    let died = ends(secret).filter(|end| !end.restart && (end.ran_before || follows_restart(end)));
     died.map(describe).collect()
 }
 
@@ -57,8 +60,12 @@ pub(super) fn without_successor(secret: &v1::SecretDelivery) -> Vec<String> {
     lacking.map(|end| format!("{}, and no successor has read it", describe(end))).collect()
 }
 
+fn ends(secret: &v1::SecretDelivery) -> impl Iterator<Item = &v1::ProgramEnd> {
+    secret.ends.iter().filter(|end| !end.is_in_rollout)
+}
+
 fn restarts(secret: &v1::SecretDelivery) -> impl Iterator<Item = &v1::ProgramEnd> {
-    secret.ends.iter().filter(|end| end.restart && end.ran_before)
+    ends(secret).filter(|end| end.restart && end.ran_before)
 }
 
 fn trial(task: &v1::TaskDelivery) -> v1::Trial {
