@@ -55,6 +55,7 @@ impl SecretApplyArgs {
         let labels = labels::checked(&self.label)?;
         let expires_at = self.expiry.checked(console)?;
         let options = if self.template { self.value.for_templates() } else { self.value };
+        self.canary.warn_of_only_replicas(global, &self.what, console).await?;
         let values = values::read(items, options, console)?;
         let mut manager = ManagerClient::connect(global).await?;
         let request = v1::ApplySecretsRequest {

@@ -4,7 +4,7 @@
 
 mod judge;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::process::Stdio;
 use std::time::Duration;
 
@@ -17,8 +17,9 @@ use tokio::time::{Instant, sleep, timeout};
 pub(in crate::commands) use self::judge::place;
 use self::judge::{Finding, Judge};
 use super::delivery::WaitOptions;
+use super::values;
 use crate::client::manager::{ManagerClient, object};
-use crate::client::secrets::result_lines;
+use crate::client::secrets::{result_lines, rollouts};
 use crate::options::global::GlobalOptions;
 use crate::terminal::console::Console;
 use crate::terminal::failure::Failure;
@@ -35,7 +36,7 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(60);
 #[derive(Debug, Args)]
 #[command(group(ArgGroup::new("trial").multiple(true)))]
 pub(super) struct CanaryOptions {
-    /// Try it in one task of each service, whose program has to read it and run for this time [default: 30s]
+    /// Try it in one task of each service, whose program has to read it and stay healthy for this time [default: 30s]
     #[arg(long, value_name = "TIME", num_args = 0..=1, require_equals = true, default_missing_value = "30s", value_parser = humantime::parse_duration, group = "trial")]
     canary: Option<Duration>,
     /// Try it in this task
@@ -71,6 +72,41 @@ impl CanaryOptions {
         // An older manager would give the value to all tasks.
         manager.require_level(2, "--canary").await?;
         Ok(Some(v1::TrialRequest { tasks: self.canary_task.clone() }))
+    }
+
+    pub(super) async fn warn_of_only_replicas(
+        &self,
+        global: &GlobalOptions,
+        what: &[String],
+        console: &mut Console,
+    ) -> Result<(), Failure> {
+        if !self.is_on() {
+            return Ok(());
+        }
+        let mut manager = ManagerClient::connect(global).await?;
+        let mut services: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
+        for item in values::items(what)? {
+            // The request itself reports a secret that does not exist.
+            let Ok(status) = manager.api.secret_status(object(&item.name)).await else { continue };
+            let status = status.into_inner();
+            for task in status
+                .tasks
+                .into_iter()
+                .filter(|task| !task.task.is_empty() && task.entitled >= status.current)
+            {
+                services.entry(task.service).or_default().insert(task.task);
+            }
+        }
+        let is_chosen = |task: &String| {
+            self.canary_task.is_empty()
+                || self.canary_task.iter().any(|prefix| task.starts_with(prefix))
+        };
+        for (service, tasks) in services {
+            if tasks.len() == 1 && tasks.iter().all(is_chosen) {
+                console.warn(&format!("the canary is the only task of {service}, so a bad value takes the service down"));
+            }
+        }
+        Ok(())
     }
 
     /// Follows the trial of these versions to its end.
@@ -123,12 +159,14 @@ impl CanaryOptions {
         console: &mut Console,
     ) -> Result<Result<String, String>, Failure> {
         let survival = self.canary.unwrap_or(DEFAULT_SURVIVAL_DELAY);
-        let mut judge = Judge::new(survival);
+        let mut judge = Judge::new(survival, self.check.is_some());
         let began = Instant::now();
         let mut check = self.check.as_deref();
         loop {
             let statuses = trial.look().await?;
-            match judge.look(&statuses, began.elapsed()) {
+            let secrets = trial.secrets;
+            let health = trial.ask(async |manager| rollouts(manager, secrets).await).await?;
+            match judge.look_with_health(&statuses, &health.rollouts, began.elapsed()) {
                 Finding::Failed(why) => return Ok(Err(why)),
                 Finding::Open(what) => console.progress(&what),
                 Finding::Passed(mut lines) => {

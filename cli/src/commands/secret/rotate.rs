@@ -63,6 +63,7 @@ impl SecretRotateArgs {
             return renew::run(self.what, self.now, &self.wait, &mut manager, console).await;
         }
         let expires_at = self.expiry.checked(console)?;
+        self.canary.warn_of_only_replicas(global, &self.what, console).await?;
         let values = values::read(values::items(&self.what)?, self.value, console)?;
         let mut manager = ManagerClient::connect(global).await?;
         let trial = self.canary.request(&mut manager).await?;

@@ -120,15 +120,18 @@ impl<'a> Report<'a> {
     }
 
     /// Why a canary does not count as healthy. `None` if it does.
-    pub fn doubt_about(&self, canary: &Task) -> Option<String> {
+    pub fn doubt_about(&self, canary: &Task) -> Option<(FindingKind, String)> {
         let mut replicas = self.inputs.replicas_of(canary.id).peekable();
         if replicas.peek().is_none() {
-            return Some(format!(
+            let text = format!(
                 "node {} reports no running program of the canary",
                 self.hostname(canary.node)
-            ));
+            );
+            return Some((FindingKind::Missing, text));
         }
-        replicas.find_map(|replica| self.inputs.doubt(replica)).map(|doubt| self.describe(&doubt))
+        replicas
+            .find_map(|replica| self.inputs.doubt(replica))
+            .map(|doubt| (doubt.kind, self.describe(&doubt)))
     }
 
     /// The lines for `keyhole status`.

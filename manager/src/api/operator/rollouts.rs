@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use keyhole_evidence::rollout::{Phase, Report};
 use keyhole_proto::v1::{self, rollout_info};
 use keyhole_state::problems::Problem;
-use keyhole_state::{LookupIntent, Scope, ScopedState};
+use keyhole_state::{FindingKind, LookupIntent, Scope, ScopedState};
 use tonic::Status;
 
 use crate::authz::{Action, Authorized, act};
@@ -62,14 +62,19 @@ fn info(seen: ScopedState<'_>, observed: &ObservedRollout) -> Option<v1::Rollout
     let canaries = state
         .tasks_of_service(service.id)
         .filter(|task| state.is_canary(task) && state.joins_rollouts(task.node));
+    let doubts = canaries.filter_map(|task| {
+        let (kind, text) = report.doubt_about(task)?;
+        Some((
+            task.id.to_string(),
+            rollout_info::Doubt { text, is_monitored: kind == FindingKind::Monitored },
+        ))
+    });
     Some(v1::RolloutInfo {
         service: service.name.to_string(),
         summary: report.summary(),
         advice: report.advice(),
         notes: report.notes(),
-        canary_doubts: canaries
-            .filter_map(|task| Some((task.id.to_string(), report.doubt_about(task)?)))
-            .collect(),
+        canary_doubts: doubts.collect(),
         ..info
     })
 }

@@ -7,13 +7,14 @@ use std::time::Duration;
 
 use keyhole_domain::Verdict;
 use keyhole_proto::v1;
+use keyhole_proto::v1::rollout_info::Phase;
 
-use crate::commands::secret::readers;
+use crate::commands::secret::{read_wait, readers};
 use crate::terminal::render::listing::short;
 
 /// A program gets as long to read as it has to survive, but at least this long.
 const MIN_READ_TIMEOUT: Duration = Duration::from_secs(5);
-/// What a restart may take beyond that.
+/// What a restart may take beyond that, and a canary to become healthy after its time.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a node may be silent, or old workers may linger, after the time is over.
 const DOUBT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -45,6 +46,10 @@ pub(super) struct Judge {
     /// By secret and task.
     lineages: BTreeMap<(String, String), Lineage>,
     has_restart: bool,
+    /// Whether `--check` will ask the application itself.
+    has_check: bool,
+    /// Since when only the canaries' health is awaited.
+    awaits_health: Option<Duration>,
 }
 
 /// Such as `task 6nypk45s3v3u of web on node-2`.
@@ -60,12 +65,49 @@ fn seconds(time: Duration) -> String {
 }
 
 impl Judge {
-    pub(super) fn new(survival: Duration) -> Self {
-        Self { survival, lineages: BTreeMap::new(), has_restart: false }
+    pub(super) fn new(survival: Duration, has_check: bool) -> Self {
+        Self {
+            survival,
+            lineages: BTreeMap::new(),
+            has_restart: false,
+            has_check,
+            awaits_health: None,
+        }
     }
 
     /// `now` is the time since the trial began.
-    pub(super) fn look(&mut self, statuses: &[v1::SecretDelivery], now: Duration) -> Finding {
+    pub(super) fn look_with_health(
+        &mut self,
+        statuses: &[v1::SecretDelivery],
+        rollouts: &[v1::RolloutInfo],
+        now: Duration,
+    ) -> Finding {
+        let canaries =
+            || statuses.iter().flat_map(|status| &status.trial).flat_map(|trial| &trial.canaries);
+        let tried: Vec<_> = rollouts
+            .iter()
+            .filter(|rollout| canaries().any(|canary| canary.service == rollout.service))
+            .collect();
+        let failed =
+            tried.iter().find(|rollout| [Phase::Failed, Phase::Held].contains(&rollout.phase()));
+        let doubt = canaries().find_map(|canary| {
+            tried.iter().find_map(|rollout| rollout.canary_doubts.get(&canary.task))
+        });
+        match (self.look(statuses, now), failed, doubt) {
+            (_, Some(rollout), _) => Finding::Failed(read_wait::describe(rollout)),
+            (Finding::Passed(_), None, Some(doubt)) => {
+                let waited = now.saturating_sub(*self.awaits_health.get_or_insert(now));
+                if doubt.is_monitored || waited < RESTART_TIMEOUT {
+                    Finding::Open(doubt.text.clone())
+                } else {
+                    Finding::Failed(doubt.text.clone())
+                }
+            }
+            (finding, ..) => finding,
+        }
+    }
+
+    fn look(&mut self, statuses: &[v1::SecretDelivery], now: Duration) -> Finding {
         let mut evidence = Vec::new();
         let mut open = None;
         for status in statuses {
@@ -175,13 +217,18 @@ impl Judge {
                 seconds(left)
             ));
         }
-        let old = files.iter().flat_map(|file| readers::outdated(file)).next();
+        // Old workers may be finishing long connections. Only a check can tell that from a refused reload.
+        let old = if self.has_check {
+            None
+        } else {
+            files.iter().flat_map(|file| readers::outdated(file)).next()
+        };
         let is_current = |file: &&v1::TaskDelivery| {
-            file.version == version && readers::is_outdated(file) == Verdict::No
+            file.version == version && (self.has_check || readers::is_outdated(file) == Verdict::No)
         };
         let doubt = match old {
             Some(old) => format!(
-                "in {place}, {}, pid {}, still has version {} of {name}, so the new one may have been refused",
+                "in {place}, {}, pid {}, still has version {} of {name}, so the new one may have been refused (--check can tell)",
                 old.program, old.pid, old.version
             ),
             None if !is_known || !files.iter().all(is_current) => {
@@ -236,7 +283,7 @@ mod tests {
 
     /// The finding of the last look. Each look has its second.
     fn last(looks: &[(u64, v1::SecretDelivery)]) -> String {
-        let mut judge = Judge::new(Duration::from_secs(30));
+        let mut judge = Judge::new(Duration::from_secs(30), false);
         let mut findings: Vec<_> = looks
             .iter()
             .map(|(at, it)| judge.look(std::slice::from_ref(it), Duration::from_secs(*at)))
