@@ -1,0 +1,187 @@
+//! The rules of rollouts against simulated replicas, with minutes that take no time (GUARANTEES G38).
+
+#![expect(clippy::unwrap_used, reason = "a step that fails here fails the test")]
+
+mod world;
+
+use keyhole_domain::Version;
+use keyhole_evidence::rollout::{ExitStatus, Phase};
+use keyhole_state::Platform;
+use keyhole_state::problems::ProblemKind;
+use proptest::prelude::*;
+
+use world::{Value, World};
+
+#[derive(Debug, Clone)]
+enum Step {
+    Rotate(Value),
+    RollBack,
+    Retry,
+    Disconnect(usize),
+    Reconnect,
+}
+
+fn step() -> impl Strategy<Value = Step> {
+    prop_oneof![
+        Just(Step::Rotate(Value::Good)),
+        Just(Step::Rotate(Value::NeverHealthy)),
+        (0..6u64).prop_map(|seconds| Step::Rotate(Value::ExitsAfter(seconds))),
+        Just(Step::RollBack),
+        Just(Step::Retry),
+        (0..3usize).prop_map(Step::Disconnect),
+        Just(Step::Reconnect),
+    ]
+}
+
+proptest! {
+    #[test]
+    fn two_replicas_always_serve_and_a_good_value_repairs_everything(
+        steps in prop::collection::vec((step(), 0..20u64), 1..9),
+        is_unit in any::<bool>(),
+        has_policy in any::<bool>(),
+    ) {
+        let mut world = World::new(if is_unit { Platform::Unit } else { Platform::Supervised }, "restart");
+        world.has_policy = has_policy || !is_unit;
+        for (step, seconds) in steps {
+            match step {
+                Step::Rotate(value) => world.rotate(value),
+                Step::RollBack => world.roll_back(Version::FIRST),
+                Step::Retry => world.roll_back(world.current()),
+                Step::Disconnect(number) => world.apps[number].is_offline = true,
+                Step::Reconnect => world.apps.iter_mut().for_each(|app| app.is_offline = false),
+            }
+            for _ in 0..seconds {
+                world.wait(1);
+                prop_assert!(world.serving().len() == 3 || !world.problems().is_empty());
+                if world.phase() == Some(Phase::Healthy) && world.apps.iter().all(|app| !app.is_offline) {
+                    prop_assert_eq!(world.serving(), [world.current(); 3]);
+                    prop_assert_eq!(world.value(world.current()), Value::Good);
+                }
+            }
+        }
+        world.apps.iter_mut().for_each(|app| app.is_offline = false);
+        world.rotate(Value::Good);
+        world.wait(110);
+        prop_assert_eq!(world.fewest, 2);
+        prop_assert_eq!(world.serving(), [world.current(); 3]);
+        prop_assert_eq!(world.problems(), []);
+    }
+}
+
+#[test]
+fn each_replica_restarts_once_in_batches_and_the_rollout_is_forgotten() {
+    for (parallelism, fewest) in [(None, 2), (Some(2), 1), (Some(0), 0)] {
+        let mut world = World::new(Platform::Supervised, "restart");
+        world.update(|spec| spec.update.parallelism = parallelism);
+        world.rotate(Value::Good);
+        world.wait(590);
+        assert_eq!(
+            (world.orders.len(), world.fewest, world.phase()),
+            (3, fewest, Some(Phase::Healthy))
+        );
+        world.wait(60);
+        assert_eq!(world.phase(), None);
+    }
+}
+
+#[test]
+fn a_successor_that_stays_unhealthy_pauses_the_rollout_after_five_minutes() {
+    let mut world = World::new(Platform::Unit, "restart");
+    world.rotate(Value::NeverHealthy);
+    world.wait(295);
+    assert!(matches!(world.phase(), Some(Phase::Waiting(_))));
+    world.wait(10);
+    assert!(
+        world.problem(ProblemKind::Restart).unwrap().text.contains("is not healthy; 2 tasks keep")
+    );
+    world.rotate(Value::ExitsAfter(0));
+    world.wait(10);
+    let way_back = world.problem(ProblemKind::Restart).unwrap().command;
+    assert_eq!(way_back, "keyhole secret rollback --to 1 pw", "version 2 is bad, too");
+    world.roll_back(Version::FIRST);
+    world.wait(10);
+    assert_eq!(
+        (world.serving(), world.orders.len()),
+        (vec![Version::FIRST; 3], 3),
+        "the other two never restart"
+    );
+}
+
+#[test]
+fn an_update_of_the_service_does_not_give_a_bad_value_to_the_next_replica() {
+    let mut world = World::new(Platform::Unit, "restart");
+    world.rotate(Value::ExitsAfter(0));
+    world.wait(10);
+    world.update(|_| {});
+    world.wait(60);
+    assert_eq!((world.fewest, world.problem(ProblemKind::TasksEnd)), (2, None));
+    assert!(world.problem(ProblemKind::Restart).is_some());
+}
+
+#[test]
+fn the_replica_of_an_offline_node_restarts_when_the_node_is_back() {
+    let mut world = World::new(Platform::Unit, "restart");
+    world.apps[0].is_offline = true;
+    world.rotate(Value::Good);
+    world.wait(3600);
+    assert_eq!(world.orders.len(), 2);
+    world.apps[0].is_offline = false;
+    world.wait(15);
+    assert_eq!((world.orders.len(), world.phase()), (3, Some(Phase::Healthy)));
+}
+
+#[test]
+fn what_would_not_come_back_is_left_alone() {
+    for (platform, how, restarts) in [
+        (Platform::Job, "restart", 0),
+        (Platform::Job, "signal:TERM", 0),
+        (Platform::Process, "restart", 0),
+        (Platform::Process, "signal:TERM", 3),
+    ] {
+        let mut world = World::new(platform, how);
+        world.rotate(Value::Good);
+        world.wait(60);
+        assert_eq!(world.orders.len(), restarts, "{platform:?} with {how}");
+    }
+}
+
+#[test]
+fn a_failure_outlasts_the_rollback_until_the_replica_has_been_healthy_for_a_minute() {
+    let mut world = World::new(Platform::Process, "signal:HUP");
+    world.rotate(Value::Good);
+    world.exit_after_signal(0, ExitStatus::Code(1));
+    world.roll_back(Version::FIRST);
+    world.wait(3600);
+    assert!(world.problem(ProblemKind::TasksEnd).unwrap().text.starts_with("after a change of pw"));
+    world.restart(0);
+    world.wait(55);
+    assert!(world.problem(ProblemKind::TasksEnd).is_some());
+    world.wait(10);
+    assert_eq!(world.problems(), []);
+}
+
+#[test]
+fn only_a_crash_blames_the_value() {
+    let rollback = Some("keyhole secret rollback --to 1 pw");
+    for (status, command) in [
+        (ExitStatus::Code(0), None),
+        (ExitStatus::Stopped, None),
+        (ExitStatus::Signal(15), None),
+        (ExitStatus::Code(143), None),
+        (ExitStatus::Code(1), rollback),
+        (ExitStatus::Signal(11), rollback),
+        (ExitStatus::OutOfMemory, rollback),
+        (ExitStatus::Unknown, rollback),
+        (ExitStatus::Signal(1), Some("keyhole service update --on-rotate restart web")),
+    ] {
+        let mut world = World::new(Platform::Unit, "signal:HUP");
+        world.rotate(Value::Good);
+        world.wait(500);
+        world.exit_after_signal(0, status);
+        assert_eq!(
+            world.problem(ProblemKind::TasksEnd).map(|problem| problem.command).as_deref(),
+            command,
+            "{status:?}"
+        );
+    }
+}

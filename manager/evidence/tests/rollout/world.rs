@@ -1,0 +1,322 @@
+//! Three simulated replicas on three nodes, and a leader that looks at them every second.
+
+use keyhole_domain::{
+    FileMode, Labels, NodeId, OnRotate, SecretId, ServiceId, TaskId, Timestamp, ValueKey, Version,
+};
+use keyhole_evidence::rollout::{
+    Exit, ExitStatus, Health, Observation, Phase, Receipt, Replica, Report,
+};
+use keyhole_state::problems::{Problem, ProblemKind};
+use keyhole_state::*;
+
+const SECOND: u64 = 1_000_000_000;
+const START_SECONDS: u64 = 2;
+
+/// What the application does with a value.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Value {
+    Good,
+    ExitsAfter(u64),
+    NeverHealthy,
+}
+
+#[derive(Debug)]
+pub(crate) struct App {
+    pub(crate) id: ReplicaRef,
+    pub(crate) version: Version,
+    pub(crate) receipt: Receipt,
+    pub(crate) is_running: bool,
+    pub(crate) is_offline: bool,
+}
+
+pub(crate) struct World {
+    pub(crate) state: State,
+    pub(crate) now: Timestamp,
+    pub(crate) apps: Vec<App>,
+    pub(crate) exits: Vec<Exit>,
+    /// Whether a restart policy starts a crashed replica.
+    pub(crate) has_policy: bool,
+    /// The run and the change of each order that a node has carried out.
+    pub(crate) orders: Vec<(String, u64)>,
+    /// The fewest replicas that have served at one moment.
+    pub(crate) fewest: usize,
+    values: Vec<Value>,
+    platform: Platform,
+}
+
+fn secret() -> SecretId {
+    SecretId::from_entropy([1; 16])
+}
+
+fn service() -> ServiceId {
+    ServiceId::from_entropy([1; 16])
+}
+
+fn sealed() -> SealedValue {
+    SealedValue { epoch: 1, salt: [0; 32], ciphertext: vec![0; 17] }
+}
+
+impl World {
+    pub(crate) fn new(platform: Platform, on_rotate: &str) -> Self {
+        let mut world = Self {
+            state: State::default(),
+            now: Timestamp(SECOND),
+            apps: Vec::new(),
+            exits: Vec::new(),
+            has_policy: false,
+            orders: Vec::new(),
+            fewest: 3,
+            values: vec![Value::Good],
+            platform,
+        };
+        world.run(Command::Init(Box::new(fixture::init_cluster())));
+        world.run(Command::RaiseLevel { level: 3, members: [1].into() });
+        world.run(Command::CreateSecret {
+            id: secret(),
+            name: "pw".parse().unwrap(),
+            labels: Labels::default(),
+            value: sealed(),
+        });
+        let grant = GrantRequest {
+            secret: secret(),
+            target: "pw".parse().unwrap(),
+            uid: 0,
+            gid: 0,
+            mode: FileMode::DEFAULT,
+            pinned: None,
+            reads: Default::default(),
+        };
+        let labels = Labels::new([(OnRotate::LABEL.into(), on_rotate.into())].into()).unwrap();
+        let spec = ServiceRequest { labels, grants: vec![grant], ..Default::default() };
+        world.run(Command::CreateService { id: service(), name: "web".parse().unwrap(), spec });
+        for number in 1..=3 {
+            let node = NodeId::from_entropy([number; 16]);
+            world.run(Command::JoinNode {
+                id: node,
+                hostname: format!("host{number}"),
+                machine: String::new(),
+            });
+            world.run(Command::NoteLevel { node, level: 3 });
+            let app = world.start(node);
+            world.apps.push(app);
+        }
+        world.now.0 += 3600 * SECOND;
+        world
+    }
+
+    fn run(&mut self, command: Command) {
+        self.now.0 += 1;
+        let actor = Actor::Local { uid: 0, gid: 0, pid: 1, login_uid: None };
+        self.state
+            .apply(self.state.index() + 1, &Envelope { at: self.now, actor, via: 1, command })
+            .unwrap();
+    }
+
+    pub(crate) fn current(&self) -> Version {
+        self.state.secrets()[&secret()].current
+    }
+
+    pub(crate) fn value(&self, version: Version) -> Value {
+        self.values[version.get() as usize - 1]
+    }
+
+    pub(crate) fn rotate(&mut self, value: Value) {
+        self.values.push(value);
+        let items = vec![RotateItem {
+            id: secret(),
+            version: self.state.secrets()[&secret()].last.next(),
+            value: sealed(),
+        }];
+        self.run(Command::RotateSecrets { items, results: Vec::new(), mismatches: Vec::new() });
+    }
+
+    pub(crate) fn roll_back(&mut self, version: Version) {
+        self.run(Command::RollbackSecrets {
+            targets: vec![ValueKey { secret: secret(), version }],
+            results: Vec::new(),
+            mismatches: Vec::new(),
+        });
+    }
+
+    pub(crate) fn update(&mut self, change: impl FnOnce(&mut ServiceRequest)) {
+        let known = &self.state.services()[&service()];
+        let mut spec = known.spec.request();
+        change(&mut spec);
+        self.run(Command::UpdateService {
+            id: service(),
+            expected: known.index,
+            spec,
+            running: RunningTasks::default(),
+        });
+    }
+
+    fn start(&mut self, node: NodeId) -> App {
+        let task = TaskId::from_entropy(u128::from(self.state.index()).to_be_bytes());
+        self.run(Command::ClaimTask {
+            id: task,
+            service: service(),
+            node,
+            cgroup: String::new(),
+            pod: None,
+            is_running: false,
+            succeeds: None,
+        });
+        let name = if self.platform == Platform::Unit {
+            "web.service".to_owned()
+        } else {
+            task.to_string()
+        };
+        let id = ReplicaRef { node, task, name, run: task.to_string(), platform: self.platform };
+        App {
+            id,
+            version: self.current(),
+            receipt: self.receipt(),
+            is_running: true,
+            is_offline: false,
+        }
+    }
+
+    fn receipt(&self) -> Receipt {
+        Receipt { revision: self.state.revision(), at: self.now }
+    }
+
+    pub(crate) fn restart(&mut self, number: usize) {
+        let node = self.apps[number].id.node;
+        self.stop(number, ExitStatus::Stopped);
+        self.exits
+            .iter_mut()
+            .filter(|exit| exit.id.node == node)
+            .for_each(|exit| exit.can_start = false);
+        self.apps[number] = self.start(node);
+    }
+
+    fn stop(&mut self, number: usize, status: ExitStatus) {
+        let app = &mut self.apps[number];
+        if std::mem::take(&mut app.is_running) {
+            let App { ref id, receipt, .. } = *app;
+            let end = Command::EndTask { id: id.task, node: id.node, reason: String::new() };
+            self.exits.push(Exit {
+                id: id.clone(),
+                started_at: receipt.at,
+                at: self.now,
+                status,
+                receipt,
+                is_restarted: self.has_policy,
+                can_start: true,
+            });
+            self.run(end);
+        }
+    }
+
+    /// A replica is notified of the current version, and exits.
+    pub(crate) fn exit_after_signal(&mut self, number: usize, status: ExitStatus) {
+        self.stop(number, status);
+        self.exits.last_mut().unwrap().receipt = self.receipt();
+    }
+
+    fn serves(&self, app: &App) -> bool {
+        app.is_running
+            && self.value(app.version) != Value::NeverHealthy
+            && self.now.0 >= app.receipt.at.0 + START_SECONDS * SECOND
+    }
+
+    pub(crate) fn serving(&self) -> Vec<Version> {
+        self.apps.iter().filter(|app| self.serves(app)).map(|app| app.version).collect()
+    }
+
+    fn observe(&self) -> Observation {
+        let mut seen = Observation { now: self.now, ..Default::default() };
+        for app in &self.apps {
+            if app.is_offline {
+                seen.offline.insert(app.id.node);
+                continue;
+            }
+            seen.exits
+                .extend(self.exits.iter().filter(|exit| exit.id.node == app.id.node).cloned());
+            let (health, after) = if self.serves(app) {
+                (Health::Healthy, START_SECONDS)
+            } else {
+                (Health::Starting, 0)
+            };
+            if app.is_running {
+                seen.replicas.push(Replica {
+                    id: app.id.clone(),
+                    started_at: app.receipt.at,
+                    observed_at: self.now,
+                    health,
+                    health_since: Timestamp(app.receipt.at.0 + after * SECOND),
+                    detail: None,
+                    receipt: app.receipt,
+                    is_outdated: app.version != self.current(),
+                    has_read: app.version == self.current(),
+                });
+            }
+        }
+        seen
+    }
+
+    fn report<T>(&self, show: impl FnOnce(Report<'_>) -> T) -> Option<T> {
+        let rollout = self.state.rollouts().get(&service())?;
+        Some(show(Report::new(
+            self.state.scoped_to(&Scope::ALL),
+            &self.state.services()[&service()],
+            rollout,
+            &self.observe(),
+        )))
+    }
+
+    pub(crate) fn phase(&self) -> Option<Phase> {
+        self.report(|report| report.assessment.phase)
+    }
+
+    pub(crate) fn problems(&self) -> Vec<Problem> {
+        self.report(|report| report.problems()).unwrap_or_default()
+    }
+
+    pub(crate) fn problem(&self, kind: ProblemKind) -> Option<Problem> {
+        self.problems().into_iter().find(|problem| problem.kind == kind)
+    }
+
+    pub(crate) fn wait(&mut self, seconds: u64) {
+        for _ in 0..seconds {
+            self.now.0 += SECOND;
+            (0..self.apps.len()).for_each(|number| self.step_node(number));
+            self.fewest = self.fewest.min(self.serving().len());
+            let Some(assessment) = self.report(|report| report.assessment) else { continue };
+            let expected = self.state.rollouts()[&service()].index;
+            let progress = (!assessment.is_over).then_some(assessment.progress);
+            self.run(Command::UpdateRollouts {
+                updates: vec![RolloutUpdate { service: service(), expected, progress }],
+            });
+        }
+    }
+
+    fn step_node(&mut self, number: usize) {
+        let app = &self.apps[number];
+        if app.is_offline {
+            return;
+        }
+        let rollout = self
+            .state
+            .rollouts()
+            .get(&service())
+            .filter(|rollout| rollout.progress.pause.is_none());
+        let order = rollout.and_then(|rollout| {
+            let is_own = |replica: &&ReplicaRef| {
+                replica.run == app.id.run
+                    || !app.is_running && replica.node == app.id.node && replica.name == app.id.name
+            };
+            Some((rollout.ordered().find(is_own)?.run.clone(), rollout.change.revision.index))
+        });
+        if let Some(order) = order.filter(|order| !self.orders.contains(order)) {
+            self.orders.push(order);
+            self.restart(number);
+        } else if !app.is_running && self.has_policy {
+            self.restart(number);
+        } else if let Value::ExitsAfter(seconds) = self.value(app.version)
+            && self.now.0 >= app.receipt.at.0 + seconds * SECOND
+        {
+            self.stop(number, ExitStatus::Code(1));
+        }
+    }
+}
