@@ -1,7 +1,7 @@
 //! A rotation to a value that cannot work is no success: programs that end of it, and a certificate with
 //! another key.
 
-use keyhole_tests::{Cluster, Machine, Ran, keyhole_binary};
+use keyhole_tests::{Cluster, Machine, Ran, keyhole_binary, wait};
 use rcgen::{CertificateParams, KeyPair};
 
 use crate::readers::job;
@@ -18,10 +18,23 @@ fn rotate(machine: &Machine, value: &str) -> Ran {
     machine.cluster.keyhole_with(rotate, format!("{value}\n").as_bytes())
 }
 
+/// The arguments `crt=FILE` and `key=FILE` for a new pair that expires in this year.
+fn pair(cluster: &Cluster, year: i32) -> [String; 2] {
+    let key = KeyPair::generate().unwrap();
+    let mut params = CertificateParams::default();
+    params.not_after = rcgen::date_time_ymd(year, 1, 1);
+    let certificate = params.self_signed(&key).unwrap();
+    [("crt", certificate.pem()), ("key", key.serialize_pem())].map(|(secret, text)| {
+        let file = cluster.ground().folder().join(format!("{year}.{secret}"));
+        std::fs::write(&file, text).unwrap();
+        format!("{secret}={}", file.display())
+    })
+}
+
 #[track_caller]
 fn assert_names_the_end(ran: &Ran, pid: i32) {
     assert_eq!(ran.code, 1, "{ran:?}");
-    for text in [&format!("pid {pid}"), "ended", "'keyhole secret rollback pw'"] {
+    for text in [&format!("pid {pid}"), "has exited", "keyhole secret rollback --to"] {
         assert!(ran.stderr.contains(text), "{}", ran.stderr);
     }
 }
@@ -78,16 +91,8 @@ fn a_restart_is_a_success_when_its_successor_has_survived() {
 #[ignore = "needs root"]
 fn a_certificate_is_not_separated_from_its_key_unnoticed() {
     let cluster = Cluster::start();
-    let pair = |name: &str| {
-        let key = KeyPair::generate().unwrap();
-        let certificate = CertificateParams::default().self_signed(&key).unwrap();
-        [("crt", certificate.pem()), ("key", key.serialize_pem())].map(|(secret, text)| {
-            let file = cluster.ground().folder().join(name).with_extension(secret);
-            std::fs::write(&file, text).unwrap();
-            format!("{secret}={}", file.display())
-        })
-    };
-    let [[crt1, key1], [crt2, key2], [crt3, _]] = ["one", "two", "three"].map(pair);
+    let [[crt1, key1], [crt2, key2], [crt3, _]] =
+        [2997, 2998, 2999].map(|year| pair(&cluster, year));
     cluster.ok(["secret", "apply", &crt1, &key1]);
     cluster.ok(["service", "create", "web", "--secret", "crt", "--secret", "key"]);
     let versions = || cluster.ok(["secret", "inspect", "-f", "{{.CurrentVersion}}", "crt", "key"]);
@@ -105,4 +110,77 @@ fn a_certificate_is_not_separated_from_its_key_unnoticed() {
     assert_eq!(warnings(&[&key2]), 0);
     assert_eq!(warnings(&[&crt1, &key1]), 0);
     assert_eq!(warnings(&["--force", &crt3, &key2]), 1);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_signal_that_the_program_does_not_handle_is_blamed_in_place_of_the_value() {
+    let machine = machine("signal:USR1");
+    let _task = job(&machine, "read x <pw; echo ready; exec sleep 999");
+    let ran = rotate(&machine, "better");
+    assert!(
+        ran.code == 1 && ran.stderr.contains("does not handle") && !ran.stderr.contains("rollback"),
+        "{ran:?}"
+    );
+}
+
+#[test]
+#[ignore = "needs root"]
+fn the_monitor_period_catches_a_late_crash_after_a_signal() {
+    let machine = machine("signal:HUP");
+    machine.update("jobs", &["--update-monitor", "15s"]);
+    machine.update("jobs", &["--update-parallelism", "2"]);
+    assert!(
+        machine
+            .cluster
+            .ok(["service", "export"])
+            .contains("update-parallelism = 2\nupdate-monitor = \"15s\"")
+    );
+    let task = job(
+        &machine,
+        "trap 'read x <pw; sleep 4; exit 3' HUP; echo ready; while :; do sleep 0.05; done",
+    );
+    assert_names_the_end(&rotate(&machine, "bad"), task.pid());
+}
+
+/// It exits if it is notified of a certificate and a key that do not match.
+const TLS_SERVER: &str = r#"exec python3 -uc 'import signal, ssl, time
+load = lambda *_: ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).load_cert_chain("crt", "key")
+signal.signal(signal.SIGHUP, load); load(); print("ready"); time.sleep(999)'"#;
+
+#[test]
+#[ignore = "needs root"]
+fn a_server_is_never_notified_of_half_a_pair() {
+    let machine = machine("signal:HUP");
+    let cluster = &machine.cluster;
+    let [[crt1, key1], [crt2, key2], [_, key3]] =
+        [2001, 2998, 2999].map(|year| pair(cluster, year));
+    cluster.ok(["secret", "apply", &crt1, &key1]);
+    machine.update("jobs", &["--secret-add", "crt", "--secret-add", "key"]);
+    let mut server = job(&machine, TLS_SERVER);
+    let change = |words: &[&str]| {
+        cluster.keyhole([&["secret"], words, &["--wait=read", "--wait-timeout=20s"]].concat())
+    };
+    let status = || cluster.keyhole(["status", "--format", "json"]).stdout;
+
+    let first = change(&["rotate", &crt2]);
+    assert!(first.code == 0 && first.stderr.contains("only delivered"), "{first:?}");
+    assert_eq!(change(&["rotate", &key3]).code, 1, "the second command has the wrong key");
+    assert!(status().contains("keyhole secret rollback crt=1 key=1"), "{}", status());
+    assert_eq!(change(&["rotate", &key2]).code, 0);
+    assert!(!status().contains("mismatch"));
+    for _ in 0..2 {
+        let back = change(&["rollback", "crt=1", "key=1"]);
+        assert_eq!((back.code, &*back.stdout), (0, "crt: version 1\nkey: version 1\n"), "{back:?}");
+    }
+    assert_eq!(server.ended(), None);
+
+    assert_eq!(change(&["rotate", "--force", &crt2]).code, 1);
+    server.wait();
+    wait::until("the old certificate's warning", || {
+        let status = status();
+        (status.contains("mismatch") && status.contains("jobs uses version 1"))
+            .then_some(())
+            .ok_or(status)
+    });
 }

@@ -48,7 +48,7 @@ const CONTAINERS: [(&str, &str, [&str; 2]); 3] = [
 ];
 
 /// Podman's images and containers are on the disk, like Docker's.
-const PODMAN: &str = r#"
+pub(super) const PODMAN: &str = r#"
 cat > /etc/containers/containers.conf <<END
 [containers]
 default_ulimits = ["nofile=1024:1024", "nproc=1024:1024"]

@@ -80,13 +80,13 @@ fn a_good_value_spreads_after_its_time_and_a_bad_one_ends_one_program() {
     );
     versions_become(cluster, "222");
     let ran = rotate(cluster, &["--canary=20s"], "bad");
-    says(&ran, 1, "after it had read version 4 of pw; version 2 stays");
+    says(&ran, 1, "has exited (exit code 3); version 2 stays");
     let ended = Vec::from_iter(jobs.iter_mut().filter_map(|job| job.ended().map(|_| job.pid())));
     assert!(matches!(ended[..], [pid] if ran.stderr.contains(&format!("pid {pid},"))), "{ended:?}");
     says(
         &cluster.keyhole(["audit", "changes", "--secret", "pw"]),
         0,
-        "secret.trial-failed   pw v4: sh, pid",
+        "secret.trial-failed   pw v4: jobs: sh, pid",
     );
     let exposed =
         cluster.ok(["audit", "exposed", "--service", "jobs", "--format", "{{.Versions}}"]);
@@ -243,7 +243,7 @@ fn of_ten_containers_on_two_nodes_one_is_restarted_with_a_bad_value_and_runs_aga
     let [one, two] = &machines;
     one.connect(two);
     one.ok("keyhole cluster init && echo one | keyhole secret create pw -");
-    one.ok("keyhole service create web --secret pw --on-rotate restart");
+    one.ok("keyhole service create web --secret pw --on-rotate restart --update-parallelism 5 --update-monitor 1s");
     let token = one.ok("keyhole cluster join-token -q worker");
     two.ok(&format!("printf '{token}' | keyhole cluster join 10.0.0.1:7070"));
     for machine in &machines {
@@ -311,6 +311,7 @@ fn only_the_successor_in_the_same_unit_takes_the_place_of_a_canary() {
     });
     let template = "echo '{{ secret `pw` }}' | keyhole secret apply --template env -";
     says(&systemd.run(template), 0, "this ends the trial of pw");
+    assert!(!systemd.ok("keyhole secret history pw").contains("failed"), "it has had no verdict");
 }
 
 #[test]

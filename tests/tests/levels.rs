@@ -74,3 +74,24 @@ fn the_level_rises_only_if_every_manager_answers() {
     third.restart(Signal::KILL);
     assert_eq!(third.ok(["cluster", "status", "-f", "{{.Level}}"]), "1\n");
 }
+
+#[test]
+#[ignore = "needs root"]
+fn below_level_3_a_node_restarts_and_watches_its_tasks_by_itself() {
+    let cluster = upgraded();
+    cluster.ok(["cluster", "update", "--level", "2"]);
+    cluster.ok(["service", "create", "jobs", "--secret", "pw", "--on-rotate", "signal:TERM"]);
+    for words in ["service update jobs --update-monitor 1s", "secret rollback pw other"] {
+        assert!(cluster.refused(words.split(' ')).contains("needs cluster level 3"));
+    }
+    let machine = keyhole_tests::Machine { node: cluster.node(), cluster };
+    let mut task = crate::readers::job(
+        &machine,
+        "trap exit TERM; read x <pw; echo ready; while :; do sleep 0.05; done",
+    );
+    let ran = machine
+        .cluster
+        .keyhole_with(["secret", "rotate", "--wait=read", "--wait-timeout=5s", "pw", "-"], b"new");
+    assert!(ran.code == 1 && ran.stderr.contains("no successor has read it"), "{ran:?}");
+    task.wait();
+}

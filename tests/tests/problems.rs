@@ -143,8 +143,13 @@ fn tasks_that_end_of_a_version() {
     watched.machine.rotate("pw", "bad\n");
     watched.has("tasks_end", "TASKS END jobs");
     watched.machine.node.ok(["node", "reload"]);
-    watched
-        .obey(&watched.has("tasks_end", "TASKS END jobs a task ended just after it got version 2"));
+    watched.obey(&watched.has("tasks_end", "TASKS END jobs after a change of pw, sh, pid"));
+    watched.has("tasks_end", "this clears when its tasks have been healthy for a minute");
+    wait::until("the dismissal", || {
+        watched.obey("keyhole service update --force jobs");
+        let status = watched.obey("keyhole status");
+        if status.contains("TASKS END") { Err(status) } else { Ok(()) }
+    });
     watched.is_well();
 }
 
@@ -386,4 +391,26 @@ fn a_node_that_joins_under_the_name_of_a_forcibly_removed_one() {
     assert!(cluster.ok(["status"]).contains("Nothing needs you"));
     watched.obey(&removal);
     watched.is_well();
+}
+
+#[test]
+#[ignore = "needs root"]
+fn starts_that_are_refused() {
+    let watched = Watched::start();
+    let Machine { node, cluster } = &watched.machine;
+    let updated =
+        cluster.keyhole(["service", "update", "jobs", "--constraint-add", "node.hostname==typo"]);
+    assert!(updated.code == 0 && updated.stderr.contains("no node meets"), "{updated:?}");
+    watched.obey(&has(cluster, watched.metrics, "no_node", "NO NODE jobs", 0));
+    for (service, cure) in
+        [("jobs", "update jobs --constraint-rm node.hostname==typo"), ("new", "create new")]
+    {
+        assert_eq!(
+            keyhole_tests::run(node.command(["run", "--service", service, "--", "true"]), b"").code,
+            125
+        );
+        watched.obey(&watched.has("refused", &format!("REFUSED {service} a task on")));
+        watched.obey(&format!("keyhole service {cure}"));
+        watched.is_well();
+    }
 }

@@ -26,7 +26,7 @@ fn boot(ground: &Ground, units: &[(&str, &str)]) -> Systemd {
     let systemd = Systemd::boot(ground, units);
     std::fs::write(systemd.folder().join("app"), APP).unwrap();
     systemd.start_manager("one\\n");
-    systemd.ok("systemctl start keyhole-node && keyhole service update web --on-rotate restart");
+    systemd.ok("systemctl start keyhole-node && keyhole service update web --on-rotate restart --update-monitor 1s");
     systemd
 }
 
@@ -61,14 +61,12 @@ fn units_take_turns_and_the_turns_stop_when_one_does_not_come_back() {
     systemd.ok("systemctl stop shell; : >/tmp/test/log; touch /tmp/test/log.broken; echo three | keyhole secret rotate pw -");
     wait::until_within(Duration::from_secs(90), "the turns to stop", || {
         let status = systemd.run("keyhole status --format json").stdout;
-        status.contains("the restarts have stopped").then_some(()).ok_or(status)
+        status.contains("the rollout is paused").then_some(()).ok_or(status)
     });
     // A new worker must not go on with the other one.
     systemd.ok("keyhole node reload");
-    systemd.until(
-        "the report",
-        "keyhole status --format json | grep 'the restart of another one has failed'",
-    );
+    systemd
+        .until("the report", "keyhole status --format json | grep '1 task keeps its old version'");
     log_becomes(&systemd, "log", "stop");
     systemd.ok("rm /tmp/test/log.broken; systemctl restart a b");
     systemd.until("the report's end", "! keyhole status | grep RESTART");
@@ -93,7 +91,7 @@ fn containers_take_turns_also_if_one_ignores_the_signal() {
     let systemd = boot(&ground, &[("dockerd.service", DOCKER)]);
     start_engine(&systemd);
     systemd.ok("docker volume create -d keyhole web");
-    let run = "docker run -d --restart always --network none -v web:/run/secrets:ro -v /tmp/test:/t bb sh";
+    let run = "docker run -d --stop-timeout 3 --network none -v web:/run/secrets:ro -v /tmp/test:/t bb sh";
     systemd.ok(&format!("{run} /t/app /t/log && {run} /t/app /t/log"));
     systemd
         .ok(&format!("{run} -c 'read -r it </run/secrets/pw; echo $it >>/t/deaf; exec sleep 999'"));
@@ -106,4 +104,84 @@ fn containers_take_turns_also_if_one_ignores_the_signal() {
         "all to be current",
         "keyhole secret status pw 2>&1 | grep 'nobody uses an old one'",
     );
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_failed_canary_is_started_again_and_a_job_is_left_alone() {
+    let ground = Ground::new();
+    let picky = "[Service]\nLoadCredential=web:/run/keyhole/credentials.sock\nExecStart=/bin/sh /tmp/test/picky\n";
+    let job = WITH_CREDENTIAL.replace("/log", "/job") + "Type=oneshot\n";
+    let systemd = boot(&ground, &[("picky.service", picky), ("job.service", &job)]);
+    let script = "read -r value </run/secrets/pw; echo $value >>/tmp/test/log; [ $value != bad ] && exec sleep 999";
+    std::fs::write(systemd.folder().join("picky"), script).unwrap();
+    systemd.ok("systemctl start picky");
+    log_becomes(&systemd, "log", "one");
+    let ran = systemd.run("echo bad | keyhole secret rotate --canary pw -");
+    assert!(ran.code == 1 && ran.stderr.contains("the only task of web"), "{ran:?}");
+    log_becomes(&systemd, "log", "one bad one");
+
+    systemd.ok("systemctl start --no-block job");
+    log_becomes(&systemd, "job", "one");
+    systemd.ok("echo two | keyhole secret rotate pw -");
+    log_becomes(&systemd, "log", "one bad one two");
+    systemd.until("the rollout", "! keyhole status | grep ROLLOUT");
+    assert!(
+        systemd
+            .run("keyhole secret status --wait=read --wait-timeout 2s pw")
+            .stderr
+            .contains("it is a job")
+    );
+    log_becomes(&systemd, "job", "one");
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_hung_engine_delays_only_the_restarts_and_a_deliberate_stop_is_no_failure() {
+    let ground = Ground::new();
+    let options = "--network none -v web:/run/secrets:ro -v /tmp/test:/t bb sh /t/app";
+    let unit = format!(
+        "[Service]\nExecStart=/usr/bin/docker run --rm --name wrapped {options} /t/wrapped\nExecStop=/usr/bin/docker stop wrapped\n"
+    );
+    let systemd = boot(&ground, &[("dockerd.service", DOCKER), ("wrapped.service", &unit)]);
+    // Many programs exit with an error when they are stopped.
+    std::fs::write(systemd.folder().join("app"), APP.replace("exit' TERM", "exit 1' TERM"))
+        .unwrap();
+    start_engine(&systemd);
+    systemd.ok("docker volume create -d keyhole web && systemctl start wrapped");
+    systemd.ok(&format!("docker run -d --name plain {options} /t/plain && docker run -d --rm --name once {options} /t/once"));
+    ["wrapped", "plain", "once"].iter().for_each(|log| log_becomes(&systemd, log, "one"));
+
+    systemd.ok("systemctl kill --kill-who=main -s STOP dockerd && echo two | keyhole secret rotate --wait pw -");
+    systemd.until("the report", "keyhole secret status --wait=read --wait-timeout 1s pw 2>&1 | grep 'engine or systemd does not answer'");
+    assert_eq!(systemd.log_in("keyhole run --service web -- cat /run/secrets/pw").stdout, "two\n");
+    log_becomes(&systemd, "plain", "one");
+    systemd.ok("systemctl kill --kill-who=main -s CONT dockerd");
+    ["wrapped", "plain"].iter().for_each(|log| log_becomes(&systemd, log, "one stop two"));
+    log_becomes(&systemd, "once", "one");
+    systemd.ok("docker stop once && keyhole secret status --wait=read --wait-timeout 60s pw");
+    systemd.ok("docker stop plain && systemctl stop wrapped && keyhole secret status --wait=read --wait-timeout 60s pw");
+    let status = systemd.ok("keyhole status");
+    assert!(!status.contains("TASKS END"), "{status}");
+}
+
+#[test]
+#[ignore = "needs root"]
+fn containers_of_podman_share_a_task_and_still_restart_one_at_a_time() {
+    let ground = Ground::new();
+    let systemd = boot(&ground, &[]);
+    keyhole_tests::engine::busybox(&systemd.folder().join("image"), &[]);
+    systemd.ok(crate::boots::PODMAN);
+    let run = "podman run -d --restart always --network none -v three:/run/secrets:ro -v /tmp/test:/t bb sh /t/app /t/log";
+    let started = systemd.log_in(&format!("{run} && {run}"));
+    assert_eq!(started.code, 0, "{started:?}");
+    log_becomes(&systemd, "log", "one one");
+    let restarts = "podman inspect -f '{{.RestartCount}}' $(podman ps -q)";
+    systemd.ok("echo two | keyhole secret rotate --wait=read --wait-timeout 60s pw -");
+    log_becomes(&systemd, "log", "one one stop two stop two");
+    assert_eq!(systemd.ok(restarts), "1\n1\n", "without a socket, the restart policy does it");
+    systemd.ok("systemctl start podman.socket; : >/tmp/test/log");
+    systemd.ok("echo three | keyhole secret rotate --wait=read --wait-timeout 60s pw -");
+    log_becomes(&systemd, "log", "stop three stop three");
+    assert!(!systemd.ok(restarts).contains('2'), "with a socket, the engine does it");
 }
