@@ -13,6 +13,7 @@ from pathlib import Path
 
 import bench
 import manual
+import rollout
 from cluster import NODES, Cluster, container, until, volume
 
 SECRET = "/run/secrets/db_password"
@@ -101,6 +102,8 @@ def foreign_pods(cluster: Cluster) -> None:
 
     for pod, words in [("other", "--pods-add shop/other web"), ("open", "--pods-add shop/web open"), ("typo", "wbe not")]:
         until(f"{pod} to say why it waits", partial(waits_with, pod, words))
+    problems = json.loads(cluster.run("keyhole status --format json"))["Problems"]
+    assert {problem["Name"] for problem in problems if problem["Kind"] == "refused"} == {"web", "open", "wbe"}, problems
     in_node = f"kubectl exec -n keyhole {cluster.node_pod()} -- keyhole"
     assert "only for pods" in cluster.refused(f"{in_node} run --service web -- keyhole version")
     cluster.run("keyhole service update web --pods-add 'shop/o*'")
@@ -321,6 +324,8 @@ SCENES = [
     foreign_pods,
     isolation,
     canary,
+    rollout.rollouts,
+    rollout.evictions,
     upgrades,
     killed_container,
     restarted_kubelet,

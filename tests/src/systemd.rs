@@ -159,10 +159,15 @@ impl Systemd {
 
     /// Runs a shell command inside.
     pub fn run(&self, words: &str) -> Ran {
+        run(self.command(words), b"")
+    }
+
+    /// A shell command inside, for another thread to run.
+    pub fn command(&self, words: &str) -> Command {
         let mut command = Command::new("nsenter");
         command.args(["-t", &self.first.to_string(), "-a", "sh", "-c", words]);
         die_with_parent(&mut command, libc::SIGKILL);
-        run(command, b"")
+        command
     }
 
     /// Runs a shell command inside, and returns its standard output. Panics if it fails.

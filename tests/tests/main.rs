@@ -63,6 +63,7 @@ mod readers;
 mod recovery;
 mod reload;
 mod restart;
+mod rollout;
 mod rotator;
 mod sandbox;
 mod semantics_attrs;

@@ -1,0 +1,251 @@
+//! Random good and bad values for three replicas on two nodes, judged by a client (GUARANTEES G38).
+//! `tests/kubernetes/rollout.py` does the same with pods.
+
+use std::time::{Duration, Instant};
+use std::{fs, thread};
+
+use keyhole_tests::systemd::Systemd;
+use keyhole_tests::{Ground, Ran, is_soak, wait};
+
+use crate::history::Choices;
+use crate::systemd::{DOCKER, start_engine};
+
+/// The machine and the port of each replica. The third machine runs the client.
+const REPLICAS: [(usize, u16); 3] = [(0, 8001), (0, 8002), (1, 8003)];
+const MONITOR: Duration = Duration::from_secs(3);
+const UNIT: &str = "[Service]
+Type=notify
+NotifyAccess=all
+LoadCredential=web:/run/keyhole/credentials.sock
+ExecStart=/bin/sh /tmp/test/app %i
+";
+const RECIPIENT: &str = "age1g68xt3369p22u8dn7zy9u00576v5y5chfsyr7zfzq6s8ly2daceqe84enx";
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Platform {
+    Systemd,
+    Docker,
+}
+
+/// Three machines, each with a manager. The first two have a node.
+struct Site {
+    platform: Platform,
+    machines: [Systemd; 3],
+    _grounds: [Ground; 3],
+}
+
+impl Site {
+    fn start(platform: Platform) -> Self {
+        let grounds = [(); 3].map(|()| Ground::new());
+        let units = [("dockerd.service", DOCKER), ("web@.service", UNIT)];
+        let machines = grounds.each_ref().map(|ground| Systemd::boot(ground, &units));
+        for (machine, number) in machines.iter().zip(1..) {
+            machine.ok(&format!("hostname host{number}"));
+            machine.plug_into(&machines[2], &number.to_string());
+            fs::write(machine.folder().join("app"), include_str!("../rollout/app.sh")).unwrap();
+        }
+        let token = machines[0]
+            .ok("keyhole cluster init >&2 && keyhole cluster join-token -q --expiry 1h manager");
+        for machine in &machines[1..] {
+            machine.ok(&format!("printf '{token}' | keyhole cluster join --manager 10.0.0.1:7070"));
+        }
+        let token = machines[0].ok("keyhole cluster join-token -q worker");
+        machines[1].ok(&format!("printf '{token}' | keyhole cluster join 10.0.0.1:7070"));
+        machines[0].ok("keyhole manager ls --wait 3 && echo good | keyhole secret create pw -");
+        machines[0].ok(&format!("keyhole service create web --secret pw --on-rotate restart --update-monitor {MONITOR:?}"));
+        machines[0].ok(&format!("keyhole cluster backup -r {RECIPIENT} /tmp/backup"));
+        let site = Self { platform, machines, _grounds: grounds };
+        site.start_replicas();
+        site.start_client();
+        site
+    }
+
+    fn start_replicas(&self) {
+        if self.platform == Platform::Docker {
+            for machine in &self.machines[..2] {
+                start_engine(machine);
+                machine.ok("docker volume create -d keyhole web");
+            }
+        }
+        for (machine, port) in REPLICAS {
+            self.machines[machine].ok(&match self.platform {
+                Platform::Systemd => format!("systemctl start web@{port}"),
+                Platform::Docker => format!(
+                    "docker run -d --name web{port} --network host -v web:/run/secrets:ro -v /tmp/test/app:/app \
+                     --health-cmd 'busybox wget -qO- 127.0.0.1:{port}' --health-interval 1s bb sh /app {port}"
+                ),
+            });
+        }
+        wait::until_started("the replicas", || self.all_serve("good"));
+    }
+
+    fn start_client(&self) {
+        let client = &self.machines[2];
+        fs::write(client.folder().join("client.py"), include_str!("../rollout/client.py")).unwrap();
+        fs::write(client.folder().join("addresses"), addresses()).unwrap();
+        client.ok("systemd-run -p StandardOutput=file:/tmp/test/served /usr/bin/python3 /tmp/test/client.py /tmp/test/addresses");
+        client.until("the client", "grep good /tmp/test/served");
+    }
+
+    fn set_restart_policy(&self, policy: &str) {
+        for machine in &self.machines[..2] {
+            machine.ok(&match self.platform {
+                Platform::Systemd => format!("echo '{UNIT}Restart={policy}' >/etc/systemd/system/web@.service && systemctl daemon-reload"),
+                Platform::Docker => format!("docker update --restart {policy} $(docker ps -q)"),
+            });
+        }
+    }
+
+    fn all_serve(&self, value: &str) -> Result<(), String> {
+        let served = self.machines[2].run(&format!("curl -s --noproxy '*' {}", addresses())).stdout;
+        if served == format!("{value}\n").repeat(3) { Ok(()) } else { Err(served) }
+    }
+
+    /// Runs a command. Meanwhile, the leader or a node's worker may be killed.
+    fn change(&self, command: &str, choices: &mut Choices) -> (Ran, bool) {
+        let leader = self.machines[2].until(
+            "a leader",
+            "keyhole manager ls --wait 3 --format '{{.Hostname}} {{.Status}}' | grep Leader",
+        );
+        let leader = leader["host".len()..][..1].parse::<usize>().unwrap() - 1;
+        let delay = Duration::from_millis(choices.below(8000) as u64);
+        let fault = match choices.below(4) {
+            0 => Some((leader, "systemctl kill -s KILL keyhole-manager")),
+            1 => Some((
+                choices.below(2),
+                "kill -KILL $(pgrep -o -P $(systemctl show -P MainPID keyhole-node))",
+            )),
+            _ => None,
+        };
+        let operator = &self.machines[(leader + 1) % 3];
+        let version = "keyhole secret inspect -f '{{.CurrentVersion}}' pw";
+        let before = operator.ok(version);
+        let ran = thread::scope(|scope| {
+            let shell = operator.command(command);
+            let running = scope.spawn(|| keyhole_tests::run(shell, b""));
+            if let Some((machine, kill)) = fault {
+                operator.until("the change", &format!("[ $({version}) != {} ]", before.trim()));
+                // The moment of the fault is part of the seed.
+                thread::sleep(delay);
+                self.machines[machine].ok(kill);
+            }
+            running.join().unwrap()
+        });
+        println!("{command} with {fault:?} after {delay:?}: {ran:?}");
+        self.machines[2].until("the managers", "keyhole cluster status --check");
+        for machine in &self.machines[..2] {
+            machine.until("the node", "keyhole node status --wait");
+        }
+        (ran, fault.is_some())
+    }
+
+    fn expect_success(&self, command: &str, value: &str, choices: &mut Choices) {
+        let (mut ran, had_fault) =
+            self.change(&format!("{command} --wait=read --wait-timeout 100s"), choices);
+        if ran.code != 0 && had_fault {
+            ran = self.machines[2].run("keyhole secret status pw --wait=read --wait-timeout 100s");
+        }
+        assert!(ran.code == 0 && ran.stderr.contains("stayed healthy for 3s"), "{ran:?}");
+        self.all_serve(value).unwrap();
+    }
+
+    fn expect_failure(&self, choices: &mut Choices) {
+        let value = ["exit", "late", "hang"][choices.below(3)];
+        // The rollout itself waits five minutes for a replica that hangs.
+        let limit = if value == "hang" { "12s" } else { "100s" };
+        let (ran, had_fault) = self.change(
+            &format!(
+                "echo {value} | keyhole secret rotate pw - --wait=read --wait-timeout {limit}"
+            ),
+            choices,
+        );
+        assert!(
+            ran.code == 1 && (had_fault || value == "hang" || ran.stderr.contains("paused")),
+            "{ran:?}"
+        );
+        let status = self.machines[2].run("keyhole status --check");
+        assert!(
+            status.code == 1
+                && ["RESTART", "ROLLOUT"].iter().any(|line| status.stdout.contains(line)),
+            "{status:?}"
+        );
+    }
+
+    fn run_seed(&self, seed: u64) {
+        println!("KEYHOLE_SEED={seed}");
+        let choices = &mut Choices(seed);
+        let operator = &self.machines[2];
+        self.set_restart_policy(["no", "always"][choices.below(2)]);
+        let good = format!("good{seed}");
+        self.expect_success(&format!("echo {good} | keyhole secret rotate pw -"), &good, choices);
+        operator.until("a clean status", "keyhole status --check");
+        let version = operator.ok("keyhole secret inspect -f '{{.CurrentVersion}}' pw");
+        (0..=choices.below(2)).for_each(|_| self.expect_failure(choices));
+        match choices.below(3) {
+            0 => self.expect_success("echo better | keyhole secret rotate pw -", "better", choices),
+            _ => self.expect_success(
+                &format!("keyhole secret rollback pw --to {}", version.trim()),
+                &good,
+                choices,
+            ),
+        }
+        operator.until(
+            "a clean status",
+            "keyhole service update --force web && keyhole status --check",
+        );
+        let served = fs::read_to_string(operator.folder().join("served")).unwrap();
+        assert!(served.lines().all(|line| line.split(' ').count() >= 2), "seed {seed}:\n{served}");
+    }
+
+    /// Compares a rollout with the same restarts by hand.
+    fn report_added_time(&self) {
+        let began = Instant::now();
+        for (machine, port) in REPLICAS {
+            self.machines[machine].ok(&match self.platform {
+                Platform::Systemd => format!("systemctl restart web@{port}"),
+                Platform::Docker => format!("docker restart web{port} && until docker ps -f name=web{port} | grep -F '(healthy)'; do sleep 0.1; done"),
+            });
+        }
+        let by_hand = began.elapsed();
+        self.machines[2].ok("echo timed | keyhole secret rotate pw - --wait=read");
+        let rollout = (began.elapsed() - by_hand).saturating_sub(3 * MONITOR);
+        println!(
+            "{:?}: three restarts take {by_hand:.1?} by hand, and {rollout:.1?} beside the monitor periods in a rollout",
+            self.platform
+        );
+    }
+}
+
+fn addresses() -> String {
+    REPLICAS.map(|(machine, port)| format!("10.0.0.{}:{port}", machine + 1)).join(" ")
+}
+
+fn run(platform: Platform) {
+    let seeds: Vec<u64> = match std::env::var("KEYHOLE_SEED") {
+        Ok(seed) => vec![seed.parse().unwrap()],
+        Err(_) => (0..if is_soak() { 30 } else { 1 }).collect(),
+    };
+    thread::scope(|scope| {
+        for share in seeds.chunks(10) {
+            scope.spawn(move || {
+                let site = Site::start(platform);
+                share.iter().for_each(|seed| site.run_seed(*seed));
+                if is_soak() {
+                    site.report_added_time();
+                }
+            });
+        }
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn two_of_three_units_always_answer() {
+    run(Platform::Systemd);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn two_of_three_containers_always_answer() {
+    run(Platform::Docker);
+}
