@@ -127,6 +127,7 @@ pages! {
     getting_started: "docs/GETTING-STARTED.md",
     containers: "docs/CONTAINERS.md",
     rotate: "docs/ROTATE.md",
+    rollouts: "docs/ROLLOUTS.md",
     templates: "docs/TEMPLATES.md",
     rotator: "docs/ROTATOR.md",
     stores: "docs/STORES.md",
