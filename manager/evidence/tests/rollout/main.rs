@@ -185,3 +185,13 @@ fn only_a_crash_blames_the_value() {
         );
     }
 }
+
+#[test]
+fn a_task_from_an_old_cache_is_restarted_also_after_the_rollout_is_over() {
+    let mut world = World::new(Platform::Unit, "restart");
+    world.rotate(Value::Good);
+    world.wait(700);
+    world.claim_late(0);
+    world.wait(10);
+    assert_eq!(world.serving(), [world.current(); 3]);
+}

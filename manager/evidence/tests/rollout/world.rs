@@ -208,6 +208,21 @@ impl World {
         }
     }
 
+    /// A replica has started with the first version while its node was offline, and is claimed only now.
+    pub(crate) fn claim_late(&mut self, number: usize) {
+        self.apps[number].version = Version::FIRST;
+        let ReplicaRef { task: id, node, .. } = self.apps[number].id;
+        self.run(Command::ClaimTask {
+            id,
+            service: service(),
+            node,
+            cgroup: String::new(),
+            pod: None,
+            is_running: true,
+            succeeds: None,
+        });
+    }
+
     /// A replica is notified of the current version, and exits.
     pub(crate) fn exit_after_signal(&mut self, number: usize, status: ExitStatus) {
         self.stop(number, status);

@@ -64,6 +64,9 @@ impl State {
         for id in Vec::from_iter(services) {
             affected.entry(id).or_default().extend(self.follow_spec(id, envelope.at, delta));
         }
+        if let Command::ClaimTask { service, is_running: true, .. } = envelope.command {
+            affected.entry(service).or_default().extend(self.follow_late_task(service, delta));
+        }
         for (service, carriers) in affected {
             if !carriers.is_empty() && self.tasks.of_service(service).next().is_some() {
                 let secrets = self.changed_secrets(service, &carriers, &switches);
@@ -123,6 +126,24 @@ impl State {
             .filter(|(old, new)| content(old) != content(new))
             .flat_map(|(old, new)| [old.secret, new.secret])
             .collect()
+    }
+
+    /// A task that has started from its node's cache may have any old version. Returns the secrets for a new rollout.
+    fn follow_late_task(&mut self, id: ServiceId, delta: &mut StateDelta) -> BTreeSet<SecretId> {
+        let paced = self.services.get(&id).filter(|service| service.spec.is_paced());
+        let granted = paced
+            .into_iter()
+            .flat_map(Service::live_grants)
+            .filter_map(|grant| self.secrets.get(&grant.secret));
+        let mut rotated: BTreeSet<SecretId> =
+            granted.filter(|secret| secret.last > Version::FIRST).map(|secret| secret.id).collect();
+        // A new change would resume a paused rollout.
+        if let Some(rollout) = self.rollouts.get_mut(&id) {
+            rollout.secrets.append(&mut rotated);
+            rollout.index = self.index;
+            delta.rows.insert(RowKey::Rollout(id));
+        }
+        rotated
     }
 
     /// What an operator would name to take the change back: the inputs, rather than the results of templates.
