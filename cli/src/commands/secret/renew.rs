@@ -29,6 +29,12 @@ pub(super) async fn run(
     manager: &mut ManagerClient,
     console: &mut Console,
 ) -> Result<(), Failure> {
+    let mut tried = Vec::new();
+    for name in &names {
+        // The request itself reports a secret that does not exist.
+        let status = manager.api.secret_status(object(name)).await.map(tonic::Response::into_inner);
+        tried.extend(status.ok().filter(|status| status.trial.is_some()).map(|status| status.name));
+    }
     let request = v1::AskRotationRequest { secrets: names, now };
     let asked = manager.api.ask_rotation(request).await.map_err(|status| match status.code() {
         // Without a source, this is a command that lacks its file. Managers before 0.2 know no sources.
@@ -39,6 +45,9 @@ pub(super) async fn run(
         _ => Failure::from(status),
     })?;
     let asked = asked.into_inner().rotations;
+    for name in tried {
+        console.warn(&format!("the new credential ends the trial of {name}"));
+    }
     if wait.is_off() {
         return Ok(());
     }
