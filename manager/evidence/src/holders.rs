@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use keyhole_domain::{NodeId, ReadPattern, SecretId, ServiceId, TaskId, Timestamp, Version};
 use keyhole_state::{LookupIntent, Secret, Service, State};
 
-use crate::routes::{Link, Route, contents_of, grantees, routes};
+use crate::routes::{Link, Route, contents_of, grantees, routed_tasks, routes};
 use crate::{Answer, Carrier, Doubt, HeldVersion, Holder, Process, Reason, Reports, TaskReads};
 
 type Finding = (HeldVersion, Reason);
@@ -20,7 +20,7 @@ pub fn holders(state: &State, reports: &Reports, secret: &Secret) -> Vec<Holder>
         let task = if let Link::Task { id, .. } = route.link { Some(id) } else { None };
         let findings = on_route(route, Carrier::new(state, route.carrier, secret), reports);
         holders.extend(findings.into_iter().map(|(version, reason)| Holder {
-            service: route.service_name.clone(),
+            service: route.service_name.to_string(),
             service_id: Some(route.service),
             node: Some(route.node),
             task,
@@ -131,11 +131,7 @@ fn in_unclaimed_tasks(
     secret: &Secret,
     routes: &[Route],
 ) -> Vec<Holder> {
-    let routed = routes.iter().filter_map(|route| match route.link {
-        Link::Task { id, .. } => Some((route.node, route.carrier, id)),
-        _ => None,
-    });
-    let routed: BTreeSet<_> = routed.collect();
+    let routed = routed_tasks(routes);
     let mut holders = Vec::new();
     for (node, carrier, answer) in answers(reports) {
         for (task, reads) in &answer.tasks {
@@ -218,6 +214,9 @@ fn read_histories(
             history.last = history.last.max(Some((read.at, read.version)));
             recorded.insert((node, carrier, service.id));
         }
+    }
+    if answers(reports).all(|(.., answer)| answer.reads_lost_at.is_none()) {
+        return histories;
     }
     for Route { carrier, service, node, .. } in routes {
         let answer = reports.get(node).and_then(|report| report.answers.get(carrier));

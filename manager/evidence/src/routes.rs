@@ -1,6 +1,7 @@
 //! The ways in which a secret may have reached a node. They follow from the state alone.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
 
 use keyhole_domain::{NodeId, ReadPattern, Revision, SecretId, ServiceId, TaskId};
 use keyhole_state::{Revocation, RevokedSecret, Service, State, TaskStanding};
@@ -10,7 +11,7 @@ use keyhole_state::{Revocation, RevokedSecret, Service, State, TaskStanding};
 pub(crate) struct Route {
     pub(crate) carrier: SecretId,
     pub(crate) service: ServiceId,
-    pub(crate) service_name: String,
+    pub(crate) service_name: Rc<str>,
     pub(crate) node: NodeId,
     pub(crate) reads: ReadPattern,
     pub(crate) link: Link,
@@ -63,17 +64,17 @@ pub(crate) fn routes(state: &State, secret: SecretId) -> Vec<Route> {
     let served =
         state.nodes_that_served(&grantees.iter().map(|(_, service, _)| service.id).collect());
     let mut routes = Vec::new();
-    let mut tasks = BTreeSet::new();
+
     for (carrier, service, reads) in grantees {
+        let name: Rc<str> = service.name.as_str().into();
         let mut add = |node, link| {
-            let service_name = service.name.to_string();
+            let service_name = name.clone();
             routes.push(Route { carrier, service: service.id, service_name, node, reads, link });
         };
         for task in state.tasks_of_service(service.id).filter(|task| task.end.is_none()) {
             let is_entitled = state.standing(task) == TaskStanding::Admitted
                 && service.grants_of(task.id).iter().any(|grant| grant.secret == carrier);
             add(task.node, Link::Task { id: task.id, is_entitled });
-            tasks.insert((carrier, task.node, task.id));
         }
         let served = served.get(&service.id);
         for node in served.into_iter().flatten() {
@@ -85,18 +86,21 @@ pub(crate) fn routes(state: &State, secret: SecretId) -> Vec<Route> {
             }
         }
     }
+    // Most secrets have no revocation, and need no such set.
+    let mut listed = None;
     for (node, revocation) in state.revocations() {
         let Revocation { service, name, secrets, tasks: lost_by, unconfirmed } = &*revocation;
         for lost in secrets.iter().filter(|lost| contents_of(state, lost).any(|id| id == secret)) {
+            let tasks = listed.get_or_insert_with(|| routed_tasks(&routes));
             let has_tasks = !lost_by.is_empty();
             let revoked = unconfirmed.map(|at| Link::Revoked { at, has_tasks });
-            let unlisted = lost_by.iter().filter(|id| tasks.insert((lost.id, node, **id)));
+            let unlisted = lost_by.iter().filter(|id| tasks.insert((node, lost.id, **id)));
             let links =
                 unlisted.map(|id| Link::Task { id: *id, is_entitled: false }).chain(revoked);
             routes.extend(links.map(|link| Route {
                 carrier: lost.id,
                 service: *service,
-                service_name: name.to_string(),
+                service_name: name.as_str().into(),
                 node,
                 reads: lost.reads,
                 link,
@@ -104,6 +108,15 @@ pub(crate) fn routes(state: &State, secret: SecretId) -> Vec<Route> {
         }
     }
     routes
+}
+
+/// The node, carrier and task of each route that leads to a task.
+pub(crate) fn routed_tasks(routes: &[Route]) -> BTreeSet<(NodeId, SecretId, TaskId)> {
+    let tasks = routes.iter().filter_map(|route| match route.link {
+        Link::Task { id, .. } => Some((route.node, route.carrier, id)),
+        _ => None,
+    });
+    tasks.collect()
 }
 
 /// A lost secret, and all that it may have been made from.

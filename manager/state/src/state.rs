@@ -114,6 +114,11 @@ impl State {
         self.tasks.of_service(service)
     }
 
+    /// The ended tasks of a service that the state still remembers.
+    pub fn ended_tasks(&self, service: ServiceId) -> impl Iterator<Item = &Task> {
+        self.tasks.ended_of_service(service)
+    }
+
     /// The tasks of a node in the order of their ids, including ended tasks that the state still
     /// remembers.
     pub fn tasks_of_node(&self, node: NodeId) -> impl Iterator<Item = &Task> {

@@ -219,8 +219,10 @@ impl State {
     /// The nodes that may have run a task of a service. If older tasks may be forgotten, these are all
     /// nodes that may run it.
     pub fn past_nodes(&self, service: &Service) -> BTreeSet<NodeId> {
-        let ended =
-            self.tasks.of_service(service.id).filter_map(|task| Some((task, task.end.as_ref()?)));
+        let ended = self
+            .tasks
+            .ended_of_service(service.id)
+            .filter_map(|task| Some((task, task.end.as_ref()?)));
         let (rejected, ran): (Vec<_>, Vec<_>) = ended.partition(|(_, end)| end.rejected);
         let mut nodes: BTreeSet<NodeId> = ran.iter().map(|(task, _)| task.node).collect();
         if rejected.len() + ran.len() >= HISTORY {

@@ -134,7 +134,7 @@ fn recently_ended<'a>(
     secret: &Secret,
 ) -> impl Iterator<Item = &'a Task> + use<'a> {
     let since = secret.current_since().0.max(clock::now().0.saturating_sub(ENDS_KEPT_NANOS));
-    let tasks = state.users_of(secret.id).flat_map(|user| state.tasks_of_service(user.id));
+    let tasks = state.users_of(secret.id).flat_map(|user| state.ended_tasks(user.id));
     tasks
         .filter(move |task| task.end.as_ref().is_some_and(|end| !end.rejected && end.at.0 >= since))
 }
