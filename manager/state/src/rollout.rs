@@ -200,6 +200,18 @@ impl Rollout {
     }
 }
 
+impl ReplicaRef {
+    /// Whether both are runs of one unit, container or pod.
+    pub fn is_same_place(&self, other: &Self) -> bool {
+        self.node == other.node && self.name == other.name
+    }
+
+    /// Whether its successor has the same name.
+    pub fn keeps_name(&self) -> bool {
+        matches!(self.platform, Platform::Unit | Platform::Container)
+    }
+}
+
 impl RolloutProgress {
     /// Whether the rollout is paused, or the service has failed.
     pub fn needs_attention(&self) -> bool {

@@ -5,7 +5,7 @@ use keyhole_state::{
     Finding, FindingKind, Platform, RolloutChange, RolloutProgress, ServiceFailure,
 };
 
-use super::successors::{Occupant, is_same_place, is_same_run, keeps_name};
+use super::successors::{Occupant, is_same_run};
 use super::{
     Exit, ExitStatus, Health, Inputs, RECOVERY_PERIOD, Receipt, Replica, WATCH_PERIOD, between,
     finding,
@@ -99,7 +99,7 @@ impl<'a> Inputs<'a> {
                 FindingKind::KeepsExiting
             }
             _ if exit.is_restarted
-                && repeats(&|other| other.is_restarted && is_same_place(&other.id, &exit.id)) =>
+                && repeats(&|other| other.is_restarted && other.id.is_same_place(&exit.id)) =>
             {
                 FindingKind::KeepsExiting
             }
@@ -140,7 +140,7 @@ impl<'a> Inputs<'a> {
         let is_earlier_crash = |exit: &&Exit| {
             exit.status.is_error()
                 && exit.id.platform == fault.finding.replica.platform
-                && (!keeps_name(&exit.id) || is_same_place(&exit.id, &fault.finding.replica))
+                && (!exit.id.keeps_name() || exit.id.is_same_place(&fault.finding.replica))
                 && exit.receipt.revision < fault.change.revision
                 && exit.at <= fault.started_at
                 && between(exit.at, fault.change.at) < RECOVERY_PERIOD
@@ -168,9 +168,9 @@ impl<'a> Inputs<'a> {
             let is_first_round = fault.ran_before() && fault.change.revision.index == failure.since;
             if fault.exit.is_some()
                 && replica.platform != Platform::Job
-                && (keeps_name(replica) || is_first_round)
+                && (replica.keeps_name() || is_first_round)
                 && failure.lost.len() < MAX_LOST
-                && !failure.lost.iter().any(|lost| is_same_place(lost, replica))
+                && !failure.lost.iter().any(|lost| lost.is_same_place(replica))
             {
                 failure.lost.push(replica.clone());
             }
@@ -202,7 +202,7 @@ impl<'a> Inputs<'a> {
         let has_succeeded =
             |exit: &Exit| exit.status == ExitStatus::Code(0) && exit.started_at > last_crash;
         let is_well = |replica: &Replica| {
-            if is_same_place(&replica.id, &failure.finding.replica) {
+            if replica.id.is_same_place(&failure.finding.replica) {
                 is_steady(replica)
             } else {
                 replica.health == Health::Healthy || replica.health_since < failure.change.at

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use keyhole_state::{Finding, FindingKind, Platform, ReplicaRef, Restart, RolloutProgress};
 
 use super::faults::Fault;
-use super::successors::{Occupant, is_same_place, keeps_name};
+use super::successors::Occupant;
 use super::{Health, Inputs, PROGRESS_TIMEOUT, Phase, Replica, between, finding};
 
 /// This bounds the size of a rollout's row, and of a question to the nodes.
@@ -62,7 +62,7 @@ impl<'a> Inputs<'a> {
     /// Starts the units and containers that an earlier change has left down.
     fn bring_back(self, faults: &[Fault<'_>], progress: &mut RolloutProgress) {
         for fault in faults {
-            let Some(exit) = fault.exit.filter(|exit| exit.can_start && keeps_name(&exit.id))
+            let Some(exit) = fault.exit.filter(|exit| exit.can_start && exit.id.keeps_name())
             else {
                 continue;
             };
@@ -70,10 +70,7 @@ impl<'a> Inputs<'a> {
                 && (fault.change.is_canary || self.service.spec.on_rotate().is_some())
                 && progress.pause.is_none()
                 && progress.restarts.len() < MAX_BATCH
-                && !progress
-                    .restarts
-                    .iter()
-                    .any(|restart| is_same_place(&restart.replica, &exit.id))
+                && !progress.restarts.iter().any(|restart| restart.replica.is_same_place(&exit.id))
             {
                 progress.restarts.push(self.order(&exit.id));
             }
@@ -116,9 +113,15 @@ impl<'a> Inputs<'a> {
     fn is_needless(self, restart: &Restart, occupant: Occupant<'_>) -> bool {
         match occupant {
             Occupant::Original(replica) => !replica.is_outdated && restart.refusal.is_some(),
-            Occupant::Successor(_) => false,
+            // A replica that has proved itself waits for its turn with the next change.
+            Occupant::Successor(replica) => {
+                restart.change != self.rollout.change.revision.index
+                    && replica.id.keeps_name()
+                    && self.needs_restart(replica)
+                    && self.doubt(replica).is_none()
+            }
             Occupant::Nobody => {
-                keeps_name(&restart.replica)
+                restart.replica.keeps_name()
                     && (self.failed_order(restart) == Some(&None)
                         || !self.state.nodes().contains_key(&restart.replica.node))
             }

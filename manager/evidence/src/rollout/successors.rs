@@ -25,21 +25,13 @@ impl<'a> Occupant<'a> {
     }
 }
 
-pub(super) fn is_same_place(one: &ReplicaRef, other: &ReplicaRef) -> bool {
-    one.node == other.node && one.name == other.name
-}
-
 /// A pod that is to be evicted stays the same while its containers restart.
 pub(super) fn is_same_run(original: &ReplicaRef, other: &ReplicaRef) -> bool {
     if original.platform == Platform::Pod {
         original.task == other.task
     } else {
-        is_same_place(original, other) && original.run == other.run
+        original.is_same_place(other) && original.run == other.run
     }
-}
-
-pub(super) fn keeps_name(replica: &ReplicaRef) -> bool {
-    matches!(replica.platform, Platform::Unit | Platform::Container)
 }
 
 impl<'a> Inputs<'a> {
@@ -75,7 +67,7 @@ impl<'a> Inputs<'a> {
             occupants.push(match (original, successor) {
                 (Some(original), _) => Occupant::Original(original),
                 (None, Some(successor)) => Occupant::Successor(successor),
-                (None, None) if keeps_name(place) || !self.has_answered(place.node) => {
+                (None, None) if place.keeps_name() || !self.has_answered(place.node) => {
                     Occupant::Nobody
                 }
                 (None, None) => match free.iter().position(is_new) {

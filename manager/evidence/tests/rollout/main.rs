@@ -17,6 +17,7 @@ enum Step {
     Rotate(Value),
     RollBack,
     Retry,
+    Update,
     Disconnect(usize),
     Reconnect,
 }
@@ -28,6 +29,7 @@ fn step() -> impl Strategy<Value = Step> {
         (0..6u64).prop_map(|seconds| Step::Rotate(Value::ExitsAfter(seconds))),
         Just(Step::RollBack),
         Just(Step::Retry),
+        Just(Step::Update),
         (0..3usize).prop_map(Step::Disconnect),
         Just(Step::Reconnect),
     ]
@@ -47,6 +49,7 @@ proptest! {
                 Step::Rotate(value) => world.rotate(value),
                 Step::RollBack => world.roll_back(Version::FIRST),
                 Step::Retry => world.roll_back(world.current()),
+Step::Update => world.update(|spec| spec.grants[0].uid += 1),
                 Step::Disconnect(number) => world.apps[number].is_offline = true,
                 Step::Reconnect => world.apps.iter_mut().for_each(|app| app.is_offline = false),
             }
@@ -116,6 +119,22 @@ fn an_update_of_the_service_does_not_give_a_bad_value_to_the_next_replica() {
     world.wait(60);
     assert_eq!((world.fewest, world.problem(ProblemKind::TasksEnd)), (2, None));
     assert!(world.problem(ProblemKind::Restart).is_some());
+}
+
+#[test]
+fn a_rollback_starts_the_crashed_replicas_also_after_an_unrelated_update() {
+    // The second value passes the monitor period, so all three get it.
+    for seconds in [0, 60] {
+        let mut world = World::new(Platform::Unit, "restart");
+        world.rotate(Value::ExitsAfter(seconds));
+        world.wait(120);
+        world.update(|spec| spec.update.parallelism = Some(1));
+        world.wait(10);
+        assert!(world.problem(ProblemKind::Restart).is_some());
+        world.roll_back(Version::FIRST);
+        world.wait(10);
+        assert_eq!(world.serving(), [Version::FIRST; 3]);
+    }
 }
 
 #[test]

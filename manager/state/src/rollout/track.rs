@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use keyhole_domain::{SecretId, ServiceId, Timestamp, Version};
 
-use super::{ChangedSecret, Rollout, RolloutChange, RolloutProgress};
+use super::{ChangedSecret, Restart, Rollout, RolloutChange, RolloutProgress};
 use crate::apply::StateDelta;
 use crate::{Command, Envelope, Grant, RowKey, Service, State};
 
@@ -14,6 +14,30 @@ const MAX_SHARED_SECRETS: usize = 16;
 
 /// The secrets of which the running command has shown tasks another version, each with its way back.
 pub(crate) type Switches = BTreeMap<SecretId, Option<Version>>;
+
+impl Rollout {
+    /// Adds the crashed units and containers to a paused batch, so that the next change starts them first.
+    fn keep_lost_replicas(&mut self) {
+        let RolloutProgress { restarts, pause, failure: Some(failure), .. } = &mut self.progress
+        else {
+            return;
+        };
+        if failure.change != self.change {
+            return;
+        }
+        for lost in failure.lost.iter().filter(|lost| lost.keeps_name()) {
+            if !restarts.iter().any(|restart| restart.replica.is_same_place(lost)) {
+                restarts.push(Restart {
+                    replica: lost.clone(),
+                    since: failure.since,
+                    change: self.change.revision.index,
+                    refusal: None,
+                });
+                pause.get_or_insert_with(|| failure.finding.clone());
+            }
+        }
+    }
+}
 
 impl State {
     /// Whether a command delivers the credential of `rotate --now`. Ask before the command is applied.
@@ -101,19 +125,6 @@ impl State {
         let (Some(before), true) = (&service.previous, service.index == self.index) else {
             return BTreeSet::new();
         };
-        if before.is_paced() != service.spec.is_paced() {
-            // A new `--on-rotate` holds from the next rotation on.
-            delta.rows.extend(self.rollouts.remove(&id).map(|_| RowKey::Rollout(id)));
-        } else if let Some(rollout) = self.rollouts.get_mut(&id) {
-            // The pause stays: an unrelated update must not give a bad value to the next replica.
-            if rollout.progress.pause.is_some() {
-                rollout.progress.restarts.clear();
-            }
-            rollout.progress.failure = None;
-            rollout.progress.judged_until = at;
-            rollout.index = self.index;
-            delta.rows.insert(RowKey::Rollout(id));
-        }
         let content = |grant: &Grant| {
             let current = self.secrets.get(&grant.secret).map(|secret| secret.current);
             (grant.secret, grant.pinned.or(current))
@@ -122,10 +133,27 @@ impl State {
             before.grants.iter().map(|grant| (&grant.target, grant)).collect();
         let pairs =
             service.spec.grants.iter().filter_map(|new| Some((*old.get(&new.target)?, new)));
-        pairs
+        let changed: BTreeSet<SecretId> = pairs
             .filter(|(old, new)| content(old) != content(new))
             .flat_map(|(old, new)| [old.secret, new.secret])
-            .collect()
+            .collect();
+        if before.is_paced() != service.spec.is_paced() {
+            // A new `--on-rotate` holds from the next rotation on.
+            delta.rows.extend(self.rollouts.remove(&id).map(|_| RowKey::Rollout(id)));
+        } else if let Some(rollout) = self.rollouts.get_mut(&id).filter(|_| changed.is_empty()) {
+            // The pause stays: an unrelated update must not give a bad value to the next replica.
+            let is_bare = *before == service.spec;
+            if is_bare && rollout.progress.pause.is_some() {
+                rollout.progress.restarts.clear();
+            } else if !is_bare && service.spec.is_paced() {
+                rollout.keep_lost_replicas();
+            }
+            rollout.progress.failure = None;
+            rollout.progress.judged_until = at;
+            rollout.index = self.index;
+            delta.rows.insert(RowKey::Rollout(id));
+        }
+        changed
     }
 
     /// A task that has started from its node's cache may have any old version. Returns the secrets for a new rollout.
