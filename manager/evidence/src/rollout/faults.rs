@@ -175,6 +175,9 @@ impl<'a> Inputs<'a> {
                 failure.lost.push(replica.clone());
             }
         }
+        if let Some(failure) = &mut progress.failure {
+            failure.lost.retain(|lost| !self.is_recreated(lost));
+        }
         if progress.failure.as_ref().is_some_and(|failure| self.has_recovered(failure)) {
             progress.failure = None;
             // Between the last fault and now, far enough from both for any difference between clocks.

@@ -7,7 +7,7 @@ use keyhole_state::{Finding, FindingKind, Platform, ReplicaRef, Restart, Rollout
 
 use super::faults::Fault;
 use super::successors::Occupant;
-use super::{Health, Inputs, PROGRESS_TIMEOUT, Phase, Replica, between, finding};
+use super::{ExitStatus, Health, Inputs, PROGRESS_TIMEOUT, Phase, Replica, between, finding};
 
 /// This bounds the size of a rollout's row, and of a question to the nodes.
 const MAX_BATCH: usize = 1024;
@@ -123,9 +123,21 @@ impl<'a> Inputs<'a> {
             Occupant::Nobody => {
                 restart.replica.keeps_name()
                     && (self.failed_order(restart) == Some(&None)
+                        || self.is_shut_down(restart)
                         || !self.state.nodes().contains_key(&restart.replica.node))
             }
         }
+    }
+
+    /// Whether somebody has stopped the successor, and no replica is left that could follow it.
+    fn is_shut_down(self, restart: &Restart) -> bool {
+        self.due().next().is_none()
+            && self.seen.silent.is_empty()
+            && self.last_exit(&restart.replica).is_some_and(|exit| {
+                exit.status == ExitStatus::Stopped
+                    && exit.id.run != restart.replica.run
+                    && exit.started_at > self.rollout.change.at
+            })
     }
 
     fn follow_restart(self, restart: &mut Restart, occupant: Occupant<'_>) -> Option<Finding> {
@@ -186,7 +198,11 @@ impl<'a> Inputs<'a> {
             for (lost, occupant) in failure.lost.iter().zip(self.occupants_of_lost(failure)) {
                 obstacles.extend(match occupant.replica() {
                     Some(replica) => self.doubt(replica),
-                    None => Some(finding(lost, FindingKind::Missing, None)),
+                    None => {
+                        let is_manual = self.stays_down(lost, progress) || !self.comes_back(lost);
+                        let detail = is_manual.then(|| "start it yourself".to_owned());
+                        Some(finding(lost, FindingKind::Missing, detail))
+                    }
                 });
             }
         }
@@ -209,6 +225,13 @@ impl<'a> Inputs<'a> {
         obstacles
     }
 
+    /// Whether neither Keyhole nor a restart policy will start a unit or container.
+    fn stays_down(self, replica: &ReplicaRef, progress: &RolloutProgress) -> bool {
+        self.service.spec.on_rotate().is_none()
+            && progress.restarts.is_empty()
+            && self.last_exit(replica).is_some_and(|exit| exit.can_start)
+    }
+
     /// Why the latest change has failed.
     fn fatal(
         self,
@@ -228,6 +251,7 @@ impl<'a> Inputs<'a> {
         let is_late = between(progress.active_at, self.seen.now) > PROGRESS_TIMEOUT;
         let hopeless = obstacle.filter(|obstacle| match obstacle.kind {
             FindingKind::RestartFailed => true,
+            FindingKind::Missing if self.stays_down(&obstacle.replica, progress) => true,
             FindingKind::Monitored => false,
             _ => is_late,
         });

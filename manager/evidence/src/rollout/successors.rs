@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use keyhole_state::{Platform, ReplicaRef};
 
-use super::{Inputs, Replica};
+use super::{Exit, Inputs, Replica};
 
 /// What is in a replica's place now.
 #[derive(Debug, Clone, Copy)]
@@ -35,6 +35,29 @@ pub(super) fn is_same_run(original: &ReplicaRef, other: &ReplicaRef) -> bool {
 }
 
 impl<'a> Inputs<'a> {
+    pub(super) fn last_exit(self, place: &ReplicaRef) -> Option<&'a Exit> {
+        self.seen
+            .exits
+            .iter()
+            .filter(|exit| exit.id.is_same_place(place))
+            .max_by_key(|exit| exit.at)
+    }
+
+    /// Whether a container has been removed, and a newer one runs on its node. Compose gives that one a new number.
+    pub(super) fn is_recreated(self, lost: &ReplicaRef) -> bool {
+        let Some(exit) = self.last_exit(lost) else { return false };
+        let mut on_node = self.seen.replicas.iter().filter(|replica| replica.id.node == lost.node);
+        lost.platform == Platform::Container
+            && !exit.can_start
+            && !exit.is_restarted
+            && on_node.clone().all(|replica| replica.id.name != lost.name)
+            && on_node.any(|replica| {
+                replica.id.platform == lost.platform
+                    && replica.started_at > exit.at
+                    && self.doubt(replica).is_none()
+            })
+    }
+
     /// The occupant of each place. Under another name, only a task claimed after the given log index counts.
     pub(super) fn occupants<'p>(
         self,

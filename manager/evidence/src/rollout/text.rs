@@ -220,9 +220,12 @@ impl<'a> Report<'a> {
 
     fn retry(&self) -> Option<String> {
         let Inputs { state, rollout, .. } = self.inputs;
-        let mut inputs = rollout.secrets.iter().flat_map(|id| state.ingredients_of(*id));
-        let secret = inputs.find(|secret| {
+        let inputs = rollout.secrets.iter().flat_map(|id| state.ingredients_of(*id));
+        let usable = inputs.filter(|secret| {
             state.template(secret.id).is_none() && self.viewer.secret(secret.id).is_some()
+        });
+        let secret = usable.max_by_key(|secret| {
+            rollout.change.secrets.iter().any(|changed| changed.id == secret.id)
         })?;
         Some(rollback_command(&[(&secret.name, secret.current)]))
     }

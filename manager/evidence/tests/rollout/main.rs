@@ -214,3 +214,27 @@ fn a_task_from_an_old_cache_is_restarted_also_after_the_rollout_is_over() {
     world.wait(10);
     assert_eq!(world.serving(), [world.current(); 3]);
 }
+
+#[test]
+fn a_rollback_does_not_wait_for_a_container_that_nobody_starts() {
+    let mut world = World::new(Platform::Container, "none");
+    world.rotate(Value::Good);
+    world.exit_after_signal(0, ExitStatus::Code(1));
+    world.roll_back(Version::FIRST);
+    world.wait(1);
+    assert!(matches!(world.phase(), Some(Phase::Failed(_))));
+    // The new container has another name.
+    world.restart(0);
+    world.wait(65);
+    assert_eq!(world.problems(), []);
+}
+
+#[test]
+fn a_service_that_is_stopped_during_its_rollout_has_not_failed() {
+    let mut world = World::new(Platform::Unit, "restart");
+    world.rotate(Value::Good);
+    world.wait(4);
+    (0..3).for_each(|number| world.stop(number, ExitStatus::Stopped));
+    world.wait(1);
+    assert_eq!(world.problems(), []);
+}

@@ -86,7 +86,8 @@ impl World {
             pinned: None,
             reads: Default::default(),
         };
-        let labels = Labels::new([(OnRotate::LABEL.into(), on_rotate.into())].into()).unwrap();
+        let label = (on_rotate != "none").then(|| (OnRotate::LABEL.into(), on_rotate.into()));
+        let labels = Labels::new(label.into_iter().collect()).unwrap();
         let spec = ServiceRequest { labels, grants: vec![grant], ..Default::default() };
         world.run(Command::CreateService { id: service(), name: "web".parse().unwrap(), spec });
         for number in 1..=3 {
@@ -190,7 +191,7 @@ impl World {
         self.apps[number] = self.start(node);
     }
 
-    fn stop(&mut self, number: usize, status: ExitStatus) {
+    pub(crate) fn stop(&mut self, number: usize, status: ExitStatus) {
         let app = &mut self.apps[number];
         if std::mem::take(&mut app.is_running) {
             let App { ref id, receipt, .. } = *app;
