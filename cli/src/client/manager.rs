@@ -1,6 +1,7 @@
 //! The connection to a manager, and the parts of requests that all commands need.
 
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use keyhole_proto::v1;
@@ -27,12 +28,24 @@ pub(crate) struct ManagerClient {
     /// The gRPC client.
     pub(crate) api: OperatorClient<Channel>,
     exporter: Option<[u8; 32]>,
+    /// The options that chose the manager.
+    origin: Option<Arc<GlobalOptions>>,
 }
 
 impl ManagerClient {
     /// Connects to the manager of the current context or of `--host`.
     pub(crate) async fn connect(global: &GlobalOptions) -> Result<Self, Failure> {
-        Self::connect_for(global, Duration::ZERO).await
+        let client = Self::connect_for(global, Duration::ZERO).await?;
+        Ok(Self { origin: Some(Arc::new(global.clone())), ..client })
+    }
+
+    /// Replaces a broken connection. If no manager answers, the next request fails as the last one did.
+    pub(crate) async fn reconnect(&mut self) {
+        if let Some(global) = &self.origin
+            && let Ok(client) = Self::connect(global).await
+        {
+            *self = client;
+        }
     }
 
     /// As [`Self::connect`], but an answer may take longer than usual, by the time `wait`.
@@ -67,7 +80,7 @@ impl ManagerClient {
 
     fn on(channel: Channel, exporter: Option<[u8; 32]>) -> Self {
         let api = OperatorClient::new(channel).max_decoding_message_size(MAX_ANSWER);
-        Self { api, exporter }
+        Self { api, exporter, origin: None }
     }
 
     /// Refuses `what` below a cluster level. An older manager would silently drop it from the request.

@@ -22,7 +22,7 @@ pub(in crate::commands) fn lines(secret: &v1::SecretDelivery) -> Vec<String> {
     // A restart by hand would take down the replicas that a paused rollout protects.
     if !task.is_revoked && task.on_rotate.parse().is_ok_and(OnRotate::is_restart) {
         return vec![format!(
-            "Keyhole restarts the tasks of {service}; before you restart one by hand, see 'keyhole status'."
+            "Keyhole restarts the tasks of {service}, except jobs; before you restart one by hand, see 'keyhole status'."
         )];
     }
     let needs_restart = task.is_revoked

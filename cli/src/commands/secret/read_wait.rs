@@ -64,10 +64,13 @@ pub(super) async fn run(
                     && timeout.is_none_or(|limit| began.elapsed() < limit) =>
             {
                 sleep(POLL_INTERVAL).await;
+                manager.reconnect().await;
                 continue;
             }
             Err(status) => {
-                return Err(Failure::while_waiting("the change is made", "secret status", &status));
+                let name = changed.first().map_or("SECRET", |secret| &secret.name);
+                let command = format!("secret status --wait=read {name}");
+                return Err(Failure::while_waiting("the change is made", &command, &status));
             }
         };
         answered = Instant::now();
