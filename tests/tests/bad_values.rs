@@ -101,6 +101,8 @@ fn a_certificate_is_not_separated_from_its_key_unnoticed() {
         assert!(refusal.contains("would no longer match"), "{refusal}");
         assert_eq!(versions(), "1\n1\n");
     }
+    let refusal = cluster.refused(["secret", "rotate", "crt", env!("CARGO_MANIFEST_PATH")]);
+    assert!(refusal.contains("has no certificate"), "{refusal}");
     let warnings = |items: &[&str]| {
         let ran = cluster.keyhole(["secret", "rotate"].iter().chain(items));
         assert_eq!(ran.code, 0, "{ran:?}");

@@ -166,6 +166,17 @@ impl<'a, A: OperatorAction> KeyPairs<'a, A> {
                 "{pair} would no longer match, so nothing was changed; check the files, or add --force"
             )));
         }
+        // No second command could complete this pair.
+        if certificate != key
+            && self.after.get(&certificate) == Some(&PublicKeys::default())
+            && !force
+            && self.manager.view(self.by, State::level) >= 3
+        {
+            return Err(Status::failed_precondition(format!(
+                "the new value of {} has no certificate, so nothing was changed; check the file, or add --force",
+                name(certificate)
+            )));
+        }
         let changed = if self.after.contains_key(&certificate) { certificate } else { key };
         let warning =
             format!("{pair} no longer match, so TLS fails with them; change the other one, too");
