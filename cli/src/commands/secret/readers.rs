@@ -181,6 +181,9 @@ fn obstacle(file: &v1::TaskDelivery, current: u64) -> Option<String> {
         }
         _ if !file.connected => "which is not connected".to_owned(),
         (0, _) if file.entitled != 0 => "which has no files yet".to_owned(),
+        (version @ 1.., _) if version != current && version == file.entitled => {
+            format!("whose files stay at version {version}, as with a pin")
+        }
         (version @ 1.., _) if version != current => format!("whose files show version {version}"),
         (_, Verdict::NotKnown) => format!("where it is not known: {}", doubt(file)),
         _ => return None,
@@ -414,7 +417,7 @@ mod tests {
         let silent = v1::TaskDelivery { reads: None, outdated, doubt, ..task(&[]) };
         let pinned = v1::TaskDelivery { version: 7, entitled: 7, ..task(&[]) };
         for (task, why) in
-            [(away, "not connected"), (silent, "does not tell"), (pinned, "show version 7")]
+            [(away, "not connected"), (silent, "does not tell"), (pinned, "stay at version 7")]
         {
             let secret = secret(vec![task]);
             assert!(!summary(&secret).contains("nobody"), "{}", summary(&secret));
