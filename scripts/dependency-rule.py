@@ -47,6 +47,7 @@ LAYERS["manager"] = [
     {"app"},
     {"api"},
     {"background"},
+    {"rollouts"},
     {"history", "manager", "other_managers", "questions", "reads", "rotators", "sessions"},
     {"authz", "backup"},
     {"raft", "audit"},

@@ -86,7 +86,9 @@ fn rotation_during_a_copy() {
     machine.cluster.ok(["service", "create", "web", "--secret", "pw", "--on-rotate=signal:HUP"]);
     let docker = Docker::start(machine.node.ground());
     docker.ok(["volume", "create", "-d", "keyhole", "web"]);
-    let serve = |name| format!("trap 'echo {name} told' HUP; echo up; while :; do sleep 0.1; done");
+    let serve = |name| {
+        format!("trap 'echo {name} told; : >/told' HUP; echo up; while :; do sleep 0.1; done")
+    };
     let start = |name: &str, options: &[&str], script: &str| {
         let run = ["run", "-d", "--network=none", "--name", name];
         docker.ok(run.iter().chain(options).chain(&["bb", "sh", "-c", script]));
@@ -94,6 +96,8 @@ fn rotation_during_a_copy() {
     };
     let sandbox = format!("busybox unshare -m sh -c \"{}\" & {}", serve("child"), serve("main"));
     start("app", &["--cap-add=SYS_ADMIN", "-v", WEB], &sandbox);
+    let pid = docker.ok(["inspect", "-f", "{{.State.Pid}}", "app"]);
+    let signalled = std::path::PathBuf::from(format!("/proc/{}/root/told", pid.trim()));
     let host = format!("{}:/host:ro", machine.node.ground().folder().display());
     let mut copy = docker.command(["cp", "app:/bin", "-"]);
     let mut copy = copy.stdout(std::process::Stdio::piped()).spawn().unwrap();
@@ -104,10 +108,12 @@ fn rotation_during_a_copy() {
     let file = volume.strip_prefix(machine.node.ground().folder()).unwrap().join("pw");
     let peek = docker.run(["exec", "monitor", "cat", &format!("/host/{}", file.display())]);
     assert!(peek.stderr.contains("Permission denied"), "{peek:?}");
-    machine.cluster.ok_with(["secret", "rotate", "--wait=read", "pw", "-"], b"two");
-    // The engine shows no logs during a copy.
+    machine.cluster.ok_with(["secret", "rotate", "--wait", "pw", "-"], b"two");
+    machine.until("the signal", || signalled.exists());
+    // The engine shows neither health nor logs during a copy.
     copy.kill().unwrap();
     copy.wait().unwrap();
+    machine.cluster.ok(["secret", "status", "--wait=read", "pw"]);
     let logs = docker.ok(["logs", "app"]) + &docker.ok(["logs", "monitor"]);
     let told: Vec<&str> = logs.lines().filter(|line| line.contains("told")).collect();
     assert_eq!(told.concat().replace("up", ""), "main told");

@@ -181,7 +181,8 @@ fn services_are_inspected_in_three_forms() {
                 }
             ],
             "Constraints": [],
-            "Pods": []
+            "Pods": [],
+            "UpdateConfig": null
         },
         "PreviousSpec": null,
         "RunningTasks": 2,

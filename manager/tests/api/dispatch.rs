@@ -189,7 +189,8 @@ async fn operators_see_how_far_a_change_came() {
     assert_eq!(shown(delivery, 1), (2, 2, true));
     let node = operator.inspect_node(object("alpha")).await.unwrap().into_inner();
     assert!(node.connected && node.address.starts_with("127.0.0.1:"));
-    assert_eq!(node.revision, Some(second.revision));
+    // The leader may have recorded the progress of the rollout since.
+    assert!(node.revision.unwrap().index >= second.revision.index);
     // No task has this secret, so the node `alpha` need not report the change.
     let foreign = create(&mut operator, "foreign", b"x").await.unwrap();
     let watch = v1::WatchDeliveryRequest {

@@ -24,6 +24,11 @@ const ROLES: [(Role, OperatorRole); 5] = [
 
 /// The name of a method's request: `CreateSecret` for `create_secret`.
 pub(crate) fn request_name(method: &str) -> String {
+    let method = match method {
+        "rollback_secrets" => "rollback_secret",
+        "rollout_status" => "secret_status",
+        _ => method,
+    };
     let capital = |word: &str| word[..1].to_uppercase() + &word[1..];
     method.split('_').map(capital).collect()
 }
@@ -74,7 +79,7 @@ async fn every_role_may_call_what_the_table_says_and_nothing_else() {
             }
             let operator = manager.create_operator(&format!("{role}-{limited}"), word, names).await;
             let answers = every_operator_rpc(channel(&manager, &operator.live).await).await;
-            let mut told = 0;
+            let mut checked = std::collections::BTreeSet::new();
             for (method, answer) in answers {
                 let request = request_name(method);
                 let known = act::ACTIONS.iter().find(|(name, ..)| *name == request);
@@ -84,9 +89,12 @@ async fn every_role_may_call_what_the_table_says_and_nothing_else() {
                 let is_allowed =
                     act.is_allowed(role, limited) && (role, method) != (Role::Backup, "backup");
                 assert_eq!(denied, !is_allowed, "{role} {limited} {method}");
-                told += 1;
+                checked.insert(request);
             }
-            assert_eq!(told, act::ACTIONS.iter().filter(|(.., act)| act.is_some()).count());
+            assert_eq!(
+                checked.len(),
+                act::ACTIONS.iter().filter(|(.., act)| act.is_some()).count()
+            );
         }
     }
 }

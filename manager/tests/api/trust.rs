@@ -44,6 +44,8 @@ pub(crate) async fn every_operator_rpc(
         rotate_secrets RotateSecretsRequest,
         apply_secrets ApplySecretsRequest,
         rollback_secret RollbackSecretRequest,
+        rollback_secrets RollbackSecretsRequest,
+        rollout_status RolloutStatusRequest,
         update_secret UpdateSecretRequest,
         remove_secret RemoveSecretRequest,
         list_secrets ListRequest,
