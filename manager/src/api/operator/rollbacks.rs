@@ -74,7 +74,13 @@ async fn roll_back(
         let broken = pairs.check(&items, force)?;
         warnings.extend(broken.warnings);
         let (results, mut report) = results::of(manager, by, &items)?;
+        let depends_on_target =
+            items.is_empty() || !results.is_empty() || !broken.mismatches.is_empty();
         let command = match targets[..] {
+            // The state machine chooses the version, because a rotation may overtake this command.
+            [ValueKey { secret: id, .. }] if asked == [(id, None)] && !depends_on_target => {
+                Command::RollbackSecret { id, to: None, results }
+            }
             [ValueKey { secret: id, version }] if manager.view(by, State::level) < 3 => {
                 // This command would render the results again, and their programs would be notified.
                 if items.is_empty() {
