@@ -212,7 +212,7 @@ impl<'a> Inputs<'a> {
             let counts = match self.health(replica) {
                 // New jobs may start all the time, and must not keep anybody waiting.
                 Health::Healthy => {
-                    self.has_change(replica) && replica.started_at <= self.rollout.change.at
+                    self.has_change(replica) && replica.started_at <= progress.active_at
                 }
                 _ if replica.id.platform == Platform::Job => false,
                 Health::Unhealthy => self.has_change(replica),
