@@ -45,7 +45,8 @@ fn a_certificate_ends_with_its_version() {
     assert!(text.ends_with(unused), "{text}");
     assert!(text.contains("\nBACKUP         there is none"), "{text}");
 
-    with(&["secret", "rotate", "tls", "-"], "no certificate");
+    // Without --force, this would be a broken pair, whose old certificate keeps its warning.
+    with(&["secret", "rotate", "--force", "tls", "-"], "no certificate");
     assert!(ending(&cluster).is_empty());
     cluster.ok(["secret", "rollback", "tls"]);
     assert_eq!(ending(&cluster), ["tls"]);
