@@ -64,7 +64,7 @@ impl HeldProcess {
     pub fn exit_status(&self) -> Option<i32> {
         let dead = ProcessStat::read(self.id.pid)
             .ok()
-            .filter(|it| it.is_dead && it.start == self.id.start);
+            .filter(|stat| stat.is_dead && stat.start == self.id.start);
         dead.and_then(|stat| stat.exit_status).or_else(|| pidfd_exit_status(&self.pidfd))
     }
 }

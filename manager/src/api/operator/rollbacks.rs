@@ -166,13 +166,16 @@ async fn end_trial(
 ) -> Reply<v1::SecretChanged> {
     const MAX_REASON_CHARS: usize = 1000;
     let reason = if reason.is_empty() { "decided by hand" } else { reason };
-    let reason = reason.chars().filter(|it| !it.is_control()).take(MAX_REASON_CHARS).collect();
+    let reason = reason.chars().filter(|c| !c.is_control()).take(MAX_REASON_CHARS).collect();
     let others = manager.read_scoped(by, |seen| {
         let others = seen.state.tried_with(id).into_iter().filter(|other| *other != id);
-        let version = |it: &Secret| if has_passed { it.last } else { it.current }.get();
+        let version = |secret: &Secret| if has_passed { secret.last } else { secret.current }.get();
         others
             .filter_map(|id| seen.secret(id))
-            .map(|it| v1::ResultVersion { name: it.name.to_string(), version: version(it) })
+            .map(|secret| v1::ResultVersion {
+                name: secret.name.to_string(),
+                version: version(secret),
+            })
             .collect()
     });
     let done =
