@@ -180,8 +180,13 @@ fn containers_of_podman_share_a_task_and_still_restart_one_at_a_time() {
     systemd.ok("echo two | keyhole secret rotate --wait=read --wait-timeout 60s pw -");
     log_becomes(&systemd, "log", "one one stop two stop two");
     assert_eq!(systemd.ok(restarts), "1\n1\n", "without a socket, the restart policy does it");
-    systemd.ok("systemctl start podman.socket; : >/tmp/test/log");
-    systemd.ok("echo three | keyhole secret rotate --wait=read --wait-timeout 60s pw -");
+
+    // The socket appears while the first successor is being monitored.
+    systemd.ok("keyhole service update web --update-monitor 4m; : >/tmp/test/log");
+    systemd.ok("echo three | keyhole secret rotate pw -");
+    log_becomes(&systemd, "log", "stop three");
+    systemd.ok("systemctl start podman.socket; keyhole service update web --update-monitor 1s");
+    systemd.ok("keyhole secret status --wait=read --wait-timeout 60s pw");
     log_becomes(&systemd, "log", "stop three stop three");
-    assert!(!systemd.ok(restarts).contains('2'), "with a socket, the engine does it");
+    assert_eq!(systemd.ok(restarts).matches('2').count(), 1, "with a socket, the engine does it");
 }

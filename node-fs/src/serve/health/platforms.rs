@@ -72,6 +72,10 @@ impl Answer {
                 (name.clone(), Platform::Job)
             }
             (Self::Unit(_) | Self::Silent, Workload::Unit(name)) => (name.clone(), Platform::Unit),
+            // The name identifies a replica, so it must not change when Podman's socket comes or goes.
+            (Self::Container(container), Workload::Podman(id)) => {
+                (short(id), container_platform(container))
+            }
             (Self::Container(container), _) => {
                 (container.name().to_owned(), container_platform(container))
             }
