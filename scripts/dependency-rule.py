@@ -16,6 +16,7 @@ P = "keyhole-"
 ALLOWED = {
     "domain": set(),
     "secmem": set(),
+    "launcher": set(),
     "proto": set(),
     "seal": {"domain", "secmem"},
     "wire": {"domain", "proto", "secmem", "seal"},
@@ -25,7 +26,7 @@ ALLOWED = {
     "manager": {"domain", "proto", "secmem", "state", "evidence", "wire", "memdisk"},
     "node-fs": {"domain", "proto", "secmem", "view", "wire"},
     "rotator": {"domain", "proto", "secmem"},
-    "cli": {"domain", "proto", "secmem", "wire", "manager", "node-fs", "rotator"},
+    "cli": {"domain", "proto", "secmem", "wire", "manager", "node-fs", "rotator", "launcher"},
     "decoders": {"domain", "proto", "secmem", "wire", "state", "evidence", "view", "manager", "node-fs", "rotator",
                  "memdisk"},
     "sim": {"domain", "proto", "secmem", "wire", "state", "manager", "rotator", "memdisk"},

@@ -3,12 +3,9 @@
 //! Invariant: the command replaces this process. So signals, job control and the exit code are the
 //! command's own. The command inherits no descriptors, limits or signal settings of Keyhole.
 
-mod env_file;
-
 use std::ffi::OsString;
-use std::fs::{File, OpenOptions};
+use std::fs::OpenOptions;
 use std::io::{self, Write};
-use std::os::fd::AsFd;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -16,6 +13,7 @@ use std::time::Duration;
 
 use clap::Args;
 use keyhole_domain::Target;
+use keyhole_launcher::{Environment, Variable};
 use keyhole_node_fs::serve::mounter::own_namespace;
 use keyhole_proto::v1;
 use keyhole_proto::v1::control_client::ControlClient;
@@ -29,11 +27,11 @@ use crate::commands::task::{DEFAULT_WAIT, millis};
 use crate::options::global::GlobalOptions;
 use crate::terminal::console::Console;
 use crate::terminal::failure::Failure;
-use crate::terminal::value::read_value;
 
 /// Examples at the end of `keyhole run --help`.
 pub(crate) const EXAMPLES: &str = "Examples:\n  \
     keyhole run --service web -- ./app --port 80\n  \
+    keyhole run --service web --env DB_PASSWORD=db_password -- ./app\n  \
     keyhole run --service web --uid 33 --gid 33 -- cat /run/secrets/db_password\n\n\
     The exit code is that of the command, 125 if keyhole failed, 126 if the command cannot be executed, or \
     127 if it is not found.";
@@ -53,6 +51,9 @@ pub(crate) struct RunArgs {
     /// Time to wait for the task's files
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration, default_value = DEFAULT_WAIT)]
     wait: Duration,
+    /// Set a variable to the content of this file of the task, without trailing newlines
+    #[arg(long, value_name = "NAME=FILE")]
+    env: Vec<String>,
     /// Set variables from this file of the task, which has lines of NAME=VALUE
     #[arg(long, value_name = "TARGET")]
     env_file: Vec<String>,
@@ -82,12 +83,11 @@ impl RunArgs {
             let request = v1::MountDirectoryRequest { id: task.id.clone() };
             let _kept = runtime.block_on(node.mount_directory(request));
         }
-        let failure = match self.enter(&task).and_then(|()| self.variables(&task)) {
-            Ok(variables) => {
-                let error =
-                    Command::new(&file).arg0(program).args(arguments).envs(variables).exec();
-                cannot_start(&file, &error)
-            }
+        let mut command = Command::new(&file);
+        command.arg0(program).args(arguments);
+        let failure = match self.enter(&task).and_then(|()| self.set_variables(&task, &mut command))
+        {
+            Ok(()) => cannot_start(&file, &command.exec()),
             Err(failure) => failure,
         };
         // The command could not be started, so remove its task. The node still accepts this
@@ -130,27 +130,26 @@ impl RunArgs {
     }
 
     /// Reads the files as the task's own process, so that it counts as the reader and needs the right.
-    fn variables(&self, task: &v1::NodeTask) -> Result<Vec<(OsString, OsString)>, Failure> {
-        let mut variables = Vec::new();
-        for typed in &self.env_file {
-            let failed =
-                |why: &dyn std::fmt::Display| Failure::new(format!("--env-file {typed}: {why}"));
+    fn set_variables(&self, task: &v1::NodeTask, command: &mut Command) -> Result<(), Failure> {
+        let target = |typed: &str| {
             let below = Path::new(typed).strip_prefix(&task.mount).ok().and_then(Path::to_str);
-            let target: Target = below.unwrap_or(typed).parse().map_err(|error| failed(&error))?;
-            let file =
-                File::open(Path::new(&task.mount).join(target.to_string())).map_err(|error| {
-                    match error.kind() {
-                        io::ErrorKind::NotFound => failed(&format!(
-                            "service {} has no such file: name the target of one of its grants",
-                            self.service
-                        )),
-                        _ => failed(&format!("{error}; check the grant's uid, gid and mode")),
-                    }
-                })?;
-            let content = read_value(file.as_fd()).map_err(|error| failed(&error))?;
-            variables.extend(env_file::parse(content.as_slice()).map_err(|error| failed(&error))?);
+            below.unwrap_or(typed).parse::<Target>().map(|target| target.to_string())
+        };
+        let mut environment = Environment::default();
+        for typed in &self.env_file {
+            let file = target(typed)
+                .map_err(|error| Failure::new(format!("--env-file {typed}: {error}")))?;
+            environment.files.push(file);
         }
-        Ok(variables)
+        // The errors of clap and of `Target` would repeat the text, which may be a value.
+        for typed in &self.env {
+            let (name, file) = typed.split_once('=').unwrap_or((typed, ""));
+            let variable = Variable::new(name, &target(file).unwrap_or_default());
+            environment
+                .variables
+                .push(variable.map_err(|error| Failure::usage(format!("--env: {error}")))?);
+        }
+        environment.apply(Path::new(&task.mount), command).map_err(Failure::new)
     }
 
     /// Sets the given user and group, and drops all other groups. The real, effective and saved ids

@@ -1,4 +1,4 @@
-//! Reads the file of `keyhole run --env-file`: lines of `NAME=VALUE`, quoted as for a shell.
+//! Parses the file of `--env-file`: lines of `NAME=VALUE`, quoted as for a shell.
 //!
 //! Invariants: a value is what `set -a; . FILE` would make of it, or the file is refused. No error has a part of
 //! the file.
@@ -7,12 +7,11 @@ use std::ffi::OsString;
 use std::fmt;
 use std::os::unix::ffi::OsStringExt;
 
-/// The kernel refuses to start a program with a longer variable.
-const MAX_VARIABLE_BYTES: usize = 128 << 10;
+use crate::variable::check_value;
 
 /// Why a file is refused.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct EnvFileError {
+pub(crate) struct EnvFileError {
     line: usize,
     why: &'static str,
 }
@@ -24,7 +23,7 @@ impl fmt::Display for EnvFileError {
 }
 
 /// The variables of a file, in its order.
-pub(super) fn parse(file: &[u8]) -> Result<Vec<(OsString, OsString)>, EnvFileError> {
+pub(crate) fn parse(file: &[u8]) -> Result<Vec<(OsString, OsString)>, EnvFileError> {
     let mut rest = file.strip_prefix(b"\xef\xbb\xbf").unwrap_or(file);
     let mut variables = Vec::new();
     loop {
@@ -61,9 +60,7 @@ fn variable(rest: &mut &[u8]) -> Result<(OsString, OsString), &'static str> {
     if !matches!(rest, [] | [b'\n' | b'#', ..]) {
         return Err("the value has a space outside quotes: in the template, add | sh");
     }
-    if value.contains(&0) || name.len() + value.len() + 2 > MAX_VARIABLE_BYTES {
-        return Err("a variable cannot have a NUL byte, or more than 128 KiB");
-    }
+    check_value(name, &value)?;
     Ok((OsString::from_vec(name.to_vec()), OsString::from_vec(value)))
 }
 

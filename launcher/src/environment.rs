@@ -1,0 +1,86 @@
+//! Which variables a program gets from which files.
+
+use std::ffi::OsStr;
+use std::fmt;
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+use std::process::Command;
+
+use crate::files::TaskFiles;
+use crate::variable::check_value;
+use crate::{PROGRAM, Variable, env_file};
+
+/// The sources of a program's variables. It holds no values.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Environment {
+    /// Files with lines of `NAME=VALUE`. A later file overrides an earlier one.
+    pub files: Vec<String>,
+    /// Single variables, which override those of the files.
+    pub variables: Vec<Variable>,
+    /// The variables that stay as the caller has set them.
+    pub kept: Vec<String>,
+}
+
+/// Why the variables cannot be set.
+#[derive(Debug)]
+pub struct LaunchError(String);
+
+impl fmt::Display for LaunchError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl std::error::Error for LaunchError {}
+
+impl Environment {
+    /// Whether it sets nothing.
+    pub fn is_empty(&self) -> bool {
+        self.files.is_empty() && self.variables.is_empty()
+    }
+
+    /// The options that describe it to the launcher.
+    pub fn options(&self) -> Vec<String> {
+        let files = self.files.iter().map(|file| format!("--env-file={file}"));
+        let variables =
+            self.variables.iter().map(|Variable { name, file }| format!("--env={name}={file}"));
+        files
+            .chain(variables)
+            .chain(self.kept.iter().map(|name| format!("--keep={name}")))
+            .collect()
+    }
+
+    /// Reads the files and gives `command` its variables. Relative paths start at `directory`.
+    /// Call this on the main thread, just before `exec`.
+    pub fn apply(&self, directory: &Path, command: &mut Command) -> Result<(), LaunchError> {
+        if self.is_empty() {
+            return Ok(());
+        }
+        // Without a writable /proc, the process has the name of its file, which is usually the same.
+        let _unnamed = std::fs::write("/proc/thread-self/comm", PROGRAM);
+        let files = TaskFiles::open(directory);
+        for file in &self.files {
+            let failed = |why: String| LaunchError(format!("--env-file {file}: {why}"));
+            let content = files.read(file).map_err(failed)?;
+            let variables = env_file::parse(&content).map_err(|error| failed(error.to_string()))?;
+            command.envs(variables.into_iter().filter(|(name, _)| !self.keeps(name)));
+        }
+        for Variable { name, file } in &self.variables {
+            if self.keeps(name.as_ref()) {
+                continue;
+            }
+            let failed = |why: String| LaunchError(format!("variable {name}: {why}"));
+            let mut value = files.read(file).map_err(failed)?;
+            while value.ends_with(b"\n") {
+                value.pop();
+            }
+            check_value(name.as_bytes(), &value).map_err(|why| failed(why.to_owned()))?;
+            command.env(name, OsStr::from_bytes(&value));
+        }
+        Ok(())
+    }
+
+    fn keeps(&self, name: &OsStr) -> bool {
+        self.kept.iter().any(|kept| kept.as_str() == name)
+    }
+}

@@ -1,0 +1,51 @@
+//! Reads a task's files as they are at one moment, so that a user name and its password match.
+
+use std::fs::File;
+use std::io::{ErrorKind, Read};
+use std::os::fd::AsRawFd;
+use std::path::{Path, PathBuf};
+
+/// More than any secret has.
+const MAX_FILE_BYTES: u64 = 1 << 20;
+
+pub(crate) struct TaskFiles<'a> {
+    directory: &'a Path,
+    /// The open directory `.set` and a path to it. Files that are mounted one by one have none.
+    snapshot: Option<(File, PathBuf)>,
+}
+
+impl<'a> TaskFiles<'a> {
+    pub(crate) fn open(directory: &'a Path) -> Self {
+        // The standard library has no `openat`.
+        let snapshot = File::open(directory.join(".set")).ok().and_then(|set| {
+            let path = PathBuf::from(format!("/proc/self/fd/{}", set.as_raw_fd()));
+            path.exists().then_some((set, path))
+        });
+        Self { directory, snapshot }
+    }
+
+    /// The error does not repeat `file`, because `--env NAME=VALUE` is an easy mistake.
+    pub(crate) fn read(&self, file: &str) -> Result<Vec<u8>, String> {
+        let mut path = self.directory.join(file);
+        if let (Some((_, snapshot)), Ok(target)) =
+            (&self.snapshot, path.strip_prefix(self.directory))
+        {
+            path = snapshot.join(target);
+        }
+        let mut content = Vec::new();
+        match File::open(path).and_then(|file| file.take(MAX_FILE_BYTES).read_to_end(&mut content))
+        {
+            Ok(length) if (length as u64) < MAX_FILE_BYTES => Ok(content),
+            Ok(_) => Err("the file is too large to be a secret".to_owned()),
+            Err(error) if error.kind() == ErrorKind::NotFound => Err(format!(
+                "{} has no such file: name the target of one of the service's grants",
+                self.directory.display()
+            )),
+            Err(error) if error.kind() == ErrorKind::PermissionDenied => {
+                Err("this user may not read the file: check the grant's uid, gid and mode"
+                    .to_owned())
+            }
+            Err(error) => Err(format!("cannot read the file: {error}")),
+        }
+    }
+}

@@ -1,0 +1,14 @@
+//! Sets environment variables from the files of a task, for `keyhole run` and for containers.
+//!
+//! Invariant: either all variables are set, or the program does not start. No error has a value.
+
+mod env_file;
+mod environment;
+mod files;
+mod variable;
+
+pub use environment::{Environment, LaunchError};
+pub use variable::{Variable, VariableError};
+
+/// The name of the launcher's process. It tells the node that a read becomes a variable.
+pub const PROGRAM: &str = "keyhole-launch";

@@ -1,0 +1,62 @@
+//! The launcher: sets variables from a task's files, and replaces itself with a command.
+//!
+//! Containers keep their command lines across upgrades, so never remove an option.
+
+use std::ffi::OsString;
+use std::io::{ErrorKind, Write};
+use std::os::unix::process::CommandExt;
+use std::path::PathBuf;
+use std::process::{Command, ExitCode};
+
+use keyhole_launcher::{Environment, PROGRAM};
+
+const USAGE: &str = "usage: keyhole-launch [--env NAME=FILE]... [--env-file FILE]... [--keep NAME]... \
+    [--directory DIR] -- COMMAND [ARG]...";
+
+fn main() -> ExitCode {
+    let (code, why) = match prepare(std::env::args_os().skip(1)) {
+        Err(why) => (125, why),
+        Ok(mut command) => {
+            let error = command.exec();
+            let code = if error.kind() == ErrorKind::NotFound { 127 } else { 126 };
+            // In `PGPASSWORD=… psql`, which only a shell understands, a value follows the `=`.
+            let program = command.get_program().to_string_lossy();
+            (
+                code,
+                format!(
+                    "cannot execute {}: {error}",
+                    program.split('=').next().unwrap_or_default()
+                ),
+            )
+        }
+    };
+    let _closed = writeln!(std::io::stderr(), "{PROGRAM}: {why}");
+    ExitCode::from(code)
+}
+
+fn prepare(mut words: impl Iterator<Item = OsString>) -> Result<Command, String> {
+    let mut environment = Environment::default();
+    let mut directory = PathBuf::from("/run/secrets");
+    let mut next_text = || words.next().and_then(|word| word.into_string().ok()).ok_or(USAGE);
+    loop {
+        let word = next_text()?;
+        let (option, value) = match word.split_once('=') {
+            Some((option, value)) => (option, value.to_owned()),
+            None if word == "--" => break,
+            None => (word.as_str(), next_text()?),
+        };
+        match option {
+            "--env" => environment
+                .variables
+                .push(value.parse().map_err(|error| format!("--env: {error}"))?),
+            "--env-file" => environment.files.push(value),
+            "--keep" => environment.kept.push(value),
+            "--directory" => directory = value.into(),
+            _ => return Err(USAGE.to_owned()),
+        }
+    }
+    let mut command = Command::new(words.next().ok_or("no command follows --")?);
+    command.args(words);
+    environment.apply(&directory, &mut command).map_err(|error| error.to_string())?;
+    Ok(command)
+}
