@@ -7,6 +7,7 @@ pub(crate) mod cluster;
 pub(crate) mod context;
 pub(crate) mod dev;
 pub(crate) mod docker;
+pub(crate) mod launcher;
 pub(crate) mod manager;
 pub(crate) mod node;
 pub(crate) mod operator;

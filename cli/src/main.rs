@@ -220,6 +220,7 @@ fn dispatch(cli: Cli, console: &mut Console) -> Result<(), Failure> {
             Err(manager) => Command::Manager(manager),
         },
         Command::Completion(completion) => return completion.run(console),
+        Command::Launcher(launcher) => return launcher.run(console),
         Command::Man(manual) => return manual.run(Cli::command(), console),
         Command::Node(node) => match node.daemon() {
             Ok(outcome) => return outcome,
@@ -263,6 +264,7 @@ async fn ask(
         | Command::Dev(_)
         | Command::DevPart(_)
         | Command::Completion(_)
+        | Command::Launcher(_)
         | Command::Man(_) => Ok(()),
     }
 }

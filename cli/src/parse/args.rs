@@ -9,7 +9,7 @@ use crate::commands::operator::OperatorCommand;
 use crate::commands::secret::SecretCommand;
 use crate::commands::service::ServiceCommand;
 use crate::commands::status;
-use crate::commands::{dev, docker, manager, node, rotator, run, task};
+use crate::commands::{dev, docker, launcher, manager, node, rotator, run, task};
 use crate::options::global::GlobalOptions;
 use crate::parse::{complete, man};
 
@@ -96,6 +96,9 @@ pub(crate) enum Command {
     /// Run Docker's own client, with Keyhole's secrets
     #[command(after_help = docker::EXAMPLES)]
     Docker(docker::DockerArgs),
+    /// Write the program that sets environment variables in containers
+    #[command(after_help = launcher::EXAMPLES)]
+    Launcher(launcher::LauncherArgs),
     /// Try Keyhole: run a shell or a command with a manager and a node of its own
     #[command(after_help = dev::EXAMPLES)]
     Dev(dev::DevArgs),

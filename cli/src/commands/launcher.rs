@@ -1,0 +1,51 @@
+//! `keyhole launcher`: writes out the static program that sets variables in containers.
+
+use std::fs::Permissions;
+use std::io::{self, Write};
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use keyhole_launcher::PROGRAM;
+use tempfile::NamedTempFile;
+
+use crate::terminal::console::Console;
+use crate::terminal::failure::Failure;
+
+/// The launcher, as `build.rs` has linked it.
+pub(super) static EXECUTABLE: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/keyhole-launch"));
+
+/// Examples at the end of `keyhole launcher --help`.
+pub(crate) const EXAMPLES: &str = "Examples:\n  \
+    keyhole launcher /opt/keyhole\n\n\
+    In a container, start the application as: keyhole-launch --env DB_PASSWORD=db_password -- ./app";
+
+/// Arguments of `keyhole launcher`.
+#[derive(Debug, Args)]
+pub(crate) struct LauncherArgs {
+    /// Directory for the file keyhole-launch
+    directory: PathBuf,
+}
+
+impl LauncherArgs {
+    pub(crate) fn run(self, console: &mut Console) -> Result<(), Failure> {
+        let path = self.directory.join(PROGRAM);
+        self.write(&path).map_err(|error| {
+            Failure::new(format!(
+                "cannot write {}: {}; name a writable directory",
+                path.display(),
+                error.kind()
+            ))
+        })?;
+        console.line(&path.display().to_string())
+    }
+
+    /// The rename lets containers start while the file is replaced.
+    fn write(&self, path: &Path) -> io::Result<()> {
+        std::fs::create_dir_all(&self.directory)?;
+        let mut file = NamedTempFile::new_in(&self.directory)?;
+        file.write_all(EXECUTABLE)?;
+        file.as_file().set_permissions(Permissions::from_mode(0o755))?;
+        Ok(file.into_temp_path().persist(path)?)
+    }
+}
