@@ -47,7 +47,7 @@ pub use name::{
 };
 pub use on_rotate::{OnRotate, OnRotateError, SignalName};
 pub use pod::{KUBERNETES_NAME, Pod, PodPattern, PodPatternError};
-pub use reading::{HoldKind, ReadPattern, ReadPatternError};
+pub use reading::{HoldKind, LAUNCHER_PROGRAM, ReadPattern, ReadPatternError};
 pub use rollback::rollback_command;
 pub use section::{SectionName, SectionNameError};
 pub use selection::Selection;

@@ -6,6 +6,9 @@
 use std::fmt;
 use std::str::FromStr;
 
+/// A process with this name puts what it reads into its environment.
+pub const LAUNCHER_PROGRAM: &str = "keyhole-launch";
+
 /// Why a process may have a version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum HoldKind {
@@ -21,6 +24,8 @@ pub enum HoldKind {
     Fork,
     /// A container of its pod has read the file and exited, and may have left a copy in a shared volume.
     InitContainer,
+    /// The launcher has put it into the environment of this process or of an ancestor.
+    Variable,
 }
 
 /// How a service's programs use a file: the field `reads=` of a grant. The strictest comes first.
@@ -46,7 +51,7 @@ impl ReadPattern {
     /// Whether a process that has a version in this way may still use it.
     pub fn counts(self, hold: HoldKind) -> bool {
         match hold {
-            HoldKind::Open | HoldKind::Mount => true,
+            HoldKind::Open | HoldKind::Mount | HoldKind::Variable => true,
             HoldKind::Read | HoldKind::Orphan | HoldKind::InitContainer => self != Self::EachUse,
             HoldKind::Fork => self == Self::Once,
         }

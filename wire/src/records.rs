@@ -144,6 +144,7 @@ pub fn hold_kind_out(kind: HoldKind) -> v1::HoldKind {
         HoldKind::Orphan => v1::HoldKind::Orphan,
         HoldKind::Fork => v1::HoldKind::Fork,
         HoldKind::InitContainer => v1::HoldKind::InitContainer,
+        HoldKind::Variable => v1::HoldKind::Variable,
     }
 }
 
@@ -156,6 +157,7 @@ pub fn hold_kind_in(holder: &v1::Holder) -> HoldKind {
         Ok(v1::HoldKind::Orphan) => HoldKind::Orphan,
         Ok(v1::HoldKind::Fork) => HoldKind::Fork,
         Ok(v1::HoldKind::InitContainer) => HoldKind::InitContainer,
+        Ok(v1::HoldKind::Variable) => HoldKind::Variable,
         Ok(v1::HoldKind::Read | v1::HoldKind::Open) | Err(_) => HoldKind::Open,
     }
 }

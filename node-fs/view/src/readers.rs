@@ -6,6 +6,7 @@
 //! | a process has | until |
 //! |---|---|
 //! | what it has read | it reads again |
+//! | what the launcher has read, as this process or as an ancestor | it exits |
 //! | what a child has read, once the child has ended, as in `PW=$(cat pw)` | it, a child, or a later child's descendant reads |
 //! | what its parent had at the fork | as for the parent |
 //! | if its parent is not known: all that anybody in the task had at its start | it reads again |

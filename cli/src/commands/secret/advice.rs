@@ -25,8 +25,9 @@ pub(in crate::commands) fn lines(secret: &v1::SecretDelivery) -> Vec<String> {
             "Keyhole restarts the tasks of {service}, except jobs; before you restart one by hand, see 'keyhole status'."
         )];
     }
-    let needs_restart = task.is_revoked
-        || outdated(task).any(|holder| hold_kind_in(holder) == HoldKind::InitContainer);
+    let holds = |kind| outdated(task).any(|holder| hold_kind_in(holder) == kind);
+    let needs_restart =
+        task.is_revoked || holds(HoldKind::InitContainer) || holds(HoldKind::Variable);
     let action = if needs_restart { "restart" } else { "reload or restart" };
     let now = match (reads.unit.as_str(), reads.container.as_str()) {
         ("", "") if task.pod.is_empty() => format!("{action} the program"),
@@ -43,6 +44,8 @@ pub(in crate::commands) fn lines(secret: &v1::SecretDelivery) -> Vec<String> {
         lines.push(format!(
             "The task no longer gets this secret; see 'keyhole service ps {service}'."
         ));
+    } else if holds(HoldKind::Variable) {
+        lines.push(format!("  always:  keyhole service update --on-rotate restart {service}"));
     }
     if needs_restart {
         return lines;

@@ -82,6 +82,7 @@ fn way(holder: &v1::Holder) -> &'static str {
         HoldKind::Read => "",
         HoldKind::Open => " (open)",
         HoldKind::Mount => " (mounted)",
+        HoldKind::Variable => " (variable)",
         HoldKind::Orphan | HoldKind::Fork => " (inherited)",
         HoldKind::InitContainer => {
             " (read by a container that has exited, such as an init container)"

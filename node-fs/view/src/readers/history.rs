@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use keyhole_domain::{HoldKind, Timestamp};
+use keyhole_domain::{HoldKind, LAUNCHER_PROGRAM, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -80,13 +80,22 @@ impl When {
     }
 }
 
+/// Saved tables of 0.3.0 have an `Option` here, which is encoded like the first two variants.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+enum Until {
+    NextRead,
+    Moment(KernelMoment),
+    /// The value is in the environment, which no later read replaces.
+    Exit,
+}
+
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Period {
     value: HeldValue,
     /// When the value was last read.
     at: Timestamp,
     from: KernelMoment,
-    until: Option<KernelMoment>,
+    until: Until,
     /// The children that bring the value when one of them ends. Empty if the process has the value.
     children: BTreeSet<ProcessId>,
     /// The youngest child that has ever brought it.
@@ -106,13 +115,15 @@ impl Periods {
                 value: read.value,
                 at: read.at,
                 from,
-                until: None,
+                until: Until::NextRead,
                 children,
                 youngest: child,
             });
         };
         period.at = read.at;
-        period.until = None;
+        if period.until != Until::Exit {
+            period.until = Until::NextRead;
+        }
         period.youngest =
             period.youngest.into_iter().chain(child).max_by_key(|it| it.birth_order());
         if from.tick < period.from.tick {
@@ -123,9 +134,15 @@ impl Periods {
         }
     }
 
+    fn keep_until_exit(&mut self, value: HeldValue) {
+        for period in self.0.iter_mut().filter(|period| period.value == value) {
+            period.until = Until::Exit;
+        }
+    }
+
     fn end_all(&mut self, moment: KernelMoment) {
         for period in &mut self.0 {
-            period.until.get_or_insert(moment);
+            period.end(moment);
         }
     }
 
@@ -133,30 +150,32 @@ impl Periods {
     fn end_up_to(&mut self, child: ProcessId, moment: KernelMoment) {
         for period in &mut self.0 {
             if period.youngest.is_none_or(|it| it.birth_order() <= child.birth_order()) {
-                period.until.get_or_insert(moment);
+                period.end(moment);
             }
         }
     }
 
     fn open(&self) -> impl Iterator<Item = &Period> {
-        self.0.iter().filter(|period| period.until.is_none())
+        self.0.iter().filter(|period| !matches!(period.until, Until::Moment(_)))
     }
 
-    fn held(
-        &self,
-        when: When,
-        census: &ProcessCensus,
-    ) -> impl Iterator<Item = (HeldValue, Timestamp)> {
+    fn held(&self, when: When, census: &ProcessCensus) -> impl Iterator<Item = &Period> {
         let is_held = move |period: &&Period| {
             !when.is_surely_before(period.from)
-                && !period.until.is_some_and(|until| when.is_surely_after(until))
+                && !matches!(period.until, Until::Moment(until) if when.is_surely_after(until))
                 && period.has_arrived(census)
         };
-        self.0.iter().filter(is_held).map(|period| (period.value, period.at))
+        self.0.iter().filter(is_held)
     }
 }
 
 impl Period {
+    fn end(&mut self, moment: KernelMoment) {
+        if self.until == Until::NextRead {
+            self.until = Until::Moment(moment);
+        }
+    }
+
     fn has_arrived(&self, census: &ProcessCensus) -> bool {
         self.children.is_empty() || self.children.iter().any(|child| !census.may_live(*child))
     }
@@ -198,6 +217,10 @@ impl SecretHistory {
             memory.from_children.end_all(moment);
         }
         memory.own.begin(read, moment, None);
+        let is_variable = process.program == LAUNCHER_PROGRAM;
+        if is_variable {
+            memory.own.keep_until_exit(read.value);
+        }
         memory.first_read.get_or_insert(moment);
         let mut child = process.id;
         let mut circulates_from = moment;
@@ -216,15 +239,19 @@ impl SecretHistory {
             child = *ancestor;
         }
         self.circulating.begin(read, circulates_from, None);
+        if is_variable {
+            self.circulating.keep_until_exit(read.value);
+        }
     }
 
     pub(super) fn repeat(&mut self, read: &Read, process: &Process) -> bool {
         let is_recent = |period: &Period| {
             period.value == read.value && read.at.0.wrapping_sub(period.at.0) < REPEAT_NANOS
         };
-        let is_known = self.memories.get(&process.id).is_some_and(|memory| {
-            memory.own.open().any(is_recent) && memory.from_children.open().next().is_none()
-        });
+        let is_known = process.program != LAUNCHER_PROGRAM
+            && self.memories.get(&process.id).is_some_and(|memory| {
+                memory.own.open().any(is_recent) && memory.from_children.open().next().is_none()
+            });
         let last = self.last.as_mut().filter(|last| last.value == read.value);
         let Some(last) = last.filter(|_| is_known && read.shown <= self.newest_shown) else {
             return false;
@@ -271,8 +298,11 @@ impl SecretHistory {
         for process in living {
             // The first way in which it has a value is the most direct one.
             let mut found = BTreeMap::new();
-            self.trace(process, family, census, |(value, at), kind| {
-                found.entry(value).or_insert(Holder { process, value, kind, at });
+            self.trace(process, family, census, |holder| {
+                let first = found.entry(holder.value).or_insert(holder);
+                if holder.kind == HoldKind::Variable {
+                    *first = holder;
+                }
             });
             holders.extend(found.into_values());
         }
@@ -285,40 +315,71 @@ impl SecretHistory {
         mut process: ProcessId,
         family: &TaskFamily,
         census: &ProcessCensus,
-        mut found: impl FnMut((HeldValue, Timestamp), HoldKind),
+        mut found: impl FnMut(Holder),
     ) {
-        const UNRECORDED: (HeldValue, Timestamp) = (HeldValue::Unrecorded, Timestamp(0));
+        let unrecorded = Holder {
+            process,
+            value: HeldValue::Unrecorded,
+            kind: HoldKind::Read,
+            at: Timestamp(0),
+        };
+        // `kind` is `None` once a later read has replaced all that is not in the environment.
+        let holder = |period: &Period, kind: Option<HoldKind>| {
+            let kind = if period.until == Until::Exit { HoldKind::Variable } else { kind? };
+            Some(Holder { value: period.value, at: period.at, kind, ..unrecorded })
+        };
         let parent = family.lineage(process, census).parent;
         let has_parent = parent.is_some_and(|parent| census.may_live(parent));
         let inherited = if has_parent { HoldKind::Fork } else { HoldKind::Orphan };
-        let mut kind = HoldKind::Read;
+        let mut kind = Some(HoldKind::Read);
         let mut when = When::Since(census.began);
         let mut has_childrens_values = true;
         // Process numbers that are used again within one tick could form a circle.
         for _ in 0..=family.lineages.len() + census.living.len() {
             if let Some(memory) = self.memories.get(&process) {
-                memory.own.held(when, census).for_each(|value| found(value, kind));
+                memory
+                    .own
+                    .held(when, census)
+                    .filter_map(|period| holder(period, kind))
+                    .for_each(&mut found);
                 if has_childrens_values {
-                    memory.from_children.held(when, census).for_each(|value| found(value, kind));
+                    memory
+                        .from_children
+                        .held(when, census)
+                        .filter_map(|period| holder(period, kind))
+                        .for_each(&mut found);
                 }
                 let has_passed = |moment: Option<KernelMoment>| {
                     moment.is_some_and(|moment| when.is_surely_after(moment))
                 };
                 if has_passed(memory.first_read) {
-                    return;
+                    // The launcher has replaced the inherited variable.
+                    if memory.own.held(when, census).any(|period| period.until == Until::Exit) {
+                        return;
+                    }
+                    kind = None;
                 }
                 has_childrens_values &= !has_passed(memory.first_child_read);
             }
-            if family.unrecorded_until.is_some_and(|until| until.follows(process) != Some(false)) {
-                found(UNRECORDED, kind);
+            if let Some(kind) = kind
+                && family
+                    .unrecorded_until
+                    .is_some_and(|until| until.follows(process) != Some(false))
+            {
+                found(Holder { kind, ..unrecorded });
             }
             let lineage = family.lineage(process, census);
             when = When::Fork(process);
-            kind = inherited;
+            kind = kind.and(Some(inherited));
             if lineage.may_be_orphan {
-                self.circulating.held(when, census).for_each(|value| found(value, kind));
-                if family.unrecorded_until.is_some() {
-                    found(UNRECORDED, kind);
+                self.circulating
+                    .held(when, census)
+                    .filter_map(|period| holder(period, kind))
+                    .for_each(&mut found);
+                if let Some(kind) = kind
+                    && family.unrecorded_until.is_some()
+                {
+                    found(Holder { kind, ..unrecorded });
                 }
             }
             let Some(parent) = lineage.parent else { return };

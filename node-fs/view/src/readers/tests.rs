@@ -1,5 +1,7 @@
 //! The rules of the table, with made-up processes that all start within one clock tick.
 
+use keyhole_domain::LAUNCHER_PROGRAM;
+
 use super::*;
 
 /// A task, whose processes are known by their numbers.
@@ -45,11 +47,15 @@ impl Scene {
     }
 
     fn read(&mut self, pid: u32, version: u64) {
+        self.read_as("app", pid, version);
+    }
+
+    fn read_as(&mut self, program: &str, pid: u32, version: u64) {
         self.at += 1;
         let ancestors = std::iter::successors(self.parents[&pid], |it| self.parents[it]);
         let process = Process {
             id: id(pid),
-            program: "app".to_owned(),
+            program: program.to_owned(),
             ancestors: ancestors.map(id).collect(),
         };
         let shown = Timestamp(version);
@@ -212,4 +218,21 @@ fn a_start_is_not_guessed_when_the_numbers_wrap_around() {
     assert_eq!(moment.follows(ProcessId { pid: 301, start: 7 }), None);
     assert_eq!(moment.follows(ProcessId { pid: 301, start: 8 }), Some(false));
     assert_eq!(moment.follows(ProcessId { pid: 32_767, start: 8 }), Some(true));
+}
+
+#[test]
+fn a_variable_outlasts_later_reads_also_in_a_daemon() {
+    let mut scene = Scene::new();
+    scene.read(MAIN, 1);
+    scene.read_as(LAUNCHER_PROGRAM, MAIN, 1);
+    scene.read(MAIN, 2);
+    assert_eq!(scene.old(), [(MAIN, HoldKind::Variable)]);
+    let daemon = scene.fork(MAIN);
+    scene.end(MAIN);
+    scene.read(daemon, 2);
+    assert_eq!(scene.old(), [(daemon, HoldKind::Variable)]);
+    let successor = scene.fork(daemon);
+    scene.read_as(LAUNCHER_PROGRAM, successor, 2);
+    scene.end(daemon);
+    assert_eq!(scene.old(), []);
 }

@@ -5,9 +5,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use keyhole_domain::Verdict;
+use keyhole_domain::{HoldKind, Verdict};
 use keyhole_proto::v1;
 use keyhole_proto::v1::rollout_info::Phase;
+use keyhole_wire::records::hold_kind_in;
 
 use crate::commands::secret::{read_wait, readers};
 use crate::terminal::render::listing::short;
@@ -218,15 +219,16 @@ impl Judge {
             ));
         }
         // Old workers may be finishing long connections. Only a check can tell that from a refused reload.
-        let old = if self.has_check {
-            None
-        } else {
-            files.iter().flat_map(|file| readers::outdated(file)).next()
-        };
+        let mut outdated = files.iter().flat_map(|file| readers::outdated(file));
+        let old = outdated.find(|old| !self.has_check || hold_kind_in(old) == HoldKind::Variable);
         let is_current = |file: &&v1::TaskDelivery| {
             file.version == version && (self.has_check || readers::is_outdated(file) == Verdict::No)
         };
         let doubt = match old {
+            Some(old) if hold_kind_in(old) == HoldKind::Variable => format!(
+                "in {place}, {} has version {} of {name} in a variable, which only --on-rotate restart replaces",
+                old.program, old.version
+            ),
             Some(old) => format!(
                 "in {place}, {}, pid {}, still has version {} of {name}, so the new one may have been refused (--check can tell)",
                 old.program, old.pid, old.version
