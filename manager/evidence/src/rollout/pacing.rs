@@ -258,6 +258,15 @@ impl<'a> Inputs<'a> {
         faults.iter().find(is_fatal).map(|fault| &fault.finding).or(hopeless).cloned()
     }
 
+    /// Whether only the health check may have failed, because it reads a newer value than the application has.
+    fn may_still_serve(self, replica: &Replica) -> bool {
+        let mut changes = self.rollout.earlier.iter().chain([&self.rollout.change]);
+        changes.any(|change| {
+            (replica.started_at..=replica.health_since).contains(&change.at)
+                && replica.receipt.revision >= change.revision
+        })
+    }
+
     /// `is_whole` says that no replica is missing or in doubt.
     fn begin_restarts(self, is_whole: bool, progress: &mut RolloutProgress) {
         // A container with several volumes is several tasks, and restarts once.
@@ -274,12 +283,15 @@ impl<'a> Inputs<'a> {
         due.sort_by_key(|replica| Reverse(replica.started_at));
         let with =
             |health| due.iter().copied().filter(move |replica| self.health(replica) == health);
+        let down = with(Health::Unhealthy).filter(|replica| !self.may_still_serve(replica));
         let size = self.service.spec.update.batch_size();
         let may_begin = progress.restarts.is_empty() && self.seen.silent.is_empty();
         let next: Vec<&Replica> = if self.rollout.change.is_urgent {
             due.iter().copied().filter(|replica| replica.health != Health::Unknown).collect()
-        } else if !may_begin || with(Health::Unhealthy).next().is_some() {
-            with(Health::Unhealthy).collect()
+        } else if !may_begin || down.clone().next().is_some() {
+            down.collect()
+        } else if with(Health::Unhealthy).next().is_some() {
+            with(Health::Unhealthy).take(size).collect()
         } else if is_whole {
             with(Health::Healthy).take(size).collect()
         } else {

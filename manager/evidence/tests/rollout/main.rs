@@ -238,3 +238,25 @@ fn a_service_that_is_stopped_during_its_rollout_has_not_failed() {
     world.wait(1);
     assert_eq!(world.problems(), []);
 }
+
+#[test]
+fn health_checks_that_read_a_bad_value_do_not_restart_all_replicas() {
+    let mut world = World::new(Platform::Unit, "restart");
+    world.rotate(Value::NeverHealthy);
+    world.failed_check = Some(world.receipt());
+    world.wait(60);
+    world.rotate(Value::NeverHealthy);
+    world.wait(60);
+    assert_eq!(world.fewest, 2);
+}
+
+#[test]
+fn restarted_replicas_are_monitored_again_when_their_history_is_lost() {
+    let mut world = World::new(Platform::Unit, "restart");
+    world.rotate(Value::Good);
+    world.wait(60);
+    world.history_lost_at = world.now;
+    assert!(matches!(world.phase(), Some(Phase::Waiting(_))));
+    world.wait(6);
+    assert_eq!(world.phase(), Some(Phase::Healthy));
+}

@@ -40,6 +40,10 @@ pub(crate) struct World {
     pub(crate) orders: Vec<(String, u64)>,
     /// The fewest replicas that have served at one moment.
     pub(crate) fewest: usize,
+    /// The read with which the health checks of outdated replicas began to fail.
+    pub(crate) failed_check: Option<Receipt>,
+    /// When the nodes last forgot since when their replicas are healthy.
+    pub(crate) history_lost_at: Timestamp,
     values: Vec<Value>,
     platform: Platform,
 }
@@ -66,6 +70,8 @@ impl World {
             has_policy: false,
             orders: Vec::new(),
             fewest: 3,
+            failed_check: None,
+            history_lost_at: Timestamp(0),
             values: vec![Value::Good],
             platform,
         };
@@ -177,7 +183,7 @@ impl World {
         }
     }
 
-    fn receipt(&self) -> Receipt {
+    pub(crate) fn receipt(&self) -> Receipt {
         Receipt { revision: self.state.revision(), at: self.now }
     }
 
@@ -260,12 +266,20 @@ impl World {
                     started_at: app.receipt.at,
                     observed_at: self.now,
                     health,
-                    health_since: Timestamp(app.receipt.at.0 + after * SECOND),
+                    health_since: Timestamp(app.receipt.at.0 + after * SECOND)
+                        .max(self.history_lost_at),
                     detail: None,
                     receipt: app.receipt,
                     is_outdated: app.version != self.current(),
                     has_read: app.version == self.current(),
                 });
+            }
+        }
+        if let Some(receipt) = self.failed_check {
+            for replica in seen.replicas.iter_mut().filter(|replica| replica.is_outdated) {
+                replica.health = Health::Unhealthy;
+                replica.health_since = receipt.at;
+                replica.receipt = receipt;
             }
         }
         seen
