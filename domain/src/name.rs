@@ -104,6 +104,9 @@ macro_rules! names {
     )*};
 }
 
+/// The label with the name of a Compose project. Docker Compose gives it to all that it creates.
+pub const PROJECT_LABEL: &str = "com.docker.compose.project";
+
 /// The label of a service that names the file from which `service apply` has made it.
 pub const SERVICE_FILE_LABEL: &str = "keyhole.file";
 

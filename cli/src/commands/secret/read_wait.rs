@@ -135,6 +135,7 @@ impl Round {
             round.warnings.push(format!("{}; the file is only delivered", describe(rollout)));
         }
         others.into_iter().for_each(|rollout| round.add_rollout(rollout));
+        round.warnings.retain(|text| changed.iter().all(|secret| !secret.warnings.contains(text)));
         Ok(round)
     }
 

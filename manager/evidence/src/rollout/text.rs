@@ -10,6 +10,7 @@ use keyhole_state::{
 };
 
 use super::{Assessment, ExitStatus, Inputs, Observation, Phase, assess};
+use crate::projects::{NO_CONTAINER, is_in_project};
 
 const NO_POD_RIGHTS: &str = "the managers may not read or evict its pods, so pods restart in place, without regard to disruption budgets; upgrade the Helm chart";
 
@@ -112,6 +113,12 @@ impl<'a> Report<'a> {
                 "node {} is offline, so its tasks are skipped until it is back",
                 self.hostname(*node)
             ));
+        } else if is_in_project(service)
+            && seen.replicas.is_empty()
+            && self.assessment.phase == Phase::Healthy
+        {
+            // A task outlives its container for a moment.
+            notes.push(NO_CONTAINER.to_owned());
         }
         if seen.is_without_pod_rights {
             notes.push(NO_POD_RIGHTS.to_owned());

@@ -453,6 +453,12 @@ impl Work<'_> {
                 Some(ExistingSecret { id, next, .. }) => {
                     let id = *id;
                     let version = *next;
+                    // With an origin, `compose up` is about to start the containers.
+                    if request.origin.is_empty() {
+                        self.manager.read_scoped(self.by, |seen| {
+                            to_do.warnings.note_idle_projects(seen, id)
+                        });
+                    }
                     let value = key.seal(ValueKey { secret: id, version }, value)?;
                     to_do.expiring.extend(expires.map(|at| ExpiringVersion { id, version, at }));
                     to_do.rotations.push((place, RotateItem { id, version, value }));

@@ -12,6 +12,7 @@ use keyhole_domain::{
     ClusterId, Labels, SecretId, SecretName, Timestamp, ValueKey, ValueLenError, Version,
     check_value_len,
 };
+use keyhole_evidence::idle_project_warnings;
 use keyhole_proto::v1;
 use keyhole_secmem::{Key32, SecretBytes};
 use keyhole_state::{
@@ -218,6 +219,10 @@ impl ValueWarnings {
         expires
     }
 
+    pub(super) fn note_idle_projects(&mut self, seen: ScopedState<'_>, id: SecretId) {
+        self.extend(idle_project_warnings(seen, id).into_iter().map(|text| (id, text)));
+    }
+
     pub(super) fn extend(&mut self, warnings: impl IntoIterator<Item = (SecretId, String)>) {
         for (id, text) in warnings {
             self.0.entry(id.to_string()).or_default().push(text);
@@ -333,6 +338,7 @@ fn rotation(
         let value = open(&mut opener, InputFor::Rotate, &item.secret, item.value.as_ref(), empty)?;
         let expires = warnings.expiry(id, &item.secret, &value, request.expires_at);
         pairs.bring(id, &value)?;
+        manager.read_scoped(by, |seen| warnings.note_idle_projects(seen, id));
         let value = key.seal(ValueKey { secret: id, version }, value)?;
         expiring.extend(expires.map(|at| ExpiringVersion { id, version, at }));
         Ok(RotateItem { id, version, value })

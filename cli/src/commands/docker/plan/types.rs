@@ -2,12 +2,11 @@
 
 use std::collections::BTreeMap;
 
+pub(in crate::commands::docker) use keyhole_domain::PROJECT_LABEL;
 use keyhole_proto::v1;
 
 use crate::commands::docker::record::{FileAccess, ServiceRecord};
 
-/// The label with the project's name. Docker Compose gives it to all that it makes.
-pub(in crate::commands::docker) const PROJECT_LABEL: &str = "com.docker.compose.project";
 /// The label with the stack's name. `docker stack deploy` gives it to all that it makes.
 pub(in crate::commands::docker) const STACK_LABEL: &str = "com.docker.stack.namespace";
 /// The label of a project's secret with the path of its file. It is empty for a variable.

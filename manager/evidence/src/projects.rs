@@ -1,0 +1,27 @@
+//! Notices Compose services that a new version cannot reach.
+//!
+//! Managers cannot tell a stopped container from one that plain `docker compose up` has replaced.
+//! So this is a warning of a rotation, and no problem in `status`.
+
+use std::collections::BTreeSet;
+
+use keyhole_domain::{PROJECT_LABEL, SecretId};
+use keyhole_state::{ScopedState, Service};
+
+pub(crate) const NO_CONTAINER: &str = "no running container gets the new value; if one was started with plain \
+    'docker compose', replace it with 'keyhole docker compose up -d'";
+
+pub(crate) fn is_in_project(service: &Service) -> bool {
+    service.spec.labels.as_map().contains_key(PROJECT_LABEL)
+}
+
+/// A warning for each visible Compose service that has the secret and no task.
+pub fn idle_project_warnings(viewer: ScopedState<'_>, secret: SecretId) -> BTreeSet<String> {
+    let state = viewer.state;
+    let users = state.carriers_of(secret).flat_map(|carrier| state.users_of(carrier.id));
+    users
+        .filter(|service| is_in_project(service) && viewer.service(service.id).is_some())
+        .filter(|service| state.tasks_of_service(service.id).next().is_none())
+        .map(|service| format!("{}: {NO_CONTAINER}", service.name))
+        .collect()
+}
