@@ -73,8 +73,8 @@ ACYCLIC = {
 }
 
 # The modules of `keyhole docker`, the highest first.
-DOCKER = """client proxy compose services secrets templates spec reconcile session stack_templates replay rehearsal plan
-record layout engine http program words"""
+DOCKER = """client proxy compose services secrets templates spec retire reconcile session
+stack_templates replay rehearsal plan record layout engine http program words"""
 
 
 def imported(source: str) -> set[str]:

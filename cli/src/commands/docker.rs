@@ -12,6 +12,7 @@
 //! - `rehearsal` and `replay`: a first run of `stack deploy`, which changes nothing
 //! - `stack_templates` and `session`: what the requests of one command share
 //! - `reconcile`: makes the changes of a plan
+//! - `retire`: removes what no container uses any more
 //! - `spec`, `templates`, `secrets` and `services`: the requests about a Swarm
 //! - `compose`: projects, and the requests about their containers
 //! - `proxy`: the socket, and the module that answers each request
@@ -29,6 +30,7 @@ mod reconcile;
 mod record;
 mod rehearsal;
 mod replay;
+mod retire;
 mod secrets;
 mod services;
 mod session;

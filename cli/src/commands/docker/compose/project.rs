@@ -1,6 +1,6 @@
 //! Gives Keyhole the secrets and services of a project before its containers come, and removes them afterwards.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use keyhole_proto::v1;
 use serde_json::{Value, json};
@@ -11,15 +11,15 @@ use super::line::PROJECT;
 use super::model::{ComposeService, FILES_LABEL, ProjectModel, ValueSource};
 use super::resolver::{ComposeResolver, parse};
 use super::values;
-use crate::commands::docker::http::{items, refused, text};
-use crate::commands::docker::layout::{is_volume_of, project_volume};
+use crate::commands::docker::http::{items, refused};
+use crate::commands::docker::layout::is_volume_of;
 use crate::commands::docker::plan::{
     ContainerStage, DockerRequest, FILE_LABEL, Owner, PROJECT_LABEL, ValueOccasion, WantedSecret,
     WantedService,
 };
 use crate::commands::docker::program::MemoryFile;
 use crate::commands::docker::reconcile::{Reconciler, SecretValues, ServicesBefore};
-use crate::commands::docker::record::ServiceRecord;
+use crate::commands::docker::retire::{remove_volumes, retire, retire_unused, volumes};
 use crate::commands::docker::session::DockerSession;
 use crate::terminal::failure::Failure;
 
@@ -226,16 +226,7 @@ impl ComposeProject {
             .keys()
             .map(|name| super::model::keyhole_name(project, name))
             .collect();
-        let mut others = volumes(session, project).await?;
-        others.retain(|volume| !kept.iter().any(|service| is_volume_of(volume, service)));
-        let used = remove_volumes(session, &others).await?;
-        if used.len() == others.len() {
-            return Ok(());
-        }
-        let had =
-            |all: &[String], service: &str| all.iter().any(|volume| is_volume_of(volume, service));
-        let mut keyhole = Reconciler::for_project(session).await?;
-        retire(&mut keyhole, project, |service| had(&others, service) && !had(&used, service)).await
+        retire_unused(session, project, &kept).await
     }
 }
 
@@ -276,53 +267,4 @@ pub(in crate::commands::docker) async fn after_down(
         }
     }
     Ok(())
-}
-
-/// The volumes that Keyhole has added to a project.
-async fn volumes(session: &DockerSession, project: &str) -> Result<Vec<String>, Failure> {
-    let filters = json!({"driver": ["keyhole"], "label": [format!("{PROJECT_LABEL}={project}")]});
-    let found = session.engine.list("/volumes", &filters).await?;
-    let names = items(&found["Volumes"]).iter().map(|volume| text(&volume["Name"]).to_owned());
-    Ok(names.filter(|name| name.starts_with(&project_volume(""))).collect())
-}
-
-/// Returns the volumes that stay, because a container has them.
-async fn remove_volumes(
-    session: &DockerSession,
-    volumes: &[String],
-) -> Result<Vec<String>, Failure> {
-    let mut used = Vec::new();
-    for volume in volumes {
-        if !session.engine.remove_volume(volume).await? {
-            used.push(volume.clone());
-        }
-    }
-    Ok(used)
-}
-
-/// Tells the plan that these services of a project have no containers any more.
-async fn retire(
-    keyhole: &mut Reconciler<'_>,
-    project: &String,
-    is_gone: impl Fn(&str) -> bool,
-) -> Result<(), Failure> {
-    let all = keyhole.manager.api.list_services(v1::ListRequest {}).await?.into_inner().services;
-    let is_own = |it: &v1::ServiceInfo| {
-        it.spec.iter().any(|spec| spec.labels.get(PROJECT_LABEL) == Some(project))
-    };
-    let names: BTreeSet<String> =
-        all.into_iter().filter(is_own).map(|service| service.name).collect();
-    let mut services = Vec::new();
-    for name in names.into_iter().filter(|name| is_gone(name)) {
-        keyhole.has_ended(&name).await?;
-        services.push(WantedService {
-            name,
-            wanted: ServiceRecord::default(),
-            before: None,
-            stage: ContainerStage::Removed,
-        });
-    }
-    let request =
-        DockerRequest { owner: Owner::Project(project.clone()), secrets: Vec::new(), services };
-    keyhole.reconcile(&request, &SecretValues::new()).await.map(drop)
 }
