@@ -6,6 +6,7 @@
 //! Invariant: no file is written, and the value of a secret goes only to the manager.
 
 pub(super) mod containers;
+pub(super) mod extension;
 pub(super) mod line;
 mod model;
 pub(super) mod project;

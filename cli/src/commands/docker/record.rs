@@ -69,37 +69,52 @@ pub(super) struct WantedFile {
     /// Which of uid, gid and mode come from the secret's own file, because the compose file leaves them out.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(super) inherits: [bool; 3],
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(super) field: Option<String>,
+    /// As in a grant's record. `None` leaves the setting to operators.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(super) reads: Option<String>,
 }
 
 impl WantedFile {
-    /// Whether the grant has this secret at this target.
-    pub(super) fn is_at(&self, grant: &v1::GrantInfo) -> bool {
-        self.secret == grant.secret_name && self.target == grant.target
+    /// A file with a whole secret.
+    pub(super) fn new(secret: String, target: String, access: FileAccess) -> Self {
+        Self { secret, target, access, inherits: [false; 3], field: None, reads: None }
     }
-}
 
-/// What an operator had set in a grant, until the grant had to go with its secret.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct GrantSettings {
-    pub(super) secret: String,
-    pub(super) target: String,
-    pub(super) access: FileAccess,
-    pub(super) reads: String,
-}
-
-impl GrantSettings {
-    pub(super) fn of(grant: &v1::GrantInfo) -> Self {
-        Self {
-            secret: grant.secret_name.clone(),
-            target: grant.target.clone(),
-            access: FileAccess::of(grant),
-            reads: grant.reads.clone(),
+    /// Whether the grant has this secret or field, at any target.
+    pub(super) fn has_content_of(&self, grant: &v1::GrantInfo) -> bool {
+        match self.field {
+            Some(_) => self.secret == grant.field_source && self.field == grant.field,
+            None => self.secret == grant.secret_name,
         }
     }
 
+    /// Whether the grant has this secret at this target.
+    pub(super) fn is_at(&self, grant: &v1::GrantInfo) -> bool {
+        self.has_content_of(grant) && self.target == grant.target
+    }
+
+    pub(super) fn has_reads_of(&self, grant: &v1::GrantInfo) -> bool {
+        self.reads.as_deref().unwrap_or_default() == grant.reads
+    }
+
+    /// The grant for this file, before a manager has created it.
     pub(super) fn grant(&self) -> v1::GrantInfo {
-        let Self { secret, target, access: FileAccess { uid, gid, mode }, reads } = self.clone();
-        v1::GrantInfo { secret_name: secret, target, uid, gid, mode, reads, ..Default::default() }
+        let Self { secret, target, access: FileAccess { uid, gid, mode }, field, reads, .. } =
+            self.clone();
+        let grant = v1::GrantInfo {
+            target,
+            uid,
+            gid,
+            mode,
+            reads: reads.unwrap_or_default(),
+            ..Default::default()
+        };
+        match field {
+            Some(_) => v1::GrantInfo { field_source: secret, field, ..grant },
+            None => v1::GrantInfo { secret_name: secret, ..grant },
+        }
     }
 }
 
@@ -119,9 +134,9 @@ pub(super) struct ServiceRecord {
     /// Files that only the old containers need, where tasks cannot keep their own grants.
     #[serde(skip_serializing_if = "is_default")]
     pub(super) leaving: Vec<WantedFile>,
-    /// For those of `files` whose secrets Docker has removed, and may make again.
+    /// An operator's settings for those of `files` whose secrets Docker has removed, and may create again.
     #[serde(skip_serializing_if = "is_default")]
-    pub(super) saved: Vec<GrantSettings>,
+    pub(super) saved: Vec<WantedFile>,
     /// Whether Keyhole 0.2 has made the service. Its files did not inherit owner and mode.
     #[serde(skip_serializing_if = "is_default")]
     pub(super) is_adopted: bool,

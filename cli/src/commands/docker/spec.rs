@@ -173,12 +173,8 @@ fn file(secret: &Value) -> Result<WantedFile, Failure> {
         Value::Null => FileAccess::DEFAULT.mode,
         mode => mode.as_u64().and_then(|mode| u32::try_from(mode).ok()).unwrap_or(u32::MAX),
     };
-    Ok(WantedFile {
-        secret: name.to_owned(),
-        target: place(secret)?.target.to_string(),
-        access: FileAccess { uid: id("UID")?, gid: id("GID")?, mode },
-        inherits: [false; 3],
-    })
+    let access = FileAccess { uid: id("UID")?, gid: id("GID")?, mode };
+    Ok(WantedFile::new(name.to_owned(), place(secret)?.target.to_string(), access))
 }
 
 #[cfg(test)]

@@ -7,10 +7,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use keyhole_domain::{FileMode, OnRotate, ServiceName};
+use keyhole_domain::{FileMode, OnRotate, ReadPattern, ServiceName};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
+use super::extension::{self, Settings};
 use crate::commands::docker::http::{items, text};
 use crate::commands::docker::layout::{self, FileTarget, VolumeMount, project_volume, unique_name};
 use crate::commands::docker::record::{FileAccess, ServiceRecord, WantedFile};
@@ -54,6 +55,8 @@ struct SecretUse {
     uid: Option<String>,
     gid: Option<String>,
     mode: Option<Value>,
+    #[serde(default, rename = "x-keyhole")]
+    settings: Value,
 }
 
 impl ProjectModel {
@@ -62,8 +65,11 @@ impl ProjectModel {
         let mut services = BTreeMap::new();
         let mut names = BTreeMap::new();
         let all = config["services"].as_object().into_iter().flatten();
-        for (key, service) in all.filter(|(_, service)| !items(&service["secrets"]).is_empty()) {
+        for (key, service) in all {
             let keyhole = keyhole_name(&name, key);
+            if items(&service["secrets"]).is_empty() && service.get(extension::KEY).is_none() {
+                continue;
+            }
             let service = match *names.entry(keyhole.clone()).or_insert(key) {
                 other if other != key => {
                     Err(format!("both it and {other} would be {keyhole} in Keyhole: rename one"))
@@ -117,7 +123,7 @@ pub(super) fn keyhole_name(project: &str, service: &str) -> String {
 
 impl ComposeService {
     fn of(keyhole: String, service: &Value, defined: &Value) -> Result<Self, String> {
-        let uses: Vec<SecretUse> = serde_json::from_value(service["secrets"].clone())
+        let uses: Vec<SecretUse> = serde_json::from_value(items(&service["secrets"]).into())
             .map_err(|error| format!("cannot read its secrets: {error}"))?;
         let mut record = ServiceRecord::default();
         let mut sources = BTreeMap::new();
@@ -135,7 +141,8 @@ impl ComposeService {
             record.files.push(used.file(name, &place).map_err(about)?);
             places.push(place);
         }
-        record.on_rotate = service["labels"][OnRotate::LABEL].as_str().map(str::to_owned);
+        let settings = Settings::below(service, &["on-rotate"])?;
+        record.on_rotate = on_rotate(service, &settings)?;
         let update = &service["deploy"]["update_config"];
         record.parallelism = update["parallelism"].as_u64().and_then(|count| count.try_into().ok());
         let monitor = update["monitor"].as_str().map(parse_monitor).transpose();
@@ -153,9 +160,24 @@ impl ComposeService {
     pub(super) fn files_label(&self) -> String {
         let files = self.record.files.iter().map(|file| {
             let FileAccess { uid, gid, mode } = file.access;
-            format!("{}={}:{uid}:{gid}:{mode:04o}", file.target, file.secret)
+            let field = file.field.as_ref().map_or_else(String::new, |field| format!("[{field}]"));
+            format!("{}={}{field}:{uid}:{gid}:{mode:04o}", file.target, file.secret)
         });
         Vec::from_iter(files.collect::<BTreeSet<_>>()).join(" ")
+    }
+}
+
+fn on_rotate(service: &Value, settings: &Settings<'_>) -> Result<Option<String>, String> {
+    let label = service["labels"][OnRotate::LABEL].as_str();
+    match settings.parsed::<OnRotate>("on-rotate")? {
+        None => Ok(label.map(str::to_owned)),
+        Some(action) if label.is_none_or(|label| label.parse().ok() == Some(action)) => {
+            Ok(Some(action.to_string()))
+        }
+        Some(_) => Err(settings.error(
+            "on-rotate",
+            "the label keyhole.on-rotate says something else: remove the label",
+        )),
     }
 }
 
@@ -222,7 +244,14 @@ impl SecretUse {
         let inherits = given.map(|it| it.is_none());
         let access = FileAccess::from(given.map(Option::unwrap_or_default))
             .mixed(FileAccess::DEFAULT, inherits);
+        let settings =
+            Settings::new(extension::KEY.to_owned(), &self.settings, &["field", "reads"])?;
+        let reads = settings.text("reads")?.map(str::parse).transpose();
+        let reads = reads
+            .map_err(|_| settings.error("reads", "it must be once, ignore-forks or each-use"))?;
         Ok(WantedFile {
+            field: settings.text("field")?.map(str::to_owned),
+            reads: reads.map(ReadPattern::record),
             secret: secret.to_owned(),
             target: place.target.to_string(),
             access,

@@ -23,7 +23,7 @@ pub(super) fn merge(
 ) -> MergedGrants {
     let mut merged = MergedGrants::default();
     for file in wanted {
-        let old = before.iter().find(|it| it.secret == file.secret && it.target == file.target);
+        let old = before.iter().find(|old| old.is_at(&file.grant()));
         let there = present.iter().find(|grant| grant.target == file.target);
         match (old, there) {
             (Some(old), Some(there)) if file.is_at(there) => {
@@ -32,7 +32,11 @@ pub(super) fn merge(
                 if !access.has_readers_of(file.access) {
                     merged.warnings.push(other_readers(service, file, there, access));
                 }
-                merged.grants.push(with_access(there.clone(), access));
+                let mut grant = with_access(there.clone(), access);
+                if file.reads != old.reads && (file.reads.is_some() || old.has_reads_of(there)) {
+                    grant.reads = file.grant().reads;
+                }
+                merged.grants.push(grant);
             }
             (Some(_), Some(replacement)) => merged.grants.push(replacement.clone()),
             (Some(_), None) => merged.warnings.push(format!(
@@ -43,22 +47,20 @@ pub(super) fn merge(
             )),
             (None, there) => {
                 // A pin belongs to the secret, also at another target. `reads=` describes the program.
-                let same = there.into_iter().chain(present).find(|it| it.secret_name == file.secret);
-                let grant = v1::GrantInfo {
-                    secret_name: file.secret.clone(),
-                    target: file.target.clone(),
+                let same = there.into_iter().chain(present).find(|it| file.has_content_of(it));
+                let reads = file.reads.as_ref().or(there.or(same).map(|grant| &grant.reads));
+                merged.grants.push(v1::GrantInfo {
                     pinned: same.map_or(0, |grant| grant.pinned),
-                    reads: there.or(same).map(|grant| grant.reads.clone()).unwrap_or_default(),
-                    ..v1::GrantInfo::default()
-                };
-                merged.grants.push(with_access(grant, file.access));
+                    reads: reads.cloned().unwrap_or_default(),
+                    ..file.grant()
+                });
             }
         }
     }
     for grant in present {
         let is_dockers = before.iter().any(|file| file.is_at(grant));
         let is_free = !wanted.iter().any(|file| conflicts(&file.target, &grant.target));
-        let stays = |it: &v1::GrantInfo| it.secret_name == grant.secret_name;
+        let stays = |it: &v1::GrantInfo| file_of(it).has_content_of(grant);
         match (is_dockers, is_free) {
             (true, true) => merged.dropped.push(grant.clone()),
             (false, true) => merged.grants.push(grant.clone()),
@@ -85,24 +87,26 @@ pub(super) fn assume_files(wanted: &[WantedFile], present: &[v1::GrantInfo]) -> 
 }
 
 pub(super) fn file_of(grant: &v1::GrantInfo) -> WantedFile {
-    WantedFile {
-        secret: grant.secret_name.clone(),
-        target: grant.target.clone(),
-        access: FileAccess::of(grant),
-        inherits: [false; 3],
-    }
+    let v1::GrantInput { source, target, field, .. } = input_of(grant);
+    WantedFile { field, ..WantedFile::new(source, target, FileAccess::of(grant)) }
 }
 
 pub(super) fn input_of(grant: &v1::GrantInfo) -> v1::GrantInput {
+    // Only under its own name can a field be pinned.
+    let (source, field) = if grant.field_source.is_empty() || grant.pinned != 0 {
+        (grant.secret_name.clone(), None)
+    } else {
+        (grant.field_source.clone(), grant.field.clone())
+    };
     v1::GrantInput {
-        source: grant.secret_name.clone(),
+        source,
         target: grant.target.clone(),
         uid: grant.uid,
         gid: grant.gid,
         mode: grant.mode,
         pinned: grant.pinned,
         reads: grant.reads.clone(),
-        field: None,
+        field,
     }
 }
 
@@ -132,12 +136,16 @@ fn other_readers(
         "service {service} keeps {} with owner {uid}:{gid} and mode {mode:04o}, but Docker would give it others; to \
          take Docker's, type 'keyhole service update {service} --secret-rm {} --secret-add {}{pinned}{reads}'",
         file.target,
-        file.secret,
+        grant.secret_name,
         grant_option(file)
     )
 }
 
 fn grant_option(file: &WantedFile) -> String {
     let FileAccess { uid, gid, mode } = file.access;
-    format!("source={},target={},uid={uid},gid={gid},mode={mode:04o}", file.secret, file.target)
+    let field = file.field.as_ref().map_or_else(String::new, |field| format!(",field={field}"));
+    format!(
+        "source={}{field},target={},uid={uid},gid={gid},mode={mode:04o}",
+        file.secret, file.target
+    )
 }

@@ -8,9 +8,7 @@ use keyhole_wire::records::{update_config, update_config_record};
 
 use super::grants::{self, MergedGrants, file_of, input_of};
 use super::types::*;
-use crate::commands::docker::record::{
-    FileAccess, GrantSettings, RECORD_LABEL, ServiceRecord, WantedFile,
-};
+use crate::commands::docker::record::{FileAccess, RECORD_LABEL, ServiceRecord, WantedFile};
 
 /// The label with the name of a Swarm's service.
 const SWARM_LABEL: &str = "com.docker.swarm.service.name";
@@ -23,7 +21,7 @@ pub(super) fn plan(
     facts: &KeyholeFacts,
     changes: &mut Vec<PlanStep>,
 ) -> Result<(), PlanRefusal> {
-    check_wanted(&service)?;
+    check_wanted(&service, facts)?;
     let Some(found) = facts.services.get(&service.name) else {
         if service.stage != ContainerStage::Removed {
             create(&request.owner, service, facts, changes);
@@ -65,7 +63,7 @@ pub(super) fn plan(
 }
 
 /// Refuses what the manager would refuse, because that would come after other changes.
-fn check_wanted(service: &WantedService) -> Result<(), PlanRefusal> {
+fn check_wanted(service: &WantedService, facts: &KeyholeFacts) -> Result<(), PlanRefusal> {
     let refuse = |why: String| Err(PlanRefusal(format!("service {}: {why}", service.name)));
     if let Some(Err(error)) = service.wanted.on_rotate.as_ref().map(|it| it.parse::<OnRotate>()) {
         return refuse(format!("label {}: {error}", OnRotate::LABEL));
@@ -79,6 +77,11 @@ fn check_wanted(service: &WantedService) -> Result<(), PlanRefusal> {
         ));
     }
     for (at, file) in files.iter().enumerate() {
+        // An older manager would ignore the field, and deliver the whole secret.
+        if (file.field.is_some() || file.reads.is_some()) && facts.level < 2 && !facts.is_read_only
+        {
+            return refuse("field and reads need cluster level 2; raise it with 'keyhole cluster update --level 2'".to_owned());
+        }
         if let Err(error) = keyhole_domain::FileMode::new(file.access.mode) {
             return refuse(format!("secret {}: {error}", file.secret));
         }
@@ -212,7 +215,7 @@ fn merge(
 ) -> Vec<String> {
     let mut record = ServiceRecord { is_adopted: before.is_adopted, ..service.wanted.clone() };
     let files = [before.files.as_slice(), &before.leaving].concat();
-    let saved = before.saved.iter().map(GrantSettings::grant);
+    let saved = before.saved.iter().map(WantedFile::grant);
     let saved = saved.filter(|grant| record.files.iter().any(|file| file.is_at(grant)));
     let present: Vec<_> = spec.grants.iter().cloned().chain(saved).collect();
     let MergedGrants { mut grants, dropped, warnings } =
@@ -306,7 +309,7 @@ fn drop_dockers_grants(record: &mut ServiceRecord, spec: &mut v1::SpecInfo) {
         let adopted = file.access.mixed(FileAccess::DEFAULT, file.inherits);
         let access = FileAccess::of(grant);
         let has_access = access == file.access || (is_adopted && access == adopted);
-        file.is_at(grant) && has_access && grant.pinned == 0 && grant.reads.is_empty()
+        file.is_at(grant) && has_access && grant.pinned == 0 && file.has_reads_of(grant)
     };
     record.files.retain(|file| {
         let count = spec.grants.len();
@@ -338,7 +341,10 @@ pub(in crate::commands::docker) fn release_secret(
     };
     let mut spec = service.spec.clone().unwrap_or_default();
     let mut changes = Vec::new();
-    for grant in spec.grants.extract_if(.., |grant| grant.secret_name == secret) {
+    for grant in spec
+        .grants
+        .extract_if(.., |grant| grant.secret_name == secret || grant.field_source == secret)
+    {
         if grant.pinned != 0 {
             let name = &service.name;
             changes.push(PlanStep::Warn(format!(
@@ -346,9 +352,9 @@ pub(in crate::commands::docker) fn release_secret(
             )));
         }
         let differs =
-            |file: &WantedFile| file.access != FileAccess::of(&grant) || !grant.reads.is_empty();
+            |file: &WantedFile| file.access != FileAccess::of(&grant) || !file.has_reads_of(&grant);
         if record.files.iter().any(|file| file.is_at(&grant) && differs(file)) {
-            record.saved.push(GrantSettings::of(&grant));
+            record.saved.push(WantedFile { reads: Some(grant.reads.clone()), ..file_of(&grant) });
         }
     }
     let is_saved = |file: &WantedFile| record.saved.iter().any(|it| file.is_at(&it.grant()));
@@ -410,7 +416,10 @@ fn update(service: &v1::ServiceInfo, next: &v1::SpecInfo, can_retain: bool) -> O
         // A secret outside the operator's scope has no id, and its grant stays as it is.
         let (hidden, visible): (Vec<_>, Vec<_>) =
             spec.grants.into_iter().partition(|it| it.secret_id.is_empty());
-        let secrets: BTreeSet<_> = visible.into_iter().map(|grant| grant.secret_id).collect();
+        // Revoking a secret revokes its fields too.
+        let names: BTreeSet<_> = visible.iter().map(|grant| &grant.secret_name).collect();
+        let revoked = visible.iter().filter(|grant| !names.contains(&grant.field_source));
+        let secrets: BTreeSet<_> = revoked.map(|grant| grant.secret_id.clone()).collect();
         request.secret_rm = secrets.into_iter().collect();
         request.secret_add = grants;
         request.secret_add.retain(|grant| !hidden.iter().any(|it| input_of(it) == *grant));

@@ -160,6 +160,8 @@ fn shop(secrets: &[&str], stage: ContainerStage) -> DockerRequest {
         target: (*name).to_owned(),
         access: FileAccess::DEFAULT,
         inherits: [true; 3],
+        field: None,
+        reads: None,
     };
     let wanted =
         ServiceRecord { files: secrets.iter().map(file).collect(), ..ServiceRecord::default() };

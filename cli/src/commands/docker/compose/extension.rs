@@ -1,0 +1,58 @@
+//! The key `x-keyhole` of a compose file.
+//!
+//! Invariant: an unknown key is an error. No error repeats a value, because it may be a password.
+
+use serde_json::{Map, Value};
+
+pub(in crate::commands::docker) const KEY: &str = "x-keyhole";
+
+/// A mapping whose keys are all known.
+pub(super) struct Settings<'a> {
+    path: String,
+    value: &'a Value,
+}
+
+impl<'a> Settings<'a> {
+    /// The settings of a service, of a secret, or of a service's use of a secret.
+    pub(super) fn below(parent: &'a Value, known: &[&str]) -> Result<Self, String> {
+        Self::new(KEY.to_owned(), &parent[KEY], known)
+    }
+
+    pub(super) fn new(path: String, value: &'a Value, known: &[&str]) -> Result<Self, String> {
+        let keys = known.join(", ");
+        if !value.is_null() && !value.is_object() {
+            return Err(format!("{path} must be a mapping; its keys are: {keys}"));
+        }
+        match value
+            .as_object()
+            .into_iter()
+            .flat_map(Map::keys)
+            .find(|key| !known.contains(&key.as_str()))
+        {
+            Some(key) => Err(format!("{path} has the unknown key {key:?}; its keys are: {keys}")),
+            None => Ok(Self { path, value }),
+        }
+    }
+
+    pub(super) fn text(&self, key: &str) -> Result<Option<&'a str>, String> {
+        match self.value.get(key) {
+            None => Ok(None),
+            Some(Value::String(text)) if !text.is_empty() => Ok(Some(text)),
+            Some(_) => Err(self.error(key, "it must be a string that is not empty")),
+        }
+    }
+
+    pub(super) fn parsed<T: std::str::FromStr<Err: ToString>>(
+        &self,
+        key: &str,
+    ) -> Result<Option<T>, String> {
+        self.text(key)?
+            .map(str::parse)
+            .transpose()
+            .map_err(|error: T::Err| self.error(key, &error.to_string()))
+    }
+
+    pub(super) fn error(&self, key: &str, why: &str) -> String {
+        format!("{}.{key}: {why}", self.path)
+    }
+}
