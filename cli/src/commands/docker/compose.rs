@@ -11,4 +11,5 @@ pub(super) mod line;
 mod model;
 pub(super) mod project;
 pub(super) mod resolver;
+mod source;
 mod values;

@@ -246,6 +246,9 @@ impl<'a> Reconciler<'a> {
                     inputs: Vec::new(),
                 });
             }
+            PlanStep::WriteTemplate { value, name, request } => {
+                self.write_template(name, value_of(values, &value)?, request).await?;
+            }
             PlanStep::LabelSecret(request) => drop(api.update_secret(request).await?),
             PlanStep::TakeValues(secrets) => self.take_values(secrets, values).await?,
             PlanStep::CreateService(request) => drop(api.create_service(request).await?),
@@ -291,6 +294,26 @@ impl<'a> Reconciler<'a> {
             allow_empty: true,
         };
         Ok(self.manager.api.create_secret(request).await.map_err(about(name))?.into_inner())
+    }
+
+    async fn write_template(
+        &mut self,
+        name: String,
+        text: &SecretBytes,
+        request: v1::ApplySecretsRequest,
+    ) -> Result<(), Failure> {
+        let only_compares = request.dry_run;
+        for applied in apply(&mut self.manager, [Ok((name, text))], request).await? {
+            if only_compares && applied.change == secrets::SecretChange::Rotated {
+                return Err(refused(&format!(
+                    "the template of {} has changed, and 'run' would change it for the other containers too: run \
+                     'keyhole docker compose up -d' first",
+                    applied.secret.name
+                )));
+            }
+            self.report(&applied);
+        }
+        Ok(())
     }
 
     /// Sends as many values together as fit, so that a certificate and its key change at the same moment.

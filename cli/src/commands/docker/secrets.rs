@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use tonic::Status;
 
 use super::http::{empty_reply, read_json, refused, reply, text};
-use super::plan::{DockerRequest, Owner, ValueOccasion, WantedSecret};
+use super::plan::{DockerRequest, Owner, SecretKind, ValueOccasion, WantedSecret};
 use super::reconcile::Reconciler;
 use super::record::FileAccess;
 use super::session::DockerSession;
@@ -171,7 +171,7 @@ async fn update(session: &DockerSession, secret: &str, body: Body) -> Result<Res
                 name: old.name.clone(),
                 labels,
                 access: FileAccess::DEFAULT,
-                is_empty: false,
+                kind: SecretKind::Value { is_empty: false },
                 occasion: ValueOccasion::Deploy,
             };
             let request = DockerRequest { owner, secrets: vec![wanted], services: Vec::new() };

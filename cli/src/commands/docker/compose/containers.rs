@@ -9,14 +9,15 @@ use axum::extract::Request;
 use axum::response::Response;
 use serde_json::{Value, json};
 
-use super::model::{ComposeService, FILES_LABEL, ValueSource, keyhole_name};
+use super::model::{ComposeService, FILES_LABEL, keyhole_name};
 use super::project::{ComposeProject, SERVICE_LABEL, is_one_off};
+use super::source::ValueSource;
 use super::values;
 use crate::commands::docker::http::{items, read_json, refused, replace_body, text};
 use crate::commands::docker::layout::is_volume_of;
 use crate::commands::docker::plan::{
-    ContainerStage, DockerRequest, FILE_LABEL, Owner, PROJECT_LABEL, ValueOccasion, WantedSecret,
-    WantedService, owns_secret,
+    ContainerStage, DockerRequest, FILE_LABEL, Owner, PROJECT_LABEL, SecretKind, ValueOccasion,
+    WantedSecret, WantedService, owns_secret,
 };
 use crate::commands::docker::reconcile::{Reconciler, SecretValues};
 use crate::commands::docker::record::ServiceRecord;
@@ -47,7 +48,8 @@ pub(in crate::commands::docker) async fn create(
     }
     if let Some(service) = service {
         check_override(&name, service, &container)?;
-        container["Labels"][PATHS_LABEL] = json!(paths(service)).to_string().into();
+        let paths: Vec<&str> = service.sources.values().filter_map(ValueSource::path).collect();
+        container["Labels"][PATHS_LABEL] = json!(paths).to_string().into();
     }
     let body = replace_body(&mut parts.headers, &container);
     let request = Request::from_parts(parts, body);
@@ -68,14 +70,6 @@ pub(in crate::commands::docker) async fn create(
         _ => {}
     }
     answer
-}
-
-fn paths(service: &ComposeService) -> Vec<&str> {
-    let paths = service.sources.values().filter_map(|source| match source {
-        ValueSource::File(path) => Some(path.as_str()),
-        ValueSource::Variable(_) => None,
-    });
-    paths.collect()
 }
 
 /// Docker Compose before 2.18 does not know `!reset`, and would mount the files by itself.
@@ -180,7 +174,7 @@ async fn refresh(
             name: name.clone(),
             labels: BTreeMap::new(),
             access: values::access(name, &ValueSource::File(path))?,
-            is_empty: value.is_empty(),
+            kind: SecretKind::Value { is_empty: value.is_empty() },
             occasion: ValueOccasion::Start,
         };
         secrets.insert(name.clone(), secret);

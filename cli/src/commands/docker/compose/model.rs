@@ -12,6 +12,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::extension::{self, Settings};
+use super::source::{ValueSource, secret_name};
 use crate::commands::docker::http::{items, text};
 use crate::commands::docker::layout::{self, FileTarget, VolumeMount, project_volume, unique_name};
 use crate::commands::docker::record::{FileAccess, ServiceRecord, WantedFile};
@@ -21,20 +22,13 @@ use crate::options::update::parse_monitor;
 /// they get other files, because most applications read them only at their start.
 pub(super) const FILES_LABEL: &str = "keyhole.secrets";
 
-/// Where the value of a project's secret comes from.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum ValueSource {
-    File(String),
-    Variable(String),
-}
-
 /// A service whose containers read secrets.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct ComposeService {
     /// The name of its service in Keyhole.
     pub(super) keyhole: String,
     pub(super) record: ServiceRecord,
-    /// Those of its secrets that are not external, by Docker's names.
+    /// Its secrets, by Docker's names.
     pub(super) sources: BTreeMap<String, ValueSource>,
     pub(super) volumes: Vec<VolumeMount>,
 }
@@ -75,7 +69,7 @@ impl ProjectModel {
                     Err(format!("both it and {other} would be {keyhole} in Keyhole: rename one"))
                 }
                 _ => check_volumes_from(service, &config["services"])
-                    .and_then(|()| ComposeService::of(keyhole, service, &config["secrets"])),
+                    .and_then(|()| ComposeService::of(keyhole, service, config)),
             };
             services.insert(key.clone(), service.map_err(|why| format!("service {key}: {why}")));
         }
@@ -122,7 +116,7 @@ pub(super) fn keyhole_name(project: &str, service: &str) -> String {
 }
 
 impl ComposeService {
-    fn of(keyhole: String, service: &Value, defined: &Value) -> Result<Self, String> {
+    fn of(keyhole: String, service: &Value, config: &Value) -> Result<Self, String> {
         let uses: Vec<SecretUse> = serde_json::from_value(items(&service["secrets"]).into())
             .map_err(|error| format!("cannot read its secrets: {error}"))?;
         let mut record = ServiceRecord::default();
@@ -130,15 +124,14 @@ impl ComposeService {
         let mut places = Vec::new();
         for used in uses {
             let about = |why: String| format!("secret {}: {why}", used.source);
-            let secret = &defined[&used.source];
-            let name =
-                secret["name"].as_str().ok_or_else(|| about("it is not defined".to_owned()))?;
-            if let Some(source) = source(secret, defined).map_err(about)? {
-                sources.insert(name.to_owned(), source);
-            }
+            let name = secret_name(config, &used.source).map_err(about)?;
+            sources.insert(
+                name.clone(),
+                ValueSource::parse(config, service, &used.source).map_err(about)?,
+            );
             let place = FileTarget::of(used.target.as_ref().unwrap_or(&used.source));
             let place = place.map_err(|error| about(error.to_string()))?;
-            record.files.push(used.file(name, &place).map_err(about)?);
+            record.files.push(used.file(&name, &place).map_err(about)?);
             places.push(place);
         }
         let settings = Settings::below(service, &["on-rotate"])?;
@@ -199,38 +192,6 @@ fn other_mounts(service: &Value) -> Vec<&str> {
     let mounts = items(&service["volumes"]).iter().chain(items(&service["configs"]));
     let tmpfs = items(&service["tmpfs"]).iter().filter_map(|tmpfs| text(tmpfs).split(':').next());
     mounts.map(|mount| text(&mount["target"])).chain(tmpfs).collect()
-}
-
-/// `None` for an external secret. `defined` has all secrets of the project.
-fn source(secret: &Value, defined: &Value) -> Result<Option<ValueSource>, String> {
-    if secret["external"] == true {
-        return Ok(None);
-    }
-    if !secret["driver"].is_null() {
-        return Err("Keyhole has no driver for secrets: leave it out, and give the finished value"
-            .to_owned());
-    }
-    if !secret["template_driver"].is_null() {
-        return Err("only a stack can have template_driver, as under Docker: write 'external: true', and type 'keyhole secret \
-             apply --template NAME FILE'".to_owned());
-    }
-    let differs = |other: &Value| {
-        ["file", "environment", "external"].iter().any(|key| other[key] != secret[key])
-    };
-    let mut all = defined.as_object().into_iter().flatten();
-    if let Some((other, _)) =
-        all.find(|(_, other)| other["name"] == secret["name"] && differs(other))
-    {
-        return Err(format!(
-            "both it and {other} have the name {}: rename one",
-            text(&secret["name"])
-        ));
-    }
-    match (secret["file"].as_str(), secret["environment"].as_str()) {
-        (Some(path), _) => Ok(Some(ValueSource::File(path.to_owned()))),
-        (_, Some(variable)) => Ok(Some(ValueSource::Variable(variable.to_owned()))),
-        _ => Err("it has neither 'file' nor 'environment' in the compose file".to_owned()),
-    }
 }
 
 impl SecretUse {
@@ -325,7 +286,9 @@ mod tests {
         let model = ProjectModel::of(&shop());
         let web = model.services["web.1"].as_ref().unwrap();
         let source = ValueSource::File("/shop/pw.txt".into());
-        assert_eq!(web.sources, [("shop_pw".to_owned(), source)].into(), "not the one of a build");
+        let sources =
+            [("shop_pw".to_owned(), source), ("token_2026".to_owned(), ValueSource::External)];
+        assert_eq!(web.sources, sources.into(), "not the one of a build");
         let inherits: Vec<_> = web.record.files.iter().map(|file| file.inherits).collect();
         assert_eq!(inherits, [[true; 3], [false, true, false]]);
 

@@ -3,19 +3,21 @@
 use std::collections::BTreeMap;
 
 use keyhole_proto::v1;
+use keyhole_secmem::SecretBytes;
 use serde_json::{Value, json};
 use tokio::process::Command;
 use tokio::sync::Mutex;
 
 use super::line::PROJECT;
-use super::model::{ComposeService, FILES_LABEL, ProjectModel, ValueSource};
+use super::model::{ComposeService, FILES_LABEL, ProjectModel};
 use super::resolver::{ComposeResolver, parse};
+use super::source::{ValueSource, is_external};
 use super::values;
 use crate::commands::docker::http::{items, refused};
 use crate::commands::docker::layout::is_volume_of;
 use crate::commands::docker::plan::{
-    ContainerStage, DockerRequest, FILE_LABEL, Owner, PROJECT_LABEL, ValueOccasion, WantedSecret,
-    WantedService,
+    ContainerStage, DockerRequest, FILE_LABEL, Owner, PROJECT_LABEL, SecretKind, ValueOccasion,
+    WantedSecret, WantedService,
 };
 use crate::commands::docker::program::MemoryFile;
 use crate::commands::docker::reconcile::{Reconciler, SecretValues, ServicesBefore};
@@ -126,11 +128,10 @@ impl ComposeProject {
                 false => ContainerStage::Replaced,
             };
             for (secret, source) in &service.sources {
-                if !values.contains_key(secret) {
-                    values.insert(
-                        secret.clone(),
-                        values::read(&self.resolver, secret, source).await?,
-                    );
+                if !values.contains_key(secret)
+                    && let Some(value) = values::read(&self.resolver, secret, source).await?
+                {
+                    values.insert(secret.clone(), value);
                 }
             }
             for volume in service.volumes.iter().filter(|volume| volume.file.is_some()) {
@@ -180,15 +181,21 @@ impl ComposeProject {
         let sources: BTreeMap<_, _> =
             services.iter().flat_map(|(service, _)| &service.sources).collect();
         let secret = |(name, source): (&String, &ValueSource)| {
-            let path = match source {
-                ValueSource::File(path) => path.clone(),
-                ValueSource::Variable(_) => String::new(),
+            let path = source.path().unwrap_or_default().to_owned();
+            let kind = match source {
+                ValueSource::File(_) | ValueSource::Variable(_) => SecretKind::Value {
+                    is_empty: values.get(name).is_some_and(SecretBytes::is_empty),
+                },
+                ValueSource::Template { inputs, .. } => {
+                    SecretKind::Template { inputs: inputs.clone() }
+                }
+                ValueSource::External => SecretKind::External,
             };
             Ok(WantedSecret {
                 name: name.clone(),
                 labels: [(FILE_LABEL.to_owned(), path)].into(),
                 access: values::access(name, source)?,
-                is_empty: values.get(name).is_some_and(|value| value.is_empty()),
+                kind,
                 occasion,
             })
         };
@@ -245,7 +252,8 @@ pub(in crate::commands::docker) async fn after_down(
     let Some(project) = name.filter(|_| !line.has_flag(&["--dry-run"])) else { return Ok(()) };
     let volumes = volumes(session, &project).await?;
     let removes_secrets = line.has_flag(&["--volumes", "-v"]);
-    let has_secrets = !volumes.is_empty() || model.is_some_and(|model| !model.services.is_empty());
+    let has_secrets =
+        !volumes.is_empty() || model.as_ref().is_some_and(|model| !model.services.is_empty());
     // With `-v`, the volumes are gone already. Then only Keyhole knows whether the project had secrets.
     if !has_secrets && (!removes_secrets || session.manager().await.is_err()) {
         return Ok(());
@@ -260,9 +268,15 @@ pub(in crate::commands::docker) async fn after_down(
     retire(&mut keyhole, &project, |service| !used.iter().any(|it| is_volume_of(it, service)))
         .await?;
     if removes_secrets {
-        let secrets =
+        let mut secrets =
             keyhole.manager.api.list_secrets(v1::ListRequest {}).await?.into_inner().secrets;
-        for secret in secrets.iter().filter(|it| it.labels.get(PROJECT_LABEL) == Some(&project)) {
+        secrets.retain(|secret| {
+            secret.labels.get(PROJECT_LABEL) == Some(&project)
+                && !config.as_ref().is_some_and(|config| is_external(config, &secret.name))
+        });
+        // A template has to go before its inputs.
+        secrets.sort_by_key(|secret| !secret.templates.is_empty());
+        for secret in secrets {
             session.warn_if_failed(keyhole.remove_secret(&secret.id).await);
         }
     }

@@ -8,22 +8,33 @@ use std::os::unix::fs::MetadataExt;
 use keyhole_domain::check_value_len;
 use keyhole_secmem::SecretBytes;
 
-use super::model::ValueSource;
 use super::resolver::ComposeResolver;
+use super::source::ValueSource;
 use crate::commands::docker::record::FileAccess;
 use crate::terminal::failure::Failure;
 use crate::terminal::value::read_value;
 
-/// Reads the value of the secret `name`.
+/// Reads the value of the secret `name`. `None` if only Keyhole has it.
 pub(super) async fn read(
     resolver: &ComposeResolver,
     name: &str,
     source: &ValueSource,
+) -> Result<Option<SecretBytes>, Failure> {
+    Ok(Some(match source {
+        ValueSource::File(path) => read_file(name, path)?,
+        ValueSource::Variable(variable) => read_variable(resolver, name, variable).await?,
+        ValueSource::Template { text, .. } => {
+            SecretBytes::joined(&[text.as_bytes()]).map_err(Failure::new)?
+        }
+        ValueSource::External => return Ok(None),
+    }))
+}
+
+async fn read_variable(
+    resolver: &ComposeResolver,
+    name: &str,
+    variable: &str,
 ) -> Result<SecretBytes, Failure> {
-    let variable = match source {
-        ValueSource::File(path) => return read_file(name, path),
-        ValueSource::Variable(variable) => variable,
-    };
     let failed =
         |why: &dyn std::fmt::Display| unread(name, &format!("the variable {variable}"), why);
     let value = match std::env::var_os(variable) {

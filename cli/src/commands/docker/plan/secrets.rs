@@ -9,8 +9,8 @@ use super::types::*;
 use crate::commands::docker::layout::unique_name;
 use crate::commands::docker::record::ServiceRecord;
 
-/// Marks a secret that was there before the project, and that Keyhole 0.2 has let the project write.
-/// `down -v` leaves such a secret.
+/// Marks a secret that the project may write, but that `down -v` leaves. Either no file has its value,
+/// or it was there before Keyhole 0.2 let the project write it.
 const ADOPTED_LABEL: &str = "keyhole.adopted-by";
 
 /// The names that a secret may have in Keyhole, the best first. A stack's secrets are found by Docker's
@@ -39,8 +39,15 @@ pub(super) fn plan(
 ) -> Result<BTreeMap<String, String>, PlanRefusal> {
     let mut names = BTreeMap::new();
     let mut taken = BTreeMap::new();
+    let mut templates = Vec::new();
     for wanted in &request.secrets {
-        if wanted.is_empty && facts.level < 2 {
+        if wanted.kind == SecretKind::External {
+            check_external(&wanted.name, facts)?;
+            changes.extend(detach_from_file(&request.owner, &facts.secrets[&wanted.name]));
+            names.insert(wanted.name.clone(), wanted.name.clone());
+            continue;
+        }
+        if wanted.kind == (SecretKind::Value { is_empty: true }) && facts.level < 2 {
             return Err(PlanRefusal(format!(
                 "secret {} is empty, which needs cluster level 2: give it a value, or upgrade all managers and type \
                  'keyhole cluster update --level 2'",
@@ -69,10 +76,45 @@ pub(super) fn plan(
                 &wanted.name
             }
         };
+        if let SecretKind::Template { inputs } = &wanted.kind
+            && wanted.occasion != ValueOccasion::Taken
+        {
+            templates.push((wanted, inputs, own.is_some()));
+        }
         names.insert(wanted.name.clone(), name.clone());
     }
     changes.extend((!taken.is_empty()).then_some(PlanStep::TakeValues(taken)));
+    for (wanted, inputs, exists) in templates {
+        let request = v1::ApplySecretsRequest {
+            template: true,
+            labels: if exists { BTreeMap::new() } else { marked_labels(&request.owner, wanted) },
+            input_names: inputs
+                .iter()
+                .map(|(key, name)| (key.clone(), names[name].clone()))
+                .collect(),
+            dry_run: exists && wanted.occasion == ValueOccasion::OneOff,
+            ..Default::default()
+        };
+        let name = names[&wanted.name].clone();
+        changes.push(PlanStep::WriteTemplate { value: wanted.name.clone(), name, request });
+    }
     Ok(names)
+}
+
+/// A project's own secret that has become external may be the only copy of its value.
+fn detach_from_file(owner: &Owner, secret: &v1::SecretInfo) -> Option<PlanStep> {
+    let Owner::Project(project) = owner else { return None };
+    let stale = [PROJECT_LABEL, FILE_LABEL].map(str::to_owned).into_iter();
+    let label_rm: Vec<String> = stale.filter(|key| secret.labels.contains_key(key)).collect();
+    if label_rm.is_empty() || !owns_secret(owner, secret) {
+        return None;
+    }
+    Some(PlanStep::LabelSecret(v1::UpdateSecretRequest {
+        secret: secret.id.clone(),
+        label_add: [(ADOPTED_LABEL.to_owned(), project.clone())].into(),
+        label_rm,
+        origin_rm: false,
+    }))
 }
 
 pub(super) fn check_external(name: &str, facts: &KeyholeFacts) -> Result<(), PlanRefusal> {
@@ -104,6 +146,14 @@ fn owner_of(secret: &v1::SecretInfo) -> Option<String> {
     named_owner(&secret.labels).or_else(adopter)
 }
 
+fn marked_labels(owner: &Owner, wanted: &WantedSecret) -> BTreeMap<String, String> {
+    let mut labels = wanted.labels.clone();
+    if let Owner::Project(project) = owner {
+        labels.insert(PROJECT_LABEL.to_owned(), project.clone());
+    }
+    labels
+}
+
 fn create(
     owner: &Owner,
     wanted: &WantedSecret,
@@ -111,10 +161,6 @@ fn create(
     facts: &KeyholeFacts,
     changes: &mut Vec<PlanStep>,
 ) {
-    let mut labels = wanted.labels.clone();
-    if let Owner::Project(project) = owner {
-        labels.insert(PROJECT_LABEL.to_owned(), project.clone());
-    }
     if let Some(other) = facts.secrets.get(&wanted.name) {
         changes.push(PlanStep::Warn(format!(
             "secret {} belongs to {}, so this project's value is in {name}; to use the other one, write \
@@ -123,11 +169,14 @@ fn create(
             owner_of(other).unwrap_or_else(|| "an operator".to_owned())
         )));
     }
-    changes.push(PlanStep::CreateSecret {
-        value: wanted.name.clone(),
-        name: name.to_owned(),
-        labels,
-    });
+    if let SecretKind::Value { .. } = wanted.kind {
+        let labels = marked_labels(owner, wanted);
+        changes.push(PlanStep::CreateSecret {
+            value: wanted.name.clone(),
+            name: name.to_owned(),
+            labels,
+        });
+    }
 }
 
 /// Plans the labels of an own secret, and returns whether its value is to be taken if it has changed.
@@ -154,6 +203,7 @@ fn update(
     }
     let name = &secret.name;
     match wanted.occasion {
+        _ if !matches!(wanted.kind, SecretKind::Value { .. }) => false,
         ValueOccasion::Taken => false,
         ValueOccasion::Deploy => true,
         ValueOccasion::OneOff | ValueOccasion::Start if !facts.knows_origins => {

@@ -101,7 +101,9 @@ impl Keyhole {
                 spec.labels.extend(request.label_add);
             }
             PlanStep::RemoveService { id } => drop(self.facts.services.remove(&id)),
-            PlanStep::RequireSameValue { .. } | PlanStep::TakeValues(_) => {}
+            PlanStep::RequireSameValue { .. }
+            | PlanStep::TakeValues(_)
+            | PlanStep::WriteTemplate { .. } => {}
         }
     }
 
@@ -152,7 +154,7 @@ fn shop(secrets: &[&str], stage: ContainerStage) -> DockerRequest {
         name: (*name).to_owned(),
         labels: [].into(),
         access: PRIVATE,
-        is_empty: false,
+        kind: SecretKind::Value { is_empty: false },
         occasion: ValueOccasion::Deploy,
     };
     let file = |name: &&str| WantedFile {

@@ -26,7 +26,7 @@ pub(in crate::commands::docker) enum Owner {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in crate::commands::docker) struct DockerRequest {
     pub(in crate::commands::docker) owner: Owner,
-    /// The secrets with a file or a variable. All others that a service has are external.
+    /// A secret that is not in this list has to exist, and stays as it is.
     pub(in crate::commands::docker) secrets: Vec<WantedSecret>,
     pub(in crate::commands::docker) services: Vec<WantedService>,
 }
@@ -39,8 +39,22 @@ pub(in crate::commands::docker) struct WantedSecret {
     pub(in crate::commands::docker) labels: BTreeMap<String, String>,
     /// Owner and mode of its file.
     pub(in crate::commands::docker) access: FileAccess,
-    pub(in crate::commands::docker) is_empty: bool,
+    pub(in crate::commands::docker) kind: SecretKind,
     pub(in crate::commands::docker) occasion: ValueOccasion,
+}
+
+/// What the request brings for a secret.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(in crate::commands::docker) enum SecretKind {
+    Value {
+        is_empty: bool,
+    },
+    /// The text of a template. `inputs` has Docker's name for each secret that the text names.
+    Template {
+        inputs: BTreeMap<String, String>,
+    },
+    /// Nothing: the compose file says `external: true`.
+    External,
 }
 
 /// Why a secret's value is looked at.
@@ -127,6 +141,12 @@ pub(in crate::commands::docker) enum PlanStep {
         value: String,
         name: String,
         labels: BTreeMap<String, String>,
+    },
+    /// With `dry_run` in the request, a changed template refuses the command.
+    WriteTemplate {
+        value: String,
+        name: String,
+        request: v1::ApplySecretsRequest,
     },
     LabelSecret(v1::UpdateSecretRequest),
     /// Rotates those secrets at once whose values have changed. The key is `value`, with the secret's id.
