@@ -14,6 +14,7 @@
 //! - `reconcile`: makes the changes of a plan
 //! - `retire`: removes what no container uses any more
 //! - `spec`, `templates`, `secrets` and `services`: the requests about a Swarm
+//! - `launcher`: gives containers their variables
 //! - `compose`: projects, and the requests about their containers
 //! - `proxy`: the socket, and the module that answers each request
 //! - `client`: runs the client with a private socket
@@ -22,6 +23,7 @@ mod client;
 mod compose;
 mod engine;
 mod http;
+mod launcher;
 mod layout;
 mod plan;
 mod program;

@@ -118,7 +118,7 @@ async fn rehearse(
 
 async fn run_compose(words: DockerArguments, global: &GlobalOptions) -> Result<(), Failure> {
     let line = ComposeLine::parse(words.rest.get(1..).unwrap_or_default());
-    let starts = ["start", "restart"].contains(&line.verb.as_str());
+    let starts = ["start", "restart", "exec"].contains(&line.verb.as_str());
     if line.asks_for_help() || !(line.makes_containers() || starts || line.verb == "down") {
         return Err(exec_docker(words.all()));
     }

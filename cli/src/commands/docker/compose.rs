@@ -13,3 +13,4 @@ pub(super) mod project;
 pub(super) mod resolver;
 mod source;
 mod values;
+mod variables;

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 use axum::body::Body;
 use axum::extract::Request;
-use axum::http::header::HOST;
+use axum::http::header::{CONTENT_TYPE, HOST};
 use axum::http::{Method, Response, StatusCode};
 use hyper::body::Incoming;
 use hyper::client::conn::http1;
@@ -103,15 +103,28 @@ impl DockerEngine {
 
     /// Gets an object of the engine, such as `/services/web`. `None` if there is none.
     pub(super) async fn get(&self, path: &str) -> Result<Option<Value>, Failure> {
-        let (status, value) = self.call(Method::GET, path).await?;
+        let (status, value) = self.call(Method::GET, path, Body::empty()).await?;
         match status {
             StatusCode::OK => Ok(Some(value)),
             StatusCode::NOT_FOUND => Ok(None),
-            _ => Err(Failure::new(format!(
-                "the Docker engine refused {path}: {}",
-                value["message"].as_str().unwrap_or(status.as_str())
-            ))),
+            _ => Err(refusal(path, status, &value)),
         }
+    }
+
+    /// Whether the engine answers a `HEAD` request with success.
+    pub(super) async fn has(&self, path: &str) -> Result<bool, Failure> {
+        Ok(self.call(Method::HEAD, path, Body::empty()).await?.0.is_success())
+    }
+
+    /// Sends a request that has to succeed, and returns the answer.
+    pub(super) async fn change(
+        &self,
+        method: Method,
+        path: &str,
+        body: impl Into<Body>,
+    ) -> Result<Value, Failure> {
+        let (status, value) = self.call(method, path, body.into()).await?;
+        if status.is_success() { Ok(value) } else { Err(refusal(path, status, &value)) }
     }
 
     /// Lists the objects at a path that pass Docker's filters, such as `{"label": ["a=b"]}`.
@@ -123,13 +136,28 @@ impl DockerEngine {
 
     /// Removes a volume, unless a container has it. Returns whether it is gone.
     pub(super) async fn remove_volume(&self, name: &str) -> Result<bool, Failure> {
-        let (status, _) = self.call(Method::DELETE, &format!("/volumes/{name}")).await?;
+        let (status, _) =
+            self.call(Method::DELETE, &format!("/volumes/{name}"), Body::empty()).await?;
         Ok(status.is_success() || status == StatusCode::NOT_FOUND)
     }
 
-    async fn call(&self, method: Method, path: &str) -> Result<(StatusCode, Value), Failure> {
-        let request = Request::builder().method(method).uri(path).body(Body::empty());
+    async fn call(
+        &self,
+        method: Method,
+        path: &str,
+        body: Body,
+    ) -> Result<(StatusCode, Value), Failure> {
+        let request = Request::builder()
+            .method(method)
+            .uri(path)
+            .header(CONTENT_TYPE, "application/json")
+            .body(body);
         let answer = self.send(request.map_err(Failure::new)?).await?;
         Ok((answer.status(), read_json(Body::new(answer.into_body())).await?))
     }
+}
+
+fn refusal(path: &str, status: StatusCode, answer: &Value) -> Failure {
+    let why = answer["message"].as_str().unwrap_or(status.as_str());
+    Failure::new(format!("the Docker engine refused {path}: {why}"))
 }

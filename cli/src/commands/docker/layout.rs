@@ -20,7 +20,7 @@ pub(super) fn unique_name(owner: &str, name: &str) -> String {
     let allowed = |letter: char| letter.is_ascii_alphanumeric() || letter == '_';
     let stem = name.trim_start_matches(|letter: char| !letter.is_ascii_alphanumeric()).chars();
     let stem = stem.take(MAX_STEM_BYTES).map(|letter| if allowed(letter) { letter } else { '-' });
-    let name = format!("{}-{}", stem.collect::<String>(), digest(&format!("{owner} {name}")));
+    let name = format!("{}-{}", stem.collect::<String>(), digest(format!("{owner} {name}")));
     name.trim_start_matches('-').to_owned()
 }
 
@@ -34,8 +34,8 @@ pub(super) fn is_volume_of(volume: &str, service: &str) -> bool {
     volume.split('.').next() == Some(&project_volume(service))
 }
 
-fn digest(text: &str) -> String {
-    Sha256::digest(text).iter().take(4).map(|byte| format!("{byte:02x}")).collect()
+pub(super) fn digest(content: impl AsRef<[u8]>) -> String {
+    Sha256::digest(content).iter().take(4).map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// Where a secret's file is.
@@ -44,10 +44,15 @@ pub(super) struct FileTarget {
     /// The target of its grant.
     pub(super) target: Target,
     /// Its path in the container.
-    path: String,
+    pub(super) path: String,
 }
 
 impl FileTarget {
+    /// The place of a file that exists only for a variable.
+    pub(super) fn for_variable(name: &str) -> Result<Self, TargetError> {
+        Self::of(&format!(".variables/{name}"))
+    }
+
     /// Reads Docker's `target`, which is absolute or begins in `/run/secrets`.
     pub(super) fn of(text: &str) -> Result<Self, TargetError> {
         match text.parse::<Target>() {

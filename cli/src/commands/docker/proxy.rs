@@ -18,7 +18,7 @@ use super::compose::containers;
 use super::compose::project::ComposeProject;
 use super::http::{reply, segments};
 use super::session::DockerSession;
-use super::{secrets, services};
+use super::{launcher, secrets, services};
 use crate::terminal::failure::Failure;
 
 /// What answers at the socket.
@@ -73,6 +73,9 @@ impl Proxy {
             }
             (&Method::DELETE, ["containers", _], Some(project)) => {
                 containers::remove(session, project, request).await
+            }
+            (&Method::POST, ["containers", id, "exec"], _) => {
+                launcher::exec(session, id, request).await
             }
             (_, ["_ping"], _) => Ok(session.forward(request).await.unwrap_or_else(|_| ping())),
             _ => session.forward(request).await,

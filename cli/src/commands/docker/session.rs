@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use axum::extract::Request;
 use axum::response::Response;
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::sync::{OnceCell, watch};
 
 use super::engine::DockerEngine;
 use super::rehearsal::Rehearsal;
@@ -36,6 +36,8 @@ pub(super) struct DockerSession {
     pub(super) cleanups: PendingCleanups,
     /// The templates of the stack that is being deployed.
     pub(super) templates: Mutex<StackTemplates>,
+    /// The name of the volume with the launcher, once it is filled.
+    pub(super) launcher_volume: OnceCell<String>,
     warned: Mutex<BTreeSet<String>>,
 }
 
@@ -51,6 +53,7 @@ impl DockerSession {
             changing: tokio::sync::Mutex::default(),
             cleanups: PendingCleanups::default(),
             templates: Mutex::default(),
+            launcher_volume: OnceCell::new(),
             warned: Mutex::default(),
         }
     }

@@ -14,6 +14,7 @@ use super::project::{ComposeProject, SERVICE_LABEL, is_one_off};
 use super::source::ValueSource;
 use super::values;
 use crate::commands::docker::http::{items, read_json, refused, replace_body, text};
+use crate::commands::docker::launcher;
 use crate::commands::docker::layout::is_volume_of;
 use crate::commands::docker::plan::{
     ContainerStage, DockerRequest, FILE_LABEL, Owner, PROJECT_LABEL, SecretKind, ValueOccasion,
@@ -50,6 +51,7 @@ pub(in crate::commands::docker) async fn create(
         check_override(&name, service, &container)?;
         let paths: Vec<&str> = service.sources.values().filter_map(ValueSource::path).collect();
         container["Labels"][PATHS_LABEL] = json!(paths).to_string().into();
+        launcher::add_to(session, &mut container, &service.environment).await?;
     }
     let body = replace_body(&mut parts.headers, &container);
     let request = Request::from_parts(parts, body);

@@ -8,9 +8,10 @@ pub(super) const FOLDER: &str = "--project-directory";
 /// The options before the verb that have a value.
 const WITH_VALUE: [&str; 8] =
     [FILE, PROJECT, FOLDER, "--profile", "--env-file", "--ansi", "--progress", "--parallel"];
-/// The long options after `up`, `create`, `run` and `down` that have a value.
+/// The long options after `up`, `create`, `run`, `exec` and `down` that have a value.
 const VERB_WITH_VALUE: &str = "--attach --no-attach --exit-code-from --pull --scale --timeout --wait-timeout \
-    --cap-add --cap-drop --entrypoint --env --env-from-file --label --name --publish --user --volume --workdir --rmi";
+    --cap-add --cap-drop --entrypoint --env --env-from-file --label --name --publish --user --volume --workdir --rmi \
+    --index";
 
 /// A command line of Docker Compose.
 #[derive(Debug, Default)]
@@ -48,7 +49,7 @@ impl ComposeLine {
     }
 
     fn parse_rest(&mut self) {
-        let is_run = self.verb == "run";
+        let is_run = ["run", "exec"].contains(&self.verb.as_str());
         let short_with_value = if is_run { "elpuvw" } else { "t" };
         let mut words = self.rest.iter().map(|word| word.to_string_lossy());
         while let Some(word) = words.next() {
@@ -157,6 +158,7 @@ mod tests {
             ("up web --dry-run=true", "web", true),
             ("run --rm web rsync --dry-run db", "web", false),
             ("run -ite A=db -uroot --name db web -h", "web", false),
+            ("exec --index 2 db psql -h db", "db", false),
             ("run --help", "", true),
         ] {
             let line = line(text);

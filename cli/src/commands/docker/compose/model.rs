@@ -8,17 +8,19 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use keyhole_domain::{FileMode, OnRotate, ReadPattern, ServiceName};
+use keyhole_launcher::Environment;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::extension::{self, Settings};
 use super::source::{ValueSource, secret_name};
+use super::variables;
 use crate::commands::docker::http::{items, text};
 use crate::commands::docker::layout::{self, FileTarget, VolumeMount, project_volume, unique_name};
 use crate::commands::docker::record::{FileAccess, ServiceRecord, WantedFile};
 use crate::options::update::parse_monitor;
 
-/// The label of a container with the list of its files. It makes Docker Compose replace the containers if
+/// The label of a container with its files and variables. It makes Docker Compose replace the containers if
 /// they get other files, because most applications read them only at their start.
 pub(super) const FILES_LABEL: &str = "keyhole.secrets";
 
@@ -31,6 +33,7 @@ pub(super) struct ComposeService {
     /// Its secrets, by Docker's names.
     pub(super) sources: BTreeMap<String, ValueSource>,
     pub(super) volumes: Vec<VolumeMount>,
+    pub(super) environment: Environment,
 }
 
 /// A project, as far as it concerns Keyhole.
@@ -119,9 +122,8 @@ impl ComposeService {
     fn of(keyhole: String, service: &Value, config: &Value) -> Result<Self, String> {
         let uses: Vec<SecretUse> = serde_json::from_value(items(&service["secrets"]).into())
             .map_err(|error| format!("cannot read its secrets: {error}"))?;
-        let mut record = ServiceRecord::default();
         let mut sources = BTreeMap::new();
-        let mut places = Vec::new();
+        let mut files = Vec::new();
         for used in uses {
             let about = |why: String| format!("secret {}: {why}", used.source);
             let name = secret_name(config, &used.source).map_err(about)?;
@@ -131,10 +133,12 @@ impl ComposeService {
             );
             let place = FileTarget::of(used.target.as_ref().unwrap_or(&used.source));
             let place = place.map_err(|error| about(error.to_string()))?;
-            record.files.push(used.file(&name, &place).map_err(about)?);
-            places.push(place);
+            files.push((used.file(&name, &place).map_err(about)?, place));
         }
-        let settings = Settings::below(service, &["on-rotate"])?;
+        let settings = Settings::below(service, &["env", "env-file", "on-rotate"])?;
+        let environment = variables::environment(config, service, &mut files)?;
+        let (files, places): (_, Vec<_>) = files.into_iter().unzip();
+        let mut record = ServiceRecord { files, ..Default::default() };
         record.on_rotate = on_rotate(service, &settings)?;
         let update = &service["deploy"]["update_config"];
         record.parallelism = update["parallelism"].as_u64().and_then(|count| count.try_into().ok());
@@ -146,7 +150,7 @@ impl ComposeService {
             &Vec::from_iter(&places),
             &other_mounts(service),
         );
-        Ok(Self { keyhole, record, sources, volumes })
+        Ok(Self { keyhole, record, sources, volumes, environment })
     }
 
     /// The value of [`FILES_LABEL`]. It has only what the compose file says, so a `chmod` replaces nothing.
@@ -156,7 +160,8 @@ impl ComposeService {
             let field = file.field.as_ref().map_or_else(String::new, |field| format!("[{field}]"));
             format!("{}={}{field}:{uid}:{gid}:{mode:04o}", file.target, file.secret)
         });
-        Vec::from_iter(files.collect::<BTreeSet<_>>()).join(" ")
+        let files = files.collect::<BTreeSet<_>>().into_iter();
+        Vec::from_iter(files.chain(self.environment.options())).join(" ")
     }
 }
 
