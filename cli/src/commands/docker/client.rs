@@ -1,6 +1,7 @@
 //! Runs Docker's client with a private socket.
 
 use std::ffi::OsString;
+use std::fmt::Display;
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
@@ -12,6 +13,7 @@ use tempfile::TempDir;
 use tokio::process::Command;
 use tokio::task::JoinHandle;
 
+use super::compose::extension;
 use super::compose::line::ComposeLine;
 use super::compose::project::{self, ComposeProject};
 use super::compose::resolver::ComposeResolver;
@@ -30,6 +32,9 @@ use crate::terminal::failure::Failure;
 /// Variables that say where the engine is, or how to connect to it.
 const ENGINE_VARIABLES: [&str; 4] =
     ["DOCKER_HOST", "DOCKER_CONTEXT", "DOCKER_TLS_VERIFY", "DOCKER_CERT_PATH"];
+
+const NO_EXTENSION: &str = "a stack cannot use x-keyhole, whose variables would need the launcher on every machine \
+    of the Swarm: let the application read /run/secrets, and use the label keyhole.on-rotate and template_driver";
 
 /// Runs a docker command with Keyhole's secrets.
 pub(super) async fn run(arguments: Vec<OsString>, global: &GlobalOptions) -> Result<(), Failure> {
@@ -66,21 +71,27 @@ pub(super) async fn serve(socket: &Path, global: &GlobalOptions) -> Result<(), F
 async fn run_docker(mut words: DockerArguments, global: &GlobalOptions) -> Result<(), Failure> {
     let is_deploy =
         words.verb() == "stack" && words.rest.iter().any(|it| it == "deploy" || it == "up");
-    let replayed = if is_deploy { ReplayedFiles::of(&mut words.rest)? } else { None };
+    let replayed =
+        if is_deploy { ReplayedFiles::of(&mut words.rest)? } else { ReplayedFiles::default() };
+    // Docker's client would drop the key without a word.
+    if is_deploy
+        && replayed.compose_files(&words.rest).iter().any(|file| extension::is_used_in(file))
+    {
+        return Err(not_deployed(NO_EXTENSION));
+    }
     let command = |socket: &PrivateSocket, stdin: Stdio| {
         let mut command = program::docker();
         for variable in ENGINE_VARIABLES {
             command.env_remove(variable);
         }
         command.args(&words.options).args(&words.rest).env("DOCKER_HOST", socket.address());
-        let copy = replayed.as_ref().map(ReplayedFiles::stdin).transpose()?.flatten();
-        command.stdin(copy.unwrap_or(stdin));
+        command.stdin(replayed.stdin()?.unwrap_or(stdin));
         Ok::<_, Failure>(command)
     };
     // Handle signals first, so that the folder of the socket is removed in the end.
     let mut signals = HandledSignals::take()?;
     let engine = DockerEngine::find(&words).await?;
-    if replayed.is_some() {
+    if replayed.can_repeat {
         let mut session = DockerSession::new(engine.clone(), global);
         session.rehearsal = Some(Rehearsal::default());
         let proxy = Proxy::new(session);
@@ -111,9 +122,13 @@ async fn rehearse(
     let Some(refusal) = session.rehearsal.as_ref().and_then(Rehearsal::refusal) else {
         return Ok(());
     };
+    Err(not_deployed(refusal))
+}
+
+fn not_deployed(refusal: impl Display) -> Failure {
     // Docker's client would have ended with 1.
     Console::process().report(&Failure::new(format!("nothing was deployed: {refusal}")), 1);
-    Err(Failure::ended(1))
+    Failure::ended(1)
 }
 
 async fn run_compose(words: DockerArguments, global: &GlobalOptions) -> Result<(), Failure> {

@@ -3,6 +3,7 @@
 use std::ffi::OsString;
 use std::fs::File;
 use std::os::unix::fs::FileTypeExt;
+use std::path::Path;
 use std::process::Stdio;
 
 use super::program::MemoryFile;
@@ -16,27 +17,55 @@ const SHELL_DESCRIPTORS: std::ops::Range<u32> = 3..64;
 pub(super) struct ReplayedFiles {
     stdin: Option<MemoryFile>,
     _others: Vec<MemoryFile>,
+    /// False if the command has another pipe, which may be the file of a secret.
+    pub(super) can_repeat: bool,
 }
 
 impl ReplayedFiles {
-    /// Puts copies in place of the pipes in these words. `None` if the command has another pipe, which may
-    /// be the file of a secret. Then nothing is read.
-    pub(super) fn of(words: &mut [OsString]) -> Result<Option<Self>, Failure> {
+    /// Puts copies in place of the pipes in these words.
+    pub(super) fn of(words: &mut [OsString]) -> Result<Self, Failure> {
         let paths = SHELL_DESCRIPTORS.map(|number| format!("/dev/fd/{number}"));
         let pipes =
             paths.filter(|path| std::fs::metadata(path).is_ok_and(|it| it.file_type().is_fifo()));
         let named =
             pipes.map(|pipe| Some((words.iter().position(|word| names(word, &pipe))?, pipe)));
-        let Some(named) = named.collect::<Option<Vec<_>>>() else { return Ok(None) };
+        let named: Vec<_> = named.collect();
+        let can_repeat = named.iter().all(Option::is_some);
         let mut others = Vec::new();
-        for (at, pipe) in named {
+        for (at, pipe) in named.into_iter().flatten() {
             let copy = MemoryFile::new(File::open(&pipe).map_err(Failure::new)?)?;
             words[at] = words[at].to_string_lossy().replace(&pipe, &copy.path()).into();
             others.push(copy);
         }
         let reads_stdin = words.iter().any(|word| names(word, "-") || names(word, "/dev/stdin"));
         let stdin = reads_stdin.then(|| MemoryFile::new(std::io::stdin())).transpose()?;
-        Ok(Some(Self { stdin, _others: others }))
+        Ok(Self { stdin, _others: others, can_repeat })
+    }
+
+    /// The texts of the compose files in these words. Docker's client reports those that it cannot read.
+    pub(super) fn compose_files(&self, words: &[OsString]) -> Vec<String> {
+        let mut texts = Vec::new();
+        let mut words = words.iter().filter_map(|word| word.to_str());
+        while let Some(word) = words.next() {
+            let short = || word.strip_prefix('-')?.trim_start_matches(['d', 'q']).strip_prefix('c');
+            let list = match word.strip_prefix("--compose-file").or_else(short) {
+                Some("") => words.next(),
+                attached => attached.map(|list| list.trim_start_matches('=')),
+            };
+            for path in list.into_iter().flat_map(|list| list.split(',')) {
+                let path = match (path, &self.stdin) {
+                    ("-" | "/dev/stdin", Some(copy)) => copy.path(),
+                    _ => path.to_owned(),
+                };
+                if Path::new(&path).is_file() {
+                    texts.extend(
+                        std::fs::read(path)
+                            .map(|bytes| String::from_utf8_lossy(&bytes).into_owned()),
+                    );
+                }
+            }
+        }
+        texts
     }
 
     /// Standard input from its beginning. `None` if no compose file comes from there.

@@ -4,7 +4,9 @@
 
 use serde_json::{Map, Value};
 
-pub(in crate::commands::docker) const KEY: &str = "x-keyhole";
+use super::resolver::parse;
+
+pub(super) const KEY: &str = "x-keyhole";
 
 /// A mapping whose keys are all known.
 pub(super) struct Settings<'a> {
@@ -54,5 +56,22 @@ impl<'a> Settings<'a> {
 
     pub(super) fn error(&self, key: &str, why: &str) -> String {
         format!("{}.{key}: {why}", self.path)
+    }
+}
+
+/// Whether the text of a compose file has the key below a service or a secret.
+pub(in crate::commands::docker) fn is_used_in(file: &str) -> bool {
+    // The NUL bytes are those of UTF-16, which Docker reads too.
+    let file = file.replace(['\0', '\u{feff}', char::REPLACEMENT_CHARACTER], "");
+    file.contains(KEY)
+        && parse(&file)
+            .map_or(true, |config| has_key(&config["services"]) || has_key(&config["secrets"]))
+}
+
+fn has_key(value: &Value) -> bool {
+    match value {
+        Value::Object(entries) => entries.contains_key(KEY) || entries.values().any(has_key),
+        Value::Array(items) => items.iter().any(has_key),
+        _ => false,
     }
 }
