@@ -148,7 +148,7 @@ async fn run_compose(words: DockerArguments, global: &GlobalOptions) -> Result<(
         proxy.session.warn_if_failed(project::after_down(&proxy.session, &resolver).await);
         return Ok(());
     }
-    let project = Arc::new(ComposeProject::open(resolver).await?);
+    let project = Arc::new(ComposeProject::open(&proxy.session, resolver).await?);
     if !project.needs_keyhole(&proxy.session).await {
         return Err(program::not_started(&project.resolver.typed().as_std_mut().exec()));
     }

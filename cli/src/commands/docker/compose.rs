@@ -5,6 +5,7 @@
 //!
 //! Invariant: no file is written, and the value of a secret goes only to the manager.
 
+mod added;
 pub(super) mod containers;
 pub(super) mod extension;
 pub(super) mod line;

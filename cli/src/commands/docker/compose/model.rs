@@ -36,6 +36,9 @@ pub(super) struct ComposeService {
     pub(super) environment: Environment,
 }
 
+/// The targets of the grants that operators have added, by the name of the service in Keyhole.
+pub(super) type AddedTargets = BTreeMap<String, Vec<FileTarget>>;
+
 /// A project, as far as it concerns Keyhole.
 #[derive(Debug)]
 pub(super) struct ProjectModel {
@@ -58,13 +61,21 @@ struct SecretUse {
 
 impl ProjectModel {
     pub(super) fn of(config: &Value) -> Self {
+        Self::with_added(config, &AddedTargets::new())
+    }
+
+    pub(super) fn with_added(config: &Value, added: &AddedTargets) -> Self {
         let name = text(&config["name"]).to_owned();
         let mut services = BTreeMap::new();
         let mut names = BTreeMap::new();
         let all = config["services"].as_object().into_iter().flatten();
         for (key, service) in all {
             let keyhole = keyhole_name(&name, key);
-            if items(&service["secrets"]).is_empty() && service.get(extension::KEY).is_none() {
+            let added = added.get(&keyhole).map_or(&[][..], Vec::as_slice);
+            if items(&service["secrets"]).is_empty()
+                && added.is_empty()
+                && service.get(extension::KEY).is_none()
+            {
                 continue;
             }
             let service = match *names.entry(keyhole.clone()).or_insert(key) {
@@ -72,7 +83,7 @@ impl ProjectModel {
                     Err(format!("both it and {other} would be {keyhole} in Keyhole: rename one"))
                 }
                 _ => check_volumes_from(service, &config["services"])
-                    .and_then(|()| ComposeService::of(keyhole, service, config)),
+                    .and_then(|()| ComposeService::of(keyhole, service, config, added)),
             };
             services.insert(key.clone(), service.map_err(|why| format!("service {key}: {why}")));
         }
@@ -119,7 +130,12 @@ pub(super) fn keyhole_name(project: &str, service: &str) -> String {
 }
 
 impl ComposeService {
-    fn of(keyhole: String, service: &Value, config: &Value) -> Result<Self, String> {
+    fn of(
+        keyhole: String,
+        service: &Value,
+        config: &Value,
+        added: &[FileTarget],
+    ) -> Result<Self, String> {
         let uses: Vec<SecretUse> = serde_json::from_value(items(&service["secrets"]).into())
             .map_err(|error| format!("cannot read its secrets: {error}"))?;
         let mut sources = BTreeMap::new();
@@ -145,9 +161,12 @@ impl ComposeService {
         let monitor = update["monitor"].as_str().map(parse_monitor).transpose();
         record.monitor_millis =
             monitor.map_err(|error| format!("deploy.update_config.monitor: {error}"))?;
+        let added = added
+            .iter()
+            .filter(|added| !places.iter().any(|own| own.target.conflicts_with(&added.target)));
         let volumes = layout::volumes(
             &project_volume(&keyhole),
-            &Vec::from_iter(&places),
+            &Vec::from_iter(places.iter().chain(added)),
             &other_mounts(service),
         );
         Ok(Self { keyhole, record, sources, volumes, environment })

@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use tokio::process::Command;
 use tokio::sync::Mutex;
 
+use super::added::added_targets;
 use super::line::PROJECT;
 use super::model::{ComposeService, FILES_LABEL, ProjectModel};
 use super::resolver::{ComposeResolver, parse};
@@ -49,10 +50,12 @@ pub(in crate::commands::docker) struct ComposeProject {
 impl ComposeProject {
     /// Reads the project. If Docker Compose cannot print it, the command ends, because it may have secrets.
     pub(in crate::commands::docker) async fn open(
+        session: &DockerSession,
         mut resolver: ComposeResolver,
     ) -> Result<Self, Failure> {
         let whole = resolver.whole().await??;
-        let model = ProjectModel::of(&parse(&whole)?);
+        let config = parse(&whole)?;
+        let model = ProjectModel::with_added(&config, &added_targets(session, &config).await?);
         let mut override_file = None;
         if !model.services.is_empty() {
             resolver.find_files(&whole).await?;
