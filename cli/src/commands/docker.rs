@@ -15,6 +15,7 @@
 //! - `retire`: removes what no container uses any more
 //! - `spec`, `templates`, `secrets` and `services`: the requests about a Swarm
 //! - `launcher`: gives containers their variables
+//! - `run`: single containers with `--secret`
 //! - `compose`: projects, and the requests about their containers
 //! - `proxy`: the socket, and the module that answers each request
 //! - `client`: runs the client with a private socket
@@ -33,6 +34,7 @@ mod record;
 mod rehearsal;
 mod replay;
 mod retire;
+mod run;
 mod secrets;
 mod services;
 mod session;
@@ -55,6 +57,7 @@ pub(crate) const EXAMPLES: &str = "Examples:\n  \
     alias docker='keyhole docker'\n  \
     keyhole docker secret create db_password ./password\n  \
     keyhole docker service create --name web --secret db_password nginx\n  \
+    keyhole docker run --secret db_password,type=env,target=POSTGRES_PASSWORD postgres\n  \
     keyhole docker stack deploy -c stack.yaml shop\n  \
     keyhole docker compose up -d\n\n\
     The exit code is that of the docker command, or 125 to 127 if keyhole could not run it.";

@@ -22,6 +22,7 @@ use super::program::{self, exec_docker, run_to_end};
 use super::proxy::Proxy;
 use super::rehearsal::Rehearsal;
 use super::replay::ReplayedFiles;
+use super::run::{self, RunSecrets};
 use super::session::DockerSession;
 use super::words::DockerArguments;
 use crate::options::global::GlobalOptions;
@@ -69,6 +70,7 @@ pub(super) async fn serve(socket: &Path, global: &GlobalOptions) -> Result<(), F
 }
 
 async fn run_docker(mut words: DockerArguments, global: &GlobalOptions) -> Result<(), Failure> {
+    let run_secrets = RunSecrets::take_from(&mut words.rest)?.map(Arc::new);
     let is_deploy =
         words.verb() == "stack" && words.rest.iter().any(|it| it == "deploy" || it == "up");
     let replayed =
@@ -101,9 +103,14 @@ async fn run_docker(mut words: DockerArguments, global: &GlobalOptions) -> Resul
     let mut session = DockerSession::new(engine, global);
     session.takes_short_ids = ["secret", "inspect"].contains(&words.verb());
     session.removes_stack = words.verb() == "stack";
-    let proxy = Proxy::new(session);
+    let proxy = Proxy { run_secrets, ..Proxy::new(session) };
     let socket = PrivateSocket::open(&proxy)?;
     let outcome = run_to_end(&mut command(&socket, Stdio::inherit())?, &mut signals).await;
+    if proxy.run_secrets.is_some() || ["rm", "stop", "container", "system"].contains(&words.verb())
+    {
+        let session = Arc::clone(&proxy.session);
+        proxy.session.cleanups.add(async move { run::clean_up(&session).await });
+    }
     wait_for_cleanups(&proxy.session, &mut signals).await;
     outcome
 }

@@ -4,6 +4,7 @@
 //! container if its description has changed.
 
 use keyhole_domain::{Target, TargetError};
+use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
 /// The folder in which containers find their secrets.
@@ -86,12 +87,29 @@ pub(super) struct VolumeMount {
 
 impl VolumeMount {
     /// The options for Keyhole's volume plugin.
-    pub(super) fn options(&self, service: &str) -> serde_json::Value {
-        let mut options = serde_json::json!({"service": service});
+    pub(super) fn options(&self, service: &str) -> Value {
+        let mut options = json!({"service": service});
         if let Some(file) = &self.file {
             options["file"] = file.as_str().into();
         }
         options
+    }
+
+    /// The mount in the engine's API, which creates the volume with these labels.
+    pub(super) fn engine_mount(&self, service: &str, labels: Value) -> Value {
+        let driver = json!({"Name": "keyhole", "Options": self.options(service)});
+        let mut options = json!({"Labels": labels, "DriverConfig": driver});
+        if self.file.is_some() {
+            // The engine would take the image's file for a directory, and copy it into the volume.
+            options["NoCopy"] = true.into();
+        }
+        json!({
+            "Type": "volume",
+            "Source": self.name,
+            "Target": self.path,
+            "ReadOnly": true,
+            "VolumeOptions": options,
+        })
     }
 }
 

@@ -17,6 +17,7 @@ use tonic::Code;
 use super::compose::containers;
 use super::compose::project::ComposeProject;
 use super::http::{reply, segments};
+use super::run::RunSecrets;
 use super::session::DockerSession;
 use super::{launcher, secrets, services};
 use crate::terminal::failure::Failure;
@@ -27,11 +28,13 @@ pub(super) struct Proxy {
     pub(super) session: Arc<DockerSession>,
     /// The project, if the client is Docker Compose and makes containers.
     pub(super) project: Option<Arc<ComposeProject>>,
+    /// The values of `--secret`, if the client is `docker run` or `docker create`.
+    pub(super) run_secrets: Option<Arc<RunSecrets>>,
 }
 
 impl Proxy {
     pub(super) fn new(session: DockerSession) -> Self {
-        Self { session: Arc::new(session), project: None }
+        Self { session: Arc::new(session), project: None, run_secrets: None }
     }
 
     /// Makes a socket with mode 0600 and serves it.
@@ -71,6 +74,10 @@ impl Proxy {
             (&Method::POST, ["containers", "create"], Some(project)) => {
                 containers::create(session, project, request).await
             }
+            (&Method::POST, ["containers", "create"], None) => match &self.run_secrets {
+                Some(secrets) => secrets.create(session, request).await,
+                None => session.forward(request).await,
+            },
             (&Method::DELETE, ["containers", _], Some(project)) => {
                 containers::remove(session, project, request).await
             }

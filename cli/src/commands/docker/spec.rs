@@ -73,21 +73,8 @@ pub(super) fn put(spec: &mut Value, service: &str, secrets: &[Value]) -> Result<
     let mut mounts = container.get("Mounts").map(items).unwrap_or_default().to_vec();
     let mut secrets = secrets.to_vec();
     for volume in volumes {
-        let mut options = json!({
-            "Labels": {LABEL: Value::from(std::mem::take(&mut secrets)).to_string()},
-            "DriverConfig": {"Name": "keyhole", "Options": volume.options(service)},
-        });
-        if volume.file.is_some() {
-            // The engine would take the image's file for a folder, and copy it into the volume.
-            options["NoCopy"] = true.into();
-        }
-        mounts.push(json!({
-            "Type": "volume",
-            "Source": volume.name,
-            "Target": volume.path,
-            "ReadOnly": true,
-            "VolumeOptions": options,
-        }));
+        let labels = json!({LABEL: Value::from(std::mem::take(&mut secrets)).to_string()});
+        mounts.push(volume.engine_mount(service, labels));
     }
     container.insert("Mounts".to_owned(), mounts.into());
     Ok(())
