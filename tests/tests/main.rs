@@ -88,6 +88,7 @@ mod troubles;
 mod truth;
 mod ui;
 mod unlock;
+mod variables;
 mod volumes;
 mod worker_death;
 
