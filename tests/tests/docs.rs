@@ -129,6 +129,7 @@ pages! {
     rotate: "docs/ROTATE.md",
     rollouts: "docs/ROLLOUTS.md",
     templates: "docs/TEMPLATES.md",
+    variables: "docs/VARIABLES.md",
     rotator: "docs/ROTATOR.md",
     stores: "docs/STORES.md",
     install: "docs/INSTALL.md",
