@@ -4,18 +4,22 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use keyhole_proto::v1;
+use keyhole_proto::v1::{self, rollout_info::Phase};
 use tokio::time::{Instant, sleep};
 use tonic::Code;
 
 use super::delivery::WaitOptions;
+use super::read_wait::describe;
 use super::readers;
 use crate::client::manager::{ManagerClient, object};
+use crate::client::secrets::rollouts;
 use crate::terminal::console::Console;
 use crate::terminal::failure::Failure;
 
 /// The time between two looks at what the rotator has done.
 const LOOK_INTERVAL: Duration = Duration::from_millis(200);
+/// The time between two questions that involve the nodes.
+const INQUIRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How long connected nodes may take to confirm a new version.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(3);
 /// A rotator that runs has begun after this time.
@@ -90,6 +94,7 @@ struct FollowedRotation {
     name: String,
     now: bool,
     begun: Instant,
+    inquired: Instant,
     /// The run before the request.
     run: String,
     /// The old credentials that were alive, by version.
@@ -115,6 +120,7 @@ impl FollowedRotation {
             name: before.name,
             run: before.run,
             begun: Instant::now(),
+            inquired: Instant::now(),
             now,
             made: None,
             said: String::new(),
@@ -203,7 +209,38 @@ impl FollowedRotation {
                 "{name}: no rotator has begun yet: does 'keyhole rotator run' run, with this secret in its file?"
             ));
         }
-        Ok(self.made.is_some() && self.old.keys().all(|version| *version == known.current))
+        if self.made.is_some() && self.old.keys().all(|version| *version == known.current) {
+            return Ok(true);
+        }
+        if self.inquired.elapsed() < INQUIRY_INTERVAL {
+            return Ok(false);
+        }
+        self.inquired = Instant::now();
+        self.inquire(known, manager).await
+    }
+
+    /// Asks whether more waiting is pointless. Returns true if that is no failure.
+    async fn inquire(
+        &self,
+        known: &v1::RotationInfo,
+        manager: &mut ManagerClient,
+    ) -> Result<bool, Failure> {
+        let name = &self.name;
+        // Before the delivery, a failed rollout is in the way only if it keeps the other role busy.
+        if !self.now && (self.made.is_some() || self.old.len() > 1 && !known.problem.is_empty()) {
+            let secret = v1::SecretChanged { id: known.secret.clone(), ..Default::default() };
+            let all = rollouts(manager, &[secret]).await?.into_inner().rollouts;
+            if let Some(failed) = all.into_iter().find(|rollout| rollout.phase() == Phase::Failed) {
+                let why = format!(
+                    "version {} of {name} does not work, so the old credential stays valid",
+                    known.current
+                );
+                return Err(Failure::new(why)
+                    .with_details([describe(&failed)])
+                    .with_details(failed.advice));
+            }
+        }
+        Ok(false)
     }
 }
 

@@ -16,18 +16,19 @@ use crate::reads::Inquiry;
 /// So many names are given in one reason.
 const NAMED: usize = 5;
 
-/// Why the credential of this version has to stay. Empty if nothing speaks for it. `None` stands for a
+/// Why the credential of this version has to stay. `needed_by` is empty if nothing speaks for it.
+/// `None` stands for a
 /// credential that no stored version is known to have, so that each version but the current one counts.
-pub(super) async fn needed_by(
+pub(super) async fn usage(
     manager: &Manager,
     by: &Authorized<act::RotateAtSource>,
     id: SecretId,
     version: Option<Version>,
-) -> String {
+) -> v1::RotateAtSourceReply {
     let questions = manager.view(by, |state| questions(state, id));
     let inquiry = Inquiry::make(manager, &v1::ReadsQuestion::default(), questions).await;
     manager.read_scoped(by, |seen| {
-        let Some(secret) = seen.state.secrets().get(&id) else { return String::new() };
+        let Some(secret) = seen.state.secrets().get(&id) else { return Default::default() };
         let mut holders = inquiry.holders(seen.state, secret);
         holders.retain(|holder| {
             let may_have_it = match version {
@@ -36,7 +37,7 @@ pub(super) async fn needed_by(
             };
             may_have_it && Caller::Rotator.is_blocked_by(&holder.reason)
         });
-        describe(seen, &holders)
+        v1::RotateAtSourceReply { needed_by: describe(seen, &holders), ..Default::default() }
     })
 }
 

@@ -3,12 +3,14 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
+use keyhole_domain::{SecretId, ServiceId};
 use keyhole_evidence::rollout::{Phase, Report};
 use keyhole_proto::v1::{self, rollout_info};
 use keyhole_state::problems::Problem;
-use keyhole_state::{FindingKind, LookupIntent, Scope, ScopedState};
+use keyhole_state::{FindingKind, LookupIntent, Scope, ScopedState, State};
 use tonic::Status;
 
+use super::OperatorAction;
 use crate::authz::{Action, Authorized, act};
 use crate::manager::Manager;
 use crate::rollouts::{ObservedRollout, Purpose, SERVICES_PER_QUESTION, observe, unobserved};
@@ -26,17 +28,34 @@ pub(super) async fn status(
                 seen.find_secret(text, LookupIntent::Show).map_err(|why| rejected(&why))?;
             carriers.extend(seen.state.carriers_of(secret.id).map(|carrier| carrier.id));
         }
-        let affected = seen
-            .state
-            .rollouts()
-            .values()
-            .filter(|rollout| !rollout.secrets.is_disjoint(&carriers));
-        Ok::<Vec<_>, Status>(affected.map(|rollout| rollout.service).collect())
+        Ok::<_, Status>(affected_services(seen.state, &carriers))
     })?;
     let observed = observe(manager, by, &services, Purpose::Show).await;
     let rollouts =
         manager.read_scoped(by, |seen| observed.iter().filter_map(|one| info(seen, one)).collect());
     Ok(v1::RolloutList { rollouts, age: observed.iter().map(|one| one.age).max().unwrap_or(0) })
+}
+
+fn affected_services(state: &State, carriers: &BTreeSet<SecretId>) -> Vec<ServiceId> {
+    let affected =
+        state.rollouts().values().filter(|rollout| !rollout.secrets.is_disjoint(carriers));
+    affected.map(|rollout| rollout.service).collect()
+}
+
+/// Whether all services that have got a new version of the secret are known to be healthy.
+pub(super) async fn are_healthy<A: OperatorAction>(
+    manager: &Manager,
+    by: &Authorized<A>,
+    secret: SecretId,
+) -> bool {
+    let services = manager.view(by, |state| {
+        affected_services(state, &state.carriers_of(secret).map(|carrier| carrier.id).collect())
+    });
+    let observed = observe(manager, by, &services, Purpose::Show).await;
+    manager.read_scoped(by, |seen| {
+        let mut rollouts = observed.iter().filter_map(|one| info(seen, one));
+        rollouts.all(|rollout| rollout.phase() == rollout_info::Phase::Healthy)
+    })
 }
 
 fn info(seen: ScopedState<'_>, observed: &ObservedRollout) -> Option<v1::RolloutInfo> {

@@ -13,9 +13,9 @@ use keyhole_state::{
 };
 use tonic::Status;
 
-use super::credential_users::needed_by;
+use super::credential_users::usage;
 use super::secrets::{self, SealingKey};
-use super::{OperatorAction, results};
+use super::{OperatorAction, results, rollouts};
 use crate::authz::{Authorized, act};
 use crate::labels::expiry;
 use crate::manager::{ATTEMPTS, CommandRefusal, Manager, entropy};
@@ -134,30 +134,7 @@ pub(super) async fn step(
             let changed = Some(deliver(manager, by, &name, &credential).await?);
             Ok(v1::RotateAtSourceReply { changed, ..Default::default() })
         }
-        Step::End(End { version: 0, only_ask: true, .. }) => {
-            let needed_by = needed_by(manager, by, id_of(manager, by, &name)?, None).await;
-            Ok(v1::RotateAtSourceReply { needed_by, ..Default::default() })
-        }
-        Step::End(End { version, now, only_ask, unused }) => {
-            let id = id_of(manager, by, &name)?;
-            let version = version_in(version)?;
-            let is_decided = manager.view(by, |state| {
-                let credential = state.rotations().get(&id)?.credentials.get(&version)?;
-                Some(matches!(credential.life, CredentialLife::Ending { .. }))
-            });
-            if !now && !unused && is_decided != Some(true) {
-                let needed_by = needed_by(manager, by, id, Some(version)).await;
-                if !needed_by.is_empty() {
-                    return Ok(v1::RotateAtSourceReply { needed_by, ..Default::default() });
-                }
-            }
-            if only_ask {
-                return Ok(v1::RotateAtSourceReply::default());
-            }
-            let done = report(SourceStep::Ending { version, now }).await?;
-            let run = manager.view(by, |state| run_out(state, done.revision));
-            Ok(v1::RotateAtSourceReply { run, ..Default::default() })
-        }
+        Step::End(request) => end(manager, by, id_of(manager, by, &name)?, request).await,
         Step::Ended(Ended { version, evidence, mut warnings }) => {
             let version = version_in(version)?;
             if !warnings.is_empty() && manager.view(by, State::level) < 2 {
@@ -177,6 +154,39 @@ pub(super) async fn step(
             Ok(v1::RotateAtSourceReply::default())
         }
     }
+}
+
+/// Decides whether a credential may be revoked.
+async fn end(
+    manager: &Manager,
+    by: &Authorized<act::RotateAtSource>,
+    id: SecretId,
+    End { version, now, only_ask, unused }: End,
+) -> Reply<v1::RotateAtSourceReply> {
+    if version == 0 && only_ask {
+        return Ok(usage(manager, by, id, None).await);
+    }
+    let version = version_in(version)?;
+    let is_decided = manager.view(by, |state| {
+        let credential = state.rotations().get(&id)?.credentials.get(&version)?;
+        Some(matches!(credential.life, CredentialLife::Ending { .. }))
+    });
+    let mut reply = v1::RotateAtSourceReply::default();
+    if !now && is_decided != Some(true) {
+        if !unused {
+            reply = usage(manager, by, id, Some(version)).await;
+        }
+        // Health comes last, because a program that has crashed holds no version.
+        if reply.needed_by.is_empty() && !rollouts::are_healthy(manager, by, id).await {
+            reply.needed_by = "a service has yet to be healthy with the current version".to_owned();
+        }
+    }
+    if !only_ask && reply.needed_by.is_empty() {
+        let step = SourceStep::Ending { version, now };
+        let done = manager.propose(by, Command::RotateAtSource { id, step }).await?;
+        reply.run = manager.view(by, |state| run_out(state, done.revision));
+    }
+    Ok(reply)
 }
 
 /// The id of the secret with this name, or a new id if the secret does not exist yet.
