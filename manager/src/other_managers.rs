@@ -109,12 +109,10 @@ impl ClusterSessions {
         }
     }
 
-    /// The secrets for which a rotator reports to some manager, with the nanoseconds between two rotations.
-    /// Only [`Self::gather_with_away`] asks for them.
-    pub(crate) fn rotators(&self) -> BTreeMap<SecretName, Option<u64>> {
-        let every = |seconds: u64| (seconds != 0).then(|| seconds.saturating_mul(1_000_000_000));
+    /// What rotators have reported to any manager. Only [`Self::gather_with_away`] asks for it.
+    pub(crate) fn rotators(&self) -> BTreeMap<SecretName, &v1::WatchedSecret> {
         let watched = self.said.values().flat_map(|said| &said.watched);
-        watched.filter_map(|it| Some((it.secret.parse().ok()?, every(it.every_seconds)))).collect()
+        watched.filter_map(|report| Some((report.secret.parse().ok()?, report))).collect()
     }
 
     /// Whether a rotator has just reported that it runs as root. Only [`Self::gather_with_away`] asks for that.

@@ -19,12 +19,18 @@ const SECTION_TIMEOUT: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 #[derive(Debug, Default)]
 pub(crate) struct RotatorReports {
     secrets: Mutex<BTreeMap<SecretName, (Instant, Watch)>>,
+    /// Whoever shows one of these checks that it is still about the current version.
+    unproven: Mutex<BTreeMap<SecretName, v1::UnprovenCredential>>,
     sections: Mutex<BTreeMap<SectionName, (Instant, v1::SectionReport)>>,
 }
 
 impl RotatorReports {
     pub(crate) fn note(&self, secret: SecretName, watch: Watch) {
         self.secrets.lock().insert(secret, (Instant::now(), watch));
+    }
+
+    pub(crate) fn note_unproven(&self, secret: SecretName, unproven: v1::UnprovenCredential) {
+        self.unproven.lock().insert(secret, unproven);
     }
 
     pub(crate) fn note_section(&self, section: SectionName, mut report: v1::SectionReport) {
@@ -48,10 +54,13 @@ impl RotatorReports {
     pub(crate) fn recent(&self) -> Vec<v1::WatchedSecret> {
         let mut reports = self.secrets.lock();
         reports.retain(|_, (at, _)| at.elapsed() < REPORT_TIMEOUT);
+        let mut unproven = self.unproven.lock();
+        unproven.retain(|secret, _| reports.contains_key(secret));
         let watched = |(secret, (_, watch)): (&SecretName, &(Instant, Watch))| v1::WatchedSecret {
             secret: secret.to_string(),
             every_seconds: watch.every_seconds,
             is_unsandboxed: watch.is_unsandboxed,
+            unproven: unproven.get(secret).copied(),
         };
         reports.iter().map(watched).collect()
     }

@@ -17,6 +17,7 @@
 //! The rotator may kill a source at any moment, and ask again. So each verb can be repeated. A source of
 //! one's own gets `list` and `adopt` only if its section has `compare`.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::str::FromStr;
 
@@ -274,6 +275,9 @@ pub struct UsedBy {
     /// Why a server was not watched. It must be one at which nobody could log in.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unwatched: Vec<String>,
+    /// The ids of all sessions that were seen, if the source has such ids.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sessions: Option<BTreeSet<String>>,
 }
 
 impl SourceAnswer for UsedBy {

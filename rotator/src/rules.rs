@@ -15,6 +15,9 @@ use crate::contract::{CredentialList, LivingCredential, RunNumber};
 /// The rotations of many secrets with the same interval are spread over this time.
 const SPREAD_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
 
+/// Without a login with the new credential, the old one stays valid for this long.
+const PROOF_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
+
 /// What is due for one secret.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DueStep {
@@ -63,6 +66,25 @@ pub fn due(
 fn is_new_due(name: &str, every: Option<Duration>, known: &RotationInfo, now: u64) -> bool {
     let next = every.map(|every| next(name, every, known.made_at));
     known.asked_at != 0 || known.restored || next.is_some_and(|next| next <= now)
+}
+
+/// The current credential, if `old` has to wait for a login with it, and until when it waits.
+pub fn awaited_login(
+    known: &RotationInfo,
+    old: u64,
+    end_after: Option<Duration>,
+    now: u64,
+) -> Option<(&CredentialInfo, u64)> {
+    let current = known.credentials.iter().find(|one| one.version == known.current)?;
+    let until = known
+        .made_at
+        .saturating_add(nanos(end_after.map_or(PROOF_TIMEOUT, |time| time.min(PROOF_TIMEOUT))));
+    // After a rollback, the current credential is the one that has worked.
+    (old < known.current && now < until).then_some((current, until))
+}
+
+fn nanos(time: Duration) -> u64 {
+    u64::try_from(time.as_nanos()).unwrap_or(u64::MAX)
 }
 
 /// A way in which a source differs from what the managers know.
@@ -154,7 +176,6 @@ fn has_password_of(copy: &LivingCredential, credential: &CredentialInfo) -> bool
 pub fn next(name: &str, every: Duration, last: u64) -> u64 {
     let mut hasher = DefaultHasher::new();
     name.hash(&mut hasher);
-    let nanos = |time: Duration| u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
     let spread = nanos(SPREAD_INTERVAL.min(every / 10)).max(1);
     let due = last.saturating_add(nanos(every));
     // Go back to the secret's own place in the interval before `due`. So a rotation is never late.
@@ -199,6 +220,14 @@ mod tests {
         assert_eq!(due("db", None, Some(&known), 9), []);
         known.restored = true;
         assert_eq!(due("db", None, Some(&known), 9), [DueStep::Make]);
+    }
+
+    #[test]
+    fn an_old_credential_waits_one_day_at_most_for_a_login_with_the_new_one() {
+        assert!(awaited_login(&known(), 1, Some(7 * DAY), nanos(DAY)).is_some());
+        assert!(awaited_login(&known(), 1, Some(7 * DAY), nanos(DAY) + 7).is_none());
+        assert!(awaited_login(&known(), 1, Some(DAY / 2), nanos(DAY)).is_none());
+        assert!(awaited_login(&RotationInfo { current: 1, ..known() }, 2, None, 9).is_none());
     }
 
     #[test]

@@ -3,6 +3,7 @@
 mod logins;
 mod parties;
 mod pass;
+mod proof;
 
 use std::collections::BTreeMap;
 use std::panic::resume_unwind;

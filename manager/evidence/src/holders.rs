@@ -190,6 +190,17 @@ fn of_services(state: &State, reports: &Reports, secret: &Secret, routes: &[Rout
     holders
 }
 
+/// Whether some service may have read the current version, by itself or in a template's result.
+pub fn is_current_read(state: &State, reports: &Reports, secret: &Secret) -> bool {
+    answers(reports).any(|(_, carrier, answer)| {
+        let carrier = Carrier::new(state, carrier, secret);
+        let mut versions =
+            answer.service_reads.iter().filter_map(|read| carrier.contents(read.version));
+        versions.any(|version| version.may_be(secret.current))
+            || answer.reads_lost_at > Some(secret.current_since())
+    })
+}
+
 /// What one service has read of one carrier, on all nodes together.
 #[derive(Default)]
 struct ReadHistory {

@@ -22,7 +22,7 @@ pub use caller::{Caller, Effect};
 pub use carrier::Carrier;
 pub use delivery::{Change, awaited_nodes};
 pub use holder::{HeldVersion, Holder, Reason};
-pub use holders::{holders, reported_holders};
+pub use holders::{holders, is_current_read, reported_holders};
 pub use in_use::{KnownTo, StillInUse, is_given_out, known_to, still_in_use};
 pub use projects::idle_project_warnings;
 pub use reports::{Answer, Doubt, NodeReport, Process, Reports, ServiceRead, TaskReads};

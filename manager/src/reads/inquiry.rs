@@ -38,6 +38,10 @@ impl Inquiry {
     }
 
     pub(crate) fn holders(&self, state: &State, secret: &Secret) -> Vec<Holder> {
+        keyhole_evidence::holders(state, &self.reports(state), secret)
+    }
+
+    pub(crate) fn reports(&self, state: &State) -> Reports {
         let mut reports = Reports::new();
         for node in state.nodes().keys() {
             let session = self.sessions.view(*node);
@@ -55,7 +59,7 @@ impl Inquiry {
                 }
             }
         }
-        keyhole_evidence::holders(state, &reports, secret)
+        reports
     }
 }
 

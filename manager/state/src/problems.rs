@@ -15,7 +15,7 @@ mod without_rollouts;
 
 pub use facts::{
     Absence, ClusterFacts, DoubtfulUse, ManagerFacts, NodeAnswer, OldUse, ProblemFacts, ProgramEnd,
-    RefusedStart, SectionFacts, StoppedRestart, TaskWithoutFiles,
+    RefusedStart, RotatorFacts, SectionFacts, StoppedRestart, TaskWithoutFiles,
 };
 pub use kind::{Problem, ProblemKind};
 
@@ -507,6 +507,9 @@ impl List<'_> {
         let seen = self.seen;
         for rotation in seen.state.rotations().values().filter(|it| seen.has_secret_name(&it.name))
         {
+            if let Some(note) = self.unproven(rotation) {
+                self.add(note);
+            }
             if let Some((text, command)) = self.rotation(rotation) {
                 self.add(Problem::new(
                     ProblemKind::Rotation,
@@ -525,10 +528,25 @@ impl List<'_> {
         }
     }
 
+    fn unproven(&self, rotation: &Rotation) -> Option<Problem> {
+        let (version, until) = self.facts.rotators.get(&rotation.name)?.unproven?;
+        self.seen
+            .state
+            .secrets()
+            .get(&rotation.secret)
+            .filter(|secret| secret.current == version)?;
+        let (old, _) = rotation.living().filter(|(old, _)| *old < version).last()?;
+        let left = short(until.0.checked_sub(self.facts.now.0)?);
+        let text =
+            format!("no login with version {version} was seen; if it does not work, within {left}");
+        let command = rollback_command(&[(&rotation.name, old)]);
+        Some(Problem::new(ProblemKind::NoLogin, rotation.name.as_str(), text, command))
+    }
+
     fn rotation(&self, rotation: &Rotation) -> Option<(String, String)> {
         let secret = self.seen.state.secrets().get(&rotation.secret);
         let name = &rotation.name;
-        let Some(every) = self.facts.rotators.get(name) else {
+        let Some(rotator) = self.facts.rotators.get(name) else {
             // An operator takes a secret from its rotator by giving it a value.
             let is_made = secret.is_some_and(|it| rotation.credentials.contains_key(&it.current));
             let text = "no rotator looks after it; on the rotator's machine";
@@ -551,7 +569,7 @@ impl List<'_> {
         let made =
             secret.and_then(|secret| secret.versions.get(secret.last)).map(|it| it.created_at);
         let scheduled =
-            made.zip(*every).map(|(made, every)| Timestamp(made.0.saturating_add(every)));
+            made.zip(rotator.every).map(|(made, every)| Timestamp(made.0.saturating_add(every)));
         let due = rotation.asked.map(|asked| asked.at).into_iter().chain(scheduled).min()?;
         let late = self.age(due);
         (late > ROTATION_GRACE)

@@ -193,8 +193,9 @@ impl Mysql {
 
     fn sessions_of(&self, role: &str) -> String {
         let program = if self.sees_statistics { PROGRAM } else { "NULL" };
+        // A login that is about to fail already has its user's name.
         format!(
-            "SELECT ID, HOST, {program} FROM information_schema.PROCESSLIST WHERE USER = '{role}'"
+            "SELECT ID, HOST, {program} FROM information_schema.PROCESSLIST WHERE USER = '{role}' AND COMMAND <> 'Connect'"
         )
     }
 

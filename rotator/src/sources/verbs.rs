@@ -190,6 +190,7 @@ pub(super) async fn used<S: Server>(ask: UsedRequest) -> Result<UsedBy, Failure>
         try_join_all(reached.iter_mut().map(|it| watch(&mut it.server, &ask.id, time))).await?;
     Ok(UsedBy {
         exact: all.iter().all(|it| it.exact),
+        sessions: Some(all.iter().flat_map(|used| &used.sessions).flatten().cloned().collect()),
         by: all.into_iter().flat_map(|it| it.by).collect(),
         unwatched: missed.into_iter().map(|missed| missed.failure.to_string()).collect(),
     })
@@ -208,6 +209,7 @@ async fn watch(server: &mut impl Server, role: &str, time: Duration) -> Result<U
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
         sessions.into_iter().for_each(|session| seen.note(session, Some(now)));
     }
+    let sessions = Some(seen.0.keys().cloned().collect());
     let mut by = seen.by();
     let counted = before
         .zip(server.login_count(role).await?)
@@ -220,7 +222,7 @@ async fn watch(server: &mut impl Server, role: &str, time: Duration) -> Result<U
             last: None,
         });
     }
-    Ok(UsedBy { by, exact: counted.is_some(), unwatched: Vec::new() })
+    Ok(UsedBy { by, exact: counted.is_some(), unwatched: Vec::new(), sessions })
 }
 
 pub(super) async fn end<S: Server>(ask: EndRequest) -> Result<EndAnswer, Failure> {

@@ -9,11 +9,12 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use keyhole_domain::{MAX_PROBLEM_BYTES, SecretName};
 use keyhole_proto::v1::rotate_at_source_request::{Begin, End as MayEnd, Ended as Reported, Step};
-use keyhole_proto::v1::{RotateAtSourceReply, RotationInfo};
+use keyhole_proto::v1::{CredentialInfo, RotateAtSourceReply, RotationInfo, UnprovenCredential};
 use tokio::time::Instant;
 
 use super::logins::LoginWatch;
 use super::parties::{ManagerError, Managers, Sources};
+use super::proof::LoginProof;
 use crate::config::Section;
 use crate::contract::{
     CredentialUser, EndAnswer, EndRequest, ListRequest, MakeRequest, NewCredential, RunNumber,
@@ -42,6 +43,9 @@ enum Obstacle {
     /// Somebody may still need the credential.
     #[error("{0}")]
     Needed(String),
+    /// This is no problem, because a very short login may have been missed.
+    #[error("no login with the new credential was seen")]
+    Unproven,
 }
 
 /// What stands behind the decision to end a credential.
@@ -78,6 +82,7 @@ pub(super) struct SecretKeeper<M, S> {
     reminders: Vec<String>,
     /// The last version that this rotator has made, so that it can try its login.
     delivered: Option<(u64, TestRequest)>,
+    proof: LoginProof,
     /// By the ids of their credentials.
     watches: BTreeMap<String, LoginWatch>,
     /// The problem that was reported last, and when.
@@ -85,6 +90,7 @@ pub(super) struct SecretKeeper<M, S> {
     /// What the present pass has found, and whether it has changed something.
     problems: Vec<String>,
     has_changed: bool,
+    is_unproven: bool,
 }
 
 impl<M: Managers, S: Sources> SecretKeeper<M, S> {
@@ -111,10 +117,12 @@ impl<M: Managers, S: Sources> SecretKeeper<M, S> {
             compare_at: now,
             reminders: Vec::new(),
             delivered: None,
+            proof: LoginProof::default(),
             watches: BTreeMap::new(),
             reported: None,
             problems: Vec::new(),
             has_changed: false,
+            is_unproven: false,
         }
     }
 
@@ -143,6 +151,7 @@ impl<M: Managers, S: Sources> SecretKeeper<M, S> {
     pub(super) async fn pass(&mut self, known: Option<RotationInfo>) -> bool {
         self.problems = Vec::from_iter(self.section.conflict.clone());
         self.has_changed = false;
+        self.is_unproven = false;
         let outcome =
             if self.problems.is_empty() { self.work(known.as_ref()).await } else { Ok(()) };
         if outcome.is_err() {
@@ -153,7 +162,7 @@ impl<M: Managers, S: Sources> SecretKeeper<M, S> {
         let is_new = self.report(known.as_ref()).await;
         self.look_delay =
             if is_new { FIRST_LOOK_DELAY } else { (self.look_delay * 2).min(MAX_LOOK_DELAY) };
-        let waits = !self.problems.is_empty() && !self.has_changed;
+        let waits = (self.is_unproven || !self.problems.is_empty()) && !self.has_changed;
         // A short `end-after` should not wait for a long pause.
         let longest = self.section.end_after.map_or(MAX_LOOK_DELAY, |time| time / 2);
         self.look_at =
@@ -187,6 +196,8 @@ impl<M: Managers, S: Sources> SecretKeeper<M, S> {
             }
         }
         self.watches.retain(|id, _| waiting.contains(id));
+        // The next rotation needs the role, so it does not wait for a login.
+        let needs_role = due.contains(&DueStep::Make);
         due.extend(is_repair.then_some(DueStep::Make));
         for due in due {
             // What the managers know has changed, so the next pass decides the rest.
@@ -196,7 +207,12 @@ impl<M: Managers, S: Sources> SecretKeeper<M, S> {
             match due {
                 DueStep::Make => self.make_if_allowed(living, is_leaked, is_repair).await?,
                 DueStep::End { version, id, decided, now } => {
-                    let ended = self.end(version, &id, decided, now).await;
+                    let awaited = if needs_role {
+                        None
+                    } else {
+                        rules::awaited_login(&known, version, self.section.end_after, self::now())
+                    };
+                    let ended = self.end(version, &id, decided, now, awaited).await;
                     self.note(ended, format!("version {version} ({id}) stays valid"))?;
                 }
             }
@@ -212,6 +228,7 @@ impl<M: Managers, S: Sources> SecretKeeper<M, S> {
                 self.allow_make();
             }
             Err(Obstacle::Manager(error @ ManagerError::Unreachable(_))) => return Err(error),
+            Err(Obstacle::Unproven) => self.is_unproven = true,
             Err(obstacle) => self.problems.push(format!("{about}: {obstacle}")),
         }
         Ok(())
@@ -274,6 +291,8 @@ impl<M: Managers, S: Sources> SecretKeeper<M, S> {
         let mut found = rules::differences(known, &listed);
         if let Some((version, login)) = self.delivered.as_ref().filter(|it| it.0 == known.current)
             && found.is_empty()
+            // This login must not pass for an application's.
+            && known.credentials.iter().all(|one| one.ended_at != 0 || one.version == known.current)
             && self.ask(login).await.is_err()
         {
             found.push(Difference::Refused { version: *version, id: login.id.clone() });
@@ -392,7 +411,10 @@ impl<M: Managers, S: Sources> SecretKeeper<M, S> {
         }
         let TestRequest { id, value, settings } = test;
         let made = NewCredential { id, value, expires };
+        let proof = LoginProof::before_delivery(&*self.sources, &self.section, &made.id).await;
         let version = self.managers.deliver(&self.name, &run, &made).await?;
+        self.proof = proof;
+        self.proof.version = version;
         tracing::info!(secret = %self.name, version, credential = made.id, "made, tested and delivered a credential");
         let is_compared = self.sources.compare_interval(&self.section).is_some();
         self.delivered = is_compared
@@ -406,6 +428,7 @@ impl<M: Managers, S: Sources> SecretKeeper<M, S> {
         id: &str,
         decided: bool,
         now: bool,
+        awaited: Option<(&CredentialInfo, u64)>,
     ) -> Result<(), Obstacle> {
         let evidence = match (now, decided) {
             (true, _) => Evidence {
@@ -416,14 +439,51 @@ impl<M: Managers, S: Sources> SecretKeeper<M, S> {
                 text: "its end was decided before, and is done again".to_owned(),
                 ..Evidence::default()
             },
-            _ => self.evidence(version, id).await?,
+            _ => {
+                let (evidence, is_proven) =
+                    self.watch_both(version, id, awaited.map(|(new, _)| new)).await?;
+                match awaited {
+                    Some((new, until))
+                        if !is_proven && self.usage(version).await?.is_current_read =>
+                    {
+                        self.step(Step::Unproven(UnprovenCredential {
+                            version: new.version,
+                            until,
+                        }))
+                        .await?;
+                        return Err(Obstacle::Unproven);
+                    }
+                    _ => evidence,
+                }
+            }
         };
         self.end_known(version, id, now, evidence).await
     }
 
+    /// The evidence about an old credential, and whether somebody has logged in with the `new` one.
+    async fn watch_both(
+        &mut self,
+        version: u64,
+        id: &str,
+        new: Option<&CredentialInfo>,
+    ) -> Result<(Evidence, bool), Obstacle> {
+        let Some(new) = new else { return Ok((self.evidence(version, id).await?, false)) };
+        let sources = Arc::clone(&self.sources);
+        let section = Arc::clone(&self.section);
+        let mut proof = std::mem::take(&mut self.proof);
+        let login = async { Ok(proof.find(&*sources, &section, new.version, &new.id).await?) };
+        let both = tokio::try_join!(self.evidence(version, id), login);
+        self.proof = proof;
+        let (mut evidence, is_proven) = both?;
+        if is_proven {
+            evidence.text += &format!("; somebody has logged in with {}", new.id);
+        }
+        Ok((evidence, is_proven))
+    }
+
     /// What shows that nobody needs a credential. `version` is 0 if no stored version is known to have it.
     async fn evidence(&mut self, version: u64, id: &str) -> Result<Evidence, Obstacle> {
-        let needed_by = self.needed_by(version).await?;
+        let needed_by = self.usage(version).await?.needed_by;
         let watch = self.section.watch;
         let mut evidence = Evidence::default();
         if needed_by.is_empty() {
@@ -464,9 +524,9 @@ impl<M: Managers, S: Sources> SecretKeeper<M, S> {
         Ok(evidence)
     }
 
-    async fn needed_by(&self, version: u64) -> Result<String, ManagerError> {
+    async fn usage(&self, version: u64) -> Result<RotateAtSourceReply, ManagerError> {
         let ask = MayEnd { version, only_ask: true, ..MayEnd::default() };
-        Ok(self.step(Step::End(ask)).await?.needed_by)
+        self.step(Step::End(ask)).await
     }
 
     async fn end_known(
@@ -512,7 +572,7 @@ impl<M: Managers, S: Sources> SecretKeeper<M, S> {
         if known.credentials.iter().any(|one| one.id == id && one.ended_at == 0) {
             return Ok(());
         }
-        match self.needed_by(0).await? {
+        match self.usage(0).await?.needed_by {
             needed_by if needed_by.is_empty() || evidence.is_unused => {
                 self.end_undelivered(id).await.map(drop)
             }

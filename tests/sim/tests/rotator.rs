@@ -218,7 +218,7 @@ impl Managers for World {
                 inner.source(SourceStep::Failed { problem })?;
                 Ok(RotateAtSourceReply::default())
             }
-            Step::Watch(_) => Ok(RotateAtSourceReply::default()),
+            Step::Watch(_) | Step::Unproven(_) => Ok(RotateAtSourceReply::default()),
             Step::Deliver(_) => Err("deliver has a function of its own".to_owned()),
         };
         self.slowly(work).await.map_err(ManagerError::Refused)

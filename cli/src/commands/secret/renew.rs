@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use keyhole_domain::rollback_command;
 use keyhole_proto::v1::{self, rollout_info::Phase};
 use tokio::time::{Instant, sleep};
 use tonic::Code;
@@ -15,6 +16,7 @@ use crate::client::manager::{ManagerClient, object};
 use crate::client::secrets::rollouts;
 use crate::terminal::console::Console;
 use crate::terminal::failure::Failure;
+use crate::terminal::text::time;
 
 /// The time between two looks at what the rotator has done.
 const LOOK_INTERVAL: Duration = Duration::from_millis(200);
@@ -216,7 +218,7 @@ impl FollowedRotation {
             return Ok(false);
         }
         self.inquired = Instant::now();
-        self.inquire(known, manager).await
+        self.inquire(known, manager, console).await
     }
 
     /// Asks whether more waiting is pointless. Returns true if that is no failure.
@@ -224,6 +226,7 @@ impl FollowedRotation {
         &self,
         known: &v1::RotationInfo,
         manager: &mut ManagerClient,
+        console: &mut Console,
     ) -> Result<bool, Failure> {
         let name = &self.name;
         // Before the delivery, a failed rollout is in the way only if it keeps the other role busy.
@@ -240,7 +243,30 @@ impl FollowedRotation {
                     .with_details(failed.advice));
             }
         }
-        Ok(false)
+        let rotator = manager
+            .api
+            .secret_status(object(&known.secret))
+            .await?
+            .into_inner()
+            .rotator
+            .unwrap_or_default();
+        let unproven = rotator.unproven.filter(|unproven| Some(unproven.version) == self.made);
+        let (Some(unproven), Some(old)) = (unproven, self.old.keys().next_back()) else {
+            return Ok(false);
+        };
+        console.warn(&format!(
+            "{name}: a program has read version {}, but no login with it was seen; very short logins can be missed",
+            unproven.version
+        ));
+        console.note(&format!(
+            "Version {old} stays valid until such a login or the next rotation, and at most until {} UTC.",
+            time::rfc3339(unproven.until)[.."2026-01-02T15:04".len()].replace('T', " ")
+        ));
+        console.note(
+            "Check that the application works: its user name changes together with its password.",
+        );
+        console.note(&format!("To go back: {}", rollback_command(&[(name, old)])));
+        Ok(true)
     }
 }
 

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use keyhole_domain::{SecretId, Version};
-use keyhole_evidence::{Caller, Holder, Reason, questions};
+use keyhole_evidence::{Caller, Holder, Reason, is_current_read, questions};
 use keyhole_proto::v1;
 use keyhole_state::ScopedState;
 
@@ -37,7 +37,11 @@ pub(super) async fn usage(
             };
             may_have_it && Caller::Rotator.is_blocked_by(&holder.reason)
         });
-        v1::RotateAtSourceReply { needed_by: describe(seen, &holders), ..Default::default() }
+        v1::RotateAtSourceReply {
+            needed_by: describe(seen, &holders),
+            is_current_read: is_current_read(seen.state, &inquiry.reports(seen.state), secret),
+            ..Default::default()
+        }
     })
 }
 

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use keyhole_domain::{NodeId, SecretId, Timestamp, ValueKey, Verdict};
+use keyhole_domain::{NodeId, SecretId, Timestamp, ValueKey, Verdict, Version};
 use keyhole_evidence::{Caller, revoked_secrets};
 use keyhole_proto::v1;
 use keyhole_state::problems::{
     Absence, ClusterFacts, DoubtfulUse, ManagerFacts, NodeAnswer, OldUse, Problem, ProblemFacts,
-    ProblemKind, ProgramEnd, RefusedStart, SOON, SectionFacts, StoppedRestart, TaskWithoutFiles,
-    problems,
+    ProblemKind, ProgramEnd, RefusedStart, RotatorFacts, SOON, SectionFacts, StoppedRestart,
+    TaskWithoutFiles, problems,
 };
 use keyhole_state::{LookupIntent, Scope, State};
 use tonic::Status;
@@ -59,7 +59,11 @@ pub(crate) async fn list<A: Action>(
         now: clock::now(),
         cluster: cluster.as_ref().map(|cluster| cluster_facts(cluster, is_current)),
         nodes: nodes.iter().map(|node| (*node, answer_of(*node, &sessions, &answers))).collect(),
-        rotators: sessions.rotators(),
+        rotators: sessions
+            .rotators()
+            .into_iter()
+            .map(|(name, report)| (name, rotator_facts(report)))
+            .collect(),
         has_unsandboxed_rotator: sessions.has_unsandboxed_rotator(),
         ..ProblemFacts::default()
     };
@@ -245,5 +249,14 @@ fn add_answers(state: &State, answers: &NodeAnswers, facts: &mut ProblemFacts) {
                 .filter(|end| !end.is_in_rollout)
                 .filter_map(end),
         );
+    }
+}
+
+fn rotator_facts(report: &v1::WatchedSecret) -> RotatorFacts {
+    RotatorFacts {
+        every: Some(report.every_seconds.saturating_mul(1_000_000_000)).filter(|every| *every != 0),
+        unproven: report.unproven.and_then(|unproven| {
+            Some((Version::new(unproven.version)?, Timestamp(unproven.until)))
+        }),
     }
 }

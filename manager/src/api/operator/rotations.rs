@@ -149,6 +149,10 @@ pub(super) async fn step(
             manager.rotators.note(name.clone(), watch);
             Ok(v1::RotateAtSourceReply::default())
         }
+        Step::Unproven(unproven) => {
+            manager.rotators.note_unproven(name.clone(), unproven);
+            Ok(v1::RotateAtSourceReply::default())
+        }
         Step::Failed(problem) => {
             report(SourceStep::Failed { problem }).await?;
             Ok(v1::RotateAtSourceReply::default())

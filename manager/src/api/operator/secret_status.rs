@@ -17,6 +17,7 @@ use super::canaries;
 use crate::authz::{Authorized, act};
 use crate::codec::revision_out;
 use crate::manager::Manager;
+use crate::other_managers::ClusterSessions;
 use crate::questions::NodeAnswers;
 use crate::reads::Inquiry;
 use crate::status::rejected;
@@ -30,13 +31,19 @@ pub(super) async fn secret_status(
     by: &Authorized<act::SecretStatus>,
     request: v1::ObjectRequest,
 ) -> Result<v1::SecretDelivery, Status> {
-    let (form, questions) = manager.read_scoped(by, |known| {
+    let (form, questions, is_rotated) = manager.read_scoped(by, |known| {
         let secret = known.find_secret(&request.object, LookupIntent::Show);
         let secret = secret.map_err(|e| rejected(&e))?;
         let canaries = secret.trial.iter().flat_map(|trial| &trial.canaries);
         let form = canaries::readers_of(canaries.map(|canary| canary.task));
-        Ok::<_, Status>((form, questions(known.state, secret.id)))
+        Ok::<_, Status>((
+            form,
+            questions(known.state, secret.id),
+            known.state.rotations().contains_key(&secret.id),
+        ))
     })?;
+    let reports =
+        if is_rotated { Some(ClusterSessions::gather_with_away(manager).await) } else { None };
     let inquiry = Inquiry::make(manager, &form, questions).await;
     manager.read_scoped(by, |known| {
         let secret = known.find_secret(&request.object, LookupIntent::Show);
@@ -52,6 +59,7 @@ pub(super) async fn secret_status(
             revision: Some(revision_out(known.state.revision())),
             tasks,
             hidden,
+            rotator: reports.and_then(|reports| reports.rotators().remove(&secret.name).cloned()),
             idle: holders.iter().filter_map(|holder| idle_holder(known, secret, holder)).collect(),
             ..Default::default()
         };

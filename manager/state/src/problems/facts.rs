@@ -35,14 +35,23 @@ pub struct ProblemFacts {
     pub doubtful_uses: Vec<DoubtfulUse>,
     /// When stored versions expire. Those that last long may be left out.
     pub expiries: Vec<(ValueKey, Timestamp)>,
-    /// The secrets for which a rotator has just reported, with the nanoseconds between two rotations.
-    pub rotators: BTreeMap<SecretName, Option<u64>>,
+    /// The secrets for which a rotator has just reported.
+    pub rotators: BTreeMap<SecretName, RotatorFacts>,
     /// Whether the unit of one of these rotators has fallen back to root.
     pub has_unsandboxed_rotator: bool,
     /// The sections that follow an external store, or from which a visible secret comes.
     pub sections: BTreeMap<SectionName, SectionFacts>,
     /// The secrets that no visible service has. What was not changed for the longest time comes first.
     pub unused: Vec<String>,
+}
+
+/// What a rotator has said about a secret.
+#[derive(Debug, Clone, Default)]
+pub struct RotatorFacts {
+    /// The most nanoseconds between two rotations. `None` if they happen only on request.
+    pub every: Option<u64>,
+    /// A version with which no login was seen, and when the old credential is revoked anyway.
+    pub unproven: Option<(Version, Timestamp)>,
 }
 
 /// What rotators have said about a section that follows an external store.

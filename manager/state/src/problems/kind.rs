@@ -80,6 +80,8 @@ kinds! {
     RootCa "root_ca" "ENDS SOON";
     /// A value in use, a certificate or the trust in a certificate ends soon.
     EndsSoon "ends_soon" "ENDS SOON";
+    /// No login with a new credential has been seen. This is only a note, because short logins are missed.
+    NoLogin "no_login" "NO LOGIN";
     /// A node has joined under the name of a forcibly removed one. This is only a note.
     Rejoined "rejoined" "REJOINED";
     /// A restore has turned autolock off. This is only a note.
@@ -153,6 +155,7 @@ impl Problem {
             | ProblemKind::ManualStart
             | ProblemKind::NotUsed
             | ProblemKind::NoNode
+            | ProblemKind::NoLogin
             | ProblemKind::OldToken => 0,
             _ => 1,
         }
