@@ -22,7 +22,7 @@ use super::admin::{self, AdminFile};
 use super::client::{ClientProcess, ClientProgram};
 use super::failure::Failure;
 use super::login::Login;
-use super::server::{LoginChange, Role, Server, ServerFacts, Session};
+use super::server::{ClusterNode, LoginChange, Role, Server, ServerFacts, Session};
 use super::settings::{Address, Settings, SslMode};
 use crate::contract::RunNumber;
 
@@ -118,8 +118,15 @@ async fn ask(client: &mut ClientProcess, commands: &str) -> Result<Vec<String>, 
 
 /// Saves the access list. Otherwise the next start of the server would bring the old passwords back.
 async fn save(client: &mut ClientProcess) -> Result<(), Failure> {
-    if ask(client, "ACL SAVE").await.is_ok() {
-        return Ok(());
+    // With an ACL file, CONFIG REWRITE succeeds and writes no users.
+    let answer = client.ask("ACL SAVE").await?.concat();
+    if !answer.contains("not configured to use an ACL file") {
+        return refused(&answer).map_err(|failure| {
+            Failure::new(format!(
+                "the server cannot save its aclfile, and would forget a new password at its next start: let it write \
+                 to the file's directory ({failure})"
+            ))
+        });
     }
     ask(client, "CONFIG REWRITE").await.map(drop).map_err(|failure| {
         Failure::new(format!(
@@ -364,6 +371,30 @@ impl Server for Redis {
 
     async fn close(&mut self, role: &str) -> Result<(), Failure> {
         ask(&mut self.client, &format!("CLIENT KILL USER {role}")).await.map(drop)
+    }
+
+    async fn cluster_nodes(&mut self) -> Result<Vec<ClusterNode>, Failure> {
+        // Every user may send HELLO.
+        if !self.client.ask("HELLO 2").await?.iter().any(|line| line.ends_with("\"cluster\"")) {
+            return Ok(Vec::new());
+        }
+        // For this command, redis-cli does not mark an error as one.
+        let list = self.client.ask("CLUSTER NODES").await?;
+        if !list.iter().any(|line| line.contains("myself")) {
+            return Err(Failure::new(
+                "this is a Redis Cluster, whose servers each have their own users: list all of them in hosts, and allow \
+                 the rotator's user +cluster|nodes",
+            ));
+        }
+        let nodes = list.iter().flat_map(|line| line.split("\\n")).filter_map(|line| {
+            let mut words = line.trim_matches('"').split(' ');
+            Some(ClusterNode {
+                id: words.next()?.to_owned(),
+                address: words.next()?.split('@').next()?.to_owned(),
+                is_self: words.next()?.contains("myself"),
+            })
+        });
+        Ok(nodes.collect())
     }
 
     /// A URL has room for one host only.

@@ -1,5 +1,6 @@
 //! What the built-in sources need of a database server, and the connections to all servers of a section.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::time::Duration;
 
@@ -57,6 +58,14 @@ pub(super) struct ServerFacts {
     pub(super) replicas: Vec<String>,
     /// Whether the applications' address is another one than the server's own.
     pub(super) may_have_pooler: bool,
+}
+
+/// A server of a cluster whose users do not replicate.
+pub(super) struct ClusterNode {
+    pub(super) id: String,
+    pub(super) address: String,
+    /// Whether it is the server that was asked.
+    pub(super) is_self: bool,
 }
 
 /// A connection of an administrator.
@@ -117,6 +126,11 @@ pub(super) trait Server: Sized {
     /// A reminder, if the old role of the settings can still log in.
     async fn old_login(&mut self) -> Result<Option<String>, Failure> {
         Ok(None)
+    }
+
+    /// All servers of its cluster, if it is in one.
+    async fn cluster_nodes(&mut self) -> Result<Vec<ClusterNode>, Failure> {
+        Ok(Vec::new())
     }
 
     /// The value of the secret.
@@ -217,6 +231,27 @@ impl<S: Server> Servers<S> {
         })
     }
 
+    /// Fails if the servers are in a cluster, and the section does not list all of its members.
+    pub(super) async fn require_whole_cluster(&mut self) -> Result<(), Failure> {
+        let mut nodes = Vec::new();
+        for reached in &mut self.reached {
+            nodes.extend(reached.server.cluster_nodes().await?);
+        }
+        let is_reached = |id: &str| nodes.iter().any(|node| node.is_self && node.id == id);
+        let others: BTreeSet<&str> = nodes
+            .iter()
+            .filter(|node| !is_reached(&node.id))
+            .map(|node| node.address.as_str())
+            .collect();
+        if others.len() <= self.missed.len() {
+            return Ok(());
+        }
+        let others = Vec::from_iter(others).join(", ");
+        Err(Failure::new(format!(
+            "each server of the cluster has its own users: add {others} to hosts"
+        )))
+    }
+
     /// The addresses of the replicas, if they are more than the settings name. A server does not know at
     /// which address clients reach its replicas, so only the numbers can be compared.
     pub(super) fn unnamed_replicas(&self) -> Option<String> {
@@ -224,7 +259,6 @@ impl<S: Server> Servers<S> {
             self.reached.iter().flat_map(|it| &it.facts.replicas).map(String::as_str).collect();
         let named =
             self.reached.iter().filter(|it| it.facts.is_replica).count() + self.missed.len();
-        (all.len() > named)
-            .then(|| Vec::from_iter(std::collections::BTreeSet::from_iter(all)).join(", "))
+        (all.len() > named).then(|| Vec::from_iter(BTreeSet::from_iter(all)).join(", "))
     }
 }

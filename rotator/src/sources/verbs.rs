@@ -332,6 +332,9 @@ pub(super) async fn list<S: Server>(ask: ListRequest) -> Result<CredentialList, 
             .servers
             .push(living.map(|role| LivingCredential { id: role.name, run: role.run }).collect());
     }
+    if let Err(failure) = servers.require_whole_cluster().await {
+        listed.problems.push(failure.to_string());
+    }
     match servers.unnamed_replicas() {
         Some(addresses) if S::USERS_REPLICATE => listed.warnings.push(format!(
             "a replica is connected from {addresses}: name each one in replicas, or its logins go unseen and --now \
