@@ -60,6 +60,7 @@ impl RotatorReports {
             secret: secret.to_string(),
             every_seconds: watch.every_seconds,
             is_unsandboxed: watch.is_unsandboxed,
+            is_loopback: watch.is_loopback,
             unproven: unproven.get(secret).copied(),
         };
         reports.iter().map(watched).collect()

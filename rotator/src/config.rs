@@ -161,8 +161,8 @@ impl Section {
     /// roles that this version has changed.
     fn shared_role<'a>(&'a self, other: &Self) -> Option<&'a str> {
         let is_same = |key: &&str| self.settings.get(*key) == other.settings.get(*key);
-        let is_same_server =
-            self.source == other.source && ["host", "hosts", "port"].iter().all(is_same);
+        let is_same_server = self.source == other.source
+            && ["host", "hosts", "port", "rotator-host"].iter().all(is_same);
         let theirs = other.settings.get("roles")?.as_array().filter(|_| is_same_server)?;
         self.settings.get("roles")?.as_array()?.iter().find(|role| theirs.contains(role))?.as_str()
     }

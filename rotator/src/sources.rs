@@ -33,7 +33,7 @@ use self::mysql::Mysql;
 use self::postgres::Postgres;
 use self::redis::Redis;
 use self::server::Server;
-use crate::contract::Verb;
+use crate::contract::{Settings, Verb};
 
 /// Runs a built-in source, as [`contract`](crate::contract) says: reads the question from `input`, and
 /// writes the answer or the error to `output`.
@@ -56,6 +56,12 @@ pub async fn run(
         output.flush().await
     };
     if written.await.is_ok() { code } else { ExitCode::FAILURE }
+}
+
+/// Whether a database's section gives programs an address at which a container would find only itself.
+pub fn delivers_loopback(settings: &Settings) -> bool {
+    settings::Settings::read(settings.clone())
+        .is_ok_and(|settings| settings.hosts.iter().any(settings::Address::is_loopback))
 }
 
 async fn answer(

@@ -166,7 +166,11 @@ async fn report(cluster: &RotatorClient, sections: &BTreeMap<SecretName, Section
         let next = Instant::now() + REPORT_INTERVAL;
         for (name, section) in sections {
             let every_seconds = section.every.map_or(0, |every| every.as_secs().max(1));
-            let watch = Watch { every_seconds, is_unsandboxed: is_unsandboxed() };
+            let watch = Watch {
+                every_seconds,
+                is_unsandboxed: is_unsandboxed(),
+                is_loopback: sources::delivers_loopback(&section.settings),
+            };
             if let Err(why) = cluster.step(name, Step::Watch(watch)).await {
                 tracing::debug!(secret = %name, %why, "cannot report to the managers");
             }

@@ -183,7 +183,8 @@ impl Server for Postgres {
             is_replica: is_replica == "t",
             replicas: replicas.split_terminator(',').map(str::to_owned).collect(),
             may_have_pooler: is_elsewhere
-                || port != address.port.unwrap_or(DEFAULT_PORT).to_string(),
+                || port
+                    != settings.public_address(address).port.unwrap_or(DEFAULT_PORT).to_string(),
         };
         Ok((Self { client, settings: settings.clone() }, facts))
     }

@@ -1,6 +1,7 @@
 //! The settings that the built-in sources know.
 
 use std::fmt;
+use std::net::IpAddr;
 use std::path::PathBuf;
 
 use serde::Deserialize;
@@ -55,6 +56,11 @@ pub(super) struct Address {
 }
 
 impl Address {
+    pub(super) fn is_loopback(&self) -> bool {
+        self.host == "localhost"
+            || self.host.parse().is_ok_and(|address: IpAddr| address.is_loopback())
+    }
+
     pub(super) fn is_socket(&self) -> bool {
         self.host.starts_with('/')
     }
@@ -108,6 +114,11 @@ pub(super) struct Settings {
     /// Where the applications reach the servers. After [`Settings::read`], there is at least one.
     #[serde(default)]
     pub(super) hosts: Vec<Address>,
+    /// Where the rotator reaches these servers, if not at `hosts`. Several have commas between them.
+    rotator_host: Option<String>,
+    /// From `rotator_host`, or else the same as `hosts`.
+    #[serde(skip)]
+    own_hosts: Vec<Address>,
     /// More servers, which the applications' file does not name.
     #[serde(default)]
     replicas: Vec<Address>,
@@ -134,6 +145,10 @@ pub(super) struct Settings {
     pub(super) login_test: bool,
 }
 
+fn addresses(list: &str) -> Result<Vec<Address>, String> {
+    list.split(',').map(|host| Address::try_from(host.to_owned())).collect()
+}
+
 fn yes() -> bool {
     true
 }
@@ -152,13 +167,21 @@ impl Settings {
             serde_json::from_value(settings.into()).map_err(|error| wrong(&error))?;
         match settings.host.take() {
             Some(hosts) if settings.hosts.is_empty() => {
-                let hosts = hosts.split(',').map(|host| Address::try_from(host.to_owned()));
-                settings.hosts = hosts.collect::<Result<_, _>>().map_err(|why| wrong(&why))?;
+                settings.hosts = addresses(&hosts).map_err(|why| wrong(&why))?;
             }
             None if !settings.hosts.is_empty() => {}
             _ => return Err(wrong(&"write either host or hosts")),
         }
-        for address in settings.hosts.iter_mut().chain(&mut settings.replicas) {
+        settings.own_hosts = match &settings.rotator_host {
+            Some(hosts) => addresses(hosts).map_err(|why| wrong(&why))?,
+            None => settings.hosts.clone(),
+        };
+        if settings.own_hosts.len() != settings.hosts.len() {
+            return Err(wrong(&"rotator-host needs one address for each host"));
+        }
+        for address in
+            settings.hosts.iter_mut().chain(&mut settings.own_hosts).chain(&mut settings.replicas)
+        {
             address.port = address.port.or(settings.port);
         }
         settings.check_texts()?;
@@ -211,12 +234,20 @@ impl Settings {
 
     /// All servers that the rotator connects to.
     pub(super) fn servers(&self) -> impl Iterator<Item = &Address> {
-        self.hosts.iter().chain(&self.replicas)
+        self.own_hosts.iter().chain(&self.replicas)
     }
 
     /// Whether the administrator's file may name another address for this server. It can name only one.
     pub(super) fn is_only_host(&self, address: &Address) -> bool {
-        self.hosts == std::slice::from_ref(address)
+        self.own_hosts == std::slice::from_ref(address)
+    }
+
+    /// The applications' address for one of [`Self::servers`].
+    pub(super) fn public_address<'a>(&'a self, own: &'a Address) -> &'a Address {
+        self.own_hosts
+            .iter()
+            .position(|host| host == own)
+            .map_or(own, |position| &self.hosts[position])
     }
 
     pub(super) fn has_tls(&self) -> bool {

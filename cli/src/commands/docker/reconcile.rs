@@ -19,6 +19,7 @@ use super::layout::is_volume_of;
 use super::plan::{
     self, DockerRequest, EngineMachine, FILE_LABEL, KeyholeFacts, Owner, PROJECT_LABEL, PlanStep,
 };
+use super::record::WantedFile;
 use super::session::DockerSession;
 use crate::client::manager::{ManagerClient, about, object};
 use crate::client::seal::SealPurpose;
@@ -101,6 +102,33 @@ impl<'a> Reconciler<'a> {
             match self.make_all(&request.owner, changes, values).await {
                 Err(failure) if was_overtaken(&failure) && attempt < ATTEMPTS => attempt += 1,
                 outcome => return outcome.map(|()| ServicesBefore(before.collect())),
+            }
+        }
+    }
+
+    /// Warns if a rotator gives a new container an address at which it would find only itself.
+    pub(super) async fn warn_of_loopback(
+        &mut self,
+        container: &serde_json::Value,
+        files: &[WantedFile],
+    ) {
+        let network = text(&container["HostConfig"]["NetworkMode"]);
+        if network == "host" || network.starts_with("container:") {
+            return;
+        }
+        // The container works without this warning, so errors are ignored.
+        let Ok(list) = self.manager.api.list_rotations(v1::ListRequest {}).await else { return };
+        for v1::RotationInfo { name, .. } in list.into_inner().rotations {
+            let has_address =
+                |file: &WantedFile| matches!(file.field.as_deref(), None | Some("host" | "url"));
+            if files.iter().any(|file| file.secret == name && has_address(file))
+                && let Ok(status) = self.manager.api.secret_status(object(&name)).await
+                && status.get_ref().rotator.as_ref().is_some_and(|rotator| rotator.is_loopback)
+            {
+                self.session.warn(&format!(
+                    "secret {name} has a loopback address, which in a container is the container itself: in \
+                     rotator.toml, move it to rotator-host, set host to the containers' address, and rotate"
+                ));
             }
         }
     }

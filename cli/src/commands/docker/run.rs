@@ -118,6 +118,7 @@ impl RunSecrets {
             services: vec![service],
         };
         let mut keyhole = Reconciler::for_project(session).await?;
+        keyhole.warn_of_loopback(&container, &self.files).await;
         let before = keyhole.reconcile(&request, &SecretValues::new()).await?;
         let body = replace_body(&mut parts.headers, &container);
         let answer = session.forward(Request::from_parts(parts, body)).await;

@@ -55,11 +55,10 @@ pub(in crate::commands::docker) async fn create(
     }
     let body = replace_body(&mut parts.headers, &container);
     let request = Request::from_parts(parts, body);
-    if service.is_none() {
-        return session.forward(request).await;
-    }
+    let Some(service) = service else { return session.forward(request).await };
     let _changing = session.changing.lock().await;
     let mut keyhole = Reconciler::for_project(session).await?;
+    keyhole.warn_of_loopback(&container, &service.record.files).await;
     let before = project.before_create(&mut keyhole, session, &name).await?;
     let answer = session.forward(request).await;
     match before {
