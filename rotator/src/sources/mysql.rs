@@ -45,6 +45,10 @@ CREATE TABLE IF NOT EXISTS keyhole.owner (
     role VARCHAR(200) CHARACTER SET ascii COLLATE ascii_bin PRIMARY KEY,
     secret VARCHAR(64) CHARACTER SET ascii COLLATE ascii_bin NOT NULL);";
 
+/// The server's defaults are for applications. They would change how our SQL is read, or cut its answers.
+const SESSION: &str =
+    "SET SESSION sql_mode = '', autocommit = 1, wait_timeout = 60, sql_select_limit = 1000000;";
+
 const FACTS: &str = "SELECT VERSION(), CURRENT_USER(), @@read_only, @@performance_schema, (
     SELECT GROUP_CONCAT(HOST) FROM information_schema.PROCESSLIST WHERE COMMAND LIKE 'Binlog Dump%');";
 
@@ -315,6 +319,7 @@ impl Server for Mysql {
         address: &Address,
     ) -> Result<(Self, ServerFacts), Failure> {
         let mut client = Self::open(settings, address).await?;
+        client.ask(SESSION).await?;
         let grants = client.ask("SHOW GRANTS;").await?;
         let has = |right: &str, place: &str| {
             let of_place = grants.iter().filter_map(|grant| grant.split_once(place));
@@ -334,6 +339,9 @@ impl Server for Mysql {
         let mut columns = row.split('\t');
         let [version, user, read_only, statistics, replicas] =
             [(); 5].map(|()| columns.next().unwrap_or_default());
+        let is_mariadb = version.contains("MariaDB");
+        let timeout = if is_mariadb { "max_statement_time" } else { "max_execution_time" };
+        client.ask(&format!("SET SESSION {timeout} = 0;")).await?;
         let replicas = replicas.split(',').filter(|host| *host != "NULL");
         let facts = ServerFacts {
             administrator: user_name(user),
@@ -347,7 +355,7 @@ impl Server for Mysql {
             client,
             settings: settings.clone(),
             address: address.clone(),
-            is_mariadb: version.contains("MariaDB"),
+            is_mariadb,
             is_replica: facts.is_replica,
             sees_statistics,
             has_statistics: statistics == "1",

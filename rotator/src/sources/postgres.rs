@@ -31,7 +31,7 @@ static PSQL: ClientProgram = ClientProgram {
 const DEFAULT_PORT: u16 = 5432;
 
 /// If this process sleeps in the middle of a change, the server gives the change up after 10 s.
-const BEGIN: &str = "BEGIN;
+const BEGIN: &str = "BEGIN ISOLATION LEVEL READ COMMITTED READ WRITE;
 SET LOCAL lock_timeout = '5s';
 SET LOCAL idle_in_transaction_session_timeout = '10s';
 SELECT pg_advisory_xact_lock(hashtext('keyhole rotation'));";
@@ -39,8 +39,11 @@ SELECT pg_advisory_xact_lock(hashtext('keyhole rotation'));";
 /// The end of a role's comment, as a regular expression. Keyhole 0.2 reads and writes only the second half.
 const MARK: &str = "(?:keyhole secret ([^ ]+) )?keyhole run ([0-9A-Za-z-]+)$";
 
+/// The server's timeouts are for applications, and would stop a watch. Older servers do not have all of them.
 /// A backup and a subscription are no servers at which somebody can log in.
-const FACTS: &str = "SET standard_conforming_strings = on; SET client_min_messages = error;
+const FACTS: &str = "SET statement_timeout = 0; SET standard_conforming_strings = on; SET client_min_messages = error;
+SELECT count(set_config(name, '0', false)) FROM pg_settings
+    WHERE name IN ('transaction_timeout', 'idle_session_timeout') \\gset
 SELECT session_user, pg_is_in_recovery(), current_setting('port'), (
     SELECT string_agg(coalesce(host(client_addr), 'this machine'), ',') FROM pg_stat_activity
     WHERE backend_type = 'walsender' AND datid IS NULL
