@@ -8,6 +8,7 @@ use keyhole_domain::{SecretName, SectionName};
 use toml::{Table, Value};
 
 use crate::contract::Settings;
+use crate::schedule::Schedule;
 use crate::source;
 
 /// How long a source looks for logins, if the file does not say it, in seconds. One second misses a
@@ -59,13 +60,18 @@ impl StoreSection {
 
     fn read(name: &str, table: Table) -> Result<Self, String> {
         if let Some(key) =
-            ["end-after", "compare", "watch"].iter().find(|key| table.contains_key(**key))
+            ["at", "end-after", "compare", "watch"].iter().find(|key| table.contains_key(**key))
         {
             return Err(format!("a store has no setting {key}; remove it"));
         }
-        let Section { source, every, settings, .. } = section(name, table)?;
+        let Section { source, schedule, settings, .. } = section(name, table)?;
         let name = name.parse::<SectionName>().map_err(|error| error.to_string())?;
-        Ok(Self { name, source, every: every.unwrap_or(DEFAULT_STORE_INTERVAL), settings })
+        Ok(Self {
+            name,
+            source,
+            every: schedule.map_or(DEFAULT_STORE_INTERVAL, |schedule| schedule.every),
+            settings,
+        })
     }
 }
 
@@ -88,8 +94,8 @@ impl RotatorConfig {
 pub struct Section {
     /// The name of the source.
     pub source: String,
-    /// The time between two rotations. `None`: only on request.
-    pub every: Option<Duration>,
+    /// `None`: rotations happen only on request.
+    pub schedule: Option<Schedule>,
     /// After this time without a login, an old credential ends even if a program may still have it.
     pub end_after: Option<Duration>,
     /// How long the source looks for logins before a credential ends, in seconds.
@@ -175,7 +181,15 @@ fn section(name: &str, mut table: Table) -> Result<Section, String> {
         None => return Err("source is missing; write for example source = \"postgres\"".to_owned()),
     };
     source::check_name(&source).map_err(|error| error.to_string())?;
-    let every = time(&mut table, "every")?;
+    let schedule = match (time(&mut table, "every")?, table.remove("at")) {
+        (Some(every), at) => {
+            Some(Schedule::new(every, at.as_ref().map(|at| at.as_str().unwrap_or_default()))?)
+        }
+        (None, Some(_)) => {
+            return Err("at needs every; write for example every = \"30d\"".to_owned());
+        }
+        (None, None) => None,
+    };
     let end_after = time(&mut table, "end-after")?;
     let compare = time(&mut table, "compare")?;
     let watch = match table.remove("watch") {
@@ -187,7 +201,7 @@ fn section(name: &str, mut table: Table) -> Result<Section, String> {
     };
     table.insert("name".to_owned(), Value::String(name.to_owned()));
     let settings = table.into_iter().map(|(key, value)| (key, json(value))).collect();
-    Ok(Section { source, every, end_after, watch, compare, conflict: None, settings })
+    Ok(Section { source, schedule, end_after, watch, compare, conflict: None, settings })
 }
 
 fn time(table: &mut Table, key: &str) -> Result<Option<Duration>, String> {
@@ -236,13 +250,16 @@ mod tests {
         let sections = parse(text).unwrap().secrets;
         let db = &sections[&"db".parse::<SecretName>().unwrap()];
         let day = Duration::from_secs(24 * 60 * 60);
-        assert_eq!((db.every, db.end_after, db.watch), (Some(30 * day), Some(7 * day), 10));
+        assert_eq!(
+            (db.schedule.map(|schedule| schedule.every), db.end_after, db.watch),
+            (Some(30 * day), Some(7 * day), 10)
+        );
         let settings = json!({
             "name": "db", "host": "db.example", "port": 5433, "roles": ["shop_a", "shop_b"]
         });
         assert_eq!(serde_json::Value::Object(db.settings.clone()), settings);
         let cache = &sections[&"cache".parse::<SecretName>().unwrap()];
-        assert_eq!((cache.source.as_str(), cache.every, cache.watch), ("redis", None, 3));
+        assert_eq!((cache.source.as_str(), cache.schedule, cache.watch), ("redis", None, 3));
     }
 
     #[test]

@@ -7,6 +7,7 @@
 //! | [`sources`] | the sources that come with Keyhole: PostgreSQL, MySQL and MariaDB, Redis, and four stores |
 //! | [`stores`] | follows an external store, or reads it once |
 //! | [`rules`] | when a credential is made, and when it ends |
+//! | [`schedule`] | when a secret is rotated without a request |
 //! | [`check`] | tries a source without harm to a credential in use |
 //! | [`work`] | does what is due, for all secrets |
 //! | [`config`] | `/etc/keyhole/rotator.toml`: how each secret is made |
@@ -20,6 +21,7 @@ pub mod config;
 pub mod contract;
 mod redaction;
 pub mod rules;
+pub mod schedule;
 pub mod source;
 pub mod sources;
 pub mod stores;

@@ -5,15 +5,12 @@
 //! second try and a rollback in the middle need no rules of their own. A source can also go back in time, and
 //! [`differences`] says what that makes due.
 
-use std::hash::{DefaultHasher, Hash, Hasher};
 use std::time::Duration;
 
 use keyhole_proto::v1::{CredentialInfo, RotationInfo};
 
 use crate::contract::{CredentialList, LivingCredential, RunNumber};
-
-/// The rotations of many secrets with the same interval are spread over this time.
-const SPREAD_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
+use crate::schedule::{Schedule, nanos};
 
 /// Without a login with the new credential, the old one stays valid for this long.
 const PROOF_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
@@ -40,7 +37,7 @@ pub enum DueStep {
 /// no credential was made yet. Times are in nanoseconds since 1970.
 pub fn due(
     name: &str,
-    every: Option<Duration>,
+    schedule: Option<Schedule>,
     known: Option<&RotationInfo>,
     now: u64,
 ) -> Vec<DueStep> {
@@ -56,15 +53,15 @@ pub fn due(
         now: one.now || leaked,
     };
     let mut all: Vec<DueStep> = known.credentials.iter().filter(old).map(end).collect();
-    if is_new_due(name, every, known, now) {
+    if is_new_due(name, schedule, known, now) {
         // After a leak, an older credential may have to end first, so that one is free.
         all.push(DueStep::Make);
     }
     all
 }
 
-fn is_new_due(name: &str, every: Option<Duration>, known: &RotationInfo, now: u64) -> bool {
-    let next = every.map(|every| next(name, every, known.made_at));
+fn is_new_due(name: &str, schedule: Option<Schedule>, known: &RotationInfo, now: u64) -> bool {
+    let next = schedule.map(|schedule| schedule.next(name, known.made_at, now));
     known.asked_at != 0 || known.restored || next.is_some_and(|next| next <= now)
 }
 
@@ -81,10 +78,6 @@ pub fn awaited_login(
         .saturating_add(nanos(end_after.map_or(PROOF_TIMEOUT, |time| time.min(PROOF_TIMEOUT))));
     // After a rollback, the current credential is the one that has worked.
     (old < known.current && now < until).then_some((current, until))
-}
-
-fn nanos(time: Duration) -> u64 {
-    u64::try_from(time.as_nanos()).unwrap_or(u64::MAX)
 }
 
 /// A way in which a source differs from what the managers know.
@@ -169,17 +162,6 @@ fn has_password_of(copy: &LivingCredential, credential: &CredentialInfo) -> bool
     let index =
         copy.run.as_ref().and_then(RunNumber::index).filter(|_| credential.made_before != 0);
     index.is_none_or(|index| (credential.made_after..credential.made_before).contains(&index))
-}
-
-/// When a secret is rotated next, if the last rotation was at `last`. Secrets with the same interval
-/// have different times of the day, but each has its own one.
-pub fn next(name: &str, every: Duration, last: u64) -> u64 {
-    let mut hasher = DefaultHasher::new();
-    name.hash(&mut hasher);
-    let spread = nanos(SPREAD_INTERVAL.min(every / 10)).max(1);
-    let due = last.saturating_add(nanos(every));
-    // Go back to the secret's own place in the interval before `due`. So a rotation is never late.
-    due - (due.wrapping_sub(hasher.finish() % spread) % spread)
 }
 
 #[cfg(test)]
@@ -287,9 +269,10 @@ mod tests {
 
     #[test]
     fn rotations_are_never_late_and_spread_over_the_day() {
+        let every = |every| Schedule { every, at: None };
         let last = 20_000 * DAY.as_nanos() as u64;
         let times: Vec<u64> =
-            (0..100).map(|n| next(&format!("s{n}"), 30 * DAY, last) - last).collect();
+            (0..100).map(|n| every(30 * DAY).next(&format!("s{n}"), last, last) - last).collect();
         let hour = DAY.as_nanos() as u64 / 24;
         assert!(times.iter().all(|time| (29 * 24 * hour..=30 * 24 * hour).contains(time)));
         let hours: std::collections::BTreeSet<u64> = times.iter().map(|time| time / hour).collect();
@@ -298,8 +281,8 @@ mod tests {
         let known =
             RotationInfo { made_at: last, credentials: vec![credential(2, "b")], ..known() };
         let later = last + 7 * 24 * hour;
-        assert_eq!(due("db", Some(DAY), Some(&known), later), [DueStep::Make]);
+        assert_eq!(due("db", Some(every(DAY)), Some(&known), later), [DueStep::Make]);
         let after = RotationInfo { made_at: later, ..known };
-        assert_eq!(due("db", Some(DAY), Some(&after), later + hour), []);
+        assert_eq!(due("db", Some(every(DAY)), Some(&after), later + hour), []);
     }
 }

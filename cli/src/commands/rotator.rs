@@ -165,7 +165,8 @@ async fn report(cluster: &RotatorClient, sections: &BTreeMap<SecretName, Section
     loop {
         let next = Instant::now() + REPORT_INTERVAL;
         for (name, section) in sections {
-            let every_seconds = section.every.map_or(0, |every| every.as_secs().max(1));
+            let every_seconds =
+                section.schedule.map_or(0, |schedule| schedule.longest().as_secs().max(1));
             let watch = Watch {
                 every_seconds,
                 is_unsandboxed: is_unsandboxed(),

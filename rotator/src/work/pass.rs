@@ -172,7 +172,7 @@ impl<M: Managers, S: Sources> SecretKeeper<M, S> {
 
     /// Fails only if the managers cannot be reached.
     async fn work(&mut self, known: Option<&RotationInfo>) -> Result<(), ManagerError> {
-        let mut due = rules::due(self.name.as_str(), self.section.every, known, now());
+        let mut due = rules::due(self.name.as_str(), self.section.schedule, known, now());
         let known = known.cloned().unwrap_or_default();
         let is_leaked = known.asked_at != 0 && known.now;
         let living = known.credentials.iter().filter(|one| one.ended_at == 0).count();

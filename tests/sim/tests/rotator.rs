@@ -298,7 +298,7 @@ async fn simulate(seed: u64) -> usize {
     let world = World::new(seed);
     let section = Section {
         source: "model".to_owned(),
-        every: None,
+        schedule: None,
         end_after: None,
         watch: 1,
         compare: None,

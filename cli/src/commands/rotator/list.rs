@@ -2,7 +2,6 @@
 
 use keyhole_proto::v1;
 use keyhole_rotator::config;
-use keyhole_rotator::rules::next;
 use keyhole_rotator::work::Managers;
 
 use super::RotatorFiles;
@@ -75,10 +74,10 @@ pub(super) async fn run(
         let known = known.iter().find(|one| one.name == name.as_str()).cloned().unwrap_or_default();
         let subject =
             FilterSubject { id: &known.secret, name: name.as_str(), labels: None, others: &[] };
-        let next = match section.every {
+        let next = match section.schedule {
             _ if known.asked_at != 0 || known.current == 0 => "now".to_owned(),
             None => "on request".to_owned(),
-            Some(every) => time::until(next(name.as_str(), every, known.made_at), now),
+            Some(schedule) => time::until(schedule.next(name.as_str(), known.made_at, now), now),
         };
         let living = |one: &&v1::CredentialInfo| one.ended_at == 0;
         let (current, old): (Vec<_>, Vec<_>) =
