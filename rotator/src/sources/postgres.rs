@@ -16,7 +16,7 @@ use super::admin::{self, AdminFile};
 use super::client::{ClientProcess, ClientProgram, MemoryFile};
 use super::failure::Failure;
 use super::login::Login;
-use super::server::{LoginChange, Role, Server, ServerFacts, Session};
+use super::server::{LoginChange, OldLogin, Role, Server, ServerFacts, Session};
 use super::settings::{Address, Format, Settings};
 use crate::contract::RunNumber;
 
@@ -132,6 +132,14 @@ fn admin_lines(
     }
     text.push_str(&place(settings, std::slice::from_ref(address), &tls(settings)));
     Ok((text, is_elsewhere))
+}
+
+/// An SQL condition: whether the role can log in at the server's socket without a password.
+pub(super) fn has_local_login(role: &str) -> String {
+    format!(
+        "(SELECT auth_method IN ('trust', 'peer') AND database = '{{all}}' FROM pg_hba_file_rules
+        WHERE type = 'local' AND database <> '{{replication}}' AND user_name && '{{all,{role}}}' LIMIT 1)"
+    )
 }
 
 /// Splits a row into its columns. Missing columns are empty.
@@ -282,18 +290,40 @@ SELECT jsonb_object_keys(current_setting('keyhole.seen')::jsonb);"
         self.client.ask(&close).await.map(drop)
     }
 
-    async fn old_login(&mut self) -> Result<Option<String>, Failure> {
-        let Some(role) = &self.settings.old_role else { return Ok(None) };
+    async fn old_login(&mut self, role: &str) -> Result<Option<OldLogin>, Failure> {
+        // Only a superuser sees passwords and pg_hba.conf. After `rotator add`, the rotator may act as the old role.
         let query = format!(
-            "SELECT 1 FROM pg_roles WHERE rolname = '{role}' AND rolcanlogin AND coalesce(rolvaliduntil > now(), true);"
+            "BEGIN;
+DO $$ DECLARE
+    old pg_roles;
+    state text := 'revoked';
+BEGIN
+    SELECT * INTO old FROM pg_roles WHERE rolname = '{role}' AND rolcanlogin AND coalesce(rolvaliduntil > now(), true);
+    IF FOUND THEN
+        state := CASE WHEN old.rolsuper OR old.rolcreaterole THEN 'administrator' ELSE 'ordinary' END;
+    END IF;
+    BEGIN
+        IF old.rolsuper THEN
+            SET LOCAL ROLE \"{role}\";
+            SELECT CASE WHEN rolpassword IS NULL THEN 'revoked' WHEN {} THEN 'local' ELSE state END
+            INTO state FROM pg_authid WHERE oid = old.oid;
+        END IF;
+    EXCEPTION WHEN insufficient_privilege THEN NULL;
+    END;
+    PERFORM set_config('keyhole.state', state, true);
+END $$;
+SHOW keyhole.state;
+ROLLBACK;",
+            has_local_login(role)
         );
-        let can_log_in = !self.client.ask(&query).await?.is_empty();
-        Ok(can_log_in.then(|| {
-            format!(
-                "the old role {role} can log in, and no rotation changes its password: when no program uses it, run \
-                 ALTER ROLE \"{role}\" NOLOGIN PASSWORD NULL"
-            )
-        }))
+        Ok(match self.client.ask(&query).await?.concat().as_str() {
+            "revoked" => None,
+            "ordinary" => {
+                Some(OldLogin::RevokedBy(format!("ALTER ROLE \"{role}\" NOLOGIN PASSWORD NULL")))
+            }
+            "local" => Some(OldLogin::RevokedBy(format!("ALTER ROLE \"{role}\" PASSWORD NULL"))),
+            _ => Some(OldLogin::Administrator),
+        })
     }
 
     fn value(settings: &Settings, login: &Login) -> String {

@@ -36,6 +36,26 @@ pub(super) enum LoginChange<'a> {
     Keep,
 }
 
+/// What a person can do about the password of the applications' former role.
+pub(super) enum OldLogin {
+    /// This SQL revokes it, and locks no administrator out.
+    RevokedBy(String),
+    /// It may be the only way to administer the server.
+    Administrator,
+}
+
+impl OldLogin {
+    pub(super) fn reminder(&self, role: &str) -> String {
+        let advice = match self {
+            Self::RevokedBy(sql) => format!("run {sql}"),
+            Self::Administrator => "give it a password that only administrators know, and remove old-role from its section".to_owned(),
+        };
+        format!(
+            "the old role {role} can log in, and no rotation changes its password: when no program uses it, {advice}"
+        )
+    }
+}
+
 /// A session that a role has now.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Session {
@@ -123,8 +143,8 @@ pub(super) trait Server: Sized {
         None
     }
 
-    /// A reminder, if the old role of the settings can still log in.
-    async fn old_login(&mut self) -> Result<Option<String>, Failure> {
+    /// `None` if the applications' former role has no password that works.
+    async fn old_login(&mut self, _role: &str) -> Result<Option<OldLogin>, Failure> {
         Ok(None)
     }
 

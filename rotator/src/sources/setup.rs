@@ -6,6 +6,7 @@ use keyhole_secmem::SecretBytes;
 
 use super::failure::Failure;
 use super::login::Password;
+use super::postgres::has_local_login;
 use super::settings::{Settings, is_plain};
 use crate::contract;
 
@@ -54,17 +55,25 @@ pub fn postgres(
         .map(|name| format!("GRANT CONNECT ON DATABASE \"{name}\" TO \"{rotator}\";\n"));
     let connect = connect.unwrap_or_default();
     let end_login = if keeps_login {
-        format!(
-            "-- When no program logs in as {like} any more: ALTER ROLE \"{like}\" NOLOGIN PASSWORD NULL;"
-        )
+        format!("-- {like} keeps its login.")
     } else {
+        let has_local_login = has_local_login(like);
         format!(
-            r#"-- A password that never changes would undo the rotation. From here on, nobody can log in as {like}.
-DO $$ BEGIN
-    IF EXISTS (SELECT FROM pg_stat_activity WHERE usename = '{like}') THEN
-        RAISE WARNING '{like} is logged in, so it keeps its login; later, run: ALTER ROLE "{like}" NOLOGIN PASSWORD NULL';
-    ELSE
+            r#"-- A password that never changes would undo the rotation. So {like} loses it, unless somebody may need it.
+DO $$ DECLARE
+    old pg_roles := (SELECT role FROM pg_roles role WHERE rolname = '{like}');
+BEGIN
+    IF EXISTS (SELECT FROM pg_stat_activity WHERE usename = '{like}' AND datid IS NOT NULL AND pid <> pg_backend_pid()) THEN
+        RAISE WARNING '{like} is logged in, so it keeps its password; see keyhole status';
+    ELSIF NOT old.rolsuper AND NOT old.rolcreaterole THEN
         ALTER ROLE "{like}" NOLOGIN PASSWORD NULL;
+    ELSIF NOT old.rolsuper THEN
+        RAISE WARNING '{like} is an administrator, so it keeps its password; see keyhole status';
+    ELSIF {has_local_login} THEN
+        -- A superuser keeps its local login, for pg_dump and repairs.
+        ALTER ROLE "{like}" PASSWORD NULL;
+    ELSE
+        RAISE WARNING '{like} is a superuser and needs its password for local logins, so it keeps it; see keyhole status';
     END IF;
 END $$;"#
         )

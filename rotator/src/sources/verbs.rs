@@ -326,7 +326,11 @@ pub(super) async fn list<S: Server>(ask: ListRequest) -> Result<CredentialList, 
         let roles = reached.server.roles().await?;
         roles::require_all(&roles, &settings, &reached.facts.administrator)?;
         roles.iter().try_for_each(|role| roles::require_own(role, &settings, &ask.known))?;
-        listed.reminders.extend(reached.server.old_login().await?);
+        if let Some(role) = &settings.old_role {
+            listed
+                .reminders
+                .extend(reached.server.old_login(role).await?.map(|login| login.reminder(role)));
+        }
         let living = roles.into_iter().filter(|role| role.is_living);
         listed
             .servers
