@@ -6,6 +6,8 @@
 mod add;
 mod cluster;
 mod list;
+pub(super) mod registration;
+pub(super) mod sections;
 mod stores;
 mod unit;
 

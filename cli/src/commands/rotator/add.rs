@@ -3,7 +3,6 @@
 //! Invariant: everything is checked before the first change, and the command can be repeated until the
 //! first credential is made.
 
-use std::io::Write;
 use std::path::Path;
 use std::time::Duration;
 
@@ -13,27 +12,16 @@ use keyhole_proto::v1;
 use keyhole_proto::v1::rotate_at_source_request::{Begin, Step};
 use keyhole_rotator::config;
 use keyhole_rotator::sources::setup::{self, PostgresSetup};
-use keyhole_wire::tls::certificate::key_and_csr;
-use tonic::Code;
 
-use super::RotatorFiles;
 use super::cluster::OPERATOR;
-use crate::client::bundle::{CredentialBundle, NewFile};
-use crate::client::connection;
-use crate::client::manager::{ManagerClient, about, object};
-use crate::client::secrets::apply;
+use super::registration::{LABEL, Registration};
+use super::{RotatorFiles, sections};
+use crate::client::manager::ManagerClient;
 use crate::options::global::GlobalOptions;
 use crate::options::host::ManagerAddress;
 use crate::terminal::console::Console;
 use crate::terminal::failure::Failure;
 use crate::terminal::value;
-
-/// The service whose secrets the unit `keyhole-rotator` gets.
-const SERVICE: &str = "rotator";
-/// The label of a login that this command has made, with the name of the secret that it is for.
-const LABEL: &str = "keyhole.rotator";
-/// The lifetime of the rotator's certificates, which it renews by itself.
-const CERTIFICATE_SECONDS: u64 = 90 * 24 * 60 * 60;
 
 /// The servers for which this command writes the SQL.
 #[derive(Debug, Clone, Copy, ValueEnum)]
@@ -91,29 +79,16 @@ impl RotatorAddArgs {
         console: &mut Console,
     ) -> Result<(), Failure> {
         value::protect_process()?;
-        let admin = format!("rotator-{}", self.secret);
-        admin.parse::<SecretName>().map_err(Failure::usage)?;
         let mut manager = ManagerClient::connect(global).await?;
-        let node = connection::node(&global.node_socket)
-            .await?
-            .node_status(v1::NodeStatusRequest {})
-            .await?
-            .into_inner();
-        let (added, setup) = self.plan(&Path::new(&node.mount).join(&admin))?;
-        self.check_names(&mut manager, &admin).await?;
+        let registration = Registration::new(global, &mut manager, &self.secret).await?;
+        let admin = &registration.login;
+        let (added, setup) = self.plan(&registration.login_path)?;
+        self.check_names(&mut manager, admin).await?;
 
         let operator = self.files.operator.clone().unwrap_or_else(|| OPERATOR.into());
-        let hostname = manager.api.inspect_node(object(&node.id)).await?.into_inner().hostname;
-        for folder in [&operator, &self.files.file].into_iter().filter_map(|path| path.parent()) {
-            if !folder.as_os_str().is_empty() && !folder.exists() {
-                create_for_all(folder, std::fs::create_dir_all(folder), 0o755)?;
-            }
-        }
-        self.extend_operator(&mut manager, &operator, &hostname).await?;
-        let labels = [(LABEL.to_owned(), self.secret.to_string())].into();
-        let request = v1::ApplySecretsRequest { labels, ..Default::default() };
-        apply(&mut manager, [Ok((admin.clone(), setup.login))], request).await?;
-        grant(&mut manager, &admin, &hostname).await?;
+        sections::create_parent(&operator)?;
+        sections::create_parent(&self.files.file)?;
+        registration.store(&mut manager, &operator, &setup.login, [].into()).await?;
         if self.adopt {
             let step = Some(Step::Begin(Begin { adopt: true }));
             manager
@@ -124,13 +99,7 @@ impl RotatorAddArgs {
                 })
                 .await?;
         }
-        if !self.files.file.exists() {
-            create_for_all(&self.files.file, std::fs::write(&self.files.file, ""), 0o644)?;
-        }
-        let append = std::fs::File::options().append(true).open(&self.files.file);
-        append
-            .and_then(|mut file| file.write_all(added.as_bytes()))
-            .map_err(|error| unwritten(&self.files.file, &error))?;
+        sections::append(&self.files.file, &added)?;
         console.print(&setup.sql)?;
         if self.keeps_login() {
             console.note(&format!("The role {} keeps its password, also after 'rotate --now'. 'keyhole status' names it until you end it.", self.like));
@@ -165,21 +134,13 @@ impl RotatorAddArgs {
             ("roles", Some(setup::roles_like(&self.like).to_vec().into())),
             ("old-role", Some(self.like.as_str().into())),
             ("admin", Some(admin.display().to_string().into())),
-            ("every", Some(every(self.every).into())),
+            ("every", Some(sections::interval(self.every).into())),
             ("format", self.url.then(|| "url".into())),
             ("sslmode", self.sslmode.as_deref().map(toml::Value::from)),
             ("sslrootcert", self.sslrootcert.as_deref().map(toml::Value::from)),
         ];
-        let lines: String = settings
-            .into_iter()
-            .filter_map(|(key, value)| Some(format!("{key} = {}\n", value?)))
-            .collect();
         let name = self.secret.as_str();
-        let text = if name.contains('.') {
-            format!("[\"{name}\"]\n{lines}")
-        } else {
-            format!("[{name}]\n{lines}")
-        };
+        let text = sections::text(&self.secret, &settings);
         let file = self.files.file.display();
         let parse = |text: &str| {
             config::parse(text)
@@ -240,122 +201,4 @@ impl RotatorAddArgs {
         };
         Err(Failure::new(why).about(name))
     }
-
-    /// Gives this machine's rotator an operator that may rotate the secret. A scope cannot change, so an
-    /// operator with too small a one is replaced.
-    async fn extend_operator(
-        &self,
-        manager: &mut ManagerClient,
-        path: &Path,
-        hostname: &str,
-    ) -> Result<(), Failure> {
-        let old = path.exists().then(|| CredentialBundle::read(path)).transpose()?;
-        let all = manager.api.list_operators(v1::ListRequest {}).await?.into_inner().operators;
-        let known = old.as_ref().and_then(|old| all.iter().find(|operator| operator.id == old.id));
-        let secret = self.secret.to_string();
-        match known {
-            Some(known) if known.secrets.is_empty() || known.secrets.contains(&secret) => {
-                return Ok(());
-            }
-            Some(known) if known.role() != v1::OperatorRole::Rotator => {
-                let why = format!(
-                    "{} has operator {}, who is no rotator: name another file with --operator",
-                    path.display(),
-                    known.name
-                );
-                return Err(Failure::new(why));
-            }
-            _ => {}
-        }
-        let is_free = |name: &String| all.iter().all(|it| it.name != *name || Some(it) == known);
-        let names = old
-            .iter()
-            .map(|old| old.operator.clone())
-            .chain([SERVICE.to_owned(), format!("{SERVICE}@{hostname}")]);
-        let name = names.into_iter().find(is_free).ok_or_else(|| {
-            Failure::new(format!("operator {SERVICE}@{hostname} exists, but {} does not have it: remove the operator", path.display()))
-        })?;
-        let mut secrets = old.as_ref().map(|old| old.secrets.clone()).unwrap_or_default();
-        secrets.extend((!secrets.contains(&secret)).then_some(secret));
-        let file = old.is_none().then(|| NewFile::create(path)).transpose()?;
-        let (key, csr) = key_and_csr().map_err(Failure::new)?;
-        if let Some(known) = known {
-            manager.api.remove_operator(object(&known.id)).await?;
-        }
-        let request = v1::CreateOperatorRequest {
-            name: name.clone(),
-            role: v1::OperatorRole::Rotator.into(),
-            secrets,
-            services: known.map(|known| known.services.clone()).unwrap_or_default(),
-            seconds: known.map_or(CERTIFICATE_SECONDS, |known| known.seconds),
-            csr: csr.into(),
-            recipients: Vec::new(),
-        };
-        let mut bundle = CredentialBundle::new(
-            manager.api.create_operator(request).await.map_err(about(&name))?.get_ref(),
-            &key,
-        );
-        old.iter().for_each(|old| bundle.follow(old));
-        match file {
-            Some(mut file) => file.write(&bundle).map(|()| file.keep()),
-            None => bundle.replace(path),
-        }
-    }
-}
-
-/// Gives the service of the rotator a login. A new service runs only on this machine.
-async fn grant(manager: &mut ManagerClient, admin: &str, hostname: &str) -> Result<(), Failure> {
-    // Only the rotator's task sees the file, and its user has another id on each machine.
-    let grants =
-        vec![v1::GrantInput { source: admin.to_owned(), mode: 0o444, ..Default::default() }];
-    match manager.api.inspect_service(object(SERVICE)).await {
-        Ok(found)
-            if found
-                .get_ref()
-                .spec
-                .iter()
-                .flat_map(|it| &it.grants)
-                .any(|it| it.secret_name == admin) => {}
-        Ok(_) => {
-            let request = v1::UpdateServiceRequest {
-                service: SERVICE.to_owned(),
-                secret_add: grants,
-                ..Default::default()
-            };
-            manager.api.update_service(request).await?;
-        }
-        Err(status) if status.code() == Code::NotFound => {
-            let constraints = vec![format!("node.hostname=={hostname}")];
-            let request = v1::CreateServiceRequest {
-                name: SERVICE.to_owned(),
-                grants,
-                constraints,
-                ..Default::default()
-            };
-            manager.api.create_service(request).await?;
-        }
-        Err(status) => return Err(status.into()),
-    }
-    Ok(())
-}
-
-/// The library would write 30 days as `30days`, and 60 as months, days, hours and minutes.
-fn every(time: Duration) -> String {
-    let seconds = time.as_secs();
-    let units = [(24 * 60 * 60, 'd'), (60 * 60, 'h'), (60, 'm')];
-    let (length, unit) =
-        units.into_iter().find(|(length, _)| seconds.is_multiple_of(*length)).unwrap_or((1, 's'));
-    format!("{}{unit}", seconds / length)
-}
-
-/// The rotator's own user has to read what this command has `created`, whatever the umask is.
-fn create_for_all(path: &Path, created: std::io::Result<()>, mode: u32) -> Result<(), Failure> {
-    let mode = std::os::unix::fs::PermissionsExt::from_mode(mode);
-    created
-        .and_then(|()| std::fs::set_permissions(path, mode))
-        .map_err(|error| unwritten(path, &error))
-}
-
-fn unwritten(path: &Path, error: &std::io::Error) -> Failure {
-    Failure::new(format!("cannot write {}: {error}", path.display()))
 }

@@ -1,0 +1,170 @@
+//! Gives this machine's rotator what a database needs: a login of its own, and the right to rotate the secret.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use keyhole_domain::SecretName;
+use keyhole_proto::v1;
+use keyhole_secmem::SecretBytes;
+use keyhole_wire::tls::certificate::key_and_csr;
+use tonic::Code;
+
+use crate::client::bundle::{CredentialBundle, NewFile};
+use crate::client::connection;
+use crate::client::manager::{ManagerClient, about, object};
+use crate::client::secrets::apply;
+use crate::options::global::GlobalOptions;
+use crate::terminal::failure::Failure;
+
+/// The service whose secrets the unit `keyhole-rotator` gets.
+const SERVICE: &str = "rotator";
+/// The label of the rotator's own login, with the name of the secret that it is for.
+pub(super) const LABEL: &str = "keyhole.rotator";
+/// The lifetime of the rotator's certificates, which it renews by itself.
+const CERTIFICATE_SECONDS: u64 = 90 * 24 * 60 * 60;
+
+/// One secret that the rotator of this machine rotates.
+pub(in crate::commands) struct Registration {
+    secret: SecretName,
+    /// The name of the secret with the rotator's own login.
+    pub(in crate::commands) login: String,
+    /// Where the rotator reads that secret.
+    pub(in crate::commands) login_path: PathBuf,
+    pub(in crate::commands) hostname: String,
+}
+
+impl Registration {
+    /// Changes nothing.
+    pub(in crate::commands) async fn new(
+        global: &GlobalOptions,
+        manager: &mut ManagerClient,
+        secret: &SecretName,
+    ) -> Result<Self, Failure> {
+        let login = format!("rotator-{secret}");
+        login.parse::<SecretName>().map_err(Failure::usage)?;
+        let mut node = connection::node(&global.node_socket).await?;
+        let node = node.node_status(v1::NodeStatusRequest {}).await?.into_inner();
+        let hostname = manager.api.inspect_node(object(&node.id)).await?.into_inner().hostname;
+        Ok(Self {
+            secret: secret.clone(),
+            login_path: Path::new(&node.mount).join(&login),
+            login,
+            hostname,
+        })
+    }
+
+    /// Stores the login with these labels, and gives the rotator its rights. It can be repeated.
+    pub(in crate::commands) async fn store(
+        &self,
+        manager: &mut ManagerClient,
+        operator: &Path,
+        login: &SecretBytes,
+        mut labels: BTreeMap<String, String>,
+    ) -> Result<(), Failure> {
+        extend_operator(&self.secret, manager, operator, &self.hostname).await?;
+        labels.insert(LABEL.to_owned(), self.secret.to_string());
+        let request = v1::ApplySecretsRequest { labels, ..Default::default() };
+        apply(manager, [Ok((self.login.clone(), login))], request).await?;
+        grant(manager, &self.login, &self.hostname).await
+    }
+}
+
+/// Gives this machine's rotator an operator that may rotate the secret. A scope cannot change, so an
+/// operator with too small a one is replaced.
+async fn extend_operator(
+    secret: &SecretName,
+    manager: &mut ManagerClient,
+    path: &Path,
+    hostname: &str,
+) -> Result<(), Failure> {
+    let old = path.exists().then(|| CredentialBundle::read(path)).transpose()?;
+    let all = manager.api.list_operators(v1::ListRequest {}).await?.into_inner().operators;
+    let known = old.as_ref().and_then(|old| all.iter().find(|operator| operator.id == old.id));
+    let secret = secret.to_string();
+    match known {
+        Some(known) if known.secrets.is_empty() || known.secrets.contains(&secret) => {
+            return Ok(());
+        }
+        Some(known) if known.role() != v1::OperatorRole::Rotator => {
+            let why = format!(
+                "{} has operator {}, who is no rotator: name another file with --operator",
+                path.display(),
+                known.name
+            );
+            return Err(Failure::new(why));
+        }
+        _ => {}
+    }
+    let is_free = |name: &String| all.iter().all(|it| it.name != *name || Some(it) == known);
+    let names = old
+        .iter()
+        .map(|old| old.operator.clone())
+        .chain([SERVICE.to_owned(), format!("{SERVICE}@{hostname}")]);
+    let name = names.into_iter().find(is_free).ok_or_else(|| {
+        Failure::new(format!(
+            "operator {SERVICE}@{hostname} exists, but {} does not have it: remove the operator",
+            path.display()
+        ))
+    })?;
+    let mut secrets = old.as_ref().map(|old| old.secrets.clone()).unwrap_or_default();
+    secrets.extend((!secrets.contains(&secret)).then_some(secret));
+    let file = old.is_none().then(|| NewFile::create(path)).transpose()?;
+    let (key, csr) = key_and_csr().map_err(Failure::new)?;
+    if let Some(known) = known {
+        manager.api.remove_operator(object(&known.id)).await?;
+    }
+    let request = v1::CreateOperatorRequest {
+        name: name.clone(),
+        role: v1::OperatorRole::Rotator.into(),
+        secrets,
+        services: known.map(|known| known.services.clone()).unwrap_or_default(),
+        seconds: known.map_or(CERTIFICATE_SECONDS, |known| known.seconds),
+        csr: csr.into(),
+        recipients: Vec::new(),
+    };
+    let mut bundle = CredentialBundle::new(
+        manager.api.create_operator(request).await.map_err(about(&name))?.get_ref(),
+        &key,
+    );
+    old.iter().for_each(|old| bundle.follow(old));
+    match file {
+        Some(mut file) => file.write(&bundle).map(|()| file.keep()),
+        None => bundle.replace(path),
+    }
+}
+
+/// Gives the service of the rotator a login. A new service runs only on this machine.
+async fn grant(manager: &mut ManagerClient, admin: &str, hostname: &str) -> Result<(), Failure> {
+    // Only the rotator's task sees the file, and its user has another id on each machine.
+    let grants =
+        vec![v1::GrantInput { source: admin.to_owned(), mode: 0o444, ..Default::default() }];
+    match manager.api.inspect_service(object(SERVICE)).await {
+        Ok(found)
+            if found
+                .get_ref()
+                .spec
+                .iter()
+                .flat_map(|it| &it.grants)
+                .any(|it| it.secret_name == admin) => {}
+        Ok(_) => {
+            let request = v1::UpdateServiceRequest {
+                service: SERVICE.to_owned(),
+                secret_add: grants,
+                ..Default::default()
+            };
+            manager.api.update_service(request).await?;
+        }
+        Err(status) if status.code() == Code::NotFound => {
+            let constraints = vec![format!("node.hostname=={hostname}")];
+            let request = v1::CreateServiceRequest {
+                name: SERVICE.to_owned(),
+                grants,
+                constraints,
+                ..Default::default()
+            };
+            manager.api.create_service(request).await?;
+        }
+        Err(status) => return Err(status.into()),
+    }
+    Ok(())
+}

@@ -1,0 +1,69 @@
+//! Writes sections for the rotator. Its own user has to read them, whatever the umask is.
+
+use std::fs::{self, Permissions};
+use std::io::{self, Write};
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::time::Duration;
+
+use keyhole_domain::SecretName;
+
+use crate::terminal::failure::Failure;
+
+/// The text of a section with those settings that have a value.
+pub(in crate::commands) fn text(
+    secret: &SecretName,
+    settings: &[(&str, Option<toml::Value>)],
+) -> String {
+    let lines =
+        settings.iter().filter_map(|(key, value)| Some(format!("{key} = {}\n", value.as_ref()?)));
+    let lines: String = lines.collect();
+    if secret.as_str().contains('.') {
+        format!("[\"{secret}\"]\n{lines}")
+    } else {
+        format!("[{secret}]\n{lines}")
+    }
+}
+
+/// The library would write 30 days as `30days`, and 60 as months, days, hours and minutes.
+pub(in crate::commands) fn interval(time: Duration) -> String {
+    let seconds = time.as_secs();
+    let units = [(24 * 60 * 60, 'd'), (60 * 60, 'h'), (60, 'm')];
+    let (length, unit) =
+        units.into_iter().find(|(length, _)| seconds.is_multiple_of(*length)).unwrap_or((1, 's'));
+    format!("{}{unit}", seconds / length)
+}
+
+/// Creates the missing directories above a file.
+pub(in crate::commands) fn create_parent(file: &Path) -> Result<(), Failure> {
+    let missing = file.parent().filter(|parent| !parent.as_os_str().is_empty() && !parent.exists());
+    let Some(parent) = missing else { return Ok(()) };
+    create_parent(parent)?;
+    fs::create_dir_all(parent)
+        .and_then(|()| fs::set_permissions(parent, Permissions::from_mode(0o755)))
+        .map_err(|error| unwritten(parent, &error))
+}
+
+pub(super) fn append(path: &Path, text: &str) -> Result<(), Failure> {
+    if !path.exists() {
+        return replace(path, text);
+    }
+    let file = fs::File::options().append(true).open(path);
+    file.and_then(|mut file| file.write_all(text.as_bytes()))
+        .map_err(|error| unwritten(path, &error))
+}
+
+pub(in crate::commands) fn replace(path: &Path, text: &str) -> Result<(), Failure> {
+    let new = path.with_added_extension("new");
+    let written = fs::File::create(&new).and_then(|mut file| {
+        file.set_permissions(Permissions::from_mode(0o644))?;
+        file.write_all(text.as_bytes())?;
+        file.sync_all()?;
+        fs::rename(&new, path)
+    });
+    written.map_err(|error| unwritten(path, &error))
+}
+
+pub(in crate::commands) fn unwritten(path: &Path, error: &io::Error) -> Failure {
+    Failure::new(format!("cannot write {}: {error}", path.display()))
+}
