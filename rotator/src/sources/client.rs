@@ -37,6 +37,19 @@ pub(super) struct ClientProgram {
     pub(super) end: &'static str,
 }
 
+impl ClientProgram {
+    pub(super) fn require(&self) -> Result<(), Failure> {
+        let path = std::env::var_os("PATH").unwrap_or_default();
+        let has_it =
+            |directory: PathBuf| self.names.iter().any(|name| directory.join(name).is_file());
+        if std::env::split_paths(&path).any(has_it) { Ok(()) } else { Err(self.missing()) }
+    }
+
+    fn missing(&self) -> Failure {
+        Failure::new(format!("{} is not installed: install {}", self.names[0], self.package))
+    }
+}
+
 /// Where an answer ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Until {
@@ -81,9 +94,7 @@ impl ClientProcess {
             .iter()
             .map(start)
             .find(|started| !missing(started))
-            .ok_or_else(|| {
-                Failure::new(format!("{name} is not installed: install {}", program.package))
-            })?
+            .ok_or_else(|| program.missing())?
             .map_err(|error| Failure::new(format!("cannot start {name}: {error}")))?;
         let no_pipe = || Failure::new(format!("cannot start {name}: it has no pipes"));
         Ok(Self {

@@ -121,6 +121,10 @@ impl Login {
         Self { user: role.to_owned(), password: password.0.clone() }
     }
 
+    pub(super) fn into_password(self) -> Password {
+        Password(self.password)
+    }
+
     /// The login as `SCHEME://USER:PASSWORD@HOST:PORT/DBNAME?QUERY`. The path of a socket is encoded, as libpq
     /// reads it. The query of the settings follows `pairs`.
     pub(super) fn url(

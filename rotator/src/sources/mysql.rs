@@ -20,11 +20,11 @@ use super::admin::{self, AdminFile};
 use super::client::{ClientProcess, ClientProgram, MemoryFile};
 use super::failure::Failure;
 use super::login::{Login, Password};
-use super::server::{LoginChange, Role, Server, ServerFacts, Session};
+use super::server::{LoginChange, OldLogin, Role, Server, ServerFacts, Session};
 use super::settings::{Address, Format, Settings, SslMode};
 use crate::contract::RunNumber;
 
-static MYSQL: ClientProgram = ClientProgram {
+pub(super) static MYSQL: ClientProgram = ClientProgram {
     names: &["mariadb", "mysql"],
     package: "mariadb-client",
     server: "MySQL",
@@ -37,7 +37,7 @@ const BEGIN: &str = "SET SESSION wait_timeout = 10;
 SELECT GET_LOCK('keyhole rotation', 5);";
 
 /// Keyhole 0.2 knows only the first table, and writes its rows without the names of their columns.
-const TABLES: &str = "CREATE DATABASE IF NOT EXISTS keyhole;
+pub(super) const TABLES: &str = "CREATE DATABASE IF NOT EXISTS keyhole;
 CREATE TABLE IF NOT EXISTS keyhole.rotation (
     role VARCHAR(200) CHARACTER SET ascii COLLATE ascii_bin PRIMARY KEY,
     run VARCHAR(64) CHARACTER SET ascii COLLATE ascii_bin NOT NULL);
@@ -82,6 +82,12 @@ struct Account {
     plugin: String,
     /// What `SHOW CREATE USER` says.
     definition: String,
+}
+
+impl Account {
+    fn is_locked(&self) -> bool {
+        self.definition.contains(" ACCOUNT LOCK")
+    }
 }
 
 /// Starts the client with this configuration file.
@@ -310,7 +316,6 @@ impl Server for Mysql {
                 "wrong sslmode in rotator.toml: MariaDB's client cannot check the CA alone; write verify-full or require",
             ));
         }
-        settings.refuse_old_role()?;
         settings.refuse_query_in_file()
     }
 
@@ -381,8 +386,7 @@ impl Server for Mysql {
             if accounts.is_empty() {
                 continue;
             }
-            let is_living =
-                accounts.iter().any(|account| !account.definition.contains(" ACCOUNT LOCK"));
+            let is_living = accounts.iter().any(|account| !account.is_locked());
             let run = self
                 .noted(&tables, "rotation", "run", &name)
                 .await?
@@ -403,6 +407,13 @@ impl Server for Mysql {
         let mut change = Zeroizing::new(format!(
             "REPLACE INTO keyhole.rotation VALUES ('{role}', '{run}'); REPLACE INTO keyhole.owner VALUES ('{role}', '{secret}');"
         ));
+        let accounts = self.accounts(role).await?;
+        // MySQL would keep a secondary password through every change of the first.
+        if !self.is_mariadb {
+            for Account { name, .. } in &accounts {
+                change.extend(["\n/*!80014 ALTER USER ", name, " DISCARD OLD PASSWORD */;"]);
+            }
+        }
         // Nobody has this one.
         let unknown = Password::random()?;
         let (password, lock) = match login {
@@ -411,7 +422,7 @@ impl Server for Mysql {
             LoginChange::Keep => return self.client.ask(&change).await.map(drop),
         };
         let mut separator = "\nALTER USER ";
-        for account in self.accounts(role).await? {
+        for account in accounts {
             let identified = match self.identified(&account, password, lock == "LOCK").await {
                 // An account that has no password can still be locked.
                 Err(_) if lock == "LOCK" => Zeroizing::default(),
@@ -483,6 +494,26 @@ SELECT * FROM keyhole.seen;"
             Err(failure) if failure.diagnosis == Some(Diagnosis::NO_SUCH_SESSION) => Ok(()),
             killed => killed.map(drop),
         }
+    }
+
+    async fn old_login(&mut self, role: &str) -> Result<Option<OldLogin>, Failure> {
+        let accounts = self.accounts(role).await?;
+        let open: Vec<&str> = accounts
+            .iter()
+            .filter(|account| !account.is_locked())
+            .map(|account| account.name.as_str())
+            .collect();
+        if open.is_empty() {
+            return Ok(None);
+        }
+        let query = format!(
+            "SELECT 1 FROM mysql.user WHERE User = '{role}' AND (Super_priv = 'Y' OR Create_user_priv = 'Y');"
+        );
+        Ok(Some(if self.client.ask(&query).await?.is_empty() {
+            OldLogin::RevokedBy(format!("ALTER USER {} ACCOUNT LOCK", open.join(", ")))
+        } else {
+            OldLogin::Administrator
+        }))
     }
 
     /// These forms have room for one host only.

@@ -20,7 +20,7 @@ use super::server::{LoginChange, OldLogin, Role, Server, ServerFacts, Session};
 use super::settings::{Address, Format, Settings};
 use crate::contract::RunNumber;
 
-static PSQL: ClientProgram = ClientProgram {
+pub(super) static PSQL: ClientProgram = ClientProgram {
     names: &["psql"],
     package: "postgresql-client",
     server: "PostgreSQL",

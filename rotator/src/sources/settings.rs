@@ -274,11 +274,10 @@ impl Settings {
         Ok(())
     }
 
-    /// Only `rotator add` writes this setting, and only for PostgreSQL.
     pub(super) fn refuse_old_role(&self) -> Result<(), Failure> {
         if self.old_role.is_some() {
             return Err(Failure::new(
-                "wrong settings in rotator.toml: old-role needs source = \"postgres\"",
+                "wrong settings in rotator.toml: old-role needs source = \"postgres\" or \"mysql\"",
             ));
         }
         Ok(())

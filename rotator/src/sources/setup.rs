@@ -1,127 +1,131 @@
-//! What `keyhole rotator add` needs for a PostgreSQL: the administrator's SQL, and the rotator's own login.
+//! What a database needs before its first rotation: the administrator's SQL, and the rotator's own login.
 //!
 //! Invariant: the SQL has only what the server keeps of the password, and can be run again.
+
+mod mysql;
+mod postgres;
+mod sha_crypt;
 
 use keyhole_secmem::SecretBytes;
 
 use super::failure::Failure;
-use super::login::Password;
-use super::postgres::has_local_login;
+use super::login::{Login, Password};
 use super::settings::{Settings, is_plain};
 use crate::contract;
 
-/// PostgreSQL cuts longer names.
-const MAX_NAME_BYTES: usize = 63;
-
-/// The two halves of a new login for the rotator.
-#[derive(Debug)]
-pub struct PostgresSetup {
-    /// For a superuser, or whoever may create roles and manage the old one.
-    pub sql: String,
-    /// The content of the file `admin`.
-    pub login: SecretBytes,
+/// The servers for which Keyhole writes the SQL.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Dialect {
+    /// PostgreSQL.
+    Postgres,
+    /// MySQL and MariaDB.
+    Mysql,
 }
 
-/// The names of the two roles that take turns in place of `like`.
+impl Dialect {
+    /// The name of its source in a section.
+    pub fn source(self) -> &'static str {
+        match self {
+            Self::Postgres => "postgres",
+            Self::Mysql => "mysql",
+        }
+    }
+
+    /// Fails if this machine does not have the server's client.
+    pub fn require_client(self) -> Result<(), Failure> {
+        match self {
+            Self::Postgres => super::postgres::PSQL.require(),
+            Self::Mysql => super::mysql::MYSQL.require(),
+        }
+    }
+
+    fn max_name_bytes(self) -> usize {
+        match self {
+            Self::Postgres => 63,
+            Self::Mysql => 32,
+        }
+    }
+}
+
+/// What the SQL does with the logins that the server has.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SetupMode {
+    /// It revokes the old role's password, unless somebody may need it.
+    RevokeLogin,
+    /// It leaves the old role as it is.
+    KeepLogin,
+    /// Nobody reads it first, so it changes no existing login. MySQL may have no old role.
+    Unattended,
+}
+
+/// The roles of one section.
+pub struct Setup {
+    dialect: Dialect,
+    mode: SetupMode,
+    settings: Settings,
+    like: String,
+    rotator: String,
+    password: Password,
+}
+
+/// The names of the two roles that alternate in place of `like`.
 pub fn roles_like(like: &str) -> [String; 2] {
     ["a", "b"].map(|letter| format!("{like}_{letter}"))
 }
 
-/// Plans the roles of a section. They become members of `like`, whose own login ends unless `keeps_login`.
-pub fn postgres(
-    settings: contract::Settings,
-    like: &str,
-    keeps_login: bool,
-) -> Result<PostgresSetup, Failure> {
-    if !is_plain(like, b"_-.") {
-        return Err(Failure::new(format!(
-            "wrong --like {like:?}: only letters, digits and _-. are allowed; make the roles and the section by hand"
-        )));
+impl Setup {
+    /// Plans roles with the rights of `like`, and a new password for the rotator.
+    pub fn new(
+        dialect: Dialect,
+        mode: SetupMode,
+        settings: contract::Settings,
+        like: &str,
+    ) -> Result<Self, Failure> {
+        if !is_plain(like, b"_-.") {
+            return Err(Failure::new(format!(
+                "wrong --like {like:?}: only letters, digits and _-. are allowed; create the roles and the section by hand"
+            )));
+        }
+        let rotator = format!("{like}_rotator");
+        if rotator.len() > dialect.max_name_bytes() {
+            return Err(Failure::new(format!(
+                "the name {rotator} is too long for the server: write the section by hand"
+            )));
+        }
+        let settings = Settings::read(settings)?;
+        Ok(Self {
+            dialect,
+            mode,
+            settings,
+            like: like.to_owned(),
+            rotator,
+            password: Password::random()?,
+        })
     }
-    let settings = Settings::read(settings)?;
-    let rotator = format!("{like}_rotator");
-    if settings.roles != roles_like(like) || rotator.len() > MAX_NAME_BYTES {
-        return Err(Failure::new(format!(
-            "the name {rotator} is too long for PostgreSQL: write the section by hand"
-        )));
+
+    /// Keeps the password of an earlier [`Self::login`]. Returns false if that is the login of another user.
+    pub fn keep_password(&mut self, login: &SecretBytes) -> bool {
+        let Some(login) = Login::from_value(login).ok().filter(|login| login.user == self.rotator)
+        else {
+            return false;
+        };
+        self.password = login.into_password();
+        true
     }
-    let password = Password::random()?;
-    let verifier = password.scram()?;
-    let [first, second] = roles_like(like);
-    let secret = &settings.name;
-    let connect = settings
-        .dbname
-        .as_ref()
-        .map(|name| format!("GRANT CONNECT ON DATABASE \"{name}\" TO \"{rotator}\";\n"));
-    let connect = connect.unwrap_or_default();
-    let end_login = if keeps_login {
-        format!("-- {like} keeps its login.")
-    } else {
-        let has_local_login = has_local_login(like);
-        format!(
-            r#"-- A password that never changes would undo the rotation. So {like} loses it, unless somebody may need it.
-DO $$ DECLARE
-    old pg_roles := (SELECT role FROM pg_roles role WHERE rolname = '{like}');
-BEGIN
-    IF EXISTS (SELECT FROM pg_stat_activity WHERE usename = '{like}' AND datid IS NOT NULL AND pid <> pg_backend_pid()) THEN
-        RAISE WARNING '{like} is logged in, so it keeps its password; see keyhole status';
-    ELSIF NOT old.rolsuper AND NOT old.rolcreaterole THEN
-        ALTER ROLE "{like}" NOLOGIN PASSWORD NULL;
-    ELSIF NOT old.rolsuper THEN
-        RAISE WARNING '{like} is an administrator, so it keeps its password; see keyhole status';
-    ELSIF {has_local_login} THEN
-        -- A superuser keeps its local login, for pg_dump and repairs.
-        ALTER ROLE "{like}" PASSWORD NULL;
-    ELSE
-        RAISE WARNING '{like} is a superuser and needs its password for local logins, so it keeps it; see keyhole status';
-    END IF;
-END $$;"#
-        )
-    };
-    let sql = format!(
-        r#"-- The roles for Keyhole's secret {secret}. pg_hba.conf has to admit {first}, {second} and {rotator}.
-BEGIN;
--- These two take turns. They act as {like}, and get its settings, such as search_path.
-DO $$ DECLARE
-    turn text;
-    own record;
-BEGIN
-    FOREACH turn IN ARRAY ARRAY['{first}', '{second}'] LOOP
-        IF to_regrole(quote_ident(turn)) IS NULL THEN
-            EXECUTE format('CREATE ROLE %I IN ROLE "{like}"', turn);
-        ELSIF NOT pg_has_role(turn, '{like}', 'MEMBER') THEN
-            RAISE '% exists, and is no member of {like}', turn;
-        END IF;
-        FOR own IN
-            SELECT datname, split_part(setting, '=', 1) AS name, substring(setting FROM '=(.*)') AS value
-            FROM pg_db_role_setting LEFT JOIN pg_database ON oid = setdatabase, unnest(setconfig) AS setting
-            WHERE setrole = '"{like}"'::regrole
-        LOOP
-            -- A list is stored with its quotes.
-            EXECUTE format('ALTER ROLE %I%s SET %s = %s', turn, ' IN DATABASE ' || quote_ident(own.datname), own.name,
-                CASE WHEN own.name ~ '^(search_path|temp_tablespaces|.*_preload_libraries)$' AND own.value <> '""'
-                    THEN own.value WHEN own.value = '""' THEN '''''' ELSE quote_literal(own.value) END);
-        END LOOP;
-        EXECUTE format('ALTER ROLE %I CONNECTION LIMIT %s', turn, (SELECT rolconnlimit FROM pg_roles WHERE rolname = '{like}'));
-        EXECUTE format('ALTER ROLE %I SET role = "{like}"', turn);
-    END LOOP;
-    IF to_regrole('"{rotator}"') IS NULL THEN
-        CREATE ROLE "{rotator}" CREATEROLE IN ROLE pg_read_all_stats, pg_signal_backend;
-    END IF;
-END $$;
--- The rotator changes their passwords. Only Keyhole has its own one.
-ALTER ROLE "{rotator}" LOGIN PASSWORD '{verifier}';
-GRANT "{first}", "{second}" TO "{rotator}" WITH ADMIN OPTION;
-{connect}{end_login}
-COMMIT;
-"#
-    );
-    let login = SecretBytes::joined(&[
-        b"[admin]\nuser=",
-        rotator.as_bytes(),
-        b"\npassword=",
-        password.as_str().as_bytes(),
-        b"\n",
-    ]);
-    Ok(PostgresSetup { sql, login: login.map_err(|error| Failure::new(error.to_string()))? })
+
+    /// The script for an administrator.
+    pub fn sql(&self) -> Result<String, Failure> {
+        match self.dialect {
+            Dialect::Postgres => postgres::sql(self),
+            Dialect::Mysql => mysql::sql(self),
+        }
+    }
+
+    /// The content of the file `admin`.
+    pub fn login(&self) -> Result<SecretBytes, Failure> {
+        let group = if self.dialect == Dialect::Postgres { "[admin]" } else { "[client]" };
+        let parts = [group, "\nuser=", &self.rotator, "\npassword=", self.password.as_str(), "\n"];
+        SecretBytes::joined(&parts.map(str::as_bytes))
+            .map_err(|error| Failure::new(error.to_string()))
+    }
 }

@@ -11,7 +11,7 @@ use keyhole_domain::SecretName;
 use keyhole_proto::v1;
 use keyhole_proto::v1::rotate_at_source_request::{Begin, Step};
 use keyhole_rotator::config;
-use keyhole_rotator::sources::setup::{self, PostgresSetup};
+use keyhole_rotator::sources::setup::{self, Dialect, Setup, SetupMode};
 
 use super::cluster::OPERATOR;
 use super::registration::{LABEL, Registration};
@@ -27,6 +27,8 @@ use crate::terminal::value;
 #[derive(Debug, Clone, Copy, ValueEnum)]
 enum Source {
     Postgres,
+    #[value(alias = "mariadb")]
+    Mysql,
 }
 
 /// Arguments of `keyhole rotator add`.
@@ -34,12 +36,15 @@ enum Source {
 pub(crate) struct RotatorAddArgs {
     /// Name of the secret that the programs get
     secret: SecretName,
-    /// Kind of server; others need a section written by hand
+    /// Kind of server; mysql is also for MariaDB
     #[arg(long, value_enum)]
     source: Source,
     /// Where programs reach the server; several with commas
     #[arg(long = "host", value_name = "HOST[:PORT]")]
     server: String,
+    /// Where the rotator reaches the server [default: as --host]
+    #[arg(long, value_name = "HOST[:PORT]")]
+    rotator_host: Option<String>,
     /// Address of the manager: unix:///PATH or tcp://HOST:PORT
     // With its id, this takes the place of the global option, whose long name is needed above.
     #[arg(id = "host", short = 'H', hide_env = true, env = "KEYHOLE_HOST", value_name = "URL")]
@@ -53,6 +58,12 @@ pub(crate) struct RotatorAddArgs {
     /// Time between two rotations
     #[arg(long, value_name = "TIME", default_value = "30d", value_parser = humantime::parse_duration)]
     every: Duration,
+    /// Local time of day for rotations
+    #[arg(long, value_name = "HH:MM")]
+    at: Option<String>,
+    /// Give the programs a JSON object, for fields and templates
+    #[arg(long, conflicts_with = "url")]
+    json: bool,
     /// Give the programs a URL in place of a service file
     #[arg(long)]
     url: bool,
@@ -88,7 +99,9 @@ impl RotatorAddArgs {
         let operator = self.files.operator.clone().unwrap_or_else(|| OPERATOR.into());
         sections::create_parent(&operator)?;
         sections::create_parent(&self.files.file)?;
-        registration.store(&mut manager, &operator, &setup.login, [].into()).await?;
+        registration
+            .store(&mut manager, &operator, &setup.login().map_err(Failure::new)?, [].into())
+            .await?;
         if self.adopt {
             let step = Some(Step::Begin(Begin { adopt: true }));
             manager
@@ -100,7 +113,7 @@ impl RotatorAddArgs {
                 .await?;
         }
         sections::append(&self.files.file, &added)?;
-        console.print(&setup.sql)?;
+        console.print(&setup.sql().map_err(Failure::new)?)?;
         if self.keeps_login() {
             console.note(&format!("The role {} keeps its password, also after 'rotate --now'. 'keyhole status' names it until you end it.", self.like));
         }
@@ -119,8 +132,11 @@ impl RotatorAddArgs {
     }
 
     /// The text that the rotator's file lacks, and the SQL.
-    fn plan(&self, admin: &Path) -> Result<(String, PostgresSetup), Failure> {
-        let Source::Postgres = self.source;
+    fn plan(&self, admin: &Path) -> Result<(String, Setup), Failure> {
+        let dialect = match self.source {
+            Source::Postgres => Dialect::Postgres,
+            Source::Mysql => Dialect::Mysql,
+        };
         if self.sslrootcert.as_ref().is_some_and(|path| !path.starts_with('/') && path != "system")
         {
             return Err(Failure::usage(
@@ -128,14 +144,17 @@ impl RotatorAddArgs {
             ));
         }
         let settings = [
-            ("source", Some("postgres".into())),
+            ("source", Some(dialect.source().into())),
             ("host", Some(self.server.as_str().into())),
+            ("rotator-host", self.rotator_host.as_deref().map(toml::Value::from)),
             ("dbname", Some(self.dbname.as_ref().unwrap_or(&self.like).as_str().into())),
             ("roles", Some(setup::roles_like(&self.like).to_vec().into())),
             ("old-role", Some(self.like.as_str().into())),
             ("admin", Some(admin.display().to_string().into())),
             ("every", Some(sections::interval(self.every).into())),
             ("format", self.url.then(|| "url".into())),
+            ("format", self.json.then(|| "json".into())),
+            ("at", self.at.as_deref().map(toml::Value::from)),
             ("sslmode", self.sslmode.as_deref().map(toml::Value::from)),
             ("sslrootcert", self.sslrootcert.as_deref().map(toml::Value::from)),
         ];
@@ -167,10 +186,10 @@ impl RotatorAddArgs {
         if let Some(conflict) = section.conflict {
             return Err(Failure::new(conflict));
         }
+        let mode = if self.keeps_login() { SetupMode::KeepLogin } else { SetupMode::RevokeLogin };
         Ok((
             added,
-            setup::postgres(section.settings, &self.like, self.keeps_login())
-                .map_err(Failure::usage)?,
+            Setup::new(dialect, mode, section.settings, &self.like).map_err(Failure::usage)?,
         ))
     }
 

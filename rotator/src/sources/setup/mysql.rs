@@ -1,0 +1,147 @@
+//! The administrator's SQL for MySQL and MariaDB. One script serves both, and finds out which it is.
+//!
+//! These servers have no `CREATE USER … LIKE`. So the script collects statements, and a procedure runs them.
+
+use super::{Setup, SetupMode, roles_like, sha_crypt};
+use crate::sources::failure::Failure;
+use crate::sources::login::Password;
+use crate::sources::mysql::TABLES;
+
+const SALT_BYTES: usize = 20;
+
+pub(super) fn sql(setup: &Setup) -> Result<String, Failure> {
+    let Setup { settings, like, rotator, .. } = setup;
+    let secret = &settings.name;
+    let [first, second] = roles_like(like);
+    let [native, sha2] = identified(&setup.password)?;
+    let unknown = Password::random()?;
+    let [unknown_native, unknown_sha2] = identified(&unknown)?;
+    let unknown_ed25519 = unknown.ed25519()?;
+    let rights = copy_rights(like);
+    let (without_like, last) = match (setup.mode, &settings.dbname) {
+        (SetupMode::Unattended, Some(dbname)) => (grant_database(dbname), String::new()),
+        (SetupMode::RevokeLogin, _) => (refuse_missing(like), lock(like)),
+        _ => (refuse_missing(like), String::new()),
+    };
+    Ok(format!(
+        r#"-- The users for Keyhole's secret {secret}.
+SET SESSION sql_mode = '', autocommit = 1;
+{TABLES}
+USE keyhole;
+SET @mariadb = VERSION() LIKE '%MariaDB%';
+-- Nobody knows this password.
+SET @native = "{unknown_native}";
+SET @locked = IF(@mariadb, @native, "{unknown_sha2}");
+CREATE TEMPORARY TABLE step (number SERIAL, statement TEXT CHARACTER SET utf8mb4);
+-- These two alternate. They get the hosts and rights of {like}.
+CREATE TEMPORARY TABLE pair (name VARCHAR(80) CHARACTER SET ascii COLLATE ascii_bin);
+INSERT INTO pair VALUES ('{first}'), ('{second}');
+INSERT INTO step (statement) SELECT CONCAT('CREATE USER IF NOT EXISTS ', QUOTE(name), '@', QUOTE(Host), ' ',
+    CASE plugin WHEN 'mysql_native_password' THEN @native WHEN 'ed25519' THEN "IDENTIFIED WITH ed25519 AS '{unknown_ed25519}'" ELSE @locked END,
+    CASE ssl_type WHEN 'ANY' THEN ' REQUIRE SSL' WHEN 'X509' THEN ' REQUIRE X509' ELSE '' END,
+    ' WITH MAX_USER_CONNECTIONS ', max_user_connections, ' ACCOUNT LOCK') FROM pair, mysql.user WHERE User = '{like}';
+{rights}
+-- The rotator changes their passwords. Only Keyhole has its own one.
+SET @login = IF(@mariadb, "{native}",
+    "{sha2}");
+INSERT INTO step (statement) VALUES
+    (CONCAT("CREATE USER IF NOT EXISTS '{rotator}' ", @login)),
+    (CONCAT("ALTER USER '{rotator}' ", @login, ' PASSWORD EXPIRE NEVER')),
+    (CONCAT('GRANT CREATE USER, PROCESS, CONNECTION', IF(@mariadb, ' ', '_'), "ADMIN ON *.* TO '{rotator}'")),
+    ("GRANT SELECT ON mysql.* TO '{rotator}'"),
+    ("GRANT SELECT ON performance_schema.* TO '{rotator}'"),
+    ("GRANT ALL ON keyhole.* TO '{rotator}'");
+{last}DROP PROCEDURE IF EXISTS set_up;
+DELIMITER //
+CREATE PROCEDURE set_up() SQL SECURITY INVOKER BEGIN
+    IF NOT EXISTS (SELECT 1 FROM mysql.user WHERE User = '{like}') THEN
+        {without_like}
+    END IF;
+    IF EXISTS (SELECT 1 FROM mysql.user WHERE User IN ('{first}', '{second}', '{rotator}')
+        AND User NOT IN (SELECT role FROM keyhole.owner WHERE secret = '{secret}')) THEN
+        SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT = '{like}_a, _b or _rotator exists, and Keyhole has not created it for this secret';
+    END IF;
+    IF @mariadb THEN
+        SET @is_special = EXISTS (SELECT 1 FROM mysql.roles_mapping WHERE User = '{like}');
+    ELSE
+        SET @is_special = EXISTS (SELECT 1 FROM mysql.role_edges WHERE TO_USER = '{like}')
+            OR EXISTS (SELECT 1 FROM mysql.user WHERE User = '{like}' AND User_attributes LIKE '%Restrictions%');
+    END IF;
+    IF @is_special OR EXISTS (SELECT 1 FROM mysql.user WHERE User = '{like}' AND ssl_type = 'SPECIFIED') THEN
+        SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT = '{like} has roles, partial revokes or a fixed certificate: create the users by hand';
+    END IF;
+    REPLACE INTO keyhole.owner VALUES ('{first}', '{secret}'), ('{second}', '{secret}'), ('{rotator}', '{secret}');
+    WHILE EXISTS (SELECT 1 FROM step) DO
+        SET @statement = (SELECT statement FROM step ORDER BY number LIMIT 1);
+        DELETE FROM step ORDER BY number LIMIT 1;
+        PREPARE next_step FROM @statement;
+        EXECUTE next_step;
+    END WHILE;
+END//
+DELIMITER ;
+CALL set_up();
+DROP PROCEDURE set_up;
+"#
+    ))
+}
+
+/// The clauses that give a user this password, with the default plugin of MariaDB and of MySQL.
+fn identified(password: &Password) -> Result<[String; 2], Failure> {
+    let random = Password::random()?;
+    let salt = &random.as_str()[..SALT_BYTES];
+    let hash = sha_crypt::hash(password.as_str().as_bytes(), salt.as_bytes());
+    Ok([
+        format!("IDENTIFIED WITH mysql_native_password AS '{}'", password.native()),
+        format!("IDENTIFIED WITH caching_sha2_password AS '$A$005${salt}{hash}'"),
+    ])
+}
+
+fn copy_rights(like: &str) -> String {
+    let quoted = |column: &str| format!("'`', REPLACE({column}, '`', '``'), '`'");
+    let [schema, table, column] = ["TABLE_SCHEMA", "TABLE_NAME", "COLUMN_NAME"].map(quoted);
+    let mut sql = String::new();
+    for (level, object) in [
+        ("USER", "' ON *.*'".to_owned()),
+        ("SCHEMA", format!("' ON ', {schema}, '.*'")),
+        ("TABLE", format!("' ON ', {schema}, '.', {table}")),
+        ("COLUMN", format!("' (', {column}, ') ON ', {schema}, '.', {table}")),
+    ] {
+        sql += &format!(
+            r#"INSERT INTO step (statement) SELECT CONCAT('GRANT ', PRIVILEGE_TYPE, {object},
+    ' TO ', QUOTE(name), '@', SUBSTRING_INDEX(GRANTEE, '@', -1), IF(IS_GRANTABLE = 'YES', ' WITH GRANT OPTION', ''))
+    FROM pair, information_schema.{level}_PRIVILEGES WHERE SUBSTRING_INDEX(GRANTEE, '@', 1) = CAST("'{like}'" AS BINARY);
+"#
+        );
+    }
+    let [schema, routine] = ["Db", "Routine_name"].map(quoted);
+    sql + &format!(
+        "INSERT INTO step (statement) SELECT CONCAT('GRANT ', REPLACE(Proc_priv, 'Grant', 'GRANT OPTION'), ' ON ', Routine_type, ' ',
+    {schema}, '.', {routine}, ' TO ', QUOTE(name), '@', QUOTE(Host))
+    FROM pair, mysql.procs_priv WHERE User = '{like}' AND Proc_priv <> '';"
+    )
+}
+
+fn refuse_missing(like: &str) -> String {
+    format!(
+        "SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT = 'there is no user {like}: create it with the rights of the programs';"
+    )
+}
+
+/// The rights that the official images give to their user. In a grant, `_` is a wildcard.
+fn grant_database(dbname: &str) -> String {
+    let pattern = dbname.replace('_', r"\\_");
+    format!(
+        "INSERT INTO step (statement) SELECT CONCAT('CREATE USER IF NOT EXISTS ', QUOTE(name), ' ', @locked, ' ACCOUNT LOCK') FROM pair;
+        INSERT INTO step (statement) SELECT CONCAT('GRANT ALL ON `{pattern}`.* TO ', QUOTE(name)) FROM pair;"
+    )
+}
+
+fn lock(like: &str) -> String {
+    format!(
+        "-- A password that never changes would undo the rotation. So {like} is locked, unless it is logged in or an administrator.
+INSERT INTO step (statement) SELECT CONCAT('ALTER USER ', QUOTE(User), '@', QUOTE(Host), ' ACCOUNT LOCK') FROM mysql.user
+    WHERE User = '{like}' AND Super_priv = 'N' AND Create_user_priv = 'N'
+    AND NOT EXISTS (SELECT 1 FROM information_schema.PROCESSLIST AS open WHERE open.USER = '{like}');
+"
+    )
+}
