@@ -18,6 +18,14 @@ impl Diagnosis {
     pub const NO_HBA_ENTRY: Self = Self("pg_hba.conf does not allow this login");
     /// The database session was closed before the command reached it.
     pub const NO_SUCH_SESSION: Self = Self("the session no longer exists");
+    /// Databases say this also if the user does not exist.
+    pub const LOGIN_FAILED: Self = Self("the login failed: the credentials are wrong");
+    /// PostgreSQL does not have the user.
+    pub const NO_SUCH_ROLE: Self = Self("the role does not exist");
+    /// MySQL has no user for this host.
+    pub const HOST_REFUSED: Self = Self("this host may not connect");
+    /// The server accepts connections, but no logins.
+    pub const STARTING: Self = Self("the server is starting or shutting down");
 
     /// Recognises a cause in the error output of a program or server.
     pub fn of(output: &[u8]) -> Option<Self> {
@@ -89,21 +97,18 @@ const CAUSES: &[(&[&str], Diagnosis)] = &[
             "(unrecognizedclientexception)",
             "(invalidsignatureexception)",
         ],
-        Diagnosis("the login failed: the credentials are wrong"),
+        Diagnosis::LOGIN_FAILED,
     ),
     (&["pg_hba.conf"], Diagnosis::NO_HBA_ENTRY),
     (&["not permitted to log in", "account is locked"], Diagnosis("the user may not log in")),
-    (&["is not allowed to connect"], Diagnosis("this host may not connect")),
+    (&["is not allowed to connect"], Diagnosis::HOST_REFUSED),
     (&["database \"*does not exist", "unknown database"], Diagnosis("the database does not exist")),
-    (&["role \"*does not exist"], Diagnosis("the role does not exist")),
+    (&["role \"*does not exist"], Diagnosis::NO_SUCH_ROLE),
     (
         &["too many c", "remaining connection slots"],
         Diagnosis("the server has too many connections"),
     ),
-    (
-        &["database system is", "loading redis"],
-        Diagnosis("the server is starting or shutting down"),
-    ),
+    (&["database system is", "loading redis"], Diagnosis::STARTING),
     (&["read-only", "read only"], Diagnosis("the server or the file system is read-only")),
     (&["lock timeout", "lock wait timeout"], Diagnosis("another session holds a lock")),
     (&["error 1819"], Diagnosis("the server's password policy rejects the password")),

@@ -1,7 +1,7 @@
 //! Which roles a source may change, and which one gets the next password.
 
 use super::failure::Failure;
-use super::server::Role;
+use super::server::{RECREATE_ROLES, Role};
 use super::settings::Settings;
 use crate::contract::{MakeRequest, NONE_FREE, RunNumber};
 
@@ -47,7 +47,9 @@ pub(super) fn require_all(
             )));
         }
         if roles.iter().all(|role| role.name != *name) {
-            return Err(Failure::new(format!("there is no user {name} on the server: create it")));
+            return Err(Failure::new(format!(
+                "there is no user {name} on the server: create it; {RECREATE_ROLES}"
+            )));
         }
     }
     Ok(())

@@ -5,6 +5,7 @@ use std::io;
 use std::time::Duration;
 
 use futures::future::join_all;
+use keyhole_domain::Diagnosis;
 use tokio::net::{TcpStream, UnixStream};
 
 use super::failure::Failure;
@@ -14,6 +15,10 @@ use crate::contract::RunNumber;
 
 /// How long a server that has failed may take to accept or refuse a connection.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A dump of one database has no users.
+pub(super) const RECREATE_ROLES: &str = "if the database was recreated, repeat 'keyhole rotator add' and run its SQL, or \
+    repeat 'keyhole docker compose up'";
 
 /// A user of the server that takes turns with others.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -226,7 +231,14 @@ impl<S: Server> Servers<S> {
             }
         }
         if servers.reached.is_empty() {
-            return Err(Failure::new(servers.failures().join("; ")));
+            let mut failures = servers.failures();
+            let no_user =
+                [Diagnosis::LOGIN_FAILED, Diagnosis::NO_SUCH_ROLE, Diagnosis::HOST_REFUSED]
+                    .map(Some);
+            if servers.missed.iter().any(|missed| no_user.contains(&missed.failure.diagnosis)) {
+                failures.push(RECREATE_ROLES.to_owned());
+            }
+            return Err(Failure::new(failures.join("; ")));
         }
         Ok(servers)
     }

@@ -1,7 +1,7 @@
 //! `keyhole rotator add`: sets up the rotation of a database's password on this machine.
 //!
-//! Invariant: everything is checked before the first change, and the command can be repeated until the
-//! first credential is made.
+//! Invariant: everything is checked before the first change, and the command can be repeated at any time.
+//! It then keeps the rotator's password, so the SQL of every call works.
 
 use std::path::Path;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use clap::{Args, ValueEnum};
 use keyhole_domain::SecretName;
 use keyhole_proto::v1;
 use keyhole_proto::v1::rotate_at_source_request::{Begin, Step};
-use keyhole_rotator::config;
+use keyhole_rotator::config::{self, Section};
 use keyhole_rotator::sources::setup::{self, Dialect, Setup, SetupMode};
 
 use super::cluster::OPERATOR;
@@ -93,15 +93,14 @@ impl RotatorAddArgs {
         let mut manager = ManagerClient::connect(global).await?;
         let registration = Registration::new(global, &mut manager, &self.secret).await?;
         let admin = &registration.login;
-        let (added, setup) = self.plan(&registration.login_path)?;
-        self.check_names(&mut manager, admin).await?;
+        let (added, mut setup) = self.plan(&registration.login_path, console)?;
+        let is_rotated = self.check_names(&mut manager, admin, added.is_empty()).await?;
+        let login = registration.login_for(&mut manager, &mut setup).await?;
 
         let operator = self.files.operator.clone().unwrap_or_else(|| OPERATOR.into());
         sections::create_parent(&operator)?;
         sections::create_parent(&self.files.file)?;
-        registration
-            .store(&mut manager, &operator, &setup.login().map_err(Failure::new)?, [].into())
-            .await?;
+        registration.store(&mut manager, &operator, &login, [].into()).await?;
         if self.adopt {
             let step = Some(Step::Begin(Begin { adopt: true }));
             manager
@@ -118,11 +117,17 @@ impl RotatorAddArgs {
             console.note(&format!("The role {} keeps its password, also after 'rotate --now'. 'keyhole status' names it until you end it.", self.like));
         }
         console.note(&format!(
-            "The rotator has its login {admin}, and [{}] is in {}. Let an administrator run this SQL, and no earlier one. Then type:",
+            "The rotator has its login {admin}, and [{}] is in {}. Let an administrator run this SQL. Then type:",
             self.secret,
             self.files.file.display()
         ));
-        console.note("keyhole rotator check && systemctl enable keyhole-rotator && systemctl restart keyhole-rotator");
+        // A recreated database fails the check until the rotator has given it a password.
+        let check = if is_rotated {
+            ""
+        } else {
+            "keyhole rotator check && systemctl enable keyhole-rotator && "
+        };
+        console.note(&format!("{check}systemctl restart keyhole-rotator"));
         Ok(())
     }
 
@@ -132,7 +137,7 @@ impl RotatorAddArgs {
     }
 
     /// The text that the rotator's file lacks, and the SQL.
-    fn plan(&self, admin: &Path) -> Result<(String, Setup), Failure> {
+    fn plan(&self, admin: &Path, console: &mut Console) -> Result<(String, Setup), Failure> {
         let dialect = match self.source {
             Source::Postgres => Dialect::Postgres,
             Source::Mysql => Dialect::Mysql,
@@ -173,7 +178,12 @@ impl RotatorAddArgs {
         let added = match parse(&before)?.remove(&self.secret) {
             None if before.is_empty() => text,
             None => format!("\n{text}"),
-            Some(there) if Some(&there) == parse(&text)?.get(&self.secret) => String::new(),
+            Some(there) if parse(&text)?.values().all(|wanted| has_same_roles(wanted, &there)) => {
+                if !before.contains(&text) {
+                    console.warn(&format!("[{name}] in {file} has other settings, and keeps them; to change them, edit the file"));
+                }
+                String::new()
+            }
             Some(_) => {
                 return Err(Failure::new(format!(
                     "{file} has another section [{name}]: edit or remove it"
@@ -193,17 +203,22 @@ impl RotatorAddArgs {
         ))
     }
 
-    /// Refuses to replace what works, or what is somebody else's.
-    async fn check_names(&self, manager: &mut ManagerClient, admin: &str) -> Result<(), Failure> {
+    /// Refuses to replace what works, or what is somebody else's. Returns whether the secret has had a credential.
+    async fn check_names(
+        &self,
+        manager: &mut ManagerClient,
+        admin: &str,
+        has_section: bool,
+    ) -> Result<bool, Failure> {
         let name = self.secret.as_str();
         let secrets = manager.api.list_secrets(v1::ListRequest {}).await?.into_inner().secrets;
         let find = |name: &str| secrets.iter().find(|secret| secret.name == name);
         let rotations =
             manager.api.list_rotations(v1::ListRequest {}).await?.into_inner().rotations;
         let why = match rotations.iter().find(|rotation| rotation.name == name) {
-            Some(rotation) if !rotation.credentials.is_empty() => {
+            Some(rotation) if !rotation.credentials.is_empty() && !has_section => {
                 format!(
-                    "a rotator makes secret {name} already: edit its section, or choose another name"
+                    "a rotator makes secret {name} already, but its section is not in this file: repeat the command where it is, or choose another name"
                 )
             }
             None if find(name).is_some() && !self.adopt => {
@@ -216,8 +231,17 @@ impl RotatorAddArgs {
                     "secret {admin} exists, and the rotator needs this name for its login: choose another name than {name}"
                 )
             }
-            _ => return Ok(()),
+            rotation => {
+                return Ok(rotation.is_some_and(|rotation| !rotation.credentials.is_empty()));
+            }
         };
         Err(Failure::new(why).about(name))
     }
+}
+
+fn has_same_roles(first: &Section, second: &Section) -> bool {
+    first.source == second.source
+        && ["roles", "admin"]
+            .into_iter()
+            .all(|key| first.settings.get(key) == second.settings.get(key))
 }

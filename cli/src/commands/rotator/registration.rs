@@ -1,12 +1,15 @@
 //! Gives this machine's rotator what a database needs: a login of its own, and the right to rotate the secret.
 
 use std::collections::BTreeMap;
+use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use keyhole_domain::SecretName;
 use keyhole_proto::v1;
+use keyhole_rotator::sources::setup::Setup;
 use keyhole_secmem::SecretBytes;
 use keyhole_wire::tls::certificate::key_and_csr;
+use tokio::process::Command;
 use tonic::Code;
 
 use crate::client::bundle::{CredentialBundle, NewFile};
@@ -26,6 +29,7 @@ const CERTIFICATE_SECONDS: u64 = 90 * 24 * 60 * 60;
 /// One secret that the rotator of this machine rotates.
 pub(in crate::commands) struct Registration {
     secret: SecretName,
+    node_socket: PathBuf,
     /// The name of the secret with the rotator's own login.
     pub(in crate::commands) login: String,
     /// Where the rotator reads that secret.
@@ -47,10 +51,48 @@ impl Registration {
         let hostname = manager.api.inspect_node(object(&node.id)).await?.into_inner().hostname;
         Ok(Self {
             secret: secret.clone(),
+            node_socket: global.node_socket.clone(),
             login_path: Path::new(&node.mount).join(&login),
             login,
             hostname,
         })
+    }
+
+    /// The words before a program that runs with the rotator's secrets.
+    pub(in crate::commands) fn as_task(&self) -> Vec<OsString> {
+        let own =
+            ["/proc/self/exe".into(), "--node-socket".into(), self.node_socket.clone().into()];
+        own.into_iter().chain(["run", "--service", SERVICE, "--"].map(OsString::from)).collect()
+    }
+
+    /// The login for the SQL of `setup`. If the rotator has one for the same user, the SQL gets its password.
+    pub(in crate::commands) async fn login_for(
+        &self,
+        manager: &mut ManagerClient,
+        setup: &mut Setup,
+    ) -> Result<SecretBytes, Failure> {
+        match manager.api.inspect_secret(object(&self.login)).await {
+            Ok(_) => grant(manager, &self.login, &self.hostname).await?,
+            Err(status) if status.code() == Code::NotFound => {
+                return setup.login().map_err(Failure::new);
+            }
+            Err(status) => return Err(status.into()),
+        }
+        // Only a task can read a value.
+        let task = self.as_task();
+        let read =
+            Command::new(&task[0]).args(&task[1..]).arg("cat").arg(&self.login_path).output().await;
+        let mut read = read.map_err(Failure::new)?;
+        if !read.status.success() {
+            let why = String::from_utf8_lossy(&read.stderr);
+            return Err(Failure::new(format!(
+                "cannot read the rotator's login {}: {}",
+                self.login,
+                why.trim()
+            )));
+        }
+        let stored = SecretBytes::copy_from(&mut read.stdout).map_err(Failure::new)?;
+        if setup.keep_password(&stored) { Ok(stored) } else { setup.login().map_err(Failure::new) }
     }
 
     /// Stores the login with these labels, and gives the rotator its rights. It can be repeated.
