@@ -37,7 +37,7 @@ use crate::terminal::value::{self, ValueOptions};
 pub(crate) enum SecretCommand {
     /// Create a secret from a file or standard input
     #[command(after_help = "Examples:\n  \
-        openssl rand -base64 32 | keyhole secret create --trim-newline db_password -\n  \
+        keyhole secret create --generate db_password\n  \
         keyhole secret create -l env=prod tls_key ./key.pem\n  \
         keyhole secret create --expires 2027-01-02 api_token ./token")]
     Create(SecretCreateArgs),
@@ -127,6 +127,7 @@ pub(crate) struct SecretCreateArgs {
     /// Name of the secret
     name: String,
     /// File with the value, or - for standard input
+    #[arg(conflicts_with = "generate")]
     file: Option<std::path::PathBuf>,
 }
 
@@ -189,7 +190,7 @@ impl SecretCreateArgs {
             self.name.parse().map_err(|error| Failure::new(error).about(&self.name))?;
         let labels = labels::checked(&self.label)?;
         let expires_at = self.expiry.checked(console)?;
-        let file = self.file.ok_or_else(|| {
+        let file = self.file.or(self.value.generate.then(Default::default)).ok_or_else(|| {
             Failure::usage("secret file is required: give a file name, or - for standard input")
         })?;
         let value = self.value.read(console, name.as_str(), &file)?;

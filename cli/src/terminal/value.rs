@@ -16,6 +16,8 @@ use crate::terminal::console::Console;
 use crate::terminal::failure::Failure;
 use crate::terminal::prompt::{EndKey, hidden};
 
+const GENERATED_BYTES: usize = 32;
+
 /// Forbids core dumps of this process. Also, other processes without privileges can no longer read
 /// its memory.
 pub(crate) fn protect_process() -> Result<(), Failure> {
@@ -32,6 +34,9 @@ pub(crate) struct ValueOptions {
     /// Accept an empty value
     #[arg(long)]
     pub(crate) allow_empty: bool,
+    /// Generate 32 random letters and digits, in place of a file
+    #[arg(long, conflicts_with_all = ["trim_newline", "allow_empty"])]
+    pub(crate) generate: bool,
     #[arg(skip)]
     is_template: bool,
 }
@@ -54,6 +59,9 @@ impl ValueOptions {
     ) -> Result<SecretBytes, Failure> {
         // The messages below repeat the name, and an invalid one may be the value.
         name.parse::<SecretName>().map_err(Failure::new)?;
+        if self.generate {
+            return generate();
+        }
         if source.as_os_str() == "-" && io::stdin().is_terminal() {
             let question =
                 format!("Type or paste the value of {name} (it is not shown), then Ctrl-D: ");
@@ -115,6 +123,19 @@ impl ValueOptions {
         };
         Err(Failure::new(format!("secret {name}: value from {source}: {why}")).about(name))
     }
+}
+
+/// A random value with 190 bits, which needs no quotes in a URL, a shell or SQL.
+pub(crate) fn generate() -> Result<SecretBytes, Failure> {
+    let mut value = SecretBytes::zeroed(GENERATED_BYTES).map_err(Failure::new)?;
+    for byte in value.as_mut_slice() {
+        while !byte.is_ascii_alphanumeric() {
+            getrandom::fill(std::slice::from_mut(byte)).map_err(|error| {
+                Failure::new(format!("the kernel gave no random bytes: {error}"))
+            })?;
+        }
+    }
+    Ok(value)
 }
 
 /// Reads a value, which may be empty.

@@ -3,12 +3,14 @@
 use clap::Args;
 use keyhole_domain::SecretName;
 use keyhole_proto::v1;
+use tonic::Code;
 
 use super::canary::CanaryOptions;
 use super::delivery::WaitOptions;
 use super::values;
-use crate::client::manager::ManagerClient;
-use crate::client::secrets::{SecretChange, apply, result_lines};
+use crate::client::manager::{ManagerClient, object};
+use crate::client::seal::SealPurpose;
+use crate::client::secrets::{AppliedSecret, SecretChange, apply, result_lines};
 use crate::options::global::GlobalOptions;
 use crate::options::labels::{self, Label};
 use crate::terminal::console::Console;
@@ -25,7 +27,7 @@ pub(crate) struct SecretApplyArgs {
     #[arg(short, long = "label", value_name = "KEY[=VALUE]")]
     label: Vec<Label>,
     /// The files are templates, from which Keyhole makes the values
-    #[arg(long, conflicts_with_all = ["expires", "allow_empty", "trial"])]
+    #[arg(long, conflicts_with_all = ["expires", "allow_empty", "trial", "generate"])]
     template: bool,
     /// Accept a certificate and a key that do not fit
     #[arg(long)]
@@ -47,15 +49,26 @@ impl SecretApplyArgs {
         console: &mut Console,
     ) -> Result<(), Failure> {
         value::protect_process()?;
-        let items = values::items(&self.what)?;
+        let items = values::items(&self.what, self.value)?;
         for item in &items {
             let name = item.name.parse::<SecretName>();
             name.map_err(|error| Failure::new(error).about(&item.name))?;
         }
         let labels = labels::checked(&self.label)?;
         let expires_at = self.expiry.checked(console)?;
+        if self.value.generate {
+            let request = v1::CreateSecretRequest {
+                name: self.what[0].clone(),
+                labels,
+                expires_at,
+                ..Default::default()
+            };
+            let applied =
+                generate_if_missing(&mut ManagerClient::connect(global).await?, request).await?;
+            return console.line(&applied.to_string());
+        }
         let options = if self.template { self.value.for_templates() } else { self.value };
-        self.canary.warn_of_only_replicas(global, &self.what, console).await?;
+        self.canary.warn_of_only_replicas(global, &items, console).await?;
         let values = values::read(items, options, console)?;
         let mut manager = ManagerClient::connect(global).await?;
         let request = v1::ApplySecretsRequest {
@@ -84,4 +97,33 @@ impl SecretApplyArgs {
         }
         self.wait.run(&mut manager, console, &changed).await
     }
+}
+
+/// A secret that exists gets only the labels. Of two commands at once, only one creates it.
+async fn generate_if_missing(
+    manager: &mut ManagerClient,
+    mut request: v1::CreateSecretRequest,
+) -> Result<AppliedSecret, Failure> {
+    let name = request.name.clone();
+    let mut label_add = request.labels.clone();
+    request.value =
+        Some(manager.receiver().await?.seal(SealPurpose::Create, &name, &value::generate()?)?);
+    let (secret, change) = match manager.api.create_secret(request).await {
+        Err(status) if status.code() == Code::AlreadyExists => {
+            let found = manager.api.inspect_secret(object(&name)).await?.into_inner();
+            label_add.retain(|key, value| found.labels.get(key) != Some(value));
+            if label_add.is_empty() {
+                (
+                    v1::SecretChanged { name, version: found.current, ..Default::default() },
+                    SecretChange::Nothing,
+                )
+            } else {
+                let request =
+                    v1::UpdateSecretRequest { secret: found.id, label_add, ..Default::default() };
+                (manager.api.update_secret(request).await?.into_inner(), SecretChange::Labelled)
+            }
+        }
+        created => (created?.into_inner(), SecretChange::Created),
+    };
+    Ok(AppliedSecret { secret, change, inputs: Vec::new() })
 }

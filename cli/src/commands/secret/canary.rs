@@ -77,7 +77,7 @@ impl CanaryOptions {
     pub(super) async fn warn_of_only_replicas(
         &self,
         global: &GlobalOptions,
-        what: &[String],
+        items: &[values::ValueSource],
         console: &mut Console,
     ) -> Result<(), Failure> {
         if !self.is_on() {
@@ -85,7 +85,7 @@ impl CanaryOptions {
         }
         let mut manager = ManagerClient::connect(global).await?;
         let mut services: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
-        for item in values::items(what)? {
+        for item in items {
             // The request itself reports a secret that does not exist.
             let Ok(status) = manager.api.secret_status(object(&item.name)).await else { continue };
             let status = status.into_inner();

@@ -6,7 +6,7 @@ use keyhole_proto::v1;
 use super::canary::CanaryOptions;
 use super::delivery::WaitOptions;
 use super::{renew, values};
-use crate::client::manager::ManagerClient;
+use crate::client::manager::{ManagerClient, object};
 use crate::client::seal::SealPurpose;
 use crate::client::secrets;
 use crate::options::global::GlobalOptions;
@@ -22,7 +22,7 @@ pub(crate) struct SecretRotateArgs {
     #[arg(required = true, value_name = "NAME FILE|- or NAME=FILE or NAME")]
     what: Vec<String>,
     /// End the old credential at once, whoever still has it; all arguments are secrets with a source
-    #[arg(long)]
+    #[arg(long, conflicts_with = "generate")]
     now: bool,
     /// Accept a certificate and a key that do not fit
     #[arg(long)]
@@ -53,7 +53,7 @@ impl SecretRotateArgs {
     ) -> Result<(), Failure> {
         value::protect_process()?;
         let has_source = matches!(self.what.as_slice(), [name] if !name.contains('='));
-        if self.now || has_source {
+        if self.now || has_source && !self.value.generate {
             if self.canary.is_on() {
                 return Err(Failure::usage(
                     "--canary needs a file with the new value; a rotator tests its credentials itself",
@@ -63,9 +63,13 @@ impl SecretRotateArgs {
             return renew::run(self.what, self.now, &self.wait, &mut manager, console).await;
         }
         let expires_at = self.expiry.checked(console)?;
-        self.canary.warn_of_only_replicas(global, &self.what, console).await?;
-        let values = values::read(values::items(&self.what)?, self.value, console)?;
+        let items = values::items(&self.what, self.value)?;
+        self.canary.warn_of_only_replicas(global, &items, console).await?;
+        let values = values::read(items, self.value, console)?;
         let mut manager = ManagerClient::connect(global).await?;
+        if self.value.generate {
+            refuse_rotated(&mut manager, &self.what[0]).await?;
+        }
         let trial = self.canary.request(&mut manager).await?;
         let items = secrets::seal(&manager.receiver().await?, SealPurpose::Rotate, values)?;
         let refused = secrets::refused(&items);
@@ -91,4 +95,17 @@ impl SecretRotateArgs {
         self.expiry.confirm(console, &changed.secrets);
         self.wait.run(&mut manager, console, &changed.secrets).await
     }
+}
+
+/// The database would not know a generated value.
+async fn refuse_rotated(manager: &mut ManagerClient, secret: &str) -> Result<(), Failure> {
+    let v1::SecretInfo { id, name, .. } =
+        manager.api.inspect_secret(object(secret)).await?.into_inner();
+    let rotations = manager.api.list_rotations(v1::ListRequest {}).await?.into_inner().rotations;
+    if rotations.iter().any(|rotation| rotation.secret == id) {
+        return Err(Failure::new(format!(
+            "a rotator creates the values of {name}: leave out --generate"
+        )));
+    }
+    Ok(())
 }

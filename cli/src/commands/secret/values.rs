@@ -75,8 +75,14 @@ pub(super) struct ValueSource {
 
 /// Parses `NAME FILE` or `NAME=FILE …`. A name has no `=`, so the first word shows which of these
 /// two forms was typed.
-pub(super) fn items(words: &[String]) -> Result<Vec<ValueSource>, Failure> {
-    parse(words).map_err(Failure::usage)
+pub(super) fn items(words: &[String], options: ValueOptions) -> Result<Vec<ValueSource>, Failure> {
+    match words {
+        [name] if options.generate && !name.contains('=') => {
+            Ok(vec![ValueSource { name: name.clone(), source: PathBuf::new() }])
+        }
+        _ if options.generate => Err(Failure::usage("--generate takes one name, and no file")),
+        _ => parse(words).map_err(Failure::usage),
+    }
 }
 
 fn parse(words: &[String]) -> Result<Vec<ValueSource>, String> {

@@ -54,6 +54,24 @@ impl<'a> Settings<'a> {
             .map_err(|error: T::Err| self.error(key, &error.to_string()))
     }
 
+    pub(super) fn is_true(&self, key: &str) -> Result<bool, String> {
+        match self.value.get(key) {
+            None => Ok(false),
+            Some(Value::Bool(true)) => Ok(true),
+            Some(_) => Err(self.error(key, "it must be true, or be left out")),
+        }
+    }
+
+    pub(super) fn allow_one_of(&self, keys: &[&str]) -> Result<(), String> {
+        let mut given = keys.iter().filter(|key| self.value.get(key).is_some());
+        match (given.next(), given.next()) {
+            (Some(first), Some(second)) => {
+                Err(self.error(second, &format!("it cannot be combined with {first}")))
+            }
+            _ => Ok(()),
+        }
+    }
+
     pub(super) fn error(&self, key: &str, why: &str) -> String {
         format!("{}.{key}: {why}", self.path)
     }

@@ -192,6 +192,7 @@ impl ComposeProject {
                 ValueSource::Template { inputs, .. } => {
                     SecretKind::Template { inputs: inputs.clone() }
                 }
+                ValueSource::Generated => SecretKind::Generated,
                 ValueSource::External => SecretKind::External,
             };
             Ok(WantedSecret {

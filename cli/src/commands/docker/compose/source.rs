@@ -18,6 +18,7 @@ pub(super) enum ValueSource {
         text: String,
         inputs: BTreeMap<String, String>,
     },
+    Generated,
     External,
 }
 
@@ -49,9 +50,12 @@ pub(super) fn is_external(config: &Value, name: &str) -> bool {
 impl ValueSource {
     pub(super) fn parse(config: &Value, service: &Value, key: &str) -> Result<Self, String> {
         let secret = &config["secrets"][key];
-        let settings = Settings::below(secret, &["template"])?;
+        let settings = Settings::below(secret, &["generate", "template"])?;
+        settings.allow_one_of(&["generate", "template"])?;
         let source = if secret["external"] != true {
             Self::from_docker_keys(secret)?
+        } else if settings.is_true("generate")? {
+            Self::Generated
         } else if let Some(text) = settings.text("template")? {
             Self::template(config, service, text).map_err(|why| settings.error("template", &why))?
         } else {

@@ -12,7 +12,7 @@ use super::resolver::ComposeResolver;
 use super::source::ValueSource;
 use crate::commands::docker::record::FileAccess;
 use crate::terminal::failure::Failure;
-use crate::terminal::value::read_value;
+use crate::terminal::value::{generate, read_value};
 
 /// Reads the value of the secret `name`. `None` if only Keyhole has it.
 pub(super) async fn read(
@@ -26,6 +26,7 @@ pub(super) async fn read(
         ValueSource::Template { text, .. } => {
             SecretBytes::joined(&[text.as_bytes()]).map_err(Failure::new)?
         }
+        ValueSource::Generated => generate()?,
         ValueSource::External => return Ok(None),
     }))
 }

@@ -61,6 +61,20 @@ pub(super) fn plan(
         let own = own.or_else(|| found.find(|secret| was_written_by_0_2(request, secret, facts)));
         let free = candidates.iter().find(|name| !facts.secrets.contains_key(*name));
         let name = match (own, free) {
+            (Some(secret), _) if wanted.kind == SecretKind::Generated => {
+                changes.extend(detach_from_file(&request.owner, secret));
+                &secret.name
+            }
+            // Data may depend on the value that an operator has put there, so a second one would be wrong.
+            (None, _)
+                if wanted.kind == SecretKind::Generated
+                    && facts.secrets.contains_key(&wanted.name) =>
+            {
+                return Err(PlanRefusal(format!(
+                    "secret {0} exists, and this project has not generated it: to use it, write 'name: {0}' in place of x-keyhole",
+                    wanted.name
+                )));
+            }
             (Some(secret), _) => {
                 if update(&request.owner, wanted, secret, facts, changes) {
                     taken.insert(wanted.name.clone(), secret.id.clone());
@@ -149,6 +163,9 @@ fn owner_of(secret: &v1::SecretInfo) -> Option<String> {
 fn marked_labels(owner: &Owner, wanted: &WantedSecret) -> BTreeMap<String, String> {
     let mut labels = wanted.labels.clone();
     if let Owner::Project(project) = owner {
+        if wanted.kind == SecretKind::Generated {
+            return [(ADOPTED_LABEL.to_owned(), project.clone())].into();
+        }
         labels.insert(PROJECT_LABEL.to_owned(), project.clone());
     }
     labels
@@ -169,7 +186,7 @@ fn create(
             owner_of(other).unwrap_or_else(|| "an operator".to_owned())
         )));
     }
-    if let SecretKind::Value { .. } = wanted.kind {
+    if let SecretKind::Value { .. } | SecretKind::Generated = wanted.kind {
         let labels = marked_labels(owner, wanted);
         changes.push(PlanStep::CreateSecret {
             value: wanted.name.clone(),

@@ -53,6 +53,8 @@ pub(in crate::commands::docker) enum SecretKind {
     Template {
         inputs: BTreeMap<String, String>,
     },
+    /// A random value, which is used only if the secret does not exist.
+    Generated,
     /// Nothing: the compose file says `external: true`.
     External,
 }
