@@ -61,6 +61,7 @@ impl RotatorReports {
             every_seconds: watch.every_seconds,
             is_unsandboxed: watch.is_unsandboxed,
             is_loopback: watch.is_loopback,
+            is_paused: watch.is_paused,
             unproven: unproven.get(secret).copied(),
         };
         reports.iter().map(watched).collect()

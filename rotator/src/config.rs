@@ -1,10 +1,12 @@
 //! `rotator.toml`: how each secret is made at its source.
 
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use keyhole_domain::{SecretName, SectionName};
+use nix::ifaddrs::getifaddrs;
+use nix::net::if_::InterfaceFlags;
 use toml::{Table, Value};
 
 use crate::contract::Settings;
@@ -59,8 +61,9 @@ impl StoreSection {
     }
 
     fn read(name: &str, table: Table) -> Result<Self, String> {
-        if let Some(key) =
-            ["at", "end-after", "compare", "watch"].iter().find(|key| table.contains_key(**key))
+        if let Some(key) = ["at", "bridge", "end-after", "compare", "watch"]
+            .iter()
+            .find(|key| table.contains_key(**key))
         {
             return Err(format!("a store has no setting {key}; remove it"));
         }
@@ -102,6 +105,8 @@ pub struct Section {
     pub watch: u64,
     /// The time between two comparisons with the source. `None`: the usual one, for a built-in source.
     pub compare: Option<Duration>,
+    /// The network interface that leads to the server. See [`Section::is_paused`].
+    pub bridge: Option<String>,
     /// Why the rotator must leave this secret alone: another section has one of its roles.
     pub conflict: Option<String>,
     /// Everything else, for the source, and the secret's name as `name`.
@@ -113,12 +118,43 @@ pub struct Section {
 #[error("{0}")]
 pub struct ConfigError(String);
 
-/// Reads the file.
+/// The directory with more sections, such as `rotator.d` beside `rotator.toml`.
+pub fn directory(path: &Path) -> PathBuf {
+    path.with_extension("d")
+}
+
+/// Reads the file, and each `*.toml` in its [`directory`]. One of the two may be missing.
 pub fn read(path: &Path) -> Result<RotatorConfig, ConfigError> {
-    let file = path.display();
-    let text = std::fs::read_to_string(path)
-        .map_err(|error| ConfigError(format!("cannot read {file}: {error}")))?;
-    parse(&text).map_err(|why| ConfigError(format!("{file}{why}")))
+    let unread =
+        |path: &Path, error| ConfigError(format!("cannot read {}: {error}", path.display()));
+    let directory = directory(path);
+    let mut paths = Vec::new();
+    if path.exists() || !directory.exists() {
+        paths.push(path.to_owned());
+    }
+    if directory.exists() {
+        let entries = std::fs::read_dir(&directory).map_err(|error| unread(&directory, error))?;
+        let files = entries.flatten().map(|entry| entry.path());
+        paths.extend(
+            files.filter(|file| file.extension().is_some_and(|extension| extension == "toml")),
+        );
+    }
+    let mut all = RotatorConfig::default();
+    for path in paths {
+        let file = path.display();
+        let text = std::fs::read_to_string(&path).map_err(|error| unread(&path, error))?;
+        let config = parse(&text).map_err(|why| ConfigError(format!("{file}{why}")))?;
+        let known = all.names();
+        if let Some(name) = config.names().iter().find(|name| known.contains(name)) {
+            return Err(ConfigError(format!(
+                "{file}: [{name}] is in another file too; remove one of them"
+            )));
+        }
+        all.secrets.extend(config.secrets);
+        all.stores.extend(config.stores);
+    }
+    mark_conflicts(&mut all.secrets);
+    Ok(all)
 }
 
 /// Reads the text of such a file. An error begins with the place in the file.
@@ -152,17 +188,31 @@ pub fn parse(text: &str) -> Result<RotatorConfig, String> {
         let (secret, section) = read().map_err(|why: String| format!(", [{name}]: {why}"))?;
         sections.insert(secret, section);
     }
+    mark_conflicts(&mut sections);
+    Ok(RotatorConfig { secrets: sections, stores })
+}
+
+fn mark_conflicts(sections: &mut BTreeMap<SecretName, Section>) {
     let all = sections.clone();
-    for (name, section) in &mut sections {
+    for (name, section) in sections {
         section.conflict = all.iter().filter(|(other, _)| *other != name).find_map(|(other, theirs)| {
             let role = section.shared_role(theirs)?;
             Some(format!("[{name}] and [{other}] both have the role {role}: give each section roles of its own"))
         });
     }
-    Ok(RotatorConfig { secrets: sections, stores })
 }
 
 impl Section {
+    /// Whether the database's container is stopped. Its bridge then has no carrier, or does not exist (ADR 28).
+    pub fn is_paused(&self) -> bool {
+        let Some(bridge) = &self.bridge else { return false };
+        getifaddrs().is_ok_and(|mut all| {
+            !all.any(|link| {
+                link.interface_name == *bridge && link.flags.contains(InterfaceFlags::IFF_RUNNING)
+            })
+        })
+    }
+
     /// A role that both sections have on the same server. The roles' marks find that, too, but only for
     /// roles that this version has changed.
     fn shared_role<'a>(&'a self, other: &Self) -> Option<&'a str> {
@@ -199,9 +249,11 @@ fn section(name: &str, mut table: Table) -> Result<Section, String> {
         }
         Some(_) => return Err(format!("watch is a number of seconds from 0 to {MAX_WATCH}")),
     };
+    let bridge = table.remove("bridge").map(Value::try_into).transpose();
+    let bridge = bridge.map_err(|_| "bridge is not the name of a network interface")?;
     table.insert("name".to_owned(), Value::String(name.to_owned()));
     let settings = table.into_iter().map(|(key, value)| (key, json(value))).collect();
-    Ok(Section { source, schedule, end_after, watch, compare, conflict: None, settings })
+    Ok(Section { source, schedule, end_after, watch, compare, bridge, conflict: None, settings })
 }
 
 fn time(table: &mut Table, key: &str) -> Result<Option<Duration>, String> {

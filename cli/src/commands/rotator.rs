@@ -172,6 +172,7 @@ async fn report(cluster: &RotatorClient, sections: &BTreeMap<SecretName, Section
             let watch = Watch {
                 every_seconds,
                 is_unsandboxed: is_unsandboxed(),
+                is_paused: section.is_paused(),
                 is_loopback: sources::delivers_loopback(&section.settings),
             };
             if let Err(why) = cluster.step(name, Step::Watch(watch)).await {
@@ -208,6 +209,11 @@ impl RotatorCheckArgs {
         let cluster = RotatorClient::new(global, self.files.operator)?;
         let mut outcome = Ok(());
         for (name, section) in &config.secrets {
+            if section.is_paused() {
+                console
+                    .line(&format!("{name}: not checked, because its database is not running"))?;
+                continue;
+            }
             let sources = SourcePaths::default().interactive();
             match check(&cluster, &sources, name, section, self.adopt).await {
                 Ok(checked) => {

@@ -553,6 +553,14 @@ impl List<'_> {
             return (is_made || rotation.asked.is_some())
                 .then(|| (text.to_owned(), "systemctl status keyhole-rotator".to_owned()));
         };
+        if rotator.is_paused {
+            let state = self.seen.state;
+            let mut users =
+                state.carriers_of(rotation.secret).flat_map(|carrier| state.users_of(carrier.id));
+            users.find(|service| state.tasks_of_service(service.id).next().is_some())?;
+            let text = "tasks use it, but its database is stopped or was started without Keyhole; in its project";
+            return Some((text.to_owned(), "keyhole docker compose up -d".to_owned()));
+        }
         let is_old = |(version, credential): (Version, &crate::Credential)| {
             credential.life == CredentialLife::Living
                 && secret.is_some_and(|it| it.current != version)

@@ -139,7 +139,7 @@ impl<M: Managers, S: Sources> SecretKeeper<M, S> {
             self.retry_delay = FIRST_RETRY_DELAY;
             self.allow_make();
         }
-        self.look_at <= Instant::now()
+        self.look_at <= Instant::now() && !self.section.is_paused()
     }
 
     fn allow_make(&mut self) {

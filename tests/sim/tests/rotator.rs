@@ -302,6 +302,7 @@ async fn simulate(seed: u64) -> usize {
         end_after: None,
         watch: 1,
         compare: None,
+        bridge: None,
         conflict: None,
         settings: serde_json::Map::new(),
     };

@@ -75,6 +75,7 @@ pub(super) async fn run(
         let subject =
             FilterSubject { id: &known.secret, name: name.as_str(), labels: None, others: &[] };
         let next = match section.schedule {
+            _ if section.is_paused() => "paused".to_owned(),
             _ if known.asked_at != 0 || known.current == 0 => "now".to_owned(),
             None => "on request".to_owned(),
             Some(schedule) => time::until(schedule.next(name.as_str(), known.made_at, now), now),

@@ -24,6 +24,8 @@ const LOOK_INTERVAL: Duration = Duration::from_millis(200);
 const INQUIRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How long connected nodes may take to confirm a new version.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(3);
+/// A rotator has reported twice in this time.
+const PAUSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// A rotator that runs has begun after this time.
 const START_TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -250,6 +252,12 @@ impl FollowedRotation {
             .into_inner()
             .rotator
             .unwrap_or_default();
+        // The rotator's last report may be from before `up`.
+        if rotator.is_paused && self.made.is_none() && self.begun.elapsed() > PAUSE_TIMEOUT {
+            return Err(Failure::new(format!(
+                "the database of {name} is not running; the rotation follows after 'keyhole docker compose up -d'"
+            )));
+        }
         let unproven = rotator.unproven.filter(|unproven| Some(unproven.version) == self.made);
         let (Some(unproven), Some(old)) = (unproven, self.old.keys().next_back()) else {
             return Ok(false);

@@ -254,6 +254,7 @@ fn add_answers(state: &State, answers: &NodeAnswers, facts: &mut ProblemFacts) {
 
 fn rotator_facts(report: &v1::WatchedSecret) -> RotatorFacts {
     RotatorFacts {
+        is_paused: report.is_paused,
         every: Some(report.every_seconds.saturating_mul(1_000_000_000)).filter(|every| *every != 0),
         unproven: report.unproven.and_then(|unproven| {
             Some((Version::new(unproven.version)?, Timestamp(unproven.until)))

@@ -48,6 +48,8 @@ pub struct ProblemFacts {
 /// What a rotator has said about a secret.
 #[derive(Debug, Clone, Default)]
 pub struct RotatorFacts {
+    /// Whether the database's container is stopped.
+    pub is_paused: bool,
     /// The most nanoseconds between two rotations. `None` if they happen only on request.
     pub every: Option<u64>,
     /// A version with which no login was seen, and when the old credential is revoked anyway.
