@@ -73,7 +73,7 @@ ACYCLIC = {
 }
 
 # The modules of `keyhole docker`, the highest first.
-DOCKER = """client proxy compose run launcher services secrets templates spec retire reconcile session
+DOCKER = """client proxy compose database run launcher services secrets templates spec retire reconcile session
 stack_templates replay rehearsal plan record layout engine http program words"""
 
 

@@ -54,6 +54,12 @@ impl SourcePaths {
         Self { folder, built_in, known: Arc::default(), raw_errors: None }
     }
 
+    /// Puts these words in front of each built-in source.
+    #[must_use]
+    pub fn run_by(self, prefix: Vec<OsString>) -> Self {
+        Self { built_in: [prefix, self.built_in].concat(), ..self }
+    }
+
     /// Keeps the sources' standard error, for a command that shows it to the person who runs it.
     #[must_use]
     pub fn interactive(self) -> Self {

@@ -16,12 +16,14 @@
 //! - `spec`, `templates`, `secrets` and `services`: the requests about a Swarm
 //! - `launcher`: gives containers their variables
 //! - `run`: single containers with `--secret`
+//! - `database`: sets up the rotator for a project's database
 //! - `compose`: projects, and the requests about their containers
 //! - `proxy`: the socket, and the module that answers each request
 //! - `client`: runs the client with a private socket
 
 mod client;
 mod compose;
+mod database;
 mod engine;
 mod http;
 mod launcher;

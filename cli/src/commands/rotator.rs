@@ -37,6 +37,10 @@ use crate::terminal::render::listing::ListOptions;
 use crate::terminal::value;
 use cluster::{REPORT_INTERVAL, RotatorClient};
 
+pub(super) use cluster::OPERATOR;
+
+pub(super) const SETTINGS: &str = "/etc/keyhole/rotator.toml";
+
 /// The commands below `keyhole rotator`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum RotatorCommand {
@@ -69,7 +73,7 @@ pub(crate) enum RotatorCommand {
 #[derive(Debug, Clone, Args)]
 pub(crate) struct RotatorFiles {
     /// File that says how each secret is made
-    #[arg(long, value_name = "FILE", default_value = "/etc/keyhole/rotator.toml")]
+    #[arg(long, value_name = "FILE", default_value = SETTINGS)]
     file: PathBuf,
     /// Credentials file of the rotator [default: /etc/keyhole/rotator.operator, if it exists]
     #[arg(long, value_name = "FILE")]

@@ -7,6 +7,8 @@
 
 mod added;
 pub(super) mod containers;
+mod database_settings;
+mod databases;
 pub(super) mod extension;
 pub(super) mod line;
 mod model;

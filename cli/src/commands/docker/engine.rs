@@ -46,6 +46,14 @@ impl DockerEngine {
         })
     }
 
+    /// The options with which the docker command reaches this engine.
+    pub(super) fn options(&self) -> Vec<OsString> {
+        match self {
+            Self::Socket(path) => vec![format!("--host=unix://{}", path.display()).into()],
+            Self::Remote(options) => options.clone(),
+        }
+    }
+
     async fn connect(&self) -> io::Result<UnixStream> {
         match self {
             Self::Socket(path) => UnixStream::connect(path).await,

@@ -94,6 +94,12 @@ fn wrap_health_check(container: &mut Value, image: &Value, launcher: &[Value]) {
     container["Healthcheck"] = check;
 }
 
+/// The launcher and its options, without `--`. `None` if the container has no variables from Keyhole.
+pub(super) fn prefix(container: &Value) -> Option<&[Value]> {
+    let words = items(&container["Config"]["Entrypoint"]).split(|word| word == "--").next()?;
+    (words.first()? == PATH).then_some(words)
+}
+
 /// Prepares a command in a running container, with the container's variables.
 pub(super) async fn exec(
     session: &DockerSession,
@@ -102,10 +108,7 @@ pub(super) async fn exec(
 ) -> Result<Response, Failure> {
     let container =
         session.engine.get(&format!("/containers/{id}/json")).await?.unwrap_or_default();
-    let entry_point = items(&container["Config"]["Entrypoint"]);
-    if entry_point.first().is_none_or(|program| program != PATH) {
-        return session.forward(request).await;
-    }
+    let Some(launcher) = prefix(&container) else { return session.forward(request).await };
     let (mut parts, body) = request.into_parts();
     let mut exec = read_json(body).await?;
     if !items(&exec["Cmd"]).is_empty() {
@@ -113,8 +116,7 @@ pub(super) async fn exec(
             kept: set_names(&exec).map(str::to_owned).collect(),
             ..Default::default()
         };
-        let mut command: Vec<Value> =
-            entry_point.iter().take_while(|word| *word != "--").cloned().collect();
+        let mut command = launcher.to_vec();
         command.extend(own.options().into_iter().map(Value::from));
         command.push(json!("--"));
         command.extend_from_slice(items(&exec["Cmd"]));

@@ -13,6 +13,8 @@ const FOLDER: &str = "/run/secrets";
 const LINKED_FOLDER: &str = "/var/run/secrets";
 /// The folder of a task with the files that a container has outside [`FOLDER`].
 const ELSEWHERE: &str = ".elsewhere";
+/// The directory of a task with the files that only variables need.
+const VARIABLES: &str = ".variables";
 /// So much of a name fits before its digest, for secrets and for services.
 const MAX_STEM_BYTES: usize = 54;
 
@@ -51,7 +53,7 @@ pub(super) struct FileTarget {
 impl FileTarget {
     /// The place of a file that exists only for a variable.
     pub(super) fn for_variable(name: &str) -> Result<Self, TargetError> {
-        Self::of(&format!(".variables/{name}"))
+        Self::of(&format!("{VARIABLES}/{name}"))
     }
 
     /// Reads Docker's `target`, which is absolute or begins in `/run/secrets`.
@@ -64,6 +66,10 @@ impl FileTarget {
             Err(error) => Err(error),
         }
     }
+}
+
+pub(super) fn is_for_variable(target: &str) -> bool {
+    is_in(VARIABLES, target)
 }
 
 /// An absolute path without empty parts.

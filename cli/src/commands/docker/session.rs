@@ -21,7 +21,7 @@ pub(super) struct DockerSession {
     /// The engine, which answers whatever Keyhole does not.
     pub(super) engine: DockerEngine,
     /// How to connect to the manager. The caller's own rights count.
-    global: GlobalOptions,
+    pub(super) global: GlobalOptions,
     /// `Some` if nothing may be changed.
     pub(super) rehearsal: Option<Rehearsal>,
     /// Whether a few characters of an id find a secret, as a person at `docker secret inspect` expects.

@@ -20,7 +20,7 @@ use crate::options::global::GlobalOptions;
 use crate::terminal::failure::Failure;
 
 /// The credentials file of a rotator, if no other one was named.
-pub(super) const OPERATOR: &str = "/etc/keyhole/rotator.operator";
+pub(in crate::commands) const OPERATOR: &str = "/etc/keyhole/rotator.operator";
 /// The certificate of a running rotator is renewed at least once in this time.
 const MAX_RENEWAL_INTERVAL: Duration = Duration::from_secs(6 * 60 * 60);
 /// The time between two reports that the rotator runs.

@@ -15,20 +15,20 @@ use tonic::Code;
 use crate::client::bundle::{CredentialBundle, NewFile};
 use crate::client::connection;
 use crate::client::manager::{ManagerClient, about, object};
-use crate::client::secrets::apply;
+use crate::client::secrets::{apply, remove};
 use crate::options::global::GlobalOptions;
 use crate::terminal::failure::Failure;
 
 /// The service whose secrets the unit `keyhole-rotator` gets.
-const SERVICE: &str = "rotator";
+pub(in crate::commands) const SERVICE: &str = "rotator";
 /// The label of the rotator's own login, with the name of the secret that it is for.
-pub(super) const LABEL: &str = "keyhole.rotator";
+pub(in crate::commands) const LABEL: &str = "keyhole.rotator";
 /// The lifetime of the rotator's certificates, which it renews by itself.
 const CERTIFICATE_SECONDS: u64 = 90 * 24 * 60 * 60;
 
 /// One secret that the rotator of this machine rotates.
 pub(in crate::commands) struct Registration {
-    secret: SecretName,
+    pub(in crate::commands) secret: SecretName,
     node_socket: PathBuf,
     /// The name of the secret with the rotator's own login.
     pub(in crate::commands) login: String,
@@ -108,6 +108,23 @@ impl Registration {
         let request = v1::ApplySecretsRequest { labels, ..Default::default() };
         apply(manager, [Ok((self.login.clone(), login))], request).await?;
         grant(manager, &self.login, &self.hostname).await
+    }
+
+    pub(in crate::commands) async fn remove_login(
+        &self,
+        manager: &mut ManagerClient,
+        login: &v1::SecretInfo,
+    ) -> Result<(), Failure> {
+        if login.services.iter().any(|service| service == SERVICE) {
+            let secret_rm = vec![self.login.clone()];
+            let request = v1::UpdateServiceRequest {
+                service: SERVICE.to_owned(),
+                secret_rm,
+                ..Default::default()
+            };
+            manager.api.update_service(request).await?;
+        }
+        remove(manager, &self.login).await.map(drop)
     }
 }
 

@@ -34,14 +34,18 @@ pub(in crate::commands) fn interval(time: Duration) -> String {
     format!("{}{unit}", seconds / length)
 }
 
-/// Creates the missing directories above a file.
-pub(in crate::commands) fn create_parent(file: &Path) -> Result<(), Failure> {
-    let missing = file.parent().filter(|parent| !parent.as_os_str().is_empty() && !parent.exists());
-    let Some(parent) = missing else { return Ok(()) };
-    create_parent(parent)?;
-    fs::create_dir_all(parent)
-        .and_then(|()| fs::set_permissions(parent, Permissions::from_mode(0o755)))
-        .map_err(|error| unwritten(parent, &error))
+pub(super) fn create_parent(file: &Path) -> Result<(), Failure> {
+    file.parent().map_or(Ok(()), create_directory)
+}
+
+pub(in crate::commands) fn create_directory(path: &Path) -> Result<(), Failure> {
+    if path.as_os_str().is_empty() || path.exists() {
+        return Ok(());
+    }
+    create_parent(path)?;
+    fs::create_dir_all(path)
+        .and_then(|()| fs::set_permissions(path, Permissions::from_mode(0o755)))
+        .map_err(|error| unwritten(path, &error))
 }
 
 pub(super) fn append(path: &Path, text: &str) -> Result<(), Failure> {

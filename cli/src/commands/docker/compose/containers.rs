@@ -107,6 +107,22 @@ pub(in crate::commands::docker) async fn start(
         .ok()
         .flatten()
         .unwrap_or_default();
+    let answer = start_with_values(session, project, &container, request).await?;
+    let database = project.and_then(|project| project.database_in(&container["Config"]["Labels"]));
+    if let Some(database) = database
+        && answer.status().is_success()
+    {
+        database.set_up(session, id).await?;
+    }
+    Ok(answer)
+}
+
+async fn start_with_values(
+    session: &DockerSession,
+    project: Option<&ComposeProject>,
+    container: &Value,
+    request: Request,
+) -> Result<Response, Failure> {
     let labels = &container["Config"]["Labels"];
     let name = text(&labels[SERVICE_LABEL]);
     let service = keyhole_name(text(&labels[PROJECT_LABEL]), name);
@@ -118,6 +134,12 @@ pub(in crate::commands::docker) async fn start(
         return session.forward(request).await;
     }
     let wanted = project.and_then(|project| project.model.services.get(name)?.as_ref().ok());
+    if let Some(project) = project
+        && wanted.is_some_and(|service| service.databases().next().is_some())
+    {
+        let _changing = session.changing.lock().await;
+        project.prepare_once(session, &name.to_owned()).await?;
+    }
     let is_current =
         wanted.is_some_and(|it| labels[FILES_LABEL] == it.files_label()) && !is_one_off(labels);
     let stage = if is_current { ContainerStage::Replaced } else { ContainerStage::Replacing };

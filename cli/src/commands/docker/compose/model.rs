@@ -15,6 +15,7 @@ use serde_json::{Value, json};
 use super::extension::{self, Settings};
 use super::source::{ValueSource, secret_name};
 use super::variables;
+use crate::commands::docker::database::Database;
 use crate::commands::docker::http::{items, text};
 use crate::commands::docker::layout::{self, FileTarget, VolumeMount, project_volume, unique_name};
 use crate::commands::docker::record::{FileAccess, ServiceRecord, WantedFile};
@@ -34,6 +35,8 @@ pub(super) struct ComposeService {
     pub(super) sources: BTreeMap<String, ValueSource>,
     pub(super) volumes: Vec<VolumeMount>,
     pub(super) environment: Environment,
+    /// The databases whose logins it has, and that are not in its own `depends_on`.
+    dependencies: Vec<String>,
 }
 
 /// The targets of the grants that operators have added, by the name of the service in Keyhole.
@@ -104,9 +107,13 @@ impl ProjectModel {
             let labels = json!({FILES_LABEL: service.files_label()});
             let mounts: Value = service.volumes.iter().map(mount).collect();
             services += &format!(
-                "  {}: {{secrets: !reset [], labels: {labels}, volumes: {mounts}}},\n",
+                "  {}: {{secrets: !reset [], labels: {labels}, volumes: {mounts}",
                 json!(key)
             );
+            if !service.dependencies.is_empty() {
+                services += &format!(", depends_on: {}", json!(service.dependencies));
+            }
+            services += "},\n";
         }
         format!("volumes: {volumes}\nservices: {{\n{services}  }}\n").replace('$', "$$")
     }
@@ -169,7 +176,45 @@ impl ComposeService {
             &Vec::from_iter(places.iter().chain(added)),
             &other_mounts(service),
         );
-        Ok(Self { keyhole, record, sources, volumes, environment })
+        let mut this =
+            Self { keyhole, record, sources, volumes, environment, dependencies: Vec::new() };
+        let servers = this.databases().map(|database| database.service.clone());
+        this.dependencies =
+            servers.filter(|server| service["depends_on"][server].is_null()).collect();
+        this.ignore_reads_of_whole_logins();
+        Ok(this)
+    }
+
+    pub(super) fn databases(&self) -> impl Iterator<Item = &Database> {
+        self.sources.values().filter_map(|source| match source {
+            ValueSource::Database(database) => Some(database),
+            _ => None,
+        })
+    }
+
+    /// A variable makes each rotation restart the containers. Their application never reads the whole login, so
+    /// a person's `cat` would count as its last read for ever, and keep that password valid.
+    fn ignore_reads_of_whole_logins(&mut self) {
+        if !self
+            .record
+            .on_rotate
+            .as_ref()
+            .is_some_and(|action| action.parse().is_ok_and(OnRotate::is_restart))
+        {
+            return;
+        }
+        let in_variables =
+            self.record.files.iter().filter(|file| layout::is_for_variable(&file.target));
+        let mut logins: BTreeSet<String> = in_variables.map(|file| file.secret.clone()).collect();
+        logins.retain(|secret| matches!(self.sources[secret], ValueSource::Database(_)));
+        for file in self
+            .record
+            .files
+            .iter_mut()
+            .filter(|file| file.field.is_none() && logins.contains(&file.secret))
+        {
+            file.reads.get_or_insert_with(|| ReadPattern::EachUse.record());
+        }
     }
 
     /// The value of [`FILES_LABEL`]. It has only what the compose file says, so a `chmod` replaces nothing.

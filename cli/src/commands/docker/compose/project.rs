@@ -9,11 +9,13 @@ use tokio::process::Command;
 use tokio::sync::Mutex;
 
 use super::added::added_targets;
+use super::databases::awaits_database;
 use super::line::PROJECT;
 use super::model::{ComposeService, FILES_LABEL, ProjectModel};
 use super::resolver::{ComposeResolver, parse};
 use super::source::{ValueSource, is_external};
 use super::values;
+use crate::commands::docker::database;
 use crate::commands::docker::http::{items, refused};
 use crate::commands::docker::layout::is_volume_of;
 use crate::commands::docker::plan::{
@@ -103,6 +105,7 @@ impl ComposeProject {
         if line.has_flag(&["--no-deps"]) && !line.services.is_empty() {
             names.retain(|name| line.services.contains(name));
         }
+        self.prepare_databases(session, &names).await?;
         self.prepare(session, &names).await?;
         session.warn_if_failed(self.retire_others(session).await);
         Ok(())
@@ -120,6 +123,9 @@ impl ComposeProject {
         let mut values = SecretValues::new();
         for name in names {
             let Some(service) = self.service(name)? else { continue };
+            if awaits_database(session, service).await? {
+                continue;
+            }
             let is_outdated = |labels: &Value| {
                 labels[SERVICE_LABEL] == **name
                     && !is_one_off(labels)
@@ -155,6 +161,18 @@ impl ComposeProject {
         Ok(())
     }
 
+    /// Prepares a service, unless this command has done so.
+    pub(super) async fn prepare_once(
+        &self,
+        session: &DockerSession,
+        name: &String,
+    ) -> Result<(), Failure> {
+        if !self.stages.lock().await.contains_key(name) {
+            self.prepare(session, &[name]).await?;
+        }
+        Ok(())
+    }
+
     /// Gives a service the grants for its new containers. Returns what it had, if that is something else.
     pub(super) async fn before_create(
         &self,
@@ -163,9 +181,7 @@ impl ComposeProject {
         name: &String,
     ) -> Result<Option<ServicesBefore>, Failure> {
         let Some(service) = self.service(name)? else { return Ok(None) };
-        if !self.stages.lock().await.contains_key(name) {
-            self.prepare(session, &[name]).await?;
-        }
+        self.prepare_once(session, name).await?;
         if self.stages.lock().await.get(name) != Some(&ContainerStage::Undecided) {
             return Ok(None);
         }
@@ -193,7 +209,7 @@ impl ComposeProject {
                     SecretKind::Template { inputs: inputs.clone() }
                 }
                 ValueSource::Generated => SecretKind::Generated,
-                ValueSource::External => SecretKind::External,
+                ValueSource::External | ValueSource::Database(_) => SecretKind::External,
             };
             Ok(WantedSecret {
                 name: name.clone(),
@@ -272,8 +288,8 @@ pub(in crate::commands::docker) async fn after_down(
     retire(&mut keyhole, &project, |service| !used.iter().any(|it| is_volume_of(it, service)))
         .await?;
     if removes_secrets {
-        let mut secrets =
-            keyhole.manager.api.list_secrets(v1::ListRequest {}).await?.into_inner().secrets;
+        let all = keyhole.manager.api.list_secrets(v1::ListRequest {}).await?.into_inner().secrets;
+        let mut secrets = Vec::from_iter(&all);
         secrets.retain(|secret| {
             secret.labels.get(PROJECT_LABEL) == Some(&project)
                 && !config.as_ref().is_some_and(|config| is_external(config, &secret.name))
@@ -283,6 +299,7 @@ pub(in crate::commands::docker) async fn after_down(
         for secret in secrets {
             session.warn_if_failed(keyhole.remove_secret(&secret.id).await);
         }
+        database::remove_unused(session, &project, &all).await?;
     }
     Ok(())
 }

@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 use keyhole_domain::ParsedTemplate;
 use serde_json::Value;
 
+use super::database_settings;
 use super::extension::{self, Settings};
+use crate::commands::docker::database::Database;
 use crate::commands::docker::http::{items, text};
 
 /// The source of a secret in the top-level `secrets:`.
@@ -19,18 +21,23 @@ pub(super) enum ValueSource {
         inputs: BTreeMap<String, String>,
     },
     Generated,
+    Database(Database),
     External,
 }
 
 /// The name of the secret with this key. With `x-keyhole`, an external secret is the project's own.
 pub(super) fn secret_name(config: &Value, key: &str) -> Result<String, String> {
     let secret = &config["secrets"][key];
-    let has_settings =
-        secret[extension::KEY].as_object().is_some_and(|settings| !settings.is_empty());
     match secret["name"].as_str().ok_or("it is not defined")? {
-        name if name == key && has_settings => Ok(format!("{}_{key}", text(&config["name"]))),
+        name if name == key && has_settings(secret) => {
+            Ok(format!("{}_{key}", text(&config["name"])))
+        }
         name => Ok(name.to_owned()),
     }
+}
+
+fn has_settings(secret: &Value) -> bool {
+    secret[extension::KEY].as_object().is_some_and(|settings| !settings.is_empty())
 }
 
 /// As [`secret_name`], but only if the service lists the secret. Docker Compose drops unlisted ones.
@@ -50,14 +57,19 @@ pub(super) fn is_external(config: &Value, name: &str) -> bool {
 impl ValueSource {
     pub(super) fn parse(config: &Value, service: &Value, key: &str) -> Result<Self, String> {
         let secret = &config["secrets"][key];
-        let settings = Settings::below(secret, &["generate", "template"])?;
-        settings.allow_one_of(&["generate", "template"])?;
+        let settings =
+            Settings::below(secret, &["at", "database", "every", "generate", "template"])?;
+        for key in ["database", "every", "at"] {
+            settings.allow_one_of(&["generate", "template", key])?;
+        }
         let source = if secret["external"] != true {
             Self::from_docker_keys(secret)?
         } else if settings.is_true("generate")? {
             Self::Generated
         } else if let Some(text) = settings.text("template")? {
             Self::template(config, service, text).map_err(|why| settings.error("template", &why))?
+        } else if has_settings(secret) {
+            Self::Database(database_settings::parse(config, &secret_name(config, key)?, &settings)?)
         } else {
             return Ok(Self::External);
         };

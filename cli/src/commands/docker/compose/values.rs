@@ -27,7 +27,7 @@ pub(super) async fn read(
             SecretBytes::joined(&[text.as_bytes()]).map_err(Failure::new)?
         }
         ValueSource::Generated => generate()?,
-        ValueSource::External => return Ok(None),
+        ValueSource::External | ValueSource::Database(_) => return Ok(None),
     }))
 }
 

@@ -72,6 +72,7 @@ fn file_for(
     let place = FileTarget::for_variable(name).map_err(|_| "this is not a valid name")?;
     let mut file = WantedFile::new(secret.to_owned(), place.target.to_string(), listed.access);
     file.field = field.map(str::to_owned);
+    file.reads.clone_from(&listed.reads);
     let path = place.path.clone();
     files.push((file, place));
     Ok(path)
