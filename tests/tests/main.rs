@@ -16,6 +16,7 @@ mod cli_bad_input;
 mod cli_contract;
 mod cli_terminal;
 mod compose;
+mod compose_database;
 mod compose_second_day;
 mod containers;
 mod copies;

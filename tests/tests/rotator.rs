@@ -25,7 +25,7 @@ const ROLES: &str =
 const CLIENTS: &str = r#"PATH=$(echo /usr/lib/postgresql/*/bin):$PATH
     for client in $(seq "$2"); do
         while [ ! -e "$1/stop" ]; do
-            PGSERVICEFILE="$0" PGSERVICE=db psql -qtAc 'SELECT 1' >/dev/null 2>>"$1/failed" && echo >>"$1/done"
+            PGSERVICEFILE="$0" PGSERVICE=db psql -qtAc 'SELECT pg_sleep(0.1)' >/dev/null 2>>"$1/failed" && echo >>"$1/done"
             sleep 2
         done &
     done
@@ -120,6 +120,14 @@ impl Shop {
         file
     }
 
+    /// Starts a task that logs in once and stays idle, like a pool.
+    fn session(&self, service: &str) -> Daemon {
+        let mut command = self.machine.node.command(["run", "--service", service, "--"]);
+        command.args(["psql", "service=db", "-c", "SELECT pg_sleep(999)"]);
+        command.env("PGSERVICEFILE", self.machine.at("db"));
+        Daemon::start(self.machine.node.ground(), service, command)
+    }
+
     /// Starts a rotator as a task, with an operator's certificate.
     fn rotator(&self) -> Daemon {
         let mut command = self.machine.node.command(["run", "--service", "rotator", "--"]);
@@ -198,7 +206,7 @@ fn no_login_fails_while_a_password_rotates_and_the_old_one_is_refused() {
 
 /// One client reads only a template, and the other one takes user and password from a file each.
 const TEMPLATE_CLIENTS: &str = r#"PATH=$(echo /usr/lib/postgresql/*/bin):$PATH
-    log_in() { psql -qtAc 'SELECT 1' "$@" >/dev/null 2>>"$folder/failed" && echo >>"$folder/done"; }
+    log_in() { psql -qtAc 'SELECT pg_sleep(0.1)' "$@" >/dev/null 2>>"$folder/failed" && echo >>"$folder/done"; }
     folder=$1; while [ ! -e "$1/stop" ]; do (log_in "$(cat "$0/url")"); sleep 0.3; done &
     while [ ! -e "$1/stop" ]; do
         (cd "$0/.set" && PGPASSWORD=$(cat db_password) log_in -h 127.0.0.1 -p $2 -U "$(cat db_user)" shop); sleep 0.3
@@ -364,10 +372,7 @@ fn an_open_session_keeps_no_password_alive_but_a_copy_does() {
     shop.machine.service("pool", &["source=db,reads=each-use"]);
     shop.machine.service("installed", &["db"]);
     let copy = shop.read("installed");
-    let mut command = shop.machine.node.command(["run", "--service", "pool", "--"]);
-    command.args(["psql", "service=db", "-c", "SELECT pg_sleep(999)"]);
-    command.env("PGSERVICEFILE", shop.machine.at("db"));
-    let _pool = Daemon::start(shop.machine.node.ground(), "pool", command);
+    let _pool = shop.session("pool");
     let sessions =
         || shop.as_admin("SELECT count(*) FROM pg_stat_activity WHERE usename = 'shop_a'");
     shop.machine.until("the session", || sessions() == "1");
@@ -380,7 +385,7 @@ fn an_open_session_keeps_no_password_alive_but_a_copy_does() {
         other => Err(other),
     });
     shop.ask(&copy, "db", "SELECT 1").unwrap();
-    shop.read("installed");
+    let _session = shop.session("installed");
     // A try with the old password would be a login, and keep it alive.
     wait::until_within(MINUTE, "the end of the old password", || {
         let has_ended =
@@ -388,6 +393,45 @@ fn an_open_session_keeps_no_password_alive_but_a_copy_does() {
         has_ended.then_some(()).ok_or_else(|| shop.list("{{.Problem}}"))
     });
     assert_eq!(sessions(), "1");
+}
+
+#[test]
+#[ignore = "needs root"]
+fn the_old_password_stays_until_somebody_logs_in_with_the_new_one() {
+    let shop = Shop::open();
+    let file = shop.folder.join("rotator.toml");
+    // The rotator's own logins at each comparison must not count.
+    fs::write(&file, fs::read_to_string(&file).unwrap() + "compare = \"1s\"\n").unwrap();
+    let _rotator = shop.rotator();
+    let Machine { cluster, node } = &shop.machine;
+    shop.machine.until("the first credential", || shop.list("{{.Version}}") == "1\n");
+    shop.machine.service("pool", &["source=db,reads=each-use"]);
+    let _pool = shop.session("pool");
+    let sessions = "SELECT count(*) FROM pg_stat_activity WHERE usename = 'shop_a'";
+    shop.machine.until("the session", || shop.as_admin(sessions) == "1");
+    shop.machine.service("broken", &["db"]);
+    shop.read("broken");
+    let mut command = node.command(["run", "--service", "broken", "--", "sh", "-c"]);
+    command.args([r#"while sleep 0.2; do : <"$0"; done"#, &shop.machine.at("db")]);
+    let _broken = Daemon::start(node.ground(), "broken", command);
+
+    // The second rotation needs shop_a, whose session from its first turn proves nothing.
+    for (old, role) in [(1, "shop_a\n"), (2, "shop_b\n")] {
+        let ran = cluster.keyhole(["secret", "rotate", "db"]);
+        assert!(ran.code == 0 && ran.stderr.contains("no login with it was seen"), "{ran:?}");
+        assert_eq!(shop.list("{{.Old}}"), role);
+        let status = cluster.keyhole(["status", "--format", "json"]).stdout;
+        assert!(
+            status.contains("no_login") && status.contains(&format!("--to {old} db")),
+            "{status}"
+        );
+    }
+    let _working = shop.session("pool");
+    wait::until_within(2 * MINUTE, "the revocation", || match shop.list("{{.Old}}") {
+        old if old == "\n" => Ok(()),
+        old => Err(old),
+    });
+    assert!(!cluster.keyhole(["status"]).stdout.contains("NO LOGIN"));
 }
 
 #[test]
@@ -463,8 +507,7 @@ fn status_names_the_login_of_the_old_role_until_it_ends() {
         let ran = add(&wrong);
         assert!(ran.code != 0 && ran.stderr.contains(wanted), "{}", ran.stderr);
     }
-    // Only the SQL of the last call counts, and `--adopt` keeps the login.
-    assert_eq!(add(&["--like=shop"]).code, 0);
+    // `--adopt` keeps the login.
     let ran = add(&["--like=shop", "--adopt"]);
     assert_eq!(ran.code, 0, "{}", ran.stderr);
     shop.as_admin(&ran.stdout);
@@ -477,6 +520,9 @@ fn status_names_the_login_of_the_old_role_until_it_ends() {
         status.contains("the old role shop can log in").then_some(()).ok_or(status)
     };
     wait::until("the reminder", is_named);
+    let again = add(&["--like=shop"]);
+    assert!(again.code == 0 && again.stdout.contains("CREATE ROLE"), "{again:?}");
+    // Nobody has run that SQL, and the rotator still logs in.
     let ran = shop.machine.cluster.keyhole(["secret", "rotate", "--now", "db"]);
     assert!(ran.code == 0 && ran.stderr.contains("the old role shop"), "{}", ran.stderr);
     wait::until("the reminder after a rotation", is_named);

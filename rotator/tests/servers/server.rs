@@ -106,6 +106,10 @@ fn newest_postgres() -> PathBuf {
 impl Server {
     /// Starts a server with the administrator `keyhole`, who has only the rights that the work needs.
     pub(crate) fn start(kind: Kind) -> Self {
+        Self::start_with(kind, &[])
+    }
+
+    pub(crate) fn start_with(kind: Kind, options: &[&str]) -> Self {
         let folder = tempfile::tempdir().unwrap();
         fs::set_permissions(folder.path(), fs::Permissions::from_mode(0o711)).unwrap();
         let own = folder.path().join("server");
@@ -125,6 +129,7 @@ impl Server {
             Kind::Redis => redis(&own, &host),
         };
         let mut child = command
+            .args(options)
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())

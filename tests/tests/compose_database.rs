@@ -1,0 +1,256 @@
+//! `x-keyhole: {database: …}`, with a real systemd, Docker and database, and the packaged rotator in its sandbox.
+
+use std::fs;
+use std::time::Duration;
+
+use keyhole_tests::systemd::Systemd;
+use keyhole_tests::{Ground, wait};
+
+use crate::systemd::DOCKER;
+
+/// Longer than the rotator's pause, its watch and the start of a database together.
+const STEP_TIMEOUT: Duration = Duration::from_secs(150);
+
+/// `web` gets variables and restarts. `reader` reads its file for each request.
+const PROJECT: &str = r#"
+name: shop
+x-base: &base {restart: always, stop_signal: SIGKILL, volumes: ["/usr:/usr:ro", ".:/project"]}
+services:
+  db:
+    <<: *base
+    volumes: ["/usr:/usr:ro", "./dumps:/docker-entrypoint-initdb.d"]
+    secrets: [db_admin]
+  web:
+    <<: *base
+    image: shop
+    secrets: [db_login]
+    deploy: {update_config: {monitor: 1s}}
+  reader:
+    <<: *base
+    image: shop
+    command: sh -c 'while sleep 0.5; do sh /project/request "$$(cat /run/secrets/db_login)" || echo failed; done'
+    secrets: [{source: db_login, x-keyhole: {field: url, reads: each-use}}]
+secrets:
+  db_admin: {external: true, x-keyhole: {generate: true}}
+  db_login: {external: true, x-keyhole: {database: db, every: 30d, at: "03:00"}}
+volumes: {data: {}}
+"#;
+
+struct Server {
+    /// What the project has for this server.
+    settings: &'static str,
+    /// Logs in with the URL in `$1`, and runs `$2` or prints its user.
+    request: &'static str,
+    /// Runs in the server's container.
+    dump: &'static str,
+}
+
+const POSTGRES: Server = Server {
+    settings: r#"
+services:
+  db:
+    image: postgres:17
+    environment: {POSTGRES_USER: shop, POSTGRES_PASSWORD_FILE: /run/secrets/db_admin}
+    volumes: ["data:/var/lib/postgresql/data"]
+  web:
+    x-keyhole: {env: {DATABASE_URL: {secret: db_login, field: url}}, on-rotate: restart}
+"#,
+    request: r#"psql -qtA "$1" -c "${2:-SELECT session_user}""#,
+    dump: "pg_dump -U shop",
+};
+
+const MARIADB: Server = Server {
+    settings: r#"
+services:
+  db:
+    image: mariadb:11
+    stop_signal: SIGTERM
+    environment: {MARIADB_DATABASE: shop}
+    volumes: ["data:/var/lib/mysql"]
+    x-keyhole: {env: {MARIADB_ROOT_PASSWORD: db_admin}}
+  web:
+    command: >-
+      sh -c 'while sleep 0.5; do MYSQL_PWD=$$WORDPRESS_DB_PASSWORD mariadb -N -h $$WORDPRESS_DB_HOST
+      -u $$WORDPRESS_DB_USER $$WORDPRESS_DB_NAME -e "DO SLEEP(0.1); SELECT CURRENT_USER()"; done'
+    x-keyhole:
+      on-rotate: restart
+      env:
+        WORDPRESS_DB_HOST: {secret: db_login, field: host}
+        WORDPRESS_DB_NAME: {secret: db_login, field: dbname}
+        WORDPRESS_DB_USER: {secret: db_login, field: user}
+        WORDPRESS_DB_PASSWORD: {secret: db_login, field: password}
+"#,
+    request: r#"login=${1#*//}; login=${login%@*}
+MYSQL_PWD=${login#*:} mariadb -N -h db -u "${login%:*}" shop -e "${2:-SELECT CURRENT_USER()}""#,
+    dump: r#"sh -c 'MYSQL_PWD=$MARIADB_ROOT_PASSWORD mariadb-dump shop'"#,
+};
+
+struct Project(Systemd);
+
+impl Project {
+    fn new(ground: &Ground, server: &Server) -> Self {
+        let systemd = Systemd::boot(ground, &[("dockerd.service", DOCKER)]);
+        systemd.ok("umask 022; mkdir -p /tmp/test/shop/dumps");
+        for (name, text) in [
+            ("compose.yaml", PROJECT),
+            ("compose.override.yaml", server.settings),
+            ("request", server.request),
+            ("databases", include_str!("../images/databases")),
+        ] {
+            fs::write(systemd.folder().join("shop").join(name), text).unwrap();
+        }
+        // A bridge has settings there. They belong to this machine's own network namespace.
+        systemd.ok(
+            "mount --bind /proc/sys/net /proc/sys/net && mount -o remount,bind,rw /proc/sys/net",
+        );
+        systemd.ok("keyhole cluster init --advertise 127.0.0.1:7070 && systemctl start dockerd");
+        systemd.ok(
+            "keyhole cluster backup -r $(age-keygen 2>/dev/null | age-keygen -y) /tmp/backup.age",
+        );
+        systemd.until("the engine", "docker version");
+        systemd.ok("bash /tmp/test/shop/databases import");
+        Self(systemd)
+    }
+
+    #[track_caller]
+    fn compose(&self, words: &str) -> String {
+        self.0.ok(&format!("cd /tmp/test/shop && umask 022 && keyhole docker compose {words}"))
+    }
+
+    fn url(&self) -> String {
+        self.0.ok("docker exec shop-reader-1 cat /run/secrets/db_login")
+    }
+
+    fn request(&self, url: &str, sql: &str) -> Result<String, String> {
+        let ran =
+            self.0.run(&format!("docker exec shop-reader-1 sh /project/request '{url}' '{sql}'"));
+        if ran.code == 0 { Ok(ran.stdout) } else { Err(ran.stderr) }
+    }
+
+    /// Waits until both applications work with the current login.
+    #[track_caller]
+    fn serves(&self) {
+        let since = self.0.ok("date +%s.%N");
+        wait::until_within(STEP_TIMEOUT, "the applications", || {
+            let url = self.0.run("docker exec shop-reader-1 cat /run/secrets/db_login").stdout;
+            let user = self.request(&url, "")?;
+            let log =
+                self.0.run(&format!("docker logs --since {} shop-web-1 2>&1", since.trim())).stdout;
+            log.ends_with(&user).then_some(()).ok_or(log)
+        });
+    }
+
+    #[track_caller]
+    fn rotate(&self) {
+        let old = self.url();
+        let said = self.0.ok("keyhole secret rotate --wait --wait-timeout 150s shop_db_login 2>&1");
+        assert!(said.contains("ended after"), "{said}");
+        let refusal = self.request(&old, "").unwrap_err();
+        assert!(
+            refusal.contains("authentication failed") || refusal.contains("Access denied"),
+            "{refusal}"
+        );
+        self.serves();
+    }
+
+    #[track_caller]
+    fn status_becomes_clean(&self) {
+        wait::until_within(STEP_TIMEOUT, "a clean status", || {
+            let status = self.0.run("keyhole status --check");
+            (status.code == 0 && !status.stdout.contains("NO LOGIN"))
+                .then_some(())
+                .ok_or(status.stdout)
+        });
+    }
+}
+
+fn goes_through_its_second_day(server: &Server) {
+    let ground = Ground::new();
+    let project = Project::new(&ground, server);
+    let machine = &project.0;
+    project.compose("up -d");
+    project.serves();
+    assert!(project.url().contains("@db:"));
+    let schema =
+        "CREATE TABLE t (n INT); INSERT INTO t VALUES (7); CREATE VIEW v AS SELECT n FROM t";
+    project.request(&project.url(), schema).unwrap();
+    let running = "docker ps -q; systemctl show -p User,MainPID keyhole-rotator; keyhole secret ls --format '{{.Version}}'";
+    let before = machine.ok(running);
+    assert!(before.contains("User=keyhole-rotator"), "{before}");
+    project.compose("up -d");
+    assert_eq!(machine.ok(running), before, "a second up changes nothing");
+
+    project.compose("exec -T web cat /run/secrets/db_login");
+    for _ in 0..3 {
+        project.rotate();
+        assert_eq!(project.request(&project.url(), "SELECT n FROM v").unwrap(), "7\n");
+    }
+    let log = machine.ok("docker logs shop-reader-1 2>&1");
+    assert!(log.lines().count() > 10 && !log.contains("failed"), "{log}");
+
+    project.compose(&format!("exec -T db {} > dumps/shop.sql", server.dump));
+    project.compose("down");
+    machine.ok("systemctl restart keyhole-rotator");
+    machine.until("the pause", "keyhole rotator ls | grep paused");
+    project.status_becomes_clean();
+    project.compose("up -d");
+    project.serves();
+
+    project.compose("down");
+    machine
+        .ok("docker volume rm shop_data && docker network prune -f && docker network create first");
+    project.compose("up -d");
+    assert_eq!(project.request(&project.url(), "SELECT n FROM v").unwrap(), "7\n");
+
+    machine.ok("systemctl restart dockerd keyhole-rotator");
+    project.serves();
+    project.rotate();
+    project.status_becomes_clean();
+
+    project.compose("down -v");
+    assert_eq!(machine.ok("keyhole secret ls --format '{{.Name}}'"), "shop_db_admin\n");
+    assert_eq!(machine.ok("ls /etc/keyhole/rotator.d; docker network ls -q -f name=keyhole"), "");
+    project.status_becomes_clean();
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_pooled_client_of_postgresql_gets_rotating_logins() {
+    goes_through_its_second_day(&POSTGRES);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn wordpress_with_mariadb_gets_rotating_logins() {
+    goes_through_its_second_day(&MARIADB);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn up_stops_if_the_administrator_cannot_log_in_and_a_crash_keeps_the_old_password() {
+    let ground = Ground::new();
+    let project = Project::new(&ground, &MARIADB);
+    let machine = &project.0;
+    machine.ok(r"sed -i 's/while sleep 0.5; do/[ $$WORDPRESS_DB_USER = shop_a ] || exit 1; &/' /tmp/test/shop/compose.override.yaml");
+    project.compose("up -d");
+    machine.ok("keyhole secret rotate --generate shop_db_admin");
+    let ran = machine.run("cd /tmp/test/shop && keyhole docker compose up -d");
+    assert!(
+        ran.code != 0 && ran.stderr.contains("the administrator cannot log in to service db"),
+        "{ran:?}"
+    );
+    project.serves();
+
+    // `reader` logs in with the new password, and `web` crashes.
+    let ran = machine.run("keyhole secret rotate --wait --wait-timeout 150s shop_db_login");
+    assert!(
+        ran.code == 1 && ran.stderr.contains("version 2 of shop_db_login does not work"),
+        "{ran:?}"
+    );
+    wait::until_within(STEP_TIMEOUT, "the rotator's verdict", || {
+        let list = machine.ok("keyhole rotator ls --format '{{.Problem}}'");
+        list.contains("has yet to be healthy").then_some(()).ok_or(list)
+    });
+    machine.ok("keyhole secret rollback --to 1 shop_db_login");
+    project.serves();
+}
