@@ -2,6 +2,7 @@
 
 use std::ffi::OsStr;
 use std::fmt;
+use std::io::{Write, stderr};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::process::Command;
@@ -63,7 +64,17 @@ impl Environment {
             let failed = |why: String| LaunchError(format!("--env-file {file}: {why}"));
             let content = files.read(file).map_err(failed)?;
             let variables = env_file::parse(&content).map_err(|error| failed(error.to_string()))?;
-            command.envs(variables.into_iter().filter(|(name, _)| !self.keeps(name)));
+            for (name, value) in variables {
+                if !self.keeps(&name) {
+                    command.env(name, value);
+                } else if std::env::var_os(&name).is_some_and(|own| own != value) {
+                    let name = name.display();
+                    let _closed = writeln!(
+                        stderr(),
+                        "{PROGRAM}: warning: the container's own {name} overrides that of {file}"
+                    );
+                }
+            }
         }
         for Variable { name, file } in &self.variables {
             if self.keeps(name.as_ref()) {

@@ -1,10 +1,11 @@
 //! Sets environment variables from the files of a task, for `keyhole run` and for containers.
 //!
-//! Invariant: either all variables are set, or the program does not start. No error has a value.
+//! Invariant: either all variables are set, or the application does not start. No error has a value.
 
 mod env_file;
 mod environment;
 mod files;
+mod health_check;
 mod variable;
 
 pub use environment::{Environment, LaunchError};

@@ -11,7 +11,7 @@ use std::process::{Command, ExitCode};
 use keyhole_launcher::{Environment, PROGRAM};
 
 const USAGE: &str = "usage: keyhole-launch [--env NAME=FILE]... [--env-file FILE]... [--keep NAME]... \
-    [--directory DIR] -- COMMAND [ARG]...";
+    [--directory DIR] [--health-check] -- COMMAND [ARG]...";
 
 fn main() -> ExitCode {
     let (code, why) = match prepare(std::env::args_os().skip(1)) {
@@ -37,12 +37,17 @@ fn main() -> ExitCode {
 fn prepare(mut words: impl Iterator<Item = OsString>) -> Result<Command, String> {
     let mut environment = Environment::default();
     let mut directory = PathBuf::from("/run/secrets");
+    let mut is_health_check = false;
     let mut next_text = || words.next().and_then(|word| word.into_string().ok()).ok_or(USAGE);
     loop {
         let word = next_text()?;
         let (option, value) = match word.split_once('=') {
             Some((option, value)) => (option, value.to_owned()),
             None if word == "--" => break,
+            None if word == "--health-check" => {
+                is_health_check = true;
+                continue;
+            }
             None => (word.as_str(), next_text()?),
         };
         match option {
@@ -57,6 +62,10 @@ fn prepare(mut words: impl Iterator<Item = OsString>) -> Result<Command, String>
     }
     let mut command = Command::new(words.next().ok_or("no command follows --")?);
     command.args(words);
-    environment.apply(&directory, &mut command).map_err(|error| error.to_string())?;
+    if is_health_check {
+        environment.apply_to_health_check(&directory, &mut command);
+    } else {
+        environment.apply(&directory, &mut command).map_err(|error| error.to_string())?;
+    }
     Ok(command)
 }

@@ -94,13 +94,19 @@ fn a_container_is_outdated_until_it_restarts_and_the_engine_has_no_value() {
         let mut web = json!({
             "secrets": ["db"],
             "logging": {"driver": "none"},
-            "healthcheck": {"test": "case $$PW in *two) touch /checked; esac", "interval": "500ms"},
+            "healthcheck": {"test": "case $$PW in *one) touch /checked; esac", "interval": "500ms"},
             "x-keyhole": {"env": {"PW": {"secret": "db", "field": "password"}}},
         });
         write_project(&shop, web.clone(), json!({"db": {"external": true}}));
         shop.ok("up --wait");
-        shop.machine.rotate("db", r#"{"password": "marker-two"}"#);
-        shop.sh("until [ -e /checked ]; do sleep 0.1; done");
+        // The check keeps the application's value, also if no variable could hold the new one.
+        for value in ["\0", "marker-two"] {
+            shop.machine.rotate("db", json!({"password": value}).to_string());
+            for _ in 0..2 {
+                shop.sh("busybox rm -f /checked");
+                shop.machine.until("a health check", || shop.sh("ls /").contains("checked"));
+            }
+        }
         let status = shop.machine.cluster.ok(["secret", "status", "db"]);
         assert!(status.contains("outdated") && status.contains("(variable)"), "{status}");
         assert_eq!(shop.sh("echo $PW"), "", "plain docker exec has no variables");

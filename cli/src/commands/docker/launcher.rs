@@ -41,6 +41,7 @@ pub(super) async fn add_to(
     launcher.extend(environment.options().into_iter().map(Value::from));
     launcher.push(json!("--"));
     wrap_command(container, &image["Config"], &launcher)?;
+    launcher.insert(1, json!("--health-check"));
     wrap_health_check(container, &image["Config"], &launcher);
     let volume = session
         .launcher_volume

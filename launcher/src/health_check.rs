@@ -1,0 +1,41 @@
+//! The variables of a health check. It has to judge the running application, and not a newer value.
+//!
+//! Otherwise one bad value would make every replica unhealthy, and a proxy would drop them all.
+
+use std::collections::BTreeSet;
+use std::ffi::{OsStr, OsString};
+use std::fs;
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+use std::process::Command;
+
+use crate::Environment;
+
+impl Environment {
+    /// As [`Self::apply`], but with the application's own values where `/proc` shows them. A variable that cannot
+    /// be set is left out, because the check may not need it.
+    pub fn apply_to_health_check(&self, directory: &Path, command: &mut Command) {
+        let is_complete = self.apply(directory, command).is_ok();
+        let mut names: BTreeSet<OsString> =
+            command.get_envs().map(|(name, _)| name.to_owned()).collect();
+        names.extend(self.variables.iter().map(|variable| variable.name().into()));
+        for entry in application_environment().unwrap_or_default().split(|byte| *byte == 0) {
+            let mut parts = entry.splitn(2, |byte| *byte == b'=').map(OsStr::from_bytes);
+            let (Some(name), Some(value)) = (parts.next(), parts.next()) else { continue };
+            // The names in a file that was refused are unknown.
+            if names.contains(name) || !is_complete && std::env::var_os(name).is_none() {
+                command.env(name, value);
+            }
+        }
+    }
+}
+
+/// `None` if the application runs as another user.
+fn application_environment() -> Option<Vec<u8>> {
+    let pids = match fs::read_to_string("/proc/1/comm").ok()?.trim_end() {
+        "docker-init" | "podman-init" => fs::read_to_string("/proc/1/task/1/children").ok()?,
+        crate::PROGRAM => return None,
+        _ => "1".to_owned(),
+    };
+    fs::read(format!("/proc/{}/environ", pids.split_whitespace().next()?)).ok()
+}
