@@ -58,7 +58,9 @@ fn variable(rest: &mut &[u8]) -> Result<(OsString, OsString), &'static str> {
     let value = word(rest)?;
     take_while(rest, |byte| b" \t\r".contains(&byte));
     if !matches!(rest, [] | [b'\n' | b'#', ..]) {
-        return Err("the value has a space outside quotes: in the template, add | sh");
+        return Err(
+            "the value has a space outside quotes: put it in single quotes, or in the template, add | sh",
+        );
     }
     check_value(name, &value)?;
     Ok((OsString::from_vec(name.to_vec()), OsString::from_vec(value)))
@@ -66,7 +68,7 @@ fn variable(rest: &mut &[u8]) -> Result<(OsString, OsString), &'static str> {
 
 fn word(rest: &mut &[u8]) -> Result<Vec<u8>, &'static str> {
     const SPECIAL: &[u8] = b"$`\\";
-    const EXPANDS: &str = r"the value has $, ` or \ outside single quotes, which a shell would replace: in the template, add | sh";
+    const EXPANDS: &str = r"the value has $, ` or \ outside single quotes, which a shell would replace: put it in single quotes, or in the template, add | sh";
     let mut value = Vec::new();
     loop {
         value.extend(take_while(rest, |byte| {
@@ -84,7 +86,9 @@ fn word(rest: &mut &[u8]) -> Result<Vec<u8>, &'static str> {
                     return Err(EXPANDS);
                 }
                 value.extend(quoted);
-                *rest = rest.get(1..).ok_or("a quote is not closed: in the template, add | sh")?;
+                *rest = rest.get(1..).ok_or(
+                    "a quote is not closed: put it in single quotes, or in the template, add | sh",
+                )?;
             }
             [b'$' | b'`' | b'\\', ..] => return Err(EXPANDS),
             _ => return Ok(value),

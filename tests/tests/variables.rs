@@ -134,6 +134,7 @@ fn a_compose_file_says_all_that_a_grant_can_and_mistakes_change_nothing() {
         let secrets = json!({"db": {"file": "db.json"}, "env": {"external": true, "x-keyhole": {"template": template}}});
         let user = json!({"source": "db", "target": "user", "x-keyhole": {"field": "user", "reads": "each-use"}});
         for (web, error) in [
+            (json!({"x-keyhol": {}}), "write x-keyhole"),
             (json!({"x-keyhole": {"envs": {}}}), r#"unknown key "envs""#),
             (json!({"x-keyhole": {"env": {"PW": "hunter2"}}}), "env.PW: it must name a secret"),
             (

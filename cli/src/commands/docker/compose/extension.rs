@@ -17,6 +17,9 @@ pub(super) struct Settings<'a> {
 impl<'a> Settings<'a> {
     /// The settings of a service, of a secret, or of a service's use of a secret.
     pub(super) fn below(parent: &'a Value, known: &[&str]) -> Result<Self, String> {
+        if let Some(key) = misspelt_key(parent) {
+            return Err(format!("unknown key {key:?}: write {KEY}"));
+        }
         Self::new(KEY.to_owned(), &parent[KEY], known)
     }
 
@@ -75,6 +78,14 @@ impl<'a> Settings<'a> {
     pub(super) fn error(&self, key: &str, why: &str) -> String {
         format!("{}.{key}: {why}", self.path)
     }
+}
+
+/// Docker Compose accepts any key that starts with `x-`.
+pub(super) fn misspelt_key(parent: &Value) -> Option<&String> {
+    parent
+        .as_object()?
+        .keys()
+        .find(|key| *key != KEY && strsim::osa_distance(&key.to_lowercase(), KEY) <= 1)
 }
 
 /// Whether the text of a compose file has the key below a service or a secret.

@@ -78,6 +78,7 @@ impl ProjectModel {
             if items(&service["secrets"]).is_empty()
                 && added.is_empty()
                 && service.get(extension::KEY).is_none()
+                && extension::misspelt_key(service).is_none()
             {
                 continue;
             }
