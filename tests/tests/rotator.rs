@@ -456,7 +456,11 @@ fn a_database_that_goes_back_in_time_is_repaired() {
         shop.ask(&shop.read("web"), "db", "SELECT 1")
     });
     assert_eq!(shop.list("{{.Version}}"), "3\n");
-    shop.ask(&first, "db", "SELECT 1").unwrap_err();
+    // If the restore falls into a comparison, only the next one sees the revived password.
+    wait::until_within(MINUTE, "the revocation", || match shop.ask(&first, "db", "SELECT 1") {
+        Err(refusal) if refusal.contains("authentication failed") => Ok(()),
+        other => Err(format!("{other:?}")),
+    });
 }
 
 #[test]
