@@ -130,14 +130,13 @@ fn a_worker_that_dies_long_after_the_certificate_ended_is_replaced_and_tasks_rea
         if said { Ok(()) } else { Err(trouble) }
     });
 
-    // Mount the data folder over itself, and make that mount read-only. The file system itself
-    // cannot be made read-only, because the running worker has files open for writing. The mount is
-    // removed with the node.
-    for options in ["bind", "remount,bind,ro"] {
-        let mut mount = Command::new("mount");
-        mount.args(["-o", options]).args([node.data(), node.data()]);
-        assert!(mount.status().unwrap().success(), "{mount:?}");
-    }
+    // A mount cannot become read-only while the worker writes through it. So prepare a read-only view
+    // where the worker does not look, and mount that over the data directory. It is removed with the node.
+    let script = r#"mkdir "$0.view" && mount --bind --make-private "$0" "$0.view" &&
+        mount -o remount,bind,ro "$0.view" && mount --bind "$0.view" "$0" && umount -l "$0.view""#;
+    assert!(Command::new("sh").args(["-c", script]).arg(node.data()).status().unwrap().success());
+    let refusal = std::fs::write(node.data().join("new"), "").unwrap_err();
+    assert_eq!(refusal.kind(), std::io::ErrorKind::ReadOnlyFilesystem);
     kill_worker(&node);
     assert_eq!(task.text(&pw).as_deref(), Ok("kept"));
     // When the clock is right again, the node connects without joining again.
