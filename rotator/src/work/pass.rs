@@ -1,15 +1,14 @@
-//! Looks after one secret: makes and ends its credentials, and compares them with the source.
-//!
-//! Invariant: the managers know before the source that a credential ends, and they know after the source
-//! that it has ended. So no rollback can fall between.
+//! One pass over a secret: compares its credentials with the source, and creates or revokes what is due.
+
+mod revoke;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use keyhole_domain::{MAX_PROBLEM_BYTES, SecretName};
-use keyhole_proto::v1::rotate_at_source_request::{Begin, End as MayEnd, Ended as Reported, Step};
-use keyhole_proto::v1::{CredentialInfo, RotateAtSourceReply, RotationInfo, UnprovenCredential};
+use keyhole_proto::v1::rotate_at_source_request::{Begin, Step};
+use keyhole_proto::v1::{RotateAtSourceReply, RotationInfo};
 use tokio::time::Instant;
 
 use super::logins::LoginWatch;
@@ -17,8 +16,7 @@ use super::parties::{ManagerError, Managers, Sources};
 use super::proof::LoginProof;
 use crate::config::Section;
 use crate::contract::{
-    CredentialUser, EndAnswer, EndRequest, ListRequest, MakeRequest, NewCredential, RunNumber,
-    SourceRequest, TestRequest, UsedRequest,
+    ListRequest, MakeRequest, NewCredential, RunNumber, SourceRequest, TestRequest,
 };
 use crate::rules::{self, Difference, DueStep};
 use crate::source;
@@ -46,17 +44,6 @@ enum Obstacle {
     /// This is no problem, because a very short login may have been missed.
     #[error("no login with the new credential was seen")]
     Unproven,
-}
-
-/// What stands behind the decision to end a credential.
-#[derive(Debug, Default)]
-struct Evidence {
-    /// For the audit.
-    text: String,
-    /// For the operator.
-    warnings: Vec<String>,
-    /// Whether programs may still have the credential, but make no use of it.
-    is_unused: bool,
 }
 
 /// The rotator's work on one secret. After a restart, it begins again without what it remembers here.
@@ -321,11 +308,7 @@ impl<M: Managers, S: Sources> SecretKeeper<M, S> {
                 self.problems.push(text);
                 return Ok(());
             }
-            Difference::Lost { version, id } => {
-                let evidence =
-                    Evidence { text: text.clone(), is_unused: true, ..Evidence::default() };
-                self.end_known(*version, id, false, evidence).await
-            }
+            Difference::Lost { version, id } => self.end_lost(*version, id, &text).await,
             Difference::Revived { version, id } => self.end_again(*version, id, &text).await,
             Difference::Unknown { id } => self.end_unknown(id).await,
         };
@@ -422,190 +405,6 @@ impl<M: Managers, S: Sources> SecretKeeper<M, S> {
         Ok(())
     }
 
-    async fn end(
-        &mut self,
-        version: u64,
-        id: &str,
-        decided: bool,
-        now: bool,
-        awaited: Option<(&CredentialInfo, u64)>,
-    ) -> Result<(), Obstacle> {
-        let evidence = match (now, decided) {
-            (true, _) => Evidence {
-                text: "an operator wanted its end at once".to_owned(),
-                ..Evidence::default()
-            },
-            (_, true) => Evidence {
-                text: "its end was decided before, and is done again".to_owned(),
-                ..Evidence::default()
-            },
-            _ => {
-                let (evidence, is_proven) =
-                    self.watch_both(version, id, awaited.map(|(new, _)| new)).await?;
-                match awaited {
-                    Some((new, until))
-                        if !is_proven && self.usage(version).await?.is_current_read =>
-                    {
-                        self.step(Step::Unproven(UnprovenCredential {
-                            version: new.version,
-                            until,
-                        }))
-                        .await?;
-                        return Err(Obstacle::Unproven);
-                    }
-                    _ => evidence,
-                }
-            }
-        };
-        self.end_known(version, id, now, evidence).await
-    }
-
-    /// The evidence about an old credential, and whether somebody has logged in with the `new` one.
-    async fn watch_both(
-        &mut self,
-        version: u64,
-        id: &str,
-        new: Option<&CredentialInfo>,
-    ) -> Result<(Evidence, bool), Obstacle> {
-        let Some(new) = new else { return Ok((self.evidence(version, id).await?, false)) };
-        let sources = Arc::clone(&self.sources);
-        let section = Arc::clone(&self.section);
-        let mut proof = std::mem::take(&mut self.proof);
-        let login = async { Ok(proof.find(&*sources, &section, new.version, &new.id).await?) };
-        let both = tokio::try_join!(self.evidence(version, id), login);
-        self.proof = proof;
-        let (mut evidence, is_proven) = both?;
-        if is_proven {
-            evidence.text += &format!("; somebody has logged in with {}", new.id);
-        }
-        Ok((evidence, is_proven))
-    }
-
-    /// What shows that nobody needs a credential. `version` is 0 if no stored version is known to have it.
-    async fn evidence(&mut self, version: u64, id: &str) -> Result<Evidence, Obstacle> {
-        let needed_by = self.usage(version).await?.needed_by;
-        let watch = self.section.watch;
-        let mut evidence = Evidence::default();
-        if needed_by.is_empty() {
-            evidence.text = format!("no program had it, and nobody has logged in for {watch} s");
-        } else {
-            let Some(end_after) = self.section.end_after else {
-                return Err(Obstacle::Needed(needed_by));
-            };
-            let start =
-                || LoginWatch::start(self.sources.clone(), self.section.clone(), id, end_after);
-            if self.watches.entry(id.to_owned()).or_insert_with(start).quiet() < end_after {
-                return Err(Obstacle::Needed(needed_by));
-            }
-            let time = humantime::format_duration(end_after);
-            evidence.text = format!("{needed_by}, but nobody has logged in with it for {time}");
-            evidence.warnings.push(evidence.text.clone());
-            evidence.is_unused = true;
-        }
-        let used = self
-            .ask(&UsedRequest { id: id.to_owned(), watch, settings: self.section.settings.clone() })
-            .await?;
-        if let Some(user) = used.by.iter().find(|user| user.logins > 0) {
-            return Err(Obstacle::Needed(format!("{} still logs in with it", user_name(user))));
-        }
-        if !used.exact {
-            evidence.text +=
-                "; the server was only sampled, so a very short login may have been missed";
-        }
-        for why in &used.unwatched {
-            evidence.text += &format!("; one server was down, and so not watched ({why})");
-        }
-        if !used.by.is_empty() {
-            let names: Vec<String> = used.by.iter().take(5).map(user_name).collect();
-            let open = format!("the sessions of {} stay open", names.join(", "));
-            evidence.text += &format!("; {open}");
-            evidence.warnings.push(open);
-        }
-        Ok(evidence)
-    }
-
-    async fn usage(&self, version: u64) -> Result<RotateAtSourceReply, ManagerError> {
-        let ask = MayEnd { version, only_ask: true, ..MayEnd::default() };
-        self.step(Step::End(ask)).await
-    }
-
-    async fn end_known(
-        &self,
-        version: u64,
-        id: &str,
-        now: bool,
-        evidence: Evidence,
-    ) -> Result<(), Obstacle> {
-        let Evidence { mut text, mut warnings, is_unused } = evidence;
-        // A program may have read it during the last look.
-        let reply = self
-            .step(Step::End(MayEnd { version, now, only_ask: false, unused: is_unused }))
-            .await?;
-        if !reply.needed_by.is_empty() {
-            return Err(Obstacle::Needed(reply.needed_by));
-        }
-        let ended = self.end_at_source(id, run_of(&reply)?, now).await?;
-        if ended.closed > 0 {
-            text += &format!("; {} sessions were closed", ended.closed);
-        }
-        for warning in ended.warnings {
-            text += &format!("; {warning}");
-            warnings.push(warning);
-        }
-        self.step(Step::Ended(Reported { version, evidence: text, warnings })).await?;
-        tracing::info!(secret = %self.name, version, credential = id, "ended a credential");
-        Ok(())
-    }
-
-    async fn end_again(&self, version: u64, id: &str, evidence: &str) -> Result<(), Obstacle> {
-        if self.end_undelivered(id).await? {
-            let report = Reported { version, evidence: evidence.to_owned(), warnings: Vec::new() };
-            self.step(Step::Ended(report)).await?;
-        }
-        Ok(())
-    }
-
-    async fn end_unknown(&mut self, id: &str) -> Result<(), Obstacle> {
-        let evidence = self.evidence(0, id).await?;
-        // Another rotator may have been making it.
-        let known = self.managers.known(&self.name).await?.unwrap_or_default();
-        if known.credentials.iter().any(|one| one.id == id && one.ended_at == 0) {
-            return Ok(());
-        }
-        match self.usage(0).await?.needed_by {
-            needed_by if needed_by.is_empty() || evidence.is_unused => {
-                self.end_undelivered(id).await.map(drop)
-            }
-            needed_by => Err(Obstacle::Needed(needed_by)),
-        }
-    }
-
-    /// Ends a credential that no version has. The new run keeps all older ones from delivering it. Returns
-    /// false if one of them was faster.
-    async fn end_undelivered(&self, id: &str) -> Result<bool, Obstacle> {
-        let reply = self.step(Step::Begin(Begin::default())).await?;
-        if reply.keep.iter().any(|kept| kept == id) {
-            return Ok(false);
-        }
-        self.end_at_source(id, run_of(&reply)?, false).await?;
-        Ok(true)
-    }
-
-    async fn end_at_source(
-        &self,
-        id: &str,
-        run: RunNumber,
-        now: bool,
-    ) -> Result<EndAnswer, source::Error> {
-        self.ask(&EndRequest {
-            id: id.to_owned(),
-            run,
-            now,
-            settings: self.section.settings.clone(),
-        })
-        .await
-    }
-
     async fn step(&self, step: Step) -> Result<RotateAtSourceReply, ManagerError> {
         self.managers.step(&self.name, step).await
     }
@@ -620,11 +419,6 @@ impl<M: Managers, S: Sources> SecretKeeper<M, S> {
 
 fn run_of(reply: &RotateAtSourceReply) -> Result<RunNumber, ManagerError> {
     reply.run.parse().map_err(|error| ManagerError::Refused(format!("{error}")))
-}
-
-fn user_name(user: &CredentialUser) -> String {
-    let program = if user.program.is_empty() { "a program" } else { &user.program };
-    format!("{program} from {}", user.from)
 }
 
 /// Nanoseconds since 1970.
