@@ -76,7 +76,7 @@ impl Machines {
         let machine = Systemd::boot(&ground, &[]);
         machine.ok(&format!("hostname {name}; mkdir /home/reader"));
         let images = include_str!("../images/databases");
-        fs::write(machine.folder().join("databases"), images).expect("the ground is ours");
+        fs::write(machine.folder().join("databases"), images).expect("the test owns the directory");
         let hub = self.first.as_ref().map_or(&machine, |first| &self.running[first].0);
         machine.plug_into(hub, &address);
         self.first.get_or_insert_with(|| name.to_owned());

@@ -73,8 +73,11 @@ async fn run_docker(mut words: DockerArguments, global: &GlobalOptions) -> Resul
     let run_secrets = RunSecrets::take_from(&mut words.rest)?.map(Arc::new);
     let is_deploy =
         words.verb() == "stack" && words.rest.iter().any(|it| it == "deploy" || it == "up");
-    let replayed =
-        if is_deploy { ReplayedFiles::of(&mut words.rest)? } else { ReplayedFiles::default() };
+    let replayed = if is_deploy {
+        ReplayedFiles::replace_pipes(&mut words.rest)?
+    } else {
+        ReplayedFiles::default()
+    };
     // Docker's client would drop the key without a word.
     if is_deploy
         && replayed.compose_files(&words.rest).iter().any(|file| extension::is_used_in(file))

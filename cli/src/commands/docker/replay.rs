@@ -23,7 +23,7 @@ pub(super) struct ReplayedFiles {
 
 impl ReplayedFiles {
     /// Puts copies in place of the pipes in these words.
-    pub(super) fn of(words: &mut [OsString]) -> Result<Self, Failure> {
+    pub(super) fn replace_pipes(words: &mut [OsString]) -> Result<Self, Failure> {
         let paths = SHELL_DESCRIPTORS.map(|number| format!("/dev/fd/{number}"));
         let pipes =
             paths.filter(|path| std::fs::metadata(path).is_ok_and(|it| it.file_type().is_fifo()));

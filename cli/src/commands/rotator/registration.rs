@@ -154,7 +154,8 @@ async fn extend_operator(
         }
         _ => {}
     }
-    let is_free = |name: &String| all.iter().all(|it| it.name != *name || Some(it) == known);
+    let is_free =
+        |name: &String| all.iter().all(|other| other.name != *name || Some(other) == known);
     let names = old
         .iter()
         .map(|old| old.operator.clone())
@@ -203,8 +204,8 @@ async fn grant(manager: &mut ManagerClient, admin: &str, hostname: &str) -> Resu
                 .get_ref()
                 .spec
                 .iter()
-                .flat_map(|it| &it.grants)
-                .any(|it| it.secret_name == admin) => {}
+                .flat_map(|spec| &spec.grants)
+                .any(|grant| grant.secret_name == admin) => {}
         Ok(_) => {
             let request = v1::UpdateServiceRequest {
                 service: SERVICE.to_owned(),

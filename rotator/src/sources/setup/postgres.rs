@@ -46,7 +46,7 @@ END $$;"#
     Ok(format!(
         r#"-- The roles for Keyhole's secret {secret}. pg_hba.conf has to admit {first}, {second} and {rotator}.
 BEGIN;
--- These two take turns. They act as {like}, and get its settings, such as search_path.
+-- These two roles alternate. They act as {like}, and get its settings, such as search_path.
 DO $$ DECLARE
     turn text;
     own record;

@@ -87,7 +87,7 @@ impl ProjectModel {
                     Err(format!("both it and {other} would be {keyhole} in Keyhole: rename one"))
                 }
                 _ => check_volumes_from(service, &config["services"])
-                    .and_then(|()| ComposeService::of(keyhole, service, config, added)),
+                    .and_then(|()| ComposeService::from_config(keyhole, service, config, added)),
             };
             services.insert(key.clone(), service.map_err(|why| format!("service {key}: {why}")));
         }
@@ -138,7 +138,7 @@ pub(super) fn keyhole_name(project: &str, service: &str) -> String {
 }
 
 impl ComposeService {
-    fn of(
+    fn from_config(
         keyhole: String,
         service: &Value,
         config: &Value,

@@ -47,7 +47,7 @@ pub(super) fn merge(
             )),
             (None, there) => {
                 // A pin belongs to the secret, also at another target. `reads=` describes the program.
-                let same = there.into_iter().chain(present).find(|it| file.has_content_of(it));
+                let same = there.into_iter().chain(present).find(|grant| file.has_content_of(grant));
                 let reads = file.reads.as_ref().or(there.or(same).map(|grant| &grant.reads));
                 merged.grants.push(v1::GrantInfo {
                     pinned: same.map_or(0, |grant| grant.pinned),
