@@ -16,7 +16,7 @@ use super::admin::{self, AdminFile};
 use super::client::{ClientProcess, ClientProgram, MemoryFile};
 use super::failure::Failure;
 use super::login::Login;
-use super::server::{LoginChange, OldLogin, Role, Server, ServerFacts, Session};
+use super::server::{LoginChange, OWN_PROGRAM, OldLogin, Role, Server, ServerFacts, Session};
 use super::settings::{Address, Format, Settings};
 use crate::contract::RunNumber;
 
@@ -62,7 +62,7 @@ async fn start(
 ) -> Result<(ClientProcess, Vec<String>), Failure> {
     let file = MemoryFile::new(Zeroizing::new(format!("[login]\n{lines}")).as_bytes())?;
     let variables =
-        [("PGSERVICEFILE", file.path().into_os_string()), ("PGAPPNAME", "keyhole rotator".into())];
+        [("PGSERVICEFILE", file.path().into_os_string()), ("PGAPPNAME", OWN_PROGRAM.into())];
     let options =
         ["-XqAtw", "-F", "\t", "-v", "ON_ERROR_STOP=1", "service=login"].map(OsString::from);
     let mut client = ClientProcess::start(&PSQL, &address.to_string(), &options, &variables)?;

@@ -61,6 +61,9 @@ impl OldLogin {
     }
 }
 
+/// The [`Session::program`] of the rotator's own logins.
+pub(super) const OWN_PROGRAM: &str = "keyhole rotator";
+
 /// A session that a role has now.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Session {

@@ -12,7 +12,7 @@ use super::failure::Failure;
 use super::login::{Login, Password};
 use super::roles;
 use super::server::{
-    ConnectedServer, LoginChange, Reachability, Role, Server, Servers, Session, probe,
+    ConnectedServer, LoginChange, OWN_PROGRAM, Reachability, Role, Server, Servers, Session, probe,
 };
 use super::settings::{Address, Settings};
 use crate::contract::{
@@ -209,7 +209,7 @@ async fn watch(server: &mut impl Server, role: &str, time: Duration) -> Result<U
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
         sessions.into_iter().for_each(|session| seen.note(session, Some(now)));
     }
-    let sessions = Some(seen.0.keys().cloned().collect());
+    let sessions = Some(seen.foreign_ids());
     let mut by = seen.by();
     let counted = before
         .zip(server.login_count(role).await?)
@@ -379,6 +379,13 @@ impl SeenSessions {
     /// `now` is `None` for sessions that are older than the first look.
     fn note(&mut self, session: Session, now: Option<u64>) {
         self.0.entry(session.id.clone()).or_insert((session, now));
+    }
+
+    /// A pooler keeps the session of the rotator's test, and renames it when it hands it to an application.
+    /// So that session has to count as new from then on.
+    fn foreign_ids(&self) -> BTreeSet<String> {
+        let foreign = self.0.iter().filter(|(_, (session, _))| session.program != OWN_PROGRAM);
+        foreign.map(|(id, _)| id.clone()).collect()
     }
 
     fn by(self) -> Vec<CredentialUser> {
