@@ -11,6 +11,8 @@ use crate::systemd::DOCKER;
 /// Longer than the rotator's pause, its watch and the start of a database together.
 const STEP_TIMEOUT: Duration = Duration::from_secs(150);
 
+const UNITS: &[(&str, &str)] = &[("dockerd.service", DOCKER)];
+
 /// `web` gets variables and restarts. `reader` reads its file for each request.
 const PROJECT: &str = r#"
 name: shop
@@ -85,11 +87,18 @@ MYSQL_PWD=${login#*:} mariadb -N -h db -u "${login%:*}" shop -e "${2:-SELECT CUR
     dump: r#"sh -c 'MYSQL_PWD=$MARIADB_ROOT_PASSWORD mariadb-dump shop'"#,
 };
 
+fn start_engine(systemd: &Systemd) {
+    // A bridge has settings there. They belong to this machine's own network namespace.
+    systemd
+        .ok("mount --bind /proc/sys/net /proc/sys/net && mount -o remount,bind,rw /proc/sys/net");
+    systemd.ok("systemctl start dockerd");
+    systemd.until("the engine", "docker version");
+}
+
 struct Project(Systemd);
 
 impl Project {
-    fn new(ground: &Ground, server: &Server) -> Self {
-        let systemd = Systemd::boot(ground, &[("dockerd.service", DOCKER)]);
+    fn new(systemd: Systemd, server: &Server) -> Self {
         systemd.ok("umask 022; mkdir -p /tmp/test/shop/dumps");
         for (name, text) in [
             ("compose.yaml", PROJECT),
@@ -99,15 +108,11 @@ impl Project {
         ] {
             fs::write(systemd.folder().join("shop").join(name), text).unwrap();
         }
-        // A bridge has settings there. They belong to this machine's own network namespace.
-        systemd.ok(
-            "mount --bind /proc/sys/net /proc/sys/net && mount -o remount,bind,rw /proc/sys/net",
-        );
-        systemd.ok("keyhole cluster init --advertise 127.0.0.1:7070 && systemctl start dockerd");
+        systemd.ok("keyhole cluster init --advertise 127.0.0.1:7070");
+        start_engine(&systemd);
         systemd.ok(
             "keyhole cluster backup -r $(age-keygen 2>/dev/null | age-keygen -y) /tmp/backup.age",
         );
-        systemd.until("the engine", "docker version");
         systemd.ok("bash /tmp/test/shop/databases import");
         Self(systemd)
     }
@@ -166,7 +171,7 @@ impl Project {
 
 fn goes_through_its_second_day(server: &Server) {
     let ground = Ground::new();
-    let project = Project::new(&ground, server);
+    let project = Project::new(Systemd::boot(&ground, UNITS), server);
     let machine = &project.0;
     project.compose("up -d");
     project.serves();
@@ -229,7 +234,7 @@ fn wordpress_with_mariadb_gets_rotating_logins() {
 #[ignore = "needs root"]
 fn up_stops_if_the_administrator_cannot_log_in_and_a_crash_keeps_the_old_password() {
     let ground = Ground::new();
-    let project = Project::new(&ground, &MARIADB);
+    let project = Project::new(Systemd::boot(&ground, UNITS), &MARIADB);
     let machine = &project.0;
     machine.ok(r"sed -i 's/while sleep 0.5; do/[ $$WORDPRESS_DB_USER = shop_a ] || exit 1; &/' /tmp/test/shop/compose.override.yaml");
     project.compose("up -d");
@@ -253,4 +258,22 @@ fn up_stops_if_the_administrator_cannot_log_in_and_a_crash_keeps_the_old_passwor
     });
     machine.ok("keyhole secret rollback --to 1 shop_db_login");
     project.serves();
+}
+
+#[test]
+#[ignore = "needs root"]
+fn the_rotation_survives_a_reboot() {
+    let ground = Ground::new();
+    let disk = ground.small_disk("disk", 512);
+    let project = Project::new(Systemd::boot_from(&ground, &disk, UNITS), &POSTGRES);
+    project.compose("up -d");
+    project.serves();
+    project.0.power_off();
+
+    let project = Project(Systemd::boot_from(&ground, &disk, &[]));
+    project.0.ok("systemctl start multi-user.target");
+    start_engine(&project.0);
+    project.serves();
+    project.rotate();
+    project.status_becomes_clean();
 }
