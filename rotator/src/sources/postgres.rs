@@ -29,6 +29,7 @@ pub(super) static PSQL: ClientProgram = ClientProgram {
 
 /// A login always names its port, because otherwise Debian's psql takes the port of a server on its own machine.
 const DEFAULT_PORT: u16 = 5432;
+const TEST_QUERY: &str = "SELECT session_user AS keyhole_test;";
 
 /// If this process sleeps in the middle of a change, the server gives the change up after 10 s.
 const BEGIN: &str = "BEGIN ISOLATION LEVEL READ COMMITTED READ WRITE;
@@ -148,11 +149,13 @@ fn columns<const N: usize>(row: &str) -> [&str; N] {
     [(); N].map(|()| columns.next().unwrap_or_default())
 }
 
-/// A query for the sessions of a role, each as one text.
+/// A query for the sessions of a role, each as one text. Behind a pooler, a session may keep the rotator's
+/// `application_name` for its next client, so only its last query shows whose it is.
 fn sessions_of(role: &str) -> String {
     format!(
         "SELECT concat_ws(E'\\t', pid, coalesce(extract(epoch FROM backend_start)::bigint::text, ''),
-    coalesce(host(client_addr), 'local'), application_name) AS session
+    coalesce(host(client_addr), 'local'),
+    CASE WHEN query = '{TEST_QUERY}' THEN '{OWN_PROGRAM}' ELSE replace(application_name, '{OWN_PROGRAM}', '') END) AS session
 FROM pg_stat_activity WHERE usename = '{role}' AND backend_type IS DISTINCT FROM 'parallel worker'"
     )
 }
@@ -352,7 +355,7 @@ ROLLBACK;",
             &place(settings, std::slice::from_ref(address), &tls(settings)),
             login,
         ));
-        Ok(start(address, &lines, "SELECT session_user;").await?.1.join(" "))
+        Ok(start(address, &lines, TEST_QUERY).await?.1.join(" "))
     }
 }
 

@@ -381,7 +381,7 @@ impl SeenSessions {
         self.0.entry(session.id.clone()).or_insert((session, now));
     }
 
-    /// A pooler keeps the session of the rotator's test, and renames it when it hands it to an application.
+    /// A pooler keeps the session of the rotator's test, and hands it to an application.
     /// So that session has to count as new from then on.
     fn foreign_ids(&self) -> BTreeSet<String> {
         let foreign = self.0.iter().filter(|(_, (session, _))| session.program != OWN_PROGRAM);
