@@ -378,7 +378,11 @@ struct SeenSessions(BTreeMap<String, (Session, Option<u64>)>);
 impl SeenSessions {
     /// `now` is `None` for sessions that are older than the first look.
     fn note(&mut self, session: Session, now: Option<u64>) {
-        self.0.entry(session.id.clone()).or_insert((session, now));
+        let program = session.program.clone();
+        let (known, _) = self.0.entry(session.id.clone()).or_insert((session, now));
+        if known.program == OWN_PROGRAM {
+            known.program = program;
+        }
     }
 
     /// A pooler keeps the session of the rotator's test, and hands it to an application.
@@ -408,6 +412,17 @@ impl SeenSessions {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_rotators_session_becomes_foreign_when_a_pooler_hands_it_on() {
+        let mut seen = SeenSessions::default();
+        let counts = [OWN_PROGRAM, "", OWN_PROGRAM].map(|program| {
+            let program = program.to_owned();
+            seen.note(Session { id: "1".into(), from: "local".into(), program, since: None }, None);
+            seen.foreign_ids().len()
+        });
+        assert_eq!(counts, [0, 1, 1]);
+    }
 
     #[test]
     fn sessions_are_counted_by_address_and_program() {
