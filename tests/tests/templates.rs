@@ -165,7 +165,7 @@ fn reading_a_result_counts_as_reading_its_inputs() {
     let waited = failed_wait(cluster, "key", "3");
     assert!(waited.contains("has version 1"), "{waited}");
     // The version that the task has is pruned now.
-    (0..12).for_each(|_| machine.rotate("key", "more"));
+    (0..12).for_each(|round| machine.rotate("key", format!("more{round}")));
     assert_eq!([state("key"), state("db")], ["app.env 15 unknown\n", "app.env 1 current\n"]);
     task.text(machine.at("app.env")).unwrap();
     write(cluster, "app.env", "{{ secret `db` }}");
@@ -346,4 +346,54 @@ fn a_program_gets_its_variables_and_is_only_reported_if_nothing_would_restart_it
             .ok_or(status)
     });
     assert_eq!(app.ended(), None);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_field_with_unchanged_bytes_keeps_its_version_and_notifies_nobody() {
+    let machine = Machine::start();
+    let cluster = &machine.cluster;
+    machine.secret("all", r#"{"db": 1, "mail": 1}"#);
+    let reader = r#"import signal, sys
+def read(*_): print("read", open(sys.argv[1]).read(), file=sys.stderr, flush=True)
+signal.signal(signal.SIGHUP, read); read()
+while True: signal.pause()"#;
+    let [mut db, _mail] = ["db", "mail"].map(|name| {
+        let grant = format!("source=all,field={name},target=value");
+        cluster.ok([
+            "service",
+            "create",
+            name,
+            "--secret",
+            &grant,
+            "--on-rotate=signal:HUP",
+            "--update-monitor=1s",
+        ]);
+        let run = [
+            "run",
+            "--service",
+            name,
+            "--",
+            "/usr/bin/python3",
+            "-c",
+            reader,
+            &machine.at("value"),
+        ];
+        let mut program = Daemon::start(cluster.ground(), name, machine.node.command(run));
+        program.wait_for_word("read");
+        program
+    });
+    let rotate = |option, value: &str| {
+        cluster.ok_with(["secret", "rotate", option, "all", "-"], value.as_bytes())
+    };
+
+    rotate("--wait=read", r#"{"db": 1, "mail": 2}"#);
+    assert_eq!(versions(cluster), "all:2 all.field.db:1 all.field.mail:2 ");
+    rotate("--canary=1s", r#"{"db": 1, "mail": 3}"#);
+    assert_eq!(versions(cluster), "all:3 all.field.db:1 all.field.mail:3 ");
+    cluster.ok(["secret", "status", "--wait=read", "all"]);
+    cluster.ok(["secret", "rollback", "--wait=read", "all"]);
+    rotate("--wait=read", r#"{"db": 2, "mail": 2}"#);
+    db.wait_for_word("2");
+    assert_eq!(db.log(), "read 1\nread 2\n");
 }

@@ -23,6 +23,13 @@ impl<'a> Carrier<'a> {
         Self { id, secret, stored: state.secrets().get(&id) }
     }
 
+    /// Whether a version of the carrier existed before the secret's current version, so that it has nothing new of it.
+    pub(crate) fn predates_current(self, version: Version) -> bool {
+        let own = self.stored.and_then(|stored| stored.versions.get(version));
+        let current = self.secret.versions.get(self.secret.current);
+        own.zip(current).is_some_and(|(own, current)| own.index < current.index)
+    }
+
     /// What a version of the carrier has of the secret. A result that is no longer stored, or is older
     /// than its template, may have any version.
     pub fn contents(self, version: Version) -> Option<HeldVersion> {

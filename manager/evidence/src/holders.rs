@@ -194,8 +194,9 @@ fn of_services(state: &State, reports: &Reports, secret: &Secret, routes: &[Rout
 pub fn is_current_read(state: &State, reports: &Reports, secret: &Secret) -> bool {
     answers(reports).any(|(_, carrier, answer)| {
         let carrier = Carrier::new(state, carrier, secret);
-        let mut versions =
-            answer.service_reads.iter().filter_map(|read| carrier.contents(read.version));
+        let reads =
+            answer.service_reads.iter().filter(|read| !carrier.predates_current(read.version));
+        let mut versions = reads.filter_map(|read| carrier.contents(read.version));
         versions.any(|version| version.may_be(secret.current))
             || answer.reads_lost_at > Some(secret.current_since())
     })

@@ -1,11 +1,12 @@
 //! Encodes commands for the Raft log, each with its actor and time, and decodes them.
 
+use keyhole_domain::ValueKey;
 use keyhole_proto::v1::envelope::rotate_at_source as step;
 use keyhole_proto::v1::{self, actor, envelope};
 use keyhole_state::{
     Actor, ClusterChange, Command, Envelope, InitCluster, ItemSync, NewCa, NewField, NewKey,
-    NewStoreKeys, NewTemplate, NodeChange, RenewalReason, ResealItem, Restoration, RotateItem,
-    RunningTasks, ServiceChange, SourceStep, StoreUnder,
+    NewStoreKeys, NewTemplate, NodeChange, RenderedResult, RenewalReason, ResealItem, Restoration,
+    RotateItem, RunningTasks, ServiceChange, SourceStep, StoreUnder,
 };
 
 use super::wire::{WireForm, convert, enumeration, mandatory, oneof, record};
@@ -181,6 +182,21 @@ record!(Restoration as envelope::Restore, "" {
     member, ca_certificate, ca_key, former, epoch, value_key, worker_token, manager_token
 });
 record!(RotateItem as envelope::rotate_secrets::Item, "item." { id, version, value });
+convert!(
+    RenderedResult as envelope::rotate_secrets::Item,
+    |result| envelope::rotate_secrets::Item {
+        id: result.id().to_wire(),
+        version: result.version().to_wire(),
+        value: result.changed().map(|item| item.value.to_wire()),
+    },
+    |wire, field| Ok(match wire.value {
+        Some(_) => Self::Changed(WireForm::from_wire(wire, field)?),
+        None => Self::Unchanged(ValueKey {
+            secret: WireForm::from_wire(wire.id, "item.id")?,
+            version: WireForm::from_wire(wire.version, "item.version")?,
+        }),
+    })
+);
 
 mandatory!(Actor as v1::Actor);
 

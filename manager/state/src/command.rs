@@ -9,9 +9,9 @@ use keyhole_domain::{
 };
 
 use crate::{
-    Availability, Member, MemberKeys, Mismatch, NewCa, NewKey, NewStoreKeys, Operator, ResealItem,
-    Restoration, SealedKey, SealedValue, SourceStep, StoreUnder, TokenRecord, TokenRole,
-    UnconstrainedPolicy,
+    Availability, Member, MemberKeys, Mismatch, NewCa, NewKey, NewStoreKeys, Operator,
+    RenderedResult, ResealItem, Restoration, SealedKey, SealedValue, SourceStep, StoreUnder,
+    TokenRecord, TokenRole, UnconstrainedPolicy,
 };
 
 /// The caller of a command, as identified by the manager that authorised the caller.
@@ -147,14 +147,22 @@ pub enum Command {
     /// Adds a new version to one or more secrets. If one of the new versions is refused, no secret
     /// is changed. `results` has the next version of each secret that a template makes from them, in the
     /// order of their ids.
-    RotateSecrets { items: Vec<RotateItem>, results: Vec<RotateItem>, mismatches: Vec<Mismatch> },
+    RotateSecrets {
+        items: Vec<RotateItem>,
+        results: Vec<RenderedResult>,
+        mismatches: Vec<Mismatch>,
+    },
     /// Gives a secret a template, or another one. The secret is created if it does not exist.
     WriteTemplate(Box<crate::NewTemplate>),
     /// Makes another stored version of a secret the current one. If `to` is `None`, this is the
     /// stored version before the current one. `results` is as in [`Self::RotateSecrets`], and needs `to`.
-    RollbackSecret { id: SecretId, to: Option<Version>, results: Vec<RotateItem> },
+    RollbackSecret { id: SecretId, to: Option<Version>, results: Vec<RenderedResult> },
     /// Makes these stored versions current in one step. `results` follow from those that are not current yet.
-    RollbackSecrets { targets: Vec<ValueKey>, results: Vec<RotateItem>, mismatches: Vec<Mismatch> },
+    RollbackSecrets {
+        targets: Vec<ValueKey>,
+        results: Vec<RenderedResult>,
+        mismatches: Vec<Mismatch>,
+    },
     /// Removes a secret. The command is refused while a service uses the secret.
     RemoveSecret { id: SecretId },
     /// Creates a service.
@@ -286,7 +294,7 @@ pub enum Command {
     /// As [`Self::RotateSecrets`], but only these tasks see the new versions.
     BeginTrial {
         items: Vec<RotateItem>,
-        results: Vec<RotateItem>,
+        results: Vec<RenderedResult>,
         tasks: BTreeSet<TaskId>,
         mismatches: Vec<Mismatch>,
     },

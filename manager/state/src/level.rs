@@ -33,6 +33,9 @@ fn needs(command: &Command) -> Option<(u32, String)> {
     if !command.mismatches().is_empty() {
         return Some((3, "the record of a certificate without its key".to_owned()));
     }
+    if command.results().iter().any(|result| result.changed().is_none()) {
+        return Some((3, "a result with unchanged bytes".to_owned()));
+    }
     let (level, what) = match command {
         Command::UpdateService { running, spec, .. } if *running != RunningTasks::default() => {
             return with_specs((2, "other grants for running tasks"), [spec]);

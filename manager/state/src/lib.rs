@@ -31,6 +31,7 @@ pub mod problems;
 mod rejection;
 mod resolve;
 mod restore;
+mod result;
 mod retained;
 mod revocation;
 mod rollout;
@@ -70,6 +71,7 @@ pub use permit::Act;
 pub use rejection::{Rejection, RejectionKind};
 pub use resolve::LookupIntent;
 pub use restore::Restoration;
+pub use result::{RenderedResult, changed_results};
 pub use retained::{RetainedGrants, RunningTasks};
 pub use revocation::{Revocation, RevokedSecret};
 pub use rollout::{

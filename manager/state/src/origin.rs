@@ -10,7 +10,10 @@ use std::ops::Bound;
 use keyhole_domain::{Labels, SecretId, SecretName, SectionName, Version};
 
 use crate::apply::{ApplyMoment, StateDelta};
-use crate::{Outcome, Rejection, RotateItem, RowKey, SealedValue, Secret, State};
+use crate::{
+    Outcome, Rejection, RenderedResult, RotateItem, RowKey, SealedValue, Secret, State,
+    changed_results,
+};
 
 /// The longest stamp, and the longest description of a store, in bytes.
 const MAX_TEXT_BYTES: usize = 255;
@@ -66,7 +69,7 @@ pub struct ItemSync {
     /// The other fields, each with the stored version that has its value.
     pub same: Vec<keyhole_domain::ValueKey>,
     /// As in [`crate::Command::RotateSecrets`].
-    pub results: Vec<RotateItem>,
+    pub results: Vec<RenderedResult>,
     /// The pairs of certificate and key that this breaks.
     pub mismatches: Vec<crate::Mismatch>,
 }
@@ -202,7 +205,7 @@ impl State {
             self.check_quota(added, 1)?;
         }
         self.check_results(&Vec::from_iter(changed.iter().map(|it| it.id)), results)?;
-        self.check_versions(changed.iter().chain(results).collect(), added)
+        self.check_versions(changed.iter().chain(changed_results(results)).collect(), added)
     }
 
     pub(crate) fn sync_item(
@@ -219,9 +222,10 @@ impl State {
                 .rows
                 .extend(self.create_secret(moment, *id, name, &Labels::default(), value)?.rows);
         }
-        for version in sync.changed.iter().chain(&sync.results) {
+        for version in &sync.changed {
             self.add_version(moment, version, &mut change)?;
         }
+        self.add_results(moment, &sync.results, &mut change)?;
         // The fields that the item still has come later, and overwrite this.
         let former: Vec<_> =
             self.fields_of(&sync.item).map(|(secret, _)| (secret.id, None)).collect();

@@ -11,7 +11,7 @@ use keyhole_domain::{
 };
 
 use crate::apply::{ApplyMoment, StateDelta};
-use crate::{Outcome, Rejection, RotateItem, RowKey, SealedValue, State};
+use crate::{Outcome, Rejection, RenderedResult, RotateItem, RowKey, SealedValue, State};
 
 /// The longest name that a source may give a credential, in bytes.
 const MAX_CREDENTIAL_BYTES: usize = 128;
@@ -94,7 +94,7 @@ pub enum SourceStep {
         /// The file with the credential, encrypted.
         value: SealedValue,
         /// As in [`Command::RotateSecrets`](crate::Command::RotateSecrets).
-        results: Vec<RotateItem>,
+        results: Vec<RenderedResult>,
     },
     /// The credential of a version is about to end. The revision of this command is the number of a new
     /// run.
@@ -264,7 +264,7 @@ impl State {
         run: Revision,
         credential: &str,
         item: &RotateItem,
-        results: &[RotateItem],
+        results: &[RenderedResult],
     ) -> Result<StateDelta, Rejection> {
         let rotation = self.rotation_mut(item.id)?;
         let name = rotation.name.clone();

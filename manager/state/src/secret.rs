@@ -11,8 +11,10 @@ use keyhole_domain::{
 };
 
 use crate::{
-    Command, Envelope, Outcome, Rejection, RotateItem, Rotation, RowKey, State, Versions,
+    Command, Envelope, Outcome, Rejection, RenderedResult, RotateItem, Rotation, RowKey, State,
+    Versions,
     apply::{ApplyMoment, StateDelta},
+    changed_results,
 };
 
 /// The length of the AES-GCM tag at the end of each ciphertext.
@@ -212,15 +214,13 @@ impl State {
         &mut self,
         moment: ApplyMoment,
         items: &[RotateItem],
-        results: &[RotateItem],
+        results: &[RenderedResult],
     ) -> Result<StateDelta, Rejection> {
         self.check_rotation(items, results, 0)?;
         let made = items.iter().map(|item| (item.id, item.version)).collect();
         let mut change = StateDelta::rows([], Outcome::Secrets(made));
-        items
-            .iter()
-            .chain(results)
-            .try_for_each(|item| self.add_version(moment, item, &mut change))?;
+        items.iter().try_for_each(|item| self.add_version(moment, item, &mut change))?;
+        self.add_results(moment, results, &mut change)?;
         Ok(change)
     }
 
@@ -266,12 +266,12 @@ impl State {
     pub(crate) fn check_rotation(
         &self,
         items: &[RotateItem],
-        results: &[RotateItem],
+        results: &[RenderedResult],
         added: u64,
     ) -> Result<(), Rejection> {
         items.iter().try_for_each(|item| self.secret(item.id)?.check_no_origin())?;
         self.check_results(&Vec::from_iter(items.iter().map(|item| item.id)), results)?;
-        self.check_versions(items.iter().chain(results).collect(), added)
+        self.check_versions(items.iter().chain(changed_results(results)).collect(), added)
     }
 
     pub(crate) fn check_versions(
@@ -379,7 +379,7 @@ impl State {
         moment: ApplyMoment,
         id: SecretId,
         to: Option<Version>,
-        results: &[RotateItem],
+        results: &[RenderedResult],
     ) -> Result<StateDelta, Rejection> {
         self.secret(id)?;
         if to.is_none() && !results.is_empty() && self.template(id).is_none() {
@@ -394,7 +394,7 @@ impl State {
         &mut self,
         moment: ApplyMoment,
         targets: &[ValueKey],
-        results: &[RotateItem],
+        results: &[RenderedResult],
     ) -> Result<StateDelta, Rejection> {
         let mut seen = BTreeSet::new();
         let mut changed = Vec::new();
@@ -420,11 +420,11 @@ impl State {
         &mut self,
         moment: ApplyMoment,
         versions: Vec<(SecretId, Version)>,
-        results: &[RotateItem],
+        results: &[RenderedResult],
     ) -> Result<StateDelta, Rejection> {
         self.check_results(&Vec::from_iter(versions.iter().map(|(id, _)| *id)), results)?;
         if !results.is_empty() {
-            self.check_versions(results.iter().collect(), 0)?;
+            self.check_versions(changed_results(results).collect(), 0)?;
         }
         let mut change = StateDelta::rows([], Outcome::Secrets(versions.clone()));
         for (id, version) in versions {
@@ -437,7 +437,7 @@ impl State {
             self.drop_trial(id, &mut change);
             self.switches.insert(id, None);
         }
-        results.iter().try_for_each(|result| self.add_version(moment, result, &mut change))?;
+        self.add_results(moment, results, &mut change)?;
         Ok(change)
     }
 

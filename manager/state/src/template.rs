@@ -1,7 +1,7 @@
 //! A template makes a secret, its *result*, from other secrets, its *inputs*.
 //!
 //! Invariant: the current version of a result is made from the current versions of its inputs. The state cannot
-//! read values. But each change of a template or of one of its inputs gives the result a new version, so a result
+//! read values. But each change of a template or of one of its inputs uses up a version number, so a result
 //! that was filled before such a change has the wrong number, and is refused.
 
 use std::collections::BTreeSet;
@@ -13,7 +13,10 @@ use keyhole_domain::{
 };
 
 use crate::apply::{ApplyMoment, StateDelta};
-use crate::{Outcome, Rejection, RotateItem, RowKey, SealedValue, Secret, SecretVersion, State};
+use crate::{
+    Outcome, Rejection, RenderedResult, RotateItem, RowKey, SealedValue, Secret, SecretVersion,
+    State, changed_results,
+};
 
 /// How a secret is made.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -109,10 +112,17 @@ impl State {
             let result = self.secrets.get(&id)?;
             let current = result.versions.get(result.current)?;
             let before = result.versions.get(current.after?)?;
-            let pairs = current.inputs.iter().zip(&before.inputs);
+            // An input that has changed since then has left the bytes as they were.
+            let is_newer = |input: &ValueKey| {
+                let stored = self
+                    .secrets
+                    .get(&input.secret)
+                    .and_then(|secret| secret.versions.get(input.version));
+                stored.is_some_and(|stored| stored.index > current.index)
+            };
+            let mut pairs = current.inputs.iter().zip(&before.inputs);
             pairs
-                .into_iter()
-                .find(|(now, then)| now.secret == then.secret && now != then)
+                .find(|(now, then)| now.secret == then.secret && now != then && !is_newer(now))
                 .map(|(now, _)| now.secret)
         };
         input().unwrap_or(id)
@@ -226,19 +236,24 @@ impl State {
     pub(crate) fn check_results(
         &self,
         changed: &[SecretId],
-        results: &[RotateItem],
+        results: &[RenderedResult],
     ) -> Result<(), Rejection> {
         if let Some(result) = changed.iter().find(|id| self.template(**id).is_some()) {
             return Err(Rejection::IsResult { name: self.secret(*result)?.name.to_string() });
         }
         let due = changed.iter().flat_map(|input| self.templates_of(*input));
         let due: BTreeSet<SecretId> = due.map(|template| template.secret).collect();
-        let is_next = |it: &RotateItem| {
-            self.secrets.get(&it.id).is_some_and(|known| known.last.next() == it.version)
+        let is_next = |result: &RenderedResult| {
+            self.secrets
+                .get(&result.id())
+                .is_some_and(|known| known.last.next() == result.version())
         };
-        if !due.iter().eq(results.iter().map(|it| &it.id)) || !results.iter().all(is_next) {
+        if !due.into_iter().eq(results.iter().map(RenderedResult::id))
+            || !results.iter().all(is_next)
+        {
             return Err(Rejection::ResultsRaced);
         }
+        let results: Vec<&RotateItem> = changed_results(results).collect();
         // A result that grows also counts for its other inputs, which must stay able to change.
         let size = |id: SecretId| match results.binary_search_by_key(&id, |it| it.id) {
             Ok(at) => results[at].value.size(),
@@ -249,6 +264,7 @@ impl State {
         };
         let burdened = results
             .iter()
+            .copied()
             .filter(grows)
             .filter_map(|it| self.template(it.id))
             .flat_map(|it| &it.inputs);

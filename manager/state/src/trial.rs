@@ -1,6 +1,6 @@
 //! A version on trial is stored, but it is not current. Only a few tasks, the *canaries*, see it.
 //!
-//! Invariants: the versions of one command are on trial together, with the results of their templates. Any other
+//! Invariants: the versions of one command are on trial together, with the results that they change. Any other
 //! change of one of their values or templates ends the trial. Only an operator's verdict makes them current.
 
 use std::collections::BTreeSet;
@@ -10,7 +10,8 @@ use keyhole_domain::{NodeId, OnRotate, SecretId, ServiceId, TaskId, Version};
 
 use crate::apply::{ApplyMoment, StateDelta};
 use crate::{
-    Grant, Outcome, Rejection, RotateItem, RowKey, Secret, SecretVersion, State, Task, TaskStanding,
+    Grant, Outcome, Rejection, RenderedResult, RotateItem, RowKey, Secret, SecretVersion, State,
+    Task, TaskStanding, changed_results,
 };
 
 /// Each secret of a trial has a copy of its canaries.
@@ -122,16 +123,19 @@ impl State {
         &mut self,
         ApplyMoment { at, index }: ApplyMoment,
         items: &[RotateItem],
-        results: &[RotateItem],
+        results: &[RenderedResult],
         tasks: &BTreeSet<TaskId>,
     ) -> Result<StateDelta, Rejection> {
         self.check_rotation(items, results, 0)?;
-        let all: BTreeSet<SecretId> = items.iter().chain(results).map(|item| item.id).collect();
+        let all: BTreeSet<SecretId> =
+            items.iter().chain(changed_results(results)).map(|item| item.id).collect();
         let canaries = self.canaries(&all, tasks)?;
         let made = items.iter().map(|item| (item.id, item.version)).collect();
         let mut change = StateDelta::rows([], Outcome::Secrets(made));
-        all.iter().for_each(|id| self.drop_trial(*id, &mut change));
-        for RotateItem { id, version, value } in items.iter().chain(results) {
+        for id in items.iter().map(|item| item.id).chain(results.iter().map(RenderedResult::id)) {
+            self.drop_trial(id, &mut change);
+        }
+        for RotateItem { id, version, value } in items.iter().chain(changed_results(results)) {
             let mut inputs = self.current_inputs(*id);
             for input in &mut inputs {
                 input.version = items
@@ -208,13 +212,24 @@ impl State {
             }
             self.switches.insert(*id, Some(previous));
         }
+        let results =
+            all.iter().flat_map(|id| self.templates_of(*id)).map(|template| template.secret);
+        for unchanged in BTreeSet::from_iter(results.filter(|id| !all.contains(id))) {
+            self.keep_result(unchanged, &mut change)?;
+        }
         self.prune_versions(all.into_iter().collect(), &mut change);
         Ok(change)
     }
 
     /// Ends the trial of a secret, and of those that are tried with it, without a verdict. Does nothing if there is none.
     pub(crate) fn drop_trial(&mut self, id: SecretId, change: &mut StateDelta) {
-        self.close_trial(id, self.level < 3, change);
+        // A result is not in the trial of its input if the canary version leaves its bytes unchanged.
+        let inputs = self.template(id).into_iter().flat_map(|template| &template.inputs);
+        let tried: Vec<SecretId> =
+            inputs.chain([&id]).filter(|id| self.on_trial.contains(id)).copied().collect();
+        for id in tried {
+            self.close_trial(id, self.level < 3, change);
+        }
     }
 
     fn close_trial(&mut self, id: SecretId, has_failed: bool, change: &mut StateDelta) {
@@ -261,7 +276,11 @@ impl State {
                 trial.version == secret.last
                     && trial.version != secret.current
                     && secret.versions.contains(trial.version)
-                    && self.templates_of(secret.id).all(|it| tried_with.contains(&it.secret))
+                    && self.templates_of(secret.id).all(|template| {
+                        let may_be_unchanged =
+                            self.level >= 3 && !self.on_trial.contains(&template.secret);
+                        may_be_unchanged || tried_with.contains(&template.secret)
+                    })
             });
             if !is_sound || secret.trial.is_some() != self.on_trial.contains(&secret.id) {
                 return Err(format!("secret {} has {:?}", secret.name, secret.trial));

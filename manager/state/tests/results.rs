@@ -22,9 +22,10 @@ fn value(content: Vec<u8>) -> SealedValue {
     SealedValue { epoch: 1, salt: [0; 32], ciphertext: [content, vec![0; 16]].concat() }
 }
 
-/// What a manager would make of these versions. The state never looks at it.
+/// What a manager would render from these versions. Like a field, it changes only with every second one.
 fn filled(inputs: &[ValueKey]) -> SealedValue {
-    value(format!("{inputs:?}").into_bytes())
+    let fields = Vec::from_iter(inputs.iter().map(|input| (input.secret, input.version.get() / 2)));
+    value(format!("{fields:?}").into_bytes())
 }
 
 fn current(state: &State, inputs: &[SecretId], changed: &[ValueKey]) -> Option<Vec<ValueKey>> {
@@ -39,13 +40,17 @@ fn next(state: &State, id: SecretId) -> Version {
     state.secrets().get(&id).map_or(Version::FIRST, |secret| secret.last.next())
 }
 
-fn results(state: &State, changed: &[ValueKey]) -> Vec<RotateItem> {
+fn results(state: &State, changed: &[ValueKey]) -> Vec<RenderedResult> {
     let due = changed.iter().flat_map(|it| state.templates_of(it.secret));
     let due: BTreeMap<SecretId, &Template> = due.map(|it| (it.secret, it)).collect();
-    let result = |(id, template): (SecretId, &Template)| RotateItem {
-        id,
-        version: next(state, id),
-        value: filled(&current(state, &template.inputs, changed).unwrap()),
+    let result = |(id, template): (SecretId, &Template)| {
+        let version = next(state, id);
+        let value = filled(&current(state, &template.inputs, changed).unwrap());
+        if state.level() >= 3 && value == filled(&state.current_inputs(id)) {
+            RenderedResult::Unchanged(ValueKey { secret: id, version })
+        } else {
+            RenderedResult::Changed(RotateItem { id, version, value })
+        }
     };
     due.into_iter().map(result).collect()
 }
@@ -199,8 +204,9 @@ impl Cluster {
 
 proptest! {
     #[test]
-    fn each_result_is_made_from_the_current_inputs(wishes in prop::collection::vec((wish(), 0..3usize), 1..80)) {
+    fn each_result_is_made_from_the_current_inputs(wishes in prop::collection::vec((wish(), 0..3usize), 1..80), level in 2..=3u32) {
         let mut cluster = Cluster::new();
+        cluster.run(Command::RaiseLevel { level, members: [1].into() }).unwrap();
         let mut past = vec![cluster.state.clone()];
         for (wish, age) in wishes {
             let Some(command) = wish.command(&past[past.len().saturating_sub(1 + age)]) else { continue };
@@ -256,7 +262,8 @@ fn the_limits_keep_each_input_able_to_rotate() {
     else {
         panic!()
     };
-    results[0].value = value(vec![0; 512_000]);
+    let RenderedResult::Changed(result) = &mut results[0] else { panic!() };
+    result.value = value(vec![0; 512_000]);
     assert_eq!(
         cluster.run(Command::RotateSecrets { items, results, mismatches: Vec::new() }),
         Err(Rejection::ResultsTooLarge)

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use keyhole_domain::{NodeId, OnRotate, ReadPattern, SHORT_ID_LEN, SecretId, ServiceId, TaskId};
 use keyhole_proto::v1;
-use keyhole_state::{Canary, Command, ScopedState, Secret, State, Task};
+use keyhole_state::{Canary, Command, ScopedState, Secret, State, Task, changed_results};
 use tonic::Status;
 
 use super::OperatorAction;
@@ -33,7 +33,7 @@ pub(super) async fn on_trial<A: OperatorAction>(
             "a certificate would not match its key; rotate both with one command, or add --force",
         ));
     }
-    let secrets = items.iter().chain(&results).map(|item| item.id).collect();
+    let secrets = items.iter().chain(changed_results(&results)).map(|item| item.id).collect();
     let tasks = if request.tasks.is_empty() {
         choose(manager, by, &secrets).await?
     } else {
@@ -182,7 +182,10 @@ pub(super) fn describe(
 /// How a task reads a secret that it follows, also through results. `None` if it does not follow it.
 fn pattern_in(state: &State, task: &Task, secret: &Secret) -> Option<ReadPattern> {
     let has_it = |id: SecretId| {
-        id == secret.id || state.template(id).is_some_and(|it| it.inputs.contains(&secret.id))
+        let is_result =
+            state.template(id).is_some_and(|template| template.inputs.contains(&secret.id));
+        id == secret.id
+            || is_result && state.secrets().get(&id).is_some_and(|result| result.trial.is_some())
     };
     let grants = state.services().get(&task.service)?.grants_of(task.id).iter();
     grants

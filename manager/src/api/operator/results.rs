@@ -12,7 +12,9 @@ use keyhole_domain::{
 };
 use keyhole_proto::v1;
 use keyhole_secmem::SecretBytes;
-use keyhole_state::{Rejection, RotateItem, ScopedState, SealedValue, Secret, Template};
+use keyhole_state::{
+    Rejection, RenderedResult, RotateItem, ScopedState, SealedValue, Secret, Template,
+};
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::MutexGuard;
 use tokio::task::block_in_place;
@@ -58,6 +60,14 @@ pub(super) struct DueResult {
     pub(super) is_field: bool,
 }
 
+/// A template of which a command changes an input.
+struct StoredTemplate {
+    due: DueResult,
+    text: Arc<SealedValue>,
+    /// The current result. `None` below cluster level 3, where it cannot be kept.
+    current: Option<TemplateInput>,
+}
+
 /// How much rendering has read for one command so far, in bytes.
 #[derive(Debug, Default)]
 pub(super) struct RenderBudget(u64);
@@ -85,15 +95,14 @@ pub(super) fn off_runtime<T>(work: impl FnOnce() -> T) -> T {
 }
 
 impl DueResult {
-    /// The sealed result, and the warnings about it.
-    pub(super) fn make<A: OperatorAction>(
+    /// The result, and the warnings about it.
+    pub(super) fn render<A: OperatorAction>(
         &self,
         manager: &Manager,
         by: &Authorized<A>,
-        key: &SealingKey,
         template: &ParsedTemplate<'_>,
         budget: &mut RenderBudget,
-    ) -> Result<(RotateItem, Vec<String>), Status> {
+    ) -> Result<(SecretBytes, Vec<String>), Status> {
         budget
             .spend(template.work_bytes(|number| {
                 self.inputs.get(number).map_or(0, |input| input.value.size())
@@ -119,11 +128,12 @@ impl DueResult {
             "ends with a newline, which is now inside a line; add | trim, or use --trim-newline";
         let warnings =
             filled.newlines.iter().find(is_news).map(|place| self.about(place, &newline));
+        Ok((filled.value, Vec::from_iter(warnings)))
+    }
+
+    pub(super) fn seal(&self, key: &SealingKey, value: SecretBytes) -> Result<RotateItem, Status> {
         let ValueKey { secret: id, version } = self.key;
-        Ok((
-            RotateItem { id, version, value: key.seal(self.key, filled.value)? },
-            Vec::from_iter(warnings),
-        ))
+        Ok(RotateItem { id, version, value: key.seal(self.key, value)? })
     }
 
     fn about(&self, place: &Placeholder, what: &dyn Display) -> String {
@@ -165,7 +175,7 @@ pub(super) fn of<A: OperatorAction>(
     manager: &Manager,
     by: &Authorized<A>,
     changed: &[RotateItem],
-) -> Result<(Vec<RotateItem>, ResultReport), Status> {
+) -> Result<(Vec<RenderedResult>, ResultReport), Status> {
     let due = manager.read_scoped(by, |seen| due(seen, changed));
     if due.is_empty() {
         return Ok(Default::default());
@@ -176,20 +186,26 @@ pub(super) fn of<A: OperatorAction>(
 fn render_all<A: OperatorAction>(
     manager: &Manager,
     by: &Authorized<A>,
-    due: Vec<(DueResult, Arc<SealedValue>)>,
-) -> Result<(Vec<RotateItem>, ResultReport), Status> {
+    due: Vec<StoredTemplate>,
+) -> Result<(Vec<RenderedResult>, ResultReport), Status> {
     let mut budget = RenderBudget::default();
     let mut results = Vec::new();
     let mut report = ResultReport::default();
     let mut size = 0;
-    for (due, text) in due {
+    for StoredTemplate { due, text, current } in due {
         let text =
             open_stored(manager, by, ValueKey { version: Version::TEMPLATE, ..due.key }, &text)?;
         let template = ParsedTemplate::parse(text.as_slice());
         let template =
             template.map_err(|error| internal("cannot read a stored template", error))?;
-        let (result, warnings) =
-            due.make(manager, by, &SealingKey::of(manager, by)?, &template, &mut budget)?;
+        let (value, warnings) = due.render(manager, by, &template, &mut budget)?;
+        if let Some(current) = current
+            && open_stored(manager, by, current.key, &current.value)? == value
+        {
+            results.push(RenderedResult::Unchanged(due.key));
+            continue;
+        }
+        let result = due.seal(&SealingKey::of(manager, by)?, value)?;
         size += result.value.size();
         if size > MAX_RESULTS_BYTES {
             return Err(rejected(&Rejection::ResultsTooLarge));
@@ -202,14 +218,14 @@ fn render_all<A: OperatorAction>(
             report.made.entry(cause.clone()).or_default().extend(made);
             report.warnings.entry(cause).or_default().extend(warnings);
         }
-        results.push(result);
+        results.push(RenderedResult::Changed(result));
     }
     Ok((results, report))
 }
 
 /// Each result with its template's text, in the order of their ids. All comes from one moment, so that the
 /// result's number stands for the versions of its inputs.
-fn due(seen: ScopedState<'_>, changed: &[RotateItem]) -> Vec<(DueResult, Arc<SealedValue>)> {
+fn due(seen: ScopedState<'_>, changed: &[RotateItem]) -> Vec<StoredTemplate> {
     let state = seen.state;
     let mut templates: BTreeMap<SecretId, &Template> = BTreeMap::new();
     let mut new = BTreeMap::new();
@@ -228,14 +244,16 @@ fn due(seen: ScopedState<'_>, changed: &[RotateItem]) -> Vec<(DueResult, Arc<Sea
         })
     };
     let due = |template: &Template| {
-        let key = ValueKey {
-            secret: template.secret,
-            version: state.secrets().get(&template.secret)?.last.next(),
-        };
+        let result = state.secrets().get(&template.secret)?;
+        let key = ValueKey { secret: result.id, version: result.last.next() };
         let name = seen.secret(template.secret).map(|it| it.name.to_string());
         let inputs = template.inputs.iter().map(input).collect::<Option<_>>()?;
         let is_field = template.field.is_some();
-        Some((DueResult { key, name, inputs, is_field }, template.text.clone()))
+        Some(StoredTemplate {
+            due: DueResult { key, name, inputs, is_field },
+            text: template.text.clone(),
+            current: TemplateInput::current(seen, result).filter(|_| state.level() >= 3),
+        })
     };
     templates.into_values().filter_map(due).collect()
 }

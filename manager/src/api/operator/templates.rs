@@ -196,8 +196,9 @@ fn new_template<A: OperatorAction>(
         .map_err(|error| invalid(format!("template {name}, {error}")))?;
     let key = SealingKey::of(manager, by)?;
     let due = DueResult { key: place, name: Some(name.to_string()), inputs, is_field: false };
-    let (result, mut warnings) =
-        results::off_runtime(|| due.make(manager, by, &key, &template, &mut Default::default()))?;
+    let (value, mut warnings) =
+        results::off_runtime(|| due.render(manager, by, &template, &mut Default::default()))?;
+    let result = due.seal(&key, value)?;
     if template.inputs.is_empty() {
         warnings.push(format!(
             r#"template {name} has no {{{{ secret "NAME" }}}}, so it stays as it is"#

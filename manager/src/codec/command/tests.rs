@@ -8,9 +8,9 @@ use super::*;
 use crate::codec::{decode_row, encode_row};
 use keyhole_domain::{Labels, NodeId, Revision, SecretId, ServiceId, TaskId, Timestamp, Version};
 use keyhole_state::{
-    Availability, FormerCa, GrantRequest, KeySeal, Member, MemberKeys, Operator, Role,
-    RunningTasks, Scope, SealedKey, SealedValue, ServiceRequest, SourceStep, State, TokenRecord,
-    TokenRole, UnconstrainedPolicy, UnlockSeal,
+    Availability, FormerCa, GrantRequest, KeySeal, Member, MemberKeys, Operator, RenderedResult,
+    Role, RunningTasks, Scope, SealedKey, SealedValue, ServiceRequest, SourceStep, State,
+    TokenRecord, TokenRole, UnconstrainedPolicy, UnlockSeal,
 };
 use prost::Message;
 
@@ -400,13 +400,13 @@ fn templates(index: u64) -> Vec<Command> {
         write("first.field.a", 0, first, Some("a"), item(field, 1)),
         Command::RotateSecrets {
             items: vec![item(second, 2)],
-            results: vec![item(result, 3)],
+            results: vec![RenderedResult::Changed(item(result, 3))],
             mismatches: Vec::new(),
         },
         Command::RollbackSecret {
             id: second,
             to: Some(Version::FIRST),
-            results: vec![item(result, 4)],
+            results: vec![RenderedResult::Changed(item(result, 4))],
         },
         source(SourceStep::Begin { name: "second".parse().unwrap() }),
         source(SourceStep::Deliver {
@@ -414,7 +414,7 @@ fn templates(index: u64) -> Vec<Command> {
             credential: "a".into(),
             version,
             value: value(),
-            results: vec![item(result, 5)],
+            results: vec![RenderedResult::Changed(item(result, 5))],
         }),
     ]
 }
@@ -470,7 +470,7 @@ fn external_store(index: u64) -> Vec<Command> {
             new: vec![],
             changed: vec![next(password)],
             same: vec![first(user)],
-            results: vec![next(result)],
+            results: vec![RenderedResult::Changed(next(result))],
             ..sync
         })),
         Command::ForgetOrigin { id: user },
@@ -546,7 +546,7 @@ fn trial() -> Vec<Command> {
     };
     let begin = |number, task| Command::BeginTrial {
         items: vec![item(user, number)],
-        results: vec![item(result, number)],
+        results: vec![RenderedResult::Changed(item(result, number))],
         tasks: [task].into(),
         mismatches: Vec::new(),
     };

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use keyhole_domain::{NodeId, SecretId, ServiceId, Version};
-use keyhole_state::{Command, RotateItem, Service, SourceStep, State, Task, TaskStanding};
+use keyhole_state::{Command, RenderedResult, Service, SourceStep, State, Task, TaskStanding};
 
 use crate::audit::undo::{GrantChange, TaskCount, Undo, Value};
 
@@ -23,9 +23,10 @@ pub(super) struct Footprint<'a> {
 impl<'a> Footprint<'a> {
     /// The match is exhaustive, so that a new command cannot change an assignment unnoticed.
     pub(super) fn of(state: &'a State, command: &Command) -> Self {
-        let secrets = |first: &[SecretId], more: &[&[RotateItem]]| {
-            let more = more.iter().copied().flatten().map(|item| item.id);
-            Self { secrets: first.iter().copied().chain(more).collect(), ..Self::default() }
+        let secrets = |first: &[SecretId], results: &[RenderedResult]| {
+            // Unchanged results count too, because they stand for other versions of their inputs now.
+            let results = results.iter().map(RenderedResult::id);
+            Self { secrets: first.iter().copied().chain(results).collect(), ..Self::default() }
         };
         let services = |services: Vec<ServiceId>| {
             let tasks = services.iter().flat_map(|id| state.tasks_of_service(*id)).collect();
@@ -33,16 +34,28 @@ impl<'a> Footprint<'a> {
         };
         let tasks = |tasks: Vec<&'a Task>| Self { tasks, ..Self::default() };
         match command {
-            Command::RotateSecrets { items, results, .. } => secrets(&[], &[items, results]),
+            Command::RotateSecrets { items, results, .. } => {
+                secrets(&Vec::from_iter(items.iter().map(|item| item.id)), results)
+            }
             Command::RollbackSecret { id, results, .. }
             | Command::RotateAtSource { id, step: SourceStep::Deliver { results, .. } } => {
-                secrets(&[*id], &[results])
+                secrets(&[*id], results)
             }
             Command::RollbackSecrets { targets, results, .. } => {
-                secrets(&Vec::from_iter(targets.iter().map(|target| target.secret)), &[results])
+                secrets(&Vec::from_iter(targets.iter().map(|target| target.secret)), results)
             }
-            Command::SyncItem(sync) => secrets(&[], &[&sync.changed, &sync.results]),
-            Command::EndTrial { id, has_passed: true, .. } => secrets(&state.tried_with(*id), &[]),
+            Command::SyncItem(sync) => {
+                secrets(&Vec::from_iter(sync.changed.iter().map(|item| item.id)), &sync.results)
+            }
+            Command::EndTrial { id, has_passed: true, .. } => {
+                let mut all = BTreeSet::new();
+                for tried in state.tried_with(*id) {
+                    all.extend(
+                        state.templates_of(tried).map(|template| template.secret).chain([tried]),
+                    );
+                }
+                secrets(&Vec::from_iter(all), &[])
+            }
             Command::WriteTemplate(new) => secrets(&[new.result.id], &[]),
             Command::BeginTrial { tasks, .. } => {
                 let canaries = tasks.iter().filter_map(|id| state.tasks().get(id));

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use keyhole_domain::{NodeId, SecretId, ValueKey, Version};
 use keyhole_state::{
-    Command, ItemSync, Member, NewTemplate, Operator, RenewalReason, RotateItem, SourceStep, State,
-    TokenRole,
+    Command, ItemSync, Member, NewTemplate, Operator, RenderedResult, RenewalReason, RotateItem,
+    SourceStep, State, TokenRole, changed_results,
 };
 
 use super::deliveries::Footprint;
@@ -230,7 +230,7 @@ fn versions_of(items: &[RotateItem]) -> BTreeMap<SecretId, Version> {
 fn made_from(
     state: &State,
     changed: &BTreeMap<SecretId, Version>,
-    results: &[RotateItem],
+    results: &[RenderedResult],
 ) -> Vec<Object> {
     let describe = |item: &RotateItem| {
         let mut inputs = state.current_inputs(item.id);
@@ -239,7 +239,7 @@ fn made_from(
         }
         Some(result(state, SecretRef::of(state, item.id)?, item.version, &inputs))
     };
-    results.iter().filter_map(describe).collect()
+    changed_results(results).filter_map(describe).collect()
 }
 
 fn result(state: &State, secret: SecretRef, version: Version, inputs: &[ValueKey]) -> Object {

@@ -5,8 +5,8 @@ use keyhole_domain::{
 };
 use keyhole_state::{
     ChangedSecret, Command, Finding, FindingKind, ItemSync, Mismatch, NewField, Platform,
-    ReplicaRef, Restart, RolloutChange, RolloutProgress, RolloutUpdate, RotateItem, SealedValue,
-    ServiceFailure, ServiceRequest, StoreItem,
+    RenderedResult, ReplicaRef, Restart, RolloutChange, RolloutProgress, RolloutUpdate, RotateItem,
+    SealedValue, ServiceFailure, ServiceRequest, StoreItem,
 };
 
 /// It needs the service of `trial`. `index` is that of the command before these.
@@ -18,6 +18,7 @@ pub(super) fn commands(index: u64) -> Vec<Command> {
         let value = SealedValue { epoch: 2, ..super::value(9) };
         vec![RotateItem { id, version: Version::new(number).unwrap(), value }]
     };
+    let results = |number| items(result, number).into_iter().map(RenderedResult::Changed).collect();
     let mismatches = |number| {
         vec![Mismatch {
             certificate: key(number),
@@ -64,7 +65,7 @@ pub(super) fn commands(index: u64) -> Vec<Command> {
     vec![
         Command::RotateSecrets {
             items: items(user, 4),
-            results: items(result, 4),
+            results: results(4),
             mismatches: mismatches(4),
         },
         Command::UpdateRollouts {
@@ -72,12 +73,12 @@ pub(super) fn commands(index: u64) -> Vec<Command> {
         },
         Command::RollbackSecrets {
             targets: vec![key(3)],
-            results: items(result, 5),
+            results: results(5),
             mismatches: mismatches(3),
         },
         Command::BeginTrial {
             items: items(user, 5),
-            results: items(result, 6),
+            results: results(6),
             tasks: [task].into(),
             mismatches: mismatches(5),
         },
@@ -104,6 +105,11 @@ pub(super) fn commands(index: u64) -> Vec<Command> {
             id: ServiceId::from_entropy([41; 16]),
             name: "paced".parse().unwrap(),
             spec: ServiceRequest { update, ..Default::default() },
+        },
+        Command::RotateSecrets {
+            items: items(user, 6),
+            results: vec![RenderedResult::Unchanged(ValueKey { secret: result, ..key(7) })],
+            mismatches: vec![],
         },
     ]
 }

@@ -1,0 +1,100 @@
+//! What a change of its inputs does to the result of a template.
+//!
+//! Invariant: a result with unchanged bytes keeps its current version, so nodes notify nobody. It still uses up a
+//! version number, because that number refuses a command that was rendered from older inputs.
+
+use keyhole_domain::{SecretId, ValueKey, Version};
+
+use crate::apply::{ApplyMoment, StateDelta};
+use crate::{Command, Rejection, RotateItem, RowKey, SecretVersion, SourceStep, State};
+
+/// A result that was rendered from the new values of a command.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum RenderedResult {
+    /// Its next version.
+    Changed(RotateItem),
+    /// Its next version would have the bytes of the current one. This needs cluster level 3.
+    Unchanged(ValueKey),
+}
+
+impl RenderedResult {
+    /// The result's id.
+    pub fn id(&self) -> SecretId {
+        match self {
+            Self::Changed(item) => item.id,
+            Self::Unchanged(key) => key.secret,
+        }
+    }
+
+    /// The version number that the command uses up.
+    pub fn version(&self) -> Version {
+        match self {
+            Self::Changed(item) => item.version,
+            Self::Unchanged(key) => key.version,
+        }
+    }
+
+    /// The new version, if there is one.
+    pub fn changed(&self) -> Option<&RotateItem> {
+        match self {
+            Self::Changed(item) => Some(item),
+            Self::Unchanged(_) => None,
+        }
+    }
+}
+
+/// The new versions among these results.
+pub fn changed_results(results: &[RenderedResult]) -> impl Iterator<Item = &RotateItem> {
+    results.iter().filter_map(RenderedResult::changed)
+}
+
+impl Command {
+    pub(crate) fn results(&self) -> &[RenderedResult] {
+        match self {
+            Self::RotateSecrets { results, .. }
+            | Self::RollbackSecret { results, .. }
+            | Self::RollbackSecrets { results, .. }
+            | Self::BeginTrial { results, .. }
+            | Self::RotateAtSource { step: SourceStep::Deliver { results, .. }, .. } => results,
+            Self::SyncItem(sync) => &sync.results,
+            _ => &[],
+        }
+    }
+}
+
+impl State {
+    /// Stores results that were checked. Their inputs must have their new versions already.
+    pub(crate) fn add_results(
+        &mut self,
+        moment: ApplyMoment,
+        results: &[RenderedResult],
+        change: &mut StateDelta,
+    ) -> Result<(), Rejection> {
+        results.iter().try_for_each(|result| match result {
+            RenderedResult::Changed(item) => self.add_version(moment, item, change),
+            RenderedResult::Unchanged(key) => self.keep_result(key.secret, change),
+        })
+    }
+
+    /// Records that the current inputs give the result's current version.
+    pub(crate) fn keep_result(
+        &mut self,
+        id: SecretId,
+        change: &mut StateDelta,
+    ) -> Result<(), Rejection> {
+        self.drop_trial(id, change);
+        // `--wait` needs these nodes to confirm the revision.
+        change.nodes.extend(self.secret_changes(id));
+        let inputs = self.current_inputs(id);
+        let secret = self.secret_mut(id)?;
+        let Some(current) = secret.versions.get(secret.current).cloned() else { return Ok(()) };
+        // A pin of the result no longer keeps the old versions of these inputs.
+        let moved = inputs.iter().zip(&current.inputs).filter(|(new, old)| new != old);
+        let moved = moved.map(|(input, _)| input.secret).collect();
+        secret.versions.insert(secret.current, SecretVersion { inputs, ..current });
+        secret.last = secret.last.next();
+        change.rows.extend([RowKey::Secret(id), RowKey::Version(id, secret.current)]);
+        self.prune_versions(moved, change);
+        Ok(())
+    }
+}
