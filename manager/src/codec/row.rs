@@ -170,6 +170,7 @@ impl WireForm<Vec<rotation_row::Credential>> for BTreeMap<Version, Credential> {
         let all = self.iter().map(|(version, credential)| rotation_row::Credential {
             version: version.get(),
             id: credential.id.clone(),
+            run: credential.run,
             ending: matches!(credential.life, CredentialLife::Ending { .. }),
             now: matches!(credential.life, CredentialLife::Ending { now: true }),
             ended: match credential.life {
@@ -189,7 +190,7 @@ impl WireForm<Vec<rotation_row::Credential>> for BTreeMap<Version, Credential> {
                 (at, _) => CredentialLife::Ended(Timestamp(at)),
             };
             let version = WireForm::from_wire(one.version, "credential.version")?;
-            Ok((version, Credential { id: one.id, life, warnings: one.warnings }))
+            Ok((version, Credential { id: one.id, run: one.run, life, warnings: one.warnings }))
         });
         all.collect()
     }

@@ -55,6 +55,8 @@ pub struct RotationRequest {
 pub struct Credential {
     /// What the source calls it, for example the name of a database role.
     pub id: String,
+    /// The log index of the run that has created it. `None` below cluster level 3.
+    pub run: Option<u64>,
     /// Whether the source still accepts it.
     pub life: CredentialLife,
     /// What its end has left, such as open sessions. The operator who waits for it is on another machine.
@@ -284,6 +286,12 @@ impl State {
             let given = item.version;
             return Err(Rejection::VersionRaced { name, given, next: Version::FIRST });
         };
+        let credential = Credential {
+            id: credential.to_owned(),
+            run: (self.level() >= 3).then_some(run.index),
+            life: CredentialLife::Living,
+            warnings: Vec::new(),
+        };
         self.rotation_mut(item.id)?.delivered(moment.at, run.index, item.version, credential);
         change.rows.insert(RowKey::Rotation(item.id));
         Ok(change)
@@ -384,21 +392,18 @@ impl State {
 }
 
 impl Rotation {
-    fn delivered(&mut self, at: Timestamp, run: u64, version: Version, id: &str) {
+    fn delivered(&mut self, at: Timestamp, run: u64, version: Version, new: Credential) {
         let answered = |asked: &RotationRequest| asked.index < run;
         let now = self.asked.is_some_and(|asked| asked.now && answered(&asked));
         for credential in self.credentials.values_mut() {
-            if credential.id == id {
+            if credential.id == new.id {
                 // The source has given it a new password, so the older one no longer works.
                 credential.life = CredentialLife::Ended(at);
             } else if now && credential.life == CredentialLife::Living {
                 credential.life = CredentialLife::Ending { now };
             }
         }
-        self.credentials.insert(
-            version,
-            Credential { id: id.to_owned(), life: CredentialLife::Living, warnings: Vec::new() },
-        );
+        self.credentials.insert(version, new);
         // An operator who has asked after the beginning of the run wants one more credential.
         self.asked = self.asked.filter(|asked| !answered(asked));
         self.problem.clear();

@@ -76,7 +76,7 @@ fn info(seen: ScopedState<'_>, rotation: &Rotation) -> v1::RotationInfo {
             CredentialLife::Ended(at) => at.0,
             CredentialLife::Living | CredentialLife::Ending { .. } => 0,
         },
-        made_after: made_after(version).unwrap_or(0),
+        made_after: one.run.or(made_after(version)).unwrap_or(0),
         made_before: index(version).unwrap_or(0),
         warnings: one.warnings.clone(),
     });
