@@ -65,10 +65,9 @@ fn is_new_due(name: &str, schedule: Option<Schedule>, known: &RotationInfo, now:
     known.asked_at != 0 || known.restored || next.is_some_and(|next| next <= now)
 }
 
-/// The current credential, if `old` has to wait for a login with it, and until when it waits.
+/// The current credential, if the others have to wait for a login with it, and until when they wait.
 pub fn awaited_login(
     known: &RotationInfo,
-    old: u64,
     end_after: Option<Duration>,
     now: u64,
 ) -> Option<(&CredentialInfo, u64)> {
@@ -76,8 +75,7 @@ pub fn awaited_login(
     let until = known
         .made_at
         .saturating_add(nanos(end_after.map_or(PROOF_TIMEOUT, |time| time.min(PROOF_TIMEOUT))));
-    // After a rollback, the current credential is the one that has worked.
-    (old < known.current && now < until).then_some((current, until))
+    (now < until).then_some((current, until))
 }
 
 /// A way in which a source differs from what the managers know.
@@ -206,10 +204,11 @@ mod tests {
 
     #[test]
     fn an_old_credential_waits_one_day_at_most_for_a_login_with_the_new_one() {
-        assert!(awaited_login(&known(), 1, Some(7 * DAY), nanos(DAY)).is_some());
-        assert!(awaited_login(&known(), 1, Some(7 * DAY), nanos(DAY) + 7).is_none());
-        assert!(awaited_login(&known(), 1, Some(DAY / 2), nanos(DAY)).is_none());
-        assert!(awaited_login(&RotationInfo { current: 1, ..known() }, 2, None, 9).is_none());
+        assert!(awaited_login(&known(), Some(7 * DAY), nanos(DAY)).is_some());
+        assert!(awaited_login(&known(), Some(7 * DAY), nanos(DAY) + 7).is_none());
+        assert!(awaited_login(&known(), Some(DAY / 2), nanos(DAY)).is_none());
+        let rolled_back = RotationInfo { current: 1, ..known() };
+        assert_eq!(awaited_login(&rolled_back, None, 9).unwrap().0.version, 1);
     }
 
     #[test]

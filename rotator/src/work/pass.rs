@@ -197,7 +197,7 @@ impl<M: Managers, S: Sources> SecretKeeper<M, S> {
                     let awaited = if needs_role {
                         None
                     } else {
-                        rules::awaited_login(&known, version, self.section.end_after, self::now())
+                        rules::awaited_login(&known, self.section.end_after, self::now())
                     };
                     let ended = self.end(version, &id, decided, now, awaited).await;
                     self.note(ended, format!("version {version} ({id}) stays valid"))?;

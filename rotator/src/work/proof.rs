@@ -38,22 +38,31 @@ impl LoginProof {
         Self { earlier: complete.and_then(|used| used.sessions), ..Self::default() }
     }
 
+    /// Begins again if another version has become current, or the rotator has restarted.
+    pub(super) fn switch_to(&mut self, version: u64, is_rollback: bool) {
+        if self.version != version {
+            // A pool that never left the restored version does not log in again, so its sessions count.
+            let earlier = is_rollback.then(BTreeSet::new);
+            *self = Self { version, earlier, is_proven: false };
+        }
+    }
+
     /// Watches the source until it shows a login, or the time is over.
     pub(super) async fn find(
         &mut self,
         sources: &impl Sources,
         section: &Section,
-        version: u64,
         id: &str,
     ) -> Result<bool, source::Error> {
-        if self.version != version {
-            *self = Self { version, ..Self::default() };
-        }
         for watch in [1, section.watch.max(MIN_WATCH_SECONDS) - 1] {
             if !self.is_proven {
                 let request =
                     UsedRequest { id: id.to_owned(), watch, settings: section.settings.clone() };
-                self.is_proven = self.shows_login(&sources.ask(section, &request).await?);
+                let used = sources.ask(section, &request).await?;
+                self.is_proven = self.shows_login(&used);
+                if self.earlier.is_none() && used.unwatched.is_empty() {
+                    self.earlier = used.sessions;
+                }
             }
         }
         Ok(self.is_proven)

@@ -75,7 +75,8 @@ impl<M: Managers, S: Sources> SecretKeeper<M, S> {
         let sources = Arc::clone(&self.sources);
         let section = Arc::clone(&self.section);
         let mut proof = std::mem::take(&mut self.proof);
-        let login = async { Ok(proof.find(&*sources, &section, new.version, &new.id).await?) };
+        proof.switch_to(new.version, new.version < version);
+        let login = async { Ok(proof.find(&*sources, &section, &new.id).await?) };
         let both = tokio::try_join!(self.evidence(version, id), login);
         self.proof = proof;
         let (mut evidence, is_proven) = both?;
