@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use keyhole_state::{Platform, ReplicaRef};
 
-use super::{Exit, Inputs, Replica};
+use super::{Exit, ExitStatus, Inputs, Replica};
 
 /// What is in a replica's place now.
 #[derive(Debug, Clone, Copy)]
@@ -41,6 +41,14 @@ impl<'a> Inputs<'a> {
             .iter()
             .filter(|exit| exit.id.is_same_place(place))
             .max_by_key(|exit| exit.at)
+    }
+
+    /// Whether a unit or container has run again and succeeded, as a database migration does.
+    pub(super) fn has_completed(self, lost: &ReplicaRef) -> bool {
+        lost.keeps_name()
+            && self.last_exit(lost).is_some_and(|exit| {
+                exit.status == ExitStatus::Code(0) && !exit.is_restarted && exit.id.run != lost.run
+            })
     }
 
     /// Whether a container has been removed, and a newer one runs on its node. Compose gives that one a new number.

@@ -180,6 +180,21 @@ fn a_failure_outlasts_the_rollback_until_the_replica_has_been_healthy_for_a_minu
 }
 
 #[test]
+fn a_unit_that_has_failed_and_then_completed_is_not_missing() {
+    for (status, is_reported) in [(ExitStatus::Code(0), false), (ExitStatus::Stopped, true)] {
+        let mut world = World::new(Platform::Unit, "signal:HUP");
+        world.rotate(Value::Good);
+        world.exit_after_signal(0, ExitStatus::Code(1));
+        world.wait(5);
+        world.restart(0);
+        world.wait(5);
+        world.stop(0, status);
+        world.wait(120);
+        assert_eq!(world.problem(ProblemKind::TasksEnd).is_some(), is_reported, "{status:?}");
+    }
+}
+
+#[test]
 fn only_a_crash_blames_the_value() {
     let rollback = Some("keyhole secret rollback --to 1 pw");
     for (status, command) in [
