@@ -8,7 +8,7 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, fchown};
 use std::path::{Path, PathBuf};
 
 use ::pem::{EncodeConfig, LineEnding, Pem, encode_config};
@@ -152,6 +152,12 @@ impl CredentialBundle {
         let _ = fs::remove_file(&new);
         let mut file = NewFile::create(&new)?;
         file.write(self)?;
+        // The running rotator must still be able to read a file that root replaces.
+        if let Ok(old) = fs::symlink_metadata(path)
+            && rustix::process::geteuid().is_root()
+        {
+            fchown(&file.file, Some(old.uid()), Some(old.gid())).map_err(failed)?;
+        }
         fs::rename(&new, path).map_err(failed)?;
         file.keep();
         Ok(())
