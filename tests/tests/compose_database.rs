@@ -262,6 +262,34 @@ fn up_stops_if_the_administrator_cannot_log_in_and_a_crash_keeps_the_old_passwor
 
 #[test]
 #[ignore = "needs root"]
+fn up_repairs_the_roles_of_a_full_dump_and_refuses_those_of_another_secret() {
+    let ground = Ground::new();
+    let project = Project::new(Systemd::boot(&ground, UNITS), &POSTGRES);
+    let machine = &project.0;
+    project.compose("up -d db");
+    project.compose("exec -T db pg_dumpall -U shop --roles-only > roles.sql");
+    project.compose("down -v");
+    project.compose("up -d db");
+    project.compose("exec -T db psql -U shop < roles.sql");
+    project.compose("up -d");
+    project.serves();
+
+    let registered = "keyhole secret ls -q; keyhole operator ls -q";
+    let before = machine.ok(registered);
+    machine.ok("sed -i s/db_login/renamed/g /tmp/test/shop/*.yaml");
+    let ran = machine.run("cd /tmp/test/shop && keyhole docker compose up -d");
+    assert!(ran.stderr.contains("belongs to the secret shop_db_login"), "{ran:?}");
+    assert_eq!(machine.ok(registered), before);
+    machine.ok("sed -i 's/renamed: {/&name: shop_db_login, /' /tmp/test/shop/compose.yaml");
+    project.compose("up -d");
+
+    machine.ok("sed -i 's/name: shop_db_login, //' /tmp/test/shop/compose.yaml");
+    project.compose("exec -T db psql -U shop -c 'DROP OWNED BY shop_rotator; DROP ROLE shop_a, shop_b, shop_rotator'");
+    project.compose("up -d");
+}
+
+#[test]
+#[ignore = "needs root"]
 fn the_rotation_survives_a_reboot() {
     let ground = Ground::new();
     let disk = ground.small_disk("disk", 512);

@@ -4,16 +4,29 @@ use super::{Setup, SetupMode, roles_like};
 use crate::sources::failure::Failure;
 use crate::sources::postgres::has_local_login;
 
-const REFUSE_LOGIN: &str = "
-        ELSIF (SELECT rolcanlogin AND coalesce(shobj_description(oid, 'pg_authid'), '') !~ 'keyhole run' FROM pg_roles WHERE rolname = turn) THEN
-            RAISE '% can log in, and Keyhole has not created it', turn;";
+/// Without a person who reads the SQL, it must not touch roles that somebody else uses.
+fn refuse_foreign_roles(secret: &str) -> String {
+    let comment = "coalesce(shobj_description(to_regrole(quote_ident(turn)), 'pg_authid'), '')";
+    let owner = format!("substring({comment} FROM 'keyhole secret ([^ ]+)')");
+    format!(
+        "
+        ELSIF {owner} <> '{secret}' THEN
+            RAISE '% belongs to the secret %', turn, {owner};
+        ELSIF (SELECT rolcanlogin FROM pg_roles WHERE rolname = turn) AND {comment} !~ 'keyhole run' THEN
+            RAISE '% can log in, and Keyhole has not created it', turn;"
+    )
+}
 
 pub(super) fn sql(setup: &Setup) -> Result<String, Failure> {
     let Setup { settings, like, rotator, password, .. } = setup;
     let verifier = password.scram()?;
     let [first, second] = roles_like(like);
-    let refuse_login = if setup.mode == SetupMode::Unattended { REFUSE_LOGIN } else { "" };
     let secret = &settings.name;
+    let refusals = if setup.mode == SetupMode::Unattended {
+        refuse_foreign_roles(secret)
+    } else {
+        String::new()
+    };
     let connect = settings
         .dbname
         .as_ref()
@@ -55,7 +68,7 @@ BEGIN
         IF to_regrole(quote_ident(turn)) IS NULL THEN
             EXECUTE format('CREATE ROLE %I IN ROLE "{like}"', turn);
         ELSIF NOT pg_has_role(turn, '{like}', 'MEMBER') THEN
-            RAISE '% exists, and is no member of {like}', turn;{refuse_login}
+            RAISE '% exists, and is no member of {like}', turn;{refusals}
         END IF;
         FOR own IN
             SELECT datname, split_part(setting, '=', 1) AS name, substring(setting FROM '=(.*)') AS value

@@ -114,7 +114,8 @@ impl DatabaseContainer<'_> {
             return Ok(());
         }
         Err(Failure::new(format!(
-            "cannot create the roles in service {}: {}",
+            "cannot create the roles in service {} ({}). If the secret or the project had another name before, see \
+             'Another name' in docs/COMPOSE-DATABASE.md",
             self.database.service,
             error_line(&output)
         )))
