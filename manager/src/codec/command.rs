@@ -67,8 +67,20 @@ oneof!(Command as envelope::Command,
         EndTrial { id, version, has_passed, reason }
         ApplyServices { changes }
     }
-    records { Init RotateKeyring RenewStoreKeys ChangeCluster RotateCa Restore WriteTemplate SyncItem }
+    records { Init RotateKeyring RenewStoreKeys ChangeCluster RotateCa Restore WriteTemplate }
     to_wire {
+        Command::SyncItems { items, results, mismatches } => {
+            let results = results.to_wire();
+            let mismatches = mismatches.to_wire();
+            // Level 2 knows only the first form.
+            if let [only] = &items[..] {
+                let item = envelope::SyncItem { results, mismatches, ..only.to_wire() };
+                envelope::Command::SyncItem(item)
+            } else {
+                let items = items.to_wire();
+                envelope::Command::SyncItems(envelope::SyncItems { items, results, mismatches })
+            }
+        }
         Command::UpdateService { id, expected, spec, running } => {
             envelope::Command::UpdateService(envelope::UpdateService {
                 id: id.to_wire(),
@@ -113,6 +125,16 @@ oneof!(Command as envelope::Command,
         }
     }
     from_wire {
+        envelope::Command::SyncItem(mut only) => Command::SyncItems {
+            results: WireForm::from_wire(std::mem::take(&mut only.results), "results")?,
+            mismatches: WireForm::from_wire(std::mem::take(&mut only.mismatches), "mismatches")?,
+            items: vec![WireForm::from_wire(only, "items")?],
+        },
+        envelope::Command::SyncItems(all) => Command::SyncItems {
+            items: WireForm::from_wire(all.items, "items")?,
+            results: WireForm::from_wire(all.results, "results")?,
+            mismatches: WireForm::from_wire(all.mismatches, "mismatches")?,
+        },
         envelope::Command::UpdateService(update) => Command::UpdateService {
             id: WireForm::from_wire(update.id, "id")?,
             expected: update.expected,
@@ -170,7 +192,26 @@ enumeration!(RenewalReason as envelope::renew_store_keys::Why {
 record!(InitCluster as envelope::Init, "" {
     id, ca_certificate, ca_key, value_key, worker_token, manager_token, certificate_seconds, member
 });
-record!(ItemSync as envelope::SyncItem, "" { item, seen, adopt, new, changed, same, results, mismatches });
+convert!(
+    ItemSync as envelope::SyncItem,
+    |sync| envelope::SyncItem {
+        item: sync.item.to_wire(),
+        seen: sync.seen,
+        adopt: sync.adopt,
+        new: sync.new.to_wire(),
+        changed: sync.changed.to_wire(),
+        same: sync.same.to_wire(),
+        ..Default::default()
+    },
+    |wire, _| Ok(Self {
+        item: WireForm::from_wire(wire.item, "item")?,
+        seen: wire.seen,
+        adopt: wire.adopt,
+        new: WireForm::from_wire(wire.new, "new")?,
+        changed: WireForm::from_wire(wire.changed, "changed")?,
+        same: WireForm::from_wire(wire.same, "same")?,
+    })
+);
 record!(NewField as envelope::sync_item::NewField, "field." { id, name, value });
 record!(ServiceChange as envelope::apply_services::Change, "change." { id, name, expected, spec });
 record!(NewCa as envelope::RotateCa, "" { number as ca_number, certificate, key, former });

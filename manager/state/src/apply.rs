@@ -130,7 +130,7 @@ impl State {
                 self.releasing(|state, released| state.remove_service(*id, released))
             }
             Command::ApplyServices { changes } => self.apply_services(moment, changes),
-            Command::SyncItem(sync) => self.sync_item(moment, sync),
+            Command::SyncItems { items, results, .. } => self.sync_items(moment, items, results),
             Command::ForgetOrigin { id } => self.forget_origin(*id),
             Command::ClaimTask { id, service, node, cgroup, pod, is_running, succeeds } => {
                 let task = Task {

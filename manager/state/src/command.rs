@@ -289,8 +289,15 @@ pub enum Command {
     ConfirmRevocations { node: NodeId, revision: Revision },
     /// The leader records how far some rollouts have come.
     UpdateRollouts { updates: Vec<crate::RolloutUpdate> },
-    /// A rotator gives the secrets of an item the values that its store has.
-    SyncItem(Box<crate::ItemSync>),
+    /// Gives secrets the values that their external store has.
+    SyncItems {
+        /// More than one needs cluster level 3.
+        items: Vec<crate::ItemSync>,
+        /// As in [`Self::RotateSecrets`].
+        results: Vec<RenderedResult>,
+        /// The pairs of certificate and key that this breaks.
+        mismatches: Vec<crate::Mismatch>,
+    },
     /// As [`Self::RotateSecrets`], but only these tasks see the new versions.
     BeginTrial {
         items: Vec<RotateItem>,

@@ -59,7 +59,8 @@ fn needs(command: &Command) -> Option<(u32, String)> {
         Command::ShowToken { is_lasting: true, .. } => (2, "the age of a token"),
         Command::NoteNodeCertificate { .. } => (2, "the certificate of a node"),
         Command::ClaimTask { is_running: true, .. } => (2, "a waiting task"),
-        Command::SyncItem(_) | Command::ForgetOrigin { .. } => (2, "an external store"),
+        Command::SyncItems { items, .. } if items.len() != 1 => (3, "a sync of several items"),
+        Command::SyncItems { .. } | Command::ForgetOrigin { .. } => (2, "an external store"),
         Command::BeginTrial { .. }
         | Command::EndTrial { .. }
         | Command::ClaimTask { succeeds: Some(_), .. } => (2, "a trial"),

@@ -66,7 +66,7 @@ pub use member::{Health, Member, MemberKeys, MembershipStep, RaftMembers};
 pub use mismatch::Mismatch;
 pub use node::{Availability, ForcedRemoval, Node};
 pub use operator::{Operator, Role};
-pub use origin::{ItemSync, NewField, Origin, StoreItem};
+pub use origin::{ItemSync, NewField, Origin, StoreItem, SyncedSecrets};
 pub use permit::Act;
 pub use rejection::{Rejection, RejectionKind};
 pub use resolve::LookupIntent;

@@ -52,8 +52,8 @@ impl Command {
         match self {
             Self::RotateSecrets { mismatches, .. }
             | Self::RollbackSecrets { mismatches, .. }
-            | Self::BeginTrial { mismatches, .. } => mismatches,
-            Self::SyncItem(sync) => &sync.mismatches,
+            | Self::BeginTrial { mismatches, .. }
+            | Self::SyncItems { mismatches, .. } => mismatches,
             _ => &[],
         }
     }

@@ -68,13 +68,23 @@ pub struct ItemSync {
     pub changed: Vec<RotateItem>,
     /// The other fields, each with the stored version that has its value.
     pub same: Vec<keyhole_domain::ValueKey>,
-    /// As in [`crate::Command::RotateSecrets`].
-    pub results: Vec<RenderedResult>,
-    /// The pairs of certificate and key that this breaks.
-    pub mismatches: Vec<crate::Mismatch>,
+}
+
+/// The secrets that the items of one command write.
+#[derive(Debug, Default)]
+pub struct SyncedSecrets {
+    names: BTreeSet<SecretName>,
+    new_ids: BTreeSet<SecretId>,
+    new_bytes: u64,
 }
 
 impl ItemSync {
+    /// The versions that this creates.
+    pub fn new_versions(&self) -> impl Iterator<Item = (SecretId, Version)> {
+        let first = self.new.iter().map(|field| (field.id, Version::FIRST));
+        first.chain(self.changed.iter().map(|next| (next.id, next.version)))
+    }
+
     /// The secrets that have to exist already.
     pub(crate) fn existing(&self) -> impl Iterator<Item = SecretId> {
         self.changed.iter().map(|it| it.id).chain(self.same.iter().map(|it| it.secret))
@@ -163,8 +173,13 @@ impl State {
         Err(Rejection::NameTaken { name: secret.name.to_string(), why })
     }
 
-    fn check_sync(&self, sync: &ItemSync) -> Result<(), Rejection> {
-        let ItemSync { item, seen, adopt, new, changed, results, .. } = sync;
+    /// Checks one item of a command. `earlier` has the secrets of the items before it, and gets those of this one.
+    pub fn check_item(
+        &self,
+        sync: &ItemSync,
+        earlier: &mut SyncedSecrets,
+    ) -> Result<(), Rejection> {
+        let ItemSync { item, seen, adopt, new, .. } = sync;
         let is_text = |text: &String| {
             (1..=MAX_TEXT_BYTES).contains(&text.len()) && !text.contains(char::is_control)
         };
@@ -179,66 +194,92 @@ impl State {
                 let why = format!("its name does not begin with {start}");
                 return Err(Rejection::NameTaken { name: name.to_string(), why });
             }
-            names
-                .insert(name.clone())
-                .then_some(())
-                .ok_or_else(|| Rejection::Twice { name: name.to_string() })
+            if earlier.names.contains(name) || !names.insert(name.clone()) {
+                return Err(Rejection::Twice { name: name.to_string() });
+            }
+            Ok(())
         };
         for id in sync.existing() {
             let secret = self.secret(id)?;
             check_name(&secret.name)?;
             self.check_field(secret, item, *adopt)?;
         }
-        let mut ids = BTreeSet::new();
         for NewField { id, name, value } in new {
             check_name(name)?;
             if self.secret_id(name).is_some() {
                 return Err(Rejection::Exists { kind: "secret", name: name.to_string() });
             }
-            if self.secrets.contains_key(id) || !ids.insert(id) {
+            if self.secrets.contains_key(id) || !earlier.new_ids.insert(*id) {
                 return Err(Rejection::IdTaken { kind: "secret", id: id.to_string() });
             }
             self.check_value(name, value)?;
         }
-        let added = new.iter().map(|field| field.value.size()).sum();
+        let added = earlier.new_bytes + new.iter().map(|field| field.value.size()).sum::<u64>();
         if !new.is_empty() {
             self.check_quota(added, 1)?;
         }
-        self.check_results(&Vec::from_iter(changed.iter().map(|it| it.id)), results)?;
-        self.check_versions(changed.iter().chain(changed_results(results)).collect(), added)
+        earlier.names.extend(names);
+        earlier.new_bytes = added;
+        Ok(())
     }
 
-    pub(crate) fn sync_item(
+    pub(crate) fn check_sync(
+        &self,
+        items: &[ItemSync],
+        results: &[RenderedResult],
+    ) -> Result<(), Rejection> {
+        let mut synced = SyncedSecrets::default();
+        for sync in items {
+            self.check_item(sync, &mut synced)?;
+        }
+        let changed = items.iter().flat_map(|sync| &sync.changed);
+        self.check_results(&Vec::from_iter(changed.clone().map(|version| version.id)), results)?;
+        self.check_versions(changed.chain(changed_results(results)).collect(), synced.new_bytes)
+    }
+
+    pub(crate) fn sync_items(
         &mut self,
         moment: ApplyMoment,
-        sync: &ItemSync,
+        items: &[ItemSync],
+        results: &[RenderedResult],
     ) -> Result<StateDelta, Rejection> {
-        self.check_sync(sync)?;
-        let new = sync.new.iter().map(|field| (field.id, Version::FIRST));
-        let made: Vec<_> = new.chain(sync.changed.iter().map(|it| (it.id, it.version))).collect();
-        let mut change = StateDelta::rows([], Outcome::Secrets(made.clone()));
-        for NewField { id, name, value } in &sync.new {
-            change
-                .rows
-                .extend(self.create_secret(moment, *id, name, &Labels::default(), value)?.rows);
+        self.check_sync(items, results)?;
+        let versions = items.iter().flat_map(ItemSync::new_versions).collect();
+        let mut change = StateDelta::rows([], Outcome::Secrets(versions));
+        for sync in items {
+            for NewField { id, name, value } in &sync.new {
+                let created = self.create_secret(moment, *id, name, &Labels::default(), value)?;
+                change.rows.extend(created.rows);
+            }
+            for version in &sync.changed {
+                self.add_version(moment, version, &mut change)?;
+            }
         }
-        for version in &sync.changed {
-            self.add_version(moment, version, &mut change)?;
-        }
-        self.add_results(moment, &sync.results, &mut change)?;
-        // The fields that the item still has come later, and overwrite this.
-        let former: Vec<_> =
-            self.fields_of(&sync.item).map(|(secret, _)| (secret.id, None)).collect();
-        let present = made.into_iter().chain(sync.same.iter().map(|it| (it.secret, it.version)));
-        for (id, taken) in
-            former.into_iter().chain(present.map(|(id, version)| (id, Some(version))))
-        {
-            let origin = Origin { item: sync.item.clone(), index: moment.index, taken };
-            self.drop_trial(id, &mut change);
-            self.secret_mut(id)?.origin = Some(Box::new(origin));
-            change.rows.insert(RowKey::Secret(id));
+        self.add_results(moment, results, &mut change)?;
+        for sync in items {
+            self.set_origins(moment.index, sync, &mut change)?;
         }
         Ok(change)
+    }
+
+    fn set_origins(
+        &mut self,
+        index: u64,
+        sync: &ItemSync,
+        change: &mut StateDelta,
+    ) -> Result<(), Rejection> {
+        // The fields that the item still has come later, and overwrite this.
+        let mut fields: Vec<_> =
+            self.fields_of(&sync.item).map(|(secret, _)| (secret.id, None)).collect();
+        fields.extend(sync.new_versions().map(|(id, version)| (id, Some(version))));
+        fields.extend(sync.same.iter().map(|same| (same.secret, Some(same.version))));
+        for (id, taken) in fields {
+            self.drop_trial(id, change);
+            self.secret_mut(id)?.origin =
+                Some(Box::new(Origin { item: sync.item.clone(), index, taken }));
+            change.rows.insert(RowKey::Secret(id));
+        }
+        Ok(())
     }
 
     pub(crate) fn forget_origin(&mut self, id: SecretId) -> Result<StateDelta, Rejection> {

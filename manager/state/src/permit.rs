@@ -102,7 +102,7 @@ pub(crate) fn act(command: &Command) -> Option<Act> {
     Some(match command {
         Command::CreateSecret { .. } => Act::CreateSecret,
         Command::SetSecretLabels { .. } | Command::ForgetOrigin { .. } => Act::UpdateSecret,
-        Command::SyncItem(_) => Act::FollowStore,
+        Command::SyncItems { .. } => Act::FollowStore,
         Command::ApplyServices { .. } => Act::ApplyServices,
         Command::RotateSecrets { .. } | Command::BeginTrial { .. } => Act::RotateSecrets,
         Command::WriteTemplate(_) => Act::ApplySecrets,
@@ -209,13 +209,13 @@ impl State {
             | Command::RollbackSecret { id, .. }
             | Command::ForgetOrigin { id }
             | Command::RemoveSecret { id } => by.secret(*id),
-            Command::SyncItem(sync) => {
+            Command::SyncItems { items, .. } => items.iter().try_for_each(|sync| {
                 let former = self.fields_of(&sync.item).map(|(secret, _)| secret.id);
                 sync.existing().chain(former).try_for_each(|id| by.secret(id))?;
                 sync.new.iter().try_for_each(|crate::NewField { name, .. }| {
                     by.within(by.operator.scope.has_secret(name), || format!("secret {name}"))
                 })
-            }
+            }),
             Command::ApplyServices { changes } => changes.iter().try_for_each(|change| {
                 self.permit(&Envelope {
                     command: change.alone(),

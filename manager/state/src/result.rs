@@ -55,8 +55,8 @@ impl Command {
             | Self::RollbackSecret { results, .. }
             | Self::RollbackSecrets { results, .. }
             | Self::BeginTrial { results, .. }
-            | Self::RotateAtSource { step: SourceStep::Deliver { results, .. }, .. } => results,
-            Self::SyncItem(sync) => &sync.results,
+            | Self::RotateAtSource { step: SourceStep::Deliver { results, .. }, .. }
+            | Self::SyncItems { results, .. } => results,
             _ => &[],
         }
     }

@@ -330,6 +330,7 @@ impl State {
                 Command::RotateSecrets { items, results, .. } => {
                     self.check_rotation(items, results, added)?
                 }
+                Command::SyncItems { items, results, .. } => self.check_sync(items, results)?,
                 Command::ApplyServices { changes } => self.check_service_changes(changes)?,
                 Command::WriteTemplate(new) => {
                     self.check_template(new, added)?;

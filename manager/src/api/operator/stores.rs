@@ -103,10 +103,13 @@ async fn write(manager: &Manager, by: &By, request: Write) -> Reply<Vec<v1::Secr
         if request.dry_run {
             return Ok(Vec::new());
         }
-        let (mut sync, expiring, mut warnings) = plan(manager, by, &item, &request, &known)?;
+        let (sync, mismatches, expiring, mut warnings) =
+            plan(manager, by, &item, &request, &known)?;
         let (results, mut report) = results::of(manager, by, &sync.changed)?;
-        sync.results = results;
-        match manager.propose(by, Command::SyncItem(Box::new(sync))).await {
+        match manager
+            .propose(by, Command::SyncItems { items: vec![sync], results, mismatches })
+            .await
+        {
             Ok(done) => {
                 // The role `rotator` may not change labels.
                 secrets::note_expiries(
@@ -160,7 +163,7 @@ fn plan(
     item: &StoreItem,
     request: &Write,
     known: &[Option<KnownField>],
-) -> Reply<(ItemSync, Vec<ExpiringVersion>, ValueWarnings)> {
+) -> Reply<(ItemSync, Vec<Mismatch>, Vec<ExpiringVersion>, ValueWarnings)> {
     let info = secrets::info_of(manager, by);
     let mut opener = InputOpener::new(&manager.input_key, &info);
     let open = |field: &v1::rotate_secrets_request::Item| {
@@ -191,8 +194,6 @@ fn plan(
         new: Vec::new(),
         changed: Vec::new(),
         same: Vec::new(),
-        results: Vec::new(),
-        mismatches: Vec::new(),
     };
     let key = SealingKey::of(manager, by)?;
     let mut expiring = Vec::new();
@@ -226,7 +227,7 @@ fn plan(
     // The store is the truth, and a certificate and its key may be in two items.
     let broken = pairs.check(&sync.changed, true)?;
     warnings.extend(broken.warnings);
-    sync.mismatches
-        .extend(broken.mismatches.into_iter().map(|pair| Mismatch { is_forced: false, ..pair }));
-    Ok((sync, expiring, warnings))
+    let mismatches =
+        broken.mismatches.into_iter().map(|pair| Mismatch { is_forced: false, ..pair });
+    Ok((sync, mismatches.collect(), expiring, warnings))
 }

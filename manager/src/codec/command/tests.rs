@@ -437,16 +437,8 @@ fn external_store(index: u64) -> Vec<Command> {
         stamp: "1".into(),
     };
     let new = vec![field(user, "shop.db.user"), field(password, "shop.db.password")];
-    let sync = keyhole_state::ItemSync {
-        item,
-        seen: 0,
-        adopt: true,
-        new,
-        changed: vec![],
-        same: vec![],
-        results: vec![],
-        mismatches: vec![],
-    };
+    let sync =
+        keyhole_state::ItemSync { item, seen: 0, adopt: true, new, changed: vec![], same: vec![] };
     let service = |expected, spec| {
         let id = ServiceId::from_entropy([33; 16]);
         let change =
@@ -455,7 +447,7 @@ fn external_store(index: u64) -> Vec<Command> {
     };
     let spec = ServiceRequest { pods: vec!["a/b".parse().unwrap()], ..ServiceRequest::default() };
     vec![
-        Command::SyncItem(Box::new(sync.clone())),
+        Command::SyncItems { items: vec![sync.clone()], results: vec![], mismatches: vec![] },
         Command::WriteTemplate(Box::new(keyhole_state::NewTemplate {
             name: "url".parse().unwrap(),
             labels: Labels::default(),
@@ -465,14 +457,17 @@ fn external_store(index: u64) -> Vec<Command> {
             field: None,
             result: RotateItem { version: Version::FIRST, ..next(result) },
         })),
-        Command::SyncItem(Box::new(keyhole_state::ItemSync {
-            seen: index + 1,
-            new: vec![],
-            changed: vec![next(password)],
-            same: vec![first(user)],
+        Command::SyncItems {
+            items: vec![keyhole_state::ItemSync {
+                seen: index + 1,
+                new: vec![],
+                changed: vec![next(password)],
+                same: vec![first(user)],
+                ..sync
+            }],
             results: vec![RenderedResult::Changed(next(result))],
-            ..sync
-        })),
+            mismatches: vec![],
+        },
         Command::ForgetOrigin { id: user },
         service(0, Some(spec)),
         service(index + 5, None),

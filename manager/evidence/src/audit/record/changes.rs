@@ -93,8 +93,16 @@ impl ChangeList {
             }
             Command::EndTrial { reason, .. } => self.add(None, text(reason.clone())),
             Command::WriteTemplate(new) => self.add_dropped_inputs(state, new),
-            Command::SyncItem(sync) => {
-                self.add(None, ChangeKind::Synced { item: sync.item.to_string() });
+            Command::SyncItems { items, .. } => {
+                let item = match &items[..] {
+                    [] => return,
+                    [only] => only.item.to_string(),
+                    // A viewer may have only one of them in its scope.
+                    [first, ..] => {
+                        format!("items of {} (section {})", first.item.store, first.item.section)
+                    }
+                };
+                self.add(None, ChangeKind::Synced { item });
             }
             Command::ForgetOrigin { .. } => self.add(None, ChangeKind::OriginRemoved),
             Command::SetSecretLabels { id, labels, .. } => {

@@ -44,8 +44,9 @@ impl<'a> Footprint<'a> {
             Command::RollbackSecrets { targets, results, .. } => {
                 secrets(&Vec::from_iter(targets.iter().map(|target| target.secret)), results)
             }
-            Command::SyncItem(sync) => {
-                secrets(&Vec::from_iter(sync.changed.iter().map(|item| item.id)), &sync.results)
+            Command::SyncItems { items, results, .. } => {
+                let changed = items.iter().flat_map(|sync| &sync.changed);
+                secrets(&Vec::from_iter(changed.map(|item| item.id)), results)
             }
             Command::EndTrial { id, has_passed: true, .. } => {
                 let mut all = BTreeSet::new();

@@ -20,7 +20,7 @@ pub(super) fn action(command: &Command) -> Option<&'static str> {
         Command::BeginTrial { .. } => "secret.trial",
         Command::EndTrial { has_passed: true, .. } => "secret.trial-passed",
         Command::EndTrial { has_passed: false, .. } => "secret.trial-failed",
-        Command::SyncItem(_) => "secret.sync",
+        Command::SyncItems { .. } => "secret.sync",
         Command::ApplyServices { .. } => "service.apply",
         Command::RotateSecrets { .. } => "secret.rotate",
         Command::WriteTemplate(_) => "secret.template",
@@ -91,7 +91,9 @@ pub(super) fn named_secrets(state: &State, command: &Command) -> Vec<SecretId> {
         | Command::RemoveSecret { id }
         | Command::ForgetOrigin { id }
         | Command::RotateAtSource { id, .. } => named.push(*id),
-        Command::SyncItem(sync) => named.extend(sync.same.iter().map(|same| same.secret)),
+        Command::SyncItems { items, .. } => {
+            named.extend(items.iter().flat_map(|sync| &sync.same).map(|same| same.secret))
+        }
         Command::EndTrial { id, .. } => {
             named.extend(state.tried_with(*id).into_iter().chain([*id]))
         }
@@ -112,7 +114,7 @@ pub(super) fn objects(state: &State, command: &Command) -> Vec<Object> {
         Command::SetSecretLabels { id, .. }
         | Command::ForgetOrigin { id }
         | Command::RemoveSecret { id } => vec![secret(id)],
-        Command::SyncItem(sync) => synced(state, sync),
+        Command::SyncItems { items, results, .. } => synced(state, items, results),
         Command::RollbackSecrets { targets, results, .. } => {
             let changed = targets.iter().map(|target| (target.secret, target.version)).collect();
             targets
@@ -258,15 +260,19 @@ fn written_template(state: &State, new: &NewTemplate) -> Object {
     result(state, secret, new.result.version, &new.inputs)
 }
 
-fn synced(state: &State, sync: &ItemSync) -> Vec<Object> {
-    let new = sync.new.iter().map(|field| {
+fn synced(state: &State, items: &[ItemSync], results: &[RenderedResult]) -> Vec<Object> {
+    let new = items.iter().flat_map(|sync| &sync.new).map(|field| {
         Object::Version(Value::of(SecretRef::named(field.id, &field.name), Version::FIRST.get()))
     });
-    let changed = sync.changed.iter().map(|item| version(state, item.id, item.version));
-    let same = sync.same.iter().map(|key| {
+    let changed = items
+        .iter()
+        .flat_map(|sync| &sync.changed)
+        .map(|item| version(state, item.id, item.version));
+    let same = items.iter().flat_map(|sync| &sync.same).map(|key| {
         Object::Unchanged(Value::of(SecretRef::or_id(state, key.secret), key.version.get()))
     });
-    let results = made_from(state, &versions_of(&sync.changed), &sync.results);
+    let results =
+        made_from(state, &items.iter().flat_map(ItemSync::new_versions).collect(), results);
     new.chain(changed).chain(same).chain(results).collect()
 }
 

@@ -82,25 +82,11 @@ pub(super) fn commands(index: u64) -> Vec<Command> {
             tasks: [task].into(),
             mismatches: mismatches(5),
         },
-        Command::SyncItem(Box::new(ItemSync {
-            item: StoreItem {
-                section: "tls_*".parse().unwrap(),
-                store: "vault".into(),
-                name: "site".into(),
-                stamp: "1".into(),
-            },
-            seen: 0,
-            adopt: false,
-            new: vec![NewField {
-                id: SecretId::from_entropy([42; 16]),
-                name: "tls_site".parse().unwrap(),
-                value: items(user, 1).remove(0).value,
-            }],
-            changed: vec![],
-            same: vec![],
+        Command::SyncItems {
+            items: vec![new_item("site", 42)],
             results: vec![],
             mismatches: mismatches(3),
-        })),
+        },
         Command::CreateService {
             id: ServiceId::from_entropy([41; 16]),
             name: "paced".parse().unwrap(),
@@ -111,5 +97,30 @@ pub(super) fn commands(index: u64) -> Vec<Command> {
             results: vec![RenderedResult::Unchanged(ValueKey { secret: result, ..key(7) })],
             mismatches: vec![],
         },
+        Command::SyncItems {
+            items: vec![new_item("a", 43), new_item("b", 44)],
+            results: vec![],
+            mismatches: vec![],
+        },
     ]
+}
+
+fn new_item(name: &str, id: u8) -> ItemSync {
+    ItemSync {
+        item: StoreItem {
+            section: "tls_*".parse().unwrap(),
+            store: "vault".into(),
+            name: name.into(),
+            stamp: "1".into(),
+        },
+        seen: 0,
+        adopt: false,
+        new: vec![NewField {
+            id: SecretId::from_entropy([id; 16]),
+            name: format!("tls_{name}").parse().unwrap(),
+            value: SealedValue { epoch: 2, ..super::value(9) },
+        }],
+        changed: vec![],
+        same: vec![],
+    }
 }
