@@ -87,7 +87,10 @@ pub(super) async fn check(
     let problems = match StoreRun::once(cluster, &sources, section, purpose, items).await {
         Ok(run) => {
             for secret in &run.changed {
-                console.line(&format!("{}: version {}", secret.name, secret.version))?;
+                if adopt {
+                    console.line(&format!("{}: version {}", secret.name, secret.version))?;
+                }
+                secret.warnings.iter().for_each(|text| console.warn(text));
             }
             run.walk.warnings.iter().for_each(|text| console.warn(&format!("{name}: {text}")));
             if run.walk.problems.is_empty() {

@@ -68,6 +68,33 @@ struct StoredTemplate {
     current: Option<TemplateInput>,
 }
 
+/// Why a result was not rendered.
+#[derive(Debug)]
+pub(super) enum RenderError {
+    /// The template does not accept the value of this input.
+    Blocked {
+        template: SecretId,
+        input: SecretId,
+        why: String,
+    },
+    Other(Status),
+}
+
+impl From<Status> for RenderError {
+    fn from(status: Status) -> Self {
+        Self::Other(status)
+    }
+}
+
+impl From<RenderError> for Status {
+    fn from(error: RenderError) -> Self {
+        match error {
+            RenderError::Blocked { why, .. } => Self::failed_precondition(why),
+            RenderError::Other(status) => status,
+        }
+    }
+}
+
 /// How much rendering has read for one command so far, in bytes.
 #[derive(Debug, Default)]
 pub(super) struct RenderBudget(u64);
@@ -102,7 +129,7 @@ impl DueResult {
         by: &Authorized<A>,
         template: &ParsedTemplate<'_>,
         budget: &mut RenderBudget,
-    ) -> Result<(SecretBytes, Vec<String>), Status> {
+    ) -> Result<(SecretBytes, Vec<String>), RenderError> {
         budget
             .spend(template.work_bytes(|number| {
                 self.inputs.get(number).map_or(0, |input| input.value.size())
@@ -115,11 +142,9 @@ impl DueResult {
             open_stored(manager, by, input.key, &input.value)
         };
         let filled = fill(template, open).map_err(|error| match error {
-            FillError::Input(status) => status,
-            FillError::Value(place, fault) => {
-                Status::failed_precondition(self.about(place, &fault))
-            }
-            FillError::Lock(error) => internal("cannot fill a template", error),
+            FillError::Input(status) => status.into(),
+            FillError::Value(place, fault) => self.blocked(place, &fault),
+            FillError::Lock(error) => internal("cannot fill a template", error).into(),
         })?;
         // A rotation does not repeat what was said about the other inputs.
         let has_news = self.inputs.iter().any(|input| input.is_new);
@@ -134,6 +159,17 @@ impl DueResult {
     pub(super) fn seal(&self, key: &SealingKey, value: SecretBytes) -> Result<RotateItem, Status> {
         let ValueKey { secret: id, version } = self.key;
         Ok(RotateItem { id, version, value: key.seal(self.key, value)? })
+    }
+
+    fn blocked(&self, place: &Placeholder, fault: &dyn Display) -> RenderError {
+        // A new value can make the result too large at the placeholder of an old one.
+        let here = &self.inputs[place.input];
+        let cause = [here].into_iter().chain(&self.inputs).find(|input| input.is_new);
+        RenderError::Blocked {
+            template: self.key.secret,
+            input: cause.unwrap_or(here).key.secret,
+            why: self.about(place, fault),
+        }
     }
 
     fn about(&self, place: &Placeholder, what: &dyn Display) -> String {
@@ -176,19 +212,29 @@ pub(super) fn of<A: OperatorAction>(
     by: &Authorized<A>,
     changed: &[RotateItem],
 ) -> Result<(Vec<RenderedResult>, ResultReport), Status> {
+    Ok(within_budget(manager, by, changed, &mut RenderBudget::default())?)
+}
+
+/// As [`of`], for a request that renders more than once.
+pub(super) fn within_budget<'a, A: OperatorAction>(
+    manager: &Manager,
+    by: &Authorized<A>,
+    changed: impl IntoIterator<Item = &'a RotateItem>,
+    budget: &mut RenderBudget,
+) -> Result<(Vec<RenderedResult>, ResultReport), RenderError> {
     let due = manager.read_scoped(by, |seen| due(seen, changed));
     if due.is_empty() {
         return Ok(Default::default());
     }
-    off_runtime(|| render_all(manager, by, due))
+    off_runtime(|| render_all(manager, by, due, budget))
 }
 
 fn render_all<A: OperatorAction>(
     manager: &Manager,
     by: &Authorized<A>,
     due: Vec<StoredTemplate>,
-) -> Result<(Vec<RenderedResult>, ResultReport), Status> {
-    let mut budget = RenderBudget::default();
+    budget: &mut RenderBudget,
+) -> Result<(Vec<RenderedResult>, ResultReport), RenderError> {
     let mut results = Vec::new();
     let mut report = ResultReport::default();
     let mut size = 0;
@@ -198,7 +244,7 @@ fn render_all<A: OperatorAction>(
         let template = ParsedTemplate::parse(text.as_slice());
         let template =
             template.map_err(|error| internal("cannot read a stored template", error))?;
-        let (value, warnings) = due.render(manager, by, &template, &mut budget)?;
+        let (value, warnings) = due.render(manager, by, &template, budget)?;
         if let Some(current) = current
             && open_stored(manager, by, current.key, &current.value)? == value
         {
@@ -208,7 +254,7 @@ fn render_all<A: OperatorAction>(
         let result = due.seal(&SealingKey::of(manager, by)?, value)?;
         size += result.value.size();
         if size > MAX_RESULTS_BYTES {
-            return Err(rejected(&Rejection::ResultsTooLarge));
+            return Err(rejected(&Rejection::ResultsTooLarge).into());
         }
         if let Some(cause) =
             due.inputs.iter().find(|input| input.is_new).map(|it| it.key.secret.to_string())
@@ -225,11 +271,14 @@ fn render_all<A: OperatorAction>(
 
 /// Each result with its template's text, in the order of their ids. All comes from one moment, so that the
 /// result's number stands for the versions of its inputs.
-fn due(seen: ScopedState<'_>, changed: &[RotateItem]) -> Vec<StoredTemplate> {
+fn due<'a>(
+    seen: ScopedState<'_>,
+    changed: impl IntoIterator<Item = &'a RotateItem>,
+) -> Vec<StoredTemplate> {
     let state = seen.state;
     let mut templates: BTreeMap<SecretId, &Template> = BTreeMap::new();
     let mut new = BTreeMap::new();
-    for item in changed.iter().filter(|item| state.templates_of(item.id).next().is_some()) {
+    for item in changed.into_iter().filter(|item| state.templates_of(item.id).next().is_some()) {
         templates.extend(state.templates_of(item.id).map(|template| (template.secret, template)));
         new.insert(
             item.id,

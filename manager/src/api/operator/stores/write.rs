@@ -1,0 +1,198 @@
+//! Writes the changed items of a store in one command. A dry run does everything but propose that command.
+//!
+//! Invariant: the audit log lists the equal values of each write and dry run, because they confirm a guess.
+
+use keyhole_domain::{SecretId, ValueKey};
+use keyhole_evidence::audit::Value;
+use keyhole_proto::v1;
+use keyhole_proto::v1::follow_store_reply::Refusal;
+use keyhole_proto::v1::follow_store_request::Write;
+use keyhole_state::{Command, Mismatch, RenderedResult, RotateItem, SyncedSecrets};
+use tonic::Code;
+
+use super::compare::{ComparedItem, compare};
+use super::{By, Reply};
+use crate::api::operator::key_pairs::KeyPairs;
+use crate::api::operator::results::{self, RenderBudget, RenderError, ResultReport};
+use crate::api::operator::secrets::{self, ValueWarnings};
+use crate::authz::{Action, Authorized, act};
+use crate::manager::{ATTEMPTS, CommandRefusal, Manager};
+use crate::status::{internal, rejected};
+
+pub(super) async fn write_items(
+    manager: &Manager,
+    by: &By,
+    writes: &[Write],
+) -> Reply<v1::FollowStoreReply> {
+    let mut attempt = 1;
+    loop {
+        let _turn = results::turn(manager, attempt).await;
+        let mut plan = results::off_runtime(|| SyncPlan::new(manager, by, writes))?;
+        if plan.items.is_empty() {
+            return Ok(plan.reply(Vec::new()));
+        }
+        let planned = plan.is_dry_run.then(|| plan.planned_versions());
+        let (items, expiring): (_, Vec<_>) =
+            plan.items.drain(..).map(|item| (item.sync, item.expiring)).unzip();
+        let command = Command::SyncItems {
+            items,
+            results: std::mem::take(&mut plan.results),
+            mismatches: std::mem::take(&mut plan.mismatches),
+        };
+        if let Some(planned) = planned {
+            manager.check_together(by, vec![command])?;
+            return Ok(plan.reply(planned));
+        }
+        match manager.propose(by, command).await {
+            Ok(done) => {
+                // The role `rotator` may not change labels.
+                let own = Authorized::of_member(manager.own.member);
+                secrets::note_expiries(manager, &own, expiring.into_iter().flatten().collect())
+                    .await;
+                return Ok(plan.reply(secrets::all_changed(manager, by, &done)?));
+            }
+            Err(CommandRefusal::Rejected(why))
+                if results::was_overtaken(&why) && attempt < ATTEMPTS =>
+            {
+                attempt += 1
+            }
+            Err(refused) => return Err(refused.into()),
+        }
+    }
+}
+
+/// The items that can be written, and why the others cannot.
+#[derive(Default)]
+struct SyncPlan {
+    is_dry_run: bool,
+    items: Vec<ComparedItem>,
+    refused: Vec<Refusal>,
+    results: Vec<RenderedResult>,
+    mismatches: Vec<Mismatch>,
+    warnings: ValueWarnings,
+    report: ResultReport,
+}
+
+impl SyncPlan {
+    fn new(manager: &Manager, by: &By, writes: &[Write]) -> Reply<Self> {
+        let mut plan =
+            Self { is_dry_run: writes.iter().any(|write| write.dry_run), ..Self::default() };
+        let mut synced = SyncedSecrets::default();
+        for write in writes {
+            let checked = compare(manager, by, write, &mut plan.warnings).and_then(|item| {
+                manager
+                    .view(by, |state| state.check_item(&item.sync, &mut synced))
+                    .map_err(|why| rejected(&why))?;
+                Ok(item)
+            });
+            match checked {
+                Ok(item) => plan.items.push(item),
+                Err(status) if is_about_item(status.code()) => plan.refused.push(Refusal {
+                    item: write.item.clone().unwrap_or_default().name,
+                    why: status.message().to_owned(),
+                    template: None,
+                }),
+                Err(status) => return Err(status),
+            }
+        }
+        if plan.is_dry_run {
+            plan.audit_equal_values(manager, by);
+        }
+        plan.render(manager, by)?;
+        plan.check_key_pairs(manager, by)?;
+        Ok(plan)
+    }
+
+    fn changed(&self) -> impl Iterator<Item = &RotateItem> {
+        self.items.iter().flat_map(|item| &item.sync.changed)
+    }
+
+    fn audit_equal_values(&self, manager: &Manager, by: &By) {
+        let equal: Vec<Value> = manager.view(by, |state| {
+            let keys = self.items.iter().flat_map(|item| &item.sync.same);
+            keys.filter_map(|key| {
+                Some(Value::plain(key.secret, &state.secrets().get(&key.secret)?.name, key.version))
+            })
+            .collect()
+        });
+        if !equal.is_empty() {
+            manager.audit.same_values(by.actor(), act::FollowStore::NAME, &equal);
+        }
+    }
+
+    /// Renders the results, and leaves out each item that a template does not accept.
+    fn render(&mut self, manager: &Manager, by: &By) -> Reply<()> {
+        let mut budget = RenderBudget::default();
+        (self.results, self.report) = loop {
+            match results::within_budget(manager, by, self.changed(), &mut budget) {
+                Err(RenderError::Blocked { template, input, why }) => {
+                    let item = self.remove_item_with(input)?.sync.item.name;
+                    self.refused.push(Refusal { item, why, template: Some(template.to_string()) });
+                }
+                rendered => break rendered?,
+            }
+        };
+        Ok(())
+    }
+
+    fn remove_item_with(&mut self, secret: SecretId) -> Reply<ComparedItem> {
+        let position = self
+            .items
+            .iter()
+            .position(|item| item.sync.changed.iter().any(|next| next.id == secret));
+        Ok(self
+            .items
+            .remove(position.ok_or_else(|| internal("no item changes the input", secret))?))
+    }
+
+    fn check_key_pairs(&mut self, manager: &Manager, by: &By) -> Reply<()> {
+        let mut pairs = KeyPairs::new(manager, by);
+        for &RotateItem { id, version, ref value } in self.changed() {
+            pairs.bring(
+                id,
+                &secrets::open_stored(manager, by, ValueKey { secret: id, version }, value)?,
+            )?;
+        }
+        // A mismatch is no refusal, because the other half may reach the store a moment later.
+        let broken = pairs.check(self.changed(), true)?;
+        self.warnings.extend(broken.warnings);
+        self.mismatches = broken
+            .mismatches
+            .into_iter()
+            .map(|pair| Mismatch { is_forced: false, ..pair })
+            .collect();
+        Ok(())
+    }
+
+    fn planned_versions(&self) -> Vec<v1::SecretChanged> {
+        let versions = self.items.iter().flat_map(|item| item.sync.new_versions());
+        versions
+            .map(|(id, version)| v1::SecretChanged {
+                id: id.to_string(),
+                version: version.get(),
+                ..Default::default()
+            })
+            .collect()
+    }
+
+    fn reply(mut self, changed: Vec<v1::SecretChanged>) -> v1::FollowStoreReply {
+        let changed =
+            changed.into_iter().map(|secret| self.warnings.add_to(self.report.add_to(secret)));
+        v1::FollowStoreReply {
+            changed: changed.collect(),
+            refused: self.refused,
+            known: Vec::new(),
+        }
+    }
+}
+
+/// Whether the other items may succeed. If another run was faster, the whole request is outdated.
+fn is_about_item(code: Code) -> bool {
+    matches!(
+        code,
+        Code::FailedPrecondition
+            | Code::InvalidArgument
+            | Code::AlreadyExists
+            | Code::ResourceExhausted
+    )
+}
