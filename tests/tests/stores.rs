@@ -11,6 +11,8 @@ use base64::engine::general_purpose::STANDARD;
 use keyhole_tests::{Daemon, Machine, Ran, keyhole_binary, run, scan, wait};
 use serde_json::{Value, json};
 
+use crate::templates;
+
 /// It answers with a file, and notes each question and its time. While `$GATE` exists, it waits between fetch and answer.
 const SOURCE: &str = r#"#!/bin/sh
 cd "$FOLDER"; date +%s%3N >>times; ask=$(cat); page=page
@@ -277,10 +279,13 @@ fn a_run_goes_on_at_its_cursor_after_a_pause_and_after_a_failure() {
     );
     let _rotator = shop.start();
     shop.reports("a file is missing");
+    assert_eq!(shop.versions(), "", "the pages of a run are written together");
     shop.write("second", &json!({"items": [item("b", "1", &[("", "2")])]}).to_string());
     shop.becomes("shop.b", "2");
     let second = &shop.questions()[1];
-    assert!(second.contains(r#""known":{"a":"1"},"after":"a""#), "{second}");
+    assert!(second.contains(r#""after":"a""#), "{second}");
+    shop.whole_run();
+    assert!(shop.questions().concat().contains(r#""known":{"a":"1","b":"1"}"#));
     let times = fs::read_to_string(shop.at("times")).unwrap();
     let millis: Vec<u64> = times.lines().map(|line| line.parse().unwrap()).collect();
     assert!(millis[1] - millis[0] >= 1000, "the store asked for a pause of a second: {millis:?}");
@@ -330,4 +335,49 @@ fn an_import_makes_ordinary_secrets_and_replaces_only_with_force() {
     assert_eq!(shop.versions(), "shop.A 1, shop.B 1, shop.C 1");
     assert_eq!(import("--literal --force", "A=pa$word").stdout, "shop.A: rotated, version 2\n");
     shop.machine.rotate("shop.A", "by hand");
+}
+
+/// Items with one value each, which is also their stamp.
+fn plain_items<const N: usize>(items: [(&str, &str); N]) -> [Value; N] {
+    items.map(|(name, value)| item(name, value, &[("", value)]))
+}
+
+#[test]
+#[ignore = "needs root"]
+fn the_changes_of_a_run_are_one_command_without_the_item_that_a_template_blocks() {
+    let shop = Follower::new();
+    let cluster = &shop.machine.cluster;
+    shop.offer(&plain_items([("user", "a"), ("key", "k"), ("pw", "pw-a")]));
+    assert_eq!(shop.ask(&["check", "--adopt", "shop.*"]).code, 0);
+    templates::write(cluster, "url", "{{ secret `shop.user` }}:{{ secret `shop.pw` }}");
+    templates::write(cluster, "forgotten", "{{ secret `shop.key` | dotenv }}");
+
+    shop.offer(&plain_items([("user", "b"), ("key", "it's"), ("pw", "pw-b")]));
+    let before = shop.versions();
+    let ran = shop.ask(&["check"]);
+    assert!(ran.code == 1 && ran.stderr.contains("item key: shop.key: a template"), "{ran:?}");
+    assert_eq!(shop.versions(), before);
+
+    let _rotator = shop.start();
+    shop.becomes("url", "b:pw-b");
+    assert_eq!(shop.versions(), "forgotten 1, shop.key 1, shop.pw 2, shop.user 2, url 2");
+    shop.reports("item key: shop.key: a template");
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_change_whose_results_exceed_one_command_is_split_with_a_warning() {
+    let shop = Follower::new();
+    let adopt = |value: &str| {
+        shop.offer(&["a", "b"].map(|name| item(name, &value[..1], &[("", value)])));
+        shop.ask(&["check", "--adopt", "shop.*"])
+    };
+    assert_eq!(adopt("1").stderr, "");
+    for (number, name) in ["a", "b"].repeat(9).into_iter().enumerate() {
+        let text = format!("{{{{ secret `shop.{name}` }}}}");
+        templates::write(&shop.machine.cluster, &format!("copy{number}"), &text);
+    }
+    let ran = adopt(&"2".repeat(500_000));
+    assert!(ran.code == 0 && ran.stderr.contains("do not fit into one command"), "{ran:?}");
+    assert!(shop.versions().ends_with("shop.a 2, shop.b 2"));
 }

@@ -100,17 +100,21 @@ impl StoreWalk {
         });
         let mut named = Vec::new();
         for item in items {
-            let name = shown(&item.name);
+            let name = item.name.clone();
             // A store that changes during the walk may give an item twice.
             let is_new = self.found.insert(item.name.clone());
             if is_new && (item.error.is_some() || known.get(&item.name) != Some(&item.stamp)) {
                 match self.name_fields(section, item) {
                     Ok(item) => named.push(item),
-                    Err(why) => self.problems.push(format!("item {name}: {why}")),
+                    Err(why) => self.refuse(&name, &why),
                 }
             }
         }
         Ok(named)
+    }
+
+    pub(super) fn refuse(&mut self, item: &str, why: &str) {
+        self.problems.push(format!("{}: {why}", item_label(item)));
     }
 
     fn name_fields(
@@ -157,9 +161,14 @@ impl StoreWalk {
             }
         }
         self.owners.extend(secrets.keys().map(|secret| (secret.clone(), name.clone())));
-        self.warnings.extend(warnings.iter().map(|text| format!("item {}: {text}", shown(&name))));
+        self.warnings.extend(warnings.iter().map(|text| format!("{}: {text}", item_label(&name))));
         Ok(NamedItem { name, stamp, secrets: secrets.into_iter().collect() })
     }
+}
+
+/// How messages refer to an item.
+pub fn item_label(name: &str) -> String {
+    format!("item {}", shown(name))
 }
 
 /// A store's text, fit for a terminal and a log.

@@ -2,10 +2,11 @@
 
 use keyhole_domain::SectionName;
 use keyhole_proto::v1;
-use keyhole_proto::v1::follow_store_request::{Step, Write};
+use keyhole_proto::v1::follow_store_request::{Step, Write, WriteAll};
 use keyhole_rotator::config::StoreSection;
 use keyhole_rotator::source::SourcePaths;
-use keyhole_rotator::stores::follow::{self, RunPurpose, StoreManagers, StoreRun};
+use keyhole_rotator::stores::follow;
+use keyhole_rotator::stores::run::{RunPurpose, StoreManagers, StoreRun};
 use keyhole_rotator::stores::walk::NamedItem;
 use keyhole_rotator::work::ManagerError;
 use tokio::sync::watch;
@@ -34,22 +35,40 @@ impl StoreManagers for RotatorClient {
             .await
     }
 
-    async fn write_item(
+    async fn can_batch(&self) -> Result<bool, ManagerError> {
+        self.ask(async |manager| Ok(manager.receiver().await.map_err(unavailable)?.level >= 3))
+            .await
+    }
+
+    async fn write_items(
         &self,
-        write: Write,
-        item: &NamedItem,
-    ) -> Result<Option<Vec<v1::SecretChanged>>, ManagerError> {
+        writes: &[Write],
+        items: &[NamedItem],
+    ) -> Result<Option<v1::FollowStoreReply>, ManagerError> {
         self.ask(async |manager| {
-            let unsealed = |failure: Failure| Status::unavailable(failure.to_string());
-            let receiver = manager.receiver().await.map_err(unsealed)?;
-            let fields = seal(&receiver, SealPurpose::Apply, values_of(item)).map_err(unsealed)?;
-            match send(manager, Step::Write(Write { fields, ..write })).await {
+            let receiver = manager.receiver().await.map_err(unavailable)?;
+            let mut writes = writes.to_vec();
+            for (write, item) in writes.iter_mut().zip(items) {
+                write.fields =
+                    seal(&receiver, SealPurpose::Apply, values_of(item)).map_err(unavailable)?;
+            }
+            // A manager of 0.3 knows only the first step.
+            let step = if receiver.level < 3 && writes.len() == 1 {
+                Step::Write(writes.remove(0))
+            } else {
+                Step::WriteAll(WriteAll { items: writes })
+            };
+            match send(manager, step).await {
                 Err(status) if status.code() == Code::Aborted => Ok(None),
-                answer => Ok(Some(answer?.changed)),
+                answer => answer.map(Some),
             }
         })
         .await
     }
+}
+
+fn unavailable(failure: impl std::fmt::Display) -> Status {
+    Status::unavailable(failure.to_string())
 }
 
 /// Follows a store, and tells the managers how that goes.

@@ -1,0 +1,60 @@
+//! Groups the items of a store into as few commands as possible, so that related values change together.
+
+use std::collections::VecDeque;
+use std::ops::Range;
+
+use super::walk::NamedItem;
+
+/// A manager accepts requests of 8 MiB.
+pub(super) const MAX_BATCH_BYTES: usize = 7 << 20;
+
+/// What an operator has to know if one change took several commands.
+pub const SPLIT_WARNING: &str =
+    "the changes do not fit into one command, so tasks can briefly get new and old values together";
+
+/// The commands that are still to be sent, each as a range of the items.
+#[derive(Debug)]
+pub struct Batches(VecDeque<Range<usize>>);
+
+impl Batches {
+    /// Batches that are as large as a request allows.
+    pub fn new(items: &[NamedItem]) -> Self {
+        let mut ranges = VecDeque::<Range<usize>>::new();
+        let mut bytes = 0;
+        for (index, item) in items.iter().enumerate() {
+            bytes += request_bytes(item);
+            match ranges.back_mut() {
+                Some(last) if bytes <= MAX_BATCH_BYTES => last.end += 1,
+                _ => {
+                    ranges.push_back(index..index + 1);
+                    bytes = request_bytes(item);
+                }
+            }
+        }
+        Self(ranges)
+    }
+
+    pub(super) fn one_by_one(items: &[NamedItem]) -> Self {
+        Self((0..items.len()).map(|index| index..index + 1).collect())
+    }
+
+    /// The next batch.
+    pub fn pop(&mut self) -> Option<Range<usize>> {
+        self.0.pop_front()
+    }
+
+    /// Tries a refused batch of several items again in halves. Only the managers know how large its results are.
+    pub fn split(&mut self, refused: Range<usize>) {
+        let middle = refused.start.midpoint(refused.end);
+        self.0.push_front(middle..refused.end);
+        self.0.push_front(refused.start..middle);
+    }
+}
+
+/// An upper bound for an item's share of a request.
+pub(super) fn request_bytes(item: &NamedItem) -> usize {
+    const ITEM_OVERHEAD: usize = 512;
+    const FIELD_OVERHEAD: usize = 192;
+    let fields = item.secrets.iter().map(|(_, value)| value.as_slice().len() + FIELD_OVERHEAD);
+    item.name.len() + item.stamp.len() + ITEM_OVERHEAD + fields.sum::<usize>()
+}

@@ -1,0 +1,210 @@
+//! One run through a store: fetches its changed items, and writes them together.
+//!
+//! Invariant: what the managers have is read before the store is asked, and each write names it. So a run that has
+//! slept cannot put an older value over a newer one.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use keyhole_domain::SectionName;
+use keyhole_proto::v1;
+use keyhole_proto::v1::follow_store_request::Write;
+
+use super::batch::{Batches, MAX_BATCH_BYTES, SPLIT_WARNING, request_bytes};
+use super::walk::{NamedItem, StoreWalk};
+use crate::config::StoreSection;
+use crate::source::SourcePaths;
+use crate::work::ManagerError;
+
+/// A check that a running rotator overtakes begins again, up to this many times.
+const CHECK_ATTEMPTS: usize = 3;
+/// A report names so many problems, and counts the others.
+const NAMED_PROBLEMS: usize = 3;
+
+/// The managers, for a section that follows a store.
+pub trait StoreManagers: Sync {
+    /// The items from which the cluster has secrets.
+    fn known_items(
+        &self,
+        section: &SectionName,
+    ) -> impl Future<Output = Result<Vec<v1::KnownItem>, ManagerError>> + Send;
+    /// Whether one command can have several items.
+    fn can_batch(&self) -> impl Future<Output = Result<bool, ManagerError>> + Send;
+    /// Sends each write with its item's values, in one command. Returns `None` if another run was faster.
+    fn write_items(
+        &self,
+        writes: &[Write],
+        items: &[NamedItem],
+    ) -> impl Future<Output = Result<Option<v1::FollowStoreReply>, ManagerError>> + Send;
+}
+
+/// What a run does with the items.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RunPurpose {
+    /// Writes those that have changed.
+    Follow,
+    /// Reads all of them, and only asks whether they could be written.
+    Check,
+    /// Writes all of them, also over secrets that somebody else has made.
+    Adopt,
+}
+
+/// One run through a store.
+#[derive(Debug, Default)]
+pub struct StoreRun {
+    /// What it has found.
+    pub walk: StoreWalk,
+    /// The secrets that have got a new version.
+    pub changed: Vec<v1::SecretChanged>,
+    /// How many secrets the fetched items give.
+    pub secrets: usize,
+    /// The items that the cluster had when the run began.
+    expected: Option<BTreeSet<String>>,
+    /// The fetched items that wait for the end of the run, each with its write.
+    pending: Vec<(Write, NamedItem)>,
+    /// How many commands have replaced values.
+    commands: usize,
+    pub(super) was_overtaken: bool,
+    /// If it is not empty, all other items are left alone.
+    only: Vec<String>,
+}
+
+impl StoreRun {
+    /// A whole run, for a command that a person waits for.
+    pub async fn once(
+        managers: &impl StoreManagers,
+        sources: &SourcePaths,
+        section: &StoreSection,
+        purpose: RunPurpose,
+        only: &[String],
+    ) -> Result<Self, String> {
+        for _ in 0..CHECK_ATTEMPTS {
+            let mut run = Self { only: only.to_vec(), ..Self::default() };
+            while !run.walk.is_done {
+                run.walk.pause().await.map_err(|error| error.to_string())?;
+                run.step(managers, sources, section, purpose).await?;
+            }
+            for name in only.iter().filter(|name| !run.walk.found.contains(*name)) {
+                run.walk.problems.push(format!("the store has no item {name}"));
+            }
+            if !run.was_overtaken {
+                return Ok(run);
+            }
+        }
+        Err("a running rotator has changed an item at the same time; repeat the command".to_owned())
+    }
+
+    pub(super) async fn step(
+        &mut self,
+        managers: &impl StoreManagers,
+        sources: &SourcePaths,
+        section: &StoreSection,
+        purpose: RunPurpose,
+    ) -> Result<(), String> {
+        let known = managers.known_items(&section.name).await.map_err(|error| error.to_string())?;
+        self.expected.get_or_insert_with(|| known.iter().map(|item| item.name.clone()).collect());
+        let seen: BTreeMap<_, _> =
+            known.iter().map(|item| (item.name.as_str(), item.seen)).collect();
+        let stamps = known.iter().filter(|_| purpose == RunPurpose::Follow);
+        let stamps = stamps.map(|item| (item.name.clone(), item.stamp.clone())).collect();
+        let mut items = self
+            .walk
+            .next_page(sources, section, stamps)
+            .await
+            .map_err(|error| error.to_string())?;
+        items.retain(|item| self.only.is_empty() || self.only.contains(&item.name));
+        self.secrets += items.iter().map(|item| item.secrets.len()).sum::<usize>();
+        // An item without values has no secret that could keep its stamp.
+        items.retain(|item| !item.secrets.is_empty() || seen.contains_key(item.name.as_str()));
+        for item in items {
+            let write = Write {
+                item: Some(v1::StoreItem {
+                    section: section.name.to_string(),
+                    store: section.store(),
+                    name: item.name.clone(),
+                    stamp: item.stamp.clone(),
+                }),
+                seen: seen.get(item.name.as_str()).copied().unwrap_or(0),
+                adopt: purpose == RunPurpose::Adopt,
+                dry_run: purpose == RunPurpose::Check,
+                fields: Vec::new(),
+            };
+            self.pending.push((write, item));
+        }
+        let bytes: usize = self.pending.iter().map(|(_, item)| request_bytes(item)).sum();
+        if bytes > MAX_BATCH_BYTES || (self.walk.is_done && bytes > 0) {
+            self.write_pending(managers).await.map_err(|error| self.begin_again(&error))?;
+        }
+        if self.walk.is_done {
+            let known = managers
+                .known_items(&section.name)
+                .await
+                .map_err(|error| self.begin_again(&error))?;
+            self.note_gone(&known);
+        }
+        Ok(())
+    }
+
+    async fn write_pending(&mut self, managers: &impl StoreManagers) -> Result<(), ManagerError> {
+        let (writes, items): (Vec<_>, Vec<_>) = self.pending.drain(..).unzip();
+        let (mut batches, split_warning) = if managers.can_batch().await? {
+            (Batches::new(&items), SPLIT_WARNING)
+        } else {
+            (
+                Batches::one_by_one(&items),
+                "the items change one by one; to change them together, raise the cluster level to 3",
+            )
+        };
+        while let Some(batch) = batches.pop() {
+            match managers.write_items(&writes[batch.clone()], &items[batch.clone()]).await {
+                Ok(Some(reply)) => self.note_written(reply, split_warning),
+                Ok(None) => self.was_overtaken = true,
+                Err(ManagerError::Refused(_)) if batch.len() > 1 => batches.split(batch),
+                Err(ManagerError::Refused(why)) => self.walk.refuse(&items[batch.start].name, &why),
+                Err(unreachable) => return Err(unreachable),
+            }
+        }
+        Ok(())
+    }
+
+    fn note_written(&mut self, reply: v1::FollowStoreReply, split_warning: &str) {
+        // No task has a new secret yet.
+        if reply.changed.iter().any(|secret| secret.version > 1) {
+            self.commands += 1;
+            if self.commands == 2 {
+                self.walk.warnings.push(split_warning.to_owned());
+            }
+        }
+        self.changed.extend(reply.changed);
+        for refusal in reply.refused {
+            self.walk.refuse(&refusal.item, &refusal.why);
+        }
+    }
+
+    /// The cursor is behind items that the managers may lack.
+    fn begin_again(&mut self, error: &ManagerError) -> String {
+        *self = Self::default();
+        error.to_string()
+    }
+
+    fn note_gone(&mut self, known: &[v1::KnownItem]) {
+        let was_expected = |name| self.expected.as_ref().is_some_and(|all| all.contains(name));
+        for v1::KnownItem { name, gone, .. } in known {
+            if was_expected(name) && !self.walk.found.contains(name) {
+                self.walk.problems.push(format!(
+                    "item {name} is gone from the store, and its secrets keep their values"
+                ));
+                continue;
+            }
+            let text =
+                |secret| format!("{secret} is gone from its item or empty, and keeps its value");
+            self.walk.problems.extend(gone.iter().map(text));
+        }
+    }
+
+    pub(super) fn problem(&self) -> String {
+        let (named, others) =
+            self.walk.problems.split_at(self.walk.problems.len().min(NAMED_PROBLEMS));
+        let more = (!others.is_empty()).then(|| format!("{} more", others.len()));
+        Vec::from_iter(named.iter().cloned().chain(more)).join("; ")
+    }
+}
