@@ -397,3 +397,25 @@ while True: signal.pause()"#;
     db.wait_for_word("2");
     assert_eq!(db.log(), "read 1\nread 2\n");
 }
+
+#[test]
+#[ignore = "needs root"]
+fn a_dry_run_reports_what_the_real_command_would() {
+    let machine = shop();
+    let cluster = &machine.cluster;
+    let before = versions(cluster);
+    for (words, input, code, said) in [
+        ("--template app.env", "{{ secret `key` }}", 0, "app.env: would be rotated"),
+        ("--template new", "a{{ secret `key` }}b", 0, "ends with a newline"),
+        ("--template app.env", "{{ secret `db` | field `typo` }}", 1, "no field"),
+        ("key", "next", 0, "key: would be rotated\napp.env: would change"),
+    ] {
+        let words = format!("secret apply --dry-run {words} -");
+        let ran = cluster.keyhole_with(words.split(' '), input.as_bytes());
+        assert!(
+            ran.code == code && (ran.stdout.contains(said) || ran.stderr.contains(said)),
+            "{ran:?}"
+        );
+        assert_eq!(versions(cluster), before);
+    }
+}

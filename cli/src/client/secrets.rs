@@ -52,6 +52,23 @@ impl From<v1::secrets_applied::Item> for AppliedSecret {
     }
 }
 
+impl AppliedSecret {
+    /// The lines of a dry run. A manager of 0.3 does not send the name.
+    pub(crate) fn preview(&self, name: &str) -> String {
+        let change = match self.change {
+            SecretChange::Created => "would be created",
+            SecretChange::Rotated => "would be rotated",
+            SecretChange::Labelled => "would get new labels",
+            SecretChange::Kept | SecretChange::Nothing => "unchanged",
+        };
+        let mut lines = format!("{name}: {change}\n");
+        for result in &self.secret.results {
+            lines += &format!("{}: would change\n", result.name);
+        }
+        lines
+    }
+}
+
 impl fmt::Display for AppliedSecret {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let v1::SecretChanged { name, version, .. } = &self.secret;

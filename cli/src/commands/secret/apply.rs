@@ -32,6 +32,9 @@ pub(crate) struct SecretApplyArgs {
     /// Accept a certificate and a key that do not fit
     #[arg(long)]
     force: bool,
+    /// Check the values or templates, and only say what would happen
+    #[arg(long, conflicts_with_all = ["trial", "generate", "wait"])]
+    dry_run: bool,
     #[command(flatten)]
     value: ValueOptions,
     #[command(flatten)]
@@ -69,18 +72,31 @@ impl SecretApplyArgs {
         }
         let options = if self.template { self.value.for_templates() } else { self.value };
         self.canary.warn_of_only_replicas(global, &items, console).await?;
+        let names: Vec<String> = items.iter().map(|item| item.name.clone()).collect();
         let values = values::read(items, options, console)?;
         let mut manager = ManagerClient::connect(global).await?;
+        if self.dry_run {
+            // A manager before 0.3 would commit the change.
+            manager.require_level(2, "--dry-run").await?;
+        }
         let request = v1::ApplySecretsRequest {
             labels,
             trial: self.canary.request(&mut manager).await?,
             expires_at,
             force: self.force,
+            dry_run: self.dry_run,
             template: self.template,
             allow_empty: self.value.allow_empty,
             ..Default::default()
         };
         let applied = apply(&mut manager, values, request).await?;
+        if self.dry_run {
+            for (name, planned) in names.iter().zip(&applied) {
+                console.print(&planned.preview(name))?;
+                planned.secret.warnings.iter().for_each(|text| console.warn(text));
+            }
+            return Ok(());
+        }
         let (tried, applied): (Vec<_>, Vec<_>) = applied
             .into_iter()
             .partition(|it| self.canary.is_on() && it.change == SecretChange::Rotated);

@@ -210,7 +210,16 @@ impl Work<'_> {
             warnings,
         } = to_do?;
         let (rotated, items): (Vec<usize>, Vec<RotateItem>) = rotations.into_iter().unzip();
-        let created: Vec<usize> = new.iter().map(|(place, _)| *place).collect();
+        let mut planned: Vec<_> = rotated
+            .iter()
+            .zip(&items)
+            .map(|(place, item)| (*place, item.id, item.version))
+            .collect();
+        for (place, command) in &new {
+            if let Command::CreateSecret { id, .. } = command {
+                planned.push((*place, *id, Version::FIRST));
+            }
+        }
         taken.extend(items.iter().map(|item| (item.id, item.version)));
         let (places, mut commands): (Vec<usize>, Vec<Command>) =
             self.label_changes(&found).chain(new).unzip();
@@ -223,9 +232,15 @@ impl Work<'_> {
         let mut commands = manager.check_together(by, commands)?;
         let mut rotation = commands.split_off(places.len()).pop();
 
+        self.warnings = warnings;
         if self.request.dry_run {
-            created.into_iter().for_each(|place| self.done[place].created = true);
-            rotated.into_iter().for_each(|place| self.done[place].rotated = true);
+            for place in places.into_iter().chain(dated) {
+                self.done[place].labelled = found[place].is_some();
+            }
+            for (place, secret) in unchanged {
+                self.done[place].secret = Some(secret);
+            }
+            self.preview(planned, report);
             return Ok(());
         }
 
@@ -233,7 +248,6 @@ impl Work<'_> {
             rotation =
                 Some(canaries::on_trial(manager, by, command, self.request.trial.as_ref()).await?);
         }
-        self.warnings = warnings;
         self.propose_all(places, commands).await?;
         note_expiries(manager, by, same.expiring).await;
         for place in dated {
@@ -258,6 +272,25 @@ impl Work<'_> {
             join_all(taken.into_iter().map(note)).await.into_iter().collect::<Result<(), _>>()?;
         }
         Ok(())
+    }
+
+    /// Answers a dry run with the versions that would be created, by their places in the request.
+    fn preview(
+        &mut self,
+        planned: Vec<(usize, SecretId, Version)>,
+        mut report: results::ResultReport,
+    ) {
+        for (place, id, version) in planned {
+            let item = &mut self.done[place];
+            item.created = version == Version::FIRST;
+            item.rotated = !item.created;
+            item.secret = Some(report.add_to(v1::SecretChanged {
+                id: id.to_string(),
+                name: self.request.items[place].secret.clone(),
+                version: version.get(),
+                ..Default::default()
+            }));
+        }
     }
 
     fn origin(&self) -> Option<&str> {
