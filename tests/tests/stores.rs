@@ -381,3 +381,18 @@ fn a_change_whose_results_exceed_one_command_is_split_with_a_warning() {
     assert!(ran.code == 0 && ran.stderr.contains("do not fit into one command"), "{ran:?}");
     assert!(shop.versions().ends_with("shop.a 2, shop.b 2"));
 }
+
+#[test]
+#[ignore = "needs root"]
+fn an_import_replaces_all_values_of_a_file_in_one_command() {
+    let shop = Follower::new();
+    let cluster = &shop.machine.cluster;
+    let import = ["secret", "import", "--force", "--env-file", "-"];
+    cluster.ok_with(import, b"USER=a\nKEY=k\nPW=pw-a");
+    templates::write(cluster, "url", "{{ secret `USER` }}:{{ secret `PW` }}");
+    templates::write(cluster, "strict", "{{ secret `KEY` | dotenv }}");
+    let ran = cluster.keyhole_with(import, b"USER=b\nKEY=\"it's\"\nPW=pw-b");
+    assert!(ran.code == 1 && ran.stderr.contains("template strict"), "{ran:?}");
+    assert_eq!(shop.value("url").unwrap(), "b:pw-b");
+    assert!(shop.versions().contains("url 2"));
+}

@@ -9,9 +9,11 @@ use keyhole_domain::SectionName;
 use keyhole_proto::v1;
 use keyhole_rotator::config::StoreSection;
 use keyhole_rotator::source::SourcePaths;
+use keyhole_rotator::stores::batch::{Batches, SPLIT_WARNING};
 use keyhole_rotator::stores::env_file::{self, EnvDialect, MAX_FILE_BYTES};
 use keyhole_rotator::stores::fetch::{FetchedItem, FetchedPage};
-use keyhole_rotator::stores::walk::{NamedItem, StoreWalk};
+use keyhole_rotator::stores::walk::{NamedItem, StoreWalk, item_label};
+use tonic::Code;
 use zeroize::Zeroizing;
 
 use crate::client::manager::ManagerClient;
@@ -61,8 +63,11 @@ impl SecretImportArgs {
         value::protect_process()?;
         let section = SectionName::with_prefix(self.prefix.as_deref().unwrap_or_default())
             .map_err(Failure::usage)?;
-        let request =
-            v1::ApplySecretsRequest { labels: labels::checked(&self.label)?, ..Default::default() };
+        let request = v1::ApplySecretsRequest {
+            labels: labels::checked(&self.label)?,
+            dry_run: self.dry_run,
+            ..Default::default()
+        };
         let mut walk = StoreWalk::default();
         let sources = SourcePaths::default().interactive();
         let read = match &self.env_file {
@@ -70,7 +75,7 @@ impl SecretImportArgs {
             None => self.read_store(&sources, section, &mut walk).await,
         };
         let raw_errors = sources.take_raw_errors();
-        let items = match read {
+        let mut items = match read {
             Err(failure) if !raw_errors.is_empty() => {
                 console.report(&failure, 1);
                 console.quote(&raw_errors);
@@ -85,18 +90,19 @@ impl SecretImportArgs {
                 "this manager is older than 0.3, and cannot import; upgrade the managers",
             ));
         }
-        for item in items.iter().filter(|item| !item.secrets.is_empty()) {
-            match self.import(&mut manager, item, &request).await {
-                Ok(lines) => console.print(&lines)?,
-                Err(failure) if failure.grpc_code().is_none_or(is_about_item) => {
-                    walk.problems.push(failure.to_string())
-                }
+        items.retain(|item| !item.secrets.is_empty());
+        let mut accepted = Vec::new();
+        for item in items {
+            match self.check_item(&mut manager, &item, &request).await {
+                Ok(()) => accepted.push(item),
+                Err(failure) if is_about_items(&failure) => walk.problems.push(failure.to_string()),
                 Err(failure) => return Err(failure),
             }
         }
+        write_together(&mut manager, &accepted, &request, &mut walk, console).await?;
         walk.warnings.iter().for_each(|text| console.warn(text));
         walk.problems.iter().for_each(|text| console.report(&Failure::new(text), 1));
-        match (walk.problems.is_empty(), items.iter().all(|item| item.secrets.is_empty())) {
+        match (walk.problems.is_empty(), accepted.is_empty()) {
             (false, _) => {
                 console.quote(&raw_errors);
                 Err(Failure::reported())
@@ -106,41 +112,28 @@ impl SecretImportArgs {
         }
     }
 
-    /// Returns the lines to print.
-    async fn import(
+    /// Tries an item by itself, so that a bad one does not stop the others.
+    async fn check_item(
         &self,
         manager: &mut ManagerClient,
         item: &NamedItem,
         request: &v1::ApplySecretsRequest,
-    ) -> Result<String, Failure> {
-        let trial = v1::ApplySecretsRequest { dry_run: true, ..request.clone() };
-        let mut lines = String::new();
-        for ((name, _), AppliedSecret { change, .. }) in
-            item.secrets.iter().zip(apply(manager, values_of(item), trial).await?)
-        {
-            let word = match change {
-                SecretChange::Rotated if !self.force => {
-                    let others = if item.secrets.len() > 1 {
-                        format!(", so item {} was left out", item.name)
-                    } else {
-                        String::new()
-                    };
-                    return Err(Failure::new(format!(
-                        "secret {name} exists with another value{others}; replace it with --force"
-                    )));
-                }
-                SecretChange::Rotated => "would be rotated",
-                SecretChange::Created => "would be created",
-                _ => "unchanged",
-            };
-            lines += &format!("{name}: {word}\n");
+    ) -> Result<(), Failure> {
+        let dry_run = v1::ApplySecretsRequest { dry_run: true, ..request.clone() };
+        let planned = apply(manager, values_of(item), dry_run).await?;
+        for ((name, _), planned) in item.secrets.iter().zip(planned) {
+            if planned.change == SecretChange::Rotated && !self.force {
+                let others = if item.secrets.len() > 1 {
+                    format!(", so {} was left out", item_label(&item.name))
+                } else {
+                    String::new()
+                };
+                return Err(Failure::new(format!(
+                    "secret {name} exists with another value{others}; replace it with --force"
+                )));
+            }
         }
-        if self.dry_run {
-            return Ok(lines);
-        }
-        let applied = apply(manager, values_of(item), request.clone()).await?;
-        let lines: String = applied.iter().map(|secret| format!("{secret}\n")).collect();
-        Ok(lines + &result_lines(&Vec::from_iter(applied.into_iter().map(|it| it.secret))))
+        Ok(())
     }
 
     fn read_file(
@@ -212,7 +205,47 @@ impl SecretImportArgs {
     }
 }
 
-/// Whether the next item may succeed after a manager has refused one with this code.
-fn is_about_item(code: tonic::Code) -> bool {
-    matches!(code, tonic::Code::FailedPrecondition | tonic::Code::InvalidArgument)
+/// Imports the items with as few commands as possible. Problems and warnings go to `walk`.
+async fn write_together(
+    manager: &mut ManagerClient,
+    items: &[NamedItem],
+    request: &v1::ApplySecretsRequest,
+    walk: &mut StoreWalk,
+    console: &mut Console,
+) -> Result<(), Failure> {
+    let mut batches = Batches::new(items);
+    let mut rotations = 0;
+    while let Some(range) = batches.pop() {
+        let batch = &items[range.clone()];
+        match apply(manager, batch.iter().flat_map(values_of), request.clone()).await {
+            Ok(applied) => {
+                if applied.iter().any(|secret| secret.change == SecretChange::Rotated) {
+                    rotations += 1;
+                }
+                console.print(&lines(batch, &applied, request.dry_run))?;
+                walk.warnings.extend(applied.into_iter().flat_map(|done| done.secret.warnings));
+            }
+            Err(failure) if !is_about_items(&failure) => return Err(failure),
+            Err(_) if batch.len() > 1 => batches.split(range),
+            Err(failure) => walk.problems.push(failure.to_string()),
+        }
+    }
+    if rotations > 1 {
+        walk.warnings.push(SPLIT_WARNING.to_owned());
+    }
+    Ok(())
+}
+
+fn lines(items: &[NamedItem], applied: &[AppliedSecret], is_dry_run: bool) -> String {
+    if is_dry_run {
+        let secrets = items.iter().flat_map(|item| &item.secrets).zip(applied);
+        return secrets.map(|((name, _), planned)| planned.preview(name.as_str())).collect();
+    }
+    let lines: String = applied.iter().map(|secret| format!("{secret}\n")).collect();
+    lines + &result_lines(&Vec::from_iter(applied.iter().map(|done| done.secret.clone())))
+}
+
+/// Whether other items may succeed after this failure.
+fn is_about_items(failure: &Failure) -> bool {
+    matches!(failure.grpc_code(), None | Some(Code::FailedPrecondition | Code::InvalidArgument))
 }
