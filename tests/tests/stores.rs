@@ -129,6 +129,10 @@ impl Follower {
         assert!(found.hits.is_empty() && found.files > 3, "{found:?}");
     }
 
+    pub(super) fn status(&self) -> String {
+        in_one_line(&self.machine.cluster.keyhole(["status"]).stdout)
+    }
+
     pub(super) fn versions(&self) -> String {
         self.machine
             .cluster
@@ -186,6 +190,7 @@ fn an_item_changes_in_one_command_and_a_rollback_holds_until_it_does() {
     );
 
     cluster.ok(["secret", "rollback", "shop.db.password"]);
+    assert!(shop.status().contains("SYNC NOTE shop.db.password it was rolled back"));
     let by_rotator = || audit().matches(r#""name":"rotator""#).count();
     let before = by_rotator();
     shop.whole_run();
@@ -195,6 +200,7 @@ fn an_item_changes_in_one_command_and_a_rollback_holds_until_it_does() {
     assert_eq!(shop.value("shop.db.password").unwrap(), "b");
     shop.offer(&[item("db", "3", &[("user", "z"), ("password", "c"), ("port", "5")])]);
     shop.becomes("shop.db.password", "c");
+    assert!(!shop.status().contains("SYNC NOTE"));
 
     let refusal = cluster.refused_with(["secret", "rotate", "shop.db.user", "-"], b"x");
     assert!(refusal.contains("item db of own") && refusal.contains("--origin-rm"), "{refusal}");
@@ -362,6 +368,8 @@ fn the_changes_of_a_run_are_one_command_without_the_item_that_a_template_blocks(
     shop.becomes("url", "b:pw-b");
     assert_eq!(shop.versions(), "forgotten 1, shop.key 1, shop.pw 2, shop.user 2, url 2");
     shop.reports("item key: shop.key: a template");
+    assert!(shop.status().contains("the template forgotten blocks a change"));
+    assert!(!format!("{ran:?} {:?}", shop.ask(&["ls"])).contains("forgotten"));
 }
 
 #[test]

@@ -11,6 +11,7 @@ use crate::{CredentialLife, ForcedRemoval, Rotation, ScopedState, Secret, ShredS
 mod facts;
 mod kind;
 mod services;
+mod stores;
 mod without_rollouts;
 
 pub use facts::{
@@ -612,33 +613,6 @@ impl List<'_> {
                 at,
                 ..Problem::new(ProblemKind::Trial, secret.name.as_str(), text, command)
             });
-        }
-    }
-
-    fn sections(&mut self) {
-        for (name, facts) in &self.facts.sections {
-            let SectionFacts { is_followed, every, last_success, problem } = facts;
-            let age = self.age(*last_success);
-            let check = format!("keyhole rotator check '{name}'");
-            let (text, command) = if !is_followed {
-                (
-                    "no rotator follows its store; if that is wanted, free its secrets with 'secret update --origin-rm'",
-                    "systemctl status keyhole-rotator".to_owned(),
-                )
-            } else if !problem.is_empty() {
-                (problem.as_str(), check)
-            } else if age > every.saturating_add(ROTATION_GRACE) {
-                ("its run has not finished", check)
-            } else {
-                continue;
-            };
-            let last = match last_success.0 {
-                0 => "no success is known".to_owned(),
-                _ => format!("last success {} ago", short(age)),
-            };
-            let text = format!("{text}; {last}; on the rotator's machine");
-            let problem = Problem::new(ProblemKind::Sync, &name.to_string(), text, command);
-            self.add(Problem { at: *last_success, ..problem });
         }
     }
 

@@ -40,6 +40,9 @@ pub struct FetchedPage {
     /// The store wants a pause of so many seconds before the next question.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub wait: Option<u64>,
+    /// What an operator should know about the store as a whole. `keyhole status` shows it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
 }
 
 impl SourceAnswer for FetchedPage {
@@ -50,7 +53,8 @@ impl SourceAnswer for FetchedPage {
 
     fn messages(&mut self) -> Vec<&mut String> {
         let items = self.items.iter_mut();
-        items.flat_map(|item| item.error.iter_mut().chain(&mut item.warnings)).collect()
+        let about_items = items.flat_map(|item| item.error.iter_mut().chain(&mut item.warnings));
+        about_items.chain(&mut self.warnings).collect()
     }
 }
 

@@ -52,6 +52,7 @@ pub async fn follow(
             Err(why) => {
                 failures += 1;
                 next.problem = why;
+                next.templates.clear();
                 let pause = failure_delay(section.every, failures);
                 // The cursor itself may be what fails.
                 if pause == MAX_FAILURE_DELAY {
@@ -74,6 +75,8 @@ pub async fn follow(
             Ok(()) => {
                 failures = 0;
                 next.problem = run.problem();
+                next.warnings = run.walk.store_warnings.iter().cloned().collect();
+                next.templates = run.blocking_templates.iter().cloned().collect();
                 if next.problem.is_empty() {
                     next.last_success = nanos_in(Duration::ZERO);
                 }

@@ -57,6 +57,8 @@ pub struct StoreRun {
     pub changed: Vec<v1::SecretChanged>,
     /// How many secrets the fetched items give.
     pub secrets: usize,
+    /// The ids of the templates that have refused an item.
+    pub blocking_templates: BTreeSet<String>,
     /// The items that the cluster had when the run began.
     expected: Option<BTreeSet<String>>,
     /// The fetched items that wait for the end of the run, each with its write.
@@ -171,12 +173,13 @@ impl StoreRun {
         if reply.changed.iter().any(|secret| secret.version > 1) {
             self.commands += 1;
             if self.commands == 2 {
-                self.walk.warnings.push(split_warning.to_owned());
+                self.walk.warn_about_store(split_warning);
             }
         }
         self.changed.extend(reply.changed);
         for refusal in reply.refused {
             self.walk.refuse(&refusal.item, &refusal.why);
+            self.blocking_templates.extend(refusal.template);
         }
     }
 

@@ -49,6 +49,8 @@ pub struct StoreWalk {
     pub problems: Vec<String>,
     /// What an operator should know about the others.
     pub warnings: Vec<String>,
+    /// The warnings that are about the store as a whole.
+    pub(super) store_warnings: BTreeSet<String>,
 }
 
 impl StoreWalk {
@@ -82,7 +84,7 @@ impl StoreWalk {
     pub fn take(
         &mut self,
         section: &SectionName,
-        FetchedPage { items, next, wait }: FetchedPage,
+        FetchedPage { items, next, wait, warnings }: FetchedPage,
         known: &BTreeMap<String, String>,
     ) -> Result<Vec<NamedItem>, source::Error> {
         let has_moved = next.is_some() && next != self.after;
@@ -98,6 +100,9 @@ impl StoreWalk {
         self.wait = wait.map_or(Duration::ZERO, |seconds| {
             Duration::from_secs(seconds.max(1)).min(MAX_WAIT_DELAY)
         });
+        for text in warnings {
+            self.warn_about_store(&text);
+        }
         let mut named = Vec::new();
         for item in items {
             let name = item.name.clone();
@@ -111,6 +116,12 @@ impl StoreWalk {
             }
         }
         Ok(named)
+    }
+
+    pub(super) fn warn_about_store(&mut self, text: &str) {
+        if self.store_warnings.insert(shown(text)) {
+            self.warnings.push(shown(text));
+        }
     }
 
     pub(super) fn refuse(&mut self, item: &str, why: &str) {

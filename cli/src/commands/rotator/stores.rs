@@ -120,6 +120,11 @@ pub(super) async fn check(
                     section.store()
                 ))?;
             }
+            for id in &run.blocking_templates {
+                console.warn(&format!(
+                    "{name}: a template blocks a change; see 'keyhole secret inspect {id}'"
+                ));
+            }
             run.walk.problems
         }
         Err(why) => vec![why],

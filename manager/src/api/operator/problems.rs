@@ -105,6 +105,8 @@ fn add_sections(
         every: report.every_seconds.saturating_mul(1_000_000_000),
         last_success: Timestamp(report.last_success),
         problem: report.problem.clone(),
+        templates: report.templates.iter().filter_map(|id| id.parse().ok()).collect(),
+        warnings: report.warnings.clone(),
     };
     facts.sections =
         reports.iter().map(|(name, report)| (name.clone(), facts_of(report))).collect();
@@ -184,6 +186,9 @@ async fn add_secrets<A: Action>(
                 facts.expiries.extend(ending.map(|(version, at)| (key(version), at)));
                 if let Some(origin) = &secret.origin {
                     facts.sections.entry(origin.item.section.clone()).or_default();
+                    if let Some(taken) = origin.taken.filter(|taken| *taken != secret.current) {
+                        facts.behind_store.push((secret.name.clone(), taken));
+                    }
                 }
                 if seen.users_of(secret.id).is_empty()
                     && state.templates_of(secret.id).next().is_none()

@@ -21,6 +21,8 @@ type Reply<T> = Result<T, Status>;
 
 /// Of a rotator's report, only so many characters are kept.
 const MAX_PROBLEM_CHARS: usize = 1000;
+/// The most warnings and templates that a report keeps.
+const MAX_REPORTED: usize = 5;
 
 pub(super) async fn follow(
     manager: &Manager,
@@ -47,8 +49,13 @@ pub(super) async fn follow(
         }
         Step::WriteAll(all) => reply = write_items(manager, by, &all.items).await?,
         Step::Report(mut report) => {
-            let visible = |letter: char| if letter.is_control() { ' ' } else { letter };
-            report.problem = report.problem.chars().take(MAX_PROBLEM_CHARS).map(visible).collect();
+            report.warnings.truncate(MAX_REPORTED);
+            report.templates.truncate(MAX_REPORTED);
+            let lists = report.warnings.iter_mut().chain(&mut report.templates);
+            for text in lists.chain([&mut report.problem, &mut report.store]) {
+                let shortened: String = text.chars().take(MAX_PROBLEM_CHARS).collect();
+                *text = shortened.replace(char::is_control, " ");
+            }
             report.last_success = report.last_success.min(crate::clock::now().0);
             manager.rotators.note_section(section_in(by, &report.section)?, report);
         }

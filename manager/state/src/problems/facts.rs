@@ -41,6 +41,8 @@ pub struct ProblemFacts {
     pub has_unsandboxed_rotator: bool,
     /// The sections that follow an external store, or from which a visible secret comes.
     pub sections: BTreeMap<SectionName, SectionFacts>,
+    /// The secrets that were rolled back, each with the version that their external store has.
+    pub behind_store: Vec<(SecretName, Version)>,
     /// The secrets that no visible service has. What was not changed for the longest time comes first.
     pub unused: Vec<String>,
 }
@@ -67,6 +69,10 @@ pub struct SectionFacts {
     pub last_success: Timestamp,
     /// What is wrong.
     pub problem: String,
+    /// The templates that do not accept a new value. They may be outside the viewer's scope.
+    pub templates: Vec<SecretId>,
+    /// What does not stop the sync.
+    pub warnings: Vec<String>,
 }
 
 /// The state of the managers.

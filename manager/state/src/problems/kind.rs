@@ -82,6 +82,8 @@ kinds! {
     EndsSoon "ends_soon" "ENDS SOON";
     /// No login with a new credential has been seen. This is only a note, because short logins are missed.
     NoLogin "no_login" "NO LOGIN";
+    /// A sync works, but has a warning, or one of its secrets was rolled back. This is only a note.
+    SyncNote "sync_note" "SYNC NOTE";
     /// A node has joined under the name of a forcibly removed one. This is only a note.
     Rejoined "rejoined" "REJOINED";
     /// A restore has turned autolock off. This is only a note.
@@ -156,6 +158,7 @@ impl Problem {
             | ProblemKind::NotUsed
             | ProblemKind::NoNode
             | ProblemKind::NoLogin
+            | ProblemKind::SyncNote
             | ProblemKind::OldToken => 0,
             _ => 1,
         }

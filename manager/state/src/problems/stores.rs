@@ -1,0 +1,65 @@
+//! The problems of secrets that are synced from an external store.
+
+use keyhole_domain::{SectionName, rollback_command};
+
+use super::{List, Problem, ProblemKind, ROTATION_GRACE, SectionFacts, short};
+
+impl List<'_> {
+    pub(super) fn sections(&mut self) {
+        for (name, facts) in &self.facts.sections {
+            if let Some(problem) = self.section(name, facts) {
+                self.add(problem);
+            }
+            if facts.is_followed && !facts.warnings.is_empty() {
+                let text = format!("{}; on the rotator's machine", facts.warnings.join("; "));
+                self.add(Problem::new(
+                    ProblemKind::SyncNote,
+                    &name.to_string(),
+                    text,
+                    check_command(name),
+                ));
+            }
+        }
+        for (name, version) in &self.facts.behind_store {
+            let text = "it was rolled back, and differs from its external store; to get the store's value again";
+            let command = rollback_command(&[(name, *version)]);
+            self.add(Problem::new(ProblemKind::SyncNote, name.as_str(), text, command));
+        }
+    }
+
+    fn section(&self, name: &SectionName, facts: &SectionFacts) -> Option<Problem> {
+        let age = self.age(facts.last_success);
+        let (mut text, command) = if !facts.is_followed {
+            (
+                "no rotator follows its store; if that is wanted, free its secrets with 'secret update --origin-rm'".to_owned(),
+                "systemctl status keyhole-rotator".to_owned(),
+            )
+        } else if !facts.problem.is_empty() {
+            (self.with_templates(facts), check_command(name))
+        } else if age > facts.every.saturating_add(ROTATION_GRACE) {
+            ("its run has not finished".to_owned(), check_command(name))
+        } else {
+            return None;
+        };
+        match facts.last_success.0 {
+            0 => text += "; no success is known",
+            _ => text += &format!("; last success {} ago", short(age)),
+        }
+        text += "; on the rotator's machine";
+        let problem = Problem::new(ProblemKind::Sync, &name.to_string(), text, command);
+        Some(Problem { at: facts.last_success, ..problem })
+    }
+
+    /// The viewer may see templates that are outside the rotator's scope.
+    fn with_templates(&self, facts: &SectionFacts) -> String {
+        let mut text = facts.problem.clone();
+        for template in facts.templates.iter().filter_map(|id| self.seen.secret(*id)) {
+            text += &format!("; the template {} blocks a change", template.name);
+        }
+        text
+    }
+}
+
+fn check_command(section: &SectionName) -> String {
+    format!("keyhole rotator check '{section}'")
+}
