@@ -49,7 +49,7 @@ pub use on_rotate::{OnRotate, OnRotateError, SignalName};
 pub use pod::{KUBERNETES_NAME, Pod, PodPattern, PodPatternError};
 pub use reading::{HoldKind, LAUNCHER_PROGRAM, ReadPattern, ReadPatternError};
 pub use rollback::rollback_command;
-pub use section::{SectionName, SectionNameError};
+pub use section::{SectionName, SectionNameError, is_same_store};
 pub use selection::Selection;
 pub use taken::TakenVersions;
 pub use target::{Target, TargetError};

@@ -35,6 +35,11 @@ impl SectionName {
     }
 }
 
+/// Whether two descriptions of a store, such as `vault secret/shop`, have the same source and path.
+pub fn is_same_store(first: &str, second: &str) -> bool {
+    first.trim_end_matches('/') == second.trim_end_matches('/')
+}
+
 impl FromStr for SectionName {
     type Err = SectionNameError;
 

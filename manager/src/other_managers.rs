@@ -123,10 +123,17 @@ impl ClusterSessions {
         })
     }
 
-    /// The newest report about each section that follows an external store. Only [`Self::gather_with_away`] asks for them.
+    /// The worst of the recent reports about each section with an external store. Only [`Self::gather_with_away`] asks for them.
     pub(crate) fn sections(&self) -> BTreeMap<SectionName, v1::SectionReport> {
         let mut reports: Vec<_> = self.said.values().flat_map(|said| &said.sections).collect();
-        reports.sort_by_key(|report| (report.is_followed, report.last_success));
+        reports.sort_by_key(|report| {
+            (
+                report.is_followed,
+                !report.problem.is_empty(),
+                report.warnings.len(),
+                report.last_success,
+            )
+        });
         reports.into_iter().filter_map(|it| Some((it.section.parse().ok()?, it.clone()))).collect()
     }
 

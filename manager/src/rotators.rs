@@ -15,13 +15,16 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long the last success of a section is remembered after its rotator has gone.
 const SECTION_TIMEOUT: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
+/// Two rotators of a section may read different stores, and one must not hide the other's problem.
+type ReportsByStore = BTreeMap<String, (Instant, v1::SectionReport)>;
+
 /// The last reports, each with the time at which it came.
 #[derive(Debug, Default)]
 pub(crate) struct RotatorReports {
     secrets: Mutex<BTreeMap<SecretName, (Instant, Watch)>>,
     /// Whoever shows one of these checks that it is still about the current version.
     unproven: Mutex<BTreeMap<SecretName, v1::UnprovenCredential>>,
-    sections: Mutex<BTreeMap<SectionName, (Instant, v1::SectionReport)>>,
+    sections: Mutex<BTreeMap<SectionName, ReportsByStore>>,
 }
 
 impl RotatorReports {
@@ -35,20 +38,24 @@ impl RotatorReports {
 
     pub(crate) fn note_section(&self, section: SectionName, mut report: v1::SectionReport) {
         let mut sections = self.sections.lock();
+        let reports = sections.entry(section).or_default();
         // A rotator that has restarted knows no success yet.
-        let before = sections.get(&section).map_or(0, |(_, before)| before.last_success);
-        report.last_success = report.last_success.max(before);
-        sections.insert(section, (Instant::now(), report));
+        for (_, before) in reports.values() {
+            report.last_success = report.last_success.max(before.last_success);
+        }
+        reports.retain(|_, (at, _)| at.elapsed() < REPORT_TIMEOUT);
+        reports.insert(report.store.clone(), (Instant::now(), report));
     }
 
     pub(crate) fn sections(&self) -> Vec<v1::SectionReport> {
         let mut sections = self.sections.lock();
-        sections.retain(|_, (at, _)| at.elapsed() < SECTION_TIMEOUT);
+        sections
+            .retain(|_, reports| reports.values().any(|(at, _)| at.elapsed() < SECTION_TIMEOUT));
         let report = |(at, report): &(Instant, v1::SectionReport)| v1::SectionReport {
             is_followed: at.elapsed() < REPORT_TIMEOUT,
             ..report.clone()
         };
-        sections.values().map(report).collect()
+        sections.values().flat_map(BTreeMap::values).map(report).collect()
     }
 
     pub(crate) fn recent(&self) -> Vec<v1::WatchedSecret> {

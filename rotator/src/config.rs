@@ -52,12 +52,28 @@ impl StoreSection {
         Self { name, source, every: DEFAULT_STORE_INTERVAL, settings }
     }
 
-    /// The store, for people.
+    /// The source and the path, to which the section's secrets belong.
     pub fn store(&self) -> String {
         let place = ["path", "namespace"].iter().find_map(|key| self.settings.get(*key)?.as_str());
         let mut text = format!("{} {}", self.source, place.unwrap_or_default());
         text.truncate(text.floor_char_boundary(200));
         text.trim_end().to_owned()
+    }
+
+    /// The settings that choose the server or account.
+    pub fn address(&self) -> String {
+        let mut keys = vec!["address", "endpoint", "region", "profile", "context"];
+        if self.source == "vault" {
+            keys.push("namespace");
+        }
+        let mut parts = Vec::new();
+        for text in keys.into_iter().filter_map(|key| self.settings.get(key)?.as_str()) {
+            // The managers store this, and a URL may have a login or a token.
+            let host = text.rsplit_once('@').map_or(text, |(_, host)| host);
+            parts.push(host.split_once('?').map_or(host, |(url, _)| url).trim_end_matches('/'));
+        }
+        let text = parts.join(" ").replace(char::is_control, "");
+        text[..text.floor_char_boundary(200)].to_owned()
     }
 
     fn read(name: &str, table: Table) -> Result<Self, String> {

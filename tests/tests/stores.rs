@@ -404,3 +404,24 @@ fn an_import_replaces_all_values_of_a_file_in_one_command() {
     assert_eq!(shop.value("url").unwrap(), "b:pw-b");
     assert!(shop.versions().contains("url 2"));
 }
+
+#[test]
+#[ignore = "needs root"]
+fn another_path_needs_adopt_and_another_address_only_warns() {
+    let shop = Follower::new();
+    shop.configure("source = 'own'\npath = 'old'\naddress = 'https://user:hunter2@one'");
+    shop.offer(&plain_items([("pw", "old")]));
+    assert_eq!(shop.ask(&["check", "--adopt", "shop.*"]).code, 0);
+    shop.configure("source = 'own'\npath = 'old/'\naddress = 'two'");
+    let ran = shop.ask(&["check"]);
+    assert!(ran.code == 0 && ran.stderr.contains(r#"came from "one""#), "{ran:?}");
+
+    shop.configure("source = 'own'\npath = 'new'");
+    shop.offer(&plain_items([("pw", "new")]));
+    let _rotator = shop.start();
+    shop.reports("it comes from own old, not from own new");
+    assert_eq!(shop.value("shop.pw").unwrap(), "old");
+    assert_eq!(shop.ask(&["check", "--adopt", "shop.*"]).code, 0);
+    assert_eq!(shop.value("shop.pw").unwrap(), "new");
+    shop.machine.until("a clean status", || !shop.status().contains("SYNC"));
+}

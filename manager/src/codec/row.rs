@@ -98,7 +98,7 @@ record!(Secret as v1::SecretRow, "secret." {
 record!(VersionTrial as v1::TrialRecord, "trial." { version, index, canaries });
 record!(Canary as v1::trial_record::Canary, "canary." { task, service, node, may_move });
 record!(Origin as v1::OriginRecord, "origin." { item, index, taken });
-record!(StoreItem as v1::StoreItem, "item." { section, store, name, stamp });
+record!(StoreItem as v1::StoreItem, "item." { section, store, address, name, stamp });
 record!(Service as v1::ServiceRow, "service." {
     id, name, created_at, updated_at, index, spec, previous, retained
 });

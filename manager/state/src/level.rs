@@ -60,6 +60,11 @@ fn needs(command: &Command) -> Option<(u32, String)> {
         Command::NoteNodeCertificate { .. } => (2, "the certificate of a node"),
         Command::ClaimTask { is_running: true, .. } => (2, "a waiting task"),
         Command::SyncItems { items, .. } if items.len() != 1 => (3, "a sync of several items"),
+        Command::SyncItems { items, .. }
+            if items.iter().any(|sync| sync.item.address.is_some()) =>
+        {
+            (3, "the address of a store")
+        }
         Command::SyncItems { .. } | Command::ForgetOrigin { .. } => (2, "an external store"),
         Command::BeginTrial { .. }
         | Command::EndTrial { .. }

@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 use std::ops::Bound;
 
-use keyhole_domain::{Labels, SecretId, SecretName, SectionName, Version};
+use keyhole_domain::{Labels, SecretId, SecretName, SectionName, Version, is_same_store};
 
 use crate::apply::{ApplyMoment, StateDelta};
 use crate::{
@@ -23,8 +23,10 @@ const MAX_TEXT_BYTES: usize = 255;
 pub struct StoreItem {
     /// The section of the rotator's file that follows the store.
     pub section: SectionName,
-    /// The store, for people, such as `vault secret/shop`.
+    /// The store's source and path, such as `vault secret/shop`.
     pub store: String,
+    /// The server or account, which is empty for a file. `None` below cluster level 3.
+    pub address: Option<String>,
     /// The item's name in the store.
     pub name: String,
     /// It changes with the item's content.
@@ -148,6 +150,24 @@ impl State {
         }
     }
 
+    /// Checks that the item's secrets do not belong to another source or path. Handlers call this, so that it
+    /// holds at cluster level 2 as well; [`Self::check_seen`] covers the time until the command is applied.
+    pub fn check_store(&self, item: &StoreItem) -> Result<(), Rejection> {
+        let Some((secret, Origin { item: known, .. })) = self.fields_of(item).next() else {
+            return Ok(());
+        };
+        // Keyhole 0.3 recorded a moved store only at the item's next change.
+        let has_moved_earlier = known.address.is_none() && known.stamp == item.stamp;
+        if is_same_store(&known.store, &item.store) || has_moved_earlier {
+            return Ok(());
+        }
+        let why = format!(
+            "it comes from {}, not from {}; to move it, run 'keyhole rotator check --adopt \"{}\"' with the new path",
+            known.store, item.store, item.section
+        );
+        Err(Rejection::NameTaken { name: secret.name.to_string(), why })
+    }
+
     /// Checks that an item may write a secret that exists.
     pub fn check_field(
         &self,
@@ -183,7 +203,9 @@ impl State {
         let is_text = |text: &String| {
             (1..=MAX_TEXT_BYTES).contains(&text.len()) && !text.contains(char::is_control)
         };
-        if ![&item.store, &item.name, &item.stamp].into_iter().all(is_text) {
+        if ![&item.store, &item.name, &item.stamp].into_iter().all(is_text)
+            || item.address.as_ref().is_some_and(|address| !address.is_empty() && !is_text(address))
+        {
             return Err(Rejection::ItemText { limit: MAX_TEXT_BYTES });
         }
         self.check_seen(item, *seen)?;

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use keyhole_domain::SectionName;
+use keyhole_domain::{SectionName, is_same_store};
 use keyhole_proto::v1;
 use keyhole_proto::v1::follow_store_request::Write;
 
@@ -106,8 +106,7 @@ impl StoreRun {
         self.expected.get_or_insert_with(|| known.iter().map(|item| item.name.clone()).collect());
         let seen: BTreeMap<_, _> =
             known.iter().map(|item| (item.name.as_str(), item.seen)).collect();
-        let stamps = known.iter().filter(|_| purpose == RunPurpose::Follow);
-        let stamps = stamps.map(|item| (item.name.clone(), item.stamp.clone())).collect();
+        let stamps = self.stamps(&known, section, purpose);
         let mut items = self
             .walk
             .next_page(sources, section, stamps)
@@ -122,6 +121,7 @@ impl StoreRun {
                 item: Some(v1::StoreItem {
                     section: section.name.to_string(),
                     store: section.store(),
+                    address: Some(section.address()),
                     name: item.name.clone(),
                     stamp: item.stamp.clone(),
                 }),
@@ -144,6 +144,36 @@ impl StoreRun {
             self.note_gone(&known);
         }
         Ok(())
+    }
+
+    /// The stamps of the known items, for the source. An item that has to be fetched in any case has an empty one.
+    fn stamps(
+        &mut self,
+        known: &[v1::KnownItem],
+        section: &StoreSection,
+        purpose: RunPurpose,
+    ) -> BTreeMap<String, String> {
+        let store = section.store();
+        let address = section.address();
+        let mut stamps = BTreeMap::new();
+        for item in known {
+            let other_store = item.store.as_ref().filter(|known| !is_same_store(known, &store));
+            let other_address = item.address.as_ref().filter(|known| **known != address);
+            let moved = other_store.zip(Some(&store)).or(other_address.zip(Some(&address)));
+            if let Some((from, to)) = moved
+                && purpose != RunPurpose::Adopt
+            {
+                self.walk.warn_about_store(&format!(
+                    "its secrets came from {from:?}, but this rotator reads {to:?}; confirm a move with --adopt"
+                ));
+            }
+            let may_skip = purpose == RunPurpose::Follow && other_store.is_none();
+            stamps.insert(
+                item.name.clone(),
+                if may_skip { item.stamp.clone() } else { String::new() },
+            );
+        }
+        stamps
     }
 
     async fn write_pending(&mut self, managers: &impl StoreManagers) -> Result<(), ManagerError> {

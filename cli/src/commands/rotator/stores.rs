@@ -75,6 +75,7 @@ fn unavailable(failure: impl std::fmt::Display) -> Status {
 pub(super) async fn follow(cluster: &RotatorClient, section: &StoreSection) {
     let (report, mut reports) = watch::channel(v1::SectionReport {
         section: section.name.to_string(),
+        store: format!("{} {}", section.store(), section.address()),
         every_seconds: section.every.as_secs(),
         is_unsandboxed: is_unsandboxed(),
         ..Default::default()

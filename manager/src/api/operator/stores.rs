@@ -82,6 +82,8 @@ fn known(state: &State, section: &SectionName) -> Vec<v1::KnownItem> {
             name: origin.item.name.clone(),
             stamp: origin.item.stamp.clone(),
             seen: origin.index,
+            store: Some(origin.item.store.clone()),
+            address: origin.item.address.clone(),
             ..Default::default()
         });
         item.secrets += 1;

@@ -433,6 +433,7 @@ fn external_store(index: u64) -> Vec<Command> {
     let item = keyhole_state::StoreItem {
         section: "shop.*".parse().unwrap(),
         store: "vault a".into(),
+        address: None,
         name: "db".into(),
         stamp: "1".into(),
     };

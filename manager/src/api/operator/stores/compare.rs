@@ -37,8 +37,12 @@ pub(super) fn compare(
     request: &Write,
     warnings: &mut ValueWarnings,
 ) -> Reply<ComparedItem> {
-    let v1::StoreItem { section, store, name, stamp } = request.item.clone().unwrap_or_default();
-    let item = StoreItem { section: section_in(by, &section)?, store, name, stamp };
+    let v1::StoreItem { section, store, mut address, name, stamp } =
+        request.item.clone().unwrap_or_default();
+    if manager.view(by, State::level) < 3 {
+        address = None;
+    }
+    let item = StoreItem { section: section_in(by, &section)?, store, address, name, stamp };
     let known = manager.view(by, |state| known_fields(state, &item, request))?;
     let values = open_values(manager, by, request)?;
     let has = |id, version: Option<Version>, value: &SecretBytes| -> Reply<bool> {
@@ -97,6 +101,9 @@ fn known_fields(
     request: &Write,
 ) -> Reply<Vec<Option<KnownField>>> {
     state.check_seen(item, request.seen).map_err(|why| rejected(&why))?;
+    if !request.adopt {
+        state.check_store(item).map_err(|why| rejected(&why))?;
+    }
     let mut known = Vec::new();
     for field in &request.fields {
         let name: SecretName = field.secret.parse().map_err(invalid)?;

@@ -110,6 +110,7 @@ fn new_item(name: &str, id: u8) -> ItemSync {
         item: StoreItem {
             section: "tls_*".parse().unwrap(),
             store: "vault".into(),
+            address: (name == "b").then(|| "https://vault".into()),
             name: name.into(),
             stamp: "1".into(),
         },
