@@ -28,9 +28,10 @@ impl SectionName {
         &self.0
     }
 
-    /// The name of the secret for a field of an item. It may be invalid. An item with only one value has the field `""`.
+    /// The name of the secret for a field of an item. It may be invalid. An item with only one value has the field `""`,
+    /// and the item that the section's path itself names is `""`.
     pub fn name_for(&self, item: &str, field: &str) -> String {
-        let dot = if field.is_empty() { "" } else { "." };
+        let dot = if item.is_empty() || field.is_empty() { "" } else { "." };
         format!("{}{item}{dot}{field}", self.0).replace('/', ".")
     }
 }

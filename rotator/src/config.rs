@@ -54,7 +54,8 @@ impl StoreSection {
 
     /// The source and the path, to which the section's secrets belong.
     pub fn store(&self) -> String {
-        let place = ["path", "namespace"].iter().find_map(|key| self.settings.get(*key)?.as_str());
+        let place =
+            ["path", "item", "namespace"].iter().find_map(|key| self.settings.get(*key)?.as_str());
         let mut text = format!("{} {}", self.source, place.unwrap_or_default());
         text.truncate(text.floor_char_boundary(200));
         text.trim_end().to_owned()

@@ -134,6 +134,34 @@ fn vaults_first_engine_is_followed_without_a_hash_of_a_value() {
 
 #[test]
 #[ignore = "scripts/test-stores installs Vault"]
+fn a_path_names_an_item_or_a_directory_and_a_sync_keeps_its_meaning() {
+    let (shop, _vault) = vault();
+    shell(
+        &shop,
+        r#"vault kv put secret/shop/app KEY=a
+        vault policy write shop - <<<'path "secret/data/shop/app" { capabilities = ["read"] }'"#,
+    );
+    follow_vault(&shop, "secret/shop/app");
+    let _rotator = shop.start();
+    shop.becomes("shop.KEY", "a");
+    shell(
+        &shop,
+        r#"vault policy write shop - <<<'path "secret/*" { capabilities = ["read", "list"] }'
+        vault kv put secret/shop/app/gcp - <<<'{"a key": 1}'; vault kv put secret/shop/app KEY=b"#,
+    );
+    shop.becomes("shop.KEY", "b");
+    shop.machine.until("the note", || shop.status().contains("the item secret/shop/app was read"));
+    assert_eq!(shop.versions(), "shop.KEY 2");
+
+    says(&import(&shop, "vault path=secret/shop/app whole=gcp"), 0, "not the item secret/shop/app");
+    assert_eq!(shop.value("once.gcp").unwrap(), r#"{"a key":1}"#);
+    says(&import(&shop, "vault path=secret/shop/app/gcp whole=true"), 0, "once.gcp: unchanged");
+    let ran = import(&shop, "vault item=secret/shop/app");
+    assert_eq!(ran.stdout + &ran.stderr, "once.KEY: created, version 1\n");
+}
+
+#[test]
+#[ignore = "scripts/test-stores installs Vault"]
 fn five_hundred_items_come_from_vault_also_under_a_rate_limit() {
     let (shop, _vault) = vault();
     let fill = |value: &str| {
@@ -244,6 +272,17 @@ fn aws_gives_the_current_values_of_exactly_one_folder() {
     says(&ran, 1, "item none: it has no current value");
     assert_eq!(ran.stdout.lines().count(), 103, "{ran:?}");
     assert_eq!(shop.value("once.db.user").unwrap() + &shop.value("once.raw").unwrap(), "ax");
+    says(
+        &import(&shop, &format!("aws path=prod/db endpoint=http://{address}")),
+        0,
+        "once.user: created",
+    );
+    says(
+        &import(&shop, &format!("aws path=prod/db whole=true endpoint=http://{address}")),
+        0,
+        "once.db: created",
+    );
+    assert_eq!(shop.value("once.db").unwrap(), r#"{"user": "a"}"#);
     shell(&shop, "aws secretsmanager create-secret --name shop/pw --secret-string one");
     shop.configure(&format!("source = 'aws'\npath = 'shop'\nendpoint = 'http://{address}'"));
     let _rotator = shop.start();

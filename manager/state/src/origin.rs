@@ -27,7 +27,7 @@ pub struct StoreItem {
     pub store: String,
     /// The server or account, which is empty for a file. `None` below cluster level 3.
     pub address: Option<String>,
-    /// The item's name in the store.
+    /// The item's name below the store's path. From cluster level 3 on, it is empty if the path names the item.
     pub name: String,
     /// It changes with the item's content.
     pub stamp: String,
@@ -102,7 +102,10 @@ impl Origin {
 
 impl std::fmt::Display for StoreItem {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "item {} of {} (section {})", self.name, self.store, self.section)
+        if !self.name.is_empty() {
+            write!(f, "item {} of ", self.name)?;
+        }
+        write!(f, "{} (section {})", self.store, self.section)
     }
 }
 
@@ -203,7 +206,8 @@ impl State {
         let is_text = |text: &String| {
             (1..=MAX_TEXT_BYTES).contains(&text.len()) && !text.contains(char::is_control)
         };
-        if ![&item.store, &item.name, &item.stamp].into_iter().all(is_text)
+        if ![&item.store, &item.stamp].into_iter().all(is_text)
+            || !(is_text(&item.name) || item.name.is_empty() && self.level() >= 3)
             || item.address.as_ref().is_some_and(|address| !address.is_empty() && !is_text(address))
         {
             return Err(Rejection::ItemText { limit: MAX_TEXT_BYTES });

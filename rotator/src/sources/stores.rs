@@ -3,6 +3,7 @@
 mod aws;
 mod http;
 mod kubernetes;
+mod selection;
 mod sops;
 mod vault;
 
@@ -87,7 +88,7 @@ impl<'a> PageBuilder<'a> {
                     names.join(", ")
                 )));
             }
-            if !value.is_string() {
+            if !value.is_string() && key != "whole" {
                 return Err(Failure::new(format!(
                     "the setting {key} is not a text: put it in quotes"
                 )));

@@ -10,7 +10,7 @@ use keyhole_proto::v1;
 use keyhole_proto::v1::follow_store_request::Write;
 
 use super::batch::{Batches, MAX_BATCH_BYTES, SPLIT_WARNING, request_bytes};
-use super::walk::{NamedItem, StoreWalk};
+use super::walk::{NamedItem, StoreWalk, item_label};
 use crate::config::StoreSection;
 use crate::source::SourcePaths;
 use crate::work::ManagerError;
@@ -224,7 +224,8 @@ impl StoreRun {
         for v1::KnownItem { name, gone, .. } in known {
             if was_expected(name) && !self.walk.found.contains(name) {
                 self.walk.problems.push(format!(
-                    "item {name} is gone from the store, and its secrets keep their values"
+                    "{} is gone from the store, and its secrets keep their values",
+                    item_label(name)
                 ));
                 continue;
             }

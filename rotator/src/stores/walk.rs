@@ -179,7 +179,7 @@ impl StoreWalk {
 
 /// How messages refer to an item.
 pub fn item_label(name: &str) -> String {
-    format!("item {}", shown(name))
+    if name.is_empty() { "the item".to_owned() } else { format!("item {}", shown(name)) }
 }
 
 /// A store's text, fit for a terminal and a log.

@@ -1,4 +1,4 @@
-//! The secrets of AWS Secrets Manager below a path, through the command `aws`.
+//! The secrets of AWS Secrets Manager at or below a path, through the command `aws`.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,8 @@ use serde::de::DeserializeOwned;
 use serde_json::json;
 use tokio::process::Command;
 
-use super::{Failure, JsonFields, PageBuilder, Stop, field_values, json_of};
+use super::selection::{PathKind, Selection};
+use super::{Failure, JsonFields, PageBuilder, Stop, json_of};
 use crate::stores::fetch::{FetchedItem, FieldValue};
 
 /// AWS gives at most so many values for one request.
@@ -70,27 +71,49 @@ impl ListedSecret {
 }
 
 impl SecretValue {
-    fn fields(&self) -> BTreeMap<String, FieldValue> {
+    fn item(&self, selection: &Selection<'_>, name: &str, stamp: &str) -> FetchedItem {
         let text = self.secret_string.as_deref().unwrap_or_default();
-        match serde_json::from_str::<JsonFields>(text) {
-            Ok(fields) => field_values(&fields),
-            Err(_) => [(
-                String::new(),
-                self.secret_binary.clone().unwrap_or_else(|| FieldValue::new(text)),
-            )]
-            .into(),
+        if !selection.is_whole(name)
+            && let Ok(fields) = serde_json::from_str::<JsonFields>(text)
+        {
+            return selection.object(name, stamp, &fields);
         }
+        selection.value(
+            name,
+            stamp,
+            self.secret_binary.clone().unwrap_or_else(|| FieldValue::new(text)),
+        )
+    }
+}
+
+/// The selected secrets by the names of their items. The listing also has names that only look alike.
+fn select<'a>(
+    page: &mut PageBuilder<'_>,
+    selection: &Selection<'_>,
+    listed: &'a [ListedSecret],
+) -> BTreeMap<&'a str, &'a ListedSecret> {
+    let is_everything = page.ask.settings.get("path").is_some_and(|path| path == "");
+    let directory = if is_everything { String::new() } else { format!("{}/", selection.path) };
+    let mut below: BTreeMap<_, _> = listed
+        .iter()
+        .filter_map(|secret| Some((secret.name.strip_prefix(&directory)?, secret)))
+        .collect();
+    below.remove("");
+    let item = listed.iter().find(|secret| secret.name == selection.path);
+    let kind = selection.kind.unwrap_or_else(|| {
+        selection.choose(item.is_some(), !below.is_empty(), &mut page.page.warnings)
+    });
+    match kind {
+        PathKind::Directory => below,
+        PathKind::Item => item.into_iter().map(|secret| ("", secret)).collect(),
     }
 }
 
 pub(super) async fn fetch(page: &mut PageBuilder<'_>) -> Result<(), Stop> {
-    let [path, admin, region, profile, endpoint] =
-        page.settings(["path", "admin", "region", "profile", "endpoint"])?;
-    let path = path.ok_or_else(|| {
-        Failure::new(
-            "the setting path is missing: name a folder, such as prod/shop, or \"\" for all",
-        )
-    })?;
+    let [admin, region, profile, endpoint, ..] =
+        page.settings(["admin", "region", "profile", "endpoint", "path", "item", "whole"])?;
+    let selection = Selection::new(page.ask, "prod/shop, or \"\" for all")?;
+    let path = selection.path;
     let command = |verb: &str| {
         let mut command = Command::new("aws");
         command.args(["secretsmanager", verb, "--output=json"]).env("AWS_PAGER", "");
@@ -102,25 +125,23 @@ pub(super) async fn fetch(page: &mut PageBuilder<'_>) -> Result<(), Stop> {
         command
     };
     let mut list = command("list-secrets");
-    let mut folder = path.trim_end_matches('/').to_owned();
     if !path.is_empty() {
-        folder += "/";
-        list.arg(format!("--filters={}", json!([{"Key": "name", "Values": [folder]}])));
+        list.arg(format!("--filters={}", json!([{"Key": "name", "Values": [path]}])));
     }
     let Listing { secret_list } = ask(&mut list).await?;
-    // The filter also takes names that only look alike.
-    let listed: BTreeMap<_, _> =
-        secret_list.iter().filter_map(|it| Some((it.name.strip_prefix(&folder)?, it))).collect();
+    let listed = select(page, &selection, &secret_list);
     if listed.is_empty() {
         return Err(Failure::new(format!(
-            "AWS has no secret below {path:?}: check the path and the region"
+            "AWS has no secret at or below {path:?}: check the path and the region"
         ))
         .into());
     }
     let due: Vec<_> = listed.into_iter().filter(|(name, _)| page.is_due(name)).collect();
     for secrets in due.chunks(BATCH) {
         let is_wanted = |name, secret: &ListedSecret| {
-            secret.current_stamp().is_some_and(|stamp| !page.is_known(name, &stamp))
+            secret
+                .current_stamp()
+                .is_some_and(|stamp| !page.is_known(name, &selection.stamp(name, &stamp)))
         };
         let wanted: Vec<_> = secrets
             .iter()
@@ -138,16 +159,16 @@ pub(super) async fn fetch(page: &mut PageBuilder<'_>) -> Result<(), Stop> {
             let error =
                 batch.errors.iter().find(|it| [&secret.arn, &secret.name].contains(&&it.secret_id));
             page.add(match (value, error, secret.current_stamp()) {
-                (Some(value), ..) => {
-                    FetchedItem::new(name, secret.stamp(&value.version_id), value.fields())
-                }
+                (Some(value), ..) => value.item(&selection, name, &secret.stamp(&value.version_id)),
                 (_, Some(error), _) => FetchedItem::failed(
                     name,
                     format!("AWS does not give its value: {}", error.error_code),
                 ),
-                (.., Some(stamp)) => {
-                    FetchedItem { name: (*name).to_owned(), stamp, ..FetchedItem::default() }
-                }
+                (.., Some(stamp)) => FetchedItem {
+                    name: (*name).to_owned(),
+                    stamp: selection.stamp(name, &stamp),
+                    ..FetchedItem::default()
+                },
                 (.., None) => FetchedItem::failed(name, "it has no current value"),
             })?;
         }

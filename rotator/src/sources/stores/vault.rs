@@ -1,4 +1,4 @@
-//! A folder of a KV engine of Vault or OpenBao, of version 1 or 2.
+//! A directory or an item of a KV engine of Vault or OpenBao, of version 1 or 2.
 
 use std::path::Path;
 
@@ -16,7 +16,8 @@ use sha2::Sha256;
 use zeroize::Zeroizing;
 
 use super::http::HttpServer;
-use super::{Failure, JsonFields, PageBuilder, Stop, field_values};
+use super::selection::{PathKind, Selection};
+use super::{Failure, JsonFields, PageBuilder, Stop};
 use crate::sources::admin::{AdminFile, pair};
 use crate::stores::fetch::FetchedItem;
 
@@ -32,9 +33,17 @@ enum Login {
 
 struct Vault<'a> {
     server: HttpServer,
+    selection: Selection<'a>,
     login: Login,
     /// Where the AppRole method is mounted.
     auth: &'a str,
+}
+
+/// Where the API has the section's path. Both end with a slash.
+struct ApiPaths {
+    list: String,
+    read: String,
+    has_versions: bool,
 }
 
 #[derive(Deserialize)]
@@ -73,22 +82,21 @@ fn variable(name: &str) -> Option<String> {
 }
 
 pub(super) async fn fetch(page: &mut PageBuilder<'_>) -> Result<(), Stop> {
-    let [address, path, admin, ca, namespace, auth] =
-        page.settings(["address", "path", "admin", "ca", "namespace", "auth"])?;
+    let [address, admin, ca, namespace, auth, ..] =
+        page.settings(["address", "admin", "ca", "namespace", "auth", "path", "item", "whole"])?;
     let or_variable =
         |setting: Option<&str>, name| setting.map(str::to_owned).or_else(|| variable(name));
-    let path = path.ok_or_else(|| {
-        Failure::new("the setting path is missing: name a folder, such as secret/shop")
-    })?;
+    let selection = Selection::new(page.ask, "secret/shop")?;
     let address = or_variable(address, "ADDR")
         .ok_or_else(|| Failure::new("the setting address is missing, and VAULT_ADDR is not set"))?;
     let server = HttpServer::new(&address, or_variable(ca, "CACERT"))?;
-    let mut vault = Vault { server, login: Login::find(admin)?, auth: auth.unwrap_or("approle") };
+    let mut vault =
+        Vault { server, selection, login: Login::find(admin)?, auth: auth.unwrap_or("approle") };
     if let Some(namespace) = or_variable(namespace, "NAMESPACE") {
         vault.set_header("x-vault-namespace", &namespace)?;
     }
     vault.log_in().await?;
-    let outcome = vault.walk(page, &format!("{}/", path.trim_matches('/'))).await;
+    let outcome = vault.fetch(page).await;
     // Without the first, each run would leave a token behind. Without the second, a periodic token would end.
     let farewell = match vault.login {
         Login::AppRole { .. } => Some("auth/token/revoke-self"),
@@ -238,8 +246,8 @@ impl Vault<'_> {
         })
     }
 
-    /// `path` ends with a slash.
-    async fn walk(&mut self, page: &mut PageBuilder<'_>, path: &str) -> Result<(), Stop> {
+    async fn find_paths(&mut self) -> Result<ApiPaths, Stop> {
+        let path = format!("{}/", self.selection.path.trim_start_matches('/'));
         let mount = self
             .read::<Mount>(&format!("sys/internal/ui/mounts/{}", path.trim_end_matches('/')))
             .await?;
@@ -253,33 +261,62 @@ impl Vault<'_> {
         })?;
         let has_versions = mount.options.is_some_and(|options| options["version"] == "2");
         let (engine, folder) = path.split_at(mount.path.len());
-        let [folders, items] = ["metadata/", "data/"]
+        let [list, read] = ["metadata/", "data/"]
             .map(|part| format!("{engine}{}{folder}", if has_versions { part } else { "" }));
-        // The last name is the first in the order of names, and a folder's names follow it directly.
-        let mut pending = vec![String::new()];
+        Ok(ApiPaths { list, read, has_versions })
+    }
+
+    async fn fetch(&mut self, page: &mut PageBuilder<'_>) -> Result<(), Stop> {
+        let paths = self.find_paths().await?;
+        let kind = match self.selection.kind {
+            Some(kind) => kind,
+            None => {
+                let has_item = self.exists(paths.read.trim_end_matches('/')).await?;
+                let has_directory = self.exists(&paths.list).await?;
+                self.selection.choose(has_item, has_directory, &mut page.page.warnings)
+            }
+        };
+        match kind {
+            PathKind::Directory => self.walk(page, &paths).await,
+            PathKind::Item => {
+                let item = self.item("", &paths).await??;
+                page.add(item.ok_or_else(|| self.missing("item"))?)
+            }
+        }
+    }
+
+    /// A policy often allows only one of the item and the directory, so a refusal is no error.
+    async fn exists(&mut self, path: &str) -> Result<bool, Stop> {
+        match self.call(Method::GET, path, Vec::new()).await {
+            // The top of an engine cannot be read as an item, and Vault may redirect that request.
+            Err(Stop::Failed(_)) if !path.ends_with('/') => Ok(false),
+            answer => Ok(answer?.status().is_success()),
+        }
+    }
+
+    fn missing(&self, what: &str) -> Failure {
+        Failure::new(format!(
+            "Vault has no {what} {}: the path is mistyped, or its content was deleted",
+            self.selection.path
+        ))
+    }
+
+    async fn walk(&mut self, page: &mut PageBuilder<'_>, paths: &ApiPaths) -> Result<(), Stop> {
+        let top = self.read::<Folder>(&paths.list).await??;
+        let mut pending = due_children(page, "", top.ok_or_else(|| self.missing("items below"))?);
         while let Some(name) = pending.pop() {
-            let read = if name.is_empty() || name.ends_with('/') {
-                match self.read::<Folder>(&format!("{folders}{name}")).await? {
-                    Ok(None) if name.is_empty() => return Err(Failure::new(format!(
-                        "Vault has no items below {path}: the path is mistyped, names an item instead of its folder, or the folder was emptied"
-                    )).into()),
-                    Err(failure) if name.is_empty() => return Err(failure.into()),
-                    listed => listed.map(|folder| {
-                        let mut keys = folder.map(|it| it.keys).unwrap_or_default();
-                        keys.sort();
-                        let has_cursor = |it: &str| it.ends_with('/') && page.ask.after.as_ref().is_some_and(|after| after.starts_with(it) && after != it);
-                        let names = keys.iter().rev().filter(|key| !key.is_empty()).map(|key| format!("{name}{key}"));
-                        pending.extend(names.filter(|it| page.is_due(it) || has_cursor(it)));
-                        None
-                    }),
+            if !name.ends_with('/') {
+                if let Some(item) = self.item(&name, paths).await?.transpose() {
+                    page.add(
+                        item.unwrap_or_else(|why| FetchedItem::failed(&name, why.to_string())),
+                    )?;
                 }
-            } else {
-                self.item(&name, &format!("{items}{name}"), has_versions).await?
-            };
-            if let Some(item) =
-                read.unwrap_or_else(|failure| Some(FetchedItem::failed(&name, failure.to_string())))
-            {
-                page.add(item)?;
+                continue;
+            }
+            match self.read(&format!("{}{name}", paths.list)).await? {
+                Ok(Some(listing)) => pending.extend(due_children(page, &name, listing)),
+                Ok(None) => {}
+                Err(why) => page.add(FetchedItem::failed(&name, why.to_string()))?,
             }
         }
         Ok(())
@@ -289,23 +326,38 @@ impl Vault<'_> {
     async fn item(
         &mut self,
         name: &str,
-        path: &str,
-        has_versions: bool,
+        paths: &ApiPaths,
     ) -> Result<Result<Option<FetchedItem>, Failure>, Stop> {
-        if !has_versions {
-            let item = |login: &Login, fields| {
-                Ok(FetchedItem::new(name, login.stamp(path, &fields)?, field_values(&fields)))
-            };
-            let read = self.read::<JsonFields>(path).await?;
-            return Ok(read.and_then(|fields| fields.map(|it| item(&self.login, it)).transpose()));
-        }
-        let item = |VersionedItem { data, metadata }| {
-            // The numbers begin at 1 again after a removal.
-            let stamp = format!("{}@{}", metadata.version, metadata.created_time);
-            Some(FetchedItem::new(name, stamp, field_values(&data?)))
+        let path = format!("{}{name}", paths.read);
+        let path = path.trim_end_matches('/');
+        let (stamp, fields) = if paths.has_versions {
+            match self.read(path).await? {
+                // The numbers begin at 1 again after a removal.
+                Ok(Some(VersionedItem { data: Some(fields), metadata })) => {
+                    (format!("{}@{}", metadata.version, metadata.created_time), fields)
+                }
+                nothing => return Ok(nothing.map(|_| None)),
+            }
+        } else {
+            match self.read(path).await? {
+                Ok(Some(fields)) => (self.login.stamp(path, &fields)?, fields),
+                nothing => return Ok(nothing.map(|_| None)),
+            }
         };
-        Ok(self.read(path).await?.map(|read| read.and_then(item)))
+        Ok(Ok(Some(self.selection.object(name, &stamp, &fields))))
     }
+}
+
+/// The entries of a directory that come after the cursor or contain it, with the first one last.
+fn due_children(page: &PageBuilder<'_>, directory: &str, listing: Folder) -> Vec<String> {
+    let cursor = page.ask.after.as_deref().unwrap_or_default();
+    let keys = listing.keys.into_iter().filter(|key| !key.is_empty());
+    let mut names: Vec<_> = keys.map(|key| format!("{directory}{key}")).collect();
+    names.retain(|name| {
+        page.is_due(name) || (name.ends_with('/') && cursor.starts_with(name) && cursor != name)
+    });
+    names.sort_by(|first, second| second.cmp(first));
+    names
 }
 
 /// Vault's own message may quote a part of the login, such as a secret id that was used up.

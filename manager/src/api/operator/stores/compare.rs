@@ -4,7 +4,7 @@ use keyhole_domain::{SecretId, SecretName, ValueKey, Version};
 use keyhole_proto::v1;
 use keyhole_proto::v1::follow_store_request::Write;
 use keyhole_secmem::SecretBytes;
-use keyhole_state::{ItemSync, NewField, RotateItem, State, StoreItem};
+use keyhole_state::{ItemSync, NewField, Rejection, RotateItem, State, StoreItem};
 
 use super::{By, Reply, section_in};
 use crate::api::operator::secrets::{
@@ -40,6 +40,10 @@ pub(super) fn compare(
     let v1::StoreItem { section, store, mut address, name, stamp } =
         request.item.clone().unwrap_or_default();
     if manager.view(by, State::level) < 3 {
+        if name.is_empty() {
+            let what = "a sync of a single item".to_owned();
+            return Err(rejected(&Rejection::NeedsLevel { what, level: 3 }));
+        }
         address = None;
     }
     let item = StoreItem { section: section_in(by, &section)?, store, address, name, stamp };
