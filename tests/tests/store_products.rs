@@ -162,6 +162,34 @@ fn a_path_names_an_item_or_a_directory_and_a_sync_keeps_its_meaning() {
 
 #[test]
 #[ignore = "scripts/test-stores installs Vault"]
+fn only_a_token_that_cannot_be_renewed_gets_a_warning() {
+    let (shop, _vault) = vault();
+    shell(&shop, "vault kv put secret/shop/db a=1");
+    for (options, max_ttl, is_expiring) in [
+        ("-period=1h", "768h", false),
+        ("-ttl=1h", "768h", false),
+        ("-ttl=700h -renewable=false", "768h", false),
+        ("-ttl=1h -renewable=false", "768h", true),
+        ("-ttl=2h", "1h", true),
+    ] {
+        shell(
+            &shop,
+            &format!(
+                "vault token create -policy=shop -field=token {options} >login
+            vault auth tune -default-lease-ttl=1h -max-lease-ttl={max_ttl} token/"
+            ),
+        );
+        let ran = shop.ask(&["check"]);
+        assert_eq!(
+            (ran.code, ran.stderr.contains("cannot be renewed")),
+            (0, is_expiring),
+            "{options}: {ran:?}"
+        );
+    }
+}
+
+#[test]
+#[ignore = "scripts/test-stores installs Vault"]
 fn five_hundred_items_come_from_vault_also_under_a_rate_limit() {
     let (shop, _vault) = vault();
     let fill = |value: &str| {

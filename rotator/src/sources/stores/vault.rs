@@ -75,6 +75,36 @@ struct Metadata {
     created_time: String,
 }
 
+/// A token just after its renewal. Durations are in seconds.
+#[derive(Deserialize)]
+struct TokenInfo {
+    ttl: u64,
+    creation_ttl: u64,
+    #[serde(default)]
+    renewable: bool,
+    expire_time: Option<String>,
+}
+
+impl TokenInfo {
+    const WARNING_PERIOD: u64 = 14 * 24 * 60 * 60;
+    /// The most time that can have passed since the renewal.
+    const SLACK: u64 = 30;
+
+    fn expiry_warning(self) -> Option<String> {
+        // A renewable token gets less than its full time when it nears its maximum TTL.
+        let was_extended =
+            self.renewable && self.ttl.saturating_add(Self::SLACK) >= self.creation_ttl;
+        if was_extended || self.ttl > Self::WARNING_PERIOD {
+            return None;
+        }
+        let time = self.expire_time?;
+        let (date, _) = time.split_once('T')?;
+        Some(format!(
+            "the Vault token expires on {date} and cannot be renewed; replace it with a periodic token or an AppRole"
+        ))
+    }
+}
+
 /// A setting of the commands `vault` and `bao`.
 fn variable(name: &str) -> Option<String> {
     let of = |product| std::env::var(format!("{product}_{name}")).ok().filter(|it| !it.is_empty());
@@ -97,14 +127,15 @@ pub(super) async fn fetch(page: &mut PageBuilder<'_>) -> Result<(), Stop> {
     }
     vault.log_in().await?;
     let outcome = vault.fetch(page).await;
-    // Without the first, each run would leave a token behind. Without the second, a periodic token would end.
-    let farewell = match vault.login {
-        Login::AppRole { .. } => Some("auth/token/revoke-self"),
-        Login::Token(_) => admin.and(Some("auth/token/renew-self")),
+    let _optional = match (&outcome, &vault.login) {
+        (Err(Stop::Failed(_)), _) => Ok(()),
+        // Each run would otherwise leave a token behind.
+        (_, Login::AppRole { .. }) => {
+            vault.call(Method::POST, "auth/token/revoke-self", Vec::new()).await.map(drop)
+        }
+        (_, Login::Token(_)) if admin.is_some() => vault.renew_token(&mut page.page.warnings).await,
+        (_, Login::Token(_)) => Ok(()),
     };
-    if let Some(path) = farewell.filter(|_| !matches!(outcome, Err(Stop::Failed(_)))) {
-        let _optional = vault.call(Method::POST, path, Vec::new()).await;
-    }
     outcome
 }
 
@@ -183,6 +214,13 @@ impl Vault<'_> {
             }
         };
         Ok(self.set_header(TOKEN_HEADER, &token)?)
+    }
+
+    async fn renew_token(&mut self, warnings: &mut Vec<String>) -> Result<(), Stop> {
+        self.call(Method::POST, "auth/token/renew-self", Vec::new()).await?;
+        let token = self.read::<TokenInfo>("auth/token/lookup-self").await??;
+        warnings.extend(token.and_then(TokenInfo::expiry_warning));
+        Ok(())
     }
 
     async fn call(
