@@ -4,6 +4,8 @@
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use keyhole_tests::{Daemon, Ran, free_address, run, wait};
 
 use crate::stores::Follower;
@@ -262,6 +264,66 @@ fn a_file_of_sops_is_followed_and_its_numbers_are_doubted() {
     shop.reports("the file has a value that is not encrypted");
     shop.assert_nowhere("hunter2hunter2");
     says(&shop.ask(&["check"]), 1, "hunter2hunter2");
+}
+
+/// Encrypts a text as `shop.yaml`, which the section follows.
+fn encrypt(shop: &Follower, yaml: &str) {
+    shop.write("plain.yaml", yaml);
+    shell(
+        shop,
+        r#"[ -e key ] || age-keygen -o key
+        SOPS_DISABLE_VERSION_CHECK=1 sops -e --age "$(age-keygen -y key)" plain.yaml >shop.yaml"#,
+    );
+    shop.configure(&format!(
+        "source = 'sops'\npath = '{}'\nadmin = '{}'",
+        shop.at("shop.yaml"),
+        shop.at("key")
+    ));
+}
+
+#[test]
+#[ignore = "scripts/test-stores installs SOPS"]
+fn a_manifest_in_sops_is_decoded_unless_a_sync_has_its_old_names() {
+    let shop = Follower::new();
+    encrypt(&shop, "data: {pw: YQ==}");
+    says(&shop.ask(&["check", "--adopt", "shop.*"]), 0, "shop.data.pw");
+    encrypt(
+        &shop,
+        "apiVersion: v1\nkind: Secret\nmetadata: {name: db}\ndata: {pw: Yg==, user: eA==}\nstringData: {user: u}",
+    );
+    says(&shop.ask(&["check", "--adopt", "shop.*"]), 0, "keeps the values of 'data' in Base64");
+    assert_eq!(shop.value("shop.data.pw").unwrap(), "Yg==");
+    assert_eq!(import(&shop, "sops path=shop.yaml admin=key").stdout.lines().count(), 2);
+    assert_eq!(shop.value("once.db.pw").unwrap() + &shop.value("once.db.user").unwrap(), "bu");
+}
+
+#[test]
+#[ignore = "scripts/test-stores installs SOPS"]
+fn every_byte_comes_from_sops_intact_or_is_refused() {
+    let shop = Follower::new();
+    let all = Vec::from_iter(0..=u8::MAX);
+    let values = all.chunks(16).chain([&all[..], "\u{fffd}\n".as_bytes(), br"\ufffd"]);
+    let encoded: Vec<_> = values.map(|bytes| STANDARD.encode(bytes)).collect();
+    let mut yaml = "deep: {list: [!!binary /w==]}\n".to_owned();
+    let mut template = String::new();
+    for (number, text) in encoded.iter().enumerate() {
+        yaml += &format!("top{number}: !!binary {text}\nitem{number}:\n  a.b: !!binary {text}\n");
+        for name in [format!("top{number}"), format!("item{number}.a.b")] {
+            template += &format!("{{{{ secret `once.{name}` | base64 }}}}");
+        }
+    }
+    encrypt(&shop, &yaml);
+    says(&import(&shop, "sops path=shop.yaml admin=key"), 1, "item deep: list has binary data");
+    crate::templates::write(&shop.machine.cluster, "all", &template);
+    assert_eq!(
+        shop.value("all").unwrap(),
+        encoded.iter().map(|text| text.repeat(2)).collect::<String>()
+    );
+
+    says(&import(&shop, "sops path=shop.yaml admin=key whole=true"), 1, "JSON cannot hold");
+    encrypt(&shop, "a: {b: x y}");
+    says(&import(&shop, "sops path=shop.yaml admin=key whole=true"), 0, "once.shop: created");
+    assert_eq!(shop.value("once.shop").unwrap(), r#"{"a":{"b":"x y"}}"#);
 }
 
 #[test]

@@ -154,6 +154,15 @@ fn field_values(fields: &JsonFields) -> BTreeMap<String, FieldValue> {
 
 /// Runs a product's own command, and reads its JSON.
 async fn json_of<T: DeserializeOwned>(command: &mut Command, input: &[u8]) -> Result<T, Failure> {
+    let output = output_of(command, input).await?;
+    let program = command.as_std().get_program().display();
+    // The library's error could quote a value.
+    serde_json::from_slice(&output).map_err(|_| {
+        Failure::new(format!("{program} does not print the JSON that is expected; upgrade it"))
+    })
+}
+
+async fn output_of(command: &mut Command, input: &[u8]) -> Result<Vec<u8>, Failure> {
     let program = command.as_std().get_program().display().to_string();
     let failed =
         |error| Failure::new(format!("cannot run {program}: {error}; install it on this machine"));
@@ -180,10 +189,7 @@ async fn json_of<T: DeserializeOwned>(command: &mut Command, input: &[u8]) -> Re
         let what = format!("{program} failed ({status})");
         return Err(Failure::diagnose(what, &errors.map_err(failed)?));
     }
-    // The library's error could quote a value.
-    serde_json::from_slice(&output).map_err(|_| {
-        Failure::new(format!("{program} does not print the JSON that is expected; upgrade it"))
-    })
+    Ok(output)
 }
 
 #[cfg(test)]

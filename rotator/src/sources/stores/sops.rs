@@ -1,80 +1,233 @@
 //! A file that SOPS has encrypted, through the command `sops`. Each key at its top is an item.
 
+use std::collections::BTreeMap;
 use std::io::Read;
 use std::path::Path;
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use serde_json::value::RawValue;
 use sha2::{Digest, Sha256};
 use tokio::process::Command;
 
-use super::{Failure, JsonFields, PageBuilder, Stop, field_value, field_values, json_of};
-use crate::stores::fetch::FetchedItem;
+use super::selection::Selection;
+use super::{Failure, JsonFields, PageBuilder, Stop, field_value, json_of, output_of};
+use crate::stores::fetch::{FetchedItem, FieldValue};
 
 const MAX_FILE_BYTES: u64 = 16 << 20;
 
+/// An encrypted file. It is read once, so that stamp and values are from the same moment.
+struct SopsFile<'a> {
+    content: Vec<u8>,
+    format: &'a str,
+    age_key: Option<&'a str>,
+    /// A hash of the ciphertext, which says nothing about a value.
+    stamp: String,
+}
+
 pub(super) async fn fetch(page: &mut PageBuilder<'_>) -> Result<(), Stop> {
-    let [path, admin, format] = page.settings(["path", "admin", "format"])?;
-    let path =
-        path.ok_or_else(|| Failure::new("the setting path is missing: name the encrypted file"))?;
-    let format = match format.or(Path::new(path).extension().and_then(|it| it.to_str())) {
-        Some("yaml" | "yml") => "yaml",
-        Some("env" | "dotenv") => "dotenv",
-        Some(format @ ("json" | "ini")) => format,
-        None if path.ends_with(".env") => "dotenv",
-        _ => {
-            return Err(Failure::new(format!(
-                "the format of {path} is not known: set format to yaml, json, dotenv or ini"
-            ))
-            .into());
-        }
-    };
-    // The file is read once, so that stamp and values are of the same moment.
-    let mut file = Vec::new();
-    let read =
-        std::fs::File::open(path).and_then(|it| it.take(MAX_FILE_BYTES + 1).read_to_end(&mut file));
-    if read.map_err(|error| Failure::new(format!("cannot read {path}: {error}")))? as u64
-        > MAX_FILE_BYTES
-    {
-        return Err(Failure::new(format!(
-            "{path} has more than {} MiB; split it",
-            MAX_FILE_BYTES >> 20
-        ))
-        .into());
-    }
-    if !file.windows(4).any(|bytes| bytes == b"ENC[") {
-        return Err(Failure::new(format!(
-            "{path} is not encrypted with SOPS, or not saved as UTF-8"
-        ))
-        .into());
-    }
-    // As JSON, sops prints only the first.
-    if format == "yaml" && file.windows(6).filter(|bytes| bytes == b"\nsops:").count() > 1 {
-        return Err(Failure::new(format!("{path} has several YAML documents; split it")).into());
-    }
-    let mut command = Command::new("sops");
-    command.args(["--decrypt", "--input-type", format, "--output-type", "json", "/dev/stdin"]);
-    command
-        .env("SOPS_DISABLE_VERSION_CHECK", "1")
-        .envs(admin.map(|key| ("SOPS_AGE_KEY_FILE", key)));
-    let items: JsonFields = json_of(&mut command, &file)
+    let [admin, format, ..] = page.settings(["admin", "format", "path", "whole"])?;
+    let selection = Selection::new(page.ask, "secrets.yaml")?;
+    let path = selection.path;
+    let file = SopsFile::read(path, format, admin)?;
+    let top: Box<RawValue> = json_of(&mut file.decrypt(&[]), &file.content)
         .await
         .map_err(|failure| Failure::new(format!("cannot decrypt {path}: {failure}")))?;
-    // This is a hash of ciphertext, so it tells nothing about a value.
-    let stamp = URL_SAFE_NO_PAD.encode(Sha256::digest(&file));
-    for (name, json) in items {
-        let object = serde_json::from_str::<JsonFields>(json.get()).ok();
-        let fields = object
-            .as_ref()
-            .map_or_else(|| [(String::new(), field_value(&json))].into(), field_values);
-        let written = object.unwrap_or_else(|| [("its value".to_owned(), json)].into());
-        let warnings = written
+    let items =
+        object(&top).ok_or_else(|| Failure::new(format!("{path} has no keys at its top")))?;
+    if let Some(name) = manifest_name(&items) {
+        // Keyhole 0.3 has made items of the keys of a manifest, and services use those names.
+        if !["data", "stringData"]
             .iter()
-            .filter_map(|(field, json)| Some(format!("{field} {}", doubt(format, json.get())?)))
-            .collect();
-        page.add(FetchedItem { warnings, ..FetchedItem::new(&name, stamp.clone(), fields) })?;
+            .any(|key| *key != name && page.ask.known.contains_key(*key))
+        {
+            if selection.is_whole(&name) {
+                return Err(Failure::new(format!(
+                    "{path} is a Kubernetes Secret, whose keys are files: remove the setting whole"
+                ))
+                .into());
+            }
+            return page.add(file.manifest(&name, &items).await);
+        }
+        if items.contains_key("data") {
+            page.page.warnings.push(format!(
+                "{path} is a Kubernetes Secret, and this sync keeps the values of 'data' in Base64; to decode them, sync \
+                 it under another prefix"
+            ));
+        }
+    }
+    if selection.is_whole("") {
+        let name =
+            selection.base_name().trim_start_matches('.').split('.').next().unwrap_or_default();
+        return page.add(file.whole(&selection, name, &top));
+    }
+    for (name, json) in items {
+        let item = if selection.is_whole(&name) {
+            file.whole(&selection, &name, &json)
+        } else {
+            file.item(page, &name, &json).await
+        };
+        page.add(item)?;
     }
     Ok(())
+}
+
+impl<'a> SopsFile<'a> {
+    fn read(
+        path: &'a str,
+        format: Option<&'a str>,
+        age_key: Option<&'a str>,
+    ) -> Result<Self, Failure> {
+        let format = match format.or(Path::new(path).extension().and_then(|text| text.to_str())) {
+            Some("yaml" | "yml") => "yaml",
+            Some("env" | "dotenv") => "dotenv",
+            Some(format @ ("json" | "ini")) => format,
+            None if path.ends_with(".env") => "dotenv",
+            _ => {
+                return Err(Failure::new(format!(
+                    "the format of {path} is not known: set format to yaml, json, dotenv or ini"
+                )));
+            }
+        };
+        let mut content = Vec::new();
+        std::fs::File::open(path)
+            .and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_end(&mut content))
+            .map_err(|error| Failure::new(format!("cannot read {path}: {error}")))?;
+        if content.len() as u64 > MAX_FILE_BYTES {
+            return Err(Failure::new(format!(
+                "{path} has more than {} MiB; split it",
+                MAX_FILE_BYTES >> 20
+            )));
+        }
+        if !content.windows(4).any(|bytes| bytes == b"ENC[") {
+            return Err(Failure::new(format!(
+                "{path} is not encrypted with SOPS, or not saved as UTF-8"
+            )));
+        }
+        // As JSON, sops prints only the first.
+        if format == "yaml" && content.windows(6).filter(|bytes| bytes == b"\nsops:").count() > 1 {
+            return Err(Failure::new(format!("{path} has several YAML documents; split it")));
+        }
+        let stamp = URL_SAFE_NO_PAD.encode(Sha256::digest(&content));
+        Ok(Self { content, format, age_key, stamp })
+    }
+
+    fn decrypt(&self, options: &[&str]) -> Command {
+        let mut command = Command::new("sops");
+        command.args(["--decrypt", "--input-type", self.format, "--output-type", "json"]);
+        command.args(options).arg("/dev/stdin");
+        command.env("SOPS_DISABLE_VERSION_CHECK", "1");
+        command.envs(self.age_key.map(|key| ("SOPS_AGE_KEY_FILE", key)));
+        command
+    }
+
+    async fn item(&self, page: &PageBuilder<'_>, name: &str, json: &RawValue) -> FetchedItem {
+        let mut item = FetchedItem::new(name, self.stamp.clone(), BTreeMap::new());
+        if is_damaged(json) {
+            // Keyhole 0.3 may have stored the damaged value with the plain stamp.
+            item.stamp += " binary";
+        }
+        if page.is_due(name) && !page.is_known(name, &item.stamp) {
+            let fields = object(json).unwrap_or_else(|| [(String::new(), json.to_owned())].into());
+            self.add_fields(&mut item, name, fields, page.ask.known.contains_key(name)).await;
+        }
+        item
+    }
+
+    /// Adds the fields below a top-level key. `is_synced` turns an error into a warning, so that the item keeps syncing.
+    async fn add_fields(
+        &self,
+        item: &mut FetchedItem,
+        key: &str,
+        fields: JsonFields,
+        is_synced: bool,
+    ) {
+        for (field, json) in fields {
+            let label = if field.is_empty() { "its value" } else { &field };
+            let mut value = field_value(&json);
+            if is_damaged(&json) {
+                let why = format!(
+                    "{label} has binary data, which SOPS damages at this place; store it as Base64"
+                );
+                match self.extract([key, &field], &json).await {
+                    Ok(Some(bytes)) => value = bytes,
+                    Ok(None) if is_synced => item.warnings.push(why),
+                    Ok(None) => item.error = Some(why),
+                    Err(failure) => item.error = Some(failure.to_string()),
+                }
+            }
+            item.warnings
+                .extend(doubt(self.format, json.get()).map(|why| format!("{label} {why}")));
+            item.fields.get_or_insert_default().insert(field, value);
+        }
+    }
+
+    /// The exact bytes of a string. `None` if `--extract` cannot give them.
+    async fn extract(
+        &self,
+        keys: [&str; 2],
+        json: &RawValue,
+    ) -> Result<Option<FieldValue>, Failure> {
+        if !json.get().starts_with('"') || keys.iter().any(|key| key.contains(['[', ']', '"'])) {
+            return Ok(None);
+        }
+        let path: String =
+            keys.iter().filter(|key| !key.is_empty()).map(|key| format!("[\"{key}\"]")).collect();
+        let bytes = output_of(&mut self.decrypt(&["--extract", &path]), &self.content).await?;
+        Ok(Some(FieldValue::new(bytes)))
+    }
+
+    fn whole(&self, selection: &Selection<'_>, name: &str, json: &RawValue) -> FetchedItem {
+        if is_damaged(json) {
+            return FetchedItem::failed(
+                name,
+                "it has binary data, which JSON cannot hold; store that as Base64",
+            );
+        }
+        let mut item = selection.value(name, &self.stamp, field_value(json));
+        for (field, json) in object(json).unwrap_or_default() {
+            item.warnings
+                .extend(doubt(self.format, json.get()).map(|why| format!("{field} {why}")));
+        }
+        item
+    }
+
+    /// The item that the source `kubernetes` would give after `kubectl apply`.
+    async fn manifest(&self, name: &str, manifest: &JsonFields) -> FetchedItem {
+        let part = |key| manifest.get(key).and_then(|json| object(json)).unwrap_or_default();
+        let mut fields = BTreeMap::new();
+        for (key, json) in part("data") {
+            let Ok(value) = serde_json::from_str::<Option<FieldValue>>(json.get()) else {
+                return FetchedItem::failed(
+                    name,
+                    format!("{key} is not Base64, as Kubernetes requires; move it to stringData"),
+                );
+            };
+            fields.insert(key, value.unwrap_or_default());
+        }
+        let mut item = FetchedItem::new(name, self.stamp.clone(), fields);
+        self.add_fields(&mut item, "stringData", part("stringData"), false).await;
+        item
+    }
+}
+
+fn object(json: &RawValue) -> Option<JsonFields> {
+    serde_json::from_str(json.get()).ok()
+}
+
+/// The name of the Kubernetes Secret that a file describes.
+fn manifest_name(top: &JsonFields) -> Option<String> {
+    if top.get("kind")?.get() != r#""Secret""# || top.get("apiVersion")?.get() != r#""v1""# {
+        return None;
+    }
+    let metadata = top.get("metadata").and_then(|json| object(json)).unwrap_or_default();
+    let name = metadata.get("name").and_then(|json| serde_json::from_str(json.get()).ok());
+    Some(name.unwrap_or_else(|| "secret".to_owned()))
+}
+
+/// In JSON, sops replaces each byte that is not UTF-8 with U+FFFD.
+fn is_damaged(json: &RawValue) -> bool {
+    json.get().contains(r"\ufffd") || json.get().contains('\u{fffd}')
 }
 
 /// Why a value may not be what its author has meant.
