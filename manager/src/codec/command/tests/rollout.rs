@@ -4,9 +4,9 @@ use keyhole_domain::{
     NodeId, Revision, SecretId, ServiceId, TaskId, Timestamp, UpdateConfig, ValueKey, Version,
 };
 use keyhole_state::{
-    ChangedSecret, Command, Finding, FindingKind, ItemSync, Mismatch, NewField, Platform,
-    RenderedResult, ReplicaRef, Restart, RolloutChange, RolloutProgress, RolloutUpdate, RotateItem,
-    SealedValue, ServiceFailure, ServiceRequest, StoreItem,
+    ChangedSecret, Command, Finding, FindingKind, ItemSync, Mismatch, NewField, NewTemplate,
+    Platform, RenderedResult, ReplicaRef, Restart, RolloutChange, RolloutProgress, RolloutUpdate,
+    RotateItem, SealedValue, ServiceFailure, ServiceRequest, SourceStep, StoreItem,
 };
 
 /// It needs the service of `trial`. `index` is that of the command before these.
@@ -60,6 +60,7 @@ pub(super) fn commands(index: u64) -> Vec<Command> {
         judged_until: Timestamp(6),
         skipped: 7,
     });
+    let [site, login, copy] = [42, 44, 45].map(|id| SecretId::from_entropy([id; 16]));
     let service = ServiceId::from_entropy([36; 16]);
     let update = UpdateConfig { parallelism: Some(0), monitor_millis: Some(8) };
     vec![
@@ -97,10 +98,41 @@ pub(super) fn commands(index: u64) -> Vec<Command> {
             results: vec![RenderedResult::Unchanged(ValueKey { secret: result, ..key(7) })],
             mismatches: vec![],
         },
+        Command::RotateAtSource {
+            id: login,
+            step: SourceStep::Begin { name: "rotated".parse().unwrap() },
+        },
+        Command::RotateAtSource {
+            id: login,
+            step: SourceStep::Deliver {
+                run: Revision { incarnation: 3, index: index + 8 },
+                credential: "a".into(),
+                version: Version::FIRST,
+                value: items(login, 1).remove(0).value,
+                results: vec![],
+            },
+        },
+        Command::WriteTemplate(Box::new(NewTemplate {
+            name: "copy".parse().unwrap(),
+            labels: Default::default(),
+            expected: 0,
+            text: items(copy, 1).remove(0).value,
+            inputs: vec![ValueKey { secret: site, ..key(1) }],
+            field: None,
+            result: items(copy, 1).remove(0),
+        })),
         Command::SyncItems {
-            items: vec![new_item("a", 43), new_item("b", 44)],
-            results: vec![],
-            mismatches: vec![],
+            items: vec![
+                ItemSync {
+                    seen: index + 5,
+                    new: vec![],
+                    changed: items(site, 2),
+                    ..new_item("site", 42)
+                },
+                new_item("b", 43),
+            ],
+            results: items(copy, 2).into_iter().map(RenderedResult::Changed).collect(),
+            mismatches: mismatches(3),
         },
     ]
 }
