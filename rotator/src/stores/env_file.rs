@@ -2,13 +2,16 @@
 //!
 //! Invariant: an error has the line and the reason, but no part of a value.
 
+mod value;
+
 use std::collections::BTreeMap;
 
 use zeroize::Zeroizing;
 
+use self::value::{Doubt, WrittenValue};
 use super::fetch::FieldValue;
 
-/// The largest file.
+/// The largest file, and the most that its references may add.
 pub const MAX_FILE_BYTES: usize = 4 << 20;
 
 const BLANKS: [char; 2] = [' ', '\t'];
@@ -22,14 +25,16 @@ pub struct EnvVariable {
     pub name: String,
     /// Its value, which may be empty.
     pub value: FieldValue,
+    /// What in the value other programs read differently. It follows the word "has".
+    pub doubt: Option<&'static str>,
 }
 
 /// How values are read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EnvDialect {
-    /// What readers differ on is refused.
+    /// References to earlier lines are expanded. What readers differ on is refused, unless it is in single quotes.
     Common,
-    /// What readers differ on stays as it is written.
+    /// References, and what readers differ on, stay as they are written.
     Literal,
 }
 
@@ -46,34 +51,98 @@ pub fn parse(bytes: &[u8], dialect: EnvDialect) -> Result<Vec<EnvVariable>, EnvF
     let text = Zeroizing::new(as_text(bytes)?.replace("\r\n", "\n"));
     let mut rest = text.trim_start_matches('\u{feff}');
     let mut line = 1;
-    let mut variables = Vec::<EnvVariable>::new();
-    let mut places = BTreeMap::<&str, usize>::new();
+    let mut variables = Variables::default();
     while !rest.is_empty() {
         let refuse = |why: String| EnvFileError { line, why };
         let mut after = rest;
-        if let Some((name, value)) = assignment(&mut after, dialect).map_err(refuse)? {
-            let variable = EnvVariable { line, name: name.to_owned(), value };
-            match places.get(name).map(|place| &mut variables[*place]) {
-                None => {
-                    places.insert(name, variables.len());
-                    variables.push(variable);
-                }
-                Some(first) if first.value == variable.value || dialect == EnvDialect::Literal => {
-                    *first = variable
-                }
-                Some(first) => {
-                    let why = format!(
-                        "{name} has another value in line {}; remove one, or take the last with --literal",
-                        first.line
-                    );
-                    return Err(refuse(why));
-                }
-            }
+        if let Some((name, written)) = assignment(&mut after).map_err(refuse)? {
+            variables.add(line, name, &written, dialect).map_err(refuse)?;
         }
         line += rest[..rest.len() - after.len()].matches('\n').count();
         rest = after;
     }
-    Ok(variables)
+    Ok(variables.all)
+}
+
+/// The variables of the lines so far.
+#[derive(Default)]
+struct Variables<'a> {
+    all: Vec<EnvVariable>,
+    positions: BTreeMap<&'a str, usize>,
+    expanded_bytes: usize,
+}
+
+impl<'a> Variables<'a> {
+    fn add(
+        &mut self,
+        line: usize,
+        name: &'a str,
+        written: &WrittenValue<'_>,
+        dialect: EnvDialect,
+    ) -> Result<(), String> {
+        let (value, doubt) = self.evaluate(written, dialect)?;
+        let variable = EnvVariable { line, name: name.to_owned(), value, doubt };
+        match self.positions.get(name).map(|position| &mut self.all[*position]) {
+            None => {
+                self.positions.insert(name, self.all.len());
+                self.all.push(variable);
+            }
+            Some(first) if first.value == variable.value || dialect == EnvDialect::Literal => {
+                *first = variable
+            }
+            Some(first) => {
+                return Err(format!(
+                    "{name} has another value in line {}; remove one, or take the last with --literal",
+                    first.line
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    fn evaluate(
+        &mut self,
+        written: &WrittenValue<'_>,
+        dialect: EnvDialect,
+    ) -> Result<(FieldValue, Option<&'static str>), String> {
+        let pieces = written.pieces();
+        let mut doubt = match (written.doubt(), dialect) {
+            // The line before may have lost its quotes, and then the name is a piece of a value. So errors omit it.
+            (Some(Doubt::Ambiguous(what)), EnvDialect::Common) => {
+                return Err(format!(
+                    "the value has {what}, which programs read in different ways; put it in single quotes, or take each value as it is written with --literal"
+                ));
+            }
+            (Some(Doubt::Ambiguous(what)), EnvDialect::Literal) => {
+                return Ok((FieldValue::new(written.text), Some(what)));
+            }
+            (_, EnvDialect::Literal) if pieces.len() > 1 => {
+                return Ok((FieldValue::new(written.text), Some("a reference")));
+            }
+            (Some(Doubt::Misread(what)), _) => Some(what),
+            (None, _) => None,
+        };
+        let mut value = Zeroizing::new(Vec::new());
+        for (text, reference) in pieces {
+            value.extend(written.unescape(text).as_bytes());
+            let Some(name) = reference else { continue };
+            let earlier = self.positions.get(name).map(|position| &self.all[*position]).ok_or(
+                "the value refers to a variable that no earlier line sets; set that first, or put the value in single quotes if it is plain text",
+            )?;
+            self.expanded_bytes += earlier.value.as_slice().len();
+            if self.expanded_bytes > MAX_FILE_BYTES {
+                return Err(format!(
+                    "the references add more than {} MiB; split the file",
+                    MAX_FILE_BYTES >> 20
+                ));
+            }
+            if earlier.doubt.is_some() {
+                doubt = Some("a reference to a doubtful value");
+            }
+            value.extend(earlier.value.as_slice());
+        }
+        Ok((FieldValue::new(value.as_slice()), doubt))
+    }
 }
 
 fn as_text(bytes: &[u8]) -> Result<&str, EnvFileError> {
@@ -101,10 +170,7 @@ fn take_line<'a>(rest: &mut &'a str) -> &'a str {
 }
 
 /// Takes one assignment, comment or empty line from `rest`.
-fn assignment<'a>(
-    rest: &mut &'a str,
-    dialect: EnvDialect,
-) -> Result<Option<(&'a str, FieldValue)>, String> {
+fn assignment<'a>(rest: &mut &'a str) -> Result<Option<(&'a str, WrittenValue<'a>)>, String> {
     let start = rest.trim_start_matches(BLANKS);
     let first = take_line(rest).trim_start_matches(BLANKS);
     if first.trim().is_empty() || first.starts_with('#') {
@@ -128,68 +194,14 @@ fn assignment<'a>(
         return Err(no_assignment());
     }
     let value = start[left.len() + 1..].trim_start_matches(BLANKS);
-    // The line before may have lost its quotes, and then this "name" is a piece of a value. So errors do not have it.
-    let (value, doubt) = match value.chars().next() {
+    let written = match value.chars().next() {
         Some(quote @ ('\'' | '"')) => {
             *rest = &value[1..];
-            quoted(rest, quote)?
+            WrittenValue::quoted(rest, quote)?
         }
-        _ => unquoted(right),
+        _ => WrittenValue::unquoted(right),
     };
-    match doubt.filter(|_| dialect == EnvDialect::Common) {
-        Some(what) => Err(format!(
-            "the value has {what}, which programs read in different ways; put it in single quotes, or take each value as it is written with --literal"
-        )),
-        None => Ok(Some((name, FieldValue::new(value)))),
-    }
-}
-
-/// A value, and what in it is read in different ways.
-type DoubtedValue = (String, Option<&'static str>);
-
-fn variable_in(value: &str) -> Option<&'static str> {
-    let begins_name = |it: char| it.is_ascii_alphabetic() || it == '_' || it == '{';
-    let mut after_dollars = value.split('$').skip(1);
-    // Compose makes one dollar of two.
-    (value.contains("$$") || after_dollars.any(|it| it.starts_with(begins_name)))
-        .then_some("a $ before a name, a brace or another $")
-}
-
-fn unquoted(text: &str) -> DoubtedValue {
-    let comment = text.match_indices('#').find(|(at, _)| text[..*at].ends_with(BLANKS));
-    let value = comment.map_or(text, |(at, _)| &text[..at]).trim_matches(BLANKS);
-    let hash = value.contains('#').then_some("a # without quotes");
-    let backticks =
-        (value.starts_with('`') && value.ends_with('`')).then_some("backticks around it");
-    let space = (value != value.trim()).then_some("an invisible space at its beginning or end");
-    let padding = (value == "=").then_some("only a =, like the last line of Base64 without quotes");
-    (value.to_owned(), variable_in(value).or(hash).or(backticks).or(space).or(padding))
-}
-
-/// `rest` begins after the opening quote.
-fn quoted(rest: &mut &str, quote: char) -> Result<DoubtedValue, String> {
-    let mut is_escaped = false;
-    let is_end = |letter: char| {
-        let ends = letter == quote && !is_escaped;
-        is_escaped = quote == '"' && letter == '\\' && !is_escaped;
-        ends
-    };
-    let end = rest.find(is_end).ok_or_else(|| format!("the quote {quote} is never closed"))?;
-    let value = &rest[..end];
-    *rest = &rest[end + 1..];
-    let after = take_line(rest).trim_start_matches(BLANKS);
-    if !after.is_empty() && !after.starts_with('#') {
-        return Err(format!(
-            "text follows the closing quote {quote}; put the value in the other kind of quotes"
-        ));
-    }
-    if quote == '\'' {
-        return Ok((value.to_owned(), None));
-    }
-    let backslash = value.split('\\').skip(1).any(|after| !after.starts_with('n'));
-    let doubt =
-        variable_in(value).or(backslash.then_some("a backslash before something else than n"));
-    Ok((doubt.map_or_else(|| value.replace("\\n", "\n"), |_| value.to_owned()), doubt))
+    Ok(Some((name, written)))
 }
 
 #[cfg(test)]
@@ -226,7 +238,7 @@ mod tests {
     fn what_readers_differ_on_needs_literal() {
         for (written, literal) in [
             ("hun$ter", "hun$ter"),
-            ("\"hun${ter}\"", "hun${ter}"),
+            ("\"hun${ter:-x}\"", "hun${ter:-x}"),
             ("hun$$1", "hun$$1"),
             ("hun#ter", "hun#ter"),
             ("=", "="),
@@ -249,6 +261,19 @@ mod tests {
         let error = parse(b"A=1\nA=2", EnvDialect::Common).unwrap_err().to_string();
         assert!(error.starts_with("line 2: A has another value in line 1"), "{error}");
         assert_eq!(values("A=1\nA=2", EnvDialect::Literal), ["2 A=2"]);
+    }
+
+    #[test]
+    fn a_reference_needs_an_earlier_line_and_has_a_limit() {
+        let text = "A='$x\\n'\nB=\"${A}\\n${A}\"";
+        assert_eq!(values(text, EnvDialect::Common)[1], "2 B=$x\\n\n$x\\n");
+        assert!(parse(text.as_bytes(), EnvDialect::Literal).unwrap()[1].doubt.is_some());
+        let doubling = (0..64).map(|n| format!("A{}=${{A{n}}}${{A{n}}}\n", n + 1));
+        let bomb = format!("A0=x\n{}", doubling.collect::<String>());
+        for (text, wanted) in [("B=${A}\nA=1", "no earlier line"), (&bomb, "more than 4 MiB")] {
+            let error = parse(text.as_bytes(), EnvDialect::Common).unwrap_err().to_string();
+            assert!(error.contains(wanted), "{error}");
+        }
     }
 
     #[test]

@@ -159,7 +159,12 @@ impl SecretImportArgs {
         let variables = env_file::parse(&bytes, dialect)
             .map_err(|error| Failure::new(format!("{file}, {error}")))?;
         let mut page = FetchedPage::default();
-        for env_file::EnvVariable { line, name, value } in variables {
+        for env_file::EnvVariable { line, name, value, doubt } in variables {
+            if let Some(what) = doubt {
+                walk.warnings.push(format!(
+                    "{file}, line {line}: {name} has {what}, so Compose or python-dotenv may get another value than Keyhole"
+                ));
+            }
             if value.as_slice().starts_with(b"ENC[AES256_GCM,") {
                 return Err(Failure::new(format!(
                     "{file} is encrypted with SOPS; use --from sops path={file}"
