@@ -1,7 +1,7 @@
 //! Parses the file of `--env-file`: lines of `NAME=VALUE`, quoted as for a shell.
 //!
-//! Invariants: a value is what `set -a; . FILE` would make of it, or the file is refused. No error has a part of
-//! the file.
+//! Invariants: a value is what `set -a; . FILE` would make of it, or the file is refused; only operators such as the
+//! `&` of a URL stay text. No error has a part of the file.
 
 use std::ffi::OsString;
 use std::fmt;
@@ -27,7 +27,7 @@ pub(crate) fn parse(file: &[u8]) -> Result<Vec<(OsString, OsString)>, EnvFileErr
     let mut rest = file.strip_prefix(b"\xef\xbb\xbf").unwrap_or(file);
     let mut variables = Vec::new();
     loop {
-        rest = rest.trim_ascii_start();
+        take_while(&mut rest, |byte| b" \t\n".contains(&byte));
         let start = file.len() - rest.len();
         let refuse = |why| EnvFileError {
             line: 1 + file[..start].iter().filter(|it| **it == b'\n').count(),
@@ -35,7 +35,11 @@ pub(crate) fn parse(file: &[u8]) -> Result<Vec<(OsString, OsString)>, EnvFileErr
         };
         match rest {
             [] => return Ok(variables),
-            [b'#', ..] => drop(take_while(&mut rest, |byte| byte != b'\n')),
+            [b'\r'] | [b'\r', b'\r' | b'\n', ..] => rest = &rest[1..],
+            [b'\r', ..] => {
+                return Err(refuse("a line ends with CR alone: save the file with LF or CRLF"));
+            }
+            [b'#', ..] => drop(take_while(&mut rest, |byte| !b"\r\n".contains(&byte))),
             _ => variables.push(variable(&mut rest).map_err(refuse)?),
         }
     }
@@ -56,8 +60,8 @@ fn variable(rest: &mut &[u8]) -> Result<(OsString, OsString), &'static str> {
         "write NAME=VALUE in UTF-8, with letters, digits and _ in the name, and no space before =",
     )?;
     let value = word(rest)?;
-    take_while(rest, |byte| b" \t\r".contains(&byte));
-    if !matches!(rest, [] | [b'\n' | b'#', ..]) {
+    take_while(rest, |byte| b" \t".contains(&byte));
+    if !matches!(rest, [] | [b'\r' | b'\n' | b'#', ..]) {
         return Err(
             "the value has a space outside quotes: put it in single quotes, or in the template, add | sh",
         );
@@ -70,10 +74,19 @@ fn word(rest: &mut &[u8]) -> Result<Vec<u8>, &'static str> {
     const SPECIAL: &[u8] = b"$`\\";
     const EXPANDS: &str = r"the value has $, ` or \ outside single quotes, which a shell would replace: put it in single quotes, or in the template, add | sh";
     let mut value = Vec::new();
+    let length = rest.len();
     loop {
-        value.extend(take_while(rest, |byte| {
+        let is_start = rest.len() == length;
+        let plain = take_while(rest, |byte| {
             !byte.is_ascii_whitespace() && !b"'\"".contains(&byte) && !SPECIAL.contains(&byte)
-        }));
+        });
+        // A shell expands it at the start of the value, and after each colon.
+        if plain.split(|byte| *byte == b':').skip(usize::from(!is_start)).any(is_home_directory) {
+            return Err(
+                "the value has a ~ outside quotes, which a shell would replace: write the full path or quote it, or in the template, add | sh",
+            );
+        }
+        value.extend(plain);
         match *rest {
             [b'\\', b'\'', after @ ..] => {
                 value.push(b'\'');
@@ -96,6 +109,21 @@ fn word(rest: &mut &[u8]) -> Result<Vec<u8>, &'static str> {
     }
 }
 
+/// Whether it is `~` or `~USER`, alone or before a slash. A shell leaves `~word` alone unless that user exists, and
+/// a password may begin like that.
+fn is_home_directory(mut text: &[u8]) -> bool {
+    let Some(user) = take_while(&mut text, |byte| byte != b'/').strip_prefix(b"~") else {
+        return false;
+    };
+    if user.is_empty() {
+        return true;
+    }
+    let users = std::fs::read("/etc/passwd").unwrap_or_default();
+    users
+        .split(|byte| *byte == b'\n')
+        .any(|line| line.split(|byte| *byte == b':').next() == Some(user))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -112,9 +140,22 @@ mod tests {
 
     #[test]
     fn what_a_shell_would_change_is_refused_with_its_line() {
-        for line in
-            ["hunter2", "B = x", "1B=x", "B=a b", "B=$x", "B=\"`x`\"", "B=a\\b", "B='x", "B='\0'"]
-        {
+        for line in [
+            "hunter2",
+            "B = x",
+            "1B=x",
+            "B=a b",
+            "B=$x",
+            "B=\"`x`\"",
+            "B=a\\b",
+            "B='x",
+            "B='\0'",
+            "# x\rB=1",
+            "B=1\rC=2",
+            "B=~",
+            "B=a:~/x",
+            "B=~root",
+        ] {
             let error = parse(format!("A='1\n2'\n{line}\n").as_bytes()).unwrap_err();
             assert_eq!(error.line, 3, "{line}");
         }
