@@ -35,6 +35,18 @@ pub struct ParsedTemplate<'a> {
 }
 
 impl ParsedTemplate<'_> {
+    /// Whether it has a function that managers of 0.3 cannot render.
+    pub fn needs_level_3(&self) -> bool {
+        use TemplateFunction::{Base64Decode, Env, Properties};
+        self.parts.iter().any(|part| match part {
+            TemplatePart::Text(_) => false,
+            TemplatePart::Value(place) => place
+                .functions
+                .iter()
+                .any(|function| matches!(function, Base64Decode | Properties | Env)),
+        })
+    }
+
     /// How much rendering reads: each placeholder's input once, and once more for each function. `size_of` gives the size of
     /// the input with this number.
     pub fn work_bytes(&self, size_of: impl Fn(usize) -> u64) -> u64 {
@@ -88,6 +100,12 @@ pub enum TemplateFunction {
     Dotenv,
     /// Makes a field of PostgreSQL's `.pgpass`.
     Pgpass,
+    /// Decodes Base64.
+    Base64Decode,
+    /// Makes a value of a Java properties file.
+    Properties,
+    /// Makes a line `KEY=VALUE` for each field of a JSON object, quoted as by [`Self::Sh`].
+    Env,
 }
 
 /// Why a text is no template.
@@ -208,7 +226,14 @@ impl<'a> Parser<'a> {
             return self.quoted().map(TemplatePart::Text);
         }
         let start = *self;
-        if self.take_while(u8::is_ascii_alphanumeric) != b"secret" {
+        let keyword = self.take_while(u8::is_ascii_alphanumeric);
+        if keyword == b"with" {
+            return Err(start.error(
+                "templates have no 'with': for Vault's {{ with secret \"secret/shop/db\" }}{{ .Data.data.password }}{{ end }}, \
+                 write {{ secret \"shop.db.password\" }}, or {{ secret \"shop.db\" | field \"password\" }} for a whole item",
+            ));
+        }
+        if keyword != b"secret" {
             return Err(start.error(
                 "only secret \"NAME\" can follow {{, because templates have no conditions, loops or variables; for the \
                  signs themselves, write {{ \"{{\" }}",
@@ -254,8 +279,11 @@ impl<'a> Parser<'a> {
             b"sh" => TemplateFunction::Sh,
             b"dotenv" => TemplateFunction::Dotenv,
             b"pgpass" => TemplateFunction::Pgpass,
+            b"base64decode" => TemplateFunction::Base64Decode,
+            b"properties" => TemplateFunction::Properties,
+            b"env" => TemplateFunction::Env,
             _ => return Err(start.error(
-                "the functions are field \"KEY\", trim, base64, json, url, sh, dotenv and pgpass",
+                "the functions are field \"KEY\", trim, base64, base64decode, json, url, sh, dotenv, env, properties and pgpass",
             )),
         })
     }
@@ -334,6 +362,7 @@ mod tests {
     fn all_else_is_refused_with_its_place_and_without_its_text() {
         for (text, place) in [
             ("ä\nä {{ if hunter2 }}", "line 2, column 6: only secret"),
+            ("{{- with secret `hunter2` }}", "line 1, column 5: templates have no 'with'"),
             ("{{/* hunter2 */}}", "line 1, column 3: only secret"),
             ("{{-secret \"x\"}}", "line 1, column 3: only secret"),
             ("{{ secret hunter2 }}", "line 1, column 11: a text in straight"),

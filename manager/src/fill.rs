@@ -68,7 +68,13 @@ pub fn fill<'a, E>(
         let mut value = value_of(place.input).map_err(FillError::Input)?;
         let mut is_doubtful = false;
         for function in &place.functions {
-            let quotes = !matches!(function, TemplateFunction::Field(_) | TemplateFunction::Trim);
+            let quotes = !matches!(
+                function,
+                TemplateFunction::Field(_)
+                    | TemplateFunction::Trim
+                    | TemplateFunction::Base64Decode
+                    | TemplateFunction::Env
+            );
             is_doubtful |= quotes && is_line(&value);
             value = functions::apply(function, value.as_slice())
                 .map_err(|fault| FillError::Value(place, fault))?;

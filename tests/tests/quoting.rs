@@ -10,6 +10,18 @@ use serde_json::Value;
 use crate::rotator::Shop;
 use crate::templates::write;
 
+const PROPERTIES_AS_JSON: &str = r#"class Read { public static void main(String[] none) throws Exception {
+    var all = new java.util.Properties();
+    all.load(new java.io.FileInputStream("file"));
+    System.out.print("{");
+    all.forEach((key, value) -> {
+        System.out.printf("\"%s\": \"", key);
+        value.toString().chars().forEach(unit -> System.out.printf("\\u%04x", unit));
+        System.out.print("\",");
+    });
+    System.out.print("\"\": 0}");
+} }"#;
+
 /// Each sign in the middle and at both ends of a password, and some that mean something together.
 fn passwords() -> Vec<String> {
     let signs = (' '..='~').filter(|sign| !sign.is_ascii_alphanumeric());
@@ -107,6 +119,12 @@ fn files_of_settings_and_variables_give_each_password_back() {
     );
     let shells = ["set -a; . ./file; jq -n env", &by_keyhole];
     check(&all, fill(&machine, &all, "P#=@@\n", "sh"), &shells);
+    fs::write(folder.join("Read.java"), PROPERTIES_AS_JSON).unwrap();
+    check(&all, fill(&machine, &all, "P#=@@\n", "properties"), &["java Read.java"]);
+    let object: Value =
+        all.iter().map(|number| (format!("P{number}"), &*passwords[*number])).collect();
+    machine.secret("p1000", object.to_string());
+    check(&all, fill(&machine, &[1000], "@@\n", "env"), &shells);
 
     let is_refused = |it: &str| {
         it.contains('\'') || it.contains("${") || it.contains(r"\\") || it.ends_with('\\')

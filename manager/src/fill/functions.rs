@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
+use base64::engine::general_purpose::{STANDARD, STANDARD_NO_PAD};
 use keyhole_domain::{MAX_SECRET_BYTES, TemplateFunction};
 use keyhole_secmem::SecretBytes;
 use serde_json::value::RawValue;
@@ -42,6 +42,14 @@ fn write(function: &TemplateFunction, value: &[u8], out: Output<'_>) -> Result<(
                 out(&letters[..length]);
             }
         }
+        TemplateFunction::Base64Decode => decode_base64(value, out)
+            .ok_or(ValueFault::Unfit("is not Base64, which base64decode needs"))?,
+        TemplateFunction::Properties => {
+            let unfit =
+                ValueFault::Unfit("is not UTF-8, which properties needs: put base64 before it");
+            properties(str::from_utf8(value).map_err(|_| unfit)?, out);
+        }
+        TemplateFunction::Env => env(value, out)?,
         TemplateFunction::Json => {
             let text = str::from_utf8(value);
             json(
@@ -68,9 +76,7 @@ fn write(function: &TemplateFunction, value: &[u8], out: Output<'_>) -> Result<(
                 "has a NUL byte, which no shell can hold: put base64 before sh",
             )?;
             out(b"'");
-            value
-                .iter()
-                .for_each(|byte| if *byte == b'\'' { out(br"'\''") } else { out(&[*byte]) });
+            escape_single_quotes(value, out);
             out(b"'");
         }
         TemplateFunction::Dotenv => {
@@ -96,6 +102,78 @@ fn write(function: &TemplateFunction, value: &[u8], out: Output<'_>) -> Result<(
     Ok(())
 }
 
+fn escape_single_quotes(text: &[u8], out: Output<'_>) {
+    for byte in text {
+        if *byte == b'\'' { out(br"'\''") } else { out(&[*byte]) }
+    }
+}
+
+/// Accepts both alphabets, line breaks and missing padding.
+fn decode_base64(text: &[u8], out: Output<'_>) -> Option<()> {
+    let end = text.iter().rposition(|byte| *byte != b'=' && !byte.is_ascii_whitespace())?;
+    let mut letters = text[..=end].iter().filter(|byte| !byte.is_ascii_whitespace()).peekable();
+    while letters.peek().is_some() {
+        let mut group = [0; 4];
+        let mut count = 0;
+        for letter in letters.by_ref().take(4) {
+            group[count] = match letter {
+                b'-' => b'+',
+                b'_' => b'/',
+                other => *other,
+            };
+            count += 1;
+        }
+        let mut bytes = [0; 3];
+        let length = STANDARD_NO_PAD.decode_slice(&group[..count], &mut bytes).ok()?;
+        out(&bytes[..length]);
+    }
+    Some(())
+}
+
+/// Writes only ASCII, because some programs read these files as Latin-1 and others as UTF-8.
+fn properties(text: &str, out: Output<'_>) {
+    for unit in text.encode_utf16() {
+        match u8::try_from(unit) {
+            Ok(special @ (b'\\' | b' ' | b'=' | b':' | b'#' | b'!')) => out(&[b'\\', special]),
+            Ok(plain) if plain.is_ascii_graphic() => out(&[plain]),
+            _ => unicode_escape(unit.into(), out),
+        }
+    }
+}
+
+fn env(value: &[u8], out: Output<'_>) -> Result<(), ValueFault> {
+    let fields = fields(value).ok_or(ValueFault::Unfit("is not a JSON object, which env needs"))?;
+    let mut separator = "";
+    for (key, json) in fields {
+        if !key.starts_with(|first: char| !first.is_ascii_digit())
+            || !key.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
+        {
+            return Err(ValueFault::Unfit(
+                "has a key that is no name for a variable: for env, use only letters, digits and _, and no digit first",
+            ));
+        }
+        for text in [separator, &key, "='"] {
+            out(text.as_bytes());
+        }
+        let mut has_nul = false;
+        field_content(json, &mut |piece| {
+            has_nul |= piece.contains(&0);
+            escape_single_quotes(piece, out);
+        })?;
+        if has_nul {
+            return Err(ValueFault::Unfit("has a NUL byte in a field, which no variable can hold"));
+        }
+        out(b"'");
+        separator = "\n";
+    }
+    Ok(())
+}
+
+fn unicode_escape(number: u32, out: Output<'_>) {
+    out(br"\u");
+    out(&[3, 2, 1, 0].map(|place| digit(number, place)));
+}
+
 /// The hexadecimal digit at this place of a number, counted from the right.
 fn digit(number: u32, place: u32) -> u8 {
     b"0123456789ABCDEF"[(number >> (4 * place) & 15) as usize]
@@ -115,27 +193,34 @@ fn json(text: &str, out: Output<'_>) {
             | '\u{2029}'
             | '\u{feff}'
             | '\u{fffe}'
-            | '\u{ffff}' => {
-                out(br"\u");
-                out(&[3, 2, 1, 0].map(|place| digit(letter.into(), place)));
-            }
+            | '\u{ffff}' => unicode_escape(letter.into(), out),
             _ => out(letter.encode_utf8(&mut [0; 4]).as_bytes()),
         }
     }
     out(b"\"");
 }
 
-/// A text gives its content. All else gives its JSON, so that a number keeps each digit.
 fn field(value: &[u8], key: &str, out: Output<'_>) -> Result<(), ValueFault> {
+    let fields = fields(value).ok_or_else(|| ValueFault::NoObject(key.to_owned()))?;
+    field_content(fields.get(key).ok_or_else(|| ValueFault::NoField(key.to_owned()))?, out)
+}
+
+/// The fields of a JSON object that are not `null`.
+fn fields(value: &[u8]) -> Option<BTreeMap<String, &RawValue>> {
     let value = value.strip_prefix(b"\xef\xbb\xbf").unwrap_or(value).trim_ascii_start();
     // The library copies a text into its error, and each text that it decodes. So it sees only an object, and
     // decodes only the keys.
-    let object = Some(value).filter(|it| it.starts_with(b"{"));
-    let object =
-        object.and_then(|it| serde_json::from_slice::<BTreeMap<String, &RawValue>>(it).ok());
-    let object = object.ok_or_else(|| ValueFault::NoObject(key.to_owned()))?;
-    let found = object.get(key).map(|raw| raw.get()).filter(|raw| *raw != "null");
-    let found = found.ok_or_else(|| ValueFault::NoField(key.to_owned()))?;
+    if !value.starts_with(b"{") {
+        return None;
+    }
+    let mut fields: BTreeMap<String, &RawValue> = serde_json::from_slice(value).ok()?;
+    fields.retain(|_, json| json.get() != "null");
+    Some(fields)
+}
+
+/// A text gives its content. All else gives its JSON, so that a number keeps each digit.
+fn field_content(json: &RawValue, out: Output<'_>) -> Result<(), ValueFault> {
+    let found = json.get();
     match found.strip_prefix('"').and_then(|text| text.strip_suffix('"')) {
         Some(text) => {
             unescape(text, out).ok_or(ValueFault::Unfit("has half of a character in this field"))

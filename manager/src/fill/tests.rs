@@ -30,6 +30,9 @@ fn each_function_writes_its_form() {
         ("json", "&\"\\\n\t\x7fä", r#""&\"\\\n\u0009\u007Fä""#),
         ("sh", "it's", r"'it'\''s'"),
         ("dotenv", r"$a\b #", r"'$a\b #'"),
+        ("base64decode", "Pz8_Pj\r\n4+YQ=\n=\n", "???>>>a"),
+        ("properties", " a=\\\n😀", r"\ a\=\\\u000A\uD83D\uDE00"),
+        ("env", r#"{"B": "it\u0027s", "A": 1, "C": null}"#, "A='1'\nB='it'\\''s'"),
         ("pgpass", r"a:b\c", r"a\:b\\c"),
     ] {
         assert_eq!(through(functions, value).as_deref(), Ok(expected), "{functions}");
@@ -46,6 +49,10 @@ fn a_fault_has_no_part_of_the_value() {
         ("json", b"hunter2\xff", "not UTF-8"),
         ("sh", b"hunter2\0", "NUL"),
         ("dotenv", b"hunter2'", "disagree"),
+        ("base64decode", b"hunter2!", "not Base64"),
+        ("base64decode", b"YQ==YQ==", "not Base64"),
+        ("env", br#"{"a;hunter2": 1}"#, "no name"),
+        ("env", br#"{"a": "hunter2\u0000"}"#, "NUL"),
         ("pgpass", b"hunter2\n", "line break"),
         ("url", &[b' '; 200_000], "512,000"),
     ] {
@@ -70,6 +77,11 @@ fn only_a_newline_that_ends_up_inside_a_line_gets_a_warning() {
 }
 
 proptest! {
+    #[test]
+    fn base64decode_reverses_base64(bytes in prop::collection::vec(any::<u8>(), 1..40)) {
+        prop_assert_eq!(through("base64 | base64decode | url", &bytes), through("url", &bytes));
+    }
+
     #[test]
     fn fields_and_json_agree_with_the_library(text: String, control in "[\0-\u{a0}]*") {
         let text = text + &control;

@@ -10,7 +10,7 @@ use keyhole_domain::{
 use keyhole_evidence::audit::Value;
 use keyhole_proto::v1;
 use keyhole_secmem::SecretBytes;
-use keyhole_state::{Command, LookupIntent, NewTemplate, Rejection, ScopedState, Secret};
+use keyhole_state::{Command, LookupIntent, NewTemplate, Rejection, ScopedState, Secret, State};
 use tonic::Status;
 
 use super::OperatorAction;
@@ -194,6 +194,10 @@ fn new_template<A: OperatorAction>(
     };
     let template = ParsedTemplate::parse(text.as_slice())
         .map_err(|error| invalid(format!("template {name}, {error}")))?;
+    if template.needs_level_3() && manager.view(by, State::level) < 3 {
+        let what = "a template with base64decode, properties or env".to_owned();
+        return Err(rejected(&Rejection::NeedsLevel { what, level: 3 }));
+    }
     let key = SealingKey::of(manager, by)?;
     let due = DueResult { key: place, name: Some(name.to_string()), inputs, is_field: false };
     let (value, mut warnings) =
