@@ -5,13 +5,13 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use clap::{ArgGroup, Args};
-use keyhole_domain::SectionName;
+use keyhole_domain::{SecretName, SectionName};
 use keyhole_proto::v1;
 use keyhole_rotator::config::StoreSection;
 use keyhole_rotator::source::SourcePaths;
 use keyhole_rotator::stores::batch::{Batches, SPLIT_WARNING};
 use keyhole_rotator::stores::env_file::{self, EnvDialect, MAX_FILE_BYTES};
-use keyhole_rotator::stores::fetch::{FetchedItem, FetchedPage};
+use keyhole_rotator::stores::fetch::{FetchedItem, FetchedPage, FieldValue};
 use keyhole_rotator::stores::walk::{NamedItem, StoreWalk, item_label};
 use tonic::Code;
 use zeroize::Zeroizing;
@@ -43,6 +43,9 @@ pub(crate) struct SecretImportArgs {
     /// Take $, # and backslashes in a .env file as they are written
     #[arg(long, conflicts_with = "from")]
     literal: bool,
+    /// Keep the .env file whole, as one JSON secret with this name
+    #[arg(long, value_name = "NAME", conflicts_with = "from")]
+    whole: Option<SecretName>,
     /// Replace secrets that exist with another value
     #[arg(long)]
     force: bool,
@@ -158,7 +161,7 @@ impl SecretImportArgs {
         let dialect = if self.literal { EnvDialect::Literal } else { EnvDialect::Common };
         let variables = env_file::parse(&bytes, dialect)
             .map_err(|error| Failure::new(format!("{file}, {error}")))?;
-        let mut page = FetchedPage::default();
+        let mut values = Vec::new();
         for env_file::EnvVariable { line, name, value, doubt } in variables {
             if let Some(what) = doubt {
                 walk.warnings.push(format!(
@@ -169,16 +172,22 @@ impl SecretImportArgs {
                 return Err(Failure::new(format!(
                     "{file} is encrypted with SOPS; use --from sops path={file}"
                 )));
-            } else if value.as_slice().is_empty() {
+            } else if value.as_slice().is_empty() && self.whole.is_none() {
                 walk.warnings
                     .push(format!("{file}, line {line}: {name} is empty, and was left out"));
             } else {
-                page.items.push(FetchedItem {
-                    name,
-                    fields: Some([(String::new(), value)].into()),
-                    ..Default::default()
-                });
+                values.push((name, value));
             }
+        }
+        if let Some(name) = &self.whole
+            && !values.is_empty()
+        {
+            values = vec![(name.to_string(), json_object(&values)?)];
+        }
+        let mut page = FetchedPage::default();
+        for (name, value) in values {
+            let fields = Some([(String::new(), value)].into());
+            page.items.push(FetchedItem { name, fields, ..Default::default() });
         }
         walk.take(section, page, &BTreeMap::new()).map_err(Failure::new)
     }
@@ -208,6 +217,14 @@ impl SecretImportArgs {
         }
         Ok(items)
     }
+}
+
+fn json_object(variables: &[(String, FieldValue)]) -> Result<FieldValue, Failure> {
+    let mut object = BTreeMap::new();
+    for (name, value) in variables {
+        object.insert(name, str::from_utf8(value.as_slice()).map_err(Failure::new)?);
+    }
+    serde_json::to_vec(&object).map(FieldValue::new).map_err(Failure::new)
 }
 
 /// Imports the items with as few commands as possible. Problems and warnings go to `walk`.
