@@ -31,7 +31,7 @@ ALLOWED = {
                  "memdisk"},
     "sim": {"domain", "proto", "secmem", "wire", "state", "manager", "rotator", "memdisk"},
     "memdisk": {"manager"},
-    "tests": {"domain", "proto", "secmem", "wire", "state", "evidence", "view", "manager", "node-fs"},
+    "tests": {"domain", "proto", "secmem", "wire", "state", "evidence", "view", "manager", "node-fs", "rotator"},
 }
 # What pure crates may use of the world, outside tests.
 PURE = {

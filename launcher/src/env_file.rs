@@ -139,6 +139,27 @@ mod tests {
     }
 
     #[test]
+    fn a_shell_gets_each_generated_value_that_is_accepted() {
+        let pieces = ["", "a", "root", "~", ":", "/", "'", "\"", "\\", "$", "#", " ", "*", "\n"];
+        let mut lines = vec!["V=".to_owned()];
+        for _ in 0..4 {
+            lines =
+                lines.iter().flat_map(|start| pieces.map(|end| format!("{start}{end}"))).collect();
+        }
+        lines.retain(|line| parse(line.as_bytes()).is_ok());
+        assert!(lines.len() > 5000);
+        for lines in lines.chunks(1000) {
+            let script: String =
+                lines.iter().flat_map(|line| [line, "\nprintf '%s|' \"$V\"\n"]).collect();
+            let shell = std::process::Command::new("sh").args(["-c", &script]).output().unwrap();
+            let mut theirs = str::from_utf8(&shell.stdout).unwrap().split('|');
+            for line in lines {
+                assert_eq!(parse(line.as_bytes()).unwrap()[0].1.to_str(), theirs.next(), "{line}");
+            }
+        }
+    }
+
+    #[test]
     fn what_a_shell_would_change_is_refused_with_its_line() {
         for line in [
             "hunter2",

@@ -28,6 +28,7 @@ mod disk_restore;
 mod docker;
 mod docker_oracle;
 mod docs;
+mod env_readers;
 mod failover;
 mod formats;
 mod golden;
