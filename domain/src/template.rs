@@ -3,6 +3,8 @@
 //! It has no conditions, because the size of the result would tell something about a value. Invariant: the
 //! text of a template may be secret, too. So it is not copied, and no error has a part of it.
 
+mod warnings;
+
 use std::borrow::Cow;
 use std::fmt;
 

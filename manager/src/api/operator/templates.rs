@@ -203,6 +203,9 @@ fn new_template<A: OperatorAction>(
     let (value, mut warnings) =
         results::off_runtime(|| due.render(manager, by, &template, &mut Default::default()))?;
     let result = due.seal(&key, value)?;
+    for (line, why) in template.warnings() {
+        warnings.push(format!("template {name}, line {line}: {why}"));
+    }
     if template.inputs.is_empty() {
         warnings.push(format!(
             r#"template {name} has no {{{{ secret "NAME" }}}}, so it stays as it is"#
