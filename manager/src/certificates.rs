@@ -85,11 +85,20 @@ impl PublicKeys {
 fn of_private_key(value: &[u8]) -> Option<Vec<u8>> {
     // The parsers copy the key into ordinary memory, which the allocator overwrites when it is freed.
     let key = if has(value, b"PRIVATE KEY-----") {
-        PrivateKeyDer::from_pem_slice(without_mark(value)).ok()?
+        PrivateKeyDer::from_pem_slice(without_mark(value)).ok().or_else(|| embedded_key(value))?
     } else {
         PrivateKeyDer::try_from(value).ok()?
     };
     Some(any_supported_type(&key).ok()?.public_key()?.to_vec())
+}
+
+/// A PEM key inside JSON or YAML. With several keys, nobody knows which one a certificate belongs to.
+fn embedded_key(value: &[u8]) -> Option<PrivateKeyDer<'static>> {
+    const MARK: &[u8] = b"PRIVATE KEY-----";
+    let marks = (0..value.len()).filter(|at| value[*at..].starts_with(MARK));
+    let [begin, _end] = marks.collect::<Vec<_>>()[..] else { return None };
+    let (der, _) = decode(&value[begin + MARK.len()..]);
+    Some(PrivateKeyDer::try_from(der.as_slice()).ok()?.clone_key())
 }
 
 fn certificates(value: &[u8]) -> Vec<Certificate> {
@@ -272,5 +281,17 @@ mod tests {
         let (_, other) = certificate(1, 2, CA);
         let [one, key, other] = [one.pem(), key, other].map(|text| PublicKeys::of(text.as_bytes()));
         assert!(one.fits(&key) && !one.fits(&other) && !key.fits(&one));
+    }
+
+    #[test]
+    fn a_key_in_a_field_is_compared_with_its_certificate() {
+        let [key, other] = [(); 2].map(|()| KeyPair::generate().unwrap());
+        let certificate = CertificateParams::default().self_signed(&key).unwrap().pem();
+        let matches = [key, other].map(|key| {
+            let object = serde_json::json!({"crt": certificate, "key": key.serialize_pem()});
+            let found = PublicKeys::of(object.to_string().as_bytes());
+            found.fits(&found)
+        });
+        assert_eq!(matches, [true, false]);
     }
 }

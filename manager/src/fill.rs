@@ -37,6 +37,8 @@ pub struct FilledTemplate<'a> {
     pub value: SecretBytes,
     /// The places at which a value brings a newline that is probably a mistake.
     pub newlines: Vec<&'a Placeholder>,
+    /// The places at which `field` gives an empty text.
+    pub empty_fields: Vec<&'a Placeholder>,
 }
 
 /// Why a template was not filled.
@@ -63,6 +65,7 @@ pub fn fill<'a, E>(
     let mut size: usize = template.parts.iter().filter_map(text_of).map(<[u8]>::len).sum();
     let mut values = Vec::new();
     let mut newlines = Vec::new();
+    let mut empty_fields = Vec::new();
     for part in &template.parts {
         let TemplatePart::Value(place) = part else { continue };
         let mut value = value_of(place.input).map_err(FillError::Input)?;
@@ -78,6 +81,9 @@ pub fn fill<'a, E>(
             is_doubtful |= quotes && is_line(&value);
             value = functions::apply(function, value.as_slice())
                 .map_err(|fault| FillError::Value(place, fault))?;
+            if value.is_empty() && matches!(function, TemplateFunction::Field(_)) {
+                empty_fields.push(place);
+            }
         }
         newlines.extend((is_doubtful || !place.is_alone && is_line(&value)).then_some(place));
         size += value.len();
@@ -89,11 +95,15 @@ pub fn fill<'a, E>(
     let mut values = values.iter().map(SecretBytes::as_slice);
     let pieces: Vec<&[u8]> =
         template.parts.iter().filter_map(|part| text_of(part).or_else(|| values.next())).collect();
-    Ok(FilledTemplate { value: SecretBytes::joined(&pieces).map_err(FillError::Lock)?, newlines })
+    Ok(FilledTemplate {
+        value: SecretBytes::joined(&pieces).map_err(FillError::Lock)?,
+        newlines,
+        empty_fields,
+    })
 }
 
 /// Whether it is one line with its newline, as `echo` and editors write a password. A certificate has more.
-fn is_line(value: &SecretBytes) -> bool {
+pub(crate) fn is_line(value: &SecretBytes) -> bool {
     value.as_slice().strip_suffix(b"\n").is_some_and(|line| !line.contains(&b'\n'))
 }
 

@@ -419,3 +419,24 @@ fn a_dry_run_reports_what_the_real_command_would() {
         assert_eq!(versions(cluster), before);
     }
 }
+
+#[test]
+#[ignore = "needs root"]
+fn a_field_gets_the_checks_of_a_whole_value() {
+    let machine = Machine::start();
+    machine.secret("db", r#"{"pw": "a\n", "none": ""}"#);
+    for (words, input, code, said) in [
+        (
+            "service create web --secret source=db,field=pw",
+            "",
+            0,
+            r#""pw" of db ends with a newline"#,
+        ),
+        ("secret apply --template t -", "{{ secret `db` | field `none` }}.", 0, "an empty field"),
+        ("secret rotate db -", r#"{"pw": "", "none": ""}"#, 1, r#""pw" of db would become empty"#),
+        ("secret rotate --allow-empty db -", r#"{"pw": "", "none": ""}"#, 0, "is empty"),
+    ] {
+        let ran = machine.cluster.keyhole_with(words.split(' '), input.as_bytes());
+        assert!(ran.code == code && ran.stderr.contains(said), "{words}: {ran:?}");
+    }
+}

@@ -13,6 +13,7 @@ mod cluster_info;
 mod credential_users;
 mod delivery;
 mod ended_canaries;
+mod fields;
 mod key_pairs;
 mod lock;
 mod locked;

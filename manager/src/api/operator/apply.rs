@@ -223,7 +223,7 @@ impl Work<'_> {
         taken.extend(items.iter().map(|item| (item.id, item.version)));
         let (places, mut commands): (Vec<usize>, Vec<Command>) =
             self.label_changes(&found).chain(new).unzip();
-        let (results, mut report) = results::of(manager, by, &items)?;
+        let (results, mut report) = results::of(manager, by, &items, self.empty)?;
         commands.extend((!items.is_empty()).then_some(Command::RotateSecrets {
             items,
             results,

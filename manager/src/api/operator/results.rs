@@ -13,7 +13,7 @@ use keyhole_domain::{
 use keyhole_proto::v1;
 use keyhole_secmem::SecretBytes;
 use keyhole_state::{
-    Rejection, RenderedResult, RotateItem, ScopedState, SealedValue, Secret, Template,
+    Rejection, RenderedResult, RotateItem, ScopedState, SealedValue, Secret, State, Template,
 };
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::MutexGuard;
@@ -21,9 +21,9 @@ use tokio::task::block_in_place;
 use tonic::Status;
 
 use super::OperatorAction;
-use super::secrets::{SealingKey, open_stored};
+use super::secrets::{EmptyValue, SealingKey, open_stored};
 use crate::authz::Authorized;
-use crate::fill::{FillError, fill};
+use crate::fill::{FillError, FilledTemplate, fill, is_line};
 use crate::manager::Manager;
 use crate::status::{internal, rejected};
 
@@ -56,16 +56,16 @@ pub(super) struct DueResult {
     /// `None` outside the caller's scope.
     pub(super) name: Option<String>,
     pub(super) inputs: Vec<TemplateInput>,
-    /// Whether grants with `field=` have it, so that nobody has written its template.
-    pub(super) is_field: bool,
+    /// The key, if grants with `field=` have it, so that nobody has written its template.
+    pub(super) field: Option<String>,
 }
 
 /// A template of which a command changes an input.
 struct StoredTemplate {
     due: DueResult,
     text: Arc<SealedValue>,
-    /// The current result. `None` below cluster level 3, where it cannot be kept.
-    current: Option<TemplateInput>,
+    /// The current result.
+    current: TemplateInput,
 }
 
 /// Why a result was not rendered.
@@ -146,14 +146,52 @@ impl DueResult {
             FillError::Value(place, fault) => self.blocked(place, &fault),
             FillError::Lock(error) => internal("cannot fill a template", error).into(),
         })?;
+        let warnings = self.warnings(&filled);
+        Ok((filled.value, warnings))
+    }
+
+    fn warnings(&self, filled: &FilledTemplate<'_>) -> Vec<String> {
+        if let Some(field) = self.field_label() {
+            return match &filled.value {
+                value if value.is_empty() => vec![format!("{field} is empty")],
+                value if is_line(value) => vec![format!(
+                    "{field} ends with a newline, which programs get as a part of the value"
+                )],
+                _ => Vec::new(),
+            };
+        }
         // A rotation does not repeat what was said about the other inputs.
-        let has_news = self.inputs.iter().any(|input| input.is_new);
-        let is_news = |place: &&&Placeholder| !has_news || self.inputs[place.input].is_new;
+        let is_rotation = self.inputs.iter().any(|input| input.is_new);
         let newline =
             "ends with a newline, which is now inside a line; add | trim, or use --trim-newline";
-        let warnings =
-            filled.newlines.iter().find(is_news).map(|place| self.about(place, &newline));
-        Ok((filled.value, Vec::from_iter(warnings)))
+        let mut warnings = Vec::new();
+        for (places, what) in
+            [(&filled.newlines, newline), (&filled.empty_fields, "has an empty field here")]
+        {
+            let first = places.iter().find(|place| !is_rotation || self.inputs[place.input].is_new);
+            warnings.extend(first.map(|place| self.about(place, &what)));
+        }
+        warnings
+    }
+
+    /// How messages refer to the result of a grant with `field=`.
+    fn field_label(&self) -> Option<String> {
+        Some(format!(
+            "the field {:?} of {}",
+            self.field.as_ref()?,
+            self.inputs.first()?.name.as_ref()?
+        ))
+    }
+
+    /// A granted field is a file of its own, so it may become empty only if a whole value may.
+    fn refuse_empty_field(&self) -> Result<(), RenderError> {
+        let Some((field, input)) = self.field_label().zip(self.inputs.first()) else {
+            return Ok(());
+        };
+        let why = format!(
+            "{field} would become empty, and a service has it; if that is right, write it with --allow-empty"
+        );
+        Err(RenderError::Blocked { template: self.key.secret, input: input.key.secret, why })
     }
 
     pub(super) fn seal(&self, key: &SealingKey, value: SecretBytes) -> Result<RotateItem, Status> {
@@ -176,7 +214,8 @@ impl DueResult {
         let TemplateInput { name, is_new, .. } = &self.inputs[place.input];
         let input = name.as_deref().unwrap_or("a secret outside your scope");
         let template = match &self.name {
-            Some(name) if self.is_field => {
+            _ if self.field.is_some() && !is_new => return format!("{input}: the value {what}"),
+            Some(name) if self.field.is_some() => {
                 return format!(
                     "{input}: the new value {what}; a service has this field, or had it before its last update: see \
                      'keyhole secret inspect {name}'"
@@ -211,8 +250,9 @@ pub(super) fn of<A: OperatorAction>(
     manager: &Manager,
     by: &Authorized<A>,
     changed: &[RotateItem],
+    empty: EmptyValue,
 ) -> Result<(Vec<RenderedResult>, ResultReport), Status> {
-    Ok(within_budget(manager, by, changed, &mut RenderBudget::default())?)
+    Ok(within_budget(manager, by, changed, empty, &mut RenderBudget::default())?)
 }
 
 /// As [`of`], for a request that renders more than once.
@@ -220,19 +260,21 @@ pub(super) fn within_budget<'a, A: OperatorAction>(
     manager: &Manager,
     by: &Authorized<A>,
     changed: impl IntoIterator<Item = &'a RotateItem>,
+    empty: EmptyValue,
     budget: &mut RenderBudget,
 ) -> Result<(Vec<RenderedResult>, ResultReport), RenderError> {
     let due = manager.read_scoped(by, |seen| due(seen, changed));
     if due.is_empty() {
         return Ok(Default::default());
     }
-    off_runtime(|| render_all(manager, by, due, budget))
+    off_runtime(|| render_all(manager, by, due, empty, budget))
 }
 
 fn render_all<A: OperatorAction>(
     manager: &Manager,
     by: &Authorized<A>,
     due: Vec<StoredTemplate>,
+    empty: EmptyValue,
     budget: &mut RenderBudget,
 ) -> Result<(Vec<RenderedResult>, ResultReport), RenderError> {
     let mut results = Vec::new();
@@ -245,9 +287,11 @@ fn render_all<A: OperatorAction>(
         let template =
             template.map_err(|error| internal("cannot read a stored template", error))?;
         let (value, warnings) = due.render(manager, by, &template, budget)?;
-        if let Some(current) = current
-            && open_stored(manager, by, current.key, &current.value)? == value
-        {
+        let current = open_stored(manager, by, current.key, &current.value)?;
+        if value.is_empty() && !current.is_empty() && empty == EmptyValue::Refused {
+            due.refuse_empty_field()?;
+        }
+        if current == value && manager.view(by, State::level) >= 3 {
             results.push(RenderedResult::Unchanged(due.key));
             continue;
         }
@@ -297,11 +341,10 @@ fn due<'a>(
         let key = ValueKey { secret: result.id, version: result.last.next() };
         let name = seen.secret(template.secret).map(|it| it.name.to_string());
         let inputs = template.inputs.iter().map(input).collect::<Option<_>>()?;
-        let is_field = template.field.is_some();
         Some(StoredTemplate {
-            due: DueResult { key, name, inputs, is_field },
+            due: DueResult { key, name, inputs, field: template.field.clone() },
             text: template.text.clone(),
-            current: TemplateInput::current(seen, result).filter(|_| state.level() >= 3),
+            current: TemplateInput::current(seen, result)?,
         })
     };
     templates.into_values().filter_map(due).collect()

@@ -9,7 +9,7 @@ use keyhole_state::{Command, Outcome, Rejection, RotateItem, SealedValue, Secret
 use tonic::Status;
 
 use super::key_pairs::KeyPairs;
-use super::secrets::{ValueWarnings, all_changed, changed, find, open_stored};
+use super::secrets::{EmptyValue, ValueWarnings, all_changed, changed, find, open_stored};
 use super::{ended_canaries, results};
 use crate::authz::{Authorized, act};
 use crate::manager::{ATTEMPTS, AppliedCommand, CommandRefusal, Manager};
@@ -73,7 +73,7 @@ async fn roll_back(
         }
         let broken = pairs.check(&items, force)?;
         warnings.extend(broken.warnings);
-        let (results, mut report) = results::of(manager, by, &items)?;
+        let (results, mut report) = results::of(manager, by, &items, EmptyValue::Allowed)?;
         let depends_on_target =
             items.is_empty() || !results.is_empty() || !broken.mismatches.is_empty();
         let command = match targets[..] {

@@ -233,7 +233,8 @@ async fn deliver(
         };
         let credential = made.credential.clone();
         let item = keyhole_state::RotateItem { id, version: next, value };
-        let (results, mut report) = results::of(manager, by, std::slice::from_ref(&item))?;
+        let (results, mut report) =
+            results::of(manager, by, std::slice::from_ref(&item), secrets::EmptyValue::Refused)?;
         let step =
             SourceStep::Deliver { run, credential, version: next, value: item.value, results };
         match manager.propose(by, Command::RotateAtSource { id, step }).await {

@@ -171,7 +171,8 @@ pub(super) async fn rotate(
         let _turn = results::turn(manager, attempt).await;
         let SealedRotation { items, mismatches, expiring, mut warnings } =
             rotation(manager, by, &request)?;
-        let (results, mut report) = results::of(manager, by, &items)?;
+        let empty = EmptyValue::of(manager, by, request.allow_empty);
+        let (results, mut report) = results::of(manager, by, &items, empty)?;
         let rotation = Command::RotateSecrets { items, results, mismatches };
         let rotation = canaries::on_trial(manager, by, rotation, request.trial.as_ref()).await?;
         match manager.propose(by, rotation).await {

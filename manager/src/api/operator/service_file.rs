@@ -9,8 +9,8 @@ use keyhole_proto::v1::services_applied::{Fault, Item};
 use keyhole_state::{Command, LookupIntent, ScopedState, Service, ServiceChange};
 use tonic::Status;
 
+use super::fields::with_fields;
 use super::services::{grant, spec_without_grants, warnings};
-use super::templates::with_fields;
 use crate::authz::{Authorized, act};
 use crate::codec::revision_out;
 use crate::manager::{Manager, entropy};
@@ -58,7 +58,7 @@ pub(super) async fn apply(
         };
         manager.propose_from_state(by, command).await
     };
-    let (mut items, done) = with_fields(manager, by, &grants, write).await?;
+    let ((mut items, done), _) = with_fields(manager, by, &grants, write).await?;
     manager.read_scoped(by, |seen| {
         for item in items.iter_mut().filter(|item| !item.differences.is_empty()) {
             item.warnings =

@@ -21,7 +21,7 @@ use keyhole_wire::records::{update_config, update_config_record};
 use tonic::Status;
 
 use super::OperatorAction;
-use super::templates::with_fields;
+use super::fields::with_fields;
 use crate::authz::{Action, Authorized, act};
 use crate::codec::revision_out;
 use crate::labels;
@@ -46,7 +46,7 @@ pub(super) async fn create(
         let done = manager.propose(by, Command::CreateService { id, name, spec }).await?;
         changed(manager, by, &done, id)
     };
-    with_fields(manager, by, &request.grants, create).await
+    with_fields(manager, by, &request.grants, create).await.map(add_warnings)
 }
 
 pub(super) fn spec_without_grants(
@@ -73,7 +73,12 @@ pub(super) async fn update(
     let change = async |secret_add| {
         update_with(manager, by, v1::UpdateServiceRequest { secret_add, ..request.clone() }).await
     };
-    with_fields(manager, by, &request.secret_add, change).await
+    with_fields(manager, by, &request.secret_add, change).await.map(add_warnings)
+}
+
+fn add_warnings((mut changed, warnings): (v1::ServiceChanged, Vec<String>)) -> v1::ServiceChanged {
+    changed.warnings.extend(warnings);
+    changed
 }
 
 async fn update_with(

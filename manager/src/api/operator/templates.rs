@@ -1,16 +1,14 @@
-//! Writes templates: those of `secret apply --template`, and those that stand behind grants with `field=`.
+//! Writes the templates of `secret apply --template`.
 //!
 //! Invariant: all templates of a request are filled and checked before the first one is written.
 
 use std::collections::BTreeMap;
 
-use keyhole_domain::{
-    Labels, ParsedTemplate, Revision, SecretId, SecretName, ValueKey, Version, field_template,
-};
+use keyhole_domain::{Labels, ParsedTemplate, Revision, SecretId, SecretName, ValueKey, Version};
 use keyhole_evidence::audit::Value;
 use keyhole_proto::v1;
 use keyhole_secmem::SecretBytes;
-use keyhole_state::{Command, LookupIntent, NewTemplate, Rejection, ScopedState, Secret, State};
+use keyhole_state::{Command, LookupIntent, NewTemplate, Rejection, Secret, State};
 use tonic::Status;
 
 use super::OperatorAction;
@@ -160,7 +158,7 @@ fn plan(
     }
     let name =
         before.as_ref().map_or_else(|| name.parse().map_err(invalid), |it| Ok(it.name.clone()))?;
-    let (new, warnings) = new_template(manager, by, name, before.as_ref(), inputs, &text)?;
+    let (new, warnings) = new_template(manager, by, name, before.as_ref(), inputs, &text, None)?;
     answer.secret = Some(v1::SecretChanged {
         warnings,
         ..changed(new.result.id, &new.name, new.result.version)
@@ -180,13 +178,14 @@ fn changed(id: SecretId, name: &SecretName, version: Version) -> v1::SecretChang
 }
 
 /// Fills and seals a template. The warnings come with it.
-fn new_template<A: OperatorAction>(
+pub(super) fn new_template<A: OperatorAction>(
     manager: &Manager,
     by: &Authorized<A>,
     name: SecretName,
     before: Option<&Secret>,
     inputs: Vec<TemplateInput>,
     text: &SecretBytes,
+    field: Option<String>,
 ) -> Reply<(NewTemplate, Vec<String>)> {
     let place = match before {
         Some(secret) => ValueKey { secret: secret.id, version: secret.last.next() },
@@ -199,7 +198,7 @@ fn new_template<A: OperatorAction>(
         return Err(rejected(&Rejection::NeedsLevel { what, level: 3 }));
     }
     let key = SealingKey::of(manager, by)?;
-    let due = DueResult { key: place, name: Some(name.to_string()), inputs, is_field: false };
+    let due = DueResult { key: place, name: Some(name.to_string()), inputs, field };
     let (value, mut warnings) =
         results::off_runtime(|| due.render(manager, by, &template, &mut Default::default()))?;
     let result = due.seal(&key, value)?;
@@ -222,113 +221,13 @@ fn new_template<A: OperatorAction>(
             expected,
             text,
             inputs,
-            field: None,
+            field: due.field,
             result,
         },
         warnings,
     ))
 }
 
-fn locked(bytes: &[u8]) -> Reply<SecretBytes> {
+pub(super) fn locked(bytes: &[u8]) -> Reply<SecretBytes> {
     SecretBytes::joined(&[bytes]).map_err(|error| internal("cannot fill a template", error))
-}
-
-/// Runs `change` after each grant with `field=` has got its result as its source. If that fails, the results
-/// that were made for it go again.
-pub(super) async fn with_fields<A: OperatorAction, T>(
-    manager: &Manager,
-    by: &Authorized<A>,
-    grants: &[v1::GrantInput],
-    change: impl AsyncFnOnce(Vec<v1::GrantInput>) -> Reply<T>,
-) -> Reply<T> {
-    let mut made = Vec::new();
-    let outcome = async {
-        let mut grants = grants.to_vec();
-        for grant in &mut grants {
-            let Some(key) = grant.field.take() else { continue };
-            if grant.pinned != 0 {
-                return Err(invalid(format!(
-                    "secret {}: a grant cannot have both field= and version=",
-                    grant.source
-                )));
-            }
-            grant.source =
-                field_result(manager, by, &grant.source, &key, &mut made).await?.to_string();
-        }
-        change(grants).await
-    };
-    let outcome = outcome.await;
-    for id in made.into_iter().filter(|_| outcome.is_err()) {
-        // It stays if a service has it after all.
-        let _in_use = manager.propose(by, Command::RemoveSecret { id }).await;
-    }
-    outcome
-}
-
-/// Finds or makes the secret that has one field of another.
-async fn field_result<A: OperatorAction>(
-    manager: &Manager,
-    by: &Authorized<A>,
-    source: &str,
-    key: &str,
-    made: &mut Vec<SecretId>,
-) -> Reply<SecretId> {
-    let mut attempt = 1;
-    loop {
-        let (known, name, text, input) = manager.read_scoped(by, |seen| {
-            let source =
-                seen.find_secret(source, LookupIntent::Grant).map_err(|why| rejected(&why))?;
-            let known =
-                seen.state.templates_of(source.id).find(|it| it.field.as_deref() == Some(key));
-            let input = TemplateInput::current(seen, source);
-            Ok::<_, Status>((
-                known.map(|it| it.secret),
-                field_name(seen, source, key)?,
-                field_template(&source.name, key),
-                input,
-            ))
-        })?;
-        if let Some(known) = known {
-            return Ok(known);
-        }
-        let (new, _) = new_template(
-            manager,
-            by,
-            name,
-            None,
-            Vec::from_iter(input),
-            &locked(text.as_bytes())?,
-        )?;
-        let id = new.result.id;
-        let new = NewTemplate { field: Some(key.to_owned()), ..new };
-        match manager.propose(by, Command::WriteTemplate(Box::new(new))).await {
-            Ok(_) => {
-                made.push(id);
-                return Ok(id);
-            }
-            Err(CommandRefusal::Rejected(why))
-                if attempt < ATTEMPTS
-                    && (results::was_overtaken(&why)
-                        || matches!(why, Rejection::Exists { .. })) =>
-            {
-                attempt += 1
-            }
-            Err(refused) => return Err(refused.into()),
-        }
-    }
-}
-
-/// `SOURCE.field.KEY`. If that is no name or is taken, a random word stands for the key.
-fn field_name(seen: ScopedState<'_>, source: &Secret, key: &str) -> Reply<SecretName> {
-    let plain = format!("{}.field.{key}", source.name).parse().ok();
-    match plain.filter(|name| seen.state.secret_id(name).is_none()) {
-        Some(name) => Ok(name),
-        None => format!(
-            "{:.45}.field.{:.12}",
-            source.name.as_str(),
-            SecretId::from_entropy(entropy()?).as_str()
-        )
-        .parse()
-        .map_err(invalid),
-    }
 }

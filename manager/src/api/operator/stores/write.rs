@@ -14,7 +14,7 @@ use super::compare::{ComparedItem, compare};
 use super::{By, Reply};
 use crate::api::operator::key_pairs::KeyPairs;
 use crate::api::operator::results::{self, RenderBudget, RenderError, ResultReport};
-use crate::api::operator::secrets::{self, ValueWarnings};
+use crate::api::operator::secrets::{self, EmptyValue, ValueWarnings};
 use crate::authz::{Action, Authorized, act};
 use crate::manager::{ATTEMPTS, CommandRefusal, Manager};
 use crate::status::{internal, rejected};
@@ -124,7 +124,13 @@ impl SyncPlan {
     fn render(&mut self, manager: &Manager, by: &By) -> Reply<()> {
         let mut budget = RenderBudget::default();
         (self.results, self.report) = loop {
-            match results::within_budget(manager, by, self.changed(), &mut budget) {
+            match results::within_budget(
+                manager,
+                by,
+                self.changed(),
+                EmptyValue::Refused,
+                &mut budget,
+            ) {
                 Err(RenderError::Blocked { template, input, why }) => {
                     let item = self.remove_item_with(input)?.sync.item.name;
                     self.refused.push(Refusal { item, why, template: Some(template.to_string()) });

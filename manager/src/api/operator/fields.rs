@@ -1,0 +1,140 @@
+//! Creates the templates that stand behind grants with `field=`.
+
+use keyhole_domain::{SecretId, SecretName, field_template};
+use keyhole_proto::v1;
+use keyhole_state::{Command, LookupIntent, NewTemplate, Rejection, ScopedState, Secret};
+use tonic::Status;
+
+use super::OperatorAction;
+use super::results::{self, TemplateInput};
+use super::templates::{locked, new_template};
+use crate::authz::Authorized;
+use crate::manager::{ATTEMPTS, CommandRefusal, Manager, entropy};
+use crate::status::{invalid, rejected};
+
+type Reply<T> = Result<T, Status>;
+
+/// The secret that has one field of another.
+pub(super) enum FieldPlan {
+    Exists(SecretId),
+    New { template: Box<NewTemplate>, warnings: Vec<String> },
+}
+
+/// The fields that one request has created.
+#[derive(Default)]
+struct CreatedFields {
+    ids: Vec<SecretId>,
+    warnings: Vec<String>,
+}
+
+/// Runs `change` after each grant with `field=` has got its result as its source. If that fails, the new results
+/// are removed again. Otherwise, the warnings about them are returned too.
+pub(super) async fn with_fields<A: OperatorAction, T>(
+    manager: &Manager,
+    by: &Authorized<A>,
+    grants: &[v1::GrantInput],
+    change: impl AsyncFnOnce(Vec<v1::GrantInput>) -> Reply<T>,
+) -> Reply<(T, Vec<String>)> {
+    let mut created = CreatedFields::default();
+    let outcome = async {
+        let mut grants = grants.to_vec();
+        for grant in &mut grants {
+            if let Some(key) = grant.field.take() {
+                grant.source =
+                    find_or_create(manager, by, grant, &key, &mut created).await?.to_string();
+            }
+        }
+        change(grants).await
+    };
+    let outcome = outcome.await;
+    if outcome.is_err() {
+        for id in created.ids {
+            // It stays if a service has it after all.
+            let _in_use = manager.propose(by, Command::RemoveSecret { id }).await;
+        }
+    }
+    Ok((outcome?, created.warnings))
+}
+
+async fn find_or_create<A: OperatorAction>(
+    manager: &Manager,
+    by: &Authorized<A>,
+    grant: &v1::GrantInput,
+    key: &str,
+    created: &mut CreatedFields,
+) -> Reply<SecretId> {
+    let mut attempt = 1;
+    loop {
+        let (template, warnings) = match plan_field(manager, by, grant, key)? {
+            FieldPlan::Exists(id) => return Ok(id),
+            FieldPlan::New { template, warnings } => (template, warnings),
+        };
+        let id = template.result.id;
+        match manager.propose(by, Command::WriteTemplate(template)).await {
+            Ok(_) => {
+                created.ids.push(id);
+                created.warnings.extend(warnings);
+                return Ok(id);
+            }
+            Err(CommandRefusal::Rejected(why))
+                if attempt < ATTEMPTS
+                    && (results::was_overtaken(&why)
+                        || matches!(why, Rejection::Exists { .. })) =>
+            {
+                attempt += 1
+            }
+            Err(refused) => return Err(refused.into()),
+        }
+    }
+}
+
+/// Finds or renders the field of a grant. It changes nothing.
+pub(super) fn plan_field<A: OperatorAction>(
+    manager: &Manager,
+    by: &Authorized<A>,
+    grant: &v1::GrantInput,
+    key: &str,
+) -> Reply<FieldPlan> {
+    if grant.pinned != 0 {
+        return Err(invalid(format!(
+            "secret {}: a grant cannot have both field= and version=",
+            grant.source
+        )));
+    }
+    let (known, name, text, input) = manager.read_scoped(by, |seen| {
+        let source =
+            seen.find_secret(&grant.source, LookupIntent::Grant).map_err(|why| rejected(&why))?;
+        let known = seen
+            .state
+            .templates_of(source.id)
+            .find(|template| template.field.as_deref() == Some(key));
+        Ok::<_, Status>((
+            known.map(|template| template.secret),
+            field_name(seen, source, key)?,
+            field_template(&source.name, key),
+            TemplateInput::current(seen, source),
+        ))
+    })?;
+    if let Some(known) = known {
+        return Ok(FieldPlan::Exists(known));
+    }
+    let text = locked(text.as_bytes())?;
+    let (template, warnings) =
+        new_template(manager, by, name, None, Vec::from_iter(input), &text, Some(key.to_owned()))?;
+    Ok(FieldPlan::New { template: Box::new(template), warnings })
+}
+
+/// `SOURCE.field.KEY`. If that is no name or is taken, a random word stands for the key.
+fn field_name(seen: ScopedState<'_>, source: &Secret, key: &str) -> Reply<SecretName> {
+    let plain = format!("{}.field.{key}", source.name).parse().ok();
+    match plain.filter(|name| seen.state.secret_id(name).is_none()) {
+        Some(name) => Ok(name),
+        None => format!(
+            "{:.45}.field.{:.12}",
+            source.name.as_str(),
+            SecretId::from_entropy(entropy()?).as_str()
+        )
+        .parse()
+        .map_err(invalid),
+    }
+}
