@@ -418,6 +418,15 @@ fn a_dry_run_reports_what_the_real_command_would() {
         );
         assert_eq!(versions(cluster), before);
     }
+    for (field, code, said) in
+        [("typo", 1, "line 2: db: the value has no field"), ("user", 0, "has no constraint")]
+    {
+        let file = format!("[services.api]\nsecrets = ['source=db,field={field}']");
+        let ran =
+            cluster.keyhole_with(["service", "apply", "--dry-run", "-f", "-"], file.as_bytes());
+        assert!(ran.code == code && ran.stderr.contains(said), "{ran:?}");
+        assert_eq!(versions(cluster), before);
+    }
 }
 
 #[test]

@@ -100,8 +100,8 @@ impl State {
     }
 
     /// A constraint that no node meets, as after a typing error. `None` while the cluster has no node.
-    pub fn unmet_constraint<'a>(&self, service: &'a Service) -> Option<&'a Constraint> {
-        service.spec.constraints.iter().find(|constraint| {
+    pub fn unmet_constraint<'a>(&self, constraints: &'a [Constraint]) -> Option<&'a Constraint> {
+        constraints.iter().find(|constraint| {
             !self.nodes.is_empty()
                 && !self.nodes.values().any(|node| constraint.admits(&node.facts(), self.level))
         })

@@ -9,7 +9,7 @@ use keyhole_proto::v1::services_applied::{Fault, Item};
 use keyhole_state::{Command, LookupIntent, ScopedState, Service, ServiceChange};
 use tonic::Status;
 
-use super::fields::with_fields;
+use super::fields::{FieldPlan, plan_field, with_fields};
 use super::services::{grant, spec_without_grants, warnings};
 use crate::authz::{Authorized, act};
 use crate::codec::revision_out;
@@ -38,14 +38,17 @@ pub(super) async fn apply(
     for service in request.services.iter_mut().filter(|_| !request.owner.is_empty()) {
         service.labels.insert(SERVICE_FILE_LABEL.to_owned(), request.owner.clone());
     }
-    let Plan { changes, items } = match manager.read_scoped(by, |seen| plan(seen, &request)) {
-        Ok(plan) => plan,
+    let planned = manager.read_scoped(by, |seen| plan(seen, &request));
+    let (Plan { changes, items }, field_warnings) = match planned
+        .and_then(|plan| Ok((plan, check_fields(manager, by, &request)?)))
+    {
+        Ok(checked) => checked,
         Err(fault) => return Ok(v1::ServicesApplied { fault: Some(fault), ..Default::default() }),
     };
     let is_done = request.dry_run || changes.is_empty();
     manager.check_together(by, vec![Command::ApplyServices { changes }])?;
     if is_done {
-        return Ok(v1::ServicesApplied { items, ..Default::default() });
+        return Ok(answer(items, field_warnings));
     }
     let grants: Vec<_> = request.services.iter().flat_map(|it| it.grants.clone()).collect();
     let write = async |grants: Vec<v1::GrantInput>| {
@@ -58,14 +61,44 @@ pub(super) async fn apply(
         };
         manager.propose_from_state(by, command).await
     };
-    let ((mut items, done), _) = with_fields(manager, by, &grants, write).await?;
-    manager.read_scoped(by, |seen| {
-        for item in items.iter_mut().filter(|item| !item.differences.is_empty()) {
-            item.warnings =
-                named(seen, &item.name).map(|it| warnings(seen.state, it)).unwrap_or_default();
+    let ((items, done), _) = with_fields(manager, by, &grants, write).await?;
+    Ok(v1::ServicesApplied {
+        revision: Some(revision_out(done.revision)),
+        ..answer(items, field_warnings)
+    })
+}
+
+fn answer(mut items: Vec<Item>, field_warnings: Vec<Vec<String>>) -> v1::ServicesApplied {
+    for (item, warnings) in items.iter_mut().zip(field_warnings) {
+        item.warnings.extend(warnings);
+    }
+    v1::ServicesApplied { items, ..Default::default() }
+}
+
+/// Renders the new fields without storing them. Returns the warnings for each service.
+fn check_fields(
+    manager: &Manager,
+    by: &By,
+    request: &v1::ApplyServicesRequest,
+) -> Result<Vec<Vec<String>>, Fault> {
+    let mut all = Vec::new();
+    for (service, wanted) in (0..).zip(&request.services) {
+        let mut found = Vec::new();
+        for (place, grant) in (0..).zip(&wanted.grants) {
+            let Some(key) = &grant.field else { continue };
+            let fault =
+                |why: Status| Fault { service, grant: Some(place), why: why.message().to_owned() };
+            if let FieldPlan::New { template, warnings } =
+                plan_field(manager, by, grant, key).map_err(fault)?
+            {
+                let checked = manager.check_together(by, vec![Command::WriteTemplate(template)]);
+                checked.map_err(|refused| fault(refused.into()))?;
+                found.extend(warnings);
+            }
         }
-    });
-    Ok(v1::ServicesApplied { items, revision: Some(revision_out(done.revision)), fault: None })
+        all.push(found);
+    }
+    Ok(all)
 }
 
 fn named<'a>(seen: ScopedState<'a>, name: &str) -> Option<&'a Service> {
@@ -145,6 +178,7 @@ impl Plan {
             Some(service) => (service.id, service.index),
             None => (ServiceId::from_entropy(entropy()?), 0),
         };
+        let warnings = warnings(seen.state, &name, &spec);
         let change = ServiceChange { id, name: name.clone(), expected, spec: Some(spec) };
         let mut changes = service_changes(seen.state, &change);
         if known.is_none() {
@@ -169,8 +203,8 @@ impl Plan {
         self.items.push(Item {
             name: wanted.name.clone(),
             change: word.to_owned(),
+            warnings: if differences.is_empty() { Vec::new() } else { warnings },
             differences,
-            warnings: Vec::new(),
         });
         Ok(())
     }

@@ -417,7 +417,9 @@ fn changed<A: Action>(
 ) -> Reply<v1::ServiceChanged> {
     let (name, warnings) = manager.view(by, |state| {
         let service = state.services().get(&id);
-        let warnings = service.map(|service| warnings(state, service)).unwrap_or_default();
+        let warnings = service
+            .map(|service| warnings(state, &service.name, &service.spec.request()))
+            .unwrap_or_default();
         (service.map(|s| s.name.to_string()), warnings)
     });
     Ok(v1::ServiceChanged {
@@ -428,59 +430,55 @@ fn changed<A: Action>(
     })
 }
 
-pub(super) fn warnings(state: &State, service: &Service) -> Vec<String> {
+pub(super) fn warnings(state: &State, name: &ServiceName, spec: &ServiceRequest) -> Vec<String> {
     let unmet = || {
-        let constraint = state.unmet_constraint(service)?;
+        let constraint = state.unmet_constraint(&spec.constraints)?;
         Some(format!(
-            "no node meets the constraint {constraint}, so service {} cannot start yet; see 'keyhole node ls'",
-            service.name
+            "no node meets the constraint {constraint}, so service {name} cannot start yet; see 'keyhole node ls'",
         ))
     };
-    let nowhere = unmeetable(service).or_else(|| other_case(state, service)).or_else(unmet);
-    unconstrained(state, service).into_iter().chain(nowhere).collect()
+    let nowhere = unmeetable(name, spec).or_else(|| other_case(state, name, spec)).or_else(unmet);
+    unconstrained(state, name, spec).into_iter().chain(nowhere).collect()
 }
 
 /// People write two constraints for two machines, but a node has to meet all of them.
-fn unmeetable(service: &Service) -> Option<String> {
-    let all = &service.spec.constraints;
+fn unmeetable(name: &ServiceName, spec: &ServiceRequest) -> Option<String> {
+    let all = &spec.constraints;
     let (first, second) =
         all.iter().find_map(|first| Some((first, all.iter().find(|it| first.excludes(it))?)))?;
     Some(format!(
-        "no node meets both {first} and {second}, so service {} runs nowhere; for either of them, write '{}'",
-        service.name,
+        "no node meets both {first} and {second}, so service {name} runs nowhere; for either of them, write '{}'",
         first.or(second)
     ))
 }
 
 /// Below cluster level 1, constraints compare host names with their case, but people do not expect
 /// this.
-fn other_case(state: &State, service: &Service) -> Option<String> {
-    let constraints = service.spec.constraints.iter().filter(|_| state.level() < 1);
+fn other_case(state: &State, name: &ServiceName, spec: &ServiceRequest) -> Option<String> {
+    let constraints = spec.constraints.iter().filter(|_| state.level() < 1);
     let mut hostnames = constraints.filter_map(|constraint| constraint.hostname());
     hostnames.find_map(|wanted| {
         let same = |node: &&Node| node.hostname.eq_ignore_ascii_case(wanted);
         let node = state.nodes().values().filter(same).find(|node| node.hostname != wanted)?;
         Some(format!(
-            "the constraint of service {} names {wanted}, but the node is called {}, and upper and lower case make a \
+            "the constraint of service {name} names {wanted}, but the node is called {}, and upper and lower case make a \
              difference until cluster level 1; write {} instead",
-            service.name, node.hostname, node.hostname
+            node.hostname, node.hostname
         ))
     })
 }
 
-fn unconstrained(state: &State, service: &Service) -> Option<String> {
-    let open = service.spec.is_unconstrained() && !service.spec.grants.is_empty();
+fn unconstrained(state: &State, name: &ServiceName, spec: &ServiceRequest) -> Option<String> {
+    let open = spec.constraints.is_empty() && spec.pods.is_empty() && !spec.grants.is_empty();
     let setting = state.cluster().map(|cluster| cluster.unconstrained)?;
     open.then(|| match setting {
         UnconstrainedPolicy::Allow => format!(
-            "service {} has no constraint: any node of the cluster may run it and read its secrets; \
+            "service {name} has no constraint: any node of the cluster may run it and read its secrets; \
              add --constraint to name the nodes",
-            service.name
-        ),
+            ),
         UnconstrainedPolicy::Deny => format!(
-            "service {} has no constraint, so no node may run it (unconstrained=deny); add --constraint",
-            service.name
-        ),
+            "service {name} has no constraint, so no node may run it (unconstrained=deny); add --constraint",
+            ),
     })
 }
 

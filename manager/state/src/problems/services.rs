@@ -118,7 +118,7 @@ impl List<'_> {
         });
         idle.sort_by_key(|service| Reverse(service.index));
         for service in idle.into_iter().take(MAX_COMPARED_SERVICES) {
-            if let Some(constraint) = seen.state.unmet_constraint(service) {
+            if let Some(constraint) = seen.state.unmet_constraint(&service.spec.constraints) {
                 let text = format!("no node meets its constraint {constraint}");
                 self.add(Problem::new(
                     ProblemKind::NoNode,
