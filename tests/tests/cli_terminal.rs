@@ -392,6 +392,10 @@ fn commands_that_take_files_from_running_tasks_ask_first() {
     let _without_files = machine.task("empty");
     let node = cluster.ok(["node", "ls", "--format", "{{.Hostname}}"]);
     let drain = format!("node update --availability drain {}", node.trim());
+    machine.update("web", &["--label-add", "keyhole.file=shop"]);
+    let file = cluster.ground().folder().join("services.toml");
+    std::fs::write(&file, "name = 'shop'\n[services.other]").unwrap();
+    let prune = format!("service apply --prune -f {}", file.display());
     let deny = "cluster update --unconstrained deny";
     let of_web = "1 task of service web loses its files now. Continue? [y/N] ";
     let of_node = format!("1 task on node {} loses its files now. Continue? [y/N] ", node.trim());
@@ -401,9 +405,12 @@ fn commands_that_take_files_from_running_tasks_ask_first() {
             + &cluster.ok(["cluster", "status", "--format", "{{.Unconstrained}}"])
     };
     let before = settings();
-    for (words, question) in
-        [("service rm web idle web", of_web), (&drain, of_node.as_str()), (deny, of_web)]
-    {
+    for (words, question) in [
+        ("service rm web idle web", of_web),
+        (&drain, of_node.as_str()),
+        (deny, of_web),
+        (&prune, of_web),
+    ] {
         for answer in ["\n", "n\n", "yess\n", "\x04"] {
             let (shown, done) = asked(cluster, words, answer);
             assert!(!done && shown.contains(question), "{words}: {shown}");

@@ -7,11 +7,13 @@ use clap::Args;
 use keyhole_proto::v1;
 
 use super::file::{self, ServiceFile};
+use super::losing_files;
 use crate::client::manager::{ManagerClient, about, object};
 use crate::commands::secret::WaitOptions;
 use crate::options::global::GlobalOptions;
 use crate::terminal::console::Console;
 use crate::terminal::failure::Failure;
+use crate::terminal::prompt::confirm;
 
 /// All changes travel in one command.
 const MAX_FILE_BYTES: usize = 1 << 20;
@@ -25,6 +27,9 @@ pub(crate) struct ServiceApplyArgs {
     /// Remove the services that this file has made, and no longer has; the file needs a name
     #[arg(long)]
     prune: bool,
+    /// Do not ask before pruning a service with running tasks
+    #[arg(long, requires = "prune")]
+    force: bool,
     /// Only show the difference
     #[arg(long, conflicts_with = "wait")]
     dry_run: bool,
@@ -56,6 +61,9 @@ impl ServiceApplyArgs {
         }
         let request =
             v1::ApplyServicesRequest { services, owner, prune: self.prune, dry_run: self.dry_run };
+        if self.prune && !self.force && !self.dry_run && console.can_ask() {
+            confirm_removals(&mut manager, &request, console).await?;
+        }
         let v1::ServicesApplied { items, revision, fault } =
             manager.api.apply_services(request).await?.into_inner();
         if let Some(v1::services_applied::Fault { service, grant, why }) = fault {
@@ -96,6 +104,21 @@ impl ServiceApplyArgs {
         }
         file::parse(&bytes).map_err(|why| Failure::new(format!("{name}, {why}")))
     }
+}
+
+async fn confirm_removals(
+    manager: &mut ManagerClient,
+    request: &v1::ApplyServicesRequest,
+    console: &mut Console,
+) -> Result<(), Failure> {
+    let dry_run = v1::ApplyServicesRequest { dry_run: true, ..request.clone() };
+    let mut removed = Vec::new();
+    for item in manager.api.apply_services(dry_run).await?.into_inner().items {
+        if item.change == "removed" {
+            removed.push(manager.api.inspect_service(object(&item.name)).await?.into_inner());
+        }
+    }
+    losing_files(&removed).map_or(Ok(()), |loss| confirm(console, &loss))
 }
 
 impl ServiceExportArgs {
