@@ -67,7 +67,12 @@ pub struct PodPatternError(String);
 impl PodPattern {
     /// Whether the pattern names this pod.
     pub fn admits(&self, pod: &Pod) -> bool {
-        matches(&self.namespace, &pod.namespace) && matches(&self.account, &pod.account)
+        self.admits_namespace(&pod.namespace) && matches(&self.account, &pod.account)
+    }
+
+    /// Whether the pattern names some pods of this namespace.
+    pub fn admits_namespace(&self, namespace: &str) -> bool {
+        matches(&self.namespace, namespace)
     }
 }
 

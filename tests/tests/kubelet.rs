@@ -417,3 +417,25 @@ fn the_status_says_when_kubernetes_refuses_the_manager_and_no_pod_is_admitted() 
     kubelet.api.objects().is_forbidden = false;
     kubelet.machine.until("the status to forget it", || !status().contains("Kubernetes"));
 }
+
+#[test]
+#[ignore = "needs root"]
+fn one_volume_gives_each_namespace_its_own_service() {
+    let kubelet = Kubelet::start();
+    kubelet.machine.secret("test-pw", "for staging");
+    let create = "service create staging-web --secret source=test-pw,target=pw --pods */web";
+    kubelet.machine.cluster.ok(create.split(' '));
+    let refusal = kubelet.publish("1", "web", "staging/web").unwrap_err();
+    assert!(
+        refusal.message().contains("$(NAMESPACE)") && !refusal.message().contains("--pods-add"),
+        "{refusal}"
+    );
+    assert_refused(
+        kubelet.publish("2", "$(NAMESPACE)-web", "shop/web"),
+        Code::NotFound,
+        "shop-web",
+    );
+    kubelet.publish("3", "$(NAMESPACE)-web", "staging/web").unwrap();
+    let (container, pw) = kubelet.container("3", "3");
+    assert_eq!(container.text(&pw).unwrap(), "for staging");
+}

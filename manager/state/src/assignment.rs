@@ -80,7 +80,7 @@ impl State {
         };
         let refusal = self
             .refusal(service, node)
-            .or_else(|| pod_refusal(service, node, task.pod.as_ref()))
+            .or_else(|| pod_refusal(service, node, task.pod.as_ref(), self.level))
             .or_else(|| task.waits_for_node.then(|| PAUSED.to_owned()));
         refusal.map_or(TaskStanding::Admitted, TaskStanding::Rejected)
     }
@@ -230,7 +230,7 @@ impl State {
 }
 
 /// Why a task may not have a service, because it is a pod or because it is none.
-fn pod_refusal(service: &Service, node: &Node, pod: Option<&Pod>) -> Option<String> {
+fn pod_refusal(service: &Service, node: &Node, pod: Option<&Pod>, level: u32) -> Option<String> {
     let Service { name, spec, .. } = service;
     let Some(pod) = pod else {
         return (!spec.pods.is_empty())
@@ -238,6 +238,17 @@ fn pod_refusal(service: &Service, node: &Node, pod: Option<&Pod>) -> Option<Stri
     };
     if node.level < 2 {
         return Some(format!("the keyhole on node {} is too old for pods", node.hostname));
+    }
+    let namespace = &pod.namespace;
+    // The reason is stored with the task, so its text depends on the level.
+    if level >= 3
+        && !spec.pods.is_empty()
+        && !spec.pods.iter().any(|pattern| pattern.admits_namespace(namespace))
+    {
+        return Some(format!(
+            "service {name} belongs to another namespace than {namespace}; create a service with its own secrets for each \
+             namespace, and write 'service: $(NAMESPACE)-NAME' in the volume"
+        ));
     }
     let account = pod.full_account();
     (!spec.pods.iter().any(|pattern| pattern.admits(pod))).then(|| {

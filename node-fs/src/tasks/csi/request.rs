@@ -17,6 +17,8 @@ use crate::cluster::agent::PodToken;
 /// The attributes that the kubelet adds begin with this.
 const KUBELETS: &str = "csi.storage.k8s.io/";
 const TOKENS: &str = "csi.storage.k8s.io/serviceAccount.tokens";
+/// In the attribute `service`, this stands for the pod's namespace. No service can have it in its name.
+const NAMESPACE: &str = "$(NAMESPACE)";
 /// A manager takes no longer path.
 const MAX_PATH_BYTES: usize = 4096;
 
@@ -52,6 +54,7 @@ impl PodVolume {
         if !target.iter().any(|folder| *folder == *pod.uid) {
             return Err(format!("the token is of pod {pod}, and the volume is of another one"));
         }
+        let service = service.replace(NAMESPACE, &pod.namespace);
         Ok(Self { service, target, pod, token })
     }
 }
