@@ -32,7 +32,9 @@ def install(cluster: Cluster) -> None:
     managers = ",".join(f"keyhole-manager-{n}.keyhole-manager.keyhole.svc.cluster.local:7070" for n in range(3))
     cluster.run("umask 077; keyhole operator create tests --role admin --out tests.toml")
     cluster.run(f"keyhole context create tests --from tests.toml --managers {managers} && keyhole context use tests")
-    cluster.run("kubectl delete pod -n shop job --now && keyhole service rm --force job")
+    cluster.run("kubectl delete pod -n shop job web --now && keyhole service rm --force job")
+    # The other scenes mount at /run/secrets itself, which has to keep working.
+    cluster.start_pod("web")
     cluster.await_managers()
 
 
