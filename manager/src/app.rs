@@ -49,6 +49,7 @@ use crate::background::audit_head::{keep_noted, note};
 use crate::background::certificate::keep_renewed;
 use crate::background::contact::log_contact;
 use crate::background::kubernetes::follow_kubernetes;
+use crate::background::kubernetes_problems::survey_kubernetes;
 use crate::background::next_start::{StartCheck, watch_next_start};
 use crate::background::quorum::watch_quorum;
 use crate::background::rollouts::lead_rollouts;
@@ -246,6 +247,7 @@ async fn start_unlocked(
         check,
     ));
     tasks.spawn(keep_noted(manager.clone(), Authorized::of_member(manager.own.member)));
+    tasks.spawn(survey_kubernetes(manager.clone(), Authorized::of_member(manager.own.member)));
     tasks.spawn(follow_kubernetes(manager.clone(), Authorized::of_member(manager.own.member)));
     tasks.spawn(lead_rollouts(manager.clone(), Authorized::of_member(manager.own.member)));
     tasks.spawn(keep_membership(replica.clone()));

@@ -5,6 +5,7 @@
 
 mod https;
 mod pods;
+mod survey;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -92,8 +93,9 @@ struct ReviewUser {
 #[derive(Debug)]
 pub(crate) struct KubernetesApi {
     server: ApiServer,
-    namespace: String,
-    name: String,
+    pub(crate) namespace: String,
+    /// The names of the chart's objects begin with this.
+    pub(crate) name: String,
 }
 
 impl KubernetesApi {

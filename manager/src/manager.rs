@@ -83,6 +83,8 @@ pub struct Manager {
     pub(crate) kubernetes: Option<KubernetesApi>,
     /// Why this manager cannot do the leader's work in Kubernetes.
     pub(crate) kubernetes_trouble: Mutex<Option<String>>,
+    /// What this manager has found in Kubernetes while it leads.
+    pub(crate) kubernetes_problems: Mutex<Vec<Problem>>,
     /// Why this manager would not unlock itself, although it has a program for that.
     pub(crate) unlock_trouble: Mutex<Option<String>>,
     /// What the last check of this manager's own machine has found.
@@ -143,6 +145,7 @@ impl Manager {
         Self {
             kubernetes,
             kubernetes_trouble: Mutex::default(),
+            kubernetes_problems: Mutex::default(),
             unlock_trouble: Mutex::default(),
             own_problems: Mutex::default(),
             has_unlock_program: AtomicBool::new(false),

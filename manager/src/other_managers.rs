@@ -158,6 +158,11 @@ impl ClusterSessions {
         all.filter(|(_, why)| !why.is_empty())
     }
 
+    /// What the leader has found in Kubernetes.
+    pub(crate) fn kubernetes_problems(&self) -> impl Iterator<Item = &v1::Problem> {
+        self.said.values().flat_map(|said| &said.kubernetes_problems)
+    }
+
     /// What the managers cannot do in Kubernetes, by their own reports.
     pub(crate) fn kubernetes_troubles(&self) -> impl Iterator<Item = (u64, &str)> {
         let all =
@@ -331,6 +336,13 @@ fn of_itself(manager: &Manager) -> v1::SessionsReply {
         audit_waits,
         slow_disk,
         kubernetes_trouble: manager.kubernetes_trouble.lock().clone().unwrap_or_default(),
+        kubernetes_problems: manager
+            .kubernetes_problems
+            .lock()
+            .iter()
+            .cloned()
+            .map(problem_out)
+            .collect(),
         unlock_trouble: manager.unlock_trouble.lock().clone().unwrap_or_default(),
         problems: manager.own_problems.lock().iter().cloned().map(problem_out).collect(),
         has_unlock_program: Some(manager.has_unlock_program.load(Ordering::Relaxed)),

@@ -127,6 +127,10 @@ impl ApiObjects {
                 let status = body["spec"]["token"].as_str().and_then(review);
                 (201, json!({"status": status.unwrap_or(json!({"error": "invalid signature"}))}))
             }
+            "GET /apis/apps/v1/namespaces/keyhole/daemonsets/keyhole-node" => (200, json!({})),
+            "POST /apis/authorization.k8s.io/v1/selfsubjectaccessreviews" => {
+                (201, json!({"status": {"allowed": true}}))
+            }
             "GET /api/v1/nodes" => {
                 let items = self.machines.iter().map(|uid| json!({"metadata": {"uid": uid}}));
                 (200, json!({"items": items.collect::<Value>()}))

@@ -57,14 +57,8 @@ impl KubernetesApi {
 
     /// A refused eviction does not tell this: an admission webhook refuses with the same status as RBAC.
     pub(crate) async fn may_evict(&self, namespace: &str) -> Result<bool, ApiError> {
-        let review = json!({
-            "apiVersion": "authorization.k8s.io/v1",
-            "kind": "SelfSubjectAccessReview",
-            "spec": {"resourceAttributes": {"namespace": namespace, "verb": "create", "resource": "pods", "subresource": "eviction"}},
-        });
-        let path = "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews";
-        let answer = self.server.call(Method::POST, path, Some(&review)).await?;
-        answer["status"]["allowed"].as_bool().ok_or(ApiError::Unreadable)
+        let eviction = json!({"namespace": namespace, "verb": "create", "resource": "pods", "subresource": "eviction"});
+        self.is_allowed(&eviction).await
     }
 
     pub(crate) async fn evict(&self, pod: &Pod) -> Result<(), ApiError> {

@@ -118,6 +118,9 @@ impl List<'_> {
             let kind = if facts.can_change { ProblemKind::Cluster } else { ProblemKind::NoQuorum };
             self.add(Problem::new(kind, "", &facts.health, "keyhole manager ls"));
         }
+        for problem in self.facts.kubernetes.iter().flatten() {
+            self.add(problem.clone());
+        }
         for manager in &facts.managers {
             if let Some(Absence { since }) = manager.away {
                 // A locked manager does not listen on its port.

@@ -40,6 +40,9 @@ rules:
   # Kubernetes cannot limit `create` to a name.
   - {apiGroups: [""], resources: [configmaps], verbs: [create]}
   - {apiGroups: [""], resources: [configmaps], resourceNames: [keyhole-ca], verbs: [get, update]}
+  # For `keyhole status`: which machines should have a node.
+  - {apiGroups: [apps], resources: [daemonsets], resourceNames: [keyhole-node], verbs: [get]}
+  - {apiGroups: [""], resources: [pods], verbs: [list]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding

@@ -67,6 +67,12 @@ pub(crate) async fn list<A: Action>(
         has_unsandboxed_rotator: sessions.has_unsandboxed_rotator(),
         ..ProblemFacts::default()
     };
+    if manager.kubernetes.is_some() {
+        let found = sessions.kubernetes_problems().map(|found| {
+            Problem::new(ProblemKind::Cluster, &found.name, &found.text, &found.command)
+        });
+        facts.kubernetes = Some(found.collect());
+    }
     if is_current {
         facts.rollouts = rollouts::problems(manager, by, viewer.scope).await;
     }

@@ -17,6 +17,8 @@ pub struct ProblemFacts {
     pub now: Timestamp,
     /// `None` if the caller may not see the cluster as a whole.
     pub cluster: Option<ClusterFacts>,
+    /// What the leader has found in Kubernetes. `None` outside Kubernetes.
+    pub kubernetes: Option<Vec<Problem>>,
     /// How each node has answered.
     pub nodes: BTreeMap<NodeId, NodeAnswer>,
     /// The running tasks that see no files.

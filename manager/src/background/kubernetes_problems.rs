@@ -1,0 +1,95 @@
+//! The leader reports machines without a node, and rights that the managers do not have in Kubernetes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use keyhole_state::problems::{Problem, ProblemKind};
+use tokio::time::{Instant, sleep};
+
+use crate::authz::{Authorized, OwnWork};
+use crate::kubernetes::{ApiError, KubernetesApi};
+use crate::manager::Manager;
+
+const SURVEY_INTERVAL: Duration = Duration::from_secs(15);
+/// A new machine needs some time to pull the image and join, and a chart to create all of its objects.
+const GRACE_PERIOD: Duration = Duration::from_secs(45);
+const MAX_LISTED_MACHINES: usize = 100;
+
+/// Does nothing outside Kubernetes.
+pub(crate) async fn survey_kubernetes(manager: Arc<Manager>, by: Authorized<OwnWork>) {
+    let Some(api) = &manager.kubernetes else { return };
+    let mut first_seen = BTreeMap::<_, Instant>::new();
+    loop {
+        let mut problems = Vec::new();
+        if manager.own_replica(&by).status().is_leader {
+            problems = survey(&manager, &by, api).await;
+        }
+        first_seen.retain(|known, _| problems.iter().any(|problem| key(problem) == *known));
+        problems.retain(|problem| {
+            first_seen.entry(key(problem)).or_insert_with(Instant::now).elapsed() >= GRACE_PERIOD
+        });
+        *manager.kubernetes_problems.lock() = problems;
+        sleep(SURVEY_INTERVAL).await;
+    }
+}
+
+/// What identifies a problem. Its text may have a count that changes.
+fn key(problem: &Problem) -> (String, String) {
+    (problem.name.clone(), problem.command.clone())
+}
+
+async fn survey(manager: &Manager, by: &Authorized<OwnWork>, api: &KubernetesApi) -> Vec<Problem> {
+    let (joined, namespaces) = manager.view(by, |state| {
+        let nodes = state.nodes().values().filter(|node| !node.machine.is_empty());
+        let running = state.tasks().values().filter(|task| task.end.is_none());
+        (
+            nodes.map(|node| node.hostname.clone()).collect(),
+            running.filter_map(|task| Some(task.pod.as_ref()?.namespace.clone())).collect(),
+        )
+    });
+    let mut problems = Vec::new();
+    let mut failures = Vec::new();
+    match missing_nodes(api, &joined).await {
+        Ok(found) => problems = found,
+        Err(error) => failures.push(format!("cannot tell which machines need a node: {error}")),
+    }
+    match api.missing_rights(&namespaces).await {
+        Ok(rights) if rights.is_empty() => {}
+        Ok(rights) => {
+            failures.push(format!("Kubernetes does not let Keyhole {}", rights.join(", or ")))
+        }
+        Err(error) => failures.push(format!("cannot check Keyhole's rights: {error}")),
+    }
+    if !failures.is_empty() {
+        let KubernetesApi { namespace, name, .. } = api;
+        let text = format!("{}; compare with the chart", failures.join("; "));
+        let command = format!("kubectl describe -n {namespace} clusterrole,role {name}-manager");
+        problems.push(Problem::new(ProblemKind::Cluster, "", text, command));
+    }
+    problems
+}
+
+/// A node that has joined and is offline now has its own line in the status.
+async fn missing_nodes(
+    api: &KubernetesApi,
+    joined: &BTreeSet<String>,
+) -> Result<Vec<Problem>, ApiError> {
+    let KubernetesApi { namespace, name, .. } = api;
+    let pods = api.node_pods(joined.len()).await?;
+    let mut problems = Vec::new();
+    if pods.missing > 0 {
+        let text = format!(
+            "Kubernetes has not created the node's pod on {} of its machines",
+            pods.missing
+        );
+        let command = format!("kubectl describe -n {namespace} daemonset {name}-node");
+        problems.push(Problem::new(ProblemKind::Cluster, "", text, command));
+    }
+    for machine in pods.machines.difference(joined).take(MAX_LISTED_MACHINES) {
+        let text = "has no Keyhole node, so its pods get no secrets";
+        let command = format!("kubectl events -n {namespace} --types=Warning");
+        problems.push(Problem::new(ProblemKind::Cluster, machine, text, command));
+    }
+    Ok(problems)
+}
