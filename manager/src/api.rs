@@ -9,5 +9,6 @@ pub mod listen;
 pub(crate) mod metrics;
 pub mod operator;
 mod peers;
+mod pod_login;
 
 pub(crate) use peers::PeerApi;

@@ -191,7 +191,8 @@ pub mod act {
             EndTask "task.end",
             Report "dispatch.report";
         Stranger, true:
-            Join "node.join";
+            Join "node.join",
+            LogIn "operator.log-in";
         Stranger, false:
             GetRootCa "ca.root";
         RenewalCaller, true:

@@ -439,3 +439,35 @@ fn one_volume_gives_each_namespace_its_own_service() {
     let (container, pw) = kubelet.container("3", "3");
     assert_eq!(container.text(&pw).unwrap(), "for staging");
 }
+
+#[test]
+#[ignore = "needs root"]
+fn a_pod_logs_in_as_the_operator_of_its_service_account() {
+    let kubelet = Kubelet::start();
+    let cluster = &kubelet.machine.cluster;
+    let directory = cluster.ground().folder();
+    let record = kubelet.api.objects().config_map.clone().unwrap();
+    fs::write(directory.join("pod.crt"), record["data"]["ca.crt"].as_str().unwrap()).unwrap();
+    let as_pod = |token: &str, words: &str| {
+        fs::write(directory.join("pod.token"), token).unwrap();
+        let mut command = std::process::Command::new(keyhole_tests::keyhole_binary());
+        let options =
+            format!("-H tcp://{} --ca pod.crt --pod-token pod.token {words}", cluster.address());
+        command.args(options.split(' ')).current_dir(directory);
+        let ran = keyhole_tests::run(command, b"");
+        if ran.code == 0 { Ok(ran.stdout) } else { Err(ran.stderr) }
+    };
+    cluster.ok("operator create ci --role auditor --pods ci/deploy".split(' '));
+    let own = token("ci/deploy", "1", "one");
+    assert_eq!(as_pod(&own, "secret ls --format {{.Name}}").unwrap(), "pw\n");
+    assert!(!cluster.keyhole(["status"]).stdout.contains("operator"));
+    for (token, words, why) in [
+        (&own, "service rm --force web", "auditor"),
+        (&own.replace(SIGNATURE, "forged"), "secret ls", "does not accept the token"),
+        (&token("shop/deploy", "1", "one"), "secret ls", "is no operator"),
+    ] {
+        assert!(as_pod(token, words).unwrap_err().contains(why), "{why}");
+    }
+    cluster.ok("operator create all --role admin --pods ci/*".split(' '));
+    assert!(as_pod(&own, "secret ls").unwrap_err().contains("several operators"));
+}

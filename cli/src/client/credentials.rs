@@ -2,9 +2,12 @@
 
 use std::path::{Path, PathBuf};
 
+use keyhole_proto::v1::LogInRequest;
+use keyhole_proto::v1::ca_client::CaClient;
 use keyhole_secmem::SecretBytes;
 use keyhole_wire::pem;
-use keyhole_wire::tls::{Identity, IdentityError, LiveTls};
+use keyhole_wire::tls::certificate::key_and_csr;
+use keyhole_wire::tls::{Identity, IdentityError, LiveTls, connect};
 use zeroize::Zeroizing;
 
 use crate::options::global::GlobalOptions;
@@ -22,6 +25,28 @@ pub(crate) fn load(global: &GlobalOptions) -> Result<LiveTls, Failure> {
         error => unusable(cert_file, error),
     })?;
     LiveTls::new(Some(identity), roots).map_err(Failure::new)
+}
+
+/// Exchanges the token of a pod for a certificate. Its key is never written anywhere.
+pub(crate) async fn log_in(
+    global: &GlobalOptions,
+    address: &str,
+    token_file: &Path,
+) -> Result<LiveTls, Failure> {
+    let mut roots = certificates(needed("ca", &global.ca)?)?;
+    expect_file("pod-token", token_file)?;
+    let token = String::from_utf8_lossy(text(token_file)?.trim_ascii()).into_owned();
+    let anonymous = LiveTls::new(None, roots.clone()).map_err(Failure::new)?;
+    let (channel, _) = connect(address, &anonymous)
+        .await
+        .map_err(|error| Failure::new(format!("cannot reach the manager at tcp://{error}")))?;
+    let (key, csr) = key_and_csr().map_err(Failure::new)?;
+    let issued =
+        CaClient::new(channel).log_in(LogInRequest { token, csr: csr.into() }).await?.into_inner();
+    roots.extend(issued.roots.into_iter().map(Vec::from));
+    let chain = issued.chain.into_iter().map(Vec::from).collect();
+    LiveTls::new(Some(Identity::new(chain, key).map_err(Failure::new)?), roots)
+        .map_err(Failure::new)
 }
 
 fn needed<'a>(option: &str, path: &'a Option<PathBuf>) -> Result<&'a Path, Failure> {

@@ -62,7 +62,10 @@ impl ManagerClient {
             None => (over_unix(Path::new(host::MANAGER_SOCKET)).await?, None),
             Some(ManagerAddress::Unix(path)) => (over_unix(path).await?, None),
             Some(ManagerAddress::Tcp(address)) => {
-                let live = credentials::load(global)?;
+                let live = match &global.pod_token {
+                    Some(file) => credentials::log_in(global, address, file).await?,
+                    None => credentials::load(global)?,
+                };
                 let (channel, exporter) = tls::connect(address, &live).await.map_err(|error| {
                     Failure::new(format!("cannot reach the manager at tcp://{error}"))
                 })?;

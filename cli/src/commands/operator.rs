@@ -114,8 +114,11 @@ pub(crate) struct OperatorCreateArgs {
     #[arg(long, value_name = "TIME", default_value = "90d", value_parser = humantime::parse_duration)]
     expiry: Duration,
     /// New file for the certificate and key; - for standard output
-    #[arg(long, value_name = "FILE")]
-    out: PathBuf,
+    #[arg(long, value_name = "FILE", required_unless_present = "pods")]
+    out: Option<PathBuf>,
+    /// Let the pods of this service account log in with their tokens, instead of a key
+    #[arg(long, value_name = "NAMESPACE/ACCOUNT", conflicts_with_all = ["out", "expiry"])]
+    pods: Option<String>,
 }
 
 /// Arguments of `keyhole operator inspect`.
@@ -163,23 +166,30 @@ impl OperatorCreateArgs {
             Role::Backup => v1::OperatorRole::Backup,
         };
         let mut manager = ManagerClient::connect(global).await?;
-        let is_piped = self.out.as_os_str() == "-";
-        if is_piped && std::io::IsTerminal::is_terminal(&std::io::stdout()) {
-            return Err(Failure::usage(
-                "--out - would show the operator's key at a terminal: send the output to a file",
-            ));
-        }
-        let file = (!is_piped).then(|| NewFile::create(&self.out)).transpose()?;
-        let (key, csr) = key_and_csr().map_err(Failure::new)?;
-        let request = v1::CreateOperatorRequest {
+        let mut request = v1::CreateOperatorRequest {
             name: self.name.clone(),
             role: role.into(),
             secrets: self.secrets,
             services: self.services,
             seconds: self.expiry.as_secs(),
-            csr: csr.into(),
+            csr: Default::default(),
+            pods: self.pods,
             recipients: self.recipient,
         };
+        let Some(out) = self.out else {
+            manager.require_level(3, "--pods").await?;
+            let created = manager.api.create_operator(request).await.map_err(about(&self.name))?;
+            return console.line(&created.into_inner().operator.unwrap_or_default().id);
+        };
+        let is_piped = out.as_os_str() == "-";
+        if is_piped && std::io::IsTerminal::is_terminal(&std::io::stdout()) {
+            return Err(Failure::usage(
+                "--out - would show the operator's key at a terminal: send the output to a file",
+            ));
+        }
+        let file = (!is_piped).then(|| NewFile::create(&out)).transpose()?;
+        let (key, csr) = key_and_csr().map_err(Failure::new)?;
+        request.csr = csr.into();
         let made = manager.api.create_operator(request).await;
         let made = made.map_err(about(&self.name))?.into_inner();
         let bundle = CredentialBundle::new(&made, &key);
@@ -193,8 +203,8 @@ impl OperatorCreateArgs {
         file.keep();
         console.hint(&format!(
             "{} has the operator's key. The operator imports it with 'keyhole context create NAME --from {}'.",
-            self.out.display(),
-            self.out.display()
+            out.display(),
+            out.display()
         ));
         console.line(&made.operator.unwrap_or_default().id)
     }
@@ -276,7 +286,14 @@ fn row(operator: &v1::OperatorInfo, now: u64) -> Datum {
         ("Role", role_word(operator.role()).into()),
         ("Secrets", cell(&patterns(&operator.secrets))),
         ("Services", cell(&patterns(&operator.services))),
-        ("Expires", time::until(operator.expires_at, now).into()),
+        (
+            "Expires",
+            if operator.pods.is_some() {
+                "Never".into()
+            } else {
+                time::until(operator.expires_at, now).into()
+            },
+        ),
         ("CreatedAt", time::ago(operator.created_at, now).into()),
     ])
 }
@@ -307,6 +324,7 @@ fn datum(operator: &v1::OperatorInfo) -> Datum {
         ("ExpiresAt", Datum::time(operator.expires_at)),
         ("CertificateSeconds", operator.seconds.into()),
         ("Recipients", list(&operator.recipients)),
+        ("Pods", list(operator.pods.as_slice())),
     ])
 }
 
@@ -320,7 +338,10 @@ fn pretty(operator: &v1::OperatorInfo, now: u64) -> String {
         ("Services", patterns(&operator.services)),
         ("Created at", time::rfc3339(operator.created_at)),
         ("Certificates", format!("live {}", humantime::format_duration(lifetime))),
-        ("Newest", time::expiry(operator.expires_at, now)),
+        match &operator.pods {
+            Some(pods) => ("Pods", pods.clone()),
+            None => ("Newest", time::expiry(operator.expires_at, now)),
+        },
     ])
 }
 

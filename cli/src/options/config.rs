@@ -568,7 +568,7 @@ mod tests {
             (
                 "config = '/x'",
                 "o.toml, line 1: \"config\" is not an option or command; known here are host, context, context-dir, \
-                 cert, key, ca, node-socket, output, status, ui, secret, service, node, cluster, operator, context, \
+                 cert, key, ca, pod-token, node-socket, output, status, ui, secret, service, node, cluster, operator, context, \
                  manager, audit, run, task, rotator, docker, dev",
             ),
             (

@@ -50,6 +50,9 @@ pub(crate) struct GlobalOptions {
     /// CA certificate of the cluster (PEM)
     #[arg(long, global = true, value_name = "FILE")]
     pub(crate) ca: Option<PathBuf>,
+    /// Token of a pod in Kubernetes, instead of --cert and --key
+    #[arg(long, global = true, value_name = "FILE")]
+    pub(crate) pod_token: Option<PathBuf>,
     /// Socket of this machine's node
     #[arg(long, global = true, hide_env = true, env = "KEYHOLE_NODE_SOCKET", value_name = "PATH", default_value = NODE_SOCKET)]
     pub(crate) node_socket: PathBuf,

@@ -84,6 +84,7 @@ fn operator(letter: char, name: &str) -> OperatorInfo {
         expires_at: THEN + 86_400_000_000_000,
         seconds: 86_400,
         recipients: Vec::new(),
+        pods: None,
     }
 }
 

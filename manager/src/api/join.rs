@@ -56,6 +56,11 @@ impl v1::ca_server::Ca for CaApi {
         join(&self.0, &by, request.into_inner(), level).await.map(Response::new)
     }
 
+    async fn log_in(&self, request: Request<v1::LogInRequest>) -> Reply<v1::Certificate> {
+        let by = self.0.authorize_latest::<act::LogIn, _>(&request).await?;
+        super::pod_login::log_in(&self.0, &by, request.get_ref()).await.map(Response::new)
+    }
+
     async fn renew(&self, request: Request<v1::RenewRequest>) -> Reply<v1::Certificate> {
         let mut by = self.0.authorize_or_catch_up::<act::Renew, _>(&request).await?;
         if by.subject().role() == Role::Node && self.0.view(&by, State::level) >= 2 {

@@ -5,7 +5,7 @@
 
 use keyhole_domain::NodeId;
 use keyhole_state::{Act, Node, Scope, State};
-use keyhole_wire::tls::{PeerIdentity, Role};
+use keyhole_wire::tls::{PeerIdentity, Role, key_id};
 use tonic::Code;
 
 use super::{Caller, LocalPeer};
@@ -108,7 +108,19 @@ fn remote_operator(
     let act = act.ok_or_else(|| denied("operators may not do this".to_owned()))?;
     let id = identity.id.parse().map_err(|_| no_certificate())?;
     let operator = state.admit_operator(id, act).map_err(|refused| denied(refused.to_string()))?;
-    if identity.public_key == operator.public_key {
+    if operator.pods.is_some() {
+        // No key is pinned, and a removed manager may have the key of a former root CA.
+        if state
+            .cluster()
+            .is_none_or(|cluster| key_id(&cluster.ca_certificate) != identity.authority)
+        {
+            return Err(Denial::new(
+                Code::Unauthenticated,
+                "the root CA has changed; log in again".to_owned(),
+            ));
+        }
+        Ok((id, operator.scope.clone()))
+    } else if identity.public_key == operator.public_key {
         Ok((id, operator.scope.clone()))
     } else {
         Err(denied(format!("the certificate of operator {} has another key", operator.name)))
@@ -413,11 +425,20 @@ mod tests {
             seconds: 60,
             not_after: u64::MAX,
             recipients: Vec::new(),
+            pods: None,
+        };
+        let for_pods = Operator {
+            id: id(4),
+            name: "ci".parse().unwrap(),
+            pods: "ci/*".parse().ok(),
+            ..operator.clone()
         };
         let mut state = State::default();
         let commands = [
             Command::Init(Box::new(fixture::init_cluster())),
             Command::CreateOperator(Box::new(operator)),
+            Command::RaiseLevel { level: 3, members: [1].into() },
+            Command::CreateOperator(Box::new(for_pods)),
         ];
         for (index, command) in (1..).zip(commands) {
             let actor = Actor::Local { uid: 0, gid: 0, pid: 1, login_uid: None };
@@ -452,6 +473,10 @@ mod tests {
         for (why, words) in [
             (refused(|one| one.public_key = [3; 32], look), "has another key"),
             (refused(|one| one.id = id(3).to_string(), look), "not known"),
+            (
+                refused(|one| (one.id, one.authority) = (id(4).to_string(), vec![9]), look),
+                "root CA",
+            ),
             (refused(|one| one.role = Role::Node, look), "is not an operator's"),
             (refused(|one| one.not_after = 1, look), "has expired"),
             (

@@ -51,6 +51,7 @@ fn needs(command: &Command) -> Option<(u32, String)> {
         Command::AskRotation { .. } | Command::RotateAtSource { .. } => {
             (1, "a rotation at the source")
         }
+        Command::CreateOperator(new) if new.pods.is_some() => (3, "an operator for pods"),
         Command::CreateOperator(new) => match new.role {
             Role::Rotator => (1, "the role rotator"),
             Role::Backup => (2, "the role backup"),

@@ -6,7 +6,7 @@
 
 use std::fmt;
 
-use keyhole_domain::{NodeId, OperatorName, Timestamp};
+use keyhole_domain::{NodeId, OperatorName, Pod, PodPattern, Timestamp};
 
 use crate::{Cluster, Outcome, Rejection, RowKey, Scope, State, apply::StateDelta};
 
@@ -64,6 +64,9 @@ pub struct Operator {
     pub not_after: u64,
     /// For whom the role [`Role::Backup`] may encrypt. Empty for other roles.
     pub recipients: Vec<String>,
+    /// The pods that log in as this operator with their tokens, from cluster level 3 on. Such an operator has no
+    /// lasting key or certificate, so `public_key` and `not_after` are zero.
+    pub pods: Option<PodPattern>,
 }
 
 impl Operator {
@@ -93,6 +96,14 @@ impl State {
         let cluster = self.cluster().filter(|it| it.uncertified_operators.contains(&operator.id));
         let trust = cluster.and_then(|cluster| cluster.former_trust_ends().or(cluster.ca_since));
         trust.map_or(operator.certificate_ends(), |trust| trust.min(operator.certificate_ends()))
+    }
+
+    /// The operators as which a pod may log in.
+    pub fn operators_for_pod(&self, pod: &Pod) -> Vec<&Operator> {
+        let operators = self.operators.values();
+        operators
+            .filter(|operator| operator.pods.as_ref().is_some_and(|pods| pods.admits(pod)))
+            .collect()
     }
 
     /// Finds an operator by id, or else by name. The id is tried first, because a name may look

@@ -176,7 +176,7 @@ impl List<'_> {
                 "date -u",
             ));
         }
-        for operator in state.operators().values() {
+        for operator in state.operators().values().filter(|operator| operator.pods.is_none()) {
             let name = operator.name.as_str();
             let own_end = operator.certificate_ends();
             let end = state.access_ends(operator);

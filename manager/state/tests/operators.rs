@@ -174,6 +174,7 @@ fn new_operator(n: u8, role: Role, only: &[&str]) -> Command {
         seconds: 60,
         not_after: 100,
         recipients: Vec::new(),
+        pods: None,
     }))
 }
 

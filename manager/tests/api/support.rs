@@ -180,6 +180,7 @@ impl TestManager {
             services: names,
             seconds,
             csr: csr.into(),
+            pods: None,
             recipients: Vec::from_iter(
                 (role == v1::OperatorRole::Backup)
                     .then(|| age::pq::Identity::generate().to_public().to_string()),

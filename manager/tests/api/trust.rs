@@ -146,6 +146,7 @@ async fn every_ca_rpc(channel: Channel) -> Vec<(&'static str, Result<(), Status>
     vec![
         ("get_root_ca", client.get_root_ca(v1::GetRootCaRequest {}).await.map(drop)),
         ("join", client.join(v1::JoinRequest::default()).await.map(drop)),
+        ("log_in", client.log_in(v1::LogInRequest::default()).await.map(drop)),
         ("renew", client.renew(v1::RenewRequest::default()).await.map(drop)),
     ]
 }

@@ -23,6 +23,8 @@ use crate::terminal::failure::Failure;
 pub(in crate::commands) const OPERATOR: &str = "/etc/keyhole/rotator.operator";
 /// The certificate of a running rotator is renewed at least once in this time.
 const MAX_RENEWAL_INTERVAL: Duration = Duration::from_secs(6 * 60 * 60);
+/// A pod logs in again well before its certificate expires.
+const LOGIN_INTERVAL: Duration = Duration::from_secs(20 * 60);
 /// The time between two reports that the rotator runs.
 pub(super) const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a manager may take to answer. The rotator then asks another one.
@@ -64,7 +66,8 @@ impl RotatorClient {
     /// The open connection, or a new one. Many requests can use it at the same time.
     async fn connect(&self) -> Result<ManagerClient, Failure> {
         let mut kept = self.connection.lock().await;
-        let is_due = self.operator.is_some() && kept.renew_at <= Instant::now();
+        let has_certificate = self.operator.is_some() || self.global.pod_token.is_some();
+        let is_due = has_certificate && kept.renew_at <= Instant::now();
         if let Some(manager) = kept.manager.as_ref().filter(|_| !is_due) {
             return Ok(manager.clone());
         }
@@ -77,7 +80,10 @@ impl RotatorClient {
                 }
                 ManagerClient::of_context(&context).await?
             }
-            None => ManagerClient::connect(&self.global).await?,
+            None => {
+                kept.renew_at = Instant::now() + LOGIN_INTERVAL;
+                ManagerClient::connect(&self.global).await?
+            }
         };
         kept.manager = Some(manager.clone());
         Ok(manager)

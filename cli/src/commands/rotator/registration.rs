@@ -181,6 +181,7 @@ async fn extend_operator(
         seconds: known.map_or(CERTIFICATE_SECONDS, |known| known.seconds),
         csr: csr.into(),
         recipients: Vec::new(),
+        pods: None,
     };
     let mut bundle = CredentialBundle::new(
         manager.api.create_operator(request).await.map_err(about(&name))?.get_ref(),

@@ -24,6 +24,9 @@ use crate::status::{internal, invalid, rejected};
 
 type Reply<T> = Result<T, Status>;
 
+/// A pod logs in for each connection. Its certificate outlasts the pod by at most this time.
+const POD_CERTIFICATE_SECONDS: u64 = 60 * 60;
+
 pub(super) async fn create(
     manager: &Manager,
     by: &Authorized<act::CreateOperator>,
@@ -48,19 +51,32 @@ pub(super) async fn create(
             )));
         }
     }
-    ca::check_lifetime(request.seconds).map_err(invalid)?;
-    let public_key = csr_public_key(&request.csr).map_err(invalid)?;
-    let operator = Operator {
+    let mut operator = Operator {
         id: NodeId::from_entropy(entropy()?),
         name,
         role,
         scope,
-        public_key: digest_of(&public_key),
+        public_key: [0; 32],
         created_at: clock::now(),
-        seconds: request.seconds,
-        not_after: clock::unix_seconds().saturating_add(request.seconds),
+        seconds: POD_CERTIFICATE_SECONDS,
+        not_after: 0,
         recipients: request.recipients,
+        pods: request.pods.as_deref().map(str::parse).transpose().map_err(invalid)?,
     };
+    if operator.pods.is_some() {
+        if manager.kubernetes.is_none() {
+            return Err(invalid(
+                "the managers do not run in Kubernetes, so no pod can log in; use --out",
+            ));
+        }
+        let created = manager.view(by, |state| info(state, &operator));
+        manager.propose(by, Command::CreateOperator(Box::new(operator))).await?;
+        return Ok(v1::OperatorCertificate { operator: Some(created), ..Default::default() });
+    }
+    ca::check_lifetime(request.seconds).map_err(invalid)?;
+    operator.public_key = digest_of(&csr_public_key(&request.csr).map_err(invalid)?);
+    operator.seconds = request.seconds;
+    operator.not_after = clock::unix_seconds().saturating_add(request.seconds);
     let id = operator.id;
     manager.propose(by, Command::CreateOperator(Box::new(operator))).await?;
     certificate(manager, by, id, &request.csr)
@@ -163,5 +179,6 @@ fn info(state: &State, operator: &Operator) -> v1::OperatorInfo {
         expires_at: state.access_ends(operator).0,
         seconds: operator.seconds,
         recipients: operator.recipients.clone(),
+        pods: operator.pods.as_ref().map(ToString::to_string),
     }
 }

@@ -233,6 +233,7 @@ fn history() -> Vec<Command> {
             seconds: 60,
             not_after: 67,
             recipients: Vec::new(),
+            pods: None,
         })),
         Command::RenewOperator { id: operator, not_after: 90, ca_number: 1 },
         Command::RemoveOperator { id: operator },
@@ -355,6 +356,7 @@ fn history() -> Vec<Command> {
             seconds: 60,
             not_after: 61,
             recipients: vec!["age1x".into()],
+            pods: None,
         })),
     ]);
     all.extend(external_store(all.len() as u64));

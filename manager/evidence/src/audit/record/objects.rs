@@ -309,7 +309,8 @@ fn source_step(state: &State, id: SecretId, step: &SourceStep) -> Vec<Object> {
 fn new_operator(new: &Operator) -> Vec<Object> {
     let secrets = new.scope.secrets().iter().map(|pattern| format!("secrets {pattern}"));
     let services = new.scope.services().iter().map(|pattern| format!("services {pattern}"));
-    let role = [new.role.to_string()].into_iter();
+    let pods = new.pods.iter().map(|pattern| format!("pods {pattern}"));
+    let role = [new.role.to_string()].into_iter().chain(pods);
     let texts = role.chain(secrets).chain(services).chain(new.recipients.iter().cloned());
     [operator(new.id, Some(new))].into_iter().chain(texts.map(Object::Text)).collect()
 }

@@ -134,6 +134,18 @@ pub(super) fn commands(index: u64) -> Vec<Command> {
             results: items(copy, 2).into_iter().map(RenderedResult::Changed).collect(),
             mismatches: mismatches(3),
         },
+        Command::CreateOperator(Box::new(keyhole_state::Operator {
+            id: NodeId::from_entropy([46; 16]),
+            name: "pipeline".parse().unwrap(),
+            role: keyhole_state::Role::Writer,
+            scope: keyhole_state::Scope::ALL,
+            public_key: [0; 32],
+            created_at: Timestamp(1),
+            seconds: 3600,
+            not_after: 0,
+            recipients: vec![],
+            pods: Some("ci/deploy".parse().unwrap()),
+        })),
     ]
 }
 
