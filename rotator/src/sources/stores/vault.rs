@@ -29,14 +29,15 @@ const TOKEN_HEADER: &str = "x-vault-token";
 enum Login {
     Token(Zeroizing<String>),
     AppRole { role_id: Zeroizing<String>, secret_id: Zeroizing<String> },
+    Jwt { role: String, jwt: Zeroizing<String> },
 }
 
 struct Vault<'a> {
     server: HttpServer,
     selection: Selection<'a>,
     login: Login,
-    /// Where the AppRole method is mounted.
-    auth: &'a str,
+    /// Where the login's method is mounted, if not at its usual path.
+    auth: Option<&'a str>,
 }
 
 /// Where the API has the section's path. Both end with a slash.
@@ -112,16 +113,24 @@ fn variable(name: &str) -> Option<String> {
 }
 
 pub(super) async fn fetch(page: &mut PageBuilder<'_>) -> Result<(), Stop> {
-    let [address, admin, ca, namespace, auth, ..] =
-        page.settings(["address", "admin", "ca", "namespace", "auth", "path", "item", "whole"])?;
+    let [address, admin, ca, namespace, auth, role, ..] = page.settings([
+        "address",
+        "admin",
+        "ca",
+        "namespace",
+        "auth",
+        "role",
+        "path",
+        "item",
+        "whole",
+    ])?;
     let or_variable =
         |setting: Option<&str>, name| setting.map(str::to_owned).or_else(|| variable(name));
     let selection = Selection::new(page.ask, "secret/shop")?;
     let address = or_variable(address, "ADDR")
         .ok_or_else(|| Failure::new("the setting address is missing, and VAULT_ADDR is not set"))?;
     let server = HttpServer::new(&address, or_variable(ca, "CACERT"))?;
-    let mut vault =
-        Vault { server, selection, login: Login::find(admin)?, auth: auth.unwrap_or("approle") };
+    let mut vault = Vault { server, selection, login: Login::find(admin)?.with_role(role)?, auth };
     if let Some(namespace) = or_variable(namespace, "NAMESPACE") {
         vault.set_header("x-vault-namespace", &namespace)?;
     }
@@ -130,7 +139,7 @@ pub(super) async fn fetch(page: &mut PageBuilder<'_>) -> Result<(), Stop> {
     let _optional = match (&outcome, &vault.login) {
         (Err(Stop::Failed(_)), _) => Ok(()),
         // Each run would otherwise leave a token behind.
-        (_, Login::AppRole { .. }) => {
+        (_, Login::AppRole { .. } | Login::Jwt { .. }) => {
             vault.call(Method::POST, "auth/token/revoke-self", Vec::new()).await.map(drop)
         }
         (_, Login::Token(_)) if admin.is_some() => vault.renew_token(&mut page.page.warnings).await,
@@ -172,9 +181,21 @@ impl Login {
         }
     }
 
+    /// With a role, the token is not Vault's own, but that of a pod.
+    fn with_role(self, role: Option<&str>) -> Result<Self, Failure> {
+        match (self, role) {
+            (login, None) => Ok(login),
+            (Self::Token(jwt), Some(role)) => Ok(Self::Jwt { role: role.to_owned(), jwt }),
+            _ => Err(Failure::new(
+                "the setting role is for a pod's token, and admin has an AppRole: remove role",
+            )),
+        }
+    }
+
     /// The stamp of an item of version 1, which has no number. Only somebody with the login can check a guess with it.
     fn stamp(&self, path: &str, fields: &JsonFields) -> Result<String, Failure> {
-        let (Self::Token(key) | Self::AppRole { secret_id: key, .. }) = self;
+        let (Self::Token(key) | Self::AppRole { secret_id: key, .. } | Self::Jwt { jwt: key, .. }) =
+            self;
         let mut mac = Hmac::<Sha256>::new_from_slice(key.as_bytes())
             .map_err(|_| Failure::new("the login is too short"))?;
         mac.update(&serde_json::to_vec(&(path, fields)).unwrap_or_default());
@@ -197,23 +218,25 @@ impl Vault<'_> {
     }
 
     async fn log_in(&mut self) -> Result<(), Stop> {
-        let token = match &self.login {
-            Login::Token(token) => token.clone(),
-            Login::AppRole { role_id, secret_id } => {
-                let body = json!({"role_id": role_id.as_str(), "secret_id": secret_id.as_str()})
-                    .to_string();
-                self.server.headers.remove(TOKEN_HEADER);
-                let answer = self
-                    .call(Method::POST, &format!("auth/{}/login", self.auth), body.into())
-                    .await?;
-                let said = serde_json::from_slice::<Value>(answer.body()).unwrap_or_default();
-                let token = said["auth"]["client_token"].as_str();
-                Zeroizing::new(
-                    token.ok_or_else(|| refusal("log in with the AppRole", &answer))?.to_owned(),
-                )
-            }
+        let (method, what, body) = match &self.login {
+            Login::Token(token) => return Ok(self.set_header(TOKEN_HEADER, &token.clone())?),
+            Login::AppRole { role_id, secret_id } => (
+                "approle",
+                "log in with the AppRole",
+                json!({"role_id": role_id.as_str(), "secret_id": secret_id.as_str()}),
+            ),
+            Login::Jwt { role, jwt } => (
+                "kubernetes",
+                "log in with the pod's token",
+                json!({"role": role, "jwt": jwt.as_str()}),
+            ),
         };
-        Ok(self.set_header(TOKEN_HEADER, &token)?)
+        self.server.headers.remove(TOKEN_HEADER);
+        let path = format!("auth/{}/login", self.auth.unwrap_or(method));
+        let answer = self.call(Method::POST, &path, body.to_string().into()).await?;
+        let said = serde_json::from_slice::<Value>(answer.body()).unwrap_or_default();
+        let token = said["auth"]["client_token"].as_str().ok_or_else(|| refusal(what, &answer))?;
+        Ok(self.set_header(TOKEN_HEADER, token)?)
     }
 
     async fn renew_token(&mut self, warnings: &mut Vec<String>) -> Result<(), Stop> {
