@@ -1,6 +1,7 @@
 //! `keyhole cluster`: the status, the settings, the keys, and how machines join.
 
 mod backup;
+mod backup_series;
 mod imported_ca;
 mod lock;
 mod setup;

@@ -6,6 +6,7 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, IsTerminal, Write};
+use std::num::NonZeroUsize;
 use std::os::fd::{AsFd, AsRawFd};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
@@ -21,6 +22,7 @@ use rustix::fs::{AtFlags, CWD, OFlags, RenameFlags, fsync, linkat, renameat_with
 use rustix::io::Errno;
 use tonic::Streaming;
 
+use super::backup_series;
 use super::lock::show_first_key;
 use super::setup::RestoredKeys;
 use crate::client::credentials::expect_file;
@@ -50,6 +52,9 @@ pub(crate) struct ClusterBackupArgs {
     /// Replace an existing file
     #[arg(long)]
     overwrite: bool,
+    /// Treat FILE as a directory: add a dated backup, and keep only the newest COUNT of this cluster
+    #[arg(long, value_name = "COUNT", conflicts_with = "overwrite")]
+    keep: Option<NonZeroUsize>,
     /// File to write, or - for standard output
     file: PathBuf,
 }
@@ -89,6 +94,12 @@ impl ClusterBackupArgs {
     ) -> Result<(), Failure> {
         protect_process()?;
         let to_stdout = self.file.as_os_str() == "-";
+        if self.keep.is_some() && (to_stdout || !self.file.is_dir()) {
+            return Err(Failure::usage(format!(
+                "--keep needs a directory, and {} is none",
+                self.file.display()
+            )));
+        }
         if to_stdout && io::stdout().is_terminal() {
             return Err(Failure::usage(
                 "a backup is not written to a terminal; give a file, or a pipe",
@@ -120,15 +131,24 @@ impl ClusterBackupArgs {
             confirm(&mut manager, console, &first).await;
             return Ok(());
         }
-        let mut file = NewFile::beside(&self.file, self.overwrite)?;
+        let mut path =
+            if self.keep.is_some() { self.file.join(".keyhole") } else { self.file.clone() };
+        let mut file = NewFile::beside(&path, self.overwrite)?;
         let parts = manager.api.backup(request).await?.into_inner();
         let first = take(parts, &mut file.file).await?;
+        let header = first.header.clone().unwrap_or_default();
+        if self.keep.is_some() {
+            path = self.file.join(backup_series::file_name(&header)?);
+            file.place.clone_from(&path);
+        }
         file.put_in_place()?;
         confirm(&mut manager, console, &first).await;
-        let header = first.header.unwrap_or_default();
+        if let Some(count) = self.keep {
+            backup_series::prune(&self.file, &header, count)?;
+        }
         console.line(&format!(
             "{}: cluster {} at revision {}.{}",
-            self.file.display(),
+            path.display(),
             header.cluster,
             header.incarnation,
             header.index
