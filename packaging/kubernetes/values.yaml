@@ -34,8 +34,9 @@ node:
   # The kubelet's --root-dir, which k0s and MicroK8s have elsewhere.
   kubeletDir: /var/lib/kubelet
   # Set no limit for the processor, because each read of a secret waits for the node.
+  # Keep the requests small: an upgrade starts a second pod, which preempts others if it does not fit.
   resources:
-    requests: {cpu: 100m, memory: 64Mi}
+    requests: {cpu: 10m, memory: 64Mi}
   nodeSelector: {}
   tolerations: [{operator: Exists}]
   priorityClassName: system-node-critical

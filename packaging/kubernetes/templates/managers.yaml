@@ -100,7 +100,8 @@ spec:
             capabilities: {drop: [ALL]}
           volumeMounts:
             - {name: data, mountPath: /var/lib/keyhole}
-            - {name: run, mountPath: /run/keyhole}
+            # For the socket. `kubectl drain` would refuse an emptyDir.
+            - {name: data, mountPath: /run/keyhole, subPath: run}
             - {name: kubernetes, mountPath: /kubernetes}
             {{- if .Values.manager.unlock.volume }}
             - {name: unlock, mountPath: /etc/keyhole/unlock, readOnly: true}
@@ -109,7 +110,6 @@ spec:
         {{- with .Values.manager.unlock.volume }}
         - {{ merge (dict "name" "unlock") . | toJson }}
         {{- end }}
-        - {name: run, emptyDir: {medium: Memory}}
         - name: kubernetes
           projected:
             sources: [{serviceAccountToken: {audience: keyhole, path: token}}]
