@@ -3,15 +3,37 @@ image:
   repository: localhost/keyhole
   # Empty stands for the chart's version.
   tag: ""
+  # sha256:…, which pins the image whatever the tag is.
+  digest: ""
   pullPolicy: IfNotPresent
   # The names of Secrets.
   pullSecrets: []
+
+# For all objects and pods.
+commonLabels: {}
+commonAnnotations: {}
+# In an umbrella chart, give Keyhole its own namespace: whoever can create pods there gets all secrets.
+namespaceOverride: ""
+# Listen on IPv6 as well. A cluster whose first or only address family is IPv6 needs this.
+ipv6: false
+# Let OpenShift choose the user, allow the node's pod to be privileged, and allow the volume in restricted namespaces.
+openShift: false
+# Create the quota that GKE requires for the priority classes system-*.
+resourceQuota: true
+
+# Each component below accepts these fields, in the form that Kubernetes has:
+#   resources, nodeSelector, tolerations, priorityClassName, dnsPolicy, dnsConfig, podLabels, podAnnotations,
+#   extraEnv, extraVolumes, extraVolumeMounts
+#   affinity, podSecurityContext, securityContext   each key replaces that of templates/_defaults.tpl
+#   topologySpreadConstraints                       labelSelector defaults to the component's pods
 
 manager:
   # Before you lower this, see "Upgrades and failures" in docs/KUBERNETES.md.
   replicas: 3
   # With `required`, two managers never share a machine.
   antiAffinity: preferred
+  topologySpreadConstraints:
+    - {topologyKey: topology.kubernetes.io/zone, maxSkew: 1, whenUnsatisfiable: ScheduleAnyway}
   storage:
     size: 1Gi
     # Empty stands for the default class.

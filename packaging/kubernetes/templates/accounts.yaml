@@ -1,21 +1,23 @@
+{{- $manager := list . "manager" -}}
 # A pod may join as a manager or as a node because it has one of these two accounts. Nodes call no API.
 apiVersion: v1
 kind: ServiceAccount
 metadata:
   name: keyhole-manager
-  namespace: {{ .Release.Namespace | quote }}
+  {{- include "keyhole.metadata" $manager | nindent 2 }}
 ---
 apiVersion: v1
 kind: ServiceAccount
 metadata:
   name: keyhole-node
-  namespace: {{ .Release.Namespace | quote }}
+  {{- include "keyhole.metadata" (list . "node") | nindent 2 }}
 automountServiceAccountToken: false
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
   name: keyhole-manager
+  {{- include "keyhole.labels" $manager | nindent 2 }}
 rules:
   - {apiGroups: [authentication.k8s.io], resources: [tokenreviews], verbs: [create]}
   - {apiGroups: [""], resources: [nodes], verbs: [list]}
@@ -27,15 +29,16 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
 metadata:
   name: keyhole-manager
+  {{- include "keyhole.labels" $manager | nindent 2 }}
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: keyhole-manager}
 subjects:
-  - {kind: ServiceAccount, name: keyhole-manager, namespace: {{ .Release.Namespace | quote }}}
+  - {kind: ServiceAccount, name: keyhole-manager, namespace: {{ include "keyhole.namespace" . | quote }}}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
   name: keyhole-manager
-  namespace: {{ .Release.Namespace | quote }}
+  {{- include "keyhole.metadata" $manager | nindent 2 }}
 rules:
   # Kubernetes cannot limit `create` to a name.
   - {apiGroups: [""], resources: [configmaps], verbs: [create]}
@@ -48,7 +51,18 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
 metadata:
   name: keyhole-manager
-  namespace: {{ .Release.Namespace | quote }}
+  {{- include "keyhole.metadata" $manager | nindent 2 }}
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: keyhole-manager}
 subjects:
-  - {kind: ServiceAccount, name: keyhole-manager, namespace: {{ .Release.Namespace | quote }}}
+  - {kind: ServiceAccount, name: keyhole-manager, namespace: {{ include "keyhole.namespace" . | quote }}}
+{{- if .Values.openShift }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: keyhole-node
+  {{- include "keyhole.metadata" (list . "node") | nindent 2 }}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: "system:openshift:scc:privileged"}
+subjects:
+  - {kind: ServiceAccount, name: keyhole-node, namespace: {{ include "keyhole.namespace" . | quote }}}
+{{- end }}

@@ -1,11 +1,11 @@
-{{- $namespace := .Release.Namespace -}}
+{{- $namespace := include "keyhole.namespace" . -}}
 {{- $manager := list . "manager" -}}
 # The managers that can make changes.
 apiVersion: v1
 kind: Service
 metadata:
   name: keyhole
-  namespace: {{ quote $namespace }}
+  {{- include "keyhole.metadata" $manager | nindent 2 }}
 spec:
   selector: {{- include "keyhole.selector" $manager | nindent 4 }}
   ports: [{name: grpc, port: 7070}]
@@ -15,8 +15,7 @@ apiVersion: v1
 kind: Service
 metadata:
   name: keyhole-manager
-  namespace: {{ quote $namespace }}
-  labels: {{- include "keyhole.selector" $manager | nindent 4 }}
+  {{- include "keyhole.metadata" $manager | nindent 2 }}
 spec:
   clusterIP: None
   publishNotReadyAddresses: true
@@ -27,7 +26,7 @@ apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
   name: keyhole-manager
-  namespace: {{ quote $namespace }}
+  {{- include "keyhole.metadata" $manager | nindent 2 }}
 spec:
   maxUnavailable: 1
   selector:
@@ -37,8 +36,7 @@ apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: keyhole-manager
-  namespace: {{ quote $namespace }}
-  labels: {{- include "keyhole.selector" $manager | nindent 4 }}
+  {{- include "keyhole.metadata" $manager | nindent 2 }}
 spec:
   replicas: {{ .Values.manager.replicas }}
   serviceName: keyhole-manager
@@ -47,27 +45,9 @@ spec:
   selector:
     matchLabels: {{- include "keyhole.selector" $manager | nindent 6 }}
   template:
-    metadata:
-      labels: {{- include "keyhole.selector" $manager | nindent 8 }}
+    metadata: {{- include "keyhole.podMetadata" $manager | nindent 6 }}
     spec:
       {{- include "keyhole.pod" $manager | nindent 6 }}
-      affinity:
-        podAntiAffinity:
-          {{- $labels := dict "matchLabels" (include "keyhole.selector" $manager | fromYaml) }}
-          {{- $apart := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" $labels | toJson }}
-          {{- if eq .Values.manager.antiAffinity "required" }}
-          requiredDuringSchedulingIgnoredDuringExecution: [{{ $apart }}]
-          {{- else }}
-          preferredDuringSchedulingIgnoredDuringExecution: [{weight: 100, podAffinityTerm: {{ $apart }}}]
-          {{- end }}
-      securityContext:
-        runAsNonRoot: true
-        runAsUser: 65532
-        runAsGroup: 65532
-        fsGroup: 65532
-        # Otherwise the second start gives the key file to the group, and the manager refuses it.
-        fsGroupChangePolicy: OnRootMismatch
-        seccompProfile: {type: RuntimeDefault}
       containers:
         - {{ include "keyhole.container" $manager | nindent 10 | trim }}
           command: [keyhole, manager, run]
@@ -76,7 +56,10 @@ spec:
             - --join=keyhole.{{ $namespace }}.svc:7070
             - --token-file=/kubernetes/token
             - --advertise=$(POD).keyhole-manager.{{ $namespace }}.svc:7070
-            - --metrics=0.0.0.0:9464
+            {{- if .Values.ipv6 }}
+            - --listen=[::]:7070
+            {{- end }}
+            - --metrics={{ if .Values.ipv6 }}[::]{{ else }}0.0.0.0{{ end }}:9464
             {{- with .Values.manager.unlock.program }}
             - {{ print "--unlock-with=" . | quote }}
             {{- end }}
@@ -85,6 +68,7 @@ spec:
             {{- end }}
           env:
             - {name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+            {{- include "keyhole.entries" .Values.manager.extraEnv | indent 12 }}
           ports: [{name: grpc, containerPort: 7070}, {name: metrics, containerPort: 9464}]
           readinessProbe:
             httpGet: {path: /readyz, port: metrics}
@@ -94,10 +78,6 @@ spec:
             httpGet: {path: /healthz, port: metrics}
             timeoutSeconds: 5
             failureThreshold: 6
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
           volumeMounts:
             - {name: data, mountPath: /var/lib/keyhole}
             # For the socket. `kubectl drain` would refuse an emptyDir.
@@ -106,7 +86,9 @@ spec:
             {{- if .Values.manager.unlock.volume }}
             - {name: unlock, mountPath: /etc/keyhole/unlock, readOnly: true}
             {{- end }}
+            {{- include "keyhole.entries" .Values.manager.extraVolumeMounts | indent 12 }}
       volumes:
+        {{- include "keyhole.entries" .Values.manager.extraVolumes | indent 8 }}
         {{- with .Values.manager.unlock.volume }}
         - {{ merge (dict "name" "unlock") . | toJson }}
         {{- end }}
@@ -114,7 +96,10 @@ spec:
           projected:
             sources: [{serviceAccountToken: {audience: keyhole, path: token}}]
   volumeClaimTemplates:
-    - metadata: {name: data}
+    # Without the type, Argo CD sees a difference for ever.
+    - apiVersion: v1
+      kind: PersistentVolumeClaim
+      metadata: {name: data}
       spec:
         accessModes: [ReadWriteOnce]
         {{- with .Values.manager.storage.className }}

@@ -3,8 +3,7 @@ apiVersion: v1
 kind: Service
 metadata:
   name: keyhole-node
-  namespace: {{ .Release.Namespace | quote }}
-  labels: {{- include "keyhole.selector" (list . "node") | nindent 4 }}
+  {{- include "keyhole.metadata" (list . "node") | nindent 2 }}
 spec:
   clusterIP: None
   selector: {{- include "keyhole.selector" (list . "node") | nindent 4 }}
@@ -14,8 +13,11 @@ apiVersion: monitoring.coreos.com/v1
 kind: ServiceMonitor
 metadata:
   name: keyhole
-  namespace: {{ .Release.Namespace | quote }}
-  labels: {{ toJson .Values.serviceMonitor.labels }}
+  namespace: {{ include "keyhole.namespace" . | quote }}
+  labels: {{ include "keyhole.overlay" (list .Values.commonLabels .Values.serviceMonitor.labels) }}
+  {{- with .Values.commonAnnotations }}
+  annotations: {{ toJson . }}
+  {{- end }}
 spec:
   selector:
     matchLabels:

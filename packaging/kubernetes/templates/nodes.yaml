@@ -4,6 +4,12 @@ apiVersion: storage.k8s.io/v1
 kind: CSIDriver
 metadata:
   name: keyhole
+  {{- $metadata := include "keyhole.labels" $node | fromYaml }}
+  {{- if .Values.openShift }}
+  {{- /* Otherwise, only privileged namespaces may use the volume. */}}
+  {{- $_ := set $metadata.labels "security.openshift.io/csi-ephemeral-volume-profile" "restricted" }}
+  {{- end }}
+  {{- toYaml $metadata | nindent 2 }}
 spec:
   attachRequired: false
   podInfoOnMount: true
@@ -18,8 +24,7 @@ apiVersion: apps/v1
 kind: DaemonSet
 metadata:
   name: keyhole-node
-  namespace: {{ .Release.Namespace | quote }}
-  labels: {{- include "keyhole.selector" $node | nindent 4 }}
+  {{- include "keyhole.metadata" $node | nindent 2 }}
 spec:
   # The next pod starts beside this one and takes over its mount, so that no read fails.
   updateStrategy:
@@ -27,8 +32,7 @@ spec:
   selector:
     matchLabels: {{- include "keyhole.selector" $node | nindent 6 }}
   template:
-    metadata:
-      labels: {{- include "keyhole.selector" $node | nindent 8 }}
+    metadata: {{- include "keyhole.podMetadata" $node | nindent 6 }}
     spec:
       {{- include "keyhole.pod" $node | nindent 6 }}
       # The node has to see each process that reads a file.
@@ -38,18 +42,19 @@ spec:
           command: [keyhole, node, run]
           args:
             - --kubernetes=/kubernetes
-            - --join=keyhole.{{ .Release.Namespace }}.svc:7070
+            - --join=keyhole.{{ include "keyhole.namespace" . }}.svc:7070
             - --token-file=/kubernetes/token
             - --hostname=$(MACHINE)
             - --csi-socket={{ $kubelet }}/plugins_registry/keyhole.sock
             - --mount=/run/keyhole/secrets
             - --volume-plugin=none
-            - --metrics=0.0.0.0:9465
+            - --metrics={{ if .Values.ipv6 }}[::]{{ else }}0.0.0.0{{ end }}:9465
             {{- range .Values.node.extraArgs }}
             - {{ quote . }}
             {{- end }}
           env:
             - {name: MACHINE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
+            {{- include "keyhole.entries" .Values.node.extraEnv | indent 12 }}
           ports: [{name: metrics, containerPort: 9465}]
           # Not /readyz, which fails without a manager: a pod that is not ready is deleted before its successor
           # runs. And there is no liveness probe, because killing this container ends the mount.
@@ -58,9 +63,6 @@ spec:
             periodSeconds: 2
             timeoutSeconds: 2
             failureThreshold: 10
-          securityContext:
-            privileged: true
-            readOnlyRootFilesystem: true
           volumeMounts:
             - {name: run, mountPath: /run/keyhole, mountPropagation: Bidirectional}
             - {name: data, mountPath: /var/lib/keyhole}
@@ -68,7 +70,9 @@ spec:
             - {name: pods, mountPath: {{ $kubelet }}/pods, mountPropagation: Bidirectional}
             - {name: registry, mountPath: {{ $kubelet }}/plugins_registry}
             - {name: kubernetes, mountPath: /kubernetes}
+            {{- include "keyhole.entries" .Values.node.extraVolumeMounts | indent 12 }}
       volumes:
+        {{- include "keyhole.entries" .Values.node.extraVolumes | indent 8 }}
         - {name: run, hostPath: {path: /run/keyhole, type: DirectoryOrCreate}}
         - {name: data, hostPath: {path: /var/lib/keyhole, type: DirectoryOrCreate}}
         - {name: cgroups, hostPath: {path: /sys/fs/cgroup, type: Directory}}
