@@ -30,6 +30,8 @@ resourceQuota: true
 manager:
   # Before you lower this, see "Upgrades and failures" in docs/KUBERNETES.md.
   replicas: 3
+  # The pod that continues alone. Set it only as "Most managers are lost" in docs/KUBERNETES.md says.
+  recoverFrom: ""
   # With `required`, two managers never share a machine.
   antiAffinity: preferred
   topologySpreadConstraints:

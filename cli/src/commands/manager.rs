@@ -65,6 +65,7 @@ pub(crate) enum ManagerCommand {
 
 /// Arguments of `keyhole manager run`.
 #[derive(Debug, Args)]
+#[command(group = clap::ArgGroup::new("membership").args(["join", "force_new_cluster"]).multiple(true))]
 pub(crate) struct ManagerRunArgs {
     /// Folder for the store; created if missing
     #[arg(long, value_name = "DIR", default_value = "/var/lib/keyhole/manager")]
@@ -88,7 +89,7 @@ pub(crate) struct ManagerRunArgs {
     #[arg(long, value_name = "FILE", requires = "join")]
     pub(crate) token_file: Option<PathBuf>,
     /// Run in Kubernetes, where the names of the chart's objects begin with NAME
-    #[arg(long, value_name = "NAME", requires = "join")]
+    #[arg(long, value_name = "NAME", requires = "membership")]
     kubernetes: Option<String>,
     /// Folder with the token and the CA for the API of Kubernetes
     #[arg(

@@ -60,7 +60,8 @@ async fn try_once(
     match join::join_with(&join.address, token.trim(), root, address, &pod).await {
         Ok(joined) => Ok(Some(joined)),
         Err(error) => Err(format!(
-            "{error}; if all managers have lost their disks, restore a backup, or delete the ConfigMap {name} to begin \
+            "{error}; if most managers have lost their disks, see 'Most managers are lost' in docs/KUBERNETES.md; \
+             if all have, restore a backup, or delete the ConfigMap {name} to begin \
              an empty cluster"
         )),
     }

@@ -116,7 +116,11 @@ impl List<'_> {
         let state = self.seen.state;
         if facts.health != "ok" || !facts.can_change {
             let kind = if facts.can_change { ProblemKind::Cluster } else { ProblemKind::NoQuorum };
-            self.add(Problem::new(kind, "", &facts.health, "keyhole manager ls"));
+            let mut text = facts.health.clone();
+            if !facts.can_change && self.facts.kubernetes.is_some() {
+                text += "; if volumes are lost for good, see 'Most managers are lost' in docs/KUBERNETES.md";
+            }
+            self.add(Problem::new(kind, "", text, "keyhole manager ls"));
         }
         for problem in self.facts.kubernetes.iter().flatten() {
             self.add(problem.clone());

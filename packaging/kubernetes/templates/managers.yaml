@@ -1,5 +1,6 @@
 {{- $namespace := include "keyhole.namespace" . -}}
 {{- $manager := list . "manager" -}}
+{{- $survivor := .Values.manager.recoverFrom -}}
 # The managers that can make changes.
 apiVersion: v1
 kind: Service
@@ -38,7 +39,12 @@ metadata:
   name: keyhole-manager
   {{- include "keyhole.metadata" $manager | nindent 2 }}
 spec:
+  {{- if $survivor }}
+  replicas: 1
+  ordinals: {start: {{ trimPrefix "keyhole-manager-" $survivor }}}
+  {{- else }}
   replicas: {{ .Values.manager.replicas }}
+  {{- end }}
   serviceName: keyhole-manager
   # One manager alone has no quorum, so it would never be ready for the next one to start.
   podManagementPolicy: Parallel
@@ -53,8 +59,12 @@ spec:
           command: [keyhole, manager, run]
           args:
             - --kubernetes=keyhole
+            {{- if $survivor }}
+            - --force-new-cluster
+            {{- else }}
             - --join=keyhole.{{ $namespace }}.svc:7070
             - --token-file=/kubernetes/token
+            {{- end }}
             - --advertise=$(POD).keyhole-manager.{{ $namespace }}.svc:7070
             {{- if .Values.ipv6 }}
             - --listen=[::]:7070
