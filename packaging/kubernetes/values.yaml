@@ -67,6 +67,31 @@ node:
   # More options for `keyhole node run`.
   extraArgs: []
 
+# A CronJob that writes encrypted backups; see "Nightly backups" in docs/KUBERNETES.md.
+backup:
+  enabled: false
+  schedule: "17 3 * * *"
+  # How many backups to keep.
+  keep: 14
+  # The public age keys that can open them.
+  recipients: []
+  # The source of a volume, such as {persistentVolumeClaim: {claimName: backups}}.
+  volume: {}
+  resources:
+    requests: {cpu: 10m, memory: 32Mi}
+
+# A rotator that syncs secrets from Vault; see "Sync from Vault" in docs/KUBERNETES.md.
+rotator:
+  enabled: false
+  # The text of rotator.toml.
+  config: ""
+  # The CA of Vault's certificate, as PEM. The image trusts none by itself, not even the public ones.
+  vaultCa: ""
+  # The audience of /vault/token.
+  vaultAudience: vault
+  resources:
+    requests: {cpu: 10m, memory: 64Mi}
+
 # For the Prometheus operator. Without it, all pods still serve /metrics on their port `metrics`.
 serviceMonitor:
   enabled: false
