@@ -5,13 +5,16 @@ import os
 import subprocess
 import tempfile
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, TypeVar
 
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parent.parent
 NODES = "-n keyhole -l app.kubernetes.io/component=node"
+SECRET = "/run/secrets/db_password"
+TOKEN = "/run/secrets/kubernetes.io/serviceaccount/token"
 T = TypeVar("T")
 
 
@@ -44,6 +47,7 @@ def volume(service: str, **attributes: str) -> dict[str, Any]:
 class Cluster:
     def __init__(self, folder: Path) -> None:
         self.folder = folder
+        self.variables: dict[str, str] = {}
         self.home = folder / "home"
         self.home.mkdir(exist_ok=True)
         if not (self.home / "packaging").exists():
@@ -56,7 +60,7 @@ class Cluster:
         subprocess.run([HERE / "down", "--keep", self.folder], check=True)
 
     def start(self, command: str, **streams: Any) -> "subprocess.Popen[str]":
-        environment = {"PATH": os.environ["PATH"], "HOME": str(self.home)}
+        environment = {"PATH": os.environ["PATH"], "HOME": str(self.home), **self.variables}
         arguments = [str(self.folder / "enter"), "bash", "-o", "pipefail", "-c", command]
         return subprocess.Popen(arguments, cwd=self.home, env=environment, text=True, **streams)
 
@@ -120,3 +124,16 @@ class Cluster:
         logs = "kubectl logs -n keyhole -l app.kubernetes.io/name=keyhole --prefix --tail 25"
         events = "kubectl get events -A --field-selector type=Warning | tail -n 20"
         return self.attempt(f"kubectl get pods -A; {events}; {logs}")[1]
+
+
+@contextmanager
+def no_read_fails(cluster: Cluster) -> Iterator[None]:
+    loop = f"while [ ! -e /tmp/stop ]; do cat {SECRET} {TOKEN} >/dev/null && echo read; usleep 30000; done 2>&1; echo end"
+    cluster.start_pod("reader", containers=[container(f"{loop}; sleep infinity")])
+    yield
+    cluster.inside("reader", "touch /tmp/stop")
+    until("the reader's end", lambda: cluster.run("kubectl logs -n shop reader --tail 1") == "end")
+    lines = cluster.run("kubectl logs -n shop reader").splitlines()
+    assert set(lines) == {"read", "end"}, [line for line in lines if line != "read"]
+    print(f"  none of {len(lines) - 1} reads has failed")
+    cluster.run("kubectl delete pod -n shop reader")

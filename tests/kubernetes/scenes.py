@@ -1,4 +1,4 @@
-"""What scripts/test-kubernetes tries. All scenes share one cluster, and each leaves it working."""
+"""What scripts/test-kubernetes tries. All scenes share one cluster, and each before `uninstall` leaves it working."""
 
 import json
 import os
@@ -6,18 +6,25 @@ import shutil
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 
 import bench
 import manual
+import operations
+import platforms
 import rollout
-from cluster import NODES, Cluster, container, until, volume
+from cluster import (
+    NODES,
+    SECRET,
+    TOKEN,
+    Cluster,
+    container,
+    no_read_fails,
+    until,
+    volume,
+)
 
-SECRET = "/run/secrets/db_password"
-TOKEN = "/run/secrets/kubernetes.io/serviceaccount/token"
 ONE_FILE = [
     {"name": "s", "mountPath": "/run/secrets"},
     {"name": "s", "mountPath": "/etc/password", "subPath": "db_password"},
@@ -170,19 +177,6 @@ def canary(cluster: Cluster) -> None:
     cluster.run("kubectl delete pod -n shop first second && keyhole service rm --force tried && keyhole secret rm key")
 
 
-@contextmanager
-def no_read_fails(cluster: Cluster) -> Iterator[None]:
-    loop = f"while [ ! -e /tmp/stop ]; do cat {SECRET} {TOKEN} >/dev/null && echo read; usleep 30000; done 2>&1; echo end"
-    cluster.start_pod("reader", containers=[container(f"{loop}; sleep infinity")])
-    yield
-    cluster.inside("reader", "touch /tmp/stop")
-    until("the reader's end", lambda: cluster.run("kubectl logs -n shop reader --tail 1") == "end")
-    lines = cluster.run("kubectl logs -n shop reader").splitlines()
-    assert set(lines) == {"read", "end"}, [line for line in lines if line != "read"]
-    print(f"  none of {len(lines) - 1} reads has failed")
-    cluster.run("kubectl delete pod -n shop reader")
-
-
 def upgrades(cluster: Cluster) -> None:
     def roll_out(command: str = "kubectl rollout restart -n keyhole daemonset/keyhole-node") -> None:
         before = cluster.node_pod()
@@ -322,12 +316,18 @@ def user_namespaces(cluster: Cluster) -> None:
 
 SCENES = [
     chart,
+    platforms.values,
     joining,
     foreign_pods,
     isolation,
     canary,
     rollout.rollouts,
     rollout.evictions,
+    platforms.pods,
+    operations.vault,
+    operations.nightly_backup,
+    operations.lost_quorum,
+    operations.status,
     upgrades,
     killed_container,
     restarted_kubelet,
@@ -336,10 +336,16 @@ SCENES = [
     restore,
     unlocking,
     uninstall,
+    platforms.old_chart,
+    platforms.gitops,
 ]
+# `--quick` leaves these out.
+SLOW = [operations.vault, operations.lost_quorum, operations.status, platforms.old_chart, platforms.gitops]
 
 
 def main(folder: str, *names: str) -> None:
+    if names == ("--quick",):
+        names = tuple(scene.__name__ for scene in SCENES if scene not in SLOW)
     known = {scene.__name__: scene for scene in SCENES} | {"--bench": bench.measure, "--user-namespaces": user_namespaces}
     if not set(names) <= set(known):
         sys.exit(f"test-kubernetes: there are only these scenes: {' '.join(known)}")

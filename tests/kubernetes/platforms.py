@@ -1,0 +1,132 @@
+"""The scenes for what differs between clusters, and between ways to install (docs/KUBERNETES-PLATFORMS.md)."""
+
+import json
+import shutil
+
+from cluster import HERE, ROOT, SECRET, Cluster, container, no_read_fails, until, volume
+
+POD_FIELDS = {
+    "podLabels": {"mesh": "off", "app.kubernetes.io/name": "ignored"},
+    "podAnnotations": {"scrape": "true"},
+    "affinity": {"podAffinity": {}},
+    "topologySpreadConstraints": [{"topologyKey": "rack", "maxSkew": 1, "whenUnsatisfiable": "DoNotSchedule"}],
+    "podSecurityContext": {"supplementalGroups": [7]},
+    "securityContext": {"readOnlyRootFilesystem": False},
+    "extraEnv": [{"name": "EXTRA", "value": "1"}],
+    "extraVolumes": [{"name": "extra", "configMap": {"name": "extra"}}],
+    "extraVolumeMounts": [{"name": "extra", "mountPath": "/extra"}],
+}
+
+
+def values(cluster: Cluster) -> None:
+    """The API server accepts all values at once, and each reaches every pod."""
+    digest = "sha256:" + "0" * 64
+    given = {
+        "image": {"digest": digest},
+        "commonLabels": {"team": "platform"},
+        "openShift": True,
+        "manager": POD_FIELDS,
+        "node": POD_FIELDS,
+        "backup": {"enabled": True, "recipients": ["age1x"], "volume": {"emptyDir": {}}, **POD_FIELDS},
+        "rotator": {"enabled": True, "config": "#", **POD_FIELDS},
+    }
+    render = "helm template other packaging/kubernetes -n default -f -"
+    apply = "kubectl apply --server-side --force-conflicts --dry-run=server -o json -f -"
+    objects = json.loads(cluster.run(f"{render} | {apply}", json.dumps(given)))["items"]
+    assert all(found["metadata"]["labels"]["team"] == "platform" for found in objects)
+    specs = [found["spec"].get("jobTemplate", found)["spec"] for found in objects if "spec" in found]
+    templates = [spec["template"] for spec in specs if "template" in spec]
+    assert len(templates) == 4
+    for template in templates:
+        metadata, spec = template["metadata"], template["spec"]
+        [only] = spec["containers"]
+        assert metadata["labels"]["mesh"] == "off" and metadata["annotations"] == {"scrape": "true"}
+        assert spec["topologySpreadConstraints"][0]["labelSelector"]["matchLabels"].items() < metadata["labels"].items()
+        assert "podAffinity" in spec["affinity"]
+        assert spec["securityContext"]["supplementalGroups"] == [7] and "runAsUser" not in spec["securityContext"]
+        assert only["image"].endswith(f"@{digest}") and only["securityContext"]["readOnlyRootFilesystem"] is False
+        assert only["env"][-1]["name"] == "EXTRA" and only["volumeMounts"][-1]["name"] == "extra"
+    cluster.run("kubectl drain node-1 --ignore-daemonsets --dry-run=client --pod-selector app.kubernetes.io/name=keyhole")
+    warnings = cluster.run("kubectl label --dry-run=server namespace keyhole pod-security.kubernetes.io/enforce=restricted")
+    assert "keyhole-node" in warnings and "keyhole-manager" not in warnings, warnings
+
+
+def pods(cluster: Cluster) -> None:
+    """A pod with a cloud identity, an fsGroup, and the service of its namespace."""
+    cluster.run("keyhole service create shop-app --secret source=db_password,gid=2000,mode=0440 --pods shop/web")
+    cloud = "/var/run/secrets/eks.amazonaws.com/serviceaccount"
+    token = {"name": "cloud", "projected": {"sources": [{"serviceAccountToken": {"path": "token"}}]}}
+    mounts = [{"name": "s", "mountPath": "/run/secrets/keyhole"}, {"name": "cloud", "mountPath": cloud}]
+    cluster.start_pod(
+        "app",
+        containers=[container(volumeMounts=mounts)],
+        volumes=[volume("$(NAMESPACE)-app"), token],
+        securityContext={"runAsUser": 1000, "runAsGroup": 1000, "fsGroup": 2000},
+    )
+    cluster.inside("app", f"cat /run/secrets/keyhole/db_password {cloud}/token >/dev/null")
+    cluster.run("kubectl delete pod -n shop app && keyhole service rm --force shop-app")
+
+
+def start_anew(cluster: Cluster, install: str) -> str:
+    """Replaces Keyhole with a new installation that has the service web. Returns the command for its CLI."""
+    cluster.run("kubectl delete namespace shop --ignore-not-found")
+    cluster.run("helm uninstall keyhole -n keyhole --wait --ignore-not-found && kubectl delete namespace keyhole")
+    shutil.rmtree(cluster.folder / "lib/keyhole")
+    cluster.run("kubectl create namespace keyhole && kubectl create namespace shop && kubectl create sa -n shop web")
+    cluster.run(install)
+    cluster.node_pod()
+    keyhole = "kubectl exec -i -n keyhole keyhole-manager-0 -- keyhole"
+    until("a manager", lambda: cluster.run(f"{keyhole} secret apply db_password -", "first"))
+    cluster.run(f"{keyhole} service create web --secret db_password --pods shop/web")
+    return keyhole
+
+
+def old_chart(cluster: Cluster) -> None:
+    """Upgrades from the chart of 0.3.0, first with its own values, and then with the new defaults on a full machine."""
+    if (cluster.folder / "old.tar").exists():
+        cluster.run(f"ctr -n k8s.io images import {cluster.folder}/old.tar")
+    else:
+        cluster.run("ctr -n k8s.io images tag $(ctr -n k8s.io images ls -q | grep /keyhole:) localhost/keyhole:0.3.0")
+    # That chart needs a quota of the user's own here.
+    quota = "helm template packaging/kubernetes -n keyhole -s templates/quota.yaml | sed s/critical-pods/own/ | kubectl create -f -"
+    keyhole = start_anew(cluster, f"{quota} && helm install keyhole {HERE}/chart-0.3.0.tgz -n keyhole --wait")
+    with no_read_fails(cluster):
+        for option in ["--reuse-values", "--reset-then-reuse-values"]:
+            before = cluster.node_pod()
+            cluster.run(f"helm upgrade keyhole packaging/kubernetes -n keyhole --wait {option}")
+            assert cluster.node_pod() != before
+            fill_machine(cluster)
+        until("a rotation", lambda: cluster.run(f"{keyhole} secret rotate --wait db_password -", "upgraded"))
+        until("the new value", lambda: cluster.inside("reader", f"cat {SECRET}") == "upgraded")
+    assert not cluster.get("events -A --field-selector reason=Preempted")["items"]
+
+
+def fill_machine(cluster: Cluster) -> None:
+    """Requests all but 20m of the processors."""
+
+    def millis(quantity: str) -> int:
+        return int(quantity[:-1]) if quantity.endswith("m") else 1000 * int(quantity)
+
+    containers = [found for pod in cluster.get("pods -A")["items"] for found in pod["spec"]["containers"]]
+    used = sum(millis(found["resources"].get("requests", {}).get("cpu", "0")) for found in containers)
+    free = millis(cluster.get("node/node-1")["status"]["allocatable"]["cpu"]) - used
+    cluster.start_pod(f"filler-{used}", containers=[container(resources={"requests": {"cpu": f"{free - 20}m"}})])
+
+
+def gitops(cluster: Cluster) -> None:
+    """An umbrella chart is rendered and applied, with IPv6 and a user as OpenShift would choose it."""
+    umbrella = cluster.home / "umbrella"
+    shutil.copytree(ROOT / "packaging/kubernetes", umbrella / "charts/keyhole")
+    dependency = {"name": "keyhole", "version": "*", "condition": "keyhole.enabled"}
+    chart = {"apiVersion": "v2", "name": "platform", "version": "1.0.0", "dependencies": [dependency]}
+    (umbrella / "Chart.yaml").write_text(json.dumps(chart))
+    manager = {"replicas": 1, "podSecurityContext": {"runAsUser": 1000650000, "fsGroup": 1000650000}}
+    given = {"enabled": True, "namespaceOverride": "keyhole", "ipv6": True, "openShift": True, "manager": manager}
+    (umbrella / "values.yaml").write_text(json.dumps({"global": {"team": "a"}, "keyhole": given}))
+    render = "helm template platform umbrella -n elsewhere"
+    start_anew(cluster, f"{render} | kubectl apply --server-side -f -")
+    assert cluster.run(f"{render} | kubectl diff --server-side -f -") == ""
+    cluster.start_pod("web")
+    assert cluster.inside("web", f"cat {SECRET}") == "first"
+    in_pod = "nsenter -n -t $(pgrep -f '^keyhole manager run')"
+    cluster.run(f"{in_pod} bash -c ': </dev/tcp/::1/7070 && : </dev/tcp/::1/9464'")
