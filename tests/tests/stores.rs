@@ -425,3 +425,16 @@ fn another_path_needs_adopt_and_another_address_only_warns() {
     assert_eq!(shop.value("shop.pw").unwrap(), "new");
     shop.machine.until("a clean status", || !shop.status().contains("SYNC"));
 }
+
+#[test]
+#[ignore = "needs root"]
+fn a_check_judges_the_fields_that_the_store_has_now() {
+    let shop = Follower::new();
+    let both = [("user", "a"), ("pw", "b")];
+    for (fields, code) in [(&both[..], 0), (&both[..1], 1), (&both[..], 0)] {
+        shop.offer(&[item("db", &fields.len().to_string(), fields)]);
+        for words in [&["check"][..], &["check", "--adopt", "shop.*"]] {
+            assert_eq!(shop.ask(words).code, code, "{words:?} with {fields:?}");
+        }
+    }
+}

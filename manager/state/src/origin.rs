@@ -88,7 +88,7 @@ impl ItemSync {
     }
 
     /// The secrets that have to exist already.
-    pub(crate) fn existing(&self) -> impl Iterator<Item = SecretId> {
+    pub fn existing(&self) -> impl Iterator<Item = SecretId> {
         self.changed.iter().map(|it| it.id).chain(self.same.iter().map(|it| it.secret))
     }
 }

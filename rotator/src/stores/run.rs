@@ -63,6 +63,8 @@ pub struct StoreRun {
     expected: Option<BTreeSet<String>>,
     /// The fetched items that wait for the end of the run, each with its write.
     pending: Vec<(Write, NamedItem)>,
+    /// In a check, the secrets that each item would no longer have.
+    planned_gone: BTreeMap<String, Vec<String>>,
     /// How many commands have replaced values.
     commands: usize,
     pub(super) was_overtaken: bool,
@@ -207,6 +209,7 @@ impl StoreRun {
             }
         }
         self.changed.extend(reply.changed);
+        self.planned_gone.extend(reply.known.into_iter().map(|item| (item.name, item.gone)));
         for refusal in reply.refused {
             self.walk.refuse(&refusal.item, &refusal.why);
             self.blocking_templates.extend(refusal.template);
@@ -231,7 +234,7 @@ impl StoreRun {
             }
             let text =
                 |secret| format!("{secret} is gone from its item or empty, and keeps its value");
-            self.walk.problems.extend(gone.iter().map(text));
+            self.walk.problems.extend(self.planned_gone.get(name).unwrap_or(gone).iter().map(text));
         }
     }
 

@@ -2,12 +2,14 @@
 //!
 //! Invariant: the audit log lists the equal values of each write and dry run, because they confirm a guess.
 
+use std::collections::BTreeSet;
+
 use keyhole_domain::{SecretId, ValueKey};
 use keyhole_evidence::audit::Value;
 use keyhole_proto::v1;
 use keyhole_proto::v1::follow_store_reply::Refusal;
 use keyhole_proto::v1::follow_store_request::Write;
-use keyhole_state::{Command, Mismatch, RenderedResult, RotateItem, SyncedSecrets};
+use keyhole_state::{Command, Mismatch, RenderedResult, RotateItem, State, SyncedSecrets};
 use tonic::Code;
 
 use super::compare::{ComparedItem, compare};
@@ -31,7 +33,9 @@ pub(super) async fn write_items(
         if plan.items.is_empty() {
             return Ok(plan.reply(Vec::new()));
         }
-        let planned = plan.is_dry_run.then(|| plan.planned_versions());
+        let planned = plan
+            .is_dry_run
+            .then(|| (plan.planned_versions(), manager.view(by, |state| plan.lost_fields(state))));
         let (items, expiring): (_, Vec<_>) =
             plan.items.drain(..).map(|item| (item.sync, item.expiring)).unzip();
         let command = Command::SyncItems {
@@ -39,9 +43,9 @@ pub(super) async fn write_items(
             results: std::mem::take(&mut plan.results),
             mismatches: std::mem::take(&mut plan.mismatches),
         };
-        if let Some(planned) = planned {
+        if let Some((versions, known)) = planned {
             manager.check_together(by, vec![command])?;
-            return Ok(plan.reply(planned));
+            return Ok(v1::FollowStoreReply { known, ..plan.reply(versions) });
         }
         match manager.propose(by, command).await {
             Ok(done) => {
@@ -179,6 +183,18 @@ impl SyncPlan {
                 ..Default::default()
             })
             .collect()
+    }
+
+    /// For each item, the secrets that would have no field any more.
+    fn lost_fields(&self, state: &State) -> Vec<v1::KnownItem> {
+        let mut items = Vec::new();
+        for ComparedItem { sync, .. } in &self.items {
+            let kept: BTreeSet<_> = sync.existing().collect();
+            let lost = state.fields_of(&sync.item).filter(|(secret, _)| !kept.contains(&secret.id));
+            let gone = lost.map(|(secret, _)| secret.name.to_string()).collect();
+            items.push(v1::KnownItem { name: sync.item.name.clone(), gone, ..Default::default() });
+        }
+        items
     }
 
     fn reply(mut self, changed: Vec<v1::SecretChanged>) -> v1::FollowStoreReply {
