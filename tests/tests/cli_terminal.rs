@@ -396,6 +396,9 @@ fn commands_that_take_files_from_running_tasks_ask_first() {
     let file = cluster.ground().folder().join("services.toml");
     std::fs::write(&file, "name = 'shop'\n[services.other]").unwrap();
     let prune = format!("service apply --prune -f {}", file.display());
+    assert!(
+        cluster.keyhole(prune.split(' ').chain(["--dry-run"])).stderr.contains("has running tasks")
+    );
     let deny = "cluster update --unconstrained deny";
     let of_web = "1 task of service web loses its files now. Continue? [y/N] ";
     let of_node = format!("1 task on node {} loses its files now. Continue? [y/N] ", node.trim());

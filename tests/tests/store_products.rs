@@ -172,6 +172,7 @@ fn only_a_token_that_cannot_be_renewed_gets_a_warning() {
         ("-ttl=1h", "768h", false),
         ("-ttl=700h -renewable=false", "768h", false),
         ("-ttl=1h -renewable=false", "768h", true),
+        ("-ttl=1h -explicit-max-ttl=2h", "768h", true),
         ("-ttl=2h", "1h", true),
     ] {
         shell(

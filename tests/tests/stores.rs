@@ -368,6 +368,8 @@ fn the_changes_of_a_run_are_one_command_without_the_item_that_a_template_blocks(
     shop.becomes("url", "b:pw-b");
     assert_eq!(shop.versions(), "forgotten 1, shop.key 1, shop.pw 2, shop.user 2, url 2");
     shop.reports("item key: shop.key: a template");
+    let rollback = cluster.keyhole(["secret", "rollback", "shop.pw"]);
+    assert!(rollback.stderr.contains("together with shop.user"), "{rollback:?}");
     assert!(shop.status().contains("the template forgotten blocks a change"));
     assert!(!format!("{ran:?} {:?}", shop.ask(&["ls"])).contains("forgotten"));
 }

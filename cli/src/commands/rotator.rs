@@ -98,7 +98,7 @@ pub(crate) struct RotatorCheckArgs {
     /// Secrets or sections to try [default: all of the file]
     #[arg(value_name = "SECRET")]
     secrets: Vec<String>,
-    /// Take over roles and secrets that somebody else has made
+    /// Take over foreign roles and secrets; this replaces the secrets' values
     #[arg(long, requires = "secrets")]
     adopt: bool,
     /// Only this item of a store

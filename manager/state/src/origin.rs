@@ -144,6 +144,16 @@ impl State {
         all.filter(|(_, origin)| origin.is_of(item))
     }
 
+    /// The secrets whose values were replaced by the sync that wrote this secret's current version.
+    pub fn synced_with<'a>(&'a self, secret: &'a Secret) -> impl Iterator<Item = &'a Secret> {
+        let written = |secret: &Secret| Some(secret.versions.get(secret.current)?.index);
+        let section =
+            secret.origin.iter().flat_map(|origin| self.origins_from(origin.item.section.prefix()));
+        section.map(|(other, _)| other).filter(move |other| {
+            other.current != Version::FIRST && written(other) == written(secret)
+        })
+    }
+
     /// Checks that nobody has written the item since a rotator saw it at the index `seen`.
     pub fn check_seen(&self, item: &StoreItem, seen: u64) -> Result<(), Rejection> {
         if self.fields_of(item).next().map_or(0, |(_, origin)| origin.index) == seen {
@@ -165,7 +175,8 @@ impl State {
             return Ok(());
         }
         let why = format!(
-            "it comes from {}, not from {}; to move it, run 'keyhole rotator check --adopt \"{}\"' with the new path",
+            "it comes from {}, not from {}; correct this rotator's path, or replace the values with those from there: \
+             'keyhole rotator check --adopt \"{}\"'",
             known.store, item.store, item.section
         );
         Err(Rejection::NameTaken { name: secret.name.to_string(), why })

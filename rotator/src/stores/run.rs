@@ -166,7 +166,7 @@ impl StoreRun {
                 && purpose != RunPurpose::Adopt
             {
                 self.walk.warn_about_store(&format!(
-                    "its secrets came from {from:?}, but this rotator reads {to:?}; confirm a move with --adopt"
+                    "its secrets came from {from:?}, but a rotator reads {to:?}; correct its file, or if the store has moved there, use --adopt"
                 ));
             }
             let may_skip = purpose == RunPurpose::Follow && other_store.is_none();

@@ -173,8 +173,10 @@ impl SecretImportArgs {
                     "{file} is encrypted with SOPS; use --from sops path={file}"
                 )));
             } else if value.as_slice().is_empty() && self.whole.is_none() {
+                let kept =
+                    if self.force { "; if its secret exists, that keeps its value" } else { "" };
                 walk.warnings
-                    .push(format!("{file}, line {line}: {name} is empty, and was left out"));
+                    .push(format!("{file}, line {line}: {name} is empty, and was left out{kept}"));
             } else {
                 values.push((name, value));
             }

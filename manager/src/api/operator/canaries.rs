@@ -79,7 +79,9 @@ async fn choose<A: OperatorAction>(
         Ok::<_, Status>(services)
     })?;
     if services.is_empty() {
-        return Err(refusal("no running task follows the secret; rotate it without --canary"));
+        return Err(refusal(
+            "no running task would get a changed file; rotate it without --canary",
+        ));
     }
     let all = || services.values().flat_map(|(_, tasks)| tasks);
     let nodes: BTreeSet<NodeId> = all().map(|(_, node)| *node).collect();

@@ -5,7 +5,9 @@
 use keyhole_domain::{SecretId, ValueKey, Version};
 use keyhole_evidence::{KnownTo, known_to};
 use keyhole_proto::v1;
-use keyhole_state::{Command, Outcome, Rejection, RotateItem, SealedValue, Secret, State};
+use keyhole_state::{
+    Command, Outcome, Rejection, RotateItem, ScopedState, SealedValue, Secret, State,
+};
 use tonic::Status;
 
 use super::key_pairs::KeyPairs;
@@ -71,6 +73,7 @@ async fn roll_back(
             pairs.bring(id, &open_stored(manager, by, ValueKey { secret: id, version }, value)?)?;
             warnings.extend(manager.view(by, |state| exposure_warnings(state, id, version)));
         }
+        warnings.extend(manager.read_scoped(by, |seen| split_item_warnings(seen, &items)));
         let broken = pairs.check(&items, force)?;
         warnings.extend(broken.warnings);
         let (results, mut report) = results::of(manager, by, &items, EmptyValue::Allowed)?;
@@ -131,6 +134,25 @@ fn resolve(
 fn unchanged(manager: &Manager, by: &By, id: SecretId, current: Version) -> AppliedCommand {
     let outcome = Outcome::Secrets(vec![(id, current)]);
     AppliedCommand { revision: manager.view(by, State::revision), outcome }
+}
+
+/// A user and its password have to go back together.
+fn split_item_warnings(seen: ScopedState<'_>, items: &[RotateItem]) -> Vec<(SecretId, String)> {
+    let mut warnings = Vec::new();
+    for secret in items.iter().filter_map(|item| seen.secret(item.id)) {
+        let mut left = seen
+            .state
+            .synced_with(secret)
+            .filter(|other| items.iter().all(|item| item.id != other.id));
+        if let Some(other) = left.find_map(|other| seen.secret(other.id)) {
+            let text = format!(
+                "{} has changed together with {}, which keeps its value; you may have to roll that back too",
+                secret.name, other.name
+            );
+            warnings.push((secret.id, text));
+        }
+    }
+    warnings
 }
 
 fn exposure_warnings(state: &State, id: SecretId, version: Version) -> Vec<(SecretId, String)> {

@@ -118,9 +118,16 @@ fn plan(seen: ScopedState<'_>, request: &v1::ApplyServicesRequest) -> Result<Pla
     };
     for service in seen.services().filter(|_| request.prune).filter(is_left) {
         let name = service.name.clone();
+        let mut warnings = Vec::new();
+        if !service.spec.grants.is_empty()
+            && seen.state.tasks_of_service(service.id).any(|task| task.end.is_none())
+        {
+            warnings.push(format!("service {name} has running tasks, which lose their files"));
+        }
         plan.items.push(Item {
             name: name.to_string(),
             change: "removed".to_owned(),
+            warnings,
             ..Default::default()
         });
         plan.changes.push(ServiceChange {

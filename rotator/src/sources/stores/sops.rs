@@ -56,6 +56,13 @@ pub(super) async fn fetch(page: &mut PageBuilder<'_>) -> Result<(), Stop> {
             ));
         }
     }
+    if items.get("kind").is_some_and(|kind| kind.get().ends_with("List\""))
+        && items.contains_key("items")
+    {
+        page.page.warnings.push(format!(
+            "{path} is a Kubernetes list, which is not decoded; keep each Secret in its own file"
+        ));
+    }
     if selection.is_whole("") {
         let name =
             selection.base_name().trim_start_matches('.').split('.').next().unwrap_or_default();
@@ -82,10 +89,12 @@ impl<'a> SopsFile<'a> {
             Some("yaml" | "yml") => "yaml",
             Some("env" | "dotenv") => "dotenv",
             Some(format @ ("json" | "ini")) => format,
+            // SOPS keeps such a file as JSON with the one key `data`.
+            Some("binary") => "json",
             None if path.ends_with(".env") => "dotenv",
             _ => {
                 return Err(Failure::new(format!(
-                    "the format of {path} is not known: set format to yaml, json, dotenv or ini"
+                    "the format of {path} is not known: set format to yaml, json, dotenv, ini or binary"
                 )));
             }
         };

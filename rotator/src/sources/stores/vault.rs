@@ -1,6 +1,7 @@
 //! A directory or an item of a KV engine of Vault or OpenBao, of version 1 or 2.
 
 use std::path::Path;
+use std::time::{Duration, SystemTime};
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -81,8 +82,12 @@ struct Metadata {
 struct TokenInfo {
     ttl: u64,
     creation_ttl: u64,
+    creation_time: u64,
+    /// Vault writes 0 for none.
+    explicit_max_ttl: u64,
     #[serde(default)]
     renewable: bool,
+    /// `None` for a token that never expires.
     expire_time: Option<String>,
 }
 
@@ -95,13 +100,21 @@ impl TokenInfo {
         // A renewable token gets less than its full time when it nears its maximum TTL.
         let was_extended =
             self.renewable && self.ttl.saturating_add(Self::SLACK) >= self.creation_ttl;
-        if was_extended || self.ttl > Self::WARNING_PERIOD {
+        let left = match (was_extended, self.explicit_max_ttl) {
+            (false, _) => self.ttl,
+            (true, 0) => return None,
+            (true, most) => self
+                .creation_time
+                .saturating_add(most)
+                .saturating_sub(SystemTime::UNIX_EPOCH.elapsed().ok()?.as_secs()),
+        };
+        if self.expire_time.is_none() || left > Self::WARNING_PERIOD {
             return None;
         }
-        let time = self.expire_time?;
-        let (date, _) = time.split_once('T')?;
+        let date =
+            humantime::format_rfc3339(SystemTime::now() + Duration::from_secs(left)).to_string();
         Some(format!(
-            "the Vault token expires on {date} and cannot be renewed; replace it with a periodic token or an AppRole"
+            "the Vault token expires on {date:.10} and cannot be renewed beyond that; replace it with a periodic token or an AppRole"
         ))
     }
 }
