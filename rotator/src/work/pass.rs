@@ -58,6 +58,8 @@ pub(super) struct SecretKeeper<M, S> {
     asked_at: u64,
     make_at: Instant,
     retry_delay: Duration,
+    /// Until then, another rotator may finish its run.
+    yield_until: Instant,
     /// Why the last try made no credential.
     make_problem: Option<String>,
     /// Whether the reason was that the source had no free credential.
@@ -98,6 +100,7 @@ impl<M: Managers, S: Sources> SecretKeeper<M, S> {
             asked_at: 0,
             make_at: now,
             retry_delay: FIRST_RETRY_DELAY,
+            yield_until: now,
             make_problem: None,
             lacks_role: false,
             full: None,
@@ -126,7 +129,7 @@ impl<M: Managers, S: Sources> SecretKeeper<M, S> {
             self.retry_delay = FIRST_RETRY_DELAY;
             self.allow_make();
         }
-        self.look_at <= Instant::now() && !self.section.is_paused()
+        self.look_at.max(self.yield_until) <= Instant::now() && !self.section.is_paused()
     }
 
     fn allow_make(&mut self) {
@@ -333,6 +336,7 @@ impl<M: Managers, S: Sources> SecretKeeper<M, S> {
             return Ok(());
         }
         let mut run = None;
+        let began = Instant::now();
         let outcome = self.make(is_leaked, &mut run).await;
         self.compare_at = Instant::now();
         let lacks_role = matches!(&outcome, Err(Obstacle::Source(error)) if error.is_none_free());
@@ -344,6 +348,8 @@ impl<M: Managers, S: Sources> SecretKeeper<M, S> {
                 if run.is_some()
                     && self.managers.known(&self.name).await?.map(|it| it.run) != run =>
             {
+                // A retry at once would overtake that run in turn, and on a slow machine for ever.
+                self.yield_until = Instant::now() + (4 * began.elapsed()).min(MAX_LOOK_DELAY);
                 return Ok(());
             }
             Err(error) if lacks_role && living > 1 => {
