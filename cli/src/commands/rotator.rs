@@ -26,6 +26,7 @@ use keyhole_rotator::config::{self, Section};
 use keyhole_rotator::source::SourcePaths;
 use keyhole_rotator::sources;
 use keyhole_rotator::work::{self, Managers};
+use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep_until};
 
 use crate::commands::manager::sandbox::is_unsandboxed;
@@ -156,11 +157,23 @@ impl RotatorRunArgs {
         let secrets = config.names().join(" ");
         tracing::info!(secrets, "ready");
         let cluster = Arc::new(cluster);
-        tokio::join!(
-            report(&cluster, &config.secrets),
-            join_all(config.stores.iter().map(|section| stores::follow(&cluster, section))),
-            work::run(cluster.clone(), Arc::new(SourcePaths::default()), config.secrets.clone())
-        );
+        let work = async {
+            tokio::join!(
+                report(&cluster, &config.secrets),
+                join_all(config.stores.iter().map(|section| stores::follow(&cluster, section))),
+                work::run(
+                    cluster.clone(),
+                    Arc::new(SourcePaths::default()),
+                    config.secrets.clone()
+                )
+            );
+        };
+        // The first process of a container gets only the signals that it handles.
+        let mut terminate = signal(SignalKind::terminate()).map_err(Failure::new)?;
+        tokio::select! {
+            () = work => {}
+            _ = terminate.recv() => {}
+        }
         Ok(())
     }
 }

@@ -29,10 +29,15 @@ impl List<'_> {
 
     fn section(&self, name: &SectionName, facts: &SectionFacts) -> Option<Problem> {
         let age = self.age(facts.last_success);
+        let find_rotator = if self.facts.kubernetes.is_some() {
+            "kubectl get pods -A -l app.kubernetes.io/component=rotator"
+        } else {
+            "systemctl status keyhole-rotator"
+        };
         let (mut text, command) = if !facts.is_followed {
             (
                 "no rotator follows its store; if that is wanted, free its secrets with 'secret update --origin-rm'".to_owned(),
-                "systemctl status keyhole-rotator".to_owned(),
+                find_rotator.to_owned(),
             )
         } else if !facts.problem.is_empty() {
             (self.with_templates(facts), check_command(name))
