@@ -71,6 +71,16 @@ pub(crate) struct ClusterRecord {
     /// The certificate of the root CA, as PEM.
     #[serde(default, rename = "ca.crt")]
     pub(crate) root: String,
+    /// The cluster's incarnation, which grows with each restore or recovery. A ConfigMap holds only texts.
+    #[serde(default)]
+    pub(crate) incarnation: String,
+}
+
+impl ClusterRecord {
+    /// Whether the cluster has been restored or recovered since this incarnation.
+    pub(crate) fn supersedes(&self, cluster: &str, incarnation: u64) -> bool {
+        self.cluster == cluster && self.incarnation.parse().is_ok_and(|own: u64| own > incarnation)
+    }
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -169,8 +179,13 @@ impl KubernetesApi {
 
     /// A key without a value is left out, because the pod of a node starts as soon as the keys are there.
     fn map(&self, record: &ClusterRecord) -> Value {
-        let ClusterRecord { creator, cluster, root } = record;
-        let data = [("creator", creator), ("cluster", cluster), ("ca.crt", root)];
+        let ClusterRecord { creator, cluster, root, incarnation } = record;
+        let data = [
+            ("creator", creator),
+            ("cluster", cluster),
+            ("ca.crt", root),
+            ("incarnation", incarnation),
+        ];
         let data: BTreeMap<_, _> = data.into_iter().filter(|(_, text)| !text.is_empty()).collect();
         let metadata = json!({"name": format!("{}-ca", self.name)});
         json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": data})

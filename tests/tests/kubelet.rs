@@ -471,3 +471,15 @@ fn a_pod_logs_in_as_the_operator_of_its_service_account() {
     cluster.ok("operator create all --role admin --pods ci/*".split(' '));
     assert!(as_pod(&own, "secret ls").unwrap_err().contains("several operators"));
 }
+
+#[test]
+#[ignore = "needs root"]
+fn a_manager_from_before_a_recovery_does_not_start() {
+    let mut kubelet = Kubelet::start();
+    kubelet.machine.cluster.stop(Signal::TERM);
+    let mut record = kubelet.api.objects().config_map.take().unwrap();
+    assert_eq!(record["data"]["incarnation"], "1");
+    record["data"]["incarnation"] = "2".into();
+    kubelet.api.objects().config_map = Some(record);
+    assert!(kubelet.machine.cluster.fails_to_start().contains("recovered or restored without it"));
+}

@@ -68,6 +68,10 @@ pub(super) async fn open(
     let address = config.advertise.clone().unwrap_or_else(|| reachable(bound));
     let kubernetes = config.kubernetes.as_ref().map(KubernetesApi::new).transpose();
     let kubernetes = kubernetes.map_err(|error| StartError::system("use Kubernetes", error))?;
+    if kubernetes.is_some() && config.force_new_cluster && !Store::exists(&config.data_dir) {
+        let why = "this manager has no data, so name another one in manager.recoverFrom".to_owned();
+        return Err(StartError::NotForced { folder: config.data_dir.display().to_string(), why });
+    }
     let (kek, audit) = unlocked.unzip();
     let kek = prepare(config, kek)?;
     let audit = audit.map_or_else(|| keep_audit(config), Ok)?;
@@ -101,7 +105,7 @@ pub(super) async fn open(
     let mut reason = failed.clone();
     let entered = tokio::select! {
         why = super::word(&mut reason) => Err(StartError::Failed(why)),
-        entered = enter(config, address, joined, &replica) => entered,
+        entered = enter(config, address, joined, &replica, kubernetes.as_ref()) => entered,
     };
     // If the store has failed, `error` may only say that there is no leader. So report the failure
     // of the store instead, because it is the cause.
@@ -208,7 +212,11 @@ async fn enter(
     address: String,
     joined: Option<JoinOutcome>,
     replica: &RaftHandle,
+    kubernetes: Option<&KubernetesApi>,
 ) -> Result<(OwnIdentity, Keyring, LiveTls), StartError> {
+    if let Some(api) = kubernetes {
+        super::kubernetes::refuse_superseded(api, replica).await?;
+    }
     let identity = replica.identity();
     let odd = |e: keyhole_domain::IdError| StartError::system("use the store's identity", e);
     let own = OwnIdentity {

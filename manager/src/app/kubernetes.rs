@@ -9,6 +9,7 @@ use super::folder::own_hostname;
 use super::join::{self, JoinOutcome};
 use super::{JoinManager, StartError};
 use crate::kubernetes::{ClusterRecord, KubernetesApi};
+use crate::raft::RaftHandle;
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -34,6 +35,26 @@ pub(super) async fn join_or_create(
     }
 }
 
+/// Two managers from before a recovery would form a second cluster behind the same Service.
+pub(super) async fn refuse_superseded(
+    api: &KubernetesApi,
+    replica: &RaftHandle,
+) -> Result<(), StartError> {
+    let identity = replica.identity();
+    // A manager that has just joined has no state, and any manager has to start without the API server.
+    if let Some(incarnation) = replica.read(|state| Some(state.cluster()?.incarnation))
+        && let Ok(Some(record)) = api.record().await
+        && record.supersedes(&identity.cluster, incarnation)
+    {
+        let why = format!(
+            "by the ConfigMap {}, the cluster was recovered or restored without it",
+            api.record_name()
+        );
+        return Err(StartError::Removed { manager: identity.manager.clone(), why });
+    }
+    Ok(())
+}
+
 async fn try_once(
     api: &KubernetesApi,
     join: &JoinManager,
@@ -47,7 +68,7 @@ async fn try_once(
         api.create_record(&own).await.map_err(|error| error.to_string())?;
         record = api.record().await.map_err(|error| error.to_string())?;
     }
-    let ClusterRecord { creator, cluster, root } = record.unwrap_or_default();
+    let ClusterRecord { creator, cluster, root, .. } = record.unwrap_or_default();
     if cluster.is_empty() {
         return if creator == pod { Ok(None) } else { Err(format!("{creator} creates it")) };
     }

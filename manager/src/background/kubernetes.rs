@@ -58,7 +58,8 @@ async fn compare(
     api: &KubernetesApi,
     root: &[u8],
 ) -> Result<(), String> {
-    publish(api, manager.own.cluster.as_str(), root).await?;
+    let incarnation = manager.view(by, |state| state.revision().incarnation);
+    publish(api, manager.own.cluster.as_str(), incarnation, root).await?;
     let of_machines = |state: &State| {
         let nodes = state.nodes().values().filter(|node| !node.machine.is_empty());
         nodes.map(|node| (node.id, node.machine.clone())).collect::<Vec<_>>()
@@ -72,16 +73,25 @@ async fn compare(
     Ok(())
 }
 
-async fn publish(api: &KubernetesApi, cluster: &str, root: &[u8]) -> Result<(), String> {
+async fn publish(
+    api: &KubernetesApi,
+    cluster: &str,
+    incarnation: u64,
+    root: &[u8],
+) -> Result<(), String> {
     let found = api.record().await.map_err(|error| error.to_string())?;
     let wanted = ClusterRecord {
         creator: found.as_ref().map(|it| it.creator.clone()).unwrap_or_default(),
         cluster: cluster.to_owned(),
+        incarnation: incarnation.to_string(),
         root: pem::encode(&pem::Pem::new("CERTIFICATE", root)),
     };
     let written = match found {
         None => api.create_record(&wanted).await,
         Some(found) if found == wanted => Ok(()),
+        Some(found) if found.supersedes(cluster, incarnation) => {
+            return Err("the cluster was recovered or restored without this manager; delete its claim and its pod".to_owned());
+        }
         Some(found) if found.cluster.is_empty() || found.cluster == cluster => {
             api.replace_record(&wanted).await
         }
