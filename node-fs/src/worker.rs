@@ -203,7 +203,7 @@ fn serve(config_fd: RawFd, mounter: MounterCommand) -> Result<(), WorkerError> {
         let identity = store.path().to_owned();
         runtime.spawn(kubernetes::rejoin_when_due(
             paths,
-            membership.cluster,
+            membership.clone(),
             agent_handle.clone(),
             identity,
         ));

@@ -9,8 +9,8 @@ PAGE = (ROOT / "docs/KUBERNETES.md").read_text()
 BLOCK = re.compile(r"^```(\w+) ?(\S*)\n(.*?)^```", re.MULTILINE | re.DOTALL)
 
 
-def type_sections(cluster: Cluster, first: str, end: str | None) -> None:
-    """Types from the heading `first` up to the heading `end`."""
+def type_sections(cluster: Cluster, first: str, end: str | None, skip: str | None = None) -> None:
+    """Types from the heading `first` up to the heading `end`, except commands that begin with `skip`."""
     text = PAGE[PAGE.index(f"\n## {first}\n") : PAGE.index(f"\n## {end}\n") if end else None]
     for language, file, block in BLOCK.findall(text):
         if file:
@@ -19,6 +19,8 @@ def type_sections(cluster: Cluster, first: str, end: str | None) -> None:
         assert language == "console", f"nobody types this block: {block}"
         for step in f"\n{block}".split("\n$ ")[1:]:
             command, _, expected = step.partition("\n")
+            if skip and command.startswith(skip):
+                continue
             # A person looks at a log later than this test does.
             seconds = 60 if command.startswith("kubectl logs") else 0
             until(command, partial(says, cluster, command, expected.strip()), seconds)

@@ -70,7 +70,26 @@ def lost_quorum(cluster: Cluster) -> None:
     assert cluster.inside("later", f"cat {SECRET}") == "after the backup"
     cluster.rotate("recovered")
     until("the rotation", lambda: cluster.inside("web", f"cat {SECRET}") == "recovered")
+    states = "keyhole secret status db_password --format '{{.State}}' || true"
+    until("the node's report", lambda: "current" in cluster.run(states).split())
     cluster.run("kubectl delete pod -n shop later")
+
+
+def stale_restore(cluster: Cluster) -> None:
+    """The backup is older than the node's root CA."""
+    (cluster.home / "passphrase").write_text("correct horse battery staple")
+    cluster.rotate("in the backup")
+    cluster.run("keyhole operator renew && cp -a .keyhole contexts-before")
+    cluster.run("keyhole cluster backup --overwrite --passphrase-file passphrase keyhole.age")
+    identity = cluster.folder / "lib/keyhole/node/identity"
+    before = identity.read_bytes()
+    cluster.run("keyhole cluster ca --rotate")
+    until("the node's new certificate", lambda: identity.read_bytes() != before)
+    cluster.rotate("lost")
+    manual.type_sections(cluster, "Back up and restore", "Uninstall", skip="keyhole cluster backup")
+    cluster.run("rm -r .keyhole && mv contexts-before .keyhole")
+    until("the restored value", lambda: cluster.inside("web", f"cat {SECRET}") == "in the backup", 300)
+    cluster.await_managers()
 
 
 def status(cluster: Cluster) -> None:

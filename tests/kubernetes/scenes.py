@@ -334,13 +334,14 @@ SCENES = [
     lost_disks,
     power_cut,
     restore,
+    operations.stale_restore,
     unlocking,
     uninstall,
     platforms.old_chart,
     platforms.gitops,
 ]
 # `--quick` leaves these out.
-SLOW = [operations.vault, operations.lost_quorum, operations.status, platforms.old_chart, platforms.gitops]
+SLOW = [operations.vault, operations.lost_quorum, operations.status, operations.stale_restore, platforms.old_chart, platforms.gitops]
 
 
 def main(folder: str, *names: str) -> None:
