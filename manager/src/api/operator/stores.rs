@@ -42,7 +42,11 @@ pub(super) async fn follow(
             reply.known = manager.view(by, |state| known(state, &section));
         }
         Step::Write(only) => {
-            reply = write_items(manager, by, &[only]).await?;
+            reply = write_items(manager, by, std::slice::from_ref(&only)).await?;
+            // A rotator of 0.3 sends no address, and would print the planned versions as written ones.
+            if only.dry_run && only.item.is_some_and(|item| item.address.is_none()) {
+                reply.changed.clear();
+            }
             if let Some(refusal) = reply.refused.pop() {
                 return Err(Status::failed_precondition(refusal.why));
             }
