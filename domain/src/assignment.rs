@@ -45,7 +45,6 @@ pub struct AssignedGrant {
 /// One task and its files.
 #[derive(Debug, Clone, Eq)]
 pub struct AssignedTask {
-    /// The task's id.
     pub id: TaskId,
     /// The service of the task.
     pub service: ServiceName,

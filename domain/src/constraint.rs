@@ -12,11 +12,9 @@ use crate::{Labels, NodeId};
 /// operator. The node itself cannot change them later.
 #[derive(Debug, Clone, Copy)]
 pub struct NodeFacts<'a> {
-    /// The node's id.
     pub id: NodeId,
     /// The node's host name.
     pub hostname: &'a str,
-    /// The node's labels.
     pub labels: &'a Labels,
 }
 
@@ -46,7 +44,6 @@ pub struct Constraint {
 
 /// Why a text cannot be parsed as a constraint.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages say what the fields are")]
 pub enum ConstraintError {
     #[error(
         "constraint {text:?} has neither '==' nor '!='; write for example node.labels.zone==eu, or 'node.hostname in a,b'"

@@ -25,7 +25,6 @@ pub struct AssignmentDelta {
 
 /// Why a delta cannot be applied to an assignment.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages say what the fields are")]
 pub enum DeltaError {
     #[error(
         "a change applies to revision {applies_to}, but this node has {have}: a part is missing"

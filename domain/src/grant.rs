@@ -44,7 +44,6 @@ pub struct GrantSpec {
 
 /// Why the text after `--secret` is refused.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages say what the fields are")]
 pub enum GrantSpecError {
     #[error(
         "invalid field {field:?} in --secret: must be key=value (source, field, target, uid, gid, mode, version, reads)"

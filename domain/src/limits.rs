@@ -22,7 +22,6 @@ pub const MAX_PROBLEM_BYTES: usize = 1024;
 
 /// Why a value's length is refused.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages say what the fields are")]
 pub enum ValueLenError {
     #[error("the value is empty; a secret has 1 to {MAX_SECRET_BYTES} bytes")]
     Empty,

@@ -9,7 +9,6 @@ pub struct FileMode(u16);
 
 /// Why a text or number is refused as a mode.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages say what the fields are")]
 pub enum ModeError {
     #[error(
         "mode {text:?} is not octal permission bits from 0 to 0777 (440 and 0440 both mean r--r-----)"

@@ -12,7 +12,6 @@ const NOT_SHOWN: &str = "(not shown, because it could be a value)";
 
 /// Why a text is refused as a name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages say what the fields are")]
 pub enum NameError {
     #[error("{kind} name is empty")]
     Empty { kind: &'static str },
@@ -123,7 +122,6 @@ names! {
 
 /// Why labels are refused.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages say what the fields are")]
 pub enum LabelsError {
     #[error(
         "invalid label key {key:?}: it must not be empty nor have white space, control characters or '='"

@@ -53,7 +53,6 @@ impl OnRotate {
 
 /// A text that is not an [`OnRotate`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages say what the fields are")]
 pub enum OnRotateError {
     #[error("there is no signal {0:?}: use one of {names}", names = SIGNALS.join(", "))]
     Signal(String),

@@ -14,7 +14,6 @@ const MAX_NAME_BYTES: usize = 253;
 /// A pod, as its token describes it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pod {
-    /// Its namespace.
     pub namespace: String,
     /// Its name, which another pod may get later.
     pub name: String,

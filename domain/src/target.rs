@@ -22,7 +22,6 @@ pub struct Target(Arc<str>);
 
 /// Why a target is refused.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages say what the fields are")]
 pub enum TargetError {
     #[error("target {text:?} does not name a file")]
     Empty { text: String },

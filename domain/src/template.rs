@@ -66,7 +66,6 @@ impl ParsedTemplate<'_> {
 pub enum TemplatePart<'a> {
     /// These bytes.
     Text(Cow<'a, [u8]>),
-    /// A value.
     Value(Placeholder),
 }
 

@@ -37,7 +37,6 @@ impl Variable {
         Ok(Self { name: name.to_owned(), file: file.to_owned() })
     }
 
-    /// The variable's name.
     pub fn name(&self) -> &str {
         &self.name
     }

@@ -116,7 +116,6 @@ impl Default for AuditConfig {
 
 /// Why the last lines of an audit may be missing on the disk.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages say what the fields are")]
 pub enum Unwritten {
     #[error(
         "the last lines of the audit ({lines}) could not be written to {file}: {why}; make room there, or fix the disk"

@@ -69,7 +69,6 @@ pub(crate) fn renewal_at(issued_millis: u64, end_millis: u64, random: u8) -> u64
 
 /// Why the CA could not do its work.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages say what the fields are")]
 pub enum CaError {
     /// A certificate or a certificate request could not be made or read.
     #[error(transparent)]

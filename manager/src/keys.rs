@@ -24,7 +24,6 @@ pub const USER: &str = "keyhole-manager";
 
 /// Why a key could not be made, read or used.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages say what the fields are")]
 pub enum KeyError {
     #[error("cannot {doing} the key file {file}: {source}")]
     Io { doing: &'static str, file: String, source: io::Error },

@@ -97,7 +97,6 @@ impl Default for NodeConfig {
 
 /// Why a node ended.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages say what the fields are")]
 pub enum NodeError {
     /// The machine does not meet a requirement.
     #[error(transparent)]

@@ -51,7 +51,6 @@ const _: () = assert!(MAX_SECRET_BYTES <= u32::MAX as usize);
 
 /// Why a worker cannot serve.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages say what the fields are")]
 pub enum WorkerError {
     /// Something that the worker inherited from the supervisor cannot be used.
     #[error(transparent)]

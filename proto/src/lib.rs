@@ -2,7 +2,6 @@
 
 /// The messages and services of the package `keyhole.v1`.
 #[expect(
-    missing_docs,
     clippy::large_enum_variant,
     clippy::allow_attributes,
     clippy::allow_attributes_without_reason,
@@ -13,23 +12,13 @@ pub mod v1 {
 }
 
 /// The Container Storage Interface, with which the kubelet asks for volumes.
-#[expect(
-    missing_docs,
-    clippy::allow_attributes,
-    clippy::allow_attributes_without_reason,
-    reason = "generated"
-)]
+#[expect(clippy::allow_attributes, clippy::allow_attributes_without_reason, reason = "generated")]
 pub mod csi {
     tonic::include_proto!("csi.v1");
 }
 
 /// How the kubelet gets to know a driver.
-#[expect(
-    missing_docs,
-    clippy::allow_attributes,
-    clippy::allow_attributes_without_reason,
-    reason = "generated"
-)]
+#[expect(clippy::allow_attributes, clippy::allow_attributes_without_reason, reason = "generated")]
 pub mod registration {
     tonic::include_proto!("pluginregistration");
 }

@@ -160,7 +160,6 @@ impl fmt::Display for RunNumber {
 
 /// What is asked with a verb.
 pub trait SourceRequest: Serialize {
-    /// The verb.
     const VERB: Verb;
     /// What the source answers.
     type Answer: SourceAnswer;

@@ -22,7 +22,6 @@ pub enum DueStep {
     Make,
     /// The end of an old credential.
     End {
-        /// Its version.
         version: u64,
         /// The source's name for it.
         id: String,
@@ -80,7 +79,6 @@ pub fn awaited_login(
 
 /// A way in which a source differs from what the managers know.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-#[expect(missing_docs, reason = "`id` is the source's name for the credential of the version")]
 pub enum Difference {
     /// A credential that has ended can log in again. Nobody needed it then, so it ends at once.
     Revived { version: u64, id: String },

@@ -83,7 +83,6 @@ impl SourcePaths {
 /// it.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
-#[expect(missing_docs, reason = "the messages say what the fields are")]
 pub enum Error {
     #[error("invalid name of a source {0:?}: use the name of a program, such as postgres")]
     Name(String),

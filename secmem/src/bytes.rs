@@ -32,7 +32,6 @@ pub struct SecretBytes {
 /// Why a value could not be read from a descriptor.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
-#[expect(missing_docs, reason = "the messages say what the fields are")]
 pub enum ReadError {
     #[error("the value has {size} bytes; the limit is {limit}")]
     TooLarge { limit: usize, size: u64 },

@@ -28,7 +28,6 @@ const RAMFS_MAGIC: libc::__fsword_t = 0x8584_58f6;
 /// Why a secret descriptor could not be made or used.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
-#[expect(missing_docs, reason = "the messages say what the fields are")]
 pub enum SecretFdError {
     #[error("descriptor {fd} is not one page of secret memory")]
     NotSecret { fd: RawFd },

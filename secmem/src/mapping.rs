@@ -20,7 +20,6 @@ use crate::wipe::memzero;
 /// Why secret memory could not be allocated.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
-#[expect(missing_docs, reason = "the messages say what the fields are")]
 pub enum LockError {
     #[error("{len} bytes is more than can be mapped")]
     TooLong { len: usize },

@@ -95,7 +95,6 @@ impl Docker {
         self.ok(["swarm", "init", "--listen-addr", &address, "--advertise-addr", &address]);
     }
 
-    /// The engine's socket.
     pub fn socket(&self) -> PathBuf {
         self.folder.join("s")
     }

@@ -10,7 +10,6 @@ use crate::wait;
 /// before the manager.
 #[derive(Debug)]
 pub struct Machine {
-    /// The node.
     pub node: Node,
     /// The manager.
     pub cluster: Cluster,

@@ -22,7 +22,6 @@ use crate::format::USER_AGENT;
 /// Why HTTP/2 could not be started.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
-#[expect(missing_docs, reason = "the messages say what the fields are")]
 pub enum SpeakError {
     /// The library could not set up HTTP/2.
     #[error(transparent)]

@@ -15,7 +15,6 @@ const BEGIN: &str = "-----BEGIN ";
 /// Why a text does not contain the wanted certificate or key.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
-#[expect(missing_docs, reason = "the messages say what the fields are")]
 pub enum PemError {
     #[error("it has no {0}: a section that begins with the line -----BEGIN {0}-----")]
     Missing(&'static str),

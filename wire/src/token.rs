@@ -23,7 +23,6 @@ const SECRET_LABEL: &[u8] = b"keyhole join token v1";
 /// Why a text is not a join token. The message does not repeat the text.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-#[expect(missing_docs, reason = "the messages say what the fields are")]
 pub enum TokenError {
     #[error(
         "not a join token: one begins with KH-1-; 'keyhole cluster join-token -q' prints it alone"

@@ -20,7 +20,6 @@ pub const UNLOCK_KEY_LEN: usize = PREFIX.len() + DIGITS;
 /// Why a text is not an unlock key. The message does not repeat the text.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
-#[expect(missing_docs, reason = "the messages say what the fields are")]
 pub enum UnlockKeyError {
     #[error("not an unlock key: one begins with {PREFIX} (see `keyhole cluster unlock-key`)")]
     NotAKey,

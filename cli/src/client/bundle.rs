@@ -44,7 +44,6 @@ pub(crate) struct CredentialBundle {
     pub(crate) description: String,
     /// The operator's name.
     pub(crate) operator: String,
-    /// The operator's id.
     pub(crate) id: String,
     /// The operator's role when the file was written. It is only for display, because the cluster
     /// decides what the operator may do.

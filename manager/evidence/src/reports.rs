@@ -75,7 +75,6 @@ pub enum Doubt {
 pub struct ServiceRead {
     /// The service's name or id.
     pub service: String,
-    /// The version.
     pub version: Version,
     /// The time of the first read of this version.
     pub at: Timestamp,

@@ -11,7 +11,6 @@ use crate::store::StoreError;
 
 /// Why a manager does not start, or has stopped.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages say what the fields are")]
 pub enum StartError {
     #[error("cannot join the cluster of the manager at {address}: {why}")]
     Join { address: String, why: String },

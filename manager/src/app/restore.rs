@@ -79,7 +79,6 @@ pub struct RestoreSummary {
 
 /// Why nothing was restored.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages say what the fields are")]
 pub enum RestoreError {
     #[error("backup {file}: {source}")]
     Backup { file: String, source: BackupError },

@@ -279,7 +279,6 @@ pub struct Stranger {
 }
 
 impl Stranger {
-    /// The caller's address.
     pub fn address(&self) -> &str {
         &self.address
     }

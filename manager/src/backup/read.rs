@@ -34,7 +34,6 @@ pub enum BackupKey {
 
 /// Why a backup cannot be used.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages say what the fields are")]
 pub enum BackupError {
     #[error("it is not a backup: it does not begin like an age file")]
     NotAge,

@@ -27,7 +27,6 @@ const BATCH_BYTES: usize = 1 << 20;
 
 /// What a backup is encrypted with.
 pub(crate) enum SealTo {
-    /// A passphrase.
     Passphrase(SecretString),
     /// The public keys of one or more recipients. Each recipient can open the backup with their own
     /// private key.

@@ -25,7 +25,6 @@ const MOST_KEY: usize = 16 << 10;
 
 /// Why an imported root CA is refused.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages say what the fields are")]
 pub enum ImportError {
     #[error(
         "the CA's key is not an unencrypted PKCS #8 key in PEM ('BEGIN PRIVATE KEY') of ECDSA (P-256, P-384, P-521), \

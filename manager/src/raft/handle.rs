@@ -41,7 +41,6 @@ use tokio::time::{Instant, timeout};
 
 /// Why Raft did not start.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages say what the fields are")]
 pub enum StartError {
     /// The store could not be opened.
     #[error(transparent)]
@@ -54,7 +53,6 @@ pub enum StartError {
 
 /// Why a proposal or a read failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages say what the fields are")]
 pub enum ProposeError {
     #[error("this manager does not lead the cluster{}", leader_hint(.leader))]
     NotLeader { leader: Option<(u64, Peer)> },

@@ -49,7 +49,6 @@ pub(super) const fn max_command(level: u32) -> usize {
 
 /// Why there is no connection to another manager.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages say what the fields are")]
 pub enum PeerConnectError {
     /// The connection could not be made.
     #[error(transparent)]
@@ -62,7 +61,6 @@ pub enum PeerConnectError {
 
 /// Why a call to another manager failed.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages say what the fields are")]
 pub enum PeerError {
     #[error("cannot connect to {address}: this manager has no certificate yet")]
     Unready { address: String },

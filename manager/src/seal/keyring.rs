@@ -42,7 +42,6 @@ impl KeyPurpose {
 
 /// Why this member cannot use a key of the cluster.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages say what the fields are")]
 pub enum KeyringError {
     #[error(
         "member {member} has no sealed copy of the {key}; the member must join the cluster again"

@@ -14,7 +14,6 @@ const INFO: &[u8] = b"keyhole value v1";
 
 /// Why a value could not be sealed or opened.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages say what the fields are")]
 pub enum ValueError {
     /// The tag does not match: the value belongs to another record, was sealed with another key, or
     /// was changed.

@@ -13,7 +13,6 @@ const ADVICE: &str = "If other managers run: remove this one with 'keyhole manag
 /// Why the store refused something or failed. The error can be cloned, because one failure is
 /// reported to every waiting caller.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages say what the fields are")]
 pub enum StoreError {
     #[error(
         "{folder} holds no store. If this manager had one, is its disk mounted? To begin, use 'keyhole cluster init' or \

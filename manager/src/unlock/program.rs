@@ -33,7 +33,6 @@ const KEY_LIKE_LEN: usize = 24;
 /// Why the program cannot unlock this manager.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
-#[expect(missing_docs, reason = "the messages say what the fields are")]
 pub enum UnlockError {
     #[error("there is no unlock program {program} in {} or {}", FOLDERS[0], FOLDERS[1])]
     NotFound { program: String },

@@ -89,7 +89,6 @@ pub struct FormerCa {
 /// The keys, settings and counters of the whole cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Cluster {
-    /// The cluster's id.
     pub id: ClusterId,
     /// 1 in a new cluster. A restore or `--force-new-cluster` sets a higher number, normally the
     /// present time in Unix seconds. By this number, nodes can tell the new cluster from the old

@@ -135,7 +135,6 @@ pub struct ClusterChange {
 /// All commands that change the replicated state. They are entries of the Raft log, with two
 /// exceptions: [`Self::Restore`] and [`Self::ForceNewCluster`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[expect(missing_docs, reason = "the fields are those of the types they name")]
 pub enum Command {
     /// Creates the cluster.
     Init(Box<InitCluster>),

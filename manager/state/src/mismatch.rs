@@ -10,7 +10,6 @@ use crate::{Command, Ingredient, RowKey, ScopedState, Service, State};
 /// A certificate and a key that once matched, and no longer do. Both may be in one secret.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Mismatch {
-    /// The certificate.
     pub certificate: ValueKey,
     /// The private key.
     pub key: ValueKey,

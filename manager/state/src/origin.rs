@@ -49,7 +49,6 @@ pub struct Origin {
 pub struct NewField {
     /// The id of the new secret.
     pub id: SecretId,
-    /// Its name.
     pub name: SecretName,
     /// Its first version.
     pub value: SealedValue,

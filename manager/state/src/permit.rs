@@ -37,7 +37,6 @@ macro_rules! acts {
     ($($reach:ident: $($act:ident)+;)*) => {
         /// All requests that an operator can make. Each variant has the name of its request.
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-        #[expect(missing_docs, reason = "each is the request of that name in operator.proto")]
         pub enum Act {
             $($($act,)+)*
         }

@@ -30,7 +30,6 @@ pub enum RejectionKind {
 
 /// Why a command was refused. The text is the error message for the operator.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages say what the fields are")]
 pub enum Rejection {
     #[error("this cluster is not initialised; start its first manager with --init")]
     NotInitialised,

@@ -18,7 +18,6 @@ pub enum RenderedResult {
 }
 
 impl RenderedResult {
-    /// The result's id.
     pub fn id(&self) -> SecretId {
         match self {
             Self::Changed(item) => item.id,

@@ -22,7 +22,6 @@ use crate::{Command, Grant, Node, Outcome, Rejection, RowKey, Service, State};
 pub struct Revocation {
     /// The service, which may have been removed.
     pub service: ServiceId,
-    /// The service's name.
     pub name: ServiceName,
     /// The lost secrets, in the order of their ids.
     pub secrets: Vec<RevokedSecret>,

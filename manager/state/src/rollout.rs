@@ -16,7 +16,6 @@ use crate::{Outcome, Rejection, RowKey, ServiceSpec, State};
 /// The rollout of one service, from cluster level 3 on.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rollout {
-    /// The service.
     pub service: ServiceId,
     /// The log index of the last change of this row.
     pub index: u64,
@@ -33,9 +32,7 @@ pub struct Rollout {
 /// One command that has changed a service's files.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct RolloutChange {
-    /// The command's revision.
     pub revision: Revision,
-    /// The command's time.
     pub at: Timestamp,
     /// The secrets that it has touched.
     pub secrets: Vec<ChangedSecret>,
@@ -91,9 +88,7 @@ pub enum Platform {
 /// One run of a unit, container, pod or program. A task has several if containers share its volume.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReplicaRef {
-    /// Its node.
     pub node: NodeId,
-    /// Its task.
     pub task: TaskId,
     /// Its name on the platform.
     pub name: String,
@@ -119,7 +114,6 @@ pub struct Restart {
 /// Why a replica does not count as healthy with a change.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Finding {
-    /// The replica.
     pub replica: ReplicaRef,
     /// What was found.
     pub kind: FindingKind,
@@ -155,7 +149,6 @@ pub enum FindingKind {
 /// A service that was healthy before a change, and is not after it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ServiceFailure {
-    /// The change.
     pub change: RolloutChange,
     /// The first fault.
     pub finding: Finding,
@@ -168,7 +161,6 @@ pub struct ServiceFailure {
 /// The leader's next record of one rollout.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RolloutUpdate {
-    /// The service.
     pub service: ServiceId,
     /// The [`Rollout::index`] on which it is based.
     pub expected: u64,

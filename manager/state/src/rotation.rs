@@ -101,14 +101,12 @@ pub enum SourceStep {
     /// The credential of a version is about to end. The revision of this command is the number of a new
     /// run.
     Ending {
-        /// The version.
         version: Version,
         /// Whether it ends although a service pins this version.
         now: bool,
     },
     /// The source no longer accepts the credential of a version.
     Ended {
-        /// The version.
         version: Version,
         /// What showed that nobody needed it. This is for the audit only.
         evidence: String,

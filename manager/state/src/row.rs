@@ -10,7 +10,6 @@ use crate::{
 
 /// The key of a row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-#[expect(missing_docs, reason = "each names what it is the row of")]
 pub enum RowKey {
     Cluster,
     Member(u64),
@@ -28,7 +27,6 @@ pub enum RowKey {
 
 /// The content of a row.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[expect(missing_docs, reason = "each is the row of what it holds")]
 pub enum Row {
     Cluster(Box<Cluster>),
     Member(Member),

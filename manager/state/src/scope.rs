@@ -21,7 +21,6 @@ const MAX_PATTERN_BYTES: usize = 64;
 
 /// Why a scope is refused.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages say what the fields are")]
 pub enum ScopeError {
     #[error(
         "invalid pattern {text:?}: write 1 to {MAX_PATTERN_BYTES} characters of [a-zA-Z0-9-_.], with * for any \

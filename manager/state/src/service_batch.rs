@@ -10,9 +10,7 @@ use crate::{Command, Outcome, Rejection, RunningTasks, ServiceRequest, State};
 /// What one service should be.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ServiceChange {
-    /// The service's id.
     pub id: ServiceId,
-    /// Its name.
     pub name: ServiceName,
     /// Its `index` before the change. 0 if it is new.
     pub expected: u64,

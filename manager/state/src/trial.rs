@@ -20,7 +20,6 @@ const MAX_CANARIES: usize = 256;
 /// The trial of one secret's version.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VersionTrial {
-    /// The version.
     pub version: Version,
     /// The log index at which the trial began. The other secrets of the trial have the same one.
     pub index: u64,
@@ -33,9 +32,7 @@ pub struct VersionTrial {
 pub struct Canary {
     /// The task. It may have ended.
     pub task: TaskId,
-    /// Its service.
     pub service: ServiceId,
-    /// Its node.
     pub node: NodeId,
     /// Whether its node restarts it for the version, so that a successor takes its place.
     pub may_move: bool,

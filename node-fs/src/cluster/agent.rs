@@ -37,7 +37,6 @@ use crate::serve::view_updater::{AssignmentChange, UpdaterGone, UpdaterHandle};
 
 /// Why the node has no stream of assignments now.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages say what the fields are")]
 pub enum AgentError {
     /// The connection to the manager failed.
     #[error(transparent)]
@@ -75,7 +74,6 @@ impl AgentError {
 
 /// Why a claim failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages say what the fields are")]
 pub enum ClaimError {
     #[error("{0}")]
     Refused(String),

@@ -27,7 +27,6 @@ pub use store::{IdentityStore, StoreError, StoredIdentity};
 
 /// Why this node could not join a cluster or renew its certificate.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages say what the fields are")]
 pub enum JoinError {
     #[error(
         "this node has not joined a cluster yet ({} is not there): give --join ADDR and --token-file FILE; `keyhole cluster join-token worker` shows the token", .identity.display()

@@ -33,7 +33,6 @@ const MAX_DEPTH: usize = 256;
 
 /// Why a cgroup, or the whole hierarchy, cannot be used.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages say what the fields are")]
 pub enum CgroupError {
     #[error(
         "no cgroup v2 hierarchy is mounted: boot with systemd.unified_cgroup_hierarchy=1, or mount one with \"mount -t cgroup2 none /sys/fs/cgroup/unified\""

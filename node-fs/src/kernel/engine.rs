@@ -40,7 +40,6 @@ pub struct Container {
 /// The field `State` of a container.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
-#[expect(missing_docs, reason = "the names are those of the engine's API")]
 pub struct ContainerState {
     pub status: String,
     pub pid: u32,
@@ -53,7 +52,6 @@ pub struct ContainerState {
 /// The result of a container's health checks.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
-#[expect(missing_docs, reason = "the names are those of the engine's API")]
 pub struct ContainerHealth {
     pub status: String,
     pub failing_streak: u32,
@@ -88,7 +86,6 @@ impl Container {
         Ok(Self { socket: socket.to_owned(), id: id.to_owned(), ..found })
     }
 
-    /// Its name.
     pub fn name(&self) -> &str {
         self.name.trim_start_matches('/')
     }

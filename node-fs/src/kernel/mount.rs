@@ -31,7 +31,6 @@ const MAX_STALE: usize = 64;
 
 /// Why the node's mount could not be made or attached.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages say what the fields are")]
 pub enum MountError {
     #[error("cannot {doing}: {source}")]
     System { doing: String, source: io::Error },

@@ -96,7 +96,6 @@ impl JournaledReaders {
         readers
     }
 
-    /// The table.
     pub fn table(&self) -> &Readers {
         &self.table
     }

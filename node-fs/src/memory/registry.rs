@@ -30,7 +30,6 @@ const FORMAT: u32 = 1;
 
 /// Why the list of tasks could not be read or changed.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages say what the fields are")]
 pub enum RegistryError {
     #[error("cannot {doing} {}: {}", .path.display(), explain(.source, "; check the data folder and its disk"))]
     File { doing: &'static str, path: PathBuf, source: io::Error },
@@ -82,7 +81,6 @@ pub enum TaskKind {
 /// The cgroup of a task.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RegisteredCgroup {
-    /// Its id.
     pub id: CgroupId,
     /// Its directory, as an absolute path.
     pub path: PathBuf,

@@ -26,7 +26,6 @@ const MAX_ENTRIES: usize = 50_000;
 pub struct ServiceRead {
     /// The cluster's incarnation, in which the version has its number.
     pub incarnation: u64,
-    /// The version.
     pub version: Version,
     /// The time of the read.
     pub at: Timestamp,

@@ -41,7 +41,6 @@ const HEADER: Extent = Extent { offset: 0, length: HEADER_LEN as u64 };
 
 /// Why the state could not be saved or loaded.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages say what the fields are")]
 pub enum StateError {
     #[error("cannot {doing} the state for the next worker: {source}")]
     Memory { doing: &'static str, source: io::Error },

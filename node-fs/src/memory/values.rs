@@ -27,7 +27,6 @@ const HEAD_LEN: usize = NONCE_LEN + TAG_LEN;
 
 /// Why a value could not be stored or read.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages say what the fields are")]
 pub enum ValuesError {
     #[error("secret {} version {} is not on this node", key.secret, key.version)]
     Missing { key: ValueKey },

@@ -63,7 +63,6 @@ pub(super) const LIFE: &str = "life";
 
 /// Why a worker cannot start with what it inherited.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages say what the fields are")]
 pub enum InheritanceError {
     #[error(
         "descriptor {fd} holds no manifest of a Keyhole supervisor ({source}): workers are started by \"keyhole node run\", not by hand"

@@ -65,7 +65,6 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Why the supervisor ended.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages say what the fields are")]
 pub enum SupervisorError {
     /// The mount could not be made or attached.
     #[error(transparent)]

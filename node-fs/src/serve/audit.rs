@@ -57,7 +57,6 @@ pub struct AuditError {
 pub struct AuditWriter {
     /// The cluster's id.
     pub cluster: String,
-    /// The node's id.
     pub id: String,
 }
 

@@ -36,18 +36,15 @@ type WatchKey = (TaskId, ProcessId);
 pub struct Receipt {
     /// The incarnation and index of the revision that the node showed.
     pub revision: (u64, u64),
-    /// The time.
     pub at: Timestamp,
 }
 
 /// One run of a task's main process.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Run {
-    /// The task.
     pub task: TaskId,
     /// The name of its service.
     pub service: String,
-    /// The process.
     pub process: ProcessId,
     /// The name of its program.
     pub program: String,
@@ -60,7 +57,6 @@ pub struct Run {
 /// A run that is over.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Exit {
-    /// The run.
     pub run: Run,
     /// When it started.
     pub started_at: Timestamp,

@@ -16,7 +16,6 @@ pub const RESEND_KERNEL: (u32, u32) = (6, 9);
 
 /// Why a node cannot run on this machine.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages say what the fields are")]
 pub enum RequirementError {
     #[error(
         "a Keyhole node must run as root, not as uid {uid}: start it with sudo or as a system service"

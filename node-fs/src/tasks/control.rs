@@ -116,7 +116,6 @@ impl ControlApi {
 
 /// Why the control socket is not served.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages say what the fields are")]
 pub enum ServeError {
     #[error("cannot serve the control socket: {0}")]
     Socket(#[from] std::io::Error),

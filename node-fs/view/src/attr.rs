@@ -32,7 +32,6 @@ pub struct MountFacts {
 pub enum InodeKind {
     /// A file, which holds one version of a secret.
     File,
-    /// A directory.
     Directory,
 }
 

@@ -6,7 +6,6 @@
 
 /// The reason why a request is refused. It never reveals which names exist for other tasks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages say what the fields are")]
 pub enum Denial {
     #[error("no such file for this caller")]
     NoEntry,

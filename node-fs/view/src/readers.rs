@@ -48,7 +48,6 @@ pub enum HeldValue {
 pub struct Read {
     /// The task that owns the file.
     pub task: TaskId,
-    /// The file's secret.
     pub secret: SecretId,
     /// The file's content.
     pub value: HeldValue,
@@ -72,7 +71,6 @@ pub struct LastRead {
 /// A living process that may have a value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Holder {
-    /// The process.
     pub process: ProcessId,
     /// What it may have.
     pub value: HeldValue,

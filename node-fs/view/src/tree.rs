@@ -16,7 +16,6 @@ use crate::{Ino, ShownFile};
 
 /// Why a task sees nothing. The node logs the reason, and `keyhole task ls` shows it.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages say what the fields are")]
 pub enum TaskRefusal {
     #[error("the manager refuses the task: {reason}")]
     ByManager { reason: String },

@@ -16,7 +16,6 @@ pub(super) enum Format {
     /// The configuration file of the server's own client.
     #[default]
     File,
-    /// A URL.
     Url,
     /// An object with a field for each part of the login, for templates.
     Json,

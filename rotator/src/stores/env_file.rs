@@ -21,7 +21,6 @@ const BLANKS: [char; 2] = [' ', '\t'];
 pub struct EnvVariable {
     /// The line in which it begins.
     pub line: usize,
-    /// Its name.
     pub name: String,
     /// Its value, which may be empty.
     pub value: FieldValue,

@@ -15,7 +15,6 @@ const MIN_WATCH_SECONDS: u64 = 5;
 /// What has been seen of the logins with one credential.
 #[derive(Debug, Default)]
 pub(super) struct LoginProof {
-    /// The credential's version.
     pub(super) version: u64,
     /// The sessions from before the delivery. A pool may have kept them since the role's last turn.
     earlier: Option<BTreeSet<String>>,

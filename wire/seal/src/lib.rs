@@ -36,7 +36,6 @@ const INFO_LIMIT: usize = 60_000;
 /// Why a value could not be sealed or opened.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
-#[expect(missing_docs, reason = "the messages say what the fields are")]
 pub enum SealError {
     #[error("the peer's X25519 key is unusable")]
     BadKey,

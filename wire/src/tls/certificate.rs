@@ -28,7 +28,6 @@ const LAST_SECOND: u64 = 253_402_300_799;
 /// Why a certificate or a certificate request cannot be made or read.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
-#[expect(missing_docs, reason = "the messages say what the fields are")]
 pub enum CertificateError {
     #[error("{unix_seconds} s after 1970 is too late for a date in a certificate")]
     Time { unix_seconds: u64 },

@@ -50,7 +50,6 @@ impl Default for Timeouts {
 /// Why a connection to a manager failed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
-#[expect(missing_docs, reason = "the messages say what the fields are")]
 pub enum ConnectError {
     #[error("{addr}: {source}; give the address of a manager as HOST:PORT")]
     Address { addr: String, source: io::Error },

@@ -13,7 +13,6 @@ use super::{PeerIdentity, PeerIdentityError, provider, unix_now};
 /// Why a certificate and a key cannot be used together.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
-#[expect(missing_docs, reason = "the messages say what the fields are")]
 pub enum IdentityError {
     #[error("the certificate chain is empty")]
     NoCertificate,

@@ -42,7 +42,6 @@ pub struct PeerIdentity {
 /// Why a certificate does not belong to a keyhole cluster.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-#[expect(missing_docs, reason = "the messages say what the fields are")]
 pub enum PeerIdentityError {
     #[error("not an X.509 certificate")]
     NotACertificate,

@@ -43,7 +43,6 @@ const DAY: u64 = 24 * 3600;
 /// Why a certificate cannot be the root CA of a cluster.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-#[expect(missing_docs, reason = "the messages say what the fields are")]
 pub enum RootError {
     #[error("it has {len} bytes; the limit is {MAX_ROOT_BYTES}")]
     TooLong { len: usize },

@@ -8,7 +8,6 @@ use rustls::server::VerifierBuilderError;
 /// Why there is no TLS configuration.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
-#[expect(missing_docs, reason = "the messages say what the fields are")]
 pub enum TlsError {
     #[error("no root CA certificate to trust")]
     NoRoots,

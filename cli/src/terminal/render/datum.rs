@@ -19,7 +19,6 @@ pub(crate) enum Datum {
     Number(u64),
     /// Text.
     Text(String),
-    /// A time.
     Time(TemplateTime),
     /// A list of values.
     List(Vec<Datum>),

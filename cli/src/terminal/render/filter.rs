@@ -44,9 +44,7 @@ impl FromStr for Filter {
 
 /// The properties of an object that filters compare.
 pub(crate) struct FilterSubject<'a> {
-    /// The object's id.
     pub(crate) id: &'a str,
-    /// The object's name.
     pub(crate) name: &'a str,
     /// The object's labels, if this kind of object has labels.
     pub(crate) labels: Option<&'a BTreeMap<String, String>>,

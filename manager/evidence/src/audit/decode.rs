@@ -28,7 +28,6 @@ pub enum Entry {
 
 /// The first read of a day, as a node has reported it.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-#[expect(missing_docs, reason = "docs/AUDIT-FORMAT.md describes the fields")]
 pub struct Read {
     /// When the report came.
     #[serde(serialize_with = "write_time", deserialize_with = "read_time")]

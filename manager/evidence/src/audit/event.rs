@@ -50,7 +50,6 @@ pub enum Format {
 /// The caller of a command.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase", tag = "kind")]
-#[expect(missing_docs, reason = "these are the variants of `Actor`")]
 pub enum Who {
     Local {
         uid: u32,
@@ -150,7 +149,6 @@ pub enum Token {
 /// Something that a command names.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[expect(missing_docs, reason = "most variants are named after what they contain")]
 pub enum Object {
     Secret(SecretRef),
     Version(Value),
@@ -188,7 +186,6 @@ pub struct Change {
 /// The kinds of [`Change`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[expect(missing_docs, reason = "`text.rs` has the sentence for each variant")]
 pub enum ChangeKind {
     Created,
     Removed,
@@ -249,7 +246,6 @@ pub enum ChangeKind {
 
 /// A file of a service.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[expect(missing_docs, reason = "these are the fields of `GrantRequest`")]
 pub struct Grant {
     pub secret: SecretRef,
     /// All that the secret's template was ever made from.
@@ -282,7 +278,6 @@ pub struct Refusal {
 /// The kinds of [`Refusal`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[expect(missing_docs, reason = "these are the variants of `RejectionKind`")]
 pub enum RefusalKind {
     NotFound,
     AlreadyExists,

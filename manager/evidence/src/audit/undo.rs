@@ -10,7 +10,6 @@ use super::event::SecretRef;
 pub struct Value {
     /// The secret's name.
     pub secret: String,
-    /// The secret's id.
     pub id: String,
     /// 0 if the version is unknown.
     pub version: u64,

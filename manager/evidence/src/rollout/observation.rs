@@ -42,7 +42,6 @@ pub enum Health {
 pub struct Receipt {
     /// The revision that its node showed. Unlike a time, it can be compared with a change exactly.
     pub revision: Revision,
-    /// The time.
     pub at: Timestamp,
 }
 

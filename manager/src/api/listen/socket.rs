@@ -28,7 +28,6 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Why there is no operator socket.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages say what the fields are")]
 pub enum SocketError {
     #[error("{path} already exists and is not a socket; remove it, or choose another --socket")]
     Occupied { path: String },

@@ -138,7 +138,6 @@ pub enum NodeAnswer {
 /// A running task that sees no files.
 #[derive(Debug, Clone)]
 pub struct TaskWithoutFiles {
-    /// Its node.
     pub node: NodeId,
     /// The name or id of its service, which may have been removed.
     pub service: String,
@@ -149,7 +148,6 @@ pub struct TaskWithoutFiles {
 /// A task has asked for a service that does not exist.
 #[derive(Debug, Clone)]
 pub struct RefusedStart {
-    /// Its node.
     pub node: NodeId,
     /// The name that it has asked for.
     pub service: ServiceName,
@@ -158,7 +156,6 @@ pub struct RefusedStart {
 /// A node has not restarted tasks as their service asks.
 #[derive(Debug, Clone)]
 pub struct StoppedRestart {
-    /// The node.
     pub node: NodeId,
     /// The name or id of the service.
     pub service: String,
@@ -169,9 +166,7 @@ pub struct StoppedRestart {
 /// A task's main process has ended just after it got the current version of a secret.
 #[derive(Debug, Clone)]
 pub struct ProgramEnd {
-    /// The task's service.
     pub service: ServiceId,
-    /// The secret.
     pub secret: SecretId,
     /// Whether it ended with another exit code than 0.
     pub has_failed: Verdict,
@@ -184,9 +179,7 @@ pub struct ProgramEnd {
 /// A program of a service has an old version.
 #[derive(Debug, Clone)]
 pub struct OldUse {
-    /// The secret.
     pub secret: SecretId,
-    /// The service.
     pub service: ServiceId,
     /// The node of its task.
     pub node: NodeId,
@@ -197,9 +190,7 @@ pub struct OldUse {
 /// It is not known which version a program of a service has.
 #[derive(Debug, Clone)]
 pub struct DoubtfulUse {
-    /// The secret.
     pub secret: SecretId,
-    /// The service.
     pub service: ServiceId,
     /// The node of its task.
     pub node: NodeId,

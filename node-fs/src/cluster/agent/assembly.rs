@@ -21,7 +21,6 @@ use crate::serve::view_updater::AssignmentChange;
 
 /// Why the node cannot use the rest of a stream. The node then opens another stream.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages say what the fields are")]
 pub enum StreamError {
     /// The change does not fit the assignment that the node has. It was made for another
     /// assignment.

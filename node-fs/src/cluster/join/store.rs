@@ -19,7 +19,6 @@ const MAX_BYTES: u64 = 1 << 20;
 
 /// Why the identity could not be stored or read.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages say what the fields are")]
 pub enum StoreError {
     #[error("cannot {doing} {}: {source}", .path.display())]
     File { doing: &'static str, path: PathBuf, source: io::Error },

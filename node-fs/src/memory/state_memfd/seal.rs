@@ -13,7 +13,6 @@ const INFO: &[u8] = b"keyhole node state v1";
 
 /// Why the state could not be sealed or opened.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages say what the fields are")]
 pub enum StateSealError {
     #[error("the kernel gave no random bytes: {0}")]
     Random(#[from] getrandom::Error),

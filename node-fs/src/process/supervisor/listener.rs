@@ -20,20 +20,13 @@ const BACKLOG: i32 = 128;
 pub enum ListenerError {
     /// A process listens there.
     #[error("another Keyhole node listens on {}: stop it or choose another --control-socket", .path.display())]
-    InUse {
-        /// The socket's path.
-        path: PathBuf,
-    },
+    InUse { path: PathBuf },
     /// A file, but no socket, is there.
     #[error("{} exists and is not a socket: remove it or choose another path", .path.display())]
-    NotASocket {
-        /// The file's path.
-        path: PathBuf,
-    },
+    NotASocket { path: PathBuf },
     /// The system refused the socket.
     #[error("cannot listen on {}: {source}", .path.display())]
     System {
-        /// The socket's path.
         path: PathBuf,
         /// Why it was refused.
         source: io::Error,

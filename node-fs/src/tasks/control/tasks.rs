@@ -36,7 +36,6 @@ const ENGINE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Why a task cannot be started, added or removed.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages say what the fields are")]
 pub enum TaskError {
     #[error("{0:?} is not a name or id of a service")]
     Service(String),

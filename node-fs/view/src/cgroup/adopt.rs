@@ -29,7 +29,6 @@ pub struct Adoption<'a> {
 
 /// Why a cgroup may not become a task.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages say what the fields are")]
 pub enum AdoptError {
     #[error(
         "the root cgroup holds every process that has no cgroup of its own, on some hosts all of them; \

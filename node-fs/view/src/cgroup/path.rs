@@ -27,7 +27,6 @@ pub struct CgroupPath(String);
 
 /// Why a text is not a valid cgroup path. A caller with such a path belongs to no task.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages say what the fields are")]
 pub enum CgroupError {
     #[error("{text:?} has no cgroup2 line (0::/path); is the cgroup2 hierarchy mounted?")]
     NoLine { text: String },

@@ -51,15 +51,11 @@ pub enum Runtime {
         task: String,
     },
     /// An LXC container.
-    Lxc {
-        /// The container's name.
-        name: String,
-    },
+    Lxc { name: String },
 }
 
 /// Why a path does not name a workload.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages say what the fields are")]
 pub enum NotNamed {
     #[error("{component:?} is a monitor, not the container")]
     Monitor { component: String },

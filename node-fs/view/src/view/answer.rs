@@ -60,7 +60,6 @@ pub struct DirectoryEntry<'a> {
     pub ino: Ino,
     /// File or directory.
     pub kind: InodeKind,
-    /// The name.
     pub name: &'a str,
     /// The offset at which the listing continues after this entry.
     pub offset: u64,

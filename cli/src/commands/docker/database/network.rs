@@ -20,7 +20,6 @@ const SUBNETS: u32 = 4096;
 pub(super) struct PrivateNetwork {
     /// The interface on the machine.
     pub(super) bridge: String,
-    /// The container's address.
     pub(super) address: Ipv4Addr,
 }
 

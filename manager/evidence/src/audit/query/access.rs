@@ -25,7 +25,6 @@ pub struct AccessRow {
 
 /// The kinds of [`AccessRow`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-#[expect(missing_docs, reason = "the names say it")]
 pub enum AccessKind {
     Service,
     Node,

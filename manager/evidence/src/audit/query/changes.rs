@@ -23,7 +23,6 @@ const MAX_LISTED_SECRETS: usize = 16;
 
 /// One command, as the viewer may see it.
 #[derive(Debug)]
-#[expect(missing_docs, reason = "these are the fields of the event, as text")]
 pub struct ChangeRow {
     pub index: u64,
     pub at: u64,

@@ -36,7 +36,6 @@ pub fn end_of_day(at: u64) -> u64 {
 
 /// The reads of one version by one program on one node, on all days.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
-#[expect(missing_docs, reason = "these are the fields of `Read`")]
 pub struct ReadRow {
     pub secret: String,
     pub secret_id: String,

@@ -15,7 +15,6 @@ use crate::audit::undo::{TaskCount, Undo, Value};
 
 /// Why somebody may know a version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-#[expect(missing_docs, reason = "`Display` has the sentence for each variant")]
 pub enum Cause {
     /// A task has got it.
     Delivered,
