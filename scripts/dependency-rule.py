@@ -23,14 +23,15 @@ ALLOWED = {
     "state": {"domain"},
     "evidence": {"domain", "state"},
     "view": {"domain"},
-    "manager": {"domain", "proto", "secmem", "state", "evidence", "wire", "memdisk"},
+    "store": {"domain", "proto", "secmem", "state", "wire"},
+    "manager": {"domain", "proto", "secmem", "state", "store", "evidence", "wire", "memdisk"},
     "node-fs": {"domain", "proto", "secmem", "view", "wire"},
     "rotator": {"domain", "proto", "secmem"},
     "cli": {"domain", "proto", "secmem", "wire", "manager", "node-fs", "rotator", "launcher"},
     "decoders": {"domain", "proto", "secmem", "wire", "state", "evidence", "view", "manager", "node-fs", "rotator",
                  "memdisk"},
     "sim": {"domain", "proto", "secmem", "wire", "state", "manager", "rotator", "memdisk"},
-    "memdisk": {"manager"},
+    "memdisk": {"store"},
     "tests": {"domain", "proto", "secmem", "wire", "state", "evidence", "view", "manager", "node-fs", "rotator"},
 }
 # What pure crates may use of the world, outside tests.
@@ -52,8 +53,7 @@ LAYERS["manager"] = [
     {"history", "manager", "other_managers", "questions", "reads", "rotators", "sessions"},
     {"authz", "backup"},
     {"raft", "audit"},
-    {"store", "ca", "certificates", "seal", "codec", "fill", "key_file", "keys", "kubernetes", "labels", "status", "clock",
-     "unlock"},
+    {"ca", "certificates", "seal", "fill", "key_file", "kubernetes", "labels", "status", "clock", "unlock"},
 ]
 LAYERS["node-fs"] = [
     {"worker", "config", "metrics"},

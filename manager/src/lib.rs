@@ -13,11 +13,9 @@ pub mod backup;
 pub mod ca;
 mod certificates;
 mod clock;
-pub mod codec;
 pub mod fill;
 mod history;
 pub mod key_file;
-pub mod keys;
 pub mod kubernetes;
 mod labels;
 pub mod manager;
@@ -30,7 +28,6 @@ mod rotators;
 pub mod seal;
 pub mod sessions;
 pub mod status;
-pub mod store;
 pub mod unlock;
 
 // Tests call this with any bytes.
@@ -38,3 +35,4 @@ pub use certificates::of_certificates;
 pub use keyhole_state::problems;
 // The CLI filters lists with the patterns of operators' scopes.
 pub use keyhole_state::Pattern;
+pub use keyhole_store::{self as store, codec, keys};

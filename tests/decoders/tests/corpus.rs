@@ -83,7 +83,7 @@ fn commands_and_rows(commands: &[Vec<u8>], rows: &[Vec<u8>]) -> BTreeMap<String,
 /// The inputs that the fuzzer starts from, by file name.
 fn named_seeds(name: &str) -> BTreeMap<String, Vec<u8>> {
     if name == "command" {
-        let golden = records("manager/src/codec/golden.txt");
+        let golden = records("manager/store/src/codec/golden.txt");
         return commands_and_rows(&of_kind(&golden, "command"), &of_kind(&golden, "row"));
     }
     let numbered = (0..).zip(seeds(name));
@@ -91,7 +91,7 @@ fn named_seeds(name: &str) -> BTreeMap<String, Vec<u8>> {
 }
 
 fn seeds(name: &str) -> Vec<Vec<u8>> {
-    let golden = records("manager/src/codec/golden.txt");
+    let golden = records("manager/store/src/codec/golden.txt");
     let commands = of_kind(&golden, "command");
     let rows = of_kind(&golden, "row");
     let dispatch = records("tests/golden/dispatch.txt");

@@ -9,7 +9,7 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use keyhole_manager::store::{Disk, DiskFile};
+use keyhole_store::{Disk, DiskFile};
 use parking_lot::{Mutex, MutexGuard};
 
 /// A real disk writes a sector of this many bytes completely or not at all.

@@ -2,8 +2,8 @@
 //!
 //! Invariant: the file is never changed. What redb writes, for example to repair the file after a
 //! kill, stays in memory.
-use crate::store::disk::{Disk, DiskFile};
-use crate::store::{FORMAT, SealedStore, StoreError};
+use crate::disk::{Disk, DiskFile};
+use crate::{FORMAT, SealedStore, StoreError};
 use keyhole_secmem::harden;
 use parking_lot::{Mutex, MutexGuard};
 use prost::Message;

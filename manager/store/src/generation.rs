@@ -85,7 +85,7 @@ impl DraftGeneration {
     }
 
     /// Completes the first generation of a restored store, whose log begins after `at`.
-    pub(crate) fn restored(
+    pub fn restored(
         self,
         applied: Vec<u8>,
         at: LogPosition,
@@ -129,7 +129,7 @@ impl DraftGeneration {
 
 impl PreparedGeneration {
     /// Makes the first generation of a folder the store.
-    pub(crate) fn begin_store(mut self) -> Result<(), StoreError> {
+    pub fn begin_store(mut self) -> Result<(), StoreError> {
         old::write_notice(&*self.files.disk)?;
         self.files.keep = true;
         old::replace_by_notice(&*self.files.disk)

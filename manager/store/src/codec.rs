@@ -19,8 +19,8 @@ use keyhole_proto::v1;
 use prost::encoding::{DecodeContext, decode_key, skip_field};
 
 pub use command::{decode_envelope, encode_envelope};
-pub(crate) use keyhole_wire::records::{revision as revision_in, revision_ref as revision_out};
-pub(crate) use rollout::replica_in;
+pub use keyhole_wire::records::{revision as revision_in, revision_ref as revision_out};
+pub use rollout::replica_in;
 pub use row::{decode_row, encode_row, row_from_bytes};
 pub use wire::WireForm;
 
@@ -38,7 +38,7 @@ impl DecodeError {
         Self { field, why: why.to_string(), newer: false }
     }
 
-    pub(crate) fn missing(field: &'static str) -> Self {
+    pub fn missing(field: &'static str) -> Self {
         Self::newer(field, format!("missing, or of a newer keyhole than this one, {VERSION}"))
     }
 
@@ -48,14 +48,14 @@ impl DecodeError {
 
     /// The error as one about `record`. Its kind is [`io::ErrorKind::Unsupported`] if a newer version
     /// of keyhole wrote the record, and [`io::ErrorKind::InvalidData`] if the record is damaged.
-    pub(crate) fn of(&self, record: impl std::fmt::Display) -> io::Error {
+    pub fn of(&self, record: impl std::fmt::Display) -> io::Error {
         let kind = if self.newer { io::ErrorKind::Unsupported } else { io::ErrorKind::InvalidData };
         io::Error::new(kind, format!("{record}: {self}"))
     }
 
     /// The error for a field that is present, but of an unknown kind. A newer version of keyhole
     /// wrote this field.
-    pub(crate) fn unknown(field: &'static str, kind: u32) -> Self {
+    pub fn unknown(field: &'static str, kind: u32) -> Self {
         let why = format!(
             "it is of kind {kind}, which this keyhole {VERSION} does not know: a newer one wrote it; start that \
              version here"
@@ -69,13 +69,13 @@ const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// The number of the first field in a record. The fields with the numbers in `except` do not count. If
 /// a `oneof` is unset, this is the field that a newer version wrote.
-pub(crate) fn first_field(record: &[u8], except: &[u32]) -> Option<u32> {
+pub fn first_field(record: &[u8], except: &[u32]) -> Option<u32> {
     fields(record).map(|(number, _)| number).find(|number| !except.contains(number))
 }
 
 /// The fields of a record. Each is given as its number and the rest of the record, which begins
 /// with the field's value.
-pub(crate) fn fields(mut record: &[u8]) -> impl Iterator<Item = (u32, &[u8])> {
+pub fn fields(mut record: &[u8]) -> impl Iterator<Item = (u32, &[u8])> {
     std::iter::from_fn(move || {
         let (number, kind) = decode_key(&mut record).ok()?;
         let field = record;
@@ -104,7 +104,7 @@ fn level_in(level: u32) -> Result<u32> {
 }
 
 /// A line of `keyhole status` as a message.
-pub(crate) fn problem_out(problem: keyhole_state::problems::Problem) -> v1::Problem {
+pub fn problem_out(problem: keyhole_state::problems::Problem) -> v1::Problem {
     let (version, current) = problem.versions.map_or((0, 0), |(old, now)| (old.get(), now.get()));
     v1::Problem {
         kind: problem.kind.word().to_owned(),

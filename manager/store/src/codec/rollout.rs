@@ -43,6 +43,6 @@ record!(RolloutUpdate as v1::RolloutUpdate, "rollout." {
 });
 
 /// The replica in a node's report. `None` if a field is invalid.
-pub(crate) fn replica_in(record: v1::ReplicaRef) -> Option<ReplicaRef> {
+pub fn replica_in(record: v1::ReplicaRef) -> Option<ReplicaRef> {
     ReplicaRef::from_wire(record, "replica").ok()
 }

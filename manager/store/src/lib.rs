@@ -1,15 +1,18 @@
 //! A manager's encrypted store: a snapshot of the replicated state, and a log of everything since
 //! (ADR 14). The store handles only bytes, and does not know the types of Raft or of the state.
+//! [`codec`] converts the state to those bytes, and [`keys`] has the key that opens the store.
 //!
 //! Invariant: everything that was acknowledged is on disk, complete and authentic. Otherwise the
 //! store refuses to open.
 mod check;
+pub mod codec;
 mod disk;
 mod error;
 mod frames;
 mod generation;
 mod header;
 mod key;
+pub mod keys;
 mod log;
 mod log_index;
 mod mark;
@@ -20,7 +23,7 @@ mod snapshot;
 mod speed;
 mod writer;
 
-pub(crate) use disk::leave_room;
+pub use disk::leave_room;
 pub use disk::{Disk, DiskFile, Folder};
 pub use error::StoreError;
 pub use generation::{DraftGeneration, PreparedGeneration};
@@ -134,7 +137,7 @@ impl Store {
     }
 
     /// The key that opens this store, and the demand that it belongs to.
-    pub(crate) fn keys(&self) -> (SealedFor, Kek) {
+    pub fn keys(&self) -> (SealedFor, Kek) {
         let now = &self.snapshot().file.key;
         (now.header.sealed_for(), now.kek.clone())
     }
@@ -312,7 +315,7 @@ impl Store {
     }
 
     /// Runs work that blocks, on another thread. A simulation only lets some time pass.
-    pub(crate) async fn blocking<T: Send + 'static>(
+    pub async fn blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, StoreError> {
@@ -334,7 +337,7 @@ impl Store {
     }
 
     /// Waits until no generation is under way.
-    pub(crate) async fn idle(&self) {
+    pub async fn idle(&self) {
         drop(self.shared.busy.lock().await);
     }
 

@@ -16,7 +16,7 @@ const LOG_STEP_BYTES: u64 = 4 << 20;
 impl Store {
     /// Checks that the data directory still has the files that this store uses. Returns when the snapshot was last
     /// changed, which only its own writing should do.
-    pub(crate) fn check_names(&self) -> Result<Option<SystemTime>, StoreError> {
+    pub fn check_names(&self) -> Result<Option<SystemTime>, StoreError> {
         let memory = self.shared.lock();
         let disk = memory.disk()?;
         let snapshot = memory.snapshot.file.clone();
@@ -33,7 +33,7 @@ impl Store {
     }
 
     /// Reads and authenticates the snapshot and the log, and blocks meanwhile.
-    pub(crate) fn check_content(&self) -> Result<(), StoreError> {
+    pub fn check_content(&self) -> Result<(), StoreError> {
         let snapshot = self.snapshot();
         let log = self.shared.lock().log_file.clone();
         snapshot.file.check_header()?;

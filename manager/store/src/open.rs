@@ -29,7 +29,7 @@ impl Store {
     }
 
     /// Whether a file with this name is left when the creation of a store was cut short.
-    pub(crate) fn is_leftover(name: &str) -> bool {
+    pub fn is_leftover(name: &str) -> bool {
         names::generation_of(name) == Some(1) || old::LEFTOVERS.contains(&name)
     }
 
@@ -49,7 +49,7 @@ impl Store {
     }
 
     /// Begins the first generation in a folder without a store.
-    pub(crate) fn first_draft(
+    pub fn first_draft(
         disk: Arc<dyn Disk>,
         identity: &StoreIdentity,
         kek: &Kek,
@@ -101,7 +101,7 @@ impl Store {
 
     /// Like [`Self::open`], but takes a copy that was made while its manager ran. Also returns how many commits
     /// the copy lacks.
-    pub(crate) fn open_copy(
+    pub fn open_copy(
         folder: &Path,
         kek: &Kek,
         load: RowLoader<'_>,

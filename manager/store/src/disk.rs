@@ -180,7 +180,7 @@ pub(super) fn names_in(folder: &Path) -> io::Result<Vec<String>> {
 }
 
 /// Fails with `StorageFull` if only the reserved space is left on the disk of the file `beside`.
-pub(crate) fn leave_room(beside: &File) -> io::Result<()> {
+pub fn leave_room(beside: &File) -> io::Result<()> {
     let disk = rustix::fs::fstatvfs(beside)?;
     let [free, all] = [disk.f_bavail, disk.f_blocks].map(|n| n.saturating_mul(disk.f_frsize));
     if free < LEFT_TO_COMMITS.min(all / 8) {

@@ -68,7 +68,7 @@ pub enum StoreError {
 impl StoreError {
     /// An error of the operating system on `file`. A full disk and unreadable content have their
     /// own variants.
-    pub(crate) fn io(doing: &'static str, file: &str, error: &io::Error) -> Self {
+    pub fn io(doing: &'static str, file: &str, error: &io::Error) -> Self {
         match error.kind() {
             io::ErrorKind::StorageFull
             | io::ErrorKind::QuotaExceeded

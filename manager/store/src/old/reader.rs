@@ -5,10 +5,10 @@
 use super::cipher::OldCipher;
 use super::database::{OldDatabase, Table, guard};
 use super::{MARK, NEXT_MARK, STORE};
+use crate::key::{GenerationKey, OwnSecrets, locked_copy};
 use crate::keys::Kek;
-use crate::store::key::{GenerationKey, OwnSecrets, locked_copy};
-use crate::store::log::{LogChange, LogProgress};
-use crate::store::{
+use crate::log::{LogChange, LogProgress};
+use crate::{
     Disk, DraftGeneration, EncodedRow, LogPosition, LogRow, PreparedGeneration, RowLoader,
     SealedFor, StoreError,
 };
@@ -46,7 +46,7 @@ struct Tip {
 }
 
 /// Replaces the old store by generation 1. `load` gets each row before that, and may refuse it.
-pub(in crate::store) fn take_over(
+pub(crate) fn take_over(
     disk: &Arc<dyn Disk>,
     kek: &Kek,
     load: RowLoader<'_>,

@@ -95,7 +95,7 @@ impl Kek {
     }
 
     /// The key itself, which is the unlock key if the store is locked.
-    pub(crate) fn key(&self) -> &Key32 {
+    pub fn key(&self) -> &Key32 {
         &self.key
     }
 

@@ -15,9 +15,9 @@ use super::formats;
 
 /// The messages of each released cluster level, beginning with level 0.
 const RELEASED: [&str; 3] = [
-    "../tests/golden/store-0.proto",
-    "../tests/golden/store-1.proto",
-    "../tests/golden/store-2.proto",
+    "../../tests/golden/store-0.proto",
+    "../../tests/golden/store-1.proto",
+    "../../tests/golden/store-2.proto",
 ];
 
 fn pool(file: &str) -> DescriptorPool {
@@ -79,7 +79,7 @@ fn managers_of_a_released_level_know_all_that_is_written_at_this_level() {
 #[test]
 fn each_new_field_belongs_to_a_level() {
     let released = pool(RELEASED[RELEASED.len() - 1]);
-    let now = pool("../proto/keyhole/v1/store.proto");
+    let now = pool("../../proto/keyhole/v1/store.proto");
     let is_new = |field: &FieldDescriptor| {
         let before = released.get_message_by_name(field.parent_message().full_name());
         before.is_none_or(|before| before.get_field(field.number()).is_none())
