@@ -6,6 +6,7 @@
 //! makes no random numbers, and never holds the value of a secret.
 
 mod assignment;
+mod bom;
 mod constraint;
 mod delta;
 mod diagnosis;
@@ -29,6 +30,7 @@ mod verdict;
 mod version;
 
 pub use assignment::{AssignedGrant, AssignedTask, Assignment, ValueKey};
+pub use bom::{strip_bom, strip_bom_str};
 pub use constraint::{Constraint, ConstraintError, NodeFacts};
 pub use delta::{AssignmentDelta, DeltaError};
 pub use diagnosis::Diagnosis;

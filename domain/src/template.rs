@@ -8,7 +8,7 @@ mod warnings;
 use std::borrow::Cow;
 use std::fmt;
 
-use crate::{MAX_SECRET_BYTES, SecretName};
+use crate::{MAX_SECRET_BYTES, SecretName, strip_bom};
 
 /// Largest number of different secrets in one template.
 pub const MAX_TEMPLATE_INPUTS: usize = 256;
@@ -25,8 +25,6 @@ const MAX_PLACEHOLDERS: usize = 1_000;
 const MAX_FUNCTIONS: usize = 8;
 /// Longest key of a field, in bytes.
 const MAX_FIELD_BYTES: usize = 256;
-
-const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 
 /// A template that was read.
 pub struct ParsedTemplate<'a> {
@@ -142,7 +140,7 @@ pub fn field_template(secret: &SecretName, key: &str) -> String {
 impl<'a> ParsedTemplate<'a> {
     /// Reads a template. A byte order mark at its beginning is left out.
     pub fn parse(text: &'a [u8]) -> Result<Self, TemplateError> {
-        let text = text.strip_prefix(BYTE_ORDER_MARK).unwrap_or(text);
+        let text = strip_bom(text);
         let mut parser = Parser { text, at: 0, line: 1, line_start: 0 };
         if text.starts_with(b"\xff\xfe") || text.starts_with(b"\xfe\xff") {
             return Err(parser.error("the file is in UTF-16: save it as UTF-8"));

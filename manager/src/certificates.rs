@@ -4,8 +4,7 @@
 //! JSON or YAML, and DER, PKCS #7, Java's JKS and what `kubectl` shows. Invariant: the work grows only
 //! linearly with the value, and only public data leaves this module.
 
-use keyhole_domain::Timestamp;
-use keyhole_wire::text::without_mark;
+use keyhole_domain::{Timestamp, strip_bom};
 use rustls::crypto::aws_lc_rs::sign::any_supported_type;
 use rustls::pki_types::PrivateKeyDer;
 use rustls::pki_types::pem::PemObject;
@@ -85,7 +84,7 @@ impl PublicKeys {
 fn of_private_key(value: &[u8]) -> Option<Vec<u8>> {
     // The parsers copy the key into ordinary memory, which the allocator overwrites when it is freed.
     let key = if has(value, b"PRIVATE KEY-----") {
-        PrivateKeyDer::from_pem_slice(without_mark(value)).ok().or_else(|| embedded_key(value))?
+        PrivateKeyDer::from_pem_slice(strip_bom(value)).ok().or_else(|| embedded_key(value))?
     } else {
         PrivateKeyDer::try_from(value).ok()?
     };

@@ -13,7 +13,6 @@ pub mod metrics;
 pub mod pem;
 pub mod records;
 pub mod status;
-pub mod text;
 pub mod tls;
 pub mod token;
 pub mod unlock_key;

@@ -4,11 +4,10 @@
 //! key. The PEM library's own errors contain the line where the library stopped. In a key file
 //! without line ends, this line is the whole key. So the library's errors are never shown.
 
+use keyhole_domain::strip_bom;
 use keyhole_secmem::{LockError, SecretBytes};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer};
-
-use crate::text::without_mark;
 
 const BEGIN: &str = "-----BEGIN ";
 
@@ -37,7 +36,7 @@ pub enum PemError {
 /// Returns all certificates in the text, in DER. There is at least one.
 pub fn certificates(text: &[u8]) -> Result<Vec<Vec<u8>>, PemError> {
     let wanted = "CERTIFICATE";
-    let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(without_mark(text)).collect();
+    let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(strip_bom(text)).collect();
     match found {
         Ok(found) if !found.is_empty() => Ok(found.iter().map(|der| der.to_vec()).collect()),
         _ => Err(fault(text, wanted)),
@@ -48,7 +47,7 @@ pub fn certificates(text: &[u8]) -> Result<Vec<Vec<u8>>, PemError> {
 pub fn private_key(text: &[u8]) -> Result<SecretBytes, PemError> {
     // The parser puts a copy of the key into ordinary memory. This copy is dropped at the end of
     // the function. The program's allocator overwrites all memory that it frees.
-    let key = PrivatePkcs8KeyDer::from_pem_slice(without_mark(text));
+    let key = PrivatePkcs8KeyDer::from_pem_slice(strip_bom(text));
     let key = key.map_err(|_| fault(text, "PRIVATE KEY"))?;
     Ok(SecretBytes::copy_from(&mut key.secret_pkcs8_der().to_vec())?)
 }
@@ -63,7 +62,7 @@ fn fault(text: &[u8], wanted: &'static str) -> PemError {
         let line = line.trim_ascii();
         line.ends_with(b"-----") && line.windows(5).filter(|part| part == b"-----").count() == 2
     };
-    let mut lines = without_mark(text).split(|byte| matches!(byte, b'\n' | b'\r')).filter(begins);
+    let mut lines = strip_bom(text).split(|byte| matches!(byte, b'\n' | b'\r')).filter(begins);
     if !lines.all(alone) {
         PemError::LineEnds
     } else if has(&format!("{BEGIN}{wanted}-----")) {

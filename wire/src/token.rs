@@ -10,6 +10,7 @@ pub(crate) mod base36;
 
 use std::fmt;
 
+use keyhole_domain::strip_bom_str;
 use keyhole_secmem::ct_eq;
 use sha2::{Digest, Sha256};
 use zeroize::{Zeroize, Zeroizing};
@@ -74,7 +75,7 @@ impl JoinToken {
 
     /// Reads a token from text. A byte-order mark, and white space around the token, are ignored.
     pub fn parse(text: &str) -> Result<Self, TokenError> {
-        let text = text.trim_start_matches('\u{feff}').trim();
+        let text = strip_bom_str(text).trim();
         let mut parts = text.split('-');
         if parts.next() != Some(PREFIX) {
             return Err(TokenError::NotAToken);

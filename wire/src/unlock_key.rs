@@ -4,11 +4,11 @@
 //! Invariants: no error message contains any part of a key. The text is returned in locked memory.
 //! All other copies that this module makes are overwritten.
 
+use keyhole_domain::strip_bom;
 use keyhole_secmem::{Key32, LockError, SecretBytes, ct_eq};
 use sha2::{Digest, Sha256};
 use zeroize::Zeroizing;
 
-use crate::text::without_mark;
 use crate::token::base36;
 
 const PREFIX: &str = "KHKEY-1-";
@@ -54,7 +54,7 @@ pub fn unlock_key_text(key: &Key32) -> Result<SecretBytes, UnlockKeyError> {
 
 /// Reads an unlock key from text. A byte-order mark, and white space around the key, are ignored.
 pub fn parse_unlock_key(text: &[u8]) -> Result<Key32, UnlockKeyError> {
-    let text = without_mark(text).trim_ascii();
+    let text = strip_bom(text).trim_ascii();
     let digits = text.strip_prefix(PREFIX.as_bytes()).ok_or(UnlockKeyError::NotAKey)?;
     if digits.len() != DIGITS {
         return Err(UnlockKeyError::Length { len: text.len() });

@@ -4,7 +4,7 @@
 //! and type it. The CLI makes sure of this.
 
 use age::secrecy::SecretString;
-use keyhole_wire::text::without_mark;
+use keyhole_domain::strip_bom;
 
 /// The only line of `text` that is not empty, without a byte-order mark and line ends.
 ///
@@ -14,7 +14,7 @@ pub fn only_line(text: &[u8]) -> Result<&str, &'static str> {
     if text.contains(&0) {
         return Err(UTF_16);
     }
-    let text = utf8(without_mark(text))?;
+    let text = utf8(strip_bom(text))?;
     let mut lines = text.split(['\r', '\n']).filter(|line| !line.is_empty());
     match (lines.next(), lines.next()) {
         (None, _) => Err("the passphrase is empty"),

@@ -10,11 +10,11 @@ use age::secrecy::SecretString;
 use age::stream::StreamReader;
 use age::{DecryptError, Decryptor, Identity, IdentityFile, scrypt};
 use age_core::format::{FileKey, Stanza};
+use keyhole_domain::strip_bom;
 use keyhole_proto::v1;
 use keyhole_proto::v1::backup_record::Record;
 use keyhole_secmem::{Key32, LockError, SecretBytes, ct_eq};
 use keyhole_state::Row;
-use keyhole_wire::text::without_mark;
 use prost::Message;
 use zeroize::Zeroizing;
 
@@ -194,7 +194,7 @@ fn decrypt<R: Read>(input: R, unlock: &BackupKey) -> Result<StreamReader<R>, Bac
             let odd = "the identity file has a line that is not an identity: an identity begins with \
                        AGE-SECRET-KEY-1 or AGE-SECRET-KEY-PQ-1";
             // Identities may be written in lower case, but the library `age` reads only upper case.
-            let text = Zeroizing::new(without_mark(bytes.as_slice()).to_ascii_uppercase());
+            let text = Zeroizing::new(strip_bom(bytes.as_slice()).to_ascii_uppercase());
             let all = IdentityFile::from_buffer(text.as_slice());
             let all = all.map_err(|_| BackupError::Locked(odd))?;
             let all = all.into_identities().map_err(|_| BackupError::Locked(odd))?;

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, STANDARD_NO_PAD};
-use keyhole_domain::{MAX_SECRET_BYTES, TemplateFunction};
+use keyhole_domain::{MAX_SECRET_BYTES, TemplateFunction, strip_bom};
 use keyhole_secmem::SecretBytes;
 use serde_json::value::RawValue;
 
@@ -207,7 +207,7 @@ fn field(value: &[u8], key: &str, out: Output<'_>) -> Result<(), ValueFault> {
 
 /// The fields of a JSON object that are not `null`.
 fn fields(value: &[u8]) -> Option<BTreeMap<String, &RawValue>> {
-    let value = value.strip_prefix(b"\xef\xbb\xbf").unwrap_or(value).trim_ascii_start();
+    let value = strip_bom(value).trim_ascii_start();
     // The library copies a text into its error, and each text that it decodes. So it sees only an object, and
     // decodes only the keys.
     if !value.starts_with(b"{") {

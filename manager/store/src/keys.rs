@@ -3,9 +3,9 @@
 //!
 //! Invariant: keys are kept in locked memory, and short-lived copies are wiped. On the disk, only
 //! the key file has a key that is not encrypted.
+use keyhole_domain::strip_bom;
 use keyhole_secmem::{Key32, SecretBytes};
 use keyhole_wire::seal::{Cipher, NONCE_LEN, TAG_LEN};
-use keyhole_wire::text::without_mark;
 use nix::unistd::User;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -159,7 +159,7 @@ fn key_text(key: &Key32) -> Zeroizing<Vec<u8>> {
 }
 
 fn parse_key(text: &[u8]) -> Option<Zeroizing<[u8; 32]>> {
-    let digits = without_mark(text).strip_prefix(PREFIX.as_bytes())?.trim_ascii_end();
+    let digits = strip_bom(text).strip_prefix(PREFIX.as_bytes())?.trim_ascii_end();
     if digits.len() != HEX {
         return None;
     }

@@ -4,6 +4,7 @@ use std::fs::File;
 use std::io::Read;
 use std::path::Path;
 
+use keyhole_domain::strip_bom_str;
 use zeroize::Zeroizing;
 
 use super::failure::Failure;
@@ -32,7 +33,7 @@ impl AdminFile {
         let text = text.ok_or_else(|| {
             unread(&"it is not UTF-8, but perhaps UTF-16 or Latin-1; save it as UTF-8")
         })?;
-        let lines = text.trim_start_matches('\u{feff}').split(['\n', '\r']).map(str::trim);
+        let lines = strip_bom_str(text).split(['\n', '\r']).map(str::trim);
         let lines = lines.filter(|line| !line.is_empty() && !line.starts_with(['#', ';']));
         Ok(Self(lines.map(|line| Zeroizing::new(line.to_owned())).collect()))
     }

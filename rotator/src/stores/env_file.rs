@@ -6,6 +6,7 @@ mod value;
 
 use std::collections::BTreeMap;
 
+use keyhole_domain::strip_bom_str;
 use zeroize::Zeroizing;
 
 use self::value::{Doubt, WrittenValue};
@@ -48,7 +49,7 @@ pub struct EnvFileError {
 /// The variables of a file, in its order.
 pub fn parse(bytes: &[u8], dialect: EnvDialect) -> Result<Vec<EnvVariable>, EnvFileError> {
     let text = Zeroizing::new(as_text(bytes)?.replace("\r\n", "\n"));
-    let mut rest = text.trim_start_matches('\u{feff}');
+    let mut rest = strip_bom_str(&text);
     let mut line = 1;
     let mut variables = Variables::default();
     while !rest.is_empty() {

@@ -9,6 +9,7 @@ use hyper::client::conn::http1::{self, SendRequest};
 use hyper::header::{HOST, HeaderMap};
 use hyper::{Method, Request, Response, Uri};
 use hyper_util::rt::TokioIo;
+use keyhole_domain::strip_bom;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
@@ -116,7 +117,7 @@ impl HttpServer {
             .or_else(system)
             .ok_or("this machine trusts no CA; name a file with the setting ca")?;
         let text = std::fs::read(path).map_err(|error| format!("cannot read {path}: {error}"))?;
-        let text = text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&text);
+        let text = strip_bom(&text);
         let mut roots = RootCertStore::empty();
         match roots.add_parsable_certificates(CertificateDer::pem_slice_iter(text).flatten()) {
             (0, _) => Err(format!("{path} has no certificate in PEM").into()),

@@ -7,8 +7,14 @@ const MARK: &[u8] = b"\xef\xbb\xbf";
 
 /// Returns the text without a byte-order mark at its beginning.
 #[must_use]
-pub fn without_mark(text: &[u8]) -> &[u8] {
+pub fn strip_bom(text: &[u8]) -> &[u8] {
     text.strip_prefix(MARK).unwrap_or(text)
+}
+
+/// As [`strip_bom`], for a string.
+#[must_use]
+pub fn strip_bom_str(text: &str) -> &str {
+    text.trim_start_matches('\u{feff}')
 }
 
 #[cfg(test)]
@@ -17,9 +23,9 @@ mod tests {
 
     #[test]
     fn only_a_mark_at_the_beginning_is_taken_off() {
-        assert_eq!(without_mark(b"\xef\xbb\xbfKH-1\r\n"), b"KH-1\r\n");
-        assert_eq!(without_mark(b"KH-1\xef\xbb\xbf"), b"KH-1\xef\xbb\xbf");
-        assert_eq!(without_mark(b"\xef\xbb"), b"\xef\xbb");
-        assert_eq!(without_mark(b""), b"");
+        assert_eq!(strip_bom(b"\xef\xbb\xbfKH-1\r\n"), b"KH-1\r\n");
+        assert_eq!(strip_bom(b"KH-1\xef\xbb\xbf"), b"KH-1\xef\xbb\xbf");
+        assert_eq!(strip_bom(b"\xef\xbb"), b"\xef\xbb");
+        assert_eq!(strip_bom(b""), b"");
     }
 }
