@@ -316,19 +316,19 @@ mod tests {
 
     #[test]
     fn every_verb_has_examples() {
-        fn look(command: &clap::Command, path: &str, lacking: &mut Vec<String>) {
+        fn visit(command: &clap::Command, path: &str, lacking: &mut Vec<String>) {
             for sub in command.get_subcommands().filter(|sub| !sub.is_hide_set()) {
                 let path = format!("{path} {}", sub.get_name());
                 let help = sub.get_after_help().map(ToString::to_string).unwrap_or_default();
                 if sub.has_subcommands() {
-                    look(sub, &path, lacking);
+                    visit(sub, &path, lacking);
                 } else if !help.starts_with("Examples:") || !help.contains(&path) {
                     lacking.push(path);
                 }
             }
         }
         let mut lacking = Vec::new();
-        look(&Cli::command(), "keyhole", &mut lacking);
+        visit(&Cli::command(), "keyhole", &mut lacking);
         assert!(lacking.is_empty(), "no examples in the help of {lacking:?}");
     }
 

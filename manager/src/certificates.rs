@@ -107,9 +107,9 @@ fn certificates(value: &[u8]) -> Vec<Certificate> {
         [0xff, 0xfe, rest @ ..] | [0xfe, 0xff, rest @ ..] => {
             let text =
                 Zeroizing::new(Vec::from_iter(rest.iter().copied().filter(|byte| *byte != 0)));
-            search.look(&text, 0);
+            search.scan(&text, 0);
         }
-        _ => search.look(value, 0),
+        _ => search.scan(value, 0),
     }
     search.found
 }
@@ -120,7 +120,7 @@ struct Search {
 }
 
 impl Search {
-    fn look(&mut self, value: &[u8], depth: usize) {
+    fn scan(&mut self, value: &[u8], depth: usize) {
         let mut at = 0;
         while at < value.len() && self.attempts < MAX_ATTEMPTS {
             let (before, rest) = value.split_at(at);
@@ -134,7 +134,7 @@ impl Search {
                         rest.iter().position(|byte| *byte == b'-').unwrap_or(rest.len())
                     } else {
                         let (decoded, length) = decode(rest);
-                        self.look(&decoded, depth + 1);
+                        self.scan(&decoded, depth + 1);
                         length
                     }
                 }

@@ -291,7 +291,7 @@ mod tests {
 
     #[test]
     fn every_argument_that_names_something_is_known() {
-        fn look(command: &Command, verb: &str, unknown: &mut Vec<String>) {
+        fn visit(command: &Command, verb: &str, unknown: &mut Vec<String>) {
             for arg in command.get_arguments() {
                 let id = arg.get_id().as_str();
                 let named = arg.get_value_names().unwrap_or_default().join(" ");
@@ -305,11 +305,11 @@ mod tests {
             }
             for sub in command.get_subcommands() {
                 let verb = format!("{verb} {}", sub.get_name());
-                look(sub, verb.trim_start(), unknown);
+                visit(sub, verb.trim_start(), unknown);
             }
         }
         let mut unknown = Vec::new();
-        look(&Cli::command(), "", &mut unknown);
+        visit(&Cli::command(), "", &mut unknown);
         assert!(unknown.is_empty(), "these are not completed: {unknown:?}");
     }
 

@@ -83,7 +83,7 @@ impl OldFiles {
                     self.packing = Some(begun);
                     None
                 }),
-                None => self.look(current),
+                None => self.sweep(current),
             },
         };
         if done.is_err() {
@@ -92,7 +92,7 @@ impl OldFiles {
         done
     }
 
-    fn look(&mut self, current: &AuditFile) -> io::Result<Option<ExpiredFiles>> {
+    fn sweep(&mut self, current: &AuditFile) -> io::Result<Option<ExpiredFiles>> {
         self.looked = Some((Instant::now(), current.number()));
         // While the current file is empty, a start needs the last line of an older file. Earlier
         // versions find this line only if the file is not compressed.

@@ -82,13 +82,13 @@ impl Reloader {
         let look = move || {
             // If this takes longer, something hangs. The other programs need not wait for it.
             let _late = runtime.block_on(async { timeout(START_TIMEOUT, readable).await });
-            shown.into_iter().for_each(|next| self.look(next, &runtime));
+            shown.into_iter().for_each(|next| self.on_assignment(next, &runtime));
         };
         std::thread::Builder::new().name("reload".to_owned()).spawn(look)?;
         Ok(())
     }
 
-    fn look(self: &Arc<Self>, next: Arc<Assignment>, runtime: &Handle) {
+    fn on_assignment(self: &Arc<Self>, next: Arc<Assignment>, runtime: &Handle) {
         let live = self.updater.tasks();
         let before = std::mem::replace(&mut *self.shown.lock(), next.clone());
         let changed = before.changed_tasks(&next);

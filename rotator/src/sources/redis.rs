@@ -251,7 +251,7 @@ impl Redis {
         Ok(lines)
     }
 
-    async fn look(&mut self, role: &str, times: usize) -> Result<Vec<Session>, Failure> {
+    async fn sample_sessions(&mut self, role: &str, times: usize) -> Result<Vec<Session>, Failure> {
         Ok(self.clients(times).await?.iter().filter_map(|line| session(line, role)).collect())
     }
 }
@@ -354,7 +354,7 @@ impl Server for Redis {
     }
 
     async fn sessions(&mut self, role: &str) -> Result<Vec<Session>, Failure> {
-        self.look(role, 1).await
+        self.sample_sessions(role, 1).await
     }
 
     async fn watch(&mut self, role: &str, time: Duration) -> Result<Vec<Session>, Failure> {
@@ -366,7 +366,7 @@ impl Server for Redis {
         // Each look waits for the answer to the last one.
         let in_time = usize::try_from(time.as_micros() / self.round_trip.as_micros().max(1))
             .unwrap_or(usize::MAX);
-        self.look(role, most.min(in_time).clamp(1, 1000)).await
+        self.sample_sessions(role, most.min(in_time).clamp(1, 1000)).await
     }
 
     async fn close(&mut self, role: &str) -> Result<(), Failure> {

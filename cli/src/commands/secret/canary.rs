@@ -120,7 +120,7 @@ impl CanaryOptions {
     ) -> Result<(), Failure> {
         let Some(first) = secrets.first() else { return Ok(()) };
         let mut trial = Trial { global, manager, secrets };
-        let statuses = trial.look().await?;
+        let statuses = trial.fetch_statuses().await?;
         announce(&statuses, console)?;
         if self.hold {
             let current = statuses.first().map_or(0, |status| status.current);
@@ -163,7 +163,7 @@ impl CanaryOptions {
         let began = Instant::now();
         let mut check = self.check.as_deref();
         loop {
-            let statuses = trial.look().await?;
+            let statuses = trial.fetch_statuses().await?;
             let secrets = trial.secrets;
             let health = trial.ask(async |manager| rollouts(manager, secrets).await).await?;
             match judge.look_with_health(&statuses, &health.rollouts, began.elapsed()) {
@@ -269,7 +269,7 @@ impl Trial<'_> {
         }
     }
 
-    async fn look(&mut self) -> Result<Vec<v1::SecretDelivery>, Failure> {
+    async fn fetch_statuses(&mut self) -> Result<Vec<v1::SecretDelivery>, Failure> {
         let mut statuses = Vec::new();
         for v1::SecretChanged { id, name, version, .. } in self.secrets {
             let status =

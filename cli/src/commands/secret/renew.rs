@@ -70,7 +70,7 @@ pub(super) async fn run(
         let mut gone = Vec::new();
         for (id, secret) in &mut following {
             let is_done = match known.remove(id) {
-                Some(known) => secret.look(&known, manager, console).await?,
+                Some(known) => secret.report_progress(&known, manager, console).await?,
                 None => return Err(Failure::new(format!("secret {} was removed", secret.name))),
             };
             if is_done {
@@ -134,7 +134,7 @@ impl FollowedRotation {
     }
 
     /// Prints what has happened since the last look. Returns whether the rotation is complete.
-    async fn look(
+    async fn report_progress(
         &mut self,
         known: &v1::RotationInfo,
         manager: &mut ManagerClient,

@@ -95,7 +95,7 @@ impl NodeStream {
         let expiry = sleep(Duration::from_secs(left));
         tokio::pin!(expiry);
         loop {
-            if let Err(end) = self.look(sender).await {
+            if let Err(end) = self.send_changes(sender).await {
                 return end;
             }
             let next = Instant::now() + COALESCE_INTERVAL;
@@ -110,7 +110,7 @@ impl NodeStream {
 
     /// Sends the node what has changed since the last call. Returns an error if the stream has to
     /// end.
-    async fn look(&mut self, sender: &Sender) -> Result<(), StreamEnd> {
+    async fn send_changes(&mut self, sender: &Sender) -> Result<(), StreamEnd> {
         let node = self.by.subject().id();
         if !self.manager.still_member(node) {
             let why = format!("node {node} was removed from this cluster; join it again");

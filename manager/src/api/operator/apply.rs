@@ -192,7 +192,7 @@ impl Work<'_> {
     async fn attempt(&mut self) -> Result<(), ApplyStop> {
         let Self { manager, by, .. } = *self;
         let key = SealingKey::of(manager, by)?;
-        let found = manager.read_scoped(by, |seen| self.look(seen))?;
+        let found = manager.read_scoped(by, |seen| self.find_existing(seen))?;
         let mut same = Same::default();
         let to_do = self.compare(&key, &found, &mut same);
         if !same.versions.is_empty() {
@@ -357,7 +357,7 @@ impl Work<'_> {
     }
 
     /// Finds the secrets of the request. `None` stands for a secret that does not exist.
-    fn look(&self, seen: ScopedState<'_>) -> Result<Vec<Option<ExistingSecret>>, Status> {
+    fn find_existing(&self, seen: ScopedState<'_>) -> Result<Vec<Option<ExistingSecret>>, Status> {
         let mut ids = BTreeSet::new();
         let incarnation = seen.state.revision().incarnation;
         let items = self.request.items.iter();

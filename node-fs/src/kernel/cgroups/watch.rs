@@ -110,7 +110,7 @@ impl CgroupWatcher {
             wanted.entry(name.to_owned()).or_default().push(sender.clone());
             watch.places.push((number, name.to_owned()));
         }
-        watch.seen = watch.look()?;
+        watch.seen = watch.read_events()?;
         watch.populated_once = watch.seen.populated;
         Ok(watch)
     }
@@ -241,7 +241,7 @@ impl CgroupWatch {
                 }
             };
             let now = loop {
-                match self.look() {
+                match self.read_events() {
                     Ok(now) => break now,
                     Err(error) if error.is_gone() => return CgroupEnd::Removed,
                     Err(error) => tracing::error!(%error, "cannot look at a task's cgroup"),
@@ -262,7 +262,7 @@ impl CgroupWatch {
         self.populated_once && !now.populated
     }
 
-    fn look(&self) -> Result<Events, CgroupError> {
+    fn read_events(&self) -> Result<Events, CgroupError> {
         let (directory, found) = self.root.open_cgroup(&self.path)?;
         if found != self.id {
             let root = self.root.path().to_owned();

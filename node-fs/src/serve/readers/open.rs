@@ -35,7 +35,7 @@ impl FileReferences {
     /// Looks for descriptors only of files with these names. A process that has ended refers to nothing.
     pub(super) fn of(pid: u32, names: &BTreeSet<&[u8]>) -> io::Result<Self> {
         let mut found = Self::default();
-        unless_ended(found.look(pid, names)).map(|()| found)
+        unless_ended(found.scan_process(pid, names)).map(|()| found)
     }
 
     /// How the process can read this file, if it can.
@@ -55,7 +55,7 @@ impl FileReferences {
         is_mounted.then_some(HoldKind::Mount)
     }
 
-    fn look(&mut self, pid: u32, names: &BTreeSet<&[u8]>) -> io::Result<()> {
+    fn scan_process(&mut self, pid: u32, names: &BTreeSet<&[u8]>) -> io::Result<()> {
         descriptors(pid, names, |path, info| {
             let Some(info) = info else { return self.has_set |= leads_through_set(path) };
             match info.lines().find_map(|line| line.strip_prefix("ino:")?.trim().parse().ok()) {

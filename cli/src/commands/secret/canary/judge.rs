@@ -94,7 +94,7 @@ impl Judge {
         let doubt = canaries().find_map(|canary| {
             tried.iter().find_map(|rollout| rollout.canary_doubts.get(&canary.task))
         });
-        match (self.look(statuses, now), failed, doubt) {
+        match (self.assess(statuses, now), failed, doubt) {
             (_, Some(rollout), _) => Finding::Failed(read_wait::describe(rollout)),
             (Finding::Passed(_), None, Some(doubt)) => {
                 let waited = now.saturating_sub(*self.awaits_health.get_or_insert(now));
@@ -108,7 +108,7 @@ impl Judge {
         }
     }
 
-    fn look(&mut self, statuses: &[v1::SecretDelivery], now: Duration) -> Finding {
+    fn assess(&mut self, statuses: &[v1::SecretDelivery], now: Duration) -> Finding {
         let mut evidence = Vec::new();
         let mut open = None;
         for status in statuses {
@@ -288,7 +288,7 @@ mod tests {
         let mut judge = Judge::new(Duration::from_secs(30), false);
         let mut findings: Vec<_> = looks
             .iter()
-            .map(|(at, it)| judge.look(std::slice::from_ref(it), Duration::from_secs(*at)))
+            .map(|(at, it)| judge.assess(std::slice::from_ref(it), Duration::from_secs(*at)))
             .collect();
         let last = findings.pop().unwrap();
         assert!(findings.iter().all(|it| matches!(it, Finding::Open(_))), "{findings:?}");
