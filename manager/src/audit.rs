@@ -451,7 +451,7 @@ impl Drop for AuditLog {
         inner.closing = true;
         inner.busy_since.get_or_insert_with(Instant::now);
         self.shared.asked.notify_one();
-        while !inner.ended && inner.silent_for() < DISK_TIMEOUT {
+        while !inner.ended && inner.silent_for() < inner.disk_timeout {
             inner = self.shared.wait(&self.shared.answered, inner, Some(DISK_TIMEOUT));
         }
     }

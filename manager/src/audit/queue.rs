@@ -72,6 +72,8 @@ pub(super) struct QueueState {
     pub(super) answered: u64,
     /// Since when the thread waits for the disk. `None` if it has nothing to do.
     pub(super) busy_since: Option<Instant>,
+    /// [`DISK_TIMEOUT`], except in tests, which must also pass on a slow disk.
+    pub(super) disk_timeout: Duration,
     /// Whether the thread has to end, and whether it has ended.
     pub(super) closing: bool,
     pub(super) ended: bool,
@@ -129,6 +131,7 @@ impl AuditQueue {
                 asked: 0,
                 answered: 0,
                 busy_since: None,
+                disk_timeout: DISK_TIMEOUT,
                 closing: false,
                 ended: false,
             }),
@@ -170,7 +173,8 @@ impl AuditQueue {
         &'a self,
         inner: MutexGuard<'a, QueueState>,
     ) -> MutexGuard<'a, QueueState> {
-        self.ask_within(inner, DISK_TIMEOUT)
+        let limit = inner.disk_timeout;
+        self.ask_within(inner, limit)
     }
 
     pub(super) fn ask_within<'a>(

@@ -8,6 +8,9 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::UnixDatagram;
 
+/// Tests read the files right after a write, so the write must wait even for a busy disk.
+const SLOW_DISK_TIMEOUT: Duration = Duration::from_secs(120);
+
 fn record(index: u64) -> Event {
     let actor = Who::Local { uid: 0, gid: 0, pid: 7, login_uid: None };
     Event {
@@ -38,6 +41,7 @@ fn small() -> AuditConfig {
 }
 
 fn begin(audit: &AuditLog, noted: ChainHead) {
+    audit.lock().disk_timeout = SLOW_DISK_TIMEOUT;
     audit.begin(StoreIdentity { cluster: "c".into(), manager: "m".into(), member: 1 }, noted);
 }
 
@@ -355,6 +359,7 @@ fn a_disk_that_hangs_delays_one_line_and_gets_all_lines_later() {
     let folder = tempfile::tempdir().unwrap();
     let audit = opened(folder.path());
     audit.applied([&record(1)]);
+    audit.lock().disk_timeout = DISK_TIMEOUT;
     let hanging = audit.shared.refusing();
     let began = Instant::now();
     (2..1000).for_each(|index| audit.applied([&record(index)]));
@@ -367,6 +372,7 @@ fn a_disk_that_hangs_delays_one_line_and_gets_all_lines_later() {
     let lost = audit.close().unwrap_err().to_string();
     assert!(began.elapsed() < CLOSE_TIMEOUT * 2 && lost.contains("audit (998) could"), "{lost}");
     drop(hanging);
+    audit.lock().disk_timeout = SLOW_DISK_TIMEOUT;
     until("the disk to answer", || audit.waits().is_none());
     audit.tend();
     let found = lines(folder.path());
@@ -379,9 +385,11 @@ fn a_disk_that_hangs_delays_one_line_and_gets_all_lines_later() {
 /// Applies changes while the disk hangs, because then only the first one waits for it. Afterwards the
 /// disk refuses them.
 fn refused(audit: &AuditLog, indexes: std::ops::RangeInclusive<u64>) {
+    audit.lock().disk_timeout = DISK_TIMEOUT;
     let mut refusing = audit.shared.refusing();
     indexes.for_each(|index| audit.applied([&record(index)]));
     *refusing = true;
+    audit.lock().disk_timeout = SLOW_DISK_TIMEOUT;
 }
 
 #[test]
