@@ -71,6 +71,8 @@ podman import /tmp/test/image.tar bb && podman volume create --driver keyhole --
 
 /// Everything except the manager starts within so many milliseconds after the boot.
 const START: usize = 3_000;
+/// A starting engine syncs its file system before it answers, which takes long on a busy disk.
+const HANG_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[test]
 #[ignore = "needs root"]
@@ -178,11 +180,14 @@ fn start(systemd: &Systemd, choices: &mut Choices, late: usize) {
     }
 }
 
-/// The machine and the engines answer within seconds at any time, if only that they are not ready.
+/// systemd and the engines answer at any time, if only that they are not ready. Nothing else is started
+/// meanwhile, so an engine that waited for the manager would never answer.
 fn check_answers(systemd: &Systemd) {
-    for words in ["systemctl list-units", "docker ps", "podman ps"] {
-        let ran = systemd.run(&format!("timeout 10 {words}"));
-        assert_ne!(ran.code, 124, "{words} hangs");
+    for command in ["systemctl list-units", "docker ps", "podman ps"] {
+        let started = Instant::now();
+        let output = systemd.run(&format!("timeout {} {command}", HANG_TIMEOUT.as_secs()));
+        assert_ne!(output.code, 124, "{command} hangs");
+        wait::judge_time(command, started.elapsed(), Duration::from_secs(10));
     }
     sleep(Duration::from_millis(100));
 }
@@ -191,7 +196,7 @@ fn check_answers(systemd: &Systemd) {
 fn wait_for_all(systemd: &Systemd) {
     let logs = systemd.folder().join("logs");
     let all = catch_unwind(AssertUnwindSafe(|| {
-        wait::until_within(Duration::from_secs(60), "all applications", || {
+        wait::until_started("all applications", || {
             check_answers(systemd);
             let names = UNITS.iter().map(|unit| unit.0).chain(CONTAINERS.iter().map(|it| it.0));
             let has_started = |name: &&str| {
