@@ -376,6 +376,24 @@ fn the_changes_of_a_run_are_one_command_without_the_item_that_a_template_blocks(
 
 #[test]
 #[ignore = "needs root"]
+fn the_equal_fields_of_a_blocked_item_are_audited() {
+    let shop = Follower::new();
+    let cluster = &shop.machine.cluster;
+    shop.offer(&[item("db", "1", &[("user", "a"), ("pw", "one")])]);
+    let _rotator = shop.start();
+    shop.becomes("shop.db.pw", "one");
+    templates::write(cluster, "env", "{{ secret `shop.db.pw` | dotenv }}");
+
+    shop.offer(&[item("db", "2", &[("user", "a"), ("pw", "it's")])]);
+    shop.reports("item db: shop.db.pw: a template");
+    shop.machine.until("the audit event", || {
+        let log = fs::read_to_string(cluster.data().join("audit/audit-000001.jsonl")).unwrap();
+        log.lines().any(|line| line.contains("same_values") && line.contains("shop.db.user"))
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
 fn a_change_whose_results_exceed_one_command_is_split_with_a_warning() {
     let shop = Follower::new();
     let adopt = |value: &str| {

@@ -1,6 +1,7 @@
 //! Writes the changed items of a store in one command. A dry run does everything but propose that command.
 //!
-//! Invariant: the audit log lists the equal values of each write and dry run, because they confirm a guess.
+//! Invariant: the audit log lists the equal values of each item that is written, left out or checked in a dry
+//! run, because they confirm a guess.
 
 use std::collections::BTreeSet;
 
@@ -83,13 +84,7 @@ impl SyncPlan {
             Self { is_dry_run: writes.iter().any(|write| write.dry_run), ..Self::default() };
         let mut synced = SyncedSecrets::default();
         for write in writes {
-            let checked = compare(manager, by, write, &mut plan.warnings).and_then(|item| {
-                manager
-                    .view(by, |state| state.check_item(&item.sync, &mut synced))
-                    .map_err(|why| rejected(&why))?;
-                Ok(item)
-            });
-            match checked {
+            match plan.check_item(manager, by, write, &mut synced) {
                 Ok(item) => plan.items.push(item),
                 Err(status) if is_about_item(status.code()) => plan.refused.push(Refusal {
                     item: write.item.clone().unwrap_or_default().name,
@@ -100,28 +95,30 @@ impl SyncPlan {
             }
         }
         if plan.is_dry_run {
-            plan.audit_equal_values(manager, by);
+            audit_equal_values(manager, by, &plan.items);
         }
         plan.render(manager, by)?;
         plan.check_key_pairs(manager, by)?;
         Ok(plan)
     }
 
-    fn changed(&self) -> impl Iterator<Item = &RotateItem> {
-        self.items.iter().flat_map(|item| &item.sync.changed)
+    fn check_item(
+        &mut self,
+        manager: &Manager,
+        by: &By,
+        write: &Write,
+        synced: &mut SyncedSecrets,
+    ) -> Reply<ComparedItem> {
+        let item = compare(manager, by, write, &mut self.warnings)?;
+        if let Err(rejection) = manager.view(by, |state| state.check_item(&item.sync, synced)) {
+            audit_equal_values(manager, by, &[item]);
+            return Err(rejected(&rejection));
+        }
+        Ok(item)
     }
 
-    fn audit_equal_values(&self, manager: &Manager, by: &By) {
-        let equal: Vec<Value> = manager.view(by, |state| {
-            let keys = self.items.iter().flat_map(|item| &item.sync.same);
-            keys.filter_map(|key| {
-                Some(Value::plain(key.secret, &state.secrets().get(&key.secret)?.name, key.version))
-            })
-            .collect()
-        });
-        if !equal.is_empty() {
-            manager.audit.same_values(by.actor(), act::FollowStore::NAME, &equal);
-        }
+    fn changed(&self) -> impl Iterator<Item = &RotateItem> {
+        self.items.iter().flat_map(|item| &item.sync.changed)
     }
 
     /// Renders the results, and leaves out each item that a template does not accept.
@@ -136,7 +133,11 @@ impl SyncPlan {
                 &mut budget,
             ) {
                 Err(RenderError::Blocked { template, input, why }) => {
-                    let item = self.remove_item_with(input)?.sync.item.name;
+                    let blocked = self.remove_item_with(input)?;
+                    let item = blocked.sync.item.name.clone();
+                    if !self.is_dry_run {
+                        audit_equal_values(manager, by, &[blocked]);
+                    }
                     self.refused.push(Refusal { item, why, template: Some(template.to_string()) });
                 }
                 rendered => break rendered?,
@@ -205,6 +206,20 @@ impl SyncPlan {
             refused: self.refused,
             known: Vec::new(),
         }
+    }
+}
+
+/// For items that reach no command. The audit event of a command lists its equal values itself.
+fn audit_equal_values(manager: &Manager, by: &By, items: &[ComparedItem]) {
+    let equal: Vec<Value> = manager.view(by, |state| {
+        let keys = items.iter().flat_map(|item| &item.sync.same);
+        keys.filter_map(|key| {
+            Some(Value::plain(key.secret, &state.secrets().get(&key.secret)?.name, key.version))
+        })
+        .collect()
+    });
+    if !equal.is_empty() {
+        manager.audit.same_values(by.actor(), act::FollowStore::NAME, &equal);
     }
 }
 
