@@ -24,6 +24,7 @@ pub struct ApiObjects {
     pub machines: BTreeSet<String>,
     /// The cluster's ConfigMap.
     pub config_map: Option<Value>,
+    pub daemon_set_status: Value,
     /// Whether the server refuses each call.
     pub is_forbidden: bool,
 }
@@ -127,7 +128,9 @@ impl ApiObjects {
                 let status = body["spec"]["token"].as_str().and_then(review);
                 (201, json!({"status": status.unwrap_or(json!({"error": "invalid signature"}))}))
             }
-            "GET /apis/apps/v1/namespaces/keyhole/daemonsets/keyhole-node" => (200, json!({})),
+            "GET /apis/apps/v1/namespaces/keyhole/daemonsets/keyhole-node" => {
+                (200, json!({"status": self.daemon_set_status}))
+            }
             "POST /apis/authorization.k8s.io/v1/selfsubjectaccessreviews" => {
                 (201, json!({"status": {"allowed": true}}))
             }

@@ -5,6 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
+use std::time::Duration;
 
 use keyhole_node_fs::kernel::mountinfo;
 use keyhole_proto::csi::{self, node_client::NodeClient, volume_capability::AccessType};
@@ -416,6 +417,18 @@ fn the_status_says_when_kubernetes_refuses_the_manager_and_no_pod_is_admitted() 
     assert_eq!(kubelet.nodes().lines().count(), 1, "no list of machines, so none is removed");
     kubelet.api.objects().is_forbidden = false;
     kubelet.machine.until("the status to forget it", || !status().contains("Kubernetes"));
+}
+
+#[test]
+#[ignore = "needs root"]
+fn status_reports_a_daemon_set_that_matches_no_machine() {
+    let kubelet = Kubelet::start();
+    kubelet.api.objects().daemon_set_status = json!({"desiredNumberScheduled": 0});
+    // The manager grants a new DaemonSet about a minute.
+    wait::until_within(Duration::from_secs(120), "the problem", || {
+        let status = kubelet.machine.cluster.keyhole(["status", "--format", "json"]).stdout;
+        if status.contains("DaemonSet matches no machine") { Ok(()) } else { Err(status) }
+    });
 }
 
 #[test]

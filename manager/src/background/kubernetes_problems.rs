@@ -78,13 +78,16 @@ async fn missing_nodes(
     let KubernetesApi { namespace, name, .. } = api;
     let pods = api.node_pods(joined.len()).await?;
     let mut problems = Vec::new();
-    if pods.missing > 0 {
+    let describe = format!("kubectl describe -n {namespace} daemonset {name}-node");
+    if pods.selects_no_machine {
+        let text = "the nodes' DaemonSet matches no machine, so no pod can get secrets; check its nodeSelector, affinity and tolerations";
+        problems.push(Problem::new(ProblemKind::Cluster, "", text, describe));
+    } else if pods.missing > 0 {
         let text = format!(
             "Kubernetes has not created the node's pod on {} of its machines",
             pods.missing
         );
-        let command = format!("kubectl describe -n {namespace} daemonset {name}-node");
-        problems.push(Problem::new(ProblemKind::Cluster, "", text, command));
+        problems.push(Problem::new(ProblemKind::Cluster, "", text, describe));
     }
     for machine in pods.machines.difference(joined).take(MAX_LISTED_MACHINES) {
         let text = "has no Keyhole node, so its pods get no secrets";

@@ -13,6 +13,7 @@ const MAX_NAMESPACES: usize = 50;
 /// The DaemonSet of the nodes. Only Kubernetes knows which machines its selectors and tolerations choose.
 #[derive(Debug, Default)]
 pub(crate) struct NodePods {
+    pub(crate) selects_no_machine: bool,
     /// How many machines should have a pod, but have none.
     pub(crate) missing: u64,
     /// The machines that have a pod. It is empty if all pods are ready and as many nodes have joined.
@@ -29,7 +30,8 @@ impl KubernetesApi {
                 .map(|key| set["status"][key].as_u64().unwrap_or(0));
         // The list of pods is large in a large cluster.
         if desired == 0 || (ready == desired && joined as u64 == desired) {
-            return Ok(NodePods::default());
+            let selects_no_machine = set["status"]["desiredNumberScheduled"] == 0;
+            return Ok(NodePods { selects_no_machine, ..NodePods::default() });
         }
         let selector = "app.kubernetes.io/name=keyhole,app.kubernetes.io/component=node";
         let path = format!(
@@ -38,6 +40,7 @@ impl KubernetesApi {
         let list = self.server.call(Method::GET, &path, None).await?;
         let pods = list["items"].as_array().ok_or(ApiError::Unreadable)?;
         Ok(NodePods {
+            selects_no_machine: false,
             missing: desired.saturating_sub(scheduled),
             machines: pods.iter().filter_map(machine).collect(),
         })
