@@ -26,7 +26,7 @@ ALLOWED = {
     "store": {"domain", "proto", "secmem", "state", "wire"},
     "manager": {"domain", "proto", "secmem", "state", "store", "evidence", "wire", "memdisk"},
     "node-fs": {"domain", "proto", "secmem", "view", "wire"},
-    "rotator": {"domain", "proto", "secmem"},
+    "rotator": {"domain", "proto", "secmem", "wire"},
     "cli": {"domain", "proto", "secmem", "wire", "manager", "node-fs", "rotator", "launcher"},
     "decoders": {"domain", "proto", "secmem", "wire", "state", "evidence", "view", "manager", "node-fs", "rotator",
                  "memdisk"},

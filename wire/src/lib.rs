@@ -1,6 +1,6 @@
 //! The code that both ends of a connection share. It contains the format number, the sealing of
 //! values, assignments, join tokens, and TLS with the cluster's certificates. It also serves the
-//! metrics of both daemons, and chains the lines of their audits.
+//! metrics of both daemons, chains the lines of their audit logs, and calls the HTTP APIs of other systems.
 //!
 //! Of the other keyhole crates, this crate uses only `keyhole-domain`, `keyhole-proto`,
 //! `keyhole-secmem` and `keyhole-seal`. So it knows nothing of managers or nodes. Invariant: secret
@@ -8,6 +8,7 @@
 
 pub mod chain;
 pub mod format;
+pub mod http1;
 pub mod http2;
 pub mod metrics;
 pub mod pem;

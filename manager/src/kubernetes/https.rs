@@ -4,31 +4,21 @@
 //! which may be a token.
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
-use http_body_util::{BodyExt, Full, Limited};
-use hyper::client::conn::http1;
 use hyper::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, HOST};
-use hyper::{Method, Request, StatusCode};
-use hyper_util::rt::TokioIo;
-use rustls::pki_types::ServerName;
-use rustls::{ClientConfig, RootCertStore};
+use hyper::{Method, Request, Response, StatusCode};
+use keyhole_wire::http1::{BoxError, HttpConnection, with_timeout};
+use rustls::RootCertStore;
 use serde_json::Value;
-use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
-use tokio_rustls::TlsConnector;
 
-const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Anybody who reaches the port can ask to join, and must not flood the API server through this manager.
 const MAX_CALLS: usize = 16;
 /// The metadata of 5,000 machines fit.
 const MAX_ANSWER_BYTES: usize = 64 << 20;
 const JSON: &str = "application/json";
 const METADATA_LIST: &str = "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1";
-
-type AnyError = Box<dyn std::error::Error + Send + Sync>;
 
 /// Why a call failed.
 #[derive(Debug, thiserror::Error)]
@@ -106,14 +96,13 @@ impl ApiServer {
             .header(AUTHORIZATION, format!("Bearer {}", self.account_file("token")?.trim()))
             .header(ACCEPT, accept)
             .header(CONTENT_TYPE, JSON)
-            .body(Full::from(body.map(Value::to_string).unwrap_or_default()));
+            .body(body.map(Value::to_string).unwrap_or_default().into_bytes());
         let roots = self.account_file("ca.crt")?;
-        let exchange = async { self.exchange(&roots, request?).await };
-        let answer = tokio::time::timeout(CALL_TIMEOUT, exchange).await;
-        let answer = answer.unwrap_or_else(|_| Err("no answer in time".into()));
-        let (status, bytes) =
-            answer.map_err(|why| ApiError::Unreachable { address, why: why.to_string() })?;
-        let answer = serde_json::from_slice::<Value>(&bytes);
+        let response = with_timeout(async { self.exchange(&roots, request?).await })
+            .await
+            .map_err(|why| ApiError::Unreachable { address, why: why.to_string() })?;
+        let status = response.status();
+        let answer = serde_json::from_slice::<Value>(response.body());
         if status.is_success() {
             return answer.map_err(|_| ApiError::Unreadable);
         }
@@ -124,27 +113,14 @@ impl ApiServer {
     async fn exchange(
         &self,
         roots: &str,
-        request: Request<Full<Bytes>>,
-    ) -> Result<(StatusCode, Bytes), AnyError> {
+        request: Request<Vec<u8>>,
+    ) -> Result<Response<Bytes>, BoxError> {
         let _turn = self.calls.acquire().await?;
         let mut trusted = RootCertStore::empty();
         for root in keyhole_wire::pem::certificates(roots.as_bytes())? {
             trusted.add(root.into())?;
         }
-        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-        let tls = ClientConfig::builder_with_provider(provider)
-            .with_safe_default_protocol_versions()?
-            .with_root_certificates(trusted)
-            .with_no_client_auth();
-        let stream = TcpStream::connect((self.host.as_str(), self.port)).await?;
-        stream.set_nodelay(true)?;
-        let name = ServerName::try_from(self.host.clone())?;
-        let stream = TlsConnector::from(Arc::new(tls)).connect(name, stream).await?;
-        let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
-        // It ends when the sender and the answer are dropped.
-        tokio::spawn(connection);
-        let answer = sender.send_request(request).await?;
-        let status = answer.status();
-        Ok((status, Limited::new(answer.into_body(), MAX_ANSWER_BYTES).collect().await?.to_bytes()))
+        let mut connection = HttpConnection::connect_tls(&self.host, self.port, trusted).await?;
+        connection.send(request, MAX_ANSWER_BYTES).await
     }
 }
