@@ -1,4 +1,4 @@
-//! What a manager asks of the Kubernetes in which it runs.
+//! A client for the API of the Kubernetes cluster that the manager runs in.
 //!
 //! Invariant: only the API server says who the holder of a token is. If it does not answer, nobody is
 //! admitted.
@@ -23,7 +23,7 @@ pub(crate) use pods::{PodAnswer, PodStatus};
 /// A token of Kubernetes has about 1 KiB.
 const MAX_TOKEN_BYTES: usize = 16 << 10;
 
-/// The objects that the chart has made for this cluster.
+/// The objects that the chart has created for this cluster.
 #[derive(Debug, Clone)]
 pub struct KubernetesConfig {
     /// The names of the service accounts and of the ConfigMap begin with this.
@@ -32,7 +32,6 @@ pub struct KubernetesConfig {
     pub account_dir: PathBuf,
 }
 
-/// The holder of a token.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct TokenHolder {
     pub(crate) pod: Pod,
@@ -59,7 +58,7 @@ impl From<TokenError> for tonic::Status {
     }
 }
 
-/// The ConfigMap that says which cluster there is.
+/// The ConfigMap that identifies the Keyhole cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 pub(crate) struct ClusterRecord {
     /// The name of the pod that may create the cluster.
@@ -71,7 +70,7 @@ pub(crate) struct ClusterRecord {
     /// The certificate of the root CA, as PEM.
     #[serde(default, rename = "ca.crt")]
     pub(crate) root: String,
-    /// The cluster's incarnation, which grows with each restore or recovery. A ConfigMap holds only texts.
+    /// The cluster's incarnation, which grows with each restore or recovery. A ConfigMap holds only strings.
     #[serde(default)]
     pub(crate) incarnation: String,
 }
@@ -79,7 +78,8 @@ pub(crate) struct ClusterRecord {
 impl ClusterRecord {
     /// Whether the cluster has been restored or recovered since this incarnation.
     pub(crate) fn supersedes(&self, cluster: &str, incarnation: u64) -> bool {
-        self.cluster == cluster && self.incarnation.parse().is_ok_and(|own: u64| own > incarnation)
+        self.cluster == cluster
+            && self.incarnation.parse().is_ok_and(|recorded: u64| recorded > incarnation)
     }
 }
 
@@ -109,7 +109,7 @@ pub(crate) struct KubernetesApi {
 }
 
 impl KubernetesApi {
-    /// Reads what Kubernetes gives each pod. It calls nobody.
+    /// Reads the pod's environment and service account, without calling the API.
     pub(crate) fn new(config: &KubernetesConfig) -> Result<Self, ApiError> {
         let server = ApiServer::new(&config.account_dir)?;
         let namespace = server.account_file("namespace")?.trim().to_owned();
@@ -123,14 +123,17 @@ impl KubernetesApi {
 
     /// The role in which a pod may join.
     pub(crate) fn role_of(&self, pod: &Pod) -> Option<TokenRole> {
-        match pod.account.strip_prefix(&self.name).filter(|_| pod.namespace == self.namespace)? {
+        if pod.namespace != self.namespace {
+            return None;
+        }
+        match pod.account.strip_prefix(&self.name)? {
             "-manager" => Some(TokenRole::Manager),
             "-node" => Some(TokenRole::Worker),
             _ => None,
         }
     }
 
-    /// Asks whose token this is. It has to be for Keyhole, and of a pod that still exists.
+    /// Identifies the holder of a token. Its audience must be Keyhole, and its pod must still exist.
     pub(crate) async fn review(&self, token: &str) -> Result<TokenHolder, TokenError> {
         if token.len() > MAX_TOKEN_BYTES || !is_token(token) {
             return Err(TokenError::Refused("it is no token of a service account".to_owned()));
@@ -143,15 +146,20 @@ impl KubernetesApi {
         let path = "/apis/authentication.k8s.io/v1/tokenreviews";
         let mut answer = self.server.call(Method::POST, path, Some(&review)).await?;
         let status = answer.get_mut("status").map(Value::take).unwrap_or_default();
-        holder(serde_json::from_value(status).unwrap_or_default()).map_err(TokenError::Refused)
+        token_holder(serde_json::from_value(status).unwrap_or_default())
+            .map_err(TokenError::Refused)
     }
 
     /// The uids of all machines.
     pub(crate) async fn machines(&self) -> Result<BTreeSet<String>, ApiError> {
         let list = self.server.list_metadata("/api/v1/nodes").await?;
-        let uid = |machine: &Value| machine["metadata"]["uid"].as_str().map(str::to_owned);
-        let uids = list["items"].as_array().and_then(|all| all.iter().map(uid).collect());
-        uids.ok_or(ApiError::Unreadable)
+        let machines = list["items"].as_array().ok_or(ApiError::Unreadable)?;
+        let mut uids = BTreeSet::new();
+        for machine in machines {
+            let uid = machine["metadata"]["uid"].as_str().ok_or(ApiError::Unreadable)?;
+            uids.insert(uid.to_owned());
+        }
+        Ok(uids)
     }
 
     pub(crate) async fn record(&self) -> Result<Option<ClusterRecord>, ApiError> {
@@ -167,18 +175,25 @@ impl KubernetesApi {
 
     /// Creates the ConfigMap, unless it exists. Of several managers that try this, one succeeds.
     pub(crate) async fn create_record(&self, record: &ClusterRecord) -> Result<(), ApiError> {
-        match self.server.call(Method::POST, &self.maps_path(), Some(&self.map(record))).await {
+        match self
+            .server
+            .call(Method::POST, &self.config_maps_path(), Some(&self.config_map(record)))
+            .await
+        {
             Ok(_) | Err(ApiError::Refused { status: StatusCode::CONFLICT, .. }) => Ok(()),
             Err(error) => Err(error),
         }
     }
 
     pub(crate) async fn replace_record(&self, record: &ClusterRecord) -> Result<(), ApiError> {
-        self.server.call(Method::PUT, &self.record_path(), Some(&self.map(record))).await.map(drop)
+        self.server
+            .call(Method::PUT, &self.record_path(), Some(&self.config_map(record)))
+            .await
+            .map(drop)
     }
 
     /// A key without a value is left out, because the pod of a node starts as soon as the keys are there.
-    fn map(&self, record: &ClusterRecord) -> Value {
+    fn config_map(&self, record: &ClusterRecord) -> Value {
         let ClusterRecord { creator, cluster, root, incarnation } = record;
         let data = [
             ("creator", creator),
@@ -191,12 +206,12 @@ impl KubernetesApi {
         json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": data})
     }
 
-    fn maps_path(&self) -> String {
+    fn config_maps_path(&self) -> String {
         format!("/api/v1/namespaces/{}/configmaps", self.namespace)
     }
 
     fn record_path(&self) -> String {
-        format!("{}/{}-ca", self.maps_path(), self.name)
+        format!("{}/{}-ca", self.config_maps_path(), self.name)
     }
 }
 
@@ -205,7 +220,7 @@ pub(crate) fn is_token(text: &str) -> bool {
     text.split('.').count() == 3 && text.bytes().all(|byte| byte.is_ascii_graphic())
 }
 
-fn holder(review: ReviewStatus) -> Result<TokenHolder, String> {
+fn token_holder(review: ReviewStatus) -> Result<TokenHolder, String> {
     if !review.authenticated {
         return Err(review.error);
     }
@@ -214,7 +229,7 @@ fn holder(review: ReviewStatus) -> Result<TokenHolder, String> {
         return Err(format!("its audience is not {KUBERNETES_NAME}"));
     }
     let names = review.user.username.strip_prefix("system:serviceaccount:");
-    let (namespace, account) = names.and_then(|it| it.split_once(':')).unwrap_or_default();
+    let (namespace, account) = names.and_then(|names| names.split_once(':')).unwrap_or_default();
     let extra = |key: &str| {
         let values = review.user.extra.get(&format!("authentication.kubernetes.io/{key}"));
         values.and_then(|values| values.first()).cloned().unwrap_or_default()
@@ -241,7 +256,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_counts_only_with_our_audience_a_pod_and_a_machine() {
+    fn a_token_needs_our_audience_a_pod_and_a_machine() {
         let key = |name| format!("authentication.kubernetes.io/{name}");
         let good = json!({
             "authenticated": true,
@@ -250,7 +265,7 @@ mod tests {
                 key("pod-name"): ["web-1"], key("pod-uid"): ["7"], key("node-name"): ["one"], key("node-uid"): ["9"],
             }},
         });
-        let judge = |review: &Value| holder(ReviewStatus::deserialize(review).unwrap());
+        let judge = |review: &Value| token_holder(ReviewStatus::deserialize(review).unwrap());
         let found = judge(&good).unwrap();
         assert_eq!((found.pod.to_string(), found.machine_uid), ("shop/web-1".into(), "9".into()));
         for (path, value) in [

@@ -26,7 +26,7 @@ const READ: &str = "'cat /run/secrets/pw'";
 const LIST: &str = "'ls /run/secrets'";
 
 /// The whole output of an application, which may look at its secrets in either order.
-const RIGHT: [&str; 2] = ["one\npw\nready\n", "pw\none\nready\n"];
+const EXPECTED_LOGS: [&str; 2] = ["one\npw\nready\n", "pw\none\nready\n"];
 
 /// Names of units, their settings, and the arguments of [`APP`].
 const UNITS: [(&str, &str, [&str; 3]); 4] = [
@@ -70,7 +70,7 @@ podman import /tmp/test/image.tar bb && podman volume create --driver keyhole --
 "#;
 
 /// Everything except the manager starts within so many milliseconds after the boot.
-const START: usize = 3_000;
+const START_WINDOW_MS: usize = 3_000;
 /// A starting engine syncs its file system before it answers, which takes long on a busy disk.
 const HANG_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -90,13 +90,13 @@ fn after_a_power_cut_every_application_has_its_secrets() {
     for cut in 1..=cuts {
         sleep(Duration::from_millis(choices.below(3_000) as u64));
         systemd.cut_power();
-        check(&logs);
+        check_logs(&logs);
         std::fs::remove_dir_all(&logs).unwrap();
         std::fs::create_dir(&logs).unwrap();
         systemd = Systemd::boot_from(&ground, &disk, &[]);
         // Some cuts come while everything still starts.
         let is_short = is_soak() && choices.below(4) == 0;
-        let latest = if is_short { START } else { 180_000 };
+        let latest = if is_short { START_WINDOW_MS } else { 180_000 };
         let late = if is_soak() { choices.below(latest) } else { 5_000 };
         println!("cut {cut}: the manager is {late} ms late");
         start(&systemd, &mut choices, late);
@@ -105,7 +105,7 @@ fn after_a_power_cut_every_application_has_its_secrets() {
         }
     }
     systemd.cut_power();
-    check(&logs);
+    check_logs(&logs);
 }
 
 /// The test above takes each complaint of an application for a fault of Keyhole. So the cut itself must cause none.
@@ -167,7 +167,7 @@ fn start(systemd: &Systemd, choices: &mut Choices, late: usize) {
     let mut starts = vec![(late, "keyhole-manager")];
     let others = ["keyhole-node", "dockerd", "podman-restart"];
     for unit in others.into_iter().chain(UNITS.map(|unit| unit.0)) {
-        starts.push((choices.below(START), unit));
+        starts.push((choices.below(START_WINDOW_MS), unit));
     }
     starts.sort_unstable();
     println!("{starts:?}");
@@ -198,7 +198,10 @@ fn wait_for_all(systemd: &Systemd) {
     let all = catch_unwind(AssertUnwindSafe(|| {
         wait::until_started("all applications", || {
             check_answers(systemd);
-            let names = UNITS.iter().map(|unit| unit.0).chain(CONTAINERS.iter().map(|it| it.0));
+            let names = UNITS
+                .iter()
+                .map(|unit| unit.0)
+                .chain(CONTAINERS.iter().map(|container| container.0));
             let has_started = |name: &&str| {
                 let log = std::fs::read_to_string(logs.join(name)).unwrap_or_default();
                 log.contains("ready")
@@ -208,7 +211,7 @@ fn wait_for_all(systemd: &Systemd) {
                 missing => Err(format!("{missing:?}")),
             }
         });
-        check(&logs);
+        check_logs(&logs);
     }));
     if let Err(failure) = all {
         let state = systemd.run(
@@ -221,10 +224,14 @@ fn wait_for_all(systemd: &Systemd) {
 }
 
 /// No application has ever seen anything but its secret. A power cut may have ended it at any time.
-fn check(logs: &Path) {
+fn check_logs(logs: &Path) {
     for entry in std::fs::read_dir(logs).unwrap() {
         let path = entry.unwrap().path();
         let log = std::fs::read_to_string(&path).unwrap();
-        assert!(RIGHT.iter().any(|right| right.starts_with(&log)), "{}: {log}", path.display());
+        assert!(
+            EXPECTED_LOGS.iter().any(|expected| expected.starts_with(&log)),
+            "{}: {log}",
+            path.display()
+        );
     }
 }

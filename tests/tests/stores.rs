@@ -56,7 +56,7 @@ impl Follower {
         self.write("rotator.toml", &format!("[\"shop.*\"]\nevery = '200ms'\n{settings}\n"));
     }
 
-    fn command(&self, words: &[&str]) -> Command {
+    fn command(&self, args: &[&str]) -> Command {
         let mut command = Command::new("unshare");
         let with_source =
             r#"mount -t overlay overlay -o "lowerdir=$FOLDER/etc:/etc" /etc && exec "$@""#;
@@ -64,14 +64,14 @@ impl Follower {
             .args(["-m", "sh", "-c", with_source, "sh"])
             .arg(keyhole_binary())
             .arg("rotator")
-            .args(words);
+            .args(args);
         command.args(["--file", &self.at("rotator.toml"), "--operator", &self.at("operator")]);
         command.envs(self.env.clone());
         command
     }
 
-    pub(super) fn ask(&self, words: &[&str]) -> Ran {
-        run(self.command(words), b"")
+    pub(super) fn ask(&self, args: &[&str]) -> Ran {
+        run(self.command(args), b"")
     }
 
     pub(super) fn start(&self) -> Daemon {
@@ -108,11 +108,12 @@ impl Follower {
     #[track_caller]
     pub(super) fn reports(&self, text: &str) {
         wait::until(text, || {
-            let said = [self.ask(&["ls"]).stdout, self.machine.cluster.keyhole(["status"]).stdout];
-            if said.iter().all(|it| in_one_line(it).contains(text)) {
+            let outputs =
+                [self.ask(&["ls"]).stdout, self.machine.cluster.keyhole(["status"]).stdout];
+            if outputs.iter().all(|output| in_one_line(output).contains(text)) {
                 Ok(())
             } else {
-                Err(said.concat())
+                Err(outputs.concat())
             }
         });
     }
@@ -145,7 +146,7 @@ impl Follower {
         self.write("page", &json!({"items": items}).to_string());
     }
 
-    fn questions(&self) -> Vec<String> {
+    fn requests(&self) -> Vec<String> {
         fs::read_to_string(self.at("questions"))
             .unwrap_or_default()
             .lines()
@@ -155,8 +156,8 @@ impl Follower {
 
     /// Returns when a whole run has begun and ended.
     fn whole_run(&self) {
-        let before = self.questions().len();
-        self.machine.until("a whole run", || self.questions().len() >= before + 3);
+        let before = self.requests().len();
+        self.machine.until("a whole run", || self.requests().len() >= before + 3);
     }
 }
 
@@ -165,8 +166,10 @@ fn in_one_line(text: &str) -> String {
 }
 
 fn item(name: &str, stamp: &str, fields: &[(&str, &str)]) -> Value {
-    let fields: serde_json::Map<_, _> =
-        fields.iter().map(|(key, it)| ((*key).to_owned(), STANDARD.encode(it).into())).collect();
+    let fields: serde_json::Map<_, _> = fields
+        .iter()
+        .map(|(key, value)| ((*key).to_owned(), STANDARD.encode(value).into()))
+        .collect();
     json!({"name": name, "stamp": stamp, "fields": fields})
 }
 
@@ -277,7 +280,7 @@ fn a_run_that_has_slept_writes_nothing_also_if_the_stamp_has_come_back() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_run_goes_on_at_its_cursor_after_a_pause_and_after_a_failure() {
+fn a_run_resumes_at_its_cursor_after_a_pause_and_after_a_failure() {
     let shop = Follower::new();
     shop.write(
         "page",
@@ -288,10 +291,10 @@ fn a_run_goes_on_at_its_cursor_after_a_pause_and_after_a_failure() {
     assert_eq!(shop.versions(), "", "the pages of a run are written together");
     shop.write("second", &json!({"items": [item("b", "1", &[("", "2")])]}).to_string());
     shop.becomes("shop.b", "2");
-    let second = &shop.questions()[1];
+    let second = &shop.requests()[1];
     assert!(second.contains(r#""after":"a""#), "{second}");
     shop.whole_run();
-    assert!(shop.questions().concat().contains(r#""known":{"a":"1","b":"1"}"#));
+    assert!(shop.requests().concat().contains(r#""known":{"a":"1","b":"1"}"#));
     let times = fs::read_to_string(shop.at("times")).unwrap();
     let millis: Vec<u64> = times.lines().map(|line| line.parse().unwrap()).collect();
     assert!(millis[1] - millis[0] >= 1000, "the store asked for a pause of a second: {millis:?}");
@@ -310,13 +313,13 @@ fn a_rotator_stays_within_its_scope() {
 
 #[test]
 #[ignore = "needs root"]
-fn an_import_makes_ordinary_secrets_and_replaces_only_with_force() {
+fn an_import_creates_ordinary_secrets_and_replaces_only_with_force() {
     let shop = Follower::new();
     let import = |options: &str, text: &str| {
-        let words = "secret import --prefix shop. --env-file -"
+        let args = "secret import --prefix shop. --env-file -"
             .split(' ')
             .chain(options.split_whitespace());
-        shop.machine.cluster.keyhole_with(words, text.as_bytes())
+        shop.machine.cluster.keyhole_with(args, text.as_bytes())
     };
     let file = "\u{feff}export A = 'x $y'\r\nDSN=\r\nB=\"1\r\n2\" # two lines\r\n";
     assert_eq!(
@@ -453,8 +456,8 @@ fn a_check_judges_the_fields_that_the_store_has_now() {
     let both = [("user", "a"), ("pw", "b")];
     for (fields, code) in [(&both[..], 0), (&both[..1], 1), (&both[..], 0)] {
         shop.offer(&[item("db", &fields.len().to_string(), fields)]);
-        for words in [&["check"][..], &["check", "--adopt", "shop.*"]] {
-            assert_eq!(shop.ask(words).code, code, "{words:?} with {fields:?}");
+        for args in [&["check"][..], &["check", "--adopt", "shop.*"]] {
+            assert_eq!(shop.ask(args).code, code, "{args:?} with {fields:?}");
         }
     }
 }

@@ -18,9 +18,9 @@ pub(super) async fn log_in(
     by: &Authorized<act::LogIn>,
     request: &v1::LogInRequest,
 ) -> Result<v1::Certificate, Status> {
-    let refuse = |why: String| {
-        manager.audit.refused(by.actor(), act::LogIn::NAME, &why);
-        Status::permission_denied(why)
+    let refuse = |reason: String| {
+        manager.audit.refused(by.actor(), act::LogIn::NAME, &reason);
+        Status::permission_denied(reason)
     };
     csr_public_key(&request.csr).map_err(invalid)?;
     let Some(api) = &manager.kubernetes else {

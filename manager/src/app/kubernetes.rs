@@ -15,19 +15,19 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Waits until this manager has joined, or may create the cluster. In the second case, the result is `None`.
 ///
-/// Each failure may pass: the others may not run yet, and neither may the DNS name of this pod.
+/// Every failure is retried, because the other managers or this pod's DNS name may not exist yet.
 pub(super) async fn join_or_create(
     api: &KubernetesApi,
     join: &JoinManager,
     address: &str,
 ) -> Option<JoinOutcome> {
-    let mut logged = String::new();
+    let mut last_logged = String::new();
     loop {
-        match try_once(api, join, address).await {
+        match try_join_or_create(api, join, address).await {
             Ok(outcome) => return outcome,
-            Err(why) if why != logged => {
+            Err(why) if why != last_logged => {
                 tracing::warn!(why, "waiting to join the cluster");
-                logged = why;
+                last_logged = why;
             }
             Err(_) => {}
         }
@@ -55,7 +55,7 @@ pub(super) async fn refuse_superseded(
     Ok(())
 }
 
-async fn try_once(
+async fn try_join_or_create(
     api: &KubernetesApi,
     join: &JoinManager,
     address: &str,

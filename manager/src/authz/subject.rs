@@ -86,7 +86,10 @@ impl Subject for OperatorSubject {
                 id: Some(id),
                 scope,
                 exporter: Some(peer.exporter),
-                authority: peer.identity.as_ref().map_or_else(Vec::new, |it| it.authority.clone()),
+                authority: peer
+                    .identity
+                    .as_ref()
+                    .map_or_else(Vec::new, |identity| identity.authority.clone()),
             }),
             Caller::Unknown => Err(no_certificate()),
         }
@@ -101,7 +104,7 @@ fn remote_operator(
     act: Option<Act>,
 ) -> Result<(NodeId, Scope), Denial> {
     let denied = |why: String| Denial::new(Code::PermissionDenied, why);
-    let identity = valid(caller, state)?;
+    let identity = unexpired_identity(caller, state)?;
     if identity.role != Role::Operator {
         return Err(denied(format!("a {}'s certificate is not an operator's", identity.role)));
     }
@@ -109,7 +112,8 @@ fn remote_operator(
     let id = identity.id.parse().map_err(|_| no_certificate())?;
     let operator = state.admit_operator(id, act).map_err(|refused| denied(refused.to_string()))?;
     if operator.pods.is_some() {
-        // No key is pinned, and a removed manager may have the key of a former root CA.
+        // No key is pinned, and a removed manager may have the key of a former root CA. The TLS
+        // handshake has verified that `authority` really signed the certificate.
         if state
             .cluster()
             .is_none_or(|cluster| key_id(&cluster.ca_certificate) != identity.authority)
@@ -173,19 +177,23 @@ impl MemberNode {
 impl Subject for MemberNode {
     fn admit(caller: &Caller, state: &State, _: Option<Act>) -> Result<Self, Denial> {
         // The old certificate of a running node still serves the calls that are on their way.
-        let identity = valid(caller, state).map_err(|denied| match certificate(caller, state) {
-            Ok(old)
-                if node_of(old, state).is_some_and(|node| node.has_replaced(old.not_before)) =>
-            {
-                Denial::new(Code::Unauthenticated, OLD_IDENTITY)
-            }
-            _ => denied,
-        })?;
+        let identity =
+            unexpired_identity(caller, state).map_err(|denied| {
+                match cluster_identity(caller, state) {
+                    Ok(old)
+                        if find_node(old, state)
+                            .is_some_and(|node| node.has_replaced(old.not_before)) =>
+                    {
+                        Denial::new(Code::Unauthenticated, OLD_IDENTITY)
+                    }
+                    _ => denied,
+                }
+            })?;
         if identity.role != Role::Node {
             let why = format!("a {}'s certificate is not a node's", identity.role);
             return Err(Denial::new(Code::PermissionDenied, why));
         }
-        let id = member(identity, state)?;
+        let id = member_id(identity, state)?;
         match caller {
             Caller::Remote(peer) => Ok(Self {
                 id,
@@ -215,7 +223,7 @@ impl FellowManager {
 
 impl Subject for FellowManager {
     fn admit(caller: &Caller, state: &State, _: Option<Act>) -> Result<Self, Denial> {
-        let identity = manager(caller, state)?;
+        let identity = manager_identity(caller, state)?;
         if state.cluster().is_none() {
             return Ok(Self { member: 0 });
         }
@@ -244,19 +252,19 @@ impl RaftPeer {
 
 impl Subject for RaftPeer {
     fn admit(caller: &Caller, state: &State, _: Option<Act>) -> Result<Self, Denial> {
-        let identity = manager(caller, state)?;
+        let identity = manager_identity(caller, state)?;
         let known = state.members().values().find(|member| member.node.as_str() == identity.id);
         Ok(Self { demoted: known.filter(|member| !member.voter).map(|member| member.id) })
     }
 }
 
 /// The caller's certificate, if it belongs to a manager that was not removed.
-fn manager<'a>(caller: &'a Caller, state: &State) -> Result<&'a PeerIdentity, Denial> {
+fn manager_identity<'a>(caller: &'a Caller, state: &State) -> Result<&'a PeerIdentity, Denial> {
     // If this manager has just joined, it does not have the cluster's state yet. But TLS has
     // already checked that the caller belongs to the same cluster.
     let identity = match (state.cluster(), caller) {
         (None, Caller::Remote(peer)) => peer.identity.as_ref().ok_or_else(no_certificate)?,
-        _ => valid(caller, state)?,
+        _ => unexpired_identity(caller, state)?,
     };
     match identity.role {
         Role::Manager if state.was_removed(&identity.id) => Err(Denial {
@@ -321,10 +329,10 @@ impl RenewalCaller {
 
 impl Subject for RenewalCaller {
     fn admit(caller: &Caller, state: &State, _: Option<Act>) -> Result<Self, Denial> {
-        let identity = certificate(caller, state)?;
-        let id = member(identity, state)?;
+        let identity = cluster_identity(caller, state)?;
+        let id = member_id(identity, state)?;
         let PeerIdentity { role, not_before, .. } = *identity;
-        if node_of(identity, state)
+        if find_node(identity, state)
             .is_some_and(|node| !node.may_renew(not_before, is_expired(identity)))
         {
             return Err(Denial::new(Code::Unauthenticated, OLD_IDENTITY));
@@ -333,8 +341,11 @@ impl Subject for RenewalCaller {
     }
 }
 
-fn node_of<'a>(identity: &PeerIdentity, state: &'a State) -> Option<&'a Node> {
-    state.nodes().get(&identity.id.parse().ok()?).filter(|_| identity.role == Role::Node)
+fn find_node<'a>(identity: &PeerIdentity, state: &'a State) -> Option<&'a Node> {
+    if identity.role != Role::Node {
+        return None;
+    }
+    state.nodes().get(&identity.id.parse().ok()?)
 }
 
 fn is_expired(identity: &PeerIdentity) -> bool {
@@ -346,7 +357,7 @@ fn no_certificate() -> Denial {
 }
 
 /// The caller's certificate, if it is of this cluster. The certificate may have expired.
-fn certificate<'a>(caller: &'a Caller, state: &State) -> Result<&'a PeerIdentity, Denial> {
+fn cluster_identity<'a>(caller: &'a Caller, state: &State) -> Result<&'a PeerIdentity, Denial> {
     let Caller::Remote(peer) = caller else {
         return Err(no_certificate());
     };
@@ -364,8 +375,8 @@ fn certificate<'a>(caller: &'a Caller, state: &State) -> Result<&'a PeerIdentity
 
 /// The caller's certificate, if it is valid now. This is checked for each request, because a
 /// certificate can expire while its connection is open.
-fn valid<'a>(caller: &'a Caller, state: &State) -> Result<&'a PeerIdentity, Denial> {
-    let identity = certificate(caller, state)?;
+fn unexpired_identity<'a>(caller: &'a Caller, state: &State) -> Result<&'a PeerIdentity, Denial> {
+    let identity = cluster_identity(caller, state)?;
     if !is_expired(identity) {
         Ok(identity)
     } else {
@@ -385,14 +396,13 @@ fn valid<'a>(caller: &'a Caller, state: &State) -> Result<&'a PeerIdentity, Deni
 }
 
 /// The id in the certificate, if the cluster still has a machine with this id and role.
-fn member(identity: &PeerIdentity, state: &State) -> Result<NodeId, Denial> {
-    let id: Option<NodeId> = identity.id.parse().ok();
-    let known = |id: &NodeId| match identity.role {
+fn member_id(identity: &PeerIdentity, state: &State) -> Result<NodeId, Denial> {
+    let id = identity.id.parse::<NodeId>().ok().filter(|id| match identity.role {
         Role::Node => state.nodes().contains_key(id),
         Role::Manager => state.members().values().any(|member| member.node == *id),
         Role::Operator => false,
-    };
-    id.filter(known).ok_or_else(|| {
+    });
+    id.ok_or_else(|| {
         let role = identity.role;
         let id = &identity.id;
         let why = format!("{role} {id} is not a member of this cluster (any more); join it again");
@@ -466,27 +476,27 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_counts_with_its_own_key_and_for_acts_of_its_role_only() {
-        let look = Some(Act::ListSecrets);
-        assert_eq!(refused(|_| (), look), None);
-        for (why, words) in [
-            (refused(|one| one.public_key = [3; 32], look), "has another key"),
-            (refused(|one| one.id = id(3).to_string(), look), "not known"),
+    fn an_operator_needs_its_pinned_key_and_a_role_that_permits_the_action() {
+        let list = Some(Act::ListSecrets);
+        assert_eq!(refused(|_| (), list), None);
+        for (why, expected) in [
+            (refused(|peer| peer.public_key = [3; 32], list), "has another key"),
+            (refused(|peer| peer.id = id(3).to_string(), list), "not known"),
             (
-                refused(|one| (one.id, one.authority) = (id(4).to_string(), vec![9]), look),
+                refused(|peer| (peer.id, peer.authority) = (id(4).to_string(), vec![9]), list),
                 "root CA",
             ),
-            (refused(|one| one.role = Role::Node, look), "is not an operator's"),
-            (refused(|one| one.not_after = 1, look), "has expired"),
+            (refused(|peer| peer.role = Role::Node, list), "is not an operator's"),
+            (refused(|peer| peer.not_after = 1, list), "has expired"),
             (
-                refused(|one| one.cluster = ClusterId::from_entropy([1; 16]), look),
+                refused(|peer| peer.cluster = ClusterId::from_entropy([1; 16]), list),
                 "another cluster",
             ),
             (refused(|_| (), Some(Act::CreateSecret)), "auditor"),
             (refused(|_| (), None), "operators may not do this"),
         ] {
             let why = why.unwrap_or_default();
-            assert!(why.contains(words), "{words}: {why:?}");
+            assert!(why.contains(expected), "{expected}: {why:?}");
         }
     }
 }

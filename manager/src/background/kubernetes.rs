@@ -6,17 +6,17 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use keyhole_state::{Command, State};
+use keyhole_state::Command;
 use tokio::time::{Instant, sleep};
 
 use crate::authz::{Authorized, OwnWork};
 use crate::kubernetes::{ClusterRecord, KubernetesApi};
 use crate::manager::Manager;
 
-/// How often this manager looks whether it leads, and whether the root CA is new.
+/// How often this manager checks whether it is the leader, and whether the root CA is new.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// How often it asks Kubernetes if nothing has changed.
-const COMPARE_INTERVAL: Duration = Duration::from_secs(30);
+const RECONCILE_INTERVAL: Duration = Duration::from_secs(30);
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// Does nothing outside Kubernetes.
@@ -24,20 +24,17 @@ pub(crate) async fn follow_kubernetes(manager: Arc<Manager>, by: Authorized<OwnW
     let Some(api) = &manager.kubernetes else { return };
     let mut published: Option<(Vec<u8>, Instant)> = None;
     loop {
-        let root = manager.view(&by, |state| state.cluster().map(|it| it.ca_certificate.clone()));
-        let is_due = |root: &Vec<u8>| {
-            published
-                .as_ref()
-                .is_none_or(|(known, at)| known != root || at.elapsed() > COMPARE_INTERVAL)
-        };
+        let root = manager
+            .view(&by, |state| state.cluster().map(|cluster| cluster.ca_certificate.clone()));
         if !manager.own_replica(&by).status().is_leader {
             published = None;
             *manager.kubernetes_trouble.lock() = None;
-        } else if let Some(root) = root.filter(is_due)
+        } else if let Some(root) = root
+&& published.as_ref().is_none_or(|(known, at)| *known != root || at.elapsed() > RECONCILE_INTERVAL)
             // A leader that was cut off may have an old root CA.
             && manager.catch_up(&by).await.is_ok()
         {
-            let outcome = compare(&manager, &by, api, &root).await;
+            let outcome = reconcile(&manager, &by, api, &root).await;
             published = outcome.is_ok().then(|| (root, Instant::now()));
             let before =
                 std::mem::replace(&mut *manager.kubernetes_trouble.lock(), outcome.clone().err());
@@ -52,7 +49,7 @@ pub(crate) async fn follow_kubernetes(manager: Arc<Manager>, by: Authorized<OwnW
     }
 }
 
-async fn compare(
+async fn reconcile(
     manager: &Manager,
     by: &Authorized<OwnWork>,
     api: &KubernetesApi,
@@ -60,11 +57,14 @@ async fn compare(
 ) -> Result<(), String> {
     let incarnation = manager.view(by, |state| state.revision().incarnation);
     publish(api, manager.own.cluster.as_str(), incarnation, root).await?;
-    let of_machines = |state: &State| {
-        let nodes = state.nodes().values().filter(|node| !node.machine.is_empty());
-        nodes.map(|node| (node.id, node.machine.clone())).collect::<Vec<_>>()
-    };
-    let nodes = manager.view(by, of_machines);
+    let nodes: Vec<_> = manager.view(by, |state| {
+        state
+            .nodes()
+            .values()
+            .filter(|node| !node.machine.is_empty())
+            .map(|node| (node.id, node.machine.clone()))
+            .collect()
+    });
     let machines = api.machines().await.map_err(|error| error.to_string())?;
     for (id, _) in nodes.into_iter().filter(|(_, machine)| !machines.contains(machine)) {
         tracing::warn!(node = %id, "removing a node, because Kubernetes no longer has its machine");
@@ -81,7 +81,7 @@ async fn publish(
 ) -> Result<(), String> {
     let found = api.record().await.map_err(|error| error.to_string())?;
     let wanted = ClusterRecord {
-        creator: found.as_ref().map(|it| it.creator.clone()).unwrap_or_default(),
+        creator: found.as_ref().map(|record| record.creator.clone()).unwrap_or_default(),
         cluster: cluster.to_owned(),
         incarnation: incarnation.to_string(),
         root: pem::encode(&pem::Pem::new("CERTIFICATE", root)),

@@ -14,19 +14,18 @@ use serde_json::Value;
 use tokio::sync::Semaphore;
 
 /// Anybody who reaches the port can ask to join, and must not flood the API server through this manager.
-const MAX_CALLS: usize = 16;
-/// The metadata of 5,000 machines fit.
-const MAX_ANSWER_BYTES: usize = 64 << 20;
+const MAX_CONCURRENT_CALLS: usize = 16;
+/// Enough for the metadata of 5,000 machines.
+const MAX_RESPONSE_BYTES: usize = 64 << 20;
 const JSON: &str = "application/json";
 const METADATA_LIST: &str = "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1";
 
-/// Why a call failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ApiError {
     #[error("{0}; --kubernetes works only in a pod with the token of its service account")]
     NoAccount(String),
-    #[error("cannot reach the API of Kubernetes at {address}: {why}")]
-    Unreachable { address: String, why: String },
+    #[error("cannot reach the API of Kubernetes at {address}: {reason}")]
+    Unreachable { address: String, reason: String },
     #[error("the API of Kubernetes answers {status}: {message}")]
     Refused { status: StatusCode, message: String },
     #[error("the API of Kubernetes gives an answer of an unknown form")]
@@ -44,23 +43,23 @@ pub(super) struct ApiServer {
 impl ApiServer {
     pub(super) fn new(account_dir: &Path) -> Result<Self, ApiError> {
         let host = std::env::var("KUBERNETES_SERVICE_HOST").ok();
-        let port = std::env::var("KUBERNETES_SERVICE_PORT").ok().and_then(|it| it.parse().ok());
+        let port = std::env::var("KUBERNETES_SERVICE_PORT").ok().and_then(|port| port.parse().ok());
         let missing = "KUBERNETES_SERVICE_HOST or KUBERNETES_SERVICE_PORT is not set";
         let (host, port) = host.zip(port).ok_or_else(|| ApiError::NoAccount(missing.to_owned()))?;
         Ok(Self {
             host,
             port,
             account_dir: account_dir.to_owned(),
-            calls: Semaphore::new(MAX_CALLS),
+            calls: Semaphore::new(MAX_CONCURRENT_CALLS),
         })
     }
 
     /// Kubernetes replaces these files from time to time, so they are read for each call.
     pub(super) fn account_file(&self, name: &str) -> Result<String, ApiError> {
         let path = self.account_dir.join(name);
-        let unread =
-            |error| ApiError::NoAccount(format!("cannot read {}: {error}", path.display()));
-        std::fs::read_to_string(&path).map_err(unread)
+        std::fs::read_to_string(&path).map_err(|error| {
+            ApiError::NoAccount(format!("cannot read {}: {error}", path.display()))
+        })
     }
 
     pub(super) async fn call(
@@ -100,13 +99,13 @@ impl ApiServer {
         let roots = self.account_file("ca.crt")?;
         let response = with_timeout(async { self.exchange(&roots, request?).await })
             .await
-            .map_err(|why| ApiError::Unreachable { address, why: why.to_string() })?;
+            .map_err(|reason| ApiError::Unreachable { address, reason: reason.to_string() })?;
         let status = response.status();
-        let answer = serde_json::from_slice::<Value>(response.body());
+        let json = serde_json::from_slice::<Value>(response.body());
         if status.is_success() {
-            return answer.map_err(|_| ApiError::Unreadable);
+            return json.map_err(|_| ApiError::Unreadable);
         }
-        let message = answer.unwrap_or_default()["message"].as_str().unwrap_or_default().to_owned();
+        let message = json.unwrap_or_default()["message"].as_str().unwrap_or_default().to_owned();
         Err(ApiError::Refused { status, message })
     }
 
@@ -115,12 +114,12 @@ impl ApiServer {
         roots: &str,
         request: Request<Vec<u8>>,
     ) -> Result<Response<Bytes>, BoxError> {
-        let _turn = self.calls.acquire().await?;
+        let _permit = self.calls.acquire().await?;
         let mut trusted = RootCertStore::empty();
         for root in keyhole_wire::pem::certificates(roots.as_bytes())? {
             trusted.add(root.into())?;
         }
         let mut connection = HttpConnection::connect_tls(&self.host, self.port, trusted).await?;
-        connection.send(request, MAX_ANSWER_BYTES).await
+        connection.send(request, MAX_RESPONSE_BYTES).await
     }
 }

@@ -66,7 +66,7 @@ impl PeerIdentity {
         if !rest.is_empty() {
             return Err(PeerIdentityError::NotACertificate);
         }
-        let subject = Subject::of(certificate.subject())?;
+        let subject = Subject::parse(certificate.subject())?;
         let seconds = |time: i64| u64::try_from(time).map_err(|_| PeerIdentityError::Validity);
         let not_after = seconds(certificate.validity().not_after.timestamp())?;
         let not_before = seconds(certificate.validity().not_before.timestamp())?;
@@ -89,21 +89,25 @@ impl PeerIdentity {
 #[must_use]
 pub fn key_id(ca_der: &[u8]) -> Vec<u8> {
     let Ok((_, ca)) = X509Certificate::from_der(ca_der) else { return Vec::new() };
-    let id = |extension: &ParsedExtension<'_>| match extension {
-        ParsedExtension::SubjectKeyIdentifier(id) => Some(id.0.to_vec()),
-        _ => None,
-    };
-    ca.extensions().iter().find_map(|it| id(it.parsed_extension())).unwrap_or_default()
+    ca.extensions()
+        .iter()
+        .find_map(|extension| match extension.parsed_extension() {
+            ParsedExtension::SubjectKeyIdentifier(id) => Some(id.0.to_vec()),
+            _ => None,
+        })
+        .unwrap_or_default()
 }
 
 fn authority(leaf: &X509Certificate<'_>) -> Vec<u8> {
-    let id = |extension: &ParsedExtension<'_>| match extension {
-        ParsedExtension::AuthorityKeyIdentifier(authority) => {
-            authority.key_identifier.as_ref().map(|id| id.0.to_vec())
-        }
-        _ => None,
-    };
-    leaf.extensions().iter().find_map(|it| id(it.parsed_extension())).unwrap_or_default()
+    leaf.extensions()
+        .iter()
+        .find_map(|extension| match extension.parsed_extension() {
+            ParsedExtension::AuthorityKeyIdentifier(authority) => {
+                authority.key_identifier.as_ref().map(|id| id.0.to_vec())
+            }
+            _ => None,
+        })
+        .unwrap_or_default()
 }
 
 /// Managers, nodes and operators have ids of the same form, so all are parsed as node ids.
@@ -119,13 +123,13 @@ struct Subject<'a> {
 }
 
 impl<'a> Subject<'a> {
-    fn of(name: &'a X509Name<'_>) -> Result<Self, PeerIdentityError> {
+    fn parse(name: &'a X509Name<'_>) -> Result<Self, PeerIdentityError> {
         let mut cluster = None;
         let mut unit = None;
         let mut common = None;
         for attribute in name.iter_attributes() {
             let oid = attribute.attr_type();
-            let place = if *oid == OID_X509_ORGANIZATION_NAME {
+            let slot = if *oid == OID_X509_ORGANIZATION_NAME {
                 &mut cluster
             } else if *oid == OID_X509_ORGANIZATIONAL_UNIT {
                 &mut unit
@@ -135,7 +139,7 @@ impl<'a> Subject<'a> {
                 return Err(PeerIdentityError::Subject);
             };
             let text = attribute.as_str().map_err(|_| PeerIdentityError::Subject)?;
-            if place.replace(text).is_some() {
+            if slot.replace(text).is_some() {
                 return Err(PeerIdentityError::Subject);
             }
         }
@@ -169,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leaf_names_its_holder() {
+    fn a_leaf_identifies_its_holder() {
         let peer = read(&leaf(), 2_000).unwrap();
         assert_eq!((peer.cluster, peer.role, peer.id.as_str()), (cluster(), Role::Node, ID));
         assert_eq!((peer.not_before, peer.not_after, peer.expired), (1_000, 2_000, false));
@@ -179,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn a_subject_with_more_less_or_other_is_refused() {
+    fn a_subject_with_extra_missing_or_invalid_attributes_is_refused() {
         let with = |change: &dyn Fn(&mut CertificateParams)| {
             let mut params = leaf();
             change(&mut params);
@@ -206,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn rubbish_is_no_certificate() {
+    fn garbage_is_refused() {
         let certificate = leaf().self_signed(&KeyPair::generate().unwrap()).unwrap();
         let mut longer = certificate.der().to_vec();
         longer.push(0);

@@ -27,10 +27,10 @@ use super::{EXPIRED_CERTIFICATE_TIMEOUT, PeerIdentity, TlsError, key_id, provide
 #[derive(Debug)]
 pub(super) struct GraceVerifier {
     /// Accepts certificates of all trusted root CAs.
-    any: Arc<dyn ClientCertVerifier>,
+    any_root: Arc<dyn ClientCertVerifier>,
     /// One verifier for each trusted root CA, with the CA's key id. Empty if only one root CA is
     /// trusted.
-    each: Vec<(Vec<u8>, Arc<dyn ClientCertVerifier>)>,
+    per_root: Vec<(Vec<u8>, Arc<dyn ClientCertVerifier>)>,
     /// The key ids of CAs that are no longer trusted.
     forgotten: Vec<Vec<u8>>,
 }
@@ -44,26 +44,28 @@ impl GraceVerifier {
         store: &Arc<RootCertStore>,
         forgotten: &[Vec<u8>],
     ) -> Result<Self, TlsError> {
-        let by = |store: &Arc<RootCertStore>| {
+        let verifier_for = |store: &Arc<RootCertStore>| {
             WebPkiClientVerifier::builder_with_provider(Arc::clone(store), provider()).build()
         };
-        let alone = |root: &Vec<u8>| {
-            Ok((key_id(root), by(&Arc::new(root_store(std::slice::from_ref(root))?))?))
-        };
-        let several = roots.len() > 1;
-        let each = roots.iter().filter(|_| several).map(alone).collect::<Result<_, TlsError>>()?;
+        let mut per_root = Vec::new();
+        if roots.len() > 1 {
+            for root in roots {
+                let single = Arc::new(root_store(std::slice::from_ref(root))?);
+                per_root.push((key_id(root), verifier_for(&single)?));
+            }
+        }
         let known: Vec<_> = roots.iter().map(|root| key_id(root)).collect();
         let forgotten = forgotten.iter().map(|ca| key_id(ca));
         let forgotten = forgotten.filter(|id| !id.is_empty() && !known.contains(id)).collect();
-        Ok(Self { any: by(store)?, each, forgotten })
+        Ok(Self { any_root: verifier_for(store)?, per_root, forgotten })
     }
 
     /// Chooses the verifier for a client certificate. If the certificate names a trusted root CA,
     /// that root CA must have signed it. The managers use this name to find out which CA signed a
     /// peer's certificate. So a certificate with a false name must be refused.
-    fn of_authority(&self, peer: &PeerIdentity) -> &dyn ClientCertVerifier {
-        let named = self.each.iter().find(|(id, _)| !id.is_empty() && *id == peer.authority);
-        named.map_or(&*self.any, |(_, alone)| &**alone)
+    fn for_issuer(&self, peer: &PeerIdentity) -> &dyn ClientCertVerifier {
+        let named = self.per_root.iter().find(|(id, _)| !id.is_empty() && *id == peer.authority);
+        named.map_or(&*self.any_root, |(_, verifier)| &**verifier)
     }
 
     /// Whether this verifier accepts a certificate chain that was accepted earlier, at `time`. It
@@ -81,7 +83,7 @@ impl ClientCertVerifier for GraceVerifier {
     }
 
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        self.any.root_hint_subjects()
+        self.any_root.root_hint_subjects()
     }
 
     fn verify_client_cert(
@@ -102,10 +104,10 @@ impl ClientCertVerifier for GraceVerifier {
         } else {
             now
         };
-        let judged = self.of_authority(&peer).verify_client_cert(leaf, intermediates, at);
+        let result = self.for_issuer(&peer).verify_client_cert(leaf, intermediates, at);
         // If the certificate is of a forgotten CA, report "revoked", whatever else is wrong with
         // the certificate. This tells the client that the certificate will never be accepted again.
-        judged.map_err(|error| {
+        result.map_err(|error| {
             if self.forgotten.contains(&peer.authority) {
                 CertificateError::Revoked.into()
             } else {
@@ -120,7 +122,7 @@ impl ClientCertVerifier for GraceVerifier {
         leaf: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.any.verify_tls12_signature(message, leaf, signature)
+        self.any_root.verify_tls12_signature(message, leaf, signature)
     }
 
     fn verify_tls13_signature(
@@ -129,11 +131,11 @@ impl ClientCertVerifier for GraceVerifier {
         leaf: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.any.verify_tls13_signature(message, leaf, signature)
+        self.any_root.verify_tls13_signature(message, leaf, signature)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.any.supported_verify_schemes()
+        self.any_root.supported_verify_schemes()
     }
 }
 

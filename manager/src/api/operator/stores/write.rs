@@ -34,9 +34,11 @@ pub(super) async fn write_items(
         if plan.items.is_empty() {
             return Ok(plan.reply(Vec::new()));
         }
-        let planned = plan
-            .is_dry_run
-            .then(|| (plan.planned_versions(), manager.view(by, |state| plan.lost_fields(state))));
+        let dry_run = if plan.is_dry_run {
+            Some((plan.planned_versions(), manager.view(by, |state| plan.lost_fields(state))))
+        } else {
+            None
+        };
         let (items, expiring): (_, Vec<_>) =
             plan.items.drain(..).map(|item| (item.sync, item.expiring)).unzip();
         let command = Command::SyncItems {
@@ -44,7 +46,7 @@ pub(super) async fn write_items(
             results: std::mem::take(&mut plan.results),
             mismatches: std::mem::take(&mut plan.mismatches),
         };
-        if let Some((versions, known)) = planned {
+        if let Some((versions, known)) = dry_run {
             manager.check_together(by, vec![command])?;
             return Ok(v1::FollowStoreReply { known, ..plan.reply(versions) });
         }
