@@ -1,6 +1,7 @@
-//! `keyhole rotator check`: tries a source with a credential that nobody has.
+//! `keyhole rotator check`: tests a source with a throwaway credential.
 //!
-//! Invariant: it closes no session, and ends the credential that it has made, also if a step fails.
+//! Invariant: the check closes no session, and revokes the credential that it created even if a
+//! step fails.
 
 use std::error::Error;
 
@@ -14,16 +15,16 @@ use crate::contract::{
 use crate::rules;
 use crate::work::{Managers, Sources};
 
-/// A source that works.
+/// The result of a successful check.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CheckedSource {
-    /// The credential with which it was tried.
+    /// The id of the throwaway credential.
     pub id: String,
-    /// What the operator should know all the same.
     pub warnings: Vec<String>,
 }
 
-/// Checks one secret. With `adopt`, its roles and its value may be somebody else's, and become the rotator's.
+/// Checks one secret. With `adopt`, the rotator takes over roles and a value that it did not
+/// create.
 pub async fn check(
     managers: &impl Managers,
     sources: &impl Sources,

@@ -1,4 +1,4 @@
-//! `rotator.toml`: how each secret is made at its source.
+//! `rotator.toml`: the source and the rotation settings of each secret.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -13,35 +13,32 @@ use crate::contract::Settings;
 use crate::schedule::Schedule;
 use crate::source;
 
-/// How long a source looks for logins, if the file does not say it, in seconds. One second misses a
-/// program that logs in every 8 s.
+/// How long a source watches for logins by default. One second would miss a program that logs in
+/// every 8 s.
 const DEFAULT_WATCH: u64 = 10;
 
 /// The source is killed after 30 s, and it also needs time to log in.
 const MAX_WATCH: u64 = 20;
 
-/// The time between two runs through a store, if the file does not say it.
 const DEFAULT_STORE_INTERVAL: Duration = Duration::from_secs(5 * 60);
 
-/// The sections of the file.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct RotatorConfig {
-    /// Those that have the name of a secret.
+    /// The sections that are named after a secret.
     pub secrets: BTreeMap<SecretName, Section>,
-    /// Those whose names end with a star.
+    /// The sections whose names end with `*`.
     pub stores: Vec<StoreSection>,
 }
 
-/// Which external store has the secrets with one prefix.
+/// A section that syncs all secrets with one prefix from an external store.
 #[derive(Debug, Clone, PartialEq)]
 pub struct StoreSection {
     /// The prefix.
     pub name: SectionName,
-    /// The name of the source.
     pub source: String,
-    /// The time between two runs.
+    /// The sync interval.
     pub every: Duration,
-    /// Everything else, for the source, and the section's name as `name`.
+    /// All other keys, plus the section's name as `name`. They are passed to the source.
     pub settings: Settings,
 }
 
@@ -52,7 +49,7 @@ impl StoreSection {
         Self { name, source, every: DEFAULT_STORE_INTERVAL, settings }
     }
 
-    /// The source and the path, to which the section's secrets belong.
+    /// Identifies the store that owns the section's secrets, by source and path.
     pub fn store(&self) -> String {
         let place =
             ["path", "item", "namespace"].iter().find_map(|key| self.settings.get(*key)?.as_str());
@@ -69,7 +66,7 @@ impl StoreSection {
         }
         let mut parts = Vec::new();
         for text in keys.into_iter().filter_map(|key| self.settings.get(key)?.as_str()) {
-            // The managers store this, and a URL may have a login or a token.
+            // The managers store this, and a URL may contain a login or a token.
             let host = text.rsplit_once('@').map_or(text, |(_, host)| host);
             parts.push(host.split_once('?').map_or(host, |(url, _)| url).trim_end_matches('/'));
         }
@@ -109,33 +106,33 @@ impl RotatorConfig {
     }
 }
 
-/// How one secret is made.
+/// The rotation settings of one secret.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Section {
-    /// The name of the source.
     pub source: String,
     /// `None`: rotations happen only on request.
     pub schedule: Option<Schedule>,
-    /// After this time without a login, an old credential ends even if a program may still have it.
+    /// After this long without a login, an old credential is revoked even if a program may still
+    /// hold it.
     pub end_after: Option<Duration>,
-    /// How long the source looks for logins before a credential ends, in seconds.
+    /// How long the source watches for logins before a revocation, in seconds.
     pub watch: u64,
-    /// The time between two comparisons with the source. `None`: the usual one, for a built-in source.
+    /// The interval between comparisons with the source. Only built-in sources have a default.
     pub compare: Option<Duration>,
     /// The network interface that leads to the server. See [`Section::is_paused`].
     pub bridge: Option<String>,
-    /// Why the rotator must leave this secret alone: another section has one of its roles.
+    /// The error to report if another section uses one of this section's roles. It blocks all
+    /// rotations.
     pub conflict: Option<String>,
-    /// Everything else, for the source, and the secret's name as `name`.
+    /// All other keys, plus the secret's name as `name`. They are passed to the source.
     pub settings: Settings,
 }
 
-/// Why the file is refused.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct ConfigError(String);
 
-/// The directory with more sections, such as `rotator.d` beside `rotator.toml`.
+/// The drop-in directory, such as `rotator.d` for `rotator.toml`.
 pub fn directory(path: &Path) -> PathBuf {
     path.with_extension("d")
 }
@@ -174,10 +171,11 @@ pub fn read(path: &Path) -> Result<RotatorConfig, ConfigError> {
     Ok(all)
 }
 
-/// Reads the text of such a file. An error begins with the place in the file.
+/// Parses one file. An error starts with its location, and is meant to follow the file name.
 pub fn parse(text: &str) -> Result<RotatorConfig, String> {
     let table = text.parse::<Table>().map_err(|error| {
-        // The library's message quotes the file, which could be a wrong one with a password in it.
+        // The parser's own message quotes the input, which may be the wrong file and contain a
+        // password.
         let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
         let line = before.matches('\n').count() + 1;
         format!(
@@ -230,8 +228,8 @@ impl Section {
         })
     }
 
-    /// A role that both sections have on the same server. The roles' marks find that, too, but only for
-    /// roles that this version has changed.
+    /// A role that both sections use on the same server. The marks on the roles detect this too,
+    /// but only for roles that this version has changed.
     fn shared_role<'a>(&'a self, other: &Self) -> Option<&'a str> {
         let is_same = |key: &&str| self.settings.get(*key) == other.settings.get(*key);
         let is_same_server = self.source == other.source

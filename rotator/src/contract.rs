@@ -4,7 +4,7 @@
 //! and writes one to standard output. If something fails, its exit code is not 0, and it writes
 //! `{"error": "…"}`, which must not contain a value. Only interactive commands show its standard error.
 //!
-//! | verb | asks | answers |
+//! | verb | request | answer |
 //! |---|---|---|
 //! | `make` | [`MakeRequest`] | [`NewCredential`] |
 //! | `test` | [`TestRequest`] | [`EmptyAnswer`] |
@@ -14,8 +14,8 @@
 //! | `adopt` | [`AdoptRequest`] | [`EmptyAnswer`] |
 //! | `fetch` | [`FetchRequest`](crate::stores::fetch::FetchRequest) | [`FetchedPage`](crate::stores::fetch::FetchedPage) |
 //!
-//! The rotator may kill a source at any moment, and ask again. So each verb can be repeated. A source of
-//! one's own gets `list` and `adopt` only if its section has `compare`.
+//! The rotator may kill a source at any moment and retry, so every verb must be safe to repeat. A
+//! custom source is sent `list` and `adopt` only if its section sets `compare`.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -28,26 +28,26 @@ use serde::{Deserialize, Serialize};
 /// The settings of a secret: its section of `rotator.toml`, and its name as `name`.
 pub type Settings = serde_json::Map<String, serde_json::Value>;
 
-/// How an error of `make` begins if all credentials are in use. Then a later try can succeed without
-/// any repair.
+/// The prefix of `make`'s error when all credentials are in use. A retry can succeed without an
+/// operator's help.
 pub const NONE_FREE: &str = "no credential is free";
 
 /// What a source can be asked to do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verb {
-    /// Make a credential that works.
+    /// Create a working credential.
     Make,
     /// Log in with a credential.
     Test,
-    /// Say who uses a credential.
+    /// Report who uses a credential.
     Used,
-    /// End a credential.
+    /// Revoke a credential.
     End,
-    /// Say which credentials can log in.
+    /// List the credentials that can log in.
     List,
-    /// Take over credentials that somebody else has made.
+    /// Take over credentials that the rotator did not create.
     Adopt,
-    /// Give the items of a store.
+    /// Fetch the items of an external store.
     Fetch,
 }
 
@@ -55,7 +55,6 @@ impl Verb {
     const ALL: [Self; 7] =
         [Self::Make, Self::Test, Self::Used, Self::End, Self::List, Self::Adopt, Self::Fetch];
 
-    /// The verb as a source gets it.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Make => "make",
@@ -75,7 +74,6 @@ impl fmt::Display for Verb {
     }
 }
 
-/// A text that is not a [`Verb`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0:?} is not a verb: use make, test, used, end, list, adopt or fetch")]
 pub struct VerbError(String);
@@ -89,33 +87,32 @@ impl FromStr for Verb {
     }
 }
 
-/// The number of a run, such as `1795623000-0000000000001207`. The managers give out these numbers.
-/// The run with the greater text is newer, byte by byte.
+/// A fencing token that the managers issue for each run, such as `1795623000-0000000000001207`.
+/// Newer runs compare greater, byte by byte.
 ///
-/// A source refuses a change of a run if a newer run has already changed something. So a rotator that
-/// was asleep for an hour cannot do harm.
+/// A source rejects a run's changes once a newer run has changed something, so a rotator that was
+/// suspended for an hour cannot do harm.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct RunNumber(String);
 
-/// A text that is not a [`RunNumber`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("invalid number of a run: only 1 to 64 characters of [a-zA-Z0-9-] are allowed")]
 pub struct RunError;
 
 impl RunNumber {
-    /// The number as text.
     pub fn as_str(&self) -> &str {
         &self.0
     }
 
-    /// The mark of a credential that was adopted. It is older than every run, and of no cluster's history.
+    /// The mark of an adopted credential. It is older than every run, and belongs to no incarnation
+    /// of a cluster.
     pub fn adopted() -> Self {
         Self("0-adopted".to_owned())
     }
 
-    /// Whether the same cluster has given out both numbers, with no restore between them. Then its managers
-    /// know whether the older run has delivered a credential.
+    /// Whether the same cluster issued both numbers, with no restore in between. If so, its
+    /// managers know whether the older run delivered a credential.
     pub fn has_history_of(&self, other: &Self) -> bool {
         let [own, other] =
             [self, other].map(|run| run.0.rsplit_once('-').map(|(history, _)| history));
@@ -158,10 +155,9 @@ impl fmt::Display for RunNumber {
     }
 }
 
-/// What is asked with a verb.
+/// The request that belongs to a verb.
 pub trait SourceRequest: Serialize {
     const VERB: Verb;
-    /// What the source answers.
     type Answer: SourceAnswer;
 }
 
@@ -180,23 +176,22 @@ pub trait SourceAnswer: DeserializeOwned {
 
 /// Asks for a new credential.
 ///
-/// The source leaves the credentials in `keep` alone, except one that cannot log in at all. After a
-/// restore of an old backup, the managers believe that such a credential lives. If there is nothing to
-/// take, the error begins with [`NONE_FREE`].
+/// The source must not touch the credentials in `keep`, unless one cannot log in at all: after a
+/// restore of an old backup, the managers wrongly consider it active. If no credential is free, the
+/// error starts with [`NONE_FREE`].
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct MakeRequest {
-    /// The run that asks.
     pub run: RunNumber,
     /// The ids of all credentials that somebody may still need.
     #[serde(default)]
     pub keep: Vec<String>,
-    /// The ids of all credentials that were delivered for this secret, also of those that have ended.
+    /// The ids of all credentials ever delivered for this secret, including revoked ones.
     #[serde(default)]
     pub known: Vec<String>,
-    /// Whether a credential has leaked. Then sessions from earlier turns are closed, too.
+    /// Whether a credential has leaked. If so, sessions opened with earlier passwords are closed
+    /// too.
     #[serde(default)]
     pub now: bool,
-    /// The settings of the secret.
     pub settings: Settings,
 }
 
@@ -205,7 +200,6 @@ impl SourceRequest for MakeRequest {
     type Answer = NewCredential;
 }
 
-/// A new credential.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct NewCredential {
     /// The source's name for the credential, such as `shop_b`.
@@ -213,7 +207,7 @@ pub struct NewCredential {
     /// The value of the secret, as the applications read it. It is UTF-8.
     #[serde(with = "text")]
     pub value: SecretBytes,
-    /// When the credential ends by itself, in seconds since 1970.
+    /// When the credential expires, in Unix seconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expires: Option<u64>,
 }
@@ -227,12 +221,10 @@ impl SourceAnswer for NewCredential {
 /// Asks the source to log in as the applications do, and to check that the value belongs to `id`.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct TestRequest {
-    /// The credential.
     pub id: String,
     /// The value from [`NewCredential`].
     #[serde(with = "text")]
     pub value: SecretBytes,
-    /// The settings of the secret.
     pub settings: Settings,
 }
 
@@ -241,7 +233,7 @@ impl SourceRequest for TestRequest {
     type Answer = EmptyAnswer;
 }
 
-/// It worked, and there is nothing to say about it.
+/// Success without a payload.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EmptyAnswer {}
 
@@ -250,11 +242,9 @@ impl SourceAnswer for EmptyAnswer {}
 /// Asks who uses a credential.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct UsedRequest {
-    /// The credential.
     pub id: String,
-    /// How long the source looks for logins, in seconds.
+    /// How long the source watches for logins, in seconds.
     pub watch: u64,
-    /// The settings of the secret.
     pub settings: Settings,
 }
 
@@ -263,15 +253,16 @@ impl SourceRequest for UsedRequest {
     type Answer = UsedBy;
 }
 
-/// Who was seen with a credential.
+/// The observed users of a credential.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UsedBy {
     /// One entry for each address and program. If it is empty, nobody was logged in at any time.
     pub by: Vec<CredentialUser>,
-    /// Whether the server counts all logins. Otherwise the source could only look again and again.
+    /// Whether the server counts every login. Otherwise the source could only sample its sessions.
     #[serde(default)]
     pub exact: bool,
-    /// Why a server was not watched. It must be one at which nobody could log in.
+    /// The reason for each server that was not watched. Only a server that accepted no logins may
+    /// be skipped.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unwatched: Vec<String>,
     /// The ids of all sessions that were seen, if the source has such ids.
@@ -293,11 +284,11 @@ pub struct CredentialUser {
     /// The name that the program gives itself. It may be empty.
     #[serde(default)]
     pub program: String,
-    /// How often it logged in while the source was looking. It is 0 if all its sessions are older, and
-    /// those do not keep a credential alive.
+    /// The number of logins during the watch. It is 0 if all sessions are older; those do not block
+    /// a revocation.
     #[serde(default = "one")]
     pub logins: u64,
-    /// The time of its last login, in seconds since 1970, if the source knows it.
+    /// The last login in Unix seconds, if known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last: Option<u64>,
 }
@@ -306,17 +297,14 @@ fn one() -> u64 {
     1
 }
 
-/// Asks the source to refuse all further logins with a credential. To do this twice is no error.
+/// Asks the source to revoke a credential. Idempotent.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct EndRequest {
-    /// The credential.
     pub id: String,
-    /// The run that asks.
     pub run: RunNumber,
     /// Whether the open sessions are closed, too.
     #[serde(default)]
     pub now: bool,
-    /// The settings of the secret.
     pub settings: Settings,
 }
 
@@ -325,7 +313,7 @@ impl SourceRequest for EndRequest {
     type Answer = EndAnswer;
 }
 
-/// The credential has ended.
+/// Confirms a revocation.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EndAnswer {
     /// How many sessions were closed.
@@ -348,7 +336,6 @@ pub struct ListRequest {
     /// As in [`MakeRequest`].
     #[serde(default)]
     pub known: Vec<String>,
-    /// The settings of the secret.
     pub settings: Settings,
 }
 
@@ -362,10 +349,10 @@ impl SourceRequest for ListRequest {
 pub struct CredentialList {
     /// One list for each server that has users of its own.
     pub servers: Vec<Vec<LivingCredential>>,
-    /// What a person has to correct, such as a server that the settings lack.
+    /// What an operator must fix, such as a server that is missing from the settings.
     #[serde(default)]
     pub problems: Vec<String>,
-    /// What a person has to do some day. `status` repeats it, but `rotator check` passes.
+    /// What an operator should do eventually. `status` shows it, but `rotator check` passes.
     #[serde(default)]
     pub reminders: Vec<String>,
     /// What `rotator check` should mention.
@@ -384,7 +371,7 @@ impl SourceAnswer for CredentialList {
 pub struct LivingCredential {
     /// As in [`NewCredential`].
     pub id: String,
-    /// The run that has made it, if the source knows that.
+    /// The run that created it, if known.
     #[serde(default)]
     pub run: Option<RunNumber>,
 }
@@ -395,7 +382,6 @@ pub struct AdoptRequest {
     /// As in [`MakeRequest`].
     #[serde(default)]
     pub known: Vec<String>,
-    /// The settings of the secret.
     pub settings: Settings,
 }
 
@@ -404,7 +390,7 @@ impl SourceRequest for AdoptRequest {
     type Answer = EmptyAnswer;
 }
 
-/// A value as text in JSON.
+/// Serializes a secret value as a JSON string.
 mod text {
     use keyhole_secmem::SecretBytes;
     use serde::de::Error as _;
@@ -412,7 +398,7 @@ mod text {
     use serde::{Deserialize, Deserializer, Serializer};
 
     pub(super) fn serialize<S: Serializer>(value: &SecretBytes, to: S) -> Result<S::Ok, S::Error> {
-        // The library's error says only where the bytes are wrong.
+        // `Utf8Error` contains only an offset, not the bytes.
         to.serialize_str(std::str::from_utf8(value.as_slice()).map_err(S::Error::custom)?)
     }
 

@@ -1,16 +1,16 @@
-//! Changes credentials at their source, such as the password of a database's user.
+//! Rotates credentials at their source, such as a database user's password.
 //!
-//! | module | what is in it |
+//! | module | contents |
 //! |---|---|
-//! | [`contract`] | what the rotator asks a source, and what the source answers |
-//! | [`source`] | calls a source, which is a program |
-//! | [`sources`] | the sources that come with Keyhole: PostgreSQL, MySQL and MariaDB, Redis, and four stores |
-//! | [`stores`] | follows an external store, or reads it once |
-//! | [`rules`] | when a credential is made, and when it ends |
-//! | [`schedule`] | when a secret is rotated without a request |
-//! | [`check`] | tries a source without harm to a credential in use |
-//! | [`work`] | does what is due, for all secrets |
-//! | [`config`] | `/etc/keyhole/rotator.toml`: how each secret is made |
+//! | [`contract`] | the protocol between the rotator and a source |
+//! | [`source`] | runs a source program |
+//! | [`sources`] | the built-in sources: PostgreSQL, MySQL and MariaDB, Redis, and four stores |
+//! | [`stores`] | syncs or imports from an external store |
+//! | [`rules`] | when a credential is created and revoked |
+//! | [`schedule`] | when scheduled rotations are due |
+//! | [`check`] | tests a source without affecting a credential in use |
+//! | [`work`] | the main loop, with one worker for each secret |
+//! | [`config`] | `/etc/keyhole/rotator.toml` |
 //!
 //! Invariant: a value is never in an argument, the environment, a file, a log or an error. It passes
 //! through JSON in ordinary buffers, so a program that uses this crate must have

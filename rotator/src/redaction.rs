@@ -7,20 +7,19 @@ use std::hash::{BuildHasher, RandomState};
 
 /// Shorter values would match ordinary words.
 const MIN_BYTES: usize = 4;
-/// A longer value is recognised by its beginning, so also where a message has cut it short.
+/// Longer values are matched by prefix, so a truncated copy is redacted too.
 const PREFIX_BYTES: usize = 16;
 /// The shortest word of a structured value that may be its password.
 const MIN_WORD_BYTES: usize = 6;
-/// What stands between the words of a URL, a JSON object or a configuration file.
+/// The delimiters in a URL, a JSON object or a configuration file.
 const SEPARATORS: &[u8] = b":@/=\"',;&?{}[] \t\r\n";
-/// Longest message that is passed on, in bytes.
 const MAX_MESSAGE_BYTES: usize = 500;
 
 /// The values that sources have returned to this process.
 #[derive(Debug, Default)]
 pub(crate) struct KnownValues {
     hasher: RandomState,
-    /// The length of each value, by the hash of its beginning.
+    /// The length of each value, keyed by the hash of its prefix.
     lengths: HashMap<u64, usize>,
 }
 

@@ -1,9 +1,9 @@
-//! When a credential is made, and when it ends.
+//! When a credential is created, and when it is revoked.
 //!
-//! There are two rules and no list of steps. (A) A new credential is due: make, test and deliver it.
-//! (B) A version that is not current has a living credential, and nobody needs it: end it. So a crash, a
-//! second try and a rollback in the middle need no rules of their own. A source can also go back in time, and
-//! [`differences`] says what that makes due.
+//! There are two rules instead of a sequence of steps. (A) If a new credential is due, create, test
+//! and deliver it. (B) If a non-current version has an active credential that nobody needs, revoke
+//! it. Crashes, retries and rollbacks therefore need no special handling. A source can also revert
+//! to an older state; [`differences`] detects that.
 
 use std::time::Duration;
 
@@ -18,22 +18,20 @@ const PROOF_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
 /// What is due for one secret.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DueStep {
-    /// A new credential.
     Make,
-    /// The end of an old credential.
     End {
         version: u64,
         /// The source's name for it.
         id: String,
-        /// Whether the managers have already decided that it ends.
+        /// Whether the managers have already committed to the revocation.
         decided: bool,
-        /// Whether it ends at once, whoever uses it.
+        /// Whether to revoke immediately, even if the credential is in use.
         now: bool,
     },
 }
 
-/// What is due, the most urgent first. `known` is what the managers know about the secret: nothing if
-/// no credential was made yet. Times are in nanoseconds since 1970.
+/// The steps that are due, most urgent first. `known` is the managers' record of the secret, or
+/// `None` before its first credential. Times are Unix nanoseconds.
 pub fn due(
     name: &str,
     schedule: Option<Schedule>,
@@ -53,7 +51,7 @@ pub fn due(
     };
     let mut all: Vec<DueStep> = known.credentials.iter().filter(old).map(end).collect();
     if is_new_due(name, schedule, known, now) {
-        // After a leak, an older credential may have to end first, so that one is free.
+        // This comes last: after a leak, an older credential may have to be revoked to free a role.
         all.push(DueStep::Make);
     }
     all
@@ -64,7 +62,8 @@ fn is_new_due(name: &str, schedule: Option<Schedule>, known: &RotationInfo, now:
     known.asked_at != 0 || known.restored || next.is_some_and(|next| next <= now)
 }
 
-/// The current credential, if the others have to wait for a login with it, and until when they wait.
+/// While revocations must wait for a login with the current credential, returns that credential and
+/// the deadline.
 pub fn awaited_login(
     known: &RotationInfo,
     end_after: Option<Duration>,
@@ -80,9 +79,10 @@ pub fn awaited_login(
 /// A way in which a source differs from what the managers know.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Difference {
-    /// A credential that has ended can log in again. Nobody needed it then, so it ends at once.
+    /// A revoked credential can log in again. Nobody needed it before, so it is revoked
+    /// immediately.
     Revived { version: u64, id: String },
-    /// No server has the password of an old version any more. So its end harms nobody.
+    /// No server accepts an old version's password any more, so revoking it is harmless.
     Lost { version: u64, id: String },
     /// A credential can log in, and no stored version is known to have its password.
     Unknown { id: String },
@@ -109,9 +109,10 @@ impl std::fmt::Display for Difference {
     }
 }
 
-/// Compares what can log in with what the managers know. The ends come first, because they free a role.
+/// Compares the source's active credentials with the managers' record. Differences that lead to a
+/// revocation come first, because they free a role.
 pub fn differences(known: &RotationInfo, listed: &CredentialList) -> Vec<Difference> {
-    // A value of an operator may have any of the roles.
+    // A value that an operator has set may use any of the roles.
     if !known.credentials.iter().any(|one| one.version == known.current) {
         return Vec::new();
     }
@@ -153,7 +154,7 @@ pub fn differences(known: &RotationInfo, listed: &CredentialList) -> Vec<Differe
     found
 }
 
-/// Whether the run that has last changed a role may be the one that has made this credential.
+/// Whether the run that last changed the role could be the one that created `credential`.
 fn has_password_of(copy: &LivingCredential, credential: &CredentialInfo) -> bool {
     let index =
         copy.run.as_ref().and_then(RunNumber::index).filter(|_| credential.made_before != 0);

@@ -1,4 +1,4 @@
-//! When a secret is rotated without a request. Times are in nanoseconds since 1970.
+//! When scheduled rotations are due. Times are Unix nanoseconds.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::time::Duration;
@@ -19,7 +19,7 @@ pub struct Schedule {
 }
 
 impl Schedule {
-    /// `at` is a text such as `03:00`.
+    /// `at` has the form `03:00`.
     pub fn new(every: Duration, at: Option<&str>) -> Result<Self, &'static str> {
         let at = at.map(|at| NaiveTime::parse_from_str(at, "%H:%M")).transpose();
         let at = at.map_err(|_| r#"at is not a time of day; write for example "03:00""#)?;
@@ -31,7 +31,7 @@ impl Schedule {
         Ok(Self { every, at })
     }
 
-    /// The longest time between two rotations that is not late.
+    /// The interval after which a rotation counts as overdue.
     pub fn longest(self) -> Duration {
         if self.at.is_some() { self.every.saturating_add(2 * DAY) } else { self.every }
     }
@@ -59,13 +59,14 @@ impl Schedule {
         next.timestamp_nanos_opt()?.try_into().ok()
     }
 
-    /// Secrets with the same interval have different times of the day, but each has its own one.
+    /// Adds a stable per-secret jitter, so that secrets with the same interval do not rotate
+    /// together.
     fn next_spread(self, name: &str, last: u64) -> u64 {
         let mut hasher = DefaultHasher::new();
         name.hash(&mut hasher);
         let spread = nanos(DAY.min(self.every / 10)).max(1);
         let due = last.saturating_add(nanos(self.every));
-        // Go back to the secret's own place in the interval before `due`. So a rotation is never late.
+        // Round down to the secret's slot, so that the jitter never delays a rotation.
         due - (due.wrapping_sub(hasher.finish() % spread) % spread)
     }
 }

@@ -1,4 +1,4 @@
-//! Calls a source, which is a program: one of the administrator's, or one that comes with Keyhole.
+//! Runs a source program, custom or built in.
 //!
 //! Invariant: a value passes only through standard input and output, never through an argument, the
 //! environment or a file. A source's standard error may contain a value, so it is never part of an [`Error`].
@@ -27,16 +27,16 @@ pub const VERB_TIMEOUT: Duration = Duration::from_secs(30);
 /// has at most 512,000.
 const MAX_ANSWER: u64 = 4 << 20;
 
-/// How much of the end of standard error is kept, in bytes.
+/// How much of the tail of standard error is kept.
 const KEPT_ERRORS: usize = 4096;
 
-/// Where the sources are, and what is remembered of their answers.
+/// Locates source programs, and keeps the state needed to redact their messages.
 #[derive(Debug, Clone)]
 pub struct SourcePaths {
     folder: PathBuf,
     built_in: Vec<OsString>,
     known: Arc<Mutex<KnownValues>>,
-    /// The end of the sources' standard error. `None` in a daemon, where nobody may see it.
+    /// The tail of the sources' standard error. `None` in a daemon, which must not log it.
     raw_errors: Option<Arc<Mutex<Vec<u8>>>>,
 }
 
@@ -54,13 +54,13 @@ impl SourcePaths {
         Self { folder, built_in, known: Arc::default(), raw_errors: None }
     }
 
-    /// Puts these words in front of each built-in source.
+    /// Runs the built-in sources through the wrapper command `prefix`.
     #[must_use]
     pub fn run_by(self, prefix: Vec<OsString>) -> Self {
         Self { built_in: [prefix, self.built_in].concat(), ..self }
     }
 
-    /// Keeps the sources' standard error, for a command that shows it to the person who runs it.
+    /// Captures the sources' standard error, so that an interactive command can show it.
     #[must_use]
     pub fn interactive(self) -> Self {
         Self { raw_errors: Some(Arc::default()), ..self }
@@ -73,14 +73,12 @@ impl SourcePaths {
         text.lines().filter(|line| !line.trim().is_empty()).map(str::to_owned).collect()
     }
 
-    /// Whether the source of this name comes with Keyhole.
     pub fn is_built_in(&self, name: &str) -> bool {
         !self.folder.join(name).exists()
     }
 }
 
-/// Why a source gave no answer. The messages name the source only where its administrator has to repair
-/// it.
+/// A failed call. A message includes the source's name only if the program itself needs fixing.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
@@ -90,7 +88,7 @@ pub enum Error {
     Start { name: String, error: io::Error },
     #[error("the source {name} did not finish {verb} in {} s and was killed", limit.as_secs())]
     TimedOut { name: String, verb: Verb, limit: Duration },
-    /// The source says why it could not do it.
+    /// The source reported an error.
     #[error("{0}")]
     Refused(String),
     #[error("the source {name} gave no valid answer to {verb}: {why}")]
@@ -98,7 +96,7 @@ pub enum Error {
 }
 
 impl Error {
-    /// Whether `make` found all credentials in use. It can succeed later without any repair.
+    /// Whether `make` found all credentials in use. A retry can succeed without an operator's help.
     pub fn is_none_free(&self) -> bool {
         matches!(self, Self::Refused(message) if message.starts_with(NONE_FREE))
     }
@@ -137,12 +135,13 @@ async fn call_within<A: SourceRequest>(
     if !output.status.success() {
         return Err(Error::Refused(output.message(places, name)));
     }
-    // The text of the library's error can quote the value.
+    // serde's message may quote the value.
     let mut answer: A::Answer = serde_json::from_slice(&output.answer).map_err(|error| {
         let kind = if error.is_data() { "a field is missing or wrong" } else { "it is not JSON" };
         wrong(format!("{kind}, line {}, column {}", error.line(), error.column()))
     })?;
-    // A built-in source quotes nobody. Redacting its fixed sentences would reveal that a value is one of their words.
+    // A built-in source's messages are fixed. Redacting them would reveal that a value equals one
+    // of their words.
     if !places.is_built_in(name) {
         let mut known = places.known.lock();
         answer.values().into_iter().for_each(|value| known.learn(value));
@@ -153,7 +152,7 @@ async fn call_within<A: SourceRequest>(
     Ok(answer)
 }
 
-/// Finds the program of a source, with its first arguments.
+/// The command line of a source, without the verb.
 fn program(places: &SourcePaths, name: &str) -> Result<Vec<OsString>, Error> {
     check_name(name)?;
     if places.is_built_in(name) {
@@ -163,7 +162,7 @@ fn program(places: &SourcePaths, name: &str) -> Result<Vec<OsString>, Error> {
     }
 }
 
-/// Refuses names that would leave the folder of sources.
+/// Rejects names that could escape the sources directory.
 pub(crate) fn check_name(name: &str) -> Result<(), Error> {
     let fits = name.starts_with(|first: char| first.is_ascii_alphanumeric())
         && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
@@ -209,7 +208,7 @@ struct Group(Option<Pid>);
 impl Drop for Group {
     fn drop(&mut self) {
         if let Some(group) = self.0 {
-            // An error means that all of them have already ended.
+            // An error means that the whole group has already exited.
             let _ = kill_process_group(group, Signal::KILL);
         }
     }
@@ -228,7 +227,8 @@ async fn run(program: Vec<OsString>, verb: Verb, question: &[u8]) -> io::Result<
     let stdout = child.stdout.take().ok_or_else(missing)?;
     let stderr = child.stderr.take().ok_or_else(missing)?;
     let ask = async {
-        // A source that fails early does not read the question. Its exit code says more than this error.
+        // A source that fails early does not read its input. Its exit code is more useful than this
+        // error.
         let _ = stdin.write_all(question).await;
         drop(stdin);
     };
@@ -237,7 +237,7 @@ async fn run(program: Vec<OsString>, verb: Verb, question: &[u8]) -> io::Result<
         stdout.take(MAX_ANSWER + 1).read_to_end(&mut answer).await?;
         Ok::<_, io::Error>(answer)
     };
-    // If the answer is too long, its pipe is closed here, so the source cannot wait for a reader.
+    // An oversized answer closes the pipe, so the source cannot block on writing.
     let (_, answer, errors) = tokio::join!(ask, answer, end_of(stderr));
     let status = child.wait().await?;
     group.0 = None;
@@ -361,7 +361,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_source_that_hangs_is_killed_with_its_children() {
-        // The reader sees the end of the fifo when the last process of the source has ended.
+        // The reader gets EOF once the source's last process has exited.
         let script = Script::new("exec 3>\"$0.fifo\"; echo started >&3; sleep 1000 & wait");
         let fifo = script.folder.path().join("script.fifo");
         let made = std::process::Command::new("mkfifo").arg(&fifo).status().unwrap();

@@ -1,4 +1,4 @@
-//! `keyhole-source NAME VERB`: a built-in source as a program, as `keyhole rotator source` is one.
+//! `keyhole-source NAME VERB`: the standalone equivalent of `keyhole rotator source`.
 
 use std::process::ExitCode;
 
