@@ -1,12 +1,13 @@
-//! The sources that come with Keyhole: `postgres`, `mysql` (also for MariaDB) and `redis`. Those for external stores
-//! are in `stores`.
+//! The built-in sources: `postgres`, `mysql` (also for MariaDB) and `redis`. The sources for
+//! external stores are in `stores`.
 //!
-//! Two or more users of the server, the *roles*, take turns. The rules are in `roles` and `verbs`, and are
-//! the same for all servers. A `Server` only reads and changes roles, with the server's own client program.
+//! Rotation alternates between two or more database users, the *roles*. The rules in `roles` and
+//! `verbs` apply to all servers. A `Server` only reads and changes roles, through the database's
+//! own client program.
 //!
-//! Invariants: a role changes only if it has the mark of its secret, or cannot log in and has no mark. A
-//! change of a run is refused if a newer run has already changed one of the roles. The modules of the
-//! servers say how each server guarantees that.
+//! Invariants: a role is changed only if it carries its secret's mark, or is unmarked and cannot
+//! log in. A run's change is rejected once a newer run has changed one of the roles. Each server's
+//! module explains how it guarantees this.
 
 mod admin;
 mod client;
@@ -35,8 +36,8 @@ use self::redis::Redis;
 use self::server::Server;
 use crate::contract::{Settings, Verb};
 
-/// Runs a built-in source, as [`contract`](crate::contract) says: reads the question from `input`, and
-/// writes the answer or the error to `output`.
+/// Runs a built-in source according to the [`contract`](crate::contract): reads the request from
+/// `input`, and writes the answer or error to `output`.
 pub async fn run(
     name: &str,
     verb: &str,
@@ -58,7 +59,7 @@ pub async fn run(
     if written.await.is_ok() { code } else { ExitCode::FAILURE }
 }
 
-/// Whether a database's section gives programs an address at which a container would find only itself.
+/// Whether a section gives applications a loopback address, which is useless inside a container.
 pub fn delivers_loopback(settings: &Settings) -> bool {
     settings::Settings::read(settings.clone())
         .is_ok_and(|settings| settings.hosts.iter().any(settings::Address::is_loopback))
@@ -107,7 +108,7 @@ async fn answer_by<S: Server>(verb: Verb, question: &[u8]) -> Result<Vec<u8>, Fa
 }
 
 fn read<A: DeserializeOwned>(question: &[u8]) -> Result<A, Failure> {
-    // The text of the library's error can quote a value.
+    // serde's message may quote a value.
     serde_json::from_slice(question).map_err(|error| {
         let line = error.line();
         let column = error.column();

@@ -1,4 +1,4 @@
-//! The file with an administrator's login, as people save it.
+//! Reads the hand-written file with an administrator's login.
 
 use std::fs::File;
 use std::io::Read;
@@ -12,7 +12,7 @@ use super::failure::Failure;
 /// A login has a few lines.
 const MAX_FILE_BYTES: u64 = 64 << 10;
 
-/// The lines of a login file that say something, without the spaces around them. It is never printed.
+/// The trimmed lines of a login file, without blank lines and comments. Never printed.
 pub(super) struct AdminFile(Vec<Zeroizing<String>>);
 
 impl AdminFile {
@@ -48,7 +48,7 @@ pub(super) fn group(line: &str) -> Option<&str> {
     Some(line.strip_prefix('[')?.split_once(']')?.0.trim())
 }
 
-/// The two sides of a line such as `user = keyhole`. The second one is empty if there is no `=`.
+/// Splits a line such as `user = keyhole`. The value is empty if there is no `=`.
 pub(super) fn pair(line: &str) -> (&str, &str) {
     line.split_once('=').map_or((line, ""), |(key, value)| (key.trim_end(), value.trim_start()))
 }

@@ -1,7 +1,7 @@
-//! The server's own client program, as a connection that stays open.
+//! Uses a database's command-line client as a persistent connection.
 //!
-//! Commands go to the client's standard input. After them comes a command that prints [`END`], so all
-//! lines before it are the answer.
+//! Commands are written to the client's standard input, followed by one that prints [`END`]. The
+//! lines before that marker are the answer.
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -21,8 +21,8 @@ use super::failure::Failure;
 /// The line that ends an answer.
 pub(super) const END: &str = "keyhole-end";
 
-/// How long the server may take for one answer, also for the first one after the login. It is below the
-/// time after which the rotator kills a source without a message.
+/// The timeout for one answer, including the login. It must expire before the rotator kills the
+/// source, which would lose the message.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(12);
 
 /// How to start a client program, and what it understands.
@@ -31,7 +31,7 @@ pub(super) struct ClientProgram {
     pub(super) names: &'static [&'static str],
     /// Debian's package with the program.
     pub(super) package: &'static str,
-    /// What the messages call the server.
+    /// The server's name in messages.
     pub(super) server: &'static str,
     /// The command that prints [`END`].
     pub(super) end: &'static str,
@@ -61,7 +61,7 @@ enum Until {
 /// A running client program. It is killed when this is dropped.
 pub(super) struct ClientProcess {
     program: &'static ClientProgram,
-    /// The server and its place, for messages.
+    /// The server's name and address, for messages.
     place: String,
     stdin: ChildStdin,
     answers: Lines<BufReader<ChildStdout>>,
@@ -70,8 +70,8 @@ pub(super) struct ClientProcess {
 }
 
 impl ClientProcess {
-    /// Starts a client. `host` is for messages. The environment of this process is not passed on,
-    /// because variables such as `PGUSER` could change who logs in.
+    /// Starts a client. `host` is for messages. The environment is not inherited, because variables
+    /// such as `PGUSER` could change who logs in.
     pub(super) fn start(
         program: &'static ClientProgram,
         host: &str,
@@ -107,14 +107,14 @@ impl ClientProcess {
         })
     }
 
-    /// Sends commands, and returns the lines of their answers that are not empty.
+    /// Sends commands, and returns the non-empty lines of their output.
     pub(super) async fn ask(&mut self, commands: &str) -> Result<Vec<String>, Failure> {
         let question = Zeroizing::new(format!("{commands}\n{}\n", self.program.end));
         self.limited(&question, Until::End).await
     }
 
-    /// Sends one command whose answer is one line. Works also if the user has no right to run the
-    /// command that prints [`END`].
+    /// Sends a command with a one-line answer. Works even if the user may not run the command that
+    /// prints [`END`].
     pub(super) async fn ask_line(&mut self, command: &str) -> Result<String, Failure> {
         let question = Zeroizing::new(format!("{command}\n"));
         Ok(self.limited(&question, Until::FirstLine).await?.concat())
@@ -130,7 +130,7 @@ impl ClientProcess {
     }
 
     async fn answer(&mut self, question: &str, until: Until) -> Result<Vec<String>, Failure> {
-        // If the client has ended, its errors say why.
+        // If the client has exited, its standard error explains why.
         let _ = self.stdin.write_all(question.as_bytes()).await;
         let mut answer = Vec::new();
         let mut errors = Vec::new();
@@ -138,7 +138,7 @@ impl ClientProcess {
             tokio::select! {
                 biased;
                 Ok(Some(error)) = self.errors.next_line() => {
-                    // redis-cli does not end if it cannot connect.
+                    // redis-cli does not exit if it cannot connect.
                     if error.starts_with("Could not ") || error.starts_with("Invalid CA") || error.starts_with("Error:") {
                         return Err(Failure::diagnose(format!("{}: the connection failed", self.place), error.as_bytes()));
                     }
@@ -164,16 +164,15 @@ impl ClientProcess {
     }
 }
 
-/// A file in memory that the client programs can open, and nobody without the rights of this process.
+/// A memfd that client programs can open, but no process with fewer privileges than this one.
 pub(super) struct MemoryFile(File);
 
 impl MemoryFile {
-    /// Makes a file with this content.
     pub(super) fn new(content: &[u8]) -> Result<Self, Failure> {
         let make = || {
-            // Without CLOEXEC, because the client opens it by the number of the descriptor.
+            // No CLOEXEC: the client opens the file by its descriptor number.
             let mut file = File::from(memfd_create("login", MemfdFlags::empty())?);
-            // MariaDB's client ignores a file that everybody may write.
+            // MariaDB's client ignores a world-writable file.
             fchmod(&file, Mode::RUSR | Mode::WUSR)?;
             file.write_all(content)?;
             Ok(Self(file))
@@ -183,7 +182,7 @@ impl MemoryFile {
         })
     }
 
-    /// The path for a program that this process starts.
+    /// The path at which a child process can open the file.
     pub(super) fn path(&self) -> PathBuf {
         format!("/proc/self/fd/{}", self.0.as_raw_fd()).into()
     }

@@ -5,7 +5,7 @@ use std::io::{self, Write};
 
 use keyhole_domain::Diagnosis;
 
-/// Why a source cannot do what it is asked. It contains neither a value nor text from another program.
+/// A source's error. It contains neither a value nor text from another program.
 #[derive(Debug, thiserror::Error)]
 #[error("{text}")]
 pub struct Failure {
@@ -18,7 +18,7 @@ impl Failure {
         Self { text: text.into(), diagnosis: None }
     }
 
-    /// Explains the error `output` of another program or a server. `what` says who failed.
+    /// Classifies the error `output` of another program or a server. `context` says what failed.
     ///
     /// The output itself goes to this source's standard error, which only interactive commands show.
     pub(super) fn diagnose(what: impl fmt::Display, output: &[u8]) -> Self {

@@ -1,4 +1,4 @@
-//! A login: how it is made, what servers keep of it, and how it is written into a URL.
+//! Generates passwords, hashes them for each server, and formats logins.
 
 use std::fmt::Write as _;
 
@@ -15,18 +15,18 @@ use zeroize::Zeroizing;
 use super::failure::Failure;
 use super::settings::{Address, Settings};
 
-/// What a URL may contain as it is.
+/// The characters that are percent-encoded in a URL.
 const QUOTED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.');
 
-/// Rounds of PBKDF2, as PostgreSQL itself uses them. A random password needs no more.
+/// PBKDF2 rounds, as in PostgreSQL itself. A random password needs no more.
 const ROUNDS: u32 = 4096;
 
 /// A random password of 32 letters, digits, `-` and `_`, so it needs no quotes anywhere.
 pub(super) struct Password(Zeroizing<String>);
 
 impl Password {
-    /// Makes a password with about 190 random bits. It has two characters of each kind, because servers with
-    /// rules for passwords ask for one or two.
+    /// Generates a password with about 190 bits of entropy. It has at least two characters of each
+    /// class, because password policies require one or two.
     pub(super) fn random() -> Result<Self, Failure> {
         let kinds: [fn(&u8) -> bool; 4] =
             [u8::is_ascii_lowercase, u8::is_ascii_uppercase, u8::is_ascii_digit, |it| {
@@ -50,8 +50,8 @@ impl Password {
         &self.0
     }
 
-    /// What PostgreSQL keeps of a password (SCRAM-SHA-256, RFC 5803). The password itself would be in
-    /// the server's log.
+    /// PostgreSQL's verifier (SCRAM-SHA-256, RFC 5803). A plaintext password would end up in the
+    /// server's log.
     pub(super) fn scram(&self) -> Result<String, Failure> {
         let mut salt = [0; 16];
         getrandom::fill(&mut salt)
@@ -69,23 +69,23 @@ impl Password {
         format!("SCRAM-SHA-256${ROUNDS}:{salt}${stored}:{server}")
     }
 
-    /// What MariaDB keeps of a password (`mysql_native_password`). SHA-1 is weak for passwords that
-    /// people choose, but cannot be reversed for 192 random bits.
+    /// MariaDB's `mysql_native_password` hash. SHA-1 is weak for passwords that people choose, but
+    /// cannot be reversed for 192 random bits.
     pub(super) fn native(&self) -> String {
         let once = digest(&SHA1_FOR_LEGACY_USE_ONLY, self.0.as_bytes());
         let twice = digest(&SHA1_FOR_LEGACY_USE_ONLY, once.as_ref());
         format!("*{}", hex(twice.as_ref()).to_ascii_uppercase())
     }
 
-    /// What MariaDB's plugin `ed25519` keeps of a password. Its key comes from the password as a usual one
-    /// comes from a seed, and our passwords have the length of a seed.
+    /// The public key for MariaDB's `ed25519` plugin. The plugin uses the password as the seed, and
+    /// our passwords have exactly a seed's length.
     pub(super) fn ed25519(&self) -> Result<String, Failure> {
         let pair = Ed25519KeyPair::from_seed_unchecked(self.0.as_bytes());
         let pair = pair.map_err(|_| Failure::new("cannot make a key from the password"))?;
         Ok(STANDARD_NO_PAD.encode(pair.public_key()))
     }
 
-    /// What Redis keeps of a password.
+    /// The hash that Redis stores.
     pub(super) fn sha256(&self) -> String {
         hex(&Sha256::digest(self.0.as_bytes()))
     }
@@ -106,7 +106,6 @@ fn hex(bytes: &[u8]) -> String {
     })
 }
 
-/// A user and a password.
 pub(super) struct Login {
     pub(super) user: String,
     pub(super) password: Zeroizing<String>,
@@ -177,7 +176,7 @@ impl Login {
         Some((Self { user: decoded(user)?, password: Zeroizing::new(decoded(password)?) }, place))
     }
 
-    /// Reads the value of a secret, in each of the forms that the sources write.
+    /// Parses a secret's value in any of the formats that the sources write.
     pub(super) fn from_value(value: &SecretBytes) -> Result<Self, Failure> {
         let text = std::str::from_utf8(value.as_slice()).unwrap_or_default();
         let line = |key: &str| {

@@ -1,13 +1,13 @@
 //! MySQL and MariaDB, through `mariadb` or `mysql`.
 //!
-//! The number of the run is in the table `keyhole.rotation`, and the name of the secret in `keyhole.owner`,
-//! because these servers have no transactions for users. A named lock (`GET_LOCK`) belongs to the connection,
-//! and is held from the comparison to the change. The number is written first. So an older run can neither
-//! change a user after a newer one nor at the same time. In a Galera cluster, the lock counts on one server:
-//! all rotators must use the same.
+//! These servers cannot change users in a transaction, so the run number is stored in the table
+//! `keyhole.rotation`, and the secret's name in `keyhole.owner`. The connection holds a named lock
+//! (`GET_LOCK`) from the comparison to the change, and writes the run number first. An older run
+//! can therefore change a user neither after a newer run nor concurrently. In a Galera cluster, the
+//! lock is local to one server, so all rotators must use the same server.
 //!
-//! Invariant: no log of the server gets a password. MySQL removes them from its logs. MariaDB logs statements
-//! as they are, so it gets only what it keeps of a password, unless it has to check the password itself.
+//! Invariant: no password reaches a server log. MySQL redacts them. MariaDB logs statements
+//! verbatim, so it is sent only a hash, unless it must validate the password itself.
 
 use std::ffi::OsString;
 use std::time::Duration;
@@ -31,8 +31,8 @@ pub(super) static MYSQL: ClientProgram = ClientProgram {
     end: "SELECT 'keyhole-end';",
 };
 
-/// If this process sleeps in the middle of a change, the server closes the connection after 10 s. The
-/// lock ends with it.
+/// If this process stalls during a change, the server closes the connection after 10 s, which
+/// releases the lock.
 const BEGIN: &str = "SET SESSION wait_timeout = 10;
 SELECT GET_LOCK('keyhole rotation', 5);";
 
@@ -45,18 +45,18 @@ CREATE TABLE IF NOT EXISTS keyhole.owner (
     role VARCHAR(200) CHARACTER SET ascii COLLATE ascii_bin PRIMARY KEY,
     secret VARCHAR(64) CHARACTER SET ascii COLLATE ascii_bin NOT NULL);";
 
-/// The server's defaults are for applications. They would change how our SQL is read, or cut its answers.
+/// Overrides server defaults that could change how our SQL is parsed, or truncate its results.
 const SESSION: &str =
     "SET SESSION sql_mode = '', autocommit = 1, wait_timeout = 60, sql_select_limit = 1000000;";
 
 const FACTS: &str = "SELECT VERSION(), CURRENT_USER(), @@read_only, @@performance_schema, (
     SELECT GROUP_CONCAT(HOST) FROM information_schema.PROCESSLIST WHERE COMMAND LIKE 'Binlog Dump%');";
 
-/// Whether MariaDB refuses a hash because it has rules for passwords, and whether it logs all statements.
+/// Whether MariaDB's password policy rejects hashes, and whether all statements are logged.
 const PASSWORD_RULES: &str = "SELECT @@strict_password_validation AND COUNT(*) > 0, @@general_log
 FROM information_schema.PLUGINS WHERE PLUGIN_TYPE = 'PASSWORD VALIDATION' AND PLUGIN_STATUS = 'ACTIVE';";
 
-/// The ways to authenticate that have a password.
+/// The password-based authentication plugins.
 const PLUGINS: [&str; 5] =
     ["mysql_native_password", "caching_sha2_password", "sha256_password", "ed25519", "parsec"];
 
@@ -69,7 +69,7 @@ pub(super) struct Mysql {
     address: Address,
     is_mariadb: bool,
     is_replica: bool,
-    /// Whether the administrator may read `performance_schema`, and whether the server fills it.
+    /// Whether the administrator may read `performance_schema`, and whether it is enabled.
     sees_statistics: bool,
     has_statistics: bool,
 }
@@ -80,7 +80,7 @@ struct Account {
     /// User and host, as SQL.
     name: String,
     plugin: String,
-    /// What `SHOW CREATE USER` says.
+    /// The output of `SHOW CREATE USER`.
     definition: String,
 }
 
@@ -99,11 +99,12 @@ async fn start(
     let file = MemoryFile::new(text.as_bytes())?;
     let mut defaults = OsString::from("--defaults-file=");
     defaults.push(file.path());
-    // After a new connection, the lock would be missing.
+    // A silent reconnect would lose the lock.
     let others = ["--batch", "--skip-column-names", "--unbuffered", "--skip-reconnect"];
     let arguments: Vec<_> = std::iter::once(defaults).chain(others.map(OsString::from)).collect();
     let mut client = ClientProcess::start(&MYSQL, &address.to_string(), &arguments, &[])?;
-    // MariaDB's client goes on without TLS if the server has none. It has sent no password in clear text.
+    // MariaDB's client continues without TLS if the server has none. It has not sent a plaintext
+    // password.
     let cipher = client.ask("SHOW SESSION STATUS LIKE 'Ssl_cipher';").await?.concat();
     if settings.has_tls() && cipher.trim_end() == "Ssl_cipher" {
         return Err(Failure::new(format!(
@@ -113,7 +114,7 @@ async fn start(
     Ok(client)
 }
 
-/// The place of the server, as lines of a configuration file.
+/// The server's address, as lines of an option file.
 fn place(address: &Address) -> String {
     let port = address.port.map(|port| format!("port={port}\n")).unwrap_or_default();
     if address.is_socket() {
@@ -139,7 +140,8 @@ fn tls(settings: &Settings) -> Vec<(&'static str, &str)> {
     mode.map(|mode| ("ssl-mode", mode)).into_iter().chain(files).collect()
 }
 
-/// The same for the clients of both makers. With `loose`, each ignores what only the other one knows.
+/// The TLS options for both MySQL's and MariaDB's client. With `loose`, a client ignores an option
+/// that it does not know.
 fn tls_lines(settings: &Settings) -> String {
     let of_mariadb = settings.sslmode.map_or("", |mode| match mode {
         SslMode::Disable => "[client-mariadb]\nssl=0\n[client]\n",
@@ -165,8 +167,9 @@ fn my_cnf(settings: &Settings, address: &Address, login: &Login) -> String {
     format!("[client]\n{place}user={}\npassword=\"{}\"\n{dbname}", login.user, *login.password)
 }
 
-/// The administrator's file, between what it may override and what it may not. Options such as `table` are
-/// for people, and would change the answers.
+/// The administrator's option file, placed after the options that it may override and before those
+/// that it may not. Only connection options are kept: others, such as `table`, would change the
+/// output format.
 fn admin_cnf(settings: &Settings, address: &Address) -> Result<Zeroizing<String>, Failure> {
     const CONNECTION: [&str; 12] = [
         "user", "pass", "host", "port", "socket", "protocol", "ssl", "tls", "default", "plugin",
@@ -229,7 +232,8 @@ impl Mysql {
         Ok(accounts)
     }
 
-    /// A column of one of our tables for a role. The table is missing before the first change.
+    /// Reads a role's `column` from one of Keyhole's tables, which do not exist before the first
+    /// change.
     async fn noted(
         &mut self,
         tables: &[String],
@@ -247,8 +251,8 @@ impl Mysql {
             .pop())
     }
 
-    /// What comes after the name of an account to give it this password, with the plugin that it has.
-    /// `may_be_logged` says that nobody will get the password.
+    /// The `IDENTIFIED` clause that sets `password` and keeps the account's plugin. Set
+    /// `may_be_logged` only for a password that is never delivered.
     async fn identified(
         &mut self,
         account: &Account,
@@ -300,7 +304,7 @@ fn session(row: &str) -> Session {
     let id = next();
     let host = next();
     let program = next();
-    // A client on TCP has a port, which is another one for each session.
+    // Drop the TCP port, which differs for each session.
     let from = host.rsplit_once(':').map_or("local", |(address, _)| address).to_owned();
     let program = if program == "NULL" { String::new() } else { program };
     Session { id, from, program, since: None }
@@ -332,7 +336,7 @@ impl Server for Mysql {
                 [right, "ALL PRIVILEGES"].iter().any(|right| rights.contains(right))
             })
         };
-        // Without this right, the list of sessions would be empty.
+        // Without this privilege, the session list would be empty.
         if !has("PROCESS", " ON *.* ") {
             return Err(Failure::new(
                 "the administrator may not see who is logged in: GRANT PROCESS ON *.* to this user",
@@ -414,7 +418,6 @@ impl Server for Mysql {
                 change.extend(["\n/*!80014 ALTER USER ", name, " DISCARD OLD PASSWORD */;"]);
             }
         }
-        // Nobody has this one.
         let unknown = Password::random()?;
         let (password, lock) = match login {
             LoginChange::To(password) => (password, "UNLOCK"),
@@ -487,10 +490,10 @@ SELECT * FROM keyhole.seen;"
     async fn close(&mut self, role: &str) -> Result<(), Failure> {
         let kill = |session: &Session| format!("KILL {};\n", session.id);
         let kill: String = self.sessions(role).await?.iter().map(kill).collect();
-        // The client ends at the first error, so it is another one than ours.
+        // The client exits at the first error, so use a separate one.
         let mut client = Self::open(&self.settings, &self.address).await?;
         match client.ask(&kill).await {
-            // It has just ended by itself. The caller looks again, and finds the others.
+            // The session has just closed. The caller polls again and finds the rest.
             Err(failure) if failure.diagnosis == Some(Diagnosis::NO_SUCH_SESSION) => Ok(()),
             killed => killed.map(drop),
         }
@@ -516,7 +519,7 @@ SELECT * FROM keyhole.seen;"
         }))
     }
 
-    /// These forms have room for one host only.
+    /// These formats can hold only one host.
     fn value(settings: &Settings, login: &Login) -> String {
         match settings.format {
             Format::File => my_cnf(settings, &settings.hosts[0], login),

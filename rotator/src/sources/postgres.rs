@@ -1,11 +1,11 @@
 //! PostgreSQL, through `psql`.
 //!
-//! The name of the secret and the number of the run are at the end of the role's comment. They are read, compared and written in the
-//! transaction that changes the role, and below an advisory lock. So an older run can neither change a
-//! role after a newer one nor at the same time. The lock counts in one database: all rotators of a
-//! server must use the same one.
+//! The secret's name and the run number are stored at the end of the role's comment. They are read,
+//! compared and written in the transaction that changes the role, under an advisory lock. An older
+//! run can therefore change a role neither after a newer run nor concurrently. The lock is local to
+//! one database, so all rotators of a server must use the same database.
 //!
-//! Invariant: the server gets only what it keeps of a password, so no log of the server has the password.
+//! Invariant: the server is sent only a SCRAM verifier, so no password reaches its logs.
 
 use std::ffi::OsString;
 use std::time::Duration;
@@ -27,11 +27,11 @@ pub(super) static PSQL: ClientProgram = ClientProgram {
     end: "\\echo keyhole-end",
 };
 
-/// A login always names its port, because otherwise Debian's psql takes the port of a server on its own machine.
+/// A login always includes the port, because Debian's psql otherwise uses that of a local server.
 const DEFAULT_PORT: u16 = 5432;
 const TEST_QUERY: &str = "SELECT session_user AS keyhole_test;";
 
-/// If this process sleeps in the middle of a change, the server gives the change up after 10 s.
+/// If this process stalls during a change, the server aborts the transaction after 10 s.
 const BEGIN: &str = "BEGIN ISOLATION LEVEL READ COMMITTED READ WRITE;
 SET LOCAL lock_timeout = '5s';
 SET LOCAL idle_in_transaction_session_timeout = '10s';
@@ -40,8 +40,8 @@ SELECT pg_advisory_xact_lock(hashtext('keyhole rotation'));";
 /// The end of a role's comment, as a regular expression. Keyhole 0.2 reads and writes only the second half.
 const MARK: &str = "(?:keyhole secret ([^ ]+) )?keyhole run ([0-9A-Za-z-]+)$";
 
-/// The server's timeouts are for applications, and would stop a watch. Older servers do not have all of them.
-/// A backup and a subscription are no servers at which somebody can log in.
+/// Disables the server's timeouts, which would abort a watch; older servers do not have all of
+/// them. Backups and subscriptions do not count as replicas, because nobody can log in to them.
 const FACTS: &str = "SET statement_timeout = 0; SET standard_conforming_strings = on; SET client_min_messages = error;
 SELECT count(set_config(name, '0', false)) FROM pg_settings
     WHERE name IN ('transaction_timeout', 'idle_session_timeout') \\gset
@@ -55,7 +55,8 @@ pub(super) struct Postgres {
     settings: Settings,
 }
 
-/// Starts `psql` with these lines of a service file. Of two lines with one key, libpq takes the first.
+/// Starts `psql` with `lines` as its service file. If a key is repeated, libpq uses the first
+/// value.
 async fn start(
     address: &Address,
     lines: &str,
@@ -99,8 +100,9 @@ fn with_login(place: &str, login: &Login) -> String {
     format!("{place}user={}\npassword={}\n", login.user, *login.password)
 }
 
-/// The lines of the first service in the administrator's file. They come before those of the settings, so
-/// the file can name the server behind a pooler. Returns also whether it names another host.
+/// The lines of the first service in the administrator's file, and whether they specify a different
+/// host. They take precedence over the settings, so the file can point at the server behind a
+/// pooler.
 fn admin_lines(
     settings: &Settings,
     address: &Address,
@@ -117,7 +119,7 @@ fn admin_lines(
     let mut is_elsewhere = false;
     for line in lines.take_while(|line| admin::group(line).is_none()) {
         let (key, value) = admin::pair(line);
-        // libpq's own message would name a file in memory.
+        // libpq's own message would show the path of the memfd.
         if !line.contains('=') || !key.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_')
         {
             return Err(Failure::new(format!(
@@ -149,8 +151,8 @@ fn columns<const N: usize>(row: &str) -> [&str; N] {
     [(); N].map(|()| columns.next().unwrap_or_default())
 }
 
-/// A query for the sessions of a role, each as one text. Behind a pooler, a session may keep the rotator's
-/// `application_name` for its next client, so only its last query shows whose it is.
+/// A query for a role's sessions, one string each. Behind a pooler, a session may keep the
+/// rotator's `application_name` for its next client, so only its last query identifies its user.
 fn sessions_of(role: &str) -> String {
     format!(
         "SELECT concat_ws(E'\\t', pid, coalesce(extract(epoch FROM backend_start)::bigint::text, ''),

@@ -1,15 +1,16 @@
 //! Redis, through `redis-cli`.
 //!
-//! The number of the run and the name of the secret are in the access list beside the role: as the keys of a
-//! user `keyhole-run-ROLE` that cannot log in. So they are saved with the password, and no FLUSHALL removes
-//! them. Each replica has an access list of its own.
+//! The run number and the secret's name are stored in the ACL, as key patterns of a disabled user
+//! `keyhole-run-ROLE`. They are thus saved with the password, and survive FLUSHALL. Each replica
+//! has its own ACL.
 //!
-//! A replica and a server whose memory is full refuse to write a key, so no key can be the lock. Instead, a
-//! run gives its connection a name, and closes all others of this name before it reads the list. So an older
-//! run can neither change a role after a newer one nor at the same time. After a lost connection, `redis-cli`
-//! opens another one, which is not logged in. So the user `default` must not be allowed to change the list.
+//! A key cannot serve as the lock, because replicas and servers that are out of memory reject
+//! writes. Instead, a run names its connection, and kills all others with that name before it reads
+//! the ACL. An older run can therefore change a role neither after a newer run nor concurrently.
+//! `redis-cli` reconnects without logging in, so the user `default` must not be allowed to change
+//! the ACL.
 //!
-//! Invariant: the server gets only what it keeps of a password.
+//! Invariant: the server is sent only the hash of a password.
 
 use std::ffi::OsString;
 use std::fmt::Write as _;
@@ -35,19 +36,19 @@ static REDIS: ClientProgram = ClientProgram {
 
 const DEFAULT_PORT: u16 = 6379;
 
-/// Begins the name of a user that keeps the number of a run.
+/// The name prefix of the user that stores a role's run number.
 const RECORD: &str = "keyhole-run-";
 
-/// Begins the key of that user which has the name of the secret.
+/// The prefix of that user's key pattern with the secret's name.
 const SECRET_KEY: &str = "~secret:";
 
-/// How many lines of lists of clients are read in one go.
+/// The most `CLIENT LIST` lines to read in one batch.
 const LINES: usize = 5000;
 
 pub(super) struct Redis {
     client: ClientProcess,
     settings: Settings,
-    /// How many clients the server had at the last look, and how long this look took.
+    /// The number of clients in the last sample, and how long that sample took.
     clients: usize,
     round_trip: Duration,
 }
@@ -89,7 +90,7 @@ async fn connect(
     Ok(client)
 }
 
-/// A text as one argument of a command.
+/// Escapes `text` as a single command argument.
 fn quoted(text: &str) -> Zeroizing<String> {
     let mut quoted = Zeroizing::new(String::with_capacity(4 * text.len() + 2));
     quoted.push('"');
@@ -101,7 +102,7 @@ fn quoted(text: &str) -> Zeroizing<String> {
     quoted
 }
 
-/// Finds an error of the server in a line of its answer.
+/// Fails if `line` is an error reply.
 fn refused(line: &str) -> Result<(), Failure> {
     match line.split_once("(error) ") {
         Some((_, error)) => Err(Failure::diagnose("Redis returned an error", error.as_bytes())),
@@ -109,14 +110,14 @@ fn refused(line: &str) -> Result<(), Failure> {
     }
 }
 
-/// As [`ClientProcess::ask`], but an error of the server is an error.
+/// Like [`ClientProcess::ask`], but fails on an error reply.
 async fn ask(client: &mut ClientProcess, commands: &str) -> Result<Vec<String>, Failure> {
     let answer = client.ask(commands).await?;
     answer.iter().try_for_each(|line| refused(line))?;
     Ok(answer)
 }
 
-/// Saves the access list. Otherwise the next start of the server would bring the old passwords back.
+/// Persists the ACL. Otherwise a restart of the server would bring the old passwords back.
 async fn save(client: &mut ClientProcess) -> Result<(), Failure> {
     // With an ACL file, CONFIG REWRITE succeeds and writes no users.
     let answer = client.ask("ACL SAVE").await?.concat();
@@ -136,7 +137,7 @@ async fn save(client: &mut ClientProcess) -> Result<(), Failure> {
     })
 }
 
-/// What the administrator's file says.
+/// The contents of the administrator's file.
 struct AdminLogin {
     login: Login,
     /// Only a URL has these two.
@@ -215,7 +216,7 @@ fn field<'a>(line: &'a str, name: &str) -> Option<&'a str> {
     fields.find(|(key, _)| *key == name).map(|(_, value)| value)
 }
 
-/// The machine of the client in a line of `CLIENT LIST`.
+/// The client's host in a line of `CLIENT LIST`.
 fn origin(line: &str) -> Option<&str> {
     let address = field(line, "addr")?;
     Some(if address.starts_with('/') {
@@ -287,7 +288,7 @@ impl Server for Redis {
         let own = admin.address.filter(|_| settings.is_only_host(address));
         let own = own.map(|own| Address { port: own.port.or(address.port), ..own });
         let mut client = connect(settings, own.as_ref().unwrap_or(address), &admin.login).await?;
-        // PING is the end of each later question.
+        // Every later query needs PING for its end marker.
         refused(&client.ask_line("PING").await?)?;
         let mut server =
             Self { client, settings: settings.clone(), clients: 1, round_trip: Duration::ZERO };
@@ -308,7 +309,7 @@ impl Server for Redis {
     }
 
     async fn lock(&mut self) -> Result<(), Failure> {
-        // A server that cannot save its access list is left as it is.
+        // Change nothing on a server that cannot persist its ACL.
         save(&mut self.client).await?;
         let name = format!("keyhole-changes-{}", self.settings.name);
         let own =
@@ -363,7 +364,7 @@ impl Server for Redis {
             // Such a long list keeps the server busy for milliseconds.
             sleep(Duration::from_millis(20)).await;
         }
-        // Each look waits for the answer to the last one.
+        // Each sample takes one round trip.
         let in_time = usize::try_from(time.as_micros() / self.round_trip.as_micros().max(1))
             .unwrap_or(usize::MAX);
         self.sample_sessions(role, most.min(in_time).clamp(1, 1000)).await
@@ -397,7 +398,7 @@ impl Server for Redis {
         Ok(nodes.collect())
     }
 
-    /// A URL has room for one host only.
+    /// A URL can hold only one host.
     fn value(settings: &Settings, login: &Login) -> String {
         let address = &settings.hosts[0];
         if !address.is_socket() {
@@ -427,7 +428,7 @@ impl Server for Redis {
         if let Some(number) = &settings.dbname {
             refused(&client.ask_line(&format!("SELECT {number}")).await?)?;
         }
-        // A login by a name is a login as this user. The role may lack the right to ask who it is.
+        // A successful AUTH proves the user. The role may not be allowed to run `ACL WHOAMI`.
         Ok(login.user.clone())
     }
 }

@@ -5,7 +5,7 @@ use super::server::{RECREATE_ROLES, Role};
 use super::settings::Settings;
 use crate::contract::{MakeRequest, NONE_FREE, RunNumber};
 
-/// Whether a role may be changed for this secret. `known` has the roles that its versions have had.
+/// Whether a role may be changed for this secret. `known` lists the roles of the secret's versions.
 pub(super) fn is_own(role: &Role, settings: &Settings, known: &[String]) -> bool {
     match &role.secret {
         Some(secret) => *secret == settings.name,
@@ -68,7 +68,7 @@ pub(super) fn refuse_older(run: &RunNumber, roles: &[Role]) -> Result<(), Failur
     }
 }
 
-/// The role for the next password. `roles` has those of all servers.
+/// Chooses the role for the next password. `roles` contains the roles of all servers.
 pub(super) fn choose<'a>(
     ask: &MakeRequest,
     settings: &'a Settings,

@@ -1,4 +1,4 @@
-//! What the built-in sources need of a database server, and the connections to all servers of a section.
+//! The interface to a database server, and the connections to all servers of a section.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -20,11 +20,10 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) const RECREATE_ROLES: &str = "if the database was recreated, repeat 'keyhole rotator add' and run its SQL, or \
     repeat 'keyhole docker compose up'";
 
-/// A user of the server that takes turns with others.
+/// One of the database users between which rotation alternates.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Role {
     pub(super) name: String,
-    /// Whether it can log in.
     pub(super) is_living: bool,
     /// The newest run that has changed it.
     pub(super) run: Option<RunNumber>,
@@ -32,7 +31,7 @@ pub(super) struct Role {
     pub(super) secret: Option<String>,
 }
 
-/// What becomes of a role's login.
+/// A change to a role's login.
 #[derive(Clone, Copy)]
 pub(super) enum LoginChange<'a> {
     To(&'a Password),
@@ -41,7 +40,7 @@ pub(super) enum LoginChange<'a> {
     Keep,
 }
 
-/// What a person can do about the password of the applications' former role.
+/// How an operator can retire the password of the applications' former role.
 pub(super) enum OldLogin {
     /// This SQL revokes it, and locks no administrator out.
     RevokedBy(String),
@@ -64,27 +63,26 @@ impl OldLogin {
 /// The [`Session::program`] of the rotator's own logins.
 pub(super) const OWN_PROGRAM: &str = "keyhole rotator";
 
-/// A session that a role has now.
+/// An open session of a role.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Session {
-    /// No other session of this server has the same id.
+    /// Unique on its server.
     pub(super) id: String,
     pub(super) from: String,
     pub(super) program: String,
-    /// When it began, in seconds since 1970, if the server knows it.
+    /// The start in Unix seconds, if known.
     pub(super) since: Option<u64>,
 }
 
-/// What a server says about itself.
+/// What a server reports about itself.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct ServerFacts {
     /// The user of this connection.
     pub(super) administrator: String,
-    /// Whether it copies the data of another server.
     pub(super) is_replica: bool,
     /// The addresses from which replicas are connected.
     pub(super) replicas: Vec<String>,
-    /// Whether the applications' address is another one than the server's own.
+    /// Whether applications connect to a different address than the server's own.
     pub(super) may_have_pooler: bool,
 }
 
@@ -96,13 +94,13 @@ pub(super) struct ClusterNode {
     pub(super) is_self: bool,
 }
 
-/// A connection of an administrator.
+/// An administrator's connection to a database server.
 pub(super) trait Server: Sized {
     const DEFAULT_PORT: u16;
     /// Whether a replica gets the users of its primary.
     const USERS_REPLICATE: bool;
 
-    /// Refuses settings that this kind of server cannot follow, and adds those that its login implies.
+    /// Rejects unsupported settings, and adds those that the administrator's login implies.
     fn prepare(_settings: &mut Settings) -> Result<(), Failure> {
         Ok(())
     }
@@ -115,7 +113,7 @@ pub(super) trait Server: Sized {
     /// Begins a change. Until the connection ends, no other run can change a role.
     async fn lock(&mut self) -> Result<(), Failure>;
 
-    /// The roles of the settings that exist.
+    /// The configured roles that exist on the server.
     async fn roles(&mut self) -> Result<Vec<Role>, Failure>;
 
     /// Changes a role's login, and marks it with the secret and the run.
@@ -126,16 +124,16 @@ pub(super) trait Server: Sized {
         login: LoginChange<'_>,
     ) -> Result<(), Failure>;
 
-    /// Makes the changes last, and lets other runs change roles again.
+    /// Makes the changes durable, and releases the lock.
     async fn finish(&mut self) -> Result<(), Failure>;
 
     async fn sessions(&mut self, role: &str) -> Result<Vec<Session>, Failure>;
 
-    /// Looks for sessions again and again, for about `time` at most. A session may be returned twice.
+    /// Samples sessions for roughly `time` at most. A session may be returned twice.
     ///
-    /// A program can log in, ask something and be gone after 2 ms. With looks from this process, up to half of
-    /// these logins were missed, and with a look every 10 ms three quarters. So the server or its client
-    /// makes the looks, about one each millisecond.
+    /// A program can log in, run a query and disconnect within 2 ms. Polling from this process
+    /// misses up to half of such logins, and polling every 10 ms three quarters. So the server or
+    /// its client does the sampling, about once per millisecond.
     async fn watch(&mut self, role: &str, time: Duration) -> Result<Vec<Session>, Failure>;
 
     /// How often a role has logged in so far, if the server counts that.
@@ -143,10 +141,10 @@ pub(super) trait Server: Sized {
         Ok(None)
     }
 
-    /// Closes all sessions of a role. A session that has just ended is no error.
+    /// Closes all sessions of a role, and ignores those that have just closed.
     async fn close(&mut self, role: &str) -> Result<(), Failure>;
 
-    /// From where a role may log in, if the server limits that and tells it.
+    /// The hosts from which a role may log in, if the server restricts and reports them.
     async fn allowed_hosts(&mut self, _role: &str) -> Option<String> {
         None
     }
@@ -172,24 +170,22 @@ pub(super) trait Server: Sized {
     ) -> Result<String, Failure>;
 }
 
-/// A server that has answered.
 pub(super) struct ConnectedServer<S> {
     pub(super) address: Address,
     pub(super) server: S,
     pub(super) facts: ServerFacts,
 }
 
-/// A server that has not answered.
 pub(super) struct MissingServer {
     pub(super) failure: Failure,
     pub(super) reach: Reachability,
 }
 
-/// What became of a plain connection to a server.
+/// The outcome of a plain socket connection to a server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Reachability {
     Accepted,
-    /// Its machine says that it does not run, so nobody can log in there.
+    /// The connection was refused, so nobody can log in there.
     Down,
     NotKnown,
 }
@@ -214,7 +210,7 @@ pub(super) async fn probe<S: Server>(address: &Address) -> Reachability {
     }
 }
 
-/// All servers of a section. At least one has answered.
+/// All servers of a section. At least one is connected.
 pub(super) struct Servers<S> {
     pub(super) reached: Vec<ConnectedServer<S>>,
     pub(super) missed: Vec<MissingServer>,
@@ -246,7 +242,7 @@ impl<S: Server> Servers<S> {
         Ok(servers)
     }
 
-    /// Why each server that has not answered is missing.
+    /// The error of each failed connection.
     pub(super) fn failures(&self) -> Vec<String> {
         self.missed.iter().map(|missed| missed.failure.to_string()).collect()
     }
@@ -287,8 +283,8 @@ impl<S: Server> Servers<S> {
         )))
     }
 
-    /// The addresses of the replicas, if they are more than the settings name. A server does not know at
-    /// which address clients reach its replicas, so only the numbers can be compared.
+    /// The replicas' addresses, if there are more replicas than the settings list. A server does
+    /// not know at which address clients reach its replicas, so only the counts can be compared.
     pub(super) fn unnamed_replicas(&self) -> Option<String> {
         let all: Vec<&str> =
             self.reached.iter().flat_map(|it| &it.facts.replicas).map(String::as_str).collect();

@@ -1,4 +1,4 @@
-//! The settings that the built-in sources know.
+//! The settings of the built-in database sources.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -21,16 +21,16 @@ pub(super) enum Format {
     Json,
 }
 
-/// How much TLS a connection needs, in the words of libpq.
+/// The required level of TLS, as in libpq.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(super) enum SslMode {
     Disable,
-    /// Encrypted, to whoever answers.
+    /// Encrypt, but do not authenticate the server.
     Require,
-    /// To a server whose certificate is of a trusted CA.
+    /// Verify the server's certificate chain.
     VerifyCa,
-    /// To a server whose certificate is of a trusted CA, and has its name.
+    /// Verify the chain and the host name.
     VerifyFull,
 }
 
@@ -108,23 +108,24 @@ impl fmt::Display for Address {
 pub(super) struct Settings {
     /// The name of the secret.
     pub(super) name: String,
-    /// One entry of `hosts`, or several with commas.
+    /// `hosts` as a comma-separated string.
     host: Option<String>,
     /// Where the applications reach the servers. After [`Settings::read`], there is at least one.
     #[serde(default)]
     pub(super) hosts: Vec<Address>,
-    /// Where the rotator reaches these servers, if not at `hosts`. Several have commas between them.
+    /// The comma-separated addresses at which the rotator reaches these servers, if they differ
+    /// from `hosts`.
     rotator_host: Option<String>,
     /// From `rotator_host`, or else the same as `hosts`.
     #[serde(skip)]
     own_hosts: Vec<Address>,
-    /// More servers, which the applications' file does not name.
+    /// Further servers, which are left out of the secret's value.
     #[serde(default)]
     replicas: Vec<Address>,
-    /// Of each address that has none.
+    /// The default for addresses without a port.
     port: Option<u16>,
     pub(super) dbname: Option<String>,
-    /// The users that take turns.
+    /// The users between which rotation alternates.
     pub(super) roles: Vec<String>,
     /// The user that the applications had before. It is watched, and never changed.
     pub(super) old_role: Option<String>,
@@ -133,11 +134,11 @@ pub(super) struct Settings {
     #[serde(default)]
     pub(super) format: Format,
     pub(super) sslmode: Option<SslMode>,
-    /// Paths that the rotator and the applications both have.
+    /// These paths must be valid for both the rotator and the applications.
     pub(super) sslrootcert: Option<String>,
     pub(super) sslcert: Option<String>,
     pub(super) sslkey: Option<String>,
-    /// Is added to the query of a URL.
+    /// Appended to the query of a URL.
     pub(super) query: Option<String>,
     /// Whether the rotator's machine may log in with the roles.
     #[serde(default = "yes")]
@@ -158,7 +159,7 @@ pub(super) fn is_plain(text: &str, extra: &[u8]) -> bool {
 }
 
 impl Settings {
-    /// Checks the settings, so that their texts need no quotes in SQL and in files.
+    /// Parses and validates the settings. Valid strings need no quoting in SQL or option files.
     pub(super) fn read(settings: contract::Settings) -> Result<Self, Failure> {
         let wrong =
             |why: &dyn fmt::Display| Failure::new(format!("wrong settings in rotator.toml: {why}"));
@@ -236,7 +237,8 @@ impl Settings {
         self.own_hosts.iter().chain(&self.replicas)
     }
 
-    /// Whether the administrator's file may name another address for this server. It can name only one.
+    /// Whether `address` is the only host. Only then may the administrator's file override it,
+    /// since the file holds one address.
     pub(super) fn is_only_host(&self, address: &Address) -> bool {
         self.own_hosts == std::slice::from_ref(address)
     }
@@ -263,7 +265,7 @@ impl Settings {
         files.into_iter().filter_map(|(key, path)| Some((key, path.as_deref()?)))
     }
 
-    /// A file of the server's own client has no query.
+    /// An option file cannot hold a URL query.
     pub(super) fn refuse_query_in_file(&self) -> Result<(), Failure> {
         if self.query.is_some() && self.format == Format::File {
             return Err(Failure::new(
@@ -282,7 +284,7 @@ impl Settings {
         Ok(())
     }
 
-    /// A mistake elsewhere must not end a user that belongs to somebody else.
+    /// Keeps a mistake elsewhere from revoking an unrelated user.
     pub(super) fn check_role(&self, role: &str) -> Result<(), Failure> {
         if self.roles.iter().any(|known| known == role) {
             return Ok(());

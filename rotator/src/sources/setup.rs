@@ -1,6 +1,6 @@
 //! What a database needs before its first rotation: the administrator's SQL, and the rotator's own login.
 //!
-//! Invariant: the SQL has only what the server keeps of the password, and can be run again.
+//! Invariant: the SQL contains only a hash of the password, and is idempotent.
 
 mod mysql;
 mod postgres;
@@ -16,7 +16,6 @@ use crate::contract;
 /// The servers for which Keyhole writes the SQL.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Dialect {
-    /// PostgreSQL.
     Postgres,
     /// MySQL and MariaDB.
     Mysql,
@@ -47,14 +46,15 @@ impl Dialect {
     }
 }
 
-/// What the SQL does with the logins that the server has.
+/// How the SQL treats existing logins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SetupMode {
-    /// It revokes the old role's password, unless somebody may need it.
+    /// Revoke the old role's password, unless somebody may need it.
     RevokeLogin,
-    /// It leaves the old role as it is.
+    /// Leave the old role unchanged.
     KeepLogin,
-    /// Nobody reads it first, so it changes no existing login. MySQL may have no old role.
+    /// Change no existing login, because nobody reviews the SQL. On MySQL, the old role may be
+    /// missing.
     Unattended,
 }
 
@@ -74,7 +74,7 @@ pub fn roles_like(like: &str) -> [String; 2] {
 }
 
 impl Setup {
-    /// Plans roles with the rights of `like`, and a new password for the rotator.
+    /// Plans roles with the privileges of `like`, and generates a password for the rotator.
     pub fn new(
         dialect: Dialect,
         mode: SetupMode,

@@ -21,10 +21,10 @@ use crate::contract::{
     UsedRequest,
 };
 
-/// After this time without a session, all logins that had begun before the end are over.
+/// After this long without a session, no login that started before the revocation is still in
+/// flight.
 const QUIET_DELAY: Duration = Duration::from_millis(250);
-/// The longest time for which a server looks for sessions in one go. Its answer must come before the
-/// connection is given up.
+/// The longest single sampling query. It must return before the client's timeout.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 /// How long closed sessions may need to disappear.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -62,7 +62,7 @@ pub(super) async fn make<S: Server>(ask: MakeRequest) -> Result<NewCredential, F
     let known = [ask.known.as_slice(), &ask.keep].concat();
     roles.iter().try_for_each(|role| roles::require_own(role, &settings, &known))?;
     let role = roles::choose(&ask, &settings, &roles)?;
-    // A session from an earlier turn may be the attacker's.
+    // A session opened with an earlier password may be the attacker's.
     let others: Vec<&String> = settings
         .roles
         .iter()
@@ -112,7 +112,7 @@ pub(super) async fn test<S: Server>(ask: TestRequest) -> Result<EmptyAnswer, Fai
             Err((failure, Reachability::Accepted)) => {
                 return Err(explain::<S>(&settings, &ask.id, failure).await);
             }
-            // A server that is away gets the password later.
+            // An unreachable server gets the password later.
             Err(_) if has_worked => {}
             Err((failure, _)) => return Err(failure),
         }
@@ -120,7 +120,7 @@ pub(super) async fn test<S: Server>(ask: TestRequest) -> Result<EmptyAnswer, Fai
     Ok(EmptyAnswer {})
 }
 
-/// Logs in at one server, which may be a replica that is a little behind.
+/// Logs in to one server, with retries in case it is a lagging replica.
 async fn log_in<S: Server>(
     settings: &Settings,
     address: &Address,
@@ -145,7 +145,7 @@ async fn log_in<S: Server>(
     }
 }
 
-/// Adds to a refused login that the role may be meant for other machines only.
+/// Adds a hint to a rejected login if the role may be restricted to other hosts.
 async fn explain<S: Server>(settings: &Settings, role: &str, failure: Failure) -> Failure {
     let hosts = match Servers::<S>::connect(settings)
         .await
@@ -259,7 +259,7 @@ pub(super) async fn end<S: Server>(ask: EndRequest) -> Result<EndAnswer, Failure
     Ok(ended)
 }
 
-/// Until a replica has the end, the password could open a new session there.
+/// Until the revocation has replicated, the password could still open a session on a replica.
 async fn wait_for_replicas<S: Server>(
     servers: &mut Servers<S>,
     name: &str,
@@ -296,7 +296,8 @@ async fn close_everywhere<S: Server>(servers: &mut Servers<S>, role: &str) -> Re
     closed.into_iter().sum()
 }
 
-/// Closes sessions until none is left, because a login may have begun before the credential ended.
+/// Closes sessions until none is left, because a login may have been in flight during the
+/// revocation.
 async fn close_all(server: &mut impl Server, role: &str) -> Result<u64, Failure> {
     let mut closed = BTreeSet::new();
     let begun = Instant::now();
@@ -371,12 +372,12 @@ pub(super) async fn adopt<S: Server>(ask: AdoptRequest) -> Result<EmptyAnswer, F
     Ok(EmptyAnswer {})
 }
 
-/// All sessions that were seen, by their ids, and when each was new.
+/// The observed sessions by id, each with the time when it first appeared.
 #[derive(Default)]
 struct SeenSessions(BTreeMap<String, (Session, Option<u64>)>);
 
 impl SeenSessions {
-    /// `now` is `None` for sessions that are older than the first look.
+    /// `now` is `None` for sessions that predate the watch.
     fn note(&mut self, session: Session, now: Option<u64>) {
         let program = session.program.clone();
         let (known, _) = self.0.entry(session.id.clone()).or_insert((session, now));

@@ -1,4 +1,4 @@
-//! The administrator's SQL for MySQL and MariaDB. One script serves both, and finds out which it is.
+//! The administrator's SQL for MySQL and MariaDB. One script serves both, and detects the server.
 //!
 //! These servers have no `CREATE USER … LIKE`. So the script collects statements, and a procedure runs them.
 
@@ -127,7 +127,7 @@ fn refuse_missing(like: &str) -> String {
     )
 }
 
-/// The rights that the official images give to their user. In a grant, `_` is a wildcard.
+/// The privileges that the official images grant to their user. In a grant, `_` is a wildcard.
 fn grant_database(dbname: &str) -> String {
     let pattern = dbname.replace('_', r"\\_");
     format!(

@@ -4,7 +4,7 @@ use super::{Setup, SetupMode, roles_like};
 use crate::sources::failure::Failure;
 use crate::sources::postgres::has_local_login;
 
-/// Without a person who reads the SQL, it must not touch roles that somebody else uses.
+/// Unattended SQL must not touch roles that somebody else uses.
 fn refuse_foreign_roles(secret: &str) -> String {
     let comment = "coalesce(shobj_description(to_regrole(quote_ident(turn)), 'pg_authid'), '')";
     let owner = format!("substring({comment} FROM 'keyhole secret ([^ ]+)')");
