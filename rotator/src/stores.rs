@@ -1,4 +1,4 @@
-//! Takes secrets from an external store, which stays the truth about them.
+//! Syncs secrets from an external store, which remains the source of truth.
 //!
 //! A store has *items*, an item has *fields*, and each field becomes one secret.
 

@@ -1,4 +1,4 @@
-//! The stores that come with Keyhole, and what they share.
+//! The built-in sources for external stores, and their shared paging.
 
 mod aws;
 mod http;
@@ -20,12 +20,11 @@ use super::Failure;
 use crate::source::end_of;
 use crate::stores::fetch::{FetchRequest, FetchedItem, FetchedPage, FieldValue};
 
-/// The names of these sources.
 pub(super) const NAMES: [&str; 4] = ["vault", "aws", "kubernetes", "sops"];
 
 /// A page ends after this time, well before the source would be killed.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(15);
-/// An answer has at most 4 MiB, and Base64 needs a third more.
+/// An answer is limited to 4 MiB, and Base64 adds a third.
 const MAX_PAGE_BYTES: usize = 5 << 19;
 /// The most that is read from a program or a server at once.
 const MAX_INPUT_BYTES: usize = 256 << 20;
@@ -48,14 +47,14 @@ pub(super) async fn fetch(name: &str, ask: &FetchRequest) -> Result<FetchedPage,
         Ok(()) => return Ok(page),
         Err(Stop::Throttled(seconds)) => page.wait = Some(seconds),
         Err(Stop::Failed(failure)) if last.is_none() => return Err(failure),
-        // What has come is kept, and the next page meets the failure again.
+        // Keep the items so far. The next page will hit the failure again.
         Err(Stop::Full | Stop::Failed(_)) => {}
     }
     page.next = last;
     Ok(page)
 }
 
-/// Why a source has not reached its last item.
+/// Why a page stops before the store's last item.
 enum Stop {
     Full,
     /// With the seconds to wait.
@@ -69,7 +68,7 @@ impl From<Failure> for Stop {
     }
 }
 
-/// Takes items in the order of their names, so that the last name is the cursor.
+/// Collects a page. Items must be added in name order, because the last name is the cursor.
 struct PageBuilder<'a> {
     ask: &'a FetchRequest,
     began: Instant,
@@ -132,7 +131,8 @@ impl<'a> PageBuilder<'a> {
     }
 }
 
-/// A text is itself, `null` is empty, and everything else stays JSON. Numbers keep their digits.
+/// Unquotes a string, maps `null` to empty, and keeps everything else as compact JSON. Numbers keep
+/// their exact digits.
 fn field_value(json: &RawValue) -> FieldValue {
     let written = json.get();
     if let Ok(text) = serde_json::from_str::<Option<String>>(written) {
@@ -152,11 +152,11 @@ fn field_values(fields: &JsonFields) -> BTreeMap<String, FieldValue> {
     fields.iter().map(|(name, json)| (name.clone(), field_value(json))).collect()
 }
 
-/// Runs a product's own command, and reads its JSON.
+/// Runs a store's CLI, and parses its output.
 async fn json_of<T: DeserializeOwned>(command: &mut Command, input: &[u8]) -> Result<T, Failure> {
     let output = output_of(command, input).await?;
     let program = command.as_std().get_program().display();
-    // The library's error could quote a value.
+    // serde's message may quote a value.
     serde_json::from_slice(&output).map_err(|_| {
         Failure::new(format!("{program} does not print the JSON that is expected; upgrade it"))
     })
@@ -176,7 +176,7 @@ async fn output_of(command: &mut Command, input: &[u8]) -> Result<Vec<u8>, Failu
     let mut output = Vec::new();
     let write = async move { stdin.write_all(input).await };
     let read = async { stdout.take(MAX_INPUT_BYTES as u64).read_to_end(&mut output).await };
-    // A program that fails does not read its input, and says more than the broken pipe.
+    // A failing program may not read its input. Its own error is more useful than the broken pipe.
     let (_, read, errors) = tokio::join!(write, read, end_of(stderr));
     if read.map_err(failed)? == MAX_INPUT_BYTES {
         return Err(Failure::new(format!(

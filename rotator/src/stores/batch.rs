@@ -8,7 +8,7 @@ use super::walk::NamedItem;
 /// A manager accepts requests of 8 MiB.
 pub(super) const MAX_BATCH_BYTES: usize = 7 << 20;
 
-/// What an operator has to know if one change took several commands.
+/// The warning for a change that needed several commands.
 pub const SPLIT_WARNING: &str =
     "the changes do not fit into one command, so tasks can briefly get new and old values together";
 
@@ -38,12 +38,12 @@ impl Batches {
         Self((0..items.len()).map(|index| index..index + 1).collect())
     }
 
-    /// The next batch.
     pub fn pop(&mut self) -> Option<Range<usize>> {
         self.0.pop_front()
     }
 
-    /// Tries a refused batch of several items again in halves. Only the managers know how large its results are.
+    /// Retries a rejected batch in two halves. Only the managers know how large its rendered
+    /// templates are.
     pub fn split(&mut self, refused: Range<usize>) {
         let middle = refused.start.midpoint(refused.end);
         self.0.push_front(middle..refused.end);

@@ -12,33 +12,32 @@ use zeroize::Zeroizing;
 use self::value::{Doubt, WrittenValue};
 use super::fetch::FieldValue;
 
-/// The largest file, and the most that its references may add.
+/// The limit for the file's size, and separately for the bytes that its references add.
 pub const MAX_FILE_BYTES: usize = 4 << 20;
 
 const BLANKS: [char; 2] = [' ', '\t'];
 
-/// One variable of a file.
 #[derive(Debug, PartialEq, Eq)]
 pub struct EnvVariable {
-    /// The line in which it begins.
+    /// The line on which the assignment starts.
     pub line: usize,
     pub name: String,
-    /// Its value, which may be empty.
+    /// May be empty.
     pub value: FieldValue,
-    /// What in the value other programs read differently. It follows the word "has".
+    /// What other parsers read differently in this value, phrased to follow the word "has".
     pub doubt: Option<&'static str>,
 }
 
 /// How values are read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EnvDialect {
-    /// References to earlier lines are expanded. What readers differ on is refused, unless it is in single quotes.
+    /// Expands references to earlier lines. Rejects syntax on which parsers disagree, unless it is
+    /// in single quotes.
     Common,
-    /// References, and what readers differ on, stay as they are written.
+    /// Keeps references and ambiguous syntax verbatim.
     Literal,
 }
 
-/// Why a file is refused.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("line {line}: {why}")]
 pub struct EnvFileError {
@@ -46,7 +45,7 @@ pub struct EnvFileError {
     why: String,
 }
 
-/// The variables of a file, in its order.
+/// Returns the variables in file order.
 pub fn parse(bytes: &[u8], dialect: EnvDialect) -> Result<Vec<EnvVariable>, EnvFileError> {
     let text = Zeroizing::new(as_text(bytes)?.replace("\r\n", "\n"));
     let mut rest = strip_bom_str(&text);
@@ -64,7 +63,7 @@ pub fn parse(bytes: &[u8], dialect: EnvDialect) -> Result<Vec<EnvVariable>, EnvF
     Ok(variables.all)
 }
 
-/// The variables of the lines so far.
+/// The variables parsed so far.
 #[derive(Default)]
 struct Variables<'a> {
     all: Vec<EnvVariable>,
@@ -107,7 +106,7 @@ impl<'a> Variables<'a> {
     ) -> Result<(FieldValue, Option<&'static str>), String> {
         let pieces = written.pieces();
         let mut doubt = match (written.doubt(), dialect) {
-            // The line before may have lost its quotes, and then the name is a piece of a value. So errors omit it.
+            // Omit the name: if the previous line lost its quotes, the name is part of a value.
             (Some(Doubt::Ambiguous(what)), EnvDialect::Common) => {
                 return Err(format!(
                     "the value has {what}, which programs read in different ways; put it in single quotes, or take each value as it is written with --literal"
@@ -162,14 +161,14 @@ fn as_text(bytes: &[u8]) -> Result<&str, EnvFileError> {
     }
 }
 
-/// Takes the rest of the present line from `rest`.
+/// Consumes the current line of `rest`.
 fn take_line<'a>(rest: &mut &'a str) -> &'a str {
     let (line, after) = rest.split_once('\n').unwrap_or((rest, ""));
     *rest = after;
     line
 }
 
-/// Takes one assignment, comment or empty line from `rest`.
+/// Consumes one assignment, comment or blank line of `rest`.
 fn assignment<'a>(rest: &mut &'a str) -> Result<Option<(&'a str, WrittenValue<'a>)>, String> {
     let start = rest.trim_start_matches(BLANKS);
     let first = take_line(rest).trim_start_matches(BLANKS);

@@ -1,4 +1,5 @@
-//! The one verb of a store. The rules of [`contract`](crate::contract) hold for it.
+//! `fetch`, the only verb of an external store. The rules of the [`contract`](crate::contract)
+//! apply.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -14,12 +15,11 @@ use crate::contract::{Settings, SourceAnswer, SourceRequest, Verb};
 /// Asks for the next items of a store.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct FetchRequest {
-    /// The settings of the section.
     pub settings: Settings,
-    /// The stamps that the cluster has, by the names of their items.
+    /// The stamps that the cluster has stored, by item name.
     #[serde(default)]
     pub known: BTreeMap<String, String>,
-    /// The `next` of the answer before. `None` asks for the first items.
+    /// The previous page's `next`, or `None` for the first page.
     #[serde(default)]
     pub after: Option<String>,
 }
@@ -29,18 +29,18 @@ impl SourceRequest for FetchRequest {
     type Answer = FetchedPage;
 }
 
-/// Some items of a store.
+/// One page of a store's items.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct FetchedPage {
-    /// Also the known ones, because what no page has counts as gone.
+    /// Includes unchanged items, because an item that is on no page counts as deleted.
     pub items: Vec<FetchedItem>,
-    /// Where to go on. Without it and without `wait`, this is the last page.
+    /// The cursor for the next page. The last page has neither `next` nor `wait`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next: Option<String>,
-    /// The store wants a pause of so many seconds before the next question.
+    /// The seconds to wait before the next request.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub wait: Option<u64>,
-    /// What an operator should know about the store as a whole. `keyhole status` shows it.
+    /// Warnings about the store as a whole, shown by `keyhole status`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
 }
@@ -63,16 +63,16 @@ impl SourceAnswer for FetchedPage {
 pub struct FetchedItem {
     /// Its name below the section's path.
     pub name: String,
-    /// A text that changes with the content. It is stored in the cluster, so it must not allow to check a guess.
+    /// Changes with the content, like an ETag. The cluster stores it, so it must be useless for
+    /// checking a guessed value.
     #[serde(default)]
     pub stamp: String,
-    /// Its values. An item with only one has the field `""`. A known item needs none.
+    /// A single value has the field name `""`. An unchanged item may omit its fields.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fields: Option<BTreeMap<String, FieldValue>>,
     /// Why it cannot be read.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
-    /// What an operator should know about it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
 }
@@ -92,12 +92,10 @@ impl FetchedItem {
 pub struct FieldValue(Zeroizing<Vec<u8>>);
 
 impl FieldValue {
-    /// Takes over the bytes.
     pub fn new(bytes: impl Into<Vec<u8>>) -> Self {
         Self(Zeroizing::new(bytes.into()))
     }
 
-    /// The secret itself.
     pub fn as_slice(&self) -> &[u8] {
         &self.0
     }
@@ -118,7 +116,7 @@ impl Serialize for FieldValue {
 impl<'de> Deserialize<'de> for FieldValue {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
         let mut text = Zeroizing::new(String::deserialize(from)?);
-        // The program `base64` breaks its lines.
+        // `base64` wraps its output.
         text.retain(|letter| !letter.is_ascii_whitespace());
         STANDARD.decode(&*text).map(Self::new).map_err(|_| D::Error::custom("not Base64"))
     }

@@ -1,4 +1,4 @@
-//! Keeps the secrets of a section as its store has them.
+//! Keeps a section's secrets in sync with its external store.
 
 use std::time::{Duration, SystemTime};
 
@@ -9,13 +9,13 @@ use super::run::{RunPurpose, StoreManagers, StoreRun};
 use crate::config::StoreSection;
 use crate::source::SourcePaths;
 
-/// The pause after the first failure, unless `every` is shorter.
+/// The delay after the first failure, unless `every` is shorter.
 const FIRST_FAILURE_DELAY: Duration = Duration::from_secs(10);
 const MAX_FAILURE_DELAY: Duration = Duration::from_secs(10 * 60);
-/// The pause after another rotator was faster.
+/// The delay after losing a race with another rotator.
 const OVERTAKEN_DELAY: Duration = Duration::from_secs(1);
 
-/// The pause after so many failures in a row.
+/// Exponential backoff after consecutive `failures`.
 fn failure_delay(every: Duration, failures: u32) -> Duration {
     let factor = 2_u32.saturating_pow(failures.saturating_sub(1));
     every.min(FIRST_FAILURE_DELAY).saturating_mul(factor).min(MAX_FAILURE_DELAY)
@@ -26,7 +26,7 @@ fn nanos_in(time: Duration) -> u64 {
     u64::try_from(now.saturating_add(time).as_nanos()).unwrap_or(u64::MAX)
 }
 
-/// Follows the store until the caller drops the future. `report` always says how that goes.
+/// Syncs until the future is dropped, and publishes the status to `report`.
 pub async fn follow(
     managers: &impl StoreManagers,
     sources: &SourcePaths,

@@ -1,7 +1,7 @@
-//! One run through a store: fetches its changed items, and writes them together.
+//! One sync run: fetches a store's changed items, and writes them together.
 //!
-//! Invariant: what the managers have is read before the store is asked, and each write names it. So a run that has
-//! slept cannot put an older value over a newer one.
+//! Invariant: the managers' state is read before the store is, and each write is conditional on
+//! that state. A stalled run therefore cannot overwrite a newer value.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,12 +15,12 @@ use crate::config::StoreSection;
 use crate::source::SourcePaths;
 use crate::work::ManagerError;
 
-/// A check that a running rotator overtakes begins again, up to this many times.
+/// How often a check is attempted if it loses races with a running rotator.
 const CHECK_ATTEMPTS: usize = 3;
-/// A report names so many problems, and counts the others.
+/// A report lists this many problems, and counts the rest.
 const NAMED_PROBLEMS: usize = 3;
 
-/// The managers, for a section that follows a store.
+/// The managers' API for syncing from an external store.
 pub trait StoreManagers: Sync {
     /// The items from which the cluster has secrets.
     fn known_items(
@@ -29,7 +29,8 @@ pub trait StoreManagers: Sync {
     ) -> impl Future<Output = Result<Vec<v1::KnownItem>, ManagerError>> + Send;
     /// Whether one command can have several items.
     fn can_batch(&self) -> impl Future<Output = Result<bool, ManagerError>> + Send;
-    /// Sends each write with its item's values, in one command. Returns `None` if another run was faster.
+    /// Sends the writes and their items' values in one command. Returns `None` if another run won
+    /// the race.
     fn write_items(
         &self,
         writes: &[Write],
@@ -40,24 +41,23 @@ pub trait StoreManagers: Sync {
 /// What a run does with the items.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RunPurpose {
-    /// Writes those that have changed.
+    /// Writes the changed items.
     Follow,
-    /// Reads all of them, and only asks whether they could be written.
+    /// Reads all items, and writes them as a dry run.
     Check,
-    /// Writes all of them, also over secrets that somebody else has made.
+    /// Writes all items, and takes over existing secrets.
     Adopt,
 }
 
-/// One run through a store.
+/// The state of one sync run.
 #[derive(Debug, Default)]
 pub struct StoreRun {
-    /// What it has found.
     pub walk: StoreWalk,
-    /// The secrets that have got a new version.
+    /// The secrets that got a new version.
     pub changed: Vec<v1::SecretChanged>,
-    /// How many secrets the fetched items give.
+    /// The number of secrets in the fetched items.
     pub secrets: usize,
-    /// The ids of the templates that have refused an item.
+    /// The ids of the templates that rejected an item.
     pub blocking_templates: BTreeSet<String>,
     /// The items that the cluster had when the run began.
     expected: Option<BTreeSet<String>>,
@@ -68,12 +68,12 @@ pub struct StoreRun {
     /// How many commands have replaced values.
     commands: usize,
     pub(super) was_overtaken: bool,
-    /// If it is not empty, all other items are left alone.
+    /// Restricts the run to these items, unless it is empty.
     only: Vec<String>,
 }
 
 impl StoreRun {
-    /// A whole run, for a command that a person waits for.
+    /// Performs a complete run for an interactive command.
     pub async fn once(
         managers: &impl StoreManagers,
         sources: &SourcePaths,
@@ -148,7 +148,7 @@ impl StoreRun {
         Ok(())
     }
 
-    /// The stamps of the known items, for the source. An item that has to be fetched in any case has an empty one.
+    /// The stamps to send to the source. An empty stamp forces the item to be fetched.
     fn stamps(
         &mut self,
         known: &[v1::KnownItem],
@@ -201,7 +201,7 @@ impl StoreRun {
     }
 
     fn note_written(&mut self, reply: v1::FollowStoreReply, split_warning: &str) {
-        // No task has a new secret yet.
+        // A newly created secret does not count, because no task uses it yet.
         if reply.changed.iter().any(|secret| secret.version > 1) {
             self.commands += 1;
             if self.commands == 2 {
@@ -216,7 +216,7 @@ impl StoreRun {
         }
     }
 
-    /// The cursor is behind items that the managers may lack.
+    /// Resets the run, because the cursor has passed items that may not have been written.
     fn begin_again(&mut self, error: &ManagerError) -> String {
         *self = Self::default();
         error.to_string()

@@ -1,6 +1,7 @@
-//! Goes through a store page by page, and gives each field the name of its secret.
+//! Pages through a store, and maps each field to a secret name.
 //!
-//! Invariant: an item comes whole or not at all, and a bad item does not stop the others.
+//! Invariant: an item is accepted completely or not at all, and a bad item does not block the
+//! others.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -11,13 +12,13 @@ use super::fetch::{FetchRequest, FetchedItem, FetchedPage, FieldValue};
 use crate::config::StoreSection;
 use crate::source::{self, SourcePaths};
 
-/// A store that asks for a longer pause has probably sent a time of day.
+/// A store that asks for a longer delay has probably sent a timestamp.
 const MAX_WAIT_DELAY: Duration = Duration::from_secs(24 * 60 * 60);
-/// A command gives up if a store has asked it to wait so often without giving anything.
+/// An interactive command gives up after this many throttled pages without progress.
 const MAX_IDLE_PAGES: u32 = 10;
 /// All values of an item travel in one request to a manager.
 const MAX_ITEM_BYTES: usize = 2 << 20;
-/// Of a store's names and messages, only so many characters are shown.
+/// Names and messages from a store are truncated to this length.
 const MAX_SHOWN_CHARS: usize = 300;
 
 /// An item whose fields can become secrets.
@@ -31,30 +32,30 @@ pub struct NamedItem {
     pub secrets: Vec<(SecretName, FieldValue)>,
 }
 
-/// One way through a store, from its first item to its last.
+/// One traversal of a store, from its first item to its last.
 #[derive(Debug, Default)]
 pub struct StoreWalk {
     after: Option<String>,
     /// The item that each name belongs to.
     owners: BTreeMap<SecretName, String>,
-    /// The pages in a row that have not moved the cursor.
+    /// The number of consecutive pages that did not advance the cursor.
     pub(super) idle_pages: u32,
     /// The names of all items so far.
     pub(super) found: BTreeSet<String>,
-    /// The pause that the store wants before the next page.
+    /// The delay that the store requested before the next page.
     pub(super) wait: Duration,
-    /// Whether the last page has come.
     pub is_done: bool,
-    /// Why items were left out.
+    /// Why items were skipped.
     pub problems: Vec<String>,
-    /// What an operator should know about the others.
+    /// Warnings that did not cause an item to be skipped.
     pub warnings: Vec<String>,
     /// The warnings that are about the store as a whole.
     pub(super) store_warnings: BTreeSet<String>,
 }
 
 impl StoreWalk {
-    /// The items of the next page whose stamps are not `known`. After an error, the same page can be asked for again.
+    /// Fetches the next page, and returns the items whose stamps are not `known`. After an error,
+    /// the next call retries the same page.
     pub async fn next_page(
         &mut self,
         sources: &SourcePaths,
@@ -67,7 +68,8 @@ impl StoreWalk {
         self.take(&section.name, page, &ask.known)
     }
 
-    /// Waits for as long as the store wants, for a command that a person waits for.
+    /// Waits as long as the store requested, or fails if that is too long for an interactive
+    /// command.
     pub async fn pause(&self) -> Result<(), source::Error> {
         if self.idle_pages >= MAX_IDLE_PAGES || self.wait > Duration::from_secs(60) {
             let why = format!(
@@ -80,7 +82,7 @@ impl StoreWalk {
         Ok(())
     }
 
-    /// As [`Self::next_page`], for a page that is there.
+    /// Like [`Self::next_page`], for a page that has already been fetched.
     pub fn take(
         &mut self,
         section: &SectionName,
@@ -106,7 +108,7 @@ impl StoreWalk {
         let mut named = Vec::new();
         for item in items {
             let name = item.name.clone();
-            // A store that changes during the walk may give an item twice.
+            // A store that changes during the walk may return an item twice.
             let is_new = self.found.insert(item.name.clone());
             if is_new && (item.error.is_some() || known.get(&item.name) != Some(&item.stamp)) {
                 match self.name_fields(section, item) {
@@ -182,7 +184,7 @@ pub fn item_label(name: &str) -> String {
     if name.is_empty() { "the item".to_owned() } else { format!("item {}", shown(name)) }
 }
 
-/// A store's text, fit for a terminal and a log.
+/// Makes a store's text safe for terminals and logs.
 fn shown(text: &str) -> String {
     text.chars().take(MAX_SHOWN_CHARS).map(|it| if it.is_control() { '?' } else { it }).collect()
 }

@@ -12,7 +12,7 @@ use super::selection::{PathKind, Selection};
 use super::{Failure, JsonFields, PageBuilder, Stop, json_of};
 use crate::stores::fetch::{FetchedItem, FieldValue};
 
-/// AWS gives at most so many values for one request.
+/// The most values that AWS returns for one request.
 const BATCH: usize = 20;
 /// The pause after AWS has throttled the command in spite of its own retries, in seconds.
 const THROTTLED_WAIT: u64 = 5;
@@ -56,7 +56,7 @@ struct BatchError {
 }
 
 impl ListedSecret {
-    /// A client can choose the ids of versions, but the end of the ARN is new after a removal.
+    /// A client can choose version ids, but the ARN's suffix changes when a secret is recreated.
     fn stamp(&self, version: &str) -> String {
         format!("{version}@{}", self.arn.rsplit('-').next().unwrap_or_default())
     }
@@ -86,7 +86,7 @@ impl SecretValue {
     }
 }
 
-/// The selected secrets by the names of their items. The listing also has names that only look alike.
+/// The selected secrets by item name. AWS's filter also returns names that are merely similar.
 fn select<'a>(
     page: &mut PageBuilder<'_>,
     selection: &Selection<'_>,

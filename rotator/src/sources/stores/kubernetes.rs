@@ -1,4 +1,4 @@
-//! The Secrets of one namespace of Kubernetes, through the command `kubectl`.
+//! The Secrets of one Kubernetes namespace, through `kubectl`.
 
 use std::collections::BTreeMap;
 

@@ -7,7 +7,6 @@ use serde_json::Value;
 use super::{Failure, JsonFields, field_values};
 use crate::stores::fetch::{FetchRequest, FetchedItem, FieldValue};
 
-/// What a path names.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum PathKind {
     Directory,
@@ -18,7 +17,7 @@ pub(super) enum PathKind {
 /// The settings `path`, `item` and `whole`.
 pub(super) struct Selection<'a> {
     ask: &'a FetchRequest,
-    /// Without a slash at its end.
+    /// Without a trailing slash.
     pub(super) path: &'a str,
     /// `None` if it depends on what the store has.
     pub(super) kind: Option<PathKind>,
@@ -56,7 +55,8 @@ impl<'a> Selection<'a> {
         Ok(Self { ask, path: path.trim_end_matches('/'), kind, whole })
     }
 
-    /// Decides what the path names, and warns if the store also has the other kind. An existing sync keeps its kind.
+    /// Resolves an ambiguous path, and warns if the store also has the other kind. An existing sync
+    /// keeps its kind.
     pub(super) fn choose(
         &self,
         has_item: bool,
@@ -107,9 +107,9 @@ impl<'a> Selection<'a> {
         FetchedItem::new(name, self.stamp(name, stamp), field_values(fields))
     }
 
-    /// An item that gives one secret.
+    /// An item that becomes a single secret.
     pub(super) fn value(&self, name: &str, stamp: &str, value: FieldValue) -> FetchedItem {
-        // The prefix alone is no name for a secret.
+        // The prefix alone is not a valid secret name.
         let field = if name.is_empty() { self.base_name() } else { "" };
         FetchedItem::new(name, self.stamp(name, stamp), BTreeMap::from([(field.to_owned(), value)]))
     }
@@ -119,13 +119,13 @@ impl<'a> Selection<'a> {
     }
 }
 
-/// The kind of path that has an item with this name.
+/// The kind of path that yields an item called `name`.
 fn kind_with(name: &str) -> PathKind {
     if name.is_empty() { PathKind::Item } else { PathKind::Directory }
 }
 
 impl<'a> WholeItems<'a> {
-    /// On the command line, every setting is a text.
+    /// On the command line, every setting is a string.
     fn parse(setting: Option<&'a Value>) -> Option<Self> {
         match setting {
             None | Some(Value::Bool(false)) => Some(Self::Named(Vec::new())),

@@ -1,4 +1,4 @@
-//! A file that SOPS has encrypted, through the command `sops`. Each key at its top is an item.
+//! A SOPS-encrypted file, through `sops`. Each top-level key is an item.
 
 use std::collections::BTreeMap;
 use std::io::Read;
@@ -36,7 +36,7 @@ pub(super) async fn fetch(page: &mut PageBuilder<'_>) -> Result<(), Stop> {
     let items =
         object(&top).ok_or_else(|| Failure::new(format!("{path} has no keys at its top")))?;
     if let Some(name) = manifest_name(&items) {
-        // Keyhole 0.3 has made items of the keys of a manifest, and services use those names.
+        // Keyhole 0.3 turned a manifest's top-level keys into items, and services use those names.
         if !["data", "stringData"]
             .iter()
             .any(|key| *key != name && page.ask.known.contains_key(*key))
@@ -113,7 +113,7 @@ impl<'a> SopsFile<'a> {
                 "{path} is not encrypted with SOPS, or not saved as UTF-8"
             )));
         }
-        // As JSON, sops prints only the first.
+        // With JSON output, sops prints only the first document.
         if format == "yaml" && content.windows(6).filter(|bytes| bytes == b"\nsops:").count() > 1 {
             return Err(Failure::new(format!("{path} has several YAML documents; split it")));
         }
@@ -201,7 +201,7 @@ impl<'a> SopsFile<'a> {
         item
     }
 
-    /// The item that the source `kubernetes` would give after `kubectl apply`.
+    /// The item that the `kubernetes` source would return after `kubectl apply`.
     async fn manifest(&self, name: &str, manifest: &JsonFields) -> FetchedItem {
         let part = |key| manifest.get(key).and_then(|json| object(json)).unwrap_or_default();
         let mut fields = BTreeMap::new();
@@ -239,7 +239,7 @@ fn is_damaged(json: &RawValue) -> bool {
     json.get().contains(r"\ufffd") || json.get().contains('\u{fffd}')
 }
 
-/// Why a value may not be what its author has meant.
+/// Why a value may differ from what its author intended.
 fn doubt(format: &str, json: &str) -> Option<&'static str> {
     if json.starts_with(|first: char| first.is_ascii_digit() || first == '-') {
         return Some(

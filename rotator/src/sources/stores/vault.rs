@@ -1,4 +1,4 @@
-//! A directory or an item of a KV engine of Vault or OpenBao, of version 1 or 2.
+//! A directory or an item in a KV engine (version 1 or 2) of Vault or OpenBao.
 
 use std::path::Path;
 use std::time::{Duration, SystemTime};
@@ -23,7 +23,7 @@ use crate::sources::admin::{AdminFile, pair};
 use crate::stores::fetch::FetchedItem;
 
 const IN_PATH: &AsciiSet = &NON_ALPHANUMERIC.remove(b'/').remove(b'-').remove(b'_').remove(b'.');
-/// The pause after a 429 that does not name one, in seconds.
+/// The delay after a 429 without `Retry-After`.
 const DEFAULT_WAIT: u64 = 1;
 const TOKEN_HEADER: &str = "x-vault-token";
 
@@ -37,11 +37,11 @@ struct Vault<'a> {
     server: HttpServer,
     selection: Selection<'a>,
     login: Login,
-    /// Where the login's method is mounted, if not at its usual path.
+    /// The auth method's mount path, if it is not the default.
     auth: Option<&'a str>,
 }
 
-/// Where the API has the section's path. Both end with a slash.
+/// The API paths for the section's path. Both end with a slash.
 struct ApiPaths {
     list: String,
     read: String,
@@ -119,7 +119,7 @@ impl TokenInfo {
     }
 }
 
-/// A setting of the commands `vault` and `bao`.
+/// Reads `VAULT_{name}` or `BAO_{name}`, like the `vault` and `bao` commands.
 fn variable(name: &str) -> Option<String> {
     let of = |product| std::env::var(format!("{product}_{name}")).ok().filter(|it| !it.is_empty());
     of("VAULT").or_else(|| of("BAO"))
@@ -194,7 +194,7 @@ impl Login {
         }
     }
 
-    /// With a role, the token is not Vault's own, but that of a pod.
+    /// With a role, the token is a pod's JWT instead of a Vault token.
     fn with_role(self, role: Option<&str>) -> Result<Self, Failure> {
         match (self, role) {
             (login, None) => Ok(login),
@@ -205,7 +205,8 @@ impl Login {
         }
     }
 
-    /// The stamp of an item of version 1, which has no number. Only somebody with the login can check a guess with it.
+    /// The stamp of a KV v1 item, which has no version. It is keyed with the login, so nobody else
+    /// can use it to check a guess.
     fn stamp(&self, path: &str, fields: &JsonFields) -> Result<String, Failure> {
         let (Self::Token(key) | Self::AppRole { secret_id: key, .. } | Self::Jwt { jwt: key, .. }) =
             self;
@@ -285,13 +286,15 @@ impl Vault<'_> {
         }
     }
 
-    /// Reads an item, or lists a folder. `Ok(None)` if there is nothing, and the inner error if only this path fails.
+    /// Reads an item or lists a directory. Returns `None` if it does not exist, and the inner error
+    /// if only this path fails.
     async fn read<T: DeserializeOwned>(
         &mut self,
         path: &str,
     ) -> Result<Result<Option<T>, Failure>, Stop> {
         let mut answer = self.call(Method::GET, path, Vec::new()).await?;
-        // An expired token and a missing right look alike, but every living token may look at itself.
+        // An expired token and a missing permission both yield 403, but every valid token may look
+        // itself up.
         if answer.status() == StatusCode::FORBIDDEN
             && !self
                 .call(Method::GET, "auth/token/lookup-self", Vec::new())
@@ -359,7 +362,7 @@ impl Vault<'_> {
         }
     }
 
-    /// A policy often allows only one of the item and the directory, so a refusal is no error.
+    /// A policy often allows only the item or only the directory, so a denial is not an error.
     async fn exists(&mut self, path: &str) -> Result<bool, Stop> {
         match self.call(Method::GET, path, Vec::new()).await {
             // The top of an engine cannot be read as an item, and Vault may redirect that request.
@@ -396,7 +399,7 @@ impl Vault<'_> {
         Ok(())
     }
 
-    /// A deleted item is still listed, and gives `None`.
+    /// Returns `None` for a deleted item, which Vault still lists.
     async fn item(
         &mut self,
         name: &str,
@@ -406,7 +409,7 @@ impl Vault<'_> {
         let path = path.trim_end_matches('/');
         let (stamp, fields) = if paths.has_versions {
             match self.read(path).await? {
-                // The numbers begin at 1 again after a removal.
+                // Versions restart at 1 when an item is recreated.
                 Ok(Some(VersionedItem { data: Some(fields), metadata })) => {
                     (format!("{}@{}", metadata.version, metadata.created_time), fields)
                 }
@@ -422,7 +425,8 @@ impl Vault<'_> {
     }
 }
 
-/// The entries of a directory that come after the cursor or contain it, with the first one last.
+/// The entries of a directory that follow or contain the cursor, in reverse order for use as a
+/// stack.
 fn due_children(page: &PageBuilder<'_>, directory: &str, listing: Folder) -> Vec<String> {
     let cursor = page.ask.after.as_deref().unwrap_or_default();
     let keys = listing.keys.into_iter().filter(|key| !key.is_empty());

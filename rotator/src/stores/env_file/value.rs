@@ -1,19 +1,19 @@
-//! The syntax of one value in a `.env` file, and where its readers differ.
+//! The syntax of one value in a `.env` file, and where parsers disagree on it.
 
 use zeroize::Zeroizing;
 
 use super::{BLANKS, take_line};
 
-/// What in a value is read in different ways.
+/// Syntax that parsers treat differently.
 #[derive(Clone, Copy)]
 pub(super) enum Doubt {
-    /// Nobody knows what its author means.
+    /// The author's intent is unclear.
     Ambiguous(&'static str),
-    /// The meaning is clear, but some reader gets another value.
+    /// The intent is clear, but some parser yields a different value.
     Misread(&'static str),
 }
 
-/// A value as the file has it, without its quotes and its comment.
+/// A value's source text, without quotes and comment.
 pub(super) struct WrittenValue<'a> {
     pub(super) text: &'a str,
     quote: Option<char>,
@@ -50,7 +50,8 @@ impl<'a> WrittenValue<'a> {
         Ok(Self { text, quote: Some(quote), has_doubtful_comment: false })
     }
 
-    /// The texts between the references, each with the name in the `${NAME}` after it.
+    /// Splits the value into literal pieces, each with the name of the `${NAME}` reference that
+    /// follows it.
     pub(super) fn pieces(&self) -> Vec<(&'a str, Option<&'a str>)> {
         let mut pieces = Vec::new();
         let mut rest = self.text;
@@ -113,7 +114,7 @@ fn begins_name(letter: char) -> bool {
 }
 
 fn has_special_dollar(text: &str) -> bool {
-    // Compose makes one dollar of two.
+    // Compose collapses `$$` to `$`.
     text.match_indices('$').any(|(at, _)| {
         text[at + 1..].starts_with(|next| begins_name(next) || matches!(next, '{' | '$'))
     })
