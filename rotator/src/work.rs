@@ -1,4 +1,4 @@
-//! Does what the [rules](crate::rules) say, for all secrets at the same time.
+//! The rotator's main loop, which applies the [rules](crate::rules) to all secrets concurrently.
 
 mod logins;
 mod parties;
@@ -18,10 +18,10 @@ pub use self::parties::{ManagerError, Managers, Sources};
 use self::pass::SecretKeeper;
 use crate::config::Section;
 
-/// The time between two looks at what the managers want.
+/// How often the managers are polled.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Keeps the credentials of these secrets new until the caller drops the future.
+/// Rotates these secrets until the future is dropped.
 pub async fn run<M: Managers, S: Sources>(
     managers: Arc<M>,
     sources: Arc<S>,

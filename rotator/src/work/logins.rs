@@ -1,7 +1,7 @@
-//! Watches a credential without a pause, for `end-after`.
+//! Watches a credential's logins continuously, for `end-after`.
 //!
-//! A source watches for 20 seconds at most, so the next call begins before the last one ends. Invariant:
-//! the quiet time has no login, no failed call and no moment at which no call was watching.
+//! A source watches for 20 seconds at most, so consecutive calls overlap. Invariant: the quiet time
+//! contains no login, no failed call and no gap between calls.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -16,10 +16,11 @@ use crate::contract::{UsedBy, UsedRequest};
 
 /// How long one call watches, in seconds. A quarter of it overlaps with the next call.
 const WINDOW_SECONDS: std::ops::RangeInclusive<u64> = 4..=20;
-/// If the calendar has advanced this much more than the monotonic clock, the machine was asleep.
+/// If the wall clock has advanced this much more than the monotonic clock, the machine was
+/// suspended.
 const SLEEP_DELAY: Duration = Duration::from_secs(2);
 
-/// A watch, which ends when this is dropped.
+/// Stops watching when dropped.
 #[derive(Debug)]
 pub(super) struct LoginWatch {
     quiet: watch::Receiver<Duration>,
@@ -45,7 +46,7 @@ impl LoginWatch {
         Self { quiet, _task: task }
     }
 
-    /// For how long nobody has logged in, as far as that was seen.
+    /// How long no login has been observed.
     pub(super) fn quiet(&self) -> Duration {
         *self.quiet.borrow()
     }
@@ -86,7 +87,7 @@ async fn keep_watching<S: Sources>(
     }
 }
 
-/// The time without a login that reaches up to the end of the last call.
+/// The login-free interval that extends to the end of the last call.
 #[derive(Debug, Default)]
 struct QuietTime(Option<std::ops::Range<Instant>>);
 

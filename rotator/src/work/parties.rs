@@ -1,4 +1,4 @@
-//! The two parties that a rotator talks to: the managers and the sources.
+//! The rotator's interfaces to the managers and the sources.
 
 use std::time::Duration;
 
@@ -10,23 +10,22 @@ use crate::config::Section;
 use crate::contract::{NewCredential, RunNumber, SourceRequest};
 use crate::source;
 
-/// The time between two comparisons with a built-in source, unless its section says otherwise.
+/// The default interval between comparisons with a built-in source.
 const COMPARE_INTERVAL: Duration = Duration::from_secs(120);
 
-/// Why the managers have not done what they were asked.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ManagerError {
     /// No manager has answered. That says nothing about a secret or its source.
     #[error("{0}")]
     Unreachable(String),
-    /// Each manager would refuse it.
+    /// The request was rejected, and another manager would reject it too.
     #[error("{0}")]
     Refused(String),
 }
 
 /// The managers of the cluster.
 pub trait Managers: Send + Sync + 'static {
-    /// What is known about the secrets of this rotator.
+    /// The rotation state of this rotator's secrets.
     fn list(&self) -> impl Future<Output = Result<Vec<RotationInfo>, ManagerError>> + Send;
     /// Asks for the next step of a secret, or reports one.
     fn step(
@@ -42,7 +41,7 @@ pub trait Managers: Send + Sync + 'static {
         made: &NewCredential,
     ) -> impl Future<Output = Result<u64, ManagerError>> + Send;
 
-    /// What is known about one secret. `None` before its first run.
+    /// The rotation state of one secret. `None` before its first run.
     fn known(
         &self,
         secret: &SecretName,
@@ -60,7 +59,7 @@ pub trait Sources: Send + Sync + 'static {
         ask: &A,
     ) -> impl Future<Output = Result<A::Answer, source::Error>> + Send;
 
-    /// The time between two comparisons. `None` if the source may not know the verbs `list` and `adopt`.
+    /// The interval between comparisons. `None` if the source may not support `list` and `adopt`.
     fn compare_interval(&self, secret: &Section) -> Option<Duration> {
         secret.compare
     }

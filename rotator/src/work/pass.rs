@@ -21,17 +21,16 @@ use crate::contract::{
 use crate::rules::{self, Difference, DueStep};
 use crate::source;
 
-/// The pauses before the next look at a secret with a problem. Each is twice as long as the one before it.
+/// The exponential backoff between passes over a secret that has a problem.
 const FIRST_LOOK_DELAY: Duration = Duration::from_secs(1);
 const MAX_LOOK_DELAY: Duration = Duration::from_secs(30);
-/// The pauses before a source that has failed is asked for a credential again. After a leak, they stay as
-/// short as those between looks.
+/// The backoff between attempts to create a credential. After a leak, it is capped at
+/// [`MAX_LOOK_DELAY`].
 const FIRST_RETRY_DELAY: Duration = Duration::from_secs(2);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(600);
 /// Two rotators may see different problems. Each repeats its own only after this time.
 const REPEAT_DELAY: Duration = Duration::from_secs(600);
 
-/// Why a step was not done.
 #[derive(Debug, thiserror::Error)]
 enum Obstacle {
     #[error(transparent)]
@@ -41,12 +40,12 @@ enum Obstacle {
     /// Somebody may still need the credential.
     #[error("{0}")]
     Needed(String),
-    /// This is no problem, because a very short login may have been missed.
+    /// Not reported as a problem, because a very short login may have been missed.
     #[error("no login with the new credential was seen")]
     Unproven,
 }
 
-/// The rotator's work on one secret. After a restart, it begins again without what it remembers here.
+/// Rotates one secret. None of this state survives a restart.
 pub(super) struct SecretKeeper<M, S> {
     managers: Arc<M>,
     sources: Arc<S>,
@@ -54,29 +53,29 @@ pub(super) struct SecretKeeper<M, S> {
     section: Arc<Section>,
     look_at: Instant,
     look_delay: Duration,
-    /// The last request of an operator that was seen.
+    /// The time of the latest operator request that this worker has seen.
     asked_at: u64,
     make_at: Instant,
     retry_delay: Duration,
     /// Until then, another rotator may finish its run.
     yield_until: Instant,
-    /// Why the last try made no credential.
+    /// Why the last attempt to create a credential failed.
     make_problem: Option<String>,
     /// Whether the reason was that the source had no free credential.
     lacks_role: bool,
-    /// With this many living credentials, the source had none left.
+    /// The number of active credentials at which the source ran out of roles.
     full: Option<usize>,
     compare_at: Instant,
-    /// Those of the last comparison.
+    /// The reminders from the last comparison.
     reminders: Vec<String>,
-    /// The last version that this rotator has made, so that it can try its login.
+    /// The last version that this rotator created, kept to test its login.
     delivered: Option<(u64, TestRequest)>,
     proof: LoginProof,
-    /// By the ids of their credentials.
+    /// Keyed by credential id.
     watches: BTreeMap<String, LoginWatch>,
     /// The problem that was reported last, and when.
     reported: Option<(String, Instant)>,
-    /// What the present pass has found, and whether it has changed something.
+    /// This field and those below describe the current pass.
     problems: Vec<String>,
     has_changed: bool,
     is_unproven: bool,
@@ -120,7 +119,7 @@ impl<M: Managers, S: Sources> SecretKeeper<M, S> {
         &self.name
     }
 
-    /// Whether it is time for a pass. An operator's request ends all pauses.
+    /// Whether a pass is due. A new operator request resets the backoff.
     pub(super) fn wakes(&mut self, known: Option<&RotationInfo>) -> bool {
         let asked_at = known.map_or(0, |known| known.asked_at);
         if asked_at > self.asked_at {
@@ -137,7 +136,8 @@ impl<M: Managers, S: Sources> SecretKeeper<M, S> {
         self.full = None;
     }
 
-    /// Does what is due, and tells the managers what stands in the way. Returns whether something changed.
+    /// Performs the due steps, and reports problems to the managers. Returns whether anything
+    /// changed.
     pub(super) async fn pass(&mut self, known: Option<RotationInfo>) -> bool {
         self.problems = Vec::from_iter(self.section.conflict.clone());
         self.has_changed = false;
@@ -145,7 +145,7 @@ impl<M: Managers, S: Sources> SecretKeeper<M, S> {
         let outcome =
             if self.problems.is_empty() { self.work(known.as_ref()).await } else { Ok(()) };
         if outcome.is_err() {
-            // What the managers did not hear is due again when they are back.
+            // Unreported steps will be due again once the managers are reachable.
             self.look_at = Instant::now() + FIRST_LOOK_DELAY;
             return false;
         }
@@ -190,7 +190,7 @@ impl<M: Managers, S: Sources> SecretKeeper<M, S> {
         let needs_role = due.contains(&DueStep::Make);
         due.extend(is_repair.then_some(DueStep::Make));
         for due in due {
-            // What the managers know has changed, so the next pass decides the rest.
+            // The managers' state has changed, so leave the rest to the next pass.
             if self.has_changed {
                 break;
             }
@@ -210,7 +210,7 @@ impl<M: Managers, S: Sources> SecretKeeper<M, S> {
         Ok(())
     }
 
-    /// Notes the outcome of an end. `about` begins the problem.
+    /// Records the outcome of a revocation. `context` prefixes the problem's message.
     fn note(&mut self, outcome: Result<(), Obstacle>, about: String) -> Result<(), ManagerError> {
         match outcome {
             Ok(()) => {
@@ -224,7 +224,8 @@ impl<M: Managers, S: Sources> SecretKeeper<M, S> {
         Ok(())
     }
 
-    /// Tells the managers of a problem once. Returns whether it is another one than before.
+    /// Reports the current problem to the managers, without repeating it. Returns whether it is
+    /// new.
     async fn report(&mut self, known: Option<&RotationInfo>) -> bool {
         // After a change, the next pass sees what is left.
         if self.has_changed {
@@ -242,7 +243,7 @@ impl<M: Managers, S: Sources> SecretKeeper<M, S> {
             tracing::warn!(secret = %self.name, "{problem}");
         }
         if is_due && problem != stored {
-            // The managers repeat it to operators. Without them, it is in the log.
+            // The managers show it to operators. If they are unreachable, it is still in the log.
             if let Err(ManagerError::Unreachable(_)) =
                 self.step(Step::Failed(problem.clone())).await
             {
@@ -255,8 +256,8 @@ impl<M: Managers, S: Sources> SecretKeeper<M, S> {
         is_new
     }
 
-    /// How the source differs from what is known, if a comparison is due. It stays due until there is no
-    /// difference.
+    /// Compares the source with the managers' record, if that is due. It stays due until they
+    /// agree.
     async fn compare(&mut self, known: &RotationInfo) -> Result<Vec<Difference>, ManagerError> {
         let interval = self.sources.compare_interval(&self.section);
         let Some(interval) =
@@ -271,7 +272,8 @@ impl<M: Managers, S: Sources> SecretKeeper<M, S> {
         {
             Ok(listed) => listed,
             Err(error) => {
-                // It most likely has the same cause.
+                // A failure to create a credential most likely has the same cause, so report only
+                // that.
                 if self.make_problem.is_none() || known.asked_at == 0 {
                     self.problems.push(format!("cannot compare with the source: {error}"));
                 }
@@ -281,7 +283,7 @@ impl<M: Managers, S: Sources> SecretKeeper<M, S> {
         let mut found = rules::differences(known, &listed);
         if let Some((version, login)) = self.delivered.as_ref().filter(|it| it.0 == known.current)
             && found.is_empty()
-            // This login must not pass for an application's.
+            // This login must not be mistaken for an application's.
             && known.credentials.iter().all(|one| one.ended_at != 0 || one.version == known.current)
             && self.ask(login).await.is_err()
         {
@@ -348,7 +350,8 @@ impl<M: Managers, S: Sources> SecretKeeper<M, S> {
                 if run.is_some()
                     && self.managers.known(&self.name).await?.map(|it| it.run) != run =>
             {
-                // A retry at once would overtake that run in turn, and on a slow machine for ever.
+                // An immediate retry would supersede that run in turn, which livelocks on a slow
+                // machine.
                 self.yield_until = Instant::now() + (4 * began.elapsed()).min(MAX_LOOK_DELAY);
                 return Ok(());
             }
@@ -361,7 +364,7 @@ impl<M: Managers, S: Sources> SecretKeeper<M, S> {
         self.lacks_role = lacks_role;
         self.has_changed = self.make_problem.is_none();
         self.problems.extend(self.make_problem.clone());
-        // Repairs that do not last must not follow each other ever faster.
+        // Back off after a repair too, in case it does not last.
         if is_repair || (self.make_problem.is_some() && self.full.is_none()) {
             self.make_at = Instant::now() + self.retry_delay;
             self.retry_delay = (self.retry_delay * 2).min(if is_leaked {
@@ -376,7 +379,8 @@ impl<M: Managers, S: Sources> SecretKeeper<M, S> {
         Ok(())
     }
 
-    /// `begun` gets the number of the run.
+    /// Creates, tests and delivers a credential. Stores the run number in `started_run`, even if a
+    /// later step fails.
     async fn make(&mut self, now: bool, begun: &mut Option<String>) -> Result<(), Obstacle> {
         let reply = self.step(Step::Begin(Begin::default())).await?;
         *begun = Some(reply.run.clone());
@@ -392,7 +396,7 @@ impl<M: Managers, S: Sources> SecretKeeper<M, S> {
         let NewCredential { id, value, expires } = self.ask(&ask).await?;
         let test = TestRequest { id, value, settings };
         if let Err(error) = self.ask(&test).await {
-            // Nobody will get this credential. If it cannot end now, the next comparison finds it.
+            // Nobody will get this credential. If revoking it fails, the next comparison finds it.
             if !ask.keep.contains(&test.id) {
                 let _ = self.end_at_source(&test.id, run, false).await;
             }
@@ -427,7 +431,6 @@ fn run_of(reply: &RotateAtSourceReply) -> Result<RunNumber, ManagerError> {
     reply.run.parse().map_err(|error| ManagerError::Refused(format!("{error}")))
 }
 
-/// Nanoseconds since 1970.
 fn now() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_nanos()).unwrap_or(u64::MAX)

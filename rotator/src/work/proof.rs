@@ -16,7 +16,8 @@ const MIN_WATCH_SECONDS: u64 = 5;
 #[derive(Debug, Default)]
 pub(super) struct LoginProof {
     pub(super) version: u64,
-    /// The sessions from before the delivery. A pool may have kept them since the role's last turn.
+    /// The sessions that predate the delivery. A pool may have kept them since the role's previous
+    /// password.
     earlier: Option<BTreeSet<String>>,
     is_proven: bool,
 }
@@ -37,7 +38,7 @@ impl LoginProof {
         Self { earlier: complete.and_then(|used| used.sessions), ..Self::default() }
     }
 
-    /// Begins again if another version has become current, or the rotator has restarted.
+    /// Resets the proof if another version has become current, or the rotator has restarted.
     pub(super) fn switch_to(&mut self, version: u64, is_rollback: bool) {
         if self.version != version {
             // A pool that never left the restored version does not log in again, so its sessions count.
@@ -46,7 +47,7 @@ impl LoginProof {
         }
     }
 
-    /// Watches the source until it shows a login, or the time is over.
+    /// Watches the source until it shows a login, or the watch times out.
     pub(super) async fn find(
         &mut self,
         sources: &impl Sources,

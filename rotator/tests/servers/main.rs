@@ -18,7 +18,7 @@ use serde_json::json;
 
 use crate::server::{KINDS, Kind, Server};
 
-/// A secret that is made on a server.
+/// A secret's source on a test server.
 struct Source {
     kind: Kind,
     settings: Settings,
@@ -80,7 +80,7 @@ async fn keeps_the_contract(kind: Kind) {
     let server = Server::start(kind);
     let source = Source { kind, settings: server.settings() };
 
-    // A full turn: the first role, the second one, and the first one again.
+    // A full cycle: the first role, the second, and the first again.
     let first = source.make(1, &[]).await.unwrap();
     assert_eq!(first.id, "a");
     source.test("a", first.value.as_slice()).await.unwrap();
@@ -136,7 +136,7 @@ async fn keeps_the_contract(kind: Kind) {
 
     sees_who_uses_a_credential(&server, &source, &repeated).await;
 
-    // An end without `now` leaves the sessions, and an end with it closes them. Both can be repeated.
+    // A revocation closes sessions only with `now`. Both forms are idempotent.
     let mut sessions = [(); 2].map(|()| server.session(repeated.value.as_slice()));
     let mut other = server.session(second.value.as_slice());
     for _ in 0..2 {
@@ -148,7 +148,7 @@ async fn keeps_the_contract(kind: Kind) {
     assert_eq!(source.end(5, "a", true).await.unwrap(), 0);
     assert!(other.works());
 
-    // After a restore, the managers believe that `a` lives.
+    // After a restore, the managers consider `a` active.
     let restored = source.make(6, &["a", "b"]).await.unwrap();
     assert_eq!(restored.id, "a");
     assert!(server.lets_in(restored.value.as_slice()) && server.lets_in(second.value.as_slice()));

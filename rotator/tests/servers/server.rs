@@ -104,7 +104,7 @@ fn newest_postgres() -> PathBuf {
 }
 
 impl Server {
-    /// Starts a server with the administrator `keyhole`, who has only the rights that the work needs.
+    /// Starts a server with a least-privilege administrator, `keyhole`.
     pub(crate) fn start(kind: Kind) -> Self {
         Self::start_with(kind, &[])
     }
@@ -182,7 +182,7 @@ impl Server {
         self.as_root(&script);
     }
 
-    /// Runs a script as the server's highest user.
+    /// Runs a script as the server's superuser.
     pub(crate) fn as_root(&self, script: &str) -> String {
         let socket = self.folder.path().join("server");
         let mut command = match self.kind {
@@ -325,7 +325,7 @@ fn login_of(url: &str) -> &str {
 
 impl Drop for Server {
     fn drop(&mut self) {
-        // PostgreSQL ends its own processes at once after SIGQUIT.
+        // SIGQUIT makes PostgreSQL stop its child processes immediately.
         let signal = if self.kind == Kind::Postgres { Signal::QUIT } else { Signal::KILL };
         let _ = kill_process(Pid::from_child(&self.child), signal);
         let _ = self.child.wait();

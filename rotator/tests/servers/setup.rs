@@ -1,4 +1,4 @@
-//! The SQL of `rotator add`, and servers with settings of their own.
+//! The SQL of `rotator add`, and servers with non-default settings.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;

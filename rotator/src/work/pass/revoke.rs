@@ -1,7 +1,7 @@
 //! Gathers the evidence that nobody needs a credential, and revokes it.
 //!
-//! Invariant: the managers learn of a revocation before the source does, and of its completion after the
-//! source does. So no rollback can fall between.
+//! Invariant: the managers learn of a revocation before the source does, and of its completion
+//! afterwards. A rollback therefore cannot race with it.
 
 use std::sync::Arc;
 
@@ -14,14 +14,14 @@ use crate::source;
 use crate::work::logins::LoginWatch;
 use crate::work::parties::{ManagerError, Managers, Sources};
 
-/// What stands behind the decision to end a credential.
+/// The justification for revoking a credential.
 #[derive(Debug, Default)]
 struct Evidence {
-    /// For the audit.
+    /// For the audit log.
     text: String,
     /// For the operator.
     warnings: Vec<String>,
-    /// Whether programs may still have the credential, but make no use of it.
+    /// Whether programs may still hold the credential, but do not use it.
     is_unused: bool,
 }
 
@@ -86,7 +86,8 @@ impl<M: Managers, S: Sources> SecretKeeper<M, S> {
         Ok((evidence, is_proven))
     }
 
-    /// What shows that nobody needs a credential. `version` is 0 if no stored version is known to have it.
+    /// Gathers evidence that nobody needs a credential. `version` is 0 if no stored version is
+    /// known to contain it.
     async fn evidence(&mut self, version: u64, id: &str) -> Result<Evidence, Obstacle> {
         let needed_by = self.usage(version).await?.needed_by;
         let watch = self.section.watch;
@@ -142,7 +143,7 @@ impl<M: Managers, S: Sources> SecretKeeper<M, S> {
         evidence: Evidence,
     ) -> Result<(), Obstacle> {
         let Evidence { mut text, mut warnings, is_unused } = evidence;
-        // A program may have read it during the last look.
+        // Check again: a program may have read the version during the watch.
         let reply = self
             .step(Step::End(MayEnd { version, now, only_ask: false, unused: is_unused }))
             .await?;
@@ -188,7 +189,7 @@ impl<M: Managers, S: Sources> SecretKeeper<M, S> {
 
     pub(super) async fn end_unknown(&mut self, id: &str) -> Result<(), Obstacle> {
         let evidence = self.evidence(0, id).await?;
-        // Another rotator may have been making it.
+        // Another rotator may have been creating it.
         let known = self.managers.known(&self.name).await?.unwrap_or_default();
         if known.credentials.iter().any(|one| one.id == id && one.ended_at == 0) {
             return Ok(());
@@ -201,8 +202,8 @@ impl<M: Managers, S: Sources> SecretKeeper<M, S> {
         }
     }
 
-    /// Ends a credential that no version has. The new run keeps all older ones from delivering it. Returns
-    /// false if one of them was faster.
+    /// Revokes a credential that belongs to no version. Starting a new run keeps older runs from
+    /// delivering it. Returns false if one already has.
     async fn end_undelivered(&self, id: &str) -> Result<bool, Obstacle> {
         let reply = self.step(Step::Begin(Begin::default())).await?;
         if reply.keep.iter().any(|kept| kept == id) {
