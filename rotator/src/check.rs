@@ -36,31 +36,11 @@ pub async fn check(
         return Err(conflict.as_str().into());
     }
     let settings = || section.settings.clone();
-    let mut warnings = Vec::new();
-    if sources.compare_interval(section).is_some() {
-        let known = managers.known(name).await?.unwrap_or_default();
-        let ids = || known.credentials.iter().map(|one| one.id.clone()).collect();
-        if adopt {
-            sources.ask(section, &AdoptRequest { known: ids(), settings: settings() }).await?;
-        }
-        let listed =
-            sources.ask(section, &ListRequest { known: ids(), settings: settings() }).await?;
-        let mut problems = listed.problems.clone();
-        for difference in rules::differences(&known, &listed) {
-            match difference {
-                rules::Difference::Unknown { .. } => {
-                    warnings.push(format!("{difference}; it ends when nobody needs it"))
-                }
-                _ => problems
-                    .push(format!("{difference}; a running rotator corrects that within minutes")),
-            }
-        }
-        if !problems.is_empty() {
-            return Err(problems.join("; ").into());
-        }
-        warnings.extend(listed.reminders);
-        warnings.extend(listed.warnings);
-    }
+    let warnings = if sources.compare_interval(section).is_some() {
+        compare_with_source(managers, sources, name, section, adopt).await?
+    } else {
+        Vec::new()
+    };
     let begun = managers.step(name, Step::Begin(Begin { adopt })).await?;
     let run: RunNumber = begun.run.parse()?;
     let make = MakeRequest {
@@ -77,11 +57,44 @@ pub async fn check(
         sources
             .ask(section, &UsedRequest { id: test.id.clone(), watch: 0, settings: settings() })
             .await
-    };
-    let tried = tried.await;
+    }
+    .await;
     let ended = sources
         .ask(section, &EndRequest { id: test.id.clone(), run, now: false, settings: settings() })
         .await;
     tried.and(ended)?;
     Ok(CheckedSource { id: test.id, warnings })
+}
+
+/// Compares the source's credentials with the managers' records, and returns the warnings.
+async fn compare_with_source(
+    managers: &impl Managers,
+    sources: &impl Sources,
+    name: &SecretName,
+    section: &Section,
+    adopt: bool,
+) -> Result<Vec<String>, Box<dyn Error>> {
+    let known = managers.known(name).await?.unwrap_or_default();
+    let ids: Vec<_> = known.credentials.iter().map(|credential| credential.id.clone()).collect();
+    let settings = section.settings.clone();
+    if adopt {
+        let request = AdoptRequest { known: ids.clone(), settings: settings.clone() };
+        sources.ask(section, &request).await?;
+    }
+    let listed = sources.ask(section, &ListRequest { known: ids, settings }).await?;
+    let mut problems = listed.problems.clone();
+    let mut warnings = Vec::new();
+    for difference in rules::differences(&known, &listed) {
+        if matches!(difference, rules::Difference::Unknown { .. }) {
+            warnings.push(format!("{difference}; it ends when nobody needs it"));
+        } else {
+            problems.push(format!("{difference}; a running rotator corrects that within minutes"));
+        }
+    }
+    if !problems.is_empty() {
+        return Err(problems.join("; ").into());
+    }
+    warnings.extend(listed.reminders);
+    warnings.extend(listed.warnings);
+    Ok(warnings)
 }

@@ -51,9 +51,9 @@ impl StoreSection {
 
     /// Identifies the store that owns the section's secrets, by source and path.
     pub fn store(&self) -> String {
-        let place =
+        let path =
             ["path", "item", "namespace"].iter().find_map(|key| self.settings.get(*key)?.as_str());
-        let mut text = format!("{} {}", self.source, place.unwrap_or_default());
+        let mut text = format!("{} {}", self.source, path.unwrap_or_default());
         text.truncate(text.floor_char_boundary(200));
         text.trim_end().to_owned()
     }
@@ -74,14 +74,14 @@ impl StoreSection {
         text[..text.floor_char_boundary(200)].to_owned()
     }
 
-    fn read(name: &str, table: Table) -> Result<Self, String> {
+    fn parse(name: &str, table: Table) -> Result<Self, String> {
         if let Some(key) = ["at", "bridge", "end-after", "compare", "watch"]
             .iter()
             .find(|key| table.contains_key(**key))
         {
             return Err(format!("a store has no setting {key}; remove it"));
         }
-        let Section { source, schedule, settings, .. } = section(name, table)?;
+        let Section { source, schedule, settings, .. } = parse_section(name, table)?;
         let name = name.parse::<SectionName>().map_err(|error| error.to_string())?;
         Ok(Self {
             name,
@@ -95,14 +95,16 @@ impl StoreSection {
 impl RotatorConfig {
     /// The source and the settings of each section.
     pub fn sources(&self) -> impl Iterator<Item = (&str, &Settings)> {
-        let secrets = self.secrets.values().map(|it| (it.source.as_str(), &it.settings));
-        secrets.chain(self.stores.iter().map(|it| (it.source.as_str(), &it.settings)))
+        let secrets =
+            self.secrets.values().map(|section| (section.source.as_str(), &section.settings));
+        secrets
+            .chain(self.stores.iter().map(|section| (section.source.as_str(), &section.settings)))
     }
 
     /// The names of all sections.
     pub fn names(&self) -> Vec<String> {
         let secrets = self.secrets.keys().map(ToString::to_string);
-        secrets.chain(self.stores.iter().map(|it| it.name.to_string())).collect()
+        secrets.chain(self.stores.iter().map(|section| section.name.to_string())).collect()
     }
 }
 
@@ -191,16 +193,13 @@ pub fn parse(text: &str) -> Result<RotatorConfig, String> {
         };
         if name.ends_with('*') {
             stores.push(
-                StoreSection::read(&name, settings)
+                StoreSection::parse(&name, settings)
                     .map_err(|why| format!(", [\"{name}\"]: {why}"))?,
             );
             continue;
         }
-        let read = || {
-            let secret = name.parse::<SecretName>().map_err(|error| error.to_string())?;
-            Ok((secret, section(&name, settings)?))
-        };
-        let (secret, section) = read().map_err(|why: String| format!(", [{name}]: {why}"))?;
+        let secret = name.parse::<SecretName>().map_err(|error| format!(", [{name}]: {error}"))?;
+        let section = parse_section(&name, settings).map_err(|why| format!(", [{name}]: {why}"))?;
         sections.insert(secret, section);
     }
     mark_conflicts(&mut sections);
@@ -231,15 +230,19 @@ impl Section {
     /// A role that both sections use on the same server. The marks on the roles detect this too,
     /// but only for roles that this version has changed.
     fn shared_role<'a>(&'a self, other: &Self) -> Option<&'a str> {
-        let is_same = |key: &&str| self.settings.get(*key) == other.settings.get(*key);
         let is_same_server = self.source == other.source
-            && ["host", "hosts", "port", "rotator-host"].iter().all(is_same);
-        let theirs = other.settings.get("roles")?.as_array().filter(|_| is_same_server)?;
+            && ["host", "hosts", "port", "rotator-host"]
+                .into_iter()
+                .all(|key| self.settings.get(key) == other.settings.get(key));
+        if !is_same_server {
+            return None;
+        }
+        let theirs = other.settings.get("roles")?.as_array()?;
         self.settings.get("roles")?.as_array()?.iter().find(|role| theirs.contains(role))?.as_str()
     }
 }
 
-fn section(name: &str, mut table: Table) -> Result<Section, String> {
+fn parse_section(name: &str, mut table: Table) -> Result<Section, String> {
     let source = match table.remove("source") {
         Some(Value::String(source)) => source,
         Some(_) => return Err("source is not a text; write source = \"postgres\"".to_owned()),
@@ -264,10 +267,13 @@ fn section(name: &str, mut table: Table) -> Result<Section, String> {
         }
         Some(_) => return Err(format!("watch is a number of seconds from 0 to {MAX_WATCH}")),
     };
-    let bridge = table.remove("bridge").map(Value::try_into).transpose();
-    let bridge = bridge.map_err(|_| "bridge is not the name of a network interface")?;
+    let bridge = table
+        .remove("bridge")
+        .map(Value::try_into)
+        .transpose()
+        .map_err(|_| "bridge is not the name of a network interface")?;
     table.insert("name".to_owned(), Value::String(name.to_owned()));
-    let settings = table.into_iter().map(|(key, value)| (key, json(value))).collect();
+    let settings = table.into_iter().map(|(key, value)| (key, toml_to_json(value))).collect();
     Ok(Section { source, schedule, end_after, watch, compare, bridge, conflict: None, settings })
 }
 
@@ -275,22 +281,23 @@ fn time(table: &mut Table, key: &str) -> Result<Option<Duration>, String> {
     let Some(value) = table.remove(key) else {
         return Ok(None);
     };
-    let time = value.as_str().and_then(|text| humantime::parse_duration(text).ok());
-    match time.filter(|time| !time.is_zero()) {
-        Some(time) => Ok(Some(time)),
-        None => Err(format!("{key} = {value} is not a time; write for example {key} = \"30d\"")),
+    match value.as_str().map(humantime::parse_duration) {
+        Some(Ok(duration)) if !duration.is_zero() => Ok(Some(duration)),
+        _ => Err(format!("{key} = {value} is not a time; write for example {key} = \"30d\"")),
     }
 }
 
-fn json(value: Value) -> serde_json::Value {
+fn toml_to_json(value: Value) -> serde_json::Value {
     match value {
         Value::String(text) => text.into(),
         Value::Integer(number) => number.into(),
         Value::Float(number) => number.into(),
         Value::Boolean(is_set) => is_set.into(),
         Value::Datetime(time) => time.to_string().into(),
-        Value::Array(values) => values.into_iter().map(json).collect(),
-        Value::Table(table) => table.into_iter().map(|(key, value)| (key, json(value))).collect(),
+        Value::Array(values) => values.into_iter().map(toml_to_json).collect(),
+        Value::Table(table) => {
+            table.into_iter().map(|(key, value)| (key, toml_to_json(value))).collect()
+        }
     }
 }
 
@@ -337,8 +344,12 @@ mod tests {
         let text = section("a", "h", "'r', 's'")
             + &section("b", "h", "'s', 't'")
             + &section("c", "other", "'r', 's'");
-        let conflicts: Vec<_> =
-            parse(&text).unwrap().secrets.into_values().map(|it| it.conflict.is_some()).collect();
+        let conflicts: Vec<_> = parse(&text)
+            .unwrap()
+            .secrets
+            .into_values()
+            .map(|section| section.conflict.is_some())
+            .collect();
         assert_eq!(conflicts, [true, true, false]);
     }
 

@@ -82,8 +82,10 @@ impl FromStr for Verb {
     type Err = VerbError;
 
     fn from_str(text: &str) -> Result<Self, VerbError> {
-        let found = Self::ALL.into_iter().find(|verb| verb.as_str() == text);
-        found.ok_or_else(|| VerbError(text.to_owned()))
+        Self::ALL
+            .into_iter()
+            .find(|verb| verb.as_str() == text)
+            .ok_or_else(|| VerbError(text.to_owned()))
     }
 }
 
@@ -115,7 +117,7 @@ impl RunNumber {
     /// managers know whether the older run delivered a credential.
     pub fn has_history_of(&self, other: &Self) -> bool {
         let [own, other] =
-            [self, other].map(|run| run.0.rsplit_once('-').map(|(history, _)| history));
+            [self, other].map(|run| run.0.rsplit_once('-').map(|(incarnation, _)| incarnation));
         own == other
     }
 
@@ -397,13 +399,18 @@ mod text {
     use serde::ser::Error as _;
     use serde::{Deserialize, Deserializer, Serializer};
 
-    pub(super) fn serialize<S: Serializer>(value: &SecretBytes, to: S) -> Result<S::Ok, S::Error> {
+    pub(super) fn serialize<S: Serializer>(
+        value: &SecretBytes,
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
         // `Utf8Error` contains only an offset, not the bytes.
-        to.serialize_str(std::str::from_utf8(value.as_slice()).map_err(S::Error::custom)?)
+        serializer.serialize_str(std::str::from_utf8(value.as_slice()).map_err(S::Error::custom)?)
     }
 
-    pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<SecretBytes, D::Error> {
-        let mut bytes = String::deserialize(from)?.into_bytes();
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<SecretBytes, D::Error> {
+        let mut bytes = String::deserialize(deserializer)?.into_bytes();
         SecretBytes::copy_from(&mut bytes).map_err(D::Error::custom)
     }
 }

@@ -42,19 +42,22 @@ pub fn due(
         return vec![DueStep::Make];
     };
     let leaked = known.asked_at != 0 && known.now;
-    let old = |one: &&CredentialInfo| one.ended_at == 0 && one.version != known.current;
-    let end = |one: &CredentialInfo| DueStep::End {
-        version: one.version,
-        id: one.id.clone(),
-        decided: one.ending,
-        now: one.now || leaked,
-    };
-    let mut all: Vec<DueStep> = known.credentials.iter().filter(old).map(end).collect();
+    let mut steps = Vec::new();
+    for one in &known.credentials {
+        if one.ended_at == 0 && one.version != known.current {
+            steps.push(DueStep::End {
+                version: one.version,
+                id: one.id.clone(),
+                decided: one.ending,
+                now: one.now || leaked,
+            });
+        }
+    }
     if is_new_due(name, schedule, known, now) {
         // This comes last: after a leak, an older credential may have to be revoked to free a role.
-        all.push(DueStep::Make);
+        steps.push(DueStep::Make);
     }
-    all
+    steps
 }
 
 fn is_new_due(name: &str, schedule: Option<Schedule>, known: &RotationInfo, now: u64) -> bool {
@@ -70,9 +73,8 @@ pub fn awaited_login(
     now: u64,
 ) -> Option<(&CredentialInfo, u64)> {
     let current = known.credentials.iter().find(|one| one.version == known.current)?;
-    let until = known
-        .made_at
-        .saturating_add(nanos(end_after.map_or(PROOF_TIMEOUT, |time| time.min(PROOF_TIMEOUT))));
+    let timeout = end_after.map_or(PROOF_TIMEOUT, |time| time.min(PROOF_TIMEOUT));
+    let until = known.made_at.saturating_add(nanos(timeout));
     (now < until).then_some((current, until))
 }
 
@@ -116,7 +118,7 @@ pub fn differences(known: &RotationInfo, listed: &CredentialList) -> Vec<Differe
     if !known.credentials.iter().any(|one| one.version == known.current) {
         return Vec::new();
     }
-    let newest = known.run.parse::<RunNumber>().ok().filter(|_| !known.restored);
+    let newest = if known.restored { None } else { known.run.parse::<RunNumber>().ok() };
     // After a restore of the cluster, a program may have a password that its managers have never seen.
     let is_of_history = |copy: &LivingCredential| {
         copy.run
@@ -128,12 +130,12 @@ pub fn differences(known: &RotationInfo, listed: &CredentialList) -> Vec<Differe
     for one in known.credentials.iter().filter(|one| one.ended_at == 0 && !one.ending) {
         let copies: Vec<_> =
             listed.servers.iter().flatten().filter(|copy| copy.id == one.id).collect();
-        let right = copies.iter().filter(|copy| has_password_of(copy, one)).count();
+        let matching = copies.iter().filter(|copy| has_password_of(copy, one)).count();
         let id = one.id.clone();
-        if one.version == known.current && right < listed.servers.len() {
+        if one.version == known.current && matching < listed.servers.len() {
             found.push(Difference::Refused { version: one.version, id });
         } else if one.version != known.current
-            && right == 0
+            && matching == 0
             && copies.into_iter().all(is_of_history)
         {
             found.push(Difference::Lost { version: one.version, id });
@@ -156,8 +158,10 @@ pub fn differences(known: &RotationInfo, listed: &CredentialList) -> Vec<Differe
 
 /// Whether the run that last changed the role could be the one that created `credential`.
 fn has_password_of(copy: &LivingCredential, credential: &CredentialInfo) -> bool {
-    let index =
-        copy.run.as_ref().and_then(RunNumber::index).filter(|_| credential.made_before != 0);
+    if credential.made_before == 0 {
+        return true;
+    }
+    let index = copy.run.as_ref().and_then(RunNumber::index);
     index.is_none_or(|index| (credential.made_after..credential.made_before).contains(&index))
 }
 
@@ -233,7 +237,10 @@ mod tests {
         };
         let servers = servers.iter().map(|living| living.iter().map(copy).collect()).collect();
         let found = differences(&known, &CredentialList { servers, ..CredentialList::default() });
-        found.iter().map(|it| format!("{it:?}").split(' ').next().unwrap().to_owned()).collect()
+        found
+            .iter()
+            .map(|difference| format!("{difference:?}").split(' ').next().unwrap().to_owned())
+            .collect()
     }
 
     #[test]

@@ -21,8 +21,10 @@ pub struct Schedule {
 impl Schedule {
     /// `at` has the form `03:00`.
     pub fn new(every: Duration, at: Option<&str>) -> Result<Self, &'static str> {
-        let at = at.map(|at| NaiveTime::parse_from_str(at, "%H:%M")).transpose();
-        let at = at.map_err(|_| r#"at is not a time of day; write for example "03:00""#)?;
+        let at = at
+            .map(|at| NaiveTime::parse_from_str(at, "%H:%M"))
+            .transpose()
+            .map_err(|_| r#"at is not a time of day; write for example "03:00""#)?;
         if every.is_zero() || at.is_some() && !every.as_nanos().is_multiple_of(DAY.as_nanos()) {
             return Err(
                 r#"every must not be 0, and with at, it must be whole days, such as "30d""#,

@@ -122,10 +122,10 @@ async fn call_within<A: SourceRequest>(
     let wrong = |why: String| Error::Answer { name: name.to_owned(), verb: A::VERB, why };
     let question = serde_json::to_vec(ask)
         .map_err(|_| wrong("the question cannot be written as JSON".to_owned()))?;
-    let asked = tokio::time::timeout(limit, run(program, A::VERB, &question)).await;
-    let timed_out = |_| Error::TimedOut { name: name.to_owned(), verb: A::VERB, limit };
-    let output =
-        asked.map_err(timed_out)?.map_err(|error| Error::Start { name: name.to_owned(), error })?;
+    let output = tokio::time::timeout(limit, run(program, A::VERB, &question))
+        .await
+        .map_err(|_| Error::TimedOut { name: name.to_owned(), verb: A::VERB, limit })?
+        .map_err(|error| Error::Start { name: name.to_owned(), error })?;
     if let Some(kept) = &places.raw_errors {
         keep_end(&mut kept.lock(), &output.errors);
     }
@@ -144,7 +144,9 @@ async fn call_within<A: SourceRequest>(
     // of their words.
     if !places.is_built_in(name) {
         let mut known = places.known.lock();
-        answer.values().into_iter().for_each(|value| known.learn(value));
+        for value in answer.values() {
+            known.learn(value);
+        }
         for message in answer.messages() {
             *message = known.redact(message);
         }
@@ -215,9 +217,9 @@ impl Drop for Group {
 }
 
 async fn run(program: Vec<OsString>, verb: Verb, question: &[u8]) -> io::Result<Output> {
-    let (first, others) = program.split_first().ok_or(io::ErrorKind::NotFound)?;
-    let mut command = Command::new(first);
-    command.args(others).arg(verb.as_str()).process_group(0);
+    let (executable, args) = program.split_first().ok_or(io::ErrorKind::NotFound)?;
+    let mut command = Command::new(executable);
+    command.args(args).arg(verb.as_str()).process_group(0);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn()?;
     let id = child.id().and_then(|id| i32::try_from(id).ok()).and_then(Pid::from_raw);
@@ -226,7 +228,7 @@ async fn run(program: Vec<OsString>, verb: Verb, question: &[u8]) -> io::Result<
     let mut stdin = child.stdin.take().ok_or_else(missing)?;
     let stdout = child.stdout.take().ok_or_else(missing)?;
     let stderr = child.stderr.take().ok_or_else(missing)?;
-    let ask = async {
+    let write_input = async {
         // A source that fails early does not read its input. Its exit code is more useful than this
         // error.
         let _ = stdin.write_all(question).await;
@@ -238,22 +240,22 @@ async fn run(program: Vec<OsString>, verb: Verb, question: &[u8]) -> io::Result<
         Ok::<_, io::Error>(answer)
     };
     // An oversized answer closes the pipe, so the source cannot block on writing.
-    let (_, answer, errors) = tokio::join!(ask, answer, end_of(stderr));
+    let (_, answer, errors) = tokio::join!(write_input, answer, end_of(stderr));
     let status = child.wait().await?;
     group.0 = None;
     Ok(Output { status, answer: answer?, errors: errors? })
 }
 
 /// Reads to the end, and keeps the last [`KEPT_ERRORS`] bytes.
-pub(crate) async fn end_of(mut from: impl AsyncRead + Unpin) -> io::Result<Vec<u8>> {
+pub(crate) async fn end_of(mut reader: impl AsyncRead + Unpin) -> io::Result<Vec<u8>> {
     let mut kept = Vec::new();
-    let mut part = [0; KEPT_ERRORS];
+    let mut chunk = [0; KEPT_ERRORS];
     loop {
-        let read = from.read(&mut part).await?;
+        let read = reader.read(&mut chunk).await?;
         if read == 0 {
             return Ok(kept);
         }
-        keep_end(&mut kept, &part[..read]);
+        keep_end(&mut kept, &chunk[..read]);
     }
 }
 
