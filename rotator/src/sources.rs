@@ -78,7 +78,7 @@ async fn answer(
         .map_err(|error| Failure::new(format!("cannot read the question: {error}")))?;
     match name {
         _ if stores::NAMES.contains(&name) && verb == Verb::Fetch => {
-            json(&stores::fetch(name, &read(&question)?).await?)
+            json(&stores::fetch(name, &parse_request(&question)?).await?)
         }
         _ if stores::NAMES.contains(&name) => Err(Failure::new(format!(
             "{name} is a store, and gives many secrets: name its section with a prefix and a star, as in [\"shop.*\"]"
@@ -95,19 +95,19 @@ async fn answer(
 
 async fn answer_by<S: Server>(verb: Verb, question: &[u8]) -> Result<Vec<u8>, Failure> {
     match verb {
-        Verb::Make => json(&verbs::make::<S>(read(question)?).await?),
-        Verb::Test => json(&verbs::test::<S>(read(question)?).await?),
-        Verb::Used => json(&verbs::used::<S>(read(question)?).await?),
-        Verb::End => json(&verbs::end::<S>(read(question)?).await?),
-        Verb::List => json(&verbs::list::<S>(read(question)?).await?),
-        Verb::Adopt => json(&verbs::adopt::<S>(read(question)?).await?),
+        Verb::Make => json(&verbs::make::<S>(parse_request(question)?).await?),
+        Verb::Test => json(&verbs::test::<S>(parse_request(question)?).await?),
+        Verb::Used => json(&verbs::used::<S>(parse_request(question)?).await?),
+        Verb::End => json(&verbs::end::<S>(parse_request(question)?).await?),
+        Verb::List => json(&verbs::list::<S>(parse_request(question)?).await?),
+        Verb::Adopt => json(&verbs::adopt::<S>(parse_request(question)?).await?),
         Verb::Fetch => Err(Failure::new(
             "a database is no store: give its section the name of one secret, without a star",
         )),
     }
 }
 
-fn read<A: DeserializeOwned>(question: &[u8]) -> Result<A, Failure> {
+fn parse_request<A: DeserializeOwned>(question: &[u8]) -> Result<A, Failure> {
     // serde's message may quote a value.
     serde_json::from_slice(question).map_err(|error| {
         let line = error.line();

@@ -24,17 +24,20 @@ impl AdminFile {
             ))
         };
         let mut bytes = Zeroizing::new(Vec::new());
-        let read =
-            File::open(path).and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes));
-        if read.map_err(|error| unread(&error))? as u64 > MAX_FILE_BYTES {
+        let length = File::open(path)
+            .and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes))
+            .map_err(|error| unread(&error))?;
+        if length as u64 > MAX_FILE_BYTES {
             return Err(unread(&format!("it has more than {MAX_FILE_BYTES} bytes")));
         }
-        let text = std::str::from_utf8(&bytes).ok().filter(|text| !text.contains('\0'));
-        let text = text.ok_or_else(|| {
-            unread(&"it is not UTF-8, but perhaps UTF-16 or Latin-1; save it as UTF-8")
-        })?;
-        let lines = strip_bom_str(text).split(['\n', '\r']).map(str::trim);
-        let lines = lines.filter(|line| !line.is_empty() && !line.starts_with(['#', ';']));
+        let text =
+            std::str::from_utf8(&bytes).ok().filter(|text| !text.contains('\0')).ok_or_else(
+                || unread(&"it is not UTF-8, but perhaps UTF-16 or Latin-1; save it as UTF-8"),
+            )?;
+        let lines = strip_bom_str(text)
+            .split(['\n', '\r'])
+            .map(str::trim)
+            .filter(|line| !line.is_empty() && !line.starts_with(['#', ';']));
         Ok(Self(lines.map(|line| Zeroizing::new(line.to_owned())).collect()))
     }
 

@@ -40,9 +40,37 @@ pub(super) struct ClientProgram {
 impl ClientProgram {
     pub(super) fn require(&self) -> Result<(), Failure> {
         let path = std::env::var_os("PATH").unwrap_or_default();
-        let has_it =
-            |directory: PathBuf| self.names.iter().any(|name| directory.join(name).is_file());
-        if std::env::split_paths(&path).any(has_it) { Ok(()) } else { Err(self.missing()) }
+        let is_installed = std::env::split_paths(&path)
+            .any(|dir| self.names.iter().any(|name| dir.join(name).is_file()));
+        if is_installed { Ok(()) } else { Err(self.missing()) }
+    }
+
+    fn spawn(
+        &self,
+        arguments: &[OsString],
+        variables: &[(&str, OsString)],
+    ) -> Result<Child, Failure> {
+        for name in self.names {
+            let spawned = Command::new(name)
+                .args(arguments)
+                .env_clear()
+                .env("LC_ALL", "C")
+                .env("PATH", std::env::var_os("PATH").unwrap_or_default())
+                .envs(variables.iter().map(|(name, value)| (name, value)))
+                .kill_on_drop(true)
+                .stdin(Stdio::piped())
+                .stdout(Stdio::piped())
+                .stderr(Stdio::piped())
+                .spawn();
+            match spawned {
+                Ok(child) => return Ok(child),
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                Err(error) => {
+                    return Err(Failure::new(format!("cannot start {}: {error}", self.names[0])));
+                }
+            }
+        }
+        Err(self.missing())
     }
 
     fn missing(&self) -> Failure {
@@ -78,24 +106,8 @@ impl ClientProcess {
         arguments: &[OsString],
         variables: &[(&str, OsString)],
     ) -> Result<Self, Failure> {
-        let start = |name: &&str| {
-            let mut command = Command::new(name);
-            command.args(arguments).env_clear().env("LC_ALL", "C");
-            command.env("PATH", std::env::var_os("PATH").unwrap_or_default());
-            command.envs(variables.iter().map(|(name, value)| (name, value))).kill_on_drop(true);
-            command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()
-        };
-        let missing = |started: &io::Result<Child>| {
-            started.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
-        };
+        let mut child = program.spawn(arguments, variables)?;
         let name = program.names[0];
-        let mut child = program
-            .names
-            .iter()
-            .map(start)
-            .find(|started| !missing(started))
-            .ok_or_else(|| program.missing())?
-            .map_err(|error| Failure::new(format!("cannot start {name}: {error}")))?;
         let no_pipe = || Failure::new(format!("cannot start {name}: it has no pipes"));
         Ok(Self {
             program,
@@ -169,17 +181,17 @@ pub(super) struct MemoryFile(File);
 
 impl MemoryFile {
     pub(super) fn new(content: &[u8]) -> Result<Self, Failure> {
-        let make = || {
-            // No CLOEXEC: the client opens the file by its descriptor number.
-            let mut file = File::from(memfd_create("login", MemfdFlags::empty())?);
-            // MariaDB's client ignores a world-writable file.
-            fchmod(&file, Mode::RUSR | Mode::WUSR)?;
-            file.write_all(content)?;
-            Ok(Self(file))
-        };
-        make().map_err(|error: io::Error| {
-            Failure::new(format!("cannot make a file in memory: {error}"))
-        })
+        Self::create(content)
+            .map_err(|error| Failure::new(format!("cannot make a file in memory: {error}")))
+    }
+
+    fn create(content: &[u8]) -> io::Result<Self> {
+        // No CLOEXEC: the client opens the file by its descriptor number.
+        let mut file = File::from(memfd_create("login", MemfdFlags::empty())?);
+        // MariaDB's client ignores a world-writable file.
+        fchmod(&file, Mode::RUSR | Mode::WUSR)?;
+        file.write_all(content)?;
+        Ok(Self(file))
     }
 
     /// The path at which a child process can open the file.

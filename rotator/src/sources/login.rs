@@ -29,8 +29,8 @@ impl Password {
     /// class, because password policies require one or two.
     pub(super) fn random() -> Result<Self, Failure> {
         let kinds: [fn(&u8) -> bool; 4] =
-            [u8::is_ascii_lowercase, u8::is_ascii_uppercase, u8::is_ascii_digit, |it| {
-                b"-_".contains(it)
+            [u8::is_ascii_lowercase, u8::is_ascii_uppercase, u8::is_ascii_digit, |byte| {
+                b"-_".contains(byte)
             }];
         loop {
             let mut bytes = Zeroizing::new([0; 24]);
@@ -80,8 +80,8 @@ impl Password {
     /// The public key for MariaDB's `ed25519` plugin. The plugin uses the password as the seed, and
     /// our passwords have exactly a seed's length.
     pub(super) fn ed25519(&self) -> Result<String, Failure> {
-        let pair = Ed25519KeyPair::from_seed_unchecked(self.0.as_bytes());
-        let pair = pair.map_err(|_| Failure::new("cannot make a key from the password"))?;
+        let pair = Ed25519KeyPair::from_seed_unchecked(self.0.as_bytes())
+            .map_err(|_| Failure::new("cannot make a key from the password"))?;
         Ok(STANDARD_NO_PAD.encode(pair.public_key()))
     }
 
@@ -115,6 +115,18 @@ fn quoted_for_url(text: &str) -> String {
     utf8_percent_encode(text, QUOTED).to_string()
 }
 
+fn url_authority(address: &Address) -> String {
+    let host = if address.host.contains(':') {
+        format!("[{}]", address.host)
+    } else {
+        quoted_for_url(&address.host)
+    };
+    match address.port {
+        Some(port) => format!("{host}:{port}"),
+        None => host,
+    }
+}
+
 impl Login {
     pub(super) fn new(role: &str, password: &Password) -> Self {
         Self { user: role.to_owned(), password: password.0.clone() }
@@ -133,22 +145,14 @@ impl Login {
         settings: &Settings,
         pairs: &[(&str, &str)],
     ) -> String {
-        let host = |address: &Address| {
-            let host = if address.host.contains(':') {
-                format!("[{}]", address.host)
-            } else {
-                quoted_for_url(&address.host)
-            };
-            host + &address.port.map(|port| format!(":{port}")).unwrap_or_default()
-        };
-        let hosts = hosts.iter().map(host).collect::<Vec<_>>().join(",");
+        let hosts = hosts.iter().map(url_authority).collect::<Vec<_>>().join(",");
         let dbname = settings.dbname.as_deref().map(quoted_for_url).unwrap_or_default();
-        let pairs =
-            pairs.iter().map(|(key, value)| format!("{key}={value}")).chain(settings.query.clone());
-        let query: String = pairs
-            .enumerate()
-            .map(|(at, pair)| format!("{}{pair}", if at == 0 { '?' } else { '&' }))
+        let pairs: Vec<_> = pairs
+            .iter()
+            .map(|(key, value)| format!("{key}={value}"))
+            .chain(settings.query.clone())
             .collect();
+        let query = if pairs.is_empty() { String::new() } else { format!("?{}", pairs.join("&")) };
         let password = Zeroizing::new(quoted_for_url(&self.password));
         format!("{scheme}://{}:{}@{hosts}/{dbname}{query}", quoted_for_url(&self.user), *password)
     }
@@ -179,18 +183,23 @@ impl Login {
     /// Parses a secret's value in any of the formats that the sources write.
     pub(super) fn from_value(value: &SecretBytes) -> Result<Self, Failure> {
         let text = std::str::from_utf8(value.as_slice()).unwrap_or_default();
+        Self::from_json(text)
+            .or_else(|| Self::from_option_file(text))
+            .or_else(|| Some(Self::from_url(text)?.0))
+            .ok_or_else(|| Failure::new("the value has no user and password"))
+    }
+
+    fn from_option_file(text: &str) -> Option<Self> {
         let line = |key: &str| {
             text.lines().find_map(|line| Some(line.strip_prefix(key)?.trim_matches('"').to_owned()))
         };
-        let from_file =
-            || Some(Self { user: line("user=")?, password: Zeroizing::new(line("password=")?) });
-        let from_json = || {
-            let object: serde_json::Value = serde_json::from_str(text).ok()?;
-            let field = |key: &str| Some(object.get(key)?.as_str()?.to_owned());
-            Some(Self { user: field("user")?, password: Zeroizing::new(field("password")?) })
-        };
-        let login = from_json().or_else(from_file).or_else(|| Some(Self::from_url(text)?.0));
-        login.ok_or_else(|| Failure::new("the value has no user and password"))
+        Some(Self { user: line("user=")?, password: Zeroizing::new(line("password=")?) })
+    }
+
+    fn from_json(text: &str) -> Option<Self> {
+        let object: serde_json::Value = serde_json::from_str(text).ok()?;
+        let field = |key: &str| Some(object.get(key)?.as_str()?.to_owned());
+        Some(Self { user: field("user")?, password: Zeroizing::new(field("password")?) })
     }
 }
 

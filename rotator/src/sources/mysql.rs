@@ -150,9 +150,12 @@ fn tls_lines(settings: &Settings) -> String {
             "[client-mariadb]\nssl=1\nssl-verify-server-cert=1\n[client]\n"
         }
     });
-    let line =
-        |(key, value)| format!("{}{key}={value}\n", if key == "ssl-mode" { "loose-" } else { "" });
-    tls(settings).into_iter().map(line).collect::<String>() + of_mariadb
+    let mut lines = String::new();
+    for (key, value) in tls(settings) {
+        let prefix = if key == "ssl-mode" { "loose-" } else { "" };
+        lines += &format!("{prefix}{key}={value}\n");
+    }
+    lines + of_mariadb
 }
 
 /// The value of a secret, which is a file such as `my.cnf`.
@@ -163,8 +166,8 @@ fn my_cnf(settings: &Settings, address: &Address, login: &Login) -> String {
         .as_ref()
         .map(|name| format!("[mysql]\ndatabase={name}\n"))
         .unwrap_or_default();
-    let place = place(address) + &tls_lines(settings);
-    format!("[client]\n{place}user={}\npassword=\"{}\"\n{dbname}", login.user, *login.password)
+    let connection = place(address) + &tls_lines(settings);
+    format!("[client]\n{connection}user={}\npassword=\"{}\"\n{dbname}", login.user, *login.password)
 }
 
 /// The administrator's option file, placed after the options that it may override and before those
@@ -214,11 +217,8 @@ impl Mysql {
 
     async fn accounts(&mut self, role: &str) -> Result<Vec<Account>, Failure> {
         let mut accounts = Vec::new();
-        for row in self
-            .client
-            .ask(&format!("SELECT plugin, Host FROM mysql.user WHERE User = '{role}';"))
-            .await?
-        {
+        let query = format!("SELECT plugin, Host FROM mysql.user WHERE User = '{role}';");
+        for row in self.client.ask(&query).await? {
             let (plugin, host) = row.split_once('\t').unwrap_or_default();
             let name = format!("'{role}'@'{}'", host.replace('\'', "''"));
             let definition = self.client.ask(&format!("SHOW CREATE USER {name};")).await?.concat();
@@ -241,14 +241,11 @@ impl Mysql {
         column: &str,
         role: &str,
     ) -> Result<Option<String>, Failure> {
-        if !tables.iter().any(|it| it == table) {
+        if !tables.iter().any(|name| name == table) {
             return Ok(None);
         }
-        Ok(self
-            .client
-            .ask(&format!("SELECT {column} FROM keyhole.{table} WHERE role = '{role}';"))
-            .await?
-            .pop())
+        let query = format!("SELECT {column} FROM keyhole.{table} WHERE role = '{role}';");
+        Ok(self.client.ask(&query).await?.pop())
     }
 
     /// The `IDENTIFIED` clause that sets `password` and keeps the account's plugin. Set
@@ -292,6 +289,14 @@ impl Mysql {
     }
 }
 
+/// Whether the output of `SHOW GRANTS` includes `privilege` on `scope`.
+fn has_privilege(grants: &[String], privilege: &str, scope: &str) -> bool {
+    grants
+        .iter()
+        .filter_map(|grant| grant.split_once(scope))
+        .any(|(granted, _)| granted.contains(privilege) || granted.contains("ALL PRIVILEGES"))
+}
+
 /// The user in `USER@HOST`.
 fn user_name(account: &str) -> String {
     account.rsplit_once('@').map_or(account, |(name, _)| name).to_owned()
@@ -300,10 +305,10 @@ fn user_name(account: &str) -> String {
 /// Reads a row of [`Mysql::sessions_of`].
 fn session(row: &str) -> Session {
     let mut columns = row.split('\t');
-    let mut next = || columns.next().unwrap_or_default().to_owned();
-    let id = next();
-    let host = next();
-    let program = next();
+    let mut next_column = || columns.next().unwrap_or_default().to_owned();
+    let id = next_column();
+    let host = next_column();
+    let program = next_column();
     // Drop the TCP port, which differs for each session.
     let from = host.rsplit_once(':').map_or("local", |(address, _)| address).to_owned();
     let program = if program == "NULL" { String::new() } else { program };
@@ -330,20 +335,14 @@ impl Server for Mysql {
         let mut client = Self::open(settings, address).await?;
         client.ask(SESSION).await?;
         let grants = client.ask("SHOW GRANTS;").await?;
-        let has = |right: &str, place: &str| {
-            let of_place = grants.iter().filter_map(|grant| grant.split_once(place));
-            of_place.into_iter().any(|(rights, _)| {
-                [right, "ALL PRIVILEGES"].iter().any(|right| rights.contains(right))
-            })
-        };
         // Without this privilege, the session list would be empty.
-        if !has("PROCESS", " ON *.* ") {
+        if !has_privilege(&grants, "PROCESS", " ON *.* ") {
             return Err(Failure::new(
                 "the administrator may not see who is logged in: GRANT PROCESS ON *.* to this user",
             ));
         }
-        let sees_statistics =
-            has("SELECT", " ON *.* ") || has("SELECT", " ON `performance_schema`.");
+        let sees_statistics = has_privilege(&grants, "SELECT", " ON *.* ")
+            || has_privilege(&grants, "SELECT", " ON `performance_schema`.");
         let row = client.ask(FACTS).await?.concat();
         let mut columns = row.split('\t');
         let [version, user, read_only, statistics, replicas] =
@@ -356,7 +355,7 @@ impl Server for Mysql {
             administrator: user_name(user),
             is_replica: !["0", "OFF"].contains(&read_only),
             replicas: replicas
-                .map(|host| host.rsplit_once(':').map_or(host, |it| it.0).to_owned())
+                .map(|host| host.rsplit_once(':').map_or(host, |(address, _)| address).to_owned())
                 .collect(),
             may_have_pooler: false,
         };
@@ -424,11 +423,12 @@ impl Server for Mysql {
             LoginChange::Refuse => (&unknown, "LOCK"),
             LoginChange::Keep => return self.client.ask(&change).await.map(drop),
         };
+        let is_revocation = matches!(login, LoginChange::Refuse);
         let mut separator = "\nALTER USER ";
         for account in accounts {
-            let identified = match self.identified(&account, password, lock == "LOCK").await {
+            let identified = match self.identified(&account, password, is_revocation).await {
                 // An account that has no password can still be locked.
-                Err(_) if lock == "LOCK" => Zeroizing::default(),
+                Err(_) if is_revocation => Zeroizing::default(),
                 identified => identified?,
             };
             change.extend([separator, &account.name, " ", &identified]);
@@ -488,8 +488,9 @@ SELECT * FROM keyhole.seen;"
     }
 
     async fn close(&mut self, role: &str) -> Result<(), Failure> {
-        let kill = |session: &Session| format!("KILL {};\n", session.id);
-        let kill: String = self.sessions(role).await?.iter().map(kill).collect();
+        let sessions = self.sessions(role).await?;
+        let kill: String =
+            sessions.iter().map(|session| format!("KILL {};\n", session.id)).collect();
         // The client exits at the first error, so use a separate one.
         let mut client = Self::open(&self.settings, &self.address).await?;
         match client.ask(&kill).await {
@@ -501,19 +502,19 @@ SELECT * FROM keyhole.seen;"
 
     async fn old_login(&mut self, role: &str) -> Result<Option<OldLogin>, Failure> {
         let accounts = self.accounts(role).await?;
-        let open: Vec<&str> = accounts
+        let unlocked: Vec<&str> = accounts
             .iter()
             .filter(|account| !account.is_locked())
             .map(|account| account.name.as_str())
             .collect();
-        if open.is_empty() {
+        if unlocked.is_empty() {
             return Ok(None);
         }
         let query = format!(
             "SELECT 1 FROM mysql.user WHERE User = '{role}' AND (Super_priv = 'Y' OR Create_user_priv = 'Y');"
         );
         Ok(Some(if self.client.ask(&query).await?.is_empty() {
-            OldLogin::RevokedBy(format!("ALTER USER {} ACCOUNT LOCK", open.join(", ")))
+            OldLogin::RevokedBy(format!("ALTER USER {} ACCOUNT LOCK", unlocked.join(", ")))
         } else {
             OldLogin::Administrator
         }))

@@ -210,23 +210,24 @@ impl Server for Postgres {
     }
 
     async fn roles(&mut self) -> Result<Vec<Role>, Failure> {
-        let roles = self.settings.roles.join("', '");
+        let names = self.settings.roles.join("', '");
         let query = format!(
             "SELECT rolname, rolcanlogin AND coalesce(rolvaliduntil > now(), true), mark[1], mark[2]
 FROM pg_roles, regexp_match(shobj_description(oid, 'pg_authid'), '{MARK}') mark
-WHERE rolname IN ('{roles}') ORDER BY 1;"
+WHERE rolname IN ('{names}') ORDER BY 1;"
         );
-        let role = |row: &String| {
+        let mut roles = Vec::new();
+        for row in &self.client.ask(&query).await? {
             let [name, is_living, secret, run] = columns(row);
             let secret = Some(secret.to_owned()).filter(|secret| !secret.is_empty());
-            Role {
+            roles.push(Role {
                 name: name.to_owned(),
                 is_living: is_living == "t",
                 run: run.parse().ok(),
                 secret,
-            }
-        };
-        Ok(self.client.ask(&query).await?.iter().map(role).collect())
+            });
+        }
+        Ok(roles)
     }
 
     async fn change(
@@ -261,12 +262,8 @@ FROM pg_roles WHERE rolname = '{role}' \\gexec"
     }
 
     async fn sessions(&mut self, role: &str) -> Result<Vec<Session>, Failure> {
-        self.client
-            .ask(&format!("{};", sessions_of(role)))
-            .await?
-            .iter()
-            .map(|row| session(row))
-            .collect()
+        let rows = self.client.ask(&format!("{};", sessions_of(role))).await?;
+        rows.iter().map(|row| session(row)).collect()
     }
 
     async fn watch(&mut self, role: &str, time: Duration) -> Result<Vec<Session>, Failure> {

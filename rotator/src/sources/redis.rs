@@ -69,15 +69,19 @@ async fn connect(
     }
     if settings.has_tls() {
         arguments.extend(["--tls", "--sni", &address.host]);
-        arguments.extend((settings.sslmode == Some(SslMode::Require)).then_some("--insecure"));
+        if settings.sslmode == Some(SslMode::Require) {
+            arguments.push("--insecure");
+        }
         let files = [
             ("--cacert", &settings.sslrootcert),
             ("--cert", &settings.sslcert),
             ("--key", &settings.sslkey),
         ];
-        arguments.extend(
-            files.into_iter().filter_map(|(key, path)| Some([key, path.as_deref()?])).flatten(),
-        );
+        for (option, path) in files {
+            if let Some(path) = path {
+                arguments.extend([option, path]);
+            }
+        }
     }
     let arguments: Vec<OsString> = arguments.into_iter().map(OsString::from).collect();
     let mut client = ClientProcess::start(&REDIS, &address.to_string(), &arguments, &[])?;
@@ -155,22 +159,31 @@ fn admin(settings: &Settings) -> Result<AdminLogin, Failure> {
         [url] if is_url(url) => admin_of_url(url).ok_or_else(|| {
             wrong("is not a URL such as rediss://USER:PASSWORD@HOST:6379, without a query; TLS has settings in rotator.toml")
         })?,
-        _ => {
-            let pairs: Vec<_> = file.lines().filter(|line| admin::group(line).is_none()).map(admin::pair).collect();
-            // The key could be a password that stands alone.
-            if pairs.iter().any(|(key, _)| !["user", "username", "password"].contains(key)) {
-                return Err(wrong("may have only user= and password=, or one URL; other settings belong in rotator.toml"));
-            }
-            let value = |start: &str| pairs.iter().find(|it| it.0.starts_with(start)).map(|it| unquoted(it.1).to_owned());
-            let password = value("password").ok_or_else(|| wrong("has no password: write password=VALUE, or a URL"))?;
-            let login = Login { user: value("user").unwrap_or_default(), password: Zeroizing::new(password) };
-            AdminLogin { login, address: None, has_tls: false }
-        }
+        _ => parse_admin_pairs(&file).map_err(wrong)?,
     };
     if admin.login.user.is_empty() {
         "default".clone_into(&mut admin.login.user);
     }
     Ok(admin)
+}
+
+fn parse_admin_pairs(file: &AdminFile) -> Result<AdminLogin, &'static str> {
+    let pairs: Vec<_> =
+        file.lines().filter(|line| admin::group(line).is_none()).map(admin::pair).collect();
+    // The error must not quote the key, which could be a bare password.
+    if pairs.iter().any(|(key, _)| !["user", "username", "password"].contains(key)) {
+        return Err(
+            "may have only user= and password=, or one URL; other settings belong in rotator.toml",
+        );
+    }
+    let value = |prefix: &str| {
+        let (_, value) = pairs.iter().find(|(key, _)| key.starts_with(prefix))?;
+        Some(unquoted(value).to_owned())
+    };
+    let password = value("password").ok_or("has no password: write password=VALUE, or a URL")?;
+    let login =
+        Login { user: value("user").unwrap_or_default(), password: Zeroizing::new(password) };
+    Ok(AdminLogin { login, address: None, has_tls: false })
 }
 
 fn unquoted(text: &str) -> &str {
@@ -192,14 +205,14 @@ fn admin_of_url(url: &str) -> Option<AdminLogin> {
 
 /// Reads one role from the lines of `ACL LIST`, such as `user shop_a on #HASH ~* +@all`.
 fn role(list: &[String], name: &str) -> Option<Role> {
-    let words = |user: &str| {
+    let rules_for = |user: &str| {
         let mut lines = list.iter().filter_map(|line| line.split_once("user "));
         let rest = lines.find_map(|(_, rest)| rest.strip_prefix(user)?.strip_prefix(' '))?;
         Some(rest.trim_end_matches('"').split(' ').collect::<Vec<_>>())
     };
-    let rules = words(name)?;
+    let rules = rules_for(name)?;
     let has_password = rules.iter().any(|rule| *rule == "nopass" || rule.starts_with('#'));
-    let record = words(&format!("{RECORD}{name}")).unwrap_or_default();
+    let record = rules_for(&format!("{RECORD}{name}")).unwrap_or_default();
     let run = record.iter().find_map(|rule| rule.strip_prefix('~')?.parse().ok());
     let secret = record.iter().find_map(|rule| rule.strip_prefix(SECRET_KEY)).map(str::to_owned);
     Some(Role {
@@ -222,17 +235,20 @@ fn origin(line: &str) -> Option<&str> {
     Some(if address.starts_with('/') {
         "local"
     } else {
-        address.rsplit_once(':').map_or(address, |it| it.0)
+        address.rsplit_once(':').map_or(address, |(host, _)| host)
     })
 }
 
 fn session(line: &str, role: &str) -> Option<Session> {
+    if field(line, "user") != Some(role) {
+        return None;
+    }
     let program = ["name", "lib-name"]
         .into_iter()
         .filter_map(|key| field(line, key))
         .find(|name| !name.is_empty());
     Some(Session {
-        id: field(line, "id").filter(|_| field(line, "user") == Some(role))?.to_owned(),
+        id: field(line, "id")?.to_owned(),
         from: origin(line)?.to_owned(),
         program: program.unwrap_or_default().to_owned(),
         since: None,
@@ -285,9 +301,13 @@ impl Server for Redis {
         address: &Address,
     ) -> Result<(Self, ServerFacts), Failure> {
         let admin = admin(settings)?;
-        let own = admin.address.filter(|_| settings.is_only_host(address));
-        let own = own.map(|own| Address { port: own.port.or(address.port), ..own });
-        let mut client = connect(settings, own.as_ref().unwrap_or(address), &admin.login).await?;
+        let address = match admin.address {
+            Some(own) if settings.is_only_host(address) => {
+                Address { port: own.port.or(address.port), ..own }
+            }
+            _ => address.clone(),
+        };
+        let mut client = connect(settings, &address, &admin.login).await?;
         // Every later query needs PING for its end marker.
         refused(&client.ask_line("PING").await?)?;
         let mut server =
@@ -296,7 +316,8 @@ impl Server for Redis {
         // A monitor has the flag of a replica too, in some versions.
         let with_flag = |flag| {
             clients.iter().filter(move |line| {
-                field(line, "flags").is_some_and(|it| it.contains(flag) && !it.contains('O'))
+                field(line, "flags")
+                    .is_some_and(|flags| flags.contains(flag) && !flags.contains('O'))
             })
         };
         let facts = ServerFacts {
@@ -312,12 +333,12 @@ impl Server for Redis {
         // Change nothing on a server that cannot persist its ACL.
         save(&mut self.client).await?;
         let name = format!("keyhole-changes-{}", self.settings.name);
-        let own =
+        let reply =
             ask(&mut self.client, &format!("CLIENT SETNAME {name}\nCLIENT ID")).await?.concat();
-        let own = own.rsplit(' ').next();
+        let own_id = reply.rsplit(' ').next();
         for line in self.clients(1).await?.iter().filter(|line| field(line, "name") == Some(&name))
         {
-            if let Some(id) = field(line, "id").filter(|id| Some(*id) != own) {
+            if let Some(id) = field(line, "id").filter(|id| Some(*id) != own_id) {
                 ask(&mut self.client, &format!("CLIENT KILL ID {id}")).await?;
             }
         }
@@ -388,11 +409,11 @@ impl Server for Redis {
             ));
         }
         let nodes = list.iter().flat_map(|line| line.split("\\n")).filter_map(|line| {
-            let mut words = line.trim_matches('"').split(' ');
+            let mut fields = line.trim_matches('"').split(' ');
             Some(ClusterNode {
-                id: words.next()?.to_owned(),
-                address: words.next()?.split('@').next()?.to_owned(),
-                is_self: words.next()?.contains("myself"),
+                id: fields.next()?.to_owned(),
+                address: fields.next()?.split('@').next()?.to_owned(),
+                is_self: fields.next()?.contains("myself"),
             })
         });
         Ok(nodes.collect())

@@ -11,7 +11,7 @@ pub(super) fn is_own(role: &Role, settings: &Settings, known: &[String]) -> bool
         Some(secret) => *secret == settings.name,
         None => {
             !role.is_living
-                || (role.run.is_some() && settings.roles.iter().any(|it| known.contains(it)))
+                || (role.run.is_some() && settings.roles.iter().any(|name| known.contains(name)))
         }
     }
 }
@@ -57,15 +57,16 @@ pub(super) fn require_all(
 
 /// Only the newest run may change roles.
 pub(super) fn refuse_older(run: &RunNumber, roles: &[Role]) -> Result<(), Failure> {
-    match roles
-        .iter()
-        .find_map(|role| Some((&role.name, role.run.as_ref().filter(|last| *last > run)?)))
-    {
-        None => Ok(()),
-        Some((name, last)) => Err(Failure::new(format!(
-            "run {run} is too old: the newer run {last} has already changed {name}"
-        ))),
+    for Role { name, run: last, .. } in roles {
+        if let Some(last) = last
+            && last > run
+        {
+            return Err(Failure::new(format!(
+                "run {run} is too old: the newer run {last} has already changed {name}"
+            )));
+        }
     }
+    Ok(())
 }
 
 /// Chooses the role for the next password. `roles` contains the roles of all servers.
@@ -76,24 +77,26 @@ pub(super) fn choose<'a>(
 ) -> Result<&'a String, Failure> {
     let living =
         |name: &'a String| roles.iter().filter(move |role| role.name == *name && role.is_living);
-    // If another history of the cluster has made its password, a program may have it.
-    let was_not_delivered =
-        |role: &Role| role.run.as_ref().is_some_and(|run| run.has_history_of(&ask.run));
-    let unkept = || settings.roles.iter().filter(|name| !ask.keep.contains(name));
-    // A role that cannot log in harms nobody, whatever `keep` says.
-    let dead = settings.roles.iter().find(|name| living(name).next().is_none());
-    let free =
-        dead.or_else(|| unkept().find(|name| ask.now || living(name).all(was_not_delivered)));
-    free.ok_or_else(|| {
-        let all = settings.roles.join(" and ");
-        Failure::new(match unkept().count() {
-            count if count == settings.roles.len() => format!(
-                "{NONE_FREE}: {all} can log in with passwords that Keyhole does not know; end the login of one that \
-                 nobody uses"
-            ),
-            _ => format!("{NONE_FREE}: {all} are in use"),
-        })
-    })
+    // A role that cannot log in is free, even if it is in `keep`.
+    if let Some(name) = settings.roles.iter().find(|name| living(name).next().is_none()) {
+        return Ok(name);
+    }
+    for name in settings.roles.iter().filter(|name| !ask.keep.contains(name)) {
+        // If another incarnation of the cluster set the password, a program may hold it.
+        let was_not_delivered = living(name)
+            .all(|role| role.run.as_ref().is_some_and(|run| run.has_history_of(&ask.run)));
+        if ask.now || was_not_delivered {
+            return Ok(name);
+        }
+    }
+    let all = settings.roles.join(" and ");
+    if settings.roles.iter().any(|name| ask.keep.contains(name)) {
+        return Err(Failure::new(format!("{NONE_FREE}: {all} are in use")));
+    }
+    Err(Failure::new(format!(
+        "{NONE_FREE}: {all} can log in with passwords that Keyhole does not know; end the login of one that \
+         nobody uses"
+    )))
 }
 
 #[cfg(test)]

@@ -254,8 +254,8 @@ impl<S: Server> Servers<S> {
         }
         let failures: String =
             self.failures().iter().map(|failure| format!(" ({failure})")).collect();
-        let primary = self.reached.iter_mut().find(|it| !it.facts.is_replica);
-        primary.map(|it| vec![it]).ok_or_else(|| {
+        let primary = self.reached.iter_mut().find(|server| !server.facts.is_replica);
+        primary.map(|primary| vec![primary]).ok_or_else(|| {
             Failure::new(format!(
                 "only replicas answer{failures}: name each server that can be the primary in hosts"
             ))
@@ -286,10 +286,14 @@ impl<S: Server> Servers<S> {
     /// The replicas' addresses, if there are more replicas than the settings list. A server does
     /// not know at which address clients reach its replicas, so only the counts can be compared.
     pub(super) fn unnamed_replicas(&self) -> Option<String> {
-        let all: Vec<&str> =
-            self.reached.iter().flat_map(|it| &it.facts.replicas).map(String::as_str).collect();
-        let named =
-            self.reached.iter().filter(|it| it.facts.is_replica).count() + self.missed.len();
+        let all: Vec<&str> = self
+            .reached
+            .iter()
+            .flat_map(|server| &server.facts.replicas)
+            .map(String::as_str)
+            .collect();
+        let named = self.reached.iter().filter(|server| server.facts.is_replica).count()
+            + self.missed.len();
         (all.len() > named).then(|| Vec::from_iter(BTreeSet::from_iter(all)).join(", "))
     }
 }

@@ -154,8 +154,22 @@ fn yes() -> bool {
 }
 
 pub(super) fn is_plain(text: &str, extra: &[u8]) -> bool {
-    let allowed = |byte: u8| byte.is_ascii_alphanumeric() || extra.contains(&byte);
-    !text.is_empty() && text.len() <= 200 && text.bytes().all(allowed)
+    !text.is_empty()
+        && text.len() <= 200
+        && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || extra.contains(&byte))
+}
+
+fn check_characters(key: &str, text: &str, extra: &str) -> Result<(), Failure> {
+    if is_plain(text, extra.as_bytes()) {
+        return Ok(());
+    }
+    Err(Failure::new(format!(
+        "wrong {key} {text:?} in rotator.toml: only letters, digits and {extra} are allowed"
+    )))
+}
+
+fn has_duplicates<T: PartialEq>(items: &[T]) -> bool {
+    items.iter().enumerate().any(|(index, item)| items[..index].contains(item))
 }
 
 impl Settings {
@@ -185,20 +199,13 @@ impl Settings {
             address.port = address.port.or(settings.port);
         }
         settings.check_texts()?;
-        let mut different = settings.roles.clone();
-        different.sort();
-        different.dedup();
-        if different.len() < 2 || different.len() < settings.roles.len() {
+        if settings.roles.len() < 2 || has_duplicates(&settings.roles) {
             return Err(Failure::new(
                 "wrong roles in rotator.toml: two different users must take turns, for example roles = \
                  [\"shop_a\", \"shop_b\"]",
             ));
         }
-        if settings
-            .servers()
-            .enumerate()
-            .any(|(at, one)| settings.servers().take(at).any(|it| it == one))
-        {
+        if has_duplicates(&Vec::from_iter(settings.servers())) {
             return Err(wrong(&"a server is named twice"));
         }
         if !settings.has_tls() && settings.tls_files().next().is_some() {
@@ -210,26 +217,23 @@ impl Settings {
     }
 
     fn check_texts(&self) -> Result<(), Failure> {
-        let roles = self.roles.iter().map(|role| ("role", role.as_str(), "_-."));
-        let others = [
+        for role in &self.roles {
+            check_characters("role", role, "_-.")?;
+        }
+        for (key, text, extra) in [
             ("name", Some(&self.name), "_-."),
             ("old-role", self.old_role.as_ref(), "_-."),
             ("dbname", self.dbname.as_ref(), "_-.:/"),
             ("query", self.query.as_ref(), "_-.:/=&%+,"),
-        ];
-        let others =
-            others.into_iter().filter_map(|(key, text, extra)| Some((key, text?.as_str(), extra)));
-        let files = self.tls_files().map(|(key, path)| (key, path, "_-./"));
-        match roles
-            .chain(others)
-            .chain(files)
-            .find(|(_, text, extra)| !is_plain(text, extra.as_bytes()))
-        {
-            Some((key, text, extra)) => Err(Failure::new(format!(
-                "wrong {key} {text:?} in rotator.toml: only letters, digits and {extra} are allowed"
-            ))),
-            None => Ok(()),
+        ] {
+            if let Some(text) = text {
+                check_characters(key, text, extra)?;
+            }
         }
+        for (key, path) in self.tls_files() {
+            check_characters(key, path, "_-./")?;
+        }
+        Ok(())
     }
 
     /// All servers that the rotator connects to.

@@ -66,7 +66,7 @@ pub(super) async fn make<S: Server>(ask: MakeRequest) -> Result<NewCredential, F
     let others: Vec<&String> = settings
         .roles
         .iter()
-        .filter(|it| ask.now && *it != role && !ask.keep.contains(it))
+        .filter(|name| ask.now && *name != role && !ask.keep.contains(name))
         .collect();
     let password = Password::random()?;
     for reached in changed {
@@ -76,9 +76,11 @@ pub(super) async fn make<S: Server>(ask: MakeRequest) -> Result<NewCredential, F
         reached.server.change(role, &ask.run, LoginChange::To(&password)).await?;
         reached.server.finish().await?;
     }
-    for role in others.into_iter().chain(ask.now.then_some(role)) {
-        // What cannot be closed is named when the leaked credential ends.
-        let _ = close_everywhere(&mut servers, role).await;
+    if ask.now {
+        for role in others.into_iter().chain([role]) {
+            // A failure is reported later, when the leaked credential is revoked.
+            let _ = close_everywhere(&mut servers, role).await;
+        }
     }
     let login = Login::new(role, &password);
     let mut value = S::value(&settings, &login).into_bytes();
@@ -147,11 +149,8 @@ async fn log_in<S: Server>(
 
 /// Adds a hint to a rejected login if the role may be restricted to other hosts.
 async fn explain<S: Server>(settings: &Settings, role: &str, failure: Failure) -> Failure {
-    let hosts = match Servers::<S>::connect(settings)
-        .await
-        .ok()
-        .and_then(|it| it.reached.into_iter().next())
-    {
+    let servers = Servers::<S>::connect(settings).await.ok();
+    let hosts = match servers.and_then(|servers| servers.reached.into_iter().next()) {
         Some(mut reached) => reached.server.allowed_hosts(role).await,
         None => None,
     };
@@ -168,11 +167,15 @@ async fn explain<S: Server>(settings: &Settings, role: &str, failure: Failure) -
 
 async fn is_living<S: Server>(settings: &Settings, name: &str) -> Result<EmptyAnswer, Failure> {
     for reached in Servers::<S>::connect(settings).await?.with_own_users()? {
-        if !reached.server.roles().await?.iter().any(|role| role.name == name && role.is_living) {
+        if !is_enabled(&reached.server.roles().await?, name) {
             return Err(Failure::new(format!("{name} cannot log in at {}", reached.address)));
         }
     }
     Ok(EmptyAnswer {})
+}
+
+fn is_enabled(roles: &[Role], name: &str) -> bool {
+    roles.iter().any(|role| role.name == name && role.is_living)
 }
 
 pub(super) async fn used<S: Server>(ask: UsedRequest) -> Result<UsedBy, Failure> {
@@ -187,11 +190,12 @@ pub(super) async fn used<S: Server>(ask: UsedRequest) -> Result<UsedBy, Failure>
     }
     let time = Duration::from_secs(ask.watch);
     let all =
-        try_join_all(reached.iter_mut().map(|it| watch(&mut it.server, &ask.id, time))).await?;
+        try_join_all(reached.iter_mut().map(|reached| watch(&mut reached.server, &ask.id, time)))
+            .await?;
     Ok(UsedBy {
-        exact: all.iter().all(|it| it.exact),
+        exact: all.iter().all(|used| used.exact),
         sessions: Some(all.iter().flat_map(|used| &used.sessions).flatten().cloned().collect()),
-        by: all.into_iter().flat_map(|it| it.by).collect(),
+        by: all.into_iter().flat_map(|used| used.by).collect(),
         unwatched: missed.into_iter().map(|missed| missed.failure.to_string()).collect(),
     })
 }
@@ -202,19 +206,23 @@ async fn watch(server: &mut impl Server, role: &str, time: Duration) -> Result<U
     for session in server.sessions(role).await? {
         seen.note(session, None);
     }
-    let end = Instant::now() + time;
-    while Instant::now() < end {
-        let time = end.saturating_duration_since(Instant::now()).min(WATCH_INTERVAL);
+    let deadline = Instant::now() + time;
+    while Instant::now() < deadline {
+        let time = deadline.saturating_duration_since(Instant::now()).min(WATCH_INTERVAL);
         let sessions = server.watch(role, time).await?;
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-        sessions.into_iter().for_each(|session| seen.note(session, Some(now)));
+        for session in sessions {
+            seen.note(session, Some(now));
+        }
     }
     let sessions = Some(seen.foreign_ids());
     let mut by = seen.by();
     let counted = before
         .zip(server.login_count(role).await?)
         .and_then(|(before, after)| after.checked_sub(before));
-    if let Some(logins @ 1..) = counted.filter(|_| by.iter().all(|user| user.logins == 0)) {
+    if let Some(logins @ 1..) = counted
+        && by.iter().all(|user| user.logins == 0)
+    {
         by.push(CredentialUser {
             from: "an unknown address".to_owned(),
             program: String::new(),
@@ -248,14 +256,18 @@ pub(super) async fn end<S: Server>(ask: EndRequest) -> Result<EndAnswer, Failure
     if ask.now || !S::USERS_REPLICATE {
         let left =
             if S::USERS_REPLICATE { "its sessions stay open" } else { "the password still works" };
-        ended.warnings.extend(
-            servers.failures().iter().map(|failure| format!("{left} on one server: {failure}")),
-        );
-        ended.warnings.extend(servers.unnamed_replicas().map(|addresses| {
-            format!("{left} on a replica at {addresses}: name each one in replicas")
-        }));
+        for failure in servers.failures() {
+            ended.warnings.push(format!("{left} on one server: {failure}"));
+        }
+        if let Some(addresses) = servers.unnamed_replicas() {
+            ended
+                .warnings
+                .push(format!("{left} on a replica at {addresses}: name each one in replicas"));
+        }
     }
-    ended.warnings.extend(pooler(&servers).filter(|_| ask.now));
+    if ask.now {
+        ended.warnings.extend(pooler(&servers));
+    }
     Ok(ended)
 }
 
@@ -266,10 +278,8 @@ async fn wait_for_replicas<S: Server>(
     warnings: &mut Vec<String>,
 ) {
     let deadline = Instant::now() + REPLICATION_TIMEOUT;
-    for reached in servers.reached.iter_mut().filter(|it| it.facts.is_replica) {
-        let has_ended =
-            |roles: Vec<Role>| !roles.iter().any(|role| role.name == name && role.is_living);
-        while !reached.server.roles().await.is_ok_and(has_ended) {
+    for reached in servers.reached.iter_mut().filter(|server| server.facts.is_replica) {
+        while !reached.server.roles().await.is_ok_and(|roles| !is_enabled(&roles, name)) {
             if Instant::now() > deadline {
                 warnings.push(format!(
                     "the replica at {} is behind, and still accepts the password",
@@ -283,7 +293,7 @@ async fn wait_for_replicas<S: Server>(
 }
 
 fn pooler<S>(servers: &Servers<S>) -> Option<String> {
-    let address = &servers.reached.iter().find(|it| it.facts.may_have_pooler)?.address;
+    let address = &servers.reached.iter().find(|server| server.facts.may_have_pooler)?.address;
     Some(format!(
         "if {address} is a pooler such as PgBouncer, --now cannot close its clients, and they get answers again at \
          their role's next turn: after a leak, restart the pooler"
@@ -292,7 +302,8 @@ fn pooler<S>(servers: &Servers<S>) -> Option<String> {
 
 async fn close_everywhere<S: Server>(servers: &mut Servers<S>, role: &str) -> Result<u64, Failure> {
     let closed =
-        join_all(servers.reached.iter_mut().map(|it| close_all(&mut it.server, role))).await;
+        join_all(servers.reached.iter_mut().map(|reached| close_all(&mut reached.server, role)))
+            .await;
     closed.into_iter().sum()
 }
 
@@ -327,10 +338,10 @@ pub(super) async fn list<S: Server>(ask: ListRequest) -> Result<CredentialList, 
         let roles = reached.server.roles().await?;
         roles::require_all(&roles, &settings, &reached.facts.administrator)?;
         roles.iter().try_for_each(|role| roles::require_own(role, &settings, &ask.known))?;
-        if let Some(role) = &settings.old_role {
-            listed
-                .reminders
-                .extend(reached.server.old_login(role).await?.map(|login| login.reminder(role)));
+        if let Some(role) = &settings.old_role
+            && let Some(login) = reached.server.old_login(role).await?
+        {
+            listed.reminders.push(login.reminder(role));
         }
         let living = roles.into_iter().filter(|role| role.is_living);
         listed
@@ -348,7 +359,7 @@ pub(super) async fn list<S: Server>(ask: ListRequest) -> Result<CredentialList, 
         Some(addresses) => listed.problems.push(format!(
             "a replica is connected from {addresses}, and has users of its own: name each one in replicas"
         )),
-        None if servers.missed.is_empty() && servers.reached.iter().all(|it| it.facts.is_replica) => {
+        None if servers.missed.is_empty() && servers.reached.iter().all(|server| server.facts.is_replica) => {
             listed.problems.push("all servers are replicas, and their primary has users of its own: name it in hosts".to_owned());
         }
         None => {}

@@ -27,11 +27,10 @@ pub(super) fn sql(setup: &Setup) -> Result<String, Failure> {
     } else {
         String::new()
     };
-    let connect = settings
-        .dbname
-        .as_ref()
-        .map(|name| format!("GRANT CONNECT ON DATABASE \"{name}\" TO \"{rotator}\";\n"));
-    let connect = connect.unwrap_or_default();
+    let connect = match &settings.dbname {
+        Some(name) => format!("GRANT CONNECT ON DATABASE \"{name}\" TO \"{rotator}\";\n"),
+        None => String::new(),
+    };
     let end_login = if setup.mode != SetupMode::RevokeLogin {
         format!("-- {like} keeps its login.")
     } else {
