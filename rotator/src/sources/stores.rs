@@ -140,12 +140,15 @@ fn field_value(json: &RawValue) -> FieldValue {
     }
     let mut is_text = false;
     let mut is_escaped = false;
-    let is_kept = |byte: &u8| {
-        is_text ^= *byte == b'"' && !is_escaped;
-        is_escaped = *byte == b'\\' && !is_escaped;
-        is_text || !byte.is_ascii_whitespace()
-    };
-    FieldValue::new(Vec::from_iter(written.bytes().filter(is_kept)))
+    let mut compact = Vec::new();
+    for byte in written.bytes() {
+        is_text ^= byte == b'"' && !is_escaped;
+        is_escaped = byte == b'\\' && !is_escaped;
+        if is_text || !byte.is_ascii_whitespace() {
+            compact.push(byte);
+        }
+    }
+    FieldValue::new(compact)
 }
 
 fn field_values(fields: &JsonFields) -> BTreeMap<String, FieldValue> {
@@ -201,7 +204,7 @@ mod tests {
         let json = r#"{"a": "x\ny", "b": null, "c": {"k": [1, "a \" b\\" ]}, "d": 12345678901234567890123, "e": 1.10}"#;
         let fields = field_values(&serde_json::from_str(json).unwrap());
         let texts =
-            Vec::from_iter(fields.values().map(|it| str::from_utf8(it.as_slice()).unwrap()));
+            Vec::from_iter(fields.values().map(|value| str::from_utf8(value.as_slice()).unwrap()));
         assert_eq!(
             texts,
             ["x\ny", "", r#"{"k":[1,"a \" b\\"]}"#, "12345678901234567890123", "1.10"]

@@ -175,10 +175,6 @@ fn assignment<'a>(rest: &mut &'a str) -> Result<Option<(&'a str, WrittenValue<'a
     if first.trim().is_empty() || first.starts_with('#') {
         return Ok(None);
     }
-    let is_name = |name: &str| {
-        !name.is_empty()
-            && name.bytes().all(|it| it.is_ascii_alphanumeric() || b"_.-".contains(&it))
-    };
     let no_assignment = || {
         "this is not NAME=VALUE; a name has only letters, digits and _.-, and a value of several lines needs quotes".to_owned()
     };
@@ -186,10 +182,10 @@ fn assignment<'a>(rest: &mut &'a str) -> Result<Option<(&'a str, WrittenValue<'a
     let name = left.trim_end_matches(BLANKS);
     let name = name
         .strip_prefix("export")
-        .filter(|it| it.starts_with(BLANKS))
+        .filter(|tail| tail.starts_with(BLANKS))
         .unwrap_or(name)
         .trim_start_matches(BLANKS);
-    if !is_name(name) {
+    if !is_valid_name(name) {
         return Err(no_assignment());
     }
     let value = start[left.len() + 1..].trim_start_matches(BLANKS);
@@ -203,13 +199,23 @@ fn assignment<'a>(rest: &mut &'a str) -> Result<Option<(&'a str, WrittenValue<'a
     Ok(Some((name, written)))
 }
 
+fn is_valid_name(name: &str) -> bool {
+    !name.is_empty()
+        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     fn values(text: &str, dialect: EnvDialect) -> Vec<String> {
-        let text_of = |it: &EnvVariable| {
-            format!("{} {}={}", it.line, it.name, str::from_utf8(it.value.as_slice()).unwrap())
+        let text_of = |variable: &EnvVariable| {
+            format!(
+                "{} {}={}",
+                variable.line,
+                variable.name,
+                str::from_utf8(variable.value.as_slice()).unwrap()
+            )
         };
         parse(text.as_bytes(), dialect).unwrap().iter().map(text_of).collect()
     }

@@ -108,16 +108,16 @@ impl fmt::Debug for FieldValue {
 }
 
 impl Serialize for FieldValue {
-    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        to.serialize_str(&STANDARD.encode(self.as_slice()))
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(&STANDARD.encode(self.as_slice()))
     }
 }
 
 impl<'de> Deserialize<'de> for FieldValue {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        let mut text = Zeroizing::new(String::deserialize(from)?);
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let mut text = Zeroizing::new(String::deserialize(deserializer)?);
         // `base64` wraps its output.
-        text.retain(|letter| !letter.is_ascii_whitespace());
+        text.retain(|c| !c.is_ascii_whitespace());
         STANDARD.decode(&*text).map(Self::new).map_err(|_| D::Error::custom("not Base64"))
     }
 }

@@ -45,7 +45,9 @@ pub async fn follow(
                 version = changed.version,
                 "taken from the store"
             );
-            changed.warnings.iter().for_each(|why| tracing::warn!(section = name, "{why}"));
+            for warning in &changed.warnings {
+                tracing::warn!(section = name, "{warning}");
+            }
         }
         let mut next = report.borrow().clone();
         let pause = match stepped {
@@ -81,8 +83,11 @@ pub async fn follow(
                     next.last_success = nanos_in(Duration::ZERO);
                 }
                 let warnings = std::mem::take(&mut run).walk.warnings;
-                let new = warnings.iter().filter(|text| !warned.contains(*text));
-                new.for_each(|why| tracing::warn!(section = name, "{why}"));
+                for warning in &warnings {
+                    if !warned.contains(warning) {
+                        tracing::warn!(section = name, "{warning}");
+                    }
+                }
                 warned = warnings;
                 section.every
             }
@@ -103,7 +108,7 @@ mod tests {
     #[test]
     fn the_pause_doubles_up_to_ten_minutes() {
         let pauses = |every, all: [u32; 4]| {
-            all.map(|it| failure_delay(Duration::from_secs(every), it).as_secs())
+            all.map(|failures| failure_delay(Duration::from_secs(every), failures).as_secs())
         };
         assert_eq!(pauses(3600, [1, 2, 7, u32::MAX]), [10, 20, 600, 600]);
         assert_eq!(pauses(1, [1, 2, 3, 11]), [1, 2, 4, 600]);

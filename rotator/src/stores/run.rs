@@ -193,7 +193,9 @@ impl StoreRun {
                 Ok(Some(reply)) => self.note_written(reply, split_warning),
                 Ok(None) => self.was_overtaken = true,
                 Err(ManagerError::Refused(_)) if batch.len() > 1 => batches.split(batch),
-                Err(ManagerError::Refused(why)) => self.walk.refuse(&items[batch.start].name, &why),
+                Err(ManagerError::Refused(reason)) => {
+                    self.walk.refuse(&items[batch.start].name, &reason)
+                }
                 Err(unreachable) => return Err(unreachable),
             }
         }
@@ -223,25 +225,29 @@ impl StoreRun {
     }
 
     fn note_gone(&mut self, known: &[v1::KnownItem]) {
-        let was_expected = |name| self.expected.as_ref().is_some_and(|all| all.contains(name));
         for v1::KnownItem { name, gone, .. } in known {
-            if was_expected(name) && !self.walk.found.contains(name) {
+            let was_expected = self.expected.as_ref().is_some_and(|all| all.contains(name));
+            if was_expected && !self.walk.found.contains(name) {
                 self.walk.problems.push(format!(
                     "{} is gone from the store, and its secrets keep their values",
                     item_label(name)
                 ));
                 continue;
             }
-            let text =
-                |secret| format!("{secret} is gone from its item or empty, and keeps its value");
-            self.walk.problems.extend(self.planned_gone.get(name).unwrap_or(gone).iter().map(text));
+            for secret in self.planned_gone.get(name).unwrap_or(gone) {
+                let problem =
+                    format!("{secret} is gone from its item or empty, and keeps its value");
+                self.walk.problems.push(problem);
+            }
         }
     }
 
     pub(super) fn problem(&self) -> String {
-        let (named, others) =
-            self.walk.problems.split_at(self.walk.problems.len().min(NAMED_PROBLEMS));
-        let more = (!others.is_empty()).then(|| format!("{} more", others.len()));
-        Vec::from_iter(named.iter().cloned().chain(more)).join("; ")
+        let problems = &self.walk.problems;
+        let mut listed: Vec<_> = problems.iter().take(NAMED_PROBLEMS).cloned().collect();
+        if problems.len() > NAMED_PROBLEMS {
+            listed.push(format!("{} more", problems.len() - NAMED_PROBLEMS));
+        }
+        listed.join("; ")
     }
 }

@@ -136,7 +136,9 @@ impl StoreWalk {
         item: FetchedItem,
     ) -> Result<NamedItem, String> {
         let FetchedItem { name, stamp, fields, error, warnings } = item;
-        error.map_or(Ok(()), |why| Err(shown(&why)))?;
+        if let Some(error) = error {
+            return Err(shown(&error));
+        }
         let fields = fields.ok_or("the source gives neither its fields nor an error")?;
         if fields.values().map(|value| value.as_slice().len()).sum::<usize>() > MAX_ITEM_BYTES {
             return Err(format!(
@@ -145,7 +147,9 @@ impl StoreWalk {
             ));
         }
         let mut warnings: Vec<_> = warnings.iter().map(|text| shown(text)).collect();
-        warnings.extend(fields.is_empty().then(|| "it has no field".to_owned()));
+        if fields.is_empty() {
+            warnings.push("it has no field".to_owned());
+        }
         let mut secrets = BTreeMap::new();
         for (field, value) in fields {
             let secret = section.name_for(&name, &field);
@@ -186,7 +190,7 @@ pub fn item_label(name: &str) -> String {
 
 /// Makes a store's text safe for terminals and logs.
 fn shown(text: &str) -> String {
-    text.chars().take(MAX_SHOWN_CHARS).map(|it| if it.is_control() { '?' } else { it }).collect()
+    text.chars().take(MAX_SHOWN_CHARS).map(|c| if c.is_control() { '?' } else { c }).collect()
 }
 
 #[cfg(test)]

@@ -65,7 +65,7 @@ impl ListedSecret {
     fn current_stamp(&self) -> Option<String> {
         let mut versions = self.secret_versions_to_stages.iter().flatten();
         versions
-            .find(|(_, stages)| stages.iter().any(|it| it == "AWSCURRENT"))
+            .find(|(_, stages)| stages.iter().any(|stage| stage == "AWSCURRENT"))
             .map(|(id, _)| self.stamp(id))
     }
 }
@@ -83,6 +83,27 @@ impl SecretValue {
             stamp,
             self.secret_binary.clone().unwrap_or_else(|| FieldValue::new(text)),
         )
+    }
+}
+
+impl Batch {
+    fn item(&self, selection: &Selection<'_>, name: &str, secret: &ListedSecret) -> FetchedItem {
+        if let Some(value) = self.secret_values.iter().find(|value| value.name == secret.name) {
+            return value.item(selection, name, &secret.stamp(&value.version_id));
+        }
+        let ids = [&secret.arn, &secret.name];
+        if let Some(error) = self.errors.iter().find(|error| ids.contains(&&error.secret_id)) {
+            let reason = format!("AWS does not give its value: {}", error.error_code);
+            return FetchedItem::failed(name, reason);
+        }
+        match secret.current_stamp() {
+            Some(stamp) => FetchedItem {
+                name: name.to_owned(),
+                stamp: selection.stamp(name, &stamp),
+                ..FetchedItem::default()
+            },
+            None => FetchedItem::failed(name, "it has no current value"),
+        }
     }
 }
 
@@ -138,16 +159,14 @@ pub(super) async fn fetch(page: &mut PageBuilder<'_>) -> Result<(), Stop> {
     }
     let due: Vec<_> = listed.into_iter().filter(|(name, _)| page.is_due(name)).collect();
     for secrets in due.chunks(BATCH) {
-        let is_wanted = |name, secret: &ListedSecret| {
-            secret
-                .current_stamp()
-                .is_some_and(|stamp| !page.is_known(name, &selection.stamp(name, &stamp)))
-        };
-        let wanted: Vec<_> = secrets
-            .iter()
-            .filter(|(name, it)| is_wanted(name, it))
-            .map(|(_, it)| &it.arn)
-            .collect();
+        let mut wanted = Vec::new();
+        for (name, secret) in secrets {
+            if let Some(stamp) = secret.current_stamp()
+                && !page.is_known(name, &selection.stamp(name, &stamp))
+            {
+                wanted.push(&secret.arn);
+            }
+        }
         let mut batch = Batch::default();
         if !wanted.is_empty() {
             batch = ask(command("batch-get-secret-value")
@@ -155,22 +174,7 @@ pub(super) async fn fetch(page: &mut PageBuilder<'_>) -> Result<(), Stop> {
             .await?;
         }
         for (name, secret) in secrets {
-            let value = batch.secret_values.iter().find(|it| it.name == secret.name);
-            let error =
-                batch.errors.iter().find(|it| [&secret.arn, &secret.name].contains(&&it.secret_id));
-            page.add(match (value, error, secret.current_stamp()) {
-                (Some(value), ..) => value.item(&selection, name, &secret.stamp(&value.version_id)),
-                (_, Some(error), _) => FetchedItem::failed(
-                    name,
-                    format!("AWS does not give its value: {}", error.error_code),
-                ),
-                (.., Some(stamp)) => FetchedItem {
-                    name: (*name).to_owned(),
-                    stamp: selection.stamp(name, &stamp),
-                    ..FetchedItem::default()
-                },
-                (.., None) => FetchedItem::failed(name, "it has no current value"),
-            })?;
+            page.add(batch.item(&selection, name, secret))?;
         }
     }
     Ok(())

@@ -35,7 +35,7 @@ pub(super) async fn fetch(page: &mut PageBuilder<'_>) -> Result<(), Stop> {
     let [namespace, selector, admin, context] =
         page.settings(["namespace", "selector", "admin", "context"])?;
     let namespace = namespace
-        .filter(|it| !it.is_empty())
+        .filter(|namespace| !namespace.is_empty())
         .ok_or_else(|| Failure::new("the setting namespace is missing"))?;
     let mut command = Command::new("kubectl");
     command.args(["get", "secrets", "--output=json", "--request-timeout=20s", WITHOUT_OWN_TYPES]);
@@ -52,11 +52,9 @@ pub(super) async fn fetch(page: &mut PageBuilder<'_>) -> Result<(), Stop> {
         return Err(Failure::new(format!("Kubernetes has no such Secret in the namespace {namespace}: check namespace, selector and context")).into());
     }
     items.sort_by(|a, b| a.metadata.name.cmp(&b.metadata.name));
-    items.into_iter().try_for_each(|KubernetesSecret { metadata, data }| {
-        page.add(FetchedItem::new(
-            &metadata.name,
-            format!("{}@{}", metadata.resource_version, metadata.uid),
-            data,
-        ))
-    })
+    for KubernetesSecret { metadata, data } in items {
+        let stamp = format!("{}@{}", metadata.resource_version, metadata.uid);
+        page.add(FetchedItem::new(&metadata.name, stamp, data))?;
+    }
+    Ok(())
 }

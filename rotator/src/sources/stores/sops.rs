@@ -37,10 +37,10 @@ pub(super) async fn fetch(page: &mut PageBuilder<'_>) -> Result<(), Stop> {
         object(&top).ok_or_else(|| Failure::new(format!("{path} has no keys at its top")))?;
     if let Some(name) = manifest_name(&items) {
         // Keyhole 0.3 turned a manifest's top-level keys into items, and services use those names.
-        if !["data", "stringData"]
+        let has_legacy_items = ["data", "stringData"]
             .iter()
-            .any(|key| *key != name && page.ask.known.contains_key(*key))
-        {
+            .any(|key| *key != name && page.ask.known.contains_key(*key));
+        if !has_legacy_items {
             if selection.is_whole(&name) {
                 return Err(Failure::new(format!(
                     "{path} is a Kubernetes Secret, whose keys are files: remove the setting whole"
@@ -165,8 +165,9 @@ impl<'a> SopsFile<'a> {
                     Err(failure) => item.error = Some(failure.to_string()),
                 }
             }
-            item.warnings
-                .extend(doubt(self.format, json.get()).map(|why| format!("{label} {why}")));
+            if let Some(why) = doubt(self.format, json.get()) {
+                item.warnings.push(format!("{label} {why}"));
+            }
             item.fields.get_or_insert_default().insert(field, value);
         }
     }
@@ -195,8 +196,9 @@ impl<'a> SopsFile<'a> {
         }
         let mut item = selection.value(name, &self.stamp, field_value(json));
         for (field, json) in object(json).unwrap_or_default() {
-            item.warnings
-                .extend(doubt(self.format, json.get()).map(|why| format!("{field} {why}")));
+            if let Some(why) = doubt(self.format, json.get()) {
+                item.warnings.push(format!("{field} {why}"));
+            }
         }
         item
     }

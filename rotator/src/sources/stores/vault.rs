@@ -60,6 +60,12 @@ struct Mount {
     options: Option<Value>,
 }
 
+impl Mount {
+    fn is_kv(&self) -> bool {
+        ["kv", "generic"].contains(&self.r#type.as_str())
+    }
+}
+
 #[derive(Deserialize)]
 struct Folder {
     keys: Vec<String>,
@@ -121,8 +127,10 @@ impl TokenInfo {
 
 /// Reads `VAULT_{name}` or `BAO_{name}`, like the `vault` and `bao` commands.
 fn variable(name: &str) -> Option<String> {
-    let of = |product| std::env::var(format!("{product}_{name}")).ok().filter(|it| !it.is_empty());
-    of("VAULT").or_else(|| of("BAO"))
+    ["VAULT", "BAO"]
+        .into_iter()
+        .filter_map(|product| std::env::var(format!("{product}_{name}")).ok())
+        .find(|value| !value.is_empty())
 }
 
 pub(super) async fn fetch(page: &mut PageBuilder<'_>) -> Result<(), Stop> {
@@ -163,17 +171,18 @@ pub(super) async fn fetch(page: &mut PageBuilder<'_>) -> Result<(), Stop> {
 
 impl Login {
     fn find(admin: Option<&str>) -> Result<Self, Failure> {
-        if let Some(token) = variable("TOKEN").filter(|_| admin.is_none()) {
+        if admin.is_none()
+            && let Some(token) = variable("TOKEN")
+        {
             return Ok(Self::Token(token.into()));
         }
         let own =
             std::env::home_dir().map(|home| home.join(".vault-token")).filter(|path| path.exists());
-        let missing = || {
+        let path = admin.map(Path::new).or(own.as_deref()).ok_or_else(|| {
             Failure::new(
                 "there is no login: run 'vault login', set VAULT_TOKEN, or name a file with the setting admin",
             )
-        };
-        let path = admin.map(Path::new).or(own.as_deref()).ok_or_else(missing)?;
+        })?;
         let file = AdminFile::read(path)?;
         let named = |name: &str| {
             let (_, value) = file
@@ -219,13 +228,14 @@ impl Login {
 
 impl Vault<'_> {
     fn set_header(&mut self, name: &'static str, value: &str) -> Result<(), Failure> {
-        let unfit = || {
-            Failure::new(format!(
-                "the value for {name} has characters that cannot be in it; look for invisible ones"
-            ))
+        let mut header = match HeaderValue::from_str(value) {
+            Ok(header) if value.is_ascii() => header,
+            _ => {
+                return Err(Failure::new(format!(
+                    "the value for {name} has characters that cannot be in it; look for invisible ones"
+                )));
+            }
         };
-        let mut header =
-            HeaderValue::from_str(value).ok().filter(|_| value.is_ascii()).ok_or_else(unfit)?;
         header.set_sensitive(true);
         self.server.headers.insert(name, header);
         Ok(())
@@ -275,8 +285,10 @@ impl Vault<'_> {
         let answer = self.server.call(method, &uri, body).await?;
         match answer.status() {
             StatusCode::TOO_MANY_REQUESTS => {
-                let seconds =
-                    answer.headers().get(RETRY_AFTER).and_then(|it| it.to_str().ok()?.parse().ok());
+                let seconds = answer
+                    .headers()
+                    .get(RETRY_AFTER)
+                    .and_then(|value| value.to_str().ok()?.parse().ok());
                 Err(Stop::Throttled(seconds.unwrap_or(DEFAULT_WAIT)))
             }
             status if status.is_server_error() || status.is_redirection() => {
@@ -295,13 +307,7 @@ impl Vault<'_> {
         let mut answer = self.call(Method::GET, path, Vec::new()).await?;
         // An expired token and a missing permission both yield 403, but every valid token may look
         // itself up.
-        if answer.status() == StatusCode::FORBIDDEN
-            && !self
-                .call(Method::GET, "auth/token/lookup-self", Vec::new())
-                .await?
-                .status()
-                .is_success()
-        {
+        if answer.status() == StatusCode::FORBIDDEN && !self.is_token_valid().await? {
             if let Login::Token(_) = self.login {
                 return Err(Failure::new("Vault does not accept the token: it has expired, was revoked, or lacks the policy default; give it a new one").into());
             }
@@ -323,19 +329,25 @@ impl Vault<'_> {
         })
     }
 
+    async fn is_token_valid(&mut self) -> Result<bool, Stop> {
+        let answer = self.call(Method::GET, "auth/token/lookup-self", Vec::new()).await?;
+        Ok(answer.status().is_success())
+    }
+
     async fn find_paths(&mut self) -> Result<ApiPaths, Stop> {
         let path = format!("{}/", self.selection.path.trim_start_matches('/'));
         let mount = self
             .read::<Mount>(&format!("sys/internal/ui/mounts/{}", path.trim_end_matches('/')))
             .await?;
-        let mount = mount.ok().flatten().filter(|it| {
-            ["kv", "generic"].contains(&it.r#type.as_str()) && path.starts_with(&it.path)
-        });
-        let mount = mount.ok_or_else(|| {
-            Failure::new(format!(
-                "{path} is in no KV engine that the login may use: check the path and the policy"
-            ))
-        })?;
+        let mount = match mount {
+            Ok(Some(mount)) if mount.is_kv() && path.starts_with(&mount.path) => mount,
+            _ => {
+                let reason = format!(
+                    "{path} is in no KV engine that the login may use: check the path and the policy"
+                );
+                return Err(Failure::new(reason).into());
+            }
+        };
         let has_versions = mount.options.is_some_and(|options| options["version"] == "2");
         let (engine, folder) = path.split_at(mount.path.len());
         let [list, read] = ["metadata/", "data/"]
