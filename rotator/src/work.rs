@@ -27,9 +27,10 @@ pub async fn run<M: Managers, S: Sources>(
     sources: Arc<S>,
     sections: BTreeMap<SecretName, Section>,
 ) {
-    let keeper =
-        |(name, section)| SecretKeeper::new(managers.clone(), sources.clone(), name, section);
-    let mut idle: Vec<_> = sections.into_iter().map(keeper).collect();
+    let mut idle: Vec<_> = sections
+        .into_iter()
+        .map(|(name, section)| SecretKeeper::new(managers.clone(), sources.clone(), name, section))
+        .collect();
     let mut passes = JoinSet::new();
     let mut said = String::new();
     loop {

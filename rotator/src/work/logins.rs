@@ -3,6 +3,7 @@
 //! A source watches for 20 seconds at most, so consecutive calls overlap. Invariant: the quiet time
 //! contains no login, no failed call and no gap between calls.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -12,7 +13,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use super::parties::Sources;
 use crate::config::Section;
-use crate::contract::{UsedBy, UsedRequest};
+use crate::contract::UsedRequest;
 
 /// How long one call watches, in seconds. A quarter of it overlaps with the next call.
 const WINDOW_SECONDS: std::ops::RangeInclusive<u64> = 4..=20;
@@ -69,16 +70,7 @@ async fn keep_watching<S: Sources>(
                 let sources = Arc::clone(&sources);
                 let section = Arc::clone(&section);
                 let ask = Arc::clone(&ask);
-                calls.spawn(async move {
-                    let began = (Instant::now(), SystemTime::now());
-                    let answer = sources.ask(&section, &*ask).await;
-                    let has_slept = began.1.elapsed().is_ok_and(|it| it > began.0.elapsed() + SLEEP_DELAY);
-                    let is_quiet = |used: UsedBy| used.by.iter().all(|user| user.logins == 0);
-                    // The source has to log in first, so it has watched at the end of the call.
-                    let until = Instant::now();
-                    let from = until.checked_sub(window).map_or(began.0, |from| from.max(began.0));
-                    (answer.is_ok_and(is_quiet) && !has_slept).then_some(from..until)
-                });
+                calls.spawn(async move { watch_once(&*sources, &section, &ask).await });
             }
             Some(seen) = calls.join_next() => {
                 quiet.send_replace(time.add(seen.ok().flatten()));
@@ -87,13 +79,34 @@ async fn keep_watching<S: Sources>(
     }
 }
 
+/// Returns the interval that one call has shown to be free of logins.
+async fn watch_once(
+    sources: &impl Sources,
+    section: &Section,
+    ask: &UsedRequest,
+) -> Option<Range<Instant>> {
+    let started = Instant::now();
+    let wall_clock_start = SystemTime::now();
+    let used = sources.ask(section, ask).await.ok()?;
+    let was_suspended =
+        wall_clock_start.elapsed().is_ok_and(|elapsed| elapsed > started.elapsed() + SLEEP_DELAY);
+    if was_suspended || used.by.iter().any(|user| user.logins > 0) {
+        return None;
+    }
+    // The source has to log in first, so the watched interval is at the end of the call.
+    let until = Instant::now();
+    let window = Duration::from_secs(ask.watch);
+    let from = until.checked_sub(window).map_or(started, |from| from.max(started));
+    Some(from..until)
+}
+
 /// The login-free interval that extends to the end of the last call.
 #[derive(Debug, Default)]
-struct QuietTime(Option<std::ops::Range<Instant>>);
+struct QuietTime(Option<Range<Instant>>);
 
 impl QuietTime {
     /// Adds the time that a call has watched, or `None` if it has seen a login or has failed.
-    fn add(&mut self, watched: Option<std::ops::Range<Instant>>) -> Duration {
+    fn add(&mut self, watched: Option<Range<Instant>>) -> Duration {
         self.0 = watched.map(|watched| match &self.0 {
             Some(before) if watched.start <= before.end => {
                 before.start..watched.end.max(before.end)

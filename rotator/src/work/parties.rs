@@ -55,26 +55,26 @@ pub trait Sources: Send + Sync + 'static {
     /// Asks the source of a secret.
     fn ask<A: SourceRequest + Send + Sync>(
         &self,
-        secret: &Section,
+        section: &Section,
         ask: &A,
     ) -> impl Future<Output = Result<A::Answer, source::Error>> + Send;
 
     /// The interval between comparisons. `None` if the source may not support `list` and `adopt`.
-    fn compare_interval(&self, secret: &Section) -> Option<Duration> {
-        secret.compare
+    fn compare_interval(&self, section: &Section) -> Option<Duration> {
+        section.compare
     }
 }
 
 impl Sources for source::SourcePaths {
     async fn ask<A: SourceRequest + Send + Sync>(
         &self,
-        secret: &Section,
+        section: &Section,
         ask: &A,
     ) -> Result<A::Answer, source::Error> {
-        source::call(self, &secret.source, ask).await
+        source::call(self, &section.source, ask).await
     }
 
-    fn compare_interval(&self, secret: &Section) -> Option<Duration> {
-        secret.compare.or(self.is_built_in(&secret.source).then_some(COMPARE_INTERVAL))
+    fn compare_interval(&self, section: &Section) -> Option<Duration> {
+        section.compare.or(self.is_built_in(&section.source).then_some(COMPARE_INTERVAL))
     }
 }

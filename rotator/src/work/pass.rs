@@ -142,9 +142,7 @@ impl<M: Managers, S: Sources> SecretKeeper<M, S> {
         self.problems = Vec::from_iter(self.section.conflict.clone());
         self.has_changed = false;
         self.is_unproven = false;
-        let outcome =
-            if self.problems.is_empty() { self.work(known.as_ref()).await } else { Ok(()) };
-        if outcome.is_err() {
+        if self.problems.is_empty() && self.work(known.as_ref()).await.is_err() {
             // Unreported steps will be due again once the managers are reachable.
             self.look_at = Instant::now() + FIRST_LOOK_DELAY;
             return false;
@@ -152,23 +150,24 @@ impl<M: Managers, S: Sources> SecretKeeper<M, S> {
         let is_new = self.report(known.as_ref()).await;
         self.look_delay =
             if is_new { FIRST_LOOK_DELAY } else { (self.look_delay * 2).min(MAX_LOOK_DELAY) };
-        let waits = (self.is_unproven || !self.problems.is_empty()) && !self.has_changed;
-        // A short `end-after` should not wait for a long pause.
-        let longest = self.section.end_after.map_or(MAX_LOOK_DELAY, |time| time / 2);
-        self.look_at =
-            Instant::now() + if waits { self.look_delay.min(longest) } else { Duration::ZERO };
+        self.look_at = Instant::now();
+        if (self.is_unproven || !self.problems.is_empty()) && !self.has_changed {
+            // The backoff must not delay a short `end-after`.
+            let max_delay = self.section.end_after.map_or(MAX_LOOK_DELAY, |time| time / 2);
+            self.look_at += self.look_delay.min(max_delay);
+        }
         self.has_changed
     }
 
     /// Fails only if the managers cannot be reached.
     async fn work(&mut self, known: Option<&RotationInfo>) -> Result<(), ManagerError> {
-        let mut due = rules::due(self.name.as_str(), self.section.schedule, known, now());
+        let mut due = rules::due(self.name.as_str(), self.section.schedule, known, unix_nanos());
         let known = known.cloned().unwrap_or_default();
         let is_leaked = known.asked_at != 0 && known.now;
         let living = known.credentials.iter().filter(|one| one.ended_at == 0).count();
         let mut waiting: Vec<String> = due
             .iter()
-            .filter_map(|due| match due {
+            .filter_map(|step| match step {
                 DueStep::End { id, .. } => Some(id.clone()),
                 DueStep::Make => None,
             })
@@ -188,19 +187,21 @@ impl<M: Managers, S: Sources> SecretKeeper<M, S> {
         self.watches.retain(|id, _| waiting.contains(id));
         // The next rotation needs the role, so it does not wait for a login.
         let needs_role = due.contains(&DueStep::Make);
-        due.extend(is_repair.then_some(DueStep::Make));
-        for due in due {
+        if is_repair {
+            due.push(DueStep::Make);
+        }
+        for step in due {
             // The managers' state has changed, so leave the rest to the next pass.
             if self.has_changed {
                 break;
             }
-            match due {
+            match step {
                 DueStep::Make => self.make_if_allowed(living, is_leaked, is_repair).await?,
                 DueStep::End { version, id, decided, now } => {
                     let awaited = if needs_role {
                         None
                     } else {
-                        rules::awaited_login(&known, self.section.end_after, self::now())
+                        rules::awaited_login(&known, self.section.end_after, unix_nanos())
                     };
                     let ended = self.end(version, &id, decided, now, awaited).await;
                     self.note(ended, format!("version {version} ({id}) stays valid"))?;
@@ -259,17 +260,15 @@ impl<M: Managers, S: Sources> SecretKeeper<M, S> {
     /// Compares the source with the managers' record, if that is due. It stays due until they
     /// agree.
     async fn compare(&mut self, known: &RotationInfo) -> Result<Vec<Difference>, ManagerError> {
-        let interval = self.sources.compare_interval(&self.section);
-        let Some(interval) =
-            interval.filter(|_| self.compare_at <= Instant::now() && known.current != 0)
-        else {
+        let Some(interval) = self.sources.compare_interval(&self.section) else {
             return Ok(Vec::new());
         };
+        if Instant::now() < self.compare_at || known.current == 0 {
+            return Ok(Vec::new());
+        }
         let ids = known.credentials.iter().map(|one| one.id.clone()).collect();
-        let listed = match self
-            .ask(&ListRequest { known: ids, settings: self.section.settings.clone() })
-            .await
-        {
+        let request = ListRequest { known: ids, settings: self.section.settings.clone() };
+        let listed = match self.ask(&request).await {
             Ok(listed) => listed,
             Err(error) => {
                 // A failure to create a credential most likely has the same cause, so report only
@@ -281,7 +280,8 @@ impl<M: Managers, S: Sources> SecretKeeper<M, S> {
             }
         };
         let mut found = rules::differences(known, &listed);
-        if let Some((version, login)) = self.delivered.as_ref().filter(|it| it.0 == known.current)
+        if let Some((version, login)) = &self.delivered
+            && *version == known.current
             && found.is_empty()
             // This login must not be mistaken for an application's.
             && known.credentials.iter().all(|one| one.ended_at != 0 || one.version == known.current)
@@ -348,7 +348,7 @@ impl<M: Managers, S: Sources> SecretKeeper<M, S> {
             // Another rotator has begun a run after this one, so the source is not at fault.
             Err(_)
                 if run.is_some()
-                    && self.managers.known(&self.name).await?.map(|it| it.run) != run =>
+                    && self.managers.known(&self.name).await?.map(|known| known.run) != run =>
             {
                 // An immediate retry would supersede that run in turn, which livelocks on a slow
                 // machine.
@@ -367,11 +367,8 @@ impl<M: Managers, S: Sources> SecretKeeper<M, S> {
         // Back off after a repair too, in case it does not last.
         if is_repair || (self.make_problem.is_some() && self.full.is_none()) {
             self.make_at = Instant::now() + self.retry_delay;
-            self.retry_delay = (self.retry_delay * 2).min(if is_leaked {
-                MAX_LOOK_DELAY
-            } else {
-                MAX_RETRY_DELAY
-            });
+            let max_delay = if is_leaked { MAX_LOOK_DELAY } else { MAX_RETRY_DELAY };
+            self.retry_delay = (self.retry_delay * 2).min(max_delay);
         } else if self.has_changed {
             self.retry_delay = FIRST_RETRY_DELAY;
             self.full = None;
@@ -431,7 +428,7 @@ fn run_of(reply: &RotateAtSourceReply) -> Result<RunNumber, ManagerError> {
     reply.run.parse().map_err(|error| ManagerError::Refused(format!("{error}")))
 }
 
-fn now() -> u64 {
+fn unix_nanos() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_nanos()).unwrap_or(u64::MAX)
 }

@@ -25,6 +25,12 @@ struct Evidence {
     is_unused: bool,
 }
 
+impl Evidence {
+    fn new(text: &str) -> Self {
+        Self { text: text.to_owned(), ..Self::default() }
+    }
+}
+
 impl<M: Managers, S: Sources> SecretKeeper<M, S> {
     pub(super) async fn end(
         &mut self,
@@ -34,32 +40,20 @@ impl<M: Managers, S: Sources> SecretKeeper<M, S> {
         now: bool,
         awaited: Option<(&CredentialInfo, u64)>,
     ) -> Result<(), Obstacle> {
-        let evidence = match (now, decided) {
-            (true, _) => Evidence {
-                text: "an operator wanted its end at once".to_owned(),
-                ..Evidence::default()
-            },
-            (_, true) => Evidence {
-                text: "its end was decided before, and is done again".to_owned(),
-                ..Evidence::default()
-            },
-            _ => {
-                let (evidence, is_proven) =
-                    self.watch_both(version, id, awaited.map(|(new, _)| new)).await?;
-                match awaited {
-                    Some((new, until))
-                        if !is_proven && self.usage(version).await?.is_current_read =>
-                    {
-                        self.step(Step::Unproven(UnprovenCredential {
-                            version: new.version,
-                            until,
-                        }))
-                        .await?;
-                        return Err(Obstacle::Unproven);
-                    }
-                    _ => evidence,
-                }
+        let evidence = if now {
+            Evidence::new("an operator wanted its end at once")
+        } else if decided {
+            Evidence::new("its end was decided before, and is done again")
+        } else if let Some((new, until)) = awaited {
+            let (evidence, is_proven) = self.watch_both(version, id, new).await?;
+            if !is_proven && self.usage(version).await?.is_current_read {
+                let unproven = UnprovenCredential { version: new.version, until };
+                self.step(Step::Unproven(unproven)).await?;
+                return Err(Obstacle::Unproven);
             }
+            evidence
+        } else {
+            self.evidence(version, id).await?
         };
         self.end_known(version, id, now, evidence).await
     }
@@ -69,9 +63,8 @@ impl<M: Managers, S: Sources> SecretKeeper<M, S> {
         &mut self,
         version: u64,
         id: &str,
-        new: Option<&CredentialInfo>,
+        new: &CredentialInfo,
     ) -> Result<(Evidence, bool), Obstacle> {
-        let Some(new) = new else { return Ok((self.evidence(version, id).await?, false)) };
         let sources = Arc::clone(&self.sources);
         let section = Arc::clone(&self.section);
         let mut proof = std::mem::take(&mut self.proof);
@@ -98,9 +91,10 @@ impl<M: Managers, S: Sources> SecretKeeper<M, S> {
             let Some(end_after) = self.section.end_after else {
                 return Err(Obstacle::Needed(needed_by));
             };
-            let start =
-                || LoginWatch::start(self.sources.clone(), self.section.clone(), id, end_after);
-            if self.watches.entry(id.to_owned()).or_insert_with(start).quiet() < end_after {
+            let logins = self.watches.entry(id.to_owned()).or_insert_with(|| {
+                LoginWatch::start(self.sources.clone(), self.section.clone(), id, end_after)
+            });
+            if logins.quiet() < end_after {
                 return Err(Obstacle::Needed(needed_by));
             }
             let time = humantime::format_duration(end_after);
@@ -169,8 +163,7 @@ impl<M: Managers, S: Sources> SecretKeeper<M, S> {
         id: &str,
         evidence: &str,
     ) -> Result<(), Obstacle> {
-        let evidence =
-            Evidence { text: evidence.to_owned(), is_unused: true, ..Evidence::default() };
+        let evidence = Evidence { is_unused: true, ..Evidence::new(evidence) };
         self.end_known(version, id, false, evidence).await
     }
 
@@ -194,12 +187,11 @@ impl<M: Managers, S: Sources> SecretKeeper<M, S> {
         if known.credentials.iter().any(|one| one.id == id && one.ended_at == 0) {
             return Ok(());
         }
-        match self.usage(0).await?.needed_by {
-            needed_by if needed_by.is_empty() || evidence.is_unused => {
-                self.end_undelivered(id).await.map(drop)
-            }
-            needed_by => Err(Obstacle::Needed(needed_by)),
+        let needed_by = self.usage(0).await?.needed_by;
+        if !needed_by.is_empty() && !evidence.is_unused {
+            return Err(Obstacle::Needed(needed_by));
         }
+        self.end_undelivered(id).await.map(drop)
     }
 
     /// Revokes a credential that belongs to no version. Starting a new run keeps older runs from
