@@ -50,19 +50,19 @@ pub async fn check(
         now: false,
         settings: settings(),
     };
-    let made = sources.ask(section, &make).await?;
-    let test = TestRequest { id: made.id, value: made.value, settings: settings() };
-    let tried = async {
+    let created = sources.ask(section, &make).await?;
+    let test = TestRequest { id: created.id, value: created.value, settings: settings() };
+    let tested = async {
         sources.ask(section, &test).await?;
         sources
             .ask(section, &UsedRequest { id: test.id.clone(), watch: 0, settings: settings() })
             .await
     }
     .await;
-    let ended = sources
+    let revoked = sources
         .ask(section, &EndRequest { id: test.id.clone(), run, now: false, settings: settings() })
         .await;
-    tried.and(ended)?;
+    tested.and(revoked)?;
     Ok(CheckedSource { id: test.id, warnings })
 }
 

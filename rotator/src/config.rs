@@ -15,10 +15,10 @@ use crate::source;
 
 /// How long a source watches for logins by default. One second would miss a program that logs in
 /// every 8 s.
-const DEFAULT_WATCH: u64 = 10;
+const DEFAULT_WATCH_SECS: u64 = 10;
 
 /// The source is killed after 30 s, and it also needs time to log in.
-const MAX_WATCH: u64 = 20;
+const MAX_WATCH_SECS: u64 = 20;
 
 const DEFAULT_STORE_INTERVAL: Duration = Duration::from_secs(5 * 60);
 
@@ -141,7 +141,7 @@ pub fn directory(path: &Path) -> PathBuf {
 
 /// Reads the file, and each `*.toml` in its [`directory`]. One of the two may be missing.
 pub fn read(path: &Path) -> Result<RotatorConfig, ConfigError> {
-    let unread =
+    let read_error =
         |path: &Path, error| ConfigError(format!("cannot read {}: {error}", path.display()));
     let directory = directory(path);
     let mut paths = Vec::new();
@@ -149,7 +149,8 @@ pub fn read(path: &Path) -> Result<RotatorConfig, ConfigError> {
         paths.push(path.to_owned());
     }
     if directory.exists() {
-        let entries = std::fs::read_dir(&directory).map_err(|error| unread(&directory, error))?;
+        let entries =
+            std::fs::read_dir(&directory).map_err(|error| read_error(&directory, error))?;
         let files = entries.flatten().map(|entry| entry.path());
         paths.extend(
             files.filter(|file| file.extension().is_some_and(|extension| extension == "toml")),
@@ -158,8 +159,8 @@ pub fn read(path: &Path) -> Result<RotatorConfig, ConfigError> {
     let mut all = RotatorConfig::default();
     for path in paths {
         let file = path.display();
-        let text = std::fs::read_to_string(&path).map_err(|error| unread(&path, error))?;
-        let config = parse(&text).map_err(|why| ConfigError(format!("{file}{why}")))?;
+        let text = std::fs::read_to_string(&path).map_err(|error| read_error(&path, error))?;
+        let config = parse(&text).map_err(|reason| ConfigError(format!("{file}{reason}")))?;
         let known = all.names();
         if let Some(name) = config.names().iter().find(|name| known.contains(name)) {
             return Err(ConfigError(format!(
@@ -194,12 +195,13 @@ pub fn parse(text: &str) -> Result<RotatorConfig, String> {
         if name.ends_with('*') {
             stores.push(
                 StoreSection::parse(&name, settings)
-                    .map_err(|why| format!(", [\"{name}\"]: {why}"))?,
+                    .map_err(|reason| format!(", [\"{name}\"]: {reason}"))?,
             );
             continue;
         }
         let secret = name.parse::<SecretName>().map_err(|error| format!(", [{name}]: {error}"))?;
-        let section = parse_section(&name, settings).map_err(|why| format!(", [{name}]: {why}"))?;
+        let section =
+            parse_section(&name, settings).map_err(|reason| format!(", [{name}]: {reason}"))?;
         sections.insert(secret, section);
     }
     mark_conflicts(&mut sections);
@@ -249,7 +251,7 @@ fn parse_section(name: &str, mut table: Table) -> Result<Section, String> {
         None => return Err("source is missing; write for example source = \"postgres\"".to_owned()),
     };
     source::check_name(&source).map_err(|error| error.to_string())?;
-    let schedule = match (time(&mut table, "every")?, table.remove("at")) {
+    let schedule = match (take_duration(&mut table, "every")?, table.remove("at")) {
         (Some(every), at) => {
             Some(Schedule::new(every, at.as_ref().map(|at| at.as_str().unwrap_or_default()))?)
         }
@@ -258,14 +260,14 @@ fn parse_section(name: &str, mut table: Table) -> Result<Section, String> {
         }
         (None, None) => None,
     };
-    let end_after = time(&mut table, "end-after")?;
-    let compare = time(&mut table, "compare")?;
+    let end_after = take_duration(&mut table, "end-after")?;
+    let compare = take_duration(&mut table, "compare")?;
     let watch = match table.remove("watch") {
-        None => DEFAULT_WATCH,
-        Some(Value::Integer(seconds @ 0..)) if seconds.cast_unsigned() <= MAX_WATCH => {
+        None => DEFAULT_WATCH_SECS,
+        Some(Value::Integer(seconds @ 0..)) if seconds.cast_unsigned() <= MAX_WATCH_SECS => {
             seconds.cast_unsigned()
         }
-        Some(_) => return Err(format!("watch is a number of seconds from 0 to {MAX_WATCH}")),
+        Some(_) => return Err(format!("watch is a number of seconds from 0 to {MAX_WATCH_SECS}")),
     };
     let bridge = table
         .remove("bridge")
@@ -277,7 +279,7 @@ fn parse_section(name: &str, mut table: Table) -> Result<Section, String> {
     Ok(Section { source, schedule, end_after, watch, compare, bridge, conflict: None, settings })
 }
 
-fn time(table: &mut Table, key: &str) -> Result<Option<Duration>, String> {
+fn take_duration(table: &mut Table, key: &str) -> Result<Option<Duration>, String> {
     let Some(value) = table.remove(key) else {
         return Ok(None);
     };
@@ -308,7 +310,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_example_of_the_manual_is_read() {
+    fn parses_the_example_from_the_manual() {
         let text = r#"
             [db]
             source = "postgres"
@@ -354,8 +356,8 @@ mod tests {
     }
 
     #[test]
-    fn an_error_names_the_place_and_what_to_do() {
-        for (text, wanted) in [
+    fn errors_give_the_location_and_a_fix() {
+        for (text, expected) in [
             (
                 "[db]\nevery = \"30d\"",
                 ", [db]: source is missing; write for example source = \"postgres\"",
@@ -375,7 +377,7 @@ mod tests {
             ),
             ("source = \"x\"", ": \"source\" is in no section; write [SECRET] above it"),
         ] {
-            assert_eq!(parse(text).unwrap_err(), wanted, "{text}");
+            assert_eq!(parse(text).unwrap_err(), expected, "{text}");
         }
         let error = parse("[db]\nsource = hunter2\n").unwrap_err();
         assert!(error.starts_with(", line 2: ") && !error.contains("hunter2"), "{error}");

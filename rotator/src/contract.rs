@@ -115,7 +115,7 @@ impl RunNumber {
 
     /// Whether the same cluster issued both numbers, with no restore in between. If so, its
     /// managers know whether the older run delivered a credential.
-    pub fn has_history_of(&self, other: &Self) -> bool {
+    pub fn is_same_incarnation(&self, other: &Self) -> bool {
         let [own, other] =
             [self, other].map(|run| run.0.rsplit_once('-').map(|(incarnation, _)| incarnation));
         own == other
@@ -131,9 +131,9 @@ impl TryFrom<String> for RunNumber {
     type Error = RunError;
 
     fn try_from(text: String) -> Result<Self, RunError> {
-        let fits = (1..=64).contains(&text.len())
+        let is_valid = (1..=64).contains(&text.len())
             && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
-        if fits { Ok(Self(text)) } else { Err(RunError) }
+        if is_valid { Ok(Self(text)) } else { Err(RunError) }
     }
 }
 
@@ -350,7 +350,7 @@ impl SourceRequest for ListRequest {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CredentialList {
     /// One list for each server that has users of its own.
-    pub servers: Vec<Vec<LivingCredential>>,
+    pub servers: Vec<Vec<ActiveCredential>>,
     /// What an operator must fix, such as a server that is missing from the settings.
     #[serde(default)]
     pub problems: Vec<String>,
@@ -370,7 +370,7 @@ impl SourceAnswer for CredentialList {
 
 /// A credential that can log in.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LivingCredential {
+pub struct ActiveCredential {
     /// As in [`NewCredential`].
     pub id: String,
     /// The run that created it, if known.
@@ -432,7 +432,7 @@ mod tests {
     }
 
     #[test]
-    fn the_json_is_that_of_the_manual() {
+    fn json_matches_the_manual() {
         let value = SecretBytes::copy_from(&mut b"a\"b\n".to_vec()).unwrap();
         let made =
             serde_json::to_value(NewCredential { id: "shop_b".into(), value, expires: None });
@@ -440,9 +440,9 @@ mod tests {
         let made: NewCredential =
             serde_json::from_str(r#"{"id":"x","value":"a\"b\n","expires":7}"#).unwrap();
         assert_eq!((made.value.as_slice(), made.expires), (&b"a\"b\n"[..], Some(7)));
-        let ask: MakeRequest =
+        let request: MakeRequest =
             serde_json::from_value(json!({"run": "1-2", "keep": ["a"], "settings": {}})).unwrap();
-        assert_eq!(ask.keep, ["a"]);
+        assert_eq!(request.keep, ["a"]);
         assert_eq!(serde_json::from_str::<EndAnswer>("{}").unwrap(), EndAnswer::default());
     }
 

@@ -40,25 +40,25 @@ impl KnownValues {
     pub(crate) fn redact(&self, message: &str) -> String {
         let mut redacted = String::new();
         let mut hidden_until = 0;
-        for (at, letter) in message.char_indices() {
+        for (offset, c) in message.char_indices() {
             if redacted.len() >= MAX_MESSAGE_BYTES {
                 break;
             }
-            if let Some(length) = self.length_at(&message.as_bytes()[at..]) {
-                if at >= hidden_until {
+            if let Some(length) = self.match_length(&message.as_bytes()[offset..]) {
+                if offset >= hidden_until {
                     redacted.push_str("[value]");
                 }
-                hidden_until = hidden_until.max(at + length);
+                hidden_until = hidden_until.max(offset + length);
             }
-            if at >= hidden_until {
-                redacted.push(if letter.is_control() { ' ' } else { letter });
+            if offset >= hidden_until {
+                redacted.push(if c.is_control() { ' ' } else { c });
             }
         }
         redacted.trim().to_owned()
     }
 
     /// The length of the longest known value with which `text` begins.
-    fn length_at(&self, text: &[u8]) -> Option<usize> {
+    fn match_length(&self, text: &[u8]) -> Option<usize> {
         let prefixes = (MIN_BYTES..=PREFIX_BYTES).filter_map(|length| text.get(..length));
         prefixes.filter_map(|prefix| self.lengths.get(&self.hasher.hash_one(prefix))).max().copied()
     }

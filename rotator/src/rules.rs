@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use keyhole_proto::v1::{CredentialInfo, RotationInfo};
 
-use crate::contract::{CredentialList, LivingCredential, RunNumber};
+use crate::contract::{ActiveCredential, CredentialList, RunNumber};
 use crate::schedule::{Schedule, nanos};
 
 /// Without a login with the new credential, the old one stays valid for this long.
@@ -18,8 +18,8 @@ const PROOF_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
 /// What is due for one secret.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DueStep {
-    Make,
-    End {
+    Create,
+    Revoke {
         version: u64,
         /// The source's name for it.
         id: String,
@@ -39,28 +39,28 @@ pub fn due(
     now: u64,
 ) -> Vec<DueStep> {
     let Some(known) = known else {
-        return vec![DueStep::Make];
+        return vec![DueStep::Create];
     };
     let leaked = known.asked_at != 0 && known.now;
     let mut steps = Vec::new();
-    for one in &known.credentials {
-        if one.ended_at == 0 && one.version != known.current {
-            steps.push(DueStep::End {
-                version: one.version,
-                id: one.id.clone(),
-                decided: one.ending,
-                now: one.now || leaked,
+    for credential in &known.credentials {
+        if credential.ended_at == 0 && credential.version != known.current {
+            steps.push(DueStep::Revoke {
+                version: credential.version,
+                id: credential.id.clone(),
+                decided: credential.ending,
+                now: credential.now || leaked,
             });
         }
     }
-    if is_new_due(name, schedule, known, now) {
+    if is_rotation_due(name, schedule, known, now) {
         // This comes last: after a leak, an older credential may have to be revoked to free a role.
-        steps.push(DueStep::Make);
+        steps.push(DueStep::Create);
     }
     steps
 }
 
-fn is_new_due(name: &str, schedule: Option<Schedule>, known: &RotationInfo, now: u64) -> bool {
+fn is_rotation_due(name: &str, schedule: Option<Schedule>, known: &RotationInfo, now: u64) -> bool {
     let next = schedule.map(|schedule| schedule.next(name, known.made_at, now));
     known.asked_at != 0 || known.restored || next.is_some_and(|next| next <= now)
 }
@@ -72,7 +72,8 @@ pub fn awaited_login(
     end_after: Option<Duration>,
     now: u64,
 ) -> Option<(&CredentialInfo, u64)> {
-    let current = known.credentials.iter().find(|one| one.version == known.current)?;
+    let current =
+        known.credentials.iter().find(|credential| credential.version == known.current)?;
     let timeout = end_after.map_or(PROOF_TIMEOUT, |time| time.min(PROOF_TIMEOUT));
     let until = known.made_at.saturating_add(nanos(timeout));
     (now < until).then_some((current, until))
@@ -115,38 +116,40 @@ impl std::fmt::Display for Difference {
 /// revocation come first, because they free a role.
 pub fn differences(known: &RotationInfo, listed: &CredentialList) -> Vec<Difference> {
     // A value that an operator has set may use any of the roles.
-    if !known.credentials.iter().any(|one| one.version == known.current) {
+    if !known.credentials.iter().any(|credential| credential.version == known.current) {
         return Vec::new();
     }
     let newest = if known.restored { None } else { known.run.parse::<RunNumber>().ok() };
     // After a restore of the cluster, a program may have a password that its managers have never seen.
-    let is_of_history = |copy: &LivingCredential| {
+    let is_same_incarnation = |copy: &ActiveCredential| {
         copy.run
             .as_ref()
             .zip(newest.as_ref())
-            .is_some_and(|(run, newest)| run.has_history_of(newest))
+            .is_some_and(|(run, newest)| run.is_same_incarnation(newest))
     };
     let mut found = Vec::new();
-    for one in known.credentials.iter().filter(|one| one.ended_at == 0 && !one.ending) {
+    for credential in
+        known.credentials.iter().filter(|credential| credential.ended_at == 0 && !credential.ending)
+    {
         let copies: Vec<_> =
-            listed.servers.iter().flatten().filter(|copy| copy.id == one.id).collect();
-        let matching = copies.iter().filter(|copy| has_password_of(copy, one)).count();
-        let id = one.id.clone();
-        if one.version == known.current && matching < listed.servers.len() {
-            found.push(Difference::Refused { version: one.version, id });
-        } else if one.version != known.current
+            listed.servers.iter().flatten().filter(|copy| copy.id == credential.id).collect();
+        let matching = copies.iter().filter(|copy| password_matches(copy, credential)).count();
+        let id = credential.id.clone();
+        if credential.version == known.current && matching < listed.servers.len() {
+            found.push(Difference::Refused { version: credential.version, id });
+        } else if credential.version != known.current
             && matching == 0
-            && copies.into_iter().all(is_of_history)
+            && copies.into_iter().all(is_same_incarnation)
         {
-            found.push(Difference::Lost { version: one.version, id });
+            found.push(Difference::Lost { version: credential.version, id });
         }
     }
     for copy in listed.servers.iter().flatten() {
         let id = copy.id.clone();
-        match known.credentials.iter().rfind(|one| one.id == id) {
-            Some(one) if one.ended_at == 0 => {}
-            Some(one) if is_of_history(copy) && copy.run < newest => {
-                found.push(Difference::Revived { version: one.version, id });
+        match known.credentials.iter().rfind(|credential| credential.id == id) {
+            Some(credential) if credential.ended_at == 0 => {}
+            Some(credential) if is_same_incarnation(copy) && copy.run < newest => {
+                found.push(Difference::Revived { version: credential.version, id });
             }
             _ => found.push(Difference::Unknown { id }),
         }
@@ -157,7 +160,7 @@ pub fn differences(known: &RotationInfo, listed: &CredentialList) -> Vec<Differe
 }
 
 /// Whether the run that last changed the role could be the one that created `credential`.
-fn has_password_of(copy: &LivingCredential, credential: &CredentialInfo) -> bool {
+fn password_matches(copy: &ActiveCredential, credential: &CredentialInfo) -> bool {
     if credential.made_before == 0 {
         return true;
     }
@@ -184,25 +187,25 @@ mod tests {
         }
     }
 
-    fn end(now: bool) -> DueStep {
-        DueStep::End { version: 1, id: "a".to_owned(), decided: false, now }
+    fn revoke(now: bool) -> DueStep {
+        DueStep::Revoke { version: 1, id: "a".to_owned(), decided: false, now }
     }
 
     #[test]
-    fn an_old_credential_ends_and_a_new_one_is_made_on_request() {
+    fn old_credential_is_revoked_and_new_one_is_created_on_request() {
         let mut known = known();
-        assert_eq!(due("db", None, None, 0), [DueStep::Make]);
-        assert_eq!(due("db", None, Some(&known), 9), [end(false)]);
+        assert_eq!(due("db", None, None, 0), [DueStep::Create]);
+        assert_eq!(due("db", None, Some(&known), 9), [revoke(false)]);
         known.asked_at = 8;
-        assert_eq!(due("db", None, Some(&known), 9), [end(false), DueStep::Make]);
+        assert_eq!(due("db", None, Some(&known), 9), [revoke(false), DueStep::Create]);
         known.now = true;
-        assert_eq!(due("db", None, Some(&known), 9), [end(true), DueStep::Make]);
+        assert_eq!(due("db", None, Some(&known), 9), [revoke(true), DueStep::Create]);
         known.asked_at = 0;
         known.now = false;
         known.credentials[0].ended_at = 8;
         assert_eq!(due("db", None, Some(&known), 9), []);
         known.restored = true;
-        assert_eq!(due("db", None, Some(&known), 9), [DueStep::Make]);
+        assert_eq!(due("db", None, Some(&known), 9), [DueStep::Create]);
     }
 
     #[test]
@@ -217,25 +220,25 @@ mod tests {
     #[test]
     fn a_rollback_turns_the_new_credential_into_the_old_one() {
         let known = RotationInfo { current: 1, ..known() };
-        let new = DueStep::End { version: 2, id: "b".to_owned(), decided: false, now: false };
+        let new = DueStep::Revoke { version: 2, id: "b".to_owned(), decided: false, now: false };
         assert_eq!(due("db", None, Some(&known), 9), [new]);
     }
 
     /// Version 1 had `a`, version 2 has `b`, and version 3 has `a` again. They were delivered at 10, 20 and 30.
-    fn differences_with(servers: &[&[(&str, &str)]], has_ended: bool) -> Vec<String> {
+    fn differences_with(servers: &[&[(&str, &str)]], is_revoked: bool) -> Vec<String> {
         let made = |version: u64, id, ended_at| CredentialInfo {
             made_after: 10 * (version - 1),
             made_before: 10 * version,
             ended_at,
             ..credential(version, id)
         };
-        let credentials = vec![made(1, "a", 1), made(2, "b", has_ended.into()), made(3, "a", 0)];
+        let credentials = vec![made(1, "a", 1), made(2, "b", is_revoked.into()), made(3, "a", 0)];
         let known = RotationInfo { current: 3, credentials, run: "7-35".to_owned(), ..known() };
-        let copy = |(id, run): &(&str, &str)| LivingCredential {
+        let copy = |(id, run): &(&str, &str)| ActiveCredential {
             id: (*id).to_owned(),
             run: run.parse().ok(),
         };
-        let servers = servers.iter().map(|living| living.iter().map(copy).collect()).collect();
+        let servers = servers.iter().map(|active| active.iter().map(copy).collect()).collect();
         let found = differences(&known, &CredentialList { servers, ..CredentialList::default() });
         found
             .iter()
@@ -244,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn a_source_that_has_gone_back_is_found_by_the_runs_of_its_roles() {
+    fn reverted_source_is_detected_by_run_numbers() {
         let right = [("a", "7-29"), ("b", "7-19")];
         assert_eq!(differences_with(&[&right], false), [""; 0]);
         assert_eq!(differences_with(&[&right[..1]], true), [""; 0]);
@@ -256,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn a_password_from_before_a_restore_or_an_adoption_never_ends_unasked() {
+    fn password_from_before_a_restore_or_adoption_is_not_revoked_blindly() {
         for run in ["6-19", "0-adopted", ""] {
             assert_eq!(
                 differences_with(&[&[("a", "7-29"), ("b", run)]], true),
@@ -286,7 +289,7 @@ mod tests {
         let known =
             RotationInfo { made_at: last, credentials: vec![credential(2, "b")], ..known() };
         let later = last + 7 * 24 * hour;
-        assert_eq!(due("db", Some(every(DAY)), Some(&known), later), [DueStep::Make]);
+        assert_eq!(due("db", Some(every(DAY)), Some(&known), later), [DueStep::Create]);
         let after = RotationInfo { made_at: later, ..known };
         assert_eq!(due("db", Some(every(DAY)), Some(&after), later + hour), []);
     }

@@ -42,7 +42,7 @@ impl Schedule {
     pub fn next(self, name: &str, last: u64, now: u64) -> u64 {
         match self.at {
             Some(at) => self.next_at(&Local, at, last, now).unwrap_or(u64::MAX),
-            None => self.next_spread(name, last),
+            None => self.next_with_jitter(name, last),
         }
     }
 
@@ -63,7 +63,7 @@ impl Schedule {
 
     /// Adds a stable per-secret jitter, so that secrets with the same interval do not rotate
     /// together.
-    fn next_spread(self, name: &str, last: u64) -> u64 {
+    fn next_with_jitter(self, name: &str, last: u64) -> u64 {
         let mut hasher = DefaultHasher::new();
         name.hash(&mut hasher);
         let spread = nanos(DAY.min(self.every / 10)).max(1);

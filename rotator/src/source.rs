@@ -25,10 +25,10 @@ pub const VERB_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Largest answer of a source, in bytes. JSON needs up to six bytes for one byte of a value, and a value
 /// has at most 512,000.
-const MAX_ANSWER: u64 = 4 << 20;
+const MAX_ANSWER_BYTES: u64 = 4 << 20;
 
 /// How much of the tail of standard error is kept.
-const KEPT_ERRORS: usize = 4096;
+const STDERR_TAIL_BYTES: usize = 4096;
 
 /// Locates source programs, and keeps the state needed to redact their messages.
 #[derive(Debug, Clone)]
@@ -37,7 +37,7 @@ pub struct SourcePaths {
     built_in: Vec<OsString>,
     known: Arc<Mutex<KnownValues>>,
     /// The tail of the sources' standard error. `None` in a daemon, which must not log it.
-    raw_errors: Option<Arc<Mutex<Vec<u8>>>>,
+    stderr_tail: Option<Arc<Mutex<Vec<u8>>>>,
 }
 
 impl Default for SourcePaths {
@@ -51,7 +51,7 @@ impl SourcePaths {
     /// A source in `folder` replaces the built-in source of the same name. `built_in` is the program with the
     /// built-in sources, and its first arguments; the source's name and the verb follow them.
     pub fn new(folder: PathBuf, built_in: Vec<OsString>) -> Self {
-        Self { folder, built_in, known: Arc::default(), raw_errors: None }
+        Self { folder, built_in, known: Arc::default(), stderr_tail: None }
     }
 
     /// Runs the built-in sources through the wrapper command `prefix`.
@@ -63,13 +63,13 @@ impl SourcePaths {
     /// Captures the sources' standard error, so that an interactive command can show it.
     #[must_use]
     pub fn interactive(self) -> Self {
-        Self { raw_errors: Some(Arc::default()), ..self }
+        Self { stderr_tail: Some(Arc::default()), ..self }
     }
 
     /// The last lines of standard error since the previous call. They may contain values.
     pub fn take_raw_errors(&self) -> Vec<String> {
-        let Some(kept) = &self.raw_errors else { return Vec::new() };
-        let text = String::from_utf8_lossy(&std::mem::take(&mut *kept.lock())).into_owned();
+        let Some(tail) = &self.stderr_tail else { return Vec::new() };
+        let text = String::from_utf8_lossy(&std::mem::take(&mut *tail.lock())).into_owned();
         text.lines().filter(|line| !line.trim().is_empty()).map(str::to_owned).collect()
     }
 
@@ -91,8 +91,8 @@ pub enum Error {
     /// The source reported an error.
     #[error("{0}")]
     Refused(String),
-    #[error("the source {name} gave no valid answer to {verb}: {why}")]
-    Answer { name: String, verb: Verb, why: String },
+    #[error("the source {name} gave no valid answer to {verb}: {reason}")]
+    Answer { name: String, verb: Verb, reason: String },
 }
 
 impl Error {
@@ -105,45 +105,46 @@ impl Error {
 /// Asks a source, and waits for its answer for at most [`VERB_TIMEOUT`]. If this future is dropped, the
 /// source is killed.
 pub async fn call<A: SourceRequest>(
-    places: &SourcePaths,
+    paths: &SourcePaths,
     name: &str,
-    ask: &A,
+    request: &A,
 ) -> Result<A::Answer, Error> {
-    call_within(VERB_TIMEOUT, places, name, ask).await
+    call_with_timeout(VERB_TIMEOUT, paths, name, request).await
 }
 
-async fn call_within<A: SourceRequest>(
+async fn call_with_timeout<A: SourceRequest>(
     limit: Duration,
-    places: &SourcePaths,
+    paths: &SourcePaths,
     name: &str,
-    ask: &A,
+    request: &A,
 ) -> Result<A::Answer, Error> {
-    let program = program(places, name)?;
-    let wrong = |why: String| Error::Answer { name: name.to_owned(), verb: A::VERB, why };
-    let question = serde_json::to_vec(ask)
-        .map_err(|_| wrong("the question cannot be written as JSON".to_owned()))?;
-    let output = tokio::time::timeout(limit, run(program, A::VERB, &question))
+    let command_line = command_line(paths, name)?;
+    let invalid_answer =
+        |reason: String| Error::Answer { name: name.to_owned(), verb: A::VERB, reason };
+    let input = serde_json::to_vec(request)
+        .map_err(|_| invalid_answer("the question cannot be written as JSON".to_owned()))?;
+    let output = tokio::time::timeout(limit, run(command_line, A::VERB, &input))
         .await
         .map_err(|_| Error::TimedOut { name: name.to_owned(), verb: A::VERB, limit })?
         .map_err(|error| Error::Start { name: name.to_owned(), error })?;
-    if let Some(kept) = &places.raw_errors {
-        keep_end(&mut kept.lock(), &output.errors);
+    if let Some(tail) = &paths.stderr_tail {
+        append_to_tail(&mut tail.lock(), &output.errors);
     }
-    if output.answer.len() as u64 > MAX_ANSWER {
-        return Err(wrong(format!("it is longer than {MAX_ANSWER} bytes")));
+    if output.answer.len() as u64 > MAX_ANSWER_BYTES {
+        return Err(invalid_answer(format!("it is longer than {MAX_ANSWER_BYTES} bytes")));
     }
     if !output.status.success() {
-        return Err(Error::Refused(output.message(places, name)));
+        return Err(Error::Refused(output.error_message(paths, name)));
     }
     // serde's message may quote the value.
     let mut answer: A::Answer = serde_json::from_slice(&output.answer).map_err(|error| {
         let kind = if error.is_data() { "a field is missing or wrong" } else { "it is not JSON" };
-        wrong(format!("{kind}, line {}, column {}", error.line(), error.column()))
+        invalid_answer(format!("{kind}, line {}, column {}", error.line(), error.column()))
     })?;
     // A built-in source's messages are fixed. Redacting them would reveal that a value equals one
     // of their words.
-    if !places.is_built_in(name) {
-        let mut known = places.known.lock();
+    if !paths.is_built_in(name) {
+        let mut known = paths.known.lock();
         for value in answer.values() {
             known.learn(value);
         }
@@ -155,20 +156,20 @@ async fn call_within<A: SourceRequest>(
 }
 
 /// The command line of a source, without the verb.
-fn program(places: &SourcePaths, name: &str) -> Result<Vec<OsString>, Error> {
+fn command_line(paths: &SourcePaths, name: &str) -> Result<Vec<OsString>, Error> {
     check_name(name)?;
-    if places.is_built_in(name) {
-        Ok(places.built_in.iter().cloned().chain([name.into()]).collect())
+    if paths.is_built_in(name) {
+        Ok(paths.built_in.iter().cloned().chain([name.into()]).collect())
     } else {
-        Ok(vec![places.folder.join(name).into()])
+        Ok(vec![paths.folder.join(name).into()])
     }
 }
 
 /// Rejects names that could escape the sources directory.
 pub(crate) fn check_name(name: &str) -> Result<(), Error> {
-    let fits = name.starts_with(|first: char| first.is_ascii_alphanumeric())
+    let is_valid = name.starts_with(|first: char| first.is_ascii_alphanumeric())
         && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
-    if fits { Ok(()) } else { Err(Error::Name(name.chars().take(80).collect())) }
+    if is_valid { Ok(()) } else { Err(Error::Name(name.chars().take(80).collect())) }
 }
 
 struct Output {
@@ -179,7 +180,7 @@ struct Output {
 
 impl Output {
     /// Why the source failed: the `error` of its answer, or else a diagnosis of its standard error.
-    fn message(&self, places: &SourcePaths, name: &str) -> String {
+    fn error_message(&self, paths: &SourcePaths, name: &str) -> String {
         #[derive(Deserialize)]
         struct ErrorAnswer {
             error: String,
@@ -187,8 +188,8 @@ impl Output {
         let errors = self.errors.trim_ascii();
         let last_line = errors.rsplit(|byte| *byte == b'\n').next().unwrap_or_default();
         let mut message = match serde_json::from_slice::<ErrorAnswer>(&self.answer) {
-            Ok(answer) if places.is_built_in(name) => KnownValues::default().redact(&answer.error),
-            Ok(answer) => places.known.lock().redact(&answer.error),
+            Ok(answer) if paths.is_built_in(name) => KnownValues::default().redact(&answer.error),
+            Ok(answer) => paths.known.lock().redact(&answer.error),
             Err(_) if last_line.starts_with(NONE_FREE.as_bytes()) => return NONE_FREE.to_owned(),
             Err(_) => match Diagnosis::of(errors) {
                 Some(diagnosis) => {
@@ -197,7 +198,7 @@ impl Output {
                 None => format!("the source {name} failed ({})", self.status),
             },
         };
-        if !errors.is_empty() && places.raw_errors.is_none() {
+        if !errors.is_empty() && paths.stderr_tail.is_none() {
             message += " (details: 'keyhole rotator check')";
         }
         message
@@ -205,9 +206,9 @@ impl Output {
 }
 
 /// A source and the programs that it has started. They are killed when this is dropped.
-struct Group(Option<Pid>);
+struct ProcessGroupGuard(Option<Pid>);
 
-impl Drop for Group {
+impl Drop for ProcessGroupGuard {
     fn drop(&mut self) {
         if let Some(group) = self.0 {
             // An error means that the whole group has already exited.
@@ -216,14 +217,14 @@ impl Drop for Group {
     }
 }
 
-async fn run(program: Vec<OsString>, verb: Verb, question: &[u8]) -> io::Result<Output> {
-    let (executable, args) = program.split_first().ok_or(io::ErrorKind::NotFound)?;
+async fn run(command_line: Vec<OsString>, verb: Verb, input: &[u8]) -> io::Result<Output> {
+    let (executable, args) = command_line.split_first().ok_or(io::ErrorKind::NotFound)?;
     let mut command = Command::new(executable);
     command.args(args).arg(verb.as_str()).process_group(0);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn()?;
     let id = child.id().and_then(|id| i32::try_from(id).ok()).and_then(Pid::from_raw);
-    let mut group = Group(id);
+    let mut group = ProcessGroupGuard(id);
     let missing = || io::Error::from(io::ErrorKind::BrokenPipe);
     let mut stdin = child.stdin.take().ok_or_else(missing)?;
     let stdout = child.stdout.take().ok_or_else(missing)?;
@@ -231,37 +232,37 @@ async fn run(program: Vec<OsString>, verb: Verb, question: &[u8]) -> io::Result<
     let write_input = async {
         // A source that fails early does not read its input. Its exit code is more useful than this
         // error.
-        let _ = stdin.write_all(question).await;
+        let _ = stdin.write_all(input).await;
         drop(stdin);
     };
     let answer = async {
         let mut answer = Vec::new();
-        stdout.take(MAX_ANSWER + 1).read_to_end(&mut answer).await?;
+        stdout.take(MAX_ANSWER_BYTES + 1).read_to_end(&mut answer).await?;
         Ok::<_, io::Error>(answer)
     };
     // An oversized answer closes the pipe, so the source cannot block on writing.
-    let (_, answer, errors) = tokio::join!(write_input, answer, end_of(stderr));
+    let (_, answer, errors) = tokio::join!(write_input, answer, read_tail(stderr));
     let status = child.wait().await?;
     group.0 = None;
     Ok(Output { status, answer: answer?, errors: errors? })
 }
 
-/// Reads to the end, and keeps the last [`KEPT_ERRORS`] bytes.
-pub(crate) async fn end_of(mut reader: impl AsyncRead + Unpin) -> io::Result<Vec<u8>> {
-    let mut kept = Vec::new();
-    let mut chunk = [0; KEPT_ERRORS];
+/// Reads to the end, and keeps the last [`STDERR_TAIL_BYTES`] bytes.
+pub(crate) async fn read_tail(mut reader: impl AsyncRead + Unpin) -> io::Result<Vec<u8>> {
+    let mut tail = Vec::new();
+    let mut chunk = [0; STDERR_TAIL_BYTES];
     loop {
         let read = reader.read(&mut chunk).await?;
         if read == 0 {
-            return Ok(kept);
+            return Ok(tail);
         }
-        keep_end(&mut kept, &chunk[..read]);
+        append_to_tail(&mut tail, &chunk[..read]);
     }
 }
 
-fn keep_end(kept: &mut Vec<u8>, more: &[u8]) {
-    kept.extend_from_slice(more);
-    kept.drain(..kept.len().saturating_sub(KEPT_ERRORS));
+fn append_to_tail(tail: &mut Vec<u8>, more: &[u8]) {
+    tail.extend_from_slice(more);
+    tail.drain(..tail.len().saturating_sub(STDERR_TAIL_BYTES));
 }
 
 #[cfg(test)]
@@ -286,24 +287,24 @@ mod tests {
             Self { folder }
         }
 
-        fn places(&self) -> SourcePaths {
+        fn paths(&self) -> SourcePaths {
             let script = self.folder.path().join("script");
             SourcePaths::new(self.folder.path().join("none"), vec!["/bin/sh".into(), script.into()])
         }
 
         async fn make(&self) -> Result<crate::contract::NewCredential, Error> {
-            let ask = MakeRequest {
+            let request = MakeRequest {
                 run: "1-1".parse().unwrap(),
                 keep: vec![],
                 known: vec![],
                 now: false,
                 settings: Settings::new(),
             };
-            call_within(Duration::from_secs(20), &self.places(), "mine", &ask).await
+            call_with_timeout(Duration::from_secs(20), &self.paths(), "mine", &request).await
         }
     }
 
-    fn hunter() -> TestRequest {
+    fn test_request() -> TestRequest {
         let value = SecretBytes::copy_from(&mut b"hunter2".to_vec()).unwrap();
         TestRequest { id: "shop_a".into(), value, settings: Settings::new() }
     }
@@ -313,25 +314,25 @@ mod tests {
         let script = Script::new(
             r#"read -r ask || :; test "$1 $2" = "mine test" && test "$ask" = '{"id":"shop_a","value":"hunter2","settings":{}}' && echo '{}'"#,
         );
-        assert_eq!(call(&script.places(), "mine", &hunter()).await.unwrap(), EmptyAnswer {});
+        assert_eq!(call(&script.paths(), "mine", &test_request()).await.unwrap(), EmptyAnswer {});
     }
 
     #[tokio::test]
     async fn a_program_in_the_folder_replaces_a_built_in_source() {
         let folder = tempfile::tempdir().unwrap();
         std::os::unix::fs::symlink("/bin/false", folder.path().join("postgres")).unwrap();
-        let places = SourcePaths::new(folder.path().into(), vec!["/bin/true".into()]);
-        let error = call(&places, "postgres", &hunter()).await.unwrap_err().to_string();
+        let paths = SourcePaths::new(folder.path().into(), vec!["/bin/true".into()]);
+        let error = call(&paths, "postgres", &test_request()).await.unwrap_err().to_string();
         assert!(error.contains("the source postgres failed (exit status: 1)"), "{error}");
-        let error = call(&places, "redis", &hunter()).await.unwrap_err().to_string();
+        let error = call(&paths, "redis", &test_request()).await.unwrap_err().to_string();
         assert!(error.contains("the source redis gave no valid answer to test"), "{error}");
-        let error = call(&places, "../x", &hunter()).await.unwrap_err().to_string();
+        let error = call(&paths, "../x", &test_request()).await.unwrap_err().to_string();
         assert!(error.contains("invalid name"), "{error}");
     }
 
     #[tokio::test]
     async fn only_the_deliberate_error_of_a_source_is_quoted() {
-        for (script, wanted) in [
+        for (script, expected) in [
             (r#"echo '{"error": "no credential is free: b"}'; exit 1"#, "no credential is free: b"),
             ("echo hunter2 >&2; echo no credential is free: hunter2 >&2; exit 1", NONE_FREE),
             (
@@ -344,20 +345,20 @@ mod tests {
             ),
         ] {
             let error = Script::new(script).make().await.unwrap_err();
-            assert_eq!(error.to_string(), wanted);
-            assert_eq!(error.is_none_free(), wanted.starts_with("no"));
+            assert_eq!(error.to_string(), expected);
+            assert_eq!(error.is_none_free(), expected.starts_with("no"));
         }
     }
 
     #[tokio::test]
     async fn a_wrong_answer_is_refused_and_not_quoted() {
-        for (script, wanted) in [
+        for (script, expected) in [
             (r#"echo '{"id": 7, "value": "hunter2"}'"#, "a field is missing or wrong"),
             (r#"echo '{"id": "a", "value": hunter2'"#, "it is not JSON"),
             ("yes hunter2", "longer than"),
         ] {
             let error = Script::new(script).make().await.unwrap_err().to_string();
-            assert!(error.contains(wanted) && !error.contains("hunter2"), "{error}");
+            assert!(error.contains(expected) && !error.contains("hunter2"), "{error}");
         }
     }
 
@@ -370,7 +371,8 @@ mod tests {
         assert!(made.success());
         let reader = tokio::task::spawn_blocking(move || fs::read_to_string(fifo).unwrap());
         let limit = Duration::from_secs(1);
-        let error = call_within(limit, &script.places(), "mine", &hunter()).await.unwrap_err();
+        let error =
+            call_with_timeout(limit, &script.paths(), "mine", &test_request()).await.unwrap_err();
         assert_eq!(error.to_string(), "the source mine did not finish test in 1 s and was killed");
         assert_eq!(reader.await.unwrap(), "started\n");
     }

@@ -44,7 +44,7 @@ pub async fn run(
     input: impl AsyncRead + Unpin,
     mut output: impl AsyncWrite + Unpin,
 ) -> ExitCode {
-    let (answer, code) = match answer(name, verb, input).await {
+    let (answer, code) = match dispatch(name, verb, input).await {
         Ok(answer) => (answer, ExitCode::SUCCESS),
         Err(failure) => {
             let error = serde_json::json!({"error": failure.to_string()});
@@ -65,27 +65,27 @@ pub fn delivers_loopback(settings: &Settings) -> bool {
         .is_ok_and(|settings| settings.hosts.iter().any(settings::Address::is_loopback))
 }
 
-async fn answer(
+async fn dispatch(
     name: &str,
     verb: &str,
     mut input: impl AsyncRead + Unpin,
 ) -> Result<Vec<u8>, Failure> {
     let verb = verb.parse().map_err(|error| Failure::new(format!("{error}")))?;
-    let mut question = Vec::new();
+    let mut request = Vec::new();
     input
-        .read_to_end(&mut question)
+        .read_to_end(&mut request)
         .await
         .map_err(|error| Failure::new(format!("cannot read the question: {error}")))?;
     match name {
         _ if stores::NAMES.contains(&name) && verb == Verb::Fetch => {
-            json(&stores::fetch(name, &parse_request(&question)?).await?)
+            to_json(&stores::fetch(name, &parse_request(&request)?).await?)
         }
         _ if stores::NAMES.contains(&name) => Err(Failure::new(format!(
             "{name} is a store, and gives many secrets: name its section with a prefix and a star, as in [\"shop.*\"]"
         ))),
-        "postgres" => answer_by::<Postgres>(verb, &question).await,
-        "mysql" => answer_by::<Mysql>(verb, &question).await,
-        "redis" => answer_by::<Redis>(verb, &question).await,
+        "postgres" => dispatch_verb::<Postgres>(verb, &request).await,
+        "mysql" => dispatch_verb::<Mysql>(verb, &request).await,
+        "redis" => dispatch_verb::<Redis>(verb, &request).await,
         _ => Err(Failure::new(format!(
             "there is no source {name}: use postgres, mysql, redis, vault, aws, kubernetes or sops, or put a \
              program of this name into /etc/keyhole/sources"
@@ -93,23 +93,23 @@ async fn answer(
     }
 }
 
-async fn answer_by<S: Server>(verb: Verb, question: &[u8]) -> Result<Vec<u8>, Failure> {
+async fn dispatch_verb<S: Server>(verb: Verb, request: &[u8]) -> Result<Vec<u8>, Failure> {
     match verb {
-        Verb::Make => json(&verbs::make::<S>(parse_request(question)?).await?),
-        Verb::Test => json(&verbs::test::<S>(parse_request(question)?).await?),
-        Verb::Used => json(&verbs::used::<S>(parse_request(question)?).await?),
-        Verb::End => json(&verbs::end::<S>(parse_request(question)?).await?),
-        Verb::List => json(&verbs::list::<S>(parse_request(question)?).await?),
-        Verb::Adopt => json(&verbs::adopt::<S>(parse_request(question)?).await?),
+        Verb::Make => to_json(&verbs::make::<S>(parse_request(request)?).await?),
+        Verb::Test => to_json(&verbs::test::<S>(parse_request(request)?).await?),
+        Verb::Used => to_json(&verbs::used::<S>(parse_request(request)?).await?),
+        Verb::End => to_json(&verbs::end::<S>(parse_request(request)?).await?),
+        Verb::List => to_json(&verbs::list::<S>(parse_request(request)?).await?),
+        Verb::Adopt => to_json(&verbs::adopt::<S>(parse_request(request)?).await?),
         Verb::Fetch => Err(Failure::new(
             "a database is no store: give its section the name of one secret, without a star",
         )),
     }
 }
 
-fn parse_request<A: DeserializeOwned>(question: &[u8]) -> Result<A, Failure> {
+fn parse_request<A: DeserializeOwned>(request: &[u8]) -> Result<A, Failure> {
     // serde's message may quote a value.
-    serde_json::from_slice(question).map_err(|error| {
+    serde_json::from_slice(request).map_err(|error| {
         let line = error.line();
         let column = error.column();
         Failure::new(format!(
@@ -118,6 +118,6 @@ fn parse_request<A: DeserializeOwned>(question: &[u8]) -> Result<A, Failure> {
     })
 }
 
-fn json(answer: &impl Serialize) -> Result<Vec<u8>, Failure> {
+fn to_json(answer: &impl Serialize) -> Result<Vec<u8>, Failure> {
     serde_json::to_vec(answer).map_err(|_| Failure::new("the answer cannot be written as JSON"))
 }

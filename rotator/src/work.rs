@@ -15,7 +15,7 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 pub use self::parties::{ManagerError, Managers, Sources};
-use self::pass::SecretKeeper;
+use self::pass::SecretWorker;
 use crate::config::Section;
 
 /// How often the managers are polled.
@@ -29,26 +29,32 @@ pub async fn run<M: Managers, S: Sources>(
 ) {
     let mut idle: Vec<_> = sections
         .into_iter()
-        .map(|(name, section)| SecretKeeper::new(managers.clone(), sources.clone(), name, section))
+        .map(|(name, section)| SecretWorker::new(managers.clone(), sources.clone(), name, section))
         .collect();
     let mut passes = JoinSet::new();
-    let mut said = String::new();
+    let mut last_error = String::new();
     loop {
         match managers.list().await {
-            Ok(all) => {
-                said.clear();
-                for mut keeper in std::mem::take(&mut idle) {
-                    let known = all.iter().find(|one| one.name == keeper.name().as_str()).cloned();
-                    if keeper.wakes(known.as_ref()) {
-                        passes.spawn(async move { (keeper.pass(known).await, keeper) });
+            Ok(rotations) => {
+                last_error.clear();
+                for mut worker in std::mem::take(&mut idle) {
+                    let known = rotations
+                        .iter()
+                        .find(|rotation| rotation.name == worker.name().as_str())
+                        .cloned();
+                    if worker.should_run(known.as_ref()) {
+                        passes.spawn(async move { (worker.run_pass(known).await, worker) });
                     } else {
-                        idle.push(keeper);
+                        idle.push(worker);
                     }
                 }
             }
-            Err(error) if error.to_string() != said => {
-                said = error.to_string();
-                tracing::warn!(why = said, "cannot ask the managers; trying again every second");
+            Err(error) if error.to_string() != last_error => {
+                last_error = error.to_string();
+                tracing::warn!(
+                    why = last_error,
+                    "cannot ask the managers; trying again every second"
+                );
             }
             Err(_) => {}
         }
@@ -57,8 +63,8 @@ pub async fn run<M: Managers, S: Sources>(
         loop {
             tokio::select! {
                 Some(done) = passes.join_next(), if !passes.is_empty() => {
-                    let (has_changed, keeper) = done.unwrap_or_else(|error| resume_unwind(error.into_panic()));
-                    idle.push(keeper);
+                    let (has_changed, worker) = done.unwrap_or_else(|error| resume_unwind(error.into_panic()));
+                    idle.push(worker);
                     // One change often makes the next one due.
                     if has_changed {
                         break;

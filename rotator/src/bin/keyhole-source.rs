@@ -9,8 +9,8 @@ static ALLOCATOR: keyhole_secmem::ZeroingAllocator = keyhole_secmem::ZeroingAllo
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> ExitCode {
-    let words: Vec<String> = std::env::args().skip(1).collect();
-    let [name, verb] = words.as_slice() else {
+    let args: Vec<String> = std::env::args().skip(1).collect();
+    let [name, verb] = args.as_slice() else {
         return ExitCode::from(2);
     };
     sources::run(name, verb, tokio::io::stdin(), tokio::io::stdout()).await

@@ -17,22 +17,22 @@ pub(super) struct AdminFile(Vec<Zeroizing<String>>);
 
 impl AdminFile {
     pub(super) fn read(path: &Path) -> Result<Self, Failure> {
-        let unread = |why: &dyn std::fmt::Display| {
+        let read_error = |reason: &dyn std::fmt::Display| {
             Failure::new(format!(
-                "cannot read the administrator's login in {}: {why}",
+                "cannot read the administrator's login in {}: {reason}",
                 path.display()
             ))
         };
         let mut bytes = Zeroizing::new(Vec::new());
         let length = File::open(path)
             .and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes))
-            .map_err(|error| unread(&error))?;
+            .map_err(|error| read_error(&error))?;
         if length as u64 > MAX_FILE_BYTES {
-            return Err(unread(&format!("it has more than {MAX_FILE_BYTES} bytes")));
+            return Err(read_error(&format!("it has more than {MAX_FILE_BYTES} bytes")));
         }
         let text =
             std::str::from_utf8(&bytes).ok().filter(|text| !text.contains('\0')).ok_or_else(
-                || unread(&"it is not UTF-8, but perhaps UTF-16 or Latin-1; save it as UTF-8"),
+                || read_error(&"it is not UTF-8, but perhaps UTF-16 or Latin-1; save it as UTF-8"),
             )?;
         let lines = strip_bom_str(text)
             .split(['\n', '\r'])
@@ -47,11 +47,11 @@ impl AdminFile {
 }
 
 /// The name in a line such as `[client]`.
-pub(super) fn group(line: &str) -> Option<&str> {
+pub(super) fn parse_group(line: &str) -> Option<&str> {
     Some(line.strip_prefix('[')?.split_once(']')?.0.trim())
 }
 
 /// Splits a line such as `user = keyhole`. The value is empty if there is no `=`.
-pub(super) fn pair(line: &str) -> (&str, &str) {
+pub(super) fn split_key_value(line: &str) -> (&str, &str) {
     line.split_once('=').map_or((line, ""), |(key, value)| (key.trim_end(), value.trim_start()))
 }

@@ -1,6 +1,6 @@
 //! Uses a database's command-line client as a persistent connection.
 //!
-//! Commands are written to the client's standard input, followed by one that prints [`END`]. The
+//! Commands are written to the client's standard input, followed by one that prints [`END_MARKER`]. The
 //! lines before that marker are the answer.
 
 use std::ffi::OsString;
@@ -19,7 +19,7 @@ use zeroize::Zeroizing;
 use super::failure::Failure;
 
 /// The line that ends an answer.
-pub(super) const END: &str = "keyhole-end";
+pub(super) const END_MARKER: &str = "keyhole-end";
 
 /// The timeout for one answer, including the login. It must expire before the rotator kills the
 /// source, which would lose the message.
@@ -33,16 +33,16 @@ pub(super) struct ClientProgram {
     pub(super) package: &'static str,
     /// The server's name in messages.
     pub(super) server: &'static str,
-    /// The command that prints [`END`].
-    pub(super) end: &'static str,
+    /// The command that prints [`END_MARKER`].
+    pub(super) end_command: &'static str,
 }
 
 impl ClientProgram {
-    pub(super) fn require(&self) -> Result<(), Failure> {
+    pub(super) fn require_installed(&self) -> Result<(), Failure> {
         let path = std::env::var_os("PATH").unwrap_or_default();
         let is_installed = std::env::split_paths(&path)
             .any(|dir| self.names.iter().any(|name| dir.join(name).is_file()));
-        if is_installed { Ok(()) } else { Err(self.missing()) }
+        if is_installed { Ok(()) } else { Err(self.not_installed()) }
     }
 
     fn spawn(
@@ -70,10 +70,10 @@ impl ClientProgram {
                 }
             }
         }
-        Err(self.missing())
+        Err(self.not_installed())
     }
 
-    fn missing(&self) -> Failure {
+    fn not_installed(&self) -> Failure {
         Failure::new(format!("{} is not installed: install {}", self.names[0], self.package))
     }
 }
@@ -82,15 +82,15 @@ impl ClientProgram {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Until {
     FirstLine,
-    /// The line [`END`].
-    End,
+    /// The line [`END_MARKER`].
+    EndMarker,
 }
 
 /// A running client program. It is killed when this is dropped.
 pub(super) struct ClientProcess {
     program: &'static ClientProgram,
     /// The server's name and address, for messages.
-    place: String,
+    description: String,
     stdin: ChildStdin,
     answers: Lines<BufReader<ChildStdout>>,
     errors: Lines<BufReader<ChildStderr>>,
@@ -111,7 +111,7 @@ impl ClientProcess {
         let no_pipe = || Failure::new(format!("cannot start {name}: it has no pipes"));
         Ok(Self {
             program,
-            place: format!("{} at {host}", program.server),
+            description: format!("{} at {host}", program.server),
             stdin: child.stdin.take().ok_or_else(no_pipe)?,
             answers: BufReader::new(child.stdout.take().ok_or_else(no_pipe)?).lines(),
             errors: BufReader::new(child.stderr.take().ok_or_else(no_pipe)?).lines(),
@@ -120,30 +120,37 @@ impl ClientProcess {
     }
 
     /// Sends commands, and returns the non-empty lines of their output.
-    pub(super) async fn ask(&mut self, commands: &str) -> Result<Vec<String>, Failure> {
-        let question = Zeroizing::new(format!("{commands}\n{}\n", self.program.end));
-        self.limited(&question, Until::End).await
+    pub(super) async fn query(&mut self, commands: &str) -> Result<Vec<String>, Failure> {
+        let input = Zeroizing::new(format!("{commands}\n{}\n", self.program.end_command));
+        self.exchange_with_timeout(&input, Until::EndMarker).await
     }
 
     /// Sends a command with a one-line answer. Works even if the user may not run the command that
-    /// prints [`END`].
-    pub(super) async fn ask_line(&mut self, command: &str) -> Result<String, Failure> {
-        let question = Zeroizing::new(format!("{command}\n"));
-        Ok(self.limited(&question, Until::FirstLine).await?.concat())
+    /// prints [`END_MARKER`].
+    pub(super) async fn query_line(&mut self, command: &str) -> Result<String, Failure> {
+        let input = Zeroizing::new(format!("{command}\n"));
+        Ok(self.exchange_with_timeout(&input, Until::FirstLine).await?.concat())
     }
 
-    async fn limited(&mut self, question: &str, until: Until) -> Result<Vec<String>, Failure> {
-        let Ok(answer) = tokio::time::timeout(ANSWER_TIMEOUT, self.answer(question, until)).await
+    async fn exchange_with_timeout(
+        &mut self,
+        input: &str,
+        until: Until,
+    ) -> Result<Vec<String>, Failure> {
+        let Ok(answer) = tokio::time::timeout(ANSWER_TIMEOUT, self.exchange(input, until)).await
         else {
             let limit = ANSWER_TIMEOUT.as_secs();
-            return Err(Failure::new(format!("{} did not answer within {limit} s", self.place)));
+            return Err(Failure::new(format!(
+                "{} did not answer within {limit} s",
+                self.description
+            )));
         };
         answer
     }
 
-    async fn answer(&mut self, question: &str, until: Until) -> Result<Vec<String>, Failure> {
+    async fn exchange(&mut self, input: &str, until: Until) -> Result<Vec<String>, Failure> {
         // If the client has exited, its standard error explains why.
-        let _ = self.stdin.write_all(question.as_bytes()).await;
+        let _ = self.stdin.write_all(input.as_bytes()).await;
         let mut answer = Vec::new();
         let mut errors = Vec::new();
         loop {
@@ -152,12 +159,12 @@ impl ClientProcess {
                 Ok(Some(error)) = self.errors.next_line() => {
                     // redis-cli does not exit if it cannot connect.
                     if error.starts_with("Could not ") || error.starts_with("Invalid CA") || error.starts_with("Error:") {
-                        return Err(Failure::diagnose(format!("{}: the connection failed", self.place), error.as_bytes()));
+                        return Err(Failure::diagnose(format!("{}: the connection failed", self.description), error.as_bytes()));
                     }
                     errors.push(error);
                 }
                 line = self.answers.next_line() => match line {
-                    Ok(Some(line)) if line.trim_matches('"') == END => return Ok(answer),
+                    Ok(Some(line)) if line.trim_matches('"') == END_MARKER => return Ok(answer),
                     Ok(Some(line)) if line.is_empty() => {}
                     Ok(Some(line)) if until == Until::FirstLine => return Ok(vec![line]),
                     Ok(Some(line)) => answer.push(line),
@@ -168,11 +175,11 @@ impl ClientProcess {
         while let Ok(Some(error)) = self.errors.next_line().await {
             errors.push(error);
         }
-        let mut what = format!("{}: {} failed", self.place, self.program.names[0]);
+        let mut context = format!("{}: {} failed", self.description, self.program.names[0]);
         if let Ok(status) = self.child.wait().await {
-            what += &format!(" ({status})");
+            context += &format!(" ({status})");
         }
-        Err(Failure::diagnose(what, errors.join("\n").as_bytes()))
+        Err(Failure::diagnose(context, errors.join("\n").as_bytes()))
     }
 }
 

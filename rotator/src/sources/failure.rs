@@ -21,13 +21,13 @@ impl Failure {
     /// Classifies the error `output` of another program or a server. `context` says what failed.
     ///
     /// The output itself goes to this source's standard error, which only interactive commands show.
-    pub(super) fn diagnose(what: impl fmt::Display, output: &[u8]) -> Self {
+    pub(super) fn diagnose(context: impl fmt::Display, output: &[u8]) -> Self {
         // The diagnosis is still useful if nobody reads the pipe.
         let _ = io::stderr().write_all(&[output, b"\n"].concat());
         let diagnosis = Diagnosis::of(output);
         let text = match diagnosis {
-            Some(diagnosis) => format!("{what}: {diagnosis}"),
-            None => what.to_string(),
+            Some(diagnosis) => format!("{context}: {diagnosis}"),
+            None => context.to_string(),
         };
         Self { text, diagnosis }
     }

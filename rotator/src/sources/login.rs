@@ -16,7 +16,7 @@ use super::failure::Failure;
 use super::settings::{Address, Settings};
 
 /// The characters that are percent-encoded in a URL.
-const QUOTED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.');
+const URL_ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.');
 
 /// PBKDF2 rounds, as in PostgreSQL itself. A random password needs no more.
 const ROUNDS: u32 = 4096;
@@ -28,7 +28,7 @@ impl Password {
     /// Generates a password with about 190 bits of entropy. It has at least two characters of each
     /// class, because password policies require one or two.
     pub(super) fn random() -> Result<Self, Failure> {
-        let kinds: [fn(&u8) -> bool; 4] =
+        let classes: [fn(&u8) -> bool; 4] =
             [u8::is_ascii_lowercase, u8::is_ascii_uppercase, u8::is_ascii_digit, |byte| {
                 b"-_".contains(byte)
             }];
@@ -38,7 +38,7 @@ impl Password {
                 Failure::new(format!("the kernel gave no random bytes: {error}"))
             })?;
             let text = Zeroizing::new(URL_SAFE_NO_PAD.encode(*bytes));
-            if kinds.iter().all(|kind| text.bytes().filter(kind).count() >= 2)
+            if classes.iter().all(|class| text.bytes().filter(class).count() >= 2)
                 && !text.starts_with('-')
             {
                 return Ok(Self(text));
@@ -56,14 +56,14 @@ impl Password {
         let mut salt = [0; 16];
         getrandom::fill(&mut salt)
             .map_err(|error| Failure::new(format!("the kernel gave no random bytes: {error}")))?;
-        Ok(self.scram_with(&salt))
+        Ok(self.scram_with_salt(&salt))
     }
 
-    fn scram_with(&self, salt: &[u8]) -> String {
+    fn scram_with_salt(&self, salt: &[u8]) -> String {
         let mut salted = Zeroizing::new([0; 32]);
         pbkdf2::pbkdf2_hmac::<Sha256>(self.0.as_bytes(), salt, ROUNDS, &mut *salted);
-        let client = Zeroizing::new(keyed(&salted, b"Client Key"));
-        let server = keyed(&salted, b"Server Key");
+        let client = Zeroizing::new(hmac_sha256(&salted, b"Client Key"));
+        let server = hmac_sha256(&salted, b"Server Key");
         let stored = Sha256::digest(*client);
         let [salt, stored, server] = [salt, &stored, &server].map(|bytes| STANDARD.encode(bytes));
         format!("SCRAM-SHA-256${ROUNDS}:{salt}${stored}:{server}")
@@ -91,7 +91,7 @@ impl Password {
     }
 }
 
-fn keyed(key: &[u8; 32], text: &[u8]) -> [u8; 32] {
+fn hmac_sha256(key: &[u8; 32], text: &[u8]) -> [u8; 32] {
     #[expect(clippy::expect_used, reason = "HMAC takes keys of any length")]
     let mut mac = Hmac::<Sha256>::new_from_slice(key).expect("a key of 32 bytes");
     mac.update(text);
@@ -111,15 +111,15 @@ pub(super) struct Login {
     pub(super) password: Zeroizing<String>,
 }
 
-fn quoted_for_url(text: &str) -> String {
-    utf8_percent_encode(text, QUOTED).to_string()
+fn url_encode(text: &str) -> String {
+    utf8_percent_encode(text, URL_ESCAPED).to_string()
 }
 
 fn url_authority(address: &Address) -> String {
     let host = if address.host.contains(':') {
         format!("[{}]", address.host)
     } else {
-        quoted_for_url(&address.host)
+        url_encode(&address.host)
     };
     match address.port {
         Some(port) => format!("{host}:{port}"),
@@ -146,15 +146,15 @@ impl Login {
         pairs: &[(&str, &str)],
     ) -> String {
         let hosts = hosts.iter().map(url_authority).collect::<Vec<_>>().join(",");
-        let dbname = settings.dbname.as_deref().map(quoted_for_url).unwrap_or_default();
+        let dbname = settings.dbname.as_deref().map(url_encode).unwrap_or_default();
         let pairs: Vec<_> = pairs
             .iter()
             .map(|(key, value)| format!("{key}={value}"))
             .chain(settings.query.clone())
             .collect();
         let query = if pairs.is_empty() { String::new() } else { format!("?{}", pairs.join("&")) };
-        let password = Zeroizing::new(quoted_for_url(&self.password));
-        format!("{scheme}://{}:{}@{hosts}/{dbname}{query}", quoted_for_url(&self.user), *password)
+        let password = Zeroizing::new(url_encode(&self.password));
+        format!("{scheme}://{}:{}@{hosts}/{dbname}{query}", url_encode(&self.user), *password)
     }
 
     /// The login as a JSON object. Host and port are those of the first server.
@@ -175,9 +175,12 @@ impl Login {
     pub(super) fn from_url(url: &str) -> Option<(Self, &str)> {
         let decoded = |text: &str| Some(percent_decode_str(text).decode_utf8().ok()?.into_owned());
         let (_, rest) = url.trim().split_once("://")?;
-        let (login, place) = rest.rsplit_once('@')?;
+        let (login, location) = rest.rsplit_once('@')?;
         let (user, password) = login.split_once(':')?;
-        Some((Self { user: decoded(user)?, password: Zeroizing::new(decoded(password)?) }, place))
+        Some((
+            Self { user: decoded(user)?, password: Zeroizing::new(decoded(password)?) },
+            location,
+        ))
     }
 
     /// Parses a secret's value in any of the formats that the sources write.
@@ -214,11 +217,11 @@ mod tests {
     }
 
     #[test]
-    fn servers_get_what_they_would_keep_themselves() {
+    fn hashes_match_those_of_the_servers() {
         // The keys of the example in RFC 7677, section 3, with its salt.
         let salt = STANDARD.decode("W22ZaJ0SNY7soEsUEjb6gQ==").unwrap();
         assert_eq!(
-            pencil().scram_with(&salt),
+            pencil().scram_with_salt(&salt),
             "SCRAM-SHA-256$4096:W22ZaJ0SNY7soEsUEjb6gQ==$WG5d8oPm3OtcPnkdi4Uo7BkeZkBFzpcXkuLmtbsT4qY=:\
              wfPLwcE6nTWhTAmQ7tl2KeoiWGPlZqQxSrmfPwDl2dU="
         );
@@ -245,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn a_url_is_read_as_it_was_written() {
+    fn url_round_trips() {
         for (more, url) in [
             (
                 json!({"host": "db.example:5433", "dbname": "shop"}),

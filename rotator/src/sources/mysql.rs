@@ -20,7 +20,7 @@ use super::admin::{self, AdminFile};
 use super::client::{ClientProcess, ClientProgram, MemoryFile};
 use super::failure::Failure;
 use super::login::{Login, Password};
-use super::server::{LoginChange, OldLogin, Role, Server, ServerFacts, Session};
+use super::server::{LoginChange, OldLogin, Role, Server, ServerInfo, Session};
 use super::settings::{Address, Format, Settings, SslMode};
 use crate::contract::RunNumber;
 
@@ -28,7 +28,7 @@ pub(super) static MYSQL: ClientProgram = ClientProgram {
     names: &["mariadb", "mysql"],
     package: "mariadb-client",
     server: "MySQL",
-    end: "SELECT 'keyhole-end';",
+    end_command: "SELECT 'keyhole-end';",
 };
 
 /// If this process stalls during a change, the server closes the connection after 10 s, which
@@ -37,7 +37,7 @@ const BEGIN: &str = "SET SESSION wait_timeout = 10;
 SELECT GET_LOCK('keyhole rotation', 5);";
 
 /// Keyhole 0.2 knows only the first table, and writes its rows without the names of their columns.
-pub(super) const TABLES: &str = "CREATE DATABASE IF NOT EXISTS keyhole;
+pub(super) const CREATE_TABLES: &str = "CREATE DATABASE IF NOT EXISTS keyhole;
 CREATE TABLE IF NOT EXISTS keyhole.rotation (
     role VARCHAR(200) CHARACTER SET ascii COLLATE ascii_bin PRIMARY KEY,
     run VARCHAR(64) CHARACTER SET ascii COLLATE ascii_bin NOT NULL);
@@ -46,21 +46,21 @@ CREATE TABLE IF NOT EXISTS keyhole.owner (
     secret VARCHAR(64) CHARACTER SET ascii COLLATE ascii_bin NOT NULL);";
 
 /// Overrides server defaults that could change how our SQL is parsed, or truncate its results.
-const SESSION: &str =
+const SESSION_SETUP: &str =
     "SET SESSION sql_mode = '', autocommit = 1, wait_timeout = 60, sql_select_limit = 1000000;";
 
-const FACTS: &str = "SELECT VERSION(), CURRENT_USER(), @@read_only, @@performance_schema, (
+const INFO_QUERY: &str = "SELECT VERSION(), CURRENT_USER(), @@read_only, @@performance_schema, (
     SELECT GROUP_CONCAT(HOST) FROM information_schema.PROCESSLIST WHERE COMMAND LIKE 'Binlog Dump%');";
 
 /// Whether MariaDB's password policy rejects hashes, and whether all statements are logged.
-const PASSWORD_RULES: &str = "SELECT @@strict_password_validation AND COUNT(*) > 0, @@general_log
+const PASSWORD_POLICY_QUERY: &str = "SELECT @@strict_password_validation AND COUNT(*) > 0, @@general_log
 FROM information_schema.PLUGINS WHERE PLUGIN_TYPE = 'PASSWORD VALIDATION' AND PLUGIN_STATUS = 'ACTIVE';";
 
 /// The password-based authentication plugins.
-const PLUGINS: [&str; 5] =
+const PASSWORD_PLUGINS: [&str; 5] =
     ["mysql_native_password", "caching_sha2_password", "sha256_password", "ed25519", "parsec"];
 
-const PROGRAM: &str = "(SELECT ATTR_VALUE FROM performance_schema.session_connect_attrs
+const PROGRAM_NAME_QUERY: &str = "(SELECT ATTR_VALUE FROM performance_schema.session_connect_attrs
     WHERE PROCESSLIST_ID = ID AND ATTR_NAME = 'program_name')";
 
 pub(super) struct Mysql {
@@ -70,7 +70,7 @@ pub(super) struct Mysql {
     is_mariadb: bool,
     is_replica: bool,
     /// Whether the administrator may read `performance_schema`, and whether it is enabled.
-    sees_statistics: bool,
+    can_read_statistics: bool,
     has_statistics: bool,
 }
 
@@ -105,7 +105,7 @@ async fn start(
     let mut client = ClientProcess::start(&MYSQL, &address.to_string(), &arguments, &[])?;
     // MariaDB's client continues without TLS if the server has none. It has not sent a plaintext
     // password.
-    let cipher = client.ask("SHOW SESSION STATUS LIKE 'Ssl_cipher';").await?.concat();
+    let cipher = client.query("SHOW SESSION STATUS LIKE 'Ssl_cipher';").await?.concat();
     if settings.has_tls() && cipher.trim_end() == "Ssl_cipher" {
         return Err(Failure::new(format!(
             "MySQL at {address} has no TLS, but sslmode asks for it"
@@ -115,7 +115,7 @@ async fn start(
 }
 
 /// The server's address, as lines of an option file.
-fn place(address: &Address) -> String {
+fn address_lines(address: &Address) -> String {
     let port = address.port.map(|port| format!("port={port}\n")).unwrap_or_default();
     if address.is_socket() {
         return format!("socket={}\n", address.host);
@@ -125,7 +125,7 @@ fn place(address: &Address) -> String {
 }
 
 /// The settings for TLS, as MySQL calls them in a file and in a URL.
-fn tls(settings: &Settings) -> Vec<(&'static str, &str)> {
+fn tls_options(settings: &Settings) -> Vec<(&'static str, &str)> {
     let mode = settings.sslmode.map(|mode| match mode {
         SslMode::Disable => "DISABLED",
         SslMode::Require => "REQUIRED",
@@ -143,7 +143,7 @@ fn tls(settings: &Settings) -> Vec<(&'static str, &str)> {
 /// The TLS options for both MySQL's and MariaDB's client. With `loose`, a client ignores an option
 /// that it does not know.
 fn tls_lines(settings: &Settings) -> String {
-    let of_mariadb = settings.sslmode.map_or("", |mode| match mode {
+    let mariadb_lines = settings.sslmode.map_or("", |mode| match mode {
         SslMode::Disable => "[client-mariadb]\nssl=0\n[client]\n",
         SslMode::Require => "[client-mariadb]\nssl=1\nssl-verify-server-cert=0\n[client]\n",
         SslMode::VerifyCa | SslMode::VerifyFull => {
@@ -151,11 +151,11 @@ fn tls_lines(settings: &Settings) -> String {
         }
     });
     let mut lines = String::new();
-    for (key, value) in tls(settings) {
+    for (key, value) in tls_options(settings) {
         let prefix = if key == "ssl-mode" { "loose-" } else { "" };
         lines += &format!("{prefix}{key}={value}\n");
     }
-    lines + of_mariadb
+    lines + mariadb_lines
 }
 
 /// The value of a secret, which is a file such as `my.cnf`.
@@ -166,7 +166,7 @@ fn my_cnf(settings: &Settings, address: &Address, login: &Login) -> String {
         .as_ref()
         .map(|name| format!("[mysql]\ndatabase={name}\n"))
         .unwrap_or_default();
-    let connection = place(address) + &tls_lines(settings);
+    let connection = address_lines(address) + &tls_lines(settings);
     format!("[client]\n{connection}user={}\npassword=\"{}\"\n{dbname}", login.user, *login.password)
 }
 
@@ -174,7 +174,7 @@ fn my_cnf(settings: &Settings, address: &Address, login: &Login) -> String {
 /// that it may not. Only connection options are kept: others, such as `table`, would change the
 /// output format.
 fn admin_cnf(settings: &Settings, address: &Address) -> Result<Zeroizing<String>, Failure> {
-    const CONNECTION: [&str; 12] = [
+    const CONNECTION_OPTIONS: [&str; 12] = [
         "user", "pass", "host", "port", "socket", "protocol", "ssl", "tls", "default", "plugin",
         "server", "get",
     ];
@@ -182,22 +182,26 @@ fn admin_cnf(settings: &Settings, address: &Address) -> Result<Zeroizing<String>
     if !file
         .lines()
         .next()
-        .is_some_and(|line| admin::group(line).is_some() || line.starts_with("!include"))
+        .is_some_and(|line| admin::parse_group(line).is_some() || line.starts_with("!include"))
     {
         let path = settings.admin.display();
         return Err(Failure::new(format!(
             "{path} does not begin with a group: write [client], and below it user= and password="
         )));
     }
-    let mut text = Zeroizing::new(format!("[client]\n{}{}", place(address), tls_lines(settings)));
+    let mut text =
+        Zeroizing::new(format!("[client]\n{}{}", address_lines(address), tls_lines(settings)));
     for line in file.lines() {
-        let key = admin::pair(line).0.trim_start_matches("loose-").trim_start_matches("skip-");
-        if line.starts_with(['[', '!']) || CONNECTION.iter().any(|known| key.starts_with(known)) {
+        let key =
+            admin::split_key_value(line).0.trim_start_matches("loose-").trim_start_matches("skip-");
+        if line.starts_with(['[', '!'])
+            || CONNECTION_OPTIONS.iter().any(|known| key.starts_with(known))
+        {
             text.extend([line, "\n"]);
         }
     }
     if !settings.is_only_host(address) {
-        text.push_str(&format!("[client]\n{}", place(address)));
+        text.push_str(&format!("[client]\n{}", address_lines(address)));
     }
     Ok(text)
 }
@@ -207,8 +211,8 @@ impl Mysql {
         start(settings, address, &admin_cnf(settings, address)?).await
     }
 
-    fn sessions_of(&self, role: &str) -> String {
-        let program = if self.sees_statistics { PROGRAM } else { "NULL" };
+    fn sessions_query(&self, role: &str) -> String {
+        let program = if self.can_read_statistics { PROGRAM_NAME_QUERY } else { "NULL" };
         // A login that is about to fail already has its user's name.
         format!(
             "SELECT ID, HOST, {program} FROM information_schema.PROCESSLIST WHERE USER = '{role}' AND COMMAND <> 'Connect'"
@@ -218,10 +222,11 @@ impl Mysql {
     async fn accounts(&mut self, role: &str) -> Result<Vec<Account>, Failure> {
         let mut accounts = Vec::new();
         let query = format!("SELECT plugin, Host FROM mysql.user WHERE User = '{role}';");
-        for row in self.client.ask(&query).await? {
+        for row in self.client.query(&query).await? {
             let (plugin, host) = row.split_once('\t').unwrap_or_default();
             let name = format!("'{role}'@'{}'", host.replace('\'', "''"));
-            let definition = self.client.ask(&format!("SHOW CREATE USER {name};")).await?.concat();
+            let definition =
+                self.client.query(&format!("SHOW CREATE USER {name};")).await?.concat();
             accounts.push(Account {
                 host: host.to_owned(),
                 name,
@@ -234,7 +239,7 @@ impl Mysql {
 
     /// Reads a role's `column` from one of Keyhole's tables, which do not exist before the first
     /// change.
-    async fn noted(
+    async fn read_mark(
         &mut self,
         tables: &[String],
         table: &str,
@@ -245,20 +250,20 @@ impl Mysql {
             return Ok(None);
         }
         let query = format!("SELECT {column} FROM keyhole.{table} WHERE role = '{role}';");
-        Ok(self.client.ask(&query).await?.pop())
+        Ok(self.client.query(&query).await?.pop())
     }
 
     /// The `IDENTIFIED` clause that sets `password` and keeps the account's plugin. Set
     /// `may_be_logged` only for a password that is never delivered.
-    async fn identified(
+    async fn identified_clause(
         &mut self,
         account: &Account,
         password: &Password,
         may_be_logged: bool,
     ) -> Result<Zeroizing<String>, Failure> {
         let Account { name, plugin, definition, .. } = account;
-        let plugin = if plugin.is_empty() { PLUGINS[0] } else { plugin };
-        if !PLUGINS.contains(&plugin) || (self.is_mariadb && definition.contains(" OR ")) {
+        let plugin = if plugin.is_empty() { PASSWORD_PLUGINS[0] } else { plugin };
+        if !PASSWORD_PLUGINS.contains(&plugin) || (self.is_mariadb && definition.contains(" OR ")) {
             return Err(Failure::new(format!(
                 "{name} authenticates with {plugin} or in several ways, and a new password would change that: \
                  choose a user that has only a password"
@@ -267,7 +272,7 @@ impl Mysql {
         if !self.is_mariadb {
             return Ok(Zeroizing::new(format!("IDENTIFIED BY '{}'", password.as_str())));
         }
-        let rules = self.client.ask(PASSWORD_RULES).await?.concat();
+        let rules = self.client.query(PASSWORD_POLICY_QUERY).await?.concat();
         let hash = match plugin {
             _ if rules.starts_with('1') => None,
             "mysql_native_password" => Some(password.native()),
@@ -302,8 +307,8 @@ fn user_name(account: &str) -> String {
     account.rsplit_once('@').map_or(account, |(name, _)| name).to_owned()
 }
 
-/// Reads a row of [`Mysql::sessions_of`].
-fn session(row: &str) -> Session {
+/// Reads a row of [`Mysql::sessions_query`].
+fn parse_session(row: &str) -> Session {
     let mut columns = row.split('\t');
     let mut next_column = || columns.next().unwrap_or_default().to_owned();
     let id = next_column();
@@ -331,27 +336,27 @@ impl Server for Mysql {
     async fn connect(
         settings: &Settings,
         address: &Address,
-    ) -> Result<(Self, ServerFacts), Failure> {
+    ) -> Result<(Self, ServerInfo), Failure> {
         let mut client = Self::open(settings, address).await?;
-        client.ask(SESSION).await?;
-        let grants = client.ask("SHOW GRANTS;").await?;
+        client.query(SESSION_SETUP).await?;
+        let grants = client.query("SHOW GRANTS;").await?;
         // Without this privilege, the session list would be empty.
         if !has_privilege(&grants, "PROCESS", " ON *.* ") {
             return Err(Failure::new(
                 "the administrator may not see who is logged in: GRANT PROCESS ON *.* to this user",
             ));
         }
-        let sees_statistics = has_privilege(&grants, "SELECT", " ON *.* ")
+        let can_read_statistics = has_privilege(&grants, "SELECT", " ON *.* ")
             || has_privilege(&grants, "SELECT", " ON `performance_schema`.");
-        let row = client.ask(FACTS).await?.concat();
+        let row = client.query(INFO_QUERY).await?.concat();
         let mut columns = row.split('\t');
         let [version, user, read_only, statistics, replicas] =
             [(); 5].map(|()| columns.next().unwrap_or_default());
         let is_mariadb = version.contains("MariaDB");
         let timeout = if is_mariadb { "max_statement_time" } else { "max_execution_time" };
-        client.ask(&format!("SET SESSION {timeout} = 0;")).await?;
+        client.query(&format!("SET SESSION {timeout} = 0;")).await?;
         let replicas = replicas.split(',').filter(|host| *host != "NULL");
-        let facts = ServerFacts {
+        let info = ServerInfo {
             administrator: user_name(user),
             is_replica: !["0", "OFF"].contains(&read_only),
             replicas: replicas
@@ -364,24 +369,26 @@ impl Server for Mysql {
             settings: settings.clone(),
             address: address.clone(),
             is_mariadb,
-            is_replica: facts.is_replica,
-            sees_statistics,
+            is_replica: info.is_replica,
+            can_read_statistics,
             has_statistics: statistics == "1",
         };
-        Ok((server, facts))
+        Ok((server, info))
     }
 
     async fn lock(&mut self) -> Result<(), Failure> {
-        if self.client.ask(BEGIN).await? != ["1"] {
+        if self.client.query(BEGIN).await? != ["1"] {
             return Err(Failure::new("another rotation is changing users: try again"));
         }
-        self.client.ask(TABLES).await.map(drop)
+        self.client.query(CREATE_TABLES).await.map(drop)
     }
 
     async fn roles(&mut self) -> Result<Vec<Role>, Failure> {
         let tables = self
             .client
-            .ask("SELECT TABLE_NAME FROM information_schema.TABLES WHERE TABLE_SCHEMA = 'keyhole';")
+            .query(
+                "SELECT TABLE_NAME FROM information_schema.TABLES WHERE TABLE_SCHEMA = 'keyhole';",
+            )
             .await?;
         let mut roles = Vec::new();
         for name in self.settings.roles.clone() {
@@ -389,13 +396,13 @@ impl Server for Mysql {
             if accounts.is_empty() {
                 continue;
             }
-            let is_living = accounts.iter().any(|account| !account.is_locked());
+            let can_log_in = accounts.iter().any(|account| !account.is_locked());
             let run = self
-                .noted(&tables, "rotation", "run", &name)
+                .read_mark(&tables, "rotation", "run", &name)
                 .await?
                 .and_then(|run| run.parse().ok());
-            let secret = self.noted(&tables, "owner", "secret", &name).await?;
-            roles.push(Role { name, is_living, run, secret });
+            let secret = self.read_mark(&tables, "owner", "secret", &name).await?;
+            roles.push(Role { name, can_log_in, run, secret });
         }
         Ok(roles)
     }
@@ -417,16 +424,16 @@ impl Server for Mysql {
                 change.extend(["\n/*!80014 ALTER USER ", name, " DISCARD OLD PASSWORD */;"]);
             }
         }
-        let unknown = Password::random()?;
+        let throwaway = Password::random()?;
         let (password, lock) = match login {
-            LoginChange::To(password) => (password, "UNLOCK"),
-            LoginChange::Refuse => (&unknown, "LOCK"),
-            LoginChange::Keep => return self.client.ask(&change).await.map(drop),
+            LoginChange::SetPassword(password) => (password, "UNLOCK"),
+            LoginChange::Revoke => (&throwaway, "LOCK"),
+            LoginChange::Keep => return self.client.query(&change).await.map(drop),
         };
-        let is_revocation = matches!(login, LoginChange::Refuse);
+        let is_revocation = matches!(login, LoginChange::Revoke);
         let mut separator = "\nALTER USER ";
         for account in accounts {
-            let identified = match self.identified(&account, password, is_revocation).await {
+            let identified = match self.identified_clause(&account, password, is_revocation).await {
                 // An account that has no password can still be locked.
                 Err(_) if is_revocation => Zeroizing::default(),
                 identified => identified?,
@@ -435,21 +442,21 @@ impl Server for Mysql {
             separator = ", ";
         }
         change.extend([" ACCOUNT ", lock, ";"]);
-        self.client.ask(&change).await.map(drop)
+        self.client.query(&change).await.map(drop)
     }
 
-    async fn finish(&mut self) -> Result<(), Failure> {
-        self.client.ask("COMMIT; DO RELEASE_LOCK('keyhole rotation');").await.map(drop)
+    async fn commit(&mut self) -> Result<(), Failure> {
+        self.client.query("COMMIT; DO RELEASE_LOCK('keyhole rotation');").await.map(drop)
     }
 
     async fn login_count(&mut self, role: &str) -> Result<Option<u64>, Failure> {
-        if !self.sees_statistics || !self.has_statistics {
+        if !self.can_read_statistics || !self.has_statistics {
             return Ok(None);
         }
         let count = format!(
             "SELECT COALESCE(SUM(TOTAL_CONNECTIONS), 0) FROM performance_schema.users WHERE USER = '{role}';"
         );
-        Ok(self.client.ask(&count).await?.concat().parse().ok())
+        Ok(self.client.query(&count).await?.concat().parse().ok())
     }
 
     async fn allowed_hosts(&mut self, role: &str) -> Option<String> {
@@ -459,8 +466,8 @@ impl Server for Mysql {
     }
 
     async fn sessions(&mut self, role: &str) -> Result<Vec<Session>, Failure> {
-        let query = format!("{};", self.sessions_of(role));
-        Ok(self.client.ask(&query).await?.iter().map(|row| session(row)).collect())
+        let query = format!("{};", self.sessions_query(role));
+        Ok(self.client.query(&query).await?.iter().map(|row| parse_session(row)).collect())
     }
 
     async fn watch(&mut self, role: &str, time: Duration) -> Result<Vec<Session>, Failure> {
@@ -469,7 +476,7 @@ impl Server for Mysql {
             sleep(Duration::from_millis(1)).await;
             return self.sessions(role).await;
         }
-        let sessions = self.sessions_of(role);
+        let sessions = self.sessions_query(role);
         let time = time.as_micros();
         let watch = format!(
             "CREATE TEMPORARY TABLE IF NOT EXISTS keyhole.seen (id BIGINT PRIMARY KEY, host TEXT, program TEXT);
@@ -484,16 +491,16 @@ END//
 DELIMITER ;
 SELECT * FROM keyhole.seen;"
         );
-        Ok(self.client.ask(&watch).await?.iter().map(|row| session(row)).collect())
+        Ok(self.client.query(&watch).await?.iter().map(|row| parse_session(row)).collect())
     }
 
-    async fn close(&mut self, role: &str) -> Result<(), Failure> {
+    async fn close_sessions(&mut self, role: &str) -> Result<(), Failure> {
         let sessions = self.sessions(role).await?;
         let kill: String =
             sessions.iter().map(|session| format!("KILL {};\n", session.id)).collect();
         // The client exits at the first error, so use a separate one.
         let mut client = Self::open(&self.settings, &self.address).await?;
-        match client.ask(&kill).await {
+        match client.query(&kill).await {
             // The session has just closed. The caller polls again and finds the rest.
             Err(failure) if failure.diagnosis == Some(Diagnosis::NO_SUCH_SESSION) => Ok(()),
             killed => killed.map(drop),
@@ -513,7 +520,7 @@ SELECT * FROM keyhole.seen;"
         let query = format!(
             "SELECT 1 FROM mysql.user WHERE User = '{role}' AND (Super_priv = 'Y' OR Create_user_priv = 'Y');"
         );
-        Ok(Some(if self.client.ask(&query).await?.is_empty() {
+        Ok(Some(if self.client.query(&query).await?.is_empty() {
             OldLogin::RevokedBy(format!("ALTER USER {} ACCOUNT LOCK", unlocked.join(", ")))
         } else {
             OldLogin::Administrator
@@ -525,7 +532,7 @@ SELECT * FROM keyhole.seen;"
         match settings.format {
             Format::File => my_cnf(settings, &settings.hosts[0], login),
             Format::Url | Format::Json => {
-                login.url("mysql", &settings.hosts[..1], settings, &tls(settings))
+                login.url("mysql", &settings.hosts[..1], settings, &tls_options(settings))
             }
         }
     }
@@ -537,6 +544,6 @@ SELECT * FROM keyhole.seen;"
     ) -> Result<String, Failure> {
         let mut client =
             start(settings, address, &Zeroizing::new(my_cnf(settings, address, login))).await?;
-        Ok(user_name(&client.ask("SELECT CURRENT_USER();").await?.concat()))
+        Ok(user_name(&client.query("SELECT CURRENT_USER();").await?.concat()))
     }
 }

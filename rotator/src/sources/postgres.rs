@@ -16,7 +16,7 @@ use super::admin::{self, AdminFile};
 use super::client::{ClientProcess, ClientProgram, MemoryFile};
 use super::failure::Failure;
 use super::login::Login;
-use super::server::{LoginChange, OWN_PROGRAM, OldLogin, Role, Server, ServerFacts, Session};
+use super::server::{LoginChange, OWN_PROGRAM, OldLogin, Role, Server, ServerInfo, Session};
 use super::settings::{Address, Format, Settings};
 use crate::contract::RunNumber;
 
@@ -24,7 +24,7 @@ pub(super) static PSQL: ClientProgram = ClientProgram {
     names: &["psql"],
     package: "postgresql-client",
     server: "PostgreSQL",
-    end: "\\echo keyhole-end",
+    end_command: "\\echo keyhole-end",
 };
 
 /// A login always includes the port, because Debian's psql otherwise uses that of a local server.
@@ -38,11 +38,11 @@ SET LOCAL idle_in_transaction_session_timeout = '10s';
 SELECT pg_advisory_xact_lock(hashtext('keyhole rotation'));";
 
 /// The end of a role's comment, as a regular expression. Keyhole 0.2 reads and writes only the second half.
-const MARK: &str = "(?:keyhole secret ([^ ]+) )?keyhole run ([0-9A-Za-z-]+)$";
+const MARK_REGEX: &str = "(?:keyhole secret ([^ ]+) )?keyhole run ([0-9A-Za-z-]+)$";
 
 /// Disables the server's timeouts, which would abort a watch; older servers do not have all of
 /// them. Backups and subscriptions do not count as replicas, because nobody can log in to them.
-const FACTS: &str = "SET statement_timeout = 0; SET standard_conforming_strings = on; SET client_min_messages = error;
+const INFO_QUERY: &str = "SET statement_timeout = 0; SET standard_conforming_strings = on; SET client_min_messages = error;
 SELECT count(set_config(name, '0', false)) FROM pg_settings
     WHERE name IN ('transaction_timeout', 'idle_session_timeout') \\gset
 SELECT session_user, pg_is_in_recovery(), current_setting('port'), (
@@ -60,7 +60,7 @@ pub(super) struct Postgres {
 async fn start(
     address: &Address,
     lines: &str,
-    first_question: &str,
+    first_query: &str,
 ) -> Result<(ClientProcess, Vec<String>), Failure> {
     let file = MemoryFile::new(Zeroizing::new(format!("[login]\n{lines}")).as_bytes())?;
     let variables =
@@ -68,12 +68,12 @@ async fn start(
     let options =
         ["-XqAtw", "-F", "\t", "-v", "ON_ERROR_STOP=1", "service=login"].map(OsString::from);
     let mut client = ClientProcess::start(&PSQL, &address.to_string(), &options, &variables)?;
-    let answer = client.ask(first_question).await?;
+    let answer = client.query(first_query).await?;
     Ok((client, answer))
 }
 
 /// The settings for TLS, as libpq calls them in a file and in a URL.
-fn tls(settings: &Settings) -> Vec<(&'static str, &str)> {
+fn tls_options(settings: &Settings) -> Vec<(&'static str, &str)> {
     settings
         .sslmode
         .map(|mode| ("sslmode", mode.as_str()))
@@ -83,7 +83,7 @@ fn tls(settings: &Settings) -> Vec<(&'static str, &str)> {
 }
 
 /// The lines of a service file that say where the database is, and how to reach it.
-fn place(settings: &Settings, hosts: &[Address], more: &[(&str, &str)]) -> String {
+fn connection_lines(settings: &Settings, hosts: &[Address], extra: &[(&str, &str)]) -> String {
     let joined =
         |part: fn(&Address) -> String| hosts.iter().map(part).collect::<Vec<_>>().join(",");
     let host = joined(|address| address.host.clone());
@@ -92,12 +92,12 @@ fn place(settings: &Settings, hosts: &[Address], more: &[(&str, &str)]) -> Strin
     let pairs = [("host", host.as_str()), ("port", &port)]
         .into_iter()
         .chain(dbname)
-        .chain(more.iter().copied());
+        .chain(extra.iter().copied());
     pairs.map(|(key, value)| format!("{key}={value}\n")).collect()
 }
 
-fn with_login(place: &str, login: &Login) -> String {
-    format!("{place}user={}\npassword={}\n", login.user, *login.password)
+fn with_login(connection: &str, login: &Login) -> String {
+    format!("{connection}user={}\npassword={}\n", login.user, *login.password)
 }
 
 /// The lines of the first service in the administrator's file, and whether they specify a different
@@ -109,16 +109,16 @@ fn admin_lines(
 ) -> Result<(Zeroizing<String>, bool), Failure> {
     let file = AdminFile::read(&settings.admin)?;
     let path = settings.admin.display();
-    let mut lines = file.lines().skip_while(|line| admin::group(line).is_none());
+    let mut lines = file.lines().skip_while(|line| admin::parse_group(line).is_none());
     if lines.next().is_none() {
         return Err(Failure::new(format!(
             "{path} has no service: write [admin], and below it user= and password="
         )));
     }
     let mut text = Zeroizing::new(String::new());
-    let mut is_elsewhere = false;
-    for line in lines.take_while(|line| admin::group(line).is_none()) {
-        let (key, value) = admin::pair(line);
+    let mut has_other_host = false;
+    for line in lines.take_while(|line| admin::parse_group(line).is_none()) {
+        let (key, value) = admin::split_key_value(line);
         // libpq's own message would show the path of the memfd.
         if !line.contains('=') || !key.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_')
         {
@@ -129,12 +129,16 @@ fn admin_lines(
         if settings.is_only_host(address)
             || !["host", "hostaddr", "port", "target_session_attrs"].contains(&key)
         {
-            is_elsewhere |= key == "host" && value != address.host;
+            has_other_host |= key == "host" && value != address.host;
             text.extend([key, "=", value, "\n"]);
         }
     }
-    text.push_str(&place(settings, std::slice::from_ref(address), &tls(settings)));
-    Ok((text, is_elsewhere))
+    text.push_str(&connection_lines(
+        settings,
+        std::slice::from_ref(address),
+        &tls_options(settings),
+    ));
+    Ok((text, has_other_host))
 }
 
 /// An SQL condition: whether the role can log in at the server's socket without a password.
@@ -153,7 +157,7 @@ fn columns<const N: usize>(row: &str) -> [&str; N] {
 
 /// A query for a role's sessions, one string each. Behind a pooler, a session may keep the
 /// rotator's `application_name` for its next client, so only its last query identifies its user.
-fn sessions_of(role: &str) -> String {
+fn sessions_query(role: &str) -> String {
     format!(
         "SELECT concat_ws(E'\\t', pid, coalesce(extract(epoch FROM backend_start)::bigint::text, ''),
     coalesce(host(client_addr), 'local'),
@@ -162,8 +166,8 @@ FROM pg_stat_activity WHERE usename = '{role}' AND backend_type IS DISTINCT FROM
     )
 }
 
-/// Reads a row of [`sessions_of`].
-fn session(row: &str) -> Result<Session, Failure> {
+/// Reads a row of [`sessions_query`].
+fn parse_session(row: &str) -> Result<Session, Failure> {
     let [pid, since, from, program] = columns(row);
     if since.is_empty() {
         return Err(Failure::new(
@@ -189,40 +193,40 @@ impl Server for Postgres {
     async fn connect(
         settings: &Settings,
         address: &Address,
-    ) -> Result<(Self, ServerFacts), Failure> {
-        let (lines, is_elsewhere) = admin_lines(settings, address)?;
-        let (client, answer) = start(address, &lines, FACTS).await?;
+    ) -> Result<(Self, ServerInfo), Failure> {
+        let (lines, has_other_host) = admin_lines(settings, address)?;
+        let (client, answer) = start(address, &lines, INFO_QUERY).await?;
         let answer = answer.concat();
         let [administrator, is_replica, port, replicas] = columns(&answer);
-        let facts = ServerFacts {
+        let info = ServerInfo {
             administrator: administrator.to_owned(),
             is_replica: is_replica == "t",
             replicas: replicas.split_terminator(',').map(str::to_owned).collect(),
-            may_have_pooler: is_elsewhere
+            may_have_pooler: has_other_host
                 || port
                     != settings.public_address(address).port.unwrap_or(DEFAULT_PORT).to_string(),
         };
-        Ok((Self { client, settings: settings.clone() }, facts))
+        Ok((Self { client, settings: settings.clone() }, info))
     }
 
     async fn lock(&mut self) -> Result<(), Failure> {
-        self.client.ask(BEGIN).await.map(drop)
+        self.client.query(BEGIN).await.map(drop)
     }
 
     async fn roles(&mut self) -> Result<Vec<Role>, Failure> {
         let names = self.settings.roles.join("', '");
         let query = format!(
             "SELECT rolname, rolcanlogin AND coalesce(rolvaliduntil > now(), true), mark[1], mark[2]
-FROM pg_roles, regexp_match(shobj_description(oid, 'pg_authid'), '{MARK}') mark
+FROM pg_roles, regexp_match(shobj_description(oid, 'pg_authid'), '{MARK_REGEX}') mark
 WHERE rolname IN ('{names}') ORDER BY 1;"
         );
         let mut roles = Vec::new();
-        for row in &self.client.ask(&query).await? {
-            let [name, is_living, secret, run] = columns(row);
+        for row in &self.client.query(&query).await? {
+            let [name, can_log_in, secret, run] = columns(row);
             let secret = Some(secret.to_owned()).filter(|secret| !secret.is_empty());
             roles.push(Role {
                 name: name.to_owned(),
-                is_living: is_living == "t",
+                can_log_in: can_log_in == "t",
                 run: run.parse().ok(),
                 secret,
             });
@@ -237,13 +241,13 @@ WHERE rolname IN ('{names}') ORDER BY 1;"
         login: LoginChange<'_>,
     ) -> Result<(), Failure> {
         let login = match login {
-            LoginChange::To(password) => {
+            LoginChange::SetPassword(password) => {
                 format!(
                     "ALTER ROLE \"{role}\" LOGIN PASSWORD '{}' VALID UNTIL 'infinity';",
                     password.scram()?
                 )
             }
-            LoginChange::Refuse => format!("ALTER ROLE \"{role}\" NOLOGIN PASSWORD NULL;"),
+            LoginChange::Revoke => format!("ALTER ROLE \"{role}\" NOLOGIN PASSWORD NULL;"),
             LoginChange::Keep => String::new(),
         };
         let secret = &self.settings.name;
@@ -251,23 +255,23 @@ WHERE rolname IN ('{names}') ORDER BY 1;"
         let change = format!(
             "{login}
 SELECT format('COMMENT ON ROLE %I IS %L', rolname, ltrim(regexp_replace(
-    coalesce(shobj_description(oid, 'pg_authid'), ''), ' ?{MARK}', '') || ' keyhole secret {secret} keyhole run {run}'))
+    coalesce(shobj_description(oid, 'pg_authid'), ''), ' ?{MARK_REGEX}', '') || ' keyhole secret {secret} keyhole run {run}'))
 FROM pg_roles WHERE rolname = '{role}' \\gexec"
         );
-        self.client.ask(&change).await.map(drop)
+        self.client.query(&change).await.map(drop)
     }
 
-    async fn finish(&mut self) -> Result<(), Failure> {
-        self.client.ask("COMMIT;").await.map(drop)
+    async fn commit(&mut self) -> Result<(), Failure> {
+        self.client.query("COMMIT;").await.map(drop)
     }
 
     async fn sessions(&mut self, role: &str) -> Result<Vec<Session>, Failure> {
-        let rows = self.client.ask(&format!("{};", sessions_of(role))).await?;
-        rows.iter().map(|row| session(row)).collect()
+        let rows = self.client.query(&format!("{};", sessions_query(role))).await?;
+        rows.iter().map(|row| parse_session(row)).collect()
     }
 
     async fn watch(&mut self, role: &str, time: Duration) -> Result<Vec<Session>, Failure> {
-        let sessions = sessions_of(role);
+        let sessions = sessions_query(role);
         let time = time.as_millis();
         let watch = format!(
             "DO $$ DECLARE
@@ -282,14 +286,14 @@ BEGIN
 END $$;
 SELECT jsonb_object_keys(current_setting('keyhole.seen')::jsonb);"
         );
-        self.client.ask(&watch).await?.iter().map(|row| session(row)).collect()
+        self.client.query(&watch).await?.iter().map(|row| parse_session(row)).collect()
     }
 
-    async fn close(&mut self, role: &str) -> Result<(), Failure> {
-        let close = format!(
+    async fn close_sessions(&mut self, role: &str) -> Result<(), Failure> {
+        let close_sessions = format!(
             "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = '{role}';"
         );
-        self.client.ask(&close).await.map(drop)
+        self.client.query(&close_sessions).await.map(drop)
     }
 
     async fn old_login(&mut self, role: &str) -> Result<Option<OldLogin>, Failure> {
@@ -318,7 +322,7 @@ SHOW keyhole.state;
 ROLLBACK;",
             has_local_login(role)
         );
-        Ok(match self.client.ask(&query).await?.concat().as_str() {
+        Ok(match self.client.query(&query).await?.concat().as_str() {
             "revoked" => None,
             "ordinary" => {
                 Some(OldLogin::RevokedBy(format!("ALTER ROLE \"{role}\" NOLOGIN PASSWORD NULL")))
@@ -329,14 +333,18 @@ ROLLBACK;",
     }
 
     fn value(settings: &Settings, login: &Login) -> String {
-        let mut pairs = tls(settings);
+        let mut pairs = tls_options(settings);
         // JDBC refuses a service file with this key.
         if settings.hosts.len() > 1 && settings.format != Format::File {
             pairs.push(("target_session_attrs", "read-write"));
         }
         match settings.format {
             Format::File => with_login(
-                &format!("[{}]\n{}", settings.name, place(settings, &settings.hosts, &pairs)),
+                &format!(
+                    "[{}]\n{}",
+                    settings.name,
+                    connection_lines(settings, &settings.hosts, &pairs)
+                ),
                 login,
             ),
             Format::Url | Format::Json => {
@@ -351,7 +359,7 @@ ROLLBACK;",
         login: &Login,
     ) -> Result<String, Failure> {
         let lines = Zeroizing::new(with_login(
-            &place(settings, std::slice::from_ref(address), &tls(settings)),
+            &connection_lines(settings, std::slice::from_ref(address), &tls_options(settings)),
             login,
         ));
         Ok(start(address, &lines, TEST_QUERY).await?.1.join(" "))
@@ -364,24 +372,24 @@ mod tests {
 
     use super::*;
 
-    fn value(more: serde_json::Value) -> String {
+    fn value(extra: serde_json::Value) -> String {
         let mut settings =
             json!({"name": "db", "roles": ["a", "b"], "admin": "/x"}).as_object().unwrap().clone();
-        settings.extend(more.as_object().unwrap().clone());
+        settings.extend(extra.as_object().unwrap().clone());
         let login = Login { user: "shop_a".into(), password: Zeroizing::new("x".into()) };
         Postgres::value(&Settings::read(settings).unwrap(), &login)
     }
 
     #[test]
-    fn a_login_always_names_the_port() {
-        let wanted = "[db]\nhost=db.example\nport=5432\nuser=shop_a\npassword=x\n";
-        assert_eq!(value(json!({"host": "db.example"})), wanted);
+    fn login_always_includes_the_port() {
+        let expected = "[db]\nhost=db.example\nport=5432\nuser=shop_a\npassword=x\n";
+        assert_eq!(value(json!({"host": "db.example"})), expected);
     }
 
     #[test]
     fn a_url_has_all_hosts_and_the_settings_for_tls_but_no_replica() {
-        let more = json!({"hosts": ["a", "b:1"], "replicas": ["c"], "format": "url", "sslmode": "verify-full", "sslrootcert": "/ca"});
+        let extra = json!({"hosts": ["a", "b:1"], "replicas": ["c"], "format": "url", "sslmode": "verify-full", "sslrootcert": "/ca"});
         let query = "sslmode=verify-full&sslrootcert=/ca&target_session_attrs=read-write";
-        assert_eq!(value(more), format!("postgresql://shop_a:x@a,b:1/?{query}"));
+        assert_eq!(value(extra), format!("postgresql://shop_a:x@a,b:1/?{query}"));
     }
 }

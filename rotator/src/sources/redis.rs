@@ -23,7 +23,7 @@ use super::admin::{self, AdminFile};
 use super::client::{ClientProcess, ClientProgram};
 use super::failure::Failure;
 use super::login::Login;
-use super::server::{ClusterNode, LoginChange, Role, Server, ServerFacts, Session};
+use super::server::{ClusterNode, LoginChange, Role, Server, ServerInfo, Session};
 use super::settings::{Address, Settings, SslMode};
 use crate::contract::RunNumber;
 
@@ -31,19 +31,19 @@ static REDIS: ClientProgram = ClientProgram {
     names: &["redis-cli", "valkey-cli"],
     package: "redis-tools",
     server: "Redis",
-    end: "PING keyhole-end",
+    end_command: "PING keyhole-end",
 };
 
 const DEFAULT_PORT: u16 = 6379;
 
 /// The name prefix of the user that stores a role's run number.
-const RECORD: &str = "keyhole-run-";
+const MARK_USER_PREFIX: &str = "keyhole-run-";
 
 /// The prefix of that user's key pattern with the secret's name.
-const SECRET_KEY: &str = "~secret:";
+const SECRET_PATTERN_PREFIX: &str = "~secret:";
 
 /// The most `CLIENT LIST` lines to read in one batch.
-const LINES: usize = 5000;
+const MAX_BATCH_LINES: usize = 5000;
 
 pub(super) struct Redis {
     client: ClientProcess,
@@ -87,8 +87,8 @@ async fn connect(
     let mut client = ClientProcess::start(&REDIS, &address.to_string(), &arguments, &[])?;
     let command =
         Zeroizing::new(format!("AUTH {} {}", *quoted(&login.user), *quoted(&login.password)));
-    let answer = client.ask_line(&command).await?;
-    refused(&answer).map_err(|error| {
+    let answer = client.query_line(&command).await?;
+    check_reply(&answer).map_err(|error| {
         Failure::new(format!("cannot log in as {} at {address}: {error}", login.user))
     })?;
     Ok(client)
@@ -107,33 +107,33 @@ fn quoted(text: &str) -> Zeroizing<String> {
 }
 
 /// Fails if `line` is an error reply.
-fn refused(line: &str) -> Result<(), Failure> {
+fn check_reply(line: &str) -> Result<(), Failure> {
     match line.split_once("(error) ") {
         Some((_, error)) => Err(Failure::diagnose("Redis returned an error", error.as_bytes())),
         None => Ok(()),
     }
 }
 
-/// Like [`ClientProcess::ask`], but fails on an error reply.
-async fn ask(client: &mut ClientProcess, commands: &str) -> Result<Vec<String>, Failure> {
-    let answer = client.ask(commands).await?;
-    answer.iter().try_for_each(|line| refused(line))?;
+/// Like [`ClientProcess::query`], but fails on an error reply.
+async fn query(client: &mut ClientProcess, commands: &str) -> Result<Vec<String>, Failure> {
+    let answer = client.query(commands).await?;
+    answer.iter().try_for_each(|line| check_reply(line))?;
     Ok(answer)
 }
 
 /// Persists the ACL. Otherwise a restart of the server would bring the old passwords back.
-async fn save(client: &mut ClientProcess) -> Result<(), Failure> {
+async fn save_acl(client: &mut ClientProcess) -> Result<(), Failure> {
     // With an ACL file, CONFIG REWRITE succeeds and writes no users.
-    let answer = client.ask("ACL SAVE").await?.concat();
+    let answer = client.query("ACL SAVE").await?.concat();
     if !answer.contains("not configured to use an ACL file") {
-        return refused(&answer).map_err(|failure| {
+        return check_reply(&answer).map_err(|failure| {
             Failure::new(format!(
                 "the server cannot save its aclfile, and would forget a new password at its next start: let it write \
                  to the file's directory ({failure})"
             ))
         });
     }
-    ask(client, "CONFIG REWRITE").await.map(drop).map_err(|failure| {
+    query(client, "CONFIG REWRITE").await.map(drop).map_err(|failure| {
         Failure::new(format!(
             "the server would forget the new password at its next start: set aclfile in redis.conf, or allow the \
              rotator's user +config|rewrite ({failure})"
@@ -150,16 +150,16 @@ struct AdminLogin {
 }
 
 /// Reads the administrator's login: a URL, or lines with `user` and `password`.
-fn admin(settings: &Settings) -> Result<AdminLogin, Failure> {
+fn read_admin_login(settings: &Settings) -> Result<AdminLogin, Failure> {
     let file = AdminFile::read(&settings.admin)?;
-    let wrong = |why: &str| Failure::new(format!("{} {why}", settings.admin.display()));
+    let invalid = |reason: &str| Failure::new(format!("{} {reason}", settings.admin.display()));
     let is_url =
         |line: &str| line.split_once("://").is_some_and(|(scheme, _)| !scheme.contains('='));
     let mut admin = match file.lines().map(unquoted).collect::<Vec<_>>()[..] {
-        [url] if is_url(url) => admin_of_url(url).ok_or_else(|| {
-            wrong("is not a URL such as rediss://USER:PASSWORD@HOST:6379, without a query; TLS has settings in rotator.toml")
+        [url] if is_url(url) => parse_admin_url(url).ok_or_else(|| {
+            invalid("is not a URL such as rediss://USER:PASSWORD@HOST:6379, without a query; TLS has settings in rotator.toml")
         })?,
-        _ => parse_admin_pairs(&file).map_err(wrong)?,
+        _ => parse_admin_pairs(&file).map_err(invalid)?,
     };
     if admin.login.user.is_empty() {
         "default".clone_into(&mut admin.login.user);
@@ -168,8 +168,11 @@ fn admin(settings: &Settings) -> Result<AdminLogin, Failure> {
 }
 
 fn parse_admin_pairs(file: &AdminFile) -> Result<AdminLogin, &'static str> {
-    let pairs: Vec<_> =
-        file.lines().filter(|line| admin::group(line).is_none()).map(admin::pair).collect();
+    let pairs: Vec<_> = file
+        .lines()
+        .filter(|line| admin::parse_group(line).is_none())
+        .map(admin::split_key_value)
+        .collect();
     // The error must not quote the key, which could be a bare password.
     if pairs.iter().any(|(key, _)| !["user", "username", "password"].contains(key)) {
         return Err(
@@ -191,12 +194,12 @@ fn unquoted(text: &str) -> &str {
     within('"').or_else(|| within('\'')).unwrap_or(text)
 }
 
-fn admin_of_url(url: &str) -> Option<AdminLogin> {
-    let (login, place) = Login::from_url(url).filter(|(_, place)| !place.contains('?'))?;
+fn parse_admin_url(url: &str) -> Option<AdminLogin> {
+    let (login, location) = Login::from_url(url).filter(|(_, location)| !location.contains('?'))?;
     let (host, has_tls) = match url.split_once("://")?.0.to_ascii_lowercase().as_str() {
-        "redis" | "valkey" => (place.split('/').next()?, false),
-        "rediss" | "valkeys" => (place.split('/').next()?, true),
-        "unix" => (place, false),
+        "redis" | "valkey" => (location.split('/').next()?, false),
+        "rediss" | "valkeys" => (location.split('/').next()?, true),
+        "unix" => (location, false),
         _ => return None,
     };
     let host = percent_encoding::percent_decode_str(host).decode_utf8().ok()?.into_owned();
@@ -204,7 +207,7 @@ fn admin_of_url(url: &str) -> Option<AdminLogin> {
 }
 
 /// Reads one role from the lines of `ACL LIST`, such as `user shop_a on #HASH ~* +@all`.
-fn role(list: &[String], name: &str) -> Option<Role> {
+fn parse_role(list: &[String], name: &str) -> Option<Role> {
     let rules_for = |user: &str| {
         let mut lines = list.iter().filter_map(|line| line.split_once("user "));
         let rest = lines.find_map(|(_, rest)| rest.strip_prefix(user)?.strip_prefix(' '))?;
@@ -212,12 +215,13 @@ fn role(list: &[String], name: &str) -> Option<Role> {
     };
     let rules = rules_for(name)?;
     let has_password = rules.iter().any(|rule| *rule == "nopass" || rule.starts_with('#'));
-    let record = rules_for(&format!("{RECORD}{name}")).unwrap_or_default();
-    let run = record.iter().find_map(|rule| rule.strip_prefix('~')?.parse().ok());
-    let secret = record.iter().find_map(|rule| rule.strip_prefix(SECRET_KEY)).map(str::to_owned);
+    let mark = rules_for(&format!("{MARK_USER_PREFIX}{name}")).unwrap_or_default();
+    let run = mark.iter().find_map(|rule| rule.strip_prefix('~')?.parse().ok());
+    let secret =
+        mark.iter().find_map(|rule| rule.strip_prefix(SECRET_PATTERN_PREFIX)).map(str::to_owned);
     Some(Role {
         name: name.to_owned(),
-        is_living: rules.contains(&"on") && has_password,
+        can_log_in: rules.contains(&"on") && has_password,
         run,
         secret,
     })
@@ -230,7 +234,7 @@ fn field<'a>(line: &'a str, name: &str) -> Option<&'a str> {
 }
 
 /// The client's host in a line of `CLIENT LIST`.
-fn origin(line: &str) -> Option<&str> {
+fn client_host(line: &str) -> Option<&str> {
     let address = field(line, "addr")?;
     Some(if address.starts_with('/') {
         "local"
@@ -239,7 +243,7 @@ fn origin(line: &str) -> Option<&str> {
     })
 }
 
-fn session(line: &str, role: &str) -> Option<Session> {
+fn parse_session(line: &str, role: &str) -> Option<Session> {
     if field(line, "user") != Some(role) {
         return None;
     }
@@ -249,7 +253,7 @@ fn session(line: &str, role: &str) -> Option<Session> {
         .find(|name| !name.is_empty());
     Some(Session {
         id: field(line, "id")?.to_owned(),
-        from: origin(line)?.to_owned(),
+        from: client_host(line)?.to_owned(),
         program: program.unwrap_or_default().to_owned(),
         since: None,
     })
@@ -257,19 +261,24 @@ fn session(line: &str, role: &str) -> Option<Session> {
 
 impl Redis {
     /// Lists the clients several times. `redis-cli` repeats a command that begins with a number.
-    async fn clients(&mut self, times: usize) -> Result<Vec<String>, Failure> {
-        let began = Instant::now();
-        let list = ask(&mut self.client, &format!("{times} CLIENT LIST")).await?;
+    async fn list_clients(&mut self, times: usize) -> Result<Vec<String>, Failure> {
+        let started = Instant::now();
+        let list = query(&mut self.client, &format!("{times} CLIENT LIST")).await?;
         // Some versions of redis-cli print the list as one quoted text.
         let lines: Vec<_> =
             list.iter().flat_map(|line| line.split("\\n")).map(str::to_owned).collect();
         self.clients = lines.len() / times;
-        self.round_trip = began.elapsed() / u32::try_from(times).unwrap_or(u32::MAX);
+        self.round_trip = started.elapsed() / u32::try_from(times).unwrap_or(u32::MAX);
         Ok(lines)
     }
 
     async fn sample_sessions(&mut self, role: &str, times: usize) -> Result<Vec<Session>, Failure> {
-        Ok(self.clients(times).await?.iter().filter_map(|line| session(line, role)).collect())
+        Ok(self
+            .list_clients(times)
+            .await?
+            .iter()
+            .filter_map(|line| parse_session(line, role))
+            .collect())
     }
 }
 
@@ -279,19 +288,22 @@ impl Server for Redis {
 
     fn prepare(settings: &mut Settings) -> Result<(), Failure> {
         settings.refuse_old_role()?;
-        let wrong = |why: &str| Err(Failure::new(format!("wrong sslmode in rotator.toml: {why}")));
-        match (admin(settings)?.has_tls, settings.sslmode) {
+        let invalid =
+            |reason: &str| Err(Failure::new(format!("wrong sslmode in rotator.toml: {reason}")));
+        match (read_admin_login(settings)?.has_tls, settings.sslmode) {
             (true, None) => settings.sslmode = Some(SslMode::VerifyCa),
-            (true, Some(SslMode::Disable)) => return wrong("the administrator's URL asks for TLS"),
+            (true, Some(SslMode::Disable)) => {
+                return invalid("the administrator's URL asks for TLS");
+            }
             (_, Some(SslMode::VerifyFull)) => {
-                return wrong(
+                return invalid(
                     "redis-cli cannot check a server's name; write verify-ca, with your own CA in sslrootcert",
                 );
             }
             _ => {}
         }
         if settings.has_tls() && settings.servers().any(Address::is_socket) {
-            return wrong("a socket has no TLS");
+            return invalid("a socket has no TLS");
         }
         Ok(())
     }
@@ -299,8 +311,8 @@ impl Server for Redis {
     async fn connect(
         settings: &Settings,
         address: &Address,
-    ) -> Result<(Self, ServerFacts), Failure> {
-        let admin = admin(settings)?;
+    ) -> Result<(Self, ServerInfo), Failure> {
+        let admin = read_admin_login(settings)?;
         let address = match admin.address {
             Some(own) if settings.is_only_host(address) => {
                 Address { port: own.port.or(address.port), ..own }
@@ -309,10 +321,10 @@ impl Server for Redis {
         };
         let mut client = connect(settings, &address, &admin.login).await?;
         // Every later query needs PING for its end marker.
-        refused(&client.ask_line("PING").await?)?;
+        check_reply(&client.query_line("PING").await?)?;
         let mut server =
             Self { client, settings: settings.clone(), clients: 1, round_trip: Duration::ZERO };
-        let clients = server.clients(1).await?;
+        let clients = server.list_clients(1).await?;
         // A monitor has the flag of a replica too, in some versions.
         let with_flag = |flag| {
             clients.iter().filter(move |line| {
@@ -320,34 +332,38 @@ impl Server for Redis {
                     .is_some_and(|flags| flags.contains(flag) && !flags.contains('O'))
             })
         };
-        let facts = ServerFacts {
+        let info = ServerInfo {
             administrator: admin.login.user,
             is_replica: with_flag('M').next().is_some(),
-            replicas: with_flag('S').filter_map(|line| origin(line)).map(str::to_owned).collect(),
+            replicas: with_flag('S')
+                .filter_map(|line| client_host(line))
+                .map(str::to_owned)
+                .collect(),
             may_have_pooler: false,
         };
-        Ok((server, facts))
+        Ok((server, info))
     }
 
     async fn lock(&mut self) -> Result<(), Failure> {
         // Change nothing on a server that cannot persist its ACL.
-        save(&mut self.client).await?;
+        save_acl(&mut self.client).await?;
         let name = format!("keyhole-changes-{}", self.settings.name);
         let reply =
-            ask(&mut self.client, &format!("CLIENT SETNAME {name}\nCLIENT ID")).await?.concat();
+            query(&mut self.client, &format!("CLIENT SETNAME {name}\nCLIENT ID")).await?.concat();
         let own_id = reply.rsplit(' ').next();
-        for line in self.clients(1).await?.iter().filter(|line| field(line, "name") == Some(&name))
+        for line in
+            self.list_clients(1).await?.iter().filter(|line| field(line, "name") == Some(&name))
         {
             if let Some(id) = field(line, "id").filter(|id| Some(*id) != own_id) {
-                ask(&mut self.client, &format!("CLIENT KILL ID {id}")).await?;
+                query(&mut self.client, &format!("CLIENT KILL ID {id}")).await?;
             }
         }
         Ok(())
     }
 
     async fn roles(&mut self) -> Result<Vec<Role>, Failure> {
-        let list = ask(&mut self.client, "ACL LIST").await?;
-        Ok(self.settings.roles.iter().filter_map(|name| role(&list, name)).collect())
+        let list = query(&mut self.client, "ACL LIST").await?;
+        Ok(self.settings.roles.iter().filter_map(|name| parse_role(&list, name)).collect())
     }
 
     async fn change(
@@ -357,22 +373,24 @@ impl Server for Redis {
         login: LoginChange<'_>,
     ) -> Result<(), Failure> {
         let login = match login {
-            LoginChange::To(password) => format!("on resetpass #{}", password.sha256()),
-            LoginChange::Refuse => "off resetpass".to_owned(),
+            LoginChange::SetPassword(password) => format!("on resetpass #{}", password.sha256()),
+            LoginChange::Revoke => "off resetpass".to_owned(),
             LoginChange::Keep => String::new(),
         };
         let secret = &self.settings.name;
-        ask(
+        query(
             &mut self.client,
-            &format!("ACL SETUSER {RECORD}{role} reset ~{run} {SECRET_KEY}{secret}"),
+            &format!(
+                "ACL SETUSER {MARK_USER_PREFIX}{role} reset ~{run} {SECRET_PATTERN_PREFIX}{secret}"
+            ),
         )
         .await?;
-        ask(&mut self.client, &format!("ACL SETUSER {role} {login}")).await.map(drop)
+        query(&mut self.client, &format!("ACL SETUSER {role} {login}")).await.map(drop)
     }
 
-    async fn finish(&mut self) -> Result<(), Failure> {
-        save(&mut self.client).await?;
-        ask(&mut self.client, "CLIENT SETNAME \"\"").await.map(drop)
+    async fn commit(&mut self) -> Result<(), Failure> {
+        save_acl(&mut self.client).await?;
+        query(&mut self.client, "CLIENT SETNAME \"\"").await.map(drop)
     }
 
     async fn sessions(&mut self, role: &str) -> Result<Vec<Session>, Failure> {
@@ -380,28 +398,29 @@ impl Server for Redis {
     }
 
     async fn watch(&mut self, role: &str, time: Duration) -> Result<Vec<Session>, Failure> {
-        let most = LINES / self.clients.max(1);
-        if most <= 1 {
+        let max_samples = MAX_BATCH_LINES / self.clients.max(1);
+        if max_samples <= 1 {
             // Such a long list keeps the server busy for milliseconds.
             sleep(Duration::from_millis(20)).await;
         }
         // Each sample takes one round trip.
-        let in_time = usize::try_from(time.as_micros() / self.round_trip.as_micros().max(1))
-            .unwrap_or(usize::MAX);
-        self.sample_sessions(role, most.min(in_time).clamp(1, 1000)).await
+        let samples_in_time =
+            usize::try_from(time.as_micros() / self.round_trip.as_micros().max(1))
+                .unwrap_or(usize::MAX);
+        self.sample_sessions(role, max_samples.min(samples_in_time).clamp(1, 1000)).await
     }
 
-    async fn close(&mut self, role: &str) -> Result<(), Failure> {
-        ask(&mut self.client, &format!("CLIENT KILL USER {role}")).await.map(drop)
+    async fn close_sessions(&mut self, role: &str) -> Result<(), Failure> {
+        query(&mut self.client, &format!("CLIENT KILL USER {role}")).await.map(drop)
     }
 
     async fn cluster_nodes(&mut self) -> Result<Vec<ClusterNode>, Failure> {
         // Every user may send HELLO.
-        if !self.client.ask("HELLO 2").await?.iter().any(|line| line.ends_with("\"cluster\"")) {
+        if !self.client.query("HELLO 2").await?.iter().any(|line| line.ends_with("\"cluster\"")) {
             return Ok(Vec::new());
         }
         // For this command, redis-cli does not mark an error as one.
-        let list = self.client.ask("CLUSTER NODES").await?;
+        let list = self.client.query("CLUSTER NODES").await?;
         if !list.iter().any(|line| line.contains("myself")) {
             return Err(Failure::new(
                 "this is a Redis Cluster, whose servers each have their own users: list all of them in hosts, and allow \
@@ -447,7 +466,7 @@ impl Server for Redis {
     ) -> Result<String, Failure> {
         let mut client = connect(settings, address, login).await?;
         if let Some(number) = &settings.dbname {
-            refused(&client.ask_line(&format!("SELECT {number}")).await?)?;
+            check_reply(&client.query_line(&format!("SELECT {number}")).await?)?;
         }
         // A successful AUTH proves the user. The role may not be allowed to run `ACL WHOAMI`.
         Ok(login.user.clone())
@@ -459,7 +478,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn roles_are_read_from_the_access_list() {
+    fn parses_roles_from_acl_list() {
         let list = [
             r#"1) "user default on nopass ~* &* +@all""#,
             r#"2) "user keyhole-run-shop_a off ~17-08 ~secret:db resetchannels -@all""#,
@@ -468,7 +487,8 @@ mod tests {
             r#"5) "user shop_c off #2d71 ~* resetchannels +@all""#,
         ];
         let list = list.map(str::to_owned);
-        let read = |name| role(&list, name).map(|role| (role.is_living, role.run.zip(role.secret)));
+        let read =
+            |name| parse_role(&list, name).map(|role| (role.can_log_in, role.run.zip(role.secret)));
         assert_eq!(read("shop_a"), Some((true, Some(("17-08".parse().unwrap(), "db".to_owned())))));
         assert_eq!(read("shop_b"), Some((false, None)));
         assert_eq!(read("shop_c"), Some((false, None)));
@@ -476,13 +496,14 @@ mod tests {
     }
 
     #[test]
-    fn sessions_are_read_from_the_list_of_clients() {
+    fn parses_sessions_from_client_list() {
         let line =
             "id=3 addr=10.0.0.9:4711 laddr=10.0.0.1:6379 name= age=0 user=shop_a lib-name=jedis";
-        let found = session(line, "shop_a").unwrap();
+        let found = parse_session(line, "shop_a").unwrap();
         assert_eq!((found.from.as_str(), found.program.as_str()), ("10.0.0.9", "jedis"));
-        assert_eq!(session(line, "shop"), None);
-        let local = session("id=3 addr=/run/redis.sock:0 name=x user=shop_a", "shop_a").unwrap();
+        assert_eq!(parse_session(line, "shop"), None);
+        let local =
+            parse_session("id=3 addr=/run/redis.sock:0 name=x user=shop_a", "shop_a").unwrap();
         assert_eq!((local.from.as_str(), local.program.as_str()), ("local", "x"));
     }
 }

@@ -1,35 +1,35 @@
 //! Which roles a source may change, and which one gets the next password.
 
 use super::failure::Failure;
-use super::server::{RECREATE_ROLES, Role};
+use super::server::{RECREATE_ROLES_HINT, Role};
 use super::settings::Settings;
 use crate::contract::{MakeRequest, NONE_FREE, RunNumber};
 
 /// Whether a role may be changed for this secret. `known` lists the roles of the secret's versions.
-pub(super) fn is_own(role: &Role, settings: &Settings, known: &[String]) -> bool {
+pub(super) fn is_owned(role: &Role, settings: &Settings, known: &[String]) -> bool {
     match &role.secret {
         Some(secret) => *secret == settings.name,
         None => {
-            !role.is_living
+            !role.can_log_in
                 || (role.run.is_some() && settings.roles.iter().any(|name| known.contains(name)))
         }
     }
 }
 
-pub(super) fn require_own(
+pub(super) fn require_owned(
     role: &Role,
     settings: &Settings,
     known: &[String],
 ) -> Result<(), Failure> {
-    if is_own(role, settings, known) {
+    if is_owned(role, settings, known) {
         return Ok(());
     }
-    let why = match &role.secret {
+    let reason = match &role.secret {
         Some(other) => format!("belongs to the secret {other}"),
         None => "can log in, and this rotator has not given it its password".to_owned(),
     };
     Err(Failure::new(format!(
-        "the role {} {why}: choose another role, or take it over with 'keyhole rotator check --adopt {}'",
+        "the role {} {reason}: choose another role, or take it over with 'keyhole rotator check --adopt {}'",
         role.name, settings.name
     )))
 }
@@ -48,7 +48,7 @@ pub(super) fn require_all(
         }
         if roles.iter().all(|role| role.name != *name) {
             return Err(Failure::new(format!(
-                "there is no user {name} on the server: create it; {RECREATE_ROLES}"
+                "there is no user {name} on the server: create it; {RECREATE_ROLES_HINT}"
             )));
         }
     }
@@ -56,7 +56,7 @@ pub(super) fn require_all(
 }
 
 /// Only the newest run may change roles.
-pub(super) fn refuse_older(run: &RunNumber, roles: &[Role]) -> Result<(), Failure> {
+pub(super) fn reject_stale_run(run: &RunNumber, roles: &[Role]) -> Result<(), Failure> {
     for Role { name, run: last, .. } in roles {
         if let Some(last) = last
             && last > run
@@ -71,26 +71,26 @@ pub(super) fn refuse_older(run: &RunNumber, roles: &[Role]) -> Result<(), Failur
 
 /// Chooses the role for the next password. `roles` contains the roles of all servers.
 pub(super) fn choose<'a>(
-    ask: &MakeRequest,
+    request: &MakeRequest,
     settings: &'a Settings,
     roles: &[Role],
 ) -> Result<&'a String, Failure> {
-    let living =
-        |name: &'a String| roles.iter().filter(move |role| role.name == *name && role.is_living);
+    let active =
+        |name: &'a String| roles.iter().filter(move |role| role.name == *name && role.can_log_in);
     // A role that cannot log in is free, even if it is in `keep`.
-    if let Some(name) = settings.roles.iter().find(|name| living(name).next().is_none()) {
+    if let Some(name) = settings.roles.iter().find(|name| active(name).next().is_none()) {
         return Ok(name);
     }
-    for name in settings.roles.iter().filter(|name| !ask.keep.contains(name)) {
+    for name in settings.roles.iter().filter(|name| !request.keep.contains(name)) {
         // If another incarnation of the cluster set the password, a program may hold it.
-        let was_not_delivered = living(name)
-            .all(|role| role.run.as_ref().is_some_and(|run| run.has_history_of(&ask.run)));
-        if ask.now || was_not_delivered {
+        let was_not_delivered = active(name)
+            .all(|role| role.run.as_ref().is_some_and(|run| run.is_same_incarnation(&request.run)));
+        if request.now || was_not_delivered {
             return Ok(name);
         }
     }
     let all = settings.roles.join(" and ");
-    if settings.roles.iter().any(|name| ask.keep.contains(name)) {
+    if settings.roles.iter().any(|name| request.keep.contains(name)) {
         return Err(Failure::new(format!("{NONE_FREE}: {all} are in use")));
     }
     Err(Failure::new(format!(
@@ -113,7 +113,7 @@ mod tests {
     fn role(name: &str, run: &str, secret: Option<&str>) -> Role {
         Role {
             name: name.into(),
-            is_living: true,
+            can_log_in: true,
             run: run.parse().ok(),
             secret: secret.map(str::to_owned),
         }
@@ -122,8 +122,8 @@ mod tests {
     #[test]
     fn only_the_newest_run_may_change_a_role() {
         let run = "1795623000-0000000000001207".parse::<RunNumber>().unwrap();
-        refuse_older(&run, &[role("b", "", None), role("shop_a", run.as_str(), None)]).unwrap();
-        let error = refuse_older(
+        reject_stale_run(&run, &[role("b", "", None), role("shop_a", run.as_str(), None)]).unwrap();
+        let error = reject_stale_run(
             &run,
             &[role("b", "", None), role("shop_a", "1795623000-0000000000001208", None)],
         );
@@ -135,12 +135,12 @@ mod tests {
     }
 
     #[test]
-    fn a_role_of_0_2_belongs_only_to_a_secret_that_had_such_roles() {
+    fn role_marked_by_0_2_belongs_only_to_a_secret_that_used_it() {
         let old = role("a", "7-1", None);
-        assert!(is_own(&old, &settings(), &["b".into()]) && !is_own(&old, &settings(), &[]));
-        assert!(!is_own(&role("a", "", None), &settings(), &["a".into()]));
-        assert!(!is_own(
-            &Role { is_living: false, ..role("a", "7-1", Some("other")) },
+        assert!(is_owned(&old, &settings(), &["b".into()]) && !is_owned(&old, &settings(), &[]));
+        assert!(!is_owned(&role("a", "", None), &settings(), &["a".into()]));
+        assert!(!is_owned(
+            &Role { can_log_in: false, ..role("a", "7-1", Some("other")) },
             &settings(),
             &["a".into()]
         ));
@@ -149,14 +149,14 @@ mod tests {
     #[test]
     fn a_password_that_the_managers_cannot_know_is_replaced_only_after_a_leak() {
         let chosen = |run_of_b: &str, now| {
-            let ask = MakeRequest {
+            let request = MakeRequest {
                 run: "7-9".parse().unwrap(),
                 keep: vec!["a".into()],
                 known: vec![],
                 now,
                 settings: Default::default(),
             };
-            choose(&ask, &settings(), &[role("a", "7-1", None), role("b", run_of_b, None)])
+            choose(&request, &settings(), &[role("a", "7-1", None), role("b", run_of_b, None)])
                 .cloned()
                 .ok()
         };

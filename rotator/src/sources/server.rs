@@ -17,14 +17,14 @@ use crate::contract::RunNumber;
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A dump of one database has no users.
-pub(super) const RECREATE_ROLES: &str = "if the database was recreated, repeat 'keyhole rotator add' and run its SQL, or \
+pub(super) const RECREATE_ROLES_HINT: &str = "if the database was recreated, repeat 'keyhole rotator add' and run its SQL, or \
     repeat 'keyhole docker compose up'";
 
 /// One of the database users between which rotation alternates.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Role {
     pub(super) name: String,
-    pub(super) is_living: bool,
+    pub(super) can_log_in: bool,
     /// The newest run that has changed it.
     pub(super) run: Option<RunNumber>,
     /// The secret for which it was changed. Keyhole 0.2 wrote only the run.
@@ -34,8 +34,8 @@ pub(super) struct Role {
 /// A change to a role's login.
 #[derive(Clone, Copy)]
 pub(super) enum LoginChange<'a> {
-    To(&'a Password),
-    Refuse,
+    SetPassword(&'a Password),
+    Revoke,
     /// Only the mark changes.
     Keep,
 }
@@ -76,7 +76,7 @@ pub(super) struct Session {
 
 /// What a server reports about itself.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct ServerFacts {
+pub(super) struct ServerInfo {
     /// The user of this connection.
     pub(super) administrator: String,
     pub(super) is_replica: bool,
@@ -105,10 +105,8 @@ pub(super) trait Server: Sized {
         Ok(())
     }
 
-    async fn connect(
-        settings: &Settings,
-        address: &Address,
-    ) -> Result<(Self, ServerFacts), Failure>;
+    async fn connect(settings: &Settings, address: &Address)
+    -> Result<(Self, ServerInfo), Failure>;
 
     /// Begins a change. Until the connection ends, no other run can change a role.
     async fn lock(&mut self) -> Result<(), Failure>;
@@ -125,7 +123,7 @@ pub(super) trait Server: Sized {
     ) -> Result<(), Failure>;
 
     /// Makes the changes durable, and releases the lock.
-    async fn finish(&mut self) -> Result<(), Failure>;
+    async fn commit(&mut self) -> Result<(), Failure>;
 
     async fn sessions(&mut self, role: &str) -> Result<Vec<Session>, Failure>;
 
@@ -142,7 +140,7 @@ pub(super) trait Server: Sized {
     }
 
     /// Closes all sessions of a role, and ignores those that have just closed.
-    async fn close(&mut self, role: &str) -> Result<(), Failure>;
+    async fn close_sessions(&mut self, role: &str) -> Result<(), Failure>;
 
     /// The hosts from which a role may log in, if the server restricts and reports them.
     async fn allowed_hosts(&mut self, _role: &str) -> Option<String> {
@@ -173,12 +171,12 @@ pub(super) trait Server: Sized {
 pub(super) struct ConnectedServer<S> {
     pub(super) address: Address,
     pub(super) server: S,
-    pub(super) facts: ServerFacts,
+    pub(super) info: ServerInfo,
 }
 
-pub(super) struct MissingServer {
+pub(super) struct FailedServer {
     pub(super) failure: Failure,
-    pub(super) reach: Reachability,
+    pub(super) reachability: Reachability,
 }
 
 /// The outcome of a plain socket connection to a server.
@@ -187,7 +185,7 @@ pub(super) enum Reachability {
     Accepted,
     /// The connection was refused, so nobody can log in there.
     Down,
-    NotKnown,
+    Unknown,
 }
 
 pub(super) async fn probe<S: Server>(address: &Address) -> Reachability {
@@ -206,36 +204,36 @@ pub(super) async fn probe<S: Server>(address: &Address) -> Reachability {
         {
             Reachability::Down
         }
-        _ => Reachability::NotKnown,
+        _ => Reachability::Unknown,
     }
 }
 
 /// All servers of a section. At least one is connected.
 pub(super) struct Servers<S> {
-    pub(super) reached: Vec<ConnectedServer<S>>,
-    pub(super) missed: Vec<MissingServer>,
+    pub(super) connected: Vec<ConnectedServer<S>>,
+    pub(super) failed: Vec<FailedServer>,
 }
 
 impl<S: Server> Servers<S> {
     pub(super) async fn connect(settings: &Settings) -> Result<Self, Failure> {
         let connect = async |address: &Address| match S::connect(settings, address).await {
-            Ok((server, facts)) => Ok(ConnectedServer { address: address.clone(), server, facts }),
-            Err(failure) => Err(MissingServer { failure, reach: probe::<S>(address).await }),
+            Ok((server, info)) => Ok(ConnectedServer { address: address.clone(), server, info }),
+            Err(failure) => Err(FailedServer { failure, reachability: probe::<S>(address).await }),
         };
-        let mut servers = Self { reached: Vec::new(), missed: Vec::new() };
+        let mut servers = Self { connected: Vec::new(), failed: Vec::new() };
         for outcome in join_all(settings.servers().map(connect)).await {
             match outcome {
-                Ok(reached) => servers.reached.push(reached),
-                Err(missed) => servers.missed.push(missed),
+                Ok(connected) => servers.connected.push(connected),
+                Err(failed) => servers.failed.push(failed),
             }
         }
-        if servers.reached.is_empty() {
+        if servers.connected.is_empty() {
             let mut failures = servers.failures();
             let no_user =
                 [Diagnosis::LOGIN_FAILED, Diagnosis::NO_SUCH_ROLE, Diagnosis::HOST_REFUSED]
                     .map(Some);
-            if servers.missed.iter().any(|missed| no_user.contains(&missed.failure.diagnosis)) {
-                failures.push(RECREATE_ROLES.to_owned());
+            if servers.failed.iter().any(|failed| no_user.contains(&failed.failure.diagnosis)) {
+                failures.push(RECREATE_ROLES_HINT.to_owned());
             }
             return Err(Failure::new(failures.join("; ")));
         }
@@ -244,17 +242,17 @@ impl<S: Server> Servers<S> {
 
     /// The error of each failed connection.
     pub(super) fn failures(&self) -> Vec<String> {
-        self.missed.iter().map(|missed| missed.failure.to_string()).collect()
+        self.failed.iter().map(|failed| failed.failure.to_string()).collect()
     }
 
     /// The servers on which roles have to be changed.
     pub(super) fn with_own_users(&mut self) -> Result<Vec<&mut ConnectedServer<S>>, Failure> {
         if !S::USERS_REPLICATE {
-            return Ok(self.reached.iter_mut().collect());
+            return Ok(self.connected.iter_mut().collect());
         }
         let failures: String =
             self.failures().iter().map(|failure| format!(" ({failure})")).collect();
-        let primary = self.reached.iter_mut().find(|server| !server.facts.is_replica);
+        let primary = self.connected.iter_mut().find(|server| !server.info.is_replica);
         primary.map(|primary| vec![primary]).ok_or_else(|| {
             Failure::new(format!(
                 "only replicas answer{failures}: name each server that can be the primary in hosts"
@@ -265,16 +263,16 @@ impl<S: Server> Servers<S> {
     /// Fails if the servers are in a cluster, and the section does not list all of its members.
     pub(super) async fn require_whole_cluster(&mut self) -> Result<(), Failure> {
         let mut nodes = Vec::new();
-        for reached in &mut self.reached {
-            nodes.extend(reached.server.cluster_nodes().await?);
+        for connected in &mut self.connected {
+            nodes.extend(connected.server.cluster_nodes().await?);
         }
-        let is_reached = |id: &str| nodes.iter().any(|node| node.is_self && node.id == id);
+        let is_connected = |id: &str| nodes.iter().any(|node| node.is_self && node.id == id);
         let others: BTreeSet<&str> = nodes
             .iter()
-            .filter(|node| !is_reached(&node.id))
+            .filter(|node| !is_connected(&node.id))
             .map(|node| node.address.as_str())
             .collect();
-        if others.len() <= self.missed.len() {
+        if others.len() <= self.failed.len() {
             return Ok(());
         }
         let others = Vec::from_iter(others).join(", ");
@@ -285,15 +283,15 @@ impl<S: Server> Servers<S> {
 
     /// The replicas' addresses, if there are more replicas than the settings list. A server does
     /// not know at which address clients reach its replicas, so only the counts can be compared.
-    pub(super) fn unnamed_replicas(&self) -> Option<String> {
+    pub(super) fn unlisted_replicas(&self) -> Option<String> {
         let all: Vec<&str> = self
-            .reached
+            .connected
             .iter()
-            .flat_map(|server| &server.facts.replicas)
+            .flat_map(|server| &server.info.replicas)
             .map(String::as_str)
             .collect();
-        let named = self.reached.iter().filter(|server| server.facts.is_replica).count()
-            + self.missed.len();
-        (all.len() > named).then(|| Vec::from_iter(BTreeSet::from_iter(all)).join(", "))
+        let listed = self.connected.iter().filter(|server| server.info.is_replica).count()
+            + self.failed.len();
+        (all.len() > listed).then(|| Vec::from_iter(BTreeSet::from_iter(all)).join(", "))
     }
 }

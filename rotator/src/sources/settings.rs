@@ -71,23 +71,23 @@ impl TryFrom<String> for Address {
     /// Reads `HOST`, `HOST:PORT`, `[::1]:PORT` or `::1`.
     fn try_from(text: String) -> Result<Self, String> {
         let text = text.trim();
-        let wrong = || {
+        let invalid = || {
             format!(
                 "wrong host {text:?}: write a name, NAME:PORT or a socket's path, with letters, digits and _-.:/"
             )
         };
         let (host, port) = match text.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
             Some((host, "")) => (host, None),
-            Some((host, port)) => (host, Some(port.strip_prefix(':').ok_or_else(wrong)?)),
+            Some((host, port)) => (host, Some(port.strip_prefix(':').ok_or_else(invalid)?)),
             None if text.matches(':').count() != 1 || text.starts_with('/') => (text, None),
             None => text.split_once(':').map_or((text, None), |(host, port)| (host, Some(port))),
         };
         if !is_plain(host, b"_-.:/") || host.starts_with('-') {
-            return Err(wrong());
+            return Err(invalid());
         }
         Ok(Self {
             host: host.to_owned(),
-            port: port.map(str::parse).transpose().map_err(|_| wrong())?,
+            port: port.map(str::parse).transpose().map_err(|_| invalid())?,
         })
     }
 }
@@ -145,7 +145,7 @@ pub(super) struct Settings {
     pub(super) login_test: bool,
 }
 
-fn addresses(list: &str) -> Result<Vec<Address>, String> {
+fn parse_addresses(list: &str) -> Result<Vec<Address>, String> {
     list.split(',').map(|host| Address::try_from(host.to_owned())).collect()
 }
 
@@ -175,30 +175,31 @@ fn has_duplicates<T: PartialEq>(items: &[T]) -> bool {
 impl Settings {
     /// Parses and validates the settings. Valid strings need no quoting in SQL or option files.
     pub(super) fn read(settings: contract::Settings) -> Result<Self, Failure> {
-        let wrong =
-            |why: &dyn fmt::Display| Failure::new(format!("wrong settings in rotator.toml: {why}"));
+        let invalid = |reason: &dyn fmt::Display| {
+            Failure::new(format!("wrong settings in rotator.toml: {reason}"))
+        };
         let mut settings: Self =
-            serde_json::from_value(settings.into()).map_err(|error| wrong(&error))?;
+            serde_json::from_value(settings.into()).map_err(|error| invalid(&error))?;
         match settings.host.take() {
             Some(hosts) if settings.hosts.is_empty() => {
-                settings.hosts = addresses(&hosts).map_err(|why| wrong(&why))?;
+                settings.hosts = parse_addresses(&hosts).map_err(|reason| invalid(&reason))?;
             }
             None if !settings.hosts.is_empty() => {}
-            _ => return Err(wrong(&"write either host or hosts")),
+            _ => return Err(invalid(&"write either host or hosts")),
         }
         settings.own_hosts = match &settings.rotator_host {
-            Some(hosts) => addresses(hosts).map_err(|why| wrong(&why))?,
+            Some(hosts) => parse_addresses(hosts).map_err(|reason| invalid(&reason))?,
             None => settings.hosts.clone(),
         };
         if settings.own_hosts.len() != settings.hosts.len() {
-            return Err(wrong(&"rotator-host needs one address for each host"));
+            return Err(invalid(&"rotator-host needs one address for each host"));
         }
         for address in
             settings.hosts.iter_mut().chain(&mut settings.own_hosts).chain(&mut settings.replicas)
         {
             address.port = address.port.or(settings.port);
         }
-        settings.check_texts()?;
+        settings.check_strings()?;
         if settings.roles.len() < 2 || has_duplicates(&settings.roles) {
             return Err(Failure::new(
                 "wrong roles in rotator.toml: two different users must take turns, for example roles = \
@@ -206,17 +207,17 @@ impl Settings {
             ));
         }
         if has_duplicates(&Vec::from_iter(settings.servers())) {
-            return Err(wrong(&"a server is named twice"));
+            return Err(invalid(&"a server is named twice"));
         }
         if !settings.has_tls() && settings.tls_files().next().is_some() {
-            return Err(wrong(
+            return Err(invalid(
                 &"the files for TLS need an sslmode, such as sslmode = \"verify-full\"",
             ));
         }
         Ok(settings)
     }
 
-    fn check_texts(&self) -> Result<(), Failure> {
+    fn check_strings(&self) -> Result<(), Failure> {
         for role in &self.roles {
             check_characters("role", role, "_-.")?;
         }
@@ -304,7 +305,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn wrong_settings_are_named() {
+    fn errors_identify_the_invalid_setting() {
         let good = json!({"name": "db", "host": "h", "roles": ["a", "b"], "admin": "/x"});
         let read = |key: &str, value: serde_json::Value| {
             let mut settings = good.as_object().unwrap().clone();
@@ -312,7 +313,7 @@ mod tests {
             Settings::read(settings).map_err(|failure| failure.to_string())
         };
         assert_eq!(read("format", json!("url")).unwrap().format, Format::Url);
-        for (key, value, wanted) in [
+        for (key, value, expected) in [
             ("hots", json!("h"), "unknown field `hots`"),
             ("port", json!("x"), "invalid type: string"),
             ("roles", json!(["a"]), "two different users"),
@@ -327,7 +328,7 @@ mod tests {
             ("sslrootcert", json!("/ca.pem"), "need an sslmode"),
         ] {
             let error = read(key, value).unwrap_err();
-            assert!(error.contains(wanted) && error.contains("rotator.toml"), "{error}");
+            assert!(error.contains(expected) && error.contains("rotator.toml"), "{error}");
         }
         let hosts = read("host", json!("a, b:1,[::1]:2,::1,/run/x")).unwrap().hosts;
         assert_eq!(

@@ -33,8 +33,8 @@ impl Dialect {
     /// Fails if this machine does not have the server's client.
     pub fn require_client(self) -> Result<(), Failure> {
         match self {
-            Self::Postgres => super::postgres::PSQL.require(),
-            Self::Mysql => super::mysql::MYSQL.require(),
+            Self::Postgres => super::postgres::PSQL.require_installed(),
+            Self::Mysql => super::mysql::MYSQL.require_installed(),
         }
     }
 

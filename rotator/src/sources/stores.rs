@@ -17,7 +17,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::process::Command;
 
 use super::Failure;
-use crate::source::end_of;
+use crate::source::read_tail;
 use crate::stores::fetch::{FetchRequest, FetchedItem, FetchedPage, FieldValue};
 
 pub(super) const NAMES: [&str; 4] = ["vault", "aws", "kubernetes", "sops"];
@@ -32,9 +32,9 @@ const MAX_INPUT_BYTES: usize = 256 << 20;
 /// The fields of an item as its store writes them.
 type JsonFields = BTreeMap<String, Box<RawValue>>;
 
-pub(super) async fn fetch(name: &str, ask: &FetchRequest) -> Result<FetchedPage, Failure> {
+pub(super) async fn fetch(name: &str, request: &FetchRequest) -> Result<FetchedPage, Failure> {
     let mut page =
-        PageBuilder { ask, began: Instant::now(), bytes: 0, page: FetchedPage::default() };
+        PageBuilder { request, started: Instant::now(), bytes: 0, page: FetchedPage::default() };
     let outcome = match name {
         "vault" => vault::fetch(&mut page).await,
         "aws" => aws::fetch(&mut page).await,
@@ -70,8 +70,8 @@ impl From<Failure> for Stop {
 
 /// Collects a page. Items must be added in name order, because the last name is the cursor.
 struct PageBuilder<'a> {
-    ask: &'a FetchRequest,
-    began: Instant,
+    request: &'a FetchRequest,
+    started: Instant,
     bytes: usize,
     page: FetchedPage,
 }
@@ -79,7 +79,7 @@ struct PageBuilder<'a> {
 impl<'a> PageBuilder<'a> {
     /// The settings with these names. Any other one is refused, because it is probably misspelt.
     fn settings<const N: usize>(&self, names: [&str; N]) -> Result<[Option<&'a str>; N], Failure> {
-        let settings = &self.ask.settings;
+        let settings = &self.request.settings;
         for (key, value) in settings.iter().filter(|(key, _)| *key != "name") {
             if !names.contains(&key.as_str()) {
                 return Err(Failure::new(format!(
@@ -96,16 +96,16 @@ impl<'a> PageBuilder<'a> {
         Ok(names.map(|name| settings.get(name)?.as_str()))
     }
 
-    fn is_due(&self, name: &str) -> bool {
-        self.ask.after.as_deref().is_none_or(|after| name > after)
+    fn is_after_cursor(&self, name: &str) -> bool {
+        self.request.after.as_deref().is_none_or(|after| name > after)
     }
 
     fn is_known(&self, name: &str, stamp: &str) -> bool {
-        self.ask.known.get(name).is_some_and(|known| known == stamp)
+        self.request.known.get(name).is_some_and(|known| known == stamp)
     }
 
     fn add(&mut self, mut item: FetchedItem) -> Result<(), Stop> {
-        if !self.is_due(&item.name) {
+        if !self.is_after_cursor(&item.name) {
             return Ok(());
         }
         if self.is_known(&item.name, &item.stamp) {
@@ -127,24 +127,24 @@ impl<'a> PageBuilder<'a> {
             return Err(Stop::Full);
         }
         self.page.items.push(item);
-        if self.began.elapsed() > PAGE_TIMEOUT { Err(Stop::Full) } else { Ok(()) }
+        if self.started.elapsed() > PAGE_TIMEOUT { Err(Stop::Full) } else { Ok(()) }
     }
 }
 
 /// Unquotes a string, maps `null` to empty, and keeps everything else as compact JSON. Numbers keep
 /// their exact digits.
 fn field_value(json: &RawValue) -> FieldValue {
-    let written = json.get();
-    if let Ok(text) = serde_json::from_str::<Option<String>>(written) {
+    let raw = json.get();
+    if let Ok(text) = serde_json::from_str::<Option<String>>(raw) {
         return FieldValue::new(text.unwrap_or_default());
     }
-    let mut is_text = false;
+    let mut in_string = false;
     let mut is_escaped = false;
     let mut compact = Vec::new();
-    for byte in written.bytes() {
-        is_text ^= byte == b'"' && !is_escaped;
+    for byte in raw.bytes() {
+        in_string ^= byte == b'"' && !is_escaped;
         is_escaped = byte == b'\\' && !is_escaped;
-        if is_text || !byte.is_ascii_whitespace() {
+        if in_string || !byte.is_ascii_whitespace() {
             compact.push(byte);
         }
     }
@@ -156,8 +156,8 @@ fn field_values(fields: &JsonFields) -> BTreeMap<String, FieldValue> {
 }
 
 /// Runs a store's CLI, and parses its output.
-async fn json_of<T: DeserializeOwned>(command: &mut Command, input: &[u8]) -> Result<T, Failure> {
-    let output = output_of(command, input).await?;
+async fn run_json<T: DeserializeOwned>(command: &mut Command, input: &[u8]) -> Result<T, Failure> {
+    let output = run_command(command, input).await?;
     let program = command.as_std().get_program().display();
     // serde's message may quote a value.
     serde_json::from_slice(&output).map_err(|_| {
@@ -165,7 +165,7 @@ async fn json_of<T: DeserializeOwned>(command: &mut Command, input: &[u8]) -> Re
     })
 }
 
-async fn output_of(command: &mut Command, input: &[u8]) -> Result<Vec<u8>, Failure> {
+async fn run_command(command: &mut Command, input: &[u8]) -> Result<Vec<u8>, Failure> {
     let program = command.as_std().get_program().display().to_string();
     let failed =
         |error| Failure::new(format!("cannot run {program}: {error}; install it on this machine"));
@@ -180,7 +180,7 @@ async fn output_of(command: &mut Command, input: &[u8]) -> Result<Vec<u8>, Failu
     let write = async move { stdin.write_all(input).await };
     let read = async { stdout.take(MAX_INPUT_BYTES as u64).read_to_end(&mut output).await };
     // A failing program may not read its input. Its own error is more useful than the broken pipe.
-    let (_, read, errors) = tokio::join!(write, read, end_of(stderr));
+    let (_, read, errors) = tokio::join!(write, read, read_tail(stderr));
     if read.map_err(failed)? == MAX_INPUT_BYTES {
         return Err(Failure::new(format!(
             "{program} prints more than {} MiB; choose fewer secrets",
@@ -189,8 +189,8 @@ async fn output_of(command: &mut Command, input: &[u8]) -> Result<Vec<u8>, Failu
     }
     let status = child.wait().await.map_err(failed)?;
     if !status.success() {
-        let what = format!("{program} failed ({status})");
-        return Err(Failure::diagnose(what, &errors.map_err(failed)?));
+        let context = format!("{program} failed ({status})");
+        return Err(Failure::diagnose(context, &errors.map_err(failed)?));
     }
     Ok(output)
 }
@@ -200,7 +200,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_not_a_text_stays_json() {
+    fn non_string_fields_stay_json() {
         let json = r#"{"a": "x\ny", "b": null, "c": {"k": [1, "a \" b\\" ]}, "d": 12345678901234567890123, "e": 1.10}"#;
         let fields = field_values(&serde_json::from_str(json).unwrap());
         let texts =

@@ -16,8 +16,8 @@ use super::server::{
 };
 use super::settings::{Address, Settings};
 use crate::contract::{
-    self, AdoptRequest, CredentialList, CredentialUser, EmptyAnswer, EndAnswer, EndRequest,
-    ListRequest, LivingCredential, MakeRequest, NewCredential, RunNumber, TestRequest, UsedBy,
+    self, ActiveCredential, AdoptRequest, CredentialList, CredentialUser, EmptyAnswer, EndAnswer,
+    EndRequest, ListRequest, MakeRequest, NewCredential, RunNumber, TestRequest, UsedBy,
     UsedRequest,
 };
 
@@ -31,7 +31,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a change may take to reach a replica.
 const REPLICATION_TIMEOUT: Duration = Duration::from_secs(5);
 
-fn settings<S: Server>(given: contract::Settings) -> Result<Settings, Failure> {
+fn parse_settings<S: Server>(given: contract::Settings) -> Result<Settings, Failure> {
     let mut settings = Settings::read(given)?;
     S::prepare(&mut settings)?;
     Ok(settings)
@@ -42,41 +42,41 @@ async fn lock<S: Server>(
     servers: &mut [&mut ConnectedServer<S>],
 ) -> Result<Vec<Vec<Role>>, Failure> {
     let mut all = Vec::new();
-    for reached in servers {
-        reached.server.lock().await?;
-        all.push(reached.server.roles().await?);
+    for connected in servers {
+        connected.server.lock().await?;
+        all.push(connected.server.roles().await?);
     }
     Ok(all)
 }
 
-pub(super) async fn make<S: Server>(ask: MakeRequest) -> Result<NewCredential, Failure> {
-    let settings = settings::<S>(ask.settings.clone())?;
+pub(super) async fn make<S: Server>(request: MakeRequest) -> Result<NewCredential, Failure> {
+    let settings = parse_settings::<S>(request.settings.clone())?;
     let mut servers = Servers::<S>::connect(&settings).await?;
-    let mut changed = servers.with_own_users()?;
-    let roles = lock(&mut changed).await?;
-    for (reached, roles) in changed.iter().zip(&roles) {
-        roles::require_all(roles, &settings, &reached.facts.administrator)?;
+    let mut targets = servers.with_own_users()?;
+    let roles = lock(&mut targets).await?;
+    for (connected, roles) in targets.iter().zip(&roles) {
+        roles::require_all(roles, &settings, &connected.info.administrator)?;
     }
     let roles = roles.concat();
-    roles::refuse_older(&ask.run, &roles)?;
-    let known = [ask.known.as_slice(), &ask.keep].concat();
-    roles.iter().try_for_each(|role| roles::require_own(role, &settings, &known))?;
-    let role = roles::choose(&ask, &settings, &roles)?;
+    roles::reject_stale_run(&request.run, &roles)?;
+    let known = [request.known.as_slice(), &request.keep].concat();
+    roles.iter().try_for_each(|role| roles::require_owned(role, &settings, &known))?;
+    let role = roles::choose(&request, &settings, &roles)?;
     // A session opened with an earlier password may be the attacker's.
     let others: Vec<&String> = settings
         .roles
         .iter()
-        .filter(|name| ask.now && *name != role && !ask.keep.contains(name))
+        .filter(|name| request.now && *name != role && !request.keep.contains(name))
         .collect();
     let password = Password::random()?;
-    for reached in changed {
+    for connected in targets {
         for other in &others {
-            reached.server.change(other, &ask.run, LoginChange::Refuse).await?;
+            connected.server.change(other, &request.run, LoginChange::Revoke).await?;
         }
-        reached.server.change(role, &ask.run, LoginChange::To(&password)).await?;
-        reached.server.finish().await?;
+        connected.server.change(role, &request.run, LoginChange::SetPassword(&password)).await?;
+        connected.server.commit().await?;
     }
-    if ask.now {
+    if request.now {
         for role in others.into_iter().chain([role]) {
             // A failure is reported later, when the leaked credential is revoked.
             let _ = close_everywhere(&mut servers, role).await;
@@ -92,30 +92,30 @@ pub(super) async fn make<S: Server>(ask: MakeRequest) -> Result<NewCredential, F
     Ok(NewCredential { id: role.clone(), value, expires: None })
 }
 
-pub(super) async fn test<S: Server>(ask: TestRequest) -> Result<EmptyAnswer, Failure> {
-    let settings = settings::<S>(ask.settings)?;
-    settings.check_role(&ask.id)?;
-    let login = Login::from_value(&ask.value)?;
+pub(super) async fn test<S: Server>(request: TestRequest) -> Result<EmptyAnswer, Failure> {
+    let settings = parse_settings::<S>(request.settings)?;
+    settings.check_role(&request.id)?;
+    let login = Login::from_value(&request.value)?;
     if !settings.login_test {
-        return is_living::<S>(&settings, &ask.id).await;
+        return require_enabled::<S>(&settings, &request.id).await;
     }
     let outcomes =
         join_all(settings.servers().map(|address| log_in::<S>(&settings, address, &login))).await;
-    let has_worked = outcomes.iter().any(Result::is_ok);
+    let any_succeeded = outcomes.iter().any(Result::is_ok);
     for outcome in outcomes {
         match outcome {
-            Ok(seen) if seen == ask.id => {}
+            Ok(seen) if seen == request.id => {}
             Ok(seen) => {
                 return Err(Failure::new(format!(
                     "the value logs in as {seen}, not as {}",
-                    ask.id
+                    request.id
                 )));
             }
             Err((failure, Reachability::Accepted)) => {
-                return Err(explain::<S>(&settings, &ask.id, failure).await);
+                return Err(add_login_hint::<S>(&settings, &request.id, failure).await);
             }
             // An unreachable server gets the password later.
-            Err(_) if has_worked => {}
+            Err(_) if any_succeeded => {}
             Err((failure, _)) => return Err(failure),
         }
     }
@@ -128,19 +128,19 @@ async fn log_in<S: Server>(
     address: &Address,
     login: &Login,
 ) -> Result<String, (Failure, Reachability)> {
-    let began = Instant::now();
+    let started = Instant::now();
     let mut delay = Duration::from_millis(200);
     loop {
         let failure = match S::log_in(settings, address, login).await {
             Ok(seen) => return Ok(seen),
             Err(failure) => failure,
         };
-        let reach = probe::<S>(address).await;
+        let reachability = probe::<S>(address).await;
         if !S::USERS_REPLICATE
-            || reach == Reachability::Down
-            || began.elapsed() + delay > REPLICATION_TIMEOUT
+            || reachability == Reachability::Down
+            || started.elapsed() + delay > REPLICATION_TIMEOUT
         {
-            return Err((failure, reach));
+            return Err((failure, reachability));
         }
         sleep(delay).await;
         delay *= 2;
@@ -148,10 +148,10 @@ async fn log_in<S: Server>(
 }
 
 /// Adds a hint to a rejected login if the role may be restricted to other hosts.
-async fn explain<S: Server>(settings: &Settings, role: &str, failure: Failure) -> Failure {
+async fn add_login_hint<S: Server>(settings: &Settings, role: &str, failure: Failure) -> Failure {
     let servers = Servers::<S>::connect(settings).await.ok();
-    let hosts = match servers.and_then(|servers| servers.reached.into_iter().next()) {
-        Some(mut reached) => reached.server.allowed_hosts(role).await,
+    let hosts = match servers.and_then(|servers| servers.connected.into_iter().next()) {
+        Some(mut connected) => connected.server.allowed_hosts(role).await,
         None => None,
     };
     match hosts {
@@ -165,38 +165,42 @@ async fn explain<S: Server>(settings: &Settings, role: &str, failure: Failure) -
     }
 }
 
-async fn is_living<S: Server>(settings: &Settings, name: &str) -> Result<EmptyAnswer, Failure> {
-    for reached in Servers::<S>::connect(settings).await?.with_own_users()? {
-        if !is_enabled(&reached.server.roles().await?, name) {
-            return Err(Failure::new(format!("{name} cannot log in at {}", reached.address)));
+async fn require_enabled<S: Server>(
+    settings: &Settings,
+    name: &str,
+) -> Result<EmptyAnswer, Failure> {
+    for connected in Servers::<S>::connect(settings).await?.with_own_users()? {
+        if !is_enabled(&connected.server.roles().await?, name) {
+            return Err(Failure::new(format!("{name} cannot log in at {}", connected.address)));
         }
     }
     Ok(EmptyAnswer {})
 }
 
 fn is_enabled(roles: &[Role], name: &str) -> bool {
-    roles.iter().any(|role| role.name == name && role.is_living)
+    roles.iter().any(|role| role.name == name && role.can_log_in)
 }
 
-pub(super) async fn used<S: Server>(ask: UsedRequest) -> Result<UsedBy, Failure> {
-    let settings = settings::<S>(ask.settings)?;
-    settings.check_role(&ask.id)?;
-    let Servers { mut reached, missed } = Servers::<S>::connect(&settings).await?;
-    if let Some(missed) = missed.iter().find(|missed| missed.reach != Reachability::Down) {
+pub(super) async fn used<S: Server>(request: UsedRequest) -> Result<UsedBy, Failure> {
+    let settings = parse_settings::<S>(request.settings)?;
+    settings.check_role(&request.id)?;
+    let Servers { mut connected, failed } = Servers::<S>::connect(&settings).await?;
+    if let Some(failed) = failed.iter().find(|failed| failed.reachability != Reachability::Down) {
         return Err(Failure::new(format!(
             "nobody knows who logs in at one server: {}",
-            missed.failure
+            failed.failure
         )));
     }
-    let time = Duration::from_secs(ask.watch);
-    let all =
-        try_join_all(reached.iter_mut().map(|reached| watch(&mut reached.server, &ask.id, time)))
-            .await?;
+    let time = Duration::from_secs(request.watch);
+    let all = try_join_all(
+        connected.iter_mut().map(|connected| watch(&mut connected.server, &request.id, time)),
+    )
+    .await?;
     Ok(UsedBy {
         exact: all.iter().all(|used| used.exact),
         sessions: Some(all.iter().flat_map(|used| &used.sessions).flatten().cloned().collect()),
         by: all.into_iter().flat_map(|used| used.by).collect(),
-        unwatched: missed.into_iter().map(|missed| missed.failure.to_string()).collect(),
+        unwatched: failed.into_iter().map(|failed| failed.failure.to_string()).collect(),
     })
 }
 
@@ -204,7 +208,7 @@ async fn watch(server: &mut impl Server, role: &str, time: Duration) -> Result<U
     let before = server.login_count(role).await?;
     let mut seen = SeenSessions::default();
     for session in server.sessions(role).await? {
-        seen.note(session, None);
+        seen.record(session, None);
     }
     let deadline = Instant::now() + time;
     while Instant::now() < deadline {
@@ -212,11 +216,11 @@ async fn watch(server: &mut impl Server, role: &str, time: Duration) -> Result<U
         let sessions = server.watch(role, time).await?;
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
         for session in sessions {
-            seen.note(session, Some(now));
+            seen.record(session, Some(now));
         }
     }
     let sessions = Some(seen.foreign_ids());
-    let mut by = seen.by();
+    let mut by = seen.into_users();
     let counted = before
         .zip(server.login_count(role).await?)
         .and_then(|(before, after)| after.checked_sub(before));
@@ -233,42 +237,42 @@ async fn watch(server: &mut impl Server, role: &str, time: Duration) -> Result<U
     Ok(UsedBy { by, exact: counted.is_some(), unwatched: Vec::new(), sessions })
 }
 
-pub(super) async fn end<S: Server>(ask: EndRequest) -> Result<EndAnswer, Failure> {
-    let settings = settings::<S>(ask.settings)?;
-    settings.check_role(&ask.id)?;
+pub(super) async fn end<S: Server>(request: EndRequest) -> Result<EndAnswer, Failure> {
+    let settings = parse_settings::<S>(request.settings)?;
+    settings.check_role(&request.id)?;
     let mut servers = Servers::<S>::connect(&settings).await?;
-    let mut changed = servers.with_own_users()?;
-    let roles = lock(&mut changed).await?;
-    roles::refuse_older(&ask.run, &roles.concat())?;
-    for (reached, roles) in changed.into_iter().zip(roles) {
+    let mut targets = servers.with_own_users()?;
+    let roles = lock(&mut targets).await?;
+    roles::reject_stale_run(&request.run, &roles.concat())?;
+    for (connected, roles) in targets.into_iter().zip(roles) {
         // Somebody may have removed the role. Then it cannot log in either.
-        if let Some(role) = roles.iter().find(|role| role.name == ask.id) {
-            roles::require_own(role, &settings, std::slice::from_ref(&ask.id))?;
-            reached.server.change(&ask.id, &ask.run, LoginChange::Refuse).await?;
+        if let Some(role) = roles.iter().find(|role| role.name == request.id) {
+            roles::require_owned(role, &settings, std::slice::from_ref(&request.id))?;
+            connected.server.change(&request.id, &request.run, LoginChange::Revoke).await?;
         }
-        reached.server.finish().await?;
+        connected.server.commit().await?;
     }
-    let mut ended = EndAnswer::default();
-    if ask.now {
-        wait_for_replicas(&mut servers, &ask.id, &mut ended.warnings).await;
-        ended.closed = close_everywhere(&mut servers, &ask.id).await?;
+    let mut answer = EndAnswer::default();
+    if request.now {
+        wait_for_replicas(&mut servers, &request.id, &mut answer.warnings).await;
+        answer.closed = close_everywhere(&mut servers, &request.id).await?;
     }
-    if ask.now || !S::USERS_REPLICATE {
-        let left =
+    if request.now || !S::USERS_REPLICATE {
+        let risk =
             if S::USERS_REPLICATE { "its sessions stay open" } else { "the password still works" };
         for failure in servers.failures() {
-            ended.warnings.push(format!("{left} on one server: {failure}"));
+            answer.warnings.push(format!("{risk} on one server: {failure}"));
         }
-        if let Some(addresses) = servers.unnamed_replicas() {
-            ended
+        if let Some(addresses) = servers.unlisted_replicas() {
+            answer
                 .warnings
-                .push(format!("{left} on a replica at {addresses}: name each one in replicas"));
+                .push(format!("{risk} on a replica at {addresses}: name each one in replicas"));
         }
     }
-    if ask.now {
-        ended.warnings.extend(pooler(&servers));
+    if request.now {
+        answer.warnings.extend(pooler_warning(&servers));
     }
-    Ok(ended)
+    Ok(answer)
 }
 
 /// Until the revocation has replicated, the password could still open a session on a replica.
@@ -278,12 +282,12 @@ async fn wait_for_replicas<S: Server>(
     warnings: &mut Vec<String>,
 ) {
     let deadline = Instant::now() + REPLICATION_TIMEOUT;
-    for reached in servers.reached.iter_mut().filter(|server| server.facts.is_replica) {
-        while !reached.server.roles().await.is_ok_and(|roles| !is_enabled(&roles, name)) {
+    for connected in servers.connected.iter_mut().filter(|server| server.info.is_replica) {
+        while !connected.server.roles().await.is_ok_and(|roles| !is_enabled(&roles, name)) {
             if Instant::now() > deadline {
                 warnings.push(format!(
                     "the replica at {} is behind, and still accepts the password",
-                    reached.address
+                    connected.address
                 ));
                 break;
             }
@@ -292,8 +296,8 @@ async fn wait_for_replicas<S: Server>(
     }
 }
 
-fn pooler<S>(servers: &Servers<S>) -> Option<String> {
-    let address = &servers.reached.iter().find(|server| server.facts.may_have_pooler)?.address;
+fn pooler_warning<S>(servers: &Servers<S>) -> Option<String> {
+    let address = &servers.connected.iter().find(|server| server.info.may_have_pooler)?.address;
     Some(format!(
         "if {address} is a pooler such as PgBouncer, --now cannot close its clients, and they get answers again at \
          their role's next turn: after a leak, restart the pooler"
@@ -301,9 +305,10 @@ fn pooler<S>(servers: &Servers<S>) -> Option<String> {
 }
 
 async fn close_everywhere<S: Server>(servers: &mut Servers<S>, role: &str) -> Result<u64, Failure> {
-    let closed =
-        join_all(servers.reached.iter_mut().map(|reached| close_all(&mut reached.server, role)))
-            .await;
+    let closed = join_all(
+        servers.connected.iter_mut().map(|connected| close_all(&mut connected.server, role)),
+    )
+    .await;
     closed.into_iter().sum()
 }
 
@@ -311,17 +316,17 @@ async fn close_everywhere<S: Server>(servers: &mut Servers<S>, role: &str) -> Re
 /// revocation.
 async fn close_all(server: &mut impl Server, role: &str) -> Result<u64, Failure> {
     let mut closed = BTreeSet::new();
-    let begun = Instant::now();
-    let mut last_seen = begun;
+    let started = Instant::now();
+    let mut last_seen = started;
     while last_seen.elapsed() < QUIET_DELAY {
-        if begun.elapsed() > CLOSE_TIMEOUT {
+        if started.elapsed() > CLOSE_TIMEOUT {
             return Err(Failure::new(format!(
                 "{role} cannot log in any more, but its sessions do not end"
             )));
         }
         let open = server.sessions(role).await?;
         if !open.is_empty() {
-            server.close(role).await?;
+            server.close_sessions(role).await?;
             last_seen = Instant::now();
         }
         closed.extend(open.into_iter().map(|session| session.id));
@@ -330,28 +335,28 @@ async fn close_all(server: &mut impl Server, role: &str) -> Result<u64, Failure>
     Ok(closed.len() as u64)
 }
 
-pub(super) async fn list<S: Server>(ask: ListRequest) -> Result<CredentialList, Failure> {
-    let settings = settings::<S>(ask.settings)?;
+pub(super) async fn list<S: Server>(request: ListRequest) -> Result<CredentialList, Failure> {
+    let settings = parse_settings::<S>(request.settings)?;
     let mut servers = Servers::<S>::connect(&settings).await?;
     let mut listed = CredentialList { problems: servers.failures(), ..CredentialList::default() };
-    for reached in servers.with_own_users()? {
-        let roles = reached.server.roles().await?;
-        roles::require_all(&roles, &settings, &reached.facts.administrator)?;
-        roles.iter().try_for_each(|role| roles::require_own(role, &settings, &ask.known))?;
+    for connected in servers.with_own_users()? {
+        let roles = connected.server.roles().await?;
+        roles::require_all(&roles, &settings, &connected.info.administrator)?;
+        roles.iter().try_for_each(|role| roles::require_owned(role, &settings, &request.known))?;
         if let Some(role) = &settings.old_role
-            && let Some(login) = reached.server.old_login(role).await?
+            && let Some(login) = connected.server.old_login(role).await?
         {
             listed.reminders.push(login.reminder(role));
         }
-        let living = roles.into_iter().filter(|role| role.is_living);
+        let active = roles.into_iter().filter(|role| role.can_log_in);
         listed
             .servers
-            .push(living.map(|role| LivingCredential { id: role.name, run: role.run }).collect());
+            .push(active.map(|role| ActiveCredential { id: role.name, run: role.run }).collect());
     }
     if let Err(failure) = servers.require_whole_cluster().await {
         listed.problems.push(failure.to_string());
     }
-    match servers.unnamed_replicas() {
+    match servers.unlisted_replicas() {
         Some(addresses) if S::USERS_REPLICATE => listed.warnings.push(format!(
             "a replica is connected from {addresses}: name each one in replicas, or its logins go unseen and --now \
              leaves its sessions open"
@@ -359,26 +364,26 @@ pub(super) async fn list<S: Server>(ask: ListRequest) -> Result<CredentialList, 
         Some(addresses) => listed.problems.push(format!(
             "a replica is connected from {addresses}, and has users of its own: name each one in replicas"
         )),
-        None if servers.missed.is_empty() && servers.reached.iter().all(|server| server.facts.is_replica) => {
+        None if servers.failed.is_empty() && servers.connected.iter().all(|server| server.info.is_replica) => {
             listed.problems.push("all servers are replicas, and their primary has users of its own: name it in hosts".to_owned());
         }
         None => {}
     }
-    listed.warnings.extend(pooler(&servers));
+    listed.warnings.extend(pooler_warning(&servers));
     Ok(listed)
 }
 
-pub(super) async fn adopt<S: Server>(ask: AdoptRequest) -> Result<EmptyAnswer, Failure> {
-    let settings = settings::<S>(ask.settings)?;
+pub(super) async fn adopt<S: Server>(request: AdoptRequest) -> Result<EmptyAnswer, Failure> {
+    let settings = parse_settings::<S>(request.settings)?;
     let mut servers = Servers::<S>::connect(&settings).await?;
-    let mut changed = servers.with_own_users()?;
-    let roles = lock(&mut changed).await?;
-    for (reached, roles) in changed.into_iter().zip(roles) {
-        roles::require_all(&roles, &settings, &reached.facts.administrator)?;
-        for role in roles.iter().filter(|role| !roles::is_own(role, &settings, &ask.known)) {
-            reached.server.change(&role.name, &RunNumber::adopted(), LoginChange::Keep).await?;
+    let mut targets = servers.with_own_users()?;
+    let roles = lock(&mut targets).await?;
+    for (connected, roles) in targets.into_iter().zip(roles) {
+        roles::require_all(&roles, &settings, &connected.info.administrator)?;
+        for role in roles.iter().filter(|role| !roles::is_owned(role, &settings, &request.known)) {
+            connected.server.change(&role.name, &RunNumber::adopted(), LoginChange::Keep).await?;
         }
-        reached.server.finish().await?;
+        connected.server.commit().await?;
     }
     Ok(EmptyAnswer {})
 }
@@ -389,7 +394,7 @@ struct SeenSessions(BTreeMap<String, (Session, Option<u64>)>);
 
 impl SeenSessions {
     /// `now` is `None` for sessions that predate the watch.
-    fn note(&mut self, session: Session, now: Option<u64>) {
+    fn record(&mut self, session: Session, now: Option<u64>) {
         let program = session.program.clone();
         let (known, _) = self.0.entry(session.id.clone()).or_insert((session, now));
         if known.program == OWN_PROGRAM {
@@ -404,7 +409,7 @@ impl SeenSessions {
         foreign.map(|(id, _)| id.clone()).collect()
     }
 
-    fn by(self) -> Vec<CredentialUser> {
+    fn into_users(self) -> Vec<CredentialUser> {
         let mut by = BTreeMap::<(String, String), CredentialUser>::new();
         for (session, new) in self.0.into_values() {
             let key = (session.from.clone(), session.program.clone());
@@ -426,11 +431,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_rotators_session_becomes_foreign_when_a_pooler_hands_it_on() {
+    fn rotator_session_becomes_foreign_when_a_pooler_reuses_it() {
         let mut seen = SeenSessions::default();
         let counts = [OWN_PROGRAM, "", OWN_PROGRAM].map(|program| {
             let program = program.to_owned();
-            seen.note(Session { id: "1".into(), from: "local".into(), program, since: None }, None);
+            seen.record(
+                Session { id: "1".into(), from: "local".into(), program, since: None },
+                None,
+            );
             seen.foreign_ids().len()
         });
         assert_eq!(counts, [0, 1, 1]);
@@ -445,16 +453,16 @@ mod tests {
             since,
         };
         let mut seen = SeenSessions::default();
-        seen.note(session("1", "java", None), None);
-        seen.note(session("1", "java", None), Some(70));
-        seen.note(session("2", "psql", Some(50)), None);
-        seen.note(session("3", "psql", Some(71)), Some(72));
+        seen.record(session("1", "java", None), None);
+        seen.record(session("1", "java", None), Some(70));
+        seen.record(session("2", "psql", Some(50)), None);
+        seen.record(session("3", "psql", Some(71)), Some(72));
         let user = |program: &str, logins, last| CredentialUser {
             from: "10.0.0.9".into(),
             program: program.into(),
             logins,
             last,
         };
-        assert_eq!(seen.by(), [user("java", 0, None), user("psql", 1, Some(71))]);
+        assert_eq!(seen.into_users(), [user("java", 0, None), user("psql", 1, Some(71))]);
     }
 }

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use keyhole_domain::strip_bom_str;
 use zeroize::Zeroizing;
 
-use self::value::{Doubt, WrittenValue};
+use self::value::{Caveat, UnexpandedValue};
 use super::fetch::FieldValue;
 
 /// The limit for the file's size, and separately for the bytes that its references add.
@@ -39,23 +39,23 @@ pub enum EnvDialect {
 }
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[error("line {line}: {why}")]
+#[error("line {line}: {reason}")]
 pub struct EnvFileError {
     line: usize,
-    why: String,
+    reason: String,
 }
 
 /// Returns the variables in file order.
 pub fn parse(bytes: &[u8], dialect: EnvDialect) -> Result<Vec<EnvVariable>, EnvFileError> {
-    let text = Zeroizing::new(as_text(bytes)?.replace("\r\n", "\n"));
+    let text = Zeroizing::new(decode(bytes)?.replace("\r\n", "\n"));
     let mut rest = strip_bom_str(&text);
     let mut line = 1;
     let mut variables = Variables::default();
     while !rest.is_empty() {
-        let refuse = |why: String| EnvFileError { line, why };
+        let to_error = |reason: String| EnvFileError { line, reason };
         let mut after = rest;
-        if let Some((name, written)) = assignment(&mut after).map_err(refuse)? {
-            variables.add(line, name, &written, dialect).map_err(refuse)?;
+        if let Some((name, raw)) = parse_assignment(&mut after).map_err(to_error)? {
+            variables.add(line, name, &raw, dialect).map_err(to_error)?;
         }
         line += rest[..rest.len() - after.len()].matches('\n').count();
         rest = after;
@@ -76,10 +76,10 @@ impl<'a> Variables<'a> {
         &mut self,
         line: usize,
         name: &'a str,
-        written: &WrittenValue<'_>,
+        raw: &UnexpandedValue<'_>,
         dialect: EnvDialect,
     ) -> Result<(), String> {
-        let (value, doubt) = self.evaluate(written, dialect)?;
+        let (value, doubt) = self.evaluate(raw, dialect)?;
         let variable = EnvVariable { line, name: name.to_owned(), value, doubt };
         match self.positions.get(name).map(|position| &mut self.all[*position]) {
             None => {
@@ -101,29 +101,29 @@ impl<'a> Variables<'a> {
 
     fn evaluate(
         &mut self,
-        written: &WrittenValue<'_>,
+        raw: &UnexpandedValue<'_>,
         dialect: EnvDialect,
     ) -> Result<(FieldValue, Option<&'static str>), String> {
-        let pieces = written.pieces();
-        let mut doubt = match (written.doubt(), dialect) {
+        let pieces = raw.pieces();
+        let mut doubt = match (raw.caveat(), dialect) {
             // Omit the name: if the previous line lost its quotes, the name is part of a value.
-            (Some(Doubt::Ambiguous(what)), EnvDialect::Common) => {
+            (Some(Caveat::Ambiguous(what)), EnvDialect::Common) => {
                 return Err(format!(
                     "the value has {what}, which programs read in different ways; put it in single quotes, or take each value as it is written with --literal"
                 ));
             }
-            (Some(Doubt::Ambiguous(what)), EnvDialect::Literal) => {
-                return Ok((FieldValue::new(written.text), Some(what)));
+            (Some(Caveat::Ambiguous(what)), EnvDialect::Literal) => {
+                return Ok((FieldValue::new(raw.text), Some(what)));
             }
             (_, EnvDialect::Literal) if pieces.len() > 1 => {
-                return Ok((FieldValue::new(written.text), Some("a reference")));
+                return Ok((FieldValue::new(raw.text), Some("a reference")));
             }
-            (Some(Doubt::Misread(what)), _) => Some(what),
+            (Some(Caveat::Misread(what)), _) => Some(what),
             (None, _) => None,
         };
         let mut value = Zeroizing::new(Vec::new());
         for (text, reference) in pieces {
-            value.extend(written.unescape(text).as_bytes());
+            value.extend(raw.unescape(text).as_bytes());
             let Some(name) = reference else { continue };
             let earlier = self.positions.get(name).map(|position| &self.all[*position]).ok_or(
                 "the value refers to a variable that no earlier line sets; set that first, or put the value in single quotes if it is plain text",
@@ -144,18 +144,19 @@ impl<'a> Variables<'a> {
     }
 }
 
-fn as_text(bytes: &[u8]) -> Result<&str, EnvFileError> {
-    let refuse = |at: usize, why: &str| EnvFileError {
+fn decode(bytes: &[u8]) -> Result<&str, EnvFileError> {
+    let to_error = |at: usize, reason: &str| EnvFileError {
         line: 1 + bytes[..at].iter().filter(|byte| **byte == b'\n').count(),
-        why: why.to_owned(),
+        reason: reason.to_owned(),
     };
     let not_utf8 = "this is not UTF-8, but perhaps UTF-16 or Latin-1; save the file as UTF-8";
-    let text = std::str::from_utf8(bytes).map_err(|error| refuse(error.valid_up_to(), not_utf8))?;
+    let text =
+        std::str::from_utf8(bytes).map_err(|error| to_error(error.valid_up_to(), not_utf8))?;
     let lone_return = text.match_indices('\r').find(|(at, _)| bytes.get(at + 1) != Some(&b'\n'));
     match (text.find('\0'), lone_return) {
-        (Some(at), _) => Err(refuse(at, not_utf8)),
+        (Some(at), _) => Err(to_error(at, not_utf8)),
         (_, Some((at, _))) => {
-            Err(refuse(at, "a line ends with CR alone; save the file with LF or CRLF"))
+            Err(to_error(at, "a line ends with CR alone; save the file with LF or CRLF"))
         }
         _ => Ok(text),
     }
@@ -169,7 +170,9 @@ fn take_line<'a>(rest: &mut &'a str) -> &'a str {
 }
 
 /// Consumes one assignment, comment or blank line of `rest`.
-fn assignment<'a>(rest: &mut &'a str) -> Result<Option<(&'a str, WrittenValue<'a>)>, String> {
+fn parse_assignment<'a>(
+    rest: &mut &'a str,
+) -> Result<Option<(&'a str, UnexpandedValue<'a>)>, String> {
     let start = rest.trim_start_matches(BLANKS);
     let first = take_line(rest).trim_start_matches(BLANKS);
     if first.trim().is_empty() || first.starts_with('#') {
@@ -189,14 +192,14 @@ fn assignment<'a>(rest: &mut &'a str) -> Result<Option<(&'a str, WrittenValue<'a
         return Err(no_assignment());
     }
     let value = start[left.len() + 1..].trim_start_matches(BLANKS);
-    let written = match value.chars().next() {
+    let raw = match value.chars().next() {
         Some(quote @ ('\'' | '"')) => {
             *rest = &value[1..];
-            WrittenValue::quoted(rest, quote)?
+            UnexpandedValue::quoted(rest, quote)?
         }
-        _ => WrittenValue::unquoted(right),
+        _ => UnexpandedValue::unquoted(right),
     };
-    Ok(Some((name, written)))
+    Ok(Some((name, raw)))
 }
 
 fn is_valid_name(name: &str) -> bool {
@@ -209,7 +212,7 @@ mod tests {
     use super::*;
 
     fn values(text: &str, dialect: EnvDialect) -> Vec<String> {
-        let text_of = |variable: &EnvVariable| {
+        let describe = |variable: &EnvVariable| {
             format!(
                 "{} {}={}",
                 variable.line,
@@ -217,13 +220,13 @@ mod tests {
                 str::from_utf8(variable.value.as_slice()).unwrap()
             )
         };
-        parse(text.as_bytes(), dialect).unwrap().iter().map(text_of).collect()
+        parse(text.as_bytes(), dialect).unwrap().iter().map(describe).collect()
     }
 
     #[test]
-    fn what_readers_agree_on_is_taken() {
+    fn accepts_syntax_that_parsers_agree_on() {
         let text = "# top\n\nexport A = b=c  # note\n B='x $Y # \\n'\nC=\"1\\n2\" # note\nD=\"3\n4\"\nE=\nexport=5$\nE=''\nF=a\\b";
-        let wanted = [
+        let expected = [
             "3 A=b=c",
             "4 B=x $Y # \\n",
             "5 C=1\n2",
@@ -232,16 +235,16 @@ mod tests {
             "9 export=5$",
             "11 F=a\\b",
         ];
-        assert_eq!(values(text, EnvDialect::Common), wanted);
+        assert_eq!(values(text, EnvDialect::Common), expected);
         assert_eq!(
             values(&format!("\u{feff}{}\r\n", text.replace('\n', "\r\n")), EnvDialect::Common),
-            wanted
+            expected
         );
     }
 
     #[test]
-    fn what_readers_differ_on_needs_literal() {
-        for (written, literal) in [
+    fn ambiguous_syntax_needs_literal() {
+        for (raw, literal) in [
             ("hun$ter", "hun$ter"),
             ("\"hun${ter:-x}\"", "hun${ter:-x}"),
             ("hun$$1", "hun$$1"),
@@ -252,7 +255,7 @@ mod tests {
             (r#""hun\"ter""#, r#"hun\"ter"#),
             (r#""hun\\n""#, r"hun\\n"),
         ] {
-            let text = format!("A=1\nB={written}\n");
+            let text = format!("A=1\nB={raw}\n");
             let error = parse(text.as_bytes(), EnvDialect::Common).unwrap_err().to_string();
             assert!(
                 error.starts_with("line 2: ")
@@ -275,15 +278,15 @@ mod tests {
         assert!(parse(text.as_bytes(), EnvDialect::Literal).unwrap()[1].doubt.is_some());
         let doubling = (0..64).map(|n| format!("A{}=${{A{n}}}${{A{n}}}\n", n + 1));
         let bomb = format!("A0=x\n{}", doubling.collect::<String>());
-        for (text, wanted) in [("B=${A}\nA=1", "no earlier line"), (&bomb, "more than 4 MiB")] {
+        for (text, expected) in [("B=${A}\nA=1", "no earlier line"), (&bomb, "more than 4 MiB")] {
             let error = parse(text.as_bytes(), EnvDialect::Common).unwrap_err().to_string();
-            assert!(error.contains(wanted), "{error}");
+            assert!(error.contains(expected), "{error}");
         }
     }
 
     #[test]
     fn a_broken_file_is_refused_with_its_line() {
-        for (text, wanted) in [
+        for (text, expected) in [
             (&b"A=1\nhunter2"[..], "line 2: this is not NAME=VALUE"),
             (b"A=1\nB: hunter2=", "line 2: this is not NAME=VALUE"),
             (b"A='hunter2\nB=1", "line 1: the quote ' is never closed"),
@@ -293,7 +296,7 @@ mod tests {
             (b"A=1\rB=hunter2\r", "line 1: a line ends with CR"),
         ] {
             let error = parse(text, EnvDialect::Literal).unwrap_err().to_string();
-            assert!(error.starts_with(wanted) && !error.contains("hun"), "{error}");
+            assert!(error.starts_with(expected) && !error.contains("hun"), "{error}");
         }
     }
 }

@@ -82,8 +82,8 @@ impl FetchedItem {
         Self { name: name.to_owned(), stamp, fields: Some(fields), ..Self::default() }
     }
 
-    pub(crate) fn failed(name: &str, why: impl Into<String>) -> Self {
-        Self { name: name.to_owned(), error: Some(why.into()), ..Self::default() }
+    pub(crate) fn failed(name: &str, reason: impl Into<String>) -> Self {
+        Self { name: name.to_owned(), error: Some(reason.into()), ..Self::default() }
     }
 }
 

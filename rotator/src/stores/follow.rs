@@ -13,7 +13,7 @@ use crate::source::SourcePaths;
 const FIRST_FAILURE_DELAY: Duration = Duration::from_secs(10);
 const MAX_FAILURE_DELAY: Duration = Duration::from_secs(10 * 60);
 /// The delay after losing a race with another rotator.
-const OVERTAKEN_DELAY: Duration = Duration::from_secs(1);
+const LOST_RACE_DELAY: Duration = Duration::from_secs(1);
 
 /// Exponential backoff after consecutive `failures`.
 fn failure_delay(every: Duration, failures: u32) -> Duration {
@@ -21,7 +21,7 @@ fn failure_delay(every: Duration, failures: u32) -> Duration {
     every.min(FIRST_FAILURE_DELAY).saturating_mul(factor).min(MAX_FAILURE_DELAY)
 }
 
-fn nanos_in(time: Duration) -> u64 {
+fn unix_nanos_after(time: Duration) -> u64 {
     let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
     u64::try_from(now.saturating_add(time).as_nanos()).unwrap_or(u64::MAX)
 }
@@ -38,7 +38,7 @@ pub async fn follow(
     let mut failures = 0;
     let mut warned = Vec::new();
     loop {
-        let stepped = run.step(managers, sources, section, RunPurpose::Follow).await;
+        let result = run.step(managers, sources, section, RunPurpose::Follow).await;
         for changed in run.changed.drain(..) {
             tracing::info!(
                 secret = changed.name,
@@ -49,38 +49,38 @@ pub async fn follow(
                 tracing::warn!(section = name, "{warning}");
             }
         }
-        let mut next = report.borrow().clone();
-        let pause = match stepped {
-            Err(why) => {
+        let mut status = report.borrow().clone();
+        let delay = match result {
+            Err(reason) => {
                 failures += 1;
-                next.problem = why;
-                next.templates.clear();
-                let pause = failure_delay(section.every, failures);
+                status.problem = reason;
+                status.templates.clear();
+                let delay = failure_delay(section.every, failures);
                 // The cursor itself may be what fails.
-                if pause == MAX_FAILURE_DELAY {
+                if delay == MAX_FAILURE_DELAY {
                     run = StoreRun::default();
                 }
-                pause
+                delay
             }
             Ok(()) if !run.walk.is_done && run.walk.idle_pages > 0 => {
-                next.problem = "the store limits its requests, and has given nothing".to_owned();
+                status.problem = "the store limits its requests, and has given nothing".to_owned();
                 run.walk.wait.max(failure_delay(section.every, run.walk.idle_pages))
             }
             Ok(()) if !run.walk.is_done => {
                 failures = 0;
                 run.walk.wait
             }
-            Ok(()) if run.was_overtaken => {
+            Ok(()) if run.lost_race => {
                 run = StoreRun::default();
-                OVERTAKEN_DELAY
+                LOST_RACE_DELAY
             }
             Ok(()) => {
                 failures = 0;
-                next.problem = run.problem();
-                next.warnings = run.walk.store_warnings.iter().cloned().collect();
-                next.templates = run.blocking_templates.iter().cloned().collect();
-                if next.problem.is_empty() {
-                    next.last_success = nanos_in(Duration::ZERO);
+                status.problem = run.problem_summary();
+                status.warnings = run.walk.store_warnings.iter().cloned().collect();
+                status.templates = run.blocking_templates.iter().cloned().collect();
+                if status.problem.is_empty() {
+                    status.last_success = unix_nanos_after(Duration::ZERO);
                 }
                 let warnings = std::mem::take(&mut run).walk.warnings;
                 for warning in &warnings {
@@ -92,12 +92,12 @@ pub async fn follow(
                 section.every
             }
         };
-        if !next.problem.is_empty() && next.problem != report.borrow().problem {
-            tracing::warn!(section = name, "{}", next.problem);
+        if !status.problem.is_empty() && status.problem != report.borrow().problem {
+            tracing::warn!(section = name, "{}", status.problem);
         }
-        next.next_at = nanos_in(pause);
-        report.send_replace(next);
-        tokio::time::sleep(pause).await;
+        status.next_at = unix_nanos_after(delay);
+        report.send_replace(status);
+        tokio::time::sleep(delay).await;
     }
 }
 
@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_pause_doubles_up_to_ten_minutes() {
+    fn backoff_doubles_up_to_ten_minutes() {
         let pauses = |every, all: [u32; 4]| {
             all.map(|failures| failure_delay(Duration::from_secs(every), failures).as_secs())
         };

@@ -18,7 +18,7 @@ use crate::work::ManagerError;
 /// How often a check is attempted if it loses races with a running rotator.
 const CHECK_ATTEMPTS: usize = 3;
 /// A report lists this many problems, and counts the rest.
-const NAMED_PROBLEMS: usize = 3;
+const MAX_LISTED_PROBLEMS: usize = 3;
 
 /// The managers' API for syncing from an external store.
 pub trait StoreManagers: Sync {
@@ -64,10 +64,10 @@ pub struct StoreRun {
     /// The fetched items that wait for the end of the run, each with its write.
     pending: Vec<(Write, NamedItem)>,
     /// In a check, the secrets that each item would no longer have.
-    planned_gone: BTreeMap<String, Vec<String>>,
+    planned_removals: BTreeMap<String, Vec<String>>,
     /// How many commands have replaced values.
     commands: usize,
-    pub(super) was_overtaken: bool,
+    pub(super) lost_race: bool,
     /// Restricts the run to these items, unless it is empty.
     only: Vec<String>,
 }
@@ -90,7 +90,7 @@ impl StoreRun {
             for name in only.iter().filter(|name| !run.walk.found.contains(*name)) {
                 run.walk.problems.push(format!("the store has no item {name}"));
             }
-            if !run.was_overtaken {
+            if !run.lost_race {
                 return Ok(run);
             }
         }
@@ -136,14 +136,14 @@ impl StoreRun {
         }
         let bytes: usize = self.pending.iter().map(|(_, item)| request_bytes(item)).sum();
         if bytes > MAX_BATCH_BYTES || (self.walk.is_done && bytes > 0) {
-            self.write_pending(managers).await.map_err(|error| self.begin_again(&error))?;
+            self.write_pending(managers).await.map_err(|error| self.reset_after(&error))?;
         }
         if self.walk.is_done {
             let known = managers
                 .known_items(&section.name)
                 .await
-                .map_err(|error| self.begin_again(&error))?;
-            self.note_gone(&known);
+                .map_err(|error| self.reset_after(&error))?;
+            self.report_deleted(&known);
         }
         Ok(())
     }
@@ -190,11 +190,11 @@ impl StoreRun {
         };
         while let Some(batch) = batches.pop() {
             match managers.write_items(&writes[batch.clone()], &items[batch.clone()]).await {
-                Ok(Some(reply)) => self.note_written(reply, split_warning),
-                Ok(None) => self.was_overtaken = true,
+                Ok(Some(reply)) => self.record_reply(reply, split_warning),
+                Ok(None) => self.lost_race = true,
                 Err(ManagerError::Refused(_)) if batch.len() > 1 => batches.split(batch),
                 Err(ManagerError::Refused(reason)) => {
-                    self.walk.refuse(&items[batch.start].name, &reason)
+                    self.walk.reject(&items[batch.start].name, &reason)
                 }
                 Err(unreachable) => return Err(unreachable),
             }
@@ -202,7 +202,7 @@ impl StoreRun {
         Ok(())
     }
 
-    fn note_written(&mut self, reply: v1::FollowStoreReply, split_warning: &str) {
+    fn record_reply(&mut self, reply: v1::FollowStoreReply, split_warning: &str) {
         // A newly created secret does not count, because no task uses it yet.
         if reply.changed.iter().any(|secret| secret.version > 1) {
             self.commands += 1;
@@ -211,20 +211,20 @@ impl StoreRun {
             }
         }
         self.changed.extend(reply.changed);
-        self.planned_gone.extend(reply.known.into_iter().map(|item| (item.name, item.gone)));
+        self.planned_removals.extend(reply.known.into_iter().map(|item| (item.name, item.gone)));
         for refusal in reply.refused {
-            self.walk.refuse(&refusal.item, &refusal.why);
+            self.walk.reject(&refusal.item, &refusal.why);
             self.blocking_templates.extend(refusal.template);
         }
     }
 
     /// Resets the run, because the cursor has passed items that may not have been written.
-    fn begin_again(&mut self, error: &ManagerError) -> String {
+    fn reset_after(&mut self, error: &ManagerError) -> String {
         *self = Self::default();
         error.to_string()
     }
 
-    fn note_gone(&mut self, known: &[v1::KnownItem]) {
+    fn report_deleted(&mut self, known: &[v1::KnownItem]) {
         for v1::KnownItem { name, gone, .. } in known {
             let was_expected = self.expected.as_ref().is_some_and(|all| all.contains(name));
             if was_expected && !self.walk.found.contains(name) {
@@ -234,7 +234,7 @@ impl StoreRun {
                 ));
                 continue;
             }
-            for secret in self.planned_gone.get(name).unwrap_or(gone) {
+            for secret in self.planned_removals.get(name).unwrap_or(gone) {
                 let problem =
                     format!("{secret} is gone from its item or empty, and keeps its value");
                 self.walk.problems.push(problem);
@@ -242,11 +242,11 @@ impl StoreRun {
         }
     }
 
-    pub(super) fn problem(&self) -> String {
+    pub(super) fn problem_summary(&self) -> String {
         let problems = &self.walk.problems;
-        let mut listed: Vec<_> = problems.iter().take(NAMED_PROBLEMS).cloned().collect();
-        if problems.len() > NAMED_PROBLEMS {
-            listed.push(format!("{} more", problems.len() - NAMED_PROBLEMS));
+        let mut listed: Vec<_> = problems.iter().take(MAX_LISTED_PROBLEMS).cloned().collect();
+        if problems.len() > MAX_LISTED_PROBLEMS {
+            listed.push(format!("{} more", problems.len() - MAX_LISTED_PROBLEMS));
         }
         listed.join("; ")
     }

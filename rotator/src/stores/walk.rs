@@ -62,21 +62,21 @@ impl StoreWalk {
         section: &StoreSection,
         known: BTreeMap<String, String>,
     ) -> Result<Vec<NamedItem>, source::Error> {
-        let ask =
+        let request =
             FetchRequest { settings: section.settings.clone(), known, after: self.after.clone() };
-        let page = source::call(sources, &section.source, &ask).await?;
-        self.take(&section.name, page, &ask.known)
+        let page = source::call(sources, &section.source, &request).await?;
+        self.take(&section.name, page, &request.known)
     }
 
     /// Waits as long as the store requested, or fails if that is too long for an interactive
     /// command.
     pub async fn pause(&self) -> Result<(), source::Error> {
         if self.idle_pages >= MAX_IDLE_PAGES || self.wait > Duration::from_secs(60) {
-            let why = format!(
+            let reason = format!(
                 "the store limits its requests, and wants a pause of {} s; try again later",
                 self.wait.as_secs()
             );
-            return Err(source::Error::Refused(why));
+            return Err(source::Error::Refused(reason));
         }
         tokio::time::sleep(self.wait).await;
         Ok(())
@@ -111,9 +111,9 @@ impl StoreWalk {
             // A store that changes during the walk may return an item twice.
             let is_new = self.found.insert(item.name.clone());
             if is_new && (item.error.is_some() || known.get(&item.name) != Some(&item.stamp)) {
-                match self.name_fields(section, item) {
+                match self.map_to_secrets(section, item) {
                     Ok(item) => named.push(item),
-                    Err(why) => self.refuse(&name, &why),
+                    Err(reason) => self.reject(&name, &reason),
                 }
             }
         }
@@ -121,23 +121,23 @@ impl StoreWalk {
     }
 
     pub(super) fn warn_about_store(&mut self, text: &str) {
-        if self.store_warnings.insert(shown(text)) {
-            self.warnings.push(shown(text));
+        if self.store_warnings.insert(sanitize(text)) {
+            self.warnings.push(sanitize(text));
         }
     }
 
-    pub(super) fn refuse(&mut self, item: &str, why: &str) {
-        self.problems.push(format!("{}: {why}", item_label(item)));
+    pub(super) fn reject(&mut self, item: &str, reason: &str) {
+        self.problems.push(format!("{}: {reason}", item_label(item)));
     }
 
-    fn name_fields(
+    fn map_to_secrets(
         &mut self,
         section: &SectionName,
         item: FetchedItem,
     ) -> Result<NamedItem, String> {
         let FetchedItem { name, stamp, fields, error, warnings } = item;
         if let Some(error) = error {
-            return Err(shown(&error));
+            return Err(sanitize(&error));
         }
         let fields = fields.ok_or("the source gives neither its fields nor an error")?;
         if fields.values().map(|value| value.as_slice().len()).sum::<usize>() > MAX_ITEM_BYTES {
@@ -146,7 +146,7 @@ impl StoreWalk {
                 MAX_ITEM_BYTES >> 20
             ));
         }
-        let mut warnings: Vec<_> = warnings.iter().map(|text| shown(text)).collect();
+        let mut warnings: Vec<_> = warnings.iter().map(|text| sanitize(text)).collect();
         if fields.is_empty() {
             warnings.push("it has no field".to_owned());
         }
@@ -155,12 +155,12 @@ impl StoreWalk {
             let secret = section.name_for(&name, &field);
             let size = value.as_slice().len();
             if size == 0 {
-                warnings.push(format!("{} is empty, and was left out", shown(&secret)));
+                warnings.push(format!("{} is empty, and was left out", sanitize(&secret)));
                 continue;
             }
             let secret: SecretName = secret
                 .parse()
-                .map_err(|error| shown(&format!("{secret}: {error}; rename it in the store")))?;
+                .map_err(|error| sanitize(&format!("{secret}: {error}; rename it in the store")))?;
             if size > MAX_SECRET_BYTES {
                 return Err(format!(
                     "{secret} has {size} bytes, and a secret at most {MAX_SECRET_BYTES}"
@@ -185,11 +185,11 @@ impl StoreWalk {
 
 /// How messages refer to an item.
 pub fn item_label(name: &str) -> String {
-    if name.is_empty() { "the item".to_owned() } else { format!("item {}", shown(name)) }
+    if name.is_empty() { "the item".to_owned() } else { format!("item {}", sanitize(name)) }
 }
 
 /// Makes a store's text safe for terminals and logs.
-fn shown(text: &str) -> String {
+fn sanitize(text: &str) -> String {
     text.chars().take(MAX_SHOWN_CHARS).map(|c| if c.is_control() { '?' } else { c }).collect()
 }
 
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bad_item_is_reported_and_the_others_go_on() {
+    fn bad_item_is_reported_and_does_not_block_the_others() {
         let item = |name: &str, fields| json!({"name": name, "stamp": "1", "fields": fields});
         let page = json!({"items": [
             item("a/b", json!({"c": "eA==", "empty": ""})),
@@ -222,7 +222,7 @@ mod tests {
         ]});
         let mut walk = StoreWalk::default();
         assert_eq!(take(&mut walk, page).unwrap(), ["shop.a.b.c", "shop.plain"]);
-        let wanted = [
+        let expected = [
             "item a/b gives the name",
             "two of its fields",
             "invalid",
@@ -230,9 +230,9 @@ mod tests {
             "neither",
             "item bad?: no right",
         ];
-        assert_eq!(walk.problems.len(), wanted.len(), "{:?}", walk.problems);
-        for (problem, wanted) in walk.problems.iter().zip(wanted) {
-            assert!(problem.contains(wanted), "{problem}");
+        assert_eq!(walk.problems.len(), expected.len(), "{:?}", walk.problems);
+        for (problem, expected) in walk.problems.iter().zip(expected) {
+            assert!(problem.contains(expected), "{problem}");
         }
         assert_eq!(walk.warnings, ["item a/b: shop.a.b.empty is empty, and was left out"]);
         assert!(walk.is_done);

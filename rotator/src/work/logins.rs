@@ -19,7 +19,7 @@ use crate::contract::UsedRequest;
 const WINDOW_SECONDS: std::ops::RangeInclusive<u64> = 4..=20;
 /// If the wall clock has advanced this much more than the monotonic clock, the machine was
 /// suspended.
-const SLEEP_DELAY: Duration = Duration::from_secs(2);
+const SUSPEND_THRESHOLD: Duration = Duration::from_secs(2);
 
 /// Stops watching when dropped.
 #[derive(Debug)]
@@ -36,30 +36,30 @@ impl LoginWatch {
         end_after: Duration,
     ) -> Self {
         let seconds = end_after.as_secs().clamp(*WINDOW_SECONDS.start(), *WINDOW_SECONDS.end());
-        let ask = Arc::new(UsedRequest {
+        let request = Arc::new(UsedRequest {
             id: id.to_owned(),
             watch: seconds,
             settings: section.settings.clone(),
         });
         let (sender, quiet) = watch::channel(Duration::ZERO);
         let mut task = JoinSet::new();
-        task.spawn(keep_watching(sources, section, ask, sender));
+        task.spawn(watch_loop(sources, section, request, sender));
         Self { quiet, _task: task }
     }
 
     /// How long no login has been observed.
-    pub(super) fn quiet(&self) -> Duration {
+    pub(super) fn quiet_time(&self) -> Duration {
         *self.quiet.borrow()
     }
 }
 
-async fn keep_watching<S: Sources>(
+async fn watch_loop<S: Sources>(
     sources: Arc<S>,
     section: Arc<Section>,
-    ask: Arc<UsedRequest>,
+    request: Arc<UsedRequest>,
     quiet: watch::Sender<Duration>,
 ) {
-    let window = Duration::from_secs(ask.watch);
+    let window = Duration::from_secs(request.watch);
     let mut starts = interval(window * 3 / 4);
     starts.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut calls = JoinSet::new();
@@ -69,8 +69,8 @@ async fn keep_watching<S: Sources>(
             _ = starts.tick() => {
                 let sources = Arc::clone(&sources);
                 let section = Arc::clone(&section);
-                let ask = Arc::clone(&ask);
-                calls.spawn(async move { watch_once(&*sources, &section, &ask).await });
+                let request = Arc::clone(&request);
+                calls.spawn(async move { watch_once(&*sources, &section, &request).await });
             }
             Some(seen) = calls.join_next() => {
                 quiet.send_replace(time.add(seen.ok().flatten()));
@@ -83,19 +83,20 @@ async fn keep_watching<S: Sources>(
 async fn watch_once(
     sources: &impl Sources,
     section: &Section,
-    ask: &UsedRequest,
+    request: &UsedRequest,
 ) -> Option<Range<Instant>> {
     let started = Instant::now();
     let wall_clock_start = SystemTime::now();
-    let used = sources.ask(section, ask).await.ok()?;
-    let was_suspended =
-        wall_clock_start.elapsed().is_ok_and(|elapsed| elapsed > started.elapsed() + SLEEP_DELAY);
+    let used = sources.ask(section, request).await.ok()?;
+    let was_suspended = wall_clock_start
+        .elapsed()
+        .is_ok_and(|elapsed| elapsed > started.elapsed() + SUSPEND_THRESHOLD);
     if was_suspended || used.by.iter().any(|user| user.logins > 0) {
         return None;
     }
     // The source has to log in first, so the watched interval is at the end of the call.
     let until = Instant::now();
-    let window = Duration::from_secs(ask.watch);
+    let window = Duration::from_secs(request.watch);
     let from = until.checked_sub(window).map_or(started, |from| from.max(started));
     Some(from..until)
 }
@@ -122,7 +123,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_gap_or_a_login_starts_the_time_again() {
+    fn gap_or_login_resets_the_quiet_time() {
         let start = Instant::now();
         let mut time = QuietTime::default();
         let mut add = |seconds: Option<(u64, u64)>| {

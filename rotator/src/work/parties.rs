@@ -46,7 +46,9 @@ pub trait Managers: Send + Sync + 'static {
         &self,
         secret: &SecretName,
     ) -> impl Future<Output = Result<Option<RotationInfo>, ManagerError>> + Send {
-        async { Ok(self.list().await?.into_iter().find(|one| one.name == secret.as_str())) }
+        async {
+            Ok(self.list().await?.into_iter().find(|rotation| rotation.name == secret.as_str()))
+        }
     }
 }
 
@@ -56,7 +58,7 @@ pub trait Sources: Send + Sync + 'static {
     fn ask<A: SourceRequest + Send + Sync>(
         &self,
         section: &Section,
-        ask: &A,
+        request: &A,
     ) -> impl Future<Output = Result<A::Answer, source::Error>> + Send;
 
     /// The interval between comparisons. `None` if the source may not support `list` and `adopt`.
@@ -69,9 +71,9 @@ impl Sources for source::SourcePaths {
     async fn ask<A: SourceRequest + Send + Sync>(
         &self,
         section: &Section,
-        ask: &A,
+        request: &A,
     ) -> Result<A::Answer, source::Error> {
-        source::call(self, &section.source, ask).await
+        source::call(self, &section.source, request).await
     }
 
     fn compare_interval(&self, section: &Section) -> Option<Duration> {

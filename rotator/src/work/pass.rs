@@ -22,17 +22,17 @@ use crate::rules::{self, Difference, DueStep};
 use crate::source;
 
 /// The exponential backoff between passes over a secret that has a problem.
-const FIRST_LOOK_DELAY: Duration = Duration::from_secs(1);
-const MAX_LOOK_DELAY: Duration = Duration::from_secs(30);
+const FIRST_PASS_DELAY: Duration = Duration::from_secs(1);
+const MAX_PASS_DELAY: Duration = Duration::from_secs(30);
 /// The backoff between attempts to create a credential. After a leak, it is capped at
-/// [`MAX_LOOK_DELAY`].
+/// [`MAX_PASS_DELAY`].
 const FIRST_RETRY_DELAY: Duration = Duration::from_secs(2);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(600);
 /// Two rotators may see different problems. Each repeats its own only after this time.
 const REPEAT_DELAY: Duration = Duration::from_secs(600);
 
 #[derive(Debug, thiserror::Error)]
-enum Obstacle {
+enum StepError {
     #[error(transparent)]
     Manager(#[from] ManagerError),
     #[error(transparent)]
@@ -46,26 +46,26 @@ enum Obstacle {
 }
 
 /// Rotates one secret. None of this state survives a restart.
-pub(super) struct SecretKeeper<M, S> {
+pub(super) struct SecretWorker<M, S> {
     managers: Arc<M>,
     sources: Arc<S>,
     name: SecretName,
     section: Arc<Section>,
-    look_at: Instant,
-    look_delay: Duration,
+    next_pass_at: Instant,
+    pass_delay: Duration,
     /// The time of the latest operator request that this worker has seen.
     asked_at: u64,
-    make_at: Instant,
+    next_create_at: Instant,
     retry_delay: Duration,
     /// Until then, another rotator may finish its run.
     yield_until: Instant,
     /// Why the last attempt to create a credential failed.
-    make_problem: Option<String>,
+    create_problem: Option<String>,
     /// Whether the reason was that the source had no free credential.
-    lacks_role: bool,
+    no_free_role: bool,
     /// The number of active credentials at which the source ran out of roles.
-    full: Option<usize>,
-    compare_at: Instant,
+    capacity: Option<usize>,
+    next_compare_at: Instant,
     /// The reminders from the last comparison.
     reminders: Vec<String>,
     /// The last version that this rotator created, kept to test its login.
@@ -81,7 +81,7 @@ pub(super) struct SecretKeeper<M, S> {
     is_unproven: bool,
 }
 
-impl<M: Managers, S: Sources> SecretKeeper<M, S> {
+impl<M: Managers, S: Sources> SecretWorker<M, S> {
     pub(super) fn new(
         managers: Arc<M>,
         sources: Arc<S>,
@@ -94,16 +94,16 @@ impl<M: Managers, S: Sources> SecretKeeper<M, S> {
             sources,
             name,
             section: Arc::new(section),
-            look_at: now,
-            look_delay: FIRST_LOOK_DELAY,
+            next_pass_at: now,
+            pass_delay: FIRST_PASS_DELAY,
             asked_at: 0,
-            make_at: now,
+            next_create_at: now,
             retry_delay: FIRST_RETRY_DELAY,
             yield_until: now,
-            make_problem: None,
-            lacks_role: false,
-            full: None,
-            compare_at: now,
+            create_problem: None,
+            no_free_role: false,
+            capacity: None,
+            next_compare_at: now,
             reminders: Vec::new(),
             delivered: None,
             proof: LoginProof::default(),
@@ -120,75 +120,75 @@ impl<M: Managers, S: Sources> SecretKeeper<M, S> {
     }
 
     /// Whether a pass is due. A new operator request resets the backoff.
-    pub(super) fn wakes(&mut self, known: Option<&RotationInfo>) -> bool {
+    pub(super) fn should_run(&mut self, known: Option<&RotationInfo>) -> bool {
         let asked_at = known.map_or(0, |known| known.asked_at);
         if asked_at > self.asked_at {
             self.asked_at = asked_at;
-            self.look_at = Instant::now();
+            self.next_pass_at = Instant::now();
             self.retry_delay = FIRST_RETRY_DELAY;
-            self.allow_make();
+            self.allow_create();
         }
-        self.look_at.max(self.yield_until) <= Instant::now() && !self.section.is_paused()
+        self.next_pass_at.max(self.yield_until) <= Instant::now() && !self.section.is_paused()
     }
 
-    fn allow_make(&mut self) {
-        self.make_at = Instant::now();
-        self.full = None;
+    fn allow_create(&mut self) {
+        self.next_create_at = Instant::now();
+        self.capacity = None;
     }
 
     /// Performs the due steps, and reports problems to the managers. Returns whether anything
     /// changed.
-    pub(super) async fn pass(&mut self, known: Option<RotationInfo>) -> bool {
+    pub(super) async fn run_pass(&mut self, known: Option<RotationInfo>) -> bool {
         self.problems = Vec::from_iter(self.section.conflict.clone());
         self.has_changed = false;
         self.is_unproven = false;
-        if self.problems.is_empty() && self.work(known.as_ref()).await.is_err() {
+        if self.problems.is_empty() && self.run_due_steps(known.as_ref()).await.is_err() {
             // Unreported steps will be due again once the managers are reachable.
-            self.look_at = Instant::now() + FIRST_LOOK_DELAY;
+            self.next_pass_at = Instant::now() + FIRST_PASS_DELAY;
             return false;
         }
         let is_new = self.report(known.as_ref()).await;
-        self.look_delay =
-            if is_new { FIRST_LOOK_DELAY } else { (self.look_delay * 2).min(MAX_LOOK_DELAY) };
-        self.look_at = Instant::now();
+        self.pass_delay =
+            if is_new { FIRST_PASS_DELAY } else { (self.pass_delay * 2).min(MAX_PASS_DELAY) };
+        self.next_pass_at = Instant::now();
         if (self.is_unproven || !self.problems.is_empty()) && !self.has_changed {
             // The backoff must not delay a short `end-after`.
-            let max_delay = self.section.end_after.map_or(MAX_LOOK_DELAY, |time| time / 2);
-            self.look_at += self.look_delay.min(max_delay);
+            let max_delay = self.section.end_after.map_or(MAX_PASS_DELAY, |time| time / 2);
+            self.next_pass_at += self.pass_delay.min(max_delay);
         }
         self.has_changed
     }
 
     /// Fails only if the managers cannot be reached.
-    async fn work(&mut self, known: Option<&RotationInfo>) -> Result<(), ManagerError> {
+    async fn run_due_steps(&mut self, known: Option<&RotationInfo>) -> Result<(), ManagerError> {
         let mut due = rules::due(self.name.as_str(), self.section.schedule, known, unix_nanos());
         let known = known.cloned().unwrap_or_default();
         let is_leaked = known.asked_at != 0 && known.now;
-        let living = known.credentials.iter().filter(|one| one.ended_at == 0).count();
+        let active = known.credentials.iter().filter(|credential| credential.ended_at == 0).count();
         let mut waiting: Vec<String> = due
             .iter()
             .filter_map(|step| match step {
-                DueStep::End { id, .. } => Some(id.clone()),
-                DueStep::Make => None,
+                DueStep::Revoke { id, .. } => Some(id.clone()),
+                DueStep::Create => None,
             })
             .collect();
         let mut is_repair = false;
         // A new credential waits for a comparison only if that may free a role.
-        if self.lacks_role || !(due.contains(&DueStep::Make) && self.may_make(living)) {
+        if self.no_free_role || !(due.contains(&DueStep::Create) && self.may_create(active)) {
             for difference in self.compare(&known).await? {
                 match &difference {
-                    Difference::Refused { .. } => is_repair = !due.contains(&DueStep::Make),
+                    Difference::Refused { .. } => is_repair = !due.contains(&DueStep::Create),
                     Difference::Unknown { id } => waiting.push(id.clone()),
                     Difference::Revived { .. } | Difference::Lost { .. } => {}
                 }
-                self.correct(&difference).await?;
+                self.repair(&difference).await?;
             }
         }
         self.watches.retain(|id, _| waiting.contains(id));
         // The next rotation needs the role, so it does not wait for a login.
-        let needs_role = due.contains(&DueStep::Make);
+        let needs_role = due.contains(&DueStep::Create);
         if is_repair {
-            due.push(DueStep::Make);
+            due.push(DueStep::Create);
         }
         for step in due {
             // The managers' state has changed, so leave the rest to the next pass.
@@ -196,15 +196,18 @@ impl<M: Managers, S: Sources> SecretKeeper<M, S> {
                 break;
             }
             match step {
-                DueStep::Make => self.make_if_allowed(living, is_leaked, is_repair).await?,
-                DueStep::End { version, id, decided, now } => {
+                DueStep::Create => self.create_if_allowed(active, is_leaked, is_repair).await?,
+                DueStep::Revoke { version, id, decided, now } => {
                     let awaited = if needs_role {
                         None
                     } else {
                         rules::awaited_login(&known, self.section.end_after, unix_nanos())
                     };
-                    let ended = self.end(version, &id, decided, now, awaited).await;
-                    self.note(ended, format!("version {version} ({id}) stays valid"))?;
+                    let revoked = self.revoke(version, &id, decided, now, awaited).await;
+                    self.record_revocation(
+                        revoked,
+                        format!("version {version} ({id}) stays valid"),
+                    )?;
                 }
             }
         }
@@ -212,15 +215,19 @@ impl<M: Managers, S: Sources> SecretKeeper<M, S> {
     }
 
     /// Records the outcome of a revocation. `context` prefixes the problem's message.
-    fn note(&mut self, outcome: Result<(), Obstacle>, about: String) -> Result<(), ManagerError> {
+    fn record_revocation(
+        &mut self,
+        outcome: Result<(), StepError>,
+        context: String,
+    ) -> Result<(), ManagerError> {
         match outcome {
             Ok(()) => {
                 self.has_changed = true;
-                self.allow_make();
+                self.allow_create();
             }
-            Err(Obstacle::Manager(error @ ManagerError::Unreachable(_))) => return Err(error),
-            Err(Obstacle::Unproven) => self.is_unproven = true,
-            Err(obstacle) => self.problems.push(format!("{about}: {obstacle}")),
+            Err(StepError::Manager(error @ ManagerError::Unreachable(_))) => return Err(error),
+            Err(StepError::Unproven) => self.is_unproven = true,
+            Err(error) => self.problems.push(format!("{context}: {error}")),
         }
         Ok(())
     }
@@ -263,17 +270,17 @@ impl<M: Managers, S: Sources> SecretKeeper<M, S> {
         let Some(interval) = self.sources.compare_interval(&self.section) else {
             return Ok(Vec::new());
         };
-        if Instant::now() < self.compare_at || known.current == 0 {
+        if Instant::now() < self.next_compare_at || known.current == 0 {
             return Ok(Vec::new());
         }
-        let ids = known.credentials.iter().map(|one| one.id.clone()).collect();
+        let ids = known.credentials.iter().map(|credential| credential.id.clone()).collect();
         let request = ListRequest { known: ids, settings: self.section.settings.clone() };
         let listed = match self.ask(&request).await {
             Ok(listed) => listed,
             Err(error) => {
                 // A failure to create a credential most likely has the same cause, so report only
                 // that.
-                if self.make_problem.is_none() || known.asked_at == 0 {
+                if self.create_problem.is_none() || known.asked_at == 0 {
                     self.problems.push(format!("cannot compare with the source: {error}"));
                 }
                 return Ok(Vec::new());
@@ -284,16 +291,16 @@ impl<M: Managers, S: Sources> SecretKeeper<M, S> {
             && *version == known.current
             && found.is_empty()
             // This login must not be mistaken for an application's.
-            && known.credentials.iter().all(|one| one.ended_at != 0 || one.version == known.current)
+            && known.credentials.iter().all(|credential| credential.ended_at != 0 || credential.version == known.current)
             && self.ask(login).await.is_err()
         {
             found.push(Difference::Refused { version: *version, id: login.id.clone() });
         }
         if found.is_empty() && listed.problems.is_empty() {
-            self.compare_at = Instant::now() + interval;
-            if self.make_problem.is_none() {
+            self.next_compare_at = Instant::now() + interval;
+            if self.create_problem.is_none() {
                 self.retry_delay = FIRST_RETRY_DELAY;
-                self.make_at = Instant::now();
+                self.next_create_at = Instant::now();
             }
         }
         self.problems.extend(listed.problems);
@@ -306,45 +313,47 @@ impl<M: Managers, S: Sources> SecretKeeper<M, S> {
         Ok(found)
     }
 
-    async fn correct(&mut self, difference: &Difference) -> Result<(), ManagerError> {
+    async fn repair(&mut self, difference: &Difference) -> Result<(), ManagerError> {
         let text = difference.to_string();
-        let ended = match difference {
+        let revoked = match difference {
             Difference::Refused { .. } => {
                 self.problems.push(text);
                 return Ok(());
             }
-            Difference::Lost { version, id } => self.end_lost(*version, id, &text).await,
-            Difference::Revived { version, id } => self.end_again(*version, id, &text).await,
-            Difference::Unknown { id } => self.end_unknown(id).await,
+            Difference::Lost { version, id } => self.revoke_lost(*version, id, &text).await,
+            Difference::Revived { version, id } => self.revoke_again(*version, id, &text).await,
+            Difference::Unknown { id } => self.revoke_unknown(id).await,
         };
-        if ended.is_ok() {
+        if revoked.is_ok() {
             tracing::warn!(secret = %self.name, "{text}; that is corrected");
         }
-        self.note(ended, format!("{text}, and stays valid"))
+        self.record_revocation(revoked, format!("{text}, and stays valid"))
     }
 
-    fn may_make(&self, living: usize) -> bool {
-        self.make_at <= Instant::now() && self.full.is_none_or(|full| living < full)
+    fn may_create(&self, active: usize) -> bool {
+        self.next_create_at <= Instant::now()
+            && self.capacity.is_none_or(|capacity| active < capacity)
     }
 
-    async fn make_if_allowed(
+    async fn create_if_allowed(
         &mut self,
-        living: usize,
+        active: usize,
         is_leaked: bool,
         is_repair: bool,
     ) -> Result<(), ManagerError> {
-        if !self.may_make(living) {
-            self.problems.extend(self.make_problem.clone());
+        if !self.may_create(active) {
+            self.problems.extend(self.create_problem.clone());
             return Ok(());
         }
         let mut run = None;
-        let began = Instant::now();
-        let outcome = self.make(is_leaked, &mut run).await;
-        self.compare_at = Instant::now();
-        let lacks_role = matches!(&outcome, Err(Obstacle::Source(error)) if error.is_none_free());
-        self.make_problem = match outcome {
+        let started = Instant::now();
+        let outcome = self.create(is_leaked, &mut run).await;
+        self.next_compare_at = Instant::now();
+        let no_free_role =
+            matches!(&outcome, Err(StepError::Source(error)) if error.is_none_free());
+        self.create_problem = match outcome {
             Ok(()) => None,
-            Err(Obstacle::Manager(error @ ManagerError::Unreachable(_))) => return Err(error),
+            Err(StepError::Manager(error @ ManagerError::Unreachable(_))) => return Err(error),
             // Another rotator has begun a run after this one, so the source is not at fault.
             Err(_)
                 if run.is_some()
@@ -352,63 +361,67 @@ impl<M: Managers, S: Sources> SecretKeeper<M, S> {
             {
                 // An immediate retry would supersede that run in turn, which livelocks on a slow
                 // machine.
-                self.yield_until = Instant::now() + (4 * began.elapsed()).min(MAX_LOOK_DELAY);
+                self.yield_until = Instant::now() + (4 * started.elapsed()).min(MAX_PASS_DELAY);
                 return Ok(());
             }
-            Err(error) if lacks_role && living > 1 => {
-                self.full = Some(living);
+            Err(error) if no_free_role && active > 1 => {
+                self.capacity = Some(active);
                 Some(format!("{error}; the next one is made when an old one has ended"))
             }
-            Err(obstacle) => Some(format!("no new credential: {obstacle}")),
+            Err(error) => Some(format!("no new credential: {error}")),
         };
-        self.lacks_role = lacks_role;
-        self.has_changed = self.make_problem.is_none();
-        self.problems.extend(self.make_problem.clone());
+        self.no_free_role = no_free_role;
+        self.has_changed = self.create_problem.is_none();
+        self.problems.extend(self.create_problem.clone());
         // Back off after a repair too, in case it does not last.
-        if is_repair || (self.make_problem.is_some() && self.full.is_none()) {
-            self.make_at = Instant::now() + self.retry_delay;
-            let max_delay = if is_leaked { MAX_LOOK_DELAY } else { MAX_RETRY_DELAY };
+        if is_repair || (self.create_problem.is_some() && self.capacity.is_none()) {
+            self.next_create_at = Instant::now() + self.retry_delay;
+            let max_delay = if is_leaked { MAX_PASS_DELAY } else { MAX_RETRY_DELAY };
             self.retry_delay = (self.retry_delay * 2).min(max_delay);
         } else if self.has_changed {
             self.retry_delay = FIRST_RETRY_DELAY;
-            self.full = None;
+            self.capacity = None;
         }
         Ok(())
     }
 
     /// Creates, tests and delivers a credential. Stores the run number in `started_run`, even if a
     /// later step fails.
-    async fn make(&mut self, now: bool, begun: &mut Option<String>) -> Result<(), Obstacle> {
+    async fn create(
+        &mut self,
+        now: bool,
+        started_run: &mut Option<String>,
+    ) -> Result<(), StepError> {
         let reply = self.step(Step::Begin(Begin::default())).await?;
-        *begun = Some(reply.run.clone());
-        let run = run_of(&reply)?;
+        *started_run = Some(reply.run.clone());
+        let run = parse_run(&reply)?;
         let settings = self.section.settings.clone();
-        let ask = MakeRequest {
+        let request = MakeRequest {
             run: run.clone(),
             keep: reply.keep,
             known: reply.known,
             now,
             settings: settings.clone(),
         };
-        let NewCredential { id, value, expires } = self.ask(&ask).await?;
+        let NewCredential { id, value, expires } = self.ask(&request).await?;
         let test = TestRequest { id, value, settings };
         if let Err(error) = self.ask(&test).await {
             // Nobody will get this credential. If revoking it fails, the next comparison finds it.
-            if !ask.keep.contains(&test.id) {
-                let _ = self.end_at_source(&test.id, run, false).await;
+            if !request.keep.contains(&test.id) {
+                let _ = self.revoke_at_source(&test.id, run, false).await;
             }
             return Err(error.into());
         }
         let TestRequest { id, value, settings } = test;
-        let made = NewCredential { id, value, expires };
-        let proof = LoginProof::before_delivery(&*self.sources, &self.section, &made.id).await;
-        let version = self.managers.deliver(&self.name, &run, &made).await?;
+        let created = NewCredential { id, value, expires };
+        let proof = LoginProof::before_delivery(&*self.sources, &self.section, &created.id).await;
+        let version = self.managers.deliver(&self.name, &run, &created).await?;
         self.proof = proof;
         self.proof.version = version;
-        tracing::info!(secret = %self.name, version, credential = made.id, "made, tested and delivered a credential");
+        tracing::info!(secret = %self.name, version, credential = created.id, "made, tested and delivered a credential");
         let is_compared = self.sources.compare_interval(&self.section).is_some();
         self.delivered = is_compared
-            .then_some((version, TestRequest { id: made.id, value: made.value, settings }));
+            .then_some((version, TestRequest { id: created.id, value: created.value, settings }));
         Ok(())
     }
 
@@ -418,13 +431,13 @@ impl<M: Managers, S: Sources> SecretKeeper<M, S> {
 
     async fn ask<A: SourceRequest + Send + Sync>(
         &self,
-        ask: &A,
+        request: &A,
     ) -> Result<A::Answer, source::Error> {
-        self.sources.ask(&self.section, ask).await
+        self.sources.ask(&self.section, request).await
     }
 }
 
-fn run_of(reply: &RotateAtSourceReply) -> Result<RunNumber, ManagerError> {
+fn parse_run(reply: &RotateAtSourceReply) -> Result<RunNumber, ManagerError> {
     reply.run.parse().map_err(|error| ManagerError::Refused(format!("{error}")))
 }
 

@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_session_from_an_earlier_turn_proves_nothing() {
+    fn session_from_before_the_delivery_proves_nothing() {
         let ids = |id: &str| Some(BTreeSet::from([id.to_owned()]));
         let used = UsedBy { sessions: ids("7"), ..Default::default() };
         let is_proof = |earlier| LoginProof { earlier, ..Default::default() }.shows_login(&used);

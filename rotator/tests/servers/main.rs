@@ -29,12 +29,12 @@ fn run(number: u32) -> RunNumber {
 }
 
 impl Source {
-    async fn call<A: SourceRequest>(&self, ask: &A) -> Result<A::Answer, Error> {
-        let places = SourcePaths::new(
+    async fn call<A: SourceRequest>(&self, request: &A) -> Result<A::Answer, Error> {
+        let paths = SourcePaths::new(
             "/nonexistent".into(),
             vec![env!("CARGO_BIN_EXE_keyhole-source").into()],
         );
-        source::call(&places, self.kind.source(), ask).await
+        source::call(&paths, self.kind.source(), request).await
     }
 
     async fn make(&self, number: u32, keep: &[&str]) -> Result<NewCredential, Error> {
@@ -51,8 +51,8 @@ impl Source {
 
     async fn test(&self, id: &str, value: &[u8]) -> Result<(), Error> {
         let value = SecretBytes::copy_from(&mut value.to_vec()).unwrap();
-        let ask = TestRequest { id: id.into(), value, settings: self.settings.clone() };
-        self.call(&ask).await.map(drop)
+        let request = TestRequest { id: id.into(), value, settings: self.settings.clone() };
+        self.call(&request).await.map(drop)
     }
 
     async fn used(&self, id: &str, watch: u64) -> Result<UsedBy, Error> {
@@ -61,22 +61,21 @@ impl Source {
 
     /// Returns the number of closed sessions.
     async fn end(&self, number: u32, id: &str, now: bool) -> Result<u64, Error> {
-        let ask =
+        let request =
             EndRequest { id: id.into(), run: run(number), now, settings: self.settings.clone() };
-        self.call(&ask).await.map(|ended| ended.closed)
+        self.call(&request).await.map(|ended| ended.closed)
     }
 }
 
 /// The password in a value, to look for it in logs and errors.
 fn password(value: &[u8]) -> String {
     let text = std::str::from_utf8(value).unwrap();
-    let words =
-        text.split(|letter: char| !letter.is_ascii_alphanumeric() && !"-_".contains(letter));
+    let words = text.split(|c: char| !c.is_ascii_alphanumeric() && !"-_".contains(c));
     words.max_by_key(|word| word.len()).unwrap().to_owned()
 }
 
 /// All rules of the contract, one after another, because a server needs seconds to start.
-async fn keeps_the_contract(kind: Kind) {
+async fn check_contract(kind: Kind) {
     let server = Server::start(kind);
     let source = Source { kind, settings: server.settings() };
 
@@ -87,14 +86,14 @@ async fn keeps_the_contract(kind: Kind) {
     let second = source.make(2, &["a"]).await.unwrap();
     assert_eq!(second.id, "b");
     source.test("b", second.value.as_slice()).await.unwrap();
-    assert!(server.lets_in(first.value.as_slice()), "the old one works until its end");
+    assert!(server.accepts_login(first.value.as_slice()), "the old one works until its end");
     assert_eq!(source.end(2, "a", false).await.unwrap(), 0);
-    assert!(!server.lets_in(first.value.as_slice()));
-    assert!(server.lets_in(second.value.as_slice()));
+    assert!(!server.accepts_login(first.value.as_slice()));
+    assert!(server.accepts_login(second.value.as_slice()));
     let third = source.make(3, &["b"]).await.unwrap();
     assert_eq!(third.id, "a");
-    assert!(server.lets_in(third.value.as_slice()));
-    assert!(!server.lets_in(first.value.as_slice()));
+    assert!(server.accepts_login(third.value.as_slice()));
+    assert!(!server.accepts_login(first.value.as_slice()));
 
     // An older run changes nothing, neither the role of the newer run nor the other one.
     for error in [
@@ -104,7 +103,10 @@ async fn keeps_the_contract(kind: Kind) {
     ] {
         assert!(error.to_string().contains("is too old"), "{error}");
     }
-    assert!(server.lets_in(second.value.as_slice()) && server.lets_in(third.value.as_slice()));
+    assert!(
+        server.accepts_login(second.value.as_slice())
+            && server.accepts_login(third.value.as_slice())
+    );
 
     // All roles are in use.
     let error = source.make(4, &["a", "b"]).await.unwrap_err();
@@ -113,9 +115,9 @@ async fn keeps_the_contract(kind: Kind) {
     // The rotator died before it delivered the third one, and asks again.
     let repeated = source.make(3, &["b"]).await.unwrap();
     assert_eq!(repeated.id, "a");
-    assert!(server.lets_in(repeated.value.as_slice()));
-    assert!(!server.lets_in(third.value.as_slice()), "nobody has this one");
-    assert!(server.lets_in(second.value.as_slice()));
+    assert!(server.accepts_login(repeated.value.as_slice()));
+    assert!(!server.accepts_login(third.value.as_slice()), "nobody has this one");
+    assert!(server.accepts_login(second.value.as_slice()));
 
     // A wrong password, and the login of another role.
     let wrong: String = password(repeated.value.as_slice()).chars().rev().collect();
@@ -134,7 +136,7 @@ async fn keeps_the_contract(kind: Kind) {
     let error = refused.make(4, &["b"]).await.unwrap_err().to_string();
     assert!(error.contains("the login failed") && !error.contains("hunter2"), "{error}");
 
-    sees_who_uses_a_credential(&server, &source, &repeated).await;
+    check_usage_reports(&server, &source, &repeated).await;
 
     // A revocation closes sessions only with `now`. Both forms are idempotent.
     let mut sessions = [(); 2].map(|()| server.session(repeated.value.as_slice()));
@@ -151,7 +153,10 @@ async fn keeps_the_contract(kind: Kind) {
     // After a restore, the managers consider `a` active.
     let restored = source.make(6, &["a", "b"]).await.unwrap();
     assert_eq!(restored.id, "a");
-    assert!(server.lets_in(restored.value.as_slice()) && server.lets_in(second.value.as_slice()));
+    assert!(
+        server.accepts_login(restored.value.as_slice())
+            && server.accepts_login(second.value.as_slice())
+    );
 
     // The same as a URL.
     let mut settings = server.settings();
@@ -172,7 +177,7 @@ async fn keeps_the_contract(kind: Kind) {
     }
 }
 
-async fn sees_who_uses_a_credential(server: &Server, source: &Source, made: &NewCredential) {
+async fn check_usage_reports(server: &Server, source: &Source, made: &NewCredential) {
     assert_eq!(source.used("a", 0).await.unwrap().by, []);
     let session = server.session(made.value.as_slice());
     let [user] = <[_; 1]>::try_from(source.used("a", 0).await.unwrap().by).unwrap();
@@ -185,11 +190,11 @@ async fn sees_who_uses_a_credential(server: &Server, source: &Source, made: &New
     std::thread::scope(|scope| {
         scope.spawn(|| {
             while !stop.load(Ordering::Relaxed) {
-                let begun = Instant::now();
-                assert!(server.lets_in(made.value.as_slice()));
+                let started = Instant::now();
+                assert!(server.accepts_login(made.value.as_slice()));
                 logins.fetch_add(1, Ordering::Relaxed);
                 // The program logs in five times a second.
-                std::thread::sleep(Duration::from_millis(200).saturating_sub(begun.elapsed()));
+                std::thread::sleep(Duration::from_millis(200).saturating_sub(started.elapsed()));
             }
         });
         let used = tokio::task::block_in_place(|| {
@@ -204,20 +209,20 @@ async fn sees_who_uses_a_credential(server: &Server, source: &Source, made: &New
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root, PostgreSQL, MariaDB and Redis"]
-async fn postgresql_keeps_the_contract() {
-    keeps_the_contract(Kind::Postgres).await;
+async fn postgresql_satisfies_the_contract() {
+    check_contract(Kind::Postgres).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root, PostgreSQL, MariaDB and Redis"]
-async fn mariadb_keeps_the_contract() {
-    keeps_the_contract(Kind::Mysql).await;
+async fn mariadb_satisfies_the_contract() {
+    check_contract(Kind::Mysql).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root, PostgreSQL, MariaDB and Redis"]
-async fn redis_keeps_the_contract() {
-    keeps_the_contract(Kind::Redis).await;
+async fn redis_satisfies_the_contract() {
+    check_contract(Kind::Redis).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -234,22 +239,22 @@ async fn no_server_changes_the_roles_of_another_secret() {
         {
             assert!(error.to_string().contains("the role a belongs to the secret db"), "{error}");
         }
-        assert!(server.lets_in(made.value.as_slice()));
+        assert!(server.accepts_login(made.value.as_slice()));
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root, PostgreSQL, MariaDB and Redis"]
-async fn a_user_of_mariadb_keeps_its_way_to_authenticate() {
+async fn mariadb_user_keeps_its_auth_plugin() {
     let server = Server::start(Kind::Mysql);
     server.as_root(
         "INSTALL SONAME 'auth_ed25519'; ALTER USER a IDENTIFIED VIA ed25519 USING PASSWORD('x') ACCOUNT LOCK",
     );
     let source = Source { kind: Kind::Mysql, settings: server.settings() };
     let made = source.make(1, &[]).await.unwrap();
-    assert!(server.lets_in(made.value.as_slice()));
+    assert!(server.accepts_login(made.value.as_slice()));
     source.end(1, "a", false).await.unwrap();
-    assert!(!server.lets_in(made.value.as_slice()));
+    assert!(!server.accepts_login(made.value.as_slice()));
     assert_eq!(server.as_root("SELECT plugin FROM mysql.user WHERE user = 'a'"), "ed25519\n");
 }
 
@@ -267,12 +272,12 @@ async fn a_server_without_tls_gets_no_password_if_tls_is_required() {
 }
 
 /// Asks for a credential, and returns the error.
-async fn error_at(kind: Kind, place: std::net::SocketAddr) -> String {
+async fn error_at(kind: Kind, address: std::net::SocketAddr) -> String {
     let folder = tempfile::tempdir().unwrap();
     let admin = folder.path().join("admin");
     std::fs::write(&admin, kind.admin("hunter2")).unwrap();
     let settings = json!({
-        "name": "db", "host": place.ip().to_string(), "port": place.port(), "roles": ["a", "b"], "admin": admin
+        "name": "db", "host": address.ip().to_string(), "port": address.port(), "roles": ["a", "b"], "admin": admin
     });
     let source = Source { kind, settings: settings.as_object().unwrap().clone() };
     let error = source.make(1, &[]).await.unwrap_err().to_string();
@@ -284,21 +289,21 @@ async fn error_at(kind: Kind, place: std::net::SocketAddr) -> String {
 #[tokio::test]
 #[ignore = "needs root, PostgreSQL, MariaDB and Redis"]
 async fn a_server_that_is_down_is_reported() {
-    let place = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    let address = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     for kind in KINDS {
-        let error = error_at(kind, place).await;
-        assert!(error.contains(&format!("at {place}: ")) && error.contains("onnect"), "{error}");
+        let error = error_at(kind, address).await;
+        assert!(error.contains(&format!("at {address}: ")) && error.contains("onnect"), "{error}");
     }
 }
 
 #[tokio::test]
 #[ignore = "needs root, PostgreSQL, MariaDB and Redis"]
-async fn a_server_that_says_nothing_is_given_up() {
+async fn silent_server_times_out() {
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
-    let place = silent.local_addr().unwrap();
-    let errors = KINDS.map(|kind| tokio::spawn(error_at(kind, place)));
+    let address = silent.local_addr().unwrap();
+    let errors = KINDS.map(|kind| tokio::spawn(error_at(kind, address)));
     for error in errors {
         let error = error.await.unwrap();
-        assert!(error.contains(&format!("at {place} did not answer within 12 s")), "{error}");
+        assert!(error.contains(&format!("at {address} did not answer within 12 s")), "{error}");
     }
 }

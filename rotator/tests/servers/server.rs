@@ -112,11 +112,11 @@ impl Server {
     pub(crate) fn start_with(kind: Kind, options: &[&str]) -> Self {
         let folder = tempfile::tempdir().unwrap();
         fs::set_permissions(folder.path(), fs::Permissions::from_mode(0o711)).unwrap();
-        let own = folder.path().join("server");
-        fs::create_dir(&own).unwrap();
+        let server_dir = folder.path().join("server");
+        fs::create_dir(&server_dir).unwrap();
         let id =
             |option| run(Command::new("id").args([option, kind.user()])).trim().parse().unwrap();
-        chown(&own, Some(id("-u")), Some(id("-g"))).unwrap();
+        chown(&server_dir, Some(id("-u")), Some(id("-g"))).unwrap();
         let programs = match kind {
             Kind::Postgres => newest_postgres(),
             Kind::Mysql => "/usr/sbin".into(),
@@ -124,9 +124,9 @@ impl Server {
         };
         let host = address();
         let mut command = match kind {
-            Kind::Postgres => postgres(&programs, &own, &host),
-            Kind::Mysql => mariadb(&own, &host),
-            Kind::Redis => redis(&own, &host),
+            Kind::Postgres => postgres(&programs, &server_dir, &host),
+            Kind::Mysql => mariadb(&server_dir, &host),
+            Kind::Redis => redis(&server_dir, &host),
         };
         let mut child = command
             .args(options)
@@ -207,7 +207,7 @@ impl Server {
                 command
             }
         };
-        let output = with_input(&mut command, script.as_bytes());
+        let output = run_with_input(&mut command, script.as_bytes());
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         String::from_utf8(output.stdout).unwrap()
     }
@@ -256,27 +256,27 @@ impl Server {
                 let url = std::str::from_utf8(value).unwrap();
                 let mut command = Command::new("redis-cli");
                 // It gets the login in its first command.
-                command.args(["-u", &url.replace(login_of(url), "")]);
+                command.args(["-u", &url.replace(userinfo(url), "")]);
                 command
             }
         }
     }
 
     /// The commands of an application.
-    fn work(&self, value: &[u8]) -> String {
+    fn probe(&self, value: &[u8]) -> String {
         match self.kind {
             Kind::Postgres | Kind::Mysql => "SELECT 'works';\n".to_owned(),
             Kind::Redis => {
                 let url = std::str::from_utf8(value).unwrap();
-                let login = login_of(url).trim_end_matches('@').replace(':', " ");
+                let login = userinfo(url).trim_end_matches('@').replace(':', " ");
                 format!("AUTH {login}\nECHO works\n")
             }
         }
     }
 
     /// Whether an application can log in with this value.
-    pub(crate) fn lets_in(&self, value: &[u8]) -> bool {
-        let output = with_input(&mut self.application(value), self.work(value).as_bytes());
+    pub(crate) fn accepts_login(&self, value: &[u8]) -> bool {
+        let output = run_with_input(&mut self.application(value), self.probe(value).as_bytes());
         String::from_utf8_lossy(&output.stdout).lines().any(|line| line == "works")
     }
 
@@ -287,12 +287,12 @@ impl Server {
             Kind::Redis => {
                 let stream = TcpStream::connect((self.host.as_str(), 6379)).unwrap();
                 let url = std::str::from_utf8(value).unwrap();
-                let login = login_of(url).trim_end_matches('@').replace(':', " ");
+                let login = userinfo(url).trim_end_matches('@').replace(':', " ");
                 let mut session = Session {
                     child: None,
                     stdin: Box::new(stream.try_clone().unwrap()),
                     answers: Box::new(BufReader::new(stream)),
-                    work: "GET nothing\r\n",
+                    probe: "GET nothing\r\n",
                     answer: "$-1",
                 };
                 write!(session.stdin, "AUTH {login}\r\n").unwrap();
@@ -307,7 +307,7 @@ impl Server {
                     stdin: Box::new(child.stdin.take().unwrap()),
                     answers: Box::new(BufReader::new(child.stdout.take().unwrap())),
                     child: Some(child),
-                    work: "SELECT 'works';\n",
+                    probe: "SELECT 'works';\n",
                     answer: "works",
                 }
             }
@@ -318,7 +318,7 @@ impl Server {
 }
 
 /// `USER:PASSWORD@` of a URL.
-fn login_of(url: &str) -> &str {
+fn userinfo(url: &str) -> &str {
     let start = url.find("://").unwrap() + 3;
     &url[start..=url.find('@').unwrap()]
 }
@@ -338,7 +338,7 @@ pub(crate) struct Session {
     child: Option<Child>,
     stdin: Box<dyn Write>,
     answers: Box<dyn BufRead>,
-    work: &'static str,
+    probe: &'static str,
     answer: &'static str,
 }
 
@@ -351,7 +351,7 @@ impl Session {
 
     /// Whether the server still answers.
     pub(crate) fn works(&mut self) -> bool {
-        let is_sent = self.stdin.write_all(self.work.as_bytes()).is_ok();
+        let is_sent = self.stdin.write_all(self.probe.as_bytes()).is_ok();
         is_sent && self.answer() == self.answer
     }
 }
@@ -365,7 +365,7 @@ impl Drop for Session {
     }
 }
 
-fn with_input(command: &mut Command, input: &[u8]) -> Output {
+fn run_with_input(command: &mut Command, input: &[u8]) -> Output {
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().unwrap_or_else(|error| panic!("{command:?}: {error}"));
     // A client that cannot log in does not read it.
@@ -373,28 +373,28 @@ fn with_input(command: &mut Command, input: &[u8]) -> Output {
     child.wait_with_output().unwrap()
 }
 
-fn postgres(programs: &Path, own: &Path, host: &str) -> Command {
-    let data = own.join("data");
+fn postgres(programs: &Path, server_dir: &Path, host: &str) -> Command {
+    let data = server_dir.join("data");
     let mut initdb = as_user(Kind::Postgres, &programs.join("initdb"));
     initdb.args(["--auth-host=scram-sha-256", "--auth-local=trust", "--no-sync", "-D"]).arg(&data);
     run(&mut initdb);
     let mut command = as_user(Kind::Postgres, &programs.join("postgres"));
-    command.arg("-D").arg(&data).arg("-k").arg(own).args(["-h", host]);
+    command.arg("-D").arg(&data).arg("-k").arg(server_dir).args(["-h", host]);
     command.args(["-c", "fsync=off", "-c", "log_statement=all"]);
     command
 }
 
-fn mariadb(own: &Path, host: &str) -> Command {
-    let data = format!("--datadir={}", own.join("data").display());
+fn mariadb(server_dir: &Path, host: &str) -> Command {
+    let data = format!("--datadir={}", server_dir.join("data").display());
     let mut install = as_user(Kind::Mysql, "/usr/bin/mariadb-install-db".as_ref());
     install.args(["--no-defaults", "--auth-root-authentication-method=normal", "--skip-test-db"]);
     // A server that starts removes all temporary tables in this folder, also those of other servers.
-    let temporary = format!("--tmpdir={}", own.display());
+    let temporary = format!("--tmpdir={}", server_dir.display());
     run(install.args([&data, &temporary]));
     let mut command = as_user(Kind::Mysql, "/usr/sbin/mariadbd".as_ref());
     command.args(["--no-defaults", &data, &temporary, &format!("--bind-address={host}")]);
-    command.arg(format!("--socket={}", own.join("socket").display()));
-    command.arg(format!("--general-log-file={}", own.join("queries.log").display()));
+    command.arg(format!("--socket={}", server_dir.join("socket").display()));
+    command.arg(format!("--general-log-file={}", server_dir.join("queries.log").display()));
     command.args([
         "--general-log=1",
         "--performance-schema=1",
@@ -403,8 +403,8 @@ fn mariadb(own: &Path, host: &str) -> Command {
     command
 }
 
-fn redis(own: &Path, host: &str) -> Command {
-    let list = own.join("users.acl");
+fn redis(server_dir: &Path, host: &str) -> Command {
+    let list = server_dir.join("users.acl");
     let rights = "~keyhole:rotation +acl +client +multi +exec +watch +set +ping";
     let users = format!(
         "user default off\nuser root on >{ADMIN_PASSWORD} ~* &* +@all\nuser keyhole on >{ADMIN_PASSWORD} {rights}\n\
@@ -412,10 +412,14 @@ fn redis(own: &Path, host: &str) -> Command {
     );
     fs::write(&list, users).unwrap();
     // Redis replaces the file, and may not write to that of somebody else.
-    let owner = fs::metadata(own).unwrap();
+    let owner = fs::metadata(server_dir).unwrap();
     use std::os::unix::fs::MetadataExt;
     chown(&list, Some(owner.uid()), Some(owner.gid())).unwrap();
     let mut command = as_user(Kind::Redis, "/usr/bin/redis-server".as_ref());
-    command.args(["--bind", host, "--save", "", "--aclfile"]).arg(&list).arg("--dir").arg(own);
+    command
+        .args(["--bind", host, "--save", "", "--aclfile"])
+        .arg(&list)
+        .arg("--dir")
+        .arg(server_dir);
     command
 }

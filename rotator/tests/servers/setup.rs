@@ -56,7 +56,7 @@ async fn a_superuser_loses_only_its_password_and_only_if_it_can_log_in_without()
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root and MariaDB"]
-async fn users_of_mariadb_get_the_old_rights_and_their_triggers_outlast_their_turn() {
+async fn mariadb_users_inherit_privileges_and_their_triggers_survive_revocation() {
     let server = Server::start(Kind::Mysql);
     server.as_root(
         r"CREATE DATABASE my_shop; USE my_shop; CREATE TABLE t (n INT); CREATE PROCEDURE p() DO 1;
@@ -75,7 +75,7 @@ async fn users_of_mariadb_get_the_old_rights_and_their_triggers_outlast_their_tu
     assert_eq!(rights("wp_b"), rights("wp"));
 
     let made = source.make(1, &[]).await.unwrap();
-    assert!(server.lets_in(made.value.as_slice()));
+    assert!(server.accepts_login(made.value.as_slice()));
     server.as_root("USE my_shop; CREATE DEFINER = wp_a TRIGGER twice BEFORE INSERT ON t FOR EACH ROW SET NEW.n = 2 * NEW.n");
     source.end(2, "wp_a", false).await.unwrap();
     assert_eq!(server.as_root("USE my_shop; INSERT INTO t VALUES (4); SELECT n FROM t"), "8\n");

@@ -5,7 +5,7 @@
 use super::{Setup, SetupMode, roles_like, sha_crypt};
 use crate::sources::failure::Failure;
 use crate::sources::login::Password;
-use crate::sources::mysql::TABLES;
+use crate::sources::mysql::CREATE_TABLES;
 
 const SALT_BYTES: usize = 20;
 
@@ -13,12 +13,12 @@ pub(super) fn sql(setup: &Setup) -> Result<String, Failure> {
     let Setup { settings, like, rotator, .. } = setup;
     let secret = &settings.name;
     let [first, second] = roles_like(like);
-    let [native, sha2] = identified(&setup.password)?;
+    let [native, sha2] = identified_clauses(&setup.password)?;
     let unknown = Password::random()?;
-    let [unknown_native, unknown_sha2] = identified(&unknown)?;
+    let [unknown_native, unknown_sha2] = identified_clauses(&unknown)?;
     let unknown_ed25519 = unknown.ed25519()?;
-    let rights = copy_rights(like);
-    let (without_like, last) = match (setup.mode, &settings.dbname) {
+    let privileges = copy_privileges(like);
+    let (if_old_user_missing, lock_old_user) = match (setup.mode, &settings.dbname) {
         (SetupMode::Unattended, Some(dbname)) => (grant_database(dbname), String::new()),
         (SetupMode::RevokeLogin, _) => (refuse_missing(like), lock(like)),
         _ => (refuse_missing(like), String::new()),
@@ -26,7 +26,7 @@ pub(super) fn sql(setup: &Setup) -> Result<String, Failure> {
     Ok(format!(
         r#"-- The users for Keyhole's secret {secret}.
 SET SESSION sql_mode = '', autocommit = 1;
-{TABLES}
+{CREATE_TABLES}
 USE keyhole;
 SET @mariadb = VERSION() LIKE '%MariaDB%';
 -- Nobody knows this password.
@@ -40,7 +40,7 @@ INSERT INTO step (statement) SELECT CONCAT('CREATE USER IF NOT EXISTS ', QUOTE(n
     CASE plugin WHEN 'mysql_native_password' THEN @native WHEN 'ed25519' THEN "IDENTIFIED WITH ed25519 AS '{unknown_ed25519}'" ELSE @locked END,
     CASE ssl_type WHEN 'ANY' THEN ' REQUIRE SSL' WHEN 'X509' THEN ' REQUIRE X509' ELSE '' END,
     ' WITH MAX_USER_CONNECTIONS ', max_user_connections, ' ACCOUNT LOCK') FROM pair, mysql.user WHERE User = '{like}';
-{rights}
+{privileges}
 -- The rotator changes their passwords. Only Keyhole has its own one.
 SET @login = IF(@mariadb, "{native}",
     "{sha2}");
@@ -51,11 +51,11 @@ INSERT INTO step (statement) VALUES
     ("GRANT SELECT ON mysql.* TO '{rotator}'"),
     ("GRANT SELECT ON performance_schema.* TO '{rotator}'"),
     ("GRANT ALL ON keyhole.* TO '{rotator}'");
-{last}DROP PROCEDURE IF EXISTS set_up;
+{lock_old_user}DROP PROCEDURE IF EXISTS set_up;
 DELIMITER //
 CREATE PROCEDURE set_up() SQL SECURITY INVOKER BEGIN
     IF NOT EXISTS (SELECT 1 FROM mysql.user WHERE User = '{like}') THEN
-        {without_like}
+        {if_old_user_missing}
     END IF;
     IF EXISTS (SELECT 1 FROM mysql.user WHERE User IN ('{first}', '{second}', '{rotator}')
         AND User NOT IN (SELECT role FROM keyhole.owner WHERE secret = '{secret}')) THEN
@@ -86,7 +86,7 @@ DROP PROCEDURE set_up;
 }
 
 /// The clauses that give a user this password, with the default plugin of MariaDB and of MySQL.
-fn identified(password: &Password) -> Result<[String; 2], Failure> {
+fn identified_clauses(password: &Password) -> Result<[String; 2], Failure> {
     let random = Password::random()?;
     let salt = &random.as_str()[..SALT_BYTES];
     let hash = sha_crypt::hash(password.as_str().as_bytes(), salt.as_bytes());
@@ -96,7 +96,7 @@ fn identified(password: &Password) -> Result<[String; 2], Failure> {
     ])
 }
 
-fn copy_rights(like: &str) -> String {
+fn copy_privileges(like: &str) -> String {
     let quoted = |column: &str| format!("'`', REPLACE({column}, '`', '``'), '`'");
     let [schema, table, column] = ["TABLE_SCHEMA", "TABLE_NAME", "COLUMN_NAME"].map(quoted);
     let mut sql = String::new();

@@ -31,7 +31,7 @@ pub(super) fn sql(setup: &Setup) -> Result<String, Failure> {
         Some(name) => format!("GRANT CONNECT ON DATABASE \"{name}\" TO \"{rotator}\";\n"),
         None => String::new(),
     };
-    let end_login = if setup.mode != SetupMode::RevokeLogin {
+    let revoke_login = if setup.mode != SetupMode::RevokeLogin {
         format!("-- {like} keeps its login.")
     } else {
         let has_local_login = has_local_login(like);
@@ -91,7 +91,7 @@ END $$;
 -- The rotator changes their passwords. Only Keyhole has its own one.
 ALTER ROLE "{rotator}" LOGIN PASSWORD '{verifier}';
 GRANT "{first}", "{second}" TO "{rotator}" WITH ADMIN OPTION;
-{connect}{end_login}
+{connect}{revoke_login}
 COMMIT;
 "#
     ))

@@ -9,13 +9,13 @@ use serde_json::json;
 use tokio::process::Command;
 
 use super::selection::{PathKind, Selection};
-use super::{Failure, JsonFields, PageBuilder, Stop, json_of};
+use super::{Failure, JsonFields, PageBuilder, Stop, run_json};
 use crate::stores::fetch::{FetchedItem, FieldValue};
 
 /// The most values that AWS returns for one request.
-const BATCH: usize = 20;
+const BATCH_SIZE: usize = 20;
 /// The pause after AWS has throttled the command in spite of its own retries, in seconds.
-const THROTTLED_WAIT: u64 = 5;
+const THROTTLED_WAIT_SECS: u64 = 5;
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
@@ -113,7 +113,7 @@ fn select<'a>(
     selection: &Selection<'_>,
     listed: &'a [ListedSecret],
 ) -> BTreeMap<&'a str, &'a ListedSecret> {
-    let is_everything = page.ask.settings.get("path").is_some_and(|path| path == "");
+    let is_everything = page.request.settings.get("path").is_some_and(|path| path == "");
     let directory = if is_everything { String::new() } else { format!("{}/", selection.path) };
     let mut below: BTreeMap<_, _> = listed
         .iter()
@@ -133,7 +133,7 @@ fn select<'a>(
 pub(super) async fn fetch(page: &mut PageBuilder<'_>) -> Result<(), Stop> {
     let [admin, region, profile, endpoint, ..] =
         page.settings(["admin", "region", "profile", "endpoint", "path", "item", "whole"])?;
-    let selection = Selection::new(page.ask, "prod/shop, or \"\" for all")?;
+    let selection = Selection::new(page.request, "prod/shop, or \"\" for all")?;
     let path = selection.path;
     let command = |verb: &str| {
         let mut command = Command::new("aws");
@@ -149,7 +149,7 @@ pub(super) async fn fetch(page: &mut PageBuilder<'_>) -> Result<(), Stop> {
     if !path.is_empty() {
         list.arg(format!("--filters={}", json!([{"Key": "name", "Values": [path]}])));
     }
-    let Listing { secret_list } = ask(&mut list).await?;
+    let Listing { secret_list } = run_aws(&mut list).await?;
     let listed = select(page, &selection, &secret_list);
     if listed.is_empty() {
         return Err(Failure::new(format!(
@@ -157,20 +157,23 @@ pub(super) async fn fetch(page: &mut PageBuilder<'_>) -> Result<(), Stop> {
         ))
         .into());
     }
-    let due: Vec<_> = listed.into_iter().filter(|(name, _)| page.is_due(name)).collect();
-    for secrets in due.chunks(BATCH) {
-        let mut wanted = Vec::new();
+    let remaining: Vec<_> =
+        listed.into_iter().filter(|(name, _)| page.is_after_cursor(name)).collect();
+    for secrets in remaining.chunks(BATCH_SIZE) {
+        let mut changed = Vec::new();
         for (name, secret) in secrets {
             if let Some(stamp) = secret.current_stamp()
                 && !page.is_known(name, &selection.stamp(name, &stamp))
             {
-                wanted.push(&secret.arn);
+                changed.push(&secret.arn);
             }
         }
         let mut batch = Batch::default();
-        if !wanted.is_empty() {
-            batch = ask(command("batch-get-secret-value")
-                .arg(format!("--secret-id-list={}", json!(wanted))))
+        if !changed.is_empty() {
+            batch = run_aws(
+                command("batch-get-secret-value")
+                    .arg(format!("--secret-id-list={}", json!(changed))),
+            )
             .await?;
         }
         for (name, secret) in secrets {
@@ -180,11 +183,11 @@ pub(super) async fn fetch(page: &mut PageBuilder<'_>) -> Result<(), Stop> {
     Ok(())
 }
 
-async fn ask<T: DeserializeOwned>(command: &mut Command) -> Result<T, Stop> {
-    json_of(command, b"").await.map_err(|failure| {
+async fn run_aws<T: DeserializeOwned>(command: &mut Command) -> Result<T, Stop> {
+    run_json(command, b"").await.map_err(|failure| {
         // The command has one exit code for all errors of the service.
         if failure.diagnosis == Some(Diagnosis::THROTTLED) {
-            Stop::Throttled(THROTTLED_WAIT)
+            Stop::Throttled(THROTTLED_WAIT_SECS)
         } else {
             failure.into()
         }

@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use serde::Deserialize;
 use tokio::process::Command;
 
-use super::{Failure, PageBuilder, Stop, json_of};
+use super::{Failure, PageBuilder, Stop, run_json};
 use crate::stores::fetch::{FetchedItem, FieldValue};
 
 /// These belong to Kubernetes and Helm, and no application reads them.
-const WITHOUT_OWN_TYPES: &str = "--field-selector=type!=kubernetes.io/service-account-token,type!=helm.sh/release.v1,type!=bootstrap.kubernetes.io/token";
+const EXCLUDE_SYSTEM_TYPES: &str = "--field-selector=type!=kubernetes.io/service-account-token,type!=helm.sh/release.v1,type!=bootstrap.kubernetes.io/token";
 
 #[derive(Deserialize)]
 struct SecretList {
@@ -38,7 +38,13 @@ pub(super) async fn fetch(page: &mut PageBuilder<'_>) -> Result<(), Stop> {
         .filter(|namespace| !namespace.is_empty())
         .ok_or_else(|| Failure::new("the setting namespace is missing"))?;
     let mut command = Command::new("kubectl");
-    command.args(["get", "secrets", "--output=json", "--request-timeout=20s", WITHOUT_OWN_TYPES]);
+    command.args([
+        "get",
+        "secrets",
+        "--output=json",
+        "--request-timeout=20s",
+        EXCLUDE_SYSTEM_TYPES,
+    ]);
     let options = [
         ("namespace", Some(namespace)),
         ("selector", selector),
@@ -47,7 +53,7 @@ pub(super) async fn fetch(page: &mut PageBuilder<'_>) -> Result<(), Stop> {
     ];
     command
         .args(options.iter().filter_map(|(name, value)| Some(format!("--{name}={}", (*value)?))));
-    let SecretList { mut items } = json_of(&mut command, b"").await?;
+    let SecretList { mut items } = run_json(&mut command, b"").await?;
     if items.is_empty() {
         return Err(Failure::new(format!("Kubernetes has no such Secret in the namespace {namespace}: check namespace, selector and context")).into());
     }

@@ -16,7 +16,7 @@ pub(super) enum PathKind {
 
 /// The settings `path`, `item` and `whole`.
 pub(super) struct Selection<'a> {
-    ask: &'a FetchRequest,
+    request: &'a FetchRequest,
     /// Without a trailing slash.
     pub(super) path: &'a str,
     /// `None` if it depends on what the store has.
@@ -31,14 +31,14 @@ enum WholeItems<'a> {
 
 impl<'a> Selection<'a> {
     /// `example` is a path for the error.
-    pub(super) fn new(ask: &'a FetchRequest, example: &str) -> Result<Self, Failure> {
+    pub(super) fn new(request: &'a FetchRequest, example: &str) -> Result<Self, Failure> {
         let [path, item] =
-            ["path", "item"].map(|key| ask.settings.get(key).and_then(Value::as_str));
+            ["path", "item"].map(|key| request.settings.get(key).and_then(Value::as_str));
         let (path, kind) = match (path, item) {
             (Some(path), None) if path.is_empty() || path.ends_with('/') => {
                 (path, Some(PathKind::Directory))
             }
-            (Some(path), None) => (path, ask.after.as_deref().map(kind_with)),
+            (Some(path), None) => (path, request.after.as_deref().map(kind_from_item_name)),
             (None, Some(item)) => (item, Some(PathKind::Item)),
             (None, None) => {
                 return Err(Failure::new(format!(
@@ -49,10 +49,10 @@ impl<'a> Selection<'a> {
                 return Err(Failure::new("both path and item are set: remove one"));
             }
         };
-        let whole = WholeItems::parse(ask.settings.get("whole")).ok_or_else(|| {
+        let whole = WholeItems::parse(request.settings.get("whole")).ok_or_else(|| {
             Failure::new("the setting whole is invalid: write true, or a list of items")
         })?;
-        Ok(Self { ask, path: path.trim_end_matches('/'), kind, whole })
+        Ok(Self { request, path: path.trim_end_matches('/'), kind, whole })
     }
 
     /// Resolves an ambiguous path, and warns if the store also has the other kind. An existing sync
@@ -64,8 +64,8 @@ impl<'a> Selection<'a> {
         warnings: &mut Vec<String>,
     ) -> PathKind {
         let path = self.path;
-        let kind = match self.ask.known.keys().next_back() {
-            Some(name) => kind_with(name),
+        let kind = match self.request.known.keys().next_back() {
+            Some(name) => kind_from_item_name(name),
             None if has_item && !has_directory => PathKind::Item,
             None => PathKind::Directory,
         };
@@ -120,7 +120,7 @@ impl<'a> Selection<'a> {
 }
 
 /// The kind of path that yields an item called `name`.
-fn kind_with(name: &str) -> PathKind {
+fn kind_from_item_name(name: &str) -> PathKind {
     if name.is_empty() { PathKind::Item } else { PathKind::Directory }
 }
 

@@ -11,7 +11,7 @@ use sha2::{Digest, Sha256};
 use tokio::process::Command;
 
 use super::selection::Selection;
-use super::{Failure, JsonFields, PageBuilder, Stop, field_value, json_of, output_of};
+use super::{Failure, JsonFields, PageBuilder, Stop, field_value, run_command, run_json};
 use crate::stores::fetch::{FetchedItem, FieldValue};
 
 const MAX_FILE_BYTES: u64 = 16 << 20;
@@ -27,19 +27,19 @@ struct SopsFile<'a> {
 
 pub(super) async fn fetch(page: &mut PageBuilder<'_>) -> Result<(), Stop> {
     let [admin, format, ..] = page.settings(["admin", "format", "path", "whole"])?;
-    let selection = Selection::new(page.ask, "secrets.yaml")?;
+    let selection = Selection::new(page.request, "secrets.yaml")?;
     let path = selection.path;
     let file = SopsFile::read(path, format, admin)?;
-    let top: Box<RawValue> = json_of(&mut file.decrypt(&[]), &file.content)
+    let root: Box<RawValue> = run_json(&mut file.decrypt_command(&[]), &file.content)
         .await
         .map_err(|failure| Failure::new(format!("cannot decrypt {path}: {failure}")))?;
-    let items =
-        object(&top).ok_or_else(|| Failure::new(format!("{path} has no keys at its top")))?;
+    let items = parse_object(&root)
+        .ok_or_else(|| Failure::new(format!("{path} has no keys at its top")))?;
     if let Some(name) = manifest_name(&items) {
         // Keyhole 0.3 turned a manifest's top-level keys into items, and services use those names.
         let has_legacy_items = ["data", "stringData"]
             .iter()
-            .any(|key| *key != name && page.ask.known.contains_key(*key));
+            .any(|key| *key != name && page.request.known.contains_key(*key));
         if !has_legacy_items {
             if selection.is_whole(&name) {
                 return Err(Failure::new(format!(
@@ -47,7 +47,7 @@ pub(super) async fn fetch(page: &mut PageBuilder<'_>) -> Result<(), Stop> {
                 ))
                 .into());
             }
-            return page.add(file.manifest(&name, &items).await);
+            return page.add(file.manifest_item(&name, &items).await);
         }
         if items.contains_key("data") {
             page.page.warnings.push(format!(
@@ -66,11 +66,11 @@ pub(super) async fn fetch(page: &mut PageBuilder<'_>) -> Result<(), Stop> {
     if selection.is_whole("") {
         let name =
             selection.base_name().trim_start_matches('.').split('.').next().unwrap_or_default();
-        return page.add(file.whole(&selection, name, &top));
+        return page.add(file.whole_item(&selection, name, &root));
     }
     for (name, json) in items {
         let item = if selection.is_whole(&name) {
-            file.whole(&selection, &name, &json)
+            file.whole_item(&selection, &name, &json)
         } else {
             file.item(page, &name, &json).await
         };
@@ -121,7 +121,7 @@ impl<'a> SopsFile<'a> {
         Ok(Self { content, format, age_key, stamp })
     }
 
-    fn decrypt(&self, options: &[&str]) -> Command {
+    fn decrypt_command(&self, options: &[&str]) -> Command {
         let mut command = Command::new("sops");
         command.args(["--decrypt", "--input-type", self.format, "--output-type", "json"]);
         command.args(options).arg("/dev/stdin");
@@ -136,9 +136,10 @@ impl<'a> SopsFile<'a> {
             // Keyhole 0.3 may have stored the damaged value with the plain stamp.
             item.stamp += " binary";
         }
-        if page.is_due(name) && !page.is_known(name, &item.stamp) {
-            let fields = object(json).unwrap_or_else(|| [(String::new(), json.to_owned())].into());
-            self.add_fields(&mut item, name, fields, page.ask.known.contains_key(name)).await;
+        if page.is_after_cursor(name) && !page.is_known(name, &item.stamp) {
+            let fields =
+                parse_object(json).unwrap_or_else(|| [(String::new(), json.to_owned())].into());
+            self.add_fields(&mut item, name, fields, page.request.known.contains_key(name)).await;
         }
         item
     }
@@ -155,18 +156,18 @@ impl<'a> SopsFile<'a> {
             let label = if field.is_empty() { "its value" } else { &field };
             let mut value = field_value(&json);
             if is_damaged(&json) {
-                let why = format!(
+                let reason = format!(
                     "{label} has binary data, which SOPS damages at this place; store it as Base64"
                 );
                 match self.extract([key, &field], &json).await {
                     Ok(Some(bytes)) => value = bytes,
-                    Ok(None) if is_synced => item.warnings.push(why),
-                    Ok(None) => item.error = Some(why),
+                    Ok(None) if is_synced => item.warnings.push(reason),
+                    Ok(None) => item.error = Some(reason),
                     Err(failure) => item.error = Some(failure.to_string()),
                 }
             }
-            if let Some(why) = doubt(self.format, json.get()) {
-                item.warnings.push(format!("{label} {why}"));
+            if let Some(reason) = value_warning(self.format, json.get()) {
+                item.warnings.push(format!("{label} {reason}"));
             }
             item.fields.get_or_insert_default().insert(field, value);
         }
@@ -183,11 +184,12 @@ impl<'a> SopsFile<'a> {
         }
         let path: String =
             keys.iter().filter(|key| !key.is_empty()).map(|key| format!("[\"{key}\"]")).collect();
-        let bytes = output_of(&mut self.decrypt(&["--extract", &path]), &self.content).await?;
+        let bytes =
+            run_command(&mut self.decrypt_command(&["--extract", &path]), &self.content).await?;
         Ok(Some(FieldValue::new(bytes)))
     }
 
-    fn whole(&self, selection: &Selection<'_>, name: &str, json: &RawValue) -> FetchedItem {
+    fn whole_item(&self, selection: &Selection<'_>, name: &str, json: &RawValue) -> FetchedItem {
         if is_damaged(json) {
             return FetchedItem::failed(
                 name,
@@ -195,19 +197,20 @@ impl<'a> SopsFile<'a> {
             );
         }
         let mut item = selection.value(name, &self.stamp, field_value(json));
-        for (field, json) in object(json).unwrap_or_default() {
-            if let Some(why) = doubt(self.format, json.get()) {
-                item.warnings.push(format!("{field} {why}"));
+        for (field, json) in parse_object(json).unwrap_or_default() {
+            if let Some(reason) = value_warning(self.format, json.get()) {
+                item.warnings.push(format!("{field} {reason}"));
             }
         }
         item
     }
 
     /// The item that the `kubernetes` source would return after `kubectl apply`.
-    async fn manifest(&self, name: &str, manifest: &JsonFields) -> FetchedItem {
-        let part = |key| manifest.get(key).and_then(|json| object(json)).unwrap_or_default();
+    async fn manifest_item(&self, name: &str, manifest: &JsonFields) -> FetchedItem {
+        let section =
+            |key| manifest.get(key).and_then(|json| parse_object(json)).unwrap_or_default();
         let mut fields = BTreeMap::new();
-        for (key, json) in part("data") {
+        for (key, json) in section("data") {
             let Ok(value) = serde_json::from_str::<Option<FieldValue>>(json.get()) else {
                 return FetchedItem::failed(
                     name,
@@ -217,21 +220,21 @@ impl<'a> SopsFile<'a> {
             fields.insert(key, value.unwrap_or_default());
         }
         let mut item = FetchedItem::new(name, self.stamp.clone(), fields);
-        self.add_fields(&mut item, "stringData", part("stringData"), false).await;
+        self.add_fields(&mut item, "stringData", section("stringData"), false).await;
         item
     }
 }
 
-fn object(json: &RawValue) -> Option<JsonFields> {
+fn parse_object(json: &RawValue) -> Option<JsonFields> {
     serde_json::from_str(json.get()).ok()
 }
 
 /// The name of the Kubernetes Secret that a file describes.
-fn manifest_name(top: &JsonFields) -> Option<String> {
-    if top.get("kind")?.get() != r#""Secret""# || top.get("apiVersion")?.get() != r#""v1""# {
+fn manifest_name(root: &JsonFields) -> Option<String> {
+    if root.get("kind")?.get() != r#""Secret""# || root.get("apiVersion")?.get() != r#""v1""# {
         return None;
     }
-    let metadata = top.get("metadata").and_then(|json| object(json)).unwrap_or_default();
+    let metadata = root.get("metadata").and_then(|json| parse_object(json)).unwrap_or_default();
     let name = metadata.get("name").and_then(|json| serde_json::from_str(json.get()).ok());
     Some(name.unwrap_or_else(|| "secret".to_owned()))
 }
@@ -242,7 +245,7 @@ fn is_damaged(json: &RawValue) -> bool {
 }
 
 /// Why a value may differ from what its author intended.
-fn doubt(format: &str, json: &str) -> Option<&'static str> {
+fn value_warning(format: &str, json: &str) -> Option<&'static str> {
     if json.starts_with(|first: char| first.is_ascii_digit() || first == '-') {
         return Some(
             "is a number, and SOPS may have changed its digits (012345 becomes 5349); put it in quotes",

@@ -19,12 +19,13 @@ use zeroize::Zeroizing;
 use super::http::HttpServer;
 use super::selection::{PathKind, Selection};
 use super::{Failure, JsonFields, PageBuilder, Stop};
-use crate::sources::admin::{AdminFile, pair};
+use crate::sources::admin::{AdminFile, split_key_value};
 use crate::stores::fetch::FetchedItem;
 
-const IN_PATH: &AsciiSet = &NON_ALPHANUMERIC.remove(b'/').remove(b'-').remove(b'_').remove(b'.');
+const PATH_ESCAPED: &AsciiSet =
+    &NON_ALPHANUMERIC.remove(b'/').remove(b'-').remove(b'_').remove(b'.');
 /// The delay after a 429 without `Retry-After`.
-const DEFAULT_WAIT: u64 = 1;
+const DEFAULT_WAIT_SECS: u64 = 1;
 const TOKEN_HEADER: &str = "x-vault-token";
 
 enum Login {
@@ -109,9 +110,9 @@ impl TokenInfo {
         let left = match (was_extended, self.explicit_max_ttl) {
             (false, _) => self.ttl,
             (true, 0) => return None,
-            (true, most) => self
+            (true, max_ttl) => self
                 .creation_time
-                .saturating_add(most)
+                .saturating_add(max_ttl)
                 .saturating_sub(SystemTime::UNIX_EPOCH.elapsed().ok()?.as_secs()),
         };
         if self.expire_time.is_none() || left > Self::WARNING_PERIOD {
@@ -126,7 +127,7 @@ impl TokenInfo {
 }
 
 /// Reads `VAULT_{name}` or `BAO_{name}`, like the `vault` and `bao` commands.
-fn variable(name: &str) -> Option<String> {
+fn env_setting(name: &str) -> Option<String> {
     ["VAULT", "BAO"]
         .into_iter()
         .filter_map(|product| std::env::var(format!("{product}_{name}")).ok())
@@ -145,19 +146,19 @@ pub(super) async fn fetch(page: &mut PageBuilder<'_>) -> Result<(), Stop> {
         "item",
         "whole",
     ])?;
-    let or_variable =
-        |setting: Option<&str>, name| setting.map(str::to_owned).or_else(|| variable(name));
-    let selection = Selection::new(page.ask, "secret/shop")?;
-    let address = or_variable(address, "ADDR")
+    let or_env =
+        |setting: Option<&str>, name| setting.map(str::to_owned).or_else(|| env_setting(name));
+    let selection = Selection::new(page.request, "secret/shop")?;
+    let address = or_env(address, "ADDR")
         .ok_or_else(|| Failure::new("the setting address is missing, and VAULT_ADDR is not set"))?;
-    let server = HttpServer::new(&address, or_variable(ca, "CACERT"))?;
+    let server = HttpServer::new(&address, or_env(ca, "CACERT"))?;
     let mut vault = Vault { server, selection, login: Login::find(admin)?.with_role(role)?, auth };
-    if let Some(namespace) = or_variable(namespace, "NAMESPACE") {
+    if let Some(namespace) = or_env(namespace, "NAMESPACE") {
         vault.set_header("x-vault-namespace", &namespace)?;
     }
     vault.log_in().await?;
     let outcome = vault.fetch(page).await;
-    let _optional = match (&outcome, &vault.login) {
+    let _best_effort = match (&outcome, &vault.login) {
         (Err(Stop::Failed(_)), _) => Ok(()),
         // Each run would otherwise leave a token behind.
         (_, Login::AppRole { .. } | Login::Jwt { .. }) => {
@@ -172,29 +173,29 @@ pub(super) async fn fetch(page: &mut PageBuilder<'_>) -> Result<(), Stop> {
 impl Login {
     fn find(admin: Option<&str>) -> Result<Self, Failure> {
         if admin.is_none()
-            && let Some(token) = variable("TOKEN")
+            && let Some(token) = env_setting("TOKEN")
         {
             return Ok(Self::Token(token.into()));
         }
-        let own =
+        let token_file =
             std::env::home_dir().map(|home| home.join(".vault-token")).filter(|path| path.exists());
-        let path = admin.map(Path::new).or(own.as_deref()).ok_or_else(|| {
+        let path = admin.map(Path::new).or(token_file.as_deref()).ok_or_else(|| {
             Failure::new(
                 "there is no login: run 'vault login', set VAULT_TOKEN, or name a file with the setting admin",
             )
         })?;
         let file = AdminFile::read(path)?;
-        let named = |name: &str| {
+        let field = |name: &str| {
             let (_, value) = file
                 .lines()
-                .map(pair)
+                .map(split_key_value)
                 .find(|(key, _)| key.replace('-', "_").eq_ignore_ascii_case(name))?;
             Some(Zeroizing::new(value.trim_matches(['"', '\'']).to_owned()))
         };
-        match (named("role_id"), named("secret_id"), &Vec::from_iter(file.lines())[..]) {
+        match (field("role_id"), field("secret_id"), &Vec::from_iter(file.lines())[..]) {
             (Some(role_id), Some(secret_id), _) => Ok(Self::AppRole { role_id, secret_id }),
             (None, None, [token]) => Ok(Self::Token(
-                named("token").unwrap_or_else(|| Zeroizing::new((*token).to_owned())),
+                field("token").unwrap_or_else(|| Zeroizing::new((*token).to_owned())),
             )),
             _ => Err(Failure::new(format!(
                 "{} has no login: write a token, or the two lines role_id=ID and secret_id=ID",
@@ -242,7 +243,7 @@ impl Vault<'_> {
     }
 
     async fn log_in(&mut self) -> Result<(), Stop> {
-        let (method, what, body) = match &self.login {
+        let (method, action, body) = match &self.login {
             Login::Token(token) => return Ok(self.set_header(TOKEN_HEADER, &token.clone())?),
             Login::AppRole { role_id, secret_id } => (
                 "approle",
@@ -257,9 +258,11 @@ impl Vault<'_> {
         };
         self.server.headers.remove(TOKEN_HEADER);
         let path = format!("auth/{}/login", self.auth.unwrap_or(method));
-        let answer = self.call(Method::POST, &path, body.to_string().into()).await?;
-        let said = serde_json::from_slice::<Value>(answer.body()).unwrap_or_default();
-        let token = said["auth"]["client_token"].as_str().ok_or_else(|| refusal(what, &answer))?;
+        let response = self.call(Method::POST, &path, body.to_string().into()).await?;
+        let reply = serde_json::from_slice::<Value>(response.body()).unwrap_or_default();
+        let token = reply["auth"]["client_token"]
+            .as_str()
+            .ok_or_else(|| response_error(action, &response))?;
         Ok(self.set_header(TOKEN_HEADER, token)?)
     }
 
@@ -279,22 +282,22 @@ impl Vault<'_> {
         let is_list = method == Method::GET && path.ends_with('/');
         let uri = format!(
             "/v1/{}{}",
-            utf8_percent_encode(path, IN_PATH),
+            utf8_percent_encode(path, PATH_ESCAPED),
             if is_list { "?list=true" } else { "" }
         );
-        let answer = self.server.call(method, &uri, body).await?;
-        match answer.status() {
+        let response = self.server.call(method, &uri, body).await?;
+        match response.status() {
             StatusCode::TOO_MANY_REQUESTS => {
-                let seconds = answer
+                let seconds = response
                     .headers()
                     .get(RETRY_AFTER)
                     .and_then(|value| value.to_str().ok()?.parse().ok());
-                Err(Stop::Throttled(seconds.unwrap_or(DEFAULT_WAIT)))
+                Err(Stop::Throttled(seconds.unwrap_or(DEFAULT_WAIT_SECS)))
             }
             status if status.is_server_error() || status.is_redirection() => {
-                Err(refusal("ask Vault", &answer).into())
+                Err(response_error("ask Vault", &response).into())
             }
-            _ => Ok(answer),
+            _ => Ok(response),
         }
     }
 
@@ -304,24 +307,26 @@ impl Vault<'_> {
         &mut self,
         path: &str,
     ) -> Result<Result<Option<T>, Failure>, Stop> {
-        let mut answer = self.call(Method::GET, path, Vec::new()).await?;
+        let mut response = self.call(Method::GET, path, Vec::new()).await?;
         // An expired token and a missing permission both yield 403, but every valid token may look
         // itself up.
-        if answer.status() == StatusCode::FORBIDDEN && !self.is_token_valid().await? {
+        if response.status() == StatusCode::FORBIDDEN && !self.is_token_valid().await? {
             if let Login::Token(_) = self.login {
                 return Err(Failure::new("Vault does not accept the token: it has expired, was revoked, or lacks the policy default; give it a new one").into());
             }
             self.log_in().await?;
-            answer = self.call(Method::GET, path, Vec::new()).await?;
+            response = self.call(Method::GET, path, Vec::new()).await?;
         }
-        Ok(match answer.status() {
+        Ok(match response.status() {
             StatusCode::NOT_FOUND => Ok(None),
             StatusCode::FORBIDDEN => {
                 Err(Failure::new(format!("the login works, but its policy does not allow {path}")))
             }
-            status if !status.is_success() => Err(refusal(&format!("read {path}"), &answer)),
-            _ => match serde_json::from_slice::<Answer<T>>(answer.body()) {
-                Ok(answer) => Ok(Some(answer.data)),
+            status if !status.is_success() => {
+                Err(response_error(&format!("read {path}"), &response))
+            }
+            _ => match serde_json::from_slice::<Answer<T>>(response.body()) {
+                Ok(response) => Ok(Some(response.data)),
                 Err(_) => Err(Failure::new(format!(
                     "the answer for {path} is not one of Vault's; check the address"
                 ))),
@@ -330,8 +335,8 @@ impl Vault<'_> {
     }
 
     async fn is_token_valid(&mut self) -> Result<bool, Stop> {
-        let answer = self.call(Method::GET, "auth/token/lookup-self", Vec::new()).await?;
-        Ok(answer.status().is_success())
+        let response = self.call(Method::GET, "auth/token/lookup-self", Vec::new()).await?;
+        Ok(response.status().is_success())
     }
 
     async fn find_paths(&mut self) -> Result<ApiPaths, Stop> {
@@ -379,33 +384,36 @@ impl Vault<'_> {
         match self.call(Method::GET, path, Vec::new()).await {
             // The top of an engine cannot be read as an item, and Vault may redirect that request.
             Err(Stop::Failed(_)) if !path.ends_with('/') => Ok(false),
-            answer => Ok(answer?.status().is_success()),
+            response => Ok(response?.status().is_success()),
         }
     }
 
-    fn missing(&self, what: &str) -> Failure {
+    fn missing(&self, action: &str) -> Failure {
         Failure::new(format!(
-            "Vault has no {what} {}: the path is mistyped, or its content was deleted",
+            "Vault has no {action} {}: the path is mistyped, or its content was deleted",
             self.selection.path
         ))
     }
 
     async fn walk(&mut self, page: &mut PageBuilder<'_>, paths: &ApiPaths) -> Result<(), Stop> {
         let top = self.read::<Folder>(&paths.list).await??;
-        let mut pending = due_children(page, "", top.ok_or_else(|| self.missing("items below"))?);
+        let mut pending =
+            remaining_children(page, "", top.ok_or_else(|| self.missing("items below"))?);
         while let Some(name) = pending.pop() {
             if !name.ends_with('/') {
                 if let Some(item) = self.item(&name, paths).await?.transpose() {
                     page.add(
-                        item.unwrap_or_else(|why| FetchedItem::failed(&name, why.to_string())),
+                        item.unwrap_or_else(|reason| {
+                            FetchedItem::failed(&name, reason.to_string())
+                        }),
                     )?;
                 }
                 continue;
             }
             match self.read(&format!("{}{name}", paths.list)).await? {
-                Ok(Some(listing)) => pending.extend(due_children(page, &name, listing)),
+                Ok(Some(listing)) => pending.extend(remaining_children(page, &name, listing)),
                 Ok(None) => {}
-                Err(why) => page.add(FetchedItem::failed(&name, why.to_string()))?,
+                Err(reason) => page.add(FetchedItem::failed(&name, reason.to_string()))?,
             }
         }
         Ok(())
@@ -425,12 +433,12 @@ impl Vault<'_> {
                 Ok(Some(VersionedItem { data: Some(fields), metadata })) => {
                     (format!("{}@{}", metadata.version, metadata.created_time), fields)
                 }
-                nothing => return Ok(nothing.map(|_| None)),
+                other => return Ok(other.map(|_| None)),
             }
         } else {
             match self.read(path).await? {
                 Ok(Some(fields)) => (self.login.stamp(path, &fields)?, fields),
-                nothing => return Ok(nothing.map(|_| None)),
+                other => return Ok(other.map(|_| None)),
             }
         };
         Ok(Ok(Some(self.selection.object(name, &stamp, &fields))))
@@ -439,23 +447,24 @@ impl Vault<'_> {
 
 /// The entries of a directory that follow or contain the cursor, in reverse order for use as a
 /// stack.
-fn due_children(page: &PageBuilder<'_>, directory: &str, listing: Folder) -> Vec<String> {
-    let cursor = page.ask.after.as_deref().unwrap_or_default();
+fn remaining_children(page: &PageBuilder<'_>, directory: &str, listing: Folder) -> Vec<String> {
+    let cursor = page.request.after.as_deref().unwrap_or_default();
     let keys = listing.keys.into_iter().filter(|key| !key.is_empty());
     let mut names: Vec<_> = keys.map(|key| format!("{directory}{key}")).collect();
     names.retain(|name| {
-        page.is_due(name) || (name.ends_with('/') && cursor.starts_with(name) && cursor != name)
+        page.is_after_cursor(name)
+            || (name.ends_with('/') && cursor.starts_with(name) && cursor != name)
     });
     names.sort_by(|first, second| second.cmp(first));
     names
 }
 
 /// Vault's own message may quote a part of the login, such as a secret id that was used up.
-fn refusal(what: &str, answer: &Response<Bytes>) -> Failure {
-    let status = answer.status();
-    let body = serde_json::from_slice::<Value>(answer.body()).unwrap_or_default();
+fn response_error(action: &str, response: &Response<Bytes>) -> Failure {
+    let status = response.status();
+    let body = serde_json::from_slice::<Value>(response.body()).unwrap_or_default();
     match body["errors"][0].as_str() {
-        Some(error) => Failure::diagnose(format!("cannot {what}: {status}"), error.as_bytes()),
-        None => Failure::new(format!("cannot {what}: {status}: check the address")),
+        Some(error) => Failure::diagnose(format!("cannot {action}: {status}"), error.as_bytes()),
+        None => Failure::new(format!("cannot {action}: {status}: check the address")),
     }
 }

@@ -6,7 +6,7 @@ use super::{BLANKS, take_line};
 
 /// Syntax that parsers treat differently.
 #[derive(Clone, Copy)]
-pub(super) enum Doubt {
+pub(super) enum Caveat {
     /// The author's intent is unclear.
     Ambiguous(&'static str),
     /// The intent is clear, but some parser yields a different value.
@@ -14,28 +14,29 @@ pub(super) enum Doubt {
 }
 
 /// A value's source text, without quotes and comment.
-pub(super) struct WrittenValue<'a> {
+pub(super) struct UnexpandedValue<'a> {
     pub(super) text: &'a str,
     quote: Option<char>,
     /// Compose sees a comment only after a value and a space.
-    has_doubtful_comment: bool,
+    has_unportable_comment: bool,
 }
 
-impl<'a> WrittenValue<'a> {
+impl<'a> UnexpandedValue<'a> {
     pub(super) fn unquoted(line: &'a str) -> Self {
         let comment = line.match_indices('#').find(|(at, _)| line[..*at].ends_with(BLANKS));
         let before = comment.map_or(line, |(at, _)| &line[..at]);
         let text = before.trim_matches(BLANKS);
-        let has_doubtful_comment = comment.is_some() && (text.is_empty() || before.ends_with('\t'));
-        Self { text, quote: None, has_doubtful_comment }
+        let has_unportable_comment =
+            comment.is_some() && (text.is_empty() || before.ends_with('\t'));
+        Self { text, quote: None, has_unportable_comment }
     }
 
     /// `rest` begins after the opening quote.
     pub(super) fn quoted(rest: &mut &'a str, quote: char) -> Result<Self, String> {
         let mut is_escaped = false;
-        let end = rest.find(|letter| {
-            let closes = letter == quote && !is_escaped;
-            is_escaped = quote == '"' && letter == '\\' && !is_escaped;
+        let end = rest.find(|c| {
+            let closes = c == quote && !is_escaped;
+            is_escaped = quote == '"' && c == '\\' && !is_escaped;
             closes
         });
         let end = end.ok_or_else(|| format!("the quote {quote} is never closed"))?;
@@ -47,7 +48,7 @@ impl<'a> WrittenValue<'a> {
                 "text follows the closing quote {quote}; put the value in the other kind of quotes"
             ));
         }
-        Ok(Self { text, quote: Some(quote), has_doubtful_comment: false })
+        Ok(Self { text, quote: Some(quote), has_unportable_comment: false })
     }
 
     /// Splits the value into literal pieces, each with the name of the `${NAME}` reference that
@@ -59,8 +60,8 @@ impl<'a> WrittenValue<'a> {
             && let Some((text, after)) = rest.split_once("${")
             && let Some((name, after)) = after.split_once('}')
             && !text.ends_with(['$', '\\'])
-            && name.starts_with(begins_name)
-            && name.chars().all(|letter| begins_name(letter) || letter.is_ascii_digit())
+            && name.starts_with(is_name_start)
+            && name.chars().all(|c| is_name_start(c) || c.is_ascii_digit())
         {
             pieces.push((text, Some(name)));
             rest = after;
@@ -77,8 +78,8 @@ impl<'a> WrittenValue<'a> {
         })
     }
 
-    pub(super) fn doubt(&self) -> Option<Doubt> {
-        use Doubt::{Ambiguous, Misread};
+    pub(super) fn caveat(&self) -> Option<Caveat> {
+        use Caveat::{Ambiguous, Misread};
         let text = self.text;
         Some(match self.quote {
             Some('\'') if text.contains("${") => Misread("${ in single quotes"),
@@ -101,7 +102,7 @@ impl<'a> WrittenValue<'a> {
             None if text == "=" => {
                 Ambiguous("only a =, like the last line of Base64 without quotes")
             }
-            None if self.has_doubtful_comment => {
+            None if self.has_unportable_comment => {
                 Misread("a comment after a tab or without a value")
             }
             None => return None,
@@ -109,13 +110,13 @@ impl<'a> WrittenValue<'a> {
     }
 }
 
-fn begins_name(letter: char) -> bool {
-    letter.is_ascii_alphabetic() || letter == '_'
+fn is_name_start(c: char) -> bool {
+    c.is_ascii_alphabetic() || c == '_'
 }
 
 fn has_special_dollar(text: &str) -> bool {
     // Compose collapses `$$` to `$`.
     text.match_indices('$').any(|(at, _)| {
-        text[at + 1..].starts_with(|next| begins_name(next) || matches!(next, '{' | '$'))
+        text[at + 1..].starts_with(|next| is_name_start(next) || matches!(next, '{' | '$'))
     })
 }
