@@ -1,5 +1,5 @@
-//! Counts how many files of an assignment show each value. So the node knows which values it may wipe
-//! without a search through the files of all tasks.
+//! Reference counts for the values of an assignment, so that the node knows which values it may
+//! wipe without scanning every task's files.
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeSet, HashMap};
@@ -13,7 +13,7 @@ use crate::ShownValue;
 #[derive(Debug, Default)]
 pub struct AssignedValues {
     assignment: Arc<Assignment>,
-    /// No count is 0.
+    /// The number of files that show each value. Never 0.
     files: HashMap<ShownValue, u32>,
 }
 
@@ -26,7 +26,6 @@ impl AssignedValues {
         values
     }
 
-    /// The assignment whose values these are.
     pub fn assignment(&self) -> &Arc<Assignment> {
         &self.assignment
     }
@@ -36,8 +35,8 @@ impl AssignedValues {
         self.files.contains_key(value)
     }
 
-    /// Changes to the assignment `next`, and returns the values that it does not have any more. `changed`
-    /// must have all tasks that differ, as [`Assignment::changed_tasks`] finds them.
+    /// Switches to the assignment `next`, and returns the values that are no longer referenced.
+    /// `changed` must contain every task that differs; see [`Assignment::changed_tasks`].
     pub fn follow(&mut self, next: Arc<Assignment>, changed: &BTreeSet<TaskId>) -> Vec<ShownValue> {
         let previous = std::mem::replace(&mut self.assignment, next);
         let mut lost = Vec::new();
@@ -57,7 +56,7 @@ impl AssignedValues {
         lost
     }
 
-    /// Counts one file less. Returns whether it was the last one with this value.
+    /// Drops one reference, and returns whether it was the last.
     fn release(&mut self, value: ShownValue) -> bool {
         let Entry::Occupied(mut files) = self.files.entry(value) else { return false };
         *files.get_mut() -= 1;

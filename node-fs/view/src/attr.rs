@@ -9,8 +9,7 @@ use keyhole_domain::Timestamp;
 
 use crate::Ino;
 
-/// Cache timeout that means "for ever": ten years. If the kernel's maximum is shorter, the kernel
-/// uses its maximum.
+/// An effectively infinite cache timeout. The kernel clamps it to its own maximum.
 pub const ENDLESS_CACHE_TIMEOUT: Duration = Duration::from_secs(3_600 * 24 * 365 * 10);
 
 /// Block size that stat(2) and statfs(2) report, in bytes.
@@ -19,7 +18,7 @@ pub const BLOCK_BYTES: u32 = 4096;
 /// Maximum length of a file name, in bytes.
 pub const NAME_BYTES: u32 = 255;
 
-/// Facts about the mount. They are the same for every caller.
+/// Properties of the mount that are the same for every caller.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MountFacts {
     /// When the filesystem was mounted. The root directory has this time as atime, mtime and ctime,
@@ -38,9 +37,7 @@ pub enum InodeKind {
 /// The attributes of an inode that stat(2) returns.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Attr {
-    /// The inode number.
     pub ino: Ino,
-    /// File or directory.
     pub kind: InodeKind,
     /// Size of the file in bytes; 0 for a directory.
     pub size: u64,
@@ -50,9 +47,7 @@ pub struct Attr {
     /// it, otherwise 0. A directory has 2, plus one for each subdirectory. The root always has 1,
     /// which means that its subdirectories are not counted.
     pub nlink: u32,
-    /// User id of the owner.
     pub uid: u32,
-    /// Group id.
     pub gid: u32,
     /// atime, mtime and ctime, which are always equal.
     ///
@@ -87,8 +82,8 @@ impl Attr {
             ino,
             kind: InodeKind::Directory,
             size: 0,
-            // Programs copy the mode together with the directory. With the bit for writing, the owner
-            // of the copy can change it.
+            // Programs copy the mode along with the directory. The write bit lets the copy's owner
+            // modify it.
             mode: 0o755,
             nlink: 2 + subdirs,
             uid: 0,
@@ -114,7 +109,6 @@ pub struct StatFs {
 }
 
 impl StatFs {
-    /// The answer that every caller gets.
     pub const CONSTANT: Self =
         Self { blocks: 0, files: 0, block_bytes: BLOCK_BYTES, name_bytes: NAME_BYTES };
 }

@@ -1,5 +1,5 @@
-//! The rules about cgroups. They find the task of a caller, and the workload that a path names.
-//! They also decide which cgroups may become a task.
+//! The cgroup rules: which task a caller belongs to, which workload a path identifies, and which
+//! cgroups may become tasks.
 //!
 //! Invariant: a caller is identified by the *id* of its cgroup ([`nearest`]), never by a name. A
 //! workload can choose the names in `/proc/PID/cgroup`, so these names are only hints.

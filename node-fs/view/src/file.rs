@@ -17,7 +17,6 @@ use crate::{Attr, ENDLESS_CACHE_TIMEOUT, Ino, InodeKind};
 /// next worker.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ShownFile {
-    /// The inode number.
     pub ino: Ino,
     /// The task that owns the file. No other task may open it.
     pub task: TaskId,
@@ -28,15 +27,12 @@ pub struct ShownFile {
     pub grant: GrantId,
     /// The secret and the version whose bytes the file holds.
     pub value: ValueKey,
-    /// Size in bytes.
     pub size: u32,
-    /// The secret's name, for `user.keyhole.secret` and the audit.
+    /// The secret's name, for `user.keyhole.secret` and the audit log.
     pub secret: SecretName,
     /// The path below the mount point.
     pub target: Target,
-    /// User id of the owner.
     pub uid: u32,
-    /// Group id of the file.
     pub gid: u32,
     /// Permission bits. The kernel enforces them.
     pub mode: FileMode,
@@ -48,19 +44,18 @@ pub struct ShownFile {
 /// incarnation, in which the same version number may stand for other bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct ShownValue {
-    /// The incarnation in which the version number was given.
+    /// The incarnation that assigned the version number.
     pub incarnation: u64,
-    /// The secret and its version.
     pub key: ValueKey,
 }
 
 /// Whether a file can still be looked up, opened and read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum FileState {
-    /// The file's name leads to this file. Its task can look it up, open it and read it.
+    /// The name resolves to this file. Its task can look it up, open it and read it.
     Current,
-    /// Another version now has the file's name. But an open `.set` directory contains the file, so
-    /// there is still a name that leads to it.
+    /// Another version has taken the name, but the file is still linked in an open `.set`
+    /// directory.
     Pinned,
     /// Another version now has the file's name. The file's task can still read it, and open it
     /// again without its name, for example through `/proc/self/fd` or a bind mount.
@@ -94,7 +89,7 @@ impl ShownFile {
         ShownValue { incarnation: self.incarnation, key: self.value }
     }
 
-    /// What a process has when it has read the file.
+    /// What a process holds after reading the file.
     pub fn held_value(&self) -> HeldValue {
         HeldValue::Version { incarnation: self.incarnation, version: self.value.version }
     }

@@ -1,5 +1,5 @@
-//! Inode numbers. Each number is a hash of what the inode stands for. So a new worker process
-//! computes the same numbers as the previous one.
+//! Inode numbers. Each is a hash of the inode's identity, so a new worker process computes the same
+//! numbers as its predecessor.
 //!
 //! Invariant: two inodes of one `View` never have the same number. `View::next` guarantees this: it
 //! refuses a task if one of the task's numbers is already taken.
@@ -22,8 +22,7 @@ const TAG: u64 = 1 << 62;
 pub struct Ino(pub u64);
 
 impl Ino {
-    /// The root of the mount. It has one number for all callers, although each caller sees other
-    /// files in it.
+    /// The mount's root. All callers share this inode, although each sees different files in it.
     pub const ROOT: Self = Self(1);
 }
 
@@ -57,8 +56,8 @@ pub(crate) enum ViewKind {
     TaskDirectory,
 }
 
-/// The function that turns a hash into an inode number. To provoke collisions, tests use a function
-/// with few different results.
+/// Reduces a hash to an inode number. Tests provoke collisions with a function that has a small
+/// range.
 #[derive(Clone, Copy)]
 pub(crate) struct InodeNumbering(pub(crate) fn(Sha256) -> u64);
 
@@ -124,9 +123,8 @@ fn first_eight(hash: Sha256) -> u64 {
     digest.iter().take(8).fold(0, |number, byte| number << 8 | u64::from(*byte))
 }
 
-/// The position of a name in a listing. It depends only on the name. So other entries may come and
-/// go while a process reads the listing. Names that exist the whole time are still listed exactly
-/// once.
+/// The readdir offset of a name. It depends only on the name, so an entry is listed exactly once
+/// even if others come and go during the listing.
 pub(crate) fn cookie(name: &str) -> u64 {
     first_eight(Sha256::new_with_prefix(b"keyhole cookie 1\0").chain_update(name)) & HASH_BITS | TAG
 }

@@ -1,5 +1,4 @@
-//! The directory tree of a task, made from the targets of its files. A target is the path of a file
-//! below the mount point.
+//! A task's directory tree, built from its files' targets (their paths below the mount point).
 //!
 //! Invariant: a layout contains the files of one task, the directories for these files, and nothing
 //! else.
@@ -14,7 +13,7 @@ use keyhole_domain::{Target, Timestamp};
 use crate::ino::{ViewKind, cookie};
 use crate::{Attr, ENDLESS_CACHE_TIMEOUT, Ino, ShownFile};
 
-/// The inode that a name leads to.
+/// The inode that a name resolves to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum LayoutNode {
     File(Ino),
@@ -27,7 +26,6 @@ pub(crate) struct NamedNode {
     pub(crate) node: LayoutNode,
 }
 
-/// One directory.
 #[derive(Debug, Clone)]
 pub(crate) struct Directory {
     ino: Ino,
@@ -72,7 +70,8 @@ impl Directory {
 #[derive(Debug)]
 pub(crate) struct Layout {
     root: Ino,
-    /// Sorted by inode number. Most layouts have one, for which a map would take ten times the memory.
+    /// Sorted by inode number. Most layouts have a single directory, for which a map would take ten
+    /// times the memory.
     dirs: Box<[Directory]>,
 }
 
@@ -124,7 +123,8 @@ impl Layout {
         Self::of(root, drafts.iter().map(finish).collect(), files)
     }
 
-    /// The same `files` in directories with other numbers. A task has four such layouts, and they share their names.
+    /// A copy with different directory inodes. A task has four such layouts, which share the memory
+    /// for their names.
     fn renumbered(
         &self,
         files: &[Arc<ShownFile>],
@@ -188,7 +188,7 @@ impl Layout {
     }
 }
 
-/// The same files in both places. Only the directories have different inode numbers.
+/// The same files for both [`ViewKind`]s. Only the directories' inode numbers differ.
 #[derive(Debug)]
 pub(crate) struct Layouts {
     caller_view: Layout,
@@ -196,8 +196,8 @@ pub(crate) struct Layouts {
 }
 
 impl Layouts {
-    /// Arranges the files of a task's current tree. In the task's own directory, the kernel may
-    /// cache all names, because they lead every caller to the same file.
+    /// Lays out a task's current tree. The kernel may cache the names in the task directory,
+    /// because they resolve to the same file for every caller.
     pub(crate) fn of_tree(
         files: &[Arc<ShownFile>],
         number: impl Fn(ViewKind, &str) -> Ino,
@@ -238,12 +238,12 @@ impl Layouts {
         }
     }
 
-    /// Finds a directory in either place.
+    /// Finds a directory in either view.
     pub(crate) fn dir(&self, ino: Ino) -> Option<&Directory> {
         self.caller_view.dir(ino).or_else(|| self.task_directory.dir(ino))
     }
 
-    /// The inode numbers of all directories in both places.
+    /// The inode numbers of all directories in both views.
     pub(crate) fn inos(&self) -> impl Iterator<Item = Ino> {
         self.caller_view.inos().chain(self.task_directory.inos())
     }

@@ -4,9 +4,8 @@
 //! the node's assignment, which the managers send. An assignment lists the tasks of one node and
 //! their files.
 //!
-//! The crate `keyhole-node-fs` receives the FUSE requests. For each request, it first finds the
-//! caller's task by the rules in [`cgroup`]. Then it asks a [`View`]. It sends the kernel the
-//! view's answer, or the errno from [`Denial::errno`].
+//! `keyhole-node-fs` receives the FUSE requests. For each, it finds the caller's task with the
+//! rules in [`cgroup`], queries a [`View`], and replies with the result or with [`Denial::errno`].
 //!
 //! Invariant: **a caller can list, look up and open only the files of its own task.** A caller that
 //! belongs to no task sees an empty directory.

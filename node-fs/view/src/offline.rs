@@ -1,9 +1,9 @@
-//! Tasks that the managers' assignment does not have. A task that starts while no manager is in reach
-//! gets the files that another task of the same service has, or had until recently. A task that the
-//! managers have refused gets nothing.
+//! Tasks that are missing from the managers' assignment. A task that starts while the managers are
+//! unreachable gets the files of a running or recently exited task of the same service. A task that
+//! the managers have rejected gets nothing.
 //!
-//! Invariant: a task never gets files that no manager has given to this node for its service, nor those
-//! of a canary.
+//! Invariant: a task gets only files that a manager has assigned to this node for its service, and
+//! never those of a canary.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,12 +12,12 @@ use keyhole_domain::{
     AssignedTask, Assignment, SecretId, ServiceId, ServiceName, TaskId, Timestamp, ValueKey,
 };
 
-/// The end of a task whose files may be needed again.
+/// The exit of a task whose files may be needed again.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TaskEnd {
-    /// When the task has ended.
     pub at: Timestamp,
-    /// The id of the task's service, if a manager has told it. Another service may get the same name.
+    /// The service's id, if a manager has sent it. The name alone is not enough, because it can be
+    /// reused.
     pub service: Option<ServiceId>,
     /// `NAMESPACE/SERVICEACCOUNT`, if the task was a pod.
     pub account: Option<String>,
@@ -26,14 +26,14 @@ pub struct TaskEnd {
 /// What the node shows beyond the managers' assignment.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct OfflineTasks {
-    /// For each service, the last task that has ended, and its end.
+    /// The last task of each service that has exited.
     ended: BTreeMap<ServiceName, (AssignedTask, TaskEnd)>,
     /// The tasks that no manager knows yet, and those that the managers have refused.
     started: BTreeMap<TaskId, AssignedTask>,
 }
 
 impl OfflineTasks {
-    /// Continues with what another [`OfflineTasks`] had. Each task comes with its end, if it has ended.
+    /// Restores the output of [`OfflineTasks::tasks`].
     pub fn resume(tasks: impl IntoIterator<Item = (AssignedTask, Option<TaskEnd>)>) -> Self {
         let mut offline = Self::default();
         for (task, ended) in tasks {
@@ -51,21 +51,21 @@ impl OfflineTasks {
         ended.chain(self.started.values().map(|task| (task, None)))
     }
 
-    /// Remembers the files of a task that has ended by itself.
+    /// Remembers the files of a task that has exited on its own.
     pub fn ended(&mut self, task: &AssignedTask, end: TaskEnd) {
         if task.rejected.is_none() && !task.is_canary {
             self.ended.insert(task.service.clone(), (task.clone(), end));
         }
     }
 
-    /// The id of a service whose last task has ended.
+    /// The id of a service whose last task has exited.
     pub fn service_id(&self, service: &str) -> Option<ServiceId> {
         let mut ended = self.ended.iter();
         ended.find(|(name, _)| name.as_str() == service).and_then(|(_, (_, end))| end.service)
     }
 
-    /// Takes the files from a task that the managers do not want, and forgets those of its service. The
-    /// task is listed with the reason.
+    /// Revokes the files of a task that the managers have rejected, and forgets those of its
+    /// service. The task stays listed, with the reason.
     pub fn refuse(&mut self, id: TaskId, service: ServiceName, reason: String) {
         self.ended.remove(&service);
         let refused = AssignedTask {
@@ -80,8 +80,8 @@ impl OfflineTasks {
         self.started.insert(id, refused);
     }
 
-    /// Forgets the files of a service that has lost secrets, and takes these secrets from its tasks
-    /// that no manager knows yet.
+    /// Revokes `secrets` from the service's tasks that started offline, and forgets the service's
+    /// cached files.
     pub fn revoke(&mut self, service: &ServiceName, secrets: &BTreeSet<SecretId>) {
         self.ended.remove(service);
         for task in self.started.values_mut().filter(|task| task.service == *service) {
@@ -98,10 +98,9 @@ impl OfflineTasks {
         self.started.get(&id)
     }
 
-    /// Gives the files of a service to a new task. Returns the task that has, or had, these files.
-    /// `None` if this node has no files for the service. `assignment` is what the managers have sent,
-    /// and `live` are the tasks of this node. `account_of` gives the service account of those that are pods,
-    /// which has to be the same.
+    /// Starts a task with the files of another task of `service`, and returns that task's id, or
+    /// `None` if there is none. `live` holds the tasks that run on this node. `account_of` returns
+    /// a pod's service account, which must be the same for both tasks.
     pub fn start(
         &mut self,
         id: TaskId,
@@ -127,8 +126,7 @@ impl OfflineTasks {
         Some(source)
     }
 
-    /// Must be called for each new assignment. What the managers say counts more than what the node
-    /// remembers.
+    /// Must be called for each new assignment, which overrides what the node remembers.
     pub fn assigned(&mut self, assignment: &Assignment, live: &BTreeSet<TaskId>) {
         for task in &assignment.tasks {
             let remembered =
@@ -140,8 +138,8 @@ impl OfflineTasks {
         }
     }
 
-    /// Forgets tasks that do not run any more, and files of services whose last task ended before
-    /// `since`. Returns whether anything was forgotten.
+    /// Forgets tasks that no longer run, and the files of services whose last task exited before
+    /// `since`. Returns whether anything was removed.
     pub fn tidy(&mut self, live: &BTreeSet<TaskId>, since: Timestamp) -> bool {
         let before = (self.started.len(), self.ended.len());
         self.started.retain(|id, _| live.contains(id));
@@ -162,7 +160,7 @@ impl OfflineTasks {
         }
         let mut all = Assignment::clone(assignment);
         all.tasks.extend(self.started.values().cloned());
-        // This keeps the order of equal ids, so the managers' entry is the first.
+        // The sort is stable, so the managers' entry wins over a duplicate.
         all.tasks.sort_by_key(|task| task.id);
         all.tasks.dedup_by_key(|task| task.id);
         Arc::new(all)

@@ -1,6 +1,5 @@
-//! A map that is cheap to copy. A node may have thousands of tasks, but a change usually concerns few
-//! of them. So the entries are spread over many small maps, and a copy shares all maps in which nothing
-//! changed.
+//! A copy-on-write map that is cheap to clone. A node may have thousands of tasks, but a change
+//! usually affects few. The entries are therefore sharded, and clones share all unchanged shards.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,10 +9,9 @@ use keyhole_domain::TaskId;
 use crate::Ino;
 use crate::cgroup::CgroupId;
 
-/// A key that says to which small map it belongs.
+/// A key of a [`SharedMap`].
 pub trait Shard: Ord + Copy {
-    /// The number of the small map, below about a thousand. Except for cgroups, a larger key never
-    /// belongs to an earlier map.
+    /// The shard index, below about a thousand. It is monotonic in the key, except for cgroups.
     fn shard(&self) -> usize;
 }
 
@@ -34,7 +32,7 @@ impl Shard for TaskId {
 
 impl Shard for CgroupId {
     fn shard(&self) -> usize {
-        // The kernel numbers cgroups and their files in the order in which they are made.
+        // The kernel numbers cgroups and their files sequentially.
         (self.0 / 32) as usize & 0x3ff
     }
 }
@@ -50,17 +48,14 @@ impl<K, V> Default for SharedMap<K, V> {
 }
 
 impl<K: Shard, V: Clone> SharedMap<K, V> {
-    /// The value of a key.
     pub fn get(&self, key: &K) -> Option<&V> {
         self.0.get(key.shard())?.get(key)
     }
 
-    /// Whether the map has this key.
     pub fn contains_key(&self, key: &K) -> bool {
         self.get(key).is_some()
     }
 
-    /// Adds an entry, or replaces its value.
     pub fn insert(&mut self, key: K, value: V) {
         let shard = key.shard();
         if self.0.len() <= shard {
@@ -69,13 +64,12 @@ impl<K: Shard, V: Clone> SharedMap<K, V> {
         Arc::make_mut(&mut self.0[shard]).insert(key, value);
     }
 
-    /// Removes an entry, and returns its value.
     pub fn remove(&mut self, key: &K) -> Option<V> {
         let map = self.0.get_mut(key.shard()).filter(|map| map.contains_key(key))?;
         Arc::make_mut(map).remove(key)
     }
 
-    /// All entries, in the order of the keys. Those of cgroups have no order.
+    /// All entries in key order, except that cgroup keys are unordered.
     pub fn iter(&self) -> impl Iterator<Item = (&K, &V)> {
         self.0.iter().flat_map(|map| map.iter())
     }
@@ -85,12 +79,10 @@ impl<K: Shard, V: Clone> SharedMap<K, V> {
         self.iter().map(|(_, value)| value)
     }
 
-    /// The number of entries.
     pub fn len(&self) -> usize {
         self.0.iter().map(|map| map.len()).sum()
     }
 
-    /// Whether there is no entry.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }

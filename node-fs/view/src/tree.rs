@@ -60,8 +60,7 @@ pub(crate) struct FileSet {
 }
 
 impl FileSet {
-    /// Makes a set. The inode numbers in a set depend only on its files, so the same files always
-    /// give the same set.
+    /// The inode numbers depend only on the files, so the same files always yield the same set.
     pub(crate) fn build(
         task: TaskId,
         files: Vec<Arc<ShownFile>>,
@@ -71,7 +70,7 @@ impl FileSet {
         Self::beside(&tree, task, files, numbering)
     }
 
-    /// As [`Self::build`], if the layouts of a tree with these files exist.
+    /// Like [`Self::build`], but reuses the layouts of a tree with the same files.
     fn beside(
         tree: &Layouts,
         task: TaskId,
@@ -81,8 +80,7 @@ impl FileSet {
         files.sort_by(|a, b| a.target.cmp(&b.target));
         let mut hash = Sha256::new_with_prefix(b"keyhole set 1\0");
         for file in &files {
-            // The 0 marks the end of the target, because a target contains no NUL. So two different
-            // lists of files never give the same bytes to hash.
+            // A target cannot contain NUL, so this terminator makes the encoding unambiguous.
             hash.update(file.target.as_str());
             hash.update([0]);
             hash.update(file.ino.0.to_be_bytes());
@@ -115,8 +113,7 @@ pub(crate) struct TaskTree {
 }
 
 impl TaskTree {
-    /// Makes the tree of a task. `prior` returns the file that already has an inode number, if
-    /// there is one.
+    /// `prior` returns the existing file with a given inode number, if any.
     pub(crate) fn build<'a>(
         source: &AssignedTask,
         incarnation: u64,
@@ -160,7 +157,7 @@ impl TaskTree {
         Ok(Self { task, source: source.clone(), incarnation, grants, files, layouts, set })
     }
 
-    /// Whether this tree was made from the same input. If so, the next view can use it again.
+    /// If true, the next view can reuse this tree.
     pub(crate) fn is_of(&self, source: &AssignedTask, incarnation: u64) -> bool {
         self.incarnation == incarnation && self.source == *source
     }
@@ -172,7 +169,7 @@ impl TaskTree {
         files.chain(self.layouts.inos()).chain(set).filter(|ino| *ino != Ino::ROOT)
     }
 
-    /// Finds a directory of the task, in either place or in the current `.set`.
+    /// Finds a directory of the task, in either view or in the current `.set`.
     pub(crate) fn dir(&self, ino: Ino) -> Option<&Directory> {
         let in_set = || self.set.as_ref().and_then(|set| set.layouts.dir(ino));
         self.layouts.dir(ino).or_else(in_set)

@@ -1,9 +1,9 @@
 //! Who may open the files of a volume.
 //!
-//! A container engine asks for a volume before the container exists. So the volume's task has no
-//! cgroup, and the right to read comes from the mount: a container has the volume at a path of its
-//! own. Invariant: a process that only sees the machine's own paths may list a volume, but not open
-//! its files. Examples are a shell on the machine, and a container that mounts the machine's `/`.
+//! A container engine requests a volume before the container exists. The volume's task therefore
+//! has no cgroup, and access depends on the mount: a container has the volume at its own path.
+//! Invariant: a process that sees only the host's paths may list a volume, but not open its files.
+//! Examples are a shell on the host, and a container that mounts the host's `/`.
 
 use std::path::Path;
 
@@ -16,16 +16,17 @@ use crate::HIDDEN;
 pub struct CallersMount<'a> {
     /// The part of the filesystem that is mounted.
     pub root: &'a Path,
-    /// Where the caller finds it.
+    /// The mount point, as the caller sees it.
     pub at: &'a Path,
 }
 
-/// The task whose directory is mounted here, if it is mounted for a container. On the machine
-/// itself, the last part of the path is the task's id.
+/// The task whose directory is mounted here for a container. The host's own mount does not count;
+/// its last path component is the task's id.
 ///
-/// An engine also mounts the volume below its own folder for the container, for example during `docker cp`.
-/// That mount spreads to all namespaces that follow the machine's, and a namespace that is made meanwhile
-/// keeps its copy. So the path decides, and not what the machine has mounted now.
+/// An engine also mounts the volume below its directory for the container, for example during
+/// `docker cp`. That mount propagates to every namespace that receives the host's mounts, and a
+/// namespace created in the meantime keeps its copy. So the path decides, not the host's current
+/// mount table.
 pub fn mounted_for(mount: CallersMount<'_>) -> Option<TaskId> {
     let name = mount.root.components().nth(1)?.as_os_str().to_str()?;
     let task: TaskId = name.strip_prefix(HIDDEN)?.parse().ok()?;
@@ -39,10 +40,11 @@ fn is_engines_folder(name: &[u8]) -> bool {
     name.len() == 64 && name.iter().all(u8::is_ascii_hexdigit)
 }
 
-/// The uid of the pod that a cgroup belongs to. The kubelet mounts a pod's volumes at paths that say nothing
-/// about the task, so [`mounted_for`] alone would admit the machine, and each pod that mounts its folders.
+/// The uid of the pod that a cgroup belongs to. The kubelet's mount paths do not identify the task,
+/// so [`mounted_for`] alone would admit the host, and every pod that mounts the host's directories.
 ///
-/// The first pod in the path counts, because a container may make cgroups with any names below its own.
+/// The first pod in the path counts, because a container can create arbitrarily named child
+/// cgroups.
 pub fn pod_of_cgroup(path: &str) -> Option<String> {
     let mut below = path.split('/').skip_while(|part| !part.contains("kubepods"));
     below.find_map(|part| {

@@ -15,13 +15,11 @@ pub const XATTR_SECRET: &str = "user.keyhole.secret";
 pub enum XattrAnswer {
     /// The size of the data in bytes, for a caller that asks with size 0.
     Size(u32),
-    /// The data itself.
     Data(Vec<u8>),
 }
 
 impl XattrAnswer {
-    /// Makes the answer for a caller whose buffer has `size` bytes. A caller with size 0 asks only
-    /// for the size of the data.
+    /// The answer for a buffer of `size` bytes. Size 0 queries the length.
     pub(crate) fn new(data: Vec<u8>, size: u32) -> Result<Self, Denial> {
         // The data is always much shorter than 4 GiB, so `u32::MAX` is never used.
         let len = u32::try_from(data.len()).unwrap_or(u32::MAX);

@@ -1,8 +1,7 @@
-//! Reads cgroup paths as the kernel writes them. Also finds the task of a caller by the ids of the
-//! caller's cgroups.
+//! Parses cgroup paths, and finds a caller's task from its cgroup ids.
 //!
-//! Invariant: a [`CgroupPath`] is absolute and inside our cgroup namespace. It never ends with `
-//! (deleted)`, the kernel's mark for a removed cgroup.
+//! Invariant: a [`CgroupPath`] is absolute and inside our cgroup namespace. It never ends with
+//! ` (deleted)`, the kernel's mark for a removed cgroup.
 
 use std::fmt;
 
@@ -25,7 +24,7 @@ pub fn nearest(ids: &[CgroupId], registered: &SharedMap<CgroupId, TaskId>) -> Op
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CgroupPath(String);
 
-/// Why a text is not a valid cgroup path. A caller with such a path belongs to no task.
+/// An invalid cgroup path. A caller with such a path belongs to no task.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CgroupError {
     #[error("{text:?} has no cgroup2 line (0::/path); is the cgroup2 hierarchy mounted?")]
@@ -52,7 +51,7 @@ impl CgroupPath {
         path.ok_or_else(|| CgroupError::NoLine { text: shown(text) }).and_then(Self::new)
     }
 
-    /// Checks the text of a path. The path must begin with `/`, which stands for the cgroup2 root.
+    /// Validates a path. It must start with `/`, the cgroup2 root.
     pub fn new(path: &str) -> Result<Self, CgroupError> {
         let fault = |make: fn(String) -> CgroupError| Err(make(shown(path)));
         // The kernel appends ` (deleted)` to the path of a removed cgroup. An existing cgroup whose
@@ -78,7 +77,6 @@ impl CgroupPath {
         &self.0
     }
 
-    /// Whether this is the root cgroup.
     pub fn is_root(&self) -> bool {
         self.0 == "/"
     }
@@ -88,7 +86,7 @@ impl CgroupPath {
         self.0.split('/').filter(|part| !part.is_empty())
     }
 
-    /// This cgroup and all above it: the nearest first, the root last.
+    /// This cgroup and its ancestors, nearest first.
     pub fn ancestors(&self) -> impl Iterator<Item = &str> {
         let below_root = self.0.trim_end_matches('/');
         let ends = std::iter::once(below_root.len())
@@ -103,7 +101,7 @@ impl CgroupPath {
         rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
     }
 
-    /// Whether `other` is below this cgroup.
+    /// Whether `other` is a strict descendant of this cgroup.
     pub fn is_above(&self, other: &Self) -> bool {
         self != other && self.contains(other)
     }

@@ -1,5 +1,4 @@
-//! Recognises the workload that a cgroup's path names, such as a Docker container or a systemd
-//! unit.
+//! Identifies a workload, such as a Docker container or a systemd unit, from its cgroup path.
 //!
 //! The result is only a hint, because everyone who may create cgroups can choose such a name.
 //! Invariant: the path is read from the root down. So a workload cannot change its identity by
@@ -12,7 +11,6 @@ use super::CgroupPath;
 /// A workload, as its container runtime or service manager names it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Runtime {
-    /// A Docker container.
     Docker {
         /// The container's id: 64 hex digits.
         container: String,
@@ -24,7 +22,6 @@ pub enum Runtime {
         /// The container's id: 64 hex digits.
         container: String,
     },
-    /// A Podman container.
     Podman {
         /// The container's id: 64 hex digits.
         container: String,
@@ -43,18 +40,17 @@ pub enum Runtime {
         /// The user's uid.
         user: u32,
     },
-    /// A Nomad task.
     Nomad {
         /// The allocation's uuid.
         alloc: String,
-        /// The task's name.
         task: String,
     },
-    /// An LXC container.
-    Lxc { name: String },
+    Lxc {
+        name: String,
+    },
 }
 
-/// Why a path does not name a workload.
+/// Why a path does not identify a workload.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NotNamed {
     #[error("{component:?} is a monitor, not the container")]
@@ -65,7 +61,7 @@ pub enum NotNamed {
     Unknown { path: String },
 }
 
-/// Returns the workload that a path names, or `None` for the root.
+/// Returns the workload at `path`, or `None` for the root.
 pub fn identify(path: &CgroupPath) -> Result<Option<Runtime>, NotNamed> {
     let parts: Vec<&str> = path.components().collect();
     let named = match parts.as_slice() {
