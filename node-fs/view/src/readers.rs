@@ -1,18 +1,18 @@
-//! Who may have which version of a secret in memory.
+//! Tracks which processes may hold which version of a secret in memory.
 //!
-//! The node sees each open, but neither forks nor the ends of processes. So this table keeps who had
-//! what from when until when, and a [`ProcessCensus`] of the task's processes says who descends from whom.
+//! The node sees every open, but no forks or exits. This table therefore records who held what
+//! during which interval, and a [`ProcessCensus`] supplies the task's process tree.
 //!
-//! | a process has | until |
+//! | a process holds | until |
 //! |---|---|
 //! | what it has read | it reads again |
 //! | what the launcher has read, as this process or as an ancestor | it exits |
-//! | what a child has read, once the child has ended, as in `PW=$(cat pw)` | it, a child, or a later child's descendant reads |
-//! | what its parent had at the fork | as for the parent |
-//! | if its parent is not known: all that anybody in the task had at its start | it reads again |
+//! | what a child has read, once the child has exited, as in `PW=$(cat pw)` | it, a child, or a later child's descendant reads |
+//! | what its parent held at the fork | as for the parent |
+//! | if its parent is unknown: everything held in the task when it started | it reads again |
 //!
-//! Invariant: in doubt, a process has a version. A version is forgotten only when a complete census
-//! finds nobody who may have it.
+//! Invariant: when in doubt, a process is assumed to hold a version. A version is forgotten only
+//! when a complete census finds no possible holder.
 
 mod history;
 mod opens;
@@ -29,17 +29,15 @@ use history::{SecretHistory, TaskFamily};
 pub use opens::RecentOpens;
 pub use process::{KernelMoment, Lineage, Process, ProcessCensus, ProcessId};
 
-/// What a process has of a secret.
+/// What a process holds of a secret.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum HeldValue {
-    /// One version.
     Version {
         /// After a restore, the same version may have other bytes.
         incarnation: u64,
-        /// The number of the version.
         version: Version,
     },
-    /// Whatever it has read at a time of which the node has no record.
+    /// Whatever the process read during a gap in the node's record.
     Unrecorded,
 }
 
@@ -57,39 +55,34 @@ pub struct Read {
     pub at: Timestamp,
 }
 
-/// The newest read of a secret in a task, also if the process has ended.
+/// The latest read of a secret in a task, even if the reader has exited.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LastRead {
-    /// What was read.
     pub value: HeldValue,
-    /// When it was read.
     pub at: Timestamp,
-    /// The name of the program.
     pub program: String,
 }
 
-/// A living process that may have a value.
+/// A running process that may hold a value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Holder {
     pub process: ProcessId,
-    /// What it may have.
     pub value: HeldValue,
-    /// How it has got the value.
+    /// How the process obtained the value.
     pub kind: HoldKind,
     /// When the value was read. 0 if there is no record.
     pub at: Timestamp,
 }
 
-/// A change of the table. The same changes in the same order give the same table.
+/// A change to the table. Replaying the same changes in order yields the same table.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ReadersChange {
-    /// A process waits for the answer to this open.
+    /// An open whose reply has not been sent yet.
     Read(Read, Process, KernelMoment),
     /// The record of this task's reads before this moment is lost.
     Lost(TaskId, KernelMoment),
     /// A complete census of a task, for one secret or for all.
     Counted(TaskId, Option<SecretId>, ProcessCensus),
-    /// The task has ended.
     Ended(TaskId),
 }
 
@@ -104,7 +97,7 @@ struct TaskReads {
 }
 
 impl Readers {
-    /// Applies a change. Returns whether the table is different now.
+    /// Returns whether the table has changed.
     pub fn apply(&mut self, change: &ReadersChange) -> bool {
         match change {
             ReadersChange::Read(read, process, moment) => {
@@ -131,8 +124,8 @@ impl Readers {
         }
     }
 
-    /// Takes in a read that only repeats a recent one, as most reads do. If this returns false, the read
-    /// has to be applied as a [`ReadersChange`].
+    /// The fast path for a read that repeats a recent one, as most do. If this returns false, the
+    /// caller must apply the read as a [`ReadersChange`].
     pub fn repeat(&mut self, read: &Read, process: &Process) -> bool {
         let history = self.0.get_mut(&read.task).and_then(|it| it.secrets.get_mut(&read.secret));
         history.is_some_and(|history| history.repeat(read, process))
@@ -143,7 +136,7 @@ impl Readers {
         self.history(read.task, read.secret).is_none_or(|history| history.newest_shown < read.shown)
     }
 
-    /// Whether no process can have another value than those in `shown`, so that no census is needed.
+    /// Whether processes can hold only the values in `shown`, which makes a census unnecessary.
     pub fn has_only(&self, task: TaskId, secret: SecretId, shown: &[HeldValue]) -> bool {
         let mut values = self.history(task, secret).into_iter().flat_map(SecretHistory::values);
         !self.has_unrecorded(task) && values.all(|value| shown.contains(&value))
@@ -154,7 +147,8 @@ impl Readers {
         self.0.get(&task).is_some_and(|task| task.family.unrecorded_until.is_some())
     }
 
-    /// What the processes of the census may have of a secret. Apply the census first, if it is complete.
+    /// The processes in `census` that may hold the secret. Apply the census first, if it is
+    /// complete.
     pub fn holders(&self, task: TaskId, secret: SecretId, census: &ProcessCensus) -> Vec<Holder> {
         let Some(task) = self.0.get(&task) else { return Vec::new() };
         let unread = SecretHistory::default();
@@ -172,15 +166,14 @@ impl Readers {
         secrets.filter_map(|(secret, history)| Some((*secret, history.last.as_ref()?)))
     }
 
-    /// The processes of which the table knows. A process keeps its memory if it leaves the task's cgroup,
-    /// so a census has to look for these, too.
+    /// The tracked processes. A process keeps its memory when it leaves the task's cgroup, so a
+    /// census must look for these too.
     pub fn processes(&self, task: TaskId, secret: Option<SecretId>) -> BTreeSet<ProcessId> {
         let Some(task) = self.0.get(&task) else { return BTreeSet::new() };
         let asked = task.secrets.iter().filter(|(id, _)| secret.is_none_or(|it| it == **id));
         asked.flat_map(|(_, history)| history.processes()).chain(task.family.processes()).collect()
     }
 
-    /// The tasks of which the table knows.
     pub fn tasks(&self) -> Vec<TaskId> {
         self.0.keys().copied().collect()
     }

@@ -1,4 +1,4 @@
-//! Which process of one task had which value of one secret, and from when until when.
+//! Which process of a task held which value of a secret, and during which period.
 //!
 //! Invariant: a period only grows. If a process gets a value a second time, its period also covers the
 //! time in between.
@@ -15,13 +15,13 @@ use super::{
 /// For this many nanoseconds, the same read by the same process changes nothing.
 const REPEAT_NANOS: u64 = 1_000_000_000;
 
-/// What holds for all secrets of a task.
+/// The task's process tree, shared by all of its secrets.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct TaskFamily {
-    /// A process that is older may have read anything.
+    /// Processes started before this moment may have read anything.
     pub(super) unrecorded_until: Option<KernelMoment>,
-    /// The living processes and their ancestors, as the first census found them. A later census may no
-    /// longer find the parent.
+    /// The running processes and their ancestors, as first seen. A later census may no longer find
+    /// the parent.
     lineages: BTreeMap<ProcessId, Lineage>,
 }
 
@@ -61,7 +61,7 @@ impl TaskFamily {
 /// The time at which the memory of a process matters.
 #[derive(Debug, Clone, Copy)]
 enum When {
-    /// At any time since this tick, because it may have forked a child that the census lacks.
+    /// At any time since this tick, because it may have forked a child that the census missed.
     Since(u64),
     /// When it forked this child.
     Fork(ProcessId),
@@ -96,9 +96,10 @@ struct Period {
     at: Timestamp,
     from: KernelMoment,
     until: Until,
-    /// The children that bring the value when one of them ends. Empty if the process has the value.
+    /// The children that have read the value. The process holds it once one of them has exited, or
+    /// if this is empty.
     children: BTreeSet<ProcessId>,
-    /// The youngest child that has ever brought it.
+    /// The youngest child that has ever read the value.
     youngest: Option<ProcessId>,
 }
 
@@ -146,7 +147,7 @@ impl Periods {
         }
     }
 
-    /// Ends what has come from this child and from earlier ones.
+    /// Closes the periods of the values from `child` and from older children.
     fn end_up_to(&mut self, child: ProcessId, moment: KernelMoment) {
         for period in &mut self.0 {
             if period.youngest.is_none_or(|it| it.birth_order() <= child.birth_order()) {
@@ -181,15 +182,15 @@ impl Period {
     }
 }
 
-/// What one process has got by reads, its own and those of its descendants.
+/// What a process has obtained through its own reads and those of its descendants.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Memory {
     own: Periods,
     from_children: Periods,
-    /// From then on, it has nothing that it inherited.
+    /// From this moment, the process no longer holds inherited values.
     first_read: Option<KernelMoment>,
-    /// From then on, it has nothing that its ancestors got from their children. So a start script that is
-    /// started again by its supervisor has only what its own `cat` has read.
+    /// From this moment, it no longer holds what its ancestors got from their children. A start
+    /// script that its supervisor restarts thus holds only what its own `cat` has read.
     first_child_read: Option<KernelMoment>,
 }
 
@@ -199,7 +200,7 @@ pub(super) struct SecretHistory {
     pub(super) last: Option<LastRead>,
     /// When the node began to show the newest file that was read.
     pub(super) newest_shown: Timestamp,
-    /// What anybody in the task may have.
+    /// Every value that some process in the task may hold.
     circulating: Periods,
     /// Boxed, because a map reserves room for eleven entries at once.
     memories: BTreeMap<ProcessId, Box<Memory>>,
@@ -211,7 +212,8 @@ impl SecretHistory {
         self.last = Some(LastRead { value: read.value, at: read.at, program });
         self.newest_shown = self.newest_shown.max(read.shown);
         let memory = self.memories.entry(process.id).or_default();
-        // The next reader that is not known may be another process.
+        // Two unidentified readers may be different processes, so neither replaces the other's
+        // value.
         if process.id != ProcessId::UNKNOWN {
             memory.own.end_all(moment);
             memory.from_children.end_all(moment);
@@ -226,7 +228,8 @@ impl SecretHistory {
         let mut circulates_from = moment;
         for ancestor in &process.ancestors {
             let memory = self.memories.entry(*ancestor).or_default();
-            // A health check that runs `cat` beside a start script replaces nothing of the script's.
+            // A health check that runs `cat` next to a start script must not replace the script's
+            // value.
             if child == process.id {
                 memory.from_children.end_all(moment)
             } else {
@@ -269,8 +272,8 @@ impl SecretHistory {
         self.memories.keys().copied()
     }
 
-    /// Forgets ended processes without living descendants, and values that nobody has. Returns whether
-    /// there were any.
+    /// Forgets exited processes without running descendants, and values that nobody holds. Returns
+    /// whether there were any.
     pub(super) fn forget_ended(&mut self, family: &TaskFamily, census: &ProcessCensus) -> bool {
         let before = self.memories.len() + self.circulating.0.len();
         let holders = self.holders(family, census);
@@ -296,7 +299,7 @@ impl SecretHistory {
         let living: BTreeSet<ProcessId> = census.living.keys().copied().chain(young).collect();
         let mut holders = Vec::new();
         for process in living {
-            // The first way in which it has a value is the most direct one.
+            // The first path found to a value is the most direct one.
             let mut found = BTreeMap::new();
             self.trace(process, family, census, |holder| {
                 let first = found.entry(holder.value).or_insert(holder);
@@ -309,7 +312,7 @@ impl SecretHistory {
         holders
     }
 
-    /// Calls `found` for all that a process may have, while it goes back from ancestor to ancestor.
+    /// Walks up the ancestors of `process`, and calls `found` for every value that it may hold.
     fn trace(
         &self,
         mut process: ProcessId,
@@ -323,7 +326,7 @@ impl SecretHistory {
             kind: HoldKind::Read,
             at: Timestamp(0),
         };
-        // `kind` is `None` once a later read has replaced all that is not in the environment.
+        // `kind` is `None` once a later read has replaced everything except environment variables.
         let holder = |period: &Period, kind: Option<HoldKind>| {
             let kind = if period.until == Until::Exit { HoldKind::Variable } else { kind? };
             Some(Holder { value: period.value, at: period.at, kind, ..unrecorded })
@@ -334,7 +337,7 @@ impl SecretHistory {
         let mut kind = Some(HoldKind::Read);
         let mut when = When::Since(census.began);
         let mut has_childrens_values = true;
-        // Process numbers that are used again within one tick could form a circle.
+        // The loop is bounded because PIDs reused within one tick could form a cycle.
         for _ in 0..=family.lineages.len() + census.living.len() {
             if let Some(memory) = self.memories.get(&process) {
                 memory

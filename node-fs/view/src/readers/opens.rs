@@ -1,4 +1,5 @@
-//! How each task has opened the version that it read last. A new worker starts without this record.
+//! Statistics on each task's opens of the version that it read last. They do not survive a worker
+//! restart.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,7 +7,8 @@ use keyhole_domain::{SecretId, TaskId, Timestamp};
 
 use super::{HeldValue, Read};
 
-/// Opens within this time are one occasion. nginx opens a certificate once for each `server` block.
+/// Opens within this window count as one burst. nginx opens a certificate once for each `server`
+/// block.
 const OCCASION_NANOS: u64 = 1_000_000_000;
 /// A start and a few reloads must stay below this.
 const REPEATED: u32 = 5;
@@ -50,7 +52,7 @@ impl RecentOpens {
         }
     }
 
-    /// Whether the task has opened one version on several occasions.
+    /// Whether the task keeps reopening the same version.
     pub fn is_repeated(&self, task: TaskId, secret: SecretId) -> bool {
         self.0.get(&(task, secret)).is_some_and(|opens| opens.occasions >= REPEATED)
     }
@@ -60,12 +62,11 @@ impl RecentOpens {
         self.0.get(&(task, secret)).map(|opens| &opens.containers)
     }
 
-    /// As [`Self::containers`], but `None` if the list may have been cut.
+    /// Like [`Self::containers`], but `None` if the list may be truncated.
     pub fn all_containers(&self, task: TaskId, secret: SecretId) -> Option<&BTreeSet<String>> {
         self.containers(task, secret).filter(|containers| containers.len() < MAX_CONTAINERS)
     }
 
-    /// Forgets a task that has ended.
     pub fn forget(&mut self, task: TaskId) {
         self.0.retain(|(of, _), _| *of != task);
     }

@@ -1,28 +1,28 @@
-//! Processes, when they were started, and who has started them.
+//! Process identities, start times and ancestry.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-/// Within this many clock ticks, the numbers of processes say better which came first.
+/// Within this many clock ticks, PIDs order processes more reliably than start times.
 const CLOSE_TICKS: u64 = 2;
-/// Numbers that are further apart have wrapped around. Linux has at least twice as many.
+/// PIDs that are further apart have wrapped around. Linux has at least twice as many.
 const CLOSE_PIDS: u32 = 16_384;
 
-/// A process number can be used again. Together with the start time, it names one process.
+/// Identifies a process. The start time is needed because PIDs are reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ProcessId {
-    /// The process's number in the pid namespace of this node.
+    /// In the node's PID namespace.
     pub pid: u32,
-    /// When it was started, in clock ticks since the boot.
+    /// The start time, in clock ticks since boot.
     pub start: u64,
 }
 
 impl ProcessId {
-    /// Stands for all processes that could not be identified. It never ends.
+    /// Stands for all unidentified processes. It never exits.
     pub const UNKNOWN: Self = Self { pid: 0, start: 0 };
 
-    /// Orders processes by their starts, the oldest first.
+    /// A sort key that puts older processes first.
     pub fn birth_order(self) -> (u64, u32) {
         (self.start, self.pid)
     }
@@ -36,9 +36,8 @@ impl ProcessId {
 /// A process at the time when it opened a file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Process {
-    /// Names the process.
     pub id: ProcessId,
-    /// The name of its program, with at most 15 bytes.
+    /// Its `comm`, at most 15 bytes.
     pub program: String,
     /// Its parent, the parent's parent, and so on, as long as they are in the same cgroup.
     pub ancestors: Vec<ProcessId>,
@@ -50,18 +49,19 @@ impl Process {
         Self { id: ProcessId::UNKNOWN, program: String::new(), ancestors: Vec::new() };
 }
 
-/// A point in time that can be compared with the starts of processes. A tick lasts 10 ms, in which nginx
-/// reads a certificate and forks its workers. But the kernel gives out the numbers of processes in order.
+/// A point in time that can be compared with process starts. Ticks alone are too coarse: within
+/// those 10 ms, nginx reads a certificate and forks its workers. The kernel allocates PIDs in
+/// order, which breaks the tie.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KernelMoment {
     /// Clock ticks since the boot.
     pub tick: u64,
-    /// The number of the newest process or thread, if the kernel has told it.
+    /// The most recently allocated PID, if the kernel reports it.
     pub last_pid: Option<u32>,
 }
 
 impl KernelMoment {
-    /// Whether the process was started before this moment. `None` if that cannot be told.
+    /// Whether the process started before this moment, or `None` if that is undecidable.
     pub(super) fn follows(self, process: ProcessId) -> Option<bool> {
         let is_close = |last: &u32| {
             self.tick.abs_diff(process.start) <= CLOSE_TICKS
@@ -79,7 +79,7 @@ impl KernelMoment {
 pub struct Lineage {
     /// Its parent, if that is in the same task.
     pub parent: Option<ProcessId>,
-    /// Whether some other process of the task may have forked it, and ended.
+    /// Whether another process of the task may have forked it and then exited.
     pub may_be_orphan: bool,
 }
 
@@ -87,17 +87,17 @@ impl Lineage {
     pub(super) const UNKNOWN: Self = Self { parent: None, may_be_orphan: true };
 }
 
-/// The processes of a task.
+/// A snapshot of a task's processes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProcessCensus {
-    /// The clock tick at which the search began.
+    /// The clock tick at which the scan started.
     pub began: u64,
     /// The processes that were found.
     pub living: BTreeMap<ProcessId, Lineage>,
 }
 
 impl ProcessCensus {
-    /// Whether a process may still run. One that is younger than the census may be missing in it.
+    /// A process that started after the scan did may be running without being listed.
     pub(super) fn may_live(&self, process: ProcessId) -> bool {
         process == ProcessId::UNKNOWN
             || process.start >= self.began

@@ -4,10 +4,10 @@ use keyhole_domain::LAUNCHER_PROGRAM;
 
 use super::*;
 
-/// A task, whose processes are known by their numbers.
+/// A simulated task, whose processes are identified by PID.
 struct Scene {
     readers: Readers,
-    /// The living processes, with their parents.
+    /// The running processes and their parents.
     parents: BTreeMap<u32, Option<u32>>,
     last_pid: u32,
     at: u64,
