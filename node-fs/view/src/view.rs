@@ -1,5 +1,5 @@
-//! The immutable [`View`]: what each task on this node sees in the mount. Each change makes a new
-//! view.
+//! The immutable [`View`]: what each task on this node sees in the mount. Each change produces a
+//! new view.
 //!
 //! The crate `keyhole-node-fs` keeps the current view in one atomic pointer. The crate must follow
 //! these rules:
@@ -64,9 +64,10 @@ pub type VolumeTasks = BTreeMap<TaskId, Option<Arc<str>>>;
 #[derive(Debug, Default)]
 struct Volumes {
     tasks: VolumeTasks,
-    /// The directories that no grant makes: a volume's placeholder, and a pod's folders for its token.
+    /// The directories that exist without a grant: a volume's placeholder, and the mount point of a
+    /// pod's token.
     placeholders: BTreeSet<Ino>,
-    /// The folders for tokens, by their parents.
+    /// The directories on the path to a pod's token, keyed by parent.
     token_folders: BTreeMap<Ino, (&'static str, Ino)>,
 }
 
@@ -81,15 +82,14 @@ pub struct ViewChanges {
     /// Files that are now [`FileState::Revoked`], because their grant or task is gone. The kernel
     /// must drop their attributes and pages, so that every read fails.
     pub revoked: BTreeSet<Ino>,
-    /// Names in task directories that lead elsewhere from now on.
+    /// Names in task directories that now resolve differently.
     pub moves: Vec<NameMove>,
-    /// Directories whose attributes the kernel must ask for again: those in task directories that may
-    /// have changed, and those where processes have to wait from now on.
+    /// Directories whose cached attributes must be invalidated: those in task directories that may
+    /// have changed, and those on which processes must now block.
     pub directories: BTreeSet<Ino>,
 }
 
 impl ViewChanges {
-    /// Whether nothing changed.
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
     }
@@ -99,11 +99,11 @@ impl ViewChanges {
 struct Current {
     trees: SharedMap<TaskId, Arc<TaskTree>>,
     refused: BTreeMap<TaskId, TaskRefusal>,
-    /// For each inode number in the trees: the task that it belongs to.
+    /// The owner of each inode in the trees.
     index: SharedMap<Ino, TaskId>,
     /// The task directories of all live tasks. A task that sees nothing has an empty directory.
     directories: SharedMap<Ino, TaskId>,
-    /// The live tasks about which no manager has said anything yet. Their processes wait.
+    /// The live tasks that no assignment has mentioned yet. Their processes block.
     awaited: BTreeSet<TaskId>,
 }
 
@@ -168,7 +168,7 @@ impl View {
         self.volumes.tasks.get(&task)?.as_deref()
     }
 
-    /// The task whose volume this inode is in, if it is in one.
+    /// The task whose volume contains this inode, if any.
     pub fn volume_of(&self, ino: Ino) -> Option<TaskId> {
         if self.volumes.tasks.is_empty() {
             return None;
@@ -176,7 +176,7 @@ impl View {
         self.owner(ino).filter(|task| self.volumes.tasks.contains_key(task))
     }
 
-    /// Makes the view of `assignment`. Also returns the changes from this view to the new one.
+    /// Builds the view of `assignment`, and returns it with the changes from this view.
     ///
     /// A task sees its files if it is in `assignment` and in `live`, and is not refused. Otherwise
     /// the task sees nothing, and its files are revoked. `live` contains the tasks that run on this
@@ -196,9 +196,9 @@ impl View {
         self.next_for(&all.copied().collect(), assignment, live, now, held)
     }
 
-    /// As [`View::next`], for a caller that knows which tasks may see something else. `touched` must have
-    /// each task that has changed in `assignment` or in `live` since this view was made. In another
-    /// incarnation, these are all tasks.
+    /// The incremental form of [`View::next`]. `touched` must contain every task that has changed
+    /// in `assignment` or `live` since this view was built. In a new incarnation, that is every
+    /// task.
     pub fn next_for(
         &self,
         touched: &BTreeSet<TaskId>,
@@ -242,8 +242,7 @@ impl View {
         tree.into_iter().flat_map(|tree| tree.files.values()).map(Arc::as_ref)
     }
 
-    /// The refused tasks, which see nothing although they are assigned and live. Each has the
-    /// reason.
+    /// The tasks that see nothing although they are assigned and live, with the reasons.
     pub fn refusals(&self) -> &BTreeMap<TaskId, TaskRefusal> {
         &self.current.refused
     }
@@ -262,8 +261,8 @@ impl View {
 
     /// Returns those of `values` that no task can read any more, so their memory can be wiped.
     ///
-    /// `assigned` must be of the assignment from which this view was made. Its values are never returned,
-    /// even if their tasks do not run on this node yet.
+    /// `assigned` must belong to this view's assignment. Its values are never returned, even if
+    /// their tasks do not run on this node yet.
     pub fn without_readers(
         &self,
         assigned: &AssignedValues,
@@ -299,11 +298,11 @@ impl View {
         };
         let mut lost = Vec::new();
         let mut others = Vec::new();
-        // What a refused task collided with may be gone now.
+        // Retry refused tasks, because the inode that they collided with may be gone.
         let refused = self.current.refused.keys();
         for id in touched.iter().chain(refused.filter(|id| !touched.contains(id))) {
             let is_live = live.contains(id);
-            // Once the managers have said something about a task, nobody waits for its files any more.
+            // Once an assignment has mentioned a task, its processes never block again.
             let is_known = self.current.directories.contains_key(&self.directory_of(*id))
                 && !self.current.awaited.contains(id);
             if is_live {
@@ -345,9 +344,8 @@ impl View {
         (current, Difference { lost, made })
     }
 
-    /// Refuses a new tree if one of its inode numbers already stands for something else. `taken`
-    /// has the numbers of this view's trees, and of those that the next view has so far. The older file
-    /// or directory keeps its number.
+    /// Rejects a new tree if one of its inode numbers is in use; the older inode keeps the number.
+    /// `taken` holds the numbers of this view's trees, plus those added to the next view so far.
     fn claim(
         &self,
         taken: &SharedMap<Ino, TaskId>,
@@ -379,7 +377,8 @@ impl View {
 impl Current {
     fn add(&mut self, tree: Arc<TaskTree>) {
         for ino in tree.numbers() {
-            // After a rotation, nearly all numbers are there. Writing them would copy most of the index.
+            // After a rotation, nearly all numbers are already present. Reinserting them would copy
+            // most shards.
             if !self.index.contains_key(&ino) {
                 self.index.insert(ino, tree.task);
             }
@@ -387,7 +386,7 @@ impl Current {
         self.trees.insert(tree.task, tree);
     }
 
-    /// Removes the numbers of a lost tree from the index, unless the task's new tree has them.
+    /// Drops a removed tree's inodes from the index, unless the task's new tree also has them.
     fn release_numbers(&mut self, lost: &TaskTree) {
         let next = self.trees.get(&lost.task);
         for ino in lost.numbers() {

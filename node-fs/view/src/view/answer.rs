@@ -1,8 +1,7 @@
-//! The answers to the kernel's requests.
+//! The replies to FUSE requests.
 //!
-//! The parameter `caller` is the task of the process that makes the request. It is `None` for an
-//! outsider, that is, a process without a task. If the node cannot determine the task, the process
-//! counts as an outsider too.
+//! `caller` is the task of the requesting process. It is `None` if the process belongs to no task,
+//! or if the node cannot determine its task.
 //!
 //! Invariant: a caller learns only the names of its own task. Only the answers about extended
 //! attributes allocate memory.
@@ -25,17 +24,16 @@ use crate::{
 /// The directory is in the mount's root, but no listing shows it.
 pub const SET: &str = ".set";
 
-/// The names that the node itself uses begin with this. In the mount's root, each task has a
-/// directory of its own, whose name is this and the task's id. Only the node's mounter can look up
-/// such names.
+/// The prefix of names that are reserved for the node. Each task has a directory in the mount's
+/// root, named with this prefix and the task's id. Only the node's mounter can look these names up.
 pub const HIDDEN: &str = ".keyhole.";
 
 /// The name of an empty directory in a volume without files. Docker tries to copy files into an empty
 /// volume, and would fail.
 pub(super) const PLACEHOLDER: &str = ".keyhole";
 
-/// Kubernetes mounts a pod's token at this path below `/run/secrets`, and cannot make the folders in a volume
-/// that is read-only. So a pod's volume has them, but no listing shows them.
+/// Kubernetes mounts a pod's token at this path below `/run/secrets`, and cannot create the
+/// directories in a read-only volume. A pod's volume therefore has them, hidden from listings.
 pub(super) const TOKEN_FOLDERS: [&str; 2] = ["kubernetes.io", "serviceaccount"];
 
 /// The offsets in a listing after `.` and after `..`. The offsets of other entries are much larger.
@@ -56,9 +54,7 @@ pub struct LookupEntry {
 /// One entry of a listing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DirectoryEntry<'a> {
-    /// The inode number.
     pub ino: Ino,
-    /// File or directory.
     pub kind: InodeKind,
     pub name: &'a str,
     /// The offset at which the listing continues after this entry.
@@ -177,8 +173,8 @@ impl View {
     /// Answers READ: which value the file has. A replaced file keeps its old value. A revoked file
     /// is EKEYREVOKED. An unknown file is ESTALE.
     ///
-    /// The caller is not checked, because it may have ended before a buffered READ arrives. The
-    /// right to read comes from the open descriptor.
+    /// The caller is not checked, because it may have exited before a buffered READ arrives. The
+    /// open descriptor confers the right to read.
     pub fn readable(&self, ino: Ino) -> Result<ShownValue, Denial> {
         match self.file(ino) {
             Some((_, FileState::Revoked)) => Err(Denial::Revoked),
@@ -188,8 +184,8 @@ impl View {
         }
     }
 
-    /// Answers OPENDIR. Everybody may open the root and the tasks' own directories. Any other directory can be opened only by its
-    /// own task. For everybody else it is EACCES. A directory that no longer exists is ESTALE.
+    /// Answers OPENDIR. Anyone may open the root and the task directories. Any other directory is
+    /// EACCES, except for its own task. A directory that no longer exists is ESTALE.
     pub fn opendir(&self, caller: Option<TaskId>, ino: Ino) -> Result<(), Denial> {
         let caller = self.volume_of(ino).or(caller);
         if ino == Ino::ROOT

@@ -1,9 +1,9 @@
-//! Tasks whose files are not there yet, and which processes wait for them.
+//! Tasks whose files have not arrived yet, and which processes block on them.
 //!
-//! When a process enters or lists a directory, the kernel asks for the attributes of this directory
-//! (GETATTR), unless it knows them. So while files are awaited, these attributes are not cached, and the
-//! answer can wait. Invariant: only processes of the task itself wait, and never in a LOOKUP, because
-//! all processes that look up the same name would wait, too.
+//! When a process enters or lists a directory, the kernel sends GETATTR unless it has cached the
+//! attributes. While files are awaited, caching is off, so the node can delay that reply.
+//! Invariant: only the task's own processes block, and never in LOOKUP, which would also block
+//! every process that looks up the same name.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +13,7 @@ use super::{Current, View};
 use crate::Ino;
 
 impl View {
-    /// Whether a live task has no files yet, because no manager has said anything about it.
+    /// Whether a live task has no files yet because no assignment has mentioned it.
     pub fn is_awaited(&self, task: TaskId) -> bool {
         self.current.awaited.contains(&task)
     }
@@ -38,8 +38,9 @@ impl View {
     }
 }
 
-/// Whether a process prepares a task and does not belong to the application. `name` is that of
-/// `/proc/PID/comm`. Such a process never waits: the container engine, or systemd, would wait for it.
+/// Whether a process sets up a task instead of belonging to the application. `name` is its
+/// `/proc/PID/comm`. Such a process must never block, because that would stall the container engine
+/// or systemd.
 ///
 /// - runc, crun and youki set up a container from inside, under names such as `runc:[2:INIT]`.
 /// - An engine enters a container for `docker cp`.

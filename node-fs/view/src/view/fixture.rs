@@ -1,4 +1,4 @@
-//! Short functions that make assignments and views for the tests in this folder.
+//! Builders of assignments and views, for tests.
 
 use std::collections::BTreeSet;
 

@@ -86,7 +86,7 @@ struct HeldSet {
     alive: bool,
 }
 
-/// The model that decides what is right.
+/// The reference model.
 #[derive(Default)]
 struct Oracle {
     incarnation: u64,
@@ -165,7 +165,7 @@ struct Node {
     /// Files that were current in the previous view. They are kept until the next sweep, even if
     /// nobody holds them.
     grace: BTreeSet<Ino>,
-    /// The live tasks about which the managers have said something.
+    /// The live tasks that an assignment has mentioned.
     known: BTreeSet<TaskId>,
     clock: u64,
 }
@@ -267,7 +267,7 @@ impl Node {
         }
     }
 
-    /// Checks that `changes` names all differences between the current view and `next`.
+    /// Checks that `changes` lists all differences between the current view and `next`.
     fn check_changes(&self, next: &View, changes: &ViewChanges, was: &BTreeSet<Ino>) {
         for ino in was {
             let key = self.files[ino];

@@ -1,8 +1,8 @@
-//! The names that lead elsewhere in the next view.
+//! The names that resolve differently in the next view.
 //!
-//! In the caller view, the kernel looks up each name again when it is used. But in a task directory,
-//! it remembers the names. So the node has to rename files there, as a program would that replaces
-//! an ordinary file. The kernel then knows the new file, and tells all watchers.
+//! In the caller view, the kernel looks a name up on every use, but in a task directory it caches
+//! names. There the node has to rename files, like a program that replaces an ordinary file. The
+//! kernel then picks up the new file, and notifies all watchers.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use crate::ino::ViewKind;
 use crate::tree::TaskTree;
 use crate::{Ino, ShownFile};
 
-/// A name in a task directory that leads elsewhere from now on.
+/// A name in a task directory that now resolves differently.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NameMove {
     /// The task that the directory belongs to.
@@ -23,11 +23,11 @@ pub struct NameMove {
     pub path: Box<str>,
     /// The directory that contains the name.
     pub directory: Ino,
-    /// What had the name until now.
+    /// The inode that the name resolved to before.
     pub old: Option<Ino>,
-    /// The file that has the name now.
+    /// The file that it resolves to now.
     pub new: Option<Ino>,
-    /// Whether the name was that of a directory, in which no file is left.
+    /// Whether the name belonged to a directory that has become empty.
     pub was_directory: bool,
 }
 
@@ -44,8 +44,8 @@ fn split(path: &str) -> (&str, &str) {
 }
 
 impl View {
-    /// Adds to `changes` what changes in the directories of live tasks. `replaced` has the files that
-    /// lose their names, and `made` the new trees.
+    /// Adds the name changes in the directories of live tasks to `changes`. `replaced` holds the
+    /// files that lose their names, and `added` the new trees.
     pub(super) fn note_names(
         &self,
         next: &Current,
@@ -68,7 +68,7 @@ impl View {
                 folder = split(folder).0;
             }
         }
-        // In this order, a directory comes after the directories in it.
+        // Reverse order puts children before their parents.
         for (task, path) in emptied.into_iter().rev() {
             let old = self.numbering.dir(ViewKind::TaskDirectory, &task, path);
             let gone = self.name_moves(task, path, Some(old), None);

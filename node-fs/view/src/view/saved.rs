@@ -16,9 +16,7 @@ use crate::{FileState, Ino, MountFacts, ShownFile};
 /// A set: files that a task saw together in `.set`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeptSet {
-    /// The task that the set belongs to.
     pub task: TaskId,
-    /// The inode numbers of the files.
     pub files: Vec<Ino>,
 }
 
@@ -26,9 +24,7 @@ pub struct KeptSet {
 /// assignment and the open handles are saved separately.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ViewRecord {
-    /// The files that exist, with their state.
     pub files: Vec<(ShownFile, FileState)>,
-    /// The sets that exist.
     pub sets: Vec<KeptSet>,
 }
 
@@ -77,7 +73,7 @@ impl View {
         }
     }
 
-    /// Makes the first view of a new worker from the record of the previous worker.
+    /// Restores a new worker's first view from its predecessor's record.
     ///
     /// Files that were open can be read at once. Names and tasks appear only after [`View::next`],
     /// so call `next` before you serve any request. A file whose inode number does not match its
@@ -215,8 +211,8 @@ impl Current {
         })
     }
 
-    /// Whether a set of the previous view must be kept as a past set. This needs two conditions.
-    /// The set is no longer the task's current set, and the task still has one of the set's grants.
+    /// Whether a set of the previous view becomes a past set: it is no longer current, and the task
+    /// still has one of its grants.
     fn can_keep(&self, set: &FileSet) -> bool {
         let is_current = self
             .trees
@@ -236,8 +232,8 @@ impl Past {
         self.set_dirs.iter().filter(|(ino, set)| **ino == set.id()).map(|(_, set)| set)
     }
 
-    /// The files of all held sets, also the revoked files. A set's inode numbers are computed from
-    /// all its files. So the next worker needs the revoked files too, to compute the same numbers.
+    /// The files of all held sets, including revoked ones. A set's inode numbers are derived from
+    /// all of its files, so the next worker needs them all.
     fn members(&self, held: &impl Fn(Ino) -> bool) -> BTreeSet<Ino> {
         let sets = self.sets().filter(|set| set.is_held(held));
         sets.flat_map(|set| &set.files).map(|file| file.ino).collect()
