@@ -14,7 +14,7 @@ use crate::ShownValue;
 pub struct AssignedValues {
     assignment: Arc<Assignment>,
     /// The number of files that show each value. Never 0.
-    files: HashMap<ShownValue, u32>,
+    ref_counts: HashMap<ShownValue, u32>,
 }
 
 impl AssignedValues {
@@ -32,7 +32,7 @@ impl AssignedValues {
 
     /// Whether a task of the assignment may read the value.
     pub fn contains(&self, value: &ShownValue) -> bool {
-        self.files.contains_key(value)
+        self.ref_counts.contains_key(value)
     }
 
     /// Switches to the assignment `next`, and returns the values that are no longer referenced.
@@ -46,7 +46,7 @@ impl AssignedValues {
             for value in values_of(&self.assignment, *task) {
                 let replaced = before.next();
                 if replaced != Some(value) {
-                    *self.files.entry(value).or_default() += 1;
+                    *self.ref_counts.entry(value).or_default() += 1;
                     lost.extend(replaced);
                 }
             }
@@ -58,11 +58,11 @@ impl AssignedValues {
 
     /// Drops one reference, and returns whether it was the last.
     fn release(&mut self, value: ShownValue) -> bool {
-        let Entry::Occupied(mut files) = self.files.entry(value) else { return false };
-        *files.get_mut() -= 1;
-        let was_last = *files.get() == 0;
+        let Entry::Occupied(mut count) = self.ref_counts.entry(value) else { return false };
+        *count.get_mut() -= 1;
+        let was_last = *count.get() == 0;
         if was_last {
-            files.remove();
+            count.remove();
         }
         was_last
     }
@@ -109,7 +109,7 @@ mod tests {
                 let mut lost = values.follow(Arc::new(next), &changed);
                 lost.sort_unstable();
                 prop_assert_eq!(lost, Vec::from_iter(&had - &has));
-                prop_assert_eq!(BTreeSet::from_iter(values.files.keys().copied()), has);
+                prop_assert_eq!(BTreeSet::from_iter(values.ref_counts.keys().copied()), has);
             }
         }
     }

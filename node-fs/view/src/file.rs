@@ -128,17 +128,17 @@ impl ShownFile {
             mode,
             shown: _,
         } = self;
-        (ino, task, incarnation, grant, value, size)
-            == (
-                &other.ino,
-                &other.task,
-                &other.incarnation,
-                &other.grant,
-                &other.value,
-                &other.size,
-            )
-            && (secret, target, uid, gid, mode)
-                == (&other.secret, &other.target, &other.uid, &other.gid, &other.mode)
+        *ino == other.ino
+            && *task == other.task
+            && *incarnation == other.incarnation
+            && *grant == other.grant
+            && *value == other.value
+            && *size == other.size
+            && *secret == other.secret
+            && *target == other.target
+            && *uid == other.uid
+            && *gid == other.gid
+            && *mode == other.mode
     }
 
     /// The file's attributes for stat(2). While a file is current they do not change, so the kernel

@@ -4,7 +4,7 @@
 //! else.
 
 use std::collections::BTreeMap;
-use std::collections::btree_map::Entry as Slot;
+use std::collections::btree_map::Entry;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -116,11 +116,11 @@ impl Layout {
             drafts.keys().map(|path| (*path, number(path))).collect();
         let ino_of = |path: &str| numbers.get(path).copied().unwrap_or(Ino::ROOT);
         let root = ino_of("");
-        let finish = |(path, draft): (&&str, &DraftDir<'_>)| {
+        let dirs = drafts.iter().map(|(path, draft)| {
             let parent = if path.is_empty() { parent_of_root } else { ino_of(draft.parent) };
             Directory { ttl, ..finish(ino_of(path), parent, draft, ino_of) }
-        };
-        Self::of(root, drafts.iter().map(finish).collect(), files)
+        });
+        Self::of(root, dirs.collect(), files)
     }
 
     /// A copy with different directory inodes. A task has four such layouts, which share the memory
@@ -161,13 +161,14 @@ impl Layout {
         files: &[Arc<ShownFile>],
     ) -> Result<Self, LayoutError> {
         dirs.sort_unstable_by_key(|directory| directory.ino);
-        let twice = dirs
-            .iter()
-            .zip(dirs.iter().skip(1))
-            .find_map(|(a, b)| (a.ino == b.ino).then_some(a.ino));
+        if let Some(pair) = dirs.windows(2).find(|pair| pair[0].ino == pair[1].ino) {
+            return Err(LayoutError::Collision(pair[0].ino));
+        }
         let layout = Self { root, dirs: dirs.into() };
-        let of_file = || files.iter().map(|file| file.ino).find(|ino| layout.dir(*ino).is_some());
-        twice.or_else(of_file).map(LayoutError::Collision).map_or(Ok(layout), Err)
+        if let Some(file) = files.iter().find(|file| layout.dir(file.ino).is_some()) {
+            return Err(LayoutError::Collision(file.ino));
+        }
+        Ok(layout)
     }
 
     pub(crate) fn root(&self) -> Ino {
@@ -202,16 +203,13 @@ impl Layouts {
         files: &[Arc<ShownFile>],
         number: impl Fn(ViewKind, &str) -> Ino,
     ) -> Result<Self, LayoutError> {
-        let number = &number;
-        let numbers_in = |place| move |path: &str| number(place, path);
-        let place = ViewKind::CallerView;
-        let caller_view =
-            Layout::build(files, number(place, ""), Duration::ZERO, numbers_in(place))?;
-        let place = ViewKind::TaskDirectory;
-        let ino = number(place, "");
+        let caller_ino = |path: &str| number(ViewKind::CallerView, path);
+        let caller_view = Layout::build(files, caller_ino(""), Duration::ZERO, caller_ino)?;
+        let task_ino = |path: &str| number(ViewKind::TaskDirectory, path);
+        let ino = task_ino("");
         let root = DirectoryNumbers { ino, parent: ino };
         let task_directory =
-            caller_view.renumbered(files, root, ENDLESS_CACHE_TIMEOUT, numbers_in(place))?;
+            caller_view.renumbered(files, root, ENDLESS_CACHE_TIMEOUT, task_ino)?;
         Ok(Self { caller_view, task_directory })
     }
 
@@ -253,7 +251,6 @@ fn drafts(files: &[Arc<ShownFile>]) -> Result<BTreeMap<&str, DraftDir<'_>>, Layo
     let empty = |parent| DraftDir { parent, newest: Timestamp(0), entries: BTreeMap::new() };
     let mut dirs = BTreeMap::from([("", empty(""))]);
     for file in files {
-        let conflict = || LayoutError::Conflict(file.target.clone());
         let path = file.target.as_str();
         let mut parent = "";
         let mut start = 0;
@@ -264,11 +261,11 @@ fn drafts(files: &[Arc<ShownFile>]) -> Result<BTreeMap<&str, DraftDir<'_>>, Layo
             dir.newest = dir.newest.max(file.shown);
             let draft = if is_file { Draft::File(file.ino) } else { Draft::Dir(&path[..end]) };
             match (dir.entries.entry(&path[start..end]), draft) {
-                (Slot::Vacant(slot), draft) => {
+                (Entry::Vacant(slot), draft) => {
                     slot.insert(draft);
                 }
-                (Slot::Occupied(there), Draft::Dir(_)) if matches!(there.get(), Draft::Dir(_)) => {}
-                (Slot::Occupied(_), _) => return Err(conflict()),
+                (Entry::Occupied(slot), Draft::Dir(_)) if matches!(slot.get(), Draft::Dir(_)) => {}
+                (Entry::Occupied(_), _) => return Err(LayoutError::Conflict(file.target.clone())),
             }
             if !is_file {
                 dirs.entry(&path[..end]).or_insert_with(|| empty(parent));

@@ -39,7 +39,9 @@ impl OfflineTasks {
         for (task, ended) in tasks {
             match ended {
                 Some(end) => offline.ended(&task, end),
-                None => drop(offline.started.insert(task.id, task)),
+                None => {
+                    offline.started.insert(task.id, task);
+                }
             }
         }
         offline
@@ -85,8 +87,12 @@ impl OfflineTasks {
     pub fn revoke(&mut self, service: &ServiceName, secrets: &BTreeSet<SecretId>) {
         self.ended.remove(service);
         for task in self.started.values_mut().filter(|task| task.service == *service) {
-            let kept = task.grants.iter().filter(|grant| !secrets.contains(&grant.value.secret));
-            let kept: Arc<[_]> = kept.cloned().collect();
+            let kept: Arc<[_]> = task
+                .grants
+                .iter()
+                .filter(|grant| !secrets.contains(&grant.value.secret))
+                .cloned()
+                .collect();
             // As with a canary, no other task may start with these files: some are missing.
             task.is_canary |= kept.len() < task.grants.len();
             task.grants = kept;
@@ -109,21 +115,20 @@ impl OfflineTasks {
         live: &BTreeSet<TaskId>,
         account_of: impl Fn(TaskId) -> Option<String>,
     ) -> Option<TaskId> {
-        let runs = assignment.tasks.iter().filter(|task| live.contains(&task.id));
         let account = account_of(id);
-        let started = self.started.values().filter(|task| live.contains(&task.id));
-        let runs = runs.chain(started).filter(|task| account_of(task.id) == account);
-        let ended = self.ended.values().filter(|(_, end)| end.account == account);
-        let mut all = runs.chain(ended.map(|(task, _)| task));
-        let same = all
-            .find(|task| {
-                task.service.as_str() == service && task.rejected.is_none() && !task.is_canary
-            })
-            .cloned();
-        let same = same?;
-        let source = same.id;
-        self.started.insert(id, AssignedTask { id, ..same });
-        Some(source)
+        let running = assignment
+            .tasks
+            .iter()
+            .chain(self.started.values())
+            .filter(|task| live.contains(&task.id) && account_of(task.id) == account);
+        let exited =
+            self.ended.values().filter(|(_, end)| end.account == account).map(|(task, _)| task);
+        let source = running.chain(exited).find(|task| {
+            task.service.as_str() == service && task.rejected.is_none() && !task.is_canary
+        })?;
+        let source_id = source.id;
+        self.started.insert(id, AssignedTask { id, ..source.clone() });
+        Some(source_id)
     }
 
     /// Must be called for each new assignment, which overrides what the node remembers.

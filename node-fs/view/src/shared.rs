@@ -91,7 +91,9 @@ impl<K: Shard, V: Clone> SharedMap<K, V> {
 impl<K: Shard, V: Clone> FromIterator<(K, V)> for SharedMap<K, V> {
     fn from_iter<I: IntoIterator<Item = (K, V)>>(entries: I) -> Self {
         let mut map = Self::default();
-        entries.into_iter().for_each(|(key, value)| map.insert(key, value));
+        for (key, value) in entries {
+            map.insert(key, value);
+        }
         map
     }
 }

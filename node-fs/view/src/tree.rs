@@ -86,8 +86,8 @@ impl FileSet {
             hash.update(file.ino.0.to_be_bytes());
         }
         let contents: [u8; 32] = hash.finalize().into();
-        let number = |place, path: &str| numbering.set_dir(place, &task, &contents, path);
-        let layouts = tree.of_set(&files, number)?;
+        let layouts =
+            tree.of_set(&files, |place, path| numbering.set_dir(place, &task, &contents, path))?;
         Ok(Self { task, files, layouts })
     }
 
@@ -171,8 +171,7 @@ impl TaskTree {
 
     /// Finds a directory of the task, in either view or in the current `.set`.
     pub(crate) fn dir(&self, ino: Ino) -> Option<&Directory> {
-        let in_set = || self.set.as_ref().and_then(|set| set.layouts.dir(ino));
-        self.layouts.dir(ino).or_else(in_set)
+        self.layouts.dir(ino).or_else(|| self.set.as_ref()?.layouts.dir(ino))
     }
 
     /// Finds a file by its path.

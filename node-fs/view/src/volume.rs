@@ -63,11 +63,12 @@ mod tests {
 
     #[test]
     fn a_cgroup_belongs_to_the_first_pod_in_its_path() {
-        for row in include_str!("cgroup/samples.tsv").lines().filter(|it| !it.starts_with('#')) {
+        for row in include_str!("cgroup/samples.tsv").lines().filter(|line| !line.starts_with('#'))
+        {
             let columns: Vec<&str> = row.split('\t').collect();
-            let wanted = columns[2].strip_prefix("pod ").and_then(|rest| rest.split(' ').next());
+            let expected = columns[2].strip_prefix("pod ").and_then(|rest| rest.split(' ').next());
             if !columns[2].starts_with("REJECT") {
-                assert_eq!(pod_of_cgroup(columns[1]).as_deref(), wanted, "{row}");
+                assert_eq!(pod_of_cgroup(columns[1]).as_deref(), expected, "{row}");
             }
         }
         for path in [

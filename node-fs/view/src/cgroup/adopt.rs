@@ -66,25 +66,22 @@ pub fn adopt(facts: &Adoption<'_>) -> Result<(), AdoptError> {
     if cgroup.is_root() {
         return Err(AdoptError::Root);
     }
-    let own = || cgroup.clone();
     if let Some(node) = node.iter().find(|node| cgroup.contains(node)) {
-        return Err(AdoptError::HoldsNode { cgroup: own(), node: node.clone() });
+        return Err(AdoptError::HoldsNode { cgroup: cgroup.clone(), node: node.clone() });
     }
-    if let Some((runtime, at)) = runtimes.iter().find(|(_, at)| cgroup.contains(at)) {
-        let runtime = runtime.clone();
-        let at = at.clone();
-        return Err(AdoptError::HoldsRuntime { cgroup: own(), runtime, at });
+    if let Some((runtime, at)) = runtimes.iter().find(|(_, at)| cgroup.contains(at)).cloned() {
+        return Err(AdoptError::HoldsRuntime { cgroup: cgroup.clone(), runtime, at });
     }
     if let Some((task, _)) = tasks.iter().find(|(_, at)| at == cgroup) {
-        return Err(AdoptError::IsTask { cgroup: own(), task: *task });
+        return Err(AdoptError::IsTask { cgroup: cgroup.clone(), task: *task });
     }
-    if let Some((task, at)) = tasks.iter().find(|(_, at)| cgroup.is_above(at)) {
-        return Err(AdoptError::HoldsTask { cgroup: own(), task: *task, at: at.clone() });
+    if let Some((task, at)) = tasks.iter().find(|(_, at)| cgroup.is_above(at)).cloned() {
+        return Err(AdoptError::HoldsTask { cgroup: cgroup.clone(), task, at });
     }
-    let above = delegated.iter().filter(|(at, _)| at.is_above(cgroup));
-    match above.max_by_key(|(at, _)| at.components().count()) {
+    let ancestors = delegated.iter().filter(|(at, _)| at.is_above(cgroup));
+    match ancestors.max_by_key(|(at, _)| at.components().count()) {
         Some((at, uid)) if !allow_delegated => {
-            Err(AdoptError::Delegated { cgroup: own(), at: at.clone(), uid: *uid })
+            Err(AdoptError::Delegated { cgroup: cgroup.clone(), at: at.clone(), uid: *uid })
         }
         _ => Ok(()),
     }

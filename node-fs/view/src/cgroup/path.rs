@@ -41,6 +41,10 @@ fn shown(text: &str) -> String {
     text.chars().take(200).collect()
 }
 
+fn is_invalid_component(name: &str) -> bool {
+    name.is_empty() || name == "." || name.contains(['\n', '\0'])
+}
+
 impl CgroupPath {
     /// Reads the cgroup of a process from the whole text of its `/proc/PID/cgroup`. Lines about
     /// cgroup v1 hierarchies are ignored.
@@ -53,21 +57,19 @@ impl CgroupPath {
 
     /// Validates a path. It must start with `/`, the cgroup2 root.
     pub fn new(path: &str) -> Result<Self, CgroupError> {
-        let fault = |make: fn(String) -> CgroupError| Err(make(shown(path)));
         // The kernel appends ` (deleted)` to the path of a removed cgroup. An existing cgroup whose
         // name ends like this is refused too.
         if path.ends_with(" (deleted)") {
-            return fault(|path| CgroupError::Removed { path });
+            return Err(CgroupError::Removed { path: shown(path) });
         }
         let Some(below) = path.strip_prefix('/') else {
-            return fault(|path| CgroupError::Malformed { path });
+            return Err(CgroupError::Malformed { path: shown(path) });
         };
         if below.split('/').any(|part| part == "..") {
-            return fault(|path| CgroupError::OutsideNamespace { path });
+            return Err(CgroupError::OutsideNamespace { path: shown(path) });
         }
-        let odd = |part: &str| part.is_empty() || part == "." || part.contains(['\n', '\0']);
-        if !below.is_empty() && below.split('/').any(odd) {
-            return fault(|path| CgroupError::Malformed { path });
+        if !below.is_empty() && below.split('/').any(is_invalid_component) {
+            return Err(CgroupError::Malformed { path: shown(path) });
         }
         Ok(Self(path.to_owned()))
     }
