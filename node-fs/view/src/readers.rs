@@ -114,9 +114,10 @@ impl Readers {
                     return false;
                 };
                 let mut is_changed = family.update(census);
-                let asked = secrets.iter_mut().filter(|(id, _)| secret.is_none_or(|it| it == **id));
-                for (_, history) in asked {
-                    is_changed |= history.forget_ended(family, census);
+                for (id, history) in secrets {
+                    if secret.is_none_or(|secret| secret == *id) {
+                        is_changed |= history.forget_ended(family, census);
+                    }
                 }
                 is_changed
             }
@@ -127,7 +128,8 @@ impl Readers {
     /// The fast path for a read that repeats a recent one, as most do. If this returns false, the
     /// caller must apply the read as a [`ReadersChange`].
     pub fn repeat(&mut self, read: &Read, process: &Process) -> bool {
-        let history = self.0.get_mut(&read.task).and_then(|it| it.secrets.get_mut(&read.secret));
+        let history =
+            self.0.get_mut(&read.task).and_then(|task| task.secrets.get_mut(&read.secret));
         history.is_some_and(|history| history.repeat(read, process))
     }
 
@@ -170,8 +172,12 @@ impl Readers {
     /// census must look for these too.
     pub fn processes(&self, task: TaskId, secret: Option<SecretId>) -> BTreeSet<ProcessId> {
         let Some(task) = self.0.get(&task) else { return BTreeSet::new() };
-        let asked = task.secrets.iter().filter(|(id, _)| secret.is_none_or(|it| it == **id));
-        asked.flat_map(|(_, history)| history.processes()).chain(task.family.processes()).collect()
+        let selected =
+            task.secrets.iter().filter(|(id, _)| secret.is_none_or(|secret| secret == **id));
+        selected
+            .flat_map(|(_, history)| history.processes())
+            .chain(task.family.processes())
+            .collect()
     }
 
     pub fn tasks(&self) -> Vec<TaskId> {

@@ -35,7 +35,9 @@ impl TaskFamily {
         let mut kept = BTreeSet::new();
         for process in self.lineages.keys().filter(|process| census.may_live(**process)) {
             let mut next = Some(*process);
-            while let Some(process) = next.filter(|process| kept.insert(*process)) {
+            while let Some(process) = next
+                && kept.insert(process)
+            {
                 next = self.lineages.get(&process).and_then(|lineage| lineage.parent);
             }
         }
@@ -112,7 +114,7 @@ impl Periods {
         let Some(period) = self.0.iter_mut().find(|period| period.value == read.value) else {
             let children = child.into_iter().collect();
             self.0.reserve_exact(1);
-            return self.0.push(Period {
+            self.0.push(Period {
                 value: read.value,
                 at: read.at,
                 from,
@@ -120,13 +122,14 @@ impl Periods {
                 children,
                 youngest: child,
             });
+            return;
         };
         period.at = read.at;
         if period.until != Until::Exit {
             period.until = Until::NextRead;
         }
         period.youngest =
-            period.youngest.into_iter().chain(child).max_by_key(|it| it.birth_order());
+            period.youngest.into_iter().chain(child).max_by_key(|child| child.birth_order());
         if from.tick < period.from.tick {
             period.from = from;
         }
@@ -150,7 +153,8 @@ impl Periods {
     /// Closes the periods of the values from `child` and from older children.
     fn end_up_to(&mut self, child: ProcessId, moment: KernelMoment) {
         for period in &mut self.0 {
-            if period.youngest.is_none_or(|it| it.birth_order() <= child.birth_order()) {
+            if period.youngest.is_none_or(|youngest| youngest.birth_order() <= child.birth_order())
+            {
                 period.end(moment);
             }
         }
@@ -161,12 +165,11 @@ impl Periods {
     }
 
     fn held(&self, when: When, census: &ProcessCensus) -> impl Iterator<Item = &Period> {
-        let is_held = move |period: &&Period| {
+        self.0.iter().filter(move |period| {
             !when.is_surely_before(period.from)
                 && !matches!(period.until, Until::Moment(until) if when.is_surely_after(until))
                 && period.has_arrived(census)
-        };
-        self.0.iter().filter(is_held)
+        })
     }
 }
 
@@ -248,17 +251,18 @@ impl SecretHistory {
     }
 
     pub(super) fn repeat(&mut self, read: &Read, process: &Process) -> bool {
-        let is_recent = |period: &Period| {
-            period.value == read.value && read.at.0.wrapping_sub(period.at.0) < REPEAT_NANOS
-        };
-        let is_known = process.program != LAUNCHER_PROGRAM
-            && self.memories.get(&process.id).is_some_and(|memory| {
-                memory.own.open().any(is_recent) && memory.from_children.open().next().is_none()
-            });
-        let last = self.last.as_mut().filter(|last| last.value == read.value);
-        let Some(last) = last.filter(|_| is_known && read.shown <= self.newest_shown) else {
+        if process.program == LAUNCHER_PROGRAM || read.shown > self.newest_shown {
+            return false;
+        }
+        let (Some(memory), Some(last)) = (self.memories.get(&process.id), &mut self.last) else {
             return false;
         };
+        let is_recent = memory.own.open().any(|period| {
+            period.value == read.value && read.at.0.wrapping_sub(period.at.0) < REPEAT_NANOS
+        });
+        if !is_recent || last.value != read.value || memory.from_children.open().next().is_some() {
+            return false;
+        }
         last.at = read.at;
         last.program.clone_from(&process.program);
         true

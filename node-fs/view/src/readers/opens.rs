@@ -68,7 +68,7 @@ impl RecentOpens {
     }
 
     pub fn forget(&mut self, task: TaskId) {
-        self.0.retain(|(of, _), _| *of != task);
+        self.0.retain(|(owner, _), _| *owner != task);
     }
 }
 

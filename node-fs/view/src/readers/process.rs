@@ -63,14 +63,13 @@ pub struct KernelMoment {
 impl KernelMoment {
     /// Whether the process started before this moment, or `None` if that is undecidable.
     pub(super) fn follows(self, process: ProcessId) -> Option<bool> {
-        let is_close = |last: &u32| {
-            self.tick.abs_diff(process.start) <= CLOSE_TICKS
-                && last.abs_diff(process.pid) < CLOSE_PIDS
-        };
-        match self.last_pid.filter(is_close) {
-            Some(last) => Some(process.pid <= last),
-            None => (process.start != self.tick).then_some(process.start < self.tick),
+        if let Some(last_pid) = self.last_pid
+            && self.tick.abs_diff(process.start) <= CLOSE_TICKS
+            && last_pid.abs_diff(process.pid) < CLOSE_PIDS
+        {
+            return Some(process.pid <= last_pid);
         }
+        if process.start == self.tick { None } else { Some(process.start < self.tick) }
     }
 }
 

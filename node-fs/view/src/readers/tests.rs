@@ -43,7 +43,11 @@ impl Scene {
 
     fn end(&mut self, pid: u32) {
         self.parents.remove(&pid);
-        self.parents.values_mut().filter(|parent| **parent == Some(pid)).for_each(|it| *it = None);
+        for parent in self.parents.values_mut() {
+            if *parent == Some(pid) {
+                *parent = None;
+            }
+        }
     }
 
     fn read(&mut self, pid: u32, version: u64) {
@@ -52,7 +56,7 @@ impl Scene {
 
     fn read_as(&mut self, program: &str, pid: u32, version: u64) {
         self.at += 1;
-        let ancestors = std::iter::successors(self.parents[&pid], |it| self.parents[it]);
+        let ancestors = std::iter::successors(self.parents[&pid], |pid| self.parents[pid]);
         let process = Process {
             id: id(pid),
             program: program.to_owned(),
@@ -83,7 +87,10 @@ impl Scene {
         let census = ProcessCensus { began: 8, living: living.collect() };
         self.readers.apply(&ReadersChange::Counted(TASK, Some(SECRET), census.clone()));
         let holders = self.readers.holders(TASK, SECRET, &census).into_iter();
-        holders.filter(|it| it.value == value).map(|it| (it.process.pid, it.kind)).collect()
+        holders
+            .filter(|holder| holder.value == value)
+            .map(|holder| (holder.process.pid, holder.kind))
+            .collect()
     }
 
     fn old(&mut self) -> Vec<(u32, HoldKind)> {
