@@ -191,9 +191,15 @@ impl View {
         now: Timestamp,
         held: impl Fn(Ino) -> bool,
     ) -> (Self, ViewChanges) {
-        let all = self.current.directories.iter().map(|(_, task)| task);
-        let all = all.chain(live).chain(assignment.tasks.iter().map(|task| &task.id));
-        self.next_for(&all.copied().collect(), assignment, live, now, held)
+        let all = self
+            .current
+            .directories
+            .values()
+            .chain(live)
+            .chain(assignment.tasks.iter().map(|task| &task.id))
+            .copied()
+            .collect();
+        self.next_for(&all, assignment, live, now, held)
     }
 
     /// The incremental form of [`View::next`]. `touched` must contain every task that has changed
@@ -255,8 +261,7 @@ impl View {
 
     /// The values of replaced files that can still be read.
     pub fn past_values(&self) -> BTreeSet<ShownValue> {
-        let readable = self.past.files.values().filter(|(_, state)| *state != FileState::Revoked);
-        readable.map(|(file, _)| file.shown_value()).collect()
+        self.past_files().map(|(file, _)| file.shown_value()).collect()
     }
 
     /// Returns those of `values` that no task can read any more, so their memory can be wiped.
@@ -312,12 +317,17 @@ impl View {
             }
             let tree = self.current.trees.get(id);
             current.awaited.remove(id);
-            match if is_live { assignment.entries(*id) } else { &[] } {
-                [] if is_live && !is_known => drop(current.awaited.insert(*id)),
+            let entries = if is_live { assignment.entries(*id) } else { &[] };
+            match entries {
+                [] if is_live && !is_known => {
+                    current.awaited.insert(*id);
+                }
                 [] => {}
                 [source] if tree.is_some_and(|tree| tree.is_of(source, incarnation)) => continue,
                 [source] => others.push(source),
-                _ => drop(current.refused.insert(*id, TaskRefusal::ListedTwice)),
+                _ => {
+                    current.refused.insert(*id, TaskRefusal::ListedTwice);
+                }
             }
             lost.extend(tree);
         }
@@ -366,11 +376,13 @@ impl View {
 
     /// The task that an inode number belongs to, if there is one.
     fn owner(&self, ino: Ino) -> Option<TaskId> {
-        let past_file = || self.past.files.get(&ino).map(|(file, _)| file.task);
-        let past_dir = || self.past.set_dirs.get(&ino).map(|set| set.task);
-        let directory = || self.current.directories.get(&ino).copied();
-        let current = self.current.index.get(&ino).copied().or_else(directory);
-        current.or_else(past_file).or_else(past_dir)
+        self.current
+            .index
+            .get(&ino)
+            .or_else(|| self.current.directories.get(&ino))
+            .copied()
+            .or_else(|| self.past.files.get(&ino).map(|(file, _)| file.task))
+            .or_else(|| self.past.set_dirs.get(&ino).map(|set| set.task))
     }
 }
 

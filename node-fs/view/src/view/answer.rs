@@ -76,20 +76,24 @@ impl View {
             return Err(Denial::Reserved);
         }
         let caller = self.volume_of(parent).or(caller);
-        if let Some(attr) = self.placeholder(parent).filter(|_| name == PLACEHOLDER.as_bytes()) {
+        if name == PLACEHOLDER.as_bytes()
+            && let Some(attr) = self.placeholder(parent)
+        {
             return Ok(LookupEntry { attr, name_ttl: Duration::ZERO });
         }
-        if let Some((_, ino)) =
-            self.volumes.token_folders.get(&parent).filter(|it| it.0.as_bytes() == name)
+        if let Some((dir_name, ino)) = self.volumes.token_folders.get(&parent)
+            && dir_name.as_bytes() == name
         {
             let attr = Attr::directory(*ino, 0, self.facts.mounted);
             return Ok(LookupEntry { attr, name_ttl: ENDLESS_CACHE_TIMEOUT });
         }
         let tree = self.own_tree(caller).ok_or(Denial::NoEntry)?;
-        let in_root = |place| tree.layouts.at(place).root() == parent;
-        let root =
-            [ViewKind::CallerView, ViewKind::TaskDirectory].into_iter().find(|it| in_root(*it));
-        if let (Some(place), true) = (root, name == SET.as_bytes()) {
+        let root = [ViewKind::CallerView, ViewKind::TaskDirectory]
+            .into_iter()
+            .find(|place| tree.layouts.at(*place).root() == parent);
+        if let Some(place) = root
+            && name == SET.as_bytes()
+        {
             let attr = current_set(tree, place).ok_or(Denial::NoEntry)?;
             return Ok(LookupEntry { attr, name_ttl: Duration::ZERO });
         }
@@ -135,9 +139,10 @@ impl View {
             return Ok(Attr::directory(ino, 0, self.facts.mounted));
         }
         let tree = self.current.index.get(&ino).and_then(|task| self.current.trees.get(task));
-        let current = tree.and_then(|tree| tree.dir(ino));
-        let past = || self.past.set_dirs.get(&ino).and_then(|set| set.layouts.dir(ino));
-        current.or_else(past).map(Directory::attr).ok_or(Denial::Stale)
+        tree.and_then(|tree| tree.dir(ino))
+            .or_else(|| self.past.set_dirs.get(&ino)?.layouts.dir(ino))
+            .map(Directory::attr)
+            .ok_or(Denial::Stale)
     }
 
     /// Answers OPEN: whether the caller may read the file from now on. `flags` are those of
@@ -219,20 +224,22 @@ impl View {
     ) -> impl Iterator<Item = DirectoryEntry<'_>> {
         let tree = self.own_tree(self.volume_of(ino).or(caller));
         let dir = tree.and_then(|tree| self.own_dir(tree, ino));
-        let placeholder = self.placeholder(ino).filter(|_| offset <= AFTER_DOT_DOT).map(|attr| {
-            let ino = attr.ino;
-            let kind = attr.kind;
-            DirectoryEntry { ino, kind, name: PLACEHOLDER, offset: AFTER_PLACEHOLDER }
-        });
+        let placeholder = match self.placeholder(ino) {
+            Some(Attr { ino, kind, .. }) if offset <= AFTER_DOT_DOT => {
+                Some(DirectoryEntry { ino, kind, name: PLACEHOLDER, offset: AFTER_PLACEHOLDER })
+            }
+            _ => None,
+        };
         let parent = dir.map_or(Ino::ROOT, |dir| dir.parent);
-        let dots = [(".", ino, AFTER_DOT), ("..", parent, AFTER_DOT_DOT)];
-        let dots = dots.into_iter().filter(move |(_, _, after)| *after > offset);
-        let dots = dots.map(|(name, ino, offset)| DirectoryEntry {
-            ino,
-            kind: InodeKind::Directory,
-            name,
-            offset,
-        });
+        let dots = [(".", ino, AFTER_DOT), ("..", parent, AFTER_DOT_DOT)]
+            .into_iter()
+            .filter(move |(_, _, after)| *after > offset)
+            .map(|(name, ino, offset)| DirectoryEntry {
+                ino,
+                kind: InodeKind::Directory,
+                name,
+                offset,
+            });
         let entries = dir.into_iter().flat_map(move |dir| dir.after(offset));
         dots.chain(placeholder).chain(entries.filter_map(move |(offset, entry)| {
             let (ino, kind) = match entry.node {
@@ -267,8 +274,8 @@ impl View {
         ino: Ino,
         size: u32,
     ) -> Result<XattrAnswer, Denial> {
-        let own = self.own_file(caller, ino);
-        XattrAnswer::new(own.map(|_| xattr::names()).unwrap_or_default(), size)
+        let names = if self.own_file(caller, ino).is_some() { xattr::names() } else { Vec::new() };
+        XattrAnswer::new(names, size)
     }
 
     /// Answers STATFS. The answer is constant.
@@ -283,8 +290,10 @@ impl View {
     /// Finds a directory of the task that `tree` belongs to. This includes older `.set` directories
     /// that are still open.
     fn own_dir<'a>(&'a self, tree: &'a TaskTree, ino: Ino) -> Option<&'a Directory> {
-        let past = || self.past.set_dirs.get(&ino).filter(|set| set.task == tree.task);
-        tree.dir(ino).or_else(|| past().and_then(|set| set.layouts.dir(ino)))
+        tree.dir(ino).or_else(|| {
+            let past_set = self.past.set_dirs.get(&ino).filter(|set| set.task == tree.task)?;
+            past_set.layouts.dir(ino)
+        })
     }
 
     /// Finds a file of the caller's task, unless its grant was revoked.

@@ -32,9 +32,11 @@ impl View {
     /// The directories where processes have to wait in the next view, but not in this one.
     pub(super) fn newly_awaited(&self, next: &Current) -> BTreeSet<Ino> {
         let tasks = next.awaited.difference(&self.current.awaited);
-        let own = tasks.map(|task| self.directory_of(*task));
-        let root = self.current.awaited.is_empty() && !next.awaited.is_empty();
-        own.chain(root.then_some(Ino::ROOT)).collect()
+        let mut dirs: BTreeSet<_> = tasks.map(|task| self.directory_of(*task)).collect();
+        if self.current.awaited.is_empty() && !next.awaited.is_empty() {
+            dirs.insert(Ino::ROOT);
+        }
+        dirs
     }
 }
 

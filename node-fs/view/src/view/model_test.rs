@@ -77,12 +77,19 @@ struct Handle {
     revoked: bool,
 }
 
+/// A file in a held set.
+struct SetFile {
+    path: String,
+    ino: Ino,
+    key: Key,
+    /// Whether the file was revoked after the set was opened.
+    revoked: bool,
+}
+
 struct HeldSet {
     root: Ino,
     task: TaskId,
-    /// For each file: its path, inode number and identity. The last field says whether the file was
-    /// revoked after the set was opened.
-    files: Vec<(String, Ino, Key, bool)>,
+    files: Vec<SetFile>,
     alive: bool,
 }
 
@@ -257,10 +264,10 @@ impl Node {
             handle.revoked = self.oracle.revoked(handle.key, handle.revoked);
         }
         for set in &mut self.sets {
-            for (_, _, key, revoked) in &mut set.files {
+            for SetFile { key, revoked, .. } in &mut set.files {
                 *revoked = self.oracle.revoked(*key, *revoked);
             }
-            let keys: BTreeSet<Key> = set.files.iter().map(|(_, _, key, _)| *key).collect();
+            let keys: BTreeSet<Key> = set.files.iter().map(|file| file.key).collect();
             let is_current = keys == self.oracle.keys(set.task).collect();
             let any = keys.iter().any(|key| self.oracle.still_granted(*key));
             set.alive = is_current || (set.alive && any);
@@ -289,12 +296,13 @@ impl Node {
                 let own = |tree: &Arc<TaskTree>| {
                     tree.layouts.at(ViewKind::TaskDirectory).dir(dir).is_some()
                 };
-                let is_live = next.current.directories.iter().any(|(_, it)| *it == task(n));
+                let is_live = next.current.directories.iter().any(|(_, owner)| *owner == task(n));
                 let is_remembered = is_live
                     && name != SET
                     && self.view.current.trees.get(&task(n)).is_some_and(own);
                 if is_remembered && before.is_some() && before != ino(next) {
-                    let moved = |it: &NameMove| (it.directory, it.name()) == (dir, name);
+                    let moved =
+                        |change: &NameMove| (change.directory, change.name()) == (dir, name);
                     assert!(changes.moves.iter().any(moved), "{dir} {name}");
                 }
             }
@@ -321,8 +329,12 @@ impl Node {
         };
         let root = entry.unwrap().attr.ino;
         assert_eq!(self.view.opendir(Some(task), root), Ok(()));
-        let files =
-            files.iter().map(|(path, (key, _))| (path.clone(), self.inos[key], *key, false));
+        let files = files.iter().map(|(path, (key, _))| SetFile {
+            path: path.clone(),
+            ino: self.inos[key],
+            key: *key,
+            revoked: false,
+        });
         self.sets.push(HeldSet { root, task, files: files.collect(), alive: true });
     }
 
@@ -371,7 +383,10 @@ impl Node {
         let name = format!("{HIDDEN}{task}");
         assert_eq!(self.view.lookup(Some(task), Ino::ROOT, name.as_bytes()), Err(Denial::Reserved));
         let found = self.view.lookup_for_mounter(Ino::ROOT, name.as_bytes());
-        assert_eq!(found.is_ok(), self.view.current.directories.iter().any(|(_, it)| *it == task));
+        assert_eq!(
+            found.is_ok(),
+            self.view.current.directories.iter().any(|(_, owner)| *owner == task)
+        );
         found.ok().map(|entry| entry.attr.ino)
     }
 
@@ -422,7 +437,7 @@ impl Node {
             .sets
             .iter()
             .filter(|set| set.alive)
-            .flat_map(|set| set.files.iter().filter(|file| !file.3).map(|file| file.1))
+            .flat_map(|set| set.files.iter().filter(|file| !file.revoked).map(|file| file.ino))
             .collect();
         let held = self.held();
         for (ino, key) in &self.files {
@@ -460,7 +475,7 @@ impl Node {
     }
 
     fn in_held_set(&self, ino: Ino) -> bool {
-        self.sets.iter().any(|set| set.files.iter().any(|file| file.1 == ino))
+        self.sets.iter().any(|set| set.files.iter().any(|file| file.ino == ino))
     }
 
     fn check_handles(&self) {
@@ -479,7 +494,7 @@ impl Node {
             let visible = self.oracle.sees.contains_key(&set.task);
             let caller = Some(set.task);
             assert_eq!(self.view.opendir(caller, set.root).is_ok(), visible && set.alive);
-            for (path, ino, key, revoked) in &set.files {
+            for SetFile { path, ino, key, revoked } in &set.files {
                 let expected = (visible && set.alive && !revoked).then_some(*ino);
                 assert_eq!(resolve(&self.view, set.task, set.root, path), expected, "{key:?}");
                 for n in (0..TASKS).filter(|n| task(*n) != set.task) {

@@ -54,9 +54,11 @@ impl View {
         changes: &mut ViewChanges,
     ) {
         let mut emptied = BTreeSet::new();
-        let is_live = |task| next.directories.contains_key(&self.directory_of(task));
-        for file in replaced.iter().filter(|file| is_live(file.task)) {
+        for file in replaced {
             let task = file.task;
+            if !next.directories.contains_key(&self.directory_of(task)) {
+                continue;
+            }
             let path = file.target.as_str();
             let tree = next.trees.get(&task);
             let new = tree.and_then(|tree| tree.find(&file.target));
@@ -77,10 +79,10 @@ impl View {
         for tree in made {
             changes.directories.extend(tree.layouts.at(ViewKind::TaskDirectory).subdirectories());
             let Some(before) = self.current.trees.get(&tree.task) else { continue };
-            let added = tree.files.values().filter(|file| before.find(&file.target).is_none());
-            let added = added
-                .map(|file| self.name_moves(tree.task, file.target.as_str(), None, Some(file.ino)));
-            changes.moves.extend(added);
+            for file in tree.files.values().filter(|file| before.find(&file.target).is_none()) {
+                let path = file.target.as_str();
+                changes.moves.push(self.name_moves(tree.task, path, None, Some(file.ino)));
+            }
         }
     }
 

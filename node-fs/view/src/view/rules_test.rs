@@ -546,10 +546,10 @@ fn the_names_that_change_in_a_task_directory_are_said() {
     };
     let moves = |changes: &super::ViewChanges, old: &View, new: &View| {
         let mut paths = Vec::new();
-        for it in &changes.moves {
-            assert_eq!(it.new, ino(new, &it.path));
-            assert!(it.was_directory || it.old == ino(old, &it.path));
-            paths.push(it.path.to_string());
+        for change in &changes.moves {
+            assert_eq!(change.new, ino(new, &change.path));
+            assert!(change.was_directory || change.old == ino(old, &change.path));
+            paths.push(change.path.to_string());
         }
         paths
     };

@@ -86,8 +86,11 @@ impl View {
             }
         }
         for kept in record.sets {
-            let file = |ino: &Ino| view.past.files.get(ino).map(|(file, _)| Arc::clone(file));
-            let files: Option<Vec<_>> = kept.files.iter().map(file).collect();
+            let files: Option<Vec<_>> = kept
+                .files
+                .iter()
+                .map(|ino| view.past.files.get(ino).map(|(file, _)| Arc::clone(file)))
+                .collect();
             let set = files
                 .filter(|files| files.iter().all(|file| file.task == kept.task))
                 .and_then(|files| FileSet::build(kept.task, files, view.numbering).ok());
@@ -127,7 +130,7 @@ impl View {
         let same = past.set_dirs.len() == self.past.set_dirs.len()
             && past.files.len() == self.past.files.len()
             && states(&past) == states(&self.past);
-        (!same).then(|| (Self { past, ..self.clone() }, changes))
+        if same { None } else { Some((Self { past, ..self.clone() }, changes)) }
     }
 
     pub(super) fn next_past(
@@ -139,16 +142,18 @@ impl View {
     ) -> Past {
         let mut past = Past::default();
         let mut replaced = Vec::new();
-        let lost = difference.lost.iter();
-        let was_current = lost.clone().filter_map(|tree| tree.set.as_ref());
+        let was_current = difference.lost.iter().filter_map(|tree| tree.set.as_ref());
         let still_held = self.past.sets().filter(|set| set.is_held(held));
         for set in was_current.chain(still_held).filter(|set| current.can_keep(set)) {
             past.add_set(set);
         }
         let members = past.members(&|_| true);
         let pinned = past.members(held);
-        let lost = lost.flat_map(|tree| tree.files.values());
-        let lost = lost.map(|file| (file, FileState::Current));
+        let lost = difference
+            .lost
+            .iter()
+            .flat_map(|tree| tree.files.values())
+            .map(|file| (file, FileState::Current));
         let before = self.past.files.values().map(|(file, state)| (file, *state));
         for (file, was) in lost.chain(before).filter(|(file, _)| !current.has_file(file)) {
             let ino = file.ino;
@@ -168,10 +173,12 @@ impl View {
 
 /// The state of a file that is no longer in its task's current tree.
 fn past_state(was: FileState, granted: bool, pinned: bool) -> FileState {
-    match (was, granted, pinned) {
-        (FileState::Revoked, _, _) | (_, false, _) => FileState::Revoked,
-        (_, true, true) => FileState::Pinned,
-        (_, true, false) => FileState::Retired,
+    if was == FileState::Revoked || !granted {
+        FileState::Revoked
+    } else if pinned {
+        FileState::Pinned
+    } else {
+        FileState::Retired
     }
 }
 
