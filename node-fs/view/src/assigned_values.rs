@@ -39,21 +39,21 @@ impl AssignedValues {
     /// `changed` must contain every task that differs; see [`Assignment::changed_tasks`].
     pub fn follow(&mut self, next: Arc<Assignment>, changed: &BTreeSet<TaskId>) -> Vec<ShownValue> {
         let previous = std::mem::replace(&mut self.assignment, next);
-        let mut lost = Vec::new();
+        let mut released = Vec::new();
         for task in changed {
-            let mut before = values_of(&previous, *task);
+            let mut before = task_values(&previous, *task);
             // A rotation keeps the order of a task's files, so most pairs are equal.
-            for value in values_of(&self.assignment, *task) {
+            for value in task_values(&self.assignment, *task) {
                 let replaced = before.next();
                 if replaced != Some(value) {
                     *self.ref_counts.entry(value).or_default() += 1;
-                    lost.extend(replaced);
+                    released.extend(replaced);
                 }
             }
-            lost.extend(before);
+            released.extend(before);
         }
-        lost.retain(|value| self.release(*value));
-        lost
+        released.retain(|value| self.release(*value));
+        released
     }
 
     /// Drops one reference, and returns whether it was the last.
@@ -68,7 +68,7 @@ impl AssignedValues {
     }
 }
 
-fn values_of(assignment: &Assignment, task: TaskId) -> impl Iterator<Item = ShownValue> {
+fn task_values(assignment: &Assignment, task: TaskId) -> impl Iterator<Item = ShownValue> {
     let incarnation = assignment.revision.incarnation;
     let grants = assignment.entries(task).iter().flat_map(|task| task.grants.iter());
     grants.map(move |grant| ShownValue { incarnation, key: grant.value })
@@ -93,22 +93,22 @@ mod tests {
         })
     }
 
-    fn searched(assignment: &Assignment) -> BTreeSet<ShownValue> {
+    fn scan(assignment: &Assignment) -> BTreeSet<ShownValue> {
         let incarnation = assignment.revision.incarnation;
         assignment.values().into_iter().map(|key| ShownValue { incarnation, key }).collect()
     }
 
     proptest! {
         #[test]
-        fn the_counts_agree_with_a_search(steps in prop::collection::vec(any_assignment(), 1..8)) {
+        fn ref_counts_agree_with_a_full_scan(steps in prop::collection::vec(any_assignment(), 1..8)) {
             let mut values = AssignedValues::default();
             for next in steps {
-                let had = searched(values.assignment());
-                let has = searched(&next);
+                let had = scan(values.assignment());
+                let has = scan(&next);
                 let changed = values.assignment().changed_tasks(&next);
-                let mut lost = values.follow(Arc::new(next), &changed);
-                lost.sort_unstable();
-                prop_assert_eq!(lost, Vec::from_iter(&had - &has));
+                let mut released = values.follow(Arc::new(next), &changed);
+                released.sort_unstable();
+                prop_assert_eq!(released, Vec::from_iter(&had - &has));
                 prop_assert_eq!(BTreeSet::from_iter(values.ref_counts.keys().copied()), has);
             }
         }

@@ -97,7 +97,7 @@ impl ShownFile {
     /// Whether both files come from the same grant. Within one incarnation, it would be enough to
     /// compare the grant's number. After a restore, another grant may get the same number. So all
     /// properties of the grant are compared.
-    pub(crate) fn is_of_one_grant(&self, other: &Self) -> bool {
+    pub(crate) fn has_same_grant(&self, other: &Self) -> bool {
         (self.task, self.grant, self.value.secret, &self.target)
             == (other.task, other.grant, other.value.secret, &other.target)
             && (self.uid, self.gid, self.mode) == (other.uid, other.gid, other.mode)

@@ -62,7 +62,7 @@ pub(crate) enum ViewKind {
 pub(crate) struct InodeNumbering(pub(crate) fn(Sha256) -> u64);
 
 impl InodeNumbering {
-    pub(crate) const SHA256: Self = Self(first_eight);
+    pub(crate) const SHA256: Self = Self(truncate_to_u64);
 
     /// The inode number of a file. The file has the same number in `.set`.
     pub(crate) fn file(self, key: &FileKey) -> Ino {
@@ -77,8 +77,8 @@ impl InodeNumbering {
 
     /// The inode number of a directory outside `.set`, for one task. An empty `path` means the root
     /// of the tree.
-    pub(crate) fn dir(self, place: ViewKind, task: &TaskId, path: &str) -> Ino {
-        let prefix: &[u8] = match place {
+    pub(crate) fn dir(self, view_kind: ViewKind, task: &TaskId, path: &str) -> Ino {
+        let prefix: &[u8] = match view_kind {
             ViewKind::CallerView if path.is_empty() => return Ino::ROOT,
             ViewKind::CallerView => b"keyhole ino caller dir 1\0",
             ViewKind::TaskDirectory => b"keyhole ino task dir 1\0",
@@ -90,12 +90,12 @@ impl InodeNumbering {
     /// is a hash of all files in `.set`, so the number changes when one of these files changes.
     pub(crate) fn set_dir(
         self,
-        place: ViewKind,
+        view_kind: ViewKind,
         task: &TaskId,
         contents: &[u8; 32],
         path: &str,
     ) -> Ino {
-        let prefix: &[u8] = match place {
+        let prefix: &[u8] = match view_kind {
             ViewKind::CallerView => b"keyhole ino set dir 1\0",
             ViewKind::TaskDirectory => b"keyhole ino task set dir 1\0",
         };
@@ -118,7 +118,7 @@ impl fmt::Debug for InodeNumbering {
     }
 }
 
-fn first_eight(hash: Sha256) -> u64 {
+fn truncate_to_u64(hash: Sha256) -> u64 {
     let digest = hash.finalize();
     digest.iter().take(8).fold(0, |number, byte| number << 8 | u64::from(*byte))
 }
@@ -126,7 +126,8 @@ fn first_eight(hash: Sha256) -> u64 {
 /// The readdir offset of a name. It depends only on the name, so an entry is listed exactly once
 /// even if others come and go during the listing.
 pub(crate) fn cookie(name: &str) -> u64 {
-    first_eight(Sha256::new_with_prefix(b"keyhole cookie 1\0").chain_update(name)) & HASH_BITS | TAG
+    truncate_to_u64(Sha256::new_with_prefix(b"keyhole cookie 1\0").chain_update(name)) & HASH_BITS
+        | TAG
 }
 
 #[cfg(test)]
@@ -162,13 +163,13 @@ mod tests {
             ids.push(n.file(&other));
         }
         let task = key().task;
-        for place in [ViewKind::CallerView, ViewKind::TaskDirectory] {
-            ids.push(n.dir(place, &task, "tls"));
-            ids.push(n.dir(place, &task, "tls/a"));
-            ids.push(n.dir(place, &TaskId::from_entropy([8; 16]), "tls"));
-            ids.push(n.set_dir(place, &task, &[0; 32], "tls"));
-            ids.push(n.set_dir(place, &task, &[1; 32], "tls"));
-            ids.push(n.set_dir(place, &task, &[1; 32], ""));
+        for view_kind in [ViewKind::CallerView, ViewKind::TaskDirectory] {
+            ids.push(n.dir(view_kind, &task, "tls"));
+            ids.push(n.dir(view_kind, &task, "tls/a"));
+            ids.push(n.dir(view_kind, &TaskId::from_entropy([8; 16]), "tls"));
+            ids.push(n.set_dir(view_kind, &task, &[0; 32], "tls"));
+            ids.push(n.set_dir(view_kind, &task, &[1; 32], "tls"));
+            ids.push(n.set_dir(view_kind, &task, &[1; 32], ""));
         }
         ids.push(n.dir(ViewKind::TaskDirectory, &task, ""));
         let count = ids.len();

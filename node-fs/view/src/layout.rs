@@ -21,7 +21,7 @@ pub(crate) enum LayoutNode {
 }
 
 #[derive(Debug, Clone)]
-pub(crate) struct NamedNode {
+pub(crate) struct LayoutEntry {
     pub(crate) name: Box<str>,
     pub(crate) node: LayoutNode,
 }
@@ -31,7 +31,7 @@ pub(crate) struct Directory {
     ino: Ino,
     pub(crate) parent: Ino,
     /// The entries, sorted by name so that a binary search finds them.
-    entries: Arc<[NamedNode]>,
+    entries: Arc<[LayoutEntry]>,
     /// The order of a listing, as pairs of a cookie and an index into `entries`. The pairs are
     /// sorted by cookie. To continue a listing, a process passes the cookie of the last entry that
     /// it got.
@@ -45,16 +45,16 @@ pub(crate) struct Directory {
 impl Directory {
     /// Finds an entry by its name. Takes O(log n) time and allocates no memory.
     pub(crate) fn find(&self, name: &[u8]) -> Option<LayoutNode> {
-        let at = self.entries.binary_search_by(|entry| entry.name.as_bytes().cmp(name)).ok()?;
-        self.entries.get(at).map(|entry| entry.node)
+        let index = self.entries.binary_search_by(|entry| entry.name.as_bytes().cmp(name)).ok()?;
+        self.entries.get(index).map(|entry| entry.node)
     }
 
     /// The entries whose cookie is greater than `offset`, in the order of the listing.
-    pub(crate) fn after(&self, offset: u64) -> impl Iterator<Item = (u64, &NamedNode)> {
+    pub(crate) fn entries_after(&self, offset: u64) -> impl Iterator<Item = (u64, &LayoutEntry)> {
         let from = self.order.partition_point(|(cookie, _)| *cookie <= offset);
         self.order[from..]
             .iter()
-            .filter_map(|(cookie, at)| self.entries.get(*at).map(|entry| (*cookie, entry)))
+            .filter_map(|(cookie, index)| self.entries.get(*index).map(|entry| (*cookie, entry)))
     }
 
     pub(crate) fn attr(&self) -> Attr {
@@ -85,7 +85,7 @@ pub(crate) enum LayoutError {
 }
 
 #[derive(Clone, Copy)]
-struct DirectoryNumbers {
+struct DirInodes {
     ino: Ino,
     parent: Ino,
 }
@@ -111,16 +111,16 @@ impl Layout {
         ttl: Duration,
         number: impl Fn(&str) -> Ino,
     ) -> Result<Self, LayoutError> {
-        let drafts = drafts(files)?;
+        let drafts = draft_dirs(files)?;
         let numbers: BTreeMap<&str, Ino> =
             drafts.keys().map(|path| (*path, number(path))).collect();
         let ino_of = |path: &str| numbers.get(path).copied().unwrap_or(Ino::ROOT);
         let root = ino_of("");
         let dirs = drafts.iter().map(|(path, draft)| {
             let parent = if path.is_empty() { parent_of_root } else { ino_of(draft.parent) };
-            Directory { ttl, ..finish(ino_of(path), parent, draft, ino_of) }
+            Directory { ttl, ..finish_dir(ino_of(path), parent, draft, ino_of) }
         });
-        Self::of(root, dirs.collect(), files)
+        Self::new(root, dirs.collect(), files)
     }
 
     /// A copy with different directory inodes. A task has four such layouts, which share the memory
@@ -128,15 +128,15 @@ impl Layout {
     fn renumbered(
         &self,
         files: &[Arc<ShownFile>],
-        root: DirectoryNumbers,
+        root: DirInodes,
         ttl: Duration,
         number: impl Fn(&str) -> Ino,
     ) -> Result<Self, LayoutError> {
         let mut dirs = Vec::with_capacity(self.dirs.len());
-        let mut left = vec![(String::new(), self.root, root)];
-        while let Some((path, old, DirectoryNumbers { ino, parent })) = left.pop() {
-            let Some(model) = self.dir(old) else { continue };
-            let mut directory = Directory { ino, parent, ttl, ..model.clone() };
+        let mut stack = vec![(String::new(), self.root, root)];
+        while let Some((path, old, DirInodes { ino, parent })) = stack.pop() {
+            let Some(original) = self.dir(old) else { continue };
+            let mut directory = Directory { ino, parent, ttl, ..original.clone() };
             if directory.subdirs > 0 {
                 for entry in Arc::make_mut(&mut directory.entries) {
                     let LayoutNode::Dir(old) = entry.node else { continue };
@@ -145,17 +145,17 @@ impl Layout {
                     } else {
                         format!("{path}/{}", entry.name)
                     };
-                    let numbers = DirectoryNumbers { ino: number(&path), parent: ino };
+                    let numbers = DirInodes { ino: number(&path), parent: ino };
                     entry.node = LayoutNode::Dir(numbers.ino);
-                    left.push((path, old, numbers));
+                    stack.push((path, old, numbers));
                 }
             }
             dirs.push(directory);
         }
-        Self::of(root.ino, dirs, files)
+        Self::new(root.ino, dirs, files)
     }
 
-    fn of(
+    fn new(
         root: Ino,
         mut dirs: Vec<Directory>,
         files: &[Arc<ShownFile>],
@@ -199,7 +199,7 @@ pub(crate) struct Layouts {
 impl Layouts {
     /// Lays out a task's current tree. The kernel may cache the names in the task directory,
     /// because they resolve to the same file for every caller.
-    pub(crate) fn of_tree(
+    pub(crate) fn for_tree(
         files: &[Arc<ShownFile>],
         number: impl Fn(ViewKind, &str) -> Ino,
     ) -> Result<Self, LayoutError> {
@@ -207,21 +207,21 @@ impl Layouts {
         let caller_view = Layout::build(files, caller_ino(""), Duration::ZERO, caller_ino)?;
         let task_ino = |path: &str| number(ViewKind::TaskDirectory, path);
         let ino = task_ino("");
-        let root = DirectoryNumbers { ino, parent: ino };
+        let root = DirInodes { ino, parent: ino };
         let task_directory =
             caller_view.renumbered(files, root, ENDLESS_CACHE_TIMEOUT, task_ino)?;
         Ok(Self { caller_view, task_directory })
     }
 
     /// The layouts of a `.set` directory with the files of this tree. `number` is for the directories in it.
-    pub(crate) fn of_set(
+    pub(crate) fn for_set(
         &self,
         files: &[Arc<ShownFile>],
         number: impl Fn(ViewKind, &str) -> Ino,
     ) -> Result<Self, LayoutError> {
-        let build = |place| {
-            let root = DirectoryNumbers { ino: number(place, ""), parent: self.at(place).root };
-            self.caller_view.renumbered(files, root, Duration::ZERO, |path| number(place, path))
+        let build = |view_kind| {
+            let root = DirInodes { ino: number(view_kind, ""), parent: self.get(view_kind).root };
+            self.caller_view.renumbered(files, root, Duration::ZERO, |path| number(view_kind, path))
         };
         Ok(Self {
             caller_view: build(ViewKind::CallerView)?,
@@ -229,8 +229,8 @@ impl Layouts {
         })
     }
 
-    pub(crate) fn at(&self, place: ViewKind) -> &Layout {
-        match place {
+    pub(crate) fn get(&self, view_kind: ViewKind) -> &Layout {
+        match view_kind {
             ViewKind::CallerView => &self.caller_view,
             ViewKind::TaskDirectory => &self.task_directory,
         }
@@ -247,7 +247,7 @@ impl Layouts {
     }
 }
 
-fn drafts(files: &[Arc<ShownFile>]) -> Result<BTreeMap<&str, DraftDir<'_>>, LayoutError> {
+fn draft_dirs(files: &[Arc<ShownFile>]) -> Result<BTreeMap<&str, DraftDir<'_>>, LayoutError> {
     let empty = |parent| DraftDir { parent, newest: Timestamp(0), entries: BTreeMap::new() };
     let mut dirs = BTreeMap::from([("", empty(""))]);
     for file in files {
@@ -277,13 +277,18 @@ fn drafts(files: &[Arc<ShownFile>]) -> Result<BTreeMap<&str, DraftDir<'_>>, Layo
     Ok(dirs)
 }
 
-fn finish(ino: Ino, parent: Ino, draft: &DraftDir<'_>, ino_of: impl Fn(&str) -> Ino) -> Directory {
+fn finish_dir(
+    ino: Ino,
+    parent: Ino,
+    draft: &DraftDir<'_>,
+    ino_of: impl Fn(&str) -> Ino,
+) -> Directory {
     // `Directory::find` needs entries that are sorted by the bytes of their names. This `BTreeMap`
     // already has them in this order.
-    let entries: Arc<[NamedNode]> = draft
+    let entries: Arc<[LayoutEntry]> = draft
         .entries
         .iter()
-        .map(|(name, draft)| NamedNode {
+        .map(|(name, draft)| LayoutEntry {
             name: (*name).into(),
             node: match draft {
                 Draft::File(ino) => LayoutNode::File(*ino),
@@ -292,7 +297,7 @@ fn finish(ino: Ino, parent: Ino, draft: &DraftDir<'_>, ino_of: impl Fn(&str) -> 
         })
         .collect();
     let mut order: Vec<(u64, usize)> =
-        entries.iter().enumerate().map(|(at, entry)| (cookie(&entry.name), at)).collect();
+        entries.iter().enumerate().map(|(index, entry)| (cookie(&entry.name), index)).collect();
     order.sort_unstable();
     // Two entries must not have the same cookie. Otherwise a listing that pauses between them would
     // skip the second entry.

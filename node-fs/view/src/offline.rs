@@ -27,7 +27,7 @@ pub struct TaskEnd {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct OfflineTasks {
     /// The last task of each service that has exited.
-    ended: BTreeMap<ServiceName, (AssignedTask, TaskEnd)>,
+    exited: BTreeMap<ServiceName, (AssignedTask, TaskEnd)>,
     /// The tasks that no manager knows yet, and those that the managers have refused.
     started: BTreeMap<TaskId, AssignedTask>,
 }
@@ -36,9 +36,9 @@ impl OfflineTasks {
     /// Restores the output of [`OfflineTasks::tasks`].
     pub fn resume(tasks: impl IntoIterator<Item = (AssignedTask, Option<TaskEnd>)>) -> Self {
         let mut offline = Self::default();
-        for (task, ended) in tasks {
-            match ended {
-                Some(end) => offline.ended(&task, end),
+        for (task, exited) in tasks {
+            match exited {
+                Some(exit) => offline.ended(&task, exit),
                 None => {
                     offline.started.insert(task.id, task);
                 }
@@ -49,27 +49,27 @@ impl OfflineTasks {
 
     /// All tasks, in the form that [`OfflineTasks::resume`] needs.
     pub fn tasks(&self) -> impl Iterator<Item = (&AssignedTask, Option<TaskEnd>)> {
-        let ended = self.ended.values().map(|(task, end)| (task, Some(end.clone())));
-        ended.chain(self.started.values().map(|task| (task, None)))
+        let exited = self.exited.values().map(|(task, exit)| (task, Some(exit.clone())));
+        exited.chain(self.started.values().map(|task| (task, None)))
     }
 
     /// Remembers the files of a task that has exited on its own.
-    pub fn ended(&mut self, task: &AssignedTask, end: TaskEnd) {
+    pub fn ended(&mut self, task: &AssignedTask, exit: TaskEnd) {
         if task.rejected.is_none() && !task.is_canary {
-            self.ended.insert(task.service.clone(), (task.clone(), end));
+            self.exited.insert(task.service.clone(), (task.clone(), exit));
         }
     }
 
     /// The id of a service whose last task has exited.
     pub fn service_id(&self, service: &str) -> Option<ServiceId> {
-        let mut ended = self.ended.iter();
-        ended.find(|(name, _)| name.as_str() == service).and_then(|(_, (_, end))| end.service)
+        let mut exited = self.exited.iter();
+        exited.find(|(name, _)| name.as_str() == service).and_then(|(_, (_, exit))| exit.service)
     }
 
     /// Revokes the files of a task that the managers have rejected, and forgets those of its
     /// service. The task stays listed, with the reason.
     pub fn refuse(&mut self, id: TaskId, service: ServiceName, reason: String) {
-        self.ended.remove(&service);
+        self.exited.remove(&service);
         let refused = AssignedTask {
             id,
             service,
@@ -85,7 +85,7 @@ impl OfflineTasks {
     /// Revokes `secrets` from the service's tasks that started offline, and forgets the service's
     /// cached files.
     pub fn revoke(&mut self, service: &ServiceName, secrets: &BTreeSet<SecretId>) {
-        self.ended.remove(service);
+        self.exited.remove(service);
         for task in self.started.values_mut().filter(|task| task.service == *service) {
             let kept: Arc<[_]> = task
                 .grants
@@ -122,7 +122,7 @@ impl OfflineTasks {
             .chain(self.started.values())
             .filter(|task| live.contains(&task.id) && account_of(task.id) == account);
         let exited =
-            self.ended.values().filter(|(_, end)| end.account == account).map(|(task, _)| task);
+            self.exited.values().filter(|(_, exit)| exit.account == account).map(|(task, _)| task);
         let source = running.chain(exited).find(|task| {
             task.service.as_str() == service && task.rejected.is_none() && !task.is_canary
         })?;
@@ -135,9 +135,9 @@ impl OfflineTasks {
     pub fn assigned(&mut self, assignment: &Assignment, live: &BTreeSet<TaskId>) {
         for task in &assignment.tasks {
             let remembered =
-                self.ended.contains_key(&task.service) || self.started.contains_key(&task.id);
+                self.exited.contains_key(&task.service) || self.started.contains_key(&task.id);
             if remembered && live.contains(&task.id) {
-                self.ended.remove(&task.service);
+                self.exited.remove(&task.service);
                 self.started.remove(&task.id);
             }
         }
@@ -146,15 +146,15 @@ impl OfflineTasks {
     /// Forgets tasks that no longer run, and the files of services whose last task exited before
     /// `since`. Returns whether anything was removed.
     pub fn tidy(&mut self, live: &BTreeSet<TaskId>, since: Timestamp) -> bool {
-        let before = (self.started.len(), self.ended.len());
+        let before = (self.started.len(), self.exited.len());
         self.started.retain(|id, _| live.contains(id));
-        self.ended.retain(|_, (_, end)| end.at > since);
-        before != (self.started.len(), self.ended.len())
+        self.exited.retain(|_, (_, exit)| exit.at > since);
+        before != (self.started.len(), self.exited.len())
     }
 
     /// The values that the next task of a service may need.
     pub fn values(&self) -> BTreeSet<ValueKey> {
-        let grants = self.ended.values().flat_map(|(task, _)| task.grants.iter());
+        let grants = self.exited.values().flat_map(|(task, _)| task.grants.iter());
         grants.map(|grant| grant.value).collect()
     }
 
@@ -188,7 +188,7 @@ mod tests {
         }
     }
 
-    fn end(at: u64) -> TaskEnd {
+    fn exit(at: u64) -> TaskEnd {
         TaskEnd {
             at: Timestamp(at),
             service: Some(ServiceId::from_entropy([7; 16])),
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn a_canary_never_lends_its_files() {
+    fn canary_files_are_never_reused() {
         let canary = AssignedTask { is_canary: true, ..task(1, "web") };
         let new = task(2, "web");
         let mut offline = OfflineTasks::default();
@@ -215,7 +215,7 @@ mod tests {
             offline.start(new.id, "web", &assignment(&[&canary]), &ids(&[&canary, &new]), |_| None),
             None
         );
-        offline.ended(&canary, end(10));
+        offline.ended(&canary, exit(10));
         assert_eq!(offline, OfflineTasks::default());
     }
 
@@ -233,10 +233,10 @@ mod tests {
                 account_of,
             );
             let mut offline = OfflineTasks::default();
-            offline.ended(&first, TaskEnd { account: had.map(str::to_owned), ..end(10) });
-            let ended =
+            offline.ended(&first, TaskEnd { account: had.map(str::to_owned), ..exit(10) });
+            let exited =
                 offline.start(new.id, "web", &Assignment::default(), &ids(&[&new]), account_of);
-            assert_eq!(running, ended);
+            assert_eq!(running, exited);
             running
         };
         assert_eq!(source(Some("shop/web"), Some("shop/web")), Some(first.id));
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_task_gets_the_files_of_a_task_that_runs_or_ended_a_short_time_ago() {
+    fn new_task_gets_the_files_of_a_running_or_recently_exited_task() {
         let new = task(3, "web");
         let api = task(2, "api");
         let web = task(1, "web");
@@ -261,11 +261,14 @@ mod tests {
         assert_eq!(*all, assignment(&[&web, &api, &new]));
 
         let mut offline = OfflineTasks::default();
-        offline.ended(&api, end(10));
+        offline.ended(&api, exit(10));
         assert!(!offline.tidy(&ids(&[]), Timestamp(9)));
         let source = offline.start(new.id, "api", &Assignment::default(), &ids(&[]), |_| None);
         assert_eq!(source, Some(api.id));
-        assert_eq!((offline.service_id("api"), offline.service_id("web")), (end(10).service, None));
+        assert_eq!(
+            (offline.service_id("api"), offline.service_id("web")),
+            (exit(10).service, None)
+        );
         assert_eq!(offline.add_to(&Arc::new(assigned)).tasks.len(), 3, "each task once");
         assert!(offline.tidy(&ids(&[&new]), Timestamp(10)));
         assert!(offline.started(new.id).is_some());
@@ -273,14 +276,14 @@ mod tests {
     }
 
     #[test]
-    fn the_managers_have_the_last_word() {
+    fn assignment_overrides_offline_state() {
         let new = task(3, "web");
         let old = task(2, "web");
         let web = task(1, "web");
         let mut offline = OfflineTasks::default();
-        offline.ended(&old, end(10));
+        offline.ended(&old, exit(10));
         let rejected = AssignedTask { rejected: Some("why".to_owned()), ..task(4, "web") };
-        offline.ended(&rejected, end(11));
+        offline.ended(&rejected, exit(11));
         let source = offline.start(new.id, "web", &Assignment::default(), &ids(&[]), |_| None);
         assert_eq!(source, Some(old.id));
         let again = OfflineTasks::resume(offline.tasks().map(|(task, at)| (task.clone(), at)));

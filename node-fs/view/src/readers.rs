@@ -25,7 +25,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use keyhole_domain::{HoldKind, SecretId, TaskId, Timestamp, Version};
 use serde::{Deserialize, Serialize};
 
-use history::{SecretHistory, TaskFamily};
+use history::{ProcessTree, SecretHistory};
 pub use opens::RecentOpens;
 pub use process::{KernelMoment, Lineage, Process, ProcessCensus, ProcessId};
 
@@ -92,7 +92,7 @@ pub struct Readers(BTreeMap<TaskId, TaskReads>);
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct TaskReads {
-    family: TaskFamily,
+    family: ProcessTree,
     secrets: BTreeMap<SecretId, SecretHistory>,
 }
 
@@ -102,7 +102,7 @@ impl Readers {
         match change {
             ReadersChange::Read(read, process, moment) => {
                 let task = self.0.entry(read.task).or_default();
-                task.secrets.entry(read.secret).or_default().read(read, process, *moment);
+                task.secrets.entry(read.secret).or_default().record_read(read, process, *moment);
                 true
             }
             ReadersChange::Lost(task, moment) => {
@@ -116,7 +116,7 @@ impl Readers {
                 let mut is_changed = family.update(census);
                 for (id, history) in secrets {
                     if secret.is_none_or(|secret| secret == *id) {
-                        is_changed |= history.forget_ended(family, census);
+                        is_changed |= history.prune(family, census);
                     }
                 }
                 is_changed

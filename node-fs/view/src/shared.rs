@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_is_sorted_and_a_copy_has_changes_of_its_own() {
+    fn iterates_in_order_and_clones_are_independent() {
         let ids: Vec<TaskId> = (0..=255).map(|n| TaskId::from_entropy([n; 16])).collect();
         let mut map = SharedMap::default();
         for id in ids.iter().rev() {

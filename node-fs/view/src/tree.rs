@@ -66,12 +66,13 @@ impl FileSet {
         files: Vec<Arc<ShownFile>>,
         numbering: InodeNumbering,
     ) -> Result<Self, LayoutError> {
-        let tree = Layouts::of_tree(&files, |place, path| numbering.dir(place, &task, path))?;
-        Self::beside(&tree, task, files, numbering)
+        let tree =
+            Layouts::for_tree(&files, |view_kind, path| numbering.dir(view_kind, &task, path))?;
+        Self::from_tree(&tree, task, files, numbering)
     }
 
     /// Like [`Self::build`], but reuses the layouts of a tree with the same files.
-    fn beside(
+    fn from_tree(
         tree: &Layouts,
         task: TaskId,
         mut files: Vec<Arc<ShownFile>>,
@@ -86,14 +87,15 @@ impl FileSet {
             hash.update(file.ino.0.to_be_bytes());
         }
         let contents: [u8; 32] = hash.finalize().into();
-        let layouts =
-            tree.of_set(&files, |place, path| numbering.set_dir(place, &task, &contents, path))?;
+        let layouts = tree.for_set(&files, |view_kind, path| {
+            numbering.set_dir(view_kind, &task, &contents, path)
+        })?;
         Ok(Self { task, files, layouts })
     }
 
     /// The inode number of `.set` in the caller view. It is different for each set.
     pub(crate) fn id(&self) -> Ino {
-        self.layouts.at(ViewKind::CallerView).root()
+        self.layouts.get(ViewKind::CallerView).root()
     }
 }
 
@@ -148,22 +150,23 @@ impl TaskTree {
             }
         }
         let all: Vec<Arc<ShownFile>> = files.values().cloned().collect();
-        let layouts = Layouts::of_tree(&all, |place, path| numbering.dir(place, &task, path))?;
+        let layouts =
+            Layouts::for_tree(&all, |view_kind, path| numbering.dir(view_kind, &task, path))?;
         let set = if all.is_empty() {
             None
         } else {
-            Some(Arc::new(FileSet::beside(&layouts, task, all, numbering)?))
+            Some(Arc::new(FileSet::from_tree(&layouts, task, all, numbering)?))
         };
         Ok(Self { task, source: source.clone(), incarnation, grants, files, layouts, set })
     }
 
     /// If true, the next view can reuse this tree.
-    pub(crate) fn is_of(&self, source: &AssignedTask, incarnation: u64) -> bool {
+    pub(crate) fn is_built_from(&self, source: &AssignedTask, incarnation: u64) -> bool {
         self.incarnation == incarnation && self.source == *source
     }
 
     /// All inode numbers in this tree except the root's.
-    pub(crate) fn numbers(&self) -> impl Iterator<Item = Ino> {
+    pub(crate) fn inos(&self) -> impl Iterator<Item = Ino> {
         let set = self.set.iter().flat_map(|set| set.layouts.inos());
         let files = self.files.keys().copied();
         files.chain(self.layouts.inos()).chain(set).filter(|ino| *ino != Ino::ROOT)
@@ -176,7 +179,7 @@ impl TaskTree {
 
     /// Finds a file by its path.
     pub(crate) fn find(&self, target: &Target) -> Option<Ino> {
-        let layout = self.layouts.at(ViewKind::CallerView);
+        let layout = self.layouts.get(ViewKind::CallerView);
         let mut node = LayoutNode::Dir(layout.root());
         for name in target.as_str().split('/') {
             let LayoutNode::Dir(directory) = node else { return None };

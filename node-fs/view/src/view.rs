@@ -108,11 +108,11 @@ struct Current {
 }
 
 /// How one view differs from the next.
-struct Difference<'a> {
+struct TreeDiff<'a> {
     /// The trees that the next view does not have. If a task changed, its old tree is here.
-    lost: Vec<&'a Arc<TaskTree>>,
+    removed: Vec<&'a Arc<TaskTree>>,
     /// The trees that only the next view has.
-    made: Vec<Arc<TaskTree>>,
+    added: Vec<Arc<TaskTree>>,
 }
 
 #[derive(Debug, Clone, Default)]
@@ -213,9 +213,9 @@ impl View {
         now: Timestamp,
         held: impl Fn(Ino) -> bool,
     ) -> (Self, ViewChanges) {
-        let (current, difference) = self.next_current(touched, assignment, live, now);
+        let (current, diff) = self.next_current(touched, assignment, live, now);
         let mut changes = ViewChanges::default();
-        let past = self.next_past(&current, &difference, &held, &mut changes);
+        let past = self.next_past(&current, &diff, &held, &mut changes);
         changes.directories.extend(self.newly_awaited(&current));
         let next = Self {
             revision: assignment.revision,
@@ -292,7 +292,7 @@ impl View {
         assignment: &Assignment,
         live: &BTreeSet<TaskId>,
         now: Timestamp,
-    ) -> (Current, Difference<'_>) {
+    ) -> (Current, TreeDiff<'_>) {
         let incarnation = assignment.revision.incarnation;
         let mut current = Current {
             trees: self.current.trees.clone(),
@@ -301,8 +301,8 @@ impl View {
             directories: self.current.directories.clone(),
             awaited: self.current.awaited.clone(),
         };
-        let mut lost = Vec::new();
-        let mut others = Vec::new();
+        let mut removed = Vec::new();
+        let mut to_build = Vec::new();
         // Retry refused tasks, because the inode that they collided with may be gone.
         let refused = self.current.refused.keys();
         for id in touched.iter().chain(refused.filter(|id| !touched.contains(id))) {
@@ -323,51 +323,53 @@ impl View {
                     current.awaited.insert(*id);
                 }
                 [] => {}
-                [source] if tree.is_some_and(|tree| tree.is_of(source, incarnation)) => continue,
-                [source] => others.push(source),
+                [source] if tree.is_some_and(|tree| tree.is_built_from(source, incarnation)) => {
+                    continue;
+                }
+                [source] => to_build.push(source),
                 _ => {
                     current.refused.insert(*id, TaskRefusal::ListedTwice);
                 }
             }
-            lost.extend(tree);
+            removed.extend(tree);
         }
-        for tree in &lost {
+        for tree in &removed {
             current.trees.remove(&tree.task);
         }
-        let mut made = Vec::new();
-        for source in others {
+        let mut added = Vec::new();
+        for source in to_build {
             let prior = |ino| self.file(ino).map(|(file, _)| file);
             let tree = TaskTree::build(source, incarnation, now, self.numbering, prior);
-            match tree.and_then(|tree| self.claim(&current.index, tree)) {
+            match tree.and_then(|tree| self.check_collisions(&current.index, tree)) {
                 Ok(tree) => {
                     current.add(Arc::clone(&tree));
-                    made.push(tree);
+                    added.push(tree);
                 }
                 Err(refusal) => {
                     current.refused.insert(source.id, refusal);
                 }
             }
         }
-        for tree in &lost {
-            current.release_numbers(tree);
+        for tree in &removed {
+            current.release_inos(tree);
         }
-        (current, Difference { lost, made })
+        (current, TreeDiff { removed, added })
     }
 
     /// Rejects a new tree if one of its inode numbers is in use; the older inode keeps the number.
     /// `taken` holds the numbers of this view's trees, plus those added to the next view so far.
-    fn claim(
+    fn check_collisions(
         &self,
         taken: &SharedMap<Ino, TaskId>,
         tree: TaskTree,
     ) -> Result<Arc<TaskTree>, TaskRefusal> {
-        let mut own = BTreeSet::new();
-        for ino in tree.numbers() {
-            let stands_for_other = self.owner(ino).is_some_and(|task| {
+        let mut seen = BTreeSet::new();
+        for ino in tree.inos() {
+            let is_other_inode = self.owner(ino).is_some_and(|task| {
                 task != tree.task || self.file(ino).is_some() != tree.files.contains_key(&ino)
             });
             let is_taken = taken.get(&ino).is_some_and(|task| *task != tree.task);
-            if !own.insert(ino) || stands_for_other || is_taken {
+            if !seen.insert(ino) || is_other_inode || is_taken {
                 return Err(TaskRefusal::Collision { ino });
             }
         }
@@ -388,7 +390,7 @@ impl View {
 
 impl Current {
     fn add(&mut self, tree: Arc<TaskTree>) {
-        for ino in tree.numbers() {
+        for ino in tree.inos() {
             // After a rotation, nearly all numbers are already present. Reinserting them would copy
             // most shards.
             if !self.index.contains_key(&ino) {
@@ -399,9 +401,9 @@ impl Current {
     }
 
     /// Drops a removed tree's inodes from the index, unless the task's new tree also has them.
-    fn release_numbers(&mut self, lost: &TaskTree) {
-        let next = self.trees.get(&lost.task);
-        for ino in lost.numbers() {
+    fn release_inos(&mut self, removed: &TaskTree) {
+        let next = self.trees.get(&removed.task);
+        for ino in removed.inos() {
             if next.is_none_or(|next| !next.files.contains_key(&ino) && next.dir(ino).is_none()) {
                 self.index.remove(&ino);
             }

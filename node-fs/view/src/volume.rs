@@ -30,13 +30,13 @@ pub struct CallersMount<'a> {
 pub fn mounted_for(mount: CallersMount<'_>) -> Option<TaskId> {
     let name = mount.root.components().nth(1)?.as_os_str().to_str()?;
     let task: TaskId = name.strip_prefix(HIDDEN)?.parse().ok()?;
-    let is_machines = mount.at.file_name()? == task.as_str()
-        || mount.at.iter().any(|folder| is_engines_folder(folder.as_encoded_bytes()));
-    (!is_machines).then_some(task)
+    let is_host_mount = mount.at.file_name()? == task.as_str()
+        || mount.at.iter().any(|folder| is_container_dir(folder.as_encoded_bytes()));
+    (!is_host_mount).then_some(task)
 }
 
 /// Docker, containerd and Podman name a container's folder by 64 hex digits, with every storage driver.
-fn is_engines_folder(name: &[u8]) -> bool {
+fn is_container_dir(name: &[u8]) -> bool {
     name.len() == 64 && name.iter().all(u8::is_ascii_hexdigit)
 }
 
@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_path_of_its_own_gives_a_container_the_right() {
+    fn only_a_containers_own_mount_grants_access() {
         let task = TaskId::from_entropy([1; 16]);
         let root = format!("/{HIDDEN}{task}");
         let mounted = |root: &str, at: &str| {

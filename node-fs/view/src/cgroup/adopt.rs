@@ -100,7 +100,7 @@ mod tests {
     }
 
     /// Checks a cgroup on a machine with a node, Docker, one task and a delegated user session.
-    fn judge(cgroup: &str, allow_delegated: bool) -> Result<(), AdoptError> {
+    fn check(cgroup: &str, allow_delegated: bool) -> Result<(), AdoptError> {
         adopt(&Adoption {
             cgroup: &path(cgroup),
             node: &[path("/system.slice/keyhole-node.service")],
@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn a_workloads_own_cgroup_is_taken() {
+    fn workloads_own_cgroup_is_accepted() {
         for cgroup in [
             "/apps/db",
             "/apps/web/two",
@@ -124,13 +124,13 @@ mod tests {
             "/system.slice/keyhole-node.service2",
             "/user.slice/user-1000.slice",
         ] {
-            assert_eq!(judge(cgroup, false), Ok(()), "{cgroup}");
+            assert_eq!(check(cgroup, false), Ok(()), "{cgroup}");
         }
     }
 
     #[test]
-    fn each_refusal_says_why_and_what_to_do() {
-        for (cgroup, why, mend) in [
+    fn each_error_gives_a_reason_and_a_fix() {
+        for (cgroup, reason, fix) in [
             ("/", "every process", "keyhole run"),
             ("/system.slice", "node's own", "only the workload"),
             ("/system.slice/keyhole-node.service", "node's own", "keyhole run"),
@@ -140,17 +140,17 @@ mod tests {
             ("/apps", "holds task", "beside it"),
             ("/user.slice/user-1000.slice/user@1000.service/app", "uid 1000", "--allow-delegated"),
         ] {
-            let error = judge(cgroup, false).unwrap_err().to_string();
-            assert!(error.contains(why) && error.contains(mend), "{cgroup}: {error}");
+            let error = check(cgroup, false).unwrap_err().to_string();
+            assert!(error.contains(reason) && error.contains(fix), "{cgroup}: {error}");
         }
     }
 
     #[test]
-    fn delegation_can_be_allowed_and_nothing_else() {
+    fn allow_delegated_overrides_only_the_delegation_check() {
         let delegated = "/user.slice/user-1000.slice/user@1000.service/app";
-        assert_eq!(judge(delegated, true), Ok(()));
+        assert_eq!(check(delegated, true), Ok(()));
         for cgroup in ["/", "/system.slice", "/apps", "/apps/web/one"] {
-            assert!(judge(cgroup, true).is_err(), "{cgroup}");
+            assert!(check(cgroup, true).is_err(), "{cgroup}");
         }
     }
 }

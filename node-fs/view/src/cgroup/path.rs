@@ -37,7 +37,7 @@ pub enum CgroupError {
     Malformed { path: String },
 }
 
-fn shown(text: &str) -> String {
+fn truncate(text: &str) -> String {
     text.chars().take(200).collect()
 }
 
@@ -52,7 +52,7 @@ impl CgroupPath {
         // A cgroup's name cannot contain a newline, so nobody can forge a line that begins with
         // `0::`.
         let path = text.lines().find_map(|line| line.strip_prefix("0::"));
-        path.ok_or_else(|| CgroupError::NoLine { text: shown(text) }).and_then(Self::new)
+        path.ok_or_else(|| CgroupError::NoLine { text: truncate(text) }).and_then(Self::new)
     }
 
     /// Validates a path. It must start with `/`, the cgroup2 root.
@@ -60,16 +60,16 @@ impl CgroupPath {
         // The kernel appends ` (deleted)` to the path of a removed cgroup. An existing cgroup whose
         // name ends like this is refused too.
         if path.ends_with(" (deleted)") {
-            return Err(CgroupError::Removed { path: shown(path) });
+            return Err(CgroupError::Removed { path: truncate(path) });
         }
-        let Some(below) = path.strip_prefix('/') else {
-            return Err(CgroupError::Malformed { path: shown(path) });
+        let Some(relative) = path.strip_prefix('/') else {
+            return Err(CgroupError::Malformed { path: truncate(path) });
         };
-        if below.split('/').any(|part| part == "..") {
-            return Err(CgroupError::OutsideNamespace { path: shown(path) });
+        if relative.split('/').any(|part| part == "..") {
+            return Err(CgroupError::OutsideNamespace { path: truncate(path) });
         }
-        if !below.is_empty() && below.split('/').any(is_invalid_component) {
-            return Err(CgroupError::Malformed { path: shown(path) });
+        if !relative.is_empty() && relative.split('/').any(is_invalid_component) {
+            return Err(CgroupError::Malformed { path: truncate(path) });
         }
         Ok(Self(path.to_owned()))
     }
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn paths_that_cannot_be_judged_are_refused() {
+    fn invalid_paths_are_rejected() {
         for (text, word) in [
             ("0::/../x", "namespace"),
             ("0::/a/../../x", "namespace"),

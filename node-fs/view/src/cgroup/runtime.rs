@@ -64,23 +64,25 @@ pub enum NotNamed {
 /// Returns the workload at `path`, or `None` for the root.
 pub fn identify(path: &CgroupPath) -> Result<Option<Runtime>, NotNamed> {
     let parts: Vec<&str> = path.components().collect();
-    let named = match parts.as_slice() {
+    let workload = match parts.as_slice() {
         [] => return Ok(None),
         ["docker", id, ..] => Some(Runtime::Docker { container: container_id(id, id)? }),
-        ["kubepods" | "kubepods.slice", below @ ..] => pod(below)?,
-        ["machine.slice", scope, ..] if scope.starts_with("libpod-") => Some(podman(scope, None)?),
+        ["kubepods" | "kubepods.slice", below @ ..] => parse_pod(below)?,
+        ["machine.slice", scope, ..] if scope.starts_with("libpod-") => {
+            Some(parse_podman(scope, None)?)
+        }
         ["libpod_parent", name, ..] if name.starts_with("libpod-") => {
             let container = container_id(name.trim_start_matches("libpod-"), name)?;
             Some(Runtime::Podman { container, user: None })
         }
-        ["nomad.slice", _, scope, ..] => Some(nomad(scope)?),
+        ["nomad.slice", _, scope, ..] => Some(parse_nomad(scope)?),
         ["user.slice", _, manager, below @ ..] if manager.starts_with("user@") => {
-            user_manager(manager, below)?
+            parse_user_unit(manager, below)?
         }
-        [top, ..] if top.starts_with("lxc.") => Some(lxc(top)?),
-        parts => system_unit(parts)?,
+        [top, ..] if top.starts_with("lxc.") => Some(parse_lxc(top)?),
+        parts => parse_system_unit(parts)?,
     };
-    named.map(Some).ok_or_else(|| NotNamed::Unknown { path: path.to_string() })
+    workload.map(Some).ok_or_else(|| NotNamed::Unknown { path: path.to_string() })
 }
 
 /// Checks a container's id. It must have 64 hex digits in lower case, like a SHA-256 hash.
@@ -88,7 +90,7 @@ fn container_id(id: &str, component: &str) -> Result<String, NotNamed> {
     if id.len() == 64 && id.bytes().all(is_lower_hex) {
         Ok(id.to_owned())
     } else {
-        Err(bad(component, "container id of 64 hex digits"))
+        Err(bad_id(component, "container id of 64 hex digits"))
     }
 }
 
@@ -96,13 +98,13 @@ fn is_lower_hex(byte: u8) -> bool {
     matches!(byte, b'0'..=b'9' | b'a'..=b'f')
 }
 
-fn bad(component: &str, wanted: &'static str) -> NotNamed {
+fn bad_id(component: &str, wanted: &'static str) -> NotNamed {
     NotNamed::BadId { component: component.to_owned(), wanted }
 }
 
 /// Reads the name of a scope, such as `docker-ID.scope`. Returns the prefix and the container's id,
 /// or `None` if no container runtime uses such a name.
-fn container_scope(scope: &str) -> Option<Result<(&str, String), NotNamed>> {
+fn parse_container_scope(scope: &str) -> Option<Result<(&str, String), NotNamed>> {
     let (prefix, id) = scope.strip_suffix(".scope")?.rsplit_once('-')?;
     match prefix {
         "docker" | "cri-containerd" | "crio" | "libpod" => {
@@ -117,9 +119,9 @@ fn container_scope(scope: &str) -> Option<Result<(&str, String), NotNamed>> {
 
 /// Reads the path below `kubepods`: an optional QoS class, the pod, and the container. The rest of
 /// the path is ignored, because the container may have created more cgroups below its own.
-fn pod(below: &[&str]) -> Result<Option<Runtime>, NotNamed> {
+fn parse_pod(below: &[&str]) -> Result<Option<Runtime>, NotNamed> {
     let below = match below {
-        [class, rest @ ..] if is_class(class) => rest,
+        [class, rest @ ..] if is_qos_class(class) => rest,
         all => all,
     };
     let [pod, container, ..] = below else {
@@ -132,8 +134,8 @@ fn pod(below: &[&str]) -> Result<Option<Runtime>, NotNamed> {
                 .iter()
                 .find_map(|c| uid.strip_prefix(c))
                 .unwrap_or(uid);
-            let (_, id) =
-                container_scope(container).ok_or_else(|| bad(container, "container id"))??;
+            let (_, id) = parse_container_scope(container)
+                .ok_or_else(|| bad_id(container, "container id"))??;
             (uid.strip_prefix("pod").map(|uid| uid.replace('_', "-")), id)
         }
         None => (pod.strip_prefix("pod").map(str::to_owned), container_id(container, container)?),
@@ -143,11 +145,11 @@ fn pod(below: &[&str]) -> Result<Option<Runtime>, NotNamed> {
         Some(pod) if is_uuid(&pod) || (pod.len() == 32 && pod.bytes().all(is_lower_hex)) => {
             Ok(Some(Runtime::Pod { pod, container }))
         }
-        _ => Err(bad(below.first().unwrap_or(&""), "pod uid")),
+        _ => Err(bad_id(below.first().unwrap_or(&""), "pod uid")),
     }
 }
 
-fn is_class(part: &str) -> bool {
+fn is_qos_class(part: &str) -> bool {
     matches!(
         part,
         "besteffort" | "burstable" | "kubepods-besteffort.slice" | "kubepods-burstable.slice"
@@ -161,55 +163,55 @@ fn is_uuid(text: &str) -> bool {
     }) && parts.next().is_none()
 }
 
-fn podman(scope: &str, user: Option<u32>) -> Result<Runtime, NotNamed> {
-    match container_scope(scope) {
+fn parse_podman(scope: &str, user: Option<u32>) -> Result<Runtime, NotNamed> {
+    match parse_container_scope(scope) {
         Some(Ok(("libpod", container))) => Ok(Runtime::Podman { container, user }),
         Some(Err(error)) => Err(error),
-        _ => Err(bad(scope, "container id of 64 hex digits")),
+        _ => Err(bad_id(scope, "container id of 64 hex digits")),
     }
 }
 
-fn nomad(scope: &str) -> Result<Runtime, NotNamed> {
-    let named = scope.strip_suffix(".scope").and_then(|name| name.split_once('.'));
-    match named {
+fn parse_nomad(scope: &str) -> Result<Runtime, NotNamed> {
+    let workload = scope.strip_suffix(".scope").and_then(|name| name.split_once('.'));
+    match workload {
         Some((alloc, task)) if is_uuid(alloc) && !task.is_empty() => {
             Ok(Runtime::Nomad { alloc: alloc.to_owned(), task: task.to_owned() })
         }
-        _ => Err(bad(scope, "allocation uuid and task")),
+        _ => Err(bad_id(scope, "allocation uuid and task")),
     }
 }
 
-fn lxc(top: &str) -> Result<Runtime, NotNamed> {
+fn parse_lxc(top: &str) -> Result<Runtime, NotNamed> {
     match top.strip_prefix("lxc.payload.") {
         Some(name) if !name.is_empty() => Ok(Runtime::Lxc { name: name.to_owned() }),
         _ if top.starts_with("lxc.monitor.") => {
             Err(NotNamed::Monitor { component: top.to_owned() })
         }
-        _ => Err(bad(top, "container name")),
+        _ => Err(bad_id(top, "container name")),
     }
 }
 
 /// Reads the path below a user's service manager, which runs rootless containers and the user's own
 /// units.
-fn user_manager(manager: &str, below: &[&str]) -> Result<Option<Runtime>, NotNamed> {
+fn parse_user_unit(manager: &str, below: &[&str]) -> Result<Option<Runtime>, NotNamed> {
     let uid = manager.strip_prefix("user@").and_then(|rest| rest.strip_suffix(".service"));
-    let user = uid.and_then(|uid| uid.parse().ok()).ok_or_else(|| bad(manager, "uid"))?;
+    let user = uid.and_then(|uid| uid.parse().ok()).ok_or_else(|| bad_id(manager, "uid"))?;
     let Some(name) = below.iter().find(|part| !part.ends_with(".slice")) else {
         return Ok(None);
     };
     if name.starts_with("libpod-") {
-        return podman(name, Some(user)).map(Some);
+        return parse_podman(name, Some(user)).map(Some);
     }
     Ok(is_unit(name).then(|| Runtime::UserUnit { name: (*name).to_owned(), user }))
 }
 
 /// The first part that is not a slice names the unit. The parts after it are ignored, because the
 /// unit itself may have created these cgroups.
-fn system_unit(parts: &[&str]) -> Result<Option<Runtime>, NotNamed> {
+fn parse_system_unit(parts: &[&str]) -> Result<Option<Runtime>, NotNamed> {
     let Some(name) = parts.iter().find(|part| !part.ends_with(".slice")) else {
         return Ok(None);
     };
-    match container_scope(name) {
+    match parse_container_scope(name) {
         Some(Ok(("docker", container))) => Ok(Some(Runtime::Docker { container })),
         Some(Ok(_)) => Ok(None),
         Some(Err(error)) => Err(error),
@@ -251,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn every_sample_names_what_its_runtime_meant() {
+    fn identifies_every_sample() {
         let samples = include_str!("samples.tsv");
         let rows: Vec<&str> = samples.lines().filter(|line| !line.starts_with('#')).collect();
         assert_eq!(rows.len(), 18);
@@ -263,20 +265,20 @@ mod tests {
                 panic!("{row:?} has not three columns");
             };
             let got = read(line);
-            if let Some(why) = expected.strip_prefix("REJECT ") {
-                assert!(got.as_ref().is_err_and(|error| error.contains(why)), "{name}: {got:?}");
+            if let Some(reason) = expected.strip_prefix("REJECT ") {
+                assert!(got.as_ref().is_err_and(|error| error.contains(reason)), "{name}: {got:?}");
             } else if expected.starts_with("no container") {
                 assert_eq!(got, Ok(None), "{name}");
             } else {
-                let named = got.unwrap().unwrap().to_string();
+                let workload = got.unwrap().unwrap().to_string();
                 // Text after a comma is a remark and does not belong to the name.
-                assert_eq!(Some(named.as_str()), expected.split(',').next(), "{name}");
+                assert_eq!(Some(workload.as_str()), expected.split(',').next(), "{name}");
             }
         }
     }
 
     #[test]
-    fn a_workload_cannot_take_a_name_by_what_it_makes_below_itself() {
+    fn child_cgroups_cannot_change_a_workloads_identity() {
         let id = "a".repeat(64);
         let forged = format!("0::/system.slice/evil.service/docker/{id}");
         assert_eq!(read(&forged), Ok(Some(Runtime::Unit { name: "evil.service".to_owned() })));
@@ -287,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn ids_that_no_runtime_gives_are_refused() {
+    fn malformed_ids_are_rejected() {
         let upper = "A".repeat(64);
         for line in [
             format!("0::/docker/{upper}"),

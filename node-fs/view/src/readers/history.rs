@@ -17,7 +17,7 @@ const REPEAT_NANOS: u64 = 1_000_000_000;
 
 /// The task's process tree, shared by all of its secrets.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct TaskFamily {
+pub(super) struct ProcessTree {
     /// Processes started before this moment may have read anything.
     pub(super) unrecorded_until: Option<KernelMoment>,
     /// The running processes and their ancestors, as first seen. A later census may no longer find
@@ -25,7 +25,7 @@ pub(super) struct TaskFamily {
     lineages: BTreeMap<ProcessId, Lineage>,
 }
 
-impl TaskFamily {
+impl ProcessTree {
     /// Returns whether something has changed.
     pub(super) fn update(&mut self, census: &ProcessCensus) -> bool {
         let before = self.clone();
@@ -33,7 +33,7 @@ impl TaskFamily {
             self.lineages.entry(*process).or_insert(*lineage);
         }
         let mut kept = BTreeSet::new();
-        for process in self.lineages.keys().filter(|process| census.may_live(**process)) {
+        for process in self.lineages.keys().filter(|process| census.may_be_running(**process)) {
             let mut next = Some(*process);
             while let Some(process) = next
                 && kept.insert(process)
@@ -62,23 +62,23 @@ impl TaskFamily {
 
 /// The time at which the memory of a process matters.
 #[derive(Debug, Clone, Copy)]
-enum When {
+enum QueryTime {
     /// At any time since this tick, because it may have forked a child that the census missed.
     Since(u64),
     /// When it forked this child.
     Fork(ProcessId),
 }
 
-impl When {
-    fn is_surely_after(self, moment: KernelMoment) -> bool {
+impl QueryTime {
+    fn is_definitely_after(self, moment: KernelMoment) -> bool {
         match self {
             Self::Since(tick) => moment.tick < tick,
-            Self::Fork(child) => moment.follows(child) == Some(false),
+            Self::Fork(child) => moment.is_after_start_of(child) == Some(false),
         }
     }
 
-    fn is_surely_before(self, moment: KernelMoment) -> bool {
-        matches!(self, Self::Fork(child) if moment.follows(child) == Some(true))
+    fn is_definitely_before(self, moment: KernelMoment) -> bool {
+        matches!(self, Self::Fork(child) if moment.is_after_start_of(child) == Some(true))
     }
 }
 
@@ -144,50 +144,50 @@ impl Periods {
         }
     }
 
-    fn end_all(&mut self, moment: KernelMoment) {
+    fn close_all(&mut self, moment: KernelMoment) {
         for period in &mut self.0 {
-            period.end(moment);
+            period.close(moment);
         }
     }
 
     /// Closes the periods of the values from `child` and from older children.
-    fn end_up_to(&mut self, child: ProcessId, moment: KernelMoment) {
+    fn close_up_to(&mut self, child: ProcessId, moment: KernelMoment) {
         for period in &mut self.0 {
             if period.youngest.is_none_or(|youngest| youngest.birth_order() <= child.birth_order())
             {
-                period.end(moment);
+                period.close(moment);
             }
         }
     }
 
-    fn open(&self) -> impl Iterator<Item = &Period> {
+    fn open_periods(&self) -> impl Iterator<Item = &Period> {
         self.0.iter().filter(|period| !matches!(period.until, Until::Moment(_)))
     }
 
-    fn held(&self, when: When, census: &ProcessCensus) -> impl Iterator<Item = &Period> {
+    fn held(&self, when: QueryTime, census: &ProcessCensus) -> impl Iterator<Item = &Period> {
         self.0.iter().filter(move |period| {
-            !when.is_surely_before(period.from)
-                && !matches!(period.until, Until::Moment(until) if when.is_surely_after(until))
-                && period.has_arrived(census)
+            !when.is_definitely_before(period.from)
+                && !matches!(period.until, Until::Moment(until) if when.is_definitely_after(until))
+                && period.has_reached_process(census)
         })
     }
 }
 
 impl Period {
-    fn end(&mut self, moment: KernelMoment) {
+    fn close(&mut self, moment: KernelMoment) {
         if self.until == Until::NextRead {
             self.until = Until::Moment(moment);
         }
     }
 
-    fn has_arrived(&self, census: &ProcessCensus) -> bool {
-        self.children.is_empty() || self.children.iter().any(|child| !census.may_live(*child))
+    fn has_reached_process(&self, census: &ProcessCensus) -> bool {
+        self.children.is_empty() || self.children.iter().any(|child| !census.may_be_running(*child))
     }
 }
 
 /// What a process has obtained through its own reads and those of its descendants.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct Memory {
+struct ProcessMemory {
     own: Periods,
     from_children: Periods,
     /// From this moment, the process no longer holds inherited values.
@@ -206,11 +206,11 @@ pub(super) struct SecretHistory {
     /// Every value that some process in the task may hold.
     circulating: Periods,
     /// Boxed, because a map reserves room for eleven entries at once.
-    memories: BTreeMap<ProcessId, Box<Memory>>,
+    memories: BTreeMap<ProcessId, Box<ProcessMemory>>,
 }
 
 impl SecretHistory {
-    pub(super) fn read(&mut self, read: &Read, process: &Process, moment: KernelMoment) {
+    pub(super) fn record_read(&mut self, read: &Read, process: &Process, moment: KernelMoment) {
         let program = process.program.clone();
         self.last = Some(LastRead { value: read.value, at: read.at, program });
         self.newest_shown = self.newest_shown.max(read.shown);
@@ -218,8 +218,8 @@ impl SecretHistory {
         // Two unidentified readers may be different processes, so neither replaces the other's
         // value.
         if process.id != ProcessId::UNKNOWN {
-            memory.own.end_all(moment);
-            memory.from_children.end_all(moment);
+            memory.own.close_all(moment);
+            memory.from_children.close_all(moment);
         }
         memory.own.begin(read, moment, None);
         let is_variable = process.program == LAUNCHER_PROGRAM;
@@ -234,9 +234,9 @@ impl SecretHistory {
             // A health check that runs `cat` next to a start script must not replace the script's
             // value.
             if child == process.id {
-                memory.from_children.end_all(moment)
+                memory.from_children.close_all(moment)
             } else {
-                memory.from_children.end_up_to(child, moment)
+                memory.from_children.close_up_to(child, moment)
             }
             // In `cat pw | app`, the shell forks `app` after `cat`, and perhaps before the read.
             memory.from_children.begin(read, child.birth(), Some(child));
@@ -257,10 +257,13 @@ impl SecretHistory {
         let (Some(memory), Some(last)) = (self.memories.get(&process.id), &mut self.last) else {
             return false;
         };
-        let is_recent = memory.own.open().any(|period| {
+        let is_recent = memory.own.open_periods().any(|period| {
             period.value == read.value && read.at.0.wrapping_sub(period.at.0) < REPEAT_NANOS
         });
-        if !is_recent || last.value != read.value || memory.from_children.open().next().is_some() {
+        if !is_recent
+            || last.value != read.value
+            || memory.from_children.open_periods().next().is_some()
+        {
             return false;
         }
         last.at = read.at;
@@ -278,19 +281,19 @@ impl SecretHistory {
 
     /// Forgets exited processes without running descendants, and values that nobody holds. Returns
     /// whether there were any.
-    pub(super) fn forget_ended(&mut self, family: &TaskFamily, census: &ProcessCensus) -> bool {
+    pub(super) fn prune(&mut self, family: &ProcessTree, census: &ProcessCensus) -> bool {
         let before = self.memories.len() + self.circulating.0.len();
         let holders = self.holders(family, census);
         let held: BTreeSet<HeldValue> = holders.iter().map(|holder| holder.value).collect();
         self.circulating.0.retain(|period| held.contains(&period.value));
         self.memories.retain(|process, _| {
-            census.may_live(*process) || family.lineages.contains_key(process)
+            census.may_be_running(*process) || family.lineages.contains_key(process)
         });
         for memory in self.memories.values_mut() {
             memory.own.0.retain(|period| held.contains(&period.value));
             memory.from_children.0.retain(|period| held.contains(&period.value));
             for period in &mut memory.from_children.0 {
-                if period.has_arrived(census) {
+                if period.has_reached_process(census) {
                     period.children.clear();
                 }
             }
@@ -298,14 +301,14 @@ impl SecretHistory {
         before != self.memories.len() + self.circulating.0.len()
     }
 
-    pub(super) fn holders(&self, family: &TaskFamily, census: &ProcessCensus) -> Vec<Holder> {
-        let young = self.processes().filter(|process| census.may_live(*process));
-        let living: BTreeSet<ProcessId> = census.living.keys().copied().chain(young).collect();
+    pub(super) fn holders(&self, family: &ProcessTree, census: &ProcessCensus) -> Vec<Holder> {
+        let tracked = self.processes().filter(|process| census.may_be_running(*process));
+        let living: BTreeSet<ProcessId> = census.living.keys().copied().chain(tracked).collect();
         let mut holders = Vec::new();
         for process in living {
             // The first path found to a value is the most direct one.
             let mut found = BTreeMap::new();
-            self.trace(process, family, census, |holder| {
+            self.visit_held_values(process, family, census, |holder| {
                 let first = found.entry(holder.value).or_insert(holder);
                 if holder.kind == HoldKind::Variable {
                     *first = holder;
@@ -317,10 +320,10 @@ impl SecretHistory {
     }
 
     /// Walks up the ancestors of `process`, and calls `found` for every value that it may hold.
-    fn trace(
+    fn visit_held_values(
         &self,
         mut process: ProcessId,
-        family: &TaskFamily,
+        family: &ProcessTree,
         census: &ProcessCensus,
         mut found: impl FnMut(Holder),
     ) {
@@ -336,11 +339,11 @@ impl SecretHistory {
             Some(Holder { value: period.value, at: period.at, kind, ..unrecorded })
         };
         let parent = family.lineage(process, census).parent;
-        let has_parent = parent.is_some_and(|parent| census.may_live(parent));
+        let has_parent = parent.is_some_and(|parent| census.may_be_running(parent));
         let inherited = if has_parent { HoldKind::Fork } else { HoldKind::Orphan };
         let mut kind = Some(HoldKind::Read);
-        let mut when = When::Since(census.began);
-        let mut has_childrens_values = true;
+        let mut when = QueryTime::Since(census.began);
+        let mut includes_child_reads = true;
         // The loop is bounded because PIDs reused within one tick could form a cycle.
         for _ in 0..=family.lineages.len() + census.living.len() {
             if let Some(memory) = self.memories.get(&process) {
@@ -349,7 +352,7 @@ impl SecretHistory {
                     .held(when, census)
                     .filter_map(|period| holder(period, kind))
                     .for_each(&mut found);
-                if has_childrens_values {
+                if includes_child_reads {
                     memory
                         .from_children
                         .held(when, census)
@@ -357,7 +360,7 @@ impl SecretHistory {
                         .for_each(&mut found);
                 }
                 let has_passed = |moment: Option<KernelMoment>| {
-                    moment.is_some_and(|moment| when.is_surely_after(moment))
+                    moment.is_some_and(|moment| when.is_definitely_after(moment))
                 };
                 if has_passed(memory.first_read) {
                     // The launcher has replaced the inherited variable.
@@ -366,17 +369,17 @@ impl SecretHistory {
                     }
                     kind = None;
                 }
-                has_childrens_values &= !has_passed(memory.first_child_read);
+                includes_child_reads &= !has_passed(memory.first_child_read);
             }
             if let Some(kind) = kind
                 && family
                     .unrecorded_until
-                    .is_some_and(|until| until.follows(process) != Some(false))
+                    .is_some_and(|until| until.is_after_start_of(process) != Some(false))
             {
                 found(Holder { kind, ..unrecorded });
             }
             let lineage = family.lineage(process, census);
-            when = When::Fork(process);
+            when = QueryTime::Fork(process);
             kind = kind.and(Some(inherited));
             if lineage.may_be_orphan {
                 self.circulating

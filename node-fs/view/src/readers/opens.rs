@@ -9,9 +9,9 @@ use super::{HeldValue, Read};
 
 /// Opens within this window count as one burst. nginx opens a certificate once for each `server`
 /// block.
-const OCCASION_NANOS: u64 = 1_000_000_000;
+const BURST_NANOS: u64 = 1_000_000_000;
 /// A start and a few reloads must stay below this.
-const REPEATED: u32 = 5;
+const MIN_REPEATED_BURSTS: u32 = 5;
 /// A container that restarts in a loop gets a new cgroup each time.
 const MAX_CONTAINERS: usize = 16;
 
@@ -22,8 +22,8 @@ pub struct RecentOpens(BTreeMap<(TaskId, SecretId), Opens>);
 #[derive(Debug)]
 struct Opens {
     value: HeldValue,
-    occasions: u32,
-    occasion_began: Timestamp,
+    bursts: u32,
+    burst_start: Timestamp,
     containers: BTreeSet<String>,
 }
 
@@ -32,17 +32,17 @@ impl RecentOpens {
     pub fn record(&mut self, read: &Read, container: Option<&str>) {
         let first = || Opens {
             value: read.value,
-            occasions: 1,
-            occasion_began: read.at,
+            bursts: 1,
+            burst_start: read.at,
             containers: BTreeSet::new(),
         };
         let opens = self.0.entry((read.task, read.secret)).or_insert_with(first);
         if opens.value != read.value {
             *opens = first();
         }
-        if read.at.0.saturating_sub(opens.occasion_began.0) >= OCCASION_NANOS {
-            opens.occasions = opens.occasions.saturating_add(1);
-            opens.occasion_began = read.at;
+        if read.at.0.saturating_sub(opens.burst_start.0) >= BURST_NANOS {
+            opens.bursts = opens.bursts.saturating_add(1);
+            opens.burst_start = read.at;
         }
         if let Some(container) = container
             && opens.containers.len() < MAX_CONTAINERS
@@ -54,7 +54,7 @@ impl RecentOpens {
 
     /// Whether the task keeps reopening the same version.
     pub fn is_repeated(&self, task: TaskId, secret: SecretId) -> bool {
-        self.0.get(&(task, secret)).is_some_and(|opens| opens.occasions >= REPEATED)
+        self.0.get(&(task, secret)).is_some_and(|opens| opens.bursts >= MIN_REPEATED_BURSTS)
     }
 
     /// The cgroups of the containers that have opened the last version. `None` if there is no record.
@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_opens_of_one_version_on_several_occasions_are_repeated() {
+    fn only_several_bursts_on_one_version_count_as_repeated() {
         let mut opens = RecentOpens::default();
         let mut open = |version, millis: u64| {
             let value =

@@ -62,7 +62,7 @@ pub struct KernelMoment {
 
 impl KernelMoment {
     /// Whether the process started before this moment, or `None` if that is undecidable.
-    pub(super) fn follows(self, process: ProcessId) -> Option<bool> {
+    pub(super) fn is_after_start_of(self, process: ProcessId) -> Option<bool> {
         if let Some(last_pid) = self.last_pid
             && self.tick.abs_diff(process.start) <= CLOSE_TICKS
             && last_pid.abs_diff(process.pid) < CLOSE_PIDS
@@ -97,7 +97,7 @@ pub struct ProcessCensus {
 
 impl ProcessCensus {
     /// A process that started after the scan did may be running without being listed.
-    pub(super) fn may_live(&self, process: ProcessId) -> bool {
+    pub(super) fn may_be_running(&self, process: ProcessId) -> bool {
         process == ProcessId::UNKNOWN
             || process.start >= self.began
             || self.living.contains_key(&process)

@@ -87,17 +87,17 @@ impl View {
             let attr = Attr::directory(*ino, 0, self.facts.mounted);
             return Ok(LookupEntry { attr, name_ttl: ENDLESS_CACHE_TIMEOUT });
         }
-        let tree = self.own_tree(caller).ok_or(Denial::NoEntry)?;
+        let tree = self.caller_tree(caller).ok_or(Denial::NoEntry)?;
         let root = [ViewKind::CallerView, ViewKind::TaskDirectory]
             .into_iter()
-            .find(|place| tree.layouts.at(*place).root() == parent);
-        if let Some(place) = root
+            .find(|view_kind| tree.layouts.get(*view_kind).root() == parent);
+        if let Some(view_kind) = root
             && name == SET.as_bytes()
         {
-            let attr = current_set(tree, place).ok_or(Denial::NoEntry)?;
+            let attr = current_set_attr(tree, view_kind).ok_or(Denial::NoEntry)?;
             return Ok(LookupEntry { attr, name_ttl: Duration::ZERO });
         }
-        let directory = self.own_dir(tree, parent).ok_or(Denial::NoEntry)?;
+        let directory = self.caller_dir(tree, parent).ok_or(Denial::NoEntry)?;
         let node = directory.find(name).ok_or(Denial::NoEntry)?;
         let attr = self.node_attr(tree, node).ok_or(Denial::NoEntry)?;
         Ok(LookupEntry { attr, name_ttl: directory.name_ttl() })
@@ -111,7 +111,7 @@ impl View {
         }
         let id = name.strip_prefix(HIDDEN.as_bytes()).and_then(|id| std::str::from_utf8(id).ok());
         let task = id.and_then(|id| id.parse().ok()).ok_or(Denial::NoEntry)?;
-        let attr = self.task_directory(self.directory_of(task)).ok_or(Denial::NoEntry)?;
+        let attr = self.task_directory_attr(self.directory_of(task)).ok_or(Denial::NoEntry)?;
         // The name is not cached, so that everybody else who uses it gets an error each time.
         Ok(LookupEntry { attr, name_ttl: Duration::ZERO })
     }
@@ -132,7 +132,7 @@ impl View {
         if let Some((file, state)) = self.file(ino) {
             return Ok(file.attr(state));
         }
-        if let Some(attr) = self.task_directory(ino) {
+        if let Some(attr) = self.task_directory_attr(ino) {
             return Ok(attr);
         }
         if self.volumes.placeholders.contains(&ino) {
@@ -199,7 +199,7 @@ impl View {
         {
             return Ok(());
         }
-        if self.own_tree(caller).is_some_and(|tree| self.own_dir(tree, ino).is_some()) {
+        if self.caller_tree(caller).is_some_and(|tree| self.caller_dir(tree, ino).is_some()) {
             return Ok(());
         }
         match (self.owner(ino), self.file(ino)) {
@@ -222,8 +222,8 @@ impl View {
         ino: Ino,
         offset: u64,
     ) -> impl Iterator<Item = DirectoryEntry<'_>> {
-        let tree = self.own_tree(self.volume_of(ino).or(caller));
-        let dir = tree.and_then(|tree| self.own_dir(tree, ino));
+        let tree = self.caller_tree(self.volume_of(ino).or(caller));
+        let dir = tree.and_then(|tree| self.caller_dir(tree, ino));
         let placeholder = match self.placeholder(ino) {
             Some(Attr { ino, kind, .. }) if offset <= AFTER_DOT_DOT => {
                 Some(DirectoryEntry { ino, kind, name: PLACEHOLDER, offset: AFTER_PLACEHOLDER })
@@ -240,11 +240,11 @@ impl View {
                 name,
                 offset,
             });
-        let entries = dir.into_iter().flat_map(move |dir| dir.after(offset));
+        let entries = dir.into_iter().flat_map(move |dir| dir.entries_after(offset));
         dots.chain(placeholder).chain(entries.filter_map(move |(offset, entry)| {
             let (ino, kind) = match entry.node {
                 LayoutNode::Dir(ino) => (ino, InodeKind::Directory),
-                LayoutNode::File(ino) if self.has_name(ino) => (ino, InodeKind::File),
+                LayoutNode::File(ino) if self.is_linked(ino) => (ino, InodeKind::File),
                 LayoutNode::File(_) => return None,
             };
             Some(DirectoryEntry { ino, kind, name: &entry.name, offset })
@@ -261,7 +261,7 @@ impl View {
         name: &[u8],
         size: u32,
     ) -> Result<XattrAnswer, Denial> {
-        let file = self.own_file(caller, ino).ok_or(Denial::NoAttribute)?;
+        let file = self.caller_file(caller, ino).ok_or(Denial::NoAttribute)?;
         let data = xattr::value(file, name).ok_or(Denial::NoAttribute)?;
         XattrAnswer::new(data, size)
     }
@@ -274,7 +274,8 @@ impl View {
         ino: Ino,
         size: u32,
     ) -> Result<XattrAnswer, Denial> {
-        let names = if self.own_file(caller, ino).is_some() { xattr::names() } else { Vec::new() };
+        let names =
+            if self.caller_file(caller, ino).is_some() { xattr::names() } else { Vec::new() };
         XattrAnswer::new(names, size)
     }
 
@@ -283,13 +284,13 @@ impl View {
         StatFs::CONSTANT
     }
 
-    fn own_tree(&self, caller: Option<TaskId>) -> Option<&TaskTree> {
+    fn caller_tree(&self, caller: Option<TaskId>) -> Option<&TaskTree> {
         caller.and_then(|task| self.current.trees.get(&task)).map(AsRef::as_ref)
     }
 
     /// Finds a directory of the task that `tree` belongs to. This includes older `.set` directories
     /// that are still open.
-    fn own_dir<'a>(&'a self, tree: &'a TaskTree, ino: Ino) -> Option<&'a Directory> {
+    fn caller_dir<'a>(&'a self, tree: &'a TaskTree, ino: Ino) -> Option<&'a Directory> {
         tree.dir(ino).or_else(|| {
             let past_set = self.past.set_dirs.get(&ino).filter(|set| set.task == tree.task)?;
             past_set.layouts.dir(ino)
@@ -297,7 +298,7 @@ impl View {
     }
 
     /// Finds a file of the caller's task, unless its grant was revoked.
-    fn own_file(&self, caller: Option<TaskId>, ino: Ino) -> Option<&ShownFile> {
+    fn caller_file(&self, caller: Option<TaskId>, ino: Ino) -> Option<&ShownFile> {
         let (file, state) = self.file(ino)?;
         (caller == Some(file.task) && state != FileState::Revoked).then_some(file)
     }
@@ -306,14 +307,14 @@ impl View {
     fn placeholder(&self, directory: Ino) -> Option<Attr> {
         let task =
             self.volume_of(directory).filter(|task| self.directory_of(*task) == directory)?;
-        let is_empty = self.own_tree(Some(task)).is_none_or(|tree| tree.files.is_empty());
+        let is_empty = self.caller_tree(Some(task)).is_none_or(|tree| tree.files.is_empty());
         let ino = self.numbering.dir(ViewKind::TaskDirectory, &task, PLACEHOLDER);
         is_empty.then(|| Attr::directory(ino, 0, self.facts.mounted))
     }
 
     /// The attributes of a task's own directory, if the inode is one. They are those of the mount's
     /// root, so they never change.
-    fn task_directory(&self, ino: Ino) -> Option<Attr> {
+    fn task_directory_attr(&self, ino: Ino) -> Option<Attr> {
         self.current.directories.contains_key(&ino).then(|| self.root_attr(ino))
     }
 
@@ -325,15 +326,15 @@ impl View {
 
     fn node_attr(&self, tree: &TaskTree, node: LayoutNode) -> Option<Attr> {
         match node {
-            LayoutNode::Dir(ino) => self.own_dir(tree, ino).map(Directory::attr),
-            LayoutNode::File(ino) if self.has_name(ino) => {
+            LayoutNode::Dir(ino) => self.caller_dir(tree, ino).map(Directory::attr),
+            LayoutNode::File(ino) if self.is_linked(ino) => {
                 self.file(ino).map(|(file, state)| file.attr(state))
             }
             LayoutNode::File(_) => None,
         }
     }
 
-    fn has_name(&self, ino: Ino) -> bool {
+    fn is_linked(&self, ino: Ino) -> bool {
         matches!(self.file(ino), Some((_, FileState::Current | FileState::Pinned)))
     }
 
@@ -342,7 +343,7 @@ impl View {
     }
 }
 
-fn current_set(tree: &TaskTree, place: ViewKind) -> Option<Attr> {
-    let layout = tree.set.as_ref()?.layouts.at(place);
+fn current_set_attr(tree: &TaskTree, view_kind: ViewKind) -> Option<Attr> {
+    let layout = tree.set.as_ref()?.layouts.get(view_kind);
     layout.dir(layout.root()).map(Directory::attr)
 }

@@ -53,13 +53,13 @@ pub(crate) fn assignment(incarnation: u64, tasks: Vec<AssignedTask>) -> Assignme
 }
 
 /// Makes the next view. All assigned tasks are live. No inode is held.
-pub(super) fn then(view: &View, tasks: Vec<AssignedTask>) -> View {
+pub(super) fn next_view(view: &View, tasks: Vec<AssignedTask>) -> View {
     let live: BTreeSet<TaskId> = tasks.iter().map(|task| task.id).collect();
     view.next(&assignment(1, tasks), &live, Timestamp(10), |_| false).0
 }
 
-pub(super) fn first(tasks: Vec<AssignedTask>) -> View {
-    then(&View::empty(FACTS), tasks)
+pub(super) fn initial_view(tasks: Vec<AssignedTask>) -> View {
+    next_view(&View::empty(FACTS), tasks)
 }
 
 /// Everything that a worker saves of a view for the next worker.

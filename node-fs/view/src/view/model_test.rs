@@ -58,7 +58,7 @@ fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
         6 => prop::collection::vec(planned(), usize::from(TASKS)).prop_map(Step::Assign),
         1 => Just(Step::Restore),
-        6 => (0..TASKS, any::<usize>()).prop_map(|(task, at)| Step::Open(task, at)),
+        6 => (0..TASKS, any::<usize>()).prop_map(|(task, index)| Step::Open(task, index)),
         3 => any::<usize>().prop_map(Step::Close),
         3 => (0..TASKS).prop_map(Step::OpenSet),
         1 => any::<usize>().prop_map(Step::CloseSet),
@@ -99,7 +99,7 @@ struct Oracle {
     incarnation: u64,
     plan: Vec<PlannedTask>,
     /// For each task and path: the identity of the file there, and its value.
-    sees: BTreeMap<TaskId, BTreeMap<String, (Key, ValueKey)>>,
+    visible: BTreeMap<TaskId, BTreeMap<String, (Key, ValueKey)>>,
 }
 
 impl Oracle {
@@ -108,8 +108,8 @@ impl Oracle {
         planned
             .map(|(n, plan)| {
                 let versions = plan.versions.iter().enumerate();
-                let grants = versions.filter_map(|(at, version)| {
-                    version.map(|v| grant(at as u64 + 1, TARGETS[at], v))
+                let grants = versions.filter_map(|(index, version)| {
+                    version.map(|v| grant(index as u64 + 1, TARGETS[index], v))
                 });
                 let mut task = assigned(n, grants.collect());
                 if plan.rejected {
@@ -124,26 +124,26 @@ impl Oracle {
         (0..TASKS).zip(&self.plan).filter(|(_, plan)| plan.live).map(|(n, _)| task(n)).collect()
     }
 
-    fn look(&mut self) {
+    fn recompute(&mut self) {
         let live = self.live();
-        self.sees.clear();
+        self.visible.clear();
         for assigned in self.tasks() {
             let grants = &assigned.grants;
-            let conflict = grants.iter().enumerate().any(|(at, grant)| {
-                grants[..at].iter().any(|other| grant.target.conflicts_with(&other.target))
+            let conflict = grants.iter().enumerate().any(|(index, grant)| {
+                grants[..index].iter().any(|other| grant.target.conflicts_with(&other.target))
             });
             if live.contains(&assigned.id) && assigned.rejected.is_none() && !conflict {
                 let file = |grant: &keyhole_domain::AssignedGrant| {
                     let key = (assigned.id, self.incarnation, grant.id, grant.value.version);
                     (grant.target.as_str().to_owned(), (key, grant.value))
                 };
-                self.sees.insert(assigned.id, grants.iter().map(file).collect());
+                self.visible.insert(assigned.id, grants.iter().map(file).collect());
             }
         }
     }
 
     fn keys(&self, task: TaskId) -> impl Iterator<Item = Key> {
-        self.sees.get(&task).into_iter().flat_map(|files| files.values().map(|(key, _)| *key))
+        self.visible.get(&task).into_iter().flat_map(|files| files.values().map(|(key, _)| *key))
     }
 
     fn is_current(&self, key: Key) -> bool {
@@ -180,7 +180,7 @@ struct Node {
 impl Node {
     fn new() -> Self {
         let mut oracle = Oracle { incarnation: 1, ..Oracle::default() };
-        oracle.look();
+        oracle.recompute();
         Self {
             view: View::empty(FACTS),
             oracle,
@@ -210,14 +210,14 @@ impl Node {
                 self.oracle.incarnation += 1;
                 self.assign();
             }
-            Step::Open(n, at) => self.open(task(*n), *at),
-            Step::Close(at) if !self.handles.is_empty() => {
-                self.handles.swap_remove(at % self.handles.len());
+            Step::Open(n, index) => self.open(task(*n), *index),
+            Step::Close(index) if !self.handles.is_empty() => {
+                self.handles.swap_remove(index % self.handles.len());
                 self.sweep();
             }
             Step::OpenSet(n) => self.open_set(task(*n)),
-            Step::CloseSet(at) if !self.sets.is_empty() => {
-                self.sets.swap_remove(at % self.sets.len());
+            Step::CloseSet(index) if !self.sets.is_empty() => {
+                self.sets.swap_remove(index % self.sets.len());
                 self.sweep();
             }
             Step::Close(_) | Step::CloseSet(_) => {}
@@ -238,19 +238,19 @@ impl Node {
     }
 
     fn assign(&mut self) {
-        let was: BTreeSet<Ino> = (0..TASKS)
+        let previous: BTreeSet<Ino> = (0..TASKS)
             .flat_map(|n| self.oracle.keys(task(n)).collect::<Vec<_>>())
             .map(|key| self.inos[&key])
             .collect();
         let held = self.held();
-        self.oracle.look();
+        self.oracle.recompute();
         self.clock += 1;
         let assignment = assignment(self.oracle.incarnation, self.oracle.tasks());
         let (next, changes) =
             self.view.next(&assignment, &self.oracle.live(), Timestamp(self.clock), |ino| {
                 held.contains(&ino)
             });
-        self.check_changes(&next, &changes, &was);
+        self.check_changes(&next, &changes, &previous);
         let live = self.oracle.live();
         self.known.extend(assignment.tasks.iter().map(|task| task.id));
         self.known.retain(|task| live.contains(task));
@@ -259,7 +259,7 @@ impl Node {
             assert_eq!(next.is_awaited(task), is_late, "{task}");
         }
         self.view = next;
-        self.grace = was;
+        self.grace = previous;
         for handle in &mut self.handles {
             handle.revoked = self.oracle.revoked(handle.key, handle.revoked);
         }
@@ -275,8 +275,8 @@ impl Node {
     }
 
     /// Checks that `changes` lists all differences between the current view and `next`.
-    fn check_changes(&self, next: &View, changes: &ViewChanges, was: &BTreeSet<Ino>) {
-        for ino in was {
+    fn check_changes(&self, next: &View, changes: &ViewChanges, previous: &BTreeSet<Ino>) {
+        for ino in previous {
             let key = self.files[ino];
             let current = self.oracle.is_current(key);
             let granted = self.oracle.still_granted(key);
@@ -294,7 +294,7 @@ impl Node {
                 };
                 let before = ino(&self.view);
                 let own = |tree: &Arc<TaskTree>| {
-                    tree.layouts.at(ViewKind::TaskDirectory).dir(dir).is_some()
+                    tree.layouts.get(ViewKind::TaskDirectory).dir(dir).is_some()
                 };
                 let is_live = next.current.directories.iter().any(|(_, owner)| *owner == task(n));
                 let is_remembered = is_live
@@ -309,11 +309,11 @@ impl Node {
         }
     }
 
-    fn open(&mut self, task: TaskId, at: usize) {
-        let Some(files) = self.oracle.sees.get(&task).filter(|files| !files.is_empty()) else {
+    fn open(&mut self, task: TaskId, index: usize) {
+        let Some(files) = self.oracle.visible.get(&task).filter(|files| !files.is_empty()) else {
             return;
         };
-        let (path, (key, value)) = files.iter().nth(at % files.len()).unwrap();
+        let (path, (key, value)) = files.iter().nth(index % files.len()).unwrap();
         let ino = resolve(&self.view, task, Ino::ROOT, path).unwrap();
         assert_eq!(self.view.open(Some(task), ino, 0).unwrap().value, *value);
         let value = ShownValue { incarnation: key.1, key: *value };
@@ -322,7 +322,7 @@ impl Node {
 
     fn open_set(&mut self, task: TaskId) {
         let entry = self.view.lookup(Some(task), Ino::ROOT, SET.as_bytes());
-        let files = self.oracle.sees.get(&task).filter(|files| !files.is_empty());
+        let files = self.oracle.visible.get(&task).filter(|files| !files.is_empty());
         let Some(files) = files else {
             assert_eq!(entry, Err(Denial::NoEntry));
             return;
@@ -401,9 +401,9 @@ impl Node {
                 .map(|entry| (entry.name, (entry.ino, entry.kind)))
                 .collect();
             for name in NAMES.iter().filter(|name| **name != SET) {
-                let looked = self.view.lookup(caller, dir, name.as_bytes());
-                let looked = looked.ok().map(|entry| (entry.attr.ino, entry.attr.kind));
-                assert_eq!(looked, listed.get(name).copied(), "listing is lookups: {path}{name}");
+                let lookup = self.view.lookup(caller, dir, name.as_bytes());
+                let lookup = lookup.ok().map(|entry| (entry.attr.ino, entry.attr.kind));
+                assert_eq!(lookup, listed.get(name).copied(), "listing is lookups: {path}{name}");
             }
             for (name, (ino, kind)) in listed {
                 assert_eq!(self.view.attr(ino).unwrap().kind, kind);
@@ -420,11 +420,11 @@ impl Node {
                 }
             }
         }
-        let sees = caller.and_then(|task| self.oracle.sees.get(&task));
-        let expected: Vec<&String> = sees.into_iter().flat_map(BTreeMap::keys).collect();
+        let visible = caller.and_then(|task| self.oracle.visible.get(&task));
+        let expected: Vec<&String> = visible.into_iter().flat_map(BTreeMap::keys).collect();
         assert_eq!(found.keys().collect::<Vec<_>>(), expected, "a task sees exactly its grants");
         for (path, ino) in found {
-            let (key, value) = sees.unwrap()[&path];
+            let (key, value) = visible.unwrap()[&path];
             assert_eq!(*self.files.entry(ino).or_insert(key), key, "one inode, one file");
             assert_eq!(*self.inos.entry(key).or_insert(ino), ino, "one file, one inode");
             assert_eq!(self.view.readable(ino), Ok(ShownValue { incarnation: key.1, key: value }));
@@ -467,8 +467,8 @@ impl Node {
                 assert!(self.view.opendir(caller, *dir).is_err());
                 assert_eq!(self.view.readdir(caller, *dir, 2).count(), 0);
                 for name in NAMES {
-                    let looked = self.view.lookup(caller, *dir, name.as_bytes());
-                    assert_eq!(looked, Err(Denial::NoEntry));
+                    let lookup = self.view.lookup(caller, *dir, name.as_bytes());
+                    assert_eq!(lookup, Err(Denial::NoEntry));
                 }
             }
         }
@@ -491,7 +491,7 @@ impl Node {
 
     fn check_sets(&self) {
         for set in &self.sets {
-            let visible = self.oracle.sees.contains_key(&set.task);
+            let visible = self.oracle.visible.contains_key(&set.task);
             let caller = Some(set.task);
             assert_eq!(self.view.opendir(caller, set.root).is_ok(), visible && set.alive);
             for SetFile { path, ino, key, revoked } in &set.files {

@@ -46,11 +46,11 @@ fn split(path: &str) -> (&str, &str) {
 impl View {
     /// Adds the name changes in the directories of live tasks to `changes`. `replaced` holds the
     /// files that lose their names, and `added` the new trees.
-    pub(super) fn note_names(
+    pub(super) fn record_name_changes(
         &self,
         next: &Current,
         replaced: &[Arc<ShownFile>],
-        made: &[Arc<TaskTree>],
+        added: &[Arc<TaskTree>],
         changes: &mut ViewChanges,
     ) {
         let mut emptied = BTreeSet::new();
@@ -62,7 +62,7 @@ impl View {
             let path = file.target.as_str();
             let tree = next.trees.get(&task);
             let new = tree.and_then(|tree| tree.find(&file.target));
-            changes.moves.push(self.name_moves(task, path, Some(file.ino), new));
+            changes.moves.push(self.name_move(task, path, Some(file.ino), new));
             let (mut folder, _) = split(path);
             let ino = |path: &str| self.numbering.dir(ViewKind::TaskDirectory, &task, path);
             while !folder.is_empty() && tree.is_none_or(|tree| tree.dir(ino(folder)).is_none()) {
@@ -73,20 +73,20 @@ impl View {
         // Reverse order puts children before their parents.
         for (task, path) in emptied.into_iter().rev() {
             let old = self.numbering.dir(ViewKind::TaskDirectory, &task, path);
-            let gone = self.name_moves(task, path, Some(old), None);
+            let gone = self.name_move(task, path, Some(old), None);
             changes.moves.push(NameMove { was_directory: true, ..gone });
         }
-        for tree in made {
-            changes.directories.extend(tree.layouts.at(ViewKind::TaskDirectory).subdirectories());
+        for tree in added {
+            changes.directories.extend(tree.layouts.get(ViewKind::TaskDirectory).subdirectories());
             let Some(before) = self.current.trees.get(&tree.task) else { continue };
             for file in tree.files.values().filter(|file| before.find(&file.target).is_none()) {
                 let path = file.target.as_str();
-                changes.moves.push(self.name_moves(tree.task, path, None, Some(file.ino)));
+                changes.moves.push(self.name_move(tree.task, path, None, Some(file.ino)));
             }
         }
     }
 
-    fn name_moves(&self, task: TaskId, path: &str, old: Option<Ino>, new: Option<Ino>) -> NameMove {
+    fn name_move(&self, task: TaskId, path: &str, old: Option<Ino>, new: Option<Ino>) -> NameMove {
         let directory = self.numbering.dir(ViewKind::TaskDirectory, &task, split(path).0);
         NameMove { task, path: path.into(), directory, old, new, was_directory: false }
     }

@@ -6,12 +6,14 @@ use std::time::Duration;
 use keyhole_domain::{AssignedGrant, AssignedTask, GrantId, TaskId, Timestamp, ValueKey};
 use sha2::Digest;
 
-use super::fixture::{FACTS, assigned, assignment, first, grant, record, task, then, version};
+use super::fixture::{
+    FACTS, assigned, assignment, grant, initial_view, next_view, record, task, version,
+};
 use super::{DirectoryEntry, SET, View, prepares_a_task};
 use crate::ino::InodeNumbering;
 use crate::{Denial, ENDLESS_CACHE_TIMEOUT, FileState, Ino, InodeKind, TaskRefusal, XattrAnswer};
 
-fn look(view: &View, n: u8, dir: Ino, name: &str) -> Result<Ino, Denial> {
+fn lookup(view: &View, n: u8, dir: Ino, name: &str) -> Result<Ino, Denial> {
     view.lookup(Some(task(n)), dir, name.as_bytes()).map(|entry| entry.attr.ino)
 }
 
@@ -32,34 +34,34 @@ fn refusal(view: &View, n: u8) -> String {
 }
 
 /// Two tasks of one service. Each has a file at the root and a file in a directory.
-fn two() -> View {
+fn two_tasks() -> View {
     let grants = || vec![grant(1, "pw", 1), grant(2, "tls/key", 1)];
-    first(vec![assigned(1, grants()), assigned(2, grants())])
+    initial_view(vec![assigned(1, grants()), assigned(2, grants())])
 }
 
 #[test]
 fn tasks_of_one_service_share_no_inode() {
-    let view = two();
+    let view = two_tasks();
     for name in ["pw", "tls", SET] {
-        assert_ne!(look(&view, 1, Ino::ROOT, name), look(&view, 2, Ino::ROOT, name), "{name}");
+        assert_ne!(lookup(&view, 1, Ino::ROOT, name), lookup(&view, 2, Ino::ROOT, name), "{name}");
     }
-    let tls = look(&view, 1, Ino::ROOT, "tls").unwrap();
-    assert!(look(&view, 1, tls, "key").is_ok());
-    assert_eq!(look(&view, 2, tls, "key"), Err(Denial::NoEntry));
+    let tls = lookup(&view, 1, Ino::ROOT, "tls").unwrap();
+    assert!(lookup(&view, 1, tls, "key").is_ok());
+    assert_eq!(lookup(&view, 2, tls, "key"), Err(Denial::NoEntry));
     assert_eq!(view.opendir(Some(task(2)), tls), Err(Denial::NotYours));
     assert_eq!(names(&view, Some(task(2)), tls), [".", ".."]);
 }
 
 #[test]
-fn a_caller_that_is_no_task_sees_an_empty_directory() {
-    let view = two();
+fn caller_without_a_task_sees_an_empty_directory() {
+    let view = two_tasks();
     for caller in [None, Some(task(9))] {
         for name in [&b"pw"[..], b"tls", b".set", b".", b"..", b"", b"\xff"] {
             assert_eq!(view.lookup(caller, Ino::ROOT, name), Err(Denial::NoEntry));
         }
         assert_eq!(view.opendir(caller, Ino::ROOT), Ok(()));
         assert_eq!(names(&view, caller, Ino::ROOT), [".", ".."]);
-        let pw = look(&view, 1, Ino::ROOT, "pw").unwrap();
+        let pw = lookup(&view, 1, Ino::ROOT, "pw").unwrap();
         assert_eq!(view.open(caller, pw, 0), Err(Denial::NotYours));
         assert_eq!(view.open(caller, pw, 1), Err(Denial::NotYours), "before the flags");
     }
@@ -70,12 +72,12 @@ fn a_task_that_is_not_live_is_not_shown() {
     let tasks = vec![assigned(1, vec![grant(1, "pw", 1)])];
     let view = View::empty(FACTS);
     let (view, _) = view.next(&assignment(1, tasks), &BTreeSet::new(), Timestamp(1), |_| true);
-    assert_eq!(look(&view, 1, Ino::ROOT, "pw"), Err(Denial::NoEntry));
+    assert_eq!(lookup(&view, 1, Ino::ROOT, "pw"), Err(Denial::NoEntry));
 }
 
 #[test]
-fn attributes_are_the_grants_and_directories_are_roots() {
-    let view = two();
+fn files_have_the_grants_attributes_and_directories_belong_to_root() {
+    let view = two_tasks();
     let caller = Some(task(1));
     let pw = view.lookup(caller, Ino::ROOT, b"pw").unwrap();
     assert_eq!(pw.name_ttl, Duration::ZERO, "names of the caller view are never cached");
@@ -96,10 +98,10 @@ fn attributes_are_the_grants_and_directories_are_roots() {
 }
 
 #[test]
-fn only_reading_opens() {
-    let view = two();
-    let pw = look(&view, 1, Ino::ROOT, "pw").unwrap();
-    let tls = look(&view, 1, Ino::ROOT, "tls").unwrap();
+fn only_read_only_opens_succeed() {
+    let view = two_tasks();
+    let pw = lookup(&view, 1, Ino::ROOT, "pw").unwrap();
+    let tls = lookup(&view, 1, Ino::ROOT, "tls").unwrap();
     let caller = Some(task(1));
     assert_eq!(view.open(caller, pw, 0).unwrap().secret.as_str(), "secret1");
     for flags in [1, 2, 0o100, 0o1000, 0o2000] {
@@ -115,8 +117,8 @@ fn only_reading_opens() {
 
 #[test]
 fn a_rotation_retires_the_inode_and_open_files_keep_it() {
-    let old = two();
-    let pw = look(&old, 1, Ino::ROOT, "pw").unwrap();
+    let old = two_tasks();
+    let pw = lookup(&old, 1, Ino::ROOT, "pw").unwrap();
     let others = assigned(2, vec![grant(1, "pw", 1), grant(2, "tls/key", 1)]);
     let rotated = vec![assigned(1, vec![grant(1, "pw", 2), grant(2, "tls/key", 1)]), others];
     let (view, changes) = next_held(&old, rotated, &[pw]);
@@ -126,7 +128,7 @@ fn a_rotation_retires_the_inode_and_open_files_keep_it() {
     assert_eq!(view.readable(pw).unwrap().key.version, version(1));
     assert_eq!(view.attr(pw).unwrap().nlink, 0);
     assert_eq!(view.attr(pw).unwrap().ttl, Duration::ZERO);
-    let new = look(&view, 1, Ino::ROOT, "pw").unwrap();
+    let new = lookup(&view, 1, Ino::ROOT, "pw").unwrap();
     assert_ne!(new, pw);
     assert_eq!(view.attr(new).unwrap().time, Timestamp(20));
     assert!(view.sweep(|ino| ino == pw).is_none());
@@ -137,8 +139,8 @@ fn a_rotation_retires_the_inode_and_open_files_keep_it() {
 
 #[test]
 fn a_file_that_was_opened_while_the_next_view_was_made_can_be_read() {
-    let old = two();
-    let pw = look(&old, 1, Ino::ROOT, "pw").unwrap();
+    let old = two_tasks();
+    let pw = lookup(&old, 1, Ino::ROOT, "pw").unwrap();
     let rotated = vec![assigned(1, vec![grant(1, "pw", 2)])];
     // In this case, the open of `pw` is counted only after `next` has asked which inodes are held.
     // So the list of held inodes is empty.
@@ -148,19 +150,19 @@ fn a_file_that_was_opened_while_the_next_view_was_made_can_be_read() {
 
 #[test]
 fn a_set_that_was_opened_while_the_next_view_was_made_is_pinned_by_the_sweep() {
-    let old = two();
-    let set = look(&old, 1, Ino::ROOT, SET).unwrap();
-    let pw = look(&old, 1, set, "pw").unwrap();
+    let old = two_tasks();
+    let set = lookup(&old, 1, Ino::ROOT, SET).unwrap();
+    let pw = lookup(&old, 1, set, "pw").unwrap();
     let (view, _) = next_held(&old, vec![assigned(1, vec![grant(1, "pw", 2)])], &[]);
     let (view, _) = view.sweep(|ino| ino == set).unwrap();
-    assert_eq!(look(&view, 1, set, "pw"), Ok(pw));
+    assert_eq!(lookup(&view, 1, set, "pw"), Ok(pw));
     assert!(view.open(Some(task(1)), pw, 0).is_ok());
 }
 
 #[test]
-fn a_replaced_version_is_opened_by_its_own_task_to_read_until_it_is_revoked() {
-    let old = two();
-    let pw = look(&old, 1, Ino::ROOT, "pw").unwrap();
+fn replaced_version_can_be_reopened_until_it_is_revoked() {
+    let old = two_tasks();
+    let pw = lookup(&old, 1, Ino::ROOT, "pw").unwrap();
     let (view, _) = next_held(&old, vec![assigned(1, vec![grant(1, "pw", 2)])], &[]);
     let open = |by: u8, flags| view.open(Some(task(by)), pw, flags).map(|file| file.ino);
     assert_eq!(open(1, 0), Ok(pw));
@@ -172,39 +174,39 @@ fn a_replaced_version_is_opened_by_its_own_task_to_read_until_it_is_revoked() {
 
 #[test]
 fn a_rollback_gives_the_old_inode_again() {
-    let old = two();
-    let pw = look(&old, 1, Ino::ROOT, "pw").unwrap();
+    let old = two_tasks();
+    let pw = lookup(&old, 1, Ino::ROOT, "pw").unwrap();
     let at = |v| vec![assigned(1, vec![grant(1, "pw", v), grant(2, "tls/key", 1)])];
     let (view, _) = next_held(&old, at(2), &[pw]);
-    let second = look(&view, 1, Ino::ROOT, "pw").unwrap();
+    let second = lookup(&view, 1, Ino::ROOT, "pw").unwrap();
     let (view, _) = next_held(&view, at(1), &[pw]);
-    assert_eq!(look(&view, 1, Ino::ROOT, "pw"), Ok(pw));
+    assert_eq!(lookup(&view, 1, Ino::ROOT, "pw"), Ok(pw));
     assert_eq!(view.attr(pw).unwrap().time, Timestamp(10), "it was shown then");
     assert_eq!(view.attr(pw).unwrap().nlink, 1);
     assert_ne!(view.file(second).unwrap().1, FileState::Current);
 }
 
 #[test]
-fn a_revoked_grant_ends_reads_of_open_files_and_other_grants_stay() {
-    let old = two();
-    let pw = look(&old, 1, Ino::ROOT, "pw").unwrap();
-    let others = look(&old, 2, Ino::ROOT, "pw").unwrap();
+fn revocation_fails_reads_of_open_files_and_spares_other_grants() {
+    let old = two_tasks();
+    let pw = lookup(&old, 1, Ino::ROOT, "pw").unwrap();
+    let others = lookup(&old, 2, Ino::ROOT, "pw").unwrap();
     let grants = || vec![grant(1, "pw", 1), grant(2, "tls/key", 1)];
     let left = vec![assigned(1, vec![grant(2, "tls/key", 1)]), assigned(2, grants())];
     let (view, changes) = next_held(&old, left, &[pw]);
     assert_eq!(changes.revoked, BTreeSet::from([pw]));
     assert_eq!(view.readable(pw), Err(Denial::Revoked));
     assert_eq!(view.open(Some(task(1)), pw, 0), Err(Denial::Stale));
-    assert_eq!(look(&view, 1, Ino::ROOT, "pw"), Err(Denial::NoEntry));
+    assert_eq!(lookup(&view, 1, Ino::ROOT, "pw"), Err(Denial::NoEntry));
     assert!(view.readable(others).is_ok(), "another task's same grant is another file");
 }
 
 #[test]
-fn an_ended_task_loses_everything() {
-    let old = two();
-    let pw = look(&old, 1, Ino::ROOT, "pw").unwrap();
-    let tls = look(&old, 1, Ino::ROOT, "tls").unwrap();
-    let set = look(&old, 1, Ino::ROOT, SET).unwrap();
+fn exited_task_loses_all_files() {
+    let old = two_tasks();
+    let pw = lookup(&old, 1, Ino::ROOT, "pw").unwrap();
+    let tls = lookup(&old, 1, Ino::ROOT, "tls").unwrap();
+    let set = lookup(&old, 1, Ino::ROOT, SET).unwrap();
     let others = || vec![assigned(3, vec![grant(1, "pw", 1)])];
     let (view, changes) = next_held(&old, vec![], &[pw, tls, set]);
     assert_eq!(changes.revoked.len(), 4);
@@ -220,8 +222,8 @@ fn an_ended_task_loses_everything() {
 
 #[test]
 fn revoking_is_never_undone_by_a_newer_version() {
-    let old = first(vec![assigned(1, vec![grant(1, "pw", 1)])]);
-    let pw = look(&old, 1, Ino::ROOT, "pw").unwrap();
+    let old = initial_view(vec![assigned(1, vec![grant(1, "pw", 1)])]);
+    let pw = lookup(&old, 1, Ino::ROOT, "pw").unwrap();
     let (view, _) = next_held(&old, vec![], &[pw]);
     let (view, _) = next_held(&view, vec![assigned(1, vec![grant(1, "pw", 2)])], &[pw]);
     assert_eq!(view.readable(pw), Err(Denial::Revoked));
@@ -230,12 +232,12 @@ fn revoking_is_never_undone_by_a_newer_version() {
 #[test]
 fn a_restored_cluster_shares_no_inode_with_the_one_before() {
     let tasks = || vec![assigned(1, vec![grant(1, "pw", 1)])];
-    let old = first(tasks());
-    let pw = look(&old, 1, Ino::ROOT, "pw").unwrap();
+    let old = initial_view(tasks());
+    let pw = lookup(&old, 1, Ino::ROOT, "pw").unwrap();
     let live = BTreeSet::from([task(1)]);
     let before = old.readable(pw).unwrap();
     let (view, changes) = old.next(&assignment(2, tasks()), &live, Timestamp(9), |ino| ino == pw);
-    let now = look(&view, 1, Ino::ROOT, "pw").unwrap();
+    let now = lookup(&view, 1, Ino::ROOT, "pw").unwrap();
     assert_ne!(now, pw);
     assert_ne!(view.readable(now), Ok(before), "the number may mean other bytes now");
     assert_eq!(view.readable(pw), Ok(before), "it is granted, and what is open stays");
@@ -243,9 +245,9 @@ fn a_restored_cluster_shares_no_inode_with_the_one_before() {
 }
 
 #[test]
-fn a_grant_whose_number_is_given_again_after_a_restore_is_another_one() {
-    let old = first(vec![assigned(1, vec![grant(1, "pw", 1)])]);
-    let pw = look(&old, 1, Ino::ROOT, "pw").unwrap();
+fn grant_id_reused_after_a_restore_is_a_different_grant() {
+    let old = initial_view(vec![assigned(1, vec![grant(1, "pw", 1)])]);
+    let pw = lookup(&old, 1, Ino::ROOT, "pw").unwrap();
     let live = BTreeSet::from([task(1)]);
     let one = || grant(1, "pw", 1);
     let others = [
@@ -267,11 +269,11 @@ fn a_grant_whose_number_is_given_again_after_a_restore_is_another_one() {
 }
 
 #[test]
-fn a_faulty_task_is_refused_whole_and_says_why() {
+fn invalid_task_is_rejected_entirely_with_a_reason() {
     let conflict = vec![grant(1, "pw", 1), grant(2, "tls", 1), grant(3, "tls/key", 1)];
     let mut rejected = assigned(3, vec![grant(1, "pw", 1)]);
     rejected.rejected = Some("no node label disk=ssd".to_owned());
-    let view = first(vec![
+    let view = initial_view(vec![
         assigned(1, conflict),
         assigned(2, vec![grant(1, "pw", 1), grant(1, "pw2", 1)]),
         rejected,
@@ -279,13 +281,14 @@ fn a_faulty_task_is_refused_whole_and_says_why() {
         assigned(4, vec![grant(2, "pw", 1)]),
         assigned(5, vec![grant(1, "pw", 1)]),
     ]);
-    for (n, why) in [(1, "conflicts"), (2, "grant 1 twice"), (3, "disk=ssd"), (4, "lists the task")]
+    for (n, reason) in
+        [(1, "conflicts"), (2, "grant 1 twice"), (3, "disk=ssd"), (4, "lists the task")]
     {
-        assert!(refusal(&view, n).contains(why), "{}", refusal(&view, n));
+        assert!(refusal(&view, n).contains(reason), "{}", refusal(&view, n));
         assert_eq!(names(&view, Some(task(n)), Ino::ROOT), [".", ".."]);
-        assert_eq!(look(&view, n, Ino::ROOT, "pw"), Err(Denial::NoEntry));
+        assert_eq!(lookup(&view, n, Ino::ROOT, "pw"), Err(Denial::NoEntry));
     }
-    assert!(look(&view, 5, Ino::ROOT, "pw").is_ok(), "others are not hurt");
+    assert!(lookup(&view, 5, Ino::ROOT, "pw").is_ok(), "others are not hurt");
     assert_eq!(view.refusals().len(), 4);
     assert_eq!(view.tasks().collect::<Vec<_>>(), [task(5)]);
 }
@@ -301,17 +304,17 @@ fn a_file_that_changes_without_a_new_number_is_refused() {
         |grant| grant.value.secret = keyhole_domain::SecretId::from_entropy([9; 16]),
     ];
     for (at, change) in changes.iter().enumerate() {
-        let old = first(vec![assigned(1, vec![grant(1, "pw", 1)])]);
+        let old = initial_view(vec![assigned(1, vec![grant(1, "pw", 1)])]);
         let mut changed = grant(1, "pw", 1);
         change(&mut changed);
-        let view = then(&old, vec![assigned(1, vec![changed])]);
-        let wanted = TaskRefusal::Changed { grant: GrantId(1), version: version(1) };
-        assert_eq!(view.refusals().get(&task(1)), Some(&wanted), "change {at}");
+        let view = next_view(&old, vec![assigned(1, vec![changed])]);
+        let expected = TaskRefusal::Changed { grant: GrantId(1), version: version(1) };
+        assert_eq!(view.refusals().get(&task(1)), Some(&expected), "change {at}");
     }
 }
 
 /// A view with only 32 inode numbers, so that collisions are frequent.
-fn crowded() -> View {
+fn colliding_view() -> View {
     View {
         numbering: InodeNumbering(|hash| u64::from(hash.finalize()[0] & 31)),
         ..View::empty(FACTS)
@@ -320,7 +323,7 @@ fn crowded() -> View {
 
 #[test]
 fn a_collision_refuses_the_newcomer_and_never_shares() {
-    let mut view = crowded();
+    let mut view = colliding_view();
     let mut refused = 0;
     for n in 1..30 {
         let before: Vec<_> = view.tasks().collect();
@@ -330,7 +333,7 @@ fn a_collision_refuses_the_newcomer_and_never_shares() {
         let plan = (1..=n)
             .filter(|n| tasks.contains(&task(*n)))
             .map(|n| assigned(n, vec![grant(1, "pw", 1)]));
-        view = then(&view, plan.collect());
+        view = next_view(&view, plan.collect());
         let after: Vec<_> = view.tasks().collect();
         assert!(before.iter().all(|task| after.contains(task)), "who had a number keeps it");
         let inos: Vec<Ino> = after.iter().flat_map(|t| view.files(*t)).map(|f| f.ino).collect();
@@ -338,54 +341,54 @@ fn a_collision_refuses_the_newcomer_and_never_shares() {
         refused += usize::from(!after.contains(&task(n)));
         if !after.contains(&task(n)) {
             assert!(refusal(&view, n).contains("inode number"));
-            assert_eq!(look(&view, n, Ino::ROOT, "pw"), Err(Denial::NoEntry));
+            assert_eq!(lookup(&view, n, Ino::ROOT, "pw"), Err(Denial::NoEntry));
         }
     }
     assert!(refused > 20, "eight numbers cannot hold more than four tasks with their sets");
 }
 
 #[test]
-fn a_number_that_a_past_file_holds_is_not_given_away() {
+fn inode_number_of_a_held_past_file_is_not_reused() {
     // Try many pairs of tasks. Use the pairs whose files get the same inode number.
-    let mut met = 0;
+    let mut collisions = 0;
     for (a, b) in (1..40).flat_map(|a| (40..120).map(move |b| (a, b))) {
         let one = |n| vec![assigned(n, vec![grant(1, "pw", 1)])];
-        let view = then(&crowded(), one(a));
-        let Ok(ino) = look(&view, a, Ino::ROOT, "pw") else {
+        let view = next_view(&colliding_view(), one(a));
+        let Ok(ino) = lookup(&view, a, Ino::ROOT, "pw") else {
             continue;
         };
-        let alone = then(&crowded(), one(b));
-        if look(&alone, b, Ino::ROOT, "pw") != Ok(ino) {
+        let alone = next_view(&colliding_view(), one(b));
+        if lookup(&alone, b, Ino::ROOT, "pw") != Ok(ino) {
             continue;
         }
-        met += 1;
+        collisions += 1;
         let (view, _) = next_held(&view, vec![], &[ino]);
         let (view, _) = next_held(&view, one(b), &[ino]);
         assert!(refusal(&view, b).contains("inode number"));
         assert_eq!(view.readable(ino), Err(Denial::Revoked));
         let (view, _) = next_held(&view, vec![], &[]);
         let (view, _) = next_held(&view, one(b), &[]);
-        assert_eq!(look(&view, b, Ino::ROOT, "pw"), Ok(ino), "when nothing holds it, it is free");
+        assert_eq!(lookup(&view, b, Ino::ROOT, "pw"), Ok(ino), "when nothing holds it, it is free");
     }
-    assert!(met > 5);
+    assert!(collisions > 5);
 }
 
 #[test]
 fn a_set_is_immutable_pinned_and_never_listed() {
-    let old = two();
+    let old = two_tasks();
     let caller = Some(task(1));
-    let set = look(&old, 1, Ino::ROOT, SET).unwrap();
+    let set = lookup(&old, 1, Ino::ROOT, SET).unwrap();
     assert!(!names(&old, caller, Ino::ROOT).contains(&SET.to_owned()));
-    let pw = look(&old, 1, set, "pw").unwrap();
-    assert_eq!(Ok(pw), look(&old, 1, Ino::ROOT, "pw"), "files are shared with the caller view");
-    let dir = look(&old, 1, set, "tls").unwrap();
-    assert_ne!(Ok(dir), look(&old, 1, Ino::ROOT, "tls"), "directories are not");
+    let pw = lookup(&old, 1, set, "pw").unwrap();
+    assert_eq!(Ok(pw), lookup(&old, 1, Ino::ROOT, "pw"), "files are shared with the caller view");
+    let dir = lookup(&old, 1, set, "tls").unwrap();
+    assert_ne!(Ok(dir), lookup(&old, 1, Ino::ROOT, "tls"), "directories are not");
     let at = |v| vec![assigned(1, vec![grant(1, "pw", v), grant(2, "tls/key", v)])];
     let mut view = old;
     for v in 2..5 {
         (view, _) = next_held(&view, at(v), &[set]);
-        assert_ne!(look(&view, 1, Ino::ROOT, SET), Ok(set));
-        assert_eq!(look(&view, 1, set, "pw"), Ok(pw));
+        assert_ne!(lookup(&view, 1, Ino::ROOT, SET), Ok(set));
+        assert_eq!(lookup(&view, 1, set, "pw"), Ok(pw));
         assert_eq!(names(&view, caller, set), [".", "..", "pw", "tls"]);
         assert_eq!(names(&view, caller, dir), [".", "..", "key"]);
         assert_eq!(view.opendir(caller, set), Ok(()));
@@ -394,57 +397,57 @@ fn a_set_is_immutable_pinned_and_never_listed() {
     }
     let (view, changes) = view.sweep(|_| false).unwrap();
     assert!(changes.retired.contains(&pw), "its link count is 0 now");
-    assert_eq!(look(&view, 1, set, "pw"), Err(Denial::NoEntry));
+    assert_eq!(lookup(&view, 1, set, "pw"), Err(Denial::NoEntry));
     assert_eq!(view.attr(set), Err(Denial::Stale));
 }
 
 #[test]
 fn a_set_has_no_file_whose_grant_was_revoked() {
-    let old = two();
-    let set = look(&old, 1, Ino::ROOT, SET).unwrap();
+    let old = two_tasks();
+    let set = lookup(&old, 1, Ino::ROOT, SET).unwrap();
     let (view, _) = next_held(&old, vec![assigned(1, vec![grant(2, "tls/key", 2)])], &[set]);
-    assert_eq!(look(&view, 1, set, "pw"), Err(Denial::NoEntry));
+    assert_eq!(lookup(&view, 1, set, "pw"), Err(Denial::NoEntry));
     assert_eq!(names(&view, Some(task(1)), set), [".", "..", "tls"]);
-    let tls = look(&view, 1, set, "tls").unwrap();
-    assert!(look(&view, 1, tls, "key").is_ok());
+    let tls = lookup(&view, 1, set, "tls").unwrap();
+    assert!(lookup(&view, 1, tls, "key").is_ok());
 }
 
 /// An open `.set` directory that contains a revoked file must survive a sweep and then a change of
 /// worker.
 #[test]
 fn regression_a_set_outlives_a_sweep_and_a_change_of_worker() {
-    let old = two();
-    let set = look(&old, 1, Ino::ROOT, SET).unwrap();
+    let old = two_tasks();
+    let set = lookup(&old, 1, Ino::ROOT, SET).unwrap();
     let left = || vec![assigned(1, vec![grant(2, "tls/key", 1)])];
     let (view, _) = next_held(&old, left(), &[set]);
     let view = view.sweep(|ino| ino == set).map_or(view, |(view, _)| view);
     let (view, _) = next_held(&View::resume(FACTS, record(&view)), left(), &[set]);
-    assert!(look(&view, 1, set, "tls").is_ok());
-    assert_eq!(look(&view, 1, set, "pw"), Err(Denial::NoEntry));
+    assert!(lookup(&view, 1, set, "tls").is_ok());
+    assert_eq!(lookup(&view, 1, set, "pw"), Err(Denial::NoEntry));
 }
 
 #[test]
 fn the_same_files_are_the_same_set_whatever_the_revision() {
-    let old = two();
+    let old = two_tasks();
     let grants = vec![grant(2, "tls/key", 1), grant(1, "pw", 1)];
-    let view = then(&old, vec![assigned(1, grants)]);
-    assert_eq!(look(&view, 1, Ino::ROOT, SET), look(&old, 1, Ino::ROOT, SET));
+    let view = next_view(&old, vec![assigned(1, grants)]);
+    assert_eq!(lookup(&view, 1, Ino::ROOT, SET), lookup(&old, 1, Ino::ROOT, SET));
 }
 
 #[test]
-fn a_listing_goes_on_where_it_was_while_others_come_and_go() {
+fn listing_resumes_correctly_after_entries_change() {
     let files = |ids: &[u64]| {
         let grants = ids.iter().map(|id| grant(*id, &format!("name{id}"), 1)).collect();
         vec![assigned(1, grants)]
     };
     let all: Vec<u64> = (1..60).collect();
-    let view = first(files(&all));
+    let view = initial_view(files(&all));
     let caller = Some(task(1));
     let entries: Vec<DirectoryEntry<'_>> = view.readdir(caller, Ino::ROOT, 0).collect();
     assert_eq!((entries[0].name, entries[1].name), (".", ".."));
     assert!(entries.is_sorted_by(|a, b| a.offset < b.offset));
     let stay: Vec<u64> = (1..60).filter(|id| id % 3 != 0).collect();
-    let after = then(&view, files(&stay));
+    let after = next_view(&view, files(&stay));
     for cut in 0..entries.len() {
         let offset = entries[cut].offset;
         let mut seen: Vec<&str> = entries[..=cut].iter().map(|entry| entry.name).collect();
@@ -459,9 +462,9 @@ fn a_listing_goes_on_where_it_was_while_others_come_and_go() {
 
 #[test]
 fn xattrs_are_for_the_files_own_task() {
-    let view = two();
-    let pw = look(&view, 1, Ino::ROOT, "pw").unwrap();
-    let tls = look(&view, 1, Ino::ROOT, "tls").unwrap();
+    let view = two_tasks();
+    let pw = lookup(&view, 1, Ino::ROOT, "pw").unwrap();
+    let tls = lookup(&view, 1, Ino::ROOT, "tls").unwrap();
     let own = Some(task(1));
     let get = |caller, ino, name: &str, size| view.getxattr(caller, ino, name.as_bytes(), size);
     let data = |text: &str| Ok(XattrAnswer::Data(text.as_bytes().to_vec()));
@@ -485,9 +488,9 @@ fn xattrs_are_for_the_files_own_task() {
 }
 
 #[test]
-fn a_task_without_grants_is_as_an_outsider() {
-    let view = first(vec![assigned(1, vec![])]);
-    assert_eq!(look(&view, 1, Ino::ROOT, SET), Err(Denial::NoEntry));
+fn task_without_grants_sees_an_empty_directory() {
+    let view = initial_view(vec![assigned(1, vec![])]);
+    assert_eq!(lookup(&view, 1, Ino::ROOT, SET), Err(Denial::NoEntry));
     assert_eq!(names(&view, Some(task(1)), Ino::ROOT), [".", ".."]);
 }
 
@@ -509,8 +512,8 @@ fn errnos_are_as_documented() {
 }
 
 #[test]
-fn a_record_that_does_not_fit_is_not_believed() {
-    let mut record = record(&two());
+fn resume_drops_a_file_whose_inode_number_does_not_match() {
+    let mut record = record(&two_tasks());
     let ino = record.files[0].0.ino;
     record.files[0].0.task = task(2);
     let view = View::resume(FACTS, record);
@@ -519,16 +522,16 @@ fn a_record_that_does_not_fit_is_not_believed() {
 
 #[test]
 fn a_task_directory_has_the_files_of_one_task_and_directories_of_its_own() {
-    let view = two();
+    let view = two_tasks();
     let directory = view.directory_of(task(1));
     let pw = view.lookup(Some(task(1)), directory, b"pw").unwrap();
-    assert_eq!(Ok(pw.attr.ino), look(&view, 1, Ino::ROOT, "pw"));
+    assert_eq!(Ok(pw.attr.ino), lookup(&view, 1, Ino::ROOT, "pw"));
     assert_eq!(pw.name_ttl, ENDLESS_CACHE_TIMEOUT, "the name leads every caller to this file");
-    let tls = look(&view, 1, directory, "tls").unwrap();
-    assert_ne!(Ok(tls), look(&view, 1, Ino::ROOT, "tls"));
+    let tls = lookup(&view, 1, directory, "tls").unwrap();
+    assert_ne!(Ok(tls), lookup(&view, 1, Ino::ROOT, "tls"));
     assert_eq!(
-        look(&view, 1, tls, "key"),
-        look(&view, 1, look(&view, 1, Ino::ROOT, "tls").unwrap(), "key")
+        lookup(&view, 1, tls, "key"),
+        lookup(&view, 1, lookup(&view, 1, Ino::ROOT, "tls").unwrap(), "key")
     );
     for caller in [None, Some(task(2))] {
         assert_eq!(view.lookup(caller, directory, b"pw"), Err(Denial::NoEntry));
@@ -539,10 +542,10 @@ fn a_task_directory_has_the_files_of_one_task_and_directories_of_its_own() {
 }
 
 #[test]
-fn the_names_that_change_in_a_task_directory_are_said() {
-    let old = first(vec![assigned(1, vec![grant(1, "pw", 1), grant(2, "tls/key", 1)])]);
+fn name_changes_in_a_task_directory_are_reported() {
+    let old = initial_view(vec![assigned(1, vec![grant(1, "pw", 1), grant(2, "tls/key", 1)])]);
     let ino = |view: &View, path: &str| {
-        path.split('/').try_fold(Ino::ROOT, |dir, name| look(view, 1, dir, name)).ok()
+        path.split('/').try_fold(Ino::ROOT, |dir, name| lookup(view, 1, dir, name)).ok()
     };
     let moves = |changes: &super::ViewChanges, old: &View, new: &View| {
         let mut paths = Vec::new();
@@ -568,12 +571,12 @@ fn the_names_that_change_in_a_task_directory_are_said() {
 }
 
 #[test]
-fn only_a_task_about_which_no_manager_has_said_anything_is_awaited() {
+fn task_is_awaited_only_until_an_assignment_mentions_it() {
     let live = BTreeSet::from([task(1), task(2)]);
     let next = |view: &View, tasks, live: &BTreeSet<TaskId>| {
         view.next(&assignment(1, tasks), live, Timestamp(10), |_| false)
     };
-    let first = first(vec![assigned(1, vec![grant(1, "pw", 1)])]);
+    let first = initial_view(vec![assigned(1, vec![grant(1, "pw", 1)])]);
     let own = first.directory_of(task(2));
     assert!(!first.has_to_wait(Ino::ROOT) && !first.attr(Ino::ROOT).unwrap().ttl.is_zero());
 
@@ -592,12 +595,12 @@ fn only_a_task_about_which_no_manager_has_said_anything_is_awaited() {
     let mut rejected = assigned(2, vec![]);
     rejected.rejected = Some("why".to_owned());
     let live = BTreeSet::from([task(2)]);
-    for said in [vec![assigned(2, vec![])], vec![rejected]] {
-        let (there, changes) = next(&late, said, &live);
-        assert!(!there.is_awaited(task(2)) && !there.has_to_wait(Ino::ROOT));
-        assert!(!there.has_to_wait(own) && !there.attr(own).unwrap().ttl.is_zero());
+    for tasks in [vec![assigned(2, vec![])], vec![rejected]] {
+        let (arrived, changes) = next(&late, tasks, &live);
+        assert!(!arrived.is_awaited(task(2)) && !arrived.has_to_wait(Ino::ROOT));
+        assert!(!arrived.has_to_wait(own) && !arrived.attr(own).unwrap().ttl.is_zero());
         assert!(changes.directories.is_empty());
-        let gone = next(&there, vec![], &live).0;
+        let gone = next(&arrived, vec![], &live).0;
         assert!(!gone.is_awaited(task(2)), "its service was removed");
         assert!(!next(&gone, vec![], &live).0.is_awaited(task(2)));
     }
@@ -606,7 +609,7 @@ fn only_a_task_about_which_no_manager_has_said_anything_is_awaited() {
 }
 
 #[test]
-fn what_prepares_a_container_or_a_unit_never_waits() {
+fn runtime_setup_processes_never_block() {
     for name in ["runc:[2:INIT]", "crun", "(app)", "(sd-mkdcreds)", "systemd-executo", "dockerd"] {
         assert!(prepares_a_task(name), "{name}");
     }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use keyhole_domain::TaskId;
 
-use super::{Current, Difference, Past, View, ViewChanges};
+use super::{Current, Past, TreeDiff, View, ViewChanges};
 use crate::tree::{FileSet, TaskTree};
 use crate::{FileState, Ino, MountFacts, ShownFile};
 
@@ -47,7 +47,7 @@ impl TaskView {
         let files = self.0.files.values();
         ViewRecord {
             files: files.map(|file| (file.as_ref().clone(), FileState::Current)).collect(),
-            sets: self.0.set.iter().map(|set| set.kept()).collect(),
+            sets: self.0.set.iter().map(|set| set.to_record()).collect(),
         }
     }
 }
@@ -69,7 +69,7 @@ impl View {
         let files = self.past.files.values();
         ViewRecord {
             files: files.map(|(file, state)| (file.as_ref().clone(), *state)).collect(),
-            sets: self.past.sets().map(|set| set.kept()).collect(),
+            sets: self.past.sets().map(|set| set.to_record()).collect(),
         }
     }
 
@@ -85,15 +85,15 @@ impl View {
                 view.past.files.insert(file.ino, (Arc::new(file), state));
             }
         }
-        for kept in record.sets {
-            let files: Option<Vec<_>> = kept
+        for saved in record.sets {
+            let files: Option<Vec<_>> = saved
                 .files
                 .iter()
                 .map(|ino| view.past.files.get(ino).map(|(file, _)| Arc::clone(file)))
                 .collect();
             let set = files
-                .filter(|files| files.iter().all(|file| file.task == kept.task))
-                .and_then(|files| FileSet::build(kept.task, files, view.numbering).ok());
+                .filter(|files| files.iter().all(|file| file.task == saved.task))
+                .and_then(|files| FileSet::build(saved.task, files, view.numbering).ok());
             if let Some(set) = set {
                 view.past.add_set(&Arc::new(set));
             }
@@ -119,9 +119,9 @@ impl View {
         }
         let pinned = past.members(&held);
         let mut changes = ViewChanges::default();
-        for (ino, (file, was)) in &self.past.files {
-            let state = past_state(*was, true, pinned.contains(ino));
-            changes.note(*ino, *was, state);
+        for (ino, (file, old_state)) in &self.past.files {
+            let state = past_state(*old_state, true, pinned.contains(ino));
+            changes.record_transition(*ino, *old_state, state);
             if held(*ino) || pinned.contains(ino) {
                 past.files.insert(*ino, (Arc::clone(file), state));
             }
@@ -136,44 +136,44 @@ impl View {
     pub(super) fn next_past(
         &self,
         current: &Current,
-        difference: &Difference<'_>,
+        diff: &TreeDiff<'_>,
         held: &impl Fn(Ino) -> bool,
         changes: &mut ViewChanges,
     ) -> Past {
         let mut past = Past::default();
         let mut replaced = Vec::new();
-        let was_current = difference.lost.iter().filter_map(|tree| tree.set.as_ref());
+        let was_current = diff.removed.iter().filter_map(|tree| tree.set.as_ref());
         let still_held = self.past.sets().filter(|set| set.is_held(held));
-        for set in was_current.chain(still_held).filter(|set| current.can_keep(set)) {
+        for set in was_current.chain(still_held).filter(|set| current.should_retain(set)) {
             past.add_set(set);
         }
         let members = past.members(&|_| true);
         let pinned = past.members(held);
-        let lost = difference
-            .lost
+        let removed = diff
+            .removed
             .iter()
             .flat_map(|tree| tree.files.values())
             .map(|file| (file, FileState::Current));
         let before = self.past.files.values().map(|(file, state)| (file, *state));
-        for (file, was) in lost.chain(before).filter(|(file, _)| !current.has_file(file)) {
+        for (file, old_state) in removed.chain(before).filter(|(file, _)| !current.has_file(file)) {
             let ino = file.ino;
-            let state = past_state(was, current.still_grants(file), pinned.contains(&ino));
-            changes.note(ino, was, state);
-            if was == FileState::Current {
+            let state = past_state(old_state, current.still_grants(file), pinned.contains(&ino));
+            changes.record_transition(ino, old_state, state);
+            if old_state == FileState::Current {
                 replaced.push(Arc::clone(file));
             }
-            if was == FileState::Current || members.contains(&ino) || held(ino) {
+            if old_state == FileState::Current || members.contains(&ino) || held(ino) {
                 past.files.insert(ino, (Arc::clone(file), state));
             }
         }
-        self.note_names(current, &replaced, &difference.made, changes);
+        self.record_name_changes(current, &replaced, &diff.added, changes);
         past
     }
 }
 
 /// The state of a file that is no longer in its task's current tree.
-fn past_state(was: FileState, granted: bool, pinned: bool) -> FileState {
-    if was == FileState::Revoked || !granted {
+fn past_state(old_state: FileState, granted: bool, pinned: bool) -> FileState {
+    if old_state == FileState::Revoked || !granted {
         FileState::Revoked
     } else if pinned {
         FileState::Pinned
@@ -183,8 +183,8 @@ fn past_state(was: FileState, granted: bool, pinned: bool) -> FileState {
 }
 
 impl ViewChanges {
-    fn note(&mut self, ino: Ino, was: FileState, is: FileState) {
-        match (was, is) {
+    fn record_transition(&mut self, ino: Ino, old_state: FileState, new_state: FileState) {
+        match (old_state, new_state) {
             (FileState::Current | FileState::Pinned, FileState::Retired) => {
                 self.retired.insert(ino);
             }
@@ -198,7 +198,7 @@ impl ViewChanges {
 }
 
 impl FileSet {
-    fn kept(&self) -> KeptSet {
+    fn to_record(&self) -> KeptSet {
         KeptSet { task: self.task, files: self.files.iter().map(|file| file.ino).collect() }
     }
 
@@ -214,13 +214,13 @@ impl Current {
         self.trees.get(&file.task).is_some_and(|tree| {
             tree.grants.contains(&file.grant)
                 && (tree.incarnation == file.incarnation
-                    || tree.files.values().any(|now| now.is_of_one_grant(file)))
+                    || tree.files.values().any(|now| now.has_same_grant(file)))
         })
     }
 
     /// Whether a set of the previous view becomes a past set: it is no longer current, and the task
     /// still has one of its grants.
-    fn can_keep(&self, set: &FileSet) -> bool {
+    fn should_retain(&self, set: &FileSet) -> bool {
         let is_current = self
             .trees
             .get(&set.task)
