@@ -1,8 +1,8 @@
 //! Encrypts data in place with AES-256-GCM. This is for data whose reader already has the key.
 //!
-//! Only this module uses the cipher library. The library is generic code. Such code is compiled
-//! again in each crate that calls it. In a debug build, most crates are not optimised, so
-//! encryption would be slow there. This crate is always optimised.
+//! Only this module uses the cipher library, whose generic code is instantiated in the calling
+//! crate. Most crates are unoptimised in a debug build, which would make encryption slow; this
+//! crate is always optimised.
 //!
 //! Invariant: the expanded keys are overwritten when a [`Cipher`] is dropped.
 
@@ -14,17 +14,16 @@ use super::{SealError, TAG_LEN};
 /// The length of a nonce in bytes. Never use a nonce twice with the same key.
 pub const NONCE_LEN: usize = 12;
 
-/// An AES key that is prepared for use.
+/// An expanded AES key.
 pub struct Cipher(Aes256Gcm);
 
 impl Cipher {
-    /// Prepares `key` for use.
     #[must_use]
     pub fn new(key: &[u8; 32]) -> Self {
         Self(Aes256Gcm::new(key.into()))
     }
 
-    /// Prepares a key that is derived from `key` with HKDF-SHA256.
+    /// Derives the key from `key` with HKDF-SHA256.
     #[must_use]
     pub fn derived(key: &[u8; 32], salt: &[u8], info: &[u8]) -> Self {
         let mut derived = zeroize::Zeroizing::new([0; 32]);
@@ -47,7 +46,7 @@ impl Cipher {
         sealed.map(Into::into).map_err(|_| SealError::TooLong { len })
     }
 
-    /// Decrypts `text` in place. After an error, the content of `text` is useless.
+    /// Decrypts `text` in place. After an error, its contents are unspecified.
     pub fn open(
         &self,
         nonce: &[u8; NONCE_LEN],

@@ -47,8 +47,7 @@ impl SealInfo {
         Self(fields)
     }
 
-    /// Also binds the sealed values to one TLS connection. `exporter` are the bytes that TLS
-    /// derives for this connection.
+    /// Also binds the sealed values to one TLS connection, through its exported keying material.
     #[must_use]
     pub fn exporter(mut self, exporter: &[u8]) -> Self {
         self.0.bytes(exporter);
@@ -66,27 +65,23 @@ impl SealInfo {
 pub struct Aad(Fields);
 
 impl Aad {
-    /// Makes an empty list of fields.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Adds a text field.
     #[must_use]
     pub fn text(mut self, text: &str) -> Self {
         self.0.text(text);
         self
     }
 
-    /// Adds a field of bytes.
     #[must_use]
     pub fn bytes(mut self, bytes: &[u8]) -> Self {
         self.0.bytes(bytes);
         self
     }
 
-    /// Adds a number field.
     #[must_use]
     pub fn number(mut self, number: u64) -> Self {
         self.0.number(number);

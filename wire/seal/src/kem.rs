@@ -11,7 +11,7 @@ use hpke::rand_core::CryptoRng;
 use hpke::{Deserializable, HpkeError, Kem, Serializable};
 use zeroize::Zeroizing;
 
-/// The library's own implementation. Its types for keys are used here, too.
+/// The `hpke` crate's implementation, whose key types are reused here.
 type Library = X25519HkdfSha256;
 
 /// Only for HPKE's base mode, in which the sender has no key of its own.

@@ -13,13 +13,12 @@ use super::{Aad, SealError, SealInfo, StreamOpener, Suite, key_error};
 pub struct EdgePublicKey([u8; 32]);
 
 impl EdgePublicKey {
-    /// Makes a public key of these bytes without checking them. Sealing for an unusable key fails.
+    /// Does not validate the key. Sealing for an unusable key fails.
     #[must_use]
     pub fn from_bytes(bytes: [u8; 32]) -> Self {
         Self(bytes)
     }
 
-    /// The bytes to send to others.
     #[must_use]
     pub fn as_bytes(&self) -> &[u8; 32] {
         &self.0
@@ -48,21 +47,17 @@ pub struct EdgeKeyPair {
 }
 
 impl EdgeKeyPair {
-    /// Makes a new random key pair.
     pub fn generate() -> Result<Self, LockError> {
-        // Any 32 bytes are a valid X25519 secret key. Some bits must have fixed values, but X25519
-        // sets them itself when it uses the key.
+        // Any 32 bytes are a valid X25519 secret key, because the key is clamped when it is used.
         Ok(Self::from_secret(Key32::generate()?))
     }
 
-    /// Makes the key pair for a stored secret key.
     #[must_use]
     pub fn from_secret(secret: Key32) -> Self {
         let public = public_of(&secret);
         Self { secret, public }
     }
 
-    /// The public key, for senders.
     #[must_use]
     pub fn public(&self) -> EdgePublicKey {
         self.public
@@ -85,7 +80,7 @@ impl EdgeKeyPair {
         self.stream_opener(enc, info)?.open(aad, ciphertext)
     }
 
-    /// Makes the opener for a [`StreamSealer`](crate::StreamSealer) that seals for this key pair.
+    /// The opener for a [`StreamSealer`](crate::StreamSealer) that seals for this key pair.
     pub fn stream_opener(&self, enc: &[u8], info: &SealInfo) -> Result<StreamOpener, SealError> {
         StreamOpener::new(self.secret.expose(), enc, info)
     }

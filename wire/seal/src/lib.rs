@@ -1,6 +1,6 @@
-//! Encrypts ("seals") values for one receiver. So the buffers of gRPC and TLS never contain these
-//! values in plaintext. The method is HPKE (RFC 9180, base mode) with DHKEM(X25519, HKDF-SHA256),
-//! HKDF-SHA256 and AES-256-GCM. If the reader already has the key, use [`Cipher`] instead.
+//! Encrypts ("seals") values for one receiver, so that gRPC and TLS buffers never hold them in
+//! plaintext. It uses HPKE (RFC 9180, base mode) with DHKEM(X25519, HKDF-SHA256), HKDF-SHA256 and
+//! AES-256-GCM. If the reader already has the key, use [`Cipher`] instead.
 //!
 //! Invariants: the plaintext of a sealed value is only ever in [`SecretBytes`]. A sealed value can
 //! be opened (decrypted) only with the same [`SealInfo`] and the same [`Aad`]. The [`SealInfo`] names the
@@ -114,9 +114,8 @@ impl std::fmt::Debug for StreamSealer {
     }
 }
 
-/// Opens the values of one [`StreamSealer`], in the same order. If a value cannot be opened, the
-/// opener still expects this value next. So the later values cannot be opened either, and the
-/// stream should be closed.
+/// Opens the values of one [`StreamSealer`], in the same order. A failure does not advance the
+/// sequence, so later values fail too and the stream should be closed.
 pub struct StreamOpener {
     context: Box<AeadCtxR<AesGcm256, HkdfSha256, Suite>>,
 }
