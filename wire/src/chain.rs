@@ -1,5 +1,5 @@
-//! Makes the lines of an audit a chain, for managers and nodes. Each line has a number and a hash.
-//! The hash is computed from the line and from the hash of the previous line.
+//! The hash chain of the managers' and nodes' audit logs. Each line has a sequence number, and a
+//! hash over the line and the previous line's hash.
 //!
 //! Invariant: a line is `BODY,"hash":"HASH"}`. BODY is everything before `,"hash"`, and ends with
 //! `,"seq":NUMBER`. HASH is a SHA-256 hash, as 64 hexadecimal digits. Its input is first the
@@ -13,22 +13,21 @@ const HASH: &str = ",\"hash\":\"";
 const END: &str = "\"}";
 const HASH_DIGITS: usize = 64;
 
-/// The number and the hash of a line.
+/// The sequence number and hash of a line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct ChainHead {
     /// The first line has number 1. 0 means that there is no line yet.
     pub seq: u64,
-    /// The line's SHA-256 hash, as the module describes it.
     pub hash: [u8; 32],
 }
 
 impl ChainHead {
-    /// Makes the next line of the chain from `record`, which is one JSON object. Returns the line
-    /// without a line break, and its number and hash.
+    /// Appends `record`, a JSON object, to the chain. Returns the line, without a newline, and the
+    /// new head.
     #[must_use]
     pub fn extend(&self, record: &str) -> (String, Self) {
-        // A forged line may already have the largest possible number. Then the next line has the
-        // same number, and the verification of the audit finds this.
+        // A forged line may carry `u64::MAX`. The next line then repeats that number, which
+        // verification detects.
         let seq = self.seq.saturating_add(1);
         let body = format!("{}{SEQ}{seq}", record.strip_suffix('}').unwrap_or(record));
         let head = Self { seq, hash: link(&self.hash, body.as_bytes()) };
@@ -36,17 +35,16 @@ impl ChainHead {
     }
 }
 
-/// A line that has the form of a line in the chain. Its number and hash may be wrong.
+/// A well-formed line. Its sequence number and hash have not been verified.
 #[derive(Debug, Clone, Copy)]
 pub struct ChainedLine<'a> {
     /// Everything before the hash.
     pub body: &'a [u8],
-    /// The number and the hash that the line has.
     pub head: ChainHead,
 }
 
 impl<'a> ChainedLine<'a> {
-    /// Parses a line. `None` if it does not have the form of a line in the chain.
+    /// Returns `None` if the line is malformed.
     #[must_use]
     pub fn parse(line: &'a [u8]) -> Option<Self> {
         let (rest, digits) =
@@ -59,14 +57,14 @@ impl<'a> ChainedLine<'a> {
         whole.then_some(Self { body, head: ChainHead { seq, hash: unhex(digits)? } })
     }
 
-    /// The record that the line was made from.
+    /// The original record, without the chain's fields.
     #[must_use]
     pub fn record(&self) -> Vec<u8> {
         let end = self.body.iter().rposition(|byte| *byte == b',').unwrap_or(0);
         [self.body.get(..end).unwrap_or_default(), b"}"].concat()
     }
 
-    /// The hash that this line must have if the previous line has the hash `before`.
+    /// The hash that this line must have if it follows a line with the hash `previous`.
     #[must_use]
     pub fn hash_after(&self, before: &[u8; 32]) -> [u8; 32] {
         link(before, self.body)
@@ -92,8 +90,8 @@ pub fn hex(bytes: &[u8; 32]) -> String {
 /// Decodes a hash from 64 lower-case hexadecimal digits.
 #[must_use]
 pub fn unhex(digits: &[u8]) -> Option<[u8; 32]> {
-    // A starting manager decodes the hashes of 64 MiB of lines. With a branch for each digit, the
-    // processor would guess wrong half of the time.
+    // A manager decodes the hashes of 64 MiB of lines at startup. A lookup table avoids a branch
+    // per digit, which would be mispredicted half of the time.
     const VALUES: [u8; 256] = {
         let mut values = [u8::MAX; 256];
         let mut value = 0;

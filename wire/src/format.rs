@@ -1,10 +1,10 @@
 //! The format number of requests. Each request contains the format number of its sender. A receiver
 //! refuses a request with a newer format, because it might misread the request.
 //!
-//! The number is in the `user-agent` header, as `keyhole/VERSION format/NUMBER level/LEVEL`. LEVEL is
-//! the newest cluster level that the sender knows. Invariant: the
-//! number rises with each change that an older receiver would misread. If an older receiver can
-//! ignore a new field, the number stays the same.
+//! The number is sent in the `user-agent` header, as `keyhole/VERSION format/NUMBER level/LEVEL`.
+//! LEVEL is the highest cluster level that the sender supports. Invariant: the number increases
+//! with every change that an older receiver would misread, but not for a new field that it can
+//! ignore.
 
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Status};
@@ -16,8 +16,7 @@ pub const FORMAT: u32 = 1;
 /// The `user-agent` header of each request.
 pub const USER_AGENT: &str = concat!("keyhole/", env!("CARGO_PKG_VERSION"), " format/1 level/3");
 
-/// The longest version text that is accepted, in bytes. The text needs a limit, because it may come
-/// from an unknown caller.
+/// The longest accepted version string, in bytes. It may come from an unauthenticated caller.
 const VERSION_LIMIT: usize = 32;
 
 /// Accepts a request if this program can read its format. A request without a format number counts
@@ -44,8 +43,7 @@ pub fn check(request: Request<()>) -> Result<Request<()>, Status> {
     }
 }
 
-/// The version of keyhole that sent a request, according to the sender. Empty if the sender named
-/// no valid version.
+/// The Keyhole version that the sender claims. Empty if it is missing or invalid.
 #[must_use]
 pub fn version(metadata: &MetadataMap) -> &str {
     let fits = |text: &&str| {
@@ -55,7 +53,7 @@ pub fn version(metadata: &MetadataMap) -> &str {
     token(metadata, "keyhole/").filter(fits).unwrap_or_default()
 }
 
-/// The newest cluster level that the sender of a request knows. 0 for releases before 0.2.
+/// The highest cluster level that the sender supports. 0 for releases before 0.2.
 #[must_use]
 pub fn level(metadata: &MetadataMap) -> u32 {
     token(metadata, "level/").and_then(|level| level.parse().ok()).unwrap_or(0)

@@ -1,7 +1,6 @@
-//! Starts HTTP/2 on a connection that is already open. Then waits until the server really serves
-//! the connection.
+//! Starts HTTP/2 on an open connection, and waits until the server responds.
 //!
-//! Invariant: a [`Channel`] that this module makes never reconnects by itself.
+//! Invariant: a [`Channel`] from this module never reconnects.
 
 use std::error::Error as _;
 use std::io;
@@ -23,23 +22,22 @@ use crate::format::USER_AGENT;
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum SpeakError {
-    /// The library could not set up HTTP/2.
     #[error(transparent)]
     Setup(#[from] Error),
-    /// The connection ended. The error comes from the operating system or from TLS.
+    /// The connection failed with an OS or TLS error.
     #[error(transparent)]
     Stream(io::Error),
     #[error("the connection ended before the server answered")]
     Silent,
 }
 
-/// The connection had already ended when a request was made on it.
+/// The connection was already closed when a request was made on it.
 #[derive(Debug, thiserror::Error)]
 #[error("the connection ended")]
 struct ConnectionEnded;
 
-/// Whether a failed call was never sent, because its connection had already ended. Such a call can
-/// be repeated safely.
+/// Whether a call failed without being sent, because its connection was already closed. Such a call
+/// is safe to retry.
 #[must_use]
 pub fn never_sent(failed: &Status) -> bool {
     let mut cause = failed.source();
@@ -81,9 +79,8 @@ struct FirstRead<S> {
 }
 
 impl<S: AsyncRead + Unpin> FirstRead<S> {
-    /// Reports a failed write to [`speak`] if nothing was read yet. The server may have sent a TLS
-    /// alert with the reason before the write failed. So this function tries to read the alert,
-    /// because the alert says more than "broken pipe".
+    /// Reports a write error to [`speak`] if nothing has been read yet. It first tries to read a
+    /// TLS alert from the server, which explains more than "broken pipe".
     fn tell_failed_write(&mut self, cx: &mut Context<'_>, error: io::Error) -> io::Error {
         let Some(tell) = self.tell.take() else { return error };
         let kind = error.kind();
@@ -93,7 +90,7 @@ impl<S: AsyncRead + Unpin> FirstRead<S> {
             Poll::Ready(Err(reason)) => reason,
             _ => error,
         };
-        // The send fails if the caller has given up. This does not matter.
+        // The caller may have given up.
         drop(tell.send(Err(reason)));
         kind.into()
     }
@@ -111,7 +108,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for FirstRead<S> {
             return Poll::Ready(outcome);
         };
         let nothing = buffer.filled().len() == before;
-        // The send fails if the caller has given up. This does not matter.
+        // The sends fail harmlessly if the caller has given up.
         Poll::Ready(match outcome {
             Ok(()) => {
                 let told = if nothing { Err(io::ErrorKind::UnexpectedEof.into()) } else { Ok(()) };

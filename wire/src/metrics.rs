@@ -1,9 +1,9 @@
-//! The HTTP pages of a daemon: `/metrics` for Prometheus, and the health checks `/healthz` and
+//! A daemon's HTTP endpoints: `/metrics` for Prometheus, and the health checks `/healthz` and
 //! `/readyz`.
 //!
-//! Anybody who reaches the address can read these pages. Invariant: the pages have no names of
-//! secrets, services, tasks or operators, and they change nothing. Such callers can hold only
-//! [`CONNECTIONS`] connections, each for [`CONNECTION_TIMEOUT`].
+//! The endpoints are unauthenticated. Invariant: they are read-only, and expose no names of
+//! secrets, services, tasks or operators. Callers can hold at most [`CONNECTIONS`] connections,
+//! each for [`CONNECTION_TIMEOUT`].
 
 mod page;
 
@@ -40,7 +40,7 @@ const MAX_REQUEST: usize = 8 << 10;
 /// The pause before the next attempt to listen, or to accept a connection.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// What a daemon says about itself. Each request reads the current values.
+/// A daemon's metrics and readiness, evaluated on each request.
 pub trait DaemonReport: Send + Sync + 'static {
     /// Adds the metrics to the page. This must not wait for a disk, a network or another process.
     fn measure(&self, page: &mut MetricsPage);
@@ -63,7 +63,7 @@ impl DaemonReport for StartingReport {
 
 type Current = watch::Receiver<Arc<dyn DaemonReport>>;
 
-/// Serves the pages until this value is dropped.
+/// Serves the endpoints until dropped.
 #[derive(Debug)]
 pub struct MetricsServer {
     report: watch::Sender<Arc<dyn DaemonReport>>,
@@ -77,12 +77,10 @@ impl std::fmt::Debug for dyn DaemonReport {
 }
 
 impl MetricsServer {
-    /// Starts to listen on `address`, as `HOST:PORT`. Without an address, there are no pages. Until
-    /// [`Self::report`] is called, the pages say that the daemon is starting. Must be called in a tokio
-    /// runtime.
+    /// Listens on `address` (`HOST:PORT`), if one is given. Until [`Self::report`] is called, the
+    /// endpoints report that the daemon is starting. Must be called in a tokio runtime.
     ///
-    /// The daemon also runs without its pages. So if it cannot listen now, it logs the reason and
-    /// tries again until it can.
+    /// The daemon works without its endpoints, so a failure to bind is logged and retried.
     #[must_use]
     pub fn start(address: Option<String>) -> Self {
         let (report, current) = watch::channel(Arc::new(StartingReport) as Arc<dyn DaemonReport>);
@@ -131,7 +129,7 @@ async fn serve(listener: &TcpListener, current: Current) {
                     let routes = routes.clone();
                     open.spawn(async move {
                         let answered = server.serve_connection(TokioIo::new(connection), routes);
-                        // The caller is gone or was too slow. It asks again if it still wants to know.
+                        // A client that disconnects or times out can retry.
                         let _ = timeout(CONNECTION_TIMEOUT, answered).await;
                     });
                 }

@@ -1,8 +1,8 @@
 //! Reads certificates and private keys from PEM text.
 //!
-//! Invariant: no error message contains any part of the text, because the text may be a private
-//! key. The PEM library's own errors contain the line where the library stopped. In a key file
-//! without line ends, this line is the whole key. So the library's errors are never shown.
+//! Invariant: no error message contains any part of the input, which may be a private key. The PEM
+//! library's errors quote the offending line, which is the whole key if the file has lost its
+//! newlines, so they are never shown.
 
 use keyhole_domain::strip_bom;
 use keyhole_secmem::{LockError, SecretBytes};
@@ -11,7 +11,6 @@ use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer};
 
 const BEGIN: &str = "-----BEGIN ";
 
-/// Why a text does not contain the wanted certificate or key.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum PemError {
@@ -52,7 +51,7 @@ pub fn private_key(text: &[u8]) -> Result<SecretBytes, PemError> {
     Ok(SecretBytes::copy_from(&mut key.secret_pkcs8_der().to_vec())?)
 }
 
-/// Finds out what is wrong with a text that has no readable `wanted` section.
+/// Explains why `text` has no readable section with this label.
 fn fault(text: &[u8], wanted: &'static str) -> PemError {
     let has = |word: &str| text.windows(word.len()).any(|part| part == word.as_bytes());
     let begins = |line: &&[u8]| line.windows(BEGIN.len()).any(|part| part == BEGIN.as_bytes());

@@ -20,13 +20,12 @@ pub struct RecordError {
 }
 
 impl RecordError {
-    /// An error for the field `what`, which contained `text`.
     pub fn new(what: &'static str, text: impl ToString) -> Self {
         Self { what, text: text.to_string().chars().take(120).collect() }
     }
 }
 
-/// Parses a text field. `what` names the field in the error.
+/// Parses `text`. `field` is the field's name for the error.
 pub fn parse<T: std::str::FromStr>(what: &'static str, text: &str) -> Result<T, RecordError> {
     text.parse().map_err(|_| RecordError::new(what, text))
 }
@@ -40,12 +39,10 @@ pub fn revision(record: Option<v1::RevisionRef>) -> Revision {
     })
 }
 
-/// Converts a revision to a message.
 pub fn revision_ref(revision: Revision) -> v1::RevisionRef {
     v1::RevisionRef { incarnation: revision.incarnation, index: revision.index }
 }
 
-/// Reads a reference to one version of a secret.
 pub fn value_key(record: Option<&v1::ValueRef>) -> Result<ValueKey, RecordError> {
     let record = record.ok_or_else(|| RecordError::new("value", "(missing)"))?;
     Ok(ValueKey {
@@ -55,24 +52,21 @@ pub fn value_key(record: Option<&v1::ValueRef>) -> Result<ValueKey, RecordError>
     })
 }
 
-/// Converts a reference to a secret's version to a message.
 pub fn value_ref(key: ValueKey) -> v1::ValueRef {
     v1::ValueRef { secret: key.secret.as_str().to_owned(), version: key.version.get() }
 }
 
-/// Reads the settings of a service's rollouts.
 pub fn update_config(record: Option<v1::UpdateConfig>) -> UpdateConfig {
     let v1::UpdateConfig { parallelism, monitor_millis } = record.unwrap_or_default();
     UpdateConfig { parallelism, monitor_millis }
 }
 
-/// The defaults have no message, because managers below cluster level 3 do not know it.
+/// Omits the defaults, because managers below cluster level 3 do not know this message.
 pub fn update_config_record(config: UpdateConfig) -> Option<v1::UpdateConfig> {
     let UpdateConfig { parallelism, monitor_millis } = config;
     (config != UpdateConfig::default()).then_some(v1::UpdateConfig { parallelism, monitor_millis })
 }
 
-/// Reads one grant of an assignment.
 pub fn grant(record: &v1::AssignedGrantRecord) -> Result<AssignedGrant, RecordError> {
     Ok(AssignedGrant {
         id: GrantId(record.id),
@@ -86,7 +80,6 @@ pub fn grant(record: &v1::AssignedGrantRecord) -> Result<AssignedGrant, RecordEr
     })
 }
 
-/// Converts a grant to a message.
 pub fn grant_record(grant: &AssignedGrant) -> v1::AssignedGrantRecord {
     v1::AssignedGrantRecord {
         id: grant.id.0,
@@ -100,14 +93,13 @@ pub fn grant_record(grant: &AssignedGrant) -> v1::AssignedGrantRecord {
     }
 }
 
-/// Reads one task of an assignment, with its grants.
 pub fn task(record: &v1::AssignedTaskRecord) -> Result<AssignedTask, RecordError> {
     Ok(AssignedTask {
         id: parse("task id", &record.id)?,
         service: parse("service name", &record.service)?,
         grants: record.grants.iter().map(grant).collect::<Result<_, _>>()?,
         rejected: (!record.rejected.is_empty()).then(|| record.rejected.clone()),
-        // A newer manager may know more. The task needs its files in any case.
+        // Ignore an action that only a newer manager knows: the task still needs its files.
         on_rotate: record.on_rotate.parse().ok(),
         is_canary: record.is_canary,
         is_held: record.is_held,
@@ -122,7 +114,6 @@ pub fn changed_grants(
     Ok((parse("task id", &record.task)?, grants))
 }
 
-/// Converts a task to a message.
 pub fn task_record(task: &AssignedTask) -> v1::AssignedTaskRecord {
     v1::AssignedTaskRecord {
         id: task.id.to_string(),
@@ -135,7 +126,6 @@ pub fn task_record(task: &AssignedTask) -> v1::AssignedTaskRecord {
     }
 }
 
-/// The record of a way to have a version.
 pub fn hold_kind_out(kind: HoldKind) -> v1::HoldKind {
     match kind {
         HoldKind::Open => v1::HoldKind::Open,
@@ -148,8 +138,8 @@ pub fn hold_kind_out(kind: HoldKind) -> v1::HoldKind {
     }
 }
 
-/// How a process has a version. A way that only a newer node knows counts like a descriptor, which no
-/// setting excuses.
+/// A kind that only a newer node knows is treated as an open descriptor, which no setting can
+/// override.
 pub fn hold_kind_in(holder: &v1::Holder) -> HoldKind {
     match v1::HoldKind::try_from(holder.kind) {
         Ok(v1::HoldKind::Read) if !holder.open => HoldKind::Read,
@@ -162,7 +152,6 @@ pub fn hold_kind_in(holder: &v1::Holder) -> HoldKind {
     }
 }
 
-/// The record of a verdict.
 pub fn verdict_out(verdict: Verdict) -> v1::Verdict {
     match verdict {
         Verdict::No => v1::Verdict::No,

@@ -1,4 +1,4 @@
-//! Shortens error messages so that they fit into a gRPC answer, and names gRPC's codes.
+//! Truncates error messages to fit into a gRPC status, and maps status codes to their names.
 
 use tonic::{Code, Status};
 
@@ -6,10 +6,10 @@ use tonic::{Code, Status};
 /// may be three times as long. If a client gets more than 16 KiB of headers, it closes the
 /// connection. The user would then see a lost connection instead of the error.
 const MAX_BYTES: usize = 4 << 10;
-/// Space for the words that say how much was cut off.
+/// Room for the suffix that reports the truncation.
 const MISSING_BYTES: usize = 40;
 
-/// Shortens a text that is too long. The end of the new text says how many bytes are missing.
+/// Truncates an overlong message, and appends the number of omitted bytes.
 #[must_use]
 pub fn cut(text: String) -> String {
     if text.len() <= MAX_BYTES {
@@ -19,7 +19,7 @@ pub fn cut(text: String) -> String {
     format!("{}... and {} more bytes", &text[..end], text.len() - end)
 }
 
-/// Cuts the message of a status if it is too long.
+/// Truncates the message of `status` if it is too long.
 #[must_use]
 pub fn with_short_message(status: Status) -> Status {
     if status.message().len() <= MAX_BYTES {

@@ -21,7 +21,7 @@ const DIGEST_DIGITS: usize = 50;
 const SECRET_DIGITS: usize = 25;
 const SECRET_LABEL: &[u8] = b"keyhole join token v1";
 
-/// Why a text is not a join token. The message does not repeat the text.
+/// An invalid join token. The message does not quote the input.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum TokenError {
@@ -57,15 +57,15 @@ pub struct JoinToken {
 }
 
 impl JoinToken {
-    /// Makes a new token for the cluster with the root CA certificate `ca_der`.
+    /// Generates a token for the cluster with the root CA certificate `ca_der`.
     pub fn generate(ca_der: &[u8]) -> Result<Self, TokenRandomError> {
         let mut secret = Zeroizing::new([0; 16]);
         getrandom::fill(secret.as_mut()).map_err(TokenRandomError)?;
         Ok(Self { ca_digest: ca_digest(ca_der), secret })
     }
 
-    /// Makes the token with this secret, and overwrites `secret`. Managers use this, because they
-    /// derive the secret from a value key.
+    /// Builds a token from `secret`, and wipes `secret`. Managers use this because they derive the
+    /// secret from a value key.
     #[must_use]
     pub fn from_secret(ca_der: &[u8], secret: &mut [u8; 16]) -> Self {
         let token = Self { ca_digest: ca_digest(ca_der), secret: Zeroizing::new(*secret) };
@@ -114,14 +114,14 @@ impl JoinToken {
         hasher.finalize().into()
     }
 
-    /// Whether `hash` belongs to this token. The comparison takes the same time for every hash, so
-    /// that the time reveals nothing.
+    /// Checks `hash` against this token in constant time.
     #[must_use]
     pub fn verify(&self, hash: &[u8; 32]) -> bool {
         ct_eq(&self.hash(), hash)
     }
 
-    /// When this token ends, in seconds since 1970, if it is one that ends. Only a manager can tell whether it is.
+    /// The expiry in Unix seconds, assuming that this is an expiring token. Only a manager can
+    /// verify that it is.
     #[must_use]
     pub fn claimed_end(&self) -> u32 {
         let [a, b, c, d, ..] = *self.secret;

@@ -17,7 +17,7 @@ const CHECKSUM: usize = 4;
 /// The number of characters in the text of an unlock key.
 pub const UNLOCK_KEY_LEN: usize = PREFIX.len() + DIGITS;
 
-/// Why a text is not an unlock key. The message does not repeat the text.
+/// An invalid unlock key. The message does not quote the input.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum UnlockKeyError {
@@ -39,7 +39,6 @@ fn checksum(key: &[u8]) -> [u8; CHECKSUM] {
     sum
 }
 
-/// Converts an unlock key to text.
 pub fn unlock_key_text(key: &Key32) -> Result<SecretBytes, UnlockKeyError> {
     let mut bytes = Zeroizing::new([0; 32 + CHECKSUM]);
     bytes[..32].copy_from_slice(key.expose());
@@ -86,7 +85,7 @@ mod tests {
         }
     }
 
-    /// With the checksum, a mistyped key can be told from the correct key of another cluster.
+    /// The checksum distinguishes a mistyped key from another cluster's key.
     #[test]
     fn every_changed_character_is_found_and_no_error_repeats_the_key() {
         let text = unlock_key_text(&Key32::generate().unwrap()).unwrap();

@@ -35,7 +35,6 @@ impl MetricsPage {
         page
     }
 
-    /// Adds a value that can rise and fall.
     pub fn gauge(&mut self, name: &str, help: &str, value: f64) {
         self.add(name, help, ConstGauge::new(Value(value)));
     }
@@ -52,7 +51,6 @@ impl MetricsPage {
         self.add(name, help, LabelledMetric { label, metrics: values.collect() });
     }
 
-    /// Adds a number that only rises while the daemon runs.
     pub fn counter(&mut self, name: &str, help: &str, value: u64) {
         self.add(name, help, ConstCounter::new(value));
     }
@@ -69,20 +67,19 @@ impl MetricsPage {
         self.add(name, help, LabelledMetric { label, metrics: values.collect() });
     }
 
-    /// Adds a metric that is kept between the scrapes.
+    /// Adds a metric that persists across scrapes.
     pub fn add(&mut self, name: &str, help: &str, metric: impl Metric) {
         self.0.register(name, help, metric);
     }
 
     pub(super) fn text(&self) -> String {
         let mut text = String::new();
-        // This never fails, because a String takes any text.
+        // Writing to a `String` cannot fail.
         let _never = prometheus_text::encode(&mut text, &self.0);
         text
     }
 }
 
-/// What can be the value of a label.
 pub trait LabelValue: EncodeLabelValue + Clone + fmt::Debug + Send + Sync + 'static {}
 
 impl<V: EncodeLabelValue + Clone + fmt::Debug + Send + Sync + 'static> LabelValue for V {}

@@ -1,4 +1,4 @@
-//! Tests of the pages, with real connections.
+//! Tests the endpoints over real connections.
 
 use std::io::ErrorKind;
 
@@ -44,7 +44,6 @@ async fn get_page(address: &str, path: &str) -> String {
     ask(address, &format!("GET {path} HTTP/1.1\r\nHost: x\r\n\r\n")).await
 }
 
-/// An address that was free a moment ago.
 async fn free() -> (TcpListener, String) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
