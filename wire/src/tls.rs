@@ -35,10 +35,9 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use rustls::crypto::{CryptoProvider, aws_lc_rs};
 
-/// How long an expired client certificate is still accepted. So a machine that was switched off can
-/// still renew its certificate. A client with an expired certificate is marked as `expired`, and
-/// may only renew the certificate. The same holds for a certificate that is not valid yet, if it
-/// becomes valid within this time.
+/// The grace period for client certificates, so that a machine that was switched off can still
+/// renew. It applies after a certificate expires, and also before it becomes valid. During the
+/// grace period, the client is marked as `expired` and may only renew its certificate.
 pub const EXPIRED_CERTIFICATE_TIMEOUT: Duration = Duration::from_secs(30 * 24 * 3600);
 
 const ALPN: &[u8] = b"h2";

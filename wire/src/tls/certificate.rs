@@ -18,14 +18,12 @@ use sha2::{Digest, Sha256};
 
 use super::Role;
 
-/// A certificate is valid from this long before its issue. So a machine whose clock is behind also
-/// accepts a new certificate.
+/// Certificates are backdated by this much, to tolerate clocks that are behind.
 pub const BACKDATE_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// The last second of the year 9999, in Unix seconds. X.509 has no later time.
 const LAST_SECOND: u64 = 253_402_300_799;
 
-/// Why a certificate or a certificate request cannot be made or read.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum CertificateError {
@@ -50,9 +48,8 @@ pub fn backdated(now: u64) -> u64 {
     now.saturating_sub(BACKDATE_INTERVAL.as_secs())
 }
 
-/// The contents of a certificate for the holder `id` with this role. The certificate is valid from
-/// `not_before` to `not_after`, in Unix seconds. Both of these seconds are included. Use
-/// [`backdated`] to get `not_before`. The serial number is random.
+/// The parameters of a leaf certificate with a random serial number. It is valid from `not_before`
+/// to `not_after` inclusive, in Unix seconds. Use [`backdated`] for `not_before`.
 pub fn leaf_params(
     cluster: &ClusterId,
     role: Role,
@@ -96,8 +93,7 @@ pub fn ca_params(
     Ok(params)
 }
 
-/// Makes a new ECDSA P-256 key (PKCS #8, DER) and a certificate request (DER) for it. The request
-/// is signed with the key.
+/// Generates an ECDSA P-256 key (PKCS #8, DER) and a CSR (DER) for it.
 pub fn key_and_csr() -> Result<(SecretBytes, Vec<u8>), CertificateError> {
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
     let secret = SecretBytes::copy_from(&mut key.serialize_der())?;
@@ -105,7 +101,7 @@ pub fn key_and_csr() -> Result<(SecretBytes, Vec<u8>), CertificateError> {
     Ok((secret, request))
 }
 
-/// Makes a certificate request (DER) for an existing key (PKCS #8, DER).
+/// Creates a CSR (DER) for an existing key (PKCS #8, DER).
 pub fn csr_of(key: &SecretBytes) -> Result<Vec<u8>, CertificateError> {
     let der = PrivatePkcs8KeyDer::from(key.as_slice());
     let key = KeyPair::from_pkcs8_der_and_sign_algo(&der, &PKCS_ECDSA_P256_SHA256)?;

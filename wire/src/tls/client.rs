@@ -1,8 +1,7 @@
 //! Connects to a manager. If this fails, the error says what to do.
 //!
-//! Invariant: a [`Channel`] that this module makes never reconnects by itself. So all calls on a
-//! channel use the same connection. The [`Exporter`] that was returned with the channel belongs to
-//! this connection.
+//! Invariant: a [`Channel`] from this module never reconnects. All of its calls therefore use the
+//! connection to which its [`Exporter`] belongs.
 
 use std::io;
 use std::sync::Arc;
@@ -22,21 +21,20 @@ use super::live::danger_unverified_config;
 use super::{EXPORTER_LABEL, LiveTls, PeerIdentity, SERVER_NAME, unix_now};
 use crate::http2::{self, SpeakError};
 
-/// The head start of each address of a name over the next one (RFC 8305). A silent address would otherwise use up
-/// the time for all.
+/// The head start of each resolved address over the next (RFC 8305). An unresponsive address would
+/// otherwise use up the whole timeout.
 const NEXT_ADDRESS_DELAY: Duration = Duration::from_millis(250);
 
-/// Bytes that TLS derives for one connection. Only the two ends of the connection know them.
+/// Keying material exported from one TLS connection. Only its two ends know it.
 pub type Exporter = [u8; 32];
 
-/// The timeouts of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Timeouts {
     /// How long the connection may take to be established.
     pub connect: Duration,
-    /// After this time without data, a ping is sent to see whether the other side is still there.
+    /// The idle time before a keepalive ping is sent.
     pub ask: Duration,
-    /// How long the answer to a ping may take. After this time, the connection is closed.
+    /// The connection is closed if a ping is not acknowledged within this time.
     pub answer: Duration,
 }
 
@@ -90,8 +88,8 @@ pub enum ConnectError {
     Setup { addr: String, source: Box<dyn std::error::Error + Send + Sync> },
 }
 
-/// Connects to the manager at `addr` (`HOST:PORT`), with the present certificate and root CAs of
-/// `live`. The channel ends with its connection. To connect again, call this function again.
+/// Connects to the manager at `addr` (`HOST:PORT`), with the current certificate and root CAs of
+/// `live`. The channel does not reconnect; call this function again instead.
 pub async fn connect(addr: &str, live: &LiveTls) -> Result<(Channel, Exporter), ConnectError> {
     let connected = connect_with(addr, live.client_config(), Timeouts::default()).await;
     connected.map(|(channel, exporter, _)| (channel, exporter))
@@ -100,9 +98,8 @@ pub async fn connect(addr: &str, live: &LiveTls) -> Result<(Channel, Exporter), 
 /// A connection to a manager whose certificate was verified.
 #[derive(Debug, Clone)]
 pub struct ManagerConnection {
-    /// The channel for calls. It ends with the connection.
+    /// Does not reconnect.
     pub channel: Channel,
-    /// Bytes that only the two ends of this connection know.
     pub exporter: Exporter,
     /// The identity in the manager's certificate.
     pub manager: PeerIdentity,
@@ -178,7 +175,7 @@ async fn dial(addr: &str, timeouts: Timeouts) -> Result<TcpStream, ConnectError>
         .map_err(|source| ConnectError::Address { addr: addr.to_owned(), source })?;
     let mut last = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
     let attempt = |(earlier, candidate)| async move {
-        // Even a pause of no time lasts until the timer's next tick.
+        // Even a zero sleep lasts until the timer's next tick.
         if earlier > 0 {
             tokio::time::sleep(NEXT_ADDRESS_DELAY * earlier).await;
         }
@@ -242,7 +239,7 @@ fn says(error: &io::Error, alert: AlertDescription) -> bool {
     tls_error(error) == Some(&RustlsError::AlertReceived(alert))
 }
 
-/// Turns an error of the connection into an error that tells the user what to do.
+/// Converts an I/O error into one that tells the user what to do.
 fn explain(addr: &str, error: io::Error) -> ConnectError {
     let addr = addr.to_owned();
     match tls_error(&error) {

@@ -1,5 +1,5 @@
-//! A list of the open connections and their peers. With this list, the connections of a removed
-//! peer can be closed at once.
+//! A registry of open connections and their peers, so that a removed peer can be disconnected
+//! immediately.
 //!
 //! Invariant: a connection is in the list before its first request can arrive. It stays in the list
 //! until the connection is dropped.
@@ -29,7 +29,6 @@ struct List {
     live: BTreeMap<u64, ListedConnection>,
 }
 
-/// A connection in the list.
 #[derive(Clone)]
 struct ListedConnection {
     peer: Option<Arc<PresentedCertificate>>,
@@ -46,7 +45,6 @@ pub(super) struct PresentedCertificate {
 }
 
 impl Connections {
-    /// Makes an empty list.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
@@ -57,8 +55,8 @@ impl Connections {
         self.choose(|peer| peer.is_some_and(|peer| peer.id == id))
     }
 
-    /// The connections whose client certificate `live` would no longer accept. Each certificate is
-    /// verified again, which takes some time.
+    /// The connections whose client certificate `live` no longer trusts. This is slow, because it
+    /// verifies every certificate again.
     pub fn strange(&self, live: &LiveTls) -> ChosenConnections {
         let clients = live.clients();
         let all: Vec<ListedConnection> = self.list().live.values().cloned().collect();
@@ -68,7 +66,7 @@ impl Connections {
         ChosenConnections(all.into_iter().filter(strange).map(|listed| listed.switch).collect())
     }
 
-    /// The connections of all peers with this role, except peers whose id passes `stays`.
+    /// The connections of peers with this role whose id fails `is_member`.
     pub fn gone(&self, role: Role, stays: impl Fn(&str) -> bool) -> ChosenConnections {
         self.choose(|peer| peer.is_some_and(|peer| peer.role == role && !stays(&peer.id)))
     }
@@ -84,8 +82,8 @@ impl Connections {
         self.list().live.len()
     }
 
-    /// Adds a connection. At most `strangers` connections without a client certificate stay open.
-    /// If there is one more, the oldest of them is closed.
+    /// Registers a connection. Beyond `max_unauthenticated` connections without a client
+    /// certificate, the oldest of them is closed.
     pub(super) fn register(
         &self,
         peer: Option<Arc<PresentedCertificate>>,
@@ -123,8 +121,8 @@ impl Connections {
     }
 }
 
-/// Connections that were chosen to be closed. Connections that are opened later are not included.
-/// So a refused peer can connect again and be told the reason.
+/// A snapshot of connections to close. Later connections are not included, so a rejected peer can
+/// reconnect and learn the reason.
 #[must_use = "they go on unless they are closed"]
 pub struct ChosenConnections(Vec<Arc<Switch>>);
 
@@ -144,7 +142,7 @@ impl fmt::Debug for Connections {
     }
 }
 
-/// The entry of one connection in the list. When this value is dropped, the entry is removed.
+/// Unregisters its connection when dropped.
 pub(super) struct Registration {
     connections: Connections,
     key: u64,

@@ -32,8 +32,7 @@ pub struct Identity {
 }
 
 impl Identity {
-    /// Checks and combines a certificate chain (DER, the own certificate first) and a private key
-    /// (PKCS #8, DER).
+    /// Validates a certificate chain (DER, leaf first) and its private key (PKCS #8, DER).
     pub fn new(chain: Vec<Vec<u8>>, key: SecretBytes) -> Result<Self, IdentityError> {
         let leaf = chain.first().ok_or(IdentityError::NoCertificate)?;
         let subject = PeerIdentity::from_der(leaf, unix_now())?;
@@ -46,14 +45,13 @@ impl Identity {
         Ok(Self { chain, key, certified: Arc::new(certified), subject })
     }
 
-    /// The identity in the certificate. Its field `expired` was set when this `Identity` was made,
-    /// and does not change later.
+    /// The identity in the certificate. Its `expired` field is computed once, at construction.
     #[must_use]
     pub fn subject(&self) -> &PeerIdentity {
         &self.subject
     }
 
-    /// The certificate chain in DER. The holder's own certificate is first.
+    /// The certificate chain in DER, leaf first.
     pub fn chain(&self) -> impl Iterator<Item = &[u8]> {
         self.chain.iter().map(AsRef::as_ref)
     }

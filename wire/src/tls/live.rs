@@ -18,8 +18,8 @@ use super::trust::{TlsError, root_store};
 use super::verify::{DangerUnverified, GraceVerifier};
 use super::{ALPN, Identity, provider};
 
-/// The present TLS configuration of a process. All clones share one configuration. Each new
-/// connection uses the latest certificate and root CAs.
+/// A process's current TLS configuration, shared by all clones. Each new connection uses the latest
+/// certificate and root CAs.
 #[derive(Clone)]
 pub struct LiveTls {
     shared: Arc<SharedTls>,
@@ -54,8 +54,8 @@ impl Trust {
 }
 
 impl LiveTls {
-    /// Makes a configuration that trusts the CA certificates `roots`, in DER. Without an identity,
-    /// this side can connect to others but not accept connections.
+    /// Trusts the CA certificates `roots` (DER). Without an identity, this side can connect, but
+    /// not accept connections.
     pub fn new(identity: Option<Identity>, roots: Vec<Vec<u8>>) -> Result<Self, TlsError> {
         let current = Current::new(identity.map(Arc::new), Trust::new(roots, Vec::new())?)?;
         let shared =
@@ -82,7 +82,6 @@ impl LiveTls {
         self.change(|now| Current::new(now.identity.clone(), trust(&now.trust)?))
     }
 
-    /// The present identity, if there is one.
     #[must_use]
     pub fn identity(&self) -> Option<Arc<Identity>> {
         self.shared.current.load().identity.clone()
@@ -106,7 +105,6 @@ impl LiveTls {
         Ok((server, Arc::clone(&current.trust.clients)))
     }
 
-    /// The present verifier of client certificates.
     pub(super) fn clients(&self) -> Arc<GraceVerifier> {
         Arc::clone(&self.shared.current.load().trust.clients)
     }

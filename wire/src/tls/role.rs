@@ -1,5 +1,5 @@
-//! The roles that a certificate can give its holder. Invariant: each role has its own word in the
-//! certificate's subject, and its own DNS name.
+//! The roles that a certificate can confer. Invariant: each role has its own OU and its own DNS
+//! name.
 
 use std::fmt;
 
@@ -27,7 +27,7 @@ impl Role {
         }
     }
 
-    /// The text for this role in the certificate's subject, as the organisational unit (OU).
+    /// The organisational unit (OU) in the certificate's subject.
     #[must_use]
     pub fn unit(self) -> &'static str {
         match self {
@@ -37,7 +37,6 @@ impl Role {
         }
     }
 
-    /// The role with this organisational unit. `None` if no role has it.
     #[must_use]
     pub fn from_unit(unit: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|role| role.unit() == unit)

@@ -195,10 +195,9 @@ fn attribute_of(attribute: &AttributeTypeAndValue<'_>) -> Option<(DnType, DnValu
     Some((kind, value))
 }
 
-/// Checks that a peer accepts `leaf` as a manager's certificate if the peer trusts only `root`.
-/// This is checked for both directions: the peer opens the connection, or the manager does.
-/// `between` is the cross certificate that is sent with `leaf`. All certificates are in DER, and
-/// `now` is in Unix seconds. The error comes from the TLS library.
+/// Checks that a peer that trusts only `root` accepts `leaf` as a manager's certificate, both as a
+/// server and as a client. `cross` is the cross certificate that is sent with `leaf`. All
+/// certificates are DER, and `now` is in Unix seconds.
 pub fn check_chain(leaf: &[u8], between: &[u8], root: &[u8], now: u64) -> Result<(), Error> {
     let mut store = RootCertStore::empty();
     store.add(CertificateDer::from(root))?;

@@ -39,10 +39,9 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 pub struct ServerLimits {
     /// The longest time for a handshake.
     pub handshake_timeout: Duration,
-    /// How many handshakes may run at the same time. If there is one more, the oldest is cancelled.
+    /// The limit on concurrent handshakes. Beyond it, the oldest is cancelled.
     pub handshakes: usize,
-    /// How many connections without a client certificate may be open. If there is one more, the
-    /// oldest is closed.
+    /// The limit on connections without a client certificate. Beyond it, the oldest is closed.
     pub strangers: usize,
 }
 
@@ -143,12 +142,10 @@ impl Acceptor {
     }
 }
 
-/// Reads until the refused caller closes the connection. If some of the caller's data stayed
-/// unread, the kernel would reset the connection. Then the caller might never read the reason for
-/// the refusal.
+/// Reads until the rejected client closes the connection. Unread data would make the kernel reset
+/// the connection, and the client might never see the TLS alert.
 async fn hear_out(mut stream: TcpStream) {
-    // Wait until the caller closes the connection. After an error there is nothing more to wait
-    // for, so ignore errors. The handshake's timeout limits this wait.
+    // An error also ends the wait. The handshake timeout bounds it.
     if stream.shutdown().await.is_ok() {
         let _ = tokio::io::copy(&mut stream, &mut tokio::io::sink()).await;
     }
@@ -157,13 +154,11 @@ async fn hear_out(mut stream: TcpStream) {
 /// The peer of a connection. Handlers find it in the extensions of each request.
 #[derive(Clone)]
 pub struct PeerInfo {
-    /// The network address of the peer.
     pub addr: SocketAddr,
     /// The identity in the peer's certificate. `None` if the peer sent no certificate.
     pub identity: Option<PeerIdentity>,
-    /// Bytes that TLS derives for this connection (RFC 8446, section 7.5). Only the two ends of the
-    /// connection know them. Values that are encrypted for this connection are bound to these
-    /// bytes. So the values cannot be used on another connection.
+    /// Keying material exported from this connection (RFC 8446, section 7.5). Only its two ends
+    /// know it. Sealed values are bound to it, so they cannot be replayed on another connection.
     pub exporter: [u8; 32],
 }
 
@@ -203,7 +198,6 @@ pub struct TlsConn {
 }
 
 impl TlsConn {
-    /// The peer of the connection.
     #[must_use]
     pub fn info(&self) -> &PeerInfo {
         &self.info

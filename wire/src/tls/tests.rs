@@ -200,8 +200,8 @@ async fn a_leaf_of_a_forgotten_root_gets_a_clear_error() {
     connect(&server.addr, &again).await.expect("it is trusted again");
 }
 
-/// The trust in a root CA may end during a handshake. The new connection must then be refused,
-/// although the CA was still trusted when the handshake began.
+/// A root CA may be distrusted during a handshake. The connection must then be rejected, although
+/// the CA was trusted when the handshake started.
 #[tokio::test]
 async fn a_handshake_under_way_is_judged_by_the_roots_of_its_end() {
     let old = TestCa::new();

@@ -1,11 +1,9 @@
-//! Converts root CA certificates to the form that rustls needs. This module also has the error for
-//! a TLS configuration that cannot be made.
+//! Builds rustls's root store, and defines the errors of TLS configuration.
 
 use rustls::RootCertStore;
 use rustls::pki_types::CertificateDer;
 use rustls::server::VerifierBuilderError;
 
-/// Why there is no TLS configuration.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum TlsError {
