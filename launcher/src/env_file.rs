@@ -1,7 +1,7 @@
 //! Parses the file of `--env-file`: lines of `NAME=VALUE`, quoted as for a shell.
 //!
-//! Invariants: a value is what `set -a; . FILE` would make of it, or the file is refused; only operators such as the
-//! `&` of a URL stay text. No error has a part of the file.
+//! Invariants: each value equals what `set -a; . FILE` would yield, or the file is rejected; the
+//! exception is that operators, such as a URL's `&`, stay literal. No error quotes the file.
 
 use std::ffi::OsString;
 use std::fmt;
@@ -9,7 +9,6 @@ use std::os::unix::ffi::OsStringExt;
 
 use crate::variable::check_value;
 
-/// Why a file is refused.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct EnvFileError {
     line: usize,
@@ -22,7 +21,7 @@ impl fmt::Display for EnvFileError {
     }
 }
 
-/// The variables of a file, in its order.
+/// Returns the variables in file order.
 pub(crate) fn parse(file: &[u8]) -> Result<Vec<(OsString, OsString)>, EnvFileError> {
     let mut rest = file.strip_prefix(b"\xef\xbb\xbf").unwrap_or(file);
     let mut variables = Vec::new();
@@ -80,7 +79,7 @@ fn word(rest: &mut &[u8]) -> Result<Vec<u8>, &'static str> {
         let plain = take_while(rest, |byte| {
             !byte.is_ascii_whitespace() && !b"'\"".contains(&byte) && !SPECIAL.contains(&byte)
         });
-        // A shell expands it at the start of the value, and after each colon.
+        // A shell expands `~` at the start of the value, and after each colon.
         if plain.split(|byte| *byte == b':').skip(usize::from(!is_start)).any(is_home_directory) {
             return Err(
                 "the value has a ~ outside quotes, which a shell would replace: write the full path or quote it, or in the template, add | sh",
@@ -109,8 +108,8 @@ fn word(rest: &mut &[u8]) -> Result<Vec<u8>, &'static str> {
     }
 }
 
-/// Whether it is `~` or `~USER`, alone or before a slash. A shell leaves `~word` alone unless that user exists, and
-/// a password may begin like that.
+/// Whether `text` is `~` or `~USER`, alone or before a slash. A shell expands `~word` only if that
+/// user exists, and a password may start like that.
 fn is_home_directory(mut text: &[u8]) -> bool {
     let Some(user) = take_while(&mut text, |byte| byte != b'/').strip_prefix(b"~") else {
         return false;

@@ -35,12 +35,11 @@ impl fmt::Display for LaunchError {
 impl std::error::Error for LaunchError {}
 
 impl Environment {
-    /// Whether it sets nothing.
     pub fn is_empty(&self) -> bool {
         self.files.is_empty() && self.variables.is_empty()
     }
 
-    /// The options that describe it to the launcher.
+    /// The launcher's command-line options for this environment.
     pub fn options(&self) -> Vec<String> {
         let files = self.files.iter().map(|file| format!("--env-file={file}"));
         let variables =
@@ -57,7 +56,8 @@ impl Environment {
         if self.is_empty() {
             return Ok(());
         }
-        // Without a writable /proc, the process has the name of its file, which is usually the same.
+        // Best effort: without a writable /proc, `comm` stays the executable's name, which is
+        // usually the same.
         let _unnamed = std::fs::write("/proc/thread-self/comm", PROGRAM);
         let files = TaskFiles::open(directory);
         for file in &self.files {

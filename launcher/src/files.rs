@@ -1,16 +1,16 @@
-//! Reads a task's files as they are at one moment, so that a user name and its password match.
+//! Reads a consistent snapshot of a task's files, so that a user name and its password match.
 
 use std::fs::File;
 use std::io::{ErrorKind, Read};
 use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 
-/// More than any secret has.
+/// Larger than any secret.
 const MAX_FILE_BYTES: u64 = 1 << 20;
 
 pub(crate) struct TaskFiles<'a> {
     directory: &'a Path,
-    /// The open directory `.set` and a path to it. Files that are mounted one by one have none.
+    /// The open `.set` directory and a path to it. `None` if the files are mounted individually.
     snapshot: Option<(File, PathBuf)>,
 }
 

@@ -1,4 +1,5 @@
-//! The variables of a health check. It has to judge the running application, and not a newer value.
+//! The environment of a health check, which must test the values that the application runs with,
+//! not newer ones.
 //!
 //! Otherwise one bad value would make every replica unhealthy, and a proxy would drop them all.
 
@@ -12,8 +13,8 @@ use std::process::Command;
 use crate::Environment;
 
 impl Environment {
-    /// As [`Self::apply`], but with the application's own values where `/proc` shows them. A variable that cannot
-    /// be set is left out, because the check may not need it.
+    /// Like [`Self::apply`], but prefers the application's own values from `/proc`. A variable that
+    /// cannot be set is skipped, because the check may not need it.
     pub fn apply_to_health_check(&self, directory: &Path, command: &mut Command) {
         let is_complete = self.apply(directory, command).is_ok();
         let mut names: BTreeSet<OsString> =
@@ -22,7 +23,7 @@ impl Environment {
         for entry in application_environment().unwrap_or_default().split(|byte| *byte == 0) {
             let mut parts = entry.splitn(2, |byte| *byte == b'=').map(OsStr::from_bytes);
             let (Some(name), Some(value)) = (parts.next(), parts.next()) else { continue };
-            // The names in a file that was refused are unknown.
+            // If a file was rejected, its variable names are unknown, so copy every unset variable.
             if names.contains(name) || !is_complete && std::env::var_os(name).is_none() {
                 command.env(name, value);
             }

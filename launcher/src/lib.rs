@@ -1,6 +1,7 @@
 //! Sets environment variables from the files of a task, for `keyhole run` and for containers.
 //!
-//! Invariant: either all variables are set, or the application does not start. No error has a value.
+//! Invariant: either all variables are set, or the application does not start. No error contains a
+//! value.
 
 mod env_file;
 mod environment;

@@ -1,4 +1,4 @@
-//! One variable and the file that has its value.
+//! One variable and the file that holds its value.
 
 use std::fmt;
 use std::str::FromStr;
@@ -13,12 +13,11 @@ pub struct Variable {
     pub(crate) file: String,
 }
 
-/// Why a [`Variable`] is invalid. It does not repeat the text, which may be a value by mistake.
+/// An invalid [`Variable`]. It does not quote the input, which may be a secret passed by mistake.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum VariableError {
     /// The name is empty or has other characters than Kubernetes allows.
     InvalidName,
-    /// No file is given.
     MissingFile,
 }
 
