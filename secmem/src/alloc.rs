@@ -1,7 +1,7 @@
 //! The global allocator of the `keyhole` program. It wipes each block before it frees the block.
 //!
-//! So it also wipes the buffers of libraries such as tonic, h2, prost and rustls. Keyhole cannot
-//! wipe these buffers one by one.
+//! This covers the internal buffers of libraries such as tonic, h2, prost and rustls, which Keyhole
+//! cannot wipe itself.
 //!
 //! Invariant: no block goes back to the system allocator with its contents.
 #![expect(unsafe_code, reason = "GlobalAlloc is an unsafe trait over raw blocks")]
@@ -11,11 +11,10 @@ use std::ptr;
 
 use crate::mapping::page_size;
 
-/// In a block of this many bytes or more, only the pages that are in memory are overwritten.
+/// In blocks of at least this size, only resident pages are overwritten.
 ///
-/// A FUSE session allocates a buffer of 16 MiB, and first uses only a few bytes of it. If the whole
-/// buffer were overwritten, the process that serves the files would start later. Programs that read
-/// secrets would have to wait.
+/// A FUSE session allocates a 16 MiB buffer, and at first touches only a few bytes. Overwriting all
+/// of it would delay the worker's start, and with it every program that reads secrets.
 const LARGE: usize = 1 << 20;
 
 /// The system allocator, except that every block is overwritten with zeros before it is freed.
@@ -67,8 +66,8 @@ unsafe impl GlobalAlloc for ZeroingAllocator {
     }
 }
 
-/// Wipes a large block. Pages that are in memory are overwritten. All other pages were never
-/// written or are swapped out. These other pages are given back to the kernel.
+/// Overwrites the resident pages of a large block. The other pages were never written or are
+/// swapped out, and are discarded.
 ///
 /// # Safety
 /// The caller owns the `len` bytes at `block`, and nothing else uses them.
@@ -101,9 +100,8 @@ unsafe fn wipe_large(block: *mut u8, len: usize) {
     }
 }
 
-/// Gives free memory of the heap back to the system. Call this function after work that needed much
-/// memory for a short time. Otherwise the system allocator keeps freed memory that lies below a
-/// used block.
+/// Returns free heap memory to the system. Call this after a spike in memory use: glibc otherwise
+/// keeps freed memory that lies below a live block.
 pub fn give_back_free_memory() {
     // C libraries other than glibc do this by themselves, or cannot do it.
     #[cfg(target_env = "gnu")]

@@ -15,8 +15,8 @@ use crate::wipe::{ct_eq, memzero};
 /// to this limit.
 const COUNT_LIMIT: u64 = 64 << 20;
 
-/// Most values are shorter than this many bytes. Locking memory for the longest possible value takes
-/// a hundred times as long.
+/// The initial buffer size, which suffices for most values. Locking memory for the largest possible
+/// value takes a hundred times as long.
 const FIRST_READ: usize = 4096;
 
 /// A value in locked memory. The memory is left out of core dumps, and wiped when the value is
@@ -106,18 +106,15 @@ impl SecretBytes {
         &self.mapping.as_slice()[..self.len]
     }
 
-    /// The bytes, for writing.
     pub fn as_mut_slice(&mut self) -> &mut [u8] {
         &mut self.mapping.as_mut_slice()[..self.len]
     }
 
-    /// The length in bytes.
     #[must_use]
     pub fn len(&self) -> usize {
         self.len
     }
 
-    /// Whether the length is 0.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len == 0

@@ -25,7 +25,6 @@ const SECRETMEM_MAGIC: libc::__fsword_t = 0x5345_434d;
 /// `RAMFS_MAGIC` of linux/magic.h.
 const RAMFS_MAGIC: libc::__fsword_t = 0x8584_58f6;
 
-/// Why a secret descriptor could not be made or used.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum SecretFdError {
@@ -102,9 +101,9 @@ impl SecretFd {
         Ok(MappedKey { page: Page::map(self.fd.as_fd(), libc::PROT_READ)? })
     }
 
-    /// Overwrites the key if the kernel does not: it clears a memfd_secret when nobody has it any
-    /// more, but not a file on a ramfs. Call this only if no process uses the key any more. After this,
-    /// nobody can adopt the file.
+    /// Wipes the key if the kernel will not: it clears a memfd_secret on the last close, but not a
+    /// ramfs file. Call this only when no process uses the key any more. The file cannot be adopted
+    /// afterwards.
     pub fn erase(self) -> Result<(), SecretFdError> {
         if secret_page(self.fd.as_fd()) == Some(RAMFS_MAGIC) {
             memzero(Page::map(self.fd.as_fd(), libc::PROT_READ | libc::PROT_WRITE)?.key_mut());
@@ -216,7 +215,7 @@ impl Drop for Page {
     }
 }
 
-/// The type of the filesystem of a page of secret memory. `None` if it is anything else.
+/// The filesystem type of `fd` if it is one page of secret memory, otherwise `None`.
 fn secret_page(fd: BorrowedFd<'_>) -> Option<libc::__fsword_t> {
     // SAFETY: all-zero is a valid value of both structs, and both calls write within them.
     unsafe {
@@ -240,8 +239,7 @@ fn memfd_secret() -> io::Result<OwnedFd> {
     }
 }
 
-/// Makes a file on a new ramfs that is mounted nowhere. The filesystem ends with the file. Needs
-/// CAP_SYS_ADMIN.
+/// Creates a file on a new, detached ramfs, which is destroyed with the file. Needs CAP_SYS_ADMIN.
 fn unmounted_file() -> Result<OwnedFd, SecretFdError> {
     let make = || {
         let context = rustix::mount::fsopen("ramfs", FsOpenFlags::FSOPEN_CLOEXEC)?;

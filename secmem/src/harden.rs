@@ -1,5 +1,5 @@
-//! Hardens a process at its start. Then its memory is never written to a dump, a core file or a
-//! message. So a panic reports where it happened, but not its message.
+//! Hardens a process at startup, so that its memory never ends up in a dump, a core file or a
+//! message. A panic therefore reports only its location.
 #![expect(unsafe_code, reason = "prctl and setrlimit")]
 
 use std::cell::{Cell, RefCell};
@@ -91,7 +91,7 @@ pub fn contained<T>(work: impl FnOnce() -> T) -> Result<T, ContainedPanic> {
 fn describe(location: Option<&Location<'_>>) -> String {
     match location {
         Some(location) => {
-            // Leave out the folder that the crates had on the machine where this program was built.
+            // Strip the build machine's registry path.
             let file = location.file();
             let in_crate =
                 file.split_once("/registry/src/").and_then(|(_, rest)| rest.split_once('/'));

@@ -17,7 +17,6 @@ pub struct Key32 {
 }
 
 impl Key32 {
-    /// Makes a new random key.
     pub fn generate() -> Result<Self, LockError> {
         let mut key = Self::zeroed()?;
         getrandom::fill(key.expose_mut()).map_err(LockError::Random)?;
@@ -31,15 +30,14 @@ impl Key32 {
         made
     }
 
-    /// Makes a key. `fill` writes it directly into locked memory, so that the key is never in other
-    /// memory.
+    /// Lets `fill` write the key directly into locked memory, so that it is never anywhere else.
     pub fn filled_by(fill: impl FnOnce(&mut [u8; 32])) -> Result<Self, LockError> {
         let mut key = Self::zeroed()?;
         fill(key.expose_mut());
         Ok(key)
     }
 
-    /// Makes a second copy of the key, in its own locked memory.
+    /// Copies the key into its own locked memory.
     pub fn try_clone(&self) -> Result<Self, LockError> {
         Self::filled_by(|copy| copy.copy_from_slice(self.expose()))
     }

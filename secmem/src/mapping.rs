@@ -3,8 +3,8 @@
 //!
 //! Invariant: a `LockedMapping` exists only if the kernel granted all of these properties.
 //!
-//! To make and unmap a mapping takes ten system calls and an interrupt on every core. Each value
-//! and each derived key needs a mapping. So a few mappings of one page are kept for reuse. They are
+//! Setting up and unmapping a mapping costs ten system calls and an interrupt on every core, and
+//! each value and derived key needs one. A few single-page mappings are therefore cached. They are
 //! wiped, and stay locked.
 #![expect(unsafe_code, reason = "mmap and its relatives deal in raw addresses")]
 
@@ -40,20 +40,19 @@ pub(crate) enum Guards {
     Both,
 }
 
-/// How many mappings of one page are kept for reuse. There are two kinds, with and without guard
-/// pages, and each kind has this limit. A burst of requests needs about one mapping for each core.
+/// The number of cached mappings of each kind, with and without guard pages. A burst of requests
+/// needs about one per core.
 const SPARES: usize = 32;
 
-/// The mappings that are kept for reuse. Those without guard pages are first, then those with guard
-/// pages.
+/// The cached mappings: index 0 without guard pages, index 1 with them.
 static SPARE: [Mutex<Vec<Pages>>; 2] = [Mutex::new(Vec::new()), Mutex::new(Vec::new())];
 
 fn spare(guards: Guards) -> MutexGuard<'static, Vec<Pages>> {
     SPARE[usize::from(guards == Guards::Both)].lock()
 }
 
-/// Memory with all the properties that the module's description names. This type has no `Clone`,
-/// and no `Debug` that could print the contents.
+/// Secret memory, as described in the module header. It deliberately implements neither `Clone` nor
+/// `Debug`.
 pub(crate) struct LockedMapping {
     pages: Pages,
     guards: Guards,

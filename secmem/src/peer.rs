@@ -1,4 +1,4 @@
-//! The groups of the process at the other end of a Unix socket. No safe library asks for them.
+//! The groups of a Unix socket's peer. No safe library exposes them.
 #![expect(unsafe_code, reason = "getsockopt")]
 
 use std::io;

@@ -94,8 +94,8 @@ pub struct Slot {
 }
 
 impl Slot {
-    /// Says that only the first `n` bytes were written. Then only these bytes are wiped. Without
-    /// this call, the whole slot is wiped.
+    /// Limits the wipe on drop to the first `n` bytes. The caller must not have written beyond
+    /// them.
     pub fn used(&mut self, n: usize) {
         self.used = n.min(self.shared.slot_len);
     }

@@ -52,7 +52,7 @@ const CHILD: &str = "KEYHOLE_SECMEM_TEST_CHILD";
 pub(crate) struct Ended(Option<Output>);
 
 impl Ended {
-    /// Calls `look` with the child's output. In the child itself, this does nothing.
+    /// Calls `check` with the child's output. Does nothing in the child itself.
     pub(crate) fn in_parent(&self, look: impl FnOnce(&Output)) {
         if let Some(output) = &self.0 {
             look(output);
@@ -94,7 +94,7 @@ pub(crate) fn alone(name: &str, body: impl FnOnce()) {
     .assert_prints("it went well");
 }
 
-/// A pipe that gives `contents` and then ends.
+/// A pipe that yields `contents`, then EOF.
 pub(crate) fn pipe_with(contents: Vec<u8>) -> std::io::PipeReader {
     let (reader, mut writer) = std::io::pipe().unwrap();
     std::thread::spawn(move || {
