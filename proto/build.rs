@@ -22,7 +22,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         PathBuf::from(std::env::var("OUT_DIR")?).join("methods.rs"),
         format!("&{methods:?}"),
     )?;
-    // Some messages are stored on disks. With sorted maps, equal messages have equal bytes.
+    // Some messages are stored on disk. Sorted maps make their encoding deterministic.
     let configured = tonic_prost_build::configure().bytes(".").btree_map(".");
     configured.compile_fds(descriptors)?;
 

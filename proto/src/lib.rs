@@ -17,7 +17,7 @@ pub mod csi {
     tonic::include_proto!("csi.v1");
 }
 
-/// How the kubelet gets to know a driver.
+/// The kubelet's plugin registration API.
 #[expect(clippy::allow_attributes, clippy::allow_attributes_without_reason, reason = "generated")]
 pub mod registration {
     tonic::include_proto!("pluginregistration");
