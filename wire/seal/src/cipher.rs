@@ -42,8 +42,10 @@ impl Cipher {
         text: &mut [u8],
     ) -> Result<[u8; TAG_LEN], SealError> {
         let len = text.len();
-        let sealed = self.0.encrypt_inout_detached(nonce.into(), aad, text.into());
-        sealed.map(Into::into).map_err(|_| SealError::TooLong { len })
+        self.0
+            .encrypt_inout_detached(nonce.into(), aad, text.into())
+            .map(Into::into)
+            .map_err(|_| SealError::TooLong { len })
     }
 
     /// Decrypts `text` in place. After an error, its contents are unspecified.
@@ -54,8 +56,9 @@ impl Cipher {
         text: &mut [u8],
         tag: &[u8; TAG_LEN],
     ) -> Result<(), SealError> {
-        let opened = self.0.decrypt_inout_detached(nonce.into(), aad, text.into(), tag.into());
-        opened.map_err(|_| SealError::NotAuthentic)
+        self.0
+            .decrypt_inout_detached(nonce.into(), aad, text.into(), tag.into())
+            .map_err(|_| SealError::NotAuthentic)
     }
 }
 

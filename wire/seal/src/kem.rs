@@ -38,9 +38,12 @@ impl Kem for AwsLcKem {
         sender: Option<&Self::PublicKey>,
         enc: &Self::EncappedKey,
     ) -> Result<SharedSecret<Self>, HpkeError> {
+        if sender.is_some() {
+            return Err(HpkeError::DecapError);
+        }
         let mut bytes = Zeroizing::new([0; 32]);
         secret.write_exact(bytes.as_mut_slice());
-        let key = parse(&bytes).filter(|_| sender.is_none()).ok_or(HpkeError::DecapError)?;
+        let key = parse(&bytes).ok_or(HpkeError::DecapError)?;
         let enc = enc.to_bytes();
         let own = public(&key).ok_or(HpkeError::DecapError)?;
         shared_secret(&key, &enc, [&enc, &own]).ok_or(HpkeError::DecapError)
@@ -51,9 +54,12 @@ impl Kem for AwsLcKem {
         sender: Option<(&Self::PrivateKey, &Self::PublicKey)>,
         random: &mut impl CryptoRng,
     ) -> Result<(SharedSecret<Self>, Self::EncappedKey), HpkeError> {
+        if sender.is_some() {
+            return Err(HpkeError::EncapError);
+        }
         let mut bytes = Zeroizing::new([0; 32]);
         random.fill_bytes(bytes.as_mut_slice());
-        let key = parse(&bytes).filter(|_| sender.is_none()).ok_or(HpkeError::EncapError)?;
+        let key = parse(&bytes).ok_or(HpkeError::EncapError)?;
         let enc = public(&key).ok_or(HpkeError::EncapError)?;
         let to = to.to_bytes();
         let shared = shared_secret(&key, &to, [&enc, &to]).ok_or(HpkeError::EncapError)?;
