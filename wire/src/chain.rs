@@ -53,8 +53,10 @@ impl<'a> ChainedLine<'a> {
         let colon = body.iter().rposition(|byte| *byte == b':')?;
         let (start, number) = body.split_at_checked(colon + 1)?;
         let seq = std::str::from_utf8(number).ok()?.parse().ok()?;
-        let whole = start.ends_with(SEQ.as_bytes()) && body.starts_with(b"{");
-        whole.then_some(Self { body, head: ChainHead { seq, hash: unhex(digits)? } })
+        if !start.ends_with(SEQ.as_bytes()) || !body.starts_with(b"{") {
+            return None;
+        }
+        Some(Self { body, head: ChainHead { seq, hash: unhex(digits)? } })
     }
 
     /// The original record, without the chain's fields.

@@ -46,11 +46,12 @@ pub fn check(request: Request<()>) -> Result<Request<()>, Status> {
 /// The Keyhole version that the sender claims. Empty if it is missing or invalid.
 #[must_use]
 pub fn version(metadata: &MetadataMap) -> &str {
-    let fits = |text: &&str| {
-        text.len() <= VERSION_LIMIT
-            && text.bytes().all(|b| b.is_ascii_alphanumeric() || b".+-".contains(&b))
-    };
-    token(metadata, "keyhole/").filter(fits).unwrap_or_default()
+    token(metadata, "keyhole/").filter(|text| is_valid_version(text)).unwrap_or_default()
+}
+
+fn is_valid_version(text: &str) -> bool {
+    text.len() <= VERSION_LIMIT
+        && text.bytes().all(|b| b.is_ascii_alphanumeric() || b".+-".contains(&b))
 }
 
 /// The highest cluster level that the sender supports. 0 for releases before 0.2.

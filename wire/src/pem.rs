@@ -34,11 +34,10 @@ pub enum PemError {
 
 /// Returns all certificates in the text, in DER. There is at least one.
 pub fn certificates(text: &[u8]) -> Result<Vec<Vec<u8>>, PemError> {
-    let wanted = "CERTIFICATE";
     let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(strip_bom(text)).collect();
     match found {
         Ok(found) if !found.is_empty() => Ok(found.iter().map(|der| der.to_vec()).collect()),
-        _ => Err(fault(text, wanted)),
+        _ => Err(fault(text, "CERTIFICATE")),
     }
 }
 
@@ -46,31 +45,34 @@ pub fn certificates(text: &[u8]) -> Result<Vec<Vec<u8>>, PemError> {
 pub fn private_key(text: &[u8]) -> Result<SecretBytes, PemError> {
     // The parser puts a copy of the key into ordinary memory. This copy is dropped at the end of
     // the function. The program's allocator overwrites all memory that it frees.
-    let key = PrivatePkcs8KeyDer::from_pem_slice(strip_bom(text));
-    let key = key.map_err(|_| fault(text, "PRIVATE KEY"))?;
+    let key = PrivatePkcs8KeyDer::from_pem_slice(strip_bom(text))
+        .map_err(|_| fault(text, "PRIVATE KEY"))?;
     Ok(SecretBytes::copy_from(&mut key.secret_pkcs8_der().to_vec())?)
 }
 
 /// Explains why `text` has no readable section with this label.
-fn fault(text: &[u8], wanted: &'static str) -> PemError {
-    let has = |word: &str| text.windows(word.len()).any(|part| part == word.as_bytes());
-    let begins = |line: &&[u8]| line.windows(BEGIN.len()).any(|part| part == BEGIN.as_bytes());
-    // A correct BEGIN line has exactly two groups of dashes. More groups mean that the next lines
-    // were joined to it.
-    let alone = |line: &[u8]| {
-        let line = line.trim_ascii();
-        line.ends_with(b"-----") && line.windows(5).filter(|part| part == b"-----").count() == 2
-    };
-    let mut lines = strip_bom(text).split(|byte| matches!(byte, b'\n' | b'\r')).filter(begins);
-    if !lines.all(alone) {
+fn fault(text: &[u8], label: &'static str) -> PemError {
+    let mut lines = strip_bom(text).split(|byte| matches!(byte, b'\n' | b'\r'));
+    if lines.any(|line| contains(line, BEGIN) && !is_single_boundary(line)) {
         PemError::LineEnds
-    } else if has(&format!("{BEGIN}{wanted}-----")) {
+    } else if contains(text, &format!("{BEGIN}{label}-----")) {
         PemError::Damaged
-    } else if wanted == "PRIVATE KEY" && has("PRIVATE KEY-----") {
+    } else if label == "PRIVATE KEY" && contains(text, "PRIVATE KEY-----") {
         PemError::KeyFormat
     } else {
-        PemError::Missing(wanted)
+        PemError::Missing(label)
     }
+}
+
+/// A correct BEGIN line has exactly two groups of dashes. More mean that the following lines were
+/// joined to it.
+fn is_single_boundary(line: &[u8]) -> bool {
+    let line = line.trim_ascii();
+    line.ends_with(b"-----") && line.windows(5).filter(|part| part == b"-----").count() == 2
+}
+
+fn contains(haystack: &[u8], needle: &str) -> bool {
+    haystack.windows(needle.len()).any(|part| part == needle.as_bytes())
 }
 
 #[cfg(test)]
