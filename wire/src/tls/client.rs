@@ -91,8 +91,9 @@ pub enum ConnectError {
 /// Connects to the manager at `addr` (`HOST:PORT`), with the current certificate and root CAs of
 /// `live`. The channel does not reconnect; call this function again instead.
 pub async fn connect(addr: &str, live: &LiveTls) -> Result<(Channel, Exporter), ConnectError> {
-    let connected = connect_with(addr, live.client_config(), Timeouts::default()).await;
-    connected.map(|(channel, exporter, _)| (channel, exporter))
+    let (channel, exporter, _) =
+        connect_with(addr, live.client_config(), Timeouts::default()).await?;
+    Ok((channel, exporter))
 }
 
 /// A connection to a manager whose certificate was verified.
@@ -131,8 +132,9 @@ pub async fn claimed_cluster(addr: &str, within: Duration) -> Result<ClusterId, 
     let config = danger_unverified_config().map_err(|source| setup(addr, source))?;
     let timeouts = Timeouts { connect: within, ..Timeouts::default() };
     let (.., leaf) = connect_with(addr, config, timeouts).await?;
-    let manager = PeerIdentity::from_der(&leaf, unix_now());
-    manager.map(|manager| manager.cluster).map_err(|source| setup(addr, source))
+    let manager =
+        PeerIdentity::from_der(&leaf, unix_now()).map_err(|source| setup(addr, source))?;
+    Ok(manager.cluster)
 }
 
 async fn connect_with(
@@ -174,14 +176,16 @@ async fn dial(addr: &str, timeouts: Timeouts) -> Result<TcpStream, ConnectError>
         .await
         .map_err(|source| ConnectError::Address { addr: addr.to_owned(), source })?;
     let mut last = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
-    let attempt = |(earlier, candidate)| async move {
-        // Even a zero sleep lasts until the timer's next tick.
-        if earlier > 0 {
-            tokio::time::sleep(NEXT_ADDRESS_DELAY * earlier).await;
-        }
-        TcpStream::connect(candidate).await
-    };
-    let mut attempts: FuturesUnordered<_> = (0..).zip(resolved).map(attempt).collect();
+    let mut attempts = FuturesUnordered::new();
+    for (earlier, candidate) in (0..).zip(resolved) {
+        attempts.push(async move {
+            // Even a zero sleep lasts until the timer's next tick.
+            if earlier > 0 {
+                tokio::time::sleep(NEXT_ADDRESS_DELAY * earlier).await;
+            }
+            TcpStream::connect(candidate).await
+        });
+    }
     while let Some(connected) = attempts.next().await {
         match connected {
             Ok(tcp) => {

@@ -60,10 +60,10 @@ impl Connections {
     pub fn strange(&self, live: &LiveTls) -> ChosenConnections {
         let clients = live.clients();
         let all: Vec<ListedConnection> = self.list().live.values().cloned().collect();
-        let strange = |listed: &ListedConnection| {
-            listed.peer.as_ref().is_some_and(|it| !clients.believes(&it.chain, it.at))
-        };
-        ChosenConnections(all.into_iter().filter(strange).map(|listed| listed.switch).collect())
+        let untrusted = all.into_iter().filter(|listed| {
+            listed.peer.as_ref().is_some_and(|peer| !clients.believes(&peer.chain, peer.at))
+        });
+        ChosenConnections(untrusted.map(|listed| listed.switch).collect())
     }
 
     /// The connections of peers with this role whose id fails `is_member`.
@@ -107,13 +107,13 @@ impl Connections {
         Registration { connections: self.clone(), key, switch }
     }
 
-    fn choose(&self, wanted: impl Fn(Option<&PeerIdentity>) -> bool) -> ChosenConnections {
+    fn choose(&self, predicate: impl Fn(Option<&PeerIdentity>) -> bool) -> ChosenConnections {
         let list = self.list();
-        let wanted = list.live.values().filter(|listed| {
-            let peer = listed.peer.as_ref();
-            wanted(peer.map(|peer| &peer.identity))
-        });
-        ChosenConnections(wanted.map(|listed| Arc::clone(&listed.switch)).collect())
+        let matching = list
+            .live
+            .values()
+            .filter(|listed| predicate(listed.peer.as_ref().map(|peer| &peer.identity)));
+        ChosenConnections(matching.map(|listed| Arc::clone(&listed.switch)).collect())
     }
 
     fn list(&self) -> MutexGuard<'_, List> {

@@ -70,16 +70,20 @@ impl LiveTls {
 
     /// Sets the trusted root CAs, in DER, for all new connections. They replace the previous ones.
     pub fn set_roots(&self, roots: Vec<Vec<u8>>) -> Result<(), TlsError> {
-        let trust = |now: &Trust| Trust::new(roots, now.forgotten.clone());
-        self.change(|now| Current::new(now.identity.clone(), trust(&now.trust)?))
+        self.change(|now| {
+            let trust = Trust::new(roots, now.trust.forgotten.clone())?;
+            Current::new(now.identity.clone(), trust)
+        })
     }
 
     /// Sets the CAs (DER) that are no longer trusted. A caller with a certificate of such a CA is
     /// refused with the TLS alert "certificate revoked". A CA that is also among the trusted root
     /// CAs stays trusted.
     pub fn set_forgotten(&self, cas: Vec<Vec<u8>>) -> Result<(), TlsError> {
-        let trust = |now: &Trust| Trust::new(now.roots.clone(), cas);
-        self.change(|now| Current::new(now.identity.clone(), trust(&now.trust)?))
+        self.change(|now| {
+            let trust = Trust::new(now.trust.roots.clone(), cas)?;
+            Current::new(now.identity.clone(), trust)
+        })
     }
 
     #[must_use]

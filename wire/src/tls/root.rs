@@ -102,7 +102,8 @@ pub fn check_root(der: &[u8], time: RangeInclusive<u64>) -> Result<(), RootError
         return Err(RootError::NotSelfSigned);
     }
     let constraints = root.basic_constraints().map_err(unreadable)?;
-    let constraints = constraints.filter(|it| it.value.ca).ok_or(RootError::NotACa)?;
+    let constraints =
+        constraints.filter(|extension| extension.value.ca).ok_or(RootError::NotACa)?;
     if constraints.value.path_len_constraint == Some(0) {
         return Err(RootError::PathLength);
     }
@@ -114,12 +115,10 @@ pub fn check_root(der: &[u8], time: RangeInclusive<u64>) -> Result<(), RootError
     }
     // The TLS library ignores critical extensions of a root CA. Refuse unknown critical extensions
     // here, because somebody made them critical for a reason.
-    let unheeded = |oid: &Oid<'_>| !HEEDED.contains(oid);
-    let extensions = root.extensions().iter();
-    if let Some(other) =
-        extensions.filter(|it| it.critical).map(|it| &it.oid).find(|it| unheeded(it))
-    {
-        return Err(RootError::Critical(other.to_id_string()));
+    for extension in root.extensions() {
+        if extension.critical && !HEEDED.contains(&extension.oid) {
+            return Err(RootError::Critical(extension.oid.to_id_string()));
+        }
     }
     subject_of(der)?;
     check_validity(&root, time)
@@ -203,10 +202,11 @@ pub fn check_chain(leaf: &[u8], between: &[u8], root: &[u8], now: u64) -> Result
     store.add(CertificateDer::from(root))?;
     let store = Arc::new(store);
     let odd = |error: VerifierBuilderError| Error::General(error.to_string());
-    let server = WebPkiServerVerifier::builder_with_provider(Arc::clone(&store), provider());
-    let server = server.build().map_err(odd)?;
-    let client = WebPkiClientVerifier::builder_with_provider(store, provider());
-    let client = client.build().map_err(odd)?;
+    let server = WebPkiServerVerifier::builder_with_provider(Arc::clone(&store), provider())
+        .build()
+        .map_err(odd)?;
+    let client =
+        WebPkiClientVerifier::builder_with_provider(store, provider()).build().map_err(odd)?;
     let name = ServerName::try_from(SERVER_NAME).map_err(|e| Error::General(e.to_string()))?;
     let leaf = CertificateDer::from(leaf);
     let between = &[CertificateDer::from(between)];
@@ -270,30 +270,31 @@ mod tests {
 
     #[test]
     fn what_can_sign_nothing_that_is_believed_is_refused_with_the_reason() {
-        assert_eq!(refused(|it| it.is_ca = IsCa::ExplicitNoCa), RootError::NotACa);
-        assert_eq!(refused(|it| it.is_ca = IsCa::NoCa), RootError::NotACa);
+        assert_eq!(refused(|params| params.is_ca = IsCa::ExplicitNoCa), RootError::NotACa);
+        assert_eq!(refused(|params| params.is_ca = IsCa::NoCa), RootError::NotACa);
         let none_below = IsCa::Ca(BasicConstraints::Constrained(0));
-        assert_eq!(refused(|it| it.is_ca = none_below), RootError::PathLength);
+        assert_eq!(refused(|params| params.is_ca = none_below), RootError::PathLength);
         let crls_only = vec![KeyUsagePurpose::CrlSign];
-        assert_eq!(refused(|it| it.key_usages = crls_only), RootError::KeyUsage);
+        assert_eq!(refused(|params| params.key_usages = crls_only), RootError::KeyUsage);
         let later = rcgen::date_time_ymd(2002, 1, 1);
-        assert_eq!(refused(|it| it.not_before = later), RootError::NotYet);
+        assert_eq!(refused(|params| params.not_before = later), RootError::NotYet);
         let soon = rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(NOW + 30 * DAY);
         let ends = RootError::EndsSoon { days: 30, needed: 31 };
-        assert_eq!(refused(|it| it.not_after = soon), ends);
+        assert_eq!(refused(|params| params.not_after = soon), ends);
     }
 
     #[test]
     fn a_subject_that_cannot_be_repeated_is_refused() {
-        let empty = |it: &mut CertificateParams| it.distinguished_name = DistinguishedName::new();
+        let empty =
+            |params: &mut CertificateParams| params.distinguished_name = DistinguishedName::new();
         assert_eq!(refused(empty), RootError::Subject);
         // This is the OID of the common name. So the subject has two common names.
-        let twice = |it: &mut CertificateParams| {
-            it.distinguished_name.push(DnType::CustomDnType(vec![2, 5, 4, 3]), "again");
+        let twice = |params: &mut CertificateParams| {
+            params.distinguished_name.push(DnType::CustomDnType(vec![2, 5, 4, 3]), "again");
         };
         assert_eq!(refused(twice), RootError::Subject);
-        let strange = |it: &mut CertificateParams| {
-            it.distinguished_name.push(DnType::CustomDnType(vec![2, 5, 4, 65]), "pseudonym");
+        let strange = |params: &mut CertificateParams| {
+            params.distinguished_name.push(DnType::CustomDnType(vec![2, 5, 4, 65]), "pseudonym");
         };
         assert_eq!(refused(strange), RootError::Subject);
     }

@@ -96,7 +96,7 @@ impl Acceptor {
                     {
                         oldest.abort();
                     }
-                    let handshake = tokio::spawn(self.clone().finish(stream, addr));
+                    let handshake = tokio::spawn(self.clone().handle_connection(stream, addr));
                     handshakes.push_back(handshake.abort_handle());
                 }
                 Err(error) => {
@@ -107,7 +107,7 @@ impl Acceptor {
         }
     }
 
-    async fn finish(self, stream: TcpStream, addr: SocketAddr) {
+    async fn handle_connection(self, stream: TcpStream, addr: SocketAddr) {
         match timeout(self.limits.handshake_timeout, self.handshake(stream, addr)).await {
             // The send fails if the server has stopped. This does not matter.
             Ok(Ok(conn)) => drop(self.sender.send(Ok(conn)).await),
@@ -133,10 +133,11 @@ impl Acceptor {
         // The trusted CAs may have changed during the handshake. After such a change all open
         // connections are checked, but this connection was not among them yet. So check it here.
         let now = self.live.clients();
-        if let Some(peer) = presented.filter(|_| !Arc::ptr_eq(&clients, &now))
+        if let Some(peer) = presented
+            && !Arc::ptr_eq(&clients, &now)
             && !now.believes(&peer.chain, peer.at)
         {
-            return Err(closed());
+            return Err(closed_error());
         }
         Ok(TlsConn { stream: Box::new(stream), info, registration })
     }
@@ -218,7 +219,7 @@ impl Connected for TlsConn {
     }
 }
 
-fn closed() -> io::Error {
+fn closed_error() -> io::Error {
     io::Error::new(io::ErrorKind::ConnectionAborted, "this peer's connections were ended")
 }
 
@@ -229,7 +230,7 @@ impl AsyncRead for TlsConn {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         if self.registration.poll_closed(cx).is_ready() {
-            return Poll::Ready(Err(closed()));
+            return Poll::Ready(Err(closed_error()));
         }
         Pin::new(&mut self.stream).poll_read(cx, buffer)
     }
@@ -242,14 +243,14 @@ impl AsyncWrite for TlsConn {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         if self.registration.is_closed() {
-            return Poll::Ready(Err(closed()));
+            return Poll::Ready(Err(closed_error()));
         }
         Pin::new(&mut self.stream).poll_write(cx, bytes)
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         if self.registration.is_closed() {
-            return Poll::Ready(Err(closed()));
+            return Poll::Ready(Err(closed_error()));
         }
         Pin::new(&mut self.stream).poll_flush(cx)
     }

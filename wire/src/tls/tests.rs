@@ -184,16 +184,16 @@ async fn a_leaf_of_a_forgotten_root_gets_a_clear_error() {
     let unknown = TestCa::new();
     let server_tls = live(&new, Role::Manager, ID);
     let server = Server::start(server_tls.clone()).await;
-    let refused = async |ca: &TestCa| {
+    let connect_error = async |ca: &TestCa| {
         let node = LiveTls::new(Some(ca.identity(Role::Node, OTHER_ID)), vec![new.der()]).unwrap();
         connect(&server.addr, &node).await.unwrap_err()
     };
-    assert!(matches!(refused(&old).await, ConnectError::OwnCertificate { .. }));
+    assert!(matches!(connect_error(&old).await, ConnectError::OwnCertificate { .. }));
     server_tls.set_forgotten(vec![old.der()]).unwrap();
-    assert!(matches!(refused(&old).await, ConnectError::Forgotten { .. }));
-    assert!(matches!(refused(&unknown).await, ConnectError::OwnCertificate { .. }));
+    assert!(matches!(connect_error(&old).await, ConnectError::Forgotten { .. }));
+    assert!(matches!(connect_error(&unknown).await, ConnectError::OwnCertificate { .. }));
     server_tls.set_roots(vec![new.der()]).unwrap();
-    assert!(matches!(refused(&old).await, ConnectError::Forgotten { .. }), "that stays");
+    assert!(matches!(connect_error(&old).await, ConnectError::Forgotten { .. }), "that stays");
     server_tls.set_roots(vec![new.der(), old.der()]).unwrap();
     connect(&server.addr, &live(&new, Role::Node, OTHER_ID)).await.unwrap();
     let again = LiveTls::new(Some(old.identity(Role::Node, OTHER_ID)), vec![new.der()]).unwrap();
@@ -316,8 +316,8 @@ async fn closing_a_peer_ends_its_calls_and_nobody_elses() {
     });
     server.hung.notified().await;
 
-    let stays = |id: &str| id == OTHER_ID;
-    assert_eq!(server.connections.gone(Role::Node, stays).close(), 0);
+    let is_member = |id: &str| id == OTHER_ID;
+    assert_eq!(server.connections.gone(Role::Node, is_member).close(), 0);
     assert_eq!(server.connections.gone(Role::Manager, |_| false).close(), 0);
     assert_eq!(server.connections.of_peer(OTHER_ID).close(), 2);
     // The calls end at once. A keepalive timeout would take longer than these 3 s.
@@ -325,7 +325,7 @@ async fn closing_a_peer_ends_its_calls_and_nobody_elses() {
     call(&idle, "Who").await.unwrap_err();
     assert!(call(&kept, "Who").await.unwrap().starts_with("operator "));
     assert_eq!(server.connections.count(), 1);
-    assert_eq!(server.connections.gone(Role::Operator, stays).close(), 1);
+    assert_eq!(server.connections.gone(Role::Operator, is_member).close(), 1);
     call(&kept, "Who").await.unwrap_err();
 }
 
@@ -399,15 +399,15 @@ async fn silent_callers_keep_nobody_out() {
         assert_eq!(gone.read(&mut [0; 1]).await.unwrap(), 0, "the oldest made room");
     }
     let nobody = LiveTls::new(None, vec![ca.der()]).unwrap();
-    let mut strangers = Vec::new();
+    let mut unauthenticated = Vec::new();
     for _ in 0..3 {
         let (channel, _) = connect(&server.addr, &nobody).await.unwrap();
         call(&channel, "Who").await.unwrap();
-        strangers.push(channel);
+        unauthenticated.push(channel);
     }
-    call(&strangers[0], "Who").await.unwrap_err();
-    for stays in [&strangers[1], &strangers[2], &node] {
-        call(stays, "Who").await.unwrap();
+    call(&unauthenticated[0], "Who").await.unwrap_err();
+    for survivor in [&unauthenticated[1], &unauthenticated[2], &node] {
+        call(survivor, "Who").await.unwrap();
     }
 }
 
@@ -472,8 +472,8 @@ fn a_key_of_another_certificate_makes_no_identity() {
     let one = ca.identity(Role::Node, ID);
     let other = ca.identity(Role::Node, ID);
     let chain = || one.chain().map(<[u8]>::to_vec).collect::<Vec<_>>();
-    let key = |of: &Identity| {
-        keyhole_secmem::SecretBytes::copy_from(&mut of.key().as_slice().to_vec()).unwrap()
+    let key = |identity: &Identity| {
+        keyhole_secmem::SecretBytes::copy_from(&mut identity.key().as_slice().to_vec()).unwrap()
     };
     assert!(Identity::new(chain(), key(&one)).is_ok());
     assert!(matches!(Identity::new(chain(), key(&other)), Err(IdentityError::Key(_))));
