@@ -29,7 +29,7 @@ pub(crate) fn parse(file: &[u8]) -> Result<Vec<(OsString, OsString)>, EnvFileErr
         take_while(&mut rest, |byte| b" \t\n".contains(&byte));
         let start = file.len() - rest.len();
         let refuse = |why| EnvFileError {
-            line: 1 + file[..start].iter().filter(|it| **it == b'\n').count(),
+            line: 1 + file[..start].iter().filter(|byte| **byte == b'\n').count(),
             why,
         };
         match rest {
@@ -38,7 +38,9 @@ pub(crate) fn parse(file: &[u8]) -> Result<Vec<(OsString, OsString)>, EnvFileErr
             [b'\r', ..] => {
                 return Err(refuse("a line ends with CR alone: save the file with LF or CRLF"));
             }
-            [b'#', ..] => drop(take_while(&mut rest, |byte| !b"\r\n".contains(&byte))),
+            [b'#', ..] => {
+                take_while(&mut rest, |byte| !b"\r\n".contains(&byte));
+            }
             _ => variables.push(variable(&mut rest).map_err(refuse)?),
         }
     }
@@ -53,11 +55,12 @@ fn take_while<'a>(rest: &mut &'a [u8], is: impl Fn(u8) -> bool) -> &'a [u8] {
 fn variable(rest: &mut &[u8]) -> Result<(OsString, OsString), &'static str> {
     *rest = rest.strip_prefix(b"export ").unwrap_or(rest).trim_ascii_start();
     let name = take_while(rest, |byte| byte.is_ascii_alphanumeric() || byte == b'_');
-    let after =
-        rest.strip_prefix(b"=").filter(|_| name.first().is_some_and(|it| !it.is_ascii_digit()));
-    *rest = after.ok_or(
-        "write NAME=VALUE in UTF-8, with letters, digits and _ in the name, and no space before =",
-    )?;
+    if name.first().is_none_or(u8::is_ascii_digit) || !rest.starts_with(b"=") {
+        return Err(
+            "write NAME=VALUE in UTF-8, with letters, digits and _ in the name, and no space before =",
+        );
+    }
+    *rest = &rest[1..];
     let value = word(rest)?;
     take_while(rest, |byte| b" \t".contains(&byte));
     if !matches!(rest, [] | [b'\r' | b'\n' | b'#', ..]) {

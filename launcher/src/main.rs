@@ -21,13 +21,8 @@ fn main() -> ExitCode {
             let code = if error.kind() == ErrorKind::NotFound { 127 } else { 126 };
             // In `PGPASSWORD=… psql`, which only a shell understands, a value follows the `=`.
             let program = command.get_program().to_string_lossy();
-            (
-                code,
-                format!(
-                    "cannot execute {}: {error}",
-                    program.split('=').next().unwrap_or_default()
-                ),
-            )
+            let name = program.split('=').next().unwrap_or_default();
+            (code, format!("cannot execute {name}: {error}"))
         }
     };
     let _closed = writeln!(std::io::stderr(), "{PROGRAM}: {why}");
