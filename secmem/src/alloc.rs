@@ -74,29 +74,29 @@ unsafe impl GlobalAlloc for ZeroingAllocator {
 unsafe fn wipe_large(block: *mut u8, len: usize) {
     let page = page_size();
     let mut resident = [0_u8; 256];
-    let before = block.align_offset(page).min(len);
+    let head_len = block.align_offset(page).min(len);
     // SAFETY: every range below lies within the block. Whole pages of the block hold nothing else.
     unsafe {
-        memsec::memzero(block, before);
-        let mut at = before;
-        while len - at >= page {
-            let pages = ((len - at) / page).min(resident.len());
-            let start = block.add(at);
+        memsec::memzero(block, head_len);
+        let mut offset = head_len;
+        while len - offset >= page {
+            let pages = ((len - offset) / page).min(resident.len());
+            let start = block.add(offset);
             if libc::mincore(start.cast(), pages * page, resident.as_mut_ptr()) != 0 {
                 break;
             }
             for run in resident[..pages].chunk_by(|a, b| a & 1 == b & 1) {
-                let run_start = block.add(at);
+                let run_start = block.add(offset);
                 let run_len = run.len() * page;
                 let dropped = run[0] & 1 == 0
                     && libc::madvise(run_start.cast(), run_len, libc::MADV_DONTNEED) == 0;
                 if !dropped {
                     memsec::memzero(run_start, run_len);
                 }
-                at += run_len;
+                offset += run_len;
             }
         }
-        memsec::memzero(block.add(at), len - at);
+        memsec::memzero(block.add(offset), len - offset);
     }
 }
 

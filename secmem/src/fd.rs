@@ -241,21 +241,20 @@ fn memfd_secret() -> io::Result<OwnedFd> {
 
 /// Creates a file on a new, detached ramfs, which is destroyed with the file. Needs CAP_SYS_ADMIN.
 fn unmounted_file() -> Result<OwnedFd, SecretFdError> {
-    let make = || {
-        let context = rustix::mount::fsopen("ramfs", FsOpenFlags::FSOPEN_CLOEXEC)?;
-        rustix::mount::fsconfig_create(&context)?;
-        let flags = FsMountFlags::FSMOUNT_CLOEXEC;
-        let attributes = MountAttrFlags::empty();
-        let root = rustix::mount::fsmount(&context, flags, attributes)?;
-        let flags = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
-        let file = rustix::fs::openat(&root, "key", flags, Mode::RUSR | Mode::WUSR)?;
-        rustix::fs::unlinkat(&root, "key", AtFlags::empty())?;
-        Ok(file)
-    };
-    make().map_err(|error: rustix::io::Errno| SecretFdError::Io {
-        call: "make a file on a ramfs",
-        source: error.into(),
-    })
+    create_on_ramfs()
+        .map_err(|error| SecretFdError::Io { call: "make a file on a ramfs", source: error.into() })
+}
+
+fn create_on_ramfs() -> rustix::io::Result<OwnedFd> {
+    let context = rustix::mount::fsopen("ramfs", FsOpenFlags::FSOPEN_CLOEXEC)?;
+    rustix::mount::fsconfig_create(&context)?;
+    let flags = FsMountFlags::FSMOUNT_CLOEXEC;
+    let attributes = MountAttrFlags::empty();
+    let root = rustix::mount::fsmount(&context, flags, attributes)?;
+    let flags = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
+    let file = rustix::fs::openat(&root, "key", flags, Mode::RUSR | Mode::WUSR)?;
+    rustix::fs::unlinkat(&root, "key", AtFlags::empty())?;
+    Ok(file)
 }
 
 fn check(result: libc::c_int, call: &'static str) -> Result<(), SecretFdError> {

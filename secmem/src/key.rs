@@ -44,8 +44,10 @@ impl Key32 {
 
     /// Copies a key out of a value. `None` if the value is not 32 bytes long.
     pub fn from_secret(value: &SecretBytes) -> Result<Option<Self>, LockError> {
-        let fill = |key: &mut [u8; 32]| key.copy_from_slice(value.as_slice());
-        (value.len() == 32).then(|| Self::filled_by(fill)).transpose()
+        if value.len() != 32 {
+            return Ok(None);
+        }
+        Self::filled_by(|key| key.copy_from_slice(value.as_slice())).map(Some)
     }
 
     /// Copies the key into a value, so that it can be stored or sealed.

@@ -113,7 +113,8 @@ impl Drop for LockedMapping {
         let Pages { base, total, data, capacity } = self.pages;
         let mut spares = spare(self.guards);
         if capacity == page_size() && spares.len() < SPARES {
-            return spares.push(Pages { base, total, data, capacity });
+            spares.push(Pages { base, total, data, capacity });
+            return;
         }
         drop(spares);
         // SAFETY: the range is exactly the mapping made in `map`, and no reference outlives `self`.
