@@ -11,24 +11,22 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     files.sort();
     println!("cargo:rerun-if-changed=keyhole/v1");
     let descriptors = protox::compile(&files, [&root])?;
-    let services = descriptors.file.iter().flat_map(|file| &file.service);
-    let methods: Vec<String> = services
-        .flat_map(|service| {
-            let path = |method: &str| format!("/keyhole.v1.{}/{method}", service.name());
-            service.method.iter().map(move |method| path(method.name()))
-        })
-        .collect();
+    let mut methods = Vec::new();
+    for service in descriptors.file.iter().flat_map(|file| &file.service) {
+        for method in &service.method {
+            methods.push(format!("/keyhole.v1.{}/{}", service.name(), method.name()));
+        }
+    }
     std::fs::write(
         PathBuf::from(std::env::var("OUT_DIR")?).join("methods.rs"),
         format!("&{methods:?}"),
     )?;
     // Some messages are stored on disk. Sorted maps make their encoding deterministic.
-    let configured = tonic_prost_build::configure().bytes(".").btree_map(".");
-    configured.compile_fds(descriptors)?;
+    tonic_prost_build::configure().bytes(".").btree_map(".").compile_fds(descriptors)?;
 
     println!("cargo:rerun-if-changed=kubernetes");
-    let kubelets =
+    let kubernetes =
         protox::compile(["kubernetes/csi.proto", "kubernetes/registration.proto"], [&root])?;
-    tonic_prost_build::configure().btree_map(".").compile_fds(kubelets)?;
+    tonic_prost_build::configure().btree_map(".").compile_fds(kubernetes)?;
     Ok(())
 }
