@@ -12,12 +12,12 @@ use crate::variable::check_value;
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct EnvFileError {
     line: usize,
-    why: &'static str,
+    reason: &'static str,
 }
 
 impl fmt::Display for EnvFileError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "line {}: {}", self.line, self.why)
+        write!(f, "line {}: {}", self.line, self.reason)
     }
 }
 
@@ -28,31 +28,31 @@ pub(crate) fn parse(file: &[u8]) -> Result<Vec<(OsString, OsString)>, EnvFileErr
     loop {
         take_while(&mut rest, |byte| b" \t\n".contains(&byte));
         let start = file.len() - rest.len();
-        let refuse = |why| EnvFileError {
+        let error = |reason| EnvFileError {
             line: 1 + file[..start].iter().filter(|byte| **byte == b'\n').count(),
-            why,
+            reason,
         };
         match rest {
             [] => return Ok(variables),
             [b'\r'] | [b'\r', b'\r' | b'\n', ..] => rest = &rest[1..],
             [b'\r', ..] => {
-                return Err(refuse("a line ends with CR alone: save the file with LF or CRLF"));
+                return Err(error("a line ends with CR alone: save the file with LF or CRLF"));
             }
             [b'#', ..] => {
                 take_while(&mut rest, |byte| !b"\r\n".contains(&byte));
             }
-            _ => variables.push(variable(&mut rest).map_err(refuse)?),
+            _ => variables.push(parse_assignment(&mut rest).map_err(error)?),
         }
     }
 }
 
-fn take_while<'a>(rest: &mut &'a [u8], is: impl Fn(u8) -> bool) -> &'a [u8] {
-    let (taken, after) = rest.split_at(rest.iter().take_while(|byte| is(**byte)).count());
+fn take_while<'a>(rest: &mut &'a [u8], predicate: impl Fn(u8) -> bool) -> &'a [u8] {
+    let (taken, after) = rest.split_at(rest.iter().take_while(|byte| predicate(**byte)).count());
     *rest = after;
     taken
 }
 
-fn variable(rest: &mut &[u8]) -> Result<(OsString, OsString), &'static str> {
+fn parse_assignment(rest: &mut &[u8]) -> Result<(OsString, OsString), &'static str> {
     *rest = rest.strip_prefix(b"export ").unwrap_or(rest).trim_ascii_start();
     let name = take_while(rest, |byte| byte.is_ascii_alphanumeric() || byte == b'_');
     if name.first().is_none_or(u8::is_ascii_digit) || !rest.starts_with(b"=") {
@@ -61,7 +61,7 @@ fn variable(rest: &mut &[u8]) -> Result<(OsString, OsString), &'static str> {
         );
     }
     *rest = &rest[1..];
-    let value = word(rest)?;
+    let value = parse_value(rest)?;
     take_while(rest, |byte| b" \t".contains(&byte));
     if !matches!(rest, [] | [b'\r' | b'\n' | b'#', ..]) {
         return Err(
@@ -72,9 +72,9 @@ fn variable(rest: &mut &[u8]) -> Result<(OsString, OsString), &'static str> {
     Ok((OsString::from_vec(name.to_vec()), OsString::from_vec(value)))
 }
 
-fn word(rest: &mut &[u8]) -> Result<Vec<u8>, &'static str> {
+fn parse_value(rest: &mut &[u8]) -> Result<Vec<u8>, &'static str> {
     const SPECIAL: &[u8] = b"$`\\";
-    const EXPANDS: &str = r"the value has $, ` or \ outside single quotes, which a shell would replace: put it in single quotes, or in the template, add | sh";
+    const EXPANSION_ERROR: &str = r"the value has $, ` or \ outside single quotes, which a shell would replace: put it in single quotes, or in the template, add | sh";
     let mut value = Vec::new();
     let length = rest.len();
     loop {
@@ -98,14 +98,14 @@ fn word(rest: &mut &[u8]) -> Result<Vec<u8>, &'static str> {
                 *rest = after;
                 let quoted = take_while(rest, |byte| byte != *quote);
                 if *quote == b'"' && quoted.iter().any(|byte| SPECIAL.contains(byte)) {
-                    return Err(EXPANDS);
+                    return Err(EXPANSION_ERROR);
                 }
                 value.extend(quoted);
                 *rest = rest.get(1..).ok_or(
                     "a quote is not closed: put it in single quotes, or in the template, add | sh",
                 )?;
             }
-            [b'$' | b'`' | b'\\', ..] => return Err(EXPANDS),
+            [b'$' | b'`' | b'\\', ..] => return Err(EXPANSION_ERROR),
             _ => return Ok(value),
         }
     }
@@ -131,7 +131,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_is_read_as_people_save_it() {
+    fn accepts_bom_crlf_comments_and_quotes() {
         let file = "\u{feff}# it's\r\n\r\nexport A=x#y # z\r\n  B='it'\\''s\n$x'\"y z\"\r\nURL=a?b=1&c=%20\nC=";
         let expected = [("A", "x#y"), ("B", "it's\n$xy z"), ("URL", "a?b=1&c=%20"), ("C", "")];
         assert_eq!(
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn a_shell_gets_each_generated_value_that_is_accepted() {
+    fn accepted_values_match_the_shell() {
         let pieces = ["", "a", "root", "~", ":", "/", "'", "\"", "\\", "$", "#", " ", "*", "\n"];
         let mut lines = vec!["V=".to_owned()];
         for _ in 0..4 {
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_shell_would_change_is_refused_with_its_line() {
+    fn shell_expansions_are_rejected_with_the_line_number() {
         for line in [
             "hunter2",
             "B = x",

@@ -58,18 +58,18 @@ impl Environment {
         }
         // Best effort: without a writable /proc, `comm` stays the executable's name, which is
         // usually the same.
-        let _unnamed = std::fs::write("/proc/thread-self/comm", PROGRAM);
+        let _ = std::fs::write("/proc/thread-self/comm", PROGRAM);
         let files = TaskFiles::open(directory);
         for file in &self.files {
-            let failed = |why: String| LaunchError(format!("--env-file {file}: {why}"));
+            let failed = |reason: String| LaunchError(format!("--env-file {file}: {reason}"));
             let content = files.read(file).map_err(failed)?;
             let variables = env_file::parse(&content).map_err(|error| failed(error.to_string()))?;
             for (name, value) in variables {
-                if !self.keeps(&name) {
+                if !self.is_kept(&name) {
                     command.env(name, value);
-                } else if std::env::var_os(&name).is_some_and(|own| own != value) {
+                } else if std::env::var_os(&name).is_some_and(|inherited| inherited != value) {
                     let name = name.display();
-                    let _closed = writeln!(
+                    let _ = writeln!(
                         stderr(),
                         "{PROGRAM}: warning: the container's own {name} overrides that of {file}"
                     );
@@ -77,21 +77,21 @@ impl Environment {
             }
         }
         for Variable { name, file } in &self.variables {
-            if self.keeps(name.as_ref()) {
+            if self.is_kept(name.as_ref()) {
                 continue;
             }
-            let failed = |why: String| LaunchError(format!("variable {name}: {why}"));
+            let failed = |reason: String| LaunchError(format!("variable {name}: {reason}"));
             let mut value = files.read(file).map_err(failed)?;
             while value.ends_with(b"\n") {
                 value.pop();
             }
-            check_value(name.as_bytes(), &value).map_err(|why| failed(why.to_owned()))?;
+            check_value(name.as_bytes(), &value).map_err(|reason| failed(reason.to_owned()))?;
             command.env(name, OsStr::from_bytes(&value));
         }
         Ok(())
     }
 
-    fn keeps(&self, name: &OsStr) -> bool {
+    fn is_kept(&self, name: &OsStr) -> bool {
         self.kept.iter().any(|kept| kept.as_str() == name)
     }
 }

@@ -14,8 +14,8 @@ const USAGE: &str = "usage: keyhole-launch [--env NAME=FILE]... [--env-file FILE
     [--directory DIR] [--health-check] -- COMMAND [ARG]...";
 
 fn main() -> ExitCode {
-    let (code, why) = match prepare(std::env::args_os().skip(1)) {
-        Err(why) => (125, why),
+    let (code, reason) = match build_command(std::env::args_os().skip(1)) {
+        Err(reason) => (125, reason),
         Ok(mut command) => {
             let error = command.exec();
             let code = if error.kind() == ErrorKind::NotFound { 127 } else { 126 };
@@ -25,25 +25,25 @@ fn main() -> ExitCode {
             (code, format!("cannot execute {name}: {error}"))
         }
     };
-    let _closed = writeln!(std::io::stderr(), "{PROGRAM}: {why}");
+    let _ = writeln!(std::io::stderr(), "{PROGRAM}: {reason}");
     ExitCode::from(code)
 }
 
-fn prepare(mut words: impl Iterator<Item = OsString>) -> Result<Command, String> {
+fn build_command(mut args: impl Iterator<Item = OsString>) -> Result<Command, String> {
     let mut environment = Environment::default();
     let mut directory = PathBuf::from("/run/secrets");
     let mut is_health_check = false;
-    let mut next_text = || words.next().and_then(|word| word.into_string().ok()).ok_or(USAGE);
+    let mut next_arg = || args.next().and_then(|arg| arg.into_string().ok()).ok_or(USAGE);
     loop {
-        let word = next_text()?;
-        let (option, value) = match word.split_once('=') {
+        let arg = next_arg()?;
+        let (option, value) = match arg.split_once('=') {
             Some((option, value)) => (option, value.to_owned()),
-            None if word == "--" => break,
-            None if word == "--health-check" => {
+            None if arg == "--" => break,
+            None if arg == "--health-check" => {
                 is_health_check = true;
                 continue;
             }
-            None => (word.as_str(), next_text()?),
+            None => (arg.as_str(), next_arg()?),
         };
         match option {
             "--env" => environment
@@ -55,8 +55,8 @@ fn prepare(mut words: impl Iterator<Item = OsString>) -> Result<Command, String>
             _ => return Err(USAGE.to_owned()),
         }
     }
-    let mut command = Command::new(words.next().ok_or("no command follows --")?);
-    command.args(words);
+    let mut command = Command::new(args.next().ok_or("no command follows --")?);
+    command.args(args);
     if is_health_check {
         environment.apply_to_health_check(&directory, &mut command);
     } else {
