@@ -15,7 +15,7 @@ use crate::mapping::page_size;
 ///
 /// A FUSE session allocates a 16 MiB buffer, and at first touches only a few bytes. Overwriting all
 /// of it would delay the worker's start, and with it every program that reads secrets.
-const LARGE: usize = 1 << 20;
+const LARGE_BLOCK_BYTES: usize = 1 << 20;
 
 /// The system allocator, except that every block is overwritten with zeros before it is freed.
 ///
@@ -42,7 +42,7 @@ unsafe impl GlobalAlloc for ZeroingAllocator {
         // SAFETY: the caller promises that `block` is live and `layout.size()` bytes long, and that
         // nothing uses it any more.
         unsafe {
-            if layout.size() < LARGE {
+            if layout.size() < LARGE_BLOCK_BYTES {
                 memsec::memzero(block, layout.size());
             } else {
                 wipe_large(block, layout.size());
@@ -116,24 +116,24 @@ mod tests {
     use std::hint::black_box;
 
     use super::*;
-    use crate::testing::{alone, contains, memory_at};
+    use crate::testing::{contains, in_own_process, memory_at};
 
     /// The resident memory of this process, in KiB.
-    fn resident() -> u64 {
+    fn rss_kib() -> u64 {
         let status = std::fs::read_to_string("/proc/self/status").unwrap();
         let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).unwrap();
         line.trim().trim_end_matches(" kB").parse().unwrap()
     }
 
     #[test]
-    fn free_memory_goes_back_although_something_above_it_stays() {
-        alone("alloc::tests::free_memory_goes_back_although_something_above_it_stays", || {
+    fn free_memory_below_a_live_block_is_released() {
+        in_own_process("alloc::tests::free_memory_below_a_live_block_is_released", || {
             let mut blocks: Vec<Vec<u8>> = (0..20_000).map(|_| vec![7; 4000]).collect();
             let last = blocks.pop();
             drop(blocks);
-            let before = resident();
+            let before = rss_kib();
             give_back_free_memory();
-            assert!(resident() + 50_000 < before, "{before} {}", resident());
+            assert!(rss_kib() + 50_000 < before, "{before} {}", rss_kib());
             drop(last);
         });
     }
@@ -143,7 +143,7 @@ mod tests {
     /// Writes the pattern into a new block, frees the block, and reads the freed block through
     /// /proc/self/mem. The pattern is at offset 64, because malloc's free lists overwrite the first
     /// bytes of a freed block.
-    fn left_behind(allocator: &impl GlobalAlloc) -> Vec<u8> {
+    fn freed_contents(allocator: &impl GlobalAlloc) -> Vec<u8> {
         let layout = Layout::from_size_align(256, 16).unwrap();
         // SAFETY: the block is written within its 256 bytes and freed once with its own layout.
         let address = unsafe {
@@ -160,14 +160,14 @@ mod tests {
 
     #[test]
     fn a_freed_block_holds_nothing() {
-        assert!(contains(&left_behind(&System), PATTERN), "the check itself must see a leak");
-        assert!(!contains(&left_behind(&ZeroingAllocator), PATTERN));
+        assert!(contains(&freed_contents(&System), PATTERN), "the check itself must see a leak");
+        assert!(!contains(&freed_contents(&ZeroingAllocator), PATTERN));
     }
 
     #[test]
-    fn a_large_block_is_wiped_where_it_was_written_and_not_filled_elsewhere() {
-        alone(
-            "alloc::tests::a_large_block_is_wiped_where_it_was_written_and_not_filled_elsewhere",
+    fn wiping_a_large_block_does_not_fault_in_untouched_pages() {
+        in_own_process(
+            "alloc::tests::wiping_a_large_block_does_not_fault_in_untouched_pages",
             || {
                 let len = (64 << 20) - 100;
                 let mut block = Vec::<u8>::with_capacity(len);
@@ -176,11 +176,11 @@ mod tests {
                     // SAFETY: the pattern fits into the block at each of these places.
                     unsafe { ptr::copy_nonoverlapping(PATTERN.as_ptr(), at, PATTERN.len()) };
                 }
-                let before = resident();
+                let before = rss_kib();
                 // SAFETY: the range lies within the block.
                 unsafe { wipe_large(block.as_mut_ptr(), len) };
                 black_box(block.as_ptr());
-                assert!(resident() < before + 1000, "{before} {}", resident());
+                assert!(rss_kib() < before + 1000, "{before} {}", rss_kib());
                 // SAFETY: all bytes are initialised: pages that were never written read as zeros,
                 // and the others were wiped.
                 unsafe { block.set_len(len) };

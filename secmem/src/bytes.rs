@@ -17,7 +17,7 @@ const COUNT_LIMIT: u64 = 64 << 20;
 
 /// The initial buffer size, which suffices for most values. Locking memory for the largest possible
 /// value takes a hundred times as long.
-const FIRST_READ: usize = 4096;
+const INITIAL_BUFFER_BYTES: usize = 4096;
 
 /// A value in locked memory. The memory is left out of core dumps, and wiped when the value is
 /// dropped.
@@ -52,22 +52,22 @@ impl SecretBytes {
 
     /// Moves the contents of `source` into locked memory. `source` is wiped, even if this fails.
     pub fn copy_from(source: &mut [u8]) -> Result<Self, LockError> {
-        let made = Self::zeroed(source.len()).map(|mut secret| {
+        let result = Self::zeroed(source.len()).map(|mut secret| {
             secret.as_mut_slice().copy_from_slice(source);
             secret
         });
         memzero(source);
-        made
+        result
     }
 
     /// Copies `parts` into locked memory, one after the other. The caller has to wipe parts that are
     /// secret and not in locked memory.
     pub fn joined(parts: &[&[u8]]) -> Result<Self, LockError> {
         let mut joined = Self::zeroed(parts.iter().map(|part| part.len()).sum())?;
-        let mut at = 0;
+        let mut offset = 0;
         for part in parts {
-            joined.as_mut_slice()[at..][..part.len()].copy_from_slice(part);
-            at += part.len();
+            joined.as_mut_slice()[offset..][..part.len()].copy_from_slice(part);
+            offset += part.len();
         }
         Ok(joined)
     }
@@ -81,11 +81,11 @@ impl SecretBytes {
         // gets a duplicate.
         let mut file = File::from(fd.try_clone_to_owned()?);
         // One byte more than the limit shows that the input is too large.
-        let most = limit.saturating_add(1);
-        let mut secret = Self::zeroed(most.min(FIRST_READ))?;
+        let max_len = limit.saturating_add(1);
+        let mut secret = Self::zeroed(max_len.min(INITIAL_BUFFER_BYTES))?;
         let mut read = read_until_full(&mut file, secret.as_mut_slice())?;
-        while read == secret.len() && read < most {
-            let mut larger = Self::zeroed(most.min(read.saturating_mul(8)))?;
+        while read == secret.len() && read < max_len {
+            let mut larger = Self::zeroed(max_len.min(read.saturating_mul(8)))?;
             larger.as_mut_slice()[..read].copy_from_slice(secret.as_slice());
             secret = larger;
             read += read_until_full(&mut file, &mut secret.as_mut_slice()[read..])?;
@@ -184,10 +184,10 @@ mod tests {
     use std::os::fd::AsFd;
 
     use super::*;
-    use crate::testing::{alone, pipe_with, smaps_flags, vm_locked_kib};
+    use crate::testing::{in_own_process, pipe_with, smaps_flags, vm_locked_kib};
 
     #[test]
-    fn taking_over_wipes_the_source() {
+    fn copy_from_wipes_the_source() {
         let mut source = *b"hunter2";
         let secret = SecretBytes::copy_from(&mut source).unwrap();
         assert_eq!(secret.as_slice(), b"hunter2");
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn debug_tells_the_length_only() {
+    fn debug_shows_only_the_length() {
         let secret = SecretBytes::copy_from(&mut b"hunter2".to_vec()).unwrap();
         assert_eq!(format!("{secret:?}"), "SecretBytes(7 bytes)");
     }
@@ -221,7 +221,7 @@ mod tests {
 
     #[test]
     fn a_value_is_locked_as_long_as_it_lives() {
-        alone("bytes::tests::a_value_is_locked_as_long_as_it_lives", || {
+        in_own_process("bytes::tests::a_value_is_locked_as_long_as_it_lives", || {
             let before = vm_locked_kib();
             let secret = SecretBytes::zeroed(500_000).unwrap();
             assert!(vm_locked_kib() >= before + 488);
@@ -235,7 +235,14 @@ mod tests {
     fn reading_takes_exactly_the_limit_and_refuses_one_more() {
         let limit = 512_000;
         let value: Vec<u8> = (0..limit).map(|i| (i % 251) as u8).collect();
-        for length in [1, FIRST_READ - 1, FIRST_READ, FIRST_READ + 1, 8 * FIRST_READ, limit] {
+        for length in [
+            1,
+            INITIAL_BUFFER_BYTES - 1,
+            INITIAL_BUFFER_BYTES,
+            INITIAL_BUFFER_BYTES + 1,
+            8 * INITIAL_BUFFER_BYTES,
+            limit,
+        ] {
             let pipe = pipe_with(value[..length].to_vec());
             let secret = SecretBytes::read_from(pipe.as_fd(), limit).unwrap();
             assert!(secret.as_slice() == &value[..length], "{length}");
@@ -258,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_input_and_a_failing_one_are_told_apart() {
+    fn empty_input_and_io_error_are_distinguished() {
         let nothing = File::open("/dev/null").unwrap();
         assert!(matches!(SecretBytes::read_from(nothing.as_fd(), 10), Err(ReadError::Empty)));
         let folder = File::open("/").unwrap();
@@ -267,12 +274,15 @@ mod tests {
 
     #[test]
     fn a_small_value_read_under_a_large_limit_holds_one_page() {
-        alone("bytes::tests::a_small_value_read_under_a_large_limit_holds_one_page", || {
-            let before = vm_locked_kib();
-            let pipe = pipe_with(b"small".to_vec());
-            let secret = SecretBytes::read_from(pipe.as_fd(), 512_000).unwrap();
-            assert_eq!(secret.as_slice(), b"small");
-            assert_eq!(vm_locked_kib() - before, crate::mapping::page_size() as u64 / 1024);
-        });
+        in_own_process(
+            "bytes::tests::a_small_value_read_under_a_large_limit_holds_one_page",
+            || {
+                let before = vm_locked_kib();
+                let pipe = pipe_with(b"small".to_vec());
+                let secret = SecretBytes::read_from(pipe.as_fd(), 512_000).unwrap();
+                assert_eq!(secret.as_slice(), b"small");
+                assert_eq!(vm_locked_kib() - before, crate::mapping::page_size() as u64 / 1024);
+            },
+        );
     }
 }

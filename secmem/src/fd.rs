@@ -58,7 +58,7 @@ impl SecretFd {
         let fd = match memfd_secret() {
             // The kernel has no such call, or a container forbids it.
             Err(error) if matches!(error.raw_os_error(), Some(libc::ENOSYS | libc::EPERM)) => {
-                unmounted_file()?
+                detached_ramfs_file()?
             }
             fd => fd.map_err(|source| SecretFdError::Io { call: "memfd_secret", source })?,
         };
@@ -81,7 +81,7 @@ impl SecretFd {
     /// Takes over a descriptor that another process created and passed on. From now on, the
     /// descriptor is closed on exec again.
     pub fn adopt(fd: OwnedFd) -> Result<Self, SecretFdError> {
-        if secret_page(fd.as_fd()).is_none() {
+        if secret_fs_type(fd.as_fd()).is_none() {
             return Err(SecretFdError::NotSecret { fd: fd.as_raw_fd() });
         }
         let secret = Self { fd };
@@ -105,7 +105,7 @@ impl SecretFd {
     /// ramfs file. Call this only when no process uses the key any more. The file cannot be adopted
     /// afterwards.
     pub fn erase(self) -> Result<(), SecretFdError> {
-        if secret_page(self.fd.as_fd()) == Some(RAMFS_MAGIC) {
+        if secret_fs_type(self.fd.as_fd()) == Some(RAMFS_MAGIC) {
             memzero(Page::map(self.fd.as_fd(), libc::PROT_READ | libc::PROT_WRITE)?.key_mut());
             // SAFETY: ftruncate takes no pointers, and nobody has the page mapped.
             check(unsafe { libc::ftruncate(self.fd.as_raw_fd(), 0) }, "ftruncate")?;
@@ -216,7 +216,7 @@ impl Drop for Page {
 }
 
 /// The filesystem type of `fd` if it is one page of secret memory, otherwise `None`.
-fn secret_page(fd: BorrowedFd<'_>) -> Option<libc::__fsword_t> {
+fn secret_fs_type(fd: BorrowedFd<'_>) -> Option<libc::__fsword_t> {
     // SAFETY: all-zero is a valid value of both structs, and both calls write within them.
     unsafe {
         let mut filesystem: libc::statfs = std::mem::zeroed();
@@ -240,7 +240,7 @@ fn memfd_secret() -> io::Result<OwnedFd> {
 }
 
 /// Creates a file on a new, detached ramfs, which is destroyed with the file. Needs CAP_SYS_ADMIN.
-fn unmounted_file() -> Result<OwnedFd, SecretFdError> {
+fn detached_ramfs_file() -> Result<OwnedFd, SecretFdError> {
     create_on_ramfs()
         .map_err(|error| SecretFdError::Io { call: "make a file on a ramfs", source: error.into() })
 }
@@ -284,13 +284,13 @@ mod tests {
     #[test]
     fn the_kernel_itself_cannot_read_the_key_in_a_memfd_secret() {
         let secret = SecretFd::create().unwrap();
-        let hidden = secret_page(secret.as_fd()) == Some(SECRETMEM_MAGIC);
+        let hidden = secret_fs_type(secret.as_fd()) == Some(SECRETMEM_MAGIC);
         let key = secret.map().unwrap();
         assert_eq!(memory_at(key.expose().as_ptr() as usize, 32).is_empty(), hidden);
     }
 
     #[test]
-    fn it_is_closed_on_exec_until_told_otherwise() {
+    fn is_close_on_exec_unless_made_inheritable() {
         let secret = SecretFd::create().unwrap();
         assert!(closes_on_exec(secret.as_raw_fd()));
         secret.set_inheritable(true).unwrap();
@@ -305,7 +305,7 @@ mod tests {
         let secret = SecretFd::create().unwrap();
         secret.set_inheritable(true).unwrap();
         let sum = |key: &MappedKey| key.expose().iter().map(|b| u64::from(*b)).sum::<u64>();
-        let wanted = sum(&secret.map().unwrap());
+        let expected = sum(&secret.map().unwrap());
         in_child_with(name, &secret.as_raw_fd().to_string(), |number| {
             // SAFETY: the parent left this descriptor open for us; nothing else here knows its
             // number.
@@ -314,7 +314,7 @@ mod tests {
             assert!(closes_on_exec(inherited.as_raw_fd()));
             println!("sum {}", sum(&inherited.map().unwrap()));
         })
-        .assert_prints(&format!("sum {wanted}\n"));
+        .assert_prints(&format!("sum {expected}\n"));
     }
 
     #[test]
@@ -332,7 +332,7 @@ mod tests {
             *key = [7; 32];
             Ok(())
         };
-        let secret = SecretFd::fill(unmounted_file().unwrap(), fill).unwrap();
+        let secret = SecretFd::fill(detached_ramfs_file().unwrap(), fill).unwrap();
         assert!(closes_on_exec(secret.as_raw_fd()));
         let link = std::fs::read_link(format!("/proc/self/fd/{}", secret.as_raw_fd())).unwrap();
         assert_eq!(link.to_str(), Some("/key (deleted)"));

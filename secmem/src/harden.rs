@@ -54,17 +54,17 @@ pub fn forbid_cores() -> Result<(), CoresError> {
 }
 
 thread_local! {
-    static CONTAINED: Cell<u32> = const { Cell::new(0) };
-    static LAST: RefCell<Option<String>> = const { RefCell::new(None) };
+    static CATCH_DEPTH: Cell<u32> = const { Cell::new(0) };
+    static LAST_PANIC_LOCATION: RefCell<Option<String>> = const { RefCell::new(None) };
 }
 
 /// After this call, a panic prints `keyhole: internal error at FILE:LINE` without its message, and
 /// aborts the process. A panic inside [`contained`] does neither.
 pub fn install_panic_hook() {
     panic::set_hook(Box::new(|info| {
-        let location = describe(info.location());
-        if CONTAINED.get() > 0 {
-            LAST.set(Some(location));
+        let location = format_location(info.location());
+        if CATCH_DEPTH.get() > 0 {
+            LAST_PANIC_LOCATION.set(Some(location));
             return;
         }
         // Ignore errors: a closed stderr must not cause a second panic.
@@ -80,15 +80,15 @@ pub fn install_panic_hook() {
 ///
 /// Call [`install_panic_hook`] first. Otherwise the standard hook still prints the panic's message.
 pub fn contained<T>(work: impl FnOnce() -> T) -> Result<T, ContainedPanic> {
-    CONTAINED.set(CONTAINED.get() + 1);
+    CATCH_DEPTH.set(CATCH_DEPTH.get() + 1);
     let outcome = panic::catch_unwind(AssertUnwindSafe(work));
-    CONTAINED.set(CONTAINED.get() - 1);
+    CATCH_DEPTH.set(CATCH_DEPTH.get() - 1);
     outcome.map_err(|_message| ContainedPanic {
-        location: LAST.take().unwrap_or_else(|| describe(None)),
+        location: LAST_PANIC_LOCATION.take().unwrap_or_else(|| format_location(None)),
     })
 }
 
-fn describe(location: Option<&Location<'_>>) -> String {
+fn format_location(location: Option<&Location<'_>>) -> String {
     match location {
         Some(location) => {
             // Strip the build machine's registry path.

@@ -25,9 +25,9 @@ impl Key32 {
 
     /// Moves a key into locked memory. `source` is wiped, even if this function fails.
     pub fn from_bytes(source: &mut [u8; 32]) -> Result<Self, LockError> {
-        let made = Self::filled_by(|key| *key = *source);
+        let result = Self::filled_by(|key| *key = *source);
         memzero(source);
-        made
+        result
     }
 
     /// Lets `fill` write the key directly into locked memory, so that it is never anywhere else.
@@ -93,10 +93,10 @@ impl fmt::Debug for Key32 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::{alone, smaps_flags, vm_locked_kib};
+    use crate::testing::{in_own_process, smaps_flags, vm_locked_kib};
 
     #[test]
-    fn taking_over_wipes_the_source() {
+    fn from_bytes_wipes_the_source() {
         let mut source = [9; 32];
         let key = Key32::from_bytes(&mut source).unwrap();
         assert_eq!(key.expose(), &[9; 32]);
@@ -110,13 +110,13 @@ mod tests {
     }
 
     #[test]
-    fn debug_tells_nothing() {
+    fn debug_hides_the_key() {
         assert_eq!(format!("{:?}", Key32::from_bytes(&mut [7; 32]).unwrap()), "Key32(..)");
     }
 
     #[test]
     fn every_key_of_a_hundred_is_locked() {
-        alone("key::tests::every_key_of_a_hundred_is_locked", || {
+        in_own_process("key::tests::every_key_of_a_hundred_is_locked", || {
             let before = vm_locked_kib();
             let keys: Vec<_> = (0..100).map(|_| Key32::generate().unwrap()).collect();
             let page_kib = crate::mapping::page_size() as u64 / 1024;

@@ -42,13 +42,13 @@ pub(crate) enum Guards {
 
 /// The number of cached mappings of each kind, with and without guard pages. A burst of requests
 /// needs about one per core.
-const SPARES: usize = 32;
+const MAX_CACHED: usize = 32;
 
 /// The cached mappings: index 0 without guard pages, index 1 with them.
-static SPARE: [Mutex<Vec<Pages>>; 2] = [Mutex::new(Vec::new()), Mutex::new(Vec::new())];
+static CACHE: [Mutex<Vec<Pages>>; 2] = [Mutex::new(Vec::new()), Mutex::new(Vec::new())];
 
-fn spare(guards: Guards) -> MutexGuard<'static, Vec<Pages>> {
-    SPARE[usize::from(guards == Guards::Both)].lock()
+fn lock_cache(guards: Guards) -> MutexGuard<'static, Vec<Pages>> {
+    CACHE[usize::from(guards == Guards::Both)].lock()
 }
 
 /// Secret memory, as described in the module header. It deliberately implements neither `Clone` nor
@@ -75,8 +75,8 @@ impl LockedMapping {
     /// Maps at least `len` bytes, all zero. The size is rounded up to whole pages, and is at least
     /// one page.
     pub(crate) fn new(len: usize, guards: Guards) -> Result<Self, LockError> {
-        let kept = if len <= page_size() { spare(guards).pop() } else { None };
-        let pages = match kept {
+        let cached = if len <= page_size() { lock_cache(guards).pop() } else { None };
+        let pages = match cached {
             Some(pages) => pages,
             None => Pages::map(len, guards)?,
         };
@@ -111,12 +111,12 @@ impl Drop for LockedMapping {
     fn drop(&mut self) {
         memzero(self.as_mut_slice());
         let Pages { base, total, data, capacity } = self.pages;
-        let mut spares = spare(self.guards);
-        if capacity == page_size() && spares.len() < SPARES {
-            spares.push(Pages { base, total, data, capacity });
+        let mut cache = lock_cache(self.guards);
+        if capacity == page_size() && cache.len() < MAX_CACHED {
+            cache.push(Pages { base, total, data, capacity });
             return;
         }
-        drop(spares);
+        drop(cache);
         // SAFETY: the range is exactly the mapping made in `map`, and no reference outlives `self`.
         // munmap also unlocks the pages. It can fail only if it would have to split a mapping when
         // the process already has vm.max_map_count of them. Then the wiped pages stay mapped.
@@ -215,11 +215,11 @@ pub(crate) fn page_size() -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::{alone, in_child, memory_at, smaps_flags, vm_locked_kib};
+    use crate::testing::{in_child, in_own_process, memory_at, smaps_flags, vm_locked_kib};
 
     #[test]
     fn pages_are_locked_and_left_out_of_dumps_and_forks() {
-        alone("mapping::tests::pages_are_locked_and_left_out_of_dumps_and_forks", || {
+        in_own_process("mapping::tests::pages_are_locked_and_left_out_of_dumps_and_forks", || {
             let before = vm_locked_kib();
             let mapping = LockedMapping::new(1 << 20, Guards::None).unwrap();
             assert!(vm_locked_kib() >= before + 1024);
@@ -270,15 +270,15 @@ mod tests {
     }
 
     #[test]
-    fn one_page_is_kept_wiped_and_locked_for_the_next() {
-        alone("mapping::tests::one_page_is_kept_wiped_and_locked_for_the_next", || {
+    fn cached_page_is_wiped_and_stays_locked() {
+        in_own_process("mapping::tests::cached_page_is_wiped_and_stays_locked", || {
             for guards in [Guards::None, Guards::Both] {
                 let mut mapping = LockedMapping::new(100, guards).unwrap();
                 let address = mapping.data().as_ptr() as usize;
                 mapping.as_mut_slice().fill(0x5a);
                 drop(mapping);
-                let kept = memory_at(address, page_size());
-                assert!(kept.len() == page_size() && kept.iter().all(|b| *b == 0));
+                let cached = memory_at(address, page_size());
+                assert!(cached.len() == page_size() && cached.iter().all(|b| *b == 0));
                 let flags = smaps_flags(address);
                 assert!(["lo", "dd", "wf"].iter().all(|flag| flags.iter().any(|f| f == flag)));
                 let next = LockedMapping::new(page_size(), guards).unwrap();
@@ -290,14 +290,14 @@ mod tests {
     }
 
     #[test]
-    fn no_more_are_kept_than_a_burst_needs() {
-        alone("mapping::tests::no_more_are_kept_than_a_burst_needs", || {
+    fn page_cache_is_bounded() {
+        in_own_process("mapping::tests::page_cache_is_bounded", || {
             let before = vm_locked_kib();
             let kib = |pages: usize| (pages * page_size() / 1024) as u64;
             let many: Vec<_> = (0..1000).map(|_| LockedMapping::new(1, Guards::None)).collect();
             assert!(vm_locked_kib() >= before + kib(1000));
             drop(many);
-            assert!(vm_locked_kib() <= before + kib(SPARES));
+            assert!(vm_locked_kib() <= before + kib(MAX_CACHED));
         });
     }
 

@@ -52,7 +52,7 @@ impl BouncePool {
     /// Takes a slot. If no slot is free, waits for one.
     #[must_use]
     pub fn take(&self) -> Slot {
-        let mut free = self.shared.free();
+        let mut free = self.shared.lock_free_list();
         loop {
             if let Some(index) = free.pop() {
                 return self.slot(index);
@@ -64,7 +64,7 @@ impl BouncePool {
     /// Takes a slot if one is free now.
     #[must_use]
     pub fn try_take(&self) -> Option<Slot> {
-        let index = self.shared.free().pop()?;
+        let index = self.shared.lock_free_list().pop()?;
         Some(self.slot(index))
     }
 
@@ -74,7 +74,7 @@ impl BouncePool {
 }
 
 impl SharedPool {
-    fn free(&self) -> MutexGuard<'_, Vec<usize>> {
+    fn lock_free_list(&self) -> MutexGuard<'_, Vec<usize>> {
         self.free.lock()
     }
 }
@@ -130,7 +130,7 @@ impl Drop for Slot {
     fn drop(&mut self) {
         let used = self.used;
         memzero(&mut self[..used]);
-        self.shared.free().push(self.index);
+        self.shared.lock_free_list().push(self.index);
         self.shared.returned.notify_one();
     }
 }
@@ -148,7 +148,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::testing::{alone, is_asleep, smaps_flags, vm_locked_kib};
+    use crate::testing::{in_own_process, is_asleep, smaps_flags, vm_locked_kib};
 
     #[test]
     fn a_slot_comes_back_empty() {
@@ -185,30 +185,30 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_pool_makes_the_next_one_wait() {
+    fn take_blocks_while_the_pool_is_empty() {
         let pool = BouncePool::new(1, 8).unwrap();
         let held = pool.take();
-        let (tell, told) = mpsc::channel();
+        let (sender, receiver) = mpsc::channel();
         let waiting = pool.clone();
         let waiter = thread::spawn(move || {
             // SAFETY: gettid has no preconditions.
-            tell.send(unsafe { libc::gettid() }).unwrap();
+            sender.send(unsafe { libc::gettid() }).unwrap();
             drop(waiting.take());
-            tell.send(0).unwrap();
+            sender.send(0).unwrap();
         });
-        let thread = told.recv().unwrap();
+        let thread = receiver.recv().unwrap();
         while !is_asleep(thread) {
             thread::yield_now();
         }
-        assert!(told.try_recv().is_err());
+        assert!(receiver.try_recv().is_err());
         drop(held);
-        assert_eq!(told.recv_timeout(Duration::from_secs(10)), Ok(0), "nobody woke it");
+        assert_eq!(receiver.recv_timeout(Duration::from_secs(10)), Ok(0), "nobody woke it");
         waiter.join().unwrap();
     }
 
     #[test]
     fn the_whole_pool_is_locked() {
-        alone("pool::tests::the_whole_pool_is_locked", || {
+        in_own_process("pool::tests::the_whole_pool_is_locked", || {
             let before = vm_locked_kib();
             let pool = BouncePool::new(4, 128 << 10).unwrap();
             assert_eq!(vm_locked_kib() - before, 512);

@@ -46,47 +46,47 @@ pub(crate) fn smaps_flags(address: usize) -> Vec<String> {
     panic!("no mapping holds {address:#x}");
 }
 
-const CHILD: &str = "KEYHOLE_SECMEM_TEST_CHILD";
+const CHILD_ENV: &str = "KEYHOLE_SECMEM_TEST_CHILD";
 
 /// The output of a child process. In the child itself, this is `None`.
-pub(crate) struct Ended(Option<Output>);
+pub(crate) struct ChildOutput(Option<Output>);
 
-impl Ended {
+impl ChildOutput {
     /// Calls `check` with the child's output. Does nothing in the child itself.
-    pub(crate) fn in_parent(&self, look: impl FnOnce(&Output)) {
+    pub(crate) fn in_parent(&self, check: impl FnOnce(&Output)) {
         if let Some(output) = &self.0 {
-            look(output);
+            check(output);
         }
     }
 
-    pub(crate) fn assert_prints(&self, wanted: &str) {
+    pub(crate) fn assert_prints(&self, expected: &str) {
         self.in_parent(|output| {
             let printed = String::from_utf8_lossy(&output.stdout);
-            assert!(printed.contains(wanted), "{output:?}");
+            assert!(printed.contains(expected), "{output:?}");
         });
     }
 }
 
 /// Runs `body` in a child process. The child runs only the test `name`, which calls this function
 /// again. In the child, this function then runs `body`. `body` gets the value of the environment
-/// variable that [`CHILD`] names.
-pub(crate) fn in_child(name: &str, body: impl FnOnce(&str)) -> Ended {
+/// variable that [`CHILD_ENV`] names.
+pub(crate) fn in_child(name: &str, body: impl FnOnce(&str)) -> ChildOutput {
     in_child_with(name, "1", body)
 }
 
-pub(crate) fn in_child_with(name: &str, arg: &str, body: impl FnOnce(&str)) -> Ended {
-    if let Ok(arg) = std::env::var(CHILD) {
+pub(crate) fn in_child_with(name: &str, arg: &str, body: impl FnOnce(&str)) -> ChildOutput {
+    if let Ok(arg) = std::env::var(CHILD_ENV) {
         body(&arg);
-        return Ended(None);
+        return ChildOutput(None);
     }
     let mut command = Command::new(std::env::current_exe().unwrap());
-    command.args([name, "--exact", "--nocapture", "--test-threads=1"]).env(CHILD, arg);
-    Ended(Some(command.output().unwrap()))
+    command.args([name, "--exact", "--nocapture", "--test-threads=1"]).env(CHILD_ENV, arg);
+    ChildOutput(Some(command.output().unwrap()))
 }
 
 /// Runs `body` in its own process. Tests use this function when the kernel counts something for the
 /// whole process. The test fails if `body` fails.
-pub(crate) fn alone(name: &str, body: impl FnOnce()) {
+pub(crate) fn in_own_process(name: &str, body: impl FnOnce()) {
     in_child(name, |_| {
         body();
         println!("it went well");

@@ -27,7 +27,7 @@ mod tests {
     }
 
     #[test]
-    fn ct_eq_tells_equal_from_different_and_shorter() {
+    fn ct_eq_compares_contents_and_length() {
         assert!(ct_eq(b"same", b"same"));
         assert!(!ct_eq(b"same", b"sane"));
         assert!(!ct_eq(b"same", b"sam"));
