@@ -30,7 +30,7 @@ impl ChainHead {
         // verification detects.
         let seq = self.seq.saturating_add(1);
         let body = format!("{}{SEQ}{seq}", record.strip_suffix('}').unwrap_or(record));
-        let head = Self { seq, hash: link(&self.hash, body.as_bytes()) };
+        let head = Self { seq, hash: chain_hash(&self.hash, body.as_bytes()) };
         (format!("{body}{HASH}{}{END}", hex(&head.hash)), head)
     }
 }
@@ -68,19 +68,20 @@ impl<'a> ChainedLine<'a> {
 
     /// The hash that this line must have if it follows a line with the hash `previous`.
     #[must_use]
-    pub fn hash_after(&self, before: &[u8; 32]) -> [u8; 32] {
-        link(before, self.body)
+    pub fn hash_after(&self, previous: &[u8; 32]) -> [u8; 32] {
+        chain_hash(previous, self.body)
     }
 }
 
-fn link(before: &[u8; 32], body: &[u8]) -> [u8; 32] {
-    Sha256::new().chain_update(before).chain_update(body).finalize().into()
+fn chain_hash(previous: &[u8; 32], body: &[u8]) -> [u8; 32] {
+    Sha256::new().chain_update(previous).chain_update(body).finalize().into()
 }
 
 /// Encodes a hash as 64 lower-case hexadecimal digits.
 #[must_use]
 pub fn hex(bytes: &[u8; 32]) -> String {
-    let digit = |four: u8| char::from(if four < 10 { b'0' + four } else { b'a' + four - 10 });
+    let digit =
+        |nibble: u8| char::from(if nibble < 10 { b'0' + nibble } else { b'a' + nibble - 10 });
     let mut text = String::with_capacity(HASH_DIGITS);
     for byte in bytes {
         text.push(digit(byte >> 4));
@@ -105,13 +106,13 @@ pub fn unhex(digits: &[u8]) -> Option<[u8; 32]> {
     };
     let digits: &[u8; HASH_DIGITS] = digits.try_into().ok()?;
     let mut bytes = [0; 32];
-    let mut all = 0;
+    let mut seen_bits = 0;
     for (byte, pair) in bytes.iter_mut().zip(digits.as_chunks::<2>().0) {
         let [high, low] = pair.map(|digit| VALUES[usize::from(digit)]);
         *byte = high << 4 | low;
-        all = all | high | low;
+        seen_bits = seen_bits | high | low;
     }
-    (all < 16).then_some(bytes)
+    (seen_bits < 16).then_some(bytes)
 }
 
 #[cfg(test)]
@@ -120,16 +121,16 @@ mod tests {
 
     /// The format must never change, so the test computes the hash without the code above.
     #[test]
-    fn a_line_hashes_the_hash_before_it_and_all_of_its_bytes_before_its_own() {
+    fn hash_covers_the_previous_hash_and_the_body() {
         let (first, head) = ChainHead::default().extend("{\"index\":1}");
         let mut bytes = vec![0; 32];
         bytes.extend_from_slice(b"{\"index\":1,\"seq\":1");
-        let wanted: [u8; 32] = Sha256::digest(&bytes).into();
-        assert_eq!(first, format!("{{\"index\":1,\"seq\":1,\"hash\":\"{}\"}}", hex(&wanted)));
-        assert_eq!(head, ChainHead { seq: 1, hash: wanted });
+        let expected: [u8; 32] = Sha256::digest(&bytes).into();
+        assert_eq!(first, format!("{{\"index\":1,\"seq\":1,\"hash\":\"{}\"}}", hex(&expected)));
+        assert_eq!(head, ChainHead { seq: 1, hash: expected });
         let (second, _) = head.extend("{\"x\":\",\\\"seq\\\":9\"}");
         let line = ChainedLine::parse(second.as_bytes()).unwrap();
-        assert_eq!((line.head.seq, line.hash_after(&wanted)), (2, line.head.hash));
+        assert_eq!((line.head.seq, line.hash_after(&expected)), (2, line.head.hash));
         assert_eq!(line.record(), b"{\"x\":\",\\\"seq\\\":9\"}");
     }
 
@@ -147,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn other_bytes_are_no_line_of_a_chain() {
+    fn malformed_lines_are_rejected() {
         let (line, _) = ChainHead::default().extend("{\"a\":1}");
         assert!(ChainedLine::parse(line.as_bytes()).is_some());
         for cut in 0..line.len() {

@@ -26,7 +26,7 @@ const VERSION_LIMIT: usize = 32;
 /// `FAILED_PRECONDITION` if the format is newer than [`FORMAT`]. The message names both numbers.
 /// `INVALID_ARGUMENT` if the format is not a whole number from 1 up.
 pub fn check(request: Request<()>) -> Result<Request<()>, Status> {
-    let Some(text) = token(request.metadata(), "format/") else { return Ok(request) };
+    let Some(text) = user_agent_field(request.metadata(), "format/") else { return Ok(request) };
     match text.parse::<u32>() {
         Ok(0) | Err(_) => {
             let shown: String = text.chars().take(VERSION_LIMIT).collect();
@@ -46,7 +46,7 @@ pub fn check(request: Request<()>) -> Result<Request<()>, Status> {
 /// The Keyhole version that the sender claims. Empty if it is missing or invalid.
 #[must_use]
 pub fn version(metadata: &MetadataMap) -> &str {
-    token(metadata, "keyhole/").filter(|text| is_valid_version(text)).unwrap_or_default()
+    user_agent_field(metadata, "keyhole/").filter(|text| is_valid_version(text)).unwrap_or_default()
 }
 
 fn is_valid_version(text: &str) -> bool {
@@ -57,10 +57,10 @@ fn is_valid_version(text: &str) -> bool {
 /// The highest cluster level that the sender supports. 0 for releases before 0.2.
 #[must_use]
 pub fn level(metadata: &MetadataMap) -> u32 {
-    token(metadata, "level/").and_then(|level| level.parse().ok()).unwrap_or(0)
+    user_agent_field(metadata, "level/").and_then(|level| level.parse().ok()).unwrap_or(0)
 }
 
-fn token<'a>(metadata: &'a MetadataMap, name: &str) -> Option<&'a str> {
+fn user_agent_field<'a>(metadata: &'a MetadataMap, name: &str) -> Option<&'a str> {
     let agent = metadata.get("user-agent")?.to_str().ok()?;
     agent.split(' ').find_map(|token| token.strip_prefix(name))
 }
@@ -71,48 +71,52 @@ mod tests {
 
     use super::*;
 
-    fn from(agent: &str) -> Request<()> {
+    fn request_from(agent: &str) -> Request<()> {
         let mut request = Request::new(());
         request.metadata_mut().insert("user-agent", agent.parse().unwrap());
         request
     }
 
     #[test]
-    fn the_own_format_and_none_are_read() {
+    fn current_and_missing_formats_are_accepted() {
         assert!(USER_AGENT.ends_with(&format!("format/{FORMAT} level/{NEWEST_LEVEL}")));
-        assert!(check(from(USER_AGENT)).is_ok());
-        assert!(check(from(&format!("{USER_AGENT} tonic/0.14.9"))).is_ok());
-        assert!(check(from("grpc-go/1.70")).is_ok());
+        assert!(check(request_from(USER_AGENT)).is_ok());
+        assert!(check(request_from(&format!("{USER_AGENT} tonic/0.14.9"))).is_ok());
+        assert!(check(request_from("grpc-go/1.70")).is_ok());
         assert!(check(Request::new(())).is_ok());
     }
 
     #[test]
     fn a_newer_format_is_refused_with_both_numbers() {
-        let refused = check(from("keyhole/9.0.0 format/2 tonic/1")).unwrap_err();
+        let refused = check(request_from("keyhole/9.0.0 format/2 tonic/1")).unwrap_err();
         assert_eq!(refused.code(), tonic::Code::FailedPrecondition);
         for part in ["format 2", "up to 1", "upgrade"] {
             assert!(refused.message().contains(part), "{refused}");
         }
         for bad in ["format/", "format/0", "format/-1", "format/x", "format/99999999999"] {
-            assert_eq!(check(from(bad)).unwrap_err().code(), tonic::Code::InvalidArgument, "{bad}");
+            assert_eq!(
+                check(request_from(bad)).unwrap_err().code(),
+                tonic::Code::InvalidArgument,
+                "{bad}"
+            );
         }
     }
 
     #[test]
-    fn a_sender_without_a_level_knows_none() {
-        assert_eq!(level(from(USER_AGENT).metadata()), NEWEST_LEVEL);
+    fn missing_level_is_zero() {
+        assert_eq!(level(request_from(USER_AGENT).metadata()), NEWEST_LEVEL);
         for old in ["keyhole/0.1.0 format/1 tonic/0.14.9", "keyhole/1 level/x", "level/-1", ""] {
-            assert_eq!(level(from(old).metadata()), 0, "{old}");
+            assert_eq!(level(request_from(old).metadata()), 0, "{old}");
         }
     }
 
     #[test]
     fn a_version_is_short_and_plain() {
-        assert_eq!(version(from(USER_AGENT).metadata()), env!("CARGO_PKG_VERSION"));
-        assert_eq!(version(from("keyhole/1.2.3-rc.1+g0 x").metadata()), "1.2.3-rc.1+g0");
+        assert_eq!(version(request_from(USER_AGENT).metadata()), env!("CARGO_PKG_VERSION"));
+        assert_eq!(version(request_from("keyhole/1.2.3-rc.1+g0 x").metadata()), "1.2.3-rc.1+g0");
         for bad in ["grpc-go/1", "keyhole/", "keyhole/1\t2", "keyhole/<b>"] {
-            assert_eq!(version(from(bad).metadata()), "", "{bad}");
+            assert_eq!(version(request_from(bad).metadata()), "", "{bad}");
         }
-        assert_eq!(version(from(&format!("keyhole/{}", "1".repeat(33))).metadata()), "");
+        assert_eq!(version(request_from(&format!("keyhole/{}", "1".repeat(33))).metadata()), "");
     }
 }

@@ -39,8 +39,8 @@ struct ConnectionEnded;
 /// Whether a call failed without being sent, because its connection was already closed. Such a call
 /// is safe to retry.
 #[must_use]
-pub fn never_sent(failed: &Status) -> bool {
-    let mut cause = failed.source();
+pub fn never_sent(status: &Status) -> bool {
+    let mut cause = status.source();
     while let Some(error) = cause {
         if error.is::<ConnectionEnded>() {
             return true;
@@ -58,14 +58,14 @@ pub async fn speak<S>(endpoint: Endpoint, stream: S) -> Result<Channel, SpeakErr
 where
     S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {
-    let (tell, first) = oneshot::channel();
-    let once = Arc::new(Mutex::new(Some(FirstRead { stream, tell: Some(tell) })));
+    let (sender, first_read) = oneshot::channel();
+    let slot = Arc::new(Mutex::new(Some(FirstRead { stream, sender: Some(sender) })));
     let connector = service_fn(move |_: Uri| {
-        let stream = once.lock().take();
+        let stream = slot.lock().take();
         async move { stream.map(TokioIo::new).ok_or(ConnectionEnded) }
     });
     let channel = endpoint.user_agent(USER_AGENT)?.connect_with_connector(connector).await?;
-    match first.await {
+    match first_read.await {
         Ok(Ok(())) => Ok(channel),
         Ok(Err(error)) => Err(SpeakError::Stream(error)),
         Err(_dropped) => Err(SpeakError::Silent),
@@ -75,14 +75,14 @@ where
 /// A stream that reports the result of its first read to [`speak`].
 struct FirstRead<S> {
     stream: S,
-    tell: Option<oneshot::Sender<io::Result<()>>>,
+    sender: Option<oneshot::Sender<io::Result<()>>>,
 }
 
 impl<S: AsyncRead + Unpin> FirstRead<S> {
     /// Reports a write error to [`speak`] if nothing has been read yet. It first tries to read a
     /// TLS alert from the server, which explains more than "broken pipe".
-    fn tell_failed_write(&mut self, cx: &mut Context<'_>, error: io::Error) -> io::Error {
-        let Some(tell) = self.tell.take() else { return error };
+    fn report_write_error(&mut self, cx: &mut Context<'_>, error: io::Error) -> io::Error {
+        let Some(sender) = self.sender.take() else { return error };
         let kind = error.kind();
         let mut scratch = [0; 1];
         let read = Pin::new(&mut self.stream).poll_read(cx, &mut ReadBuf::new(&mut scratch));
@@ -91,7 +91,7 @@ impl<S: AsyncRead + Unpin> FirstRead<S> {
             _ => error,
         };
         // The caller may have given up.
-        drop(tell.send(Err(reason)));
+        drop(sender.send(Err(reason)));
         kind.into()
     }
 }
@@ -104,20 +104,20 @@ impl<S: AsyncRead + Unpin> AsyncRead for FirstRead<S> {
     ) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
         let outcome = std::task::ready!(Pin::new(&mut self.stream).poll_read(cx, buffer));
-        let Some(tell) = self.tell.take() else {
+        let Some(sender) = self.sender.take() else {
             return Poll::Ready(outcome);
         };
-        let nothing = buffer.filled().len() == before;
+        let is_eof = buffer.filled().len() == before;
         // The sends fail harmlessly if the caller has given up.
         Poll::Ready(match outcome {
             Ok(()) => {
-                let told = if nothing { Err(io::ErrorKind::UnexpectedEof.into()) } else { Ok(()) };
-                drop(tell.send(told));
+                let result = if is_eof { Err(io::ErrorKind::UnexpectedEof.into()) } else { Ok(()) };
+                drop(sender.send(result));
                 Ok(())
             }
             Err(error) => {
                 let kind = error.kind();
-                drop(tell.send(Err(error)));
+                drop(sender.send(Err(error)));
                 Err(kind.into())
             }
         })
@@ -131,12 +131,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for FirstRead<S> {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         let outcome = std::task::ready!(Pin::new(&mut self.stream).poll_write(cx, bytes));
-        Poll::Ready(outcome.map_err(|error| self.tell_failed_write(cx, error)))
+        Poll::Ready(outcome.map_err(|error| self.report_write_error(cx, error)))
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let outcome = std::task::ready!(Pin::new(&mut self.stream).poll_flush(cx));
-        Poll::Ready(outcome.map_err(|error| self.tell_failed_write(cx, error)))
+        Poll::Ready(outcome.map_err(|error| self.report_write_error(cx, error)))
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {

@@ -2,7 +2,7 @@
 //! `/readyz`.
 //!
 //! The endpoints are unauthenticated. Invariant: they are read-only, and expose no names of
-//! secrets, services, tasks or operators. Callers can hold at most [`CONNECTIONS`] connections,
+//! secrets, services, tasks or operators. Callers can hold at most [`MAX_CONNECTIONS`] connections,
 //! each for [`CONNECTION_TIMEOUT`].
 
 mod page;
@@ -32,11 +32,11 @@ pub use prometheus_client::metrics::family::Family;
 pub use prometheus_client::metrics::histogram::Histogram;
 
 /// How many callers are served at the same time. Further callers wait.
-const CONNECTIONS: usize = 64;
+const MAX_CONNECTIONS: usize = 64;
 /// How long one connection may take, with its request and the answer.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(5);
 /// The largest request, in bytes. This is the smallest limit that the library allows.
-const MAX_REQUEST: usize = 8 << 10;
+const MAX_REQUEST_BYTES: usize = 8 << 10;
 /// The pause before the next attempt to listen, or to accept a connection.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -61,7 +61,7 @@ impl DaemonReport for StartingReport {
     }
 }
 
-type Current = watch::Receiver<Arc<dyn DaemonReport>>;
+type ReportReceiver = watch::Receiver<Arc<dyn DaemonReport>>;
 
 /// Serves the endpoints until dropped.
 #[derive(Debug)]
@@ -116,21 +116,21 @@ async fn listen(address: &str) -> TcpListener {
     }
 }
 
-async fn serve(listener: &TcpListener, current: Current) {
+async fn serve(listener: &TcpListener, current: ReportReceiver) {
     let routes = TowerToHyperService::new(routes(current));
     let mut server = Builder::new(TokioExecutor::new()).http1_only();
-    server.http1().keep_alive(false).max_buf_size(MAX_REQUEST);
-    let mut open = JoinSet::new();
+    server.http1().keep_alive(false).max_buf_size(MAX_REQUEST_BYTES);
+    let mut connections = JoinSet::new();
     loop {
         tokio::select! {
-            accepted = listener.accept(), if open.len() < CONNECTIONS => match accepted {
+            accepted = listener.accept(), if connections.len() < MAX_CONNECTIONS => match accepted {
                 Ok((connection, _)) => {
                     let server = server.clone();
                     let routes = routes.clone();
-                    open.spawn(async move {
-                        let answered = server.serve_connection(TokioIo::new(connection), routes);
+                    connections.spawn(async move {
+                        let serving = server.serve_connection(TokioIo::new(connection), routes);
                         // A client that disconnects or times out can retry.
-                        let _ = timeout(CONNECTION_TIMEOUT, answered).await;
+                        let _ = timeout(CONNECTION_TIMEOUT, serving).await;
                     });
                 }
                 Err(error) => {
@@ -138,12 +138,12 @@ async fn serve(listener: &TcpListener, current: Current) {
                     sleep(RETRY_DELAY).await;
                 }
             },
-            Some(_) = open.join_next() => {}
+            Some(_) = connections.join_next() => {}
         }
     }
 }
 
-fn routes(current: Current) -> Router {
+fn routes(current: ReportReceiver) -> Router {
     Router::new()
         .route("/metrics", get(metrics))
         .route("/healthz", get(async || "ok\n"))
@@ -151,18 +151,20 @@ fn routes(current: Current) -> Router {
         .with_state(current)
 }
 
-async fn metrics(State(current): State<Current>) -> Response {
+async fn metrics(State(current): State<ReportReceiver>) -> Response {
     let report = current.borrow().clone();
     let mut page = MetricsPage::new();
     report.measure(&mut page);
     ([(CONTENT_TYPE, page::CONTENT_TYPE)], page.text()).into_response()
 }
 
-async fn ready(State(current): State<Current>) -> (StatusCode, String) {
+async fn ready(State(current): State<ReportReceiver>) -> (StatusCode, String) {
     let report = current.borrow().clone();
     match report.ready().await {
         Ok(()) => (StatusCode::OK, "ok\n".to_owned()),
-        Err(why) => (StatusCode::SERVICE_UNAVAILABLE, format!("{}\n", why.replace('\n', " "))),
+        Err(reason) => {
+            (StatusCode::SERVICE_UNAVAILABLE, format!("{}\n", reason.replace('\n', " ")))
+        }
     }
 }
 

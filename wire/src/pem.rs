@@ -37,7 +37,7 @@ pub fn certificates(text: &[u8]) -> Result<Vec<Vec<u8>>, PemError> {
     let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(strip_bom(text)).collect();
     match found {
         Ok(found) if !found.is_empty() => Ok(found.iter().map(|der| der.to_vec()).collect()),
-        _ => Err(fault(text, "CERTIFICATE")),
+        _ => Err(diagnose(text, "CERTIFICATE")),
     }
 }
 
@@ -46,12 +46,12 @@ pub fn private_key(text: &[u8]) -> Result<SecretBytes, PemError> {
     // The parser puts a copy of the key into ordinary memory. This copy is dropped at the end of
     // the function. The program's allocator overwrites all memory that it frees.
     let key = PrivatePkcs8KeyDer::from_pem_slice(strip_bom(text))
-        .map_err(|_| fault(text, "PRIVATE KEY"))?;
+        .map_err(|_| diagnose(text, "PRIVATE KEY"))?;
     Ok(SecretBytes::copy_from(&mut key.secret_pkcs8_der().to_vec())?)
 }
 
 /// Explains why `text` has no readable section with this label.
-fn fault(text: &[u8], label: &'static str) -> PemError {
+fn diagnose(text: &[u8], label: &'static str) -> PemError {
     let mut lines = strip_bom(text).split(|byte| matches!(byte, b'\n' | b'\r'));
     if lines.any(|line| contains(line, BEGIN) && !is_single_boundary(line)) {
         PemError::LineEnds
@@ -84,7 +84,7 @@ mod tests {
         "-----BEGIN PRIVATE KEY-----\nTUFSS0VS\nTUFSS0VS\n-----END PRIVATE KEY-----\n";
 
     #[test]
-    fn files_are_read_as_editors_save_them() {
+    fn accepts_bom_and_crlf() {
         for text in [KEY.to_owned(), format!("\u{feff}{}", KEY.replace('\n', "\r\n"))] {
             assert_eq!(private_key(text.as_bytes()).unwrap().as_slice(), b"MARKERMARKER");
         }
@@ -93,9 +93,9 @@ mod tests {
     }
 
     #[test]
-    fn faults_are_told_apart_and_show_nothing_of_a_key() {
+    fn errors_are_specific_and_do_not_leak_the_key() {
         let cut = &KEY[..40];
-        for (text, wanted) in [
+        for (text, expected) in [
             (KEY.replace('\n', " "), "line ends"),
             (KEY.replace('\n', "\\n"), "line ends"),
             (KEY.replace('\n', ""), "line ends"),
@@ -109,9 +109,9 @@ mod tests {
             (String::new(), "no PRIVATE KEY"),
         ] {
             let error = private_key(text.as_bytes()).unwrap_err();
-            let said = format!("{error} {error:?}");
-            assert!(said.contains(wanted), "{text:?}: {said}");
-            assert!(!said.contains("TUFS") && !said.contains("84, 85"), "{said}");
+            let message = format!("{error} {error:?}");
+            assert!(message.contains(expected), "{text:?}: {message}");
+            assert!(!message.contains("TUFS") && !message.contains("84, 85"), "{message}");
         }
         let none = certificates(KEY.as_bytes()).unwrap_err().to_string();
         assert!(none.contains("no CERTIFICATE"), "{none}");

@@ -13,21 +13,21 @@ use keyhole_proto::v1;
 
 /// A message with an invalid field.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{what} {text:?} cannot be read; managers and nodes must run compatible versions")]
+#[error("{field} {text:?} cannot be read; managers and nodes must run compatible versions")]
 pub struct RecordError {
-    what: &'static str,
+    field: &'static str,
     text: String,
 }
 
 impl RecordError {
-    pub fn new(what: &'static str, text: impl ToString) -> Self {
-        Self { what, text: text.to_string().chars().take(120).collect() }
+    pub fn new(field: &'static str, text: impl ToString) -> Self {
+        Self { field, text: text.to_string().chars().take(120).collect() }
     }
 }
 
 /// Parses `text`. `field` is the field's name for the error.
-pub fn parse<T: std::str::FromStr>(what: &'static str, text: &str) -> Result<T, RecordError> {
-    text.parse().map_err(|_| RecordError::new(what, text))
+pub fn parse<T: std::str::FromStr>(field: &'static str, text: &str) -> Result<T, RecordError> {
+    text.parse().map_err(|_| RecordError::new(field, text))
 }
 
 /// Reads a revision from a message. A missing revision means that the sender has not seen any state
@@ -120,7 +120,7 @@ pub fn task_record(task: &AssignedTask) -> v1::AssignedTaskRecord {
         service: task.service.to_string(),
         grants: task.grants.iter().map(grant_record).collect(),
         rejected: task.rejected.clone().unwrap_or_default(),
-        on_rotate: task.on_rotate.map(|how| how.to_string()).unwrap_or_default(),
+        on_rotate: task.on_rotate.map(|action| action.to_string()).unwrap_or_default(),
         is_canary: task.is_canary,
         is_held: task.is_held,
     }

@@ -7,7 +7,7 @@ use tonic::{Code, Status};
 /// connection. The user would then see a lost connection instead of the error.
 const MAX_BYTES: usize = 4 << 10;
 /// Room for the suffix that reports the truncation.
-const MISSING_BYTES: usize = 40;
+const SUFFIX_BYTES: usize = 40;
 
 /// Truncates an overlong message, and appends the number of omitted bytes.
 #[must_use]
@@ -15,7 +15,7 @@ pub fn cut(text: String) -> String {
     if text.len() <= MAX_BYTES {
         return text;
     }
-    let end = text.floor_char_boundary(MAX_BYTES - MISSING_BYTES);
+    let end = text.floor_char_boundary(MAX_BYTES - SUFFIX_BYTES);
     format!("{}... and {} more bytes", &text[..end], text.len() - end)
 }
 
@@ -57,9 +57,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_long_text_is_cut_between_characters_and_says_so() {
-        let fits = "x".repeat(MAX_BYTES);
-        assert_eq!(cut(fits.clone()), fits);
+    fn truncates_at_a_char_boundary_and_reports_the_omitted_bytes() {
+        let at_limit = "x".repeat(MAX_BYTES);
+        assert_eq!(cut(at_limit.clone()), at_limit);
         for letter in ["x", "é", "\u{1f511}"] {
             let text = letter.repeat(MAX_BYTES + 1);
             let cut = cut(text.clone());
@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn the_code_stays() {
+    fn truncation_keeps_the_code() {
         let status = with_short_message(Status::not_found("x".repeat(MAX_BYTES + 1)));
         assert_eq!(status.code(), tonic::Code::NotFound);
         assert!(status.message().len() <= MAX_BYTES, "{}", status.message().len());

@@ -177,7 +177,7 @@ mod tests {
     const CA: &[u8] = b"a certificate";
 
     #[test]
-    fn a_token_survives_its_text() {
+    fn token_round_trips() {
         let token = JoinToken::generate(CA).unwrap();
         let text = token.reveal();
         assert_eq!(text.len(), "KH-1-".len() + 50 + 1 + 25);
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn extreme_numbers_survive() {
+    fn extreme_values_round_trip() {
         for byte in [0, 0xff] {
             let token = JoinToken { ca_digest: [byte; 32], secret: Zeroizing::new([byte; 16]) };
             let read = JoinToken::parse(&token.reveal()).unwrap();

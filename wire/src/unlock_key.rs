@@ -13,7 +13,7 @@ use crate::token::base36;
 
 const PREFIX: &str = "KHKEY-1-";
 const DIGITS: usize = 56;
-const CHECKSUM: usize = 4;
+const CHECKSUM_LEN: usize = 4;
 /// The number of characters in the text of an unlock key.
 pub const UNLOCK_KEY_LEN: usize = PREFIX.len() + DIGITS;
 
@@ -32,15 +32,15 @@ pub enum UnlockKeyError {
     Lock(#[from] LockError),
 }
 
-fn checksum(key: &[u8]) -> [u8; CHECKSUM] {
+fn checksum(key: &[u8]) -> [u8; CHECKSUM_LEN] {
     let digest = Sha256::new().chain_update(b"keyhole unlock key v1").chain_update(key).finalize();
-    let mut sum = [0; CHECKSUM];
-    sum.copy_from_slice(&digest[..CHECKSUM]);
+    let mut sum = [0; CHECKSUM_LEN];
+    sum.copy_from_slice(&digest[..CHECKSUM_LEN]);
     sum
 }
 
 pub fn unlock_key_text(key: &Key32) -> Result<SecretBytes, UnlockKeyError> {
-    let mut bytes = Zeroizing::new([0; 32 + CHECKSUM]);
+    let mut bytes = Zeroizing::new([0; 32 + CHECKSUM_LEN]);
     bytes[..32].copy_from_slice(key.expose());
     bytes[32..].copy_from_slice(&checksum(key.expose()));
     let mut text = Zeroizing::new(String::with_capacity(UNLOCK_KEY_LEN));
@@ -59,7 +59,7 @@ pub fn parse_unlock_key(text: &[u8]) -> Result<Key32, UnlockKeyError> {
         return Err(UnlockKeyError::Length { len: text.len() });
     }
     let digits = std::str::from_utf8(digits).map_err(|_| UnlockKeyError::Checksum)?;
-    let mut bytes = Zeroizing::new([0; 32 + CHECKSUM]);
+    let mut bytes = Zeroizing::new([0; 32 + CHECKSUM_LEN]);
     base36::decode(digits, &mut bytes[..]).map_err(|_| UnlockKeyError::Checksum)?;
     let (key, sum) = bytes.split_at(32);
     if !ct_eq(&checksum(key), sum) {
@@ -73,15 +73,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_comes_back_from_its_text() {
+    fn key_round_trips() {
         for bytes in [[0; 32], [255; 32], [7; 32]] {
             let key = Key32::from_bytes(&mut bytes.clone()).unwrap();
             let text = unlock_key_text(&key).unwrap();
             assert!(text.as_slice().starts_with(b"KHKEY-1-") && text.len() == UNLOCK_KEY_LEN);
             let typed = [b" \t", text.as_slice(), b"\r\n"].concat();
             assert!(parse_unlock_key(&typed).unwrap() == key);
-            let marked = [b"\xef\xbb\xbf", text.as_slice(), b"\r\n"].concat();
-            assert!(parse_unlock_key(&marked).unwrap() == key);
+            let with_bom = [b"\xef\xbb\xbf", text.as_slice(), b"\r\n"].concat();
+            assert!(parse_unlock_key(&with_bom).unwrap() == key);
         }
     }
 

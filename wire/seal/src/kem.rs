@@ -12,25 +12,25 @@ use hpke::{Deserializable, HpkeError, Kem, Serializable};
 use zeroize::Zeroizing;
 
 /// The `hpke` crate's implementation, whose key types are reused here.
-type Library = X25519HkdfSha256;
+type ReferenceKem = X25519HkdfSha256;
 
 /// Only for HPKE's base mode, in which the sender has no key of its own.
 pub(crate) enum AwsLcKem {}
 
 impl Kem for AwsLcKem {
-    type PublicKey = <Library as Kem>::PublicKey;
-    type PrivateKey = <Library as Kem>::PrivateKey;
-    type EncappedKey = <Library as Kem>::EncappedKey;
-    type NSecret = <Library as Kem>::NSecret;
+    type PublicKey = <ReferenceKem as Kem>::PublicKey;
+    type PrivateKey = <ReferenceKem as Kem>::PrivateKey;
+    type EncappedKey = <ReferenceKem as Kem>::EncappedKey;
+    type NSecret = <ReferenceKem as Kem>::NSecret;
 
-    const KEM_ID: u16 = Library::KEM_ID;
+    const KEM_ID: u16 = ReferenceKem::KEM_ID;
 
     fn sk_to_pk(secret: &Self::PrivateKey) -> Self::PublicKey {
-        Library::sk_to_pk(secret)
+        ReferenceKem::sk_to_pk(secret)
     }
 
     fn derive_keypair(ikm: &[u8]) -> (Self::PrivateKey, Self::PublicKey) {
-        Library::derive_keypair(ikm)
+        ReferenceKem::derive_keypair(ikm)
     }
 
     fn decap(
@@ -43,36 +43,37 @@ impl Kem for AwsLcKem {
         }
         let mut bytes = Zeroizing::new([0; 32]);
         secret.write_exact(bytes.as_mut_slice());
-        let key = parse(&bytes).ok_or(HpkeError::DecapError)?;
+        let key = parse_private_key(&bytes).ok_or(HpkeError::DecapError)?;
         let enc = enc.to_bytes();
-        let own = public(&key).ok_or(HpkeError::DecapError)?;
+        let own = public_key(&key).ok_or(HpkeError::DecapError)?;
         shared_secret(&key, &enc, [&enc, &own]).ok_or(HpkeError::DecapError)
     }
 
     fn encap_with_rng(
-        to: &Self::PublicKey,
+        recipient: &Self::PublicKey,
         sender: Option<(&Self::PrivateKey, &Self::PublicKey)>,
-        random: &mut impl CryptoRng,
+        rng: &mut impl CryptoRng,
     ) -> Result<(SharedSecret<Self>, Self::EncappedKey), HpkeError> {
         if sender.is_some() {
             return Err(HpkeError::EncapError);
         }
         let mut bytes = Zeroizing::new([0; 32]);
-        random.fill_bytes(bytes.as_mut_slice());
-        let key = parse(&bytes).ok_or(HpkeError::EncapError)?;
-        let enc = public(&key).ok_or(HpkeError::EncapError)?;
-        let to = to.to_bytes();
-        let shared = shared_secret(&key, &to, [&enc, &to]).ok_or(HpkeError::EncapError)?;
+        rng.fill_bytes(bytes.as_mut_slice());
+        let key = parse_private_key(&bytes).ok_or(HpkeError::EncapError)?;
+        let enc = public_key(&key).ok_or(HpkeError::EncapError)?;
+        let recipient = recipient.to_bytes();
+        let shared =
+            shared_secret(&key, &recipient, [&enc, &recipient]).ok_or(HpkeError::EncapError)?;
         Ok((shared, Self::EncappedKey::from_bytes(&enc)?))
     }
 }
 
 /// aws-lc keeps the key in memory of its own, and wipes this memory when the key is dropped.
-fn parse(secret: &[u8; 32]) -> Option<PrivateKey> {
+fn parse_private_key(secret: &[u8; 32]) -> Option<PrivateKey> {
     PrivateKey::from_private_key(&X25519, secret).ok()
 }
 
-fn public(key: &PrivateKey) -> Option<[u8; 32]> {
+fn public_key(key: &PrivateKey) -> Option<[u8; 32]> {
     key.compute_public_key().ok()?.as_ref().try_into().ok()
 }
 
@@ -99,19 +100,19 @@ mod tests {
 
     /// The library's own code is tested with the vectors of RFC 9180.
     #[test]
-    fn it_agrees_with_the_librarys_own_code() {
+    fn interoperates_with_the_reference_implementation() {
         for _ in 0..100 {
-            let (secret, public) = Library::gen_keypair();
+            let (secret, public) = ReferenceKem::gen_keypair();
             let (sent, enc) = AwsLcKem::encap(&public, None).unwrap();
-            assert_eq!(sent.0, Library::decap(&secret, None, &enc).unwrap().0);
-            let (sent, enc) = Library::encap(&public, None).unwrap();
+            assert_eq!(sent.0, ReferenceKem::decap(&secret, None, &enc).unwrap().0);
+            let (sent, enc) = ReferenceKem::encap(&public, None).unwrap();
             assert_eq!(sent.0, AwsLcKem::decap(&secret, None, &enc).unwrap().0);
         }
     }
 
     #[test]
     fn a_sender_with_a_key_is_refused() {
-        let (secret, public) = Library::gen_keypair();
+        let (secret, public) = ReferenceKem::gen_keypair();
         let (_, enc) = AwsLcKem::encap(&public, None).unwrap();
         assert!(AwsLcKem::encap(&public, Some((&secret, &public))).is_err());
         assert!(AwsLcKem::decap(&secret, Some(&public), &enc).is_err());

@@ -54,7 +54,7 @@ impl EdgeKeyPair {
 
     #[must_use]
     pub fn from_secret(secret: Key32) -> Self {
-        let public = public_of(&secret);
+        let public = derive_public_key(&secret);
         Self { secret, public }
     }
 
@@ -92,7 +92,7 @@ impl fmt::Debug for EdgeKeyPair {
     }
 }
 
-fn public_of(secret: &Key32) -> EdgePublicKey {
+fn derive_public_key(secret: &Key32) -> EdgePublicKey {
     let mut public = [0; 32];
     // This cannot fail, because any 32 bytes are a valid secret key. If it failed, the public key
     // would be all zeros, and nothing could be sealed for it.

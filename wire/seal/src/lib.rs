@@ -67,12 +67,12 @@ pub struct SealedOne {
 
 /// Seals one value for the receiver `to`.
 pub fn seal_one(
-    to: &EdgePublicKey,
+    receiver: &EdgePublicKey,
     info: &SealInfo,
     aad: &Aad,
     plaintext: &SecretBytes,
 ) -> Result<SealedOne, SealError> {
-    let (mut sealer, enc) = StreamSealer::new(to, info)?;
+    let (mut sealer, enc) = StreamSealer::new(receiver, info)?;
     Ok(SealedOne { enc, ciphertext: sealer.seal(aad, plaintext)? })
 }
 
@@ -84,9 +84,9 @@ pub struct StreamSealer {
 impl StreamSealer {
     /// Starts a sequence for the receiver `to`. Also returns the encapsulated key that the
     /// receiver's [`StreamOpener`] needs.
-    pub fn new(to: &EdgePublicKey, info: &SealInfo) -> Result<(Self, Vec<u8>), SealError> {
-        let key = <Suite as Kem>::PublicKey::from_bytes(to.as_bytes()).map_err(key_error)?;
-        let info = bounded(info)?;
+    pub fn new(receiver: &EdgePublicKey, info: &SealInfo) -> Result<(Self, Vec<u8>), SealError> {
+        let key = <Suite as Kem>::PublicKey::from_bytes(receiver.as_bytes()).map_err(key_error)?;
+        let info = checked_info(info)?;
         let (enc, context) =
             hpke::setup_sender::<AesGcm256, HkdfSha256, Suite>(&OpModeS::Base, &key, info)
                 .map_err(key_error)?;
@@ -100,7 +100,7 @@ impl StreamSealer {
         let tag = self
             .context
             .seal_inout_detached(buffer.as_mut_slice().into(), aad.as_bytes())
-            .map_err(open_error)?;
+            .map_err(aead_error)?;
         let mut ciphertext = Vec::with_capacity(buffer.len() + TAG_LEN);
         ciphertext.extend_from_slice(buffer.as_slice());
         ciphertext.extend_from_slice(&tag.to_bytes());
@@ -124,7 +124,7 @@ impl StreamOpener {
     fn new(secret: &[u8; 32], enc: &[u8], info: &SealInfo) -> Result<Self, SealError> {
         let secret = <Suite as Kem>::PrivateKey::from_bytes(secret).map_err(key_error)?;
         let enc = <Suite as Kem>::EncappedKey::from_bytes(enc).map_err(key_error)?;
-        let info = bounded(info)?;
+        let info = checked_info(info)?;
         let context = hpke::setup_receiver::<AesGcm256, HkdfSha256, Suite>(
             &OpModeR::Base,
             &secret,
@@ -139,12 +139,12 @@ impl StreamOpener {
     pub fn open(&mut self, aad: &Aad, ciphertext: &[u8]) -> Result<SecretBytes, SealError> {
         let too_short = SealError::TooShort { len: ciphertext.len() };
         let (body, tag) = ciphertext.split_last_chunk::<TAG_LEN>().ok_or(too_short)?;
-        let tag = Tag::from_bytes(tag).map_err(open_error)?;
+        let tag = Tag::from_bytes(tag).map_err(aead_error)?;
         let mut buffer = SecretBytes::zeroed(body.len())?;
         buffer.as_mut_slice().copy_from_slice(body);
         self.context
             .open_inout_detached(buffer.as_mut_slice().into(), aad.as_bytes(), &tag)
-            .map_err(open_error)?;
+            .map_err(aead_error)?;
         Ok(buffer)
     }
 }
@@ -155,7 +155,7 @@ impl std::fmt::Debug for StreamOpener {
     }
 }
 
-fn bounded(info: &SealInfo) -> Result<&[u8], SealError> {
+fn checked_info(info: &SealInfo) -> Result<&[u8], SealError> {
     let bytes = info.as_bytes();
     if bytes.len() > INFO_LIMIT {
         return Err(SealError::InfoTooLong { len: bytes.len() });
@@ -168,7 +168,7 @@ fn key_error(_: HpkeError) -> SealError {
     SealError::BadKey
 }
 
-fn open_error(error: HpkeError) -> SealError {
+fn aead_error(error: HpkeError) -> SealError {
     match error {
         HpkeError::MessageLimitReached => SealError::UsedUp,
         _ => SealError::NotAuthentic,

@@ -43,15 +43,16 @@ fn two_seals_of_one_value_differ() {
 }
 
 #[test]
-fn a_seal_opens_for_nobody_and_nothing_else() {
+fn wrong_key_context_or_ciphertext_is_rejected() {
     let pair = EdgeKeyPair::generate().unwrap();
     let sealed = seal_one(&pair.public(), &info(), &aad(), &secret(b"hunter2")).unwrap();
-    let refused = |pair: &EdgeKeyPair, enc: &[u8], info: &SealInfo, aad: &Aad, text: &[u8]| {
-        assert!(matches!(pair.open_one(enc, info, aad, text), Err(SealError::NotAuthentic)));
-    };
+    let assert_rejected =
+        |pair: &EdgeKeyPair, enc: &[u8], info: &SealInfo, aad: &Aad, text: &[u8]| {
+            assert!(matches!(pair.open_one(enc, info, aad, text), Err(SealError::NotAuthentic)));
+        };
     let enc = &sealed.enc;
     let text = &sealed.ciphertext;
-    refused(&EdgeKeyPair::generate().unwrap(), enc, &info(), &aad(), text);
+    assert_rejected(&EdgeKeyPair::generate().unwrap(), enc, &info(), &aad(), text);
     for other in [
         SealInfo::new(Protocol::ManagerToNode, &cluster(1), "operator", "manager"),
         SealInfo::new(Protocol::CliToManager, &cluster(2), "operator", "manager"),
@@ -59,19 +60,19 @@ fn a_seal_opens_for_nobody_and_nothing_else() {
         SealInfo::new(Protocol::CliToManager, &cluster(1), "operator", "manager2"),
         info().exporter(&[1; 32]),
     ] {
-        refused(&pair, enc, &other, &aad(), text);
+        assert_rejected(&pair, enc, &other, &aad(), text);
     }
     for other in [Aad::new(), Aad::new().text("db").number(4), aad().number(0)] {
-        refused(&pair, enc, &info(), &other, text);
+        assert_rejected(&pair, enc, &info(), &other, text);
     }
     for i in 0..text.len() {
         let mut changed = text.clone();
         changed[i] ^= 1;
-        refused(&pair, enc, &info(), &aad(), &changed);
+        assert_rejected(&pair, enc, &info(), &aad(), &changed);
     }
     let mut changed = enc.clone();
     changed[0] ^= 1;
-    refused(&pair, &changed, &info(), &aad(), text);
+    assert_rejected(&pair, &changed, &info(), &aad(), text);
 }
 
 #[test]
@@ -100,12 +101,12 @@ fn a_stream_opens_in_its_order_only() {
 }
 
 #[test]
-fn a_kept_secret_makes_the_same_pair() {
+fn key_pair_is_restored_from_its_secret() {
     let pair = EdgeKeyPair::generate().unwrap();
-    let kept = EdgeKeyPair::from_secret(pair.secret().try_clone().unwrap());
-    assert_eq!(pair.public(), kept.public());
+    let restored = EdgeKeyPair::from_secret(pair.secret().try_clone().unwrap());
+    assert_eq!(pair.public(), restored.public());
     let sealed = seal_one(&pair.public(), &info(), &aad(), &secret(b"hunter2")).unwrap();
-    let opened = kept.open_one(&sealed.enc, &info(), &aad(), &sealed.ciphertext).unwrap();
+    let opened = restored.open_one(&sealed.enc, &info(), &aad(), &sealed.ciphertext).unwrap();
     assert_eq!(opened.as_slice(), b"hunter2");
 }
 

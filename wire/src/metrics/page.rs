@@ -15,12 +15,13 @@ use prometheus_client::registry::{Metric, Registry};
 pub(super) const CONTENT_TYPE: &str = prometheus_text::CONTENT_TYPE;
 
 /// The upper bounds of the buckets for durations, in seconds.
-const BOUNDS: [f64; 12] = [0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0];
+const DURATION_BUCKETS: [f64; 12] =
+    [0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0];
 
 /// A histogram for durations in seconds.
 #[must_use]
 pub fn seconds() -> Histogram {
-    Histogram::new(BOUNDS)
+    Histogram::new(DURATION_BUCKETS)
 }
 
 /// The metrics of one scrape. The page adds `keyhole_` to each name, and `_total` to counters.
@@ -36,7 +37,7 @@ impl MetricsPage {
     }
 
     pub fn gauge(&mut self, name: &str, help: &str, value: f64) {
-        self.add(name, help, ConstGauge::new(Value(value)));
+        self.add(name, help, ConstGauge::new(GaugeValue(value)));
     }
 
     /// Adds a gauge with one value for each value of the label.
@@ -47,7 +48,8 @@ impl MetricsPage {
         label: &'static str,
         values: impl IntoIterator<Item = (V, f64)>,
     ) {
-        let values = values.into_iter().map(|(key, value)| (key, ConstGauge::new(Value(value))));
+        let values =
+            values.into_iter().map(|(key, value)| (key, ConstGauge::new(GaugeValue(value))));
         self.add(name, help, LabelledMetric { label, metrics: values.collect() });
     }
 
@@ -75,7 +77,7 @@ impl MetricsPage {
     pub(super) fn text(&self) -> String {
         let mut text = String::new();
         // Writing to a `String` cannot fail.
-        let _never = prometheus_text::encode(&mut text, &self.0);
+        let _ = prometheus_text::encode(&mut text, &self.0);
         text
     }
 }
@@ -108,9 +110,9 @@ impl<V: LabelValue, M: EncodeMetric + TypedMetric> EncodeMetric for LabelledMetr
 /// The value of a gauge. Whole numbers are written without a fraction, so that scripts can compare
 /// them.
 #[derive(Debug, Clone, Copy)]
-struct Value(f64);
+struct GaugeValue(f64);
 
-impl EncodeGaugeValue for Value {
+impl EncodeGaugeValue for GaugeValue {
     fn encode(&self, encoder: &mut GaugeValueEncoder) -> fmt::Result {
         let whole = self.0 as i64;
         if whole as f64 == self.0 {

@@ -57,7 +57,7 @@ pub fn leaf_params(
     not_before: u64,
     not_after: u64,
 ) -> Result<CertificateParams, CertificateError> {
-    let mut params = params(not_before, not_after)?;
+    let mut params = base_params(not_before, not_after)?;
     params.distinguished_name.push(DnType::OrganizationName, cluster.as_str());
     params.distinguished_name.push(DnType::OrganizationalUnitName, role.unit());
     params.distinguished_name.push(DnType::CommonName, id);
@@ -83,7 +83,7 @@ pub fn ca_params(
     not_before: u64,
     not_after: u64,
 ) -> Result<CertificateParams, CertificateError> {
-    let mut params = params(not_before, not_after)?;
+    let mut params = base_params(not_before, not_after)?;
     params.distinguished_name.push(DnType::OrganizationName, cluster.as_str());
     params.distinguished_name.push(DnType::CommonName, "keyhole-ca");
     // Allow one more CA below this one. When this root CA is replaced, its key signs a certificate
@@ -128,17 +128,17 @@ pub fn csr_public_key(csr_der: &[u8]) -> Result<PublicKey, CertificateError> {
     Ok(request.public_key)
 }
 
-fn params(not_before: u64, not_after: u64) -> Result<CertificateParams, CertificateError> {
+fn base_params(not_before: u64, not_after: u64) -> Result<CertificateParams, CertificateError> {
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();
     let epoch = date_time_ymd(1970, 1, 1);
-    params.not_before = epoch + within_range(not_before)?;
-    params.not_after = epoch + within_range(not_after)?;
+    params.not_before = epoch + checked_time(not_before)?;
+    params.not_after = epoch + checked_time(not_after)?;
     params.serial_number = Some(random_serial()?);
     Ok(params)
 }
 
-fn within_range(unix_seconds: u64) -> Result<Duration, CertificateError> {
+fn checked_time(unix_seconds: u64) -> Result<Duration, CertificateError> {
     if unix_seconds > LAST_SECOND {
         return Err(CertificateError::Time { unix_seconds });
     }
@@ -159,7 +159,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_manager_has_the_name_and_the_usage_to_serve() {
+    fn only_managers_get_the_server_name_and_server_auth() {
         let cluster = ClusterId::from_entropy([1; 16]);
         for role in [Role::Manager, Role::Node, Role::Operator] {
             let params = leaf_params(&cluster, role, "x", 0, 1).unwrap();
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_that_was_changed_or_is_of_another_kind_is_refused() {
+    fn tampered_or_non_p256_csr_is_rejected() {
         let (_, mut csr) = key_and_csr().unwrap();
         let last = csr.len() - 1;
         csr[last] ^= 1;

@@ -40,8 +40,8 @@ pub struct Timeouts {
 
 impl Default for Timeouts {
     fn default() -> Self {
-        let five = Duration::from_secs(5);
-        Self { connect: five, ask: five, answer: five }
+        let five_seconds = Duration::from_secs(5);
+        Self { connect: five_seconds, ask: five_seconds, answer: five_seconds }
     }
 }
 
@@ -114,7 +114,7 @@ pub async fn connect_manager(
 ) -> Result<ManagerConnection, ConnectError> {
     let (channel, exporter, leaf) = connect_with(addr, live.client_config(), timeouts).await?;
     let manager =
-        PeerIdentity::from_der(&leaf, unix_now()).map_err(|source| setup(addr, source))?;
+        PeerIdentity::from_der(&leaf, unix_now()).map_err(|source| setup_error(addr, source))?;
     Ok(ManagerConnection { channel, exporter, manager })
 }
 
@@ -122,18 +122,18 @@ pub async fn connect_manager(
 /// root CA against a join token. Send nothing secret on this channel, and do not trust any other
 /// answer on it.
 pub async fn fetch_unpinned(addr: &str) -> Result<Channel, ConnectError> {
-    let config = danger_unverified_config().map_err(|source| setup(addr, source))?;
+    let config = danger_unverified_config().map_err(|source| setup_error(addr, source))?;
     connect_with(addr, config, Timeouts::default()).await.map(|(channel, _, _)| channel)
 }
 
 /// The cluster of the manager at `addr`, as the manager's certificate says. The certificate is not
 /// verified, so anybody who answers at `addr` could claim any cluster.
 pub async fn claimed_cluster(addr: &str, within: Duration) -> Result<ClusterId, ConnectError> {
-    let config = danger_unverified_config().map_err(|source| setup(addr, source))?;
+    let config = danger_unverified_config().map_err(|source| setup_error(addr, source))?;
     let timeouts = Timeouts { connect: within, ..Timeouts::default() };
     let (.., leaf) = connect_with(addr, config, timeouts).await?;
     let manager =
-        PeerIdentity::from_der(&leaf, unix_now()).map_err(|source| setup(addr, source))?;
+        PeerIdentity::from_der(&leaf, unix_now()).map_err(|source| setup_error(addr, source))?;
     Ok(manager.cluster)
 }
 
@@ -143,31 +143,31 @@ async fn connect_with(
     timeouts: Timeouts,
 ) -> Result<(Channel, Exporter, Vec<u8>), ConnectError> {
     let within = timeouts.connect;
-    match timeout(within, connect_now(addr, config, timeouts)).await {
+    match timeout(within, establish(addr, config, timeouts)).await {
         Ok(connected) => connected,
         Err(_elapsed) => Err(ConnectError::TimedOut { addr: addr.to_owned(), within }),
     }
 }
 
-async fn connect_now(
+async fn establish(
     addr: &str,
     config: Arc<ClientConfig>,
     timeouts: Timeouts,
 ) -> Result<(Channel, Exporter, Vec<u8>), ConnectError> {
     let tcp = dial(addr, timeouts).await?;
-    let name = ServerName::try_from(SERVER_NAME).map_err(|source| setup(addr, source))?;
+    let name = ServerName::try_from(SERVER_NAME).map_err(|source| setup_error(addr, source))?;
     let tls = TlsConnector::from(config)
         .connect(name, tcp)
         .await
-        .map_err(|error| explain(addr, error))?;
+        .map_err(|error| classify_error(addr, error))?;
     let exporter = tls
         .get_ref()
         .1
         .export_keying_material([0; 32], EXPORTER_LABEL, None)
-        .map_err(|source| setup(addr, source))?;
+        .map_err(|source| setup_error(addr, source))?;
     let leaf = tls.get_ref().1.peer_certificates().and_then(<[_]>::first);
     let leaf = leaf.map(|leaf| leaf.to_vec()).unwrap_or_default();
-    let channel = speak_http2(addr, tls, timeouts).await?;
+    let channel = http2_handshake(addr, tls, timeouts).await?;
     Ok((channel, exporter, leaf))
 }
 
@@ -175,13 +175,13 @@ async fn dial(addr: &str, timeouts: Timeouts) -> Result<TcpStream, ConnectError>
     let resolved = lookup_host(addr)
         .await
         .map_err(|source| ConnectError::Address { addr: addr.to_owned(), source })?;
-    let mut last = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
+    let mut last_error = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
     let mut attempts = FuturesUnordered::new();
-    for (earlier, candidate) in (0..).zip(resolved) {
+    for (index, candidate) in (0..).zip(resolved) {
         attempts.push(async move {
             // Even a zero sleep lasts until the timer's next tick.
-            if earlier > 0 {
-                tokio::time::sleep(NEXT_ADDRESS_DELAY * earlier).await;
+            if index > 0 {
+                tokio::time::sleep(NEXT_ADDRESS_DELAY * index).await;
             }
             TcpStream::connect(candidate).await
         });
@@ -189,26 +189,28 @@ async fn dial(addr: &str, timeouts: Timeouts) -> Result<TcpStream, ConnectError>
     while let Some(connected) = attempts.next().await {
         match connected {
             Ok(tcp) => {
-                tcp.set_nodelay(true).map_err(|error| explain(addr, error))?;
+                tcp.set_nodelay(true).map_err(|error| classify_error(addr, error))?;
                 return Ok(tcp);
             }
-            Err(error) => last = error,
+            Err(error) => last_error = error,
         }
     }
-    Err(match last.kind() {
+    Err(match last_error.kind() {
         io::ErrorKind::ConnectionRefused => ConnectError::Refused { addr: addr.to_owned() },
         io::ErrorKind::TimedOut => {
             ConnectError::TimedOut { addr: addr.to_owned(), within: timeouts.connect }
         }
-        io::ErrorKind::NotFound => ConnectError::Address { addr: addr.to_owned(), source: last },
-        _ => ConnectError::Network { addr: addr.to_owned(), source: last },
+        io::ErrorKind::NotFound => {
+            ConnectError::Address { addr: addr.to_owned(), source: last_error }
+        }
+        _ => ConnectError::Network { addr: addr.to_owned(), source: last_error },
     })
 }
 
 /// Starts HTTP/2 and waits for the manager's first bytes. In TLS 1.3, the client's handshake
 /// succeeds even if the manager refuses the client's certificate. The client learns of the refusal
 /// only when it reads.
-async fn speak_http2(
+async fn http2_handshake(
     addr: &str,
     tls: TlsStream<TcpStream>,
     timeouts: Timeouts,
@@ -218,20 +220,25 @@ async fn speak_http2(
         .keep_alive_timeout(timeouts.answer)
         .keep_alive_while_idle(true);
     http2::speak(endpoint, tls).await.map_err(|error| match error {
-        SpeakError::Setup(source) => setup(addr, source),
-        SpeakError::Stream(source) if says(&source, AlertDescription::CertificateRevoked) => {
+        SpeakError::Setup(source) => setup_error(addr, source),
+        SpeakError::Stream(source) if is_alert(&source, AlertDescription::CertificateRevoked) => {
             ConnectError::Forgotten { addr: addr.to_owned() }
         }
-        SpeakError::Stream(source) => explain(addr, source),
-        SpeakError::Silent => ConnectError::Closed { addr: addr.to_owned(), source: ended() },
+        SpeakError::Stream(source) => classify_error(addr, source),
+        SpeakError::Silent => {
+            ConnectError::Closed { addr: addr.to_owned(), source: closed_error() }
+        }
     })
 }
 
-fn ended() -> io::Error {
+fn closed_error() -> io::Error {
     io::Error::new(io::ErrorKind::NotConnected, "the connection to the manager ended")
 }
 
-fn setup(addr: &str, source: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> ConnectError {
+fn setup_error(
+    addr: &str,
+    source: impl Into<Box<dyn std::error::Error + Send + Sync>>,
+) -> ConnectError {
     ConnectError::Setup { addr: addr.to_owned(), source: source.into() }
 }
 
@@ -239,22 +246,22 @@ fn tls_error(error: &io::Error) -> Option<&RustlsError> {
     error.get_ref()?.downcast_ref()
 }
 
-fn says(error: &io::Error, alert: AlertDescription) -> bool {
+fn is_alert(error: &io::Error, alert: AlertDescription) -> bool {
     tls_error(error) == Some(&RustlsError::AlertReceived(alert))
 }
 
 /// Converts an I/O error into one that tells the user what to do.
-fn explain(addr: &str, error: io::Error) -> ConnectError {
+fn classify_error(addr: &str, error: io::Error) -> ConnectError {
     let addr = addr.to_owned();
     match tls_error(&error) {
-        Some(RustlsError::InvalidCertificate(reason)) => explain_certificate(addr, reason),
-        Some(RustlsError::AlertReceived(alert)) => explain_alert(addr, *alert),
+        Some(RustlsError::InvalidCertificate(reason)) => classify_certificate_error(addr, reason),
+        Some(RustlsError::AlertReceived(alert)) => classify_alert(addr, *alert),
         Some(other) => ConnectError::NotTls { addr, source: other.clone() },
         None => ConnectError::Closed { addr, source: error },
     }
 }
 
-fn explain_certificate(addr: String, reason: &CertificateError) -> ConnectError {
+fn classify_certificate_error(addr: String, reason: &CertificateError) -> ConnectError {
     match reason {
         CertificateError::Expired | CertificateError::ExpiredContext { .. } => {
             ConnectError::Clock { addr, state: "expired" }
@@ -270,7 +277,7 @@ fn explain_certificate(addr: String, reason: &CertificateError) -> ConnectError 
     }
 }
 
-fn explain_alert(addr: String, alert: AlertDescription) -> ConnectError {
+fn classify_alert(addr: String, alert: AlertDescription) -> ConnectError {
     let reason = match alert {
         AlertDescription::CertificateExpired => {
             "it expired too long ago or is not valid yet by the manager's clock; check the clocks of both machines, or \

@@ -19,20 +19,20 @@ use super::{LiveTls, PeerIdentity, Role};
 /// The list of open connections. All clones share one list.
 #[derive(Clone, Default)]
 pub struct Connections {
-    list: Arc<Mutex<List>>,
+    registry: Arc<Mutex<Registry>>,
 }
 
 #[derive(Default)]
-struct List {
-    next: u64,
+struct Registry {
+    next_key: u64,
     /// The connections by number, so the oldest is first.
-    live: BTreeMap<u64, ListedConnection>,
+    live: BTreeMap<u64, Entry>,
 }
 
 #[derive(Clone)]
-struct ListedConnection {
+struct Entry {
     peer: Option<Arc<PresentedCertificate>>,
-    switch: Arc<Switch>,
+    signal: Arc<CloseSignal>,
 }
 
 /// The certificate that a peer sent in the handshake.
@@ -41,7 +41,7 @@ pub(super) struct PresentedCertificate {
     /// The certificate chain. The peer's own certificate is first.
     pub(super) chain: Vec<CertificateDer<'static>>,
     /// When the certificate chain was accepted.
-    pub(super) at: UnixTime,
+    pub(super) verified_at: UnixTime,
 }
 
 impl Connections {
@@ -52,34 +52,37 @@ impl Connections {
 
     /// The connections whose peer has this id in its certificate.
     pub fn of_peer(&self, id: &str) -> ChosenConnections {
-        self.choose(|peer| peer.is_some_and(|peer| peer.id == id))
+        self.select(|peer| peer.is_some_and(|peer| peer.id == id))
     }
 
     /// The connections whose client certificate `live` no longer trusts. This is slow, because it
     /// verifies every certificate again.
     pub fn strange(&self, live: &LiveTls) -> ChosenConnections {
-        let clients = live.clients();
-        let all: Vec<ListedConnection> = self.list().live.values().cloned().collect();
-        let untrusted = all.into_iter().filter(|listed| {
-            listed.peer.as_ref().is_some_and(|peer| !clients.believes(&peer.chain, peer.at))
+        let verifier = live.client_verifier();
+        let all: Vec<Entry> = self.lock().live.values().cloned().collect();
+        let untrusted = all.into_iter().filter(|entry| {
+            entry
+                .peer
+                .as_ref()
+                .is_some_and(|peer| !verifier.believes(&peer.chain, peer.verified_at))
         });
-        ChosenConnections(untrusted.map(|listed| listed.switch).collect())
+        ChosenConnections(untrusted.map(|entry| entry.signal).collect())
     }
 
     /// The connections of peers with this role whose id fails `is_member`.
-    pub fn gone(&self, role: Role, stays: impl Fn(&str) -> bool) -> ChosenConnections {
-        self.choose(|peer| peer.is_some_and(|peer| peer.role == role && !stays(&peer.id)))
+    pub fn gone(&self, role: Role, is_member: impl Fn(&str) -> bool) -> ChosenConnections {
+        self.select(|peer| peer.is_some_and(|peer| peer.role == role && !is_member(&peer.id)))
     }
 
     /// Closes all connections, and returns how many there were.
     pub fn close_all(&self) -> usize {
-        self.choose(|_| true).close()
+        self.select(|_| true).close()
     }
 
     /// The number of open connections.
     #[must_use]
     pub fn count(&self) -> usize {
-        self.list().live.len()
+        self.lock().live.len()
     }
 
     /// Registers a connection. Beyond `max_unauthenticated` connections without a client
@@ -87,50 +90,51 @@ impl Connections {
     pub(super) fn register(
         &self,
         peer: Option<Arc<PresentedCertificate>>,
-        strangers: usize,
+        max_unauthenticated: usize,
     ) -> Registration {
-        let switch = Arc::new(Switch::default());
-        let mut list = self.list();
+        let signal = Arc::new(CloseSignal::default());
+        let mut registry = self.lock();
         if peer.is_none() {
-            let open = |listed: &&ListedConnection| {
-                listed.peer.is_none() && !listed.switch.off.load(Ordering::Acquire)
+            let is_open_unauthenticated = |entry: &&Entry| {
+                entry.peer.is_none() && !entry.signal.closed.load(Ordering::Acquire)
             };
-            if list.live.values().filter(open).count() >= strangers.max(1)
-                && let Some(oldest) = list.live.values().find(open)
+            if registry.live.values().filter(is_open_unauthenticated).count()
+                >= max_unauthenticated.max(1)
+                && let Some(oldest) = registry.live.values().find(is_open_unauthenticated)
             {
-                oldest.switch.close();
+                oldest.signal.close();
             }
         }
-        let key = list.next;
-        list.next += 1;
-        list.live.insert(key, ListedConnection { peer, switch: Arc::clone(&switch) });
-        Registration { connections: self.clone(), key, switch }
+        let key = registry.next_key;
+        registry.next_key += 1;
+        registry.live.insert(key, Entry { peer, signal: Arc::clone(&signal) });
+        Registration { connections: self.clone(), key, signal }
     }
 
-    fn choose(&self, predicate: impl Fn(Option<&PeerIdentity>) -> bool) -> ChosenConnections {
-        let list = self.list();
-        let matching = list
+    fn select(&self, predicate: impl Fn(Option<&PeerIdentity>) -> bool) -> ChosenConnections {
+        let registry = self.lock();
+        let matching = registry
             .live
             .values()
-            .filter(|listed| predicate(listed.peer.as_ref().map(|peer| &peer.identity)));
-        ChosenConnections(matching.map(|listed| Arc::clone(&listed.switch)).collect())
+            .filter(|entry| predicate(entry.peer.as_ref().map(|peer| &peer.identity)));
+        ChosenConnections(matching.map(|entry| Arc::clone(&entry.signal)).collect())
     }
 
-    fn list(&self) -> MutexGuard<'_, List> {
-        self.list.lock()
+    fn lock(&self) -> MutexGuard<'_, Registry> {
+        self.registry.lock()
     }
 }
 
 /// A snapshot of connections to close. Later connections are not included, so a rejected peer can
 /// reconnect and learn the reason.
 #[must_use = "they go on unless they are closed"]
-pub struct ChosenConnections(Vec<Arc<Switch>>);
+pub struct ChosenConnections(Vec<Arc<CloseSignal>>);
 
 impl ChosenConnections {
     /// Closes these connections with all calls on them, and returns how many there were.
     pub fn close(self) -> usize {
-        for switch in &self.0 {
-            switch.close();
+        for signal in &self.0 {
+            signal.close();
         }
         self.0.len()
     }
@@ -146,18 +150,18 @@ impl fmt::Debug for Connections {
 pub(super) struct Registration {
     connections: Connections,
     key: u64,
-    switch: Arc<Switch>,
+    signal: Arc<CloseSignal>,
 }
 
 #[derive(Default)]
-struct Switch {
-    off: AtomicBool,
+struct CloseSignal {
+    closed: AtomicBool,
     reader: AtomicWaker,
 }
 
-impl Switch {
+impl CloseSignal {
     fn close(&self) {
-        self.off.store(true, Ordering::Release);
+        self.closed.store(true, Ordering::Release);
         self.reader.wake();
     }
 }
@@ -166,17 +170,17 @@ impl Registration {
     /// Returns `Ready` if the connection has to be closed. Otherwise, the calling task is woken as
     /// soon as the connection has to be closed.
     pub(super) fn poll_closed(&self, cx: &mut Context<'_>) -> Poll<()> {
-        self.switch.reader.register(cx.waker());
+        self.signal.reader.register(cx.waker());
         if self.is_closed() { Poll::Ready(()) } else { Poll::Pending }
     }
 
     pub(super) fn is_closed(&self) -> bool {
-        self.switch.off.load(Ordering::Acquire)
+        self.signal.closed.load(Ordering::Acquire)
     }
 }
 
 impl Drop for Registration {
     fn drop(&mut self) {
-        self.connections.list().live.remove(&self.key);
+        self.connections.lock().live.remove(&self.key);
     }
 }

@@ -26,11 +26,11 @@ pub struct LiveTls {
 }
 
 struct SharedTls {
-    current: ArcSwap<Current>,
-    changing: Mutex<()>,
+    current: ArcSwap<TlsState>,
+    update_lock: Mutex<()>,
 }
 
-struct Current {
+struct TlsState {
     identity: Option<Arc<Identity>>,
     trust: Arc<Trust>,
     server: Option<Arc<ServerConfig>>,
@@ -42,14 +42,14 @@ struct Trust {
     roots: Vec<Vec<u8>>,
     forgotten: Vec<Vec<u8>>,
     store: Arc<RootCertStore>,
-    clients: Arc<GraceVerifier>,
+    client_verifier: Arc<GraceVerifier>,
 }
 
 impl Trust {
     fn new(roots: Vec<Vec<u8>>, forgotten: Vec<Vec<u8>>) -> Result<Arc<Self>, TlsError> {
         let store = Arc::new(root_store(&roots)?);
-        let clients = Arc::new(GraceVerifier::new(&roots, &store, &forgotten)?);
-        Ok(Arc::new(Self { roots, forgotten, store, clients }))
+        let client_verifier = Arc::new(GraceVerifier::new(&roots, &store, &forgotten)?);
+        Ok(Arc::new(Self { roots, forgotten, store, client_verifier }))
     }
 }
 
@@ -57,22 +57,22 @@ impl LiveTls {
     /// Trusts the CA certificates `roots` (DER). Without an identity, this side can connect, but
     /// not accept connections.
     pub fn new(identity: Option<Identity>, roots: Vec<Vec<u8>>) -> Result<Self, TlsError> {
-        let current = Current::new(identity.map(Arc::new), Trust::new(roots, Vec::new())?)?;
+        let current = TlsState::new(identity.map(Arc::new), Trust::new(roots, Vec::new())?)?;
         let shared =
-            SharedTls { current: ArcSwap::from_pointee(current), changing: Mutex::new(()) };
+            SharedTls { current: ArcSwap::from_pointee(current), update_lock: Mutex::new(()) };
         Ok(Self { shared: Arc::new(shared) })
     }
 
     /// Sets the identity for all new connections. Open connections keep their identity.
     pub fn set_identity(&self, identity: Identity) -> Result<(), TlsError> {
-        self.change(|now| Current::new(Some(Arc::new(identity)), Arc::clone(&now.trust)))
+        self.update(|current| TlsState::new(Some(Arc::new(identity)), Arc::clone(&current.trust)))
     }
 
     /// Sets the trusted root CAs, in DER, for all new connections. They replace the previous ones.
     pub fn set_roots(&self, roots: Vec<Vec<u8>>) -> Result<(), TlsError> {
-        self.change(|now| {
-            let trust = Trust::new(roots, now.trust.forgotten.clone())?;
-            Current::new(now.identity.clone(), trust)
+        self.update(|current| {
+            let trust = Trust::new(roots, current.trust.forgotten.clone())?;
+            TlsState::new(current.identity.clone(), trust)
         })
     }
 
@@ -80,9 +80,9 @@ impl LiveTls {
     /// refused with the TLS alert "certificate revoked". A CA that is also among the trusted root
     /// CAs stays trusted.
     pub fn set_forgotten(&self, cas: Vec<Vec<u8>>) -> Result<(), TlsError> {
-        self.change(|now| {
-            let trust = Trust::new(now.trust.roots.clone(), cas)?;
-            Current::new(now.identity.clone(), trust)
+        self.update(|current| {
+            let trust = Trust::new(current.trust.roots.clone(), cas)?;
+            TlsState::new(current.identity.clone(), trust)
         })
     }
 
@@ -103,14 +103,16 @@ impl LiveTls {
     }
 
     /// The configuration for accepting a connection, and its verifier for client certificates.
-    pub(super) fn server(&self) -> Result<(Arc<ServerConfig>, Arc<GraceVerifier>), TlsError> {
+    pub(super) fn server_config_and_verifier(
+        &self,
+    ) -> Result<(Arc<ServerConfig>, Arc<GraceVerifier>), TlsError> {
         let current = self.shared.current.load();
         let server = current.server.clone().ok_or(TlsError::NoIdentity)?;
-        Ok((server, Arc::clone(&current.trust.clients)))
+        Ok((server, Arc::clone(&current.trust.client_verifier)))
     }
 
-    pub(super) fn clients(&self) -> Arc<GraceVerifier> {
-        Arc::clone(&self.shared.current.load().trust.clients)
+    pub(super) fn client_verifier(&self) -> Arc<GraceVerifier> {
+        Arc::clone(&self.shared.current.load().trust.client_verifier)
     }
 
     /// The configuration for connecting to a server.
@@ -125,11 +127,11 @@ impl LiveTls {
         self.shared.current.load().trust.forgotten.clone()
     }
 
-    fn change(
+    fn update(
         &self,
-        next: impl FnOnce(&Current) -> Result<Current, TlsError>,
+        next: impl FnOnce(&TlsState) -> Result<TlsState, TlsError>,
     ) -> Result<(), TlsError> {
-        let _one_at_a_time = self.shared.changing.lock();
+        let _guard = self.shared.update_lock.lock();
         let next = next(&self.shared.current.load())?;
         self.shared.current.store(Arc::new(next));
         Ok(())
@@ -142,10 +144,10 @@ impl fmt::Debug for LiveTls {
     }
 }
 
-impl Current {
+impl TlsState {
     fn new(identity: Option<Arc<Identity>>, trust: Arc<Trust>) -> Result<Self, TlsError> {
         let server = match &identity {
-            Some(identity) => Some(Arc::new(server_config(identity, &trust.clients)?)),
+            Some(identity) => Some(Arc::new(server_config(identity, &trust.client_verifier)?)),
             None => None,
         };
         let client = Arc::new(client_config(identity.as_deref(), &trust.store)?);
@@ -155,12 +157,12 @@ impl Current {
 
 fn server_config(
     identity: &Identity,
-    clients: &Arc<GraceVerifier>,
+    client_verifier: &Arc<GraceVerifier>,
 ) -> Result<ServerConfig, TlsError> {
-    let clients: Arc<dyn ClientCertVerifier> = clients.clone();
+    let client_verifier: Arc<dyn ClientCertVerifier> = client_verifier.clone();
     let mut config = ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&version::TLS13])?
-        .with_client_cert_verifier(clients)
+        .with_client_cert_verifier(client_verifier)
         .with_cert_resolver(Arc::new(SingleCertAndKey::from(identity.certified())));
     config.alpn_protocols = vec![ALPN.to_vec()];
     config.session_storage = Arc::new(NoServerSessionStorage {});
@@ -177,7 +179,7 @@ fn client_config(
     let builder = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&version::TLS13])?
         .with_webpki_verifier(verifier);
-    Ok(finished(match identity {
+    Ok(with_client_defaults(match identity {
         Some(identity) => builder
             .with_client_cert_resolver(Arc::new(SingleCertAndKey::from(identity.certified()))),
         None => builder.with_no_client_auth(),
@@ -191,10 +193,10 @@ pub(super) fn danger_unverified_config() -> Result<Arc<ClientConfig>, TlsError> 
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(DangerUnverified::new()))
         .with_no_client_auth();
-    Ok(Arc::new(finished(config)))
+    Ok(Arc::new(with_client_defaults(config)))
 }
 
-fn finished(mut config: ClientConfig) -> ClientConfig {
+fn with_client_defaults(mut config: ClientConfig) -> ClientConfig {
     config.alpn_protocols = vec![ALPN.to_vec()];
     config.resumption = Resumption::disabled();
     config

@@ -30,12 +30,12 @@ pub const MAX_ROOT_BYTES: usize = 8 << 10;
 
 /// Subject attributes that are allowed although rcgen has no [`DnType`] for them: serialNumber,
 /// emailAddress and domainComponent.
-const OTHER_NAMES: [&[u64]; 3] =
+const EXTRA_SUBJECT_OIDS: [&[u64]; 3] =
     [&[2, 5, 4, 5], &[1, 2, 840, 113_549, 1, 9, 1], &[0, 9, 2342, 19_200_300, 100, 1, 25]];
 
 /// The critical extensions that a root CA may have. This module checks the first two, and the TLS
 /// library checks nameConstraints.
-const HEEDED: [Oid<'static>; 3] =
+const SUPPORTED_CRITICAL_EXTENSIONS: [Oid<'static>; 3] =
     [OID_X509_EXT_BASIC_CONSTRAINTS, OID_X509_EXT_KEY_USAGE, OID_X509_EXT_NAME_CONSTRAINTS];
 
 const DAY: u64 = 24 * 3600;
@@ -95,10 +95,11 @@ pub fn check_root(der: &[u8], time: RangeInclusive<u64>) -> Result<(), RootError
     if der.len() > MAX_ROOT_BYTES {
         return Err(RootError::TooLong { len: der.len() });
     }
-    let root = parsed(der)?;
+    let root = parse(der)?;
     let unreadable = |_| RootError::NotACertificate;
-    let is_own = root.subject().as_raw() == root.issuer().as_raw() && signs(&root, &root);
-    if !is_own {
+    let is_self_signed =
+        root.subject().as_raw() == root.issuer().as_raw() && has_signed(&root, &root);
+    if !is_self_signed {
         return Err(RootError::NotSelfSigned);
     }
     let constraints = root.basic_constraints().map_err(unreadable)?;
@@ -116,7 +117,7 @@ pub fn check_root(der: &[u8], time: RangeInclusive<u64>) -> Result<(), RootError
     // The TLS library ignores critical extensions of a root CA. Refuse unknown critical extensions
     // here, because somebody made them critical for a reason.
     for extension in root.extensions() {
-        if extension.critical && !HEEDED.contains(&extension.oid) {
+        if extension.critical && !SUPPORTED_CRITICAL_EXTENSIONS.contains(&extension.oid) {
             return Err(RootError::Critical(extension.oid.to_id_string()));
         }
     }
@@ -127,25 +128,25 @@ pub fn check_root(der: &[u8], time: RangeInclusive<u64>) -> Result<(), RootError
 fn check_validity(root: &X509Certificate<'_>, time: RangeInclusive<u64>) -> Result<(), RootError> {
     let (now, until) = time.into_inner();
     let seconds = |time: i64| u64::try_from(time).unwrap_or(0);
-    let end = seconds(root.validity().not_after.timestamp());
+    let not_after = seconds(root.validity().not_after.timestamp());
     if seconds(root.validity().not_before.timestamp()) > now {
         return Err(RootError::NotYet);
     }
-    if end < until {
+    if not_after < until {
         let needed = until.saturating_sub(now).div_ceil(DAY);
-        return Err(RootError::EndsSoon { days: end.saturating_sub(now) / DAY, needed });
+        return Err(RootError::EndsSoon { days: not_after.saturating_sub(now) / DAY, needed });
     }
     Ok(())
 }
 
-fn parsed(der: &[u8]) -> Result<X509Certificate<'_>, RootError> {
+fn parse(der: &[u8]) -> Result<X509Certificate<'_>, RootError> {
     match X509Certificate::from_der(der) {
         Ok(([], root)) if root.version() == X509Version::V3 => Ok(root),
         _ => Err(RootError::NotACertificate),
     }
 }
 
-fn signs(issuer: &X509Certificate<'_>, signed: &X509Certificate<'_>) -> bool {
+fn has_signed(issuer: &X509Certificate<'_>, signed: &X509Certificate<'_>) -> bool {
     let key = &issuer.public_key().subject_public_key.data;
     let message = signed.tbs_certificate.as_ref();
     let signature = &signed.signature_value.data;
@@ -156,18 +157,18 @@ fn signs(issuer: &X509Certificate<'_>, signed: &X509Certificate<'_>) -> bool {
 /// Reads the subject of the CA certificate `der`, to use the same subject in another certificate.
 pub fn subject_of(der: &[u8]) -> Result<DistinguishedName, RootError> {
     let mut name = DistinguishedName::new();
-    let root = parsed(der)?;
+    let root = parse(der)?;
     // The parser stops at a part that it does not understand, and silently drops the rest. So check
     // first that everything can be parsed.
     if parse_der(root.subject().as_raw()).is_err() {
         return Err(RootError::Subject);
     }
-    for part in root.subject().iter() {
-        let mut attributes = part.iter();
+    for rdn in root.subject().iter() {
+        let mut attributes = rdn.iter();
         let (Some(attribute), None) = (attributes.next(), attributes.next()) else {
             return Err(RootError::Subject);
         };
-        let (kind, value) = attribute_of(attribute).ok_or(RootError::Subject)?;
+        let (kind, value) = convert_attribute(attribute).ok_or(RootError::Subject)?;
         if name.get(&kind).is_some() {
             return Err(RootError::Subject);
         }
@@ -178,10 +179,10 @@ pub fn subject_of(der: &[u8]) -> Result<DistinguishedName, RootError> {
 
 /// Converts a subject attribute. `None` if the attribute or the type of its text is not supported.
 /// This check is needed, because the encoder of rcgen panics on some unknown attributes.
-fn attribute_of(attribute: &AttributeTypeAndValue<'_>) -> Option<(DnType, DnValue)> {
-    let number: Vec<u64> = attribute.attr_type().iter()?.collect();
-    let kind = match DnType::from_oid(&number) {
-        DnType::CustomDnType(number) if !OTHER_NAMES.contains(&number.as_slice()) => return None,
+fn convert_attribute(attribute: &AttributeTypeAndValue<'_>) -> Option<(DnType, DnValue)> {
+    let oid: Vec<u64> = attribute.attr_type().iter()?.collect();
+    let kind = match DnType::from_oid(&oid) {
+        DnType::CustomDnType(oid) if !EXTRA_SUBJECT_OIDS.contains(&oid.as_slice()) => return None,
         kind => kind,
     };
     let text = std::str::from_utf8(attribute.attr_value().data).ok()?;
@@ -197,22 +198,23 @@ fn attribute_of(attribute: &AttributeTypeAndValue<'_>) -> Option<(DnType, DnValu
 /// Checks that a peer that trusts only `root` accepts `leaf` as a manager's certificate, both as a
 /// server and as a client. `cross` is the cross certificate that is sent with `leaf`. All
 /// certificates are DER, and `now` is in Unix seconds.
-pub fn check_chain(leaf: &[u8], between: &[u8], root: &[u8], now: u64) -> Result<(), Error> {
+pub fn check_chain(leaf: &[u8], cross: &[u8], root: &[u8], now: u64) -> Result<(), Error> {
     let mut store = RootCertStore::empty();
     store.add(CertificateDer::from(root))?;
     let store = Arc::new(store);
-    let odd = |error: VerifierBuilderError| Error::General(error.to_string());
+    let general_error = |error: VerifierBuilderError| Error::General(error.to_string());
     let server = WebPkiServerVerifier::builder_with_provider(Arc::clone(&store), provider())
         .build()
-        .map_err(odd)?;
-    let client =
-        WebPkiClientVerifier::builder_with_provider(store, provider()).build().map_err(odd)?;
+        .map_err(general_error)?;
+    let client = WebPkiClientVerifier::builder_with_provider(store, provider())
+        .build()
+        .map_err(general_error)?;
     let name = ServerName::try_from(SERVER_NAME).map_err(|e| Error::General(e.to_string()))?;
     let leaf = CertificateDer::from(leaf);
-    let between = &[CertificateDer::from(between)];
+    let cross = &[CertificateDer::from(cross)];
     let now = UnixTime::since_unix_epoch(Duration::from_secs(now));
-    server.verify_server_cert(&leaf, between, &name, &[], now)?;
-    client.verify_client_cert(&leaf, between, now).map(drop)
+    server.verify_server_cert(&leaf, cross, &name, &[], now)?;
+    client.verify_client_cert(&leaf, cross, now).map(drop)
 }
 
 #[cfg(test)]
@@ -239,7 +241,7 @@ mod tests {
         params.self_signed(&KeyPair::generate().unwrap()).unwrap().der().to_vec()
     }
 
-    fn refused(change: impl FnOnce(&mut CertificateParams)) -> RootError {
+    fn rejection(change: impl FnOnce(&mut CertificateParams)) -> RootError {
         let mut params = root();
         change(&mut params);
         check_root(&der(&params), NEEDED).unwrap_err()
@@ -253,7 +255,7 @@ mod tests {
         let name = &mut params.distinguished_name;
         name.push(DnType::CountryName, DnValue::PrintableString("CH".try_into().unwrap()));
         name.push(
-            DnType::CustomDnType(OTHER_NAMES[2].into()),
+            DnType::CustomDnType(EXTRA_SUBJECT_OIDS[2].into()),
             DnValue::Ia5String("example".try_into().unwrap()),
         );
         name.push(DnType::OrganizationName, "Beispiel für alle");
@@ -264,43 +266,43 @@ mod tests {
         let mut again = params.clone();
         again.distinguished_name = subject_of(&root).unwrap();
         let again = der(&again);
-        let subject = |der| parsed(der).unwrap().subject().as_raw().to_vec();
+        let subject = |der| parse(der).unwrap().subject().as_raw().to_vec();
         assert_eq!(subject(&again), subject(&root));
     }
 
     #[test]
-    fn what_can_sign_nothing_that_is_believed_is_refused_with_the_reason() {
-        assert_eq!(refused(|params| params.is_ca = IsCa::ExplicitNoCa), RootError::NotACa);
-        assert_eq!(refused(|params| params.is_ca = IsCa::NoCa), RootError::NotACa);
+    fn unusable_ca_is_rejected_with_the_reason() {
+        assert_eq!(rejection(|params| params.is_ca = IsCa::ExplicitNoCa), RootError::NotACa);
+        assert_eq!(rejection(|params| params.is_ca = IsCa::NoCa), RootError::NotACa);
         let none_below = IsCa::Ca(BasicConstraints::Constrained(0));
-        assert_eq!(refused(|params| params.is_ca = none_below), RootError::PathLength);
+        assert_eq!(rejection(|params| params.is_ca = none_below), RootError::PathLength);
         let crls_only = vec![KeyUsagePurpose::CrlSign];
-        assert_eq!(refused(|params| params.key_usages = crls_only), RootError::KeyUsage);
+        assert_eq!(rejection(|params| params.key_usages = crls_only), RootError::KeyUsage);
         let later = rcgen::date_time_ymd(2002, 1, 1);
-        assert_eq!(refused(|params| params.not_before = later), RootError::NotYet);
+        assert_eq!(rejection(|params| params.not_before = later), RootError::NotYet);
         let soon = rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(NOW + 30 * DAY);
-        let ends = RootError::EndsSoon { days: 30, needed: 31 };
-        assert_eq!(refused(|params| params.not_after = soon), ends);
+        let expires_soon = RootError::EndsSoon { days: 30, needed: 31 };
+        assert_eq!(rejection(|params| params.not_after = soon), expires_soon);
     }
 
     #[test]
-    fn a_subject_that_cannot_be_repeated_is_refused() {
+    fn subject_that_cannot_be_copied_is_rejected() {
         let empty =
             |params: &mut CertificateParams| params.distinguished_name = DistinguishedName::new();
-        assert_eq!(refused(empty), RootError::Subject);
+        assert_eq!(rejection(empty), RootError::Subject);
         // This is the OID of the common name. So the subject has two common names.
         let twice = |params: &mut CertificateParams| {
             params.distinguished_name.push(DnType::CustomDnType(vec![2, 5, 4, 3]), "again");
         };
-        assert_eq!(refused(twice), RootError::Subject);
-        let strange = |params: &mut CertificateParams| {
+        assert_eq!(rejection(twice), RootError::Subject);
+        let unsupported = |params: &mut CertificateParams| {
             params.distinguished_name.push(DnType::CustomDnType(vec![2, 5, 4, 65]), "pseudonym");
         };
-        assert_eq!(refused(strange), RootError::Subject);
+        assert_eq!(rejection(unsupported), RootError::Subject);
     }
 
     #[test]
-    fn a_changed_or_foreign_certificate_is_no_root() {
+    fn tampered_or_intermediate_certificate_is_rejected() {
         let above = root();
         let key = KeyPair::generate().unwrap();
         let issuer = Issuer::from_params(&above, &key);

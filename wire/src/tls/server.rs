@@ -79,11 +79,11 @@ impl Acceptor {
         let sender = self.sender.clone();
         tokio::select! {
             () = sender.closed() => {}
-            () = self.accept_all(listener) => {}
+            () = self.accept_loop(listener) => {}
         }
     }
 
-    async fn accept_all(self, listener: TcpListener) {
+    async fn accept_loop(self, listener: TcpListener) {
         let mut handshakes: VecDeque<AbortHandle> = VecDeque::new();
         loop {
             match listener.accept().await {
@@ -118,24 +118,25 @@ impl Acceptor {
 
     async fn handshake(&self, stream: TcpStream, addr: SocketAddr) -> io::Result<TlsConn> {
         stream.set_nodelay(true)?;
-        let (config, clients) = self.live.server().map_err(io::Error::other)?;
+        let (config, verifier) =
+            self.live.server_config_and_verifier().map_err(io::Error::other)?;
         let accepted = TlsAcceptor::from(config).accept(stream).into_fallible().await;
         let stream = match accepted {
             Ok(stream) => stream,
             Err((error, stream)) => {
-                hear_out(stream).await;
+                drain_until_closed(stream).await;
                 return Err(error);
             }
         };
-        let info = PeerInfo::of(stream.get_ref().1, addr)?;
+        let info = PeerInfo::from_connection(stream.get_ref().1, addr)?;
         let presented = info.presented(stream.get_ref().1);
         let registration = self.connections.register(presented.clone(), self.limits.strangers);
         // The trusted CAs may have changed during the handshake. After such a change all open
         // connections are checked, but this connection was not among them yet. So check it here.
-        let now = self.live.clients();
+        let current_verifier = self.live.client_verifier();
         if let Some(peer) = presented
-            && !Arc::ptr_eq(&clients, &now)
-            && !now.believes(&peer.chain, peer.at)
+            && !Arc::ptr_eq(&verifier, &current_verifier)
+            && !current_verifier.believes(&peer.chain, peer.verified_at)
         {
             return Err(closed_error());
         }
@@ -145,7 +146,7 @@ impl Acceptor {
 
 /// Reads until the rejected client closes the connection. Unread data would make the kernel reset
 /// the connection, and the client might never see the TLS alert.
-async fn hear_out(mut stream: TcpStream) {
+async fn drain_until_closed(mut stream: TcpStream) {
     // An error also ends the wait. The handshake timeout bounds it.
     if stream.shutdown().await.is_ok() {
         let _ = tokio::io::copy(&mut stream, &mut tokio::io::sink()).await;
@@ -164,7 +165,7 @@ pub struct PeerInfo {
 }
 
 impl PeerInfo {
-    fn of(connection: &ServerConnection, addr: SocketAddr) -> io::Result<Self> {
+    fn from_connection(connection: &ServerConnection, addr: SocketAddr) -> io::Result<Self> {
         let identity = match connection.peer_certificates().and_then(<[_]>::first) {
             Some(leaf) => Some(PeerIdentity::from_der(leaf, unix_now()).map_err(io::Error::other)?),
             None => None,
@@ -178,7 +179,7 @@ impl PeerInfo {
     fn presented(&self, connection: &ServerConnection) -> Option<Arc<PresentedCertificate>> {
         let chain = connection.peer_certificates()?.to_vec();
         let identity = self.identity.clone()?;
-        Some(Arc::new(PresentedCertificate { identity, chain, at: UnixTime::now() }))
+        Some(Arc::new(PresentedCertificate { identity, chain, verified_at: UnixTime::now() }))
     }
 }
 

@@ -35,7 +35,7 @@ async fn both_ends_know_each_other_and_share_an_exporter() {
 }
 
 #[tokio::test]
-async fn a_caller_without_a_certificate_is_let_in_as_nobody() {
+async fn client_without_a_certificate_is_accepted_as_anonymous() {
     let ca = TestCa::new();
     let server = Server::start(live(&ca, Role::Manager, ID)).await;
     let anonymous = LiveTls::new(None, vec![ca.der()]).unwrap();
@@ -84,14 +84,14 @@ async fn another_ca_is_refused_on_both_sides() {
     let ca = TestCa::new();
     let foreign = TestCa::new();
     let server = Server::start(live(&ca, Role::Manager, ID)).await;
-    let refused = connect(&server.addr, &live(&foreign, Role::Node, OTHER_ID)).await.unwrap_err();
-    assert!(matches!(refused, ConnectError::Foreign { .. }), "{refused}");
+    let error = connect(&server.addr, &live(&foreign, Role::Node, OTHER_ID)).await.unwrap_err();
+    assert!(matches!(error, ConnectError::Foreign { .. }), "{error}");
 
     let identity = foreign.identity(Role::Node, OTHER_ID);
     let intruder = LiveTls::new(Some(identity), vec![ca.der()]).unwrap();
-    let refused = connect(&server.addr, &intruder).await.unwrap_err();
-    assert!(matches!(refused, ConnectError::OwnCertificate { .. }), "{refused}");
-    assert!(refused.to_string().contains("joined to another cluster"), "{refused}");
+    let error = connect(&server.addr, &intruder).await.unwrap_err();
+    assert!(matches!(error, ConnectError::OwnCertificate { .. }), "{error}");
+    assert!(error.to_string().contains("joined to another cluster"), "{error}");
 }
 
 #[tokio::test]
@@ -99,8 +99,8 @@ async fn only_a_manager_certificate_serves() {
     let ca = TestCa::new();
     for role in [Role::Node, Role::Operator] {
         let server = Server::start(live(&ca, role, ID)).await;
-        let refused = connect(&server.addr, &live(&ca, Role::Node, OTHER_ID)).await.unwrap_err();
-        assert!(matches!(refused, ConnectError::NotAManager { .. }), "{refused}");
+        let error = connect(&server.addr, &live(&ca, Role::Node, OTHER_ID)).await.unwrap_err();
+        assert!(matches!(error, ConnectError::NotAManager { .. }), "{error}");
     }
 }
 
@@ -115,8 +115,8 @@ async fn identity_and_roots_change_without_a_restart() {
 
     server_tls.set_roots(vec![old.der(), new.der()]).unwrap();
     server_tls.set_identity(new.identity(Role::Manager, ID)).unwrap();
-    let refused = connect(&server.addr, &node).await.unwrap_err();
-    assert!(matches!(refused, ConnectError::Foreign { .. }), "{refused}");
+    let error = connect(&server.addr, &node).await.unwrap_err();
+    assert!(matches!(error, ConnectError::Foreign { .. }), "{error}");
     assert!(call(&before, "Who").await.unwrap().starts_with("node "), "it was alive before");
 
     node.set_roots(vec![old.der(), new.der()]).unwrap();
@@ -124,15 +124,15 @@ async fn identity_and_roots_change_without_a_restart() {
     assert!(call(&after, "Who").await.unwrap().starts_with("node "));
 
     server_tls.set_roots(vec![new.der()]).unwrap();
-    let refused = connect(&server.addr, &node).await.unwrap_err();
-    assert!(matches!(refused, ConnectError::OwnCertificate { .. }), "{refused}");
+    let error = connect(&server.addr, &node).await.unwrap_err();
+    assert!(matches!(error, ConnectError::OwnCertificate { .. }), "{error}");
     node.set_identity(new.identity(Role::Node, OTHER_ID)).unwrap();
     connect(&server.addr, &node).await.unwrap();
 }
 
 /// The key of a previous root CA must not be enough to forge a certificate of the current root CA.
 #[tokio::test]
-async fn a_leaf_is_of_the_root_that_it_names() {
+async fn leaf_must_be_signed_by_the_root_in_its_authority_key_id() {
     let old = TestCa::new();
     let new = TestCa::new();
     let unknown = TestCa::new();
@@ -143,8 +143,8 @@ async fn a_leaf_is_of_the_root_that_it_names() {
         let identity = ca.identity(Role::Node, OTHER_ID);
         LiveTls::new(Some(identity), vec![old.der()]).unwrap()
     };
-    let refused = connect(&server.addr, &node(&old.posing_as(&new))).await.unwrap_err();
-    assert!(matches!(refused, ConnectError::OwnCertificate { .. }), "{refused}");
+    let error = connect(&server.addr, &node(&old.posing_as(&new))).await.unwrap_err();
+    assert!(matches!(error, ConnectError::OwnCertificate { .. }), "{error}");
     let mut channels = Vec::new();
     for ca in [&old, &old.posing_as(&unknown), &new] {
         let (channel, _) = connect(&server.addr, &node(ca)).await.unwrap();
@@ -163,7 +163,7 @@ async fn a_leaf_is_of_the_root_that_it_names() {
 /// A certificate may name a root CA that the manager does not know yet. The certificate is verified
 /// again when the manager gets that CA.
 #[tokio::test]
-async fn a_leaf_that_named_a_root_to_come_is_judged_when_it_has_come() {
+async fn leaf_is_verified_again_when_its_claimed_root_becomes_trusted() {
     let old = TestCa::new();
     let new = TestCa::new();
     let server_tls = live(&old, Role::Manager, ID);
@@ -203,7 +203,7 @@ async fn a_leaf_of_a_forgotten_root_gets_a_clear_error() {
 /// A root CA may be distrusted during a handshake. The connection must then be rejected, although
 /// the CA was trusted when the handshake started.
 #[tokio::test]
-async fn a_handshake_under_way_is_judged_by_the_roots_of_its_end() {
+async fn root_removed_during_a_handshake_rejects_the_connection() {
     let old = TestCa::new();
     let new = TestCa::new();
     let server_tls = live(&old, Role::Manager, ID);
@@ -235,7 +235,7 @@ async fn a_handshake_under_way_is_judged_by_the_roots_of_its_end() {
 }
 
 #[tokio::test]
-async fn a_client_outside_its_time_by_less_than_thirty_days_is_let_in_and_marked() {
+async fn client_within_the_grace_period_is_accepted_and_marked_expired() {
     let ca = TestCa::new();
     let server = Server::start(live(&ca, Role::Manager, ID)).await;
     let node = |from, to| {
@@ -257,14 +257,14 @@ async fn a_client_outside_its_time_by_less_than_thirty_days_is_let_in_and_marked
         (now() - 60 * day(), now() - 31 * day()),
         (now() + 31 * day(), now() + 32 * day()),
     ] {
-        let refused = connect(&server.addr, &node(from, to)).await.unwrap_err();
-        assert!(matches!(refused, ConnectError::OwnCertificate { .. }), "{refused}");
-        assert!(refused.to_string().contains("check the clocks"), "{refused}");
+        let error = connect(&server.addr, &node(from, to)).await.unwrap_err();
+        assert!(matches!(error, ConnectError::OwnCertificate { .. }), "{error}");
+        assert!(error.to_string().contains("check the clocks"), "{error}");
     }
 }
 
 #[tokio::test]
-async fn the_grace_forgives_nothing_but_the_end() {
+async fn grace_period_waives_only_expiry() {
     let ca = TestCa::new();
     let foreign = TestCa::new();
     let server = Server::start(live(&ca, Role::Manager, ID)).await;
@@ -272,19 +272,19 @@ async fn the_grace_forgives_nothing_but_the_end() {
     let to = now() - day();
     let identity = foreign.identity_valid(Role::Node, OTHER_ID, from, to);
     let tls = LiveTls::new(Some(identity), vec![ca.der()]).unwrap();
-    let refused = connect(&server.addr, &tls).await.unwrap_err();
-    assert!(matches!(refused, ConnectError::OwnCertificate { .. }), "{refused}");
+    let error = connect(&server.addr, &tls).await.unwrap_err();
+    assert!(matches!(error, ConnectError::OwnCertificate { .. }), "{error}");
 
-    let nameless = ca.identity_with(Role::Node, OTHER_ID, from, to, |params| {
+    let wrong_usage = ca.identity_with(Role::Node, OTHER_ID, from, to, |params| {
         params.extended_key_usages = vec![rcgen::ExtendedKeyUsagePurpose::CodeSigning];
     });
-    let tls = LiveTls::new(Some(nameless), vec![ca.der()]).unwrap();
-    let refused = connect(&server.addr, &tls).await.unwrap_err();
-    assert!(matches!(refused, ConnectError::OwnCertificate { .. }), "{refused}");
+    let tls = LiveTls::new(Some(wrong_usage), vec![ca.der()]).unwrap();
+    let error = connect(&server.addr, &tls).await.unwrap_err();
+    assert!(matches!(error, ConnectError::OwnCertificate { .. }), "{error}");
 }
 
 #[tokio::test]
-async fn a_manager_outside_its_time_is_refused_with_a_word_on_clocks() {
+async fn manager_outside_its_validity_is_rejected_with_a_clock_hint() {
     let ca = TestCa::new();
     let spans = [
         (now() - 2 * day(), now() - 10, "expired"),
@@ -294,15 +294,15 @@ async fn a_manager_outside_its_time_is_refused_with_a_word_on_clocks() {
         let identity = ca.identity_valid(Role::Manager, ID, from, to);
         let tls = LiveTls::new(Some(identity), vec![ca.der()]).unwrap();
         let server = Server::start(tls).await;
-        let refused = connect(&server.addr, &live(&ca, Role::Node, OTHER_ID)).await.unwrap_err();
-        assert!(matches!(refused, ConnectError::Clock { .. }), "{refused}");
-        assert!(refused.to_string().contains(state), "{refused}");
-        assert!(refused.to_string().contains(&server.addr), "{refused}");
+        let error = connect(&server.addr, &live(&ca, Role::Node, OTHER_ID)).await.unwrap_err();
+        assert!(matches!(error, ConnectError::Clock { .. }), "{error}");
+        assert!(error.to_string().contains(state), "{error}");
+        assert!(error.to_string().contains(&server.addr), "{error}");
     }
 }
 
 #[tokio::test]
-async fn closing_a_peer_ends_its_calls_and_nobody_elses() {
+async fn closing_a_peer_aborts_only_its_calls() {
     let ca = TestCa::new();
     let server = Server::start(live(&ca, Role::Manager, ID)).await;
     let node = live(&ca, Role::Node, OTHER_ID);
@@ -330,7 +330,7 @@ async fn closing_a_peer_ends_its_calls_and_nobody_elses() {
 }
 
 #[tokio::test]
-async fn closing_chosen_connections_leaves_those_that_were_made_since() {
+async fn closing_a_selection_spares_later_connections() {
     let ca = TestCa::new();
     let server = Server::start(live(&ca, Role::Manager, ID)).await;
     let node = live(&ca, Role::Node, OTHER_ID);
@@ -358,7 +358,7 @@ async fn a_channel_never_reconnects() {
 /// If a call was running when its connection ended, the call may have been executed. A later call
 /// on the ended connection was certainly not executed.
 #[tokio::test]
-async fn a_call_that_was_never_sent_is_told_from_one_that_was_lost() {
+async fn unsent_call_is_distinguished_from_a_lost_one() {
     let ca = TestCa::new();
     let server = Server::start(live(&ca, Role::Manager, ID)).await;
     let (channel, _) = connect(&server.addr, &live(&ca, Role::Node, OTHER_ID)).await.unwrap();
@@ -375,7 +375,7 @@ async fn a_call_that_was_never_sent_is_told_from_one_that_was_lost() {
 }
 
 #[tokio::test]
-async fn a_silent_caller_is_let_go() {
+async fn idle_handshake_times_out() {
     let ca = TestCa::new();
     let limits =
         ServerLimits { handshake_timeout: Duration::from_millis(100), ..ServerLimits::default() };
@@ -385,7 +385,7 @@ async fn a_silent_caller_is_let_go() {
 }
 
 #[tokio::test]
-async fn silent_callers_keep_nobody_out() {
+async fn idle_clients_cannot_block_others() {
     let ca = TestCa::new();
     let handshake_timeout = Duration::from_secs(3600);
     let limits = ServerLimits { handshake_timeout, handshakes: 2, strangers: 2 };
@@ -412,7 +412,7 @@ async fn silent_callers_keep_nobody_out() {
 }
 
 #[tokio::test]
-async fn what_is_no_manager_is_named() {
+async fn non_manager_endpoints_give_specific_errors() {
     let ca = TestCa::new();
     let node = live(&ca, Role::Node, OTHER_ID);
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -423,16 +423,16 @@ async fn what_is_no_manager_is_named() {
         tcp.write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n").await.unwrap();
         listener.accept().await.unwrap();
     });
-    let refused = connect(&addr, &node).await.unwrap_err();
-    assert!(matches!(refused, ConnectError::NotTls { .. }), "{refused}");
-    let refused = connect(&addr, &node).await.unwrap_err();
-    assert!(matches!(refused, ConnectError::Closed { .. }), "{refused}");
+    let error = connect(&addr, &node).await.unwrap_err();
+    assert!(matches!(error, ConnectError::NotTls { .. }), "{error}");
+    let error = connect(&addr, &node).await.unwrap_err();
+    assert!(matches!(error, ConnectError::Closed { .. }), "{error}");
     web_server.await.unwrap();
-    let refused = connect(&addr, &node).await.unwrap_err();
-    assert!(matches!(refused, ConnectError::Refused { .. }), "{refused}");
+    let error = connect(&addr, &node).await.unwrap_err();
+    assert!(matches!(error, ConnectError::Refused { .. }), "{error}");
     for bad in ["127.0.0.1", "no such host:1", ""] {
-        let refused = connect(bad, &node).await.unwrap_err();
-        assert!(matches!(refused, ConnectError::Address { .. }), "{bad}: {refused}");
+        let error = connect(bad, &node).await.unwrap_err();
+        assert!(matches!(error, ConnectError::Address { .. }), "{bad}: {error}");
     }
 }
 
@@ -440,8 +440,8 @@ async fn what_is_no_manager_is_named() {
 async fn a_manager_that_never_answers_times_out() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let addr = listener.local_addr().unwrap().to_string();
-    let refused = connect(&addr, &live(&TestCa::new(), Role::Node, ID)).await.unwrap_err();
-    assert!(matches!(refused, ConnectError::TimedOut { .. }), "{refused}");
+    let error = connect(&addr, &live(&TestCa::new(), Role::Node, ID)).await.unwrap_err();
+    assert!(matches!(error, ConnectError::TimedOut { .. }), "{error}");
 }
 
 #[tokio::test]
@@ -460,14 +460,14 @@ fn an_unusable_root_is_an_error_and_changes_nothing() {
     let ca = TestCa::new();
     assert!(matches!(LiveTls::new(None, vec![]), Err(TlsError::NoRoots)));
     let tls = live(&ca, Role::Manager, ID);
-    let refused = tls.set_roots(vec![ca.der(), b"rubbish".to_vec()]).unwrap_err();
-    assert!(matches!(refused, TlsError::BadRoot { index: 1, .. }), "{refused}");
-    assert!(refused.to_string().contains("certificate 2"), "{refused}");
+    let error = tls.set_roots(vec![ca.der(), b"rubbish".to_vec()]).unwrap_err();
+    assert!(matches!(error, TlsError::BadRoot { index: 1, .. }), "{error}");
+    assert!(error.to_string().contains("certificate 2"), "{error}");
     assert_eq!(tls.roots(), vec![ca.der()]);
 }
 
 #[test]
-fn a_key_of_another_certificate_makes_no_identity() {
+fn mismatched_key_is_rejected() {
     let ca = TestCa::new();
     let one = ca.identity(Role::Node, ID);
     let other = ca.identity(Role::Node, ID);
