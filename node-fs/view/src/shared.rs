@@ -7,7 +7,6 @@ use std::sync::Arc;
 use keyhole_domain::TaskId;
 
 use crate::Ino;
-use crate::cgroup::CgroupId;
 
 /// A key of a [`SharedMap`].
 pub trait Shard: Ord + Copy {
@@ -27,13 +26,6 @@ impl Shard for TaskId {
         // The digits of an id are 0 to 9 and then a to z.
         let digit = |byte: &u8| char::from(*byte).to_digit(36).map_or(0, |digit| digit as usize);
         self.as_str().as_bytes().iter().take(2).fold(0, |shard, byte| shard * 36 + digit(byte))
-    }
-}
-
-impl Shard for CgroupId {
-    fn shard(&self) -> usize {
-        // The kernel numbers cgroups and their files sequentially.
-        (self.0 / 32) as usize & 0x3ff
     }
 }
 

@@ -7,12 +7,19 @@ use std::fmt;
 
 use keyhole_domain::TaskId;
 
-use crate::SharedMap;
+use crate::{Shard, SharedMap};
 
 /// The id of a cgroup: the inode number of its directory in the cgroup2 filesystem. After a reboot,
 /// another cgroup may have the same id.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct CgroupId(pub u64);
+
+impl Shard for CgroupId {
+    fn shard(&self) -> usize {
+        // The kernel numbers cgroups and their files sequentially.
+        (self.0 / 32) as usize & 0x3ff
+    }
+}
 
 /// Returns the task of the nearest registered cgroup, if there is one. `ids` are the caller's
 /// cgroup and its ancestors, nearest first.
