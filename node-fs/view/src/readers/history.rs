@@ -171,6 +171,21 @@ impl Periods {
                 && period.has_reached_process(census)
         })
     }
+
+    /// Attributes the values held at `when` to `process`. Without a `kind`, only environment
+    /// variables count.
+    fn holders(
+        &self,
+        process: ProcessId,
+        kind: Option<HoldKind>,
+        when: QueryTime,
+        census: &ProcessCensus,
+    ) -> impl Iterator<Item = Holder> {
+        self.held(when, census).filter_map(move |period| {
+            let kind = if period.until == Until::Exit { HoldKind::Variable } else { kind? };
+            Some(Holder { process, value: period.value, kind, at: period.at })
+        })
+    }
 }
 
 impl Period {
@@ -322,78 +337,62 @@ impl SecretHistory {
     /// Walks up the ancestors of `process`, and calls `found` for every value that it may hold.
     fn visit_held_values(
         &self,
-        mut process: ProcessId,
+        process: ProcessId,
         family: &ProcessTree,
         census: &ProcessCensus,
         mut found: impl FnMut(Holder),
     ) {
-        let unrecorded = Holder {
-            process,
-            value: HeldValue::Unrecorded,
-            kind: HoldKind::Read,
-            at: Timestamp(0),
-        };
-        // `kind` is `None` once a later read has replaced everything except environment variables.
-        let holder = |period: &Period, kind: Option<HoldKind>| {
-            let kind = if period.until == Until::Exit { HoldKind::Variable } else { kind? };
-            Some(Holder { value: period.value, at: period.at, kind, ..unrecorded })
-        };
         let parent = family.lineage(process, census).parent;
         let has_parent = parent.is_some_and(|parent| census.may_be_running(parent));
         let inherited = if has_parent { HoldKind::Fork } else { HoldKind::Orphan };
+        // `None` once a later read has replaced everything except environment variables.
         let mut kind = Some(HoldKind::Read);
         let mut when = QueryTime::Since(census.began);
         let mut includes_child_reads = true;
+        let mut current = process;
         // The loop is bounded because PIDs reused within one tick could form a cycle.
         for _ in 0..=family.lineages.len() + census.living.len() {
-            if let Some(memory) = self.memories.get(&process) {
-                memory
-                    .own
-                    .held(when, census)
-                    .filter_map(|period| holder(period, kind))
-                    .for_each(&mut found);
+            if let Some(memory) = self.memories.get(&current) {
+                memory.own.holders(process, kind, when, census).for_each(&mut found);
                 if includes_child_reads {
-                    memory
-                        .from_children
-                        .held(when, census)
-                        .filter_map(|period| holder(period, kind))
-                        .for_each(&mut found);
+                    memory.from_children.holders(process, kind, when, census).for_each(&mut found);
                 }
-                let has_passed = |moment: Option<KernelMoment>| {
-                    moment.is_some_and(|moment| when.is_definitely_after(moment))
-                };
-                if has_passed(memory.first_read) {
+                if memory.first_read.is_some_and(|read| when.is_definitely_after(read)) {
                     // The launcher has replaced the inherited variable.
                     if memory.own.held(when, census).any(|period| period.until == Until::Exit) {
                         return;
                     }
                     kind = None;
                 }
-                includes_child_reads &= !has_passed(memory.first_child_read);
+                if memory.first_child_read.is_some_and(|read| when.is_definitely_after(read)) {
+                    includes_child_reads = false;
+                }
             }
             if let Some(kind) = kind
-                && family
-                    .unrecorded_until
-                    .is_some_and(|until| until.is_after_start_of(process) != Some(false))
+                && let Some(until) = family.unrecorded_until
+                && until.is_after_start_of(current) != Some(false)
             {
-                found(Holder { kind, ..unrecorded });
+                found(unrecorded_holder(process, kind));
             }
-            let lineage = family.lineage(process, census);
-            when = QueryTime::Fork(process);
-            kind = kind.and(Some(inherited));
+            let lineage = family.lineage(current, census);
+            when = QueryTime::Fork(current);
+            if kind.is_some() {
+                kind = Some(inherited);
+            }
             if lineage.may_be_orphan {
-                self.circulating
-                    .held(when, census)
-                    .filter_map(|period| holder(period, kind))
-                    .for_each(&mut found);
+                self.circulating.holders(process, kind, when, census).for_each(&mut found);
                 if let Some(kind) = kind
                     && family.unrecorded_until.is_some()
                 {
-                    found(Holder { kind, ..unrecorded });
+                    found(unrecorded_holder(process, kind));
                 }
             }
             let Some(parent) = lineage.parent else { return };
-            process = parent;
+            current = parent;
         }
     }
+}
+
+fn unrecorded_holder(process: ProcessId, kind: HoldKind) -> Holder {
+    Holder { process, value: HeldValue::Unrecorded, kind, at: Timestamp(0) }
 }
