@@ -32,11 +32,11 @@ pub async fn run<M: Managers, S: Sources>(
         .map(|(name, section)| SecretWorker::new(managers.clone(), sources.clone(), name, section))
         .collect();
     let mut passes = JoinSet::new();
-    let mut last_error = String::new();
+    let mut last_error = None;
     loop {
         match managers.list().await {
             Ok(rotations) => {
-                last_error.clear();
+                last_error = None;
                 for mut worker in std::mem::take(&mut idle) {
                     let known = rotations
                         .iter()
@@ -49,14 +49,16 @@ pub async fn run<M: Managers, S: Sources>(
                     }
                 }
             }
-            Err(error) if error.to_string() != last_error => {
-                last_error = error.to_string();
-                tracing::warn!(
-                    why = last_error,
-                    "cannot ask the managers; trying again every second"
-                );
+            Err(error) => {
+                let message = error.to_string();
+                if last_error.as_ref() != Some(&message) {
+                    tracing::warn!(
+                        why = message,
+                        "cannot ask the managers; trying again every second"
+                    );
+                    last_error = Some(message);
+                }
             }
-            Err(_) => {}
         }
         let tick = sleep(POLL_INTERVAL);
         tokio::pin!(tick);

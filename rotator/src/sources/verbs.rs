@@ -14,7 +14,7 @@ use super::roles;
 use super::server::{
     ConnectedServer, LoginChange, OWN_PROGRAM, Reachability, Role, Server, Servers, Session, probe,
 };
-use super::settings::{Address, Settings};
+use super::settings::{Address, Format, Settings};
 use crate::contract::{
     self, ActiveCredential, AdoptRequest, CredentialList, CredentialUser, EmptyAnswer, EndAnswer,
     EndRequest, ListRequest, MakeRequest, NewCredential, RunNumber, TestRequest, UsedBy,
@@ -82,14 +82,16 @@ pub(super) async fn make<S: Server>(request: MakeRequest) -> Result<NewCredentia
             let _ = close_everywhere(&mut servers, role).await;
         }
     }
-    let login = Login::new(role, &password);
-    let mut value = S::value(&settings, &login).into_bytes();
-    if settings.format == super::settings::Format::Json {
-        value = login.json(&settings, S::DEFAULT_PORT, &zeroize::Zeroizing::new(value));
-    }
-    let value =
-        SecretBytes::copy_from(&mut value).map_err(|error| Failure::new(error.to_string()))?;
+    let value = secret_value::<S>(&settings, &Login::new(role, &password))?;
     Ok(NewCredential { id: role.clone(), value, expires: None })
+}
+
+fn secret_value<S: Server>(settings: &Settings, login: &Login) -> Result<SecretBytes, Failure> {
+    let mut value = S::value(settings, login).into_bytes();
+    if settings.format == Format::Json {
+        value = login.json(settings, S::DEFAULT_PORT, &zeroize::Zeroizing::new(value));
+    }
+    SecretBytes::copy_from(&mut value).map_err(|error| Failure::new(error.to_string()))
 }
 
 pub(super) async fn test<S: Server>(request: TestRequest) -> Result<EmptyAnswer, Failure> {
@@ -356,6 +358,8 @@ pub(super) async fn list<S: Server>(request: ListRequest) -> Result<CredentialLi
     if let Err(failure) = servers.require_whole_cluster().await {
         listed.problems.push(failure.to_string());
     }
+    let has_only_replicas =
+        servers.failed.is_empty() && servers.connected.iter().all(|server| server.info.is_replica);
     match servers.unlisted_replicas() {
         Some(addresses) if S::USERS_REPLICATE => listed.warnings.push(format!(
             "a replica is connected from {addresses}: name each one in replicas, or its logins go unseen and --now \
@@ -364,7 +368,7 @@ pub(super) async fn list<S: Server>(request: ListRequest) -> Result<CredentialLi
         Some(addresses) => listed.problems.push(format!(
             "a replica is connected from {addresses}, and has users of its own: name each one in replicas"
         )),
-        None if servers.failed.is_empty() && servers.connected.iter().all(|server| server.info.is_replica) => {
+        None if has_only_replicas => {
             listed.problems.push("all servers are replicas, and their primary has users of its own: name it in hosts".to_owned());
         }
         None => {}

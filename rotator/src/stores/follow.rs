@@ -40,14 +40,7 @@ pub async fn follow(
     loop {
         let result = run.step(managers, sources, section, RunPurpose::Follow).await;
         for changed in run.changed.drain(..) {
-            tracing::info!(
-                secret = changed.name,
-                version = changed.version,
-                "taken from the store"
-            );
-            for warning in &changed.warnings {
-                tracing::warn!(section = name, "{warning}");
-            }
+            log_change(&name, &changed);
         }
         let mut status = report.borrow().clone();
         let delay = match result {
@@ -98,6 +91,13 @@ pub async fn follow(
         status.next_at = unix_nanos_after(delay);
         report.send_replace(status);
         tokio::time::sleep(delay).await;
+    }
+}
+
+fn log_change(section: &str, changed: &v1::SecretChanged) {
+    tracing::info!(secret = changed.name, version = changed.version, "taken from the store");
+    for warning in &changed.warnings {
+        tracing::warn!(section, "{warning}");
     }
 }
 

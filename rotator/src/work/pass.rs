@@ -165,26 +165,25 @@ impl<M: Managers, S: Sources> SecretWorker<M, S> {
         let known = known.cloned().unwrap_or_default();
         let is_leaked = known.asked_at != 0 && known.now;
         let active = known.credentials.iter().filter(|credential| credential.ended_at == 0).count();
-        let mut waiting: Vec<String> = due
-            .iter()
-            .filter_map(|step| match step {
-                DueStep::Revoke { id, .. } => Some(id.clone()),
-                DueStep::Create => None,
-            })
-            .collect();
+        let mut to_revoke = Vec::new();
+        for step in &due {
+            if let DueStep::Revoke { id, .. } = step {
+                to_revoke.push(id.clone());
+            }
+        }
         let mut is_repair = false;
         // A new credential waits for a comparison only if that may free a role.
         if self.no_free_role || !(due.contains(&DueStep::Create) && self.may_create(active)) {
             for difference in self.compare(&known).await? {
                 match &difference {
                     Difference::Refused { .. } => is_repair = !due.contains(&DueStep::Create),
-                    Difference::Unknown { id } => waiting.push(id.clone()),
+                    Difference::Unknown { id } => to_revoke.push(id.clone()),
                     Difference::Revived { .. } | Difference::Lost { .. } => {}
                 }
                 self.repair(&difference).await?;
             }
         }
-        self.watches.retain(|id, _| waiting.contains(id));
+        self.watches.retain(|id, _| to_revoke.contains(id));
         // The next rotation needs the role, so it does not wait for a login.
         let needs_role = due.contains(&DueStep::Create);
         if is_repair {
@@ -275,7 +274,7 @@ impl<M: Managers, S: Sources> SecretWorker<M, S> {
         }
         let ids = known.credentials.iter().map(|credential| credential.id.clone()).collect();
         let request = ListRequest { known: ids, settings: self.section.settings.clone() };
-        let listed = match self.ask(&request).await {
+        let listed = match self.call_source(&request).await {
             Ok(listed) => listed,
             Err(error) => {
                 // A failure to create a credential most likely has the same cause, so report only
@@ -287,14 +286,8 @@ impl<M: Managers, S: Sources> SecretWorker<M, S> {
             }
         };
         let mut found = rules::differences(known, &listed);
-        if let Some((version, login)) = &self.delivered
-            && *version == known.current
-            && found.is_empty()
-            // This login must not be mistaken for an application's.
-            && known.credentials.iter().all(|credential| credential.ended_at != 0 || credential.version == known.current)
-            && self.ask(login).await.is_err()
-        {
-            found.push(Difference::Refused { version: *version, id: login.id.clone() });
+        if found.is_empty() {
+            found.extend(self.test_current_login(known).await);
         }
         if found.is_empty() && listed.problems.is_empty() {
             self.next_compare_at = Instant::now() + interval;
@@ -311,6 +304,21 @@ impl<M: Managers, S: Sources> SecretWorker<M, S> {
             found.clear();
         }
         Ok(found)
+    }
+
+    /// Logs in with the current version, if this rotator created it.
+    async fn test_current_login(&self, known: &RotationInfo) -> Option<Difference> {
+        let (version, login) = self.delivered.as_ref()?;
+        // While an old credential is active, this login could be mistaken for an application's.
+        let has_old_credential = known
+            .credentials
+            .iter()
+            .any(|credential| credential.ended_at == 0 && credential.version != known.current);
+        if *version != known.current || has_old_credential || self.call_source(login).await.is_ok()
+        {
+            return None;
+        }
+        Some(Difference::Refused { version: *version, id: login.id.clone() })
     }
 
     async fn repair(&mut self, difference: &Difference) -> Result<(), ManagerError> {
@@ -403,9 +411,9 @@ impl<M: Managers, S: Sources> SecretWorker<M, S> {
             now,
             settings: settings.clone(),
         };
-        let NewCredential { id, value, expires } = self.ask(&request).await?;
+        let NewCredential { id, value, expires } = self.call_source(&request).await?;
         let test = TestRequest { id, value, settings };
-        if let Err(error) = self.ask(&test).await {
+        if let Err(error) = self.call_source(&test).await {
             // Nobody will get this credential. If revoking it fails, the next comparison finds it.
             if !request.keep.contains(&test.id) {
                 let _ = self.revoke_at_source(&test.id, run, false).await;
@@ -429,7 +437,7 @@ impl<M: Managers, S: Sources> SecretWorker<M, S> {
         self.managers.step(&self.name, step).await
     }
 
-    async fn ask<A: SourceRequest + Send + Sync>(
+    async fn call_source<A: SourceRequest + Send + Sync>(
         &self,
         request: &A,
     ) -> Result<A::Answer, source::Error> {

@@ -48,14 +48,14 @@ impl<M: Managers, S: Sources> SecretWorker<M, S> {
             Evidence::new("its end was decided before, and is done again")
         } else if let Some((new, until)) = awaited {
             let (evidence, is_proven) = self.watch_old_and_new(version, id, new).await?;
-            if !is_proven && self.usage(version).await?.is_current_read {
+            if !is_proven && self.usage(Some(version)).await?.is_current_read {
                 let unproven = UnprovenCredential { version: new.version, until };
                 self.step(Step::Unproven(unproven)).await?;
                 return Err(StepError::Unproven);
             }
             evidence
         } else {
-            self.gather_evidence(version, id).await?
+            self.gather_evidence(Some(version), id).await?
         };
         self.revoke_version(version, id, now, evidence).await
     }
@@ -72,7 +72,7 @@ impl<M: Managers, S: Sources> SecretWorker<M, S> {
         let mut proof = std::mem::take(&mut self.proof);
         proof.switch_to(new.version, new.version < version);
         let login = async { Ok(proof.find(&*sources, &section, &new.id).await?) };
-        let both = tokio::try_join!(self.gather_evidence(version, id), login);
+        let both = tokio::try_join!(self.gather_evidence(Some(version), id), login);
         self.proof = proof;
         let (mut evidence, is_proven) = both?;
         if is_proven {
@@ -81,9 +81,13 @@ impl<M: Managers, S: Sources> SecretWorker<M, S> {
         Ok((evidence, is_proven))
     }
 
-    /// Gathers evidence that nobody needs a credential. `version` is 0 if no stored version is
-    /// known to contain it.
-    async fn gather_evidence(&mut self, version: u64, id: &str) -> Result<Evidence, StepError> {
+    /// Gathers evidence that nobody needs a credential. `version` is `None` if no stored version
+    /// is known to contain it.
+    async fn gather_evidence(
+        &mut self,
+        version: Option<u64>,
+        id: &str,
+    ) -> Result<Evidence, StepError> {
         let needed_by = self.usage(version).await?.needed_by;
         let watch = self.section.watch;
         let mut evidence = Evidence::default();
@@ -105,7 +109,11 @@ impl<M: Managers, S: Sources> SecretWorker<M, S> {
             evidence.is_unused = true;
         }
         let used = self
-            .ask(&UsedRequest { id: id.to_owned(), watch, settings: self.section.settings.clone() })
+            .call_source(&UsedRequest {
+                id: id.to_owned(),
+                watch,
+                settings: self.section.settings.clone(),
+            })
             .await?;
         if let Some(user) = used.by.iter().find(|user| user.logins > 0) {
             return Err(StepError::Needed(format!("{} still logs in with it", user_name(user))));
@@ -126,8 +134,9 @@ impl<M: Managers, S: Sources> SecretWorker<M, S> {
         Ok(evidence)
     }
 
-    async fn usage(&self, version: u64) -> Result<RotateAtSourceReply, ManagerError> {
-        let request = EndStep { version, only_ask: true, ..EndStep::default() };
+    async fn usage(&self, version: Option<u64>) -> Result<RotateAtSourceReply, ManagerError> {
+        let request =
+            EndStep { version: version.unwrap_or(0), only_ask: true, ..EndStep::default() };
         self.step(Step::End(request)).await
     }
 
@@ -183,7 +192,7 @@ impl<M: Managers, S: Sources> SecretWorker<M, S> {
     }
 
     pub(super) async fn revoke_unknown(&mut self, id: &str) -> Result<(), StepError> {
-        let evidence = self.gather_evidence(0, id).await?;
+        let evidence = self.gather_evidence(None, id).await?;
         // Another rotator may have been creating it.
         let known = self.managers.known(&self.name).await?.unwrap_or_default();
         if known
@@ -193,7 +202,7 @@ impl<M: Managers, S: Sources> SecretWorker<M, S> {
         {
             return Ok(());
         }
-        let needed_by = self.usage(0).await?.needed_by;
+        let needed_by = self.usage(None).await?.needed_by;
         if !needed_by.is_empty() && !evidence.is_unused {
             return Err(StepError::Needed(needed_by));
         }
@@ -217,7 +226,7 @@ impl<M: Managers, S: Sources> SecretWorker<M, S> {
         run: RunNumber,
         now: bool,
     ) -> Result<EndAnswer, source::Error> {
-        self.ask(&EndRequest {
+        self.call_source(&EndRequest {
             id: id.to_owned(),
             run,
             now,
