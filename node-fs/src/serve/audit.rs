@@ -1,13 +1,12 @@
-//! The node's audit. Each time a process opens a secret's file, the audit gets one JSON line. The
-//! lines are in the file `audit/opens.jsonl` (mode 0600) in the node's data folder.
+//! The node's audit log: one JSON line for each open of a secret's file, in `audit/opens.jsonl`
+//! (mode 0600) in the data directory.
 //!
-//! For each open, a record goes through a queue of limited length to a thread. This thread writes
-//! the lines of a few milliseconds together. Invariant: a process that opens a file never waits for
-//! the audit. If lines have to be dropped, another line says how many lines were dropped. The value
-//! of a secret is never written.
+//! Each open goes through a bounded queue to a writer thread, which batches a few milliseconds of
+//! lines. Invariant: a process that opens a file never waits for the audit log. If lines have to be
+//! dropped, a later line records how many. A secret's value is never written.
 //!
-//! Each line has a hash, which depends on the line before it. At its start, every hour and at its end,
-//! the node tells a manager the last line, so that nobody can later rewrite the file unnoticed.
+//! The lines form a hash chain. The node reports the chain's head to a manager at startup, every
+//! hour and at shutdown, so that nobody can rewrite the file unnoticed.
 
 mod log;
 mod reads;
@@ -32,16 +31,14 @@ pub use reads::{DailyReads, UnreportedReads};
 
 use crate::serve::caller::Process;
 
-/// The number of records that can wait in the queue.
-const QUEUE: usize = 8192;
+const QUEUE_CAPACITY: usize = 8192;
 
-/// How long the thread waits after the first record, so that it can write more lines together. To
-/// wake the thread for each open would take a third of the open's time. If the worker is killed, the
-/// lines of this time are lost.
+/// How long the writer waits after the first record, to batch more lines. Waking it for each open
+/// would cost a third of the open's time. If the worker is killed, the pending batch is lost.
 const BATCH_DELAY: Duration = Duration::from_millis(5);
 
-/// How often a manager is told the last line. Until then, somebody with access to the file can rewrite
-/// the lines since the last report.
+/// How often the chain's head is reported to a manager. Lines after the last report can be
+/// rewritten by anybody with access to the file.
 const REPORT_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// The audit cannot be written in this data folder.
@@ -55,37 +52,33 @@ pub struct AuditError {
 /// The node that writes the audit.
 #[derive(Debug, Clone)]
 pub struct AuditWriter {
-    /// The cluster's id.
     pub cluster: String,
     pub id: String,
 }
 
-/// What the audit's thread has to do.
+/// A message to the writer thread.
 #[derive(Debug)]
 #[expect(
     clippy::large_enum_variant,
     reason = "nearly all orders are the large one, and a box would cost each open"
 )]
-enum Order {
+enum Command {
     Write(OpenAttempt),
-    /// Let a manager know the last line, and return this line.
+    /// Publishes the chain's head for a manager, and replies with it.
     Report(Option<oneshot::Sender<ChainHead>>),
 }
 
 /// An attempt to open a secret's file, allowed or refused.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OpenAttempt {
-    /// The time of the attempt.
     pub at: Timestamp,
     /// The task that owns the file.
     pub task: TaskId,
     /// The task's service: the name or id that was given when the task was registered.
     pub service: String,
-    /// The name of the secret.
     pub secret: String,
-    /// The secret's id, which tells it from an earlier one with that name.
+    /// Distinguishes the secret from an earlier one with the same name.
     pub secret_id: keyhole_domain::SecretId,
-    /// The version of the secret.
     pub version: u64,
     /// The file's path below the mount point.
     pub target: String,
@@ -136,7 +129,7 @@ struct DroppedLines {
     count: u64,
 }
 
-/// The first line of each file, and of each worker. The managers' audits have a similar line.
+/// The first line of each file, and of each worker. The managers' audit logs have a similar line.
 #[derive(Serialize)]
 struct FileStart<'a> {
     at: String,
@@ -148,7 +141,7 @@ struct FileStart<'a> {
     follows: String,
 }
 
-/// Says that the bytes before this line are only a piece of a line.
+/// Records that the preceding bytes are a truncated line.
 #[derive(Serialize)]
 struct UnchainedLine {
     at: String,
@@ -167,33 +160,37 @@ struct RemovedLines {
 
 impl<'a> FileStart<'a> {
     fn new(node: &'a AuditWriter, before: &ChainHead) -> Self {
-        let cluster = &node.cluster;
-        let node = &node.id;
-        let follows = hex(&before.hash);
-        Self { at: this_moment(), event: "file", format: 1, cluster, node, follows }
+        Self {
+            at: now_rfc3339(),
+            event: "file",
+            format: 1,
+            cluster: &node.cluster,
+            node: &node.id,
+            follows: hex(&before.hash),
+        }
     }
 }
 
 impl UnchainedLine {
     fn new(bytes: usize, sha256: String) -> Self {
-        Self { at: this_moment(), event: "unchained", bytes, sha256 }
+        Self { at: now_rfc3339(), event: "unchained", bytes, sha256 }
     }
 }
 
 impl RemovedLines {
     fn new(line: u64) -> Self {
-        Self { at: this_moment(), event: "removed", line }
+        Self { at: now_rfc3339(), event: "removed", line }
     }
 }
 
-fn this_moment() -> String {
+fn now_rfc3339() -> String {
     time::rfc3339(crate::kernel::clock::now())
 }
 
 /// A handle to the audit. All clones of the handle use the same queue.
 #[derive(Debug, Clone)]
 pub struct Audit {
-    queue: SyncSender<Order>,
+    queue: SyncSender<Command>,
     counts: Arc<OpenCounts>,
     last_line: watch::Receiver<ChainHead>,
     reads: Arc<DailyReads>,
@@ -233,41 +230,38 @@ impl Audit {
         node: AuditWriter,
         log: Option<AuditLog>,
     ) -> Result<Self, AuditError> {
-        let (queue, orders) = sync_channel(QUEUE);
+        let (queue, commands) = sync_channel(QUEUE_CAPACITY);
         let (report, last_line) = watch::channel(ChainHead::default());
         let counts = Arc::new(OpenCounts::default());
         let reads = Arc::new(DailyReads::open(folder.parent().unwrap_or(&folder)));
         let failed = failed(&folder);
-        let shared = counts.clone();
-        let noted = 0;
-        let writer = Writer { folder, node, log, counts: shared, noted, report };
+        let writer = Writer { folder, node, log, counts: counts.clone(), logged_drops: 0, report };
         std::thread::Builder::new()
             .name("audit".to_owned())
-            .spawn(move || writer.run(&orders))
+            .spawn(move || writer.run(&commands))
             .map_err(failed)?;
         Ok(Self { queue, counts, last_line, reads })
     }
 
-    /// The last line, as a manager has to know it. It changes at the start, every hour, and after
+    /// The head to report to a manager. It is updated at startup, every hour, and by
     /// [`Self::report`].
     pub fn last_line(&self) -> watch::Receiver<ChainHead> {
         self.last_line.clone()
     }
 
-    /// Changes [`Self::last_line`] to the present last line, and returns it. `None` if the disk or the
-    /// queue is full.
+    /// Updates [`Self::last_line`] and returns its new value. `None` if the disk or the queue is
+    /// full.
     pub async fn report(&self) -> Option<ChainHead> {
         let (reply, last) = oneshot::channel();
-        self.queue.try_send(Order::Report(Some(reply))).ok()?;
+        self.queue.try_send(Command::Report(Some(reply))).ok()?;
         last.await.ok()
     }
 
-    /// The reads that a manager has to know.
+    /// The reads to report to a manager.
     pub fn reads(&self) -> Arc<DailyReads> {
         self.reads.clone()
     }
 
-    /// The numbers of opens so far.
     pub fn counts(&self) -> Arc<OpenCounts> {
         self.counts.clone()
     }
@@ -282,7 +276,7 @@ impl Audit {
         outcome.fetch_add(1, Ordering::Relaxed);
         self.reads.note(&open);
         if let Err(TrySendError::Full(_) | TrySendError::Disconnected(_)) =
-            self.queue.try_send(Order::Write(open))
+            self.queue.try_send(Command::Write(open))
         {
             self.counts.dropped.fetch_add(1, Ordering::Relaxed);
         }
@@ -294,38 +288,37 @@ fn failed(folder: &Path) -> impl FnOnce(io::Error) -> AuditError + use<> {
     move |source| AuditError { path, source }
 }
 
-/// The state of the audit's thread.
 struct Writer {
     folder: PathBuf,
     node: AuditWriter,
     /// `None` until the log could be opened.
     log: Option<AuditLog>,
     counts: Arc<OpenCounts>,
-    /// How many of the dropped lines were counted in a line.
-    noted: u64,
+    /// How many dropped lines the log already accounts for.
+    logged_drops: u64,
     report: watch::Sender<ChainHead>,
 }
 
 impl Writer {
-    /// Works until all handles to the audit are gone.
-    fn run(mut self, orders: &Receiver<Order>) {
+    /// Runs until all [`Audit`] handles are dropped.
+    fn run(mut self, commands: &Receiver<Command>) {
         if let Some(log) = &mut self.log {
             log.begin();
         }
         let mut report_at = Instant::now();
         loop {
             let next = if report_at <= Instant::now() {
-                Some(Order::Report(None))
+                Some(Command::Report(None))
             } else {
-                orders.try_recv().ok().or_else(|| {
+                commands.try_recv().ok().or_else(|| {
                     self.flush();
-                    wait(orders, report_at)
+                    next_command(commands, report_at)
                 })
             };
             match next {
-                Some(Order::Write(open)) => self.write(&open),
-                Some(Order::Report(reply)) => {
-                    self.tell_last_line(reply);
+                Some(Command::Write(open)) => self.write(&open),
+                Some(Command::Report(reply)) => {
+                    self.publish_head(reply);
                     report_at = Instant::now() + REPORT_INTERVAL;
                 }
                 None => return,
@@ -337,54 +330,57 @@ impl Writer {
         if self.log.is_none() {
             self.log = AuditLog::open(&self.folder, &self.node).ok();
         }
-        self.note_dropped();
-        if !self.log.as_mut().is_some_and(|log| log.write(&line(open))) {
+        self.log_drops();
+        if !self.log.as_mut().is_some_and(|log| log.write(&encode_open(open))) {
             self.counts.dropped.fetch_add(1, Ordering::Relaxed);
         }
     }
 
     /// Writes how many lines were dropped since the last such line.
-    fn note_dropped(&mut self) {
+    fn log_drops(&mut self) {
         let all = self.counts.dropped.load(Ordering::Relaxed);
-        let count = all - self.noted;
-        let Some(log) = self.log.as_mut().filter(|_| count > 0) else { return };
-        if log.write(&encode(&DroppedLines { at: this_moment(), event: "dropped", count })) {
-            self.noted = all;
+        let count = all - self.logged_drops;
+        if count == 0 {
+            return;
+        }
+        let Some(log) = &mut self.log else { return };
+        if log.write(&encode(&DroppedLines { at: now_rfc3339(), event: "dropped", count })) {
+            self.logged_drops = all;
         }
     }
 
     fn flush(&mut self) {
-        self.note_dropped();
+        self.log_drops();
         if let Some(log) = &mut self.log {
             log.flush();
         }
     }
 
-    fn tell_last_line(&mut self, reply: Option<oneshot::Sender<ChainHead>>) {
-        self.note_dropped();
+    fn publish_head(&mut self, reply: Option<oneshot::Sender<ChainHead>>) {
+        self.log_drops();
         let Some(last) = self.log.as_mut().and_then(AuditLog::sync) else { return };
-        self.report.send_if_modified(|told| std::mem::replace(told, last) != last);
+        self.report.send_if_modified(|published| std::mem::replace(published, last) != last);
         if let Some(reply) = reply {
-            let _left = reply.send(last);
+            let _receiver_gone = reply.send(last);
         }
     }
 }
 
-/// Waits for the next order, or until the last line has to be reported. `None` if there will be no order.
-fn wait(orders: &Receiver<Order>, report_at: Instant) -> Option<Order> {
-    match orders.recv_timeout(report_at.saturating_duration_since(Instant::now())) {
-        Ok(order) => {
+/// Waits for the next command, or until a report is due. `None` if all senders are gone.
+fn next_command(commands: &Receiver<Command>, report_at: Instant) -> Option<Command> {
+    match commands.recv_timeout(report_at.saturating_duration_since(Instant::now())) {
+        Ok(command) => {
             std::thread::sleep(BATCH_DELAY);
-            Some(order)
+            Some(command)
         }
-        Err(RecvTimeoutError::Timeout) => Some(Order::Report(None)),
+        Err(RecvTimeoutError::Timeout) => Some(Command::Report(None)),
         Err(RecvTimeoutError::Disconnected) => None,
     }
 }
 
 /// The id of the container, or the name of the unit, that a cgroup belongs to.
 fn workload(cgroup: &Path) -> Option<String> {
-    // The cgroup may be given as a directory or as a path in the hierarchy. Both end alike.
+    // The cgroup may be a directory or a path in the hierarchy; both have the same suffix.
     let parts: Vec<&str> = cgroup.to_str()?.split('/').collect();
     let path = |from: usize| CgroupPath::new(&format!("/{}", parts.get(from..)?.join("/"))).ok();
     (1..parts.len()).find_map(|from| match identify(&path(from)?) {
@@ -398,7 +394,7 @@ fn workload(cgroup: &Path) -> Option<String> {
     })
 }
 
-fn line(open: &OpenAttempt) -> String {
+fn encode_open(open: &OpenAttempt) -> String {
     let workload = workload(&open.cgroup);
     let process = open.process.as_deref();
     encode(&AuditLine {
@@ -411,9 +407,9 @@ fn line(open: &OpenAttempt) -> String {
         target: &open.target,
         uid: open.uid,
         pid: open.pid,
-        process: process.map(|it| it.id.pid),
-        parent: process.and_then(|it| it.ancestors.first()).map(|parent| parent.pid),
-        program: process.map(|it| it.program.as_str()),
+        process: process.map(|process| process.id.pid),
+        parent: process.and_then(|process| process.ancestors.first()).map(|parent| parent.pid),
+        program: process.map(|process| process.program.as_str()),
         workload: workload.as_deref(),
         pod: open.pod.as_deref(),
         outcome: if open.refused.is_none() { "allowed" } else { "refused" },

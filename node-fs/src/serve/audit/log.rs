@@ -1,4 +1,4 @@
-//! The files of the audit: the current file and the four previous files. Each has at most 64 MiB.
+//! The audit log's files: the current one and four rotated ones, each of at most 64 MiB.
 //!
 //! Invariant: a line is never split between two files. If writing fails, lines are lost, but the
 //! audit's thread continues. Each line has a hash, which depends on the previous line
@@ -15,11 +15,11 @@ use sha2::{Digest, Sha256};
 use super::{AuditWriter, FileStart, RemovedLines, UnchainedLine, encode};
 
 const ROTATE_AT: u64 = 64 << 20;
-const KEPT: u32 = 4;
+const ROTATED_FILES: u32 = 4;
 const NAME: &str = "opens.jsonl";
-/// When so many bytes wait to be written, the next line is written together with them.
+/// The buffer is flushed once it holds this many bytes.
 const BUFFER_BYTES: usize = 8 << 10;
-/// The end of a file in which the last line normally is. If it is not there, all lines are read.
+/// How much of a file's tail is searched for the last line, before falling back to a full scan.
 const TAIL_BYTES: u64 = 64 << 10;
 
 /// The current file of the audit.
@@ -28,14 +28,14 @@ pub(super) struct AuditLog {
     folder: PathBuf,
     node: AuditWriter,
     file: File,
-    /// Length of the file with the lines that wait.
+    /// The file's length, including buffered lines.
     length: u64,
     rotate_at: u64,
-    /// Complete lines that are not in the file yet. The first may be written in part.
-    waiting: Vec<u8>,
+    /// Complete lines that are not in the file yet. The first may be partly written.
+    buffer: Vec<u8>,
     /// The last line. `None` until the files were read.
     head: Option<ChainHead>,
-    /// Whether this worker has written a line about the current file.
+    /// Whether this worker has written its [`FileStart`] line to the current file.
     begun: bool,
     /// Whether the last write failed. A repeated failure is logged only once.
     failing: bool,
@@ -62,39 +62,41 @@ impl AuditLog {
             file,
             length,
             rotate_at,
-            waiting: Vec::new(),
+            buffer: Vec::new(),
             head: None,
             begun: false,
             failing: false,
         })
     }
 
-    /// Continues the chain with a line about this node, if this was not done yet. To find the last
-    /// line may take long after an upgrade, so call this only on the audit's thread.
+    /// Appends this worker's [`FileStart`] line, once. Finding the chain's head may be slow after
+    /// an upgrade, so call this only on the writer thread.
     pub(super) fn begin(&mut self) -> bool {
         let begun = self.try_begin();
-        self.judge(begun)
+        self.track_result(begun)
     }
 
     /// Writes a line. Returns whether that worked.
     pub(super) fn write(&mut self, record: &str) -> bool {
         let written = self.try_write(record);
-        self.judge(written)
+        self.track_result(written)
     }
 
     /// Writes the buffered lines to the file, so that other processes can read them.
     pub(super) fn flush(&mut self) {
         let flushed = self.try_flush();
-        self.judge(flushed);
+        self.track_result(flushed);
     }
 
     /// Saves all lines to the disk, and returns the last one.
     pub(super) fn sync(&mut self) -> Option<ChainHead> {
         let synced = self.try_flush().and_then(|()| self.file.sync_data());
-        self.head.filter(|_| self.judge(synced))
+        let head = self.head?;
+        self.track_result(synced).then_some(head)
     }
 
-    fn judge(&mut self, result: io::Result<()>) -> bool {
+    /// Logs the first of a series of failures. Returns whether `result` is a success.
+    fn track_result(&mut self, result: io::Result<()>) -> bool {
         let failed = result.is_err();
         if let Err(error) = result
             && !self.failing
@@ -106,18 +108,18 @@ impl AuditLog {
     }
 
     fn try_write(&mut self, record: &str) -> io::Result<()> {
-        if self.waiting.len() >= BUFFER_BYTES {
+        if self.buffer.len() >= BUFFER_BYTES {
             self.try_flush()?;
         }
-        if self.waiting.is_empty() {
-            self.stay()?;
+        if self.buffer.is_empty() {
+            self.reopen_if_moved()?;
         }
         self.try_begin()?;
         if self.length >= self.rotate_at {
             self.rotate()?;
             self.try_begin()?;
         }
-        self.chain(record);
+        self.append(record);
         Ok(())
     }
 
@@ -125,41 +127,45 @@ impl AuditLog {
         if self.begun {
             return Ok(());
         }
-        let mut piece = None;
+        let mut partial = None;
         let head = match self.head {
             Some(head) => head,
             None => {
-                piece = self.end_cut_line()?;
+                partial = self.terminate_partial_line()?;
                 self.last_line()?
             }
         };
         self.head = Some(head);
-        self.chain(&encode(&FileStart::new(&self.node, &head)));
-        // Before the first line of the chain, no line has to explain anything.
-        if let Some(piece) = piece.filter(|_| head != ChainHead::default()) {
-            let sha256 = hex(&Sha256::digest(&piece).into());
-            self.chain(&encode(&UnchainedLine::new(piece.len(), sha256)));
+        self.append(&encode(&FileStart::new(&self.node, &head)));
+        // Bytes before the start of the chain need no explanation.
+        if let Some(partial) = partial
+            && head != ChainHead::default()
+        {
+            let sha256 = hex(&Sha256::digest(&partial).into());
+            self.append(&encode(&UnchainedLine::new(partial.len(), sha256)));
         }
         self.begun = true;
         Ok(())
     }
 
-    /// Ends an incomplete last line, which a killed worker may have left. Returns this line, unless only
-    /// its line break was missing.
-    fn end_cut_line(&mut self) -> io::Result<Option<Vec<u8>>> {
-        let mut end = Vec::new();
+    /// Terminates a partial last line, which a killed worker may have left. Returns that line,
+    /// unless only its newline was missing.
+    fn terminate_partial_line(&mut self) -> io::Result<Option<Vec<u8>>> {
+        let mut tail = Vec::new();
         let mut file = File::open(path(&self.folder, 0))?;
         file.seek(SeekFrom::Start(self.length.saturating_sub(TAIL_BYTES)))?;
-        file.read_to_end(&mut end)?;
-        let mut piece = end.rsplit(|byte| *byte == b'\n').next().unwrap_or_default().to_vec();
-        if piece.is_empty() {
+        file.read_to_end(&mut tail)?;
+        let mut partial = tail.rsplit(|byte| *byte == b'\n').next().unwrap_or_default().to_vec();
+        if partial.is_empty() {
             return Ok(None);
         }
         self.file.write_all(b"\n")?;
         self.length += 1;
-        let is_whole = ChainedLine::parse(&piece).is_some();
-        piece.push(b'\n');
-        Ok(Some(piece).filter(|_| !is_whole))
+        if ChainedLine::parse(&partial).is_some() {
+            return Ok(None);
+        }
+        partial.push(b'\n');
+        Ok(Some(partial))
     }
 
     /// The last line of the chain, in the newest file that has one.
@@ -172,19 +178,19 @@ impl AuditLog {
         Ok(ChainHead::default())
     }
 
-    fn chain(&mut self, record: &str) {
+    fn append(&mut self, record: &str) {
         let (line, head) = self.head.unwrap_or_default().extend(record);
-        self.waiting.extend_from_slice(line.as_bytes());
-        self.waiting.push(b'\n');
+        self.buffer.extend_from_slice(line.as_bytes());
+        self.buffer.push(b'\n');
         self.length += line.len() as u64 + 1;
         self.head = Some(head);
     }
 
     fn try_flush(&mut self) -> io::Result<()> {
-        while !self.waiting.is_empty() {
-            match self.file.write(&self.waiting) {
+        while !self.buffer.is_empty() {
+            match self.file.write(&self.buffer) {
                 Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
-                Ok(written) => drop(self.waiting.drain(..written)),
+                Ok(written) => drop(self.buffer.drain(..written)),
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) => return Err(error),
             }
@@ -196,12 +202,14 @@ impl AuditLog {
     /// look as if somebody else had removed it.
     fn rotate(&mut self) -> io::Result<()> {
         self.try_flush()?;
-        let oldest = path(&self.folder, KEPT);
-        if let Some(last) = oldest.exists().then(|| last_line(&oldest)).transpose()?.flatten() {
-            self.chain(&encode(&RemovedLines::new(last.seq)));
+        let oldest = path(&self.folder, ROTATED_FILES);
+        if oldest.exists()
+            && let Some(last) = last_line(&oldest)?
+        {
+            self.append(&encode(&RemovedLines::new(last.seq)));
         }
         self.try_flush()?;
-        for n in (0..KEPT).rev() {
+        for n in (0..ROTATED_FILES).rev() {
             match fs::rename(path(&self.folder, n), path(&self.folder, n + 1)) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
                 _ => {}
@@ -217,12 +225,12 @@ impl AuditLog {
         Ok(())
     }
 
-    /// Continues in a new file if somebody has removed or replaced the current file. In the old one,
-    /// nobody would look for new lines.
-    fn stay(&mut self) -> io::Result<()> {
-        let place = |file: fs::Metadata| (file.dev(), file.ino());
-        let there = fs::metadata(path(&self.folder, 0)).map(place).ok();
-        if there != Some(place(self.file.metadata()?)) {
+    /// Switches to a new file if the current one was removed or replaced, because nobody would look
+    /// for new lines in the old one.
+    fn reopen_if_moved(&mut self) -> io::Result<()> {
+        let file_id = |file: fs::Metadata| (file.dev(), file.ino());
+        let at_path = fs::metadata(path(&self.folder, 0)).map(file_id).ok();
+        if at_path != Some(file_id(self.file.metadata()?)) {
             let folder = self.folder.display();
             tracing::error!(%folder, "the audit's file was moved or removed; the audit continues in a new file");
             self.next_file()?;
@@ -237,7 +245,7 @@ impl AuditLog {
 /// The folder cannot be read.
 pub fn files(folder: &Path) -> io::Result<Vec<PathBuf>> {
     let mut files = Vec::new();
-    for n in (0..=KEPT).rev() {
+    for n in (0..=ROTATED_FILES).rev() {
         let path = path(folder, n);
         if path.try_exists()? {
             files.push(path);

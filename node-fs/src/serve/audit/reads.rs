@@ -1,7 +1,8 @@
-//! The reads that a manager has to know: the first one of each day for a service, secret, version, program and outcome.
+//! The reads to report to a manager: the first of each day per service, secret, version, program
+//! and outcome.
 //!
-//! They come from memory, because a busy task can push all other lines out of the node's files. Invariant: a read
-//! stays here until a manager has confirmed it, or it is counted as lost.
+//! They are tracked in memory, because a busy task can rotate all other lines out of the audit log.
+//! Invariant: a read stays queued until a manager has confirmed it, or it is counted as lost.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::hash::{BuildHasher, RandomState};
@@ -18,30 +19,30 @@ use tokio::sync::Notify;
 use super::OpenAttempt;
 use crate::memory::state_file::{StateContent, StateFile, Stored};
 
-const DAY: u64 = 86_400 * 1_000_000_000;
-/// A process chooses its name, so it could make any number of lines.
+const DAY_NANOS: u64 = 86_400 * 1_000_000_000;
+/// A process chooses its own name, so it could otherwise cause any number of lines.
 const MAX_PROGRAMS: usize = 16;
 /// Stands for all further programs.
 const OTHERS: &str = "(others)";
-/// More reads do not wait for a manager.
-const MAX_WAITING: usize = 100_000;
-/// With more reads on one day, all are reported again.
-const MAX_REMEMBERED: usize = 1_000_000;
+/// Further reads are counted as lost.
+const MAX_PENDING: usize = 100_000;
+/// Beyond this many reads in one day, the table is cleared and reads are reported again.
+const MAX_SEEN: usize = 1_000_000;
 /// The most reads in one report.
 const MAX_REPORTED: usize = 500;
-/// A read that no manager has confirmed after this time goes into the file, which outlives the worker.
+/// Reads that are still unconfirmed after this time are saved for the next worker.
 const SAVE_DELAY: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
 struct Table {
     day: u64,
-    /// Hashes, so that an open needs no memory.
+    /// Holds hashes, so that an open need not allocate.
     seen: HashSet<u64>,
     /// By service and secret.
     programs: HashMap<u64, Vec<String>>,
     /// How often further programs have opened a version.
     others: HashMap<u64, u64>,
-    waiting: VecDeque<v1::ReportedRead>,
+    pending: VecDeque<v1::ReportedRead>,
     lost: u64,
 }
 
@@ -54,7 +55,8 @@ impl StateContent for UnreportedReads {
     const FORMAT: u32 = 1;
 
     fn from_release_0_3(bytes: &[u8]) -> Option<Self> {
-        // Protobuf skips what it does not know, so it would take much damage for an empty report.
+        // Protobuf skips unknown fields, so it would mistake many damaged files for an empty
+        // report.
         let report = v1::ReportRequest::decode(bytes).ok()?;
         (report.encoded_len() == bytes.len()).then(|| Self(bytes.to_vec()))
     }
@@ -71,7 +73,7 @@ pub struct DailyReads {
 }
 
 impl DailyReads {
-    /// Goes on with what the previous worker could not report.
+    /// Resumes with the reads that the previous worker could not report.
     pub fn open(data_dir: &Path) -> Self {
         let file = StateFile::<UnreportedReads>::new(data_dir);
         let saved = match file.load() {
@@ -81,9 +83,14 @@ impl DailyReads {
         };
         let saved = saved.unwrap_or(v1::ReportRequest { lost_reads: 1, ..Default::default() });
         let table =
-            Table { waiting: saved.reads.into(), lost: saved.lost_reads, ..Table::default() };
-        let [added, changed] = [Notify::new(), Notify::new()];
-        Self { file, hasher: RandomState::new(), table: Mutex::new(table), added, changed }
+            Table { pending: saved.reads.into(), lost: saved.lost_reads, ..Table::default() };
+        Self {
+            file,
+            hasher: RandomState::new(),
+            table: Mutex::new(table),
+            added: Notify::new(),
+            changed: Notify::new(),
+        }
     }
 
     pub(super) fn note(&self, open: &OpenAttempt) {
@@ -92,9 +99,9 @@ impl DailyReads {
         let value = (file, open.version, open.refused.is_some());
         let key = self.hasher.hash_one((value, program));
         let mut table = self.table.lock();
-        if table.day != open.at.0 / DAY || table.seen.len() >= MAX_REMEMBERED {
-            let Table { waiting, lost, .. } = std::mem::take(&mut *table);
-            *table = Table { day: open.at.0 / DAY, waiting, lost, ..Table::default() };
+        if table.day != open.at.0 / DAY_NANOS || table.seen.len() >= MAX_SEEN {
+            let Table { pending, lost, .. } = std::mem::take(&mut *table);
+            *table = Table { day: open.at.0 / DAY_NANOS, pending, lost, ..Table::default() };
         }
         if table.seen.contains(&key) {
             return;
@@ -115,11 +122,11 @@ impl DailyReads {
                 return;
             }
         }
-        if table.waiting.len() >= MAX_WAITING {
+        if table.pending.len() >= MAX_PENDING {
             table.lost += 1;
             return;
         }
-        table.waiting.push_back(v1::ReportedRead {
+        table.pending.push_back(v1::ReportedRead {
             at: open.at.0,
             service: open.service.clone(),
             secret: open.secret.clone(),
@@ -144,22 +151,22 @@ impl DailyReads {
         }
     }
 
-    fn report(&self, most: usize) -> v1::ReportRequest {
+    fn report(&self, limit: usize) -> v1::ReportRequest {
         let table = self.table.lock();
-        let reads = table.waiting.iter().take(most).cloned().collect();
+        let reads = table.pending.iter().take(limit).cloned().collect();
         v1::ReportRequest { reads, lost_reads: table.lost, ..Default::default() }
     }
 
-    /// A manager has written the last report of [`Self::due`].
+    /// Dequeues the last report of [`Self::due`], once a manager has recorded it.
     pub fn confirm(&self, reads: usize, lost: u64) {
         let mut table = self.table.lock();
-        let reads = reads.min(table.waiting.len());
-        table.waiting.drain(..reads);
+        let reads = reads.min(table.pending.len());
+        table.pending.drain(..reads);
         table.lost = table.lost.saturating_sub(lost);
         self.changed.notify_one();
     }
 
-    /// Saves what waits, soon after each change.
+    /// Saves the pending reads soon after each change.
     pub async fn keep_saved(self: Arc<Self>) {
         loop {
             self.changed.notified().await;
@@ -169,10 +176,9 @@ impl DailyReads {
         }
     }
 
-    /// Saves what waits now.
     pub fn save(&self) {
         static SAVING: Mutex<()> = Mutex::new(());
-        let _alone = SAVING.lock();
+        let _guard = SAVING.lock();
         let bytes = self.report(usize::MAX).encode_to_vec();
         let saved = if bytes.is_empty() {
             self.file.remove()

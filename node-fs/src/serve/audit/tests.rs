@@ -48,7 +48,7 @@ fn opens(path: &Path) -> Vec<serde_json::Value> {
 }
 
 /// Checks the hashes and numbers of all lines, and returns the number of the last.
-fn last_of_chain(folder: &Path) -> u64 {
+fn verify_chain(folder: &Path) -> u64 {
     let mut last: Option<ChainHead> = None;
     for file in files(folder).unwrap() {
         for line in std::fs::read_to_string(file).unwrap().lines() {
@@ -64,7 +64,7 @@ fn last_of_chain(folder: &Path) -> u64 {
 }
 
 #[test]
-fn each_open_is_a_line_that_says_all_but_the_value() {
+fn each_open_is_logged_without_the_value() {
     let folder = tempfile::tempdir().unwrap();
     let audit = Audit::start(folder.path(), node()).unwrap();
     audit.record(open(1));
@@ -110,18 +110,18 @@ fn lines_that_do_not_fit_the_queue_are_counted() {
     let folder = folder.path().to_owned();
     let log = Some(AuditLog::open(&folder, &node()).unwrap());
     let path = folder.join("opens.jsonl");
-    Writer { folder, node: node(), log, counts, noted: 0, report }.run(&opens);
+    Writer { folder, node: node(), log, counts, logged_drops: 0, report }.run(&opens);
     let lines = lines(&path);
     assert_eq!((&lines[1]["event"], &lines[1]["count"]), (&"dropped".into(), &5.into()));
     assert_eq!(lines.len(), 4);
 }
 
 #[test]
-fn old_files_are_kept_four_deep_and_no_line_is_cut() {
+fn rotation_keeps_four_files_and_splits_no_line() {
     let folder = tempfile::tempdir().unwrap();
     let mut log = AuditLog::open_rotating_at(folder.path(), &node(), 1000).unwrap();
     for version in 1..100 {
-        assert!(log.write(&line(&open(version))));
+        assert!(log.write(&encode_open(&open(version))));
         // A new worker continues the chain.
         if version % 7 == 0 {
             log.flush();
@@ -129,7 +129,7 @@ fn old_files_are_kept_four_deep_and_no_line_is_cut() {
         }
     }
     log.flush();
-    let last = last_of_chain(folder.path());
+    let last = verify_chain(folder.path());
     let removed = lines(&folder.path().join("opens.jsonl.1")).pop().unwrap();
     let first = lines(&folder.path().join("opens.jsonl.4"))[0]["seq"].as_u64().unwrap();
     assert_eq!((&removed["event"], removed["line"].as_u64()), (&"removed".into(), Some(first - 1)));
@@ -154,14 +154,14 @@ fn old_files_are_kept_four_deep_and_no_line_is_cut() {
 }
 
 #[test]
-fn half_a_line_of_a_killed_worker_does_not_spoil_the_next() {
+fn a_partial_line_does_not_corrupt_the_next() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("opens.jsonl");
     std::fs::write(&path, "{\"half").unwrap();
     let text = || std::fs::read_to_string(&path).unwrap();
     let write = || {
         let mut log = AuditLog::open(folder.path(), &node()).unwrap();
-        log.write(&line(&open(1)));
+        log.write(&encode_open(&open(1)));
         log.flush();
         let text = text();
         let last = text.lines().last().unwrap();
@@ -178,5 +178,5 @@ fn half_a_line_of_a_killed_worker_does_not_spoil_the_next() {
     assert!(text().contains("\"event\":\"unchained\",\"bytes\":7,"), "{}", text());
     let chain = text().replace("{\"half\n", "");
     std::fs::write(&path, chain).unwrap();
-    assert_eq!(last_of_chain(folder.path()), 7);
+    assert_eq!(verify_chain(folder.path()), 7);
 }

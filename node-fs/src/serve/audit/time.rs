@@ -14,7 +14,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn known_moments_are_written_right() {
+    fn timestamps_are_formatted_as_rfc3339() {
         for (seconds, text) in [
             (0, "1970-01-01T00:00:00.000000Z"),
             (951_782_400, "2000-02-29T00:00:00.000000Z"),
