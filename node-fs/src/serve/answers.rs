@@ -1,4 +1,4 @@
-//! Translates answers of the view for the kernel.
+//! Converts the view's errors and attributes to fuser's types.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 

@@ -36,14 +36,14 @@ use crate::kernel::sys;
 pub use keyhole_view::readers::{Process, ProcessId};
 pub use process::{process_now, program_of};
 
-/// The number of threads of which a descriptor is kept open, and that of cgroups. At most a quarter of
-/// the limit of open files is used for each.
-const KEPT_OPEN: usize = 512;
-/// The number of cgroups whose ancestors are remembered.
-const KEPT_LINEAGES: usize = 8192;
-/// No `exec` fits between two opens that are closer than this, so a loop of opens need not read the name again.
+/// How many descriptors are cached for threads, and how many for cgroups. Each cache uses at most a
+/// quarter of the open-file limit.
+const MAX_CACHED_FDS: usize = 512;
+const MAX_CACHED_LINEAGES: usize = 8192;
+/// No `exec` can happen between two opens that are closer than this, so a loop of opens need not
+/// reread the program's name.
 const EXEC_DELAY: Duration = Duration::from_micros(100);
-/// How long a process's ancestors are taken to be the same.
+/// How long a process's ancestors are cached.
 const PROCESS_CACHE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How the node finds the cgroup of a caller.
@@ -62,40 +62,49 @@ pub enum IdentitySource {
 pub struct CallerResolver {
     root: Arc<CgroupRoot>,
     source: IdentitySource,
-    open: Mutex<Open>,
+    cache: Mutex<Cache>,
     lineages: Mutex<BoundedMap<CgroupId, Arc<[CgroupId]>>>,
     registered: ArcSwap<SharedMap<CgroupId, TaskId>>,
 }
 
-/// What is kept open, because opening it again takes longer than reading it.
+/// Cached descriptors: opening a file again takes longer than reading it.
 #[derive(Debug)]
-struct Open {
+struct Cache {
     /// For each thread, its pidfd or its file `/proc/TID/cgroup`. Both belong to this thread for ever,
     /// also if another thread gets its id.
     threads: BoundedMap<u32, File>,
     /// For some of these threads, their process.
-    processes: BoundedMap<u32, KnownProcess>,
+    processes: BoundedMap<u32, CachedProcess>,
     /// The directories of cgroups, by the content of `/proc/TID/cgroup`.
     directories: BoundedMap<Vec<u8>, (File, CgroupId)>,
 }
 
 #[derive(Debug)]
-struct KnownProcess {
+struct CachedProcess {
     process: Arc<Process>,
     read_at: Instant,
     /// The time of its last open.
     seen_at: Cell<Instant>,
 }
 
-impl Open {
-    fn nothing() -> Self {
+impl CachedProcess {
+    /// Notes an open at `now`, and checks that the process has not executed another program.
+    fn revalidate(&self, now: Instant) -> bool {
+        now - self.seen_at.replace(now) < EXEC_DELAY
+            || processes::read_text(self.process.id.pid, "comm")
+                .is_ok_and(|name| name.strip_suffix('\n') == Some(&self.process.program))
+    }
+}
+
+impl Cache {
+    fn new() -> Self {
         let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
         let limit = limit.and_then(|limit| usize::try_from(limit).ok()).unwrap_or(usize::MAX);
-        let kept = KEPT_OPEN.min(limit / 4);
+        let capacity = MAX_CACHED_FDS.min(limit / 4);
         Self {
-            threads: BoundedMap::new(kept),
-            processes: BoundedMap::new(kept),
-            directories: BoundedMap::new(kept),
+            threads: BoundedMap::new(capacity),
+            processes: BoundedMap::new(capacity),
+            directories: BoundedMap::new(capacity),
         }
     }
 }
@@ -108,8 +117,8 @@ impl CallerResolver {
         Self {
             root,
             source,
-            open: Mutex::new(Open::nothing()),
-            lineages: Mutex::new(BoundedMap::new(KEPT_LINEAGES)),
+            cache: Mutex::new(Cache::new()),
+            lineages: Mutex::new(BoundedMap::new(MAX_CACHED_LINEAGES)),
             registered: ArcSwap::default(),
         }
     }
@@ -124,15 +133,15 @@ impl CallerResolver {
     /// namespace. It is an error if this process lacks descriptors or memory.
     pub fn cgroup_of(&self, tid: u32) -> io::Result<Option<CgroupId>> {
         let Some(pid) = i32::try_from(tid).ok().and_then(Pid::from_raw) else { return Ok(None) };
-        let mut open = self.open.lock();
-        let find = |open: &mut Open| match self.source {
-            IdentitySource::Auto => cgroup_by_pidfd(&mut open.threads, tid, pid),
-            IdentitySource::Proc => self.cgroup_by_proc(open, tid),
+        let mut cache = self.cache.lock();
+        let find = |cache: &mut Cache| match self.source {
+            IdentitySource::Auto => cgroup_by_pidfd(&mut cache.threads, tid, pid),
+            IdentitySource::Proc => self.cgroup_by_proc(cache, tid),
         };
-        ok_unless_shortage(match find(&mut open) {
+        ok_unless_shortage(match find(&mut cache) {
             Err(error) if is_shortage(&error) => {
-                *open = Open::nothing();
-                find(&mut open)
+                *cache = Cache::new();
+                find(&mut cache)
             }
             found => found,
         })
@@ -143,12 +152,12 @@ impl CallerResolver {
     /// correct, because a cgroup cannot move. Also, the kernel uses no cgroup id twice before the
     /// next boot.
     pub fn lineage(&self, id: CgroupId) -> io::Result<Arc<[CgroupId]>> {
-        if let Some(known) = self.lineages.lock().get(&id) {
-            return Ok(known.clone());
+        if let Some(cached) = self.lineages.lock().get(&id) {
+            return Ok(cached.clone());
         }
         let lineage = match self.root.lineage(id) {
             Err(error) if is_shortage(&error) => {
-                *self.open.lock() = Open::nothing();
+                *self.cache.lock() = Cache::new();
                 self.root.lineage(id)?
             }
             lineage => lineage?,
@@ -171,37 +180,32 @@ impl CallerResolver {
         Ok(lineage.and_then(|lineage| nearest(&lineage, &self.registered.load())))
     }
 
-    /// The process of the thread `tid`, which waits for our answer to its `open`. `None` if `/proc`
+    /// The process of the thread `tid`, which waits for our answer to its `cache`. `None` if `/proc`
     /// does not show it.
     pub fn process_of(&self, tid: u32) -> Option<Arc<Process>> {
         let now = Instant::now();
         let pid = {
-            let mut open = self.open.lock();
-            let known =
-                open.processes.get(&tid).filter(|it| now - it.read_at < PROCESS_CACHE_TIMEOUT);
-            let is_same = |known: &&KnownProcess| {
-                let name = || processes::read_text(known.process.id.pid, "comm");
-                now - known.seen_at.replace(now) < EXEC_DELAY
-                    || name()
-                        .is_ok_and(|name| name.strip_suffix('\n') == Some(&known.process.program))
-            };
-            if let Some(known) = known.filter(is_same) {
-                return Some(known.process.clone());
+            let mut cache = self.cache.lock();
+            if let Some(cached) = cache.processes.get(&tid)
+                && now - cached.read_at < PROCESS_CACHE_TIMEOUT
+                && cached.revalidate(now)
+            {
+                return Some(cached.process.clone());
             }
-            open.threads.get(&tid).and_then(|file| sys::pidfd_info(file).ok()).map(|info| info.pid)
+            cache.threads.get(&tid).and_then(|file| sys::pidfd_info(file).ok()).map(|info| info.pid)
         };
         let pid = pid.map_or_else(|| process::process_of_thread(tid), Ok).ok()?;
         let process = Arc::new(process_now(pid).ok()?);
-        self.open.lock().processes.insert(
+        self.cache.lock().processes.insert(
             tid,
-            KnownProcess { process: process.clone(), read_at: now, seen_at: Cell::new(now) },
+            CachedProcess { process: process.clone(), read_at: now, seen_at: Cell::new(now) },
         );
         Some(process)
     }
 
-    /// The user id with which the thread `tid` accesses files. The thread has to wait for our answer.
+    /// The filesystem uid of the thread `tid`, which must be waiting for our reply.
     pub fn uid_of(&self, tid: u32) -> Option<u32> {
-        let by_pidfd = || sys::pidfd_info(self.open.lock().threads.get(&tid)?).ok();
+        let by_pidfd = || sys::pidfd_info(self.cache.lock().threads.get(&tid)?).ok();
         if self.source == IdentitySource::Auto
             && let Some(info) = by_pidfd()
         {
@@ -216,29 +220,29 @@ impl CallerResolver {
     ///
     /// A path can lead to another cgroup later, but not while the first one exists. So first open the
     /// directory, then read the path, and then check that this directory still exists.
-    fn cgroup_by_proc(&self, open: &mut Open, tid: u32) -> io::Result<CgroupId> {
-        let mut table = match open.threads.get(&tid).map(read_table) {
+    fn cgroup_by_proc(&self, cache: &mut Cache, tid: u32) -> io::Result<CgroupId> {
+        let mut table = match cache.threads.get(&tid).map(read_table) {
             Some(Ok(table)) => table,
             // The thread of this file has ended. Another thread may have the same id now.
             _ => {
                 let file = processes::open(tid, "cgroup")?;
                 let table = read_table(&file)?;
-                open.threads.insert(tid, file);
+                cache.threads.insert(tid, file);
                 table
             }
         };
         // The thread may move meanwhile.
         for _ in 0..3 {
-            if let Some((directory, id)) = open.directories.get(&table) {
+            if let Some((directory, id)) = cache.directories.get(&table) {
                 if rustix::fs::statat(directory, "cgroup.procs", AtFlags::empty()).is_ok() {
                     return Ok(*id);
                 }
-                open.directories.remove(&table);
+                cache.directories.remove(&table);
             }
             let path = unified_path(&table).ok_or(io::ErrorKind::NotFound)?;
             let directory = self.root.open_cgroup(&self.root.directory_of(&path))?;
-            open.directories.insert(table, directory);
-            table = read_table(open.threads.get(&tid).ok_or(io::ErrorKind::NotFound)?)?;
+            cache.directories.insert(table, directory);
+            table = read_table(cache.threads.get(&tid).ok_or(io::ErrorKind::NotFound)?)?;
         }
         Err(io::ErrorKind::NotFound.into())
     }

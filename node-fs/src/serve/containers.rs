@@ -2,7 +2,8 @@
 //!
 //! The rule is [`mounted_for`]: the volume has to be mounted at a path of the container's own. For the
 //! volume of a pod, the container also has to be in this pod.
-//! Invariant: a yes is remembered only for this volume, this mount namespace and this cgroup together.
+//! Invariant: an admission is cached only for one combination of volume, mount namespace and
+//! cgroup.
 
 use std::collections::HashMap;
 use std::io;
@@ -19,8 +20,8 @@ use crate::kernel::mountinfo;
 use crate::kernel::shortage::ok_unless_shortage;
 use crate::serve::caller::CallerResolver;
 
-/// How many containers are remembered. When there are more, all are forgotten and asked for again.
-const KEPT: usize = 8192;
+/// The cache is cleared when it reaches this size.
+const MAX_CACHED: usize = 8192;
 
 /// The containers that use volumes.
 #[derive(Debug)]
@@ -40,19 +41,18 @@ struct KnownContainers {
 }
 
 impl VolumeUsers {
-    /// Remembers no container yet.
     pub fn new(callers: Arc<CallerResolver>, cgroups: Arc<CgroupRoot>) -> Self {
         Self { callers, cgroups, namespace: mountinfo::number_of("self"), seen: Mutex::default() }
     }
 
-    /// Finds the callers outside volumes.
+    /// Identifies callers outside volumes.
     pub fn callers(&self) -> &Arc<CallerResolver> {
         &self.callers
     }
 
-    /// Whether a thread may open files of this volume, which may be that of the pod with the uid `pod`. If so,
-    /// returns the path of the container's cgroup, which has the container's id. The thread has to wait for the answer, as for
-    /// [`CallerResolver::task_of`], and the errors are the same.
+    /// Checks that a thread may open this volume's files, and returns the cgroup path of its
+    /// container. `pod` is the uid of the volume's pod, if any. As for [`CallerResolver::task_of`],
+    /// the thread must be waiting for our reply, and the errors are the same.
     pub fn admit(
         &self,
         thread: u32,
@@ -70,7 +70,8 @@ impl VolumeUsers {
             return Ok(Some(container.clone()));
         }
         let entries = ok_unless_shortage(mountinfo::of_process(thread))?.unwrap_or_default();
-        let mounts = entries.iter().map(|it| CallersMount { root: &it.root, at: &it.mount_point });
+        let mounts =
+            entries.iter().map(|entry| CallersMount { root: &entry.root, at: &entry.mount_point });
         if !mounts.into_iter().any(|mount| mounted_for(mount) == Some(volume)) {
             return Ok(None);
         }
@@ -82,7 +83,7 @@ impl VolumeUsers {
             return Ok(None);
         }
         let mut seen = self.seen.lock();
-        if seen.admitted.len() >= KEPT {
+        if seen.admitted.len() >= MAX_CACHED {
             seen.admitted.clear();
         }
         seen.admitted.insert(key, container.clone());

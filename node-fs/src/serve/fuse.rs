@@ -71,8 +71,8 @@ pub struct SecretsFilesystem {
 }
 
 impl SecretsFilesystem {
-    /// Creates the filesystem. It shows `published_view`, and finds the task of each caller with
-    /// `containers`. `mounter` may do more than other callers.
+    /// Serves `published_view`, and identifies callers through `containers`. `mounter` may do more
+    /// than other callers.
     pub fn new(
         published_view: Arc<PublishedView>,
         containers: Arc<VolumeUsers>,
@@ -95,14 +95,14 @@ impl SecretsFilesystem {
         }
     }
 
-    /// Finds the answer to a request. A request that has killed too many workers gets `EIO`.
+    /// Runs a request's handler. A request that has killed too many workers gets `EIO` instead.
     fn answer<T>(
         &self,
         request: &Request,
-        find: impl FnOnce() -> Result<T, Errno>,
+        handler: impl FnOnce() -> Result<T, Errno>,
     ) -> Result<T, Errno> {
         match self.attempts.judge(request.unique().0) {
-            ResendVerdict::Serve => find(),
+            ResendVerdict::Serve => handler(),
             ResendVerdict::GiveUp => Err(Errno::EIO),
         }
     }
@@ -111,7 +111,7 @@ impl SecretsFilesystem {
         self.containers.callers().task_of(request.pid()).map_err(internal("identify a caller"))
     }
 
-    /// On a filesystem whose ids can be mapped, the kernel tells no user with a request.
+    /// On a filesystem that allows idmapped mounts, requests carry no uid.
     fn uid_of(&self, request: &Request) -> u32 {
         match request.uid() {
             u32::MAX => self.containers.callers().uid_of(request.pid()).unwrap_or(u32::MAX),
@@ -136,16 +136,17 @@ impl SecretsFilesystem {
     }
 
     /// The task for whose files this caller has to wait before it enters or lists a directory.
-    fn awaited(&self, request: &Request, directory: Ino) -> Result<Option<TaskId>, Errno> {
+    fn awaited_task(&self, request: &Request, directory: Ino) -> Result<Option<TaskId>, Errno> {
         if !self.published_view.view().has_to_wait(directory) || self.mounter.is(request.pid()) {
             return Ok(None);
         }
         let (task, _) = self.reader(request, directory)?;
-        let name = || read_text(request.pid(), "comm");
-        // Look at the view again: the files may have come meanwhile.
+        // Load the view again: the files may have arrived meanwhile.
         let view = self.published_view.view();
-        Ok(task
-            .filter(|task| view.is_awaited(*task) && !name().is_ok_and(|it| prepares_a_task(&it))))
+        Ok(task.filter(|task| {
+            view.is_awaited(*task)
+                && !read_text(request.pid(), "comm").is_ok_and(|name| prepares_a_task(&name))
+        }))
     }
 
     fn find_entry(
@@ -157,7 +158,7 @@ impl SecretsFilesystem {
         let name = name.as_bytes();
         let is_mounter = self.mounter.is(request.pid());
         let caller = if is_mounter { None } else { self.caller(request)? };
-        let ask = || {
+        let lookup = || {
             let view = self.published_view.view();
             let found = if is_mounter {
                 self.mounter.lookup(&view, parent, name)
@@ -166,14 +167,14 @@ impl SecretsFilesystem {
             };
             found.map_err(errno)
         };
-        let mut entry = ask()?;
+        let mut entry = lookup()?;
         loop {
             let ino = entry.attr.ino;
             self.published_view.hold(ino).map_err(internal("count a lookup"))?;
             // From here on, the inode is counted as used, so it cannot be dropped. But it may have
             // been dropped just before it was counted. So look up the name again. If the name now
             // leads to a newer inode, repeat these steps with the newer one.
-            match ask() {
+            match lookup() {
                 Ok(again) if again.attr.ino == ino => return Ok(entry),
                 newer => {
                     self.published_view.release(ino, 1);
@@ -183,8 +184,8 @@ impl SecretsFilesystem {
         }
     }
 
-    /// Whether the mounter asks, and for a name that it was told to change. The view has changed
-    /// already, so there is nothing else to do.
+    /// Whether this is the mounter, changing a name that it was asked to change. The view has
+    /// already changed, so there is nothing else to do.
     fn may_rename(
         &self,
         request: &Request,
@@ -202,9 +203,9 @@ impl SecretsFilesystem {
 
     fn open_file(&self, request: &Request, ino: Ino, flags: OpenFlags) -> Result<(), Errno> {
         let (caller, container) = self.reader(request, ino)?;
-        self.held(ino, || {
+        self.with_handle(ino, || {
             let view = self.published_view.view();
-            let note = |file, refused| {
+            let report_open = |file, refused| {
                 let tid = request.pid();
                 let uid = self.uid_of(request);
                 let container = container.as_deref();
@@ -218,8 +219,10 @@ impl SecretsFilesystem {
                 }
                 (Ok(file), _) => file,
                 (Err(denied), known) => {
-                    if let (Some((file, _)), true) = (known, denied != Denial::Stale) {
-                        note(file, Some(denied));
+                    if let Some((file, _)) = known
+                        && denied != Denial::Stale
+                    {
+                        report_open(file, Some(denied));
                     }
                     return Err(errno(denied));
                 }
@@ -230,22 +233,26 @@ impl SecretsFilesystem {
                 return Err(Errno::EIO);
             }
             self.second_looks.end(request.pid());
-            note(file, None);
+            report_open(file, None);
             Ok(())
         })
     }
 
     fn open_directory(&self, request: &Request, ino: Ino) -> Result<(), Errno> {
         let caller = self.caller(request)?;
-        self.held(ino, || self.published_view.view().opendir(caller, ino).map_err(errno))
+        self.with_handle(ino, || self.published_view.view().opendir(caller, ino).map_err(errno))
     }
 
     /// Counts an open handle, and then asks the view. If the view refuses, the handle is removed
     /// from the count. In the opposite order, the file could be dropped before its handle is
     /// counted.
-    fn held(&self, ino: Ino, ask: impl FnOnce() -> Result<(), Errno>) -> Result<(), Errno> {
+    fn with_handle(
+        &self,
+        ino: Ino,
+        check: impl FnOnce() -> Result<(), Errno>,
+    ) -> Result<(), Errno> {
         self.published_view.hold(ino).map_err(internal("count a handle"))?;
-        ask().inspect_err(|_| self.published_view.release(ino, 1))
+        check().inspect_err(|_| self.published_view.release(ino, 1))
     }
 
     fn close(&self, request: &Request, ino: INodeNo, reply: ReplyEmpty) {
@@ -311,7 +318,7 @@ impl Filesystem for SecretsFilesystem {
     fn getattr(&self, request: &Request, ino: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
         let _serving = self.meter.serving();
         let ino = Ino(ino.0);
-        let found = self.answer(request, || match self.awaited(request, ino)? {
+        let found = self.answer(request, || match self.awaited_task(request, ino)? {
             Some(task) => Ok(Err(task)),
             None => self.published_view.view().attr(ino).map(Ok).map_err(errno),
         });

@@ -27,17 +27,16 @@ use crate::serve::mounter::Mounter;
 #[derive(Debug)]
 pub struct PublishedView {
     view: ArcSwap<View>,
-    /// Locked while a thread makes a new view. Contains the assignment from which the last view was
-    /// made, if there is one.
+    /// Locked while a thread builds a new view. Holds the assignment behind the last view, if any.
     making: Mutex<Option<AssignedValues>>,
     handles: HandleCounts,
     values: SealedValues,
     kernel: OnceLock<Kernel>,
     sweep_wanted: OnceLock<SyncSender<()>>,
-    /// The changes from before there was a connection to the kernel. The kernel still has to be
-    /// told about these changes.
+    /// Changes from before [`PublishedView::connect`], of which the kernel still has to be
+    /// notified.
     untold: Mutex<ViewChanges>,
-    /// Values that stay although no task has them now.
+    /// Values that are retained although no task has them now.
     kept: Mutex<Kept>,
     /// The live tasks that are volumes.
     volumes: Mutex<VolumeTasks>,
@@ -50,7 +49,7 @@ struct Kept {
     dropped: BTreeSet<ShownValue>,
 }
 
-/// What tells the kernel about changes.
+/// The two ways of notifying the kernel of changes.
 #[derive(Debug)]
 struct Kernel {
     notifier: Notifier,
@@ -77,7 +76,7 @@ impl PublishedView {
     /// Call this once, before the FUSE session runs.
     pub fn connect(self: &Arc<Self>, notifier: Notifier, mounter: Arc<Mounter>) -> io::Result<()> {
         // The channel needs room for only one request, because each sweep looks at everything.
-        let (sender, wishes) = sync_channel(1);
+        let (sender, requests) = sync_channel(1);
         // Request the first sweep, which tells the kernel about earlier changes. The sweep may have
         // to wait until the session runs.
         let _first = sender.try_send(());
@@ -86,8 +85,9 @@ impl PublishedView {
             return Err(io::Error::other("the published view is already connected to the kernel"));
         }
         let published_view = Arc::downgrade(self);
-        let sweeper = move || sweep_on_demand(&wishes, &published_view);
-        std::thread::Builder::new().name("sweeper".to_owned()).spawn(sweeper)?;
+        std::thread::Builder::new()
+            .name("sweeper".to_owned())
+            .spawn(move || sweep_on_demand(&requests, &published_view))?;
         Ok(())
     }
 
@@ -108,7 +108,7 @@ impl PublishedView {
         &self.values
     }
 
-    /// Says which values stay although no task has them, from the next view on.
+    /// Sets the values to retain although no task has them, from the next view on.
     pub(crate) fn keep(&self, values: BTreeSet<ShownValue>) {
         let mut kept = self.kept.lock();
         let before = std::mem::replace(&mut kept.values, values);
@@ -122,7 +122,7 @@ impl PublishedView {
         self.values.remove(&unread.difference(&self.kept.lock().values).copied().collect());
     }
 
-    /// Says which tasks are volumes, for the next view.
+    /// Sets which tasks are volumes, for the next view.
     pub(crate) fn set_volumes(&self, tasks: VolumeTasks) {
         *self.volumes.lock() = tasks;
     }
@@ -213,9 +213,9 @@ impl PublishedView {
     /// Tells the kernel which cached attributes and pages to drop, and what changed in the tasks' own
     /// directories.
     ///
-    /// Do not use FUSE_NOTIFY_INVAL_ENTRY to drop names. It waits for all lookups in the directory. If
-    /// this worker is killed meanwhile, it cannot end before they are answered, and nobody answers
-    /// them before it has ended.
+    /// Do not use FUSE_NOTIFY_INVAL_ENTRY to drop names. It waits for all lookups in the directory.
+    /// If this worker is killed meanwhile, it cannot exit before they are answered, and nobody
+    /// answers them before it has exited.
     fn tell_kernel(&self, changes: &ViewChanges) {
         let Some(kernel) = self.kernel.get() else {
             return merge(&mut self.untold.lock(), changes.clone());
@@ -223,15 +223,15 @@ impl PublishedView {
         // Offset 0 means all pages and the attributes. A negative offset means only the attributes.
         let pages = changes.revoked.iter().map(|ino| (ino, 0));
         // The lookups of the root are not counted.
-        let known = |ino: &&Ino| **ino == Ino::ROOT || self.handles.held(**ino);
-        let directories = changes.directories.iter().filter(known);
+        let directories =
+            changes.directories.iter().filter(|&&ino| ino == Ino::ROOT || self.handles.held(ino));
         let attributes = changes.retired.iter().chain(directories).map(|ino| (ino, -1));
         for (ino, offset) in pages.chain(attributes) {
             if let Err(error) = kernel.notifier.inval_inode(INodeNo(ino.0), offset, 0) {
                 tracing::error!(%ino, %error, "cannot make the kernel drop cached data of a file");
             }
         }
-        let moves = changes.moves.iter().filter(|it| self.has_own_directory(it.task));
+        let moves = changes.moves.iter().filter(|change| self.has_own_directory(change.task));
         kernel.mounter.rename(moves.cloned().collect());
     }
 
@@ -251,8 +251,8 @@ impl PublishedView {
         }
     }
 
-    /// Waits until the running change is finished. There is no other one while the returned value exists.
-    /// So no thread waits in the kernel for an answer of this worker, and the process can end.
+    /// Waits for the current change, and blocks further ones until the guard is dropped. No thread
+    /// then waits in the kernel for this worker's own reply, so the process can exit.
     pub(crate) fn pause(&self) -> impl Drop {
         self.making.lock()
     }
@@ -307,8 +307,8 @@ impl PublishedView {
 }
 
 /// Runs a sweep, which drops unused files, each time that one is requested.
-fn sweep_on_demand(wishes: &Receiver<()>, published_view: &Weak<PublishedView>) {
-    while wishes.recv().is_ok()
+fn sweep_on_demand(requests: &Receiver<()>, published_view: &Weak<PublishedView>) {
+    while requests.recv().is_ok()
         && let Some(published_view) = published_view.upgrade()
     {
         published_view.sweep();

@@ -57,21 +57,21 @@ pub fn check() -> Result<(), RequirementError> {
     check_fuse(Path::new("/dev/fuse"))
 }
 
-/// The inode numbers of the machine's first namespaces (`enum init_ns_ino` of linux/nsfs.h).
-const FIRST_PID_NAMESPACE: u64 = 0xEFFF_FFFC;
-const FIRST_CGROUP_NAMESPACE: u64 = 0xEFFF_FFFB;
+/// The inode numbers of the initial namespaces (`enum init_ns_ino` of linux/nsfs.h).
+const INIT_PID_NAMESPACE: u64 = 0xEFFF_FFFC;
+const INIT_CGROUP_NAMESPACE: u64 = 0xEFFF_FFFB;
 
 /// Checks that this process can identify all processes of the machine, and use their cgroups.
 pub fn check_namespaces() -> Result<(), RequirementError> {
     // If there is no such file, the kernel has no such namespaces.
-    let is_other = |kind: &str, first: u64| {
+    let is_other = |kind: &str, initial: u64| {
         let file = processes::own_namespace(kind).and_then(|file| file.metadata());
-        file.is_ok_and(|file| file.ino() != first)
+        file.is_ok_and(|file| file.ino() != initial)
     };
-    if is_other("pid", FIRST_PID_NAMESPACE) {
+    if is_other("pid", INIT_PID_NAMESPACE) {
         return Err(RequirementError::PidNamespace);
     }
-    if is_other("cgroup", FIRST_CGROUP_NAMESPACE) {
+    if is_other("cgroup", INIT_CGROUP_NAMESPACE) {
         return Err(RequirementError::CgroupNamespace);
     }
     Ok(())
@@ -80,9 +80,9 @@ pub fn check_namespaces() -> Result<(), RequirementError> {
 /// The same in Kubernetes, whose machine may itself be a container. There, the pod has to share these
 /// namespaces with the machine's first process.
 pub fn check_pod_namespaces() -> Result<(), RequirementError> {
-    let number = |file: io::Result<std::fs::File>| Some(file.ok()?.metadata().ok()?.ino());
+    let inode = |file: io::Result<std::fs::File>| Some(file.ok()?.metadata().ok()?.ino());
     let is_shared = |kind: &str| {
-        number(processes::own_namespace(kind)) == number(processes::open(1, &format!("ns/{kind}")))
+        inode(processes::own_namespace(kind)) == inode(processes::open(1, &format!("ns/{kind}")))
     };
     // Without `hostPID`, the first process is this container's own.
     if is_shared("mnt") {
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn an_old_kernel_is_named_with_the_one_needed() {
+    fn an_old_kernel_is_reported_with_the_minimum_version() {
         let text = check_kernel("5.4.0-216-generic").unwrap_err().to_string();
         assert!(text.contains("5.4.0-216-generic") && text.contains("5.10"), "{text}");
         assert!(check_kernel("5.9.16").is_err());
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_or_wrong_device_is_named_with_its_mend() {
+    fn a_missing_or_wrong_device_is_reported_with_its_fix() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("fuse");
         let text = check_fuse(&path).unwrap_err().to_string();
@@ -180,12 +180,12 @@ mod tests {
     }
 
     #[test]
-    fn every_lack_is_one_line() {
-        let lacks = [
+    fn every_error_is_one_line() {
+        let errors = [
             check_user(5).unwrap_err(),
             check_kernel("4.4").unwrap_err(),
             check_fuse(Path::new("/nonexistent/fuse")).unwrap_err(),
         ];
-        assert!(lacks.iter().all(|lack| !lack.to_string().contains('\n')));
+        assert!(errors.iter().all(|error| !error.to_string().contains('\n')));
     }
 }

@@ -1,8 +1,8 @@
 //! Makes the kernel look up a name again before a task opens an old version.
 //!
-//! After the answer ESTALE, open(2) looks up the whole path again, and asks once more. If the name
-//! leads to a newer file by now, the task gets that file. If the task used no name, but a descriptor
-//! or a bind mount of the file, the kernel asks for the same file again, and then the task gets it.
+//! After ESTALE, open(2) looks up the whole path again and retries once. If the name now leads to a
+//! newer file, the task gets that file. If the task went through a descriptor or a bind mount of
+//! the file, the kernel asks for the same file again, and the task gets it.
 //!
 //! Invariant: the first attempt to open an old version fails, and the second does not. An open(2) that
 //! fails twice would return an error to the task.
@@ -12,21 +12,21 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 
-/// The threads that look up a path for the second time now.
+/// The threads that are retrying an open after ESTALE.
 #[derive(Debug, Default)]
 pub struct SecondLooks {
     threads: Mutex<HashSet<u32>>,
-    /// Whether there are any. So other opens need no lock.
+    /// Whether `threads` has an entry, so that other opens need no lock.
     any: AtomicBool,
 }
 
 impl SecondLooks {
-    /// Whether this thread has to look up the path again. Call this when it opens an old version.
+    /// Whether this open of an old version is the thread's first attempt, and so must get ESTALE.
     pub fn is_due(&self, thread: u32) -> bool {
         self.change(|threads| !threads.remove(&thread) && threads.insert(thread))
     }
 
-    /// Notes that a thread has opened the current version.
+    /// Call this when a thread has opened the current version.
     pub fn end(&self, thread: u32) {
         if self.any.load(Ordering::Relaxed) {
             self.change(|threads| threads.remove(&thread));
@@ -47,13 +47,13 @@ mod tests {
 
     #[test]
     fn each_open_of_an_old_version_is_refused_once() {
-        let looks = SecondLooks::default();
+        let opens = SecondLooks::default();
         for _ in 0..3 {
-            assert!(looks.is_due(7) && looks.is_due(8));
-            assert!(!looks.is_due(7) && !looks.is_due(8));
+            assert!(opens.is_due(7) && opens.is_due(8));
+            assert!(!opens.is_due(7) && !opens.is_due(8));
         }
-        assert!(looks.is_due(7));
-        looks.end(7);
-        assert!(looks.is_due(7), "it found the current version meanwhile");
+        assert!(opens.is_due(7));
+        opens.end(7);
+        assert!(opens.is_due(7), "it found the current version meanwhile");
     }
 }

@@ -4,8 +4,9 @@
 //! task's first access to its directory then waits here until the files are there. Which access that is,
 //! and who waits, is decided in the crate `keyhole-view`.
 //!
-//! The kernel does not tell the node about signals (see [`handover`](crate::kernel::handover)), and a process
-//! cannot end before it has its answer. So the node looks at the signals of the waiting threads itself.
+//! The kernel does not report signals to the node (see [`handover`](crate::kernel::handover)), and
+//! a process cannot exit before it has its reply. So the node polls the signals of the waiting
+//! threads.
 //!
 //! Invariant: a waiting request occupies no thread of this worker.
 
@@ -25,7 +26,6 @@ use crate::kernel::shortage::ok_unless_shortage;
 use crate::serve::answers::{attributes, errno};
 use crate::serve::view_updater::{UpdaterGone, UpdaterHandle};
 
-/// The time between two looks at the signals of the waiting threads.
 const SIGNAL_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A request for the attributes of a directory, which is not answered yet.
@@ -37,7 +37,6 @@ pub struct HeldRequest {
     pub ino: Ino,
     /// The thread that waits.
     pub tid: u32,
-    /// Sends the answer.
     pub reply: ReplyAttr,
 }
 
@@ -56,14 +55,14 @@ impl HeldRequest {
 #[derive(Debug, Default)]
 pub struct WaitingRequests {
     held: Mutex<Vec<HeldRequest>>,
-    news: Notify,
+    added: Notify,
 }
 
 impl WaitingRequests {
     /// Answers the request when the files of its task are there.
     pub fn hold(&self, request: HeldRequest) {
         self.held.lock().push(request);
-        self.news.notify_one();
+        self.added.notify_one();
     }
 
     /// The number of waiting requests.
@@ -71,25 +70,25 @@ impl WaitingRequests {
         self.held.lock().len()
     }
 
-    /// Answers the requests, each at its time. Returns when this worker ends. `why` says for the log why
-    /// files are missing.
+    /// Answers each request once its files have arrived. Returns at shutdown. `pending_reason` explains for
+    /// the log why files are missing.
     pub async fn run(
         self: Arc<Self>,
         updater: UpdaterHandle,
-        why: impl Fn() -> String,
+        pending_reason: impl Fn() -> String,
     ) -> Result<(), UpdaterGone> {
         let mut changes = updater.changes();
-        let mut told = BTreeSet::new();
+        let mut logged = BTreeSet::new();
         loop {
             if self.count() == 0 {
-                self.news.notified().await;
+                self.added.notified().await;
             }
             let view = updater.published_view().view().clone();
-            told.retain(|task| view.is_awaited(*task));
+            logged.retain(|task| view.is_awaited(*task));
             self.answer(&view);
             for task in self.held.lock().iter().map(|request| request.task) {
-                if told.insert(task) {
-                    tracing::warn!(%task, why = why(), "processes wait for the files of their task");
+                if logged.insert(task) {
+                    tracing::warn!(%task, why = pending_reason(), "processes wait for the files of their task");
                 }
             }
             if let Ok(changed) = timeout(SIGNAL_CHECK_INTERVAL, changes.next()).await {
@@ -99,50 +98,56 @@ impl WaitingRequests {
     }
 
     fn answer(&self, view: &View) {
-        let is_due = |request: &mut HeldRequest| !view.is_awaited(request.task);
-        let due: Vec<HeldRequest> = self.held.lock().extract_if(.., is_due).collect();
-        due.into_iter().for_each(|request| request.answer(view));
+        let due: Vec<HeldRequest> =
+            self.held.lock().extract_if(.., |request| !view.is_awaited(request.task)).collect();
+        for request in due {
+            request.answer(view);
+        }
         let interrupted: Vec<HeldRequest> =
             self.held.lock().extract_if(.., |request| is_interrupted(request.tid)).collect();
-        interrupted.into_iter().for_each(|request| request.reply.error(Errno::EINTR));
+        for request in interrupted {
+            request.reply.error(Errno::EINTR);
+        }
     }
 
-    /// Lets the kernel repeat all requests. Call this when this worker takes no requests any more, and
-    /// only on kernels that do not repeat them by themselves.
+    /// Makes the kernel retry all requests. Call this once the worker has stopped reading requests,
+    /// and only on kernels that do not resend them.
     pub fn give_back(&self) {
         // After ESTALE, the kernel looks up the whole path once more.
         let all = std::mem::take(&mut *self.held.lock());
-        all.into_iter().for_each(|request| request.reply.error(errno(Denial::Stale)));
+        for request in all {
+            request.reply.error(errno(Denial::Stale));
+        }
     }
 }
 
-/// Whether a signal has to end or interrupt a waiting thread. If this process lacks descriptors, look
-/// again later.
+/// Whether a signal has to interrupt a waiting thread. If this process is out of descriptors, a
+/// later check decides.
 fn is_interrupted(tid: u32) -> bool {
     match ok_unless_shortage(read_text(tid, "status")) {
-        Ok(Some(status)) => ends_the_wait(&status),
+        Ok(Some(status)) => has_termination_signal(&status),
         // Without the file, the thread is dead.
         Ok(None) => true,
         Err(_shortage) => false,
     }
 }
 
-/// Whether one of the pending signals in `/proc/TID/status` ends the wait. These are SIGKILL, and those
-/// that ask a program to end, unless it ignores or blocks them. If such a signal has no handler, the
-/// kernel turns it into SIGKILL.
+/// Whether a pending signal in `/proc/TID/status` interrupts the wait: SIGKILL, or a termination
+/// signal that is neither ignored nor blocked. If such a signal has no handler, the kernel turns it
+/// into SIGKILL.
 ///
-/// All other signals, also SIGSTOP and those of a debugger, do not: the application would get an EINTR
-/// that it does not expect.
-fn ends_the_wait(status: &str) -> bool {
+/// Other signals, including SIGSTOP and a debugger's, do not: the application would get an
+/// unexpected EINTR.
+fn has_termination_signal(status: &str) -> bool {
     let signals = |name: &str| {
         let line = status.lines().find_map(|line| line.strip_prefix(name)).unwrap_or_default();
         u64::from_str_radix(line.trim(), 16).unwrap_or_default()
     };
     let bit = |signal: i32| 1_u64 << (signal - 1);
-    let asks = bit(libc::SIGTERM) | bit(libc::SIGINT) | bit(libc::SIGQUIT);
+    let termination = bit(libc::SIGTERM) | bit(libc::SIGINT) | bit(libc::SIGQUIT);
     let pending = signals("SigPnd:") | signals("ShdPnd:");
-    let heard = asks & !signals("SigBlk:") & !signals("SigIgn:");
-    pending & (bit(libc::SIGKILL) | heard) != 0
+    let deliverable = termination & !signals("SigBlk:") & !signals("SigIgn:");
+    pending & (bit(libc::SIGKILL) | deliverable) != 0
 }
 
 #[cfg(test)]
@@ -150,7 +155,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_signals_that_end_a_program_end_its_wait() {
+    fn only_termination_signals_interrupt_a_wait() {
         let status = |own: u64, shared: u64, blocked: u64, ignored: u64| {
             format!(
                 "Name:\tapp\nSigPnd:\t{own:016x}\nShdPnd:\t{shared:016x}\nSigBlk:\t{blocked:016x}\nSigIgn:\t{ignored:016x}\n"
@@ -159,15 +164,15 @@ mod tests {
         let term = 1 << 14;
         let kill = 1 << 8;
         let child = 1 << 16;
-        assert!(ends_the_wait(&status(0, term, 0, 0)));
-        assert!(ends_the_wait(&status(kill, 0, term, term)));
+        assert!(has_termination_signal(&status(0, term, 0, 0)));
+        assert!(has_termination_signal(&status(kill, 0, term, term)));
         for quiet in [
             status(0, 0, 0, 0),
             status(child, child, 0, 0),
             status(0, term, term, 0),
             status(0, term, 0, term),
         ] {
-            assert!(!ends_the_wait(&quiet), "{quiet}");
+            assert!(!has_termination_signal(&quiet), "{quiet}");
         }
     }
 }

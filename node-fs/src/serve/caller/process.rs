@@ -1,8 +1,8 @@
 //! The process that a caller belongs to, with its name and its ancestors.
 //!
-//! A program such as `cat` often reads a secret for its parent, as in `PW=$(cat /run/secrets/pw)`. It
-//! has ended when somebody asks who has the value. So its ancestors are noted while it waits for the
-//! answer to its `open`.
+//! A program such as `cat` often reads a secret for its parent, as in `PW=$(cat /run/secrets/pw)`,
+//! and has exited by the time somebody asks who holds the value. So its ancestors are recorded
+//! while it waits for the reply to its `open`.
 
 use std::io;
 
@@ -10,33 +10,33 @@ use keyhole_view::readers::{Process, ProcessId};
 
 use crate::kernel::processes::{ProcessStat, read, read_text};
 
-/// How many ancestors are noted. In `PW=$(cat pw | tr -d ' ')`, the shell is the second one.
-const ANCESTORS: usize = 16;
+/// In `PW=$(cat pw | tr -d ' ')`, the shell is the second ancestor.
+const MAX_ANCESTORS: usize = 16;
 
-/// Finds out about a process. `pid` is its number, not that of one of its threads.
+/// Reads a process's name and ancestors. `pid` must be the process id, not a thread id.
 pub fn process_now(pid: u32) -> io::Result<Process> {
     let ProcessStat { program, mut parent, start, .. } = ProcessStat::read(pid)?;
     let cgroup = |pid: u32| read(pid, "cgroup");
     let own = cgroup(pid)?;
     let mut ancestors = Vec::new();
-    while parent != 0 && ancestors.len() < ANCESTORS {
-        // If the parent has just ended, its parent is unknown. Outside the cgroup is no task of this one,
-        // but for example the program that runs `docker exec`.
-        let (Ok(found), Ok(true)) =
+    while parent != 0 && ancestors.len() < MAX_ANCESTORS {
+        // If the parent has just exited, its own parent is unknown. A parent outside the cgroup,
+        // such as the program behind `docker exec`, does not belong to the task.
+        let (Ok(stat), Ok(true)) =
             (ProcessStat::read(parent), cgroup(parent).map(|other| other == own))
         else {
             break;
         };
-        ancestors.push(ProcessId { pid: parent, start: found.start });
-        parent = found.parent;
+        ancestors.push(ProcessId { pid: parent, start: stat.start });
+        parent = stat.parent;
     }
     Ok(Process { id: ProcessId { pid, start }, program, ancestors })
 }
 
 /// The name of the program that a process runs now. `None` if the process has ended.
 pub fn program_of(id: ProcessId) -> Option<String> {
-    let found = ProcessStat::read(id.pid).ok()?;
-    (found.start == id.start && !found.is_dead).then_some(found.program)
+    let stat = ProcessStat::read(id.pid).ok()?;
+    (stat.start == id.start && !stat.is_dead).then_some(stat.program)
 }
 
 /// The process that a thread belongs to.
@@ -53,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_process_has_a_name_and_ancestors_until_it_ends() {
+    fn a_process_has_a_name_and_ancestors_until_it_exits() {
         let mut child = Command::new("sleep").arg("100").spawn().unwrap();
         // The program has its name when it is executed, shortly after the fork.
         let process = loop {

@@ -78,7 +78,7 @@ fn a_thread_is_found_by_its_own_id_also_in_a_threaded_cgroup() {
 
 #[test]
 #[ignore = "needs root"]
-fn nobody_and_the_dead_are_denied() {
+fn invalid_and_exited_threads_are_denied() {
     let scratch = scratch();
     let cgroup = scratch.create("task");
     let mut child = Command::new("sleep").arg("600").spawn().unwrap();
@@ -99,13 +99,13 @@ fn nobody_and_the_dead_are_denied() {
 /// On a kernel without PIDFD_GET_INFO, most callers are known: their threads have opened files before.
 #[test]
 #[ignore = "needs root"]
-fn a_known_caller_is_found_through_the_descriptor_that_was_kept() {
+fn a_known_caller_is_found_through_its_cached_descriptor() {
     let scratch = scratch();
     let cgroup = scratch.create("task");
     let sleeper = Sleeper::inside(cgroup.path());
     let callers = CallerResolver::new(scratch.root.clone(), IdentitySource::Proc);
     let process = format!("/proc/{}", sleeper.pid());
-    let kept_after_a_look = || {
+    let cached_after_lookup = || {
         assert_eq!(callers.cgroup_of(sleeper.pid()).unwrap(), Some(cgroup.id()));
         let is_its_cgroup = |descriptor: &std::path::PathBuf| {
             let file = std::fs::read_link(descriptor);
@@ -114,15 +114,15 @@ fn a_known_caller_is_found_through_the_descriptor_that_was_kept() {
         let all = std::fs::read_dir("/proc/self/fd").unwrap().map(|entry| entry.unwrap().path());
         all.filter(is_its_cgroup).collect::<Vec<_>>()
     };
-    let first = kept_after_a_look();
+    let first = cached_after_lookup();
     assert_eq!(first.len(), 1);
-    assert_eq!(kept_after_a_look(), first);
+    assert_eq!(cached_after_lookup(), first);
 
     // With another process's file in its place, the answer shows that the kept file is what is read.
     let other_cgroup = scratch.create("other");
     let other = Sleeper::inside(other_cgroup.path());
     let other_file = processes::open(other.pid(), "cgroup").unwrap();
-    callers.open.lock().threads.insert(sleeper.pid(), other_file);
+    callers.cache.lock().threads.insert(sleeper.pid(), other_file);
     assert_eq!(callers.cgroup_of(sleeper.pid()).unwrap(), Some(other_cgroup.id()));
 }
 
@@ -147,7 +147,7 @@ fn a_new_cgroup_with_an_old_name_is_another_one() {
 /// descriptor is still kept under this id. It must not be used for the new process.
 #[test]
 #[ignore = "needs root"]
-fn a_recycled_number_is_looked_up_afresh() {
+fn a_reused_pid_is_looked_up_again() {
     let scratch = scratch();
     let old = scratch.create("old");
     let new = scratch.create("new");
@@ -168,15 +168,15 @@ fn a_recycled_number_is_looked_up_afresh() {
 
 /// Starts a process with the id `pid`, by means of `ns_last_pid`. `None` if another process on the
 /// machine got this id first.
-fn spawn_with_pid(pid: u32) -> Option<Killed> {
+fn spawn_with_pid(pid: u32) -> Option<KillOnDrop> {
     std::fs::write("/proc/sys/kernel/ns_last_pid", (pid - 1).to_string()).ok()?;
-    let child = Killed(Command::new("sleep").arg("600").spawn().unwrap());
+    let child = KillOnDrop(Command::new("sleep").arg("600").spawn().unwrap());
     (child.0.id() == pid).then_some(child)
 }
 
-struct Killed(std::process::Child);
+struct KillOnDrop(std::process::Child);
 
-impl Drop for Killed {
+impl Drop for KillOnDrop {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();

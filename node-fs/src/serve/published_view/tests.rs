@@ -73,7 +73,7 @@ fn kept(published_view: &PublishedView) -> Vec<u64> {
 }
 
 #[test]
-fn an_open_version_is_kept_and_goes_with_its_last_handle() {
+fn an_open_version_is_kept_until_its_last_handle_closes() {
     let published_view = published_view();
     show(&published_view, 1);
     let first = password(&published_view);
@@ -95,7 +95,7 @@ fn an_open_version_is_kept_and_goes_with_its_last_handle() {
 /// worker gets this request again. If both workers counted the close, another reader of the same
 /// file would get `ESTALE`.
 #[test]
-fn a_handle_counts_until_its_end_is_answered() {
+fn a_handle_counts_until_its_release_is_answered() {
     let published_view = published_view();
     show(&published_view, 1);
     let first = password(&published_view);
@@ -143,19 +143,19 @@ fn values_of_a_task_that_is_not_live_yet_stay() {
 #[test]
 fn the_last_handle_of_an_old_version_wakes_the_sweeper_and_others_do_not() {
     let published_view = published_view();
-    let (sender, wishes) = sync_channel(1);
+    let (sender, requests) = sync_channel(1);
     published_view.sweep_wanted.set(sender).unwrap();
     show(&published_view, 1);
     let first = password(&published_view);
     published_view.hold(first).unwrap();
     published_view.release(first, 1);
-    assert!(wishes.try_recv().is_err(), "it is current: nothing to let go of");
+    assert!(requests.try_recv().is_err(), "it is current: nothing to let go of");
     published_view.hold(first).unwrap();
     show(&published_view, 2);
     published_view.release(first, 1);
-    wishes.try_recv().unwrap();
+    requests.try_recv().unwrap();
     published_view.release(Ino::ROOT, 1);
-    assert!(wishes.try_recv().is_err());
+    assert!(requests.try_recv().is_err());
 }
 
 struct Nothing;
@@ -191,14 +191,14 @@ fn no_mounter() -> Arc<Mounter> {
 const INVAL_INODE: i32 = 2;
 
 /// The next notification of the kind FUSE_NOTIFY_INVAL_INODE: the inode and the offset.
-fn told(kernel: &std::os::fd::OwnedFd) -> (u64, i64) {
+fn next_invalidation(kernel: &std::os::fd::OwnedFd) -> (u64, i64) {
     let mut message = [0; 256];
     let mut ready = [rustix::event::PollFd::new(kernel, rustix::event::PollFlags::IN)];
     let limit = rustix::event::Timespec { tv_sec: 10, tv_nsec: 0 };
     assert_eq!(rustix::event::poll(&mut ready, Some(&limit)), Ok(1), "the kernel is told");
     let length = rustix::io::read(kernel, &mut message).unwrap();
     if i32::from_ne_bytes(message[4..8].try_into().unwrap()) != INVAL_INODE {
-        return told(kernel);
+        return next_invalidation(kernel);
     }
     assert_eq!(length, 40);
     let ino = u64::from_ne_bytes(message[16..24].try_into().unwrap());
@@ -207,7 +207,7 @@ fn told(kernel: &std::os::fd::OwnedFd) -> (u64, i64) {
 
 #[test]
 #[ignore = "needs root"]
-fn the_kernel_is_told_also_of_what_changed_before_it_was_there() {
+fn the_kernel_is_notified_of_changes_from_before_the_connection() {
     let published_view = published_view();
     show(&published_view, 1);
     let first = password(&published_view);
@@ -216,11 +216,11 @@ fn the_kernel_is_told_also_of_what_changed_before_it_was_there() {
     let second = password(&published_view);
     let (session, kernel) = session();
     published_view.connect(session.notifier(), no_mounter()).unwrap();
-    assert_eq!(told(&kernel), (first.0, -1), "retired: attributes");
+    assert_eq!(next_invalidation(&kernel), (first.0, -1), "retired: attributes");
 
     let empty = Assignment { revision: Revision { incarnation: 1, index: 3 }, tasks: vec![] };
     published_view.publish(&empty, &BTreeSet::new(), NOW);
-    let mut revoked = [told(&kernel), told(&kernel)];
+    let mut revoked = [next_invalidation(&kernel), next_invalidation(&kernel)];
     revoked.sort_unstable();
     let mut expected = [first, second].map(|ino| (ino.0, 0));
     expected.sort_unstable();
