@@ -1,4 +1,5 @@
-//! Records how the main processes of tasks exit after they have got a version. The managers judge the exits.
+//! Records how the main processes of tasks exit after receiving a version. The managers assess the
+//! exits.
 //!
 //! Invariant: a process that a worker has watched is watched by the next one, or is recorded as exited.
 
@@ -48,21 +49,19 @@ pub struct Run {
     pub process: ProcessId,
     /// The name of its program.
     pub program: String,
-    /// What runs it.
     pub workload: Workload,
-    /// Whether the node has been told to restart it.
+    /// Whether the leader has ordered its restart.
     pub is_ordered: bool,
 }
 
-/// A run that is over.
+/// A run that has exited.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Exit {
     pub run: Run,
-    /// When it started.
     pub started_at: Timestamp,
     /// When the node noticed the exit.
     pub at: Timestamp,
-    /// As from wait(2), if the kernel tells.
+    /// As from wait(2), if the kernel reports it.
     pub status: Option<i32>,
     /// The task's last receipt before the exit.
     pub receipt: Receipt,
@@ -106,7 +105,7 @@ impl Exits {
         })
     }
 
-    /// Notes that a task gets a version now.
+    /// Records that a task receives a version now.
     pub fn note_receipt(&self, task: TaskId) {
         let receipt = Receipt { revision: self.revision(), at: now() };
         self.table.lock().receipts.insert(task, receipt);
@@ -118,7 +117,6 @@ impl Exits {
         self.receipt(task).is_none_or(|receipt| receipt.revision < self.revision())
     }
 
-    /// The last receipt of a task.
     pub fn receipt(&self, task: TaskId) -> Option<Receipt> {
         self.table.lock().receipts.get(&task).copied()
     }
@@ -139,7 +137,7 @@ impl Exits {
         }
     }
 
-    /// Watches a run until it exits. Of a run that is watched already, only the description changes.
+    /// Watches a run until it exits. If it is already watched, only its description is updated.
     pub fn watch(self: &Arc<Self>, run: Run, process: &HeldProcess) {
         let key = (run.task, run.process);
         let mut table = self.table.lock();
@@ -155,7 +153,7 @@ impl Exits {
         }
     }
 
-    /// Notes that the node stops these processes, in every task that they belong to.
+    /// Records that the node is stopping these processes, in every task that they belong to.
     pub fn note_order(&self, processes: &[ProcessId]) {
         for (run, _) in self.table.lock().watched.values_mut() {
             run.is_ordered |= processes.contains(&run.process);
@@ -163,12 +161,16 @@ impl Exits {
         self.changed.notify_one();
     }
 
-    /// The exits of some services. It has every watched process that had exited before this call.
+    /// The exits of the wanted services, including every watched process that exited before this
+    /// call.
     pub fn recent(&self, is_wanted: impl Fn(&str) -> bool) -> Vec<Exit> {
         let table = self.table.lock();
-        let watched = table.watched.iter().filter(|(_, (run, _))| is_wanted(&run.service));
-        let watched: Vec<_> =
-            watched.filter_map(|(key, (_, process))| Some((*key, process.clone()?))).collect();
+        let watched: Vec<_> = table
+            .watched
+            .iter()
+            .filter(|(_, (run, _))| is_wanted(&run.service))
+            .filter_map(|(key, (_, process))| Some((*key, process.clone()?)))
+            .collect();
         drop(table);
         for (key, process) in watched {
             if process.exits_within(Duration::ZERO) {
@@ -184,7 +186,7 @@ impl Exits {
             .collect()
     }
 
-    /// Keeps what has been found out about an exit.
+    /// Stores what the platform has reported about an exit.
     pub fn update(&self, exit: &Exit) {
         if let Some(known) = self.table.lock().exit_mut((exit.run.task, exit.run.process))
             && (known.is_replaced, &known.report) != (exit.is_replaced, &exit.report)
@@ -237,17 +239,21 @@ impl Table {
         self.exits.iter_mut().find(|exit| (exit.run.task, exit.run.process) == key)
     }
 
-    /// Finished jobs must not push out a crash, and a crash loop must not push out the restart that began it.
+    /// Finished jobs must not evict a crash, and a crash loop must not evict the restart that began
+    /// it.
     fn push(&mut self, new: Exit) {
-        let is_alike = |exit: &Exit| {
+        let is_same_workload = |exit: &Exit| {
             (&exit.run.service, &exit.run.workload, exit.run.is_ordered)
                 == (&new.run.service, &new.run.workload, new.run.is_ordered)
         };
-        let is_crowded =
-            self.exits.iter().filter(|exit| is_alike(exit)).count() >= MAX_EXITS_PER_WORKLOAD;
-        if is_crowded || self.exits.len() >= MAX_EXITS {
-            let candidates =
-                self.exits.iter().enumerate().filter(|(_, exit)| !is_crowded || is_alike(exit));
+        let is_workload_full = self.exits.iter().filter(|exit| is_same_workload(exit)).count()
+            >= MAX_EXITS_PER_WORKLOAD;
+        if is_workload_full || self.exits.len() >= MAX_EXITS {
+            let candidates = self
+                .exits
+                .iter()
+                .enumerate()
+                .filter(|(_, exit)| !is_workload_full || is_same_workload(exit));
             if let Some((position, _)) =
                 candidates.min_by_key(|(_, exit)| exit.run.is_ordered || exit.status != Some(0))
             {

@@ -32,15 +32,15 @@ use crate::serve::readers::ReaderBook;
 use crate::serve::trials::Trials;
 use crate::serve::view_updater::UpdaterHandle;
 
-/// A manager waits 800 ms. If a survey takes longer than this, the answer has the previous one.
+/// A manager waits 800 ms. If a survey takes longer than this, the reply carries the previous one.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
 const REPORT_LIFETIME: Duration = Duration::from_secs(15);
-/// A manager takes messages of 1 MiB.
+/// A manager accepts messages of up to 1 MiB.
 const MAX_ANSWER_BYTES: usize = 900 << 10;
 
 type Surveys = BTreeMap<String, Survey>;
 
-/// The latest look at one service.
+/// The latest report on one service.
 #[derive(Debug)]
 struct Survey {
     change: u64,
@@ -48,17 +48,17 @@ struct Survey {
     report: v1::HealthReport,
 }
 
-/// Answers questions about health. Clones share one [`Surveyor`].
+/// Answers the managers' health polls. Clones share one [`Surveyor`].
 #[derive(Debug, Clone)]
 pub struct HealthReports {
-    questions: Sender<Vec<v1::HealthQuestion>>,
+    requests: Sender<Vec<v1::HealthQuestion>>,
     surveys: watch::Receiver<Surveys>,
 }
 
-/// Asks the platforms, on a thread of its own.
+/// Queries systemd and the container engines, on its own thread.
 #[derive(Debug)]
 pub struct Surveyor {
-    questions: Receiver<Vec<v1::HealthQuestion>>,
+    requests: Receiver<Vec<v1::HealthQuestion>>,
     surveys: watch::Sender<Surveys>,
     sources: Sources,
 }
@@ -66,7 +66,6 @@ pub struct Surveyor {
 /// What a survey reads.
 #[derive(Debug, Clone)]
 pub struct Sources {
-    /// The cgroup hierarchy.
     pub cgroups: Arc<CgroupRoot>,
     /// The tasks and their files.
     pub updater: UpdaterHandle,
@@ -80,20 +79,20 @@ pub struct Sources {
 
 impl HealthReports {
     /// The reports that are ready in time. The manager asks again for the others.
-    pub async fn answer(mut self, questions: Vec<v1::HealthQuestion>) -> Vec<v1::HealthReport> {
+    pub async fn answer(mut self, requests: Vec<v1::HealthQuestion>) -> Vec<v1::HealthReport> {
         let asked = Instant::now();
         let asked_at = now().0;
-        let _ending = self.questions.send(questions.clone());
+        let _ending = self.requests.send(requests.clone());
         let is_fresh = |surveys: &Surveys| {
-            questions.iter().all(|question| {
-                matching(surveys, question).is_some_and(|survey| survey.began >= asked)
+            requests.iter().all(|request| {
+                matching_survey(surveys, request).is_some_and(|survey| survey.began >= asked)
             })
         };
         drop(tokio::time::timeout(ANSWER_TIMEOUT, self.surveys.wait_for(is_fresh)).await);
         let surveys = self.surveys.borrow();
         let mut reports = Vec::new();
         let mut bytes = 0;
-        for survey in questions.iter().filter_map(|question| matching(&surveys, question)) {
+        for survey in requests.iter().filter_map(|request| matching_survey(&surveys, request)) {
             bytes += survey.report.encoded_len();
             if bytes <= MAX_ANSWER_BYTES {
                 reports.push(v1::HealthReport { asked_at, ..survey.report.clone() });
@@ -103,46 +102,43 @@ impl HealthReports {
     }
 }
 
-fn matching<'a>(surveys: &'a Surveys, question: &v1::HealthQuestion) -> Option<&'a Survey> {
-    surveys.get(&question.service).filter(|survey| {
-        survey.change == question.change && survey.began.elapsed() < REPORT_LIFETIME
+fn matching_survey<'a>(surveys: &'a Surveys, request: &v1::HealthQuestion) -> Option<&'a Survey> {
+    surveys.get(&request.service).filter(|survey| {
+        survey.change == request.change && survey.began.elapsed() < REPORT_LIFETIME
     })
 }
 
 impl Surveyor {
     /// Nothing is answered before [`Self::start`].
     pub fn new(sources: Sources) -> (Self, HealthReports) {
-        let (sender, questions) = channel();
+        let (sender, requests) = channel();
         let (surveys, receiver) = watch::channel(Surveys::new());
-        (
-            Self { questions, surveys, sources },
-            HealthReports { questions: sender, surveys: receiver },
-        )
+        (Self { requests, surveys, sources }, HealthReports { requests: sender, surveys: receiver })
     }
 
-    /// Starts the thread.
     pub fn start(self, set_restarting: SetRestarting) -> io::Result<()> {
+        std::thread::Builder::new()
+            .name("health".to_owned())
+            .spawn(move || self.run(set_restarting))?;
+        Ok(())
+    }
+
+    fn run(self, set_restarting: SetRestarting) {
         let mut orders = Orders::new(set_restarting);
         let mut history = HealthHistory::default();
-        let work = move || {
-            while let Ok(first) = self.questions.recv() {
-                let mut waiting: Vec<_> =
-                    first.into_iter().chain(self.questions.try_iter().flatten()).collect();
-                // Of several questions about one service, the leader's newest one wins.
-                waiting.sort_by_key(|question| (question.change, question.may_act));
-                let questions = waiting
-                    .into_iter()
-                    .map(|question| (question.service.clone(), question))
-                    .collect();
-                self.survey(&questions, &mut orders, &mut history);
-            }
-        };
-        std::thread::Builder::new().name("health".to_owned()).spawn(work).map(drop)
+        while let Ok(mut pending) = self.requests.recv() {
+            pending.extend(self.requests.try_iter().flatten());
+            // Of several requests about one service, the leader's newest wins.
+            pending.sort_by_key(|request| (request.change, request.may_act));
+            let requests =
+                pending.into_iter().map(|request| (request.service.clone(), request)).collect();
+            self.survey(&requests, &mut orders, &mut history);
+        }
     }
 
     fn survey(
         &self,
-        questions: &BTreeMap<String, v1::HealthQuestion>,
+        requests: &BTreeMap<String, v1::HealthQuestion>,
         orders: &mut Orders,
         history: &mut HealthHistory,
     ) {
@@ -152,10 +148,10 @@ impl Surveyor {
         orders.collect_outcomes();
         history.forget_old();
         let mut platforms = Platforms::new(sources.plugin.clone());
-        let mut all_replicas = Search::new(sources, &mut platforms, history).replicas(questions);
+        let mut all_replicas = Search::new(sources, &mut platforms, history).replicas(requests);
         // In this order, so that a process that exits meanwhile is in at least one of the lists.
-        let mut all_exits = sources.trials.exits.recent(|service| questions.contains_key(service));
-        for (service, question) in questions {
+        let mut all_exits = sources.trials.exits.recent(|service| requests.contains_key(service));
+        for (service, request) in requests {
             let replicas = all_replicas.remove(service).unwrap_or_default();
             let mut exits: Vec<_> =
                 all_exits.extract_if(.., |exit| exit.run.service == *service).collect();
@@ -164,13 +160,15 @@ impl Surveyor {
                 asked_at: 0,
                 observed_at,
                 exits: exits::report(&mut exits, &replicas, &mut platforms),
-                failed_orders: orders.follow(question, &replicas, &exits, &mut platforms, sources),
+                failed_orders: orders.follow(request, &replicas, &exits, &mut platforms, sources),
                 replicas: replicas.into_iter().map(|replica| replica.report).collect(),
             };
-            exits.iter().for_each(|exit| sources.trials.exits.update(exit));
+            for exit in &exits {
+                sources.trials.exits.update(exit);
+            }
             self.surveys.send_modify(|surveys| {
                 surveys.retain(|_, survey| survey.began.elapsed() < REPORT_LIFETIME);
-                surveys.insert(service.clone(), Survey { change: question.change, began, report });
+                surveys.insert(service.clone(), Survey { change: request.change, began, report });
             });
         }
     }

@@ -1,4 +1,4 @@
-//! Tells from a cgroup which unit or container a task's program belongs to.
+//! Derives from a cgroup which unit or container a task's program belongs to.
 //!
 //! Invariant: paths are read from the root down, so a workload cannot pose as another by creating cgroups.
 
@@ -26,14 +26,15 @@ pub enum Workload {
 }
 
 impl Workload {
-    /// A volume does not tell its container, so `cgroup` is that of the program.
+    /// A volume does not identify its container, so `cgroup` is that of the program.
     pub fn identify(root: &CgroupRoot, task: &Task, cgroup: Option<&str>) -> Self {
         let found = match &task.kind {
             TaskKind::Pod(_, pod) => Some(Self::Pod(pod.to_string())),
             TaskKind::Volume(_) => cgroup.and_then(container),
-            TaskKind::Cgroup(registered) => {
-                root.cgroup_of(&registered.path).ok().and_then(|path| of_cgroup(registered, &path))
-            }
+            TaskKind::Cgroup(registered) => root
+                .cgroup_of(&registered.path)
+                .ok()
+                .and_then(|path| from_cgroup(registered, &path)),
         };
         found.unwrap_or(Self::Process)
     }
@@ -47,12 +48,13 @@ pub fn service_unit(path: &CgroupPath) -> Option<String> {
     }
 }
 
-fn of_cgroup(registered: &RegisteredCgroup, path: &CgroupPath) -> Option<Workload> {
-    let home = if registered.own { registered.path.parent()? } else { &registered.path };
-    let unit = service_unit(path).filter(|name| home.ends_with(name)).map(Workload::Unit);
+fn from_cgroup(registered: &RegisteredCgroup, path: &CgroupPath) -> Option<Workload> {
+    let unit_cgroup = if registered.own { registered.path.parent()? } else { &registered.path };
+    let unit = service_unit(path).filter(|name| unit_cgroup.ends_with(name)).map(Workload::Unit);
     if registered.own {
         // `keyhole run` in a shell of `ssh.service` does not make the task that unit.
-        let is_alone = std::fs::read(home.join("cgroup.procs")).is_ok_and(|pids| pids.is_empty());
+        let is_alone =
+            std::fs::read(unit_cgroup.join("cgroup.procs")).is_ok_and(|pids| pids.is_empty());
         return if is_alone { unit } else { None };
     }
     match identify(path) {
@@ -64,8 +66,10 @@ fn of_cgroup(registered: &RegisteredCgroup, path: &CgroupPath) -> Option<Workloa
 /// The id is in the path, whatever the engine's cgroup driver and `--cgroup-parent` are.
 fn container(cgroup: &str) -> Option<Workload> {
     cgroup.split('/').find_map(|component| {
-        let mut words = component.split(|letter: char| !letter.is_ascii_hexdigit());
-        let id = words.find(|word| word.len() == CONTAINER_ID_LEN)?.to_owned();
+        let id = component
+            .split(|c: char| !c.is_ascii_hexdigit())
+            .find(|hex| hex.len() == CONTAINER_ID_LEN)?
+            .to_owned();
         Some(if component.starts_with("libpod-") {
             Workload::Podman(id)
         } else {

@@ -1,4 +1,4 @@
-//! Keeps watches and exits for the next worker, in the file `exits` of the data directory.
+//! Persists watches and exits for the next worker, in the file `exits` of the data directory.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -16,7 +16,7 @@ use crate::memory::state_file::{StateContent, StateFile, Stored};
 
 /// Changes within this time are written together. Each watched process adds a millisecond, because the file grows.
 const SAVE_DELAY: Duration = Duration::from_millis(50);
-/// A task may end before the search for its main process has.
+/// A task may end before the search for its main process has finished.
 const RECEIPT_GRACE_NANOS: u64 = 10_000_000_000;
 
 /// The content of the file `exits`.
@@ -52,7 +52,7 @@ impl Exits {
         };
         table.exits = saved.exits;
         table.lost_at = saved.lost_at;
-        // A reboot is no crash.
+        // A reboot is not a crash.
         if saved.boot != boot_id().ok() {
             return;
         }
@@ -89,9 +89,8 @@ impl Exits {
         }
     }
 
-    /// Saves now.
     pub fn save(&self, data_dir: &Path) {
-        let _one_at_a_time = self.saving.lock();
+        let _guard = self.saving.lock();
         let boot = boot_id().ok();
         let live = self.updater.tasks();
         let recent = Timestamp(now().0.saturating_sub(RECEIPT_GRACE_NANOS));

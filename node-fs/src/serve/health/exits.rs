@@ -1,4 +1,4 @@
-//! Adds to an exit what its platform knows: whether it was deliberate, and whether the workload is still down.
+//! Classifies an exit with its platform's help: was it deliberate, and is the workload still down?
 
 use std::collections::BTreeSet;
 
@@ -8,28 +8,30 @@ use prost::Message;
 use super::platforms::{Answer, Platforms};
 use super::replicas::Replica;
 use super::run_report;
+use crate::kernel::systemd::UnitState;
 use crate::serve::exits::Exit;
 use crate::serve::workload::Workload;
 
-/// Where wait(2) has the exit code.
+/// The position of the exit code in a wait(2) status.
 const EXIT_CODE_SHIFT: u32 = 8;
 
-/// Reports the exits of one service, and notes in each what need not be asked again.
+/// Reports the exits of one service, and caches final results in each [`Exit`].
 pub(super) fn report(
     exits: &mut [Exit],
     replicas: &[Replica],
     platforms: &mut Platforms,
 ) -> Vec<v1::ExitReport> {
-    let has_exited =
-        |replica: &&Replica| exits.iter().any(|exit| exit.run.process == replica.run.process);
-    let running: Vec<&Replica> = replicas.iter().filter(|replica| !has_exited(replica)).collect();
+    let running: Vec<&Replica> = replicas
+        .iter()
+        .filter(|replica| !exits.iter().any(|exit| exit.run.process == replica.run.process))
+        .collect();
     let mut later: BTreeSet<Workload> =
         running.iter().map(|replica| replica.run.workload.clone()).collect();
     let mut reports = Vec::new();
     for exit in exits.iter_mut().rev() {
         exit.is_replaced |= !later.insert(exit.run.workload.clone());
-        let known = exit.report.as_deref().and_then(|bytes| v1::ExitReport::decode(bytes).ok());
-        let mut report = known.unwrap_or_else(|| classify(exit, &running, platforms));
+        let cached = exit.report.as_deref().and_then(|bytes| v1::ExitReport::decode(bytes).ok());
+        let mut report = cached.unwrap_or_else(|| classify(exit, &running, platforms));
         if !exit.is_replaced && !report.is_stopped {
             let answer = platforms.ask(&exit.run.workload);
             exit.is_replaced = matches!(answer, Answer::Removed);
@@ -56,28 +58,7 @@ fn classify(exit: &mut Exit, running: &[&Replica], platforms: &mut Platforms) ->
         Answer::Unit(unit) => {
             let pid = u64::from(run.process.pid);
             is_final = unit.number("MainPID") != pid && unit.text("ActiveState") != "deactivating";
-            report.is_restarted =
-                unit.number("NRestarts") > 0 || unit.text("SubState") == "auto-restart";
-            if unit.number("ExecMainPID") == pid {
-                report.is_out_of_memory = unit.text("Result") == "oom-kill";
-
-                let shift = if unit.number("ExecMainCode") == libc::CLD_EXITED as u64 {
-                    EXIT_CODE_SHIFT
-                } else {
-                    0
-                };
-                report.status =
-                    report.status.or(i32::try_from(unit.number("ExecMainStatus") << shift).ok());
-            } else if !report.is_restarted
-                && running.iter().any(|replica| {
-                    (replica.run.task, &replica.run.workload) == (run.task, &run.workload)
-                })
-            {
-                // It was a helper, such as an `ExecStartPre=`, and the unit has gone on.
-                report.is_stopped = true;
-            }
-            report.is_stopped |=
-                unit.was_stopped() && !exit.is_replaced && !report.is_out_of_memory;
+            add_unit_details(&mut report, unit, exit, running);
         }
         Answer::Container(container) => {
             is_final = container.state.pid != run.process.pid;
@@ -102,4 +83,33 @@ fn classify(exit: &mut Exit, running: &[&Replica], platforms: &mut Platforms) ->
         exit.report = Some(report.encode_to_vec());
     }
     report
+}
+
+fn add_unit_details(
+    report: &mut v1::ExitReport,
+    unit: &UnitState,
+    exit: &Exit,
+    running: &[&Replica],
+) {
+    let run = &exit.run;
+    report.is_restarted = unit.number("NRestarts") > 0 || unit.text("SubState") == "auto-restart";
+    if unit.number("ExecMainPID") == u64::from(run.process.pid) {
+        report.is_out_of_memory = unit.text("Result") == "oom-kill";
+
+        let shift = if unit.number("ExecMainCode") == libc::CLD_EXITED as u64 {
+            EXIT_CODE_SHIFT
+        } else {
+            0
+        };
+        report.status =
+            report.status.or(i32::try_from(unit.number("ExecMainStatus") << shift).ok());
+    } else if !report.is_restarted
+        && running
+            .iter()
+            .any(|replica| (replica.run.task, &replica.run.workload) == (run.task, &run.workload))
+    {
+        // It was a helper, such as an `ExecStartPre=`, and the unit is still running.
+        report.is_stopped = true;
+    }
+    report.is_stopped |= unit.was_stopped() && !exit.is_replaced && !report.is_out_of_memory;
 }

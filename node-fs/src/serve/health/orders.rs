@@ -26,41 +26,42 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// An order is forgotten when no manager has mentioned it for this long.
 const ORDER_LIFETIME: Duration = Duration::from_secs(3600);
 
-/// Says that a canary restarts, so that its successor takes its place.
+/// Announces that a canary task is restarting, so that its successor becomes the canary.
 pub type SetRestarting = Arc<dyn Fn(&Task) + Send + Sync>;
 
 /// The orders that this worker has begun, by task, run and change.
 pub(super) struct Orders {
     set_restarting: SetRestarting,
-    begun: BTreeMap<(String, String, u64), Order>,
+    started: BTreeMap<(String, String, u64), Order>,
 }
 
 struct Order {
-    /// `None` when the platform has answered.
-    work: Option<JoinHandle<io::Result<()>>>,
+    /// `None` once the platform has replied.
+    thread: Option<JoinHandle<io::Result<()>>>,
     error: Option<String>,
     /// After a mere signal, a workload is down until its restart policy acts.
     is_signal: bool,
-    mentioned: Instant,
+    last_mentioned: Instant,
 }
 
 enum Action {
-    Unit { name: String, verb: &'static str, resets: bool },
+    Unit { name: String, verb: &'static str, reset_failed: bool },
     Container(Box<Container>),
-    Signal { processes: Vec<HeldProcess>, kills: bool },
+    Signal { processes: Vec<HeldProcess>, kill_on_timeout: bool },
 }
 
 impl Orders {
     pub(super) fn new(set_restarting: SetRestarting) -> Self {
-        Self { set_restarting, begun: BTreeMap::new() }
+        Self { set_restarting, started: BTreeMap::new() }
     }
 
-    /// Call this before the platforms are asked. Otherwise the middle of a restart could pass for its result.
+    /// Call this before querying the platforms. Otherwise a restart in progress could be mistaken
+    /// for its result.
     pub(super) fn collect_outcomes(&mut self) {
-        self.begun.retain(|_, order| order.mentioned.elapsed() < ORDER_LIFETIME);
-        for order in self.begun.values_mut() {
+        self.started.retain(|_, order| order.last_mentioned.elapsed() < ORDER_LIFETIME);
+        for order in self.started.values_mut() {
             if let Some(Ok(Err(error))) =
-                order.work.take_if(|work| work.is_finished()).map(JoinHandle::join)
+                order.thread.take_if(|thread| thread.is_finished()).map(JoinHandle::join)
             {
                 tracing::warn!(%error, "a restart for a new version has failed");
                 order.error = Some(error.to_string());
@@ -68,42 +69,42 @@ impl Orders {
         }
     }
 
-    /// Begins the new orders of a question, and returns those that have failed.
+    /// Starts the new orders of a request, and returns those that have failed.
     pub(super) fn follow(
         &mut self,
-        question: &v1::HealthQuestion,
+        request: &v1::HealthQuestion,
         replicas: &[Replica],
         exits: &[Exit],
         platforms: &mut Platforms,
         sources: &Sources,
     ) -> Vec<v1::FailedOrder> {
         let mut failed = Vec::new();
-        for order in &question.orders {
-            let is_named =
+        for order in &request.orders {
+            let is_target =
                 |run: &Run| run.task.as_str() == order.task && run_key(run.process) == order.run;
-            let replica = replicas.iter().find(|replica| is_named(&replica.run));
-            let exited = exits.iter().map(|exit| &exit.run).find(|run| is_named(run));
+            let replica = replicas.iter().find(|replica| is_target(&replica.run));
+            let exited = exits.iter().map(|exit| &exit.run).find(|run| is_target(run));
             let Some(run) = replica.map(|replica| &replica.run).or(exited) else { continue };
             let answer = platforms.ask(&run.workload);
-            let key = (order.task.clone(), order.run.clone(), question.change);
-            let mut fail = |why| failed.push(v1::FailedOrder { order: Some(order.clone()), why });
-            let begun = self.begun.get_mut(&key);
+            let key = (order.task.clone(), order.run.clone(), request.change);
+            let mut fail =
+                |reason| failed.push(v1::FailedOrder { order: Some(order.clone()), why: reason });
+            let started = self.started.get_mut(&key);
             if replica.is_none() && matches!(answer, Answer::Removed) {
                 fail(None);
-            } else if let Some(begun) = begun {
-                begun.mentioned = Instant::now();
-                let is_done = begun.work.is_none() && !begun.is_signal;
-                if let (true, Some(why)) =
-                    (is_done, begun.error.clone().or_else(|| answer.why_down()))
+            } else if let Some(started) = started {
+                started.last_mentioned = Instant::now();
+                let is_done = started.thread.is_none() && !started.is_signal;
+                if is_done && let Some(reason) = started.error.clone().or_else(|| answer.why_down())
                 {
-                    fail(Some(why));
+                    fail(Some(reason));
                 }
-            } else if question.may_act
-                && let Some(action) = Action::choose(answer, replica, question.only_term)
+            } else if request.may_act
+                && let Some(action) = Action::choose(answer, replica, request.only_term)
             {
                 tracing::info!(task = %run.task, service = run.service, workload = ?run.workload, "restarting a program for a new version");
-                match self.begin(action, replica, sources) {
-                    Ok(begun) => _ = self.begun.insert(key, begun),
+                match self.start(action, replica, sources) {
+                    Ok(started) => _ = self.started.insert(key, started),
                     Err(error) => fail(Some(error.to_string())),
                 }
             }
@@ -111,7 +112,7 @@ impl Orders {
         failed
     }
 
-    fn begin(
+    fn start(
         &self,
         action: Action,
         replica: Option<&Replica>,
@@ -121,26 +122,27 @@ impl Orders {
             sources.trials.exits.note_order(&replica.processes);
             if let Some(assigned) = sources.updater.assignment().find(replica.task.id) {
                 let values: Vec<_> = assigned.grants.iter().map(|grant| grant.value).collect();
-                sources.trials.begin_at_signal(assigned.id, &values, hold(replica), true);
+                sources.trials.begin_at_signal(assigned.id, &values, open_processes(replica), true);
                 if assigned.is_canary && replica.task.pod().is_none() {
-                    self.pass_on_canary(replica)?;
+                    self.transfer_canary(replica)?;
                 }
             }
         }
         let is_signal = matches!(action, Action::Signal { .. });
-        let work = Builder::new().name("restart".to_owned()).spawn(move || action.run())?;
-        Ok(Order { work: Some(work), error: None, is_signal, mentioned: Instant::now() })
+        let thread = Builder::new().name("restart".to_owned()).spawn(move || action.run())?;
+        Ok(Order { thread: Some(thread), error: None, is_signal, last_mentioned: Instant::now() })
     }
 
-    /// Nothing tells which container has asked for a volume. So only one that starts after the canary's exit counts.
-    fn pass_on_canary(&self, canary: &Replica) -> io::Result<()> {
+    /// A volume request does not identify its container, so only a container that starts after the
+    /// canary's exit counts as the successor.
+    fn transfer_canary(&self, canary: &Replica) -> io::Result<()> {
         let task = canary.task.clone();
         let set_restarting = self.set_restarting.clone();
         if task.kind.home().is_some() {
             set_restarting(&task);
             return Ok(());
         }
-        let processes = hold(canary);
+        let processes = open_processes(canary);
         let wait = move || {
             if processes.iter().all(|process| process.exits_within(ORDER_LIFETIME)) {
                 set_restarting(&task);
@@ -150,7 +152,7 @@ impl Orders {
     }
 }
 
-fn hold(replica: &Replica) -> Vec<HeldProcess> {
+fn open_processes(replica: &Replica) -> Vec<HeldProcess> {
     replica.processes.iter().copied().filter_map(HeldProcess::hold).collect()
 }
 
@@ -159,12 +161,12 @@ impl Action {
     fn choose(answer: Answer, replica: Option<&Replica>, only_term: bool) -> Option<Self> {
         let is_down = answer.why_down().is_some();
         // The leader has checked this too, but an engine may have gone since.
-        let comes_back = |replica: &Replica| match replica.status.platform {
+        let will_restart = |replica: &Replica| match replica.status.platform {
             v1::Platform::Job => false,
             v1::Platform::Process => only_term,
             _ => true,
         };
-        if !replica.map_or(is_down, comes_back) {
+        if !replica.map_or(is_down, will_restart) {
             return None;
         }
         // With `signal:TERM`, the platform restarts only what would otherwise stay down.
@@ -182,7 +184,8 @@ impl Action {
                         "restart"
                     },
                     // systemd would forget a transient unit together with its failure.
-                    resets: unit.text("ActiveState") != "active" && unit.text("Transient") != "yes",
+                    reset_failed: unit.text("ActiveState") != "active"
+                        && unit.text("Transient") != "yes",
                 })
             }
             Answer::Container(container)
@@ -191,21 +194,24 @@ impl Action {
             {
                 Some(Self::Container(container))
             }
-            _ => Some(Self::Signal { processes: hold(replica?), kills: !only_term }),
+            _ => Some(Self::Signal {
+                processes: open_processes(replica?),
+                kill_on_timeout: !only_term,
+            }),
         }
     }
 
     fn run(self) -> io::Result<()> {
         match self {
-            Self::Unit { name, verb, resets } => {
+            Self::Unit { name, verb, reset_failed } => {
                 // A crash loop may have used up the unit's start limit. An inactive unit may not be loaded.
-                if resets {
+                if reset_failed {
                     let _not_loaded = systemctl(&["reset-failed", "--", &name]);
                 }
                 systemctl(&[verb, "--", &name]).map(drop)
             }
             Self::Container(container) => container.restart(),
-            Self::Signal { processes, kills } => {
+            Self::Signal { processes, kill_on_timeout } => {
                 let send = |signal| {
                     for process in &processes {
                         let _exited = pidfd_send_signal(&process.pidfd, signal);
@@ -213,7 +219,9 @@ impl Action {
                 };
                 send(Signal::TERM);
                 // The first process of a container ignores a signal for which it has no handler.
-                if kills && !processes.iter().all(|process| process.exits_within(STOP_TIMEOUT)) {
+                if kill_on_timeout
+                    && !processes.iter().all(|process| process.exits_within(STOP_TIMEOUT))
+                {
                     send(Signal::KILL);
                 }
                 Ok(())

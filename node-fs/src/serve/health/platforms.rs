@@ -1,4 +1,4 @@
-//! Asks systemd and the container engines about workloads, each at most once in a survey.
+//! Queries systemd and the container engines about workloads, each at most once per survey.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
@@ -20,7 +20,7 @@ const PODMAN_SOCKET: &str = "/run/podman/podman.sock";
 /// This directory exists if systemd runs the machine; see sd_booted(3).
 const SYSTEMD_MARKER: &str = "/run/systemd/system";
 
-/// A platform's answer about one workload.
+/// A workload's state according to its platform.
 #[derive(Debug, Clone)]
 pub(super) enum Answer {
     Unit(UnitState),
@@ -33,7 +33,7 @@ pub(super) enum Answer {
     NoPlatform,
 }
 
-/// What an answer means for a run.
+/// What a workload's state means for a run.
 #[derive(Debug, Clone)]
 pub(super) struct Status {
     pub(super) name: String,
@@ -54,7 +54,7 @@ pub(super) struct Platforms {
 }
 
 impl Answer {
-    /// The platform's words, if the workload has stopped.
+    /// The platform's explanation, if the workload has stopped.
     pub(super) fn why_down(&self) -> Option<String> {
         match self {
             Self::Unit(unit) if unit.is_down() => Some(unit.describe()),
@@ -66,8 +66,26 @@ impl Answer {
     }
 
     pub(super) fn status(&self, run: &Run) -> Status {
+        let (name, platform) = self.name_and_platform(run);
+        let (health, detail) = match self {
+            Self::Unit(unit) => (unit_health(unit), unit.describe()),
+            Self::Container(container) => container_health(container),
+            Self::Silent => {
+                (ReplicaHealth::Unknown, "its engine or systemd does not answer".to_owned())
+            }
+            Self::Removed | Self::NoPlatform => (ReplicaHealth::Healthy, String::new()),
+        };
+        Status {
+            name,
+            platform,
+            health,
+            detail: (health != ReplicaHealth::Healthy).then_some(detail),
+        }
+    }
+
+    fn name_and_platform(&self, run: &Run) -> (String, Platform) {
         let short = |id: &str| id.chars().take(SHORT_ID_LEN).collect();
-        let (name, platform) = match (self, &run.workload) {
+        match (self, &run.workload) {
             (Self::Unit(unit), Workload::Unit(name)) if unit.is_job() => {
                 (name.clone(), Platform::Job)
             }
@@ -89,20 +107,6 @@ impl Answer {
             // The managers ask Kubernetes.
             (_, Workload::Pod(name)) => (name.clone(), Platform::Supervised),
             _ => (format!("{}, pid {},", run.program, run.process.pid), Platform::Process),
-        };
-        let (health, detail) = match self {
-            Self::Unit(unit) => (unit_health(unit), unit.describe()),
-            Self::Container(container) => container_health(container),
-            Self::Silent => {
-                (ReplicaHealth::Unknown, "its engine or systemd does not answer".to_owned())
-            }
-            Self::Removed | Self::NoPlatform => (ReplicaHealth::Healthy, String::new()),
-        };
-        Status {
-            name,
-            platform,
-            health,
-            detail: (health != ReplicaHealth::Healthy).then_some(detail),
         }
     }
 }
@@ -194,18 +198,21 @@ impl Platforms {
     ) -> Option<Workload> {
         let candidates: Vec<u32> = match run.workload {
             Workload::Podman(_) => vec![ProcessStat::read(run.process.pid).ok()?.parent],
-            Workload::Docker(_) => {
-                let clients = self.docker_clients.get_or_insert_with(docker_clients).iter();
-                clients
-                    .filter(|(_, arguments)| runs_container(arguments, name))
-                    .map(|(pid, _)| *pid)
-                    .collect()
-            }
+            Workload::Docker(_) => self
+                .docker_clients
+                .get_or_insert_with(docker_clients)
+                .iter()
+                .filter(|(_, arguments)| runs_container(arguments, name))
+                .map(|(pid, _)| *pid)
+                .collect(),
             _ => return None,
         };
         candidates.into_iter().find_map(|pid| {
             let unit = Workload::Unit(service_unit(&root.of_process(&pid.to_string()).ok()?)?);
-            matches!(self.ask(&unit), Answer::Unit(state) if state.number("MainPID") == u64::from(pid)).then_some(unit)
+            match self.ask(&unit) {
+                Answer::Unit(state) if state.number("MainPID") == u64::from(pid) => Some(unit),
+                _ => None,
+            }
         })
     }
 
@@ -237,30 +244,30 @@ impl Platforms {
         if matches!(workload, Workload::Podman(_)) {
             return vec![PODMAN_SOCKET.into()];
         }
-        let find = || match &self.plugin {
-            Some(plugin) => docker_engines::using_plugin(plugin).into_values().collect(),
-            None => vec![DOCKER_SOCKET.into()],
-        };
-        self.docker_sockets.get_or_insert_with(find).clone()
+        self.docker_sockets
+            .get_or_insert_with(|| match &self.plugin {
+                Some(plugin) => docker_engines::using_plugin(plugin).into_values().collect(),
+                None => vec![DOCKER_SOCKET.into()],
+            })
+            .clone()
     }
 }
 
-/// Any user can call a program `docker`, so only those of root count.
 fn docker_clients() -> BTreeMap<u32, Vec<String>> {
-    let client = |pid| {
-        if processes::read(pid, "comm").ok()? != b"docker\n" || processes::owner(pid).ok()? != 0 {
-            return None;
-        }
-        Some((
-            pid,
-            processes::read_text(pid, "cmdline")
-                .ok()?
-                .split(['\0', '='])
-                .map(str::to_owned)
-                .collect(),
-        ))
-    };
-    processes::all().unwrap_or_default().into_iter().filter_map(client).collect()
+    processes::all()
+        .unwrap_or_default()
+        .into_iter()
+        .filter_map(|pid| Some((pid, docker_client_args(pid)?)))
+        .collect()
+}
+
+/// Any user can name a program `docker`, so only root's processes count.
+fn docker_client_args(pid: u32) -> Option<Vec<String>> {
+    if processes::read(pid, "comm").ok()? != b"docker\n" || processes::owner(pid).ok()? != 0 {
+        return None;
+    }
+    let command_line = processes::read_text(pid, "cmdline").ok()?;
+    Some(command_line.split(['\0', '=']).map(str::to_owned).collect())
 }
 
 /// Whether these are the arguments of `docker run --name NAME` or `docker start NAME`.

@@ -19,7 +19,7 @@ use crate::serve::members::{MemberSearch, TaskMembers};
 use crate::serve::readers::VersionUse;
 use crate::serve::workload::Workload;
 
-/// After so long without a look, nobody knows when a replica's health has changed.
+/// After this long without a survey, it is unknown when a replica's health changed.
 const HISTORY_LIFETIME: Duration = Duration::from_secs(180);
 
 /// A running replica.
@@ -33,31 +33,38 @@ pub(super) struct Replica {
     pub(super) report: v1::ReplicaReport,
 }
 
-/// The health of each run, since when it has had it, and when it was last seen.
 #[derive(Debug, Default)]
-pub(super) struct HealthHistory(BTreeMap<(TaskId, ProcessId), (ReplicaHealth, Timestamp, Instant)>);
+pub(super) struct HealthHistory(BTreeMap<(TaskId, ProcessId), Observation>);
+
+#[derive(Debug)]
+struct Observation {
+    health: ReplicaHealth,
+    since: Timestamp,
+    last_seen: Instant,
+}
 
 impl HealthHistory {
     pub(super) fn forget_old(&mut self) {
-        self.0.retain(|_, (.., seen)| seen.elapsed() < HISTORY_LIFETIME);
+        self.0.retain(|_, observed| observed.last_seen.elapsed() < HISTORY_LIFETIME);
     }
 
-    /// A run that is healthy at first sight may only just have become so. Any other may never have been.
+    /// Since when a run has had this health. A run that is healthy when first seen may only just
+    /// have become so, and an unhealthy one may never have been healthy.
     fn since(&mut self, run: &Run, health: ReplicaHealth, started_at: Timestamp) -> Timestamp {
         let key = (run.task, run.process);
         let since = match self.0.get(&key) {
-            Some((known, since, _)) if *known == health => *since,
+            Some(observed) if observed.health == health => observed.since,
             None if health != ReplicaHealth::Healthy || run.workload == Workload::Process => {
                 started_at
             }
             _ => now(),
         };
-        self.0.insert(key, (health, since, Instant::now()));
+        self.0.insert(key, Observation { health, since, last_seen: Instant::now() });
         since
     }
 }
 
-/// The work on one survey.
+/// The state of one survey's search.
 pub(super) struct Search<'a> {
     sources: &'a Sources,
     platforms: &'a mut Platforms,
@@ -77,17 +84,17 @@ impl<'a> Search<'a> {
     /// The replicas of each of these services.
     pub(super) fn replicas(
         mut self,
-        questions: &BTreeMap<String, v1::HealthQuestion>,
+        requests: &BTreeMap<String, v1::HealthQuestion>,
     ) -> BTreeMap<String, Vec<Replica>> {
         let live = self.sources.updater.tasks();
         let mut tasks = Vec::new();
         for assigned in
             self.sources.updater.assignment().tasks.iter().filter(|task| task.rejected.is_none())
         {
-            if let (Some(question), Some(task)) =
-                (questions.get(assigned.service.as_str()), live.get(&assigned.id))
+            if let (Some(request), Some(task)) =
+                (requests.get(assigned.service.as_str()), live.get(&assigned.id))
             {
-                tasks.push((question, task, Workload::identify(&self.sources.cgroups, task, None)));
+                tasks.push((request, task, Workload::identify(&self.sources.cgroups, task, None)));
             }
         }
         let units = tasks.iter().filter_map(|(.., workload)| match workload {
@@ -96,16 +103,16 @@ impl<'a> Search<'a> {
         });
         self.platforms.load_units(&Vec::from_iter(units));
         let mut replicas: BTreeMap<String, Vec<Replica>> = BTreeMap::new();
-        for (question, task, workload) in tasks {
-            let (members, used) = self.sources.readers.version_use(
+        for (request, task, workload) in tasks {
+            let (members, usage) = self.sources.readers.version_use(
                 task,
-                &patterns(question),
+                &read_patterns(request),
                 &self.sources.updater,
                 &mut self.members,
             );
             for pids in self.main_processes(task, &workload, &members) {
-                let replica = self.replica(task, &pids, &members, &used);
-                replicas.entry(question.service.clone()).or_default().extend(replica);
+                let replica = self.replica(task, &pids, &members, &usage);
+                replicas.entry(request.service.clone()).or_default().extend(replica);
             }
         }
         replicas
@@ -124,11 +131,11 @@ impl<'a> Search<'a> {
                 first_of_each_container(members).into_iter().map(|pid| vec![pid]).collect()
             }
             TaskKind::Cgroup(_) => {
-                let of_unit = match self.platforms.ask(workload) {
+                let unit_main = match self.platforms.ask(workload) {
                     Answer::Unit(unit) => u32::try_from(unit.number("MainPID")).ok(),
                     _ => None,
                 };
-                let main = of_unit
+                let main = unit_main
                     .filter(|pid| members.processes.contains_key(pid))
                     .or_else(|| first(members.tops()));
                 main.into_iter().map(|pid| vec![pid]).collect()
@@ -141,7 +148,7 @@ impl<'a> Search<'a> {
         task: &Arc<Task>,
         pids: &[u32],
         members: &TaskMembers,
-        used: &VersionUse,
+        usage: &VersionUse,
     ) -> Option<Replica> {
         let exits = &self.sources.trials.exits;
         let mut held: Vec<HeldProcess> = pids
@@ -153,9 +160,13 @@ impl<'a> Search<'a> {
             Some(main) => self.describe(task, main)?,
             None => idle_pod(task)?,
         };
-        let container = self.sources.cgroups.of_process(&run.process.pid.to_string()).ok();
-        let container = container.filter(|_| matches!(task.kind, TaskKind::Volume(_)));
-        let has_read = used.has_read(container.as_ref());
+        let container = match task.kind {
+            TaskKind::Volume(_) => {
+                self.sources.cgroups.of_process(&run.process.pid.to_string()).ok()
+            }
+            TaskKind::Cgroup(_) | TaskKind::Pod(..) => None,
+        };
+        let has_read = usage.has_read(container.as_ref());
         // A killed worker may have lost the receipt.
         if has_read && exits.receipt(task.id).is_none() {
             exits.note_receipt(task.id);
@@ -170,7 +181,7 @@ impl<'a> Search<'a> {
             health: status.health.into(),
             health_since: self.history.since(&run, status.health, started_at).max(started_at).0,
             detail: status.detail.clone(),
-            is_outdated: used.is_outdated(container.as_ref(), &self.sources.cgroups),
+            is_outdated: usage.is_outdated(container.as_ref(), &self.sources.cgroups),
             has_read,
         };
         Some(Replica {
@@ -202,12 +213,12 @@ impl<'a> Search<'a> {
             self.platforms.unit_of_container(&self.sources.cgroups, &run, &status.name)
         {
             run.workload = unit;
-            let of_unit = self.platforms.ask(&run.workload).status(&run);
-            status = match of_unit.health {
+            let unit_status = self.platforms.ask(&run.workload).status(&run);
+            status = match unit_status.health {
                 ReplicaHealth::Healthy => {
-                    Status { health: status.health, detail: status.detail, ..of_unit }
+                    Status { health: status.health, detail: status.detail, ..unit_status }
                 }
-                _ => of_unit,
+                _ => unit_status,
             };
         }
         Some((run, status))
@@ -230,9 +241,10 @@ fn idle_pod(task: &Task) -> Option<(Run, Status)> {
     Some((run, status))
 }
 
-fn patterns(question: &v1::HealthQuestion) -> BTreeMap<SecretId, ReadPattern> {
-    let secrets = question.secrets.iter();
-    secrets
+fn read_patterns(request: &v1::HealthQuestion) -> BTreeMap<SecretId, ReadPattern> {
+    request
+        .secrets
+        .iter()
         .filter_map(|(id, reads)| {
             Some((id.parse().ok()?, ReadPattern::from_record(reads).unwrap_or_default()))
         })
