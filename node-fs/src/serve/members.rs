@@ -1,7 +1,8 @@
 //! Finds the processes of tasks: those in a task's cgroup, or those that have its volume.
 //!
-//! A process may fork and end between the list and the look at it. Invariant: a search is complete only
-//! if each process of its last list was seen alive. All later processes then descend from these.
+//! A process may fork and exit between being listed and being inspected. Invariant: a search is
+//! complete only if each process of its last listing was seen alive. All later processes then
+//! descend from these.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,15 +18,15 @@ use crate::kernel::mountinfo;
 use crate::kernel::processes::{self, ProcessStat, is_gone};
 use crate::memory::registry::Task;
 
-/// How often a list is made again because one of its new processes has ended.
-const ROUNDS: usize = 8;
+/// How often the processes are listed again because a newly listed one has exited.
+const MAX_ROUNDS: usize = 8;
 
 /// The processes of one task.
 #[derive(Debug, Clone, Default)]
 pub struct TaskMembers {
     /// The clock tick at which the search began.
     began: u64,
-    /// The processes by their numbers.
+    /// By pid.
     pub processes: BTreeMap<u32, ProcessStat>,
     /// Whether no process can be missing.
     pub is_complete: bool,
@@ -49,7 +50,6 @@ struct VolumeSearch {
 }
 
 impl MemberSearch {
-    /// The members of a task.
     pub fn of(&mut self, task: &Task) -> TaskMembers {
         if let Some(cgroup) = task.cgroup() {
             return TaskMembers::of_cgroup(&cgroup.path);
@@ -57,30 +57,32 @@ impl MemberSearch {
         self.volumes.get_or_insert_with(search_volumes).members(task)
     }
 
-    /// Calls `look` for each member, and adds those that are started meanwhile. A process may hand a
-    /// descriptor to a new child, and end before it is looked at.
+    /// Calls `inspect` for each member, including those that start meanwhile. A process may pass a
+    /// descriptor to a new child, and exit before it is inspected.
     pub fn visit(
         &mut self,
         task: &Task,
         members: &mut TaskMembers,
-        mut look: impl FnMut(ProcessId) -> io::Result<()>,
+        mut inspect: impl FnMut(ProcessId) -> io::Result<()>,
     ) -> io::Result<()> {
         let mut new = members.processes.clone();
-        for _ in 0..ROUNDS {
-            let mut has_one_ended = false;
+        for _ in 0..MAX_ROUNDS {
+            let mut any_exited = false;
             for (pid, stat) in &new {
-                look(stat.id(*pid))?;
-                has_one_ended |= task.volume().is_some() && ProcessStat::of_living(*pid)?.is_none();
+                inspect(stat.id(*pid))?;
+                any_exited |= task.volume().is_some() && ProcessStat::of_living(*pid)?.is_none();
             }
-            // The search for a volume's members is too long to be repeated without a reason.
-            if task.volume().is_some() && !has_one_ended {
+            // Searching for a volume's members is too slow to repeat without a reason.
+            if task.volume().is_some() && !any_exited {
                 return Ok(());
             }
-            self.volumes = self.volumes.take().filter(|_| task.volume().is_none());
-            let again = self.of(task);
-            new = again.processes;
+            if task.volume().is_some() {
+                self.volumes = None;
+            }
+            let rescan = self.of(task);
+            new = rescan.processes;
             new.retain(|pid, _| !members.processes.contains_key(pid));
-            if new.is_empty() && again.is_complete {
+            if new.is_empty() && rescan.is_complete {
                 return Ok(());
             }
             members.processes.extend(new.clone());
@@ -96,45 +98,58 @@ impl TaskMembers {
         Self::search(|| processes_below(cgroup), |_| Ok(true))
     }
 
-    /// `look` returns whether the process is still there.
+    /// `inspect` returns whether the process is still there.
     fn search(
         list: impl Fn() -> io::Result<Vec<u32>>,
-        mut look: impl FnMut(u32) -> io::Result<bool>,
+        inspect: impl FnMut(u32) -> io::Result<bool>,
     ) -> Self {
         let mut members = Self { began: processes::tick(), ..Self::default() };
-        let mut ended = BTreeSet::new();
-        let mut round = || -> io::Result<bool> {
-            let before = ended.len();
-            for pid in list()? {
-                if members.processes.contains_key(&pid) || ended.contains(&pid) {
-                    continue;
-                }
-                match ProcessStat::of_living(pid)? {
-                    Some(stat) if look(pid)? => drop(members.processes.insert(pid, stat)),
-                    _ => drop(ended.insert(pid)),
-                }
-            }
-            Ok(ended.len() == before)
-        };
-        let outcome = (0..ROUNDS).map(|_| round()).find(|outcome| !matches!(outcome, Ok(false)));
-        if let Some(Err(error)) = &outcome {
-            tracing::warn!(%error, "cannot find all processes of a task");
+        match members.scan_until_stable(list, inspect) {
+            Ok(is_stable) => members.is_complete = is_stable,
+            Err(error) => tracing::warn!(%error, "cannot find all processes of a task"),
         }
-        members.is_complete = matches!(outcome, Some(Ok(true)));
         members
     }
 
-    /// Adds those of these processes that still live, although they may have left the task.
+    /// Adds the listed processes. Returns whether a round found all new ones alive.
+    fn scan_until_stable(
+        &mut self,
+        list: impl Fn() -> io::Result<Vec<u32>>,
+        mut inspect: impl FnMut(u32) -> io::Result<bool>,
+    ) -> io::Result<bool> {
+        let mut exited = BTreeSet::new();
+        for _ in 0..MAX_ROUNDS {
+            let before = exited.len();
+            for pid in list()? {
+                if self.processes.contains_key(&pid) || exited.contains(&pid) {
+                    continue;
+                }
+                if let Some(stat) = ProcessStat::of_living(pid)?
+                    && inspect(pid)?
+                {
+                    self.processes.insert(pid, stat);
+                } else {
+                    exited.insert(pid);
+                }
+            }
+            if exited.len() == before {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Adds the `known` processes that are still alive, even if they have left the task.
     pub fn add_living(&mut self, known: BTreeSet<ProcessId>) {
         for process in known {
             if self.processes.contains_key(&process.pid) {
                 continue;
             }
             match ProcessStat::of_living(process.pid) {
-                Ok(stat) => {
-                    let same = stat.filter(|stat| stat.start == process.start);
-                    self.processes.extend(same.map(|stat| (process.pid, stat)));
+                Ok(Some(stat)) if stat.start == process.start => {
+                    self.processes.insert(process.pid, stat);
                 }
+                Ok(_) => {}
                 Err(_) => self.is_complete = false,
             }
         }
@@ -142,26 +157,28 @@ impl TaskMembers {
 
     /// The processes whose parents are not in the task.
     pub fn tops(&self) -> impl Iterator<Item = (u32, &ProcessStat)> {
-        let all = self.processes.iter().map(|(pid, stat)| (*pid, stat));
-        all.filter(|(_, stat)| !self.processes.contains_key(&stat.parent))
+        self.processes
+            .iter()
+            .map(|(pid, stat)| (*pid, stat))
+            .filter(|(_, stat)| !self.processes.contains_key(&stat.parent))
     }
 
     /// The parent of each member, and whether the member may be an orphan.
     pub fn census(&self) -> ProcessCensus {
-        let all = self.processes.iter();
-        let living = all.map(|(pid, stat)| (stat.id(*pid), self.lineage(*pid, stat)));
+        let living =
+            self.processes.iter().map(|(pid, stat)| (stat.id(*pid), self.lineage(*pid, stat)));
         ProcessCensus { began: self.began, living: living.collect() }
     }
 
     fn lineage(&self, pid: u32, stat: &ProcessStat) -> Lineage {
-        let Some(parent) = self.processes.get(&stat.parent).filter(|it| it.start <= stat.start)
+        let Some(parent) =
+            self.processes.get(&stat.parent).filter(|parent| parent.start <= stat.start)
         else {
             return Lineage { parent: None, may_be_orphan: !self.is_started_by_engine(pid, stat) };
         };
         // The first process of a container adopts its orphans, but not into its own session.
-        let is_first = |numbers: Vec<u32>| numbers.last() == Some(&1);
         let may_be_orphan = parent.session != stat.session
-            && processes::numbers(stat.parent).map_or(true, is_first);
+            && processes::numbers(stat.parent).map_or(true, |pids| pids.last() == Some(&1));
         Lineage { parent: Some(parent.id(stat.parent)), may_be_orphan }
     }
 
@@ -169,21 +186,22 @@ impl TaskMembers {
     /// there from outside, as by `docker exec`.
     fn is_started_by_engine(&self, pid: u32, stat: &ProcessStat) -> bool {
         let own = processes::numbers(pid).unwrap_or_default();
-        // In a task that is no volume, the first process of a namespace may come from `unshare --fork`.
+        // In a cgroup task, the first process of a namespace may come from `unshare --fork`.
         own.len() > 1
             && (self.is_volume || own.last() != Some(&1))
             && processes::numbers(stat.parent).is_ok_and(|parents| parents.len() < own.len())
     }
 }
 
-/// The volumes that a process has. It is an error if that cannot be told.
+/// The volumes that a process has mounted.
 pub fn volumes_of(pid: u32) -> io::Result<BTreeSet<TaskId>> {
     let entries = mountinfo::of_process(pid)?;
-    let mounts = entries.iter().map(|it| CallersMount { root: &it.root, at: &it.mount_point });
+    let mounts =
+        entries.iter().map(|entry| CallersMount { root: &entry.root, at: &entry.mount_point });
     Ok(mounts.filter_map(mounted_for).collect())
 }
 
-/// The uid of the pod that a process is in. It is an error if that cannot be told.
+/// The uid of the pod that a process is in.
 pub fn pod_of(pid: u32) -> io::Result<Option<String>> {
     let table = processes::read_text(pid, "cgroup")?;
     Ok(table.lines().find_map(|line| line.strip_prefix("0::")).and_then(pod_of_cgroup))
@@ -196,7 +214,7 @@ impl VolumeSearch {
             TaskMembers { processes: BTreeMap::new(), is_volume: true, ..self.machine };
         let mut next = self.holders.get(&task.id).cloned().unwrap_or_default();
         if let Some(pod) = task.pod() {
-            next.retain(|pid| self.pods.get(pid).is_some_and(|it| it.as_ref() == Some(&pod.uid)));
+            next.retain(|pid| self.pods.get(pid).is_some_and(|uid| uid.as_ref() == Some(&pod.uid)));
         }
         while let Some(pid) = next.pop() {
             if let Some(stat) = self.machine.processes.get(&pid)
@@ -211,17 +229,17 @@ impl VolumeSearch {
 
 fn search_volumes() -> VolumeSearch {
     let own = mountinfo::number_of("self");
-    let mut of_namespace: BTreeMap<u64, BTreeSet<TaskId>> = BTreeMap::new();
+    let mut namespace_volumes: BTreeMap<u64, BTreeSet<TaskId>> = BTreeMap::new();
     let mut holders: BTreeMap<TaskId, Vec<u32>> = BTreeMap::new();
     let mut pods = BTreeMap::new();
-    let look = |pid: u32| {
-        // A process that has just ended has no namespace, and one that the node may not look at has no
-        // volume either.
+    let machine = TaskMembers::search(processes::all, |pid| {
+        // A process that has just exited has no namespace, and one that the node may not inspect
+        // has no volume either.
         let Some(namespace) = mountinfo::number_of(pid).filter(|number| Some(*number) != own)
         else {
             return Ok(ProcessStat::of_living(pid)?.is_some());
         };
-        if let Entry::Vacant(entry) = of_namespace.entry(namespace) {
+        if let Entry::Vacant(entry) = namespace_volumes.entry(namespace) {
             match volumes_of(pid) {
                 Ok(volumes) => _ = entry.insert(volumes),
                 Err(error) if is_gone(&error) || error.kind() == io::ErrorKind::InvalidInput => {
@@ -230,7 +248,7 @@ fn search_volumes() -> VolumeSearch {
                 Err(error) => return Err(error),
             }
         }
-        let volumes = of_namespace.get(&namespace).into_iter().flatten();
+        let volumes = namespace_volumes.get(&namespace).into_iter().flatten();
         if volumes.clone().next().is_some() {
             match pod_of(pid) {
                 Ok(pod) => drop(pods.insert(pid, pod)),
@@ -238,10 +256,11 @@ fn search_volumes() -> VolumeSearch {
                 Err(error) => return Err(error),
             }
         }
-        volumes.for_each(|task| holders.entry(*task).or_default().push(pid));
+        for task in volumes {
+            holders.entry(*task).or_default().push(pid);
+        }
         Ok(true)
-    };
-    let machine = TaskMembers::search(processes::all, look);
+    });
     let mut children: BTreeMap<u32, Vec<u32>> = BTreeMap::new();
     for (pid, stat) in &machine.processes {
         children.entry(stat.parent).or_default().push(*pid);

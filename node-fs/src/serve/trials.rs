@@ -1,9 +1,10 @@
-//! Watches whether the main process of a task survives a new version. Its *trial* begins with its signal,
-//! or with the task's first read of the version, and lasts [`TRIAL_TIMEOUT`]. Rollouts use the longer watch
-//! of [`Exits`], which begins here, too. This one serves managers and CLIs that know no rollouts.
+//! Watches whether the main process of a task survives a new version. A *crash watch* starts when
+//! the process is signalled, or at the task's first read of the version, and lasts
+//! [`TRIAL_TIMEOUT`]. It serves managers and CLIs that do not know rollouts. Rollouts use the
+//! longer watch of [`Exits`], which also starts here.
 //!
-//! Invariant: the end of a process is noted before its trial is over. So whoever sees no trial and then no
-//! end knows that the process has survived.
+//! Invariant: an exit is recorded before its crash watch finishes. So whoever sees no watch and
+//! then no exit knows that the process has survived.
 
 mod file;
 
@@ -30,14 +31,13 @@ use crate::serve::exits::Exits;
 use crate::serve::members::TaskMembers;
 use crate::serve::view_updater::UpdaterHandle;
 
-/// A process that ends within this time is taken to have died of the version.
+/// An exit within this time is attributed to the new version.
 const TRIAL_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long an end is reported, in nanoseconds. Docker restarts a container at least once a minute.
+/// How long an exit is reported. Docker restarts a container at least once a minute.
 const KEPT_NANOS: u64 = 600 * 1_000_000_000;
-/// How many ends are kept.
 const KEPT_ENDS: usize = 256;
 
-/// The trials of all tasks, and their recent results.
+/// The crash watches of all tasks, and their recent results.
 #[derive(Debug)]
 pub struct Trials {
     /// The longer watch of the same processes.
@@ -94,8 +94,8 @@ impl Trials {
         })
     }
 
-    /// Begins or prolongs a trial while the task's first reader of a file waits for its answer.
-    /// `container` is the reader's cgroup, if the file is in a volume.
+    /// Starts or extends a crash watch, while the task's first reader of a file waits for its
+    /// reply. `container` is the reader's cgroup, if the file is in a volume.
     pub fn begin_at_read(
         self: &Arc<Self>,
         file: &ShownFile,
@@ -111,7 +111,7 @@ impl Trials {
         trial.watchers += 1;
         drop(table);
         // The main process may be dead before anybody has searched for it. Most likely, it is this one.
-        let top = HeldProcess::hold(reader.ancestors.last().copied().unwrap_or(reader.id));
+        let candidate = HeldProcess::hold(reader.ancestors.last().copied().unwrap_or(reader.id));
         let registered = self.updater.tasks().get(&file.task).cloned();
         let cgroup: Option<PathBuf> = match container {
             Some(path) => Some(self.cgroups.path().join(path.trim_start_matches('/'))),
@@ -122,27 +122,20 @@ impl Trials {
         let trials = self.clone();
         let task = file.task;
         self.runtime.spawn(async move {
-            let search = move || {
-                let members = cgroup.map(|path| TaskMembers::of_cgroup(&path)).unwrap_or_default();
-                let oldest = members
-                    .tops()
-                    .map(|(pid, stat)| stat.id(pid))
-                    .min_by_key(|id| id.birth_order());
-                let is_older = |id: &ProcessId| {
-                    top.as_ref().is_none_or(|top| id.birth_order() < top.id.birth_order())
-                };
-                let main = oldest.filter(is_older).and_then(HeldProcess::hold).or(top)?;
+            let search = tokio::task::spawn_blocking(move || {
+                let main = find_main_process(cgroup, candidate)?;
                 if let Some(task) = registered {
                     exits.watch(exits.describe(&task, &main, container.as_deref()), &main);
                 }
                 Some(main)
-            };
-            let main = tokio::task::spawn_blocking(search).await.ok().flatten();
+            });
+            let main = search.await.ok().flatten();
             trials.watch(task, main).await;
         });
     }
 
-    /// Begins or prolongs a trial just before the task's programs are told of these values.
+    /// Starts or extends a crash watch, just before the task's programs are notified of these
+    /// values.
     pub fn begin_at_signal(
         self: &Arc<Self>,
         task: TaskId,
@@ -154,7 +147,7 @@ impl Trials {
         let values: BTreeSet<ValueKey> = values.iter().copied().collect();
         let files = view.files(task).filter(|file| values.contains(&file.value));
         let shown = files.map(|file| file.shown).max().unwrap_or_else(now);
-        if let (Some(registered), false) = (self.updater.tasks().get(&task), is_restart) {
+        if !is_restart && let Some(registered) = self.updater.tasks().get(&task) {
             self.exits.note_receipt(task);
             for program in &programs {
                 self.exits.watch(self.exits.describe(registered, program, None), program);
@@ -169,40 +162,43 @@ impl Trials {
         }
     }
 
-    /// Whether a task is on trial.
+    /// Whether a task is being watched.
     pub fn of(&self, task: TaskId) -> v1::Trial {
         match self.table.lock().running.get(&task) {
             None => v1::Trial::None,
             Some(trial) if trial.processes.is_empty() => v1::Trial::OfOldProcess,
-            Some(trial) if trial.processes.keys().any(|it| trial.ran_before(*it)) => {
+            Some(trial) if trial.processes.keys().any(|process| trial.ran_before(*process)) => {
                 v1::Trial::OfOldProcess
             }
             Some(_) => v1::Trial::OfNewProcess,
         }
     }
 
-    /// Ends before this time may be missing, although they would still be reported.
+    /// Exits before this time may be missing, although they would still be reported.
     pub fn lost_at(&self) -> Option<Timestamp> {
         self.table.lock().lost_at.filter(|at| now().0.saturating_sub(at.0) < KEPT_NANOS)
     }
 
-    /// The recent ends after a version of this secret. Without a secret, each end names one of its values.
+    /// The recent exits after a version of this secret. Without a secret, each exit lists one of
+    /// its values.
     pub fn ends(&self, secret: Option<SecretId>) -> Vec<v1::ProgramEnd> {
         let table = self.table.lock();
-        let recent =
-            table.ends.iter().filter(|(end, _)| now().0.saturating_sub(end.at) < KEPT_NANOS);
-        let named = recent.filter_map(|(end, values)| {
-            let (secret, version) = match secret {
-                Some(secret) => values.get_key_value(&secret)?,
-                None => values.iter().max_by_key(|(_, version)| **version)?,
-            };
-            Some(v1::ProgramEnd {
-                secret: secret.to_string(),
-                version: version.get(),
-                ..end.clone()
+        table
+            .ends
+            .iter()
+            .filter(|(end, _)| now().0.saturating_sub(end.at) < KEPT_NANOS)
+            .filter_map(|(end, values)| {
+                let (secret, version) = match secret {
+                    Some(secret) => values.get_key_value(&secret)?,
+                    None => values.iter().max_by_key(|(_, version)| **version)?,
+                };
+                Some(v1::ProgramEnd {
+                    secret: secret.to_string(),
+                    version: version.get(),
+                    ..end.clone()
+                })
             })
-        });
-        named.collect()
+            .collect()
     }
 
     fn prolong<'a>(
@@ -214,7 +210,8 @@ impl Trials {
     ) -> &'a mut Trial {
         let until = Instant::now() + TRIAL_TIMEOUT;
         let trial = table.running.entry(task).or_insert_with(|| {
-            let service = self.updater.assignment().find(task).map(|it| it.service.to_string());
+            let service =
+                self.updater.assignment().find(task).map(|assigned| assigned.service.to_string());
             Trial {
                 service: service.unwrap_or_default(),
                 values: BTreeMap::new(),
@@ -231,42 +228,60 @@ impl Trials {
         trial
     }
 
-    /// Waits until the process has ended or the trial's time is over. The caller has counted this watcher.
+    /// Waits until the process exits or the watch expires. The caller has already counted this
+    /// watcher.
     async fn watch(self: Arc<Self>, task: TaskId, process: Option<HeldProcess>) {
-        let is_new = |process: &HeldProcess| {
-            self.table.lock().running.get_mut(&task).is_some_and(|it| {
-                it.processes.insert(process.id, process.program.clone()).is_none()
+        // Another watcher may have the same process already.
+        let process = process.filter(|process| {
+            self.table.lock().running.get_mut(&task).is_some_and(|trial| {
+                trial.processes.insert(process.id, process.program.clone()).is_none()
             })
-        };
-        let process = process.filter(is_new);
+        });
         self.changed.notify_one();
         let end = process.as_ref().and_then(|process| {
             let pidfd = process.pidfd.try_clone().ok()?;
-            // A pidfd is no pipe, but it becomes readable like one, when its process ends.
+            // A pidfd is not a pipe, but it becomes readable like one when its process exits.
             Receiver::from_owned_fd_unchecked(pidfd).ok()
         });
-        let mut has_ended = false;
+        let mut has_exited = false;
         loop {
             let until = {
                 let mut table = self.table.lock();
                 let Some(trial) = table.running.get(&task) else { return };
-                if has_ended || end.is_none() || trial.until <= Instant::now() {
+                if has_exited || end.is_none() || trial.until <= Instant::now() {
                     self.changed.notify_one();
-                    return table.finish(task, process.as_ref(), has_ended);
+                    return table.finish(task, process.as_ref(), has_exited);
                 }
                 trial.until
             };
             if let Some(end) = &end {
-                has_ended = timeout_at(until, end.readable()).await.is_ok();
+                has_exited = timeout_at(until, end.readable()).await.is_ok();
             }
         }
     }
 }
 
+/// The oldest process in `cgroup`, or `candidate` if no older one is alive.
+fn find_main_process(
+    cgroup: Option<PathBuf>,
+    candidate: Option<HeldProcess>,
+) -> Option<HeldProcess> {
+    let members = cgroup.map(|path| TaskMembers::of_cgroup(&path)).unwrap_or_default();
+    members
+        .tops()
+        .map(|(pid, stat)| stat.id(pid))
+        .min_by_key(|id| id.birth_order())
+        .filter(|oldest| {
+            candidate.as_ref().is_none_or(|other| oldest.birth_order() < other.id.birth_order())
+        })
+        .and_then(HeldProcess::hold)
+        .or(candidate)
+}
+
 impl Table {
-    /// Ends the watch of one process, and the trial with the last one.
-    fn finish(&mut self, task: TaskId, process: Option<&HeldProcess>, has_ended: bool) {
-        if let Some(process) = process.filter(|_| has_ended) {
+    /// Stops watching one process. The task's crash watch finishes with the last one.
+    fn finish(&mut self, task: TaskId, process: Option<&HeldProcess>, has_exited: bool) {
+        if has_exited && let Some(process) = process {
             self.note_end(task, process.id, process.program.clone(), process.exit_status());
         }
         let Some(trial) = self.running.get_mut(&task) else { return };
@@ -279,10 +294,12 @@ impl Table {
         }
     }
 
-    /// A job that has finished well is no end, unless it was meant to start again.
+    /// A successful exit is ignored, unless the process was meant to restart.
     fn note_end(&mut self, task: TaskId, process: ProcessId, program: String, status: Option<i32>) {
-        let trial = self.running.get(&task).filter(|trial| status != Some(0) || trial.is_restart);
-        let Some(trial) = trial else { return };
+        let Some(trial) = self.running.get(&task) else { return };
+        if status == Some(0) && !trial.is_restart {
+            return;
+        }
         // A watcher that starts late can find a process whose exit another watcher has already noted.
         let task_id = task.to_string();
         if self.ends.iter().any(|(end, _)| end.pid == process.pid && end.task == task_id) {
@@ -300,10 +317,12 @@ impl Table {
             restart: trial.is_restart,
             ..v1::ProgramEnd::default()
         };
-        // A crash loop must not push out the end with which it began, if that was a restart.
+        // A crash loop must not evict the restart that began it.
         if self.ends.len() >= KEPT_ENDS {
-            let oldest =
-                self.ends.iter().position(|(it, _)| it.service == end.service && !it.restart);
+            let oldest = self
+                .ends
+                .iter()
+                .position(|(other, _)| other.service == end.service && !other.restart);
             self.ends.remove(oldest.unwrap_or(0));
         }
         self.ends.push_back((end, trial.values.clone()));
@@ -316,7 +335,7 @@ mod tests {
 
     /// `--wait=read` expects one successor for each exit, so a second record would make it fail.
     #[test]
-    fn an_exit_that_two_watchers_see_is_noted_once() {
+    fn an_exit_that_two_watchers_see_is_recorded_once() {
         let task = TaskId::from_entropy([1; 16]);
         let trial = Trial {
             service: "web".to_owned(),

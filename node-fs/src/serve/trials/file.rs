@@ -1,6 +1,7 @@
-//! Keeps trials and ends for the next worker, in the file `trials` of the data folder.
+//! Persists crash watches and their results for the next worker, in the file "trials" of the data
+//! directory.
 //!
-//! Invariant: a process that was on trial is watched again by the next worker, or else counts as ended.
+//! Invariant: a watched process is watched again by the next worker, or else counts as exited.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -22,12 +23,12 @@ const SAVE_DELAY: Duration = Duration::from_millis(50);
 
 type Values = BTreeMap<SecretId, Version>;
 
-/// The content of the file `trials`.
+/// The content of the file "trials".
 #[derive(Debug, Serialize, Deserialize)]
 pub struct SavedTrials {
     at: Timestamp,
     running: Vec<SavedTrial>,
-    /// Each end is an encoded [`v1::ProgramEnd`].
+    /// Each exit is an encoded [`v1::ProgramEnd`].
     ends: Vec<(Vec<u8>, Values)>,
     /// When the node found that an earlier file was lost.
     lost_at: Option<Timestamp>,
@@ -54,7 +55,7 @@ struct SavedTrial {
 }
 
 impl Trials {
-    /// Goes on with what the previous worker has saved.
+    /// Continues with what the previous worker has saved.
     pub fn resume(self: &Arc<Self>, data_dir: &Path) {
         let mut table = self.table.lock();
         let saved = match StateFile::<SavedTrials>::new(data_dir).load() {
@@ -67,14 +68,16 @@ impl Trials {
         };
         table.lost_at = saved.lost_at;
         for (end, values) in saved.ends {
-            table.ends.extend(v1::ProgramEnd::decode(&*end).ok().map(|end| (end, values)));
+            if let Ok(end) = v1::ProgramEnd::decode(&*end) {
+                table.ends.push_back((end, values));
+            }
         }
         for SavedTrial { task, service, values, shown, is_restart, processes } in saved.running {
             let values = values.into_iter().map(|(secret, version)| ValueKey { secret, version });
             let trial = self.prolong(&mut table, task, values, shown);
             trial.service = service;
             trial.is_restart = is_restart;
-            // The last one is this loop, so that the trial lasts until all are counted.
+            // This loop counts as one more watcher, so that the watch outlasts it.
             trial.watchers += processes.len() + 1;
             for (id, program) in processes {
                 match HeldProcess::hold(id) {
@@ -89,7 +92,6 @@ impl Trials {
         }
     }
 
-    /// Saves the trials soon after each change.
     pub async fn keep_saved(self: Arc<Self>, data_dir: Arc<Path>) {
         loop {
             self.changed.notified().await;
@@ -100,9 +102,8 @@ impl Trials {
         }
     }
 
-    /// Saves the trials now.
     pub fn save(&self, data_dir: &Path) {
-        let _one_at_a_time = self.saving.lock();
+        let _guard = self.saving.lock();
         let table = self.table.lock();
         let running = table.running.iter().map(|(task, trial)| SavedTrial {
             task: *task,
