@@ -1,4 +1,4 @@
-//! Notes who reads which version of a secret, and answers the managers' questions about it.
+//! Tracks who reads which version of a secret, and reports that to the managers.
 //!
 //! Invariant: the table is never locked while processes are searched. A process that opens a file would
 //! wait for the lock.
@@ -32,8 +32,8 @@ use crate::serve::members::{MemberSearch, TaskMembers};
 use crate::serve::trials::Trials;
 use crate::serve::view_updater::UpdaterHandle;
 
-/// How often ended processes and tasks are forgotten.
-const FORGET_INTERVAL: Duration = Duration::from_secs(60);
+/// How often exited processes and ended tasks are pruned.
+const PRUNE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The readers of all secrets on this node. Clones share one table.
 #[derive(Debug, Clone)]
@@ -50,7 +50,8 @@ pub struct ReaderBook {
 }
 
 impl ReaderBook {
-    /// `programs` says what the programs of the tasks were told, and `trials` which have survived that.
+    /// `programs` has the versions that programs were notified of, and `trials` whether they
+    /// survived.
     pub fn new(
         readers: JournaledReaders,
         programs: Arc<ReloadHistory>,
@@ -73,8 +74,8 @@ impl ReaderBook {
         }
     }
 
-    /// Notes that a process waits for the answer to its open of a file. `container` is its cgroup, if the
-    /// file is in a volume.
+    /// Records an open, while its process still waits for the reply. `container` is the process's
+    /// cgroup, if the file is in a volume.
     pub fn note(
         &self,
         file: &ShownFile,
@@ -108,13 +109,13 @@ impl ReaderBook {
             .is_some_and(|last| last.value != read.value)
             && self.trials.exits.has_older_receipt(task)
         {
-            // After a rollback, a file may come back with its first time.
+            // After a rollback, a file may come back with its original timestamp.
             self.trials.exits.note_receipt(task);
         }
         readers.apply(&ReadersChange::Read(read, process.clone(), moment()));
     }
 
-    /// Restores what the running tasks know of a lost record of their services' reads.
+    /// Rebuilds a lost record of service reads from what the running tasks have read.
     pub fn refill_service_reads(&self, tasks: &LiveTasks) {
         if self.services.lost_at().is_none() {
             return;
@@ -140,13 +141,13 @@ impl ReaderBook {
         }
     }
 
-    /// Forgets ended processes and tasks from time to time.
+    /// Forgets exited processes and ended tasks.
     pub async fn keep(self, updater: UpdaterHandle) {
         loop {
-            tokio::time::sleep(FORGET_INTERVAL).await;
+            tokio::time::sleep(PRUNE_INTERVAL).await;
             let book = self.clone();
             let updater = updater.clone();
-            let _panicked = tokio::task::spawn_blocking(move || book.forget_ended(&updater)).await;
+            let _panicked = tokio::task::spawn_blocking(move || book.prune(&updater)).await;
         }
     }
 
@@ -155,12 +156,12 @@ impl ReaderBook {
         self.services.save();
     }
 
-    /// Leaves the table for the next start of the node.
+    /// Saves the table for the next start of the node.
     pub fn leave(&self, data_dir: &Path, node: &str) -> io::Result<()> {
         self.readers.lock().leave(data_dir, node)
     }
 
-    fn forget_ended(&self, updater: &UpdaterHandle) {
+    fn prune(&self, updater: &UpdaterHandle) {
         // In this order, because a task that begins meanwhile must not count as ended.
         let known = self.readers.lock().table().tasks();
         let live = updater.tasks();
@@ -177,7 +178,7 @@ impl ReaderBook {
         self.readers.lock().compact();
     }
 
-    /// Finds the processes of a task, and tells the table about them.
+    /// Finds the processes of a task, and records them in the table.
     fn count(
         &self,
         task: &Task,
@@ -195,7 +196,7 @@ impl ReaderBook {
     }
 }
 
-/// The id of a task's service, or its name if no manager has told the id yet.
+/// The id of a task's service, or its name while the id is unknown.
 fn service_of(task: &Task) -> String {
     task.service_id.map_or_else(|| task.service.clone(), |id| id.to_string())
 }

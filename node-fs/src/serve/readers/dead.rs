@@ -1,5 +1,5 @@
-//! Finds the processes that still have a file of the mount from before the node was stopped. The kernel
-//! serves such a file from its cache, and this node does not know which version that is.
+//! Finds the processes that still hold a file of the mount from before the node was stopped. The
+//! kernel serves such a file from its cache, and this node does not know its version.
 //!
 //! Invariant: this looks only at `/proc`, as [`super::open`] does.
 
@@ -14,37 +14,40 @@ use crate::kernel::processes::read_text;
 /// Whether a process has open or mapped a file with one of these names that is on no working mount.
 /// `mount` is the node's mount point.
 pub(super) fn has_dead_file(pid: u32, names: &BTreeSet<&[u8]>, mount: &Path) -> io::Result<bool> {
-    let look = || {
-        let mut mount_ids: Vec<u64> = Vec::new();
-        descriptors(pid, names, |_, info| {
-            let id = |line: &str| line.strip_prefix("mnt_id:")?.trim().parse::<u64>().ok();
-            mount_ids.extend(info.and_then(|info| info.lines().find_map(id)));
-        })?;
-        let maps = read_text(pid, "maps")?;
-        let minors: Vec<u32> = maps.lines().filter_map(|line| mapped_from(line, names)).collect();
-        if mount_ids.is_empty() && minors.is_empty() {
-            return Ok(false);
-        }
-        let working = working_mounts(pid, mount)?;
-        Ok(mount_ids.iter().any(|id| working.iter().all(|it| it.id != *id))
-            || minors.iter().any(|minor| working.iter().all(|it| it.minor != *minor)))
-    };
-    unless_ended(look())
+    unless_ended(scan_process(pid, names, mount))
 }
 
-/// The minor device number in a line of `/proc/PID/maps`, if it maps a file with one of these names, and
-/// may be of FUSE, whose major number is 0.
-fn mapped_from(line: &str, names: &BTreeSet<&[u8]>) -> Option<u32> {
+fn scan_process(pid: u32, names: &BTreeSet<&[u8]>, mount: &Path) -> io::Result<bool> {
+    let mut mount_ids: Vec<u64> = Vec::new();
+    descriptors(pid, names, |_, info| {
+        let id = |line: &str| line.strip_prefix("mnt_id:")?.trim().parse::<u64>().ok();
+        mount_ids.extend(info.and_then(|info| info.lines().find_map(id)));
+    })?;
+    let maps = read_text(pid, "maps")?;
+    let minors: Vec<u32> = maps.lines().filter_map(|line| mapped_minor(line, names)).collect();
+    if mount_ids.is_empty() && minors.is_empty() {
+        return Ok(false);
+    }
+    let live = live_mounts(pid, mount)?;
+    Ok(mount_ids.iter().any(|id| live.iter().all(|entry| entry.id != *id))
+        || minors.iter().any(|minor| live.iter().all(|entry| entry.minor != *minor)))
+}
+
+/// The minor device number in a line of `/proc/PID/maps`, if the line maps a file with one of these
+/// names and the major number is 0, as for FUSE.
+fn mapped_minor(line: &str, names: &BTreeSet<&[u8]>) -> Option<u32> {
     let minor = line.split_ascii_whitespace().nth(3)?.strip_prefix("00:")?;
-    let is_named = names.contains(name(without_deleted(line.as_bytes())));
-    u32::from_str_radix(minor, 16).ok().filter(|_| is_named)
+    if !names.contains(name(without_deleted(line.as_bytes()))) {
+        return None;
+    }
+    u32::from_str_radix(minor, 16).ok()
 }
 
 /// The node's own mounts count, too, because a process does not see those outside its `chroot`.
-fn working_mounts(pid: u32, mount: &Path) -> io::Result<Vec<MountEntry>> {
+fn live_mounts(pid: u32, mount: &Path) -> io::Result<Vec<MountEntry>> {
     let mut mounts = mountinfo::read()?;
-    let own = mountinfo::top_mount_at(&mounts, mount).map(|it| it.minor);
+    let own = mountinfo::top_mount_at(&mounts, mount).map(|entry| entry.minor);
     mounts.extend(mountinfo::of_process(pid)?);
-    mounts.retain(|it| it.fs_type != "fuse.keyhole" || Some(it.minor) == own);
+    mounts.retain(|entry| entry.fs_type != "fuse.keyhole" || Some(entry.minor) == own);
     Ok(mounts)
 }

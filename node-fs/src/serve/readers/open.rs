@@ -1,8 +1,8 @@
 //! Finds the processes that can still read a replaced file, through a descriptor, a mapping or a mount.
 //! They may have inherited these, and need not have opened the file.
 //!
-//! Invariant: this looks only at `/proc`. A system call on a file of the mount would wait for this
-//! process itself.
+//! Invariant: this reads only `/proc`. A system call on a file of the mount could deadlock the
+//! worker.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -14,8 +14,8 @@ use keyhole_view::{FileState, HIDDEN, SET, ShownFile};
 use crate::kernel::mountinfo;
 use crate::kernel::processes::{self, is_gone, read_text};
 
-/// What the kernel adds to the path of an open file that has lost its name, and to that of a mount. In
-/// the shared directory, a file keeps its name until somebody looks for it again.
+/// The kernel's suffixes for an unlinked file: in a descriptor's path, and in a mount's. In the
+/// shared directory, a file keeps its name until somebody looks it up again.
 const DELETED: [&[u8]; 2] = [b" (deleted)", b"//deleted"];
 
 /// What one process refers to.
@@ -23,9 +23,9 @@ const DELETED: [&[u8]; 2] = [b" (deleted)", b"//deleted"];
 pub(super) struct FileReferences {
     /// The inode numbers of open and mapped files.
     inodes: BTreeSet<u64>,
-    /// The names of open files whose inode numbers the kernel does not tell, before Linux 5.14.
+    /// The names of open files whose inode numbers the kernel does not report, before Linux 5.14.
     names: BTreeSet<Vec<u8>>,
-    /// Whether it has a directory of a set open, or works in one.
+    /// Whether a directory of a set is open, or is the working directory.
     has_set: bool,
     /// The parts of Keyhole's filesystems that are mounted, without the task's directory.
     mounted: BTreeSet<Vec<u8>>,
@@ -51,7 +51,7 @@ impl FileReferences {
         let in_set = [SET.as_bytes(), b"/", target].concat();
         let is_mounted = self.mounted.contains(target)
             || self.mounted.contains(&in_set)
-            || is_in_set && self.mounted.iter().any(|part| leads_through_set(part));
+            || is_in_set && self.mounted.iter().any(|component| leads_through_set(component));
         is_mounted.then_some(HoldKind::Mount)
     }
 
@@ -63,7 +63,7 @@ impl FileReferences {
                 None => drop(self.names.insert(name(path).to_vec())),
             }
         })?;
-        // A line has an address, rights, an offset, a device, the inode number and a path.
+        // A line has an address, permissions, an offset, a device, the inode number and a path.
         let inode = |line: &str| line.split_ascii_whitespace().nth(4)?.parse::<u64>().ok();
         self.inodes.extend(read_text(pid, "maps")?.lines().filter_map(inode));
         let folder = processes::current_directory(pid)?;
@@ -75,48 +75,52 @@ impl FileReferences {
     pub(super) fn add_mounts(&mut self, pid: u32) -> io::Result<()> {
         let ours = unless_ended(mountinfo::of_process(pid))?
             .into_iter()
-            .filter(|it| it.fs_type == "fuse.keyhole");
+            .filter(|entry| entry.fs_type == "fuse.keyhole");
         for mount in ours {
             let root = without_deleted(mount.root.as_os_str().as_bytes());
-            let parts = root.split(|byte| *byte == b'/').skip(1);
-            let below: Vec<&[u8]> =
-                parts.skip_while(|part| part.starts_with(HIDDEN.as_bytes())).collect();
+            let components = root.split(|byte| *byte == b'/').skip(1);
+            let below: Vec<&[u8]> = components
+                .skip_while(|component| component.starts_with(HIDDEN.as_bytes()))
+                .collect();
             self.mounted.insert(below.join(&b'/'));
         }
         Ok(())
     }
 }
 
-/// Calls `found` with the path of each descriptor of a process. For files with these names, it also gets
+/// Calls `visit` with the path of each descriptor of a process. For files with these names, it also gets
 /// the text of `/proc/PID/fdinfo`.
 pub(super) fn descriptors(
     pid: u32,
     names: &BTreeSet<&[u8]>,
-    mut found: impl FnMut(&[u8], Option<&str>),
+    mut visit: impl FnMut(&[u8], Option<&str>),
 ) -> io::Result<()> {
     for descriptor in processes::descriptors(pid)? {
         let (number, link) = descriptor?;
         let path = without_deleted(link.as_os_str().as_bytes());
-        let info = || read_text(pid, &format!("fdinfo/{number}"));
-        match names.contains(name(path)).then(info).transpose() {
+        if !names.contains(name(path)) {
+            visit(path, None);
+            continue;
+        }
+        match read_text(pid, &format!("fdinfo/{number}")) {
             Err(error) if is_gone(&error) => {}
-            info => found(path, info?.as_deref()),
+            info => visit(path, Some(&info?)),
         }
     }
     Ok(())
 }
 
-/// A process that has no memory or no namespace any more has nothing.
-pub(super) fn unless_ended<T: Default>(looked: io::Result<T>) -> io::Result<T> {
-    match looked {
+/// A process whose memory or namespace is gone holds nothing.
+pub(super) fn unless_ended<T: Default>(result: io::Result<T>) -> io::Result<T> {
+    match result {
         Err(error) if is_gone(&error) || error.kind() == io::ErrorKind::InvalidInput => {
             Ok(T::default())
         }
-        looked => looked,
+        result => result,
     }
 }
 
-/// The last part of a path.
+/// The last component of a path.
 pub(super) fn name(path: &[u8]) -> &[u8] {
     path.rsplit(|byte| *byte == b'/').next().unwrap_or_default()
 }
@@ -126,5 +130,5 @@ pub(super) fn without_deleted(path: &[u8]) -> &[u8] {
 }
 
 fn leads_through_set(path: &[u8]) -> bool {
-    path.split(|byte| *byte == b'/').any(|part| part == SET.as_bytes())
+    path.split(|byte| *byte == b'/').any(|component| component == SET.as_bytes())
 }

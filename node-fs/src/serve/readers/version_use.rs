@@ -13,7 +13,7 @@ use crate::memory::registry::Task;
 use crate::serve::members::{MemberSearch, TaskMembers};
 use crate::serve::view_updater::UpdaterHandle;
 
-/// What a task has of some secrets.
+/// Which versions of some secrets a task uses.
 #[derive(Debug, Default)]
 pub struct VersionUse {
     /// The processes that may hold another version than the files.
@@ -47,7 +47,7 @@ impl VersionUse {
 }
 
 impl ReaderBook {
-    /// Looks at the processes of a task.
+    /// Inspects the processes of a task.
     pub fn version_use(
         &self,
         task: &Task,
@@ -63,7 +63,7 @@ impl ReaderBook {
         let own = search.of(task);
         let (mut members, census) = self.count(task, None, search);
         let mut open = open_files(self, &view, task, &mut members, search);
-        let mut used = VersionUse::default();
+        let mut usage = VersionUse::default();
         for (&secret, pattern) in secrets {
             let readers = self.readers.lock();
             let mut holders = readers.table().holders(task.id, secret, &census);
@@ -71,22 +71,22 @@ impl ReaderBook {
             drop(readers);
             holders.extend(open.remove(&secret).unwrap_or_default());
             holders.retain(|holder| pattern.counts(holder.kind) && !is_shown(secret, holder.value));
-            used.holders.extend(holders.iter().map(|holder| holder.process.pid));
+            usage.holders.extend(holders.iter().map(|holder| holder.process.pid));
             match last {
                 Some(value) if is_shown(secret, value) => {
                     let opens = self.opens.lock();
-                    used.readers.get_or_insert_default().extend(
+                    usage.readers.get_or_insert_default().extend(
                         opens.all_containers(task.id, secret).into_iter().flatten().cloned(),
                     );
                 }
                 // A pod that restarts in place never reads a secret again that it has lost.
                 Some(_) => {
-                    used.has_old_read |=
+                    usage.has_old_read |=
                         pattern.counts(HoldKind::Read) && shown.iter().any(|(id, _)| *id == secret)
                 }
                 None => {}
             }
         }
-        (own, used)
+        (own, usage)
     }
 }

@@ -1,6 +1,6 @@
 //! Finds the unit or container that a task is, so that an operator knows what to reload.
 //!
-//! Invariant: a name is only shown, and an engine that does not answer costs a short delay.
+//! Invariant: a name is only for display, and an unresponsive engine costs only a short delay.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -59,8 +59,8 @@ impl Workloads {
         }
     }
 
-    /// The name of the task's container, or else its short id. A volume does not tell its container, so
-    /// that is the one of `process`, or else the one with the cgroup `reader`.
+    /// The name of the task's container, or else its short id. A volume does not identify its
+    /// container, so it is taken from `process`, or else from the cgroup `reader`.
     pub(super) fn container(
         &self,
         task: &Task,
@@ -88,12 +88,14 @@ impl Workloads {
         let plugin = self.plugin.as_ref()?;
         let mut containers = self.containers.lock();
         if containers.listed.is_none_or(|listed| listed.elapsed() >= LIST_LIFETIME) {
-            let engines = docker_engines::using_plugin(plugin).into_values();
-            let running = engines.filter_map(|socket| list_containers(&socket).ok()).flatten();
-            let named = running.filter_map(|Container { id, names }| {
-                Some((id, names.first()?.trim_start_matches('/').to_owned()))
-            });
-            containers.names = named.collect();
+            containers.names = docker_engines::using_plugin(plugin)
+                .into_values()
+                .filter_map(|socket| list_containers(&socket).ok())
+                .flatten()
+                .filter_map(|Container { id, names }| {
+                    Some((id, names.first()?.trim_start_matches('/').to_owned()))
+                })
+                .collect();
             containers.listed = Some(Instant::now());
         }
         containers.names.get(id).cloned()
