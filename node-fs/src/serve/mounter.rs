@@ -1,9 +1,9 @@
 //! The mounter: a child process of the worker. It mounts the tasks' own directories, and renames
 //! files in them after a rotation.
 //!
-//! Both need paths in the FUSE filesystem. The worker must not use such a path, because it would
-//! wait for itself. So the mounter does this, in [`process`]. This file has the worker's side: it
-//! starts the mounter, sends it orders, and answers its lookups.
+//! Both need paths in the FUSE filesystem, and the worker would deadlock if it used one. So the
+//! mounter does this, in [`process`]. This file is the worker's side: it starts the mounter, sends
+//! it requests, and answers its lookups.
 //!
 //! The mounter starts when a task first needs a directory of its own, and has four jobs:
 //!
@@ -48,14 +48,14 @@ use crate::kernel::mount::{self, FS_TYPE};
 use crate::memory::registry::{LiveTasks, Task};
 use crate::{kernel::mountinfo, kernel::sys};
 
-/// How long the mounter may be silent. During a long order, it shows that it does not hang.
+/// How long the mounter may be silent. During a long request, it sends heartbeats.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Makes the command that starts the mounter: `keyhole node mounter`. This command must call
 /// [`process::run`].
 pub type MounterCommand = Box<dyn Fn() -> Command + Send + Sync>;
 
-/// An order for the mounter. It answers with one [`Outcome`] for each part of the order.
+/// A request to the mounter, which replies with one [`Outcome`] for each operation in it.
 #[derive(Debug, Serialize, Deserialize)]
 enum Order {
     /// Mounts the task directory with this name over the node's mount, in the mount namespace of
@@ -88,10 +88,10 @@ enum Rename {
     NoDirectory(PathBuf),
 }
 
-/// `None`, or why it did not work.
+/// The error message, or `None` on success.
 type Outcome = Option<String>;
 
-/// The worker's handle to the mounter. The mounter is started by the first order.
+/// The worker's handle to the mounter, which is started by the first request.
 pub struct Mounter {
     command: MounterCommand,
     mount: OwnedFd,
@@ -109,9 +109,9 @@ struct MounterProcess {
     socket: BufReader<UnixStream>,
 }
 
-/// The names that the mounter is changing now. Until it has changed a name, the kernel must find the
-/// old file there. Otherwise it would not tell the watchers of the old file. The kernel finds the
-/// new file under a hidden name.
+/// The names that the mounter is changing now. Until a name has changed, the kernel must find the
+/// old file there, or it would not notify the old file's watchers. The kernel finds the new file
+/// under a hidden name.
 #[derive(Debug)]
 struct Batch {
     hidden: String,
@@ -121,15 +121,18 @@ struct Batch {
 
 impl Batch {
     fn new(moves: Vec<NameMove>) -> Self {
-        let name = |(index, it): (usize, &NameMove)| ((it.directory, it.name().into()), index);
-        let by_name = moves.iter().enumerate().map(name).collect();
+        let by_name = moves
+            .iter()
+            .enumerate()
+            .map(|(index, change)| ((change.directory, change.name().into()), index))
+            .collect();
         // A name that was used before could still lead to an older file.
         Self { hidden: format!("{HIDDEN}{}.", now().0), moves, by_name }
     }
 
     fn hidden(&self, directory: Ino, name: &str) -> Option<&NameMove> {
         let index: usize = name.strip_prefix(&self.hidden)?.parse().ok()?;
-        self.moves.get(index).filter(|it| it.directory == directory)
+        self.moves.get(index).filter(|change| change.directory == directory)
     }
 
     fn named(&self, directory: Ino, name: &str) -> Option<&NameMove> {
@@ -137,17 +140,18 @@ impl Batch {
     }
 
     fn renames(&self) -> Vec<Rename> {
-        let rename = |(index, it): (usize, &NameMove)| {
-            let to = Path::new(&directory_name(it.task)).join(&*it.path);
-            match it.new {
-                Some(_) => {
-                    Rename::File { from: to.with_file_name(format!("{}{index}", self.hidden)), to }
-                }
-                None if it.was_directory => Rename::NoDirectory(to),
-                None => Rename::NoFile(to),
+        self.moves.iter().enumerate().map(|(index, change)| self.rename(index, change)).collect()
+    }
+
+    fn rename(&self, index: usize, change: &NameMove) -> Rename {
+        let to = Path::new(&directory_name(change.task)).join(&*change.path);
+        match change.new {
+            Some(_) => {
+                Rename::File { from: to.with_file_name(format!("{}{index}", self.hidden)), to }
             }
-        };
-        self.moves.iter().enumerate().map(rename).collect()
+            None if change.was_directory => Rename::NoDirectory(to),
+            None => Rename::NoFile(to),
+        }
     }
 }
 
@@ -171,7 +175,7 @@ impl Mounter {
 
     /// Mounts a task's own directory over the node's mount, in the mount namespace of a process.
     pub fn mount(&self, task: TaskId, pid: u32) -> io::Result<()> {
-        self.one(&Order::Mount { directory: directory_name(task), pid })
+        self.send_one(&Order::Mount { directory: directory_name(task), pid })
     }
 
     /// Whether containers may still have the mount that an earlier node had at this path.
@@ -182,21 +186,22 @@ impl Mounter {
     /// Mounts the filesystem again wherever containers and tasks have the dead one of an earlier node.
     /// Until the tasks have their files, it fails where a mount inside a volume would be lost.
     pub fn repair(&self, tasks: &LiveTasks, has_files: bool) -> io::Result<()> {
-        let place = |task: &Task| task.volume().map(Path::to_owned);
-        let cgroups = tasks.values().filter_map(|task| Some(task.cgroup()?.path.clone()));
-        let cgroups = cgroups.collect();
-        let tasks = tasks.values().map(|task| (directory_name(task.id), place(task))).collect();
-        self.one(&Order::Repair { tasks, cgroups, has_files })
+        let cgroups = tasks.values().filter_map(|task| Some(task.cgroup()?.path.clone())).collect();
+        let tasks = tasks
+            .values()
+            .map(|task| (directory_name(task.id), task.volume().map(Path::to_owned)))
+            .collect();
+        self.send_one(&Order::Repair { tasks, cgroups, has_files })
     }
 
     /// Removes the mounts of nodes from a path, and then the empty directory.
     pub fn withdraw(&self, at: PathBuf) -> io::Result<()> {
-        self.one(&Order::Withdraw { at })
+        self.send_one(&Order::Withdraw { at })
     }
 
     /// Mounts the directory of a volume at its path, where the container engine finds it.
     pub fn publish(&self, task: TaskId, at: PathBuf) -> io::Result<()> {
-        self.one(&Order::Publish { directory: directory_name(task), at })
+        self.send_one(&Order::Publish { directory: directory_name(task), at })
     }
 
     /// Makes the kernel forget the names in the directory of an ended task. Otherwise the kernel and this
@@ -204,16 +209,16 @@ impl Mounter {
     pub(crate) fn forget(&self, task: TaskId) {
         let directory = directory_name(task);
         self.forgetting.lock().insert(directory.clone());
-        if let Err(error) = self.one(&Order::Forget { directory: directory.clone() }) {
+        if let Err(error) = self.send_one(&Order::Forget { directory: directory.clone() }) {
             tracing::warn!(%task, %error, "the files of an ended task stay in the kernel's memory");
         }
         self.forgetting.lock().remove(&directory);
     }
 
-    /// Sends a request to the filesystem, and waits for the answer.
+    /// Sends a no-op request to the filesystem, and waits for the reply.
     pub(crate) fn knock(&self) -> io::Result<()> {
         // There is no such directory.
-        self.one(&Order::Forget { directory: HIDDEN.to_owned() })
+        self.send_one(&Order::Forget { directory: HIDDEN.to_owned() })
     }
 
     /// Unmounts a task's own directory wherever a process of the task has it, or at a volume's path.
@@ -226,19 +231,19 @@ impl Mounter {
         }
         for pid in holders(task) {
             let directory = directory_name(task.id);
-            if let Err(error) = self.one(&Order::Unmount { directory, pid }) {
+            if let Err(error) = self.send_one(&Order::Unmount { directory, pid }) {
                 tracing::warn!(task = %task.id, %error, "cannot unmount the task's directory");
             }
         }
     }
 
-    /// Changes names in task directories, so that the kernel knows the new files and tells the
-    /// watchers. If this fails, the tasks get the new files all the same, by
+    /// Changes names in task directories, so that the kernel knows the new files and notifies
+    /// watchers. If this fails, the tasks still get the new files, through
     /// [`SecondLooks`](crate::serve::second_looks::SecondLooks).
     pub(crate) fn rename(&self, moves: Vec<NameMove>) {
         // A file may get the name of a directory, which has to go first.
         let (gone, new): (Vec<NameMove>, Vec<NameMove>) =
-            moves.into_iter().partition(|it| it.new.is_none());
+            moves.into_iter().partition(|change| change.new.is_none());
         for moves in [gone, new] {
             if !moves.is_empty() {
                 self.rename_all(moves);
@@ -249,13 +254,13 @@ impl Mounter {
     fn rename_all(&self, moves: Vec<NameMove>) {
         let batch = Arc::new(Batch::new(moves));
         self.renaming.store(Some(batch.clone()));
-        let outcomes = self.order(&Order::Rename(batch.renames()));
+        let outcomes = self.send(&Order::Rename(batch.renames()));
         self.renaming.store(None);
         match outcomes {
             Ok(outcomes) => {
-                for (it, error) in batch.moves.iter().zip(outcomes) {
+                for (change, error) in batch.moves.iter().zip(outcomes) {
                     if let Some(error) = error {
-                        tracing::warn!(task = %it.task, path = %it.path, error, "watchers miss a change");
+                        tracing::warn!(task = %change.task, path = %change.path, error, "watchers miss a change");
                     }
                 }
             }
@@ -263,46 +268,47 @@ impl Mounter {
         }
     }
 
-    fn one(&self, order: &Order) -> io::Result<()> {
-        match self.order(order)?.into_iter().next() {
+    fn send_one(&self, request: &Order) -> io::Result<()> {
+        match self.send(request)?.into_iter().next() {
             Some(None) => Ok(()),
             Some(Some(error)) => Err(io::Error::other(error)),
             None => Err(io::ErrorKind::InvalidData.into()),
         }
     }
 
-    fn order(&self, order: &Order) -> io::Result<Vec<Outcome>> {
+    fn send(&self, request: &Order) -> io::Result<Vec<Outcome>> {
         let mut running = self.running.lock();
         if let Some(mut mounter) = running.take() {
-            match mounter.ask(order) {
+            match mounter.round_trip(request) {
                 Ok(outcomes) => {
                     *running = Some(mounter);
                     return Ok(outcomes);
                 }
                 // It has died, or it hangs. Try again with another.
-                Err(_) => self.abandon(mounter),
+                Err(_) => self.kill_and_reap(mounter),
             }
         }
         let mut mounter = self.start()?;
-        match mounter.ask(order) {
+        match mounter.round_trip(request) {
             Ok(outcomes) => {
                 *running = Some(mounter);
                 Ok(outcomes)
             }
             Err(error) => {
-                self.abandon(mounter);
+                self.kill_and_reap(mounter);
                 Err(error)
             }
         }
     }
 
-    /// Kills a mounter. It may hang in the kernel until this worker answers it, so nobody waits for
-    /// its end.
-    fn abandon(&self, MounterProcess { mut child, .. }: MounterProcess) {
+    /// Kills a mounter. It may hang in the kernel until this worker answers it, so it is reaped in
+    /// the background.
+    fn kill_and_reap(&self, MounterProcess { mut child, .. }: MounterProcess) {
         self.pid.store(0, Ordering::Relaxed);
         let _dead = child.kill();
-        let reap = move || child.wait();
-        if let Err(error) = std::thread::Builder::new().name("reaper".to_owned()).spawn(reap) {
+        if let Err(error) =
+            std::thread::Builder::new().name("reaper".to_owned()).spawn(move || child.wait())
+        {
             tracing::warn!(%error, "a dead process stays in the process table");
         }
     }
@@ -338,13 +344,13 @@ impl Mounter {
                 let attr: Attr = view.attr(ino.ok_or(Denial::NoEntry)?)?;
                 Ok(LookupEntry { attr, name_ttl })
             };
-            if let Some(it) = batch.hidden(directory, name) {
-                return known(it.new, ENDLESS_CACHE_TIMEOUT);
+            if let Some(change) = batch.hidden(directory, name) {
+                return known(change.new, ENDLESS_CACHE_TIMEOUT);
             }
-            if let Some(it) = batch.named(directory, name) {
+            if let Some(change) = batch.named(directory, name) {
                 // Only the mounter may get this answer: a task may have read the new file already.
                 // If the kernel never looked up the old file, it may be gone already.
-                return known(it.old, Duration::ZERO).map_err(|_gone| Denial::NoEntry);
+                return known(change.old, Duration::ZERO).map_err(|_gone| Denial::NoEntry);
             }
         }
         // The kernel asks twice for the directory of an ended task. First it checks the name that it
@@ -357,15 +363,14 @@ impl Mounter {
         })
     }
 
-    /// Whether this rename is one that the mounter was told to make. Without `from`, it is the
-    /// removal of a name.
+    /// Whether the mounter was asked for this rename. Without `from`, the name is being removed.
     pub(crate) fn may_rename(&self, directory: Ino, from: Option<&str>, to: &str) -> bool {
         let batch = self.renaming.load();
         let Some(batch) = &*batch else { return false };
         let target = batch.named(directory, to);
         match from {
             Some(from) => target.is_some() && target == batch.hidden(directory, from),
-            None => target.is_some_and(|it| it.new.is_none()),
+            None => target.is_some_and(|change| change.new.is_none()),
         }
     }
 }
@@ -377,12 +382,12 @@ impl std::fmt::Debug for Mounter {
 }
 
 impl MounterProcess {
-    fn ask(&mut self, order: &Order) -> io::Result<Vec<Outcome>> {
-        let mut line = serde_json::to_vec(order)?;
+    fn round_trip(&mut self, request: &Order) -> io::Result<Vec<Outcome>> {
+        let mut line = serde_json::to_vec(request)?;
         line.push(b'\n');
         self.socket.get_mut().write_all(&line)?;
         let mut answer = String::new();
-        // An empty line only shows that the mounter does not hang.
+        // An empty line is a heartbeat.
         while answer.trim_start().is_empty() {
             if self.socket.read_line(&mut answer)? == 0 {
                 return Err(io::ErrorKind::UnexpectedEof.into());

@@ -15,7 +15,7 @@ use crate::kernel::mountinfo::MountEntry;
 pub(super) struct InnerMount<'a> {
     entry: &'a MountEntry,
     /// Its path inside the volume.
-    below: &'a Path,
+    relative_path: &'a Path,
     /// A copy that is attached to no path.
     tree: Option<OwnedFd>,
 }
@@ -28,50 +28,57 @@ impl<'a> InnerMount<'a> {
         volume: &Path,
         machine: &[MountEntry],
     ) -> Option<Self> {
-        let below = entry.mount_point.strip_prefix(volume).ok()?;
-        let mut same =
-            machine.iter().filter(|it| (it.major, it.minor) == (entry.major, entry.minor));
-        let source =
-            same.find_map(|it| Some(it.mount_point.join(entry.root.strip_prefix(&it.root).ok()?)));
-        Some(Self { entry, below, tree: source.and_then(|path| copy_of(&path)) })
+        let relative_path = entry.mount_point.strip_prefix(volume).ok()?;
+        let source = machine
+            .iter()
+            .filter(|host| (host.major, host.minor) == (entry.major, entry.minor))
+            .find_map(|host| {
+                Some(host.mount_point.join(entry.root.strip_prefix(&host.root).ok()?))
+            });
+        Some(Self { entry, relative_path, tree: source.and_then(|path| clone_tree(&path)) })
     }
 
-    /// Whether the live volume has a place for it.
+    /// Whether the live volume has the path to mount this on.
     pub(super) fn fits(&self, volume: &OwnedFd) -> bool {
-        rustix::fs::statat(volume, self.below, AtFlags::SYMLINK_NOFOLLOW).is_ok()
+        rustix::fs::statat(volume, self.relative_path, AtFlags::SYMLINK_NOFOLLOW).is_ok()
     }
 
     /// The copy from the machine, if it has to map ids as the original does.
     pub(super) fn with_mapped_ids(&self) -> Option<&OwnedFd> {
-        self.tree.as_ref().filter(|_| self.entry.has_option("idmapped"))
+        if self.entry.has_option("idmapped") { self.tree.as_ref() } else { None }
     }
 
     /// Takes a copy of the mount itself, if it can be reached. Call this in its namespace.
     pub(super) fn copy(&mut self) {
-        self.tree = copy_of(&self.entry.mount_point).or(self.tree.take());
+        self.tree = clone_tree(&self.entry.mount_point).or(self.tree.take());
     }
 
     /// Mounts the copy at the same path, which is in the live volume by now.
     pub(super) fn attach(self) -> io::Result<()> {
         let at = &self.entry.mount_point;
-        let lost = || io::Error::other(format!("the mount at {} is lost", at.display()));
-        let flags = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH;
-        rustix::mount::move_mount(self.tree.ok_or_else(lost)?, "", CWD, at, flags)?;
+        let Some(tree) = self.tree else {
+            return Err(io::Error::other(format!("the mount at {} is lost", at.display())));
+        };
+        rustix::mount::move_mount(tree, "", CWD, at, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)?;
         rustix::mount::mount_change(at, MountPropagationFlags::PRIVATE)?;
         // A copy from the machine has the machine's options, and must not give the container more rights.
-        let known = [
+        let restrictions = [
             ("ro", MountFlags::RDONLY),
             ("nosuid", MountFlags::NOSUID),
             ("nodev", MountFlags::NODEV),
             ("noexec", MountFlags::NOEXEC),
         ];
-        let flags = known.into_iter().filter(|(name, _)| self.entry.has_option(name));
-        let flags = flags.fold(MountFlags::BIND, |all, (_, flag)| all | flag);
+        let mut flags = MountFlags::BIND;
+        for (name, flag) in restrictions {
+            if self.entry.has_option(name) {
+                flags |= flag;
+            }
+        }
         Ok(rustix::mount::mount_remount(at, flags, "")?)
     }
 }
 
-fn copy_of(path: &Path) -> Option<OwnedFd> {
+fn clone_tree(path: &Path) -> Option<OwnedFd> {
     let flags = OpenTreeFlags::OPEN_TREE_CLONE
         | OpenTreeFlags::OPEN_TREE_CLOEXEC
         | OpenTreeFlags::AT_SYMLINK_NOFOLLOW;

@@ -1,8 +1,8 @@
-//! The mounter's own process. It reads orders from its standard input, a socket to the worker. Its
+//! The mounter process. It reads requests from its standard input, a socket to the worker. Its
 //! standard output is the node's mount.
 //!
 //! Invariant: this process holds no descriptor of the FUSE connection. So if it hangs in the
-//! filesystem, the connection can still end, and this process then ends too.
+//! filesystem, the connection can still close, and this process then exits too.
 
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
@@ -30,11 +30,10 @@ use crate::kernel::mountinfo::{self, MountEntry};
 use crate::kernel::processes;
 use crate::kernel::sys;
 
-/// The time between two signs of life during a long order.
+/// The time between two heartbeats during a long request.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(200);
-/// How often a repair may begin again. It enters each namespace through one of its processes, and this
-/// process can end meanwhile.
-const REPAIRS: usize = 3;
+/// A repair enters each namespace through one of its processes, which may exit meanwhile.
+const REPAIR_ATTEMPTS: usize = 3;
 
 /// Runs the mounter until the worker ends. Call this in a process without other threads.
 pub fn run() -> io::Result<()> {
@@ -43,17 +42,17 @@ pub fn run() -> io::Result<()> {
         mount: io::stdout().as_fd().try_clone_to_owned()?,
         writable: None,
         namespace: processes::own_namespace("mnt")?,
-        workshop: None,
-        answers: socket.try_clone()?,
-        heard: Instant::now(),
+        scratch: None,
+        replies: socket.try_clone()?,
+        last_heartbeat: Instant::now(),
     };
     for line in BufReader::new(socket).lines() {
-        mounter.heard = Instant::now();
-        let outcomes = mounter.obey(&serde_json::from_str(&line?)?)?;
-        mounter.workshop = None;
-        let mut answer = serde_json::to_vec(&outcomes)?;
-        answer.push(b'\n');
-        match mounter.answers.write_all(&answer) {
+        mounter.last_heartbeat = Instant::now();
+        let outcomes = mounter.handle(&serde_json::from_str(&line?)?)?;
+        mounter.scratch = None;
+        let mut reply = serde_json::to_vec(&outcomes)?;
+        reply.push(b'\n');
+        match mounter.replies.write_all(&reply) {
             // The worker has ended meanwhile.
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe => break,
             written => written?,
@@ -67,19 +66,19 @@ struct Process {
     /// A writable mount of the same filesystem, which is attached to no path.
     writable: Option<OwnedFd>,
     namespace: fs::File,
-    workshop: Option<Workshop>,
-    answers: UnixStream,
+    scratch: Option<ScratchNamespace>,
+    replies: UnixStream,
     /// When the worker last heard from this process.
-    heard: Instant,
+    last_heartbeat: Instant,
 }
 
-/// A copy of this process's mount namespace, in which the node's mount belongs to no peer group. All
-/// mounts that one order makes come from one copy, because a copy takes the longer, the more mounts
-/// there are. It goes with the order, because it keeps filesystems in use.
-struct Workshop {
+/// A copy of this process's mount namespace, in which the node's mount belongs to no peer group.
+/// All mounts of one request come from one copy, because copying is slow with many mounts. The copy
+/// is dropped after the request, because it keeps filesystems busy.
+struct ScratchNamespace {
     namespace: fs::File,
     /// The path of the node's mount.
-    place: PathBuf,
+    mount_point: PathBuf,
 }
 
 /// The numbers of the mount namespaces in which these cgroups have processes.
@@ -90,30 +89,30 @@ fn namespaces(cgroups: &[PathBuf]) -> BTreeSet<u64> {
 
 impl Process {
     /// Fails only if this process cannot continue.
-    fn obey(&mut self, order: &Order) -> io::Result<Vec<Outcome>> {
+    fn handle(&mut self, request: &Order) -> io::Result<Vec<Outcome>> {
         let outcome = |result: io::Result<()>| result.err().map(|error| error.to_string());
-        Ok(match order {
+        Ok(match request {
             Order::Mount { directory, pid } => {
-                let place = attached(&self.mount)?.mount_point;
-                let done = match self.tree(directory)? {
-                    Ok(tree) => self.within(*pid, || match keyhole_at(&place)? {
-                        Some(_) => cover(&place, &tree),
+                let mount_point = attached(&self.mount)?.mount_point;
+                let result = match self.tree(directory)? {
+                    Ok(tree) => self.in_namespace_of(*pid, || match keyhole_at(&mount_point)? {
+                        Some(_) => cover(&mount_point, &tree),
                         None => Err(io::Error::other("no node's mount is visible there")),
                     })?,
                     Err(error) => Err(error),
                 };
-                vec![outcome(done)]
+                vec![outcome(result)]
             }
             Order::Unmount { directory, pid } => {
-                let place = attached(&self.mount)?.mount_point;
-                vec![outcome(self.within(*pid, || uncover(&place, directory))?)]
+                let mount_point = attached(&self.mount)?.mount_point;
+                vec![outcome(self.in_namespace_of(*pid, || uncover(&mount_point, directory))?)]
             }
             Order::Publish { directory, at } => vec![outcome(self.publish(directory, at)?)],
             Order::Withdraw { at } => vec![outcome(withdraw(at))],
             Order::Forget { directory } => vec![outcome(self.forget(directory))],
             Order::Repair { tasks, cgroups, has_files } => {
                 let mut repaired = self.repair(tasks, cgroups, *has_files)?;
-                for _ in 1..REPAIRS {
+                for _ in 1..REPAIR_ATTEMPTS {
                     if repaired.is_err() {
                         repaired = self.repair(tasks, cgroups, *has_files)?;
                     }
@@ -130,19 +129,19 @@ impl Process {
                 let mut outcomes = Vec::with_capacity(renames.len());
                 for rename in renames {
                     outcomes.push(outcome(self.rename(rename)));
-                    self.show_life();
+                    self.heartbeat();
                 }
                 outcomes
             }
         })
     }
 
-    /// Tells the worker that this process does not hang. A long order would otherwise take too long.
-    fn show_life(&mut self) {
-        if self.heard.elapsed() >= HEARTBEAT_INTERVAL {
-            // If the worker has ended, the answer to the order fails, too.
-            let _ended = self.answers.write_all(b"\n");
-            self.heard = Instant::now();
+    /// Keeps the worker from timing out during a long request.
+    fn heartbeat(&mut self) {
+        if self.last_heartbeat.elapsed() >= HEARTBEAT_INTERVAL {
+            // If the worker has exited, the reply to the request fails too.
+            let _worker_gone = self.replies.write_all(b"\n");
+            self.last_heartbeat = Instant::now();
         }
     }
 
@@ -164,8 +163,8 @@ impl Process {
         // Search everywhere first. What is removed in one namespace can vanish from another, which then
         // still needs the new mount.
         let others = mountinfo::other_namespaces();
-        let others = others.iter().map(|other| (Some(other), other.mounts.as_slice()));
-        let all = iter::once((None, machine.as_slice())).chain(others);
+        let all = iter::once((None, machine.as_slice()))
+            .chain(others.iter().map(|other| (Some(other), other.mounts.as_slice())));
         // Few machines need this, and it takes long for many tasks.
         let with_tasks = LazyCell::new(|| namespaces(cgroups));
         let found: Vec<_> = all
@@ -187,10 +186,13 @@ impl Process {
                 Err(error) => Err(error),
             };
             result = result.and(replaced);
-            self.show_life();
+            self.heartbeat();
         }
-        let mounted = machine.iter().filter(|entry| entry.fs_type == FS_TYPE);
-        let mounted: HashSet<&Path> = mounted.map(|entry| entry.mount_point.as_path()).collect();
+        let mounted: HashSet<&Path> = machine
+            .iter()
+            .filter(|entry| entry.fs_type == FS_TYPE)
+            .map(|entry| entry.mount_point.as_path())
+            .collect();
         for (directory, at) in tasks {
             let published = match at {
                 Some(at) if mounted.contains(at.as_path()) => share(at),
@@ -198,12 +200,12 @@ impl Process {
                 None => continue,
             };
             result = result.and(published);
-            self.show_life();
+            self.heartbeat();
         }
         Ok(result)
     }
 
-    /// Puts `tree` in the place of a dead mount, in the namespace of `process` or in the own one.
+    /// Replaces a dead mount with `tree`, in the namespace of `process` or else in ours.
     fn replace(
         &self,
         dead: &DeadMount<'_>,
@@ -233,7 +235,7 @@ impl Process {
             }
         }
         let only_here = dead.is_shared_with(machine);
-        self.within(pid, || {
+        self.in_namespace_of(pid, || {
             inner.iter_mut().for_each(InnerMount::copy);
             dead.replace(tree.as_ref(), only_here)?;
             inner.into_iter().map(InnerMount::attach).fold(Ok(()), Result::and)
@@ -252,54 +254,55 @@ impl Process {
     /// Makes a mount of one directory of the filesystem, which is attached to no path and belongs to no
     /// peer group. Like the node's mount, it is read-only. An empty name stands for the root.
     fn tree(&mut self, directory: &str) -> io::Result<io::Result<OwnedFd>> {
-        self.in_workshop(|place| open_tree(&place.join(directory)))
+        self.in_scratch(|mount_point| open_tree(&mount_point.join(directory)))
     }
 
     /// As [`Process::tree`], for the root and writable.
     fn writable_root(&mut self) -> io::Result<io::Result<OwnedFd>> {
-        self.in_workshop(|place| {
+        self.in_scratch(|mount_point| {
             let flags = MountFlags::BIND | MountFlags::NOSUID | MountFlags::NODEV;
-            rustix::mount::mount_remount(place, flags | MountFlags::NOEXEC, "")?;
-            open_tree(place)
+            rustix::mount::mount_remount(mount_point, flags | MountFlags::NOEXEC, "")?;
+            open_tree(mount_point)
         })
     }
 
-    /// Calls `work` in the workshop, with the path of the node's mount. The outer error means that this
-    /// process cannot return to its own namespace.
-    fn in_workshop<T>(
+    /// Calls `work` in the scratch namespace, with the path of the node's mount. The outer error
+    /// means that this process cannot return to its own namespace.
+    fn in_scratch<T>(
         &mut self,
         work: impl FnOnce(&Path) -> io::Result<T>,
     ) -> io::Result<io::Result<T>> {
-        let workshop = match self.workshop.take() {
-            Some(workshop) => workshop,
-            None => match self.make_workshop()? {
-                Ok(workshop) => workshop,
+        let scratch = match self.scratch.take() {
+            Some(scratch) => scratch,
+            None => match self.create_scratch()? {
+                Ok(scratch) => scratch,
                 Err(error) => return Ok(Err(error)),
             },
         };
-        let done = self.apart(|| enter(&workshop.namespace), || work(&workshop.place))?;
-        self.workshop = Some(workshop);
-        Ok(done)
+        let result =
+            self.in_other_namespace(|| enter(&scratch.namespace), || work(&scratch.mount_point))?;
+        self.scratch = Some(scratch);
+        Ok(result)
     }
 
-    fn make_workshop(&self) -> io::Result<io::Result<Workshop>> {
+    fn create_scratch(&self) -> io::Result<io::Result<ScratchNamespace>> {
         let own = match attached(&self.mount) {
             Ok(own) => own,
             Err(error) => return Ok(Err(error)),
         };
-        self.apart(sys::unshare_mounts, || {
-            let place = own.mount_point;
-            if keyhole_at(&place)?.is_none_or(|top| top.minor != own.minor) {
+        self.in_other_namespace(sys::unshare_mounts, || {
+            let mount_point = own.mount_point;
+            if keyhole_at(&mount_point)?.is_none_or(|top| top.minor != own.minor) {
                 return Err(io::Error::other("another mount covers that of the node"));
             }
-            rustix::mount::mount_change(&place, MountPropagationFlags::PRIVATE)?;
-            Ok(Workshop { namespace: processes::own_namespace("mnt")?, place })
+            rustix::mount::mount_change(&mount_point, MountPropagationFlags::PRIVATE)?;
+            Ok(ScratchNamespace { namespace: processes::own_namespace("mnt")?, mount_point })
         })
     }
 
     /// Calls `work` in the mount namespace of a process. The outer error means that this process
     /// cannot return to its own namespace.
-    fn within(
+    fn in_namespace_of(
         &self,
         pid: u32,
         work: impl FnOnce() -> io::Result<()>,
@@ -311,22 +314,22 @@ impl Process {
             }
             enter(&theirs)
         };
-        self.apart(enter_theirs, work)
+        self.in_other_namespace(enter_theirs, work)
     }
 
-    /// Calls `leave`, which changes the mount namespace of this process, then `work`, and then returns
-    /// to the own namespace. The outer error means that this process cannot return.
-    fn apart<T>(
+    /// Calls `switch`, which changes this process's mount namespace, then `work`, and then switches
+    /// back. The outer error means that this process cannot switch back.
+    fn in_other_namespace<T>(
         &self,
-        leave: impl FnOnce() -> io::Result<()>,
+        switch: impl FnOnce() -> io::Result<()>,
         work: impl FnOnce() -> io::Result<T>,
     ) -> io::Result<io::Result<T>> {
-        if let Err(error) = leave() {
+        if let Err(error) = switch() {
             return Ok(Err(error));
         }
-        let done = work();
+        let result = work();
         enter(&self.namespace)?;
-        Ok(done)
+        Ok(result)
     }
 
     /// The kernel asks the node for the directory. If it is gone, the kernel drops it with all names in
@@ -379,17 +382,17 @@ fn withdraw(at: &Path) -> io::Result<()> {
 }
 
 /// The mount of a node that is visible at this path.
-fn keyhole_at(place: &Path) -> io::Result<Option<MountEntry>> {
+fn keyhole_at(mount_point: &Path) -> io::Result<Option<MountEntry>> {
     let entries = mountinfo::read()?;
-    let top = mountinfo::top_mount_at(&entries, place).cloned();
+    let top = mountinfo::top_mount_at(&entries, mount_point).cloned();
     Ok(top.filter(|entry| entry.fs_type == FS_TYPE))
 }
 
 /// Removes all mounts of this task directory from the top of the path.
-fn uncover(place: &Path, directory: &str) -> io::Result<()> {
+fn uncover(mount_point: &Path, directory: &str) -> io::Result<()> {
     let root = Path::new("/").join(directory);
-    while keyhole_at(place)?.is_some_and(|entry| entry.root == root) {
-        rustix::mount::unmount(place, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW)?;
+    while keyhole_at(mount_point)?.is_some_and(|entry| entry.root == root) {
+        rustix::mount::unmount(mount_point, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW)?;
     }
     Ok(())
 }

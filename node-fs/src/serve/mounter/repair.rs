@@ -1,9 +1,9 @@
-//! Finds what containers and tasks still have of earlier nodes' filesystems, and puts the live
-//! filesystem in its place.
+//! Finds the mounts of earlier nodes that containers and tasks still have, and replaces them with
+//! the live filesystem.
 //!
-//! When the last process with the FUSE connection ends, the kernel declares the filesystem dead for
-//! good. Where it is mounted, every call fails. When it is mounted nowhere any more, the kernel tells
-//! the watchers (inotify) of its files that their watches have ended.
+//! When the last holder of a FUSE connection exits, the filesystem is permanently dead: every call
+//! on it fails. Once it is unmounted everywhere, the kernel notifies inotify watchers that their
+//! watches are gone.
 //!
 //! Invariant: a mount is removed only while it is on top of its path. A change in one mount namespace
 //! can appear in another, so what was found may be gone already.
@@ -45,16 +45,16 @@ pub(super) fn dead<'a>(
         entry.fs_type == FS_TYPE
             && entry.minor != own.minor
             && match place_of(entry) {
-                Some(place) => place_of(own) == Some(place),
-                // Version 0.1.0 did not name the place.
+                Some(id) => place_of(own) == Some(id),
+                // The source of a 0.1.0 mount does not identify the mount point.
                 None => match directory(entry) {
                     // A node that was killed has left its mount on the machine, below ours. A node that
                     // was stopped has left none.
                     Some("") => {
-                        let mut left =
-                            machine.iter().filter(|it| it.minor == entry.minor).peekable();
-                        match left.peek() {
-                            Some(_) => left.any(|it| it.mount_point == own.mount_point),
+                        let mut leftovers =
+                            machine.iter().filter(|mount| mount.minor == entry.minor).peekable();
+                        match leftovers.peek() {
+                            Some(_) => leftovers.any(|mount| mount.mount_point == own.mount_point),
                             None => has_task(),
                         }
                     }
@@ -69,25 +69,31 @@ pub(super) fn dead<'a>(
     let by_id: HashMap<u64, &MountEntry> = mounts.iter().map(|entry| (entry.id, entry)).collect();
     let below = |entry: &MountEntry| by_id.get(&entry.parent).copied();
     let is_stacked = |entry: &&MountEntry| {
-        below(entry).is_some_and(|it| it.id != entry.id && it.mount_point == entry.mount_point)
+        below(entry)
+            .is_some_and(|mount| mount.id != entry.id && mount.mount_point == entry.mount_point)
     };
-    let covered: HashSet<u64> = mounts.iter().filter(is_stacked).map(|it| it.parent).collect();
+    let covered: HashSet<u64> =
+        mounts.iter().filter(is_stacked).map(|mount| mount.parent).collect();
     let visible = mounts.iter().filter(|entry| is_dead(entry) && !covered.contains(&entry.id));
-    let stack = |top: &'a MountEntry| {
-        let mut stack = vec![top];
-        let mut next = below(top);
-        while let Some(entry) = next.filter(|it| it.mount_point == top.mount_point && is_dead(it)) {
-            stack.push(entry);
-            next = below(entry);
-        }
-        let inner = mounts.iter().filter(|it| it.parent == top.id && it.fs_type != FS_TYPE);
-        DeadMount { at: &top.mount_point, stack, below: next, inner: inner.collect() }
-    };
-    visible.map(stack).collect()
+    visible
+        .map(|top| {
+            let mut stack = vec![top];
+            let mut next = below(top);
+            while let Some(entry) =
+                next.filter(|mount| mount.mount_point == top.mount_point && is_dead(mount))
+            {
+                stack.push(entry);
+                next = below(entry);
+            }
+            let inner =
+                mounts.iter().filter(|mount| mount.parent == top.id && mount.fs_type != FS_TYPE);
+            DeadMount { at: &top.mount_point, stack, below: next, inner: inner.collect() }
+        })
+        .collect()
 }
 
-/// The path of what is mounted, below the root of the filesystem. The kernel marks a file that a rotation
-/// has replaced.
+/// The mounted path, relative to the filesystem's root. The kernel appends `//deleted` to a file
+/// that a rotation has replaced.
 fn directory(entry: &MountEntry) -> Option<&str> {
     entry.root.to_str().map(|root| root.trim_end_matches("//deleted").trim_start_matches('/'))
 }
@@ -120,14 +126,15 @@ impl DeadMount<'_> {
         group.is_some() && machine.iter().any(|entry| entry.shared == group)
     }
 
-    /// Removes the dead mounts, and puts `tree` in their place. Call this in their namespace. With
-    /// `only_here`, the last dead mount stays below `tree`, so that `tree` appears nowhere else.
+    /// Replaces the dead mounts with `tree`. Call this in their namespace. With `only_here`, the
+    /// last dead mount stays below `tree`, so that `tree` does not propagate.
     pub(super) fn replace(&self, tree: Option<&OwnedFd>, only_here: bool) -> io::Result<()> {
-        // The kernel tells the watchers when this is closed. Then they can watch what is there.
+        // The kernel notifies watchers only when this is closed. By then, they can watch the new
+        // mount.
         let flags = OFlags::PATH | OFlags::CLOEXEC;
         let _until_done = rustix::fs::open(self.at, flags, Mode::empty())?;
         for dead in &self.stack {
-            if top(self.at)? != dead.id {
+            if top_mount_id(self.at)? != dead.id {
                 continue;
             }
             let is_last = self.stack.last().is_some_and(|last| last.id == dead.id);
@@ -140,7 +147,7 @@ impl DeadMount<'_> {
         }
         // What the machine mounts at a path appears in other namespaces below what they have there.
         match (tree, self.below) {
-            (Some(tree), Some(live)) if top(self.at)? == live.id && !self.shows(live) => {
+            (Some(tree), Some(live)) if top_mount_id(self.at)? == live.id && !self.shows(live) => {
                 cover(self.at, tree)
             }
             _ => Ok(()),
@@ -149,7 +156,7 @@ impl DeadMount<'_> {
 }
 
 /// The id of the mount that is visible at this path. The kernel sends no request to its filesystem.
-fn top(at: &Path) -> io::Result<u64> {
+fn top_mount_id(at: &Path) -> io::Result<u64> {
     let flags = AtFlags::STATX_DONT_SYNC | AtFlags::NO_AUTOMOUNT;
     Ok(rustix::fs::statx(CWD, at, flags, StatxFlags::MNT_ID)?.stx_mnt_id)
 }
@@ -158,7 +165,7 @@ fn remove(at: &Path) -> io::Result<()> {
     Ok(rustix::mount::unmount(at, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW)?)
 }
 
-/// Puts `tree` in the place of the mount that is visible at this path.
+/// Replaces the top mount at this path with `tree`.
 fn exchange(at: &Path, tree: &OwnedFd) -> io::Result<()> {
     let mount = |flags| {
         let flags = flags | MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH;
@@ -170,7 +177,7 @@ fn exchange(at: &Path, tree: &OwnedFd) -> io::Result<()> {
     // Before Linux 6.5, the directory below is visible for a moment.
     match remove(at) {
         Ok(()) => Ok(mount(MoveMountFlags::empty())?),
-        // A user namespace can forbid to remove a mount.
+        // A user namespace can forbid unmounting.
         Err(_) => cover(at, tree),
     }
 }
