@@ -33,7 +33,7 @@ use crate::serve::published_view::PublishedView;
 
 /// The time between two checks whether the saved state is out of date. Only an idle view updater
 /// makes these checks. For example, a sweep may have dropped files that nobody uses any more.
-const TIDY_INTERVAL: Duration = Duration::from_secs(1);
+const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A complete change of the node's assignment.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -60,7 +60,7 @@ impl AssignmentChange {
         Self { assignment: newer.assignment, values: values.into_iter().collect(), revoked }
     }
 
-    fn is_of(&self, incarnation: u64) -> bool {
+    fn has_incarnation(&self, incarnation: u64) -> bool {
         self.assignment.revision.incarnation == incarnation
     }
 }
@@ -75,9 +75,9 @@ enum Event {
     /// A registered task has to start although no manager is in reach. The answer says whether it has
     /// files now.
     Offline(TaskId, oneshot::Sender<bool>),
-    /// A manager has told the id of a task's service.
+    /// A manager has reported the id of a task's service.
     Identified(TaskId, ServiceId),
-    /// The managers do not want a task, for this reason. It stays in the list, without files.
+    /// The managers refuse a task, for this reason. It stays registered, without files.
     Refused(TaskId, String),
     /// A task has ended. When the task sees no secrets any more, the answer is sent through the
     /// `Sender`.
@@ -86,8 +86,8 @@ enum Event {
     Removed(String),
     /// The stream of assignments has ended. The next change will come with all its values.
     Detached,
-    /// Somebody wants to have each assignment that is shown, beginning with the current one.
-    Followed(Sender<Arc<Assignment>>),
+    /// Subscribes to each published assignment, beginning with the current one.
+    Subscribed(Sender<Arc<Assignment>>),
 }
 
 /// The view updater is gone. This happens only when the worker ends.
@@ -120,7 +120,7 @@ impl UpdaterHandle {
         &self.published_view
     }
 
-    /// Sends a change to the updater. [`UpdaterHandle::shown`] says when the change is shown.
+    /// Sends a change to the updater. [`UpdaterHandle::shown`] waits until it is published.
     pub fn assign(&self, change: AssignmentChange) -> Result<(), UpdaterGone> {
         self.events.send(Event::Assigned(change)).map_err(|_| UpdaterGone)
     }
@@ -153,8 +153,8 @@ impl UpdaterHandle {
         let _ending = self.events.send(Event::Identified(task, service));
     }
 
-    /// Takes all files from a task that the managers do not want. The task stays in the list with this
-    /// reason until it ends.
+    /// Revokes all files of a task that the managers refuse. The task stays listed with this reason
+    /// until it ends.
     pub fn refuse(&self, task: TaskId, reason: String) {
         // Sending fails only when this worker ends. The next worker claims the task again, and hears the
         // same reason.
@@ -169,7 +169,7 @@ impl UpdaterHandle {
         answer.await.map_err(|_| UpdaterGone)
     }
 
-    /// Takes the files from all tasks for this reason, because the node was removed from its cluster.
+    /// Revokes the files of all tasks, because the node was removed from its cluster.
     pub fn removed(&self, reason: String) {
         // Sending fails only when this worker ends. The next worker hears of the removal, too.
         let _ending = self.events.send(Event::Removed(reason));
@@ -185,13 +185,12 @@ impl UpdaterHandle {
     /// Each assignment that callers see, beginning with the current one. Unlike [`Self::changes`], this
     /// leaves out none, even if they change quickly. Only one part of the worker can call this.
     pub fn follow(&self) -> Receiver<Arc<Assignment>> {
-        let (follower, shown) = channel();
-        // Sending fails only when this worker ends. Then the receiver ends, too.
-        let _ending = self.events.send(Event::Followed(follower));
+        let (subscriber, shown) = channel();
+        // Sending fails only during shutdown, which also closes the receiver.
+        let _ending = self.events.send(Event::Subscribed(subscriber));
         shown
     }
 
-    /// The live tasks.
     pub fn tasks(&self) -> Arc<LiveTasks> {
         self.published.borrow().tasks.clone()
     }
@@ -206,11 +205,14 @@ impl UpdaterHandle {
         self.published.borrow().assignment.clone()
     }
 
-    /// Waits until a revision other than `than` is shown, and returns the shown revision.
-    pub async fn shown(&self, than: Option<Revision>) -> Result<Revision, UpdaterGone> {
+    /// Waits until a revision other than `known` is published, and returns it.
+    pub async fn shown(&self, known: Option<Revision>) -> Result<Revision, UpdaterGone> {
         let mut published = self.published.clone();
-        let other = |now: &PublishedState| Some(now.assignment.revision) != than;
-        published.wait_for(other).await.map(|now| now.assignment.revision).map_err(|_| UpdaterGone)
+        let state = published
+            .wait_for(|state| Some(state.assignment.revision) != known)
+            .await
+            .map_err(|_| UpdaterGone)?;
+        Ok(state.assignment.revision)
     }
 
     /// Waits until the task's files are shown, or until the task is refused with a reason.
@@ -253,7 +255,6 @@ pub struct UpdaterStart {
     pub saved: SavedState,
     /// The memory in which the state is saved for the next worker.
     pub memory: StateMemory,
-    /// The live tasks.
     pub registry: TaskRegistry,
     /// The published view, which already shows `saved` with its values.
     pub published_view: Arc<PublishedView>,
@@ -283,7 +284,7 @@ pub struct ViewUpdater {
     published: watch::Sender<PublishedState>,
     /// The view that was saved last. `None` while the shown view is newer than the saved state.
     saved: Option<Arc<View>>,
-    tidied: Instant,
+    last_maintenance: Instant,
     /// Whether some tasks may have to be stored, and the disk has not failed since the last check.
     storing: bool,
     /// The live tasks, for the other parts of the worker. `None` if they have changed.
@@ -291,7 +292,7 @@ pub struct ViewUpdater {
     /// The tasks whose saved state may be out of date.
     unsaved: Selection<BTreeSet<TaskId>>,
     /// Gets each assignment that is shown.
-    follower: Option<Sender<Arc<Assignment>>>,
+    subscriber: Option<Sender<Arc<Assignment>>>,
 }
 
 impl ViewUpdater {
@@ -324,11 +325,11 @@ impl ViewUpdater {
             waiting: None,
             published,
             saved: None,
-            tidied: Instant::now(),
+            last_maintenance: Instant::now(),
             storing: true,
             tasks: None,
             unsaved: Selection::All,
-            follower: None,
+            subscriber: None,
         };
         // Use the time of the saved state, because the last worker may already have shown this
         // view. The times of its files must not change.
@@ -362,15 +363,15 @@ impl ViewUpdater {
         }
         loop {
             // Each check looks at all tasks. So if events come quickly, not every event has a check.
-            let left = TIDY_INTERVAL.saturating_sub(self.tidied.elapsed());
-            if left.is_zero() {
+            let remaining = MAINTENANCE_INTERVAL.saturating_sub(self.last_maintenance.elapsed());
+            if remaining.is_zero() {
                 self.tidy();
-                self.tidied = Instant::now();
+                self.last_maintenance = Instant::now();
                 continue;
             }
-            // A file takes some milliseconds, so look for an event after each.
-            let left = if self.store_next() { Duration::ZERO } else { left };
-            match self.events.recv_timeout(left) {
+            // Writing a file takes milliseconds, so check for an event after each one.
+            let remaining = if self.store_next() { Duration::ZERO } else { remaining };
+            match self.events.recv_timeout(remaining) {
                 Ok(event) => return Some(event),
                 Err(RecvTimeoutError::Disconnected) => return None,
                 Err(RecvTimeoutError::Timeout) => {}
@@ -436,16 +437,16 @@ impl ViewUpdater {
             }
             Event::Ended(task, done) => {
                 let ended = self.registry.remove(task);
-                self.remember(task, ended.as_deref());
+                self.keep_for_offline_start(task, ended.as_deref());
                 self.show_task(task);
                 if let Some(task) = &ended {
                     self.published_view.unmount_directory(task);
                 }
                 drop(done.send(ended));
             }
-            Event::Followed(follower) => {
-                self.follower = Some(follower);
-                self.tell_follower();
+            Event::Subscribed(subscriber) => {
+                self.subscriber = Some(subscriber);
+                self.notify_subscriber();
             }
             Event::Detached => {
                 let before = self.assignment.tasks.len();
@@ -458,12 +459,13 @@ impl ViewUpdater {
         }
     }
 
-    /// Notes the id of a task's service.
     fn identify(&mut self, task: TaskId, service: ServiceId) {
         if self.registry.identify(task, service) {
             let tasks = Arc::new(self.registry.tasks().clone());
-            self.tasks = self.tasks.take().map(|_old| tasks.clone());
-            self.published.send_modify(|now| now.tasks = tasks);
+            if let Some(cached) = &mut self.tasks {
+                *cached = tasks.clone();
+            }
+            self.published.send_modify(|state| state.tasks = tasks);
             self.saved = None;
             if let Selection::Only(unsaved) = &mut self.unsaved {
                 unsaved.insert(task);
@@ -474,8 +476,12 @@ impl ViewUpdater {
     /// Gives a task the files that another task of its service has, or had until recently. Returns false
     /// if there is no such task.
     fn start_offline(&mut self, task: TaskId) -> bool {
-        let service = self.registry.get(task).map(|task| task.service.clone());
-        let Some(service) = service.filter(|_| !self.offline_grace.is_zero()) else { return false };
+        if self.offline_grace.is_zero() {
+            return false;
+        }
+        let Some(service) = self.registry.get(task).map(|task| task.service.clone()) else {
+            return false;
+        };
         let live = self.registry.ids().clone();
         let account_of = |id| self.registry.get(id)?.pod().map(Pod::full_account);
         let source = self.offline.start(task, &service, &self.assignment, &live, account_of);
@@ -501,20 +507,22 @@ impl ViewUpdater {
     }
 
     /// Remembers the files of an ended task for the next task of its service.
-    fn remember(&mut self, task: TaskId, registered: Option<&Task>) {
+    fn keep_for_offline_start(&mut self, task: TaskId, registered: Option<&Task>) {
         let assigned = self.assignment.find(task);
         let Some(assigned) = assigned.or(self.offline.started(task)).cloned() else { return };
         // Without the registered task, nobody knows whether these are the files of a pod.
-        if !self.offline_grace.is_zero() && registered.is_some() {
-            let service = registered.and_then(|it| it.service_id);
-            let account = registered.and_then(Task::pod).map(Pod::full_account);
+        if !self.offline_grace.is_zero()
+            && let Some(registered) = registered
+        {
+            let service = registered.service_id;
+            let account = registered.pod().map(Pod::full_account);
             self.offline.ended(&assigned, TaskEnd { at: now(), service, account });
         }
-        self.tidy_offline();
+        self.expire_offline();
     }
 
-    /// Forgets what the node has remembered for too long. Returns whether there was anything.
-    fn tidy_offline(&mut self) -> bool {
+    /// Expires the files that were kept for offline starts. Returns whether anything changed.
+    fn expire_offline(&mut self) -> bool {
         let grace = u64::try_from(self.offline_grace.as_nanos()).unwrap_or(u64::MAX);
         let since = Timestamp(now().0.saturating_sub(grace));
         self.offline.tidy(self.registry.ids(), since)
@@ -526,7 +534,9 @@ impl ViewUpdater {
     fn newest(&mut self, mut change: AssignmentChange) -> AssignmentChange {
         while let Ok(event) = self.events.try_recv() {
             match event {
-                Event::Assigned(newer) if newer.is_of(change.assignment.revision.incarnation) => {
+                Event::Assigned(newer)
+                    if newer.has_incarnation(change.assignment.revision.incarnation) =>
+                {
                     change = change.followed_by(newer);
                 }
                 other => {
@@ -624,13 +634,15 @@ impl ViewUpdater {
         let tasks =
             self.tasks.get_or_insert_with(|| Arc::new(self.registry.tasks().clone())).clone();
         self.published.send_replace(PublishedState { assignment: self.assignment.clone(), tasks });
-        self.tell_follower();
+        self.notify_subscriber();
     }
 
-    fn tell_follower(&self) {
-        if let (Some(follower), Some(shown)) = (&self.follower, self.published_view.assignment()) {
-            // It ends only with this worker.
-            let _ended = follower.send(shown);
+    fn notify_subscriber(&self) {
+        if let (Some(subscriber), Some(shown)) =
+            (&self.subscriber, self.published_view.assignment())
+        {
+            // The receiver is dropped only during shutdown.
+            let _closed = subscriber.send(shown);
         }
     }
 
@@ -645,14 +657,14 @@ impl ViewUpdater {
     }
 
     fn tidy(&mut self) {
-        if self.tidy_offline() {
+        if self.expire_offline() {
             self.show(Vec::new());
         }
         self.storing = true;
         let shown = self.published_view.view().clone();
-        let saved = self.saved.as_ref().is_some_and(|saved| Arc::ptr_eq(saved, &shown));
-        let tidy = saved && !self.published_view.values().memory().has_dropped();
-        if !tidy && self.save(now(), &[]) {
+        let is_saved = self.saved.as_ref().is_some_and(|saved| Arc::ptr_eq(saved, &shown));
+        let is_clean = is_saved && !self.published_view.values().memory().has_dropped();
+        if !is_clean && self.save(now(), &[]) {
             self.saved = Some(shown);
         }
     }
@@ -662,7 +674,7 @@ impl ViewUpdater {
         let assigned = self.assignment.find(id).cloned();
         let state = TaskState {
             registered: self.registry.get(id).cloned(),
-            incarnation: assigned.as_ref().map_or(0, |_| self.assignment.revision.incarnation),
+            incarnation: if assigned.is_some() { self.assignment.revision.incarnation } else { 0 },
             assigned,
             shown: view.task_view(id),
         };
@@ -692,8 +704,11 @@ impl ViewUpdater {
             }
         };
         let tasks = changed.into_iter().map(|id| (id, self.task_state(&view, id))).collect();
-        let offline = self.offline.tasks().flat_map(|(task, _)| task.grants.iter());
-        let offline = offline.map(|grant| ShownValue { incarnation, key: grant.value });
+        let offline = self
+            .offline
+            .tasks()
+            .flat_map(|(task, _)| task.grants.iter())
+            .map(|grant| ShownValue { incarnation, key: grant.value });
         let past = view.past_values().into_iter().chain(offline);
         let rest = SavedState {
             assignment: Assignment { revision: self.assignment.revision, tasks: Vec::new() },

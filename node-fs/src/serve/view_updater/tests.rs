@@ -148,8 +148,8 @@ fn register(updater: &mut ViewUpdater, n: u8) {
 
 #[test]
 fn a_task_sees_its_files_when_it_is_both_registered_and_assigned() {
-    let memory_of_node = SupervisorMemory::new();
-    let (mut updater, handle) = memory_of_node.worker();
+    let supervisor = SupervisorMemory::new();
+    let (mut updater, handle) = supervisor.worker();
     updater.step(Event::Assigned(change(&handle, at(1, 3), 1, b"one")));
     assert_eq!(file(&handle, 1), None, "assigned only");
     register(&mut updater, 1);
@@ -165,8 +165,8 @@ fn a_task_sees_its_files_when_it_is_both_registered_and_assigned() {
 #[test]
 fn the_values_of_an_ended_task_stay_only_as_long_as_a_change_may_build_on_them() {
     for by_change in [true, false] {
-        let memory_of_node = SupervisorMemory::new();
-        let (mut updater, handle) = memory_of_node.worker();
+        let supervisor = SupervisorMemory::new();
+        let (mut updater, handle) = supervisor.worker();
         register(&mut updater, 1);
         updater.step(Event::Assigned(change(&handle, at(1, 3), 1, b"one")));
         updater.step(Event::Ended(task(1).id, oneshot::channel().0));
@@ -197,10 +197,10 @@ fn the_values_of_an_ended_task_stay_only_as_long_as_a_change_may_build_on_them()
 }
 
 #[test]
-fn the_memory_of_values_that_are_gone_is_given_back_with_the_next_state() {
-    let memory_of_node = SupervisorMemory::new();
-    let (mut updater, handle) = memory_of_node.worker();
-    let memory = File::from(memory_of_node.values.try_clone().unwrap());
+fn dropped_values_are_freed_at_the_next_save() {
+    let supervisor = SupervisorMemory::new();
+    let (mut updater, handle) = supervisor.worker();
+    let memory = File::from(supervisor.values.try_clone().unwrap());
     let kept = || std::os::unix::fs::MetadataExt::blocks(&memory.metadata().unwrap()) * 512;
     register(&mut updater, 1);
     for version in 1..=20 {
@@ -221,9 +221,9 @@ fn the_memory_of_values_that_are_gone_is_given_back_with_the_next_state() {
 }
 
 #[test]
-fn the_next_worker_shows_the_same_inodes_and_open_files_go_on() {
-    let memory_of_node = SupervisorMemory::new();
-    let (mut updater, handle) = memory_of_node.worker();
+fn the_next_worker_keeps_inodes_and_open_files() {
+    let supervisor = SupervisorMemory::new();
+    let (mut updater, handle) = supervisor.worker();
     register(&mut updater, 1);
     updater.step(Event::Assigned(change(&handle, at(1, 3), 1, b"one")));
     let old = file(&handle, 1).unwrap();
@@ -233,7 +233,7 @@ fn the_next_worker_shows_the_same_inodes_and_open_files_go_on() {
     updater.tidy();
     let attr = handle.published_view().view().attr(new).unwrap();
     drop((updater, handle));
-    let (_core, handle) = memory_of_node.worker();
+    let (_updater, handle) = supervisor.worker();
     assert_eq!(file(&handle, 1), Some(new));
     assert_eq!(handle.published_view().view().attr(new).unwrap(), attr);
     assert_eq!(read(&handle, new).unwrap(), b"second");
@@ -241,15 +241,15 @@ fn the_next_worker_shows_the_same_inodes_and_open_files_go_on() {
     assert_eq!(handle.revision(), at(1, 4));
     handle.published_view().release(old, 1);
     drop(handle);
-    let (mut updater, handle) = memory_of_node.worker();
+    let (mut updater, handle) = supervisor.worker();
     updater.tidy();
     assert_eq!(read(&handle, old), None, "closed, and gone");
 }
 
 #[test]
-fn a_worker_killed_between_leaving_a_change_and_showing_it_is_followed_by_one_that_shows_it() {
-    let memory_of_node = SupervisorMemory::new();
-    let (mut updater, handle) = memory_of_node.worker();
+fn the_next_worker_publishes_a_saved_but_unpublished_change() {
+    let supervisor = SupervisorMemory::new();
+    let (mut updater, handle) = supervisor.worker();
     register(&mut updater, 1);
     updater.step(Event::Assigned(change(&handle, at(1, 3), 1, b"one")));
     let old = file(&handle, 1).unwrap();
@@ -258,13 +258,13 @@ fn a_worker_killed_between_leaving_a_change_and_showing_it_is_followed_by_one_th
     let change = change(&handle, at(1, 4), 2, b"second");
     updater.assignment = change.assignment.clone();
     assert!(updater.save(Timestamp(777), &change.values));
-    let estate_after_kill = memory_of_node;
+    let after_kill = supervisor;
     // This is what the killed worker would have shown.
     updater.show_at(Timestamp(777), change.values, Selection::All);
     let shown = file(&handle, 1).unwrap();
     let attr = handle.published_view().view().attr(shown).unwrap();
     drop((updater, handle));
-    let (_core, handle) = estate_after_kill.worker();
+    let (_updater, handle) = after_kill.worker();
     assert_eq!(file(&handle, 1), Some(shown));
     assert_eq!(handle.published_view().view().attr(shown).unwrap(), attr, "the times too");
     assert_eq!(read(&handle, shown).unwrap(), b"second");
@@ -273,8 +273,8 @@ fn a_worker_killed_between_leaving_a_change_and_showing_it_is_followed_by_one_th
 
 #[test]
 fn what_was_revoked_stays_revoked_for_the_next_worker() {
-    let memory_of_node = SupervisorMemory::new();
-    let (mut updater, handle) = memory_of_node.worker();
+    let supervisor = SupervisorMemory::new();
+    let (mut updater, handle) = supervisor.worker();
     register(&mut updater, 1);
     updater.step(Event::Assigned(change(&handle, at(1, 3), 1, b"one")));
     let ino = file(&handle, 1).unwrap();
@@ -287,7 +287,7 @@ fn what_was_revoked_stays_revoked_for_the_next_worker() {
     }));
     assert_eq!(read(&handle, ino), None);
     drop((updater, handle));
-    let (_core, handle) = memory_of_node.worker();
+    let (_updater, handle) = supervisor.worker();
     assert_eq!(read(&handle, ino), None);
     let view = handle.published_view().view();
     assert!(matches!(view.file(ino), Some((_, FileState::Revoked))));
@@ -295,8 +295,8 @@ fn what_was_revoked_stays_revoked_for_the_next_worker() {
 
 #[test]
 fn another_incarnations_version_is_another_value() {
-    let memory_of_node = SupervisorMemory::new();
-    let (mut updater, handle) = memory_of_node.worker();
+    let supervisor = SupervisorMemory::new();
+    let (mut updater, handle) = supervisor.worker();
     register(&mut updater, 1);
     updater.step(Event::Assigned(change(&handle, at(1, 3), 1, b"before")));
     let before = file(&handle, 1).unwrap();
@@ -320,22 +320,22 @@ fn another_incarnations_version_is_another_value() {
     assert_eq!(left.len(), 2, "both, while the old one is open");
     // The next worker can tell the two values apart.
     drop((updater, handle));
-    let (_core, handle) = memory_of_node.worker();
+    let (_updater, handle) = supervisor.worker();
     assert_eq!(read(&handle, before).unwrap(), b"before");
     assert_eq!(handle.published_view().values().places().len(), 2);
 }
 
 #[tokio::test]
 async fn waiting_for_a_task_ends_with_its_files_or_with_the_reason() {
-    let memory_of_node = SupervisorMemory::new();
-    let (updater, handle) = memory_of_node.worker();
+    let supervisor = SupervisorMemory::new();
+    let (updater, handle) = supervisor.worker();
     updater.start().unwrap();
     handle.register(task(1)).await.unwrap().unwrap();
-    let waiter = handle.clone();
+    let waiting_handle = handle.clone();
     let id = task(1).id;
-    let waiting = tokio::spawn(async move { waiter.settled(id).await });
+    let waiter = tokio::spawn(async move { waiting_handle.settled(id).await });
     handle.assign(change(&handle, at(1, 3), 1, b"one")).unwrap();
-    assert_eq!(waiting.await.unwrap(), Ok(Ok(())));
+    assert_eq!(waiter.await.unwrap(), Ok(Ok(())));
     // A task has its files a moment before the revision counts as shown.
     assert_eq!(handle.shown(Some(Revision::default())).await, Ok(at(1, 3)));
     let mut refused = assigned(1, 1, 3);
@@ -355,9 +355,9 @@ async fn waiting_for_a_task_ends_with_its_files_or_with_the_reason() {
 }
 
 #[test]
-fn changes_that_wait_are_shown_as_one_and_overtake_nothing_else() {
-    let memory_of_node = SupervisorMemory::new();
-    let (mut updater, handle) = memory_of_node.worker();
+fn queued_changes_are_coalesced_without_reordering() {
+    let supervisor = SupervisorMemory::new();
+    let (mut updater, handle) = supervisor.worker();
     register(&mut updater, 1);
     let assign = |revision, version, bytes: &[u8]| {
         handle.assign(change(&handle, revision, version, bytes)).unwrap();
