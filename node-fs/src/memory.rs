@@ -1,4 +1,4 @@
-//! What a worker leaves to the next one: values, the state of the node, tasks and open files.
+//! State that outlives a worker: sealed values, the saved view, tasks and open files.
 
 pub mod attempts;
 pub mod handles;

@@ -1,11 +1,10 @@
-//! Counts how often the kernel sends a request again, because the worker that was serving the
-//! request has died.
+//! Counts how often the kernel has resent a request because its worker died.
 //!
-//! After a worker's death, the kernel sends the unanswered requests again (`FUSE_NOTIFY_RESEND`).
-//! In the numbers of these requests, bit 63 is set. A request that kills every worker would be sent
-//! again for ever. So when it has been sent again [`MAX_RETURNS`] times, the answer is `EIO`. The
-//! counts are in a memfd that outlives the workers. Invariant: a request that was sent again is
-//! counted before a worker serves it again. Other requests are not counted, so they are not slower.
+//! After a worker's death, the kernel resends the unanswered requests (`FUSE_NOTIFY_RESEND`), with
+//! bit 63 set in their ids. A request that kills every worker would be resent forever, so it gets
+//! `EIO` after [`MAX_RETURNS`] resends. The counts are in a memfd that outlives the workers.
+//! Invariant: a resent request is counted before it is served again. Other requests are not
+//! counted, so they are not slowed down.
 
 use std::fs::File;
 use std::io;
@@ -23,10 +22,8 @@ pub const MAX_RETURNS: u64 = 5;
 const ENTRIES: usize = 256;
 const ENTRY_LEN: usize = 16;
 
-/// The decision about a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ResendVerdict {
-    /// Serve the request.
     Serve,
     /// Too many workers have died while they were serving this request. Answer `EIO`, and do
     /// nothing else for this request.
@@ -60,7 +57,7 @@ impl ResendCounts {
         // If the request cannot be counted, serve it anyway. If it kills one worker after the
         // other, the supervisor's pauses between workers still limit the damage.
         match self.count(unique & !RESENT) {
-            Ok(returns) if returns >= MAX_RETURNS => ResendVerdict::GiveUp,
+            Ok(resends) if resends >= MAX_RETURNS => ResendVerdict::GiveUp,
             Ok(_) => ResendVerdict::Serve,
             Err(error) => {
                 tracing::warn!(%error, "cannot count a resent request");
@@ -69,15 +66,13 @@ impl ResendCounts {
         }
     }
 
-    /// Does not count any more how often a request was sent again, because it waits for something else
-    /// than a worker.
+    /// Resets a request's count, because it is waiting for files and has not killed a worker.
     pub fn forget(&self, unique: u64) {
         let _writing = self.writing.lock();
-        let is_it = |index: &usize| {
-            self.read(index * ENTRY_LEN).is_ok_and(|other| other == unique & !RESENT)
-        };
         if unique & RESENT != 0
-            && let Some(index) = (0..ENTRIES).find(is_it)
+            && let Some(index) = (0..ENTRIES).find(|index| {
+                self.read(index * ENTRY_LEN).is_ok_and(|other| other == unique & !RESENT)
+            })
             && let Err(error) = self.write(index * ENTRY_LEN + 8, 0)
         {
             tracing::warn!(%error, "cannot change the count of a resent request");
@@ -88,9 +83,9 @@ impl ResendCounts {
         let _writing = self.writing.lock();
         for index in 0..ENTRIES {
             if self.read(index * ENTRY_LEN)? == unique {
-                let returns = self.read(index * ENTRY_LEN + 8)? + 1;
-                self.write(index * ENTRY_LEN + 8, returns)?;
-                return Ok(returns);
+                let resends = self.read(index * ENTRY_LEN + 8)? + 1;
+                self.write(index * ENTRY_LEN + 8, resends)?;
+                return Ok(resends);
             }
         }
         let cursor = ENTRIES * ENTRY_LEN;
@@ -130,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_request_that_outlives_five_workers_is_given_up_by_the_next() {
+    fn a_request_fails_after_five_resends() {
         let supervisor = ResendCounts::create().unwrap();
         let worker = || ResendCounts::from(supervisor.as_fd().try_clone_to_owned().unwrap());
         assert_eq!(worker().judge(42), ResendVerdict::Serve);
@@ -144,26 +139,26 @@ mod tests {
 
     #[test]
     fn a_request_that_waits_for_files_is_never_given_up() {
-        let attempts = ResendCounts::create().unwrap();
+        let counts = ResendCounts::create().unwrap();
         for _ in 0..3 * MAX_RETURNS {
-            assert_eq!(attempts.judge(42 | RESENT), ResendVerdict::Serve);
-            attempts.forget(42 | RESENT);
+            assert_eq!(counts.judge(42 | RESENT), ResendVerdict::Serve);
+            counts.forget(42 | RESENT);
         }
     }
 
     #[test]
     fn the_oldest_counts_are_overwritten() {
-        let attempts = ResendCounts::create().unwrap();
+        let counts = ResendCounts::create().unwrap();
         for unique in 0..3 * ENTRIES as u64 {
-            assert_eq!(attempts.count(unique + 1).unwrap(), 1);
+            assert_eq!(counts.count(unique + 1).unwrap(), 1);
         }
-        assert_eq!(attempts.count(3 * ENTRIES as u64).unwrap(), 2);
-        assert_eq!(attempts.count(1).unwrap(), 1);
+        assert_eq!(counts.count(3 * ENTRIES as u64).unwrap(), 2);
+        assert_eq!(counts.count(1).unwrap(), 1);
     }
 
     #[test]
     fn a_broken_table_lets_requests_through() {
-        let attempts = ResendCounts::from(OwnedFd::from(File::open("/dev/null").unwrap()));
-        assert_eq!(attempts.judge(RESENT | 1), ResendVerdict::Serve);
+        let counts = ResendCounts::from(OwnedFd::from(File::open("/dev/null").unwrap()));
+        assert_eq!(counts.judge(RESENT | 1), ResendVerdict::Serve);
     }
 }

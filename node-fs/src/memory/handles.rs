@@ -17,8 +17,8 @@ use parking_lot::Mutex;
 
 use crate::kernel::sys::SharedNumbers;
 
-/// How many entries a new table has. A full table gets twice as many.
-const ENTRIES: usize = 256;
+/// The table doubles when it is full.
+const INITIAL_ENTRIES: usize = 256;
 
 /// The counts of one FUSE connection.
 #[derive(Debug)]
@@ -47,7 +47,7 @@ struct Entry {
 impl HandleCounts {
     /// Makes a memfd with an empty table.
     pub fn create() -> io::Result<OwnedFd> {
-        SharedNumbers::create("keyhole-handles", 2 * ENTRIES)
+        SharedNumbers::create("keyhole-handles", 2 * INITIAL_ENTRIES)
     }
 
     /// Loads the table that an earlier worker left in the memfd.
@@ -74,7 +74,7 @@ impl HandleCounts {
         let mut table = self.table.lock();
         let entry = match table.entries.get(&ino) {
             Some(entry) => Entry { count: entry.count.saturating_add(1), ..*entry },
-            None => Entry { index: table.vacant(ino)?, count: 1 },
+            None => Entry { index: table.allocate(ino)?, count: 1 },
         };
         table.set(2 * entry.index + 1, entry.count);
         table.entries.insert(ino, entry);
@@ -110,12 +110,13 @@ impl HandleCounts {
 impl Table {
     /// Finds a free entry and writes the inode number there. The count is still 0, so the entry stays
     /// free if this process dies now.
-    fn vacant(&mut self, ino: Ino) -> io::Result<usize> {
+    fn allocate(&mut self, ino: Ino) -> io::Result<usize> {
         let index = match self.free.pop() {
             Some(index) => index,
             None => {
                 if 2 * self.used >= self.shared.len() {
-                    self.shared = SharedNumbers::map(&self.memfd, 4 * self.used.max(ENTRIES))?;
+                    self.shared =
+                        SharedNumbers::map(&self.memfd, 4 * self.used.max(INITIAL_ENTRIES))?;
                 }
                 self.used += 1;
                 self.used - 1

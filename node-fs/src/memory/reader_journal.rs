@@ -1,9 +1,9 @@
-//! Keeps the table of readers for the next worker, in a memfd of the supervisor. A node that stops leaves
-//! the table in the file `readers` of its data folder, for its next start.
+//! Journals the table of readers for the next worker, in a memfd of the supervisor. A node that
+//! stops saves the table in the file `readers` of its data directory.
 //!
-//! The memfd has a header with the whole table, and then each change. A change is written before the
-//! reader gets its answer, so a killed worker loses nothing. Invariant: a table is taken over only if no
-//! worker can have served without writing to it. Otherwise the caller learns that it is lost.
+//! The memfd holds a snapshot of the table, followed by each change. A change is written before the
+//! reader gets its reply, so a killed worker loses nothing. Invariant: a table is reused only if no
+//! worker can have served without writing to it. Otherwise it is reported as lost.
 
 use std::fs::File;
 use std::io;
@@ -17,12 +17,12 @@ use sha2::{Digest, Sha256};
 use super::registry::OLD_FILE;
 use super::state_file::{StateContent, StateFile, Stored, from_whole};
 
-/// The format has no names of fields. So raise this number with each change of the types in [`Readers`].
+/// The encoding has no field names, so raise this with each change of the types in [`Readers`].
 const FORMAT: u32 = 1;
 /// The journal is rewritten when it has grown to twice its size, and by at least this many bytes.
-const LEAST_GROWTH: u64 = 1 << 20;
+const MIN_GROWTH: u64 = 1 << 20;
 
-/// Names one worker of one run of a node.
+/// Identifies one worker of one run of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WorkerNumber {
     /// When the run began.
@@ -89,7 +89,6 @@ impl JournaledReaders {
         (saved.stamp == stamp(data_dir, node, &saved.table).ok()?).then_some(saved.table)
     }
 
-    /// Continues with this table.
     pub fn new(table: Readers, memory: File, worker: WorkerNumber) -> Self {
         let mut readers = Self { table, memory, worker, end: None, rewrite_at: 0 };
         readers.rewrite();
@@ -105,7 +104,7 @@ impl JournaledReaders {
         &mut self.table
     }
 
-    /// Changes the table.
+    /// Changes the table, and journals the change.
     pub fn apply(&mut self, change: &ReadersChange) {
         if self.table.apply(change) {
             self.write(change);
@@ -119,7 +118,7 @@ impl JournaledReaders {
         }
     }
 
-    /// Leaves the table for the node's next start. Call this after the old list of tasks was written.
+    /// Saves the table for the node's next start. Call this after the legacy task list was written.
     pub fn leave(&self, data_dir: &Path, node: &str) -> io::Result<()> {
         let stamp = stamp(data_dir, node, &self.table)?;
         StateFile::new(data_dir).save(&SavedReaders { stamp, table: self.table.clone() })
@@ -129,7 +128,7 @@ impl JournaledReaders {
         self.end = self.memory.set_len(0).ok().map(|()| 0);
         let bytes = postcard::to_allocvec(&((FORMAT, self.worker), &self.table));
         self.append(bytes);
-        self.rewrite_at = self.end.map_or(0, |end| end + end.max(LEAST_GROWTH));
+        self.rewrite_at = self.end.map_or(0, |end| end + end.max(MIN_GROWTH));
     }
 
     fn write(&mut self, change: &ReadersChange) {
@@ -151,8 +150,8 @@ impl JournaledReaders {
     }
 }
 
-/// Binds a table to this node, and to the time of the old list of tasks. A node of an earlier release
-/// knows nothing of the table, but it removes or rewrites that list.
+/// Binds a table to this node, and to the mtime of the legacy task list. An earlier release knows
+/// nothing of the table, but it removes or rewrites that list.
 fn stamp(data_dir: &Path, node: &str, table: &Readers) -> io::Result<[u8; 32]> {
     let table = postcard::to_allocvec(table).map_err(io::Error::other)?;
     let list = std::fs::metadata(data_dir.join(OLD_FILE))?;
@@ -186,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn a_left_table_is_for_one_start_of_the_same_node() {
+    fn a_persisted_table_is_valid_for_one_start_of_the_same_node() {
         let folder = tempfile::tempdir().unwrap();
         let folder = folder.path();
         let readers = journal();

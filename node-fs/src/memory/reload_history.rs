@@ -1,9 +1,8 @@
-//! What the programs of the tasks were told after rotations: for each task, the versions of its files when
-//! its program was last told.
+//! For each task, the versions that its files had when its program was last notified of a rotation.
 //!
-//! Each task has a file in the folder `told` of the data folder, so that a program is told once, also if
-//! the node restarts in between. Invariant: a task without an entry has files of which its program knows
-//! the version, because it started with them.
+//! Each task has a file in the subdirectory "told" of the data directory, so that a program is
+//! notified once, even if the node restarts in between. Invariant: the program of a task without an
+//! entry knows the current versions, because it started with them.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -17,12 +16,10 @@ use serde::{Deserialize, Serialize};
 /// The folder with the files of the tasks.
 const FOLDER: &str = "told";
 
-/// What a program was told last.
+/// The last notification of a program.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LastReload {
-    /// What the node did.
     pub how: OnRotate,
-    /// When that was.
     pub at: Timestamp,
 }
 
@@ -30,7 +27,7 @@ pub struct LastReload {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 struct Entry {
     files: BTreeMap<String, (String, u64)>,
-    /// What the program was told, and when.
+    /// How the program was notified, and when.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     last: Option<(String, u64)>,
     /// Why the program was not restarted for these versions.
@@ -38,7 +35,7 @@ struct Entry {
     left: Option<String>,
 }
 
-/// What each program was told.
+/// The versions that each program was notified of.
 #[derive(Debug)]
 pub struct ReloadHistory {
     folder: PathBuf,
@@ -48,17 +45,17 @@ pub struct ReloadHistory {
 }
 
 impl ReloadHistory {
-    /// Reads the files in the data folder. A file that cannot be read is left out. Then its program is not
-    /// told of the versions that came while no node was running.
+    /// Loads the history, skipping unreadable files. The program of a skipped file is not notified
+    /// of versions that arrived while no node was running.
     pub fn open(data_dir: &Path) -> Self {
         let folder = data_dir.join(FOLDER);
         let mut entries = BTreeMap::new();
         for file in std::fs::read_dir(&folder).into_iter().flatten().flatten() {
             let path = file.path();
             let task = path.file_name().and_then(|name| name.to_str()?.parse().ok());
-            let entry = std::fs::read(&path).map_err(|error| error.to_string());
-            let entry =
-                entry.and_then(|text| serde_json::from_slice(&text).map_err(|it| it.to_string()));
+            let entry = std::fs::read(&path)
+                .map_err(|error| error.to_string())
+                .and_then(|text| serde_json::from_slice(&text).map_err(|error| error.to_string()));
             match (task, entry) {
                 (Some(task), Ok(entry)) => drop(entries.insert(task, entry)),
                 // A worker was killed while it wrote the file.
@@ -71,8 +68,8 @@ impl ReloadHistory {
         Self { folder, entries: Mutex::new(entries), stopped: Mutex::default() }
     }
 
-    /// Compares the files of a task with those of which its program was told. Returns whether one of these
-    /// files has another version now. New files do not count: the program has not read them before.
+    /// Whether one of the task's files has changed its version since the program was last notified.
+    /// New files do not count, because the program has not read them before.
     pub fn is_outdated(&self, task: &AssignedTask) -> bool {
         let mut entries = self.entries.lock();
         let before = entries.get(&task.id);
@@ -88,31 +85,34 @@ impl ReloadHistory {
         outdated
     }
 
-    /// The versions of the task's files of which its program was not told.
+    /// The versions of the task's files that its program has not been notified of.
     pub fn pending(&self, task: &AssignedTask) -> Vec<ValueKey> {
         let entries = self.entries.lock();
         let known = entries.get(&task.id);
-        let is_new = |value: &ValueKey| {
-            let value = stored(*value);
-            !known.is_some_and(|entry| entry.files.values().any(|known| *known == value))
-        };
-        task.grants.iter().map(|grant| grant.value).filter(is_new).collect()
+        task.grants
+            .iter()
+            .map(|grant| grant.value)
+            .filter(|value| {
+                let value = stored(*value);
+                !known.is_some_and(|entry| entry.files.values().any(|known| *known == value))
+            })
+            .collect()
     }
 
-    /// Notes that the program of a task was told of these files.
-    pub fn note(&self, task: &AssignedTask, told: LastReload) {
+    /// Records that the task's program was notified of its current files.
+    pub fn note(&self, task: &AssignedTask, reload: LastReload) {
         let mut entries = self.entries.lock();
         let entry = entries.entry(task.id).or_default();
         entry.files.extend(files(task));
-        entry.last = Some((told.how.to_string(), told.at.0));
+        entry.last = Some((reload.how.to_string(), reload.at.0));
         entry.left = None;
         self.write(task.id, entry);
     }
 
     /// Notes that a task is not restarted for these files. Without a reason, it needs no restart.
-    pub fn note_left(&self, task: &AssignedTask, why: Option<&str>) {
+    pub fn note_left(&self, task: &AssignedTask, reason: Option<&str>) {
         let entry =
-            Entry { files: files(task).collect(), last: None, left: why.map(str::to_owned) };
+            Entry { files: files(task).collect(), last: None, left: reason.map(str::to_owned) };
         self.write(task.id, &entry);
         self.entries.lock().insert(task.id, entry);
     }
@@ -122,11 +122,13 @@ impl ReloadHistory {
         self.entries.lock().get(&task)?.left.clone()
     }
 
-    /// Notes why the restarts of a service have stopped, or that they work.
-    pub fn set_stopped(&self, service: &ServiceName, why: Option<String>) {
+    /// Records why the restarts of a service have stopped. `None` means that they work.
+    pub fn set_stopped(&self, service: &ServiceName, reason: Option<String>) {
         let mut stopped = self.stopped.lock();
-        stopped.remove(service);
-        stopped.extend(why.map(|why| (service.clone(), why)));
+        match reason {
+            Some(reason) => stopped.insert(service.clone(), reason),
+            None => stopped.remove(service),
+        };
     }
 
     /// The services whose restarts have stopped, with the reasons.
@@ -134,7 +136,7 @@ impl ReloadHistory {
         self.stopped.lock().clone()
     }
 
-    /// What the program of a task was told last. `None` if it was never told anything.
+    /// `None` if the task's program was never notified.
     pub fn last(&self, task: TaskId) -> Option<LastReload> {
         let entries = self.entries.lock();
         let (how, at) = entries.get(&task)?.last.as_ref()?;
@@ -154,18 +156,19 @@ impl ReloadHistory {
 
     /// Writes the file of a task. It need not survive a power failure, because no program does.
     fn write(&self, task: TaskId, entry: &Entry) {
-        let path = self.folder.join(task.as_str());
-        let written = || -> io::Result<()> {
-            if !self.folder.exists() {
-                std::fs::DirBuilder::new().mode(0o700).create(&self.folder)?;
-            }
-            let new = path.with_extension("tmp");
-            std::fs::write(&new, serde_json::to_vec(entry)?)?;
-            std::fs::rename(&new, &path)
-        };
-        if let Err(error) = written() {
+        if let Err(error) = self.try_write(task, entry) {
             tracing::warn!(%task, %error, "cannot write which versions its program knows: it may be told twice after a restart of the node");
         }
+    }
+
+    fn try_write(&self, task: TaskId, entry: &Entry) -> io::Result<()> {
+        let path = self.folder.join(task.as_str());
+        if !self.folder.exists() {
+            std::fs::DirBuilder::new().mode(0o700).create(&self.folder)?;
+        }
+        let new = path.with_extension("tmp");
+        std::fs::write(&new, serde_json::to_vec(entry)?)?;
+        std::fs::rename(&new, &path)
     }
 }
 
@@ -210,9 +213,9 @@ mod tests {
     }
 
     #[test]
-    fn a_program_is_told_once_of_each_other_version_also_after_a_restart() {
+    fn a_program_is_notified_once_per_version_even_across_restarts() {
         let folder = tempfile::tempdir().unwrap();
-        let told = LastReload { how: OnRotate::Reload, at: Timestamp(7) };
+        let reload = LastReload { how: OnRotate::Reload, at: Timestamp(7) };
         let open = || ReloadHistory::open(folder.path());
         assert!(!open().is_outdated(&task(&[("a", 1)])), "it starts with this version");
         assert!(!open().is_outdated(&task(&[("a", 1), ("bb", 4)])), "a file that it never had");
@@ -220,11 +223,12 @@ mod tests {
         for _ in 0..2 {
             assert!(open().is_outdated(&next), "it was not told yet");
         }
-        let news: Vec<u64> = open().pending(&next).iter().map(|it| it.version.get()).collect();
-        assert_eq!(news, [2]);
-        open().note(&next, told);
+        let pending: Vec<u64> =
+            open().pending(&next).iter().map(|value| value.version.get()).collect();
+        assert_eq!(pending, [2]);
+        open().note(&next, reload);
         assert!(!open().is_outdated(&next));
-        assert_eq!(open().last(next.id), Some(told));
+        assert_eq!(open().last(next.id), Some(reload));
         assert!(!open().is_outdated(&task(&[])), "a task on a drained node has no files");
         assert!(open().is_outdated(&task(&[("a", 1)])), "a rollback");
         open().retain(|_| false);
@@ -238,7 +242,7 @@ mod tests {
         assert!(!ReloadHistory::open(folder.path()).is_outdated(&one));
         std::fs::write(folder.path().join(FOLDER).join(one.id.as_str()), "{").unwrap();
         assert!(!ReloadHistory::open(folder.path()).is_outdated(&one));
-        let told = ReloadHistory::open(&folder.path().join("missing"));
-        assert!(!told.is_outdated(&one) && told.is_outdated(&task(&[("a", 2)])));
+        let history = ReloadHistory::open(&folder.path().join("missing"));
+        assert!(!history.is_outdated(&one) && history.is_outdated(&task(&[("a", 2)])));
     }
 }

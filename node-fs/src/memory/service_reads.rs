@@ -56,7 +56,7 @@ pub struct ServiceReads {
     file: StateFile<SavedServiceReads>,
     table: Mutex<SavedServiceReads>,
     changed: Notify,
-    /// What the file has. It is locked during a write.
+    /// The file's current content. Locked during a write.
     saved: Mutex<SavedServiceReads>,
 }
 
@@ -93,9 +93,9 @@ impl ServiceReads {
     pub fn note(&self, secret: SecretId, service: String, read: ServiceRead) {
         let table = &mut self.table.lock().reads;
         let key = (secret, service);
-        let is_same =
-            |it: &ServiceRead| (it.incarnation, it.version) == (read.incarnation, read.version);
-        if table.get(&key).is_some_and(is_same) {
+        if let Some(last) = table.get(&key)
+            && (last.incarnation, last.version) == (read.incarnation, read.version)
+        {
             return;
         }
         if table.len() >= MAX_ENTRIES {

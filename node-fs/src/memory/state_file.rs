@@ -94,7 +94,7 @@ pub fn decode<T: StateContent>(bytes: &[u8]) -> Option<T> {
     from_whole(body)
 }
 
-/// Decodes postcard, and refuses bytes that are left over.
+/// Decodes postcard, and rejects trailing bytes.
 pub(crate) fn from_whole<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     let (value, rest) = postcard::take_from_bytes(bytes).ok()?;
     rest.is_empty().then_some(value)
@@ -130,10 +130,10 @@ mod tests {
         assert_eq!(file.path.metadata().unwrap().permissions().mode() & 0o777, 0o600);
 
         let whole = std::fs::read(&file.path).unwrap();
-        for place in 0..whole.len() {
+        for offset in 0..whole.len() {
             let mut flipped = whole.clone();
-            flipped[place] ^= 1;
-            for damaged in [&flipped[..], &whole[..place]] {
+            flipped[offset] ^= 1;
+            for damaged in [&flipped[..], &whole[..offset]] {
                 std::fs::write(&file.path, damaged).unwrap();
                 assert_eq!(file.load(), Stored::Lost, "{damaged:?}");
             }

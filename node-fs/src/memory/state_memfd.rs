@@ -1,13 +1,13 @@
 //! Saves the worker's state for the next worker, in memory that the supervisor holds.
 //!
-//! The saved state has many parts, each with a few tasks. A part is written again only when one of
-//! its tasks changes. New data is written beside the current data. Then one small write of the
-//! header makes the new data current. Invariant: a worker that is killed at any moment leaves a
-//! complete state, old or new. Everything except the header is sealed. The supervisor makes the key
-//! for this when the node starts.
+//! The saved state is split into chunks, each with a few tasks. A chunk is rewritten only when one
+//! of its tasks changes. New data is written beside the current data, and then one small write of
+//! the header commits it. Invariant: a worker that is killed at any moment leaves a complete state,
+//! old or new. Everything except the header is sealed, under a key that the supervisor generates
+//! when the node starts.
 //!
-//! There are up to 256 parts. Each sealed value is stored once, in another memfd, however many tasks
-//! use it.
+//! There are up to 256 chunks. Each sealed value is stored once, in another memfd, however many
+//! tasks use it.
 
 mod record;
 mod seal;
@@ -36,7 +36,7 @@ const MAGIC: [u8; 8] = *b"keyhole\0";
 /// any more.
 const FORMAT: u64 = 3;
 const HEADER_LEN: usize = 88;
-/// The place of the header in the memory. This place never changes.
+/// The header never moves.
 const HEADER: Extent = Extent { offset: 0, length: HEADER_LEN as u64 };
 
 /// Why the state could not be saved or loaded.
@@ -83,8 +83,8 @@ impl Header {
         let fields: [&[u8]; 7] = [&MAGIC, &format, &number, &offset, &length, salt, tag];
         let mut rest = bytes.as_mut_slice();
         for field in fields {
-            let (place, after) = rest.split_at_mut(field.len());
-            place.copy_from_slice(field);
+            let (slot, after) = rest.split_at_mut(field.len());
+            slot.copy_from_slice(field);
             rest = after;
         }
         bytes
@@ -128,11 +128,11 @@ fn part_aad() -> Aad {
 /// A sealed part of the saved state, as it was written.
 #[derive(Debug)]
 struct Part {
-    /// Keeps the place in the memory.
+    /// Keeps the extent allocated.
     _held: HeldBytes,
     /// The number of the first state that has this part.
     since: u64,
-    /// The place and the seal, as the record names them.
+    /// The extent and the seal, encoded for the record.
     entry: Vec<u8>,
 }
 
@@ -185,9 +185,9 @@ impl StateMemory {
             Ok(None) => (0, Vec::new(), Ok(None)),
             Err(error) => (0, Vec::new(), Err(error)),
         };
-        let named = [HEADER].into_iter().chain(places).enumerate();
-        let again = file.try_clone().map_err(failed("open"))?;
-        let (memory, held) = ValueMemory::open(again, named).map_err(failed("open"))?;
+        let in_use = [HEADER].into_iter().chain(places).enumerate();
+        let duplicate = file.try_clone().map_err(failed("open"))?;
+        let (memory, held) = ValueMemory::open(duplicate, in_use).map_err(failed("open"))?;
         let current = held.into_values().collect();
         Ok((
             Self {
@@ -225,7 +225,9 @@ impl StateMemory {
         if saved.is_err() {
             // A part also says where the tasks' values are, and they may be in other places later. So
             // these parts have to be written again.
-            ids.iter().for_each(|id| self.replace_part(group_of(*id)));
+            for id in ids {
+                self.replace_part(group_of(id));
+            }
         }
         // Clear what is not needed any more: the previous state, or the unfinished new state after
         // an error.
@@ -256,7 +258,7 @@ impl StateMemory {
         for (name, group) in self.groups.iter().filter(|(_, group)| group.part.is_none()) {
             let tasks: Vec<_> =
                 group.tasks.values().map(|task| task.state(&place).encode()).collect();
-            written.push((*name, self.part(tasks.concat())?));
+            written.push((*name, self.write_chunk(tasks.concat())?));
         }
         for (name, part) in written {
             self.groups.entry(name).or_default().part = Some(part);
@@ -272,7 +274,7 @@ impl StateMemory {
     }
 
     /// Seals and writes a part.
-    fn part(&self, mut bytes: Vec<u8>) -> Result<Part, StateError> {
+    fn write_chunk(&self, mut bytes: Vec<u8>) -> Result<Part, StateError> {
         let seal = self.seal.seal(&part_aad(), &mut bytes)?;
         let held = self.memory.keep(&[&bytes]).map_err(failed("write"))?;
         let parts = vec![record::sealed_part(held.place(), &seal)];
@@ -280,15 +282,19 @@ impl StateMemory {
         Ok(Part { _held: held, since: self.number + 1, entry })
     }
 
-    /// Says that the part of this group has to be written again. If the current state uses the old one,
-    /// its place stays until the next state is current.
+    /// Marks this group's chunk for rewriting. If the current state uses the old chunk, its extent
+    /// stays allocated until the next commit.
     fn replace_part(&mut self, group: u8) {
         let part = self.groups.get_mut(&group).and_then(|group| group.part.take());
-        self.replaced.extend(part.filter(|part| part.since <= self.number));
+        if let Some(part) = part
+            && part.since <= self.number
+        {
+            self.replaced.push(part);
+        }
     }
 
-    /// Makes a written state current. This is a single write of the header, within one page. So it
-    /// is never done only in part.
+    /// Commits a written state. This is a single write of the header within one page, so it cannot
+    /// be torn.
     fn make_current(&mut self, written: WrittenState) -> Result<(), StateError> {
         let WrittenState { header, record } = written;
         self.file.write_all_at(&header.encode(), HEADER.offset).map_err(failed("write"))?;
@@ -329,19 +335,19 @@ fn load(
         seal.open(sealed, aad, &mut bytes)?;
         Ok(bytes)
     };
-    let senseless =
+    let invalid =
         |reason: &dyn std::fmt::Display| StateError::Senseless { reason: reason.to_string() };
     let record = open(header.record, &record_aad(header.number), &header.seal)?;
-    let mut state = v1::NodeState::decode(record.as_slice()).map_err(|e| senseless(&e))?;
+    let mut state = v1::NodeState::decode(record.as_slice()).map_err(|e| invalid(&e))?;
     let mut places = vec![header.record];
     while let Some(part) = state.parts.pop() {
-        let (place, sealed) = record::place_and_seal(&part).map_err(|e| senseless(&e))?;
+        let (place, sealed) = record::place_and_seal(&part).map_err(|e| invalid(&e))?;
         // Each part is an encoded `NodeState` message too, and may name further parts. Protobuf can merge
         // such a message into `state`.
-        state.merge(open(place, &part_aad(), &sealed)?.as_slice()).map_err(|e| senseless(&e))?;
+        state.merge(open(place, &part_aad(), &sealed)?.as_slice()).map_err(|e| invalid(&e))?;
         places.push(place);
     }
-    let mut state = SavedState::try_from(state).map_err(|e| senseless(&e))?;
+    let mut state = SavedState::try_from(state).map_err(|e| invalid(&e))?;
     // The parts come in any order.
     state.assignment.tasks.sort_by_key(|task| task.id);
     state.registered.sort_by_key(|task| task.id);

@@ -1,8 +1,8 @@
-//! Manages a memfd that contains either the sealed values or the worker's saved state. The
-//! supervisor keeps the memfd open, so that the next worker finds all data at the same places.
+//! An allocator for a memfd that holds either the sealed values or the worker's saved state. The
+//! supervisor keeps the memfd open, so the next worker finds all data at the same offsets.
 //!
-//! A place is a range of the memory. Invariant: a place that the last saved state names is not
-//! overwritten until a newer state is saved.
+//! Invariant: an extent that the last saved state refers to is not overwritten until a newer state
+//! is saved.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -13,23 +13,20 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use rustix::fs::FallocateFlags;
 
-/// Places begin at multiples of this number of bytes. So new data is more likely to fit into a
-/// freed place.
-const UNIT: u64 = 64;
+/// Aligning extents makes new data more likely to fit into a freed one.
+const ALIGNMENT: u64 = 64;
 
 /// A range of the memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Extent {
-    /// The offset of the first byte.
     pub offset: u64,
-    /// The length in bytes.
     pub length: u64,
 }
 
 impl Extent {
-    /// The end of the range, rounded up to a multiple of [`UNIT`].
+    /// The end of the range, rounded up to a multiple of [`ALIGNMENT`].
     fn end(self) -> u64 {
-        self.offset.saturating_add(self.length).next_multiple_of(UNIT)
+        self.offset.saturating_add(self.length).next_multiple_of(ALIGNMENT)
     }
 }
 
@@ -49,22 +46,22 @@ struct Space {
     /// sorted by length.
     free: BTreeMap<u64, u64>,
     by_length: BTreeSet<(u64, u64)>,
-    /// Places that nobody holds any more. But the last saved state may still name them.
+    /// Extents that nobody holds, but that the last saved state may still refer to.
     dropped: Vec<Extent>,
 }
 
 /// Bytes in the memory. When the last clone of this value is dropped, the bytes are not needed any
 /// more. Their place is free for new data after the next state is saved.
 #[derive(Debug, Clone)]
-pub struct HeldBytes(Arc<Holder>);
+pub struct HeldBytes(Arc<Allocation>);
 
 #[derive(Debug)]
-struct Holder {
+struct Allocation {
     memory: Arc<ValueMemory>,
     place: Extent,
 }
 
-impl Drop for Holder {
+impl Drop for Allocation {
     fn drop(&mut self) {
         self.memory.space.lock().dropped.push(self.place);
     }
@@ -81,32 +78,31 @@ impl PartialEq for HeldBytes {
 impl Eq for HeldBytes {}
 
 impl HeldBytes {
-    /// The place of the bytes.
     pub fn place(&self) -> Extent {
         self.0.place
     }
 
-    /// Reads the bytes into `parts`, and fills one part after the other.
-    pub fn read(&self, parts: &mut [&mut [u8]]) -> io::Result<()> {
-        let Holder { memory, place } = &*self.0;
+    /// Reads the bytes into `buffers`, in order.
+    pub fn read(&self, buffers: &mut [&mut [u8]]) -> io::Result<()> {
+        let Allocation { memory, place } = &*self.0;
         let mut at = place.offset;
-        for part in parts {
-            memory.file.read_exact_at(part, at)?;
-            at += part.len() as u64;
+        for buffer in buffers {
+            memory.file.read_exact_at(buffer, at)?;
+            at += buffer.len() as u64;
         }
         Ok(())
     }
 }
 
 impl ValueMemory {
-    /// Opens the memory. Keeps the data at the places in `named`, which come from an earlier
+    /// Opens the memory. Keeps the data at the places in `in_use`, which come from an earlier
     /// worker's state. Frees everything else.
     pub fn open<K: Ord>(
         file: File,
-        named: impl IntoIterator<Item = (K, Extent)>,
+        in_use: impl IntoIterator<Item = (K, Extent)>,
     ) -> io::Result<(Arc<Self>, BTreeMap<K, HeldBytes>)> {
-        let named: BTreeMap<K, Extent> = named.into_iter().collect();
-        let places: BTreeSet<Extent> = named.values().copied().collect();
+        let in_use: BTreeMap<K, Extent> = in_use.into_iter().collect();
+        let places: BTreeSet<Extent> = in_use.values().copied().collect();
         let mut space = Space::default();
         for place in places {
             space.add_free(space.end, place.offset);
@@ -117,28 +113,30 @@ impl ValueMemory {
             clear(&file, *offset, *length)?;
         }
         let memory = Arc::new(Self { file, space: Mutex::new(space) });
-        let hold = |place| HeldBytes(Arc::new(Holder { memory: memory.clone(), place }));
-        let held = named.into_iter().map(|(key, place)| (key, hold(place))).collect();
+        let hold = |place| HeldBytes(Arc::new(Allocation { memory: memory.clone(), place }));
+        let held = in_use.into_iter().map(|(key, place)| (key, hold(place))).collect();
         Ok((memory, held))
     }
 
-    /// Stores the bytes of all `parts`, one part after the other.
-    pub fn keep(self: &Arc<Self>, parts: &[&[u8]]) -> io::Result<HeldBytes> {
-        let length = parts.iter().map(|part| part.len() as u64).sum::<u64>();
-        let offset = self.space.lock().take(length.next_multiple_of(UNIT));
+    /// Stores the concatenation of `buffers`.
+    pub fn keep(self: &Arc<Self>, buffers: &[&[u8]]) -> io::Result<HeldBytes> {
+        let length = buffers.iter().map(|buffer| buffer.len() as u64).sum::<u64>();
+        let offset = self.space.lock().allocate(length.next_multiple_of(ALIGNMENT));
         // If writing fails, `held` is dropped. This gives the place back.
-        let held =
-            HeldBytes(Arc::new(Holder { memory: self.clone(), place: Extent { offset, length } }));
+        let held = HeldBytes(Arc::new(Allocation {
+            memory: self.clone(),
+            place: Extent { offset, length },
+        }));
         let mut at = offset;
-        for part in parts {
-            self.file.write_all_at(part, at)?;
-            at += part.len() as u64;
+        for buffer in buffers {
+            self.file.write_all_at(buffer, at)?;
+            at += buffer.len() as u64;
         }
         Ok(held)
     }
 
-    /// Returns the places that were dropped so far, and empties the list of them. Call this before
-    /// you make the next state. Then the next state cannot name these places.
+    /// Drains the list of dropped extents. Call this before building the next state, so that the
+    /// state cannot refer to them.
     pub fn take_dropped(&self) -> Vec<Extent> {
         std::mem::take(&mut self.space.lock().dropped)
     }
@@ -148,12 +146,12 @@ impl ValueMemory {
         !self.space.lock().dropped.is_empty()
     }
 
-    /// Frees the places in `dropped`. Before this call, a state that does not name these places
-    /// must be saved.
+    /// Frees the extents in `dropped`. A state that does not refer to them must have been saved
+    /// first.
     pub fn reclaim(&self, dropped: Vec<Extent>) -> io::Result<()> {
         let mut space = self.space.lock();
         for place in &dropped {
-            space.give(place.offset, place.end() - place.offset);
+            space.deallocate(place.offset, place.end() - place.offset);
         }
         // Keep the lock until the end. Nobody may take a place while it is being cleared.
         if let Some((offset, length)) = space.free_at(space.end)
@@ -165,9 +163,9 @@ impl ValueMemory {
         }
         // Clear whole free ranges, not single places. Only whole pages can be given back to the
         // kernel.
-        let stretches: BTreeMap<u64, u64> =
+        let ranges: BTreeMap<u64, u64> =
             dropped.iter().filter_map(|place| space.free_at(place.offset)).collect();
-        stretches.into_iter().try_for_each(|(offset, length)| clear(&self.file, offset, length))
+        ranges.into_iter().try_for_each(|(offset, length)| clear(&self.file, offset, length))
     }
 
     /// Puts the places back on the list of dropped places. Call this if the state could not be
@@ -178,10 +176,10 @@ impl ValueMemory {
 }
 
 impl Space {
-    /// Takes the smallest free range that is large enough, or else new memory at the end.
-    fn take(&mut self, length: u64) -> u64 {
-        let fitting = self.by_length.range((length, 0)..).next().copied();
-        let Some((found, offset)) = fitting else {
+    /// Allocates the smallest free range that is large enough, or else grows the memory.
+    fn allocate(&mut self, length: u64) -> u64 {
+        let best_fit = self.by_length.range((length, 0)..).next().copied();
+        let Some((found, offset)) = best_fit else {
             let offset = self.end;
             self.end += length;
             return offset;
@@ -191,8 +189,8 @@ impl Space {
         offset
     }
 
-    /// Frees a range, and joins it with its free neighbours.
-    fn give(&mut self, offset: u64, length: u64) {
+    /// Frees a range, and coalesces it with its free neighbours.
+    fn deallocate(&mut self, offset: u64, length: u64) {
         let mut start = offset;
         let mut end = offset + length;
         if let Some((before, length)) = self.free.range(..offset).next_back().map(|(o, l)| (*o, *l))
@@ -263,11 +261,11 @@ mod tests {
     /// Places in use never overlap, whatever is dropped and saved in between. The fixed seed makes
     /// the test repeatable.
     #[test]
-    fn nothing_that_is_held_or_may_be_named_is_written_over() {
+    fn held_and_saved_extents_are_never_overwritten() {
         let (file, memory) = fresh();
         let mut held: BTreeMap<u32, HeldBytes> = BTreeMap::new();
         let bytes = |n: u32| n.to_le_bytes().repeat(1 + (n as usize * 7) % 300);
-        let mut named: BTreeMap<u32, Extent> = BTreeMap::new();
+        let mut in_use: BTreeMap<u32, Extent> = BTreeMap::new();
         let mut seed = 1_u32;
         for n in 0..2000_u32 {
             seed = seed.wrapping_mul(1_103_515_245).wrapping_add(12345);
@@ -279,7 +277,7 @@ mod tests {
             }
             if n % 37 == 0 {
                 let dropped = memory.take_dropped();
-                named = held.iter().map(|(n, held)| (*n, held.place())).collect();
+                in_use = held.iter().map(|(n, held)| (*n, held.place())).collect();
                 memory.reclaim(dropped).unwrap();
             }
             if n % 101 == 0 {
@@ -288,7 +286,7 @@ mod tests {
                 let mut all = vec![0; usize::try_from(file.metadata().unwrap().len()).unwrap()];
                 file.read_exact_at(&mut all, 0).unwrap();
                 copy.write_all_at(&all, 0).unwrap();
-                let (_, found) = ValueMemory::open(copy, named.clone()).unwrap();
+                let (_, found) = ValueMemory::open(copy, in_use.clone()).unwrap();
                 assert!(found.iter().all(|(n, held)| read(held) == bytes(*n)), "{n}");
             }
         }
@@ -296,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_given_back_is_used_again_and_its_pages_are_free() {
+    fn reclaimed_extents_are_reused_and_their_pages_released() {
         let (file, memory) = fresh();
         let keep = || memory.keep(&[&[7; 100_000]]).unwrap();
         let first: Vec<HeldBytes> = (0..10).map(|_| keep()).collect();
@@ -313,11 +311,11 @@ mod tests {
     }
 
     #[test]
-    fn the_next_worker_finds_what_was_named_and_the_rest_is_cleared() {
+    fn the_next_worker_keeps_saved_extents_and_clears_the_rest() {
         let (file, memory) = fresh();
         let [a, b, c] = [1_u8, 2, 3].map(|n| memory.keep(&[&[n; 5001]]).unwrap());
-        let named = [('a', a.place()), ('c', c.place())];
-        let (next, found) = ValueMemory::open(file.try_clone().unwrap(), named).unwrap();
+        let in_use = [('a', a.place()), ('c', c.place())];
+        let (next, found) = ValueMemory::open(file.try_clone().unwrap(), in_use).unwrap();
         assert_eq!(read(&found[&'a']), [1; 5001]);
         assert_eq!(read(&found[&'c']), [3; 5001]);
         let mut gone = [9; 5001];

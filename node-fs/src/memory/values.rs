@@ -88,14 +88,14 @@ impl OpenValue {
 }
 
 impl SealedValues {
-    /// Opens the values that an earlier worker left in `memory`. `left` says where these values
+    /// Opens the values that an earlier worker left in `memory`. `saved` says where these values
     /// are. `key` is the key of this run of the node.
     pub fn open_in(
         key: &SecretFd,
         memory: File,
-        left: impl IntoIterator<Item = (ShownValue, Extent)>,
+        saved: impl IntoIterator<Item = (ShownValue, Extent)>,
     ) -> Result<Self, ValuesError> {
-        let (memory, held) = ValueMemory::open(memory, left)?;
+        let (memory, held) = ValueMemory::open(memory, saved)?;
         let sealed = held.into_iter().map(|(key, held)| (key, SealedInMemory(held))).collect();
         Ok(Self {
             key: key.map()?,
@@ -223,9 +223,9 @@ mod tests {
             Self(SecretFd::create().unwrap(), value_memory::memfd())
         }
 
-        /// Opens the values as a new worker does. `left` says where the values are.
-        fn worker(&self, left: Vec<(ShownValue, Extent)>) -> SealedValues {
-            SealedValues::open_in(&self.0, self.1.try_clone().unwrap(), left).unwrap()
+        /// Opens the values as a new worker does. `saved` says where the values are.
+        fn worker(&self, saved: Vec<(ShownValue, Extent)>) -> SealedValues {
+            SealedValues::open_in(&self.0, self.1.try_clone().unwrap(), saved).unwrap()
         }
 
         fn bytes(&self) -> Vec<u8> {
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_comes_back_in_parts_and_ends_where_it_ends() {
+    fn a_slice_is_clamped_to_the_value() {
         let values = Run::new().worker(Vec::new());
         values.insert(key(1, 1), secret(b"correct horse")).unwrap();
         let open = values.open(&key(1, 1)).unwrap();
@@ -296,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn equal_values_never_seal_alike_and_unwanted_ones_go() {
+    fn equal_values_get_distinct_nonces_and_removed_ones_are_freed() {
         let run = Run::new();
         let values = run.worker(Vec::new());
         let nonce = || {

@@ -22,7 +22,7 @@ fn ids(registry: &TaskRegistry) -> Vec<TaskId> {
 
 #[test]
 #[ignore = "needs root"]
-fn a_restart_in_the_same_boot_restores_what_lives() {
+fn a_restart_in_the_same_boot_restores_live_tasks() {
     let folder = tempfile::tempdir().unwrap();
     let scratch = scratch();
     let boot = boot_id().unwrap();
@@ -85,7 +85,7 @@ fn a_list_of_format_1_is_restored() {
 /// An operator goes back to an older program, which reads only the old file, and later upgrades again.
 #[test]
 #[ignore = "needs root"]
-fn the_way_back_and_forth_keeps_the_tasks() {
+fn a_downgrade_and_upgrade_keep_the_tasks() {
     let folder = tempfile::tempdir().unwrap();
     let scratch = scratch();
     let restore =
@@ -128,7 +128,7 @@ fn a_new_cgroup_under_the_old_name_is_not_the_task() {
 /// the node then dropped the task, the task would never get its secrets back.
 #[test]
 #[ignore = "needs root"]
-fn a_task_whose_cgroup_cannot_be_looked_at_is_restored() {
+fn a_task_whose_cgroup_cannot_be_inspected_is_restored() {
     let folder = tempfile::tempdir().unwrap();
     let scratch = scratch();
     let boot = boot_id().unwrap();
@@ -258,7 +258,7 @@ fn a_node_that_joins_again_has_its_tasks_under_other_ids() {
 /// tasks. So only the registry can refuse the second task.
 #[test]
 #[ignore = "needs root"]
-fn a_cgroup_is_one_tasks() {
+fn a_cgroup_belongs_to_one_task() {
     let folder = tempfile::tempdir().unwrap();
     let scratch = scratch();
     let mut registry = TaskRegistry::empty(folder.path(), boot_id().unwrap());
@@ -274,7 +274,7 @@ fn a_cgroup_is_one_tasks() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_prefix_names_one_task_or_none() {
+fn a_prefix_matches_one_task_or_none() {
     let scratch = scratch();
     let one = task(1, &scratch);
     let two = task(2, &scratch);

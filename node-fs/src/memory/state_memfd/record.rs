@@ -23,8 +23,8 @@ use super::seal::RecordSeal;
 /// The place of each sealed value.
 pub type SavedValues = BTreeMap<ShownValue, Extent>;
 
-/// Everything that the next worker needs. The saved part of a single task has the same type, but
-/// uses only some of the fields.
+/// Everything that the next worker needs. A single task's chunk has the same type, but uses only
+/// some of the fields.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct SavedState {
     /// The last assignment from the managers.
@@ -216,30 +216,30 @@ impl TryFrom<v1::NodeState> for SavedState {
     fn try_from(state: v1::NodeState) -> Result<Self, RecordError> {
         let tasks = state.tasks.iter().map(records::task).collect::<Result<_, _>>()?;
         let revision = records::revision(state.revision);
-        let value = |held: v1::HeldValue| {
+        let values = state.values.into_iter().map(|held| {
             let key = records::value_key(held.key.as_ref())?;
             // Earlier builds did not store the incarnation, because they had values of only one
             // incarnation.
             let incarnation = match held.incarnation {
                 0 => revision.incarnation,
-                named => named,
+                stored => stored,
             };
             Ok((
                 ShownValue { incarnation, key },
                 Extent { offset: held.offset, length: held.length },
             ))
-        };
-        let set = |set: v1::KnownSet| {
+        });
+        let sets = state.sets.into_iter().map(|set| {
             let files = set.files.into_iter().map(Ino).collect();
             Ok(KeptSet { task: records::parse("task id", &set.task)?, files })
-        };
+        });
         Ok(Self {
             assignment: Assignment { revision, tasks },
-            values: state.values.into_iter().map(value).collect::<Result<_, RecordError>>()?,
+            values: values.collect::<Result<_, RecordError>>()?,
             registered: state.registered.into_iter().map(task).collect::<Result<_, _>>()?,
             record: ViewRecord {
                 files: state.files.into_iter().map(file).collect::<Result<_, _>>()?,
-                sets: state.sets.into_iter().map(set).collect::<Result<_, RecordError>>()?,
+                sets: sets.collect::<Result<_, RecordError>>()?,
             },
             mounted: Timestamp(state.mounted),
             at: Timestamp(state.at),
@@ -284,7 +284,7 @@ fn offline_task(known: &v1::OfflineTask) -> Result<(AssignedTask, Option<TaskEnd
     let end = TaskEnd {
         at: Timestamp(known.ended),
         service: service_id(&known.service_id)?,
-        account: Some(known.account.clone()).filter(|it| !it.is_empty()),
+        account: Some(known.account.clone()).filter(|account| !account.is_empty()),
     };
     Ok((records::task(task)?, (known.ended != 0).then_some(end)))
 }

@@ -49,13 +49,13 @@ fn small_memory() -> File {
 
 /// The state as the view updater passes it to [`StateMemory::save`].
 #[derive(Clone)]
-struct Left {
+struct Snapshot {
     rest: SavedState,
     tasks: BTreeMap<TaskId, TaskState>,
     values: SavedValues,
 }
 
-impl Left {
+impl Snapshot {
     fn save(&self, memory: &mut StateMemory) {
         memory.save(&self.rest, self.changes(memory), |value| self.place(value)).unwrap();
     }
@@ -89,7 +89,7 @@ impl Left {
 
 /// A state with `n` tasks. The service name of the first task has about 1 KiB. Each further name is
 /// about 1 KiB longer.
-fn state(n: u8) -> Left {
+fn state(n: u8) -> Snapshot {
     let key = |n| name(n, 1);
     let grant = |n: u8| AssignedGrant {
         id: GrantId(n.into()),
@@ -136,14 +136,14 @@ fn state(n: u8) -> Left {
         since: Timestamp(n.into()),
     };
     let views: BTreeMap<_, _> = view.task_views().collect();
-    let left = |assigned: AssignedTask| {
+    let task_state = |assigned: AssignedTask| {
         let shown = views.get(&assigned.id).cloned();
         (
             assigned.id,
             TaskState { registered: None, assigned: Some(assigned), incarnation: 1, shown },
         )
     };
-    Left {
+    Snapshot {
         rest: SavedState {
             assignment: Assignment { revision: assignment.revision, tasks: Vec::new() },
             registered: (1..=n).map(registered).collect(),
@@ -152,7 +152,7 @@ fn state(n: u8) -> Left {
             worker_starts: 3,
             ..SavedState::default()
         },
-        tasks: assignment.tasks.into_iter().map(left).collect(),
+        tasks: assignment.tasks.into_iter().map(task_state).collect(),
         values: (1..=n).map(value).collect(),
     }
 }
@@ -205,7 +205,7 @@ fn a_task_is_written_again_only_when_it_changed() {
 }
 
 #[test]
-fn thousands_of_tasks_share_few_parts() {
+fn thousands_of_tasks_share_few_chunks() {
     let file = memory();
     let run = key();
     let (mut memory, _) = open(&file, &run);
@@ -261,7 +261,7 @@ fn a_worker_killed_at_any_moment_leaves_the_old_state_or_the_new_one() {
 /// must not use the space that the next attempt needs.
 #[test]
 #[ignore = "needs root"]
-fn a_state_for_which_there_is_no_room_takes_none() {
+fn a_failed_save_leaks_no_space() {
     let file = small_memory();
     let run = key();
     let (mut memory, _) = open(&file, &run);
@@ -285,15 +285,15 @@ fn a_task_that_was_gone_in_a_state_that_failed_is_written_again() {
     let file = small_memory();
     let run = key();
     let (mut memory, _) = open(&file, &run);
-    let mut left = state(2);
-    left.save(&mut memory);
+    let mut snapshot = state(2);
+    snapshot.save(&mut memory);
     let too_large = state(20).rest;
     let gone = memory.tasks().map(|id| (id, None)).collect();
     memory.save(&too_large, gone, |_| None).unwrap_err();
     // The manager has sent the task's values again, and they are in other places now.
-    left.values.values_mut().for_each(|place| place.offset += 1 << 20);
-    left.save(&mut memory);
-    assert_eq!(load(&file, &run), Some(left.whole()));
+    snapshot.values.values_mut().for_each(|place| place.offset += 1 << 20);
+    snapshot.save(&mut memory);
+    assert_eq!(load(&file, &run), Some(snapshot.whole()));
 }
 
 #[test]
@@ -322,7 +322,7 @@ fn a_changed_bit_is_noticed_wherever_it_is() {
 }
 
 #[test]
-fn a_state_of_another_format_is_named_and_replaced() {
+fn a_state_of_another_format_is_reported_and_replaced() {
     let file = memory();
     let run = key();
     let (mut memory, _) = open(&file, &run);
@@ -346,21 +346,21 @@ fn the_memory_does_not_grow_with_the_number_of_changes() {
         if n % 3 == 0 { &large } else { &small }.save(&mut memory);
     }
     let record = large.whole().encode().len() as u64;
-    let facts = file.metadata().unwrap();
-    assert!(facts.len() < 4 * record + 5 * 4096, "{} for {record}", facts.len());
-    let in_memory = std::os::unix::fs::MetadataExt::blocks(&facts) * 512;
+    let metadata = file.metadata().unwrap();
+    assert!(metadata.len() < 4 * record + 5 * 4096, "{} for {record}", metadata.len());
+    let in_memory = std::os::unix::fs::MetadataExt::blocks(&metadata) * 512;
     assert!(in_memory < record + 4 * 4096, "the old record's memory was given back: {in_memory}");
 }
 
 /// What a worker of version 0.1.0 left in the first build that can hand its state on: the key, then the
 /// memory of values, then the state. Later versions have to read it.
-const LEFT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/golden/node-state");
-const LEFT_VALUES: usize = 64;
+const GOLDEN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/golden/node-state");
+const GOLDEN_VALUES_LEN: usize = 64;
 
 #[test]
 fn the_state_and_the_values_of_the_previous_version_are_read() {
     let held = ShownValue { incarnation: 1, key: name(1, 1) };
-    let mut left = state(1);
+    let mut snapshot = state(1);
     if std::env::var("KEYHOLE_GOLDEN").is_ok_and(|word| word == "write") {
         let key = SecretFd::filled_by(|key| {
             *key = [7; 32];
@@ -371,20 +371,20 @@ fn the_state_and_the_values_of_the_previous_version_are_read() {
         let file = memory();
         let sealed = SealedValues::open_in(&key, values.try_clone().unwrap(), []).unwrap();
         sealed.insert(held, SecretBytes::copy_from(&mut b"s3cret".to_vec()).unwrap()).unwrap();
-        left.values = sealed.places().into_iter().collect();
-        left.save(&mut open(&file, &key).0);
+        snapshot.values = sealed.places().into_iter().collect();
+        snapshot.save(&mut open(&file, &key).0);
         let read = |file: &File| {
             let mut bytes = vec![0; file.metadata().unwrap().len() as usize];
             file.read_exact_at(&mut bytes, 0).unwrap();
             bytes
         };
         let mut values = read(&values);
-        values.resize(LEFT_VALUES, 0);
-        std::fs::write(LEFT, [vec![7; 32], values, read(&file)].concat()).unwrap();
+        values.resize(GOLDEN_VALUES_LEN, 0);
+        std::fs::write(GOLDEN, [vec![7; 32], values, read(&file)].concat()).unwrap();
     }
-    let bytes = std::fs::read(LEFT).unwrap();
+    let bytes = std::fs::read(GOLDEN).unwrap();
     let (old_key, rest) = bytes.split_first_chunk::<32>().unwrap();
-    let (old_values, old_state) = rest.split_at(LEFT_VALUES);
+    let (old_values, old_state) = rest.split_at(GOLDEN_VALUES_LEN);
     let key = SecretFd::filled_by(|key| {
         *key = *old_key;
         Ok(())
@@ -396,8 +396,8 @@ fn the_state_and_the_values_of_the_previous_version_are_read() {
     file.write_all_at(old_state, 0).unwrap();
     check(&file, key.map().unwrap()).unwrap();
     let found = open(&file, &key).1.unwrap().unwrap();
-    left.values = found.values.clone();
-    assert_eq!(found, left.whole());
+    snapshot.values = found.values.clone();
+    assert_eq!(found, snapshot.whole());
     let values = SealedValues::open_in(&key, values, found.values).unwrap();
     assert_eq!(values.open(&held).unwrap().part(0, 99), b"s3cret");
 }
