@@ -43,9 +43,7 @@ const MAX_REQUEST: usize = 64 << 10;
 /// Facts about the node that the gRPC service `Control` reports.
 #[derive(Debug, Clone)]
 pub struct NodeFacts {
-    /// The node's identity.
     pub membership: Membership,
-    /// The mount point.
     pub mount: PathBuf,
     /// The number of workers that were started since the node started.
     pub worker_starts: u64,
@@ -55,20 +53,19 @@ pub struct NodeFacts {
 #[derive(Debug, Clone)]
 pub struct ControlApi {
     tasks: Arc<TaskControl>,
-    facts: Arc<NodeFacts>,
+    info: Arc<NodeFacts>,
 }
 
 impl ControlApi {
-    /// Creates the gRPC service for the tasks of a node.
-    pub fn new(tasks: Arc<TaskControl>, facts: NodeFacts) -> Self {
-        Self { tasks, facts: Arc::new(facts) }
+    pub fn new(tasks: Arc<TaskControl>, info: NodeFacts) -> Self {
+        Self { tasks, info: Arc::new(info) }
     }
 
     /// Serves the control socket `listener`, which the supervisor has made, until this worker ends.
     pub async fn serve(
         self,
         listener: UnixListener,
-        end: ShutdownSignal,
+        shutdown: ShutdownSignal,
     ) -> Result<(), ServeError> {
         listener.set_nonblocking(true)?;
         let listener = tokio::net::UnixListener::from_std(listener)?;
@@ -77,7 +74,7 @@ impl ControlApi {
         Server::builder()
             .layer(InterceptorLayer::new(format::check))
             .add_service(service)
-            .serve_with_incoming_shutdown(UnixListenerStream::new(listener), end)
+            .serve_with_incoming_shutdown(UnixListenerStream::new(listener), shutdown)
             .await?;
         Ok(())
     }
@@ -104,7 +101,7 @@ impl ControlApi {
             reason,
             since: task.since.0,
             files: files.into_iter().collect(),
-            mount: self.facts.mount.display().to_string(),
+            mount: self.info.mount.display().to_string(),
             view: if self.tasks.updater().published_view().has_own_directory(task.id) {
                 "directory".to_owned()
             } else {
@@ -167,14 +164,14 @@ impl Control for ControlApi {
     ) -> Result<Response<v1::NodeTask>, Status> {
         use v1::add_task_request::Which as Wire;
         let request = request.into_inner();
-        let which = match request.which {
+        let selector = match request.which {
             Some(Wire::Cgroup(path)) => CgroupSelector::Cgroup(path.into()),
             Some(Wire::Pid(pid)) => CgroupSelector::Process(pid),
             None => return Err(Status::invalid_argument("give a cgroup's directory or a pid")),
         };
         let delegated = request.allow_delegated;
         let wait = wait(request.wait_millis);
-        let task = self.tasks.add(request.service, which, delegated, wait).await?;
+        let task = self.tasks.add(request.service, selector, delegated, wait).await?;
         Ok(Response::new(self.describe(&task)))
     }
 
@@ -208,7 +205,7 @@ impl Control for ControlApi {
         &self,
         _: Request<v1::NodeStatusRequest>,
     ) -> Result<Response<v1::NodeStatusReply>, Status> {
-        let NodeFacts { membership, mount, worker_starts } = &*self.facts;
+        let NodeFacts { membership, mount, worker_starts } = &*self.info;
         let expires = membership.tls.identity().map_or(0, |id| id.subject().not_after);
         let updater = self.tasks.updater();
         let agent = self.tasks.agent().status();
@@ -222,7 +219,7 @@ impl Control for ControlApi {
             worker_starts: *worker_starts,
             // The certificate has this time in seconds, but the reply has it in nanoseconds.
             certificate_expires_at: expires.saturating_mul(1_000_000_000),
-            trouble: agent.trouble.map(|why| why.to_string()).unwrap_or_default(),
+            trouble: agent.trouble.map(|reason| reason.to_string()).unwrap_or_default(),
             warning: agent.renamed.unwrap_or_default(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
         }))

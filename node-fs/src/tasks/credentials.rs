@@ -1,9 +1,9 @@
 //! The socket for systemd units: `LoadCredential=SERVICE:/run/keyhole/credentials.sock`.
 //!
-//! Before systemd starts a unit's program, it connects to this socket, to read a credential. The
-//! connecting process is already in the unit's cgroup. So the node makes this cgroup a task, and then
-//! answers. If the task's files come late, the unit's program waits for them. The answer itself has no secret, because a credential is a
-//! copy that would not follow a rotation.
+//! Before systemd starts a unit's program, it connects to this socket to read a credential. The
+//! connecting process is already in the unit's cgroup, so the node registers that cgroup as a task
+//! and then replies. If the files are late, the program waits for them. The reply itself holds no
+//! secret, because a credential is a copy that would not follow a rotation.
 
 use std::io;
 use std::os::linux::net::SocketAddrExt;
@@ -19,29 +19,29 @@ use crate::tasks::servers::{ShutdownSignal, answer_each};
 
 /// systemd refuses a credential of more than 1 MiB, and then does not start the unit. There is no other
 /// way to tell it that something is wrong.
-const TOO_LONG: usize = (1 << 20) + 1;
+const OVERSIZED_CREDENTIAL_BYTES: usize = (1 << 20) + 1;
 
 /// Serves the socket until this worker ends.
 pub async fn serve(
     listener: UnixListener,
     tasks: Arc<TaskControl>,
     mount: &Path,
-    end: ShutdownSignal,
+    shutdown: ShutdownSignal,
 ) -> io::Result<()> {
     let greeting = format!("The secrets are in {}.\n", mount.display());
-    let answer = |connection| {
+    answer_each(listener, shutdown, |connection| {
         let tasks = tasks.clone();
         let greeting = greeting.clone();
         async move {
-            if let Err(error) = answer(connection, &tasks, &greeting).await {
+            if let Err(error) = handle_connection(connection, &tasks, &greeting).await {
                 tracing::warn!(%error, "a unit was not answered");
             }
         }
-    };
-    answer_each(listener, end, answer).await
+    })
+    .await
 }
 
-async fn answer(
+async fn handle_connection(
     connection: UnixStream,
     tasks: &Arc<TaskControl>,
     greeting: &str,
@@ -49,9 +49,9 @@ async fn answer(
     let pid = connection.peer_cred()?.pid().and_then(|pid| u32::try_from(pid).ok());
     let peer = connection.into_std()?;
     let address = peer.peer_addr()?;
-    let asked = address.as_abstract_name().and_then(credential).zip(pid);
+    let request = address.as_abstract_name().and_then(parse_address).zip(pid);
     let mut connection = UnixStream::from_std(peer)?;
-    let Some(((unit, service), pid)) = asked else {
+    let Some(((unit, service), pid)) = request else {
         return connection
             .write_all(b"This socket is for LoadCredential= in systemd units.\n")
             .await;
@@ -60,14 +60,14 @@ async fn answer(
         Ok(()) => connection.write_all(greeting.as_bytes()).await,
         Err(error) => {
             tracing::error!(unit, service, %error, "the unit does not start, because it would have no secrets");
-            connection.write_all(&vec![b'\n'; TOO_LONG]).await
+            connection.write_all(&vec![b'\n'; OVERSIZED_CREDENTIAL_BYTES]).await
         }
     }
 }
 
 /// The unit and the credential's name, from the address to which systemd binds its end:
 /// `RANDOM/unit/UNIT/CREDENTIAL`.
-fn credential(address: &[u8]) -> Option<(String, String)> {
+fn parse_address(address: &[u8]) -> Option<(String, String)> {
     let mut parts = std::str::from_utf8(address).ok()?.split('/').skip(1);
     let kind = parts.next()?;
     let unit = parts.next()?;
@@ -81,10 +81,10 @@ mod tests {
 
     #[test]
     fn the_credential_names_the_service() {
-        let found = credential(b"a1b2c3d4/unit/app@1.service/web").unwrap();
+        let found = parse_address(b"a1b2c3d4/unit/app@1.service/web").unwrap();
         assert_eq!(found, ("app@1.service".to_owned(), "web".to_owned()));
         for other in [&b""[..], b"x", b"x/unit/app.service", b"x/other/app.service/web", b"\xff"] {
-            assert_eq!(credential(other), None);
+            assert_eq!(parse_address(other), None);
         }
     }
 }

@@ -1,8 +1,8 @@
 //! The CSI driver: how a pod of Kubernetes gets the secrets of a service. One socket serves the kubelet's
 //! registration and its requests.
 //!
-//! Invariants: a pod's volume is mounted only when its files are there, so the pod waits until then. It
-//! stays until the kubelet takes it back, however long no container has it.
+//! Invariants: a pod's volume is mounted only once its files have arrived, so the pod waits until
+//! then. It stays until the kubelet unpublishes it, even if no container uses it.
 
 mod authority;
 mod request;
@@ -34,7 +34,7 @@ type Reply<T> = Result<Response<T>, Status>;
 pub struct CsiDriver {
     tasks: Arc<TaskControl>,
     hostname: String,
-    /// The targets about which a request is under way.
+    /// The targets with a request in progress.
     busy: Arc<Mutex<BTreeSet<PathBuf>>>,
 }
 
@@ -46,7 +46,7 @@ impl CsiDriver {
 
     /// Serves until this worker ends. Each worker makes a new socket, and the kubelet registers it again.
     /// The file stays, because it may be that of the next pod by then.
-    pub async fn serve(self, socket: &Path, end: ShutdownSignal) -> anyhow::Result<()> {
+    pub async fn serve(self, socket: &Path, shutdown: ShutdownSignal) -> anyhow::Result<()> {
         let listener = listen(socket)?;
         listener.set_nonblocking(true)?;
         let connections = UnixListenerStream::new(tokio::net::UnixListener::from_std(listener)?);
@@ -54,13 +54,13 @@ impl CsiDriver {
             .add_service(registration::registration_server::RegistrationServer::new(self.clone()))
             .add_service(csi::identity_server::IdentityServer::new(self.clone()))
             .add_service(csi::node_server::NodeServer::new(self))
-            .serve_with_incoming_shutdown(connections.map_ok(authority::corrected), end)
+            .serve_with_incoming_shutdown(connections.map_ok(authority::corrected), shutdown)
             .await?;
         Ok(())
     }
 
-    /// Does the work for one target, also if the kubelet gives up meanwhile.
-    async fn alone_at(
+    /// Runs at most one request per target, to completion even if the kubelet gives up.
+    async fn run_exclusive(
         &self,
         target: PathBuf,
         work: impl Future<Output = Result<(), Status>> + Send + 'static,
@@ -96,7 +96,7 @@ impl CsiDriver {
         }
         let PodVolume { service, target, pod, token } = volume;
         // A new task would look healthy, while the pod's containers have the directory of a lost one.
-        if runs(pod.uid.clone()).await {
+        if is_pod_running(pod.uid.clone()).await {
             return Err(Status::failed_precondition(format!(
                 "pod {pod} has lost its files with the data folder of its machine's node: delete the pod"
             )));
@@ -118,10 +118,15 @@ impl CsiDriver {
 }
 
 /// Whether a process is in the pod with this uid. The kubelet starts none before all volumes are there.
-async fn runs(uid: String) -> bool {
-    let is_inside = move |pid| pod_of(pid).is_ok_and(|pod| pod.as_ref() == Some(&uid));
-    let search = move || processes::all().unwrap_or_default().into_iter().any(is_inside);
-    tokio::task::spawn_blocking(search).await.unwrap_or_default()
+async fn is_pod_running(uid: String) -> bool {
+    tokio::task::spawn_blocking(move || {
+        processes::all()
+            .unwrap_or_default()
+            .into_iter()
+            .any(|pid| pod_of(pid).is_ok_and(|pod| pod.as_ref() == Some(&uid)))
+    })
+    .await
+    .unwrap_or_default()
 }
 
 #[tonic::async_trait]
@@ -139,7 +144,7 @@ impl csi::node_server::Node for CsiDriver {
         request: Request<csi::PublishRequest>,
     ) -> Reply<csi::Empty> {
         let volume = PodVolume::of(request.into_inner()).map_err(Status::invalid_argument)?;
-        self.alone_at(volume.target.clone(), self.clone().publish(volume)).await
+        self.run_exclusive(volume.target.clone(), self.clone().publish(volume)).await
     }
 
     async fn node_unpublish_volume(
@@ -148,7 +153,7 @@ impl csi::node_server::Node for CsiDriver {
     ) -> Reply<csi::Empty> {
         let csi::UnpublishRequest { volume_id, target_path } = request.into_inner();
         let target = target(&volume_id, target_path).map_err(Status::invalid_argument)?;
-        self.alone_at(target.clone(), self.clone().unpublish(target)).await
+        self.run_exclusive(target.clone(), self.clone().unpublish(target)).await
     }
 }
 

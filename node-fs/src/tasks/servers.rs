@@ -1,8 +1,9 @@
 //! The parts of a worker that answer requests on the supervisor's sockets.
 //!
-//! Invariant: a worker that ends as planned answers each request that it has begun. New connections wait
-//! in the sockets for the next worker. Not everybody can repeat a request: a container engine sends an
-//! empty one the second time, and systemd takes a broken connection for an empty answer.
+//! Invariant: on a graceful shutdown, a worker answers each request that it has begun. New
+//! connections wait in the sockets for the next worker. Not every client can retry: a container
+//! engine sends an empty request the second time, and systemd mistakes a broken connection for an
+//! empty reply.
 
 use std::io;
 use std::os::unix::net::UnixListener;
@@ -15,7 +16,7 @@ use tokio::task::JoinSet;
 /// The running servers.
 #[derive(Debug, Default)]
 pub struct Servers {
-    end: Arc<Notify>,
+    shutdown: Arc<Notify>,
     running: JoinSet<()>,
 }
 
@@ -26,25 +27,25 @@ impl Servers {
     where
         F: Future<Output = ()> + Send + 'static,
     {
-        let end = self.end.clone().notified_owned();
-        self.running.spawn(serve(Box::pin(end)));
+        let shutdown = self.shutdown.clone().notified_owned();
+        self.running.spawn(serve(Box::pin(shutdown)));
     }
 
     /// Accepts no more connections, and returns when all requests are answered.
     pub async fn finish(mut self) {
-        self.end.notify_waiters();
+        self.shutdown.notify_waiters();
         while self.running.join_next().await.is_some() {}
     }
 }
 
-/// Is ready when a server has to end.
+/// Resolves when a server has to shut down.
 pub type ShutdownSignal = std::pin::Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// Accepts connections until `end`, and returns when all of them are answered.
+/// Accepts connections until `shutdown`, and returns when all of them are answered.
 pub async fn answer_each<F>(
     listener: UnixListener,
-    mut end: ShutdownSignal,
-    answer: impl Fn(UnixStream) -> F,
+    mut shutdown: ShutdownSignal,
+    handler: impl Fn(UnixStream) -> F,
 ) -> io::Result<()>
 where
     F: Future<Output = ()> + Send + 'static,
@@ -54,9 +55,9 @@ where
     let mut running = JoinSet::new();
     loop {
         tokio::select! {
-            accepted = listener.accept() => drop(running.spawn(answer(accepted?.0))),
+            accepted = listener.accept() => drop(running.spawn(handler(accepted?.0))),
             Some(_done) = running.join_next() => {}
-            () = &mut end => break,
+            () = &mut shutdown => break,
         }
     }
     while running.join_next().await.is_some() {}

@@ -1,9 +1,8 @@
-//! The life of a task on this node. First, a cgroup is registered as a task. Then the node tells a
-//! manager about the task. This is called the claim. Then the task gets its files. At the end, the
-//! task loses its files again.
+//! The lifecycle of a task on this node. Its cgroup is registered, the node *claims* it (reports it
+//! to a manager), and it gets its files. When it ends, it loses them.
 //!
-//! Invariant: if a task does not get its files, nothing of the task is left behind. When a task
-//! ends, it first loses its secrets. Only then is anyone told of its end.
+//! Invariant: a task that does not get its files leaves nothing behind. An ending task loses its
+//! secrets before anyone is notified.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -19,7 +18,8 @@ use tokio::time::{sleep, timeout};
 use super::runtimes;
 use crate::cluster::agent::{AgentHandle, ClaimError, PodToken};
 use crate::kernel::cgroups::{
-    AdoptError, CgroupEnd, CgroupError, CgroupRoot, CgroupWatch, CgroupWatcher, TaskCgroups,
+    AdoptError, AdoptedCgroup, CgroupEnd, CgroupError, CgroupRoot, CgroupWatch, CgroupWatcher,
+    TaskCgroups,
 };
 use crate::kernel::clock::now;
 use crate::kernel::mountinfo;
@@ -60,8 +60,8 @@ pub enum TaskError {
     Refused(String),
     #[error("{0}")]
     UnknownService(String),
-    #[error("the task's files did not come within {} ms: {why}", waited.as_millis())]
-    TimedOut { waited: Duration, why: String },
+    #[error("the task's files did not come within {} ms: {reason}", waited.as_millis())]
+    TimedOut { waited: Duration, reason: String },
     #[error(
         "the unit has the secrets of service {0} already, and cannot have those of another service, too: grant all its secrets to one service"
     )]
@@ -110,9 +110,9 @@ pub enum CgroupSelector {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum OnTimeout {
     /// The task is not started.
-    Fails(Duration),
+    Fail(Duration),
     /// The task begins, and its processes wait for the files.
-    Begins,
+    StartAnyway,
 }
 
 /// The tasks of the node.
@@ -128,8 +128,7 @@ pub struct TaskControl {
 }
 
 impl TaskControl {
-    /// Creates the value that manages the node's tasks. The cgroups of new tasks are made in
-    /// `cgroups`.
+    /// The cgroups of new tasks are created in `cgroups`.
     pub fn new(
         root: Arc<CgroupRoot>,
         cgroups: TaskCgroups,
@@ -142,28 +141,25 @@ impl TaskControl {
         Arc::new(Self { root, cgroups, watcher, updater, agent, mounter, containers })
     }
 
-    /// The view updater, which changes what processes see in the mount.
     pub fn updater(&self) -> &UpdaterHandle {
         &self.updater
     }
 
-    /// The agent, which talks to the managers.
     pub fn agent(&self) -> &AgentHandle {
         &self.agent
     }
 
-    /// The containers that use volumes.
     pub fn containers(&self) -> &VolumeUsers {
         &self.containers
     }
 
-    /// Begins to watch the cgroups of all tasks that earlier workers registered. `started` means
+    /// Begins to watch the cgroups of all tasks that earlier workers registered. `is_first_worker` means
     /// that the whole node has just started, not only this worker. In this case, an empty cgroup
     /// shows that its task ended while no node was running. So the watch does not wait for a first
     /// process.
-    pub fn watch_all(self: &Arc<Self>, started: bool) {
+    pub fn watch_all(self: &Arc<Self>, is_first_worker: bool) {
         for task in self.updater.tasks().values() {
-            self.watch(task.clone(), None, if started { Duration::MAX } else { age(task) });
+            self.watch(task.clone(), None, if is_first_worker { Duration::MAX } else { age(task) });
         }
     }
 
@@ -179,7 +175,7 @@ impl TaskControl {
         check_service(&service)?;
         let tasks = self.clone();
         let work = async move {
-            let id = fresh_id()?;
+            let id = random_task_id()?;
             let unit = caller.and_then(|pid| tasks.root.of_process(&pid.to_string()).ok());
             let cgroup = match unit.filter(is_service) {
                 Some(unit) => tasks.cgroups.create_in(&unit, id.as_str())?,
@@ -193,9 +189,8 @@ impl TaskControl {
                 kind: TaskKind::Cgroup(RegisteredCgroup { id: cgroup.id(), path, own: true }),
                 since: now(),
             };
-            let introduced = tasks.introduce(&task, OnTimeout::Fails(wait)).await;
-            if let Err(error) = introduced {
-                tasks.undo(&task, &error).await;
+            if let Err(error) = tasks.start(&task, OnTimeout::Fail(wait)).await {
+                tasks.roll_back(&task, &error).await;
                 if let Err(error) = cgroup.remove() {
                     tracing::warn!(%error, "a cgroup is left behind");
                 }
@@ -203,39 +198,38 @@ impl TaskControl {
             }
             Ok(task)
         };
-        // The caller may go away before the work is done. The work runs as a separate tokio task,
-        // so it continues anyway. Otherwise, a half-made Keyhole task could be left behind.
+        // The caller may disconnect first. A separate tokio task still finishes the work, so no
+        // half-created Keyhole task is left behind.
         tokio::spawn(work).await.map_err(|_panicked| TaskError::Failed)?
     }
 
-    /// Makes a task of an existing cgroup.
+    /// Registers an existing cgroup as a task.
     pub async fn add(
         self: &Arc<Self>,
         service: String,
-        which: CgroupSelector,
+        selector: CgroupSelector,
         allow_delegated: bool,
         wait: Duration,
     ) -> Result<Task, TaskError> {
-        self.add_or_wait(service, which, allow_delegated, OnTimeout::Fails(wait)).await
+        self.add_or_wait(service, selector, allow_delegated, OnTimeout::Fail(wait)).await
     }
 
     async fn add_or_wait(
         self: &Arc<Self>,
         service: String,
-        which: CgroupSelector,
+        selector: CgroupSelector,
         allow_delegated: bool,
-        late: OnTimeout,
+        on_timeout: OnTimeout,
     ) -> Result<Task, TaskError> {
         check_service(&service)?;
-        let (path, cgroup) = adopt(&self.root, &self.updater.tasks(), &which, allow_delegated)?;
-        let id = fresh_id()?;
+        let (path, cgroup) = adopt(&self.root, &self.updater.tasks(), &selector, allow_delegated)?;
+        let id = random_task_id()?;
         let kind = TaskKind::Cgroup(RegisteredCgroup { id: cgroup, path, own: false });
         let task = Task { id, service, service_id: None, kind, since: now() };
         let tasks = self.clone();
         let work = async move {
-            let introduced = tasks.introduce(&task, late).await;
-            if let Err(error) = introduced {
-                tasks.undo(&task, &error).await;
+            if let Err(error) = tasks.start(&task, on_timeout).await {
+                tasks.roll_back(&task, &error).await;
                 return Err(error);
             }
             Ok(task)
@@ -243,22 +237,23 @@ impl TaskControl {
         tokio::spawn(work).await.map_err(|_panicked| TaskError::Failed)?
     }
 
-    /// Makes a task of the systemd unit that a process is in. Returns within a few seconds. If the task's
-    /// files are not there by then, its processes wait for them. If the unit is already a task of this
-    /// service, it stays the same task.
+    /// Registers a process's systemd unit as a task. Returns within a few seconds; if the files
+    /// have not arrived by then, the unit's processes wait for them. A unit that is already a task
+    /// of this service stays the same task.
     pub async fn add_unit(self: &Arc<Self>, service: String, pid: u32) -> Result<(), TaskError> {
-        let place = self.root.of_process(&pid.to_string());
-        let place = place.map_err(|_| TaskError::NoProcess { pid })?;
+        let cgroup_path =
+            self.root.of_process(&pid.to_string()).map_err(|_| TaskError::NoProcess { pid })?;
         // When systemd 260 reloads a unit, it asks again from its own cgroup. The unit is a task already.
-        if !place.is_root() && self.root.of_process("1").is_ok_and(|first| first == place) {
+        if !cgroup_path.is_root()
+            && self.root.of_process("1").is_ok_and(|first| first == cgroup_path)
+        {
             return Ok(());
         }
-        let path = self.root.directory_of(&place);
+        let path = self.root.directory_of(&cgroup_path);
         // After a restart, the unit has a new cgroup with the path of the old one.
         let cgroup = self.root.id_of(&path)?;
-        let known = self.updater.tasks();
-        let known = known.values().find(|task| task.cgroup().is_some_and(|it| it.id == cgroup));
-        match known {
+        let tasks = self.updater.tasks();
+        match tasks.values().find(|task| task.cgroup().is_some_and(|other| other.id == cgroup)) {
             Some(task) if task.service != service => {
                 Err(TaskError::SecondService(task.service.clone()))
             }
@@ -267,9 +262,9 @@ impl TaskControl {
                 Err(_elapsed) => Ok(()),
             },
             None => {
-                let added =
-                    self.add_or_wait(service, CgroupSelector::Unit(pid), false, OnTimeout::Begins);
-                added.await.map(|_task| ())
+                self.add_or_wait(service, CgroupSelector::Unit(pid), false, OnTimeout::StartAnyway)
+                    .await?;
+                Ok(())
             }
         }
     }
@@ -282,7 +277,7 @@ impl TaskControl {
         service: String,
         folder: &Path,
     ) -> Result<TaskId, TaskError> {
-        let id = fresh_id()?;
+        let id = random_task_id()?;
         let path = folder.join(id.as_str());
         let task = Task {
             id,
@@ -292,14 +287,14 @@ impl TaskControl {
             since: now(),
         };
         let tasks = self.clone();
-        // As in `run`, the work continues if the caller goes away.
+        // As in `run`, the work continues if the caller disconnects.
         let work = async move {
-            let mut started = tasks.introduce(&task, OnTimeout::Begins).await;
+            let mut started = tasks.start(&task, OnTimeout::StartAnyway).await;
             if started.is_ok() {
                 started = tasks.with_mounter(move |mounter| mounter.publish(id, path)).await;
             }
             if let Err(error) = started {
-                tasks.undo(&task, &error).await;
+                tasks.roll_back(&task, &error).await;
                 return Err(error);
             }
             Ok(task.id)
@@ -317,27 +312,33 @@ impl TaskControl {
         token: PodToken,
     ) -> Result<(), TaskError> {
         check_service(&service)?;
-        let id = fresh_id()?;
+        let id = random_task_id()?;
         let kind = TaskKind::Pod(target.clone(), pod);
         let task = Task { id, service, service_id: None, kind, since: now() };
         self.agent.set_token(id, token);
-        let started = async {
-            self.introduce(&task, OnTimeout::Fails(ENGINE_TIMEOUT)).await?;
-            self.with_mounter(move |mounter| {
-                // An ended task may have left its directory.
-                mounter.withdraw(target.clone())?;
-                mounter.publish(id, target)
-            })
-            .await
-        };
-        let started = started.await;
+        let started = self.start_and_mount_pod(&task, target).await;
         if let Err(error) = &started {
-            self.undo(&task, error).await;
+            self.roll_back(&task, error).await;
         }
         started
     }
 
-    /// Takes a new token of a pod. Returns false if its directory was never mounted.
+    async fn start_and_mount_pod(
+        self: &Arc<Self>,
+        task: &Task,
+        target: PathBuf,
+    ) -> Result<(), TaskError> {
+        self.start(task, OnTimeout::Fail(ENGINE_TIMEOUT)).await?;
+        let id = task.id;
+        self.with_mounter(move |mounter| {
+            // An ended task may have left its directory.
+            mounter.withdraw(target.clone())?;
+            mounter.publish(id, target)
+        })
+        .await
+    }
+
+    /// Stores a pod's new token. Returns false if its directory was never mounted.
     pub fn renew_pod(&self, task: &Task, token: PodToken) -> bool {
         self.agent.set_token(task.id, token);
         // The managers may have lost the task, and refused its previous token.
@@ -357,10 +358,10 @@ impl TaskControl {
 
     async fn with_mounter(
         &self,
-        order: impl FnOnce(&Mounter) -> std::io::Result<()> + Send + 'static,
+        request: impl FnOnce(&Mounter) -> std::io::Result<()> + Send + 'static,
     ) -> Result<(), TaskError> {
         let mounter = self.mounter.clone();
-        let done = tokio::task::spawn_blocking(move || order(&mounter)).await;
+        let done = tokio::task::spawn_blocking(move || request(&mounter)).await;
         done.map_err(|_panicked| TaskError::Failed)?.map_err(TaskError::Directory)
     }
 
@@ -400,9 +401,9 @@ impl TaskControl {
     }
 
     /// Does nothing if this worker took over the mount of the previous worker. Otherwise, containers and
-    /// tasks still have a dead mount, and this mounts the new one over it. `started` means that the
+    /// tasks still have a dead mount, and this mounts the new one over it. `is_first_worker` means that the
     /// whole node has just started. When the result is ready, the tasks can read their files again.
-    pub fn restore_directories(&self, started: bool, at: &Path) -> JoinHandle<()> {
+    pub fn restore_directories(&self, is_first_worker: bool, at: &Path) -> JoinHandle<()> {
         let is_new = self.updater.published_view().is_new();
         let tasks = self.updater.tasks();
         let mounter = self.mounter.clone();
@@ -411,20 +412,12 @@ impl TaskControl {
         let runtime = tokio::runtime::Handle::current();
         tokio::task::spawn_blocking(move || {
             // Usually, the first start of a node needs no mounter.
-            let is_due = is_new && (!started || !tasks.is_empty() || mounter.covers_another(&at));
+            let is_due =
+                is_new && (!is_first_worker || !tasks.is_empty() || mounter.covers_another(&at));
             if !is_due || mounter.repair(&tasks, false).is_ok() {
                 return;
             }
-            // A single file, and the folder of a mount inside a volume, exist only when the files have come.
-            runtime.spawn(async move {
-                let mut changes = updater.changes();
-                let is_pending = |task: &TaskId| updater.published_view().view().is_awaited(*task);
-                while tasks.values().any(|task| is_pending(&task.id)) && changes.next().await.is_ok() {}
-                let repair = move || mounter.repair(&updater.tasks(), true);
-                if let Ok(Err(error)) = tokio::task::spawn_blocking(repair).await {
-                    tracing::error!(%error, "some containers have no secrets until they are restarted");
-                }
-            });
+            runtime.spawn(repair_when_files_arrive(tasks, updater, mounter));
         })
     }
 
@@ -432,21 +425,18 @@ impl TaskControl {
     pub fn why_pending(&self) -> String {
         let status = self.agent.status();
         match (status.manager, status.trouble) {
-            (Some(manager), _) if status.undecided.is_some() => {
-                format!(
-                    "the manager at {manager} answers: {}",
-                    status.undecided.unwrap_or_default()
-                )
-            }
-            (Some(manager), _) => format!("the manager at {manager} has not assigned the task yet"),
+            (Some(manager), _) => match status.undecided {
+                Some(reason) => format!("the manager at {manager} answers: {reason}"),
+                None => format!("the manager at {manager} has not assigned the task yet"),
+            },
             (None, Some(trouble)) => format!("no manager in reach: {trouble}"),
             (None, None) => "no manager in reach yet".to_owned(),
         }
     }
 
     /// Registers a task, claims it, and waits for its files.
-    async fn introduce(self: &Arc<Self>, task: &Task, late: OnTimeout) -> Result<(), TaskError> {
-        // At the limit of watches, a new task is refused, and the others go on.
+    async fn start(self: &Arc<Self>, task: &Task, on_timeout: OnTimeout) -> Result<(), TaskError> {
+        // At the inotify watch limit, only the new task is refused.
         let watch =
             task.cgroup().map(|cgroup| self.watcher.open(&cgroup.path, cgroup.id)).transpose()?;
         self.updater.register(task.clone()).await??;
@@ -457,19 +447,19 @@ impl TaskControl {
             self.updater.settled(task.id).await??;
             Ok(())
         };
-        let wait = match late {
-            OnTimeout::Fails(wait) => wait,
-            OnTimeout::Begins => ENGINE_TIMEOUT,
+        let wait = match on_timeout {
+            OnTimeout::Fail(wait) => wait,
+            OnTimeout::StartAnyway => ENGINE_TIMEOUT,
         };
         tokio::select! {
-            result = timeout(wait, files) => match (result, late) {
+            result = timeout(wait, files) => match (result, on_timeout) {
                 (Ok(result), _) => result,
-                (Err(_elapsed), OnTimeout::Begins) => {
+                (Err(_elapsed), OnTimeout::StartAnyway) => {
                     self.agent.claim_later(task.clone());
                     Ok(())
                 }
-                (Err(_elapsed), OnTimeout::Fails(waited)) => {
-                    Err(TaskError::TimedOut { waited, why: self.why_pending() })
+                (Err(_elapsed), OnTimeout::Fail(waited)) => {
+                    Err(TaskError::TimedOut { waited, reason: self.why_pending() })
                 }
             },
             started = self.start_offline(task) => Ok(started?),
@@ -490,7 +480,7 @@ impl TaskControl {
         }
     }
 
-    async fn undo(&self, task: &Task, error: &TaskError) {
+    async fn roll_back(&self, task: &Task, error: &TaskError) {
         tracing::warn!(task = %task.id, service = task.service, %error, "the task is not started");
         // This fails only while this worker ends. If the node made a cgroup for this task, no
         // process has entered that cgroup. So the next worker soon ends the task.
@@ -514,11 +504,11 @@ impl TaskControl {
             {
                 end = tasks.watcher.end_of(&cgroup.path, cgroup.id, Duration::ZERO).await;
             }
-            tasks.ended(&task, end).await;
+            tasks.on_cgroup_end(&task, end).await;
         });
     }
 
-    async fn ended(&self, task: &Task, end: CgroupEnd) {
+    async fn on_cgroup_end(&self, task: &Task, end: CgroupEnd) {
         let reason = match end {
             CgroupEnd::Emptied => "its last process ended",
             CgroupEnd::NeverPopulated => "no process is in its cgroup",
@@ -528,11 +518,32 @@ impl TaskControl {
             tracing::info!(task = %task.id, service = task.service, reason, "task ended");
             self.agent.end(task.id, reason);
         }
-        let own =
-            task.cgroup().filter(|it| it.own).and_then(|it| self.cgroups.reopen(&it.path, it.id));
-        if let Some(Err(error)) = own.map(|cgroup| cgroup.remove()) {
+        if let Some(cgroup) = task.cgroup()
+            && cgroup.own
+            && let Some(owned) = self.cgroups.reopen(&cgroup.path, cgroup.id)
+            && let Err(error) = owned.remove()
+        {
             tracing::warn!(%error, "a task's cgroup is left behind");
         }
+    }
+}
+
+/// Retries a repair. A single-file volume, and a mount point inside a volume, exist only once the
+/// files have arrived.
+async fn repair_when_files_arrive(
+    tasks: Arc<LiveTasks>,
+    updater: UpdaterHandle,
+    mounter: Arc<Mounter>,
+) {
+    let mut changes = updater.changes();
+    while tasks.values().any(|task| updater.published_view().view().is_awaited(task.id)) {
+        if changes.next().await.is_err() {
+            break;
+        }
+    }
+    let repair = move || mounter.repair(&updater.tasks(), true);
+    if let Ok(Err(error)) = tokio::task::spawn_blocking(repair).await {
+        tracing::error!(%error, "some containers have no secrets until they are restarted");
     }
 }
 
@@ -555,51 +566,61 @@ fn to_remove(tasks: &LiveTasks, prefix: &str) -> Result<TaskId, TaskError> {
 fn adopt(
     root: &CgroupRoot,
     tasks: &LiveTasks,
-    which: &CgroupSelector,
+    selector: &CgroupSelector,
     allow_delegated: bool,
 ) -> Result<(PathBuf, CgroupId), TaskError> {
-    let adopt = |path: &Path| {
-        let directory = path.canonicalize().map_err(CgroupError::system("open", path))?;
-        // Only what is inside this cgroup matters. A cgroup keeps its path, so look only at these tasks.
-        let bytes = directory.as_os_str().as_encoded_bytes();
-        let is_inside = |cgroup: &&RegisteredCgroup| {
-            // This finds nearly all others faster than a comparison of paths.
-            cgroup.path.as_os_str().as_encoded_bytes().starts_with(bytes)
-                && cgroup.path.starts_with(&directory)
-        };
-        let inside =
-            tasks.values().filter_map(|task| Some((task.id, task.cgroup().filter(is_inside)?.id)));
-        let inside: Vec<(TaskId, CgroupId)> = inside.collect();
-        let runtimes = match which {
-            CgroupSelector::Unit(_) => Ok(Vec::new()),
-            CgroupSelector::Cgroup(_) | CgroupSelector::Process(_) => {
-                runtimes::inside(root, &directory)
-            }
-        };
-        let runtimes = runtimes.map_err(CgroupError::system("search", &directory))?;
-        root.adopt(&directory, &inside, &runtimes, allow_delegated)
-    };
-    let adopted = match which {
+    let adopt = |path: &Path| adopt_directory(root, tasks, path, selector, allow_delegated);
+    let adopted = match selector {
         CgroupSelector::Cgroup(path) => adopt(path)?,
         CgroupSelector::Process(pid) | CgroupSelector::Unit(pid) => {
             // When a process ends, the kernel may give its id to another process. So check at the
             // end that the process still runs. If it does, the id has meant the same process all
             // the time.
-            let process = hold_process(*pid)?;
-            let place = root.of_process(&pid.to_string());
-            let place = place.map_err(|_| TaskError::NoProcess { pid: *pid })?;
-            let adopted = adopt(&root.directory_of(&place))?;
+            let process = open_pidfd(*pid)?;
+            let cgroup_path = root
+                .of_process(&pid.to_string())
+                .map_err(|_| TaskError::NoProcess { pid: *pid })?;
+            let adopted = adopt(&root.directory_of(&cgroup_path))?;
             let again = root.of_process(&pid.to_string()).ok();
-            if !lives(&process) {
+            if !is_alive(&process) {
                 return Err(TaskError::NoProcess { pid: *pid });
             }
-            if again.as_ref() != Some(&place) {
+            if again.as_ref() != Some(&cgroup_path) {
                 return Err(TaskError::Moved { pid: *pid });
             }
             adopted
         }
     };
     Ok((adopted.directory, adopted.id))
+}
+
+fn adopt_directory(
+    root: &CgroupRoot,
+    tasks: &LiveTasks,
+    path: &Path,
+    selector: &CgroupSelector,
+    allow_delegated: bool,
+) -> Result<AdoptedCgroup, AdoptError> {
+    let directory = path.canonicalize().map_err(CgroupError::system("open", path))?;
+    // Only what is inside this cgroup matters. A cgroup keeps its path, so look only at these tasks.
+    let bytes = directory.as_os_str().as_encoded_bytes();
+    let mut inside = Vec::new();
+    for task in tasks.values() {
+        // Comparing bytes rules out nearly all others, faster than comparing paths.
+        if let Some(cgroup) = task.cgroup()
+            && cgroup.path.as_os_str().as_encoded_bytes().starts_with(bytes)
+            && cgroup.path.starts_with(&directory)
+        {
+            inside.push((task.id, cgroup.id));
+        }
+    }
+    let runtimes = match selector {
+        CgroupSelector::Unit(_) => Vec::new(),
+        CgroupSelector::Cgroup(_) | CgroupSelector::Process(_) => {
+            runtimes::inside(root, &directory).map_err(CgroupError::system("search", &directory))?
+        }
+    };
+    root.adopt(&directory, &inside, &runtimes, allow_delegated)
 }
 
 /// Whether a cgroup is that of a systemd service, and not one below it.
@@ -619,20 +640,20 @@ pub(crate) fn check_service(text: &str) -> Result<(), TaskError> {
     }
 }
 
-fn fresh_id() -> Result<TaskId, TaskError> {
+fn random_task_id() -> Result<TaskId, TaskError> {
     let mut entropy = [0; 16];
     getrandom::fill(&mut entropy)?;
     Ok(TaskId::from_entropy(entropy))
 }
 
-fn hold_process(pid: u32) -> Result<std::os::fd::OwnedFd, TaskError> {
-    let none = || TaskError::NoProcess { pid };
-    let number = i32::try_from(pid).ok().and_then(Pid::from_raw).ok_or_else(none)?;
-    rustix::process::pidfd_open(number, PidfdFlags::empty()).map_err(|_| none())
+fn open_pidfd(pid: u32) -> Result<std::os::fd::OwnedFd, TaskError> {
+    let no_process = || TaskError::NoProcess { pid };
+    let number = i32::try_from(pid).ok().and_then(Pid::from_raw).ok_or_else(no_process)?;
+    rustix::process::pidfd_open(number, PidfdFlags::empty()).map_err(|_| no_process())
 }
 
 /// Whether the process still runs. A pidfd becomes readable when its process ends.
-fn lives(process: &std::os::fd::OwnedFd) -> bool {
+fn is_alive(process: &std::os::fd::OwnedFd) -> bool {
     use rustix::event::{PollFd, PollFlags, Timespec};
     let mut fds = [PollFd::new(process, PollFlags::IN)];
     let now = Timespec { tv_sec: 0, tv_nsec: 0 };

@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn a_caller_without_a_name_from_the_kernel_is_refused() {
+fn a_caller_without_peer_credentials_is_refused() {
     let status = only_root(Request::new(())).unwrap_err();
     assert_eq!(status.code(), tonic::Code::PermissionDenied);
     let mut request = Request::new(());
@@ -13,7 +13,7 @@ fn a_caller_without_a_name_from_the_kernel_is_refused() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn root_is_served_by_what_the_kernel_says_of_the_peer() {
+async fn root_is_recognised_by_its_peer_credentials() {
     let (ours, _theirs) = tokio::net::UnixStream::pair().unwrap();
     let mut request = Request::new(());
     let peer_cred = ours.peer_cred().ok();
@@ -22,7 +22,7 @@ async fn root_is_served_by_what_the_kernel_says_of_the_peer() {
 }
 
 #[test]
-fn waiting_has_a_default_and_an_end() {
+fn the_timeout_has_a_default_and_a_maximum() {
     assert_eq!(wait(0), DEFAULT_FILES_TIMEOUT);
     assert_eq!(wait(1500), Duration::from_millis(1500));
     assert_eq!(wait(u32::MAX), MAX_FILES_TIMEOUT);

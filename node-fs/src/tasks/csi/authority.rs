@@ -11,18 +11,18 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, DuplexStream
 use tokio::net::UnixStream;
 
 const PREFACE_BYTES: usize = 24;
-const FRAME_HEAD_BYTES: usize = 9;
-/// The largest frame that a peer may send without a permission, which the server does not give.
+const FRAME_HEADER_BYTES: usize = 9;
+/// The default of SETTINGS_MAX_FRAME_SIZE, which the server does not raise.
 const MAX_FRAME_BYTES: usize = 16 << 10;
 const HEADERS_FRAME: u8 = 1;
 /// The flags for padding and priority, with which the headers would begin later. gRPC uses neither.
-const LONGER_HEAD: u8 = 0x28;
-/// The place of `:authority` in the static table.
+const PADDED_OR_PRIORITY: u8 = 0x28;
+/// The index of `:authority` in the HPACK static table.
 const AUTHORITY: usize = 1;
 /// A string of one letter.
 const REPLACEMENT: [u8; 2] = [1, b'k'];
 
-/// The same connection, in which each request has a valid authority.
+/// Wraps a connection, so that each request has a valid authority.
 pub(super) fn corrected(mut kubelet: UnixStream) -> DuplexStream {
     let (served, server) = tokio::io::duplex(MAX_FRAME_BYTES);
     tokio::spawn(async move {
@@ -45,9 +45,9 @@ async fn forward(
     from.read_exact(&mut preface).await?;
     to.write_all(&preface).await?;
     loop {
-        let mut head = [0; FRAME_HEAD_BYTES];
-        from.read_exact(&mut head).await?;
-        let [high, middle, low, kind, flags, ..] = head;
+        let mut header = [0; FRAME_HEADER_BYTES];
+        from.read_exact(&mut header).await?;
+        let [high, middle, low, kind, flags, ..] = header;
         let length = usize::from(u16::from_be_bytes([middle, low]));
         if high != 0 || length > MAX_FRAME_BYTES {
             return Err(io::ErrorKind::InvalidData.into());
@@ -55,20 +55,21 @@ async fn forward(
         let mut body = vec![0; length];
         from.read_exact(&mut body).await?;
         if kind == HEADERS_FRAME
-            && flags & LONGER_HEAD == 0
-            && let Some(value) = authority_in(&body).filter(|it| it.len() > REPLACEMENT.len())
+            && flags & PADDED_OR_PRIORITY == 0
+            && let Some(value) =
+                find_authority(&body).filter(|value| value.len() > REPLACEMENT.len())
         {
             body.splice(value, REPLACEMENT);
             let length = u16::try_from(body.len()).map_err(io::Error::other)?;
-            head[1..3].copy_from_slice(&length.to_be_bytes());
+            header[1..3].copy_from_slice(&length.to_be_bytes());
         }
-        to.write_all(&head).await?;
+        to.write_all(&header).await?;
         to.write_all(&body).await?;
     }
 }
 
-/// Where a block of headers spells out the authority (RFC 7541, 6).
-fn authority_in(block: &[u8]) -> Option<Range<usize>> {
+/// The range of a literal `:authority` value in a header block (RFC 7541, 6).
+fn find_authority(block: &[u8]) -> Option<Range<usize>> {
     let mut at = 0;
     loop {
         let (bits, has_value) = match block.get(at)? {
@@ -77,37 +78,37 @@ fn authority_in(block: &[u8]) -> Option<Range<usize>> {
             0x20.. => (5, false),
             _ => (4, true),
         };
-        let name = integer(block, &mut at, bits)?;
+        let name = read_integer(block, &mut at, bits)?;
         if !has_value {
             continue;
         }
         if name == 0 {
-            string(block, &mut at)?;
+            skip_string(block, &mut at)?;
         }
-        let value = string(block, &mut at)?;
+        let value = skip_string(block, &mut at)?;
         if name == AUTHORITY {
             return Some(value);
         }
     }
 }
 
-/// Passes over a string, and returns its place, with that of its length.
-fn string(block: &[u8], at: &mut usize) -> Option<Range<usize>> {
+/// Skips a string literal, and returns its range, including the length prefix.
+fn skip_string(block: &[u8], at: &mut usize) -> Option<Range<usize>> {
     let start = *at;
-    let length = integer(block, at, 7)?;
+    let length = read_integer(block, at, 7)?;
     *at += length;
     (*at <= block.len()).then_some(start..*at)
 }
 
-/// Reads a number that begins in the last `bits` of a byte (RFC 7541, 5.1). No frame has room for a long one.
-fn integer(block: &[u8], at: &mut usize, bits: u32) -> Option<usize> {
+/// Reads an integer with a prefix of `bits` bits (RFC 7541, 5.1). No frame has room for a long one.
+fn read_integer(block: &[u8], at: &mut usize, bits: u32) -> Option<usize> {
     let mut next = || {
         *at += 1;
         block.get(*at - 1).copied().map(usize::from)
     };
-    let most = (1 << bits) - 1;
-    let mut number = next()? & most;
-    if number < most {
+    let prefix_max = (1 << bits) - 1;
+    let mut number = next()? & prefix_max;
+    if number < prefix_max {
         return Some(number);
     }
     for shift in [0, 7, 14] {
@@ -131,14 +132,14 @@ mod tests {
         let before =
             [&b"\x3f\xe1\x1f\x83\x44\x02/a\x00\x01n\x7f\x01"[..], &[1; 128], b"\x41"].concat();
         let block = [&before[..], b"\x07/a.sock\x86"].concat();
-        assert_eq!(authority_in(&block), Some(before.len()..block.len() - 1));
-        assert_eq!(authority_in(&block[..block.len() - 2]), None);
+        assert_eq!(find_authority(&block), Some(before.len()..block.len() - 1));
+        assert_eq!(find_authority(&block[..block.len() - 2]), None);
     }
 
     proptest! {
         #[test]
-        fn any_bytes_give_a_place_inside_them(block: Vec<u8>) {
-            prop_assert!(authority_in(&block).is_none_or(|value| value.end <= block.len()));
+        fn the_range_is_in_bounds_for_any_input(block: Vec<u8>) {
+            prop_assert!(find_authority(&block).is_none_or(|value| value.end <= block.len()));
         }
     }
 }

@@ -1,7 +1,8 @@
 //! Reads the kubelet's requests.
 //!
-//! A pod's author can write any attribute, also those that the kubelet would add. Invariant: who the pod is
-//! comes only from its token, and that has to be of the pod in whose folder the volume is.
+//! A pod's author can write any attribute, including those that the kubelet would add. Invariant:
+//! the pod's identity comes only from its token, which must belong to the pod whose directory
+//! contains the volume.
 
 use std::collections::BTreeMap;
 use std::path::{Component, PathBuf};
@@ -15,11 +16,11 @@ use serde_json::Value;
 use crate::cluster::agent::PodToken;
 
 /// The attributes that the kubelet adds begin with this.
-const KUBELETS: &str = "csi.storage.k8s.io/";
+const KUBELET_PREFIX: &str = "csi.storage.k8s.io/";
 const TOKENS: &str = "csi.storage.k8s.io/serviceAccount.tokens";
 /// In the attribute `service`, this stands for the pod's namespace. No service can have it in its name.
 const NAMESPACE: &str = "$(NAMESPACE)";
-/// A manager takes no longer path.
+/// A manager accepts no longer path.
 const MAX_PATH_BYTES: usize = 4096;
 
 /// A volume that the kubelet asks for.
@@ -35,7 +36,7 @@ pub(super) struct PodVolume {
 impl PodVolume {
     pub(super) fn of(request: csi::PublishRequest) -> Result<Self, String> {
         let target = target(&request.volume_id, request.target_path)?;
-        let access = request.volume_capability.and_then(|it| it.access_type);
+        let access = request.volume_capability.and_then(|capability| capability.access_type);
         if !matches!(access, Some(AccessType::Mount(_))) {
             return Err("the volume's capability is missing or is not mount".to_owned());
         }
@@ -43,12 +44,12 @@ impl PodVolume {
         let service = attributes
             .remove("service")
             .ok_or("the volume names no service: write volumeAttributes: {service: NAME}")?;
-        if let Some(other) = attributes.keys().find(|key| !key.starts_with(KUBELETS)) {
+        if let Some(other) = attributes.keys().find(|key| !key.starts_with(KUBELET_PREFIX)) {
             return Err(format!(
                 "the volume has the attribute {other:?}, but Keyhole knows only service"
             ));
         }
-        let (pod, token) = pod_of(&attributes).ok_or_else(|| {
+        let (pod, token) = pod_from_token(&attributes).ok_or_else(|| {
             format!("the pod has no token for Keyhole: give the CSIDriver tokenRequests: [{{audience: {KUBERNETES_NAME}}}]")
         })?;
         if !target.iter().any(|folder| *folder == *pod.uid) {
@@ -59,7 +60,7 @@ impl PodVolume {
     }
 }
 
-/// The path at which a volume is to be.
+/// Validates and normalises a volume's target path.
 pub(super) fn target(volume_id: &str, path: String) -> Result<PathBuf, String> {
     if volume_id.is_empty() {
         return Err("the volume's id is missing".to_owned());
@@ -73,7 +74,7 @@ pub(super) fn target(volume_id: &str, path: String) -> Result<PathBuf, String> {
     Err("the target is missing, or is no absolute path".to_owned())
 }
 
-fn pod_of(attributes: &BTreeMap<String, String>) -> Option<(Pod, PodToken)> {
+fn pod_from_token(attributes: &BTreeMap<String, String>) -> Option<(Pod, PodToken)> {
     let tokens: Value = serde_json::from_str(attributes.get(TOKENS)?).ok()?;
     let token = tokens.get(KUBERNETES_NAME)?.get("token")?.as_str()?;
     let claims = URL_SAFE_NO_PAD.decode(token.split('.').nth(1)?).ok()?;

@@ -5,14 +5,14 @@ use keyhole_domain::Timestamp;
 use super::*;
 use crate::kernel::cgroups::testing::{Scratch, Sleeper, scratch};
 
-fn judge(
+fn try_adopt(
     scratch: &Scratch,
     tasks: &[Arc<Task>],
-    which: &CgroupSelector,
+    selector: &CgroupSelector,
     allow_delegated: bool,
 ) -> Result<CgroupId, String> {
     let tasks = tasks.iter().map(|task| (task.id, task.clone())).collect();
-    let adopted = adopt(&scratch.root, &tasks, which, allow_delegated);
+    let adopted = adopt(&scratch.root, &tasks, selector, allow_delegated);
     adopted.map(|(_, id)| id).map_err(|error| error.to_string())
 }
 
@@ -38,18 +38,18 @@ fn cgroups_that_hold_more_than_one_workload_are_refused() {
     let scratch = scratch();
     let one = task(&scratch, "one");
     let root = scratch.root.path().to_owned();
-    for (path, why) in [
+    for (path, reason) in [
         (root, "root cgroup"),
         (one.location().to_owned(), "already"),
         (scratch.path().to_owned(), "holds task"),
     ] {
         let error =
-            judge(&scratch, std::slice::from_ref(&one), &CgroupSelector::Cgroup(path), true);
-        assert!(error.as_ref().unwrap_err().contains(why), "{error:?}");
+            try_adopt(&scratch, std::slice::from_ref(&one), &CgroupSelector::Cgroup(path), true);
+        assert!(error.as_ref().unwrap_err().contains(reason), "{error:?}");
     }
     for path in ["/tmp", "/nonexistent"] {
         assert!(
-            judge(&scratch, &[], &CgroupSelector::Cgroup(path.into()), true).is_err(),
+            try_adopt(&scratch, &[], &CgroupSelector::Cgroup(path.into()), true).is_err(),
             "{path}"
         );
     }
@@ -57,17 +57,17 @@ fn cgroups_that_hold_more_than_one_workload_are_refused() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_cgroup_in_a_delegated_one_needs_a_word() {
+fn a_cgroup_in_a_delegated_one_needs_allow_delegated() {
     let scratch = scratch();
     let inner = scratch.path().join("outer/inner");
     let outer = scratch.create("outer");
     std::fs::create_dir(&inner).unwrap();
     let procs = outer.path().join("cgroup.procs");
     std::os::unix::fs::chown(&procs, Some(1000), None).unwrap();
-    let which = CgroupSelector::Cgroup(inner);
-    let error = judge(&scratch, &[], &which, false).unwrap_err();
+    let selector = CgroupSelector::Cgroup(inner);
+    let error = try_adopt(&scratch, &[], &selector, false).unwrap_err();
     assert!(error.contains("uid 1000") && error.contains("--allow-delegated"), "{error}");
-    assert!(judge(&scratch, &[], &which, true).is_ok());
+    assert!(try_adopt(&scratch, &[], &selector, true).is_ok());
 }
 
 #[test]
@@ -76,13 +76,13 @@ fn a_process_stands_for_the_cgroup_it_is_in() {
     let scratch = scratch();
     let cgroup = scratch.create("workload");
     let sleeper = Sleeper::inside(cgroup.path());
-    let which = CgroupSelector::Process(sleeper.pid());
-    assert_eq!(judge(&scratch, &[], &which, false), Ok(cgroup.id()));
+    let selector = CgroupSelector::Process(sleeper.pid());
+    assert_eq!(try_adopt(&scratch, &[], &selector, false), Ok(cgroup.id()));
     drop(sleeper);
-    let error = judge(&scratch, &[], &which, false).unwrap_err();
+    let error = try_adopt(&scratch, &[], &selector, false).unwrap_err();
     assert!(error.contains("no process"), "{error}");
     for pid in [0, u32::MAX] {
-        assert!(judge(&scratch, &[], &CgroupSelector::Process(pid), false).is_err());
+        assert!(try_adopt(&scratch, &[], &CgroupSelector::Process(pid), false).is_err());
     }
 }
 
@@ -98,7 +98,7 @@ fn a_service_is_named_by_a_name_or_an_id() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_word_that_begins_an_id_ends_no_task() {
+fn a_short_id_prefix_removes_no_task() {
     let scratch = scratch();
     let task = task(&scratch, "one");
     let id = task.id;
