@@ -1,10 +1,10 @@
-//! Tells the programs of tasks that their files have new versions, if their service asks for that
+//! Notifies programs that their files have new versions, if their service asks for that
 //! (`--on-rotate`).
 //!
-//! Invariants: a program is told after its task sees the new version, and once for each version. Of the
-//! tasks of one service, the next program is told only when the previous one has read the new version, or
-//! after [`READ_TIMEOUT`]. So they do not all reload at the same moment. The node runs no command of a user:
-//! it sends a signal, or asks systemd.
+//! Invariants: a program is notified after its task sees the new version, and once per version.
+//! Within a service, the next program is notified only when the previous one has read the new
+//! version, or after [`READ_TIMEOUT`], so they do not all reload at once. The node runs no
+//! user-supplied command: it sends a signal, or asks systemd.
 
 mod program;
 mod reads;
@@ -33,16 +33,16 @@ use program::ReloadError;
 
 pub use reads::AwaitedReads;
 
-/// How long the program of one task may take to read the new version before the next one of the same
-/// service is told.
+/// How long a program may take to read the new version before the next one of its service is
+/// notified.
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a program that has just started may take until it handles the signal. Before that, most
-/// signals would end it.
+/// How long a new process may take to install its signal handler. Until then, most signals would
+/// kill it.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
-/// The time between two looks at a program that has just started.
+/// How often a starting process is checked.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Tells programs of new versions.
+/// Notifies programs of new versions.
 #[derive(Debug)]
 pub struct Reloader {
     root: Arc<CgroupRoot>,
@@ -53,13 +53,12 @@ pub struct Reloader {
     agent: AgentHandle,
     /// The assignment that tasks see.
     shown: Mutex<Arc<Assignment>>,
-    /// The tasks whose programs have to be told, by service. A service is in this list as long as
-    /// [`Self::tell_all`] runs for it.
+    /// The tasks to notify, by service. A service has an entry while [`Self::notify_service`] runs for
+    /// it.
     due: Mutex<BTreeMap<ServiceName, BTreeSet<TaskId>>>,
 }
 
 impl Reloader {
-    /// Nothing is told before [`Reloader::run`].
     pub fn new(
         root: Arc<CgroupRoot>,
         updater: UpdaterHandle,
@@ -79,12 +78,13 @@ impl Reloader {
     pub fn run(self: Arc<Self>, readable: JoinHandle<()>) -> io::Result<()> {
         let shown = self.updater.follow();
         let runtime = Handle::current();
-        let look = move || {
+        std::thread::Builder::new().name("reload".to_owned()).spawn(move || {
             // If this takes longer, something hangs. The other programs need not wait for it.
-            let _late = runtime.block_on(async { timeout(START_TIMEOUT, readable).await });
-            shown.into_iter().for_each(|next| self.on_assignment(next, &runtime));
-        };
-        std::thread::Builder::new().name("reload".to_owned()).spawn(look)?;
+            let _timed_out = runtime.block_on(async { timeout(START_TIMEOUT, readable).await });
+            for next in shown {
+                self.on_assignment(next, &runtime);
+            }
+        })?;
         Ok(())
     }
 
@@ -112,17 +112,17 @@ impl Reloader {
             return;
         }
         due.insert(task.service.clone(), BTreeSet::from([task.id]));
-        runtime.spawn(self.clone().tell_all(task.service.clone()));
+        runtime.spawn(self.clone().notify_service(task.service.clone()));
     }
 
-    /// Tells the programs of a service, one after the other.
-    async fn tell_all(self: Arc<Self>, service: ServiceName) {
-        while let Some(task) = self.next(&service) {
-            self.tell(task).await;
+    /// Notifies the programs of a service, one at a time.
+    async fn notify_service(self: Arc<Self>, service: ServiceName) {
+        while let Some(task) = self.dequeue(&service) {
+            self.notify(task).await;
         }
     }
 
-    fn next(&self, service: &ServiceName) -> Option<TaskId> {
+    fn dequeue(&self, service: &ServiceName) -> Option<TaskId> {
         let mut due = self.due.lock();
         let next = due.get_mut(service).and_then(BTreeSet::pop_first);
         if next.is_none() {
@@ -131,25 +131,29 @@ impl Reloader {
         next
     }
 
-    async fn tell(self: &Arc<Self>, id: TaskId) {
-        let Some(task) = self.updater.tasks().get(&id).cloned() else { return };
+    /// Finds a task's main processes, and waits for them to finish starting. `None` if the task has
+    /// no `--on-rotate` any more.
+    async fn wait_until_started(&self, task: &Arc<Task>) -> Option<(OnRotate, Vec<HeldProcess>)> {
         let deadline = Instant::now() + START_TIMEOUT;
-        let (how, found) = loop {
-            let Some(how) = self.assigned(id).and_then(|assigned| assigned.on_rotate) else {
-                return;
-            };
-            let found = self.find(&task).await;
+        loop {
+            let how = self.assigned(task.id)?.on_rotate?;
+            let processes = self.find(task).await;
             let is_starting = |process| match how {
                 OnRotate::Signal(signal) => program::is_starting(process, signal),
                 OnRotate::Reload => false,
                 OnRotate::Restart => program::is_runtime(process),
             };
-            if !found.iter().any(is_starting) || Instant::now() > deadline {
-                break (how, found);
+            if !processes.iter().any(is_starting) || Instant::now() > deadline {
+                return Some((how, processes));
             }
             sleep(POLL_INTERVAL).await;
-        };
-        // The files may have changed again meanwhile, and the program reads those of now.
+        }
+    }
+
+    async fn notify(self: &Arc<Self>, id: TaskId) {
+        let Some(task) = self.updater.tasks().get(&id).cloned() else { return };
+        let Some((how, processes)) = self.wait_until_started(&task).await else { return };
+        // The files may have changed again meanwhile, and the program reads the current ones.
         let Some(assigned) =
             self.assigned(id).filter(|task| !task.is_held && self.told.is_outdated(task))
         else {
@@ -158,15 +162,16 @@ impl Reloader {
         let signal = match how {
             OnRotate::Signal(signal) => Some(signal),
             OnRotate::Reload => None,
-            OnRotate::Restart => return self.restart(&task, &assigned, found).await,
+            OnRotate::Restart => return self.restart(&task, &assigned, processes).await,
         };
-        let news = self.told.pending(&assigned);
+        let versions = self.told.pending(&assigned);
         let is_restart = signal.is_some_and(|signal| signal.number() == libc::SIGTERM);
-        let watched = found.iter().filter_map(|process| HeldProcess::hold(process.id)).collect();
-        self.trials.begin_at_signal(id, &news, watched, is_restart);
-        let read = self.reads.next(id, news);
-        let done = match signal {
-            Some(signal) => program::signal(&found, signal),
+        let watched =
+            processes.iter().filter_map(|process| HeldProcess::hold(process.id)).collect();
+        self.trials.begin_at_signal(id, &versions, watched, is_restart);
+        let read = self.reads.next(id, versions);
+        let result = match signal {
+            Some(signal) => program::signal(&processes, signal),
             None => self
                 .in_background(&task, program::reload_unit)
                 .await
@@ -175,12 +180,12 @@ impl Reloader {
         // After a failure, too: the next attempt would fail in the same way.
         self.told.note(&assigned, LastReload { how, at: now() });
         let service = &task.service;
-        match done {
-            Ok(whom) => {
-                tracing::info!(task = %id, service, %how, whom, "told a program of a new version");
+        match result {
+            Ok(recipients) => {
+                tracing::info!(task = %id, service, %how, whom = recipients, "told a program of a new version");
                 if timeout(READ_TIMEOUT, read).await.is_err() {
                     let waited = READ_TIMEOUT.as_secs();
-                    tracing::warn!(task = %id, service, %how, whom, waited, "the program was told of a new version, and has not read it");
+                    tracing::warn!(task = %id, service, %how, whom = recipients, waited, "the program was told of a new version, and has not read it");
                 }
             }
             Err(ReloadError::Nobody) => {
@@ -200,7 +205,7 @@ impl Reloader {
         self.in_background(task, program::find).await.unwrap_or_default()
     }
 
-    /// Does something that reads `/proc` or waits for systemd. `None` if it has panicked.
+    /// Runs work that reads `/proc` or waits for systemd. `None` if it panicked.
     async fn in_background<T: Send + 'static>(
         &self,
         task: &Arc<Task>,

@@ -1,4 +1,4 @@
-//! Finds the program of a task, and tells it of a new version.
+//! Finds the main processes of a task, and notifies them of a new version.
 //!
 //! Invariant: a signal reaches only a process that was in the task when the signal was sent. A pidfd stands
 //! for one process for ever, also if another process gets its number.
@@ -18,9 +18,9 @@ use crate::serve::members::{MemberSearch, TaskMembers, pod_of, volumes_of};
 /// The name of a container's first process until the container runtime executes the application there.
 const RUNTIME: &str = "runc:[";
 /// Signals that no program can handle.
-const NOT_HANDLED: [Signal; 2] = [Signal::KILL, Signal::STOP];
+const UNCATCHABLE: [Signal; 2] = [Signal::KILL, Signal::STOP];
 
-/// Why a program was not told.
+/// Why a program was not notified.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ReloadError {
     #[error("the task has no process")]
@@ -31,49 +31,53 @@ pub(super) enum ReloadError {
         "the task is not in a unit of systemd, so there is nothing to reload: use --on-rotate signal:NAME"
     )]
     NoUnit,
-    #[error("systemctl {verb} {unit}: {why}")]
-    Systemctl { verb: &'static str, unit: String, why: String },
+    #[error("systemctl {verb} {unit}: {reason}")]
+    Systemctl { verb: &'static str, unit: String, reason: String },
 }
 
-/// The main processes of a task. Usually, it is one. A volume may be in several containers.
+/// The main processes of a task: usually one, but a volume may be in several containers.
 pub(super) fn find(root: &CgroupRoot, task: &Task) -> Vec<HeldProcess> {
     let members = MemberSearch::default().of(task);
     let main = match task.kind {
         TaskKind::Volume(_) | TaskKind::Pod(..) => first_of_each_container(&members),
-        TaskKind::Cgroup(_) => main_of_unit(root, task, &members)
+        TaskKind::Cgroup(_) => unit_main_pid(root, task, &members)
             .or_else(|| first(members.tops()))
             .into_iter()
             .collect(),
     };
-    let is_inside = |pid: u32| match &task.kind {
+    main.iter()
+        .filter_map(|pid| HeldProcess::hold(members.processes.get(pid)?.id(*pid)))
+        .filter(|process| is_in_task(root, task, process.id.pid))
+        .collect()
+}
+
+fn is_in_task(root: &CgroupRoot, task: &Task, pid: u32) -> bool {
+    match &task.kind {
         TaskKind::Volume(_) => volumes_of(pid).is_ok_and(|volumes| volumes.contains(&task.id)),
-        TaskKind::Pod(_, pod) => pod_of(pid).is_ok_and(|it| it.as_ref() == Some(&pod.uid)),
-        TaskKind::Cgroup(cgroup) => {
-            let place = root.of_process(&pid.to_string());
-            place.is_ok_and(|place| root.directory_of(&place).starts_with(&cgroup.path))
-        }
-    };
-    let held =
-        main.iter().filter_map(|pid| HeldProcess::hold(members.processes.get(pid)?.id(*pid)));
-    held.filter(|process| is_inside(process.id.pid)).collect()
+        TaskKind::Pod(_, pod) => pod_of(pid).is_ok_and(|uid| uid.as_ref() == Some(&pod.uid)),
+        TaskKind::Cgroup(cgroup) => root
+            .of_process(&pid.to_string())
+            .is_ok_and(|path| root.directory_of(&path).starts_with(&cgroup.path)),
+    }
 }
 
 /// Sends a signal to each program. Returns the programs' names for the log.
 pub(super) fn signal(programs: &[HeldProcess], signal: SignalName) -> Result<String, ReloadError> {
     let number = to_kernel(signal);
-    let mut told = Vec::new();
-    // The signal would end the runtime. The application reads the new version when it starts.
-    for HeldProcess { pidfd, id, program } in programs.iter().filter(|it| !is_runtime(it)) {
+    let mut signalled = Vec::new();
+    // The signal would kill the runtime. The application reads the new version when it starts.
+    for HeldProcess { pidfd, id, program } in programs.iter().filter(|process| !is_runtime(process))
+    {
         match number.map(|signal| pidfd_send_signal(pidfd, signal)) {
-            Some(Ok(())) => told.push(format!("{program} ({})", id.pid)),
-            // It has ended by itself.
+            Some(Ok(())) => signalled.push(format!("{program} ({})", id.pid)),
+            // It has already exited.
             Some(Err(rustix::io::Errno::SRCH)) | None => {}
             Some(Err(error)) => {
                 return Err(ReloadError::Signal { pid: id.pid, source: error.into() });
             }
         }
     }
-    if told.is_empty() { Err(ReloadError::Nobody) } else { Ok(told.join(", ")) }
+    if signalled.is_empty() { Err(ReloadError::Nobody) } else { Ok(signalled.join(", ")) }
 }
 
 /// Asks systemd to reload the unit of a task. Returns the unit's name. Does not wait for the unit, which
@@ -82,20 +86,20 @@ pub(super) fn reload_unit(root: &CgroupRoot, task: &Task) -> Result<String, Relo
     ask_systemd("reload", unit_of(root, task).ok_or(ReloadError::NoUnit)?)
 }
 
-/// Who starts a program again.
+/// What restarts a program.
 #[derive(Debug)]
 pub(super) enum RestartWay {
     Unit(String),
     Container,
 }
 
-/// `None` if nobody would. A unit counts only if the task has its main process: somebody may have typed
-/// `keyhole run` in a shell that belongs to `ssh.service`.
+/// `None` if nothing would restart it. A unit counts only if the task contains its main process:
+/// somebody may have typed `keyhole run` in a shell that belongs to `ssh.service`.
 pub(super) fn restart_way(root: &CgroupRoot, task: &Task) -> Option<RestartWay> {
     let Some(cgroup) = task.cgroup() else { return Some(RestartWay::Container) };
     match identify(&root.cgroup_of(&cgroup.path).ok()?).ok()?? {
         Runtime::Unit { name } => {
-            main_in(&name, &MemberSearch::default().of(task)).map(|_| RestartWay::Unit(name))
+            main_pid_among(&name, &MemberSearch::default().of(task)).map(|_| RestartWay::Unit(name))
         }
         Runtime::Docker { .. } | Runtime::Podman { .. } | Runtime::Pod { .. } if !cgroup.own => {
             Some(RestartWay::Container)
@@ -104,11 +108,11 @@ pub(super) fn restart_way(root: &CgroupRoot, task: &Task) -> Option<RestartWay> 
     }
 }
 
-/// Asks systemd to do something with a unit, and returns the unit's name without waiting for it.
+/// Runs `systemctl VERB` without waiting for the job, and returns the unit's name.
 pub(super) fn ask_systemd(verb: &'static str, unit: String) -> Result<String, ReloadError> {
     match systemctl(&[verb, "--no-block", "--", &unit]) {
         Ok(_) => Ok(unit),
-        Err(error) => Err(ReloadError::Systemctl { verb, unit, why: error.to_string() }),
+        Err(error) => Err(ReloadError::Systemctl { verb, unit, reason: error.to_string() }),
     }
 }
 
@@ -117,20 +121,21 @@ fn to_kernel(signal: SignalName) -> Option<Signal> {
 }
 
 fn unit_of(root: &CgroupRoot, task: &Task) -> Option<String> {
-    let place = root.cgroup_of(&task.cgroup()?.path).ok()?;
-    match identify(&place) {
+    let path = root.cgroup_of(&task.cgroup()?.path).ok()?;
+    match identify(&path) {
         Ok(Some(Runtime::Unit { name })) => Some(name),
         _ => None,
     }
 }
 
-/// The process that systemd takes for the unit's main one, if it is in the task. A helper that
-/// `ExecStartPre=` or a start script has left may be older.
-fn main_of_unit(root: &CgroupRoot, task: &Task, members: &TaskMembers) -> Option<u32> {
-    main_in(&unit_of(root, task).filter(|_| members.processes.len() > 1)?, members)
+/// The unit's `MainPID`, if it is in the task. A helper left by `ExecStartPre=` or a start script
+/// may be older.
+fn unit_main_pid(root: &CgroupRoot, task: &Task, members: &TaskMembers) -> Option<u32> {
+    let unit = unit_of(root, task)?;
+    if members.processes.len() > 1 { main_pid_among(&unit, members) } else { None }
 }
 
-fn main_in(unit: &str, members: &TaskMembers) -> Option<u32> {
+fn main_pid_among(unit: &str, members: &TaskMembers) -> Option<u32> {
     let pid = systemctl(&["show", "--property=MainPID", "--value", "--", unit])
         .ok()?
         .trim()
@@ -148,7 +153,7 @@ pub(super) fn is_runtime(process: &HeldProcess) -> bool {
 pub(super) fn is_starting(process: &HeldProcess, signal: SignalName) -> bool {
     let is_young =
         tick().saturating_sub(process.id.start) < super::START_TIMEOUT.as_secs() * TICKS_PER_SECOND;
-    let can_handle = to_kernel(signal).is_some_and(|signal| !NOT_HANDLED.contains(&signal));
+    let can_handle = to_kernel(signal).is_some_and(|signal| !UNCATCHABLE.contains(&signal));
     let handles =
         || read_text(process.id.pid, "status").is_ok_and(|status| handles(&status, signal));
     is_runtime(process) || (is_young && can_handle && !handles())

@@ -1,6 +1,6 @@
 //! Notices when a task reads a new version.
 //!
-//! Invariant: while nobody waits for a read, an open of a file costs a look at two numbers.
+//! Invariant: while nobody waits for a read, an open costs only two atomic loads.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -15,7 +15,7 @@ use tokio::sync::oneshot;
 pub struct AwaitedReads {
     count: AtomicUsize,
     awaited: Mutex<HashMap<TaskId, AwaitedRead>>,
-    /// Those who want to know each task that opens one of their secrets, and how many they are.
+    /// Subscribers to each open of some secrets.
     watchers: Mutex<Vec<(BTreeSet<SecretId>, UnboundedSender<TaskId>)>>,
     watcher_count: AtomicUsize,
 }
@@ -31,11 +31,11 @@ impl AwaitedReads {
     pub fn opened(&self, task: TaskId, value: ValueKey) {
         if self.watcher_count.load(Ordering::Relaxed) != 0 {
             let mut watchers = self.watchers.lock();
-            watchers.retain(|(secrets, to)| {
+            watchers.retain(|(secrets, sender)| {
                 if secrets.contains(&value.secret) {
-                    to.send(task).is_ok()
+                    sender.send(task).is_ok()
                 } else {
-                    !to.is_closed()
+                    !sender.is_closed()
                 }
             });
             self.watcher_count.store(watchers.len(), Ordering::Relaxed);
@@ -44,11 +44,11 @@ impl AwaitedReads {
             return;
         }
         let mut awaited = self.awaited.lock();
-        if awaited.get(&task).is_some_and(|it| it.values.contains(&value))
+        if awaited.get(&task).is_some_and(|read| read.values.contains(&value))
             && let Some(AwaitedRead { reader, .. }) = awaited.remove(&task)
         {
             // The receiver may have given up.
-            let _late = reader.send(());
+            let _receiver_gone = reader.send(());
         }
         self.count.store(awaited.len(), Ordering::Relaxed);
     }
@@ -70,7 +70,7 @@ impl AwaitedReads {
     ) -> impl Future<Output = ()> + use<> {
         let (reader, read) = oneshot::channel();
         let mut awaited = self.awaited.lock();
-        awaited.retain(|_, it| !it.reader.is_closed());
+        awaited.retain(|_, read| !read.reader.is_closed());
         awaited.insert(task, AwaitedRead { values, reader });
         self.count.store(awaited.len(), Ordering::Relaxed);
         async move {

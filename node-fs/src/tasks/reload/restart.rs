@@ -1,13 +1,15 @@
-//! `--on-rotate restart` below cluster level 3. From that level on, the leader orders restarts; see `serve::health`.
+//! `--on-rotate restart` below cluster level 3. From that level on, the leader orders restarts; see
+//! `serve::health`.
 //!
-//! Invariants: a program is ended only if systemd or a container engine can start it again. Of the tasks of one
-//! service on this node, the next one is ended only after the successor of the last one has read.
+//! Invariants: a program is stopped only if systemd or a container engine can restart it. Within a
+//! service on this node, the next task is stopped only after the previous one's successor has read
+//! the new version.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use keyhole_domain::{AssignedTask, OnRotate, TaskId};
+use keyhole_domain::{AssignedTask, OnRotate, ServiceName, TaskId};
 use rustix::process::{Signal, pidfd_send_signal};
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::time::timeout;
@@ -19,11 +21,12 @@ use crate::kernel::held_process::HeldProcess;
 use crate::memory::registry::Task;
 use crate::memory::reload_history::LastReload;
 
-/// How long it may take until the successor has read. After that, the other tasks are left alone.
+/// How long the successor may take to read the new version. After that, the other tasks are not
+/// restarted.
 const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long a container may take to end, as with `docker stop`.
+/// How long a container may take to exit, as with `docker stop`.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long the status says that no successor has come.
+/// How long the status reports a missing successor.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
 impl Reloader {
@@ -32,107 +35,131 @@ impl Reloader {
         self: &Arc<Self>,
         task: &Arc<Task>,
         assigned: &AssignedTask,
-        found: Vec<HeldProcess>,
+        processes: Vec<HeldProcess>,
     ) {
         let service = &assigned.service;
-        let way = self.in_background(task, program::restart_way).await.flatten();
-        let Some(way) = way.filter(|_| !found.is_empty()) else {
-            let why = "nothing would start it again, because it is neither a unit nor a container";
-            return self.told.note_left(assigned, (!found.is_empty()).then_some(why));
+        let method = self.in_background(task, program::restart_way).await.flatten();
+        if processes.is_empty() {
+            return self.told.note_left(assigned, None);
+        }
+        let Some(method) = method else {
+            let reason =
+                "nothing would start it again, because it is neither a unit nor a container";
+            return self.told.note_left(assigned, Some(reason));
         };
-        let news = self.told.pending(assigned);
-        let others: BTreeSet<TaskId> =
-            self.updater.tasks().values().map(|it| it.id).filter(|id| *id != task.id).collect();
-        let mut readers = self.reads.readers_of(news.iter().map(|value| value.secret).collect());
-        let watched = found.iter().filter_map(|process| HeldProcess::hold(process.id)).collect();
-        self.trials.begin_at_signal(task.id, &news, watched, true);
+        let versions = self.told.pending(assigned);
+        let others: BTreeSet<TaskId> = self
+            .updater
+            .tasks()
+            .values()
+            .map(|other| other.id)
+            .filter(|id| *id != task.id)
+            .collect();
+        let mut readers =
+            self.reads.readers_of(versions.iter().map(|value| value.secret).collect());
+        let watched =
+            processes.iter().filter_map(|process| HeldProcess::hold(process.id)).collect();
+        self.trials.begin_at_signal(task.id, &versions, watched, true);
         self.told.note(assigned, LastReload { how: OnRotate::Restart, at: now() });
         tracing::info!(task = %task.id, %service, "restarting a program for a new version");
-        let pass_on_trial = || {
+        let transfer_canary = || {
             self.agent.set_restarting(&task.service, assigned.is_canary.then(|| Task::clone(task)));
         };
         let restarted = async {
-            let has_home = task.kind.home().is_some();
-            has_home.then(pass_on_trial);
-            self.end(task, way, &found).await?;
-            // Nothing tells which container has asked for a volume. So only one that starts after this end counts.
-            (!has_home).then(pass_on_trial);
-            self.successor(assigned, &others, &mut readers).await;
+            let has_cgroup = task.kind.home().is_some();
+            if has_cgroup {
+                transfer_canary();
+            }
+            self.stop(task, method, &processes).await?;
+            // A volume request does not identify its container, so only a container that starts
+            // after this exit counts as the successor.
+            if !has_cgroup {
+                transfer_canary();
+            }
+            self.wait_for_successor(assigned, &others, &mut readers).await;
             Ok(())
         };
         let restarted = timeout(SUCCESSOR_TIMEOUT, restarted).await;
         self.agent.set_restarting(&task.service, None);
-        let why = match restarted {
+        let reason = match restarted {
             Ok(Ok(())) => return self.told.set_stopped(service, None),
-            Ok(Err(why)) => why,
+            Ok(Err(reason)) => reason,
             Err(_) => "60 s after a restart, no successor had read the new version".to_owned(),
         };
-        tracing::error!(task = %task.id, %service, why, "the other tasks of this service are not restarted");
-        let left = self.due.lock().get_mut(service).map(std::mem::take).unwrap_or_default();
-        for other in left.into_iter().filter_map(|id| self.assigned(id)) {
-            self.told.note_left(&other, Some("the restart of another one has failed"));
-        }
-        self.told.set_stopped(service, Some(why));
+        tracing::error!(task = %task.id, %service, why = reason, "the other tasks of this service are not restarted");
+        self.skip_remaining(service, reason);
         let reloader = self.clone();
         let assigned = assigned.clone();
         tokio::spawn(async move {
-            let _never =
-                timeout(REPORT_TIMEOUT, reloader.successor(&assigned, &others, &mut readers)).await;
+            let _timed_out = timeout(
+                REPORT_TIMEOUT,
+                reloader.wait_for_successor(&assigned, &others, &mut readers),
+            )
+            .await;
             reloader.told.set_stopped(&assigned.service, None);
         });
     }
 
-    /// Returns when these processes have ended.
-    async fn end(
+    fn skip_remaining(&self, service: &ServiceName, reason: String) {
+        let remaining = self.due.lock().get_mut(service).map(std::mem::take).unwrap_or_default();
+        for other in remaining.into_iter().filter_map(|id| self.assigned(id)) {
+            self.told.note_left(&other, Some("the restart of another one has failed"));
+        }
+        self.told.set_stopped(service, Some(reason));
+    }
+
+    /// Stops these processes, and waits until they have exited.
+    async fn stop(
         &self,
         task: &Arc<Task>,
-        way: RestartWay,
-        found: &[HeldProcess],
+        method: RestartWay,
+        processes: &[HeldProcess],
     ) -> Result<(), String> {
         let send = |signal| {
-            for process in found {
-                let _ended_by_itself = pidfd_send_signal(&process.pidfd, signal);
+            for process in processes {
+                let _already_exited = pidfd_send_signal(&process.pidfd, signal);
             }
         };
-        let ended = async || {
-            for process in found {
+        let all_exited = async || {
+            for process in processes {
                 process.exited().await?;
             }
             std::io::Result::Ok(())
         };
-        match way {
+        match method {
             RestartWay::Unit(unit) => {
-                let asked = self
-                    .in_background(task, move |_, _| program::ask_systemd("try-restart", unit))
-                    .await;
-                asked.transpose().map_err(|error| error.to_string())?;
+                self.in_background(task, move |_, _| program::ask_systemd("try-restart", unit))
+                    .await
+                    .transpose()
+                    .map_err(|error| error.to_string())?;
             }
             RestartWay::Container => {
                 send(Signal::TERM);
                 // The first process of a container ignores a signal for which it has no handler.
-                if timeout(STOP_TIMEOUT, ended()).await.is_err() {
+                if timeout(STOP_TIMEOUT, all_exited()).await.is_err() {
                     send(Signal::KILL);
                 }
             }
         }
-        ended().await.map_err(|error| format!("cannot wait for the program's end: {error}"))
+        all_exited().await.map_err(|error| format!("cannot wait for the program's end: {error}"))
     }
 
-    /// Returns when the restarted task, or a new one of its service, has read and has a running program.
-    async fn successor(
+    /// Waits until the restarted task, or a new one of its service, has read the secret and has a
+    /// running program.
+    async fn wait_for_successor(
         &self,
         restarted: &AssignedTask,
         others: &BTreeSet<TaskId>,
         readers: &mut UnboundedReceiver<TaskId>,
     ) {
         while let Some(reader) = readers.recv().await {
-            let is_same_service = |task: &Arc<Task>| {
-                task.service == restarted.service.as_str()
-                    || self.assigned(task.id).is_some_and(|it| it.service == restarted.service)
-            };
             let task = self.updater.tasks().get(&reader).cloned();
-            if let Some(task) =
-                task.filter(|task| !others.contains(&task.id) && is_same_service(task))
+            if let Some(task) = task
+                && !others.contains(&task.id)
+                && (task.service == restarted.service.as_str()
+                    || self
+                        .assigned(task.id)
+                        .is_some_and(|other| other.service == restarted.service))
                 && !self.find(&task).await.is_empty()
             {
                 return;
