@@ -28,18 +28,18 @@ use crate::memory::registry::{Task, TaskKind};
 use crate::tasks::control::{TaskControl, TaskError, age, check_service};
 use store::{ContainerEngine, VolumeMount, VolumeStore};
 
-/// How long after an engine has freed a volume the node looks whether a container still has it.
-/// Until then, the engine may ask for the same volume again.
+/// How long after an engine has released a volume the node checks whether a container still has it.
+/// Until then, the engine may request the same volume again.
 const RELEASE_DELAY: Duration = Duration::from_secs(2);
 /// The time between two searches for volumes that no container has any more.
-const SEARCH_INTERVAL: Duration = Duration::from_secs(60);
+const SCAN_INTERVAL: Duration = Duration::from_secs(60);
 /// How long a volume may be mounted before a container has it.
 const START_TIMEOUT: Duration = Duration::from_secs(300);
 /// The time between two attempts to write the list of volumes.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// A lock for each mount that an engine is asking for, by the names of volume and mount.
-type Asked = HashMap<(String, String), Arc<Mutex<()>>>;
+/// A lock for each mount request in progress, by volume name and mount id.
+type MountLocks = HashMap<(String, String), Arc<Mutex<()>>>;
 
 /// The volumes of this node.
 #[derive(Debug)]
@@ -49,8 +49,8 @@ pub struct Volumes {
     folder: PathBuf,
     store: Mutex<VolumeStore>,
     times: Mutex<Times>,
-    asked: Mutex<Asked>,
-    look: Notify,
+    mount_locks: Mutex<MountLocks>,
+    scan_requested: Notify,
 }
 
 #[derive(Debug, Default)]
@@ -73,18 +73,18 @@ impl Volumes {
             folder,
             store: Mutex::new(VolumeStore::open(data)?),
             times: Mutex::default(),
-            asked: Mutex::default(),
-            look: Notify::new(),
+            mount_locks: Mutex::default(),
+            scan_requested: Notify::new(),
         }))
     }
 
     /// Ends the tasks that no container has any more, for as long as this process runs. If the list of
     /// volumes could not be written, this also writes the list later.
     pub async fn end_unused(self: Arc<Self>) {
-        tokio::join!(self.look_for_unused(), self.write_later());
+        tokio::join!(self.scan_periodically(), self.retry_saves());
     }
 
-    async fn write_later(&self) {
+    async fn retry_saves(&self) {
         let behind = self.store.lock().await.behind.clone();
         loop {
             behind.notified().await;
@@ -93,13 +93,13 @@ impl Volumes {
         }
     }
 
-    async fn look_for_unused(&self) {
+    async fn scan_periodically(&self) {
         loop {
             let released = self.times.lock().await.released.values().min().copied();
             let next =
-                released.map_or(Instant::now() + SEARCH_INTERVAL, |since| since + RELEASE_DELAY);
-            // Without a timeout, a released volume that is still in use would be looked at for ever.
-            let _news = tokio::time::timeout_at(next, self.look.notified()).await;
+                released.map_or(Instant::now() + SCAN_INTERVAL, |since| since + RELEASE_DELAY);
+            // Without a timeout, a released volume that is still in use would be checked forever.
+            let _timed_out = tokio::time::timeout_at(next, self.scan_requested.notified()).await;
             self.end_unused_once().await;
         }
     }
@@ -107,42 +107,44 @@ impl Volumes {
     /// Unmounts the volumes that no container has, because the node ends. The others stay mounted. The
     /// next node mounts the new directories on top of them, and so they appear in the containers.
     pub async fn withdraw_unused(&self) {
-        let Ok(used) = tokio::task::spawn_blocking(in_containers).await else { return };
+        let Ok(used) = tokio::task::spawn_blocking(mounted_in_containers).await else { return };
         let tasks = self.tasks.updater().tasks();
-        for task in tasks.values().filter(|task| is_engines(task) && !used.contains(&task.id)) {
+        for task in tasks.values().filter(|task| is_engine_volume(task) && !used.contains(&task.id))
+        {
             self.tasks.withdraw(task.clone()).await;
         }
     }
 
-    /// Asks for a search soon.
     fn look_soon(&self) {
-        self.look.notify_one();
+        self.scan_requested.notify_one();
     }
 
     async fn end_unused_once(&self) {
-        let of_podman: BTreeSet<TaskId> = {
+        let podman_tasks: BTreeSet<TaskId> = {
             let store = self.store.lock().await;
             // Podman does not ask for a volume again before the next boot.
-            let mounts =
-                store.mounts().iter().filter(|mount| mount.engine() == ContainerEngine::Podman);
-            mounts.filter_map(VolumeMount::task).collect()
+            store
+                .mounts()
+                .iter()
+                .filter(|mount| mount.engine() == ContainerEngine::Podman)
+                .filter_map(VolumeMount::task)
+                .collect()
         };
-        let Ok(used) = tokio::task::spawn_blocking(in_containers).await else { return };
+        let Ok(used) = tokio::task::spawn_blocking(mounted_in_containers).await else { return };
         let tasks = self.tasks.updater().tasks();
-        for task in tasks.values().filter(|task| is_engines(task)) {
+        for task in tasks.values().filter(|task| is_engine_volume(task)) {
             let is_new = age(task) < START_TIMEOUT;
             let task = task.id;
             let mut times = self.times.lock().await;
-            let old = |at: Option<&Instant>, age| at.is_none_or(|at| at.elapsed() >= age);
             let released =
                 times.released.get(&task).is_some_and(|at| at.elapsed() >= RELEASE_DELAY);
             if released {
                 times.released.remove(&task);
             }
-            let given_up = !is_new
-                && !of_podman.contains(&task)
-                && old(times.mounted.get(&task), START_TIMEOUT);
-            if !used.contains(&task) && (released || given_up) {
+            let is_abandoned = !is_new
+                && !podman_tasks.contains(&task)
+                && times.mounted.get(&task).is_none_or(|at| at.elapsed() >= START_TIMEOUT);
+            if !used.contains(&task) && (released || is_abandoned) {
                 times.mounted.remove(&task);
                 self.tasks.end_volume(task, "no container uses it").await;
             }
@@ -174,7 +176,7 @@ impl Volumes {
     async fn delete(&self, engine: ContainerEngine, name: &str) -> Result<(), String> {
         let tasks: Vec<TaskId> = self.store.lock().await.tasks(engine, name).collect();
         if !tasks.is_empty() {
-            let used = tokio::task::spawn_blocking(in_containers).await;
+            let used = tokio::task::spawn_blocking(mounted_in_containers).await;
             let used = used.map_err(|_panicked| "cannot see which containers use it".to_owned())?;
             if tasks.iter().any(|task| used.contains(task)) {
                 return Err(format!("volume {name} is in use: stop its containers first"));
@@ -195,13 +197,12 @@ impl Volumes {
         self.store.lock().await.volumes(engine).map(|(name, _service)| name.clone()).collect()
     }
 
-    /// Where a volume is mounted, or an empty path if it is not. It is an error if this engine has not
-    /// created the volume.
-    async fn place(&self, engine: ContainerEngine, name: &str) -> Result<PathBuf, String> {
+    /// Where a volume is mounted, if it is. It is an error if this engine has not created the volume.
+    async fn place(&self, engine: ContainerEngine, name: &str) -> Result<Option<PathBuf>, String> {
         let store = self.store.lock().await;
-        store.service(engine, name).ok_or_else(|| unknown(name))?;
+        store.service(engine, name).ok_or_else(|| not_found(name))?;
         let task = store.tasks(engine, name).next();
-        Ok(task.map_or_else(PathBuf::new, |task| self.path_of(task, store.file(engine, name))))
+        Ok(task.map(|task| self.path_of(task, store.file(engine, name))))
     }
 
     /// What the engine binds into the container: the task's directory, or one file in it.
@@ -220,18 +221,18 @@ impl Volumes {
         number: &str,
     ) -> Result<PathBuf, String> {
         let key = (name.to_owned(), number.to_owned());
-        let lock = self.asked.lock().await.entry(key.clone()).or_default().clone();
-        let asking = lock.lock().await;
-        let result = self.mount_alone(engine, name, number).await;
-        drop(asking);
-        let mut asked = self.asked.lock().await;
+        let lock = self.mount_locks.lock().await.entry(key.clone()).or_default().clone();
+        let guard = lock.lock().await;
+        let result = self.mount_locked(engine, name, number).await;
+        drop(guard);
+        let mut mount_locks = self.mount_locks.lock().await;
         if Arc::strong_count(&lock) == 2 {
-            asked.remove(&key);
+            mount_locks.remove(&key);
         }
         result
     }
 
-    async fn mount_alone(
+    async fn mount_locked(
         &self,
         engine: ContainerEngine,
         name: &str,
@@ -239,7 +240,7 @@ impl Volumes {
     ) -> Result<PathBuf, String> {
         let (service, file, known) = {
             let store = self.store.lock().await;
-            let service = store.service(engine, name).ok_or_else(|| unknown(name))?;
+            let service = store.service(engine, name).ok_or_else(|| not_found(name))?;
             (
                 service.to_owned(),
                 store.file(engine, name).map(str::to_owned),
@@ -247,7 +248,7 @@ impl Volumes {
             )
         };
         if let Some(task) = known
-            && self.keep(task).await
+            && self.mark_in_use(task).await
         {
             return Ok(self.path_of(task, file.as_deref()));
         }
@@ -256,13 +257,13 @@ impl Volumes {
         let volume = name.to_owned();
         let number = number.to_owned();
         self.store.lock().await.mount(VolumeMount { volume, number, task: task.to_string() });
-        self.keep(task).await;
+        self.mark_in_use(task).await;
         Ok(self.path_of(task, file.as_deref()))
     }
 
     /// Notes that an engine needs this task now. Returns whether the task is still there, and the managers
     /// have not refused it. It cannot end in between, because tasks are ended under the same lock.
-    async fn keep(&self, task: TaskId) -> bool {
+    async fn mark_in_use(&self, task: TaskId) -> bool {
         let mut times = self.times.lock().await;
         let updater = self.tasks.updater();
         let is_refused = updater.published_view().view().refusals().contains_key(&task);
@@ -288,12 +289,12 @@ impl Volumes {
     }
 }
 
-/// The kubelet alone decides when the volume of a pod ends.
-fn is_engines(task: &Task) -> bool {
+/// Excludes pods: only the kubelet decides when a pod's volume ends.
+fn is_engine_volume(task: &Task) -> bool {
     matches!(task.kind, TaskKind::Volume(_))
 }
 
-fn unknown(name: &str) -> String {
+fn not_found(name: &str) -> String {
     format!("volume {name} not found")
 }
 
@@ -309,9 +310,10 @@ fn refusal(volume: &str, service: &str, error: &TaskError) -> String {
 }
 
 /// The tasks whose directories are mounted in containers.
-fn in_containers() -> BTreeSet<TaskId> {
-    let namespaces = mountinfo::other_namespaces();
-    let mounts = namespaces.iter().flat_map(|namespace| &namespace.mounts);
-    let mounts = mounts.map(|entry| CallersMount { root: &entry.root, at: &entry.mount_point });
-    mounts.filter_map(mounted_for).collect()
+fn mounted_in_containers() -> BTreeSet<TaskId> {
+    mountinfo::other_namespaces()
+        .iter()
+        .flat_map(|namespace| &namespace.mounts)
+        .filter_map(|entry| mounted_for(CallersMount { root: &entry.root, at: &entry.mount_point }))
+        .collect()
 }

@@ -1,4 +1,4 @@
-//! Makes Docker engines know the volume plugin before somebody uses it.
+//! Makes Docker engines discover the volume plugin before somebody uses it.
 //!
 //! A Swarm starts a service with Keyhole's volume only on machines whose engine reports the plugin. But an
 //! engine looks for plugins only when it lists volumes or needs one. So the node asks each new engine for
@@ -36,10 +36,11 @@ pub async fn introduce(plugin: PathBuf) {
             if asked.get(&pid) == Some(&true) {
                 continue;
             }
-            let answer = tokio::time::timeout(ANSWER_TIMEOUT, ask(&socket)).await;
-            let answer = answer.unwrap_or_else(|_late| Err(io::ErrorKind::TimedOut.into()));
-            let is_first = asked.insert(pid, answer.is_ok()).is_none();
-            if let (Err(error), true) = (answer, is_first) {
+            let result = tokio::time::timeout(ANSWER_TIMEOUT, list_volumes(&socket))
+                .await
+                .unwrap_or_else(|_elapsed| Err(io::ErrorKind::TimedOut.into()));
+            let is_first = asked.insert(pid, result.is_ok()).is_none();
+            if is_first && let Err(error) = result {
                 tracing::warn!(%error, pid, "a Docker engine does not list its volumes; until it does, a Swarm may start no service with secrets here");
             }
         }
@@ -47,7 +48,7 @@ pub async fn introduce(plugin: PathBuf) {
     }
 }
 
-async fn ask(socket: &Path) -> io::Result<()> {
+async fn list_volumes(socket: &Path) -> io::Result<()> {
     let mut engine = UnixStream::connect(socket).await?;
     engine.write_all(REQUEST).await?;
     let mut status = [0; 12];

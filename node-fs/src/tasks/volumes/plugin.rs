@@ -10,6 +10,7 @@ use axum::body::Bytes;
 use axum::extract::State;
 use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderMap, StatusCode};
+use axum::response::{IntoResponse, Response};
 use axum::routing::post;
 use keyhole_domain::Target;
 use serde::Deserialize;
@@ -28,21 +29,31 @@ struct Call {
     opts: Option<std::collections::BTreeMap<String, String>>,
 }
 
-type Answer = (StatusCode, String);
+type Reply = Result<String, PluginError>;
 
-fn answer(result: Result<Value, String>) -> Answer {
-    match result {
-        Ok(value) => (StatusCode::OK, value.to_string()),
-        Err(error) => {
-            tracing::info!(error, "refused a container engine's request");
-            let text = json!({ "Err": format!("keyhole: {error}") }).to_string();
-            (StatusCode::INTERNAL_SERVER_ERROR, text)
-        }
+/// The reason for refusing a request.
+struct PluginError(String);
+
+impl From<String> for PluginError {
+    fn from(reason: String) -> Self {
+        Self(reason)
     }
 }
 
-/// Reads a request about a volume.
-fn read(body: &Bytes) -> Result<Call, String> {
+impl IntoResponse for PluginError {
+    fn into_response(self) -> Response {
+        let Self(error) = self;
+        tracing::info!(error, "refused a container engine's request");
+        let text = json!({ "Err": format!("keyhole: {error}") }).to_string();
+        (StatusCode::INTERNAL_SERVER_ERROR, text).into_response()
+    }
+}
+
+fn ok(body: Value) -> Reply {
+    Ok(body.to_string())
+}
+
+fn parse_request(body: &Bytes) -> Result<Call, String> {
     // If the connection breaks, Docker repeats its request with an empty body.
     let call = if body.is_empty() { Ok(Call::default()) } else { serde_json::from_slice(body) };
     match call {
@@ -54,9 +65,8 @@ fn read(body: &Bytes) -> Result<Call, String> {
     }
 }
 
-/// The engine that asks. Podman names the type of what it sends, and Docker only the type that it
-/// accepts. The process at the other end would not tell it to a node in a container, which does not see
-/// the machine's processes.
+/// Which engine is calling. Podman sets `Content-Type`, and Docker only `Accept`. The peer's pid
+/// would not help a node in a container, which does not see the machine's processes.
 fn engine(headers: &HeaderMap) -> ContainerEngine {
     let sent = headers.get(CONTENT_TYPE).map(|value| value.as_bytes());
     if sent.is_some_and(|sent| sent.starts_with(b"application/vnd.docker.plugins")) {
@@ -66,7 +76,6 @@ fn engine(headers: &HeaderMap) -> ContainerEngine {
     }
 }
 
-/// The answers to an engine's requests.
 pub(super) fn routes(volumes: Arc<Volumes>) -> Router {
     Router::new()
         .route("/Plugin.Activate", post(activate))
@@ -81,74 +90,55 @@ pub(super) fn routes(volumes: Arc<Volumes>) -> Router {
         .with_state(volumes)
 }
 
-/// The answers of a node that has no volumes yet.
+/// The routes of a node that cannot serve volumes.
 pub(super) fn refusals(why: &'static str) -> Router {
-    let implements = || async { answer(Ok(json!({ "Implements": ["VolumeDriver"] }))) };
-    let refuse = move || async move { answer(Err(why.to_owned())) };
-    Router::new().route("/Plugin.Activate", post(implements)).fallback(refuse)
+    Router::new()
+        .route("/Plugin.Activate", post(|| async { ok(json!({ "Implements": ["VolumeDriver"] })) }))
+        .fallback(move || async move { PluginError(why.to_owned()) })
 }
 
-async fn activate(State(volumes): State<Arc<Volumes>>) -> Answer {
+async fn activate(State(volumes): State<Arc<Volumes>>) -> Reply {
     volumes.look_soon();
-    answer(Ok(json!({ "Implements": ["VolumeDriver"] })))
+    ok(json!({ "Implements": ["VolumeDriver"] }))
 }
 
-async fn capabilities() -> Answer {
-    answer(Ok(json!({ "Capabilities": { "Scope": "local" } })))
+async fn capabilities() -> Reply {
+    ok(json!({ "Capabilities": { "Scope": "local" } }))
 }
 
-async fn create(State(volumes): State<Arc<Volumes>>, headers: HeaderMap, body: Bytes) -> Answer {
-    answer(async { volumes.create(engine(&headers), read(&body)?).await }.await)
+async fn create(State(volumes): State<Arc<Volumes>>, headers: HeaderMap, body: Bytes) -> Reply {
+    ok(volumes.create(engine(&headers), parse_request(&body)?).await?)
 }
 
-async fn remove(State(volumes): State<Arc<Volumes>>, headers: HeaderMap, body: Bytes) -> Answer {
-    answer(
-        async {
-            volumes.delete(engine(&headers), &read(&body)?.name).await?;
-            Ok(json!({ "Err": "" }))
-        }
-        .await,
-    )
+async fn remove(State(volumes): State<Arc<Volumes>>, headers: HeaderMap, body: Bytes) -> Reply {
+    volumes.delete(engine(&headers), &parse_request(&body)?.name).await?;
+    ok(json!({ "Err": "" }))
 }
 
-async fn mount(State(volumes): State<Arc<Volumes>>, headers: HeaderMap, body: Bytes) -> Answer {
-    answer(
-        async {
-            let call = read(&body)?;
-            let place = volumes.mount(engine(&headers), &call.name, &call.id).await?;
-            Ok(json!({ "Mountpoint": place, "Err": "" }))
-        }
-        .await,
-    )
+async fn mount(State(volumes): State<Arc<Volumes>>, headers: HeaderMap, body: Bytes) -> Reply {
+    let call = parse_request(&body)?;
+    let place = volumes.mount(engine(&headers), &call.name, &call.id).await?;
+    ok(json!({ "Mountpoint": place, "Err": "" }))
 }
 
-async fn unmount(State(volumes): State<Arc<Volumes>>, body: Bytes) -> Answer {
-    answer(
-        async {
-            let call = read(&body)?;
-            volumes.unmount(&call.name, &call.id).await;
-            Ok(json!({ "Err": "" }))
-        }
-        .await,
-    )
+async fn unmount(State(volumes): State<Arc<Volumes>>, body: Bytes) -> Reply {
+    let call = parse_request(&body)?;
+    volumes.unmount(&call.name, &call.id).await;
+    ok(json!({ "Err": "" }))
 }
 
-async fn get(State(volumes): State<Arc<Volumes>>, headers: HeaderMap, body: Bytes) -> Answer {
-    answer(
-        async {
-            let name = read(&body)?.name;
-            let place = volumes.place(engine(&headers), &name).await?;
-            let volume = json!({ "Name": name, "Mountpoint": place });
-            Ok(json!({ "Volume": volume, "Mountpoint": place, "Err": "" }))
-        }
-        .await,
-    )
+async fn get(State(volumes): State<Arc<Volumes>>, headers: HeaderMap, body: Bytes) -> Reply {
+    let name = parse_request(&body)?.name;
+    // The protocol has an empty path for a volume that is not mounted.
+    let place = volumes.place(engine(&headers), &name).await?.unwrap_or_default();
+    let volume = json!({ "Name": name, "Mountpoint": place });
+    ok(json!({ "Volume": volume, "Mountpoint": place, "Err": "" }))
 }
 
-async fn list(State(volumes): State<Arc<Volumes>>, headers: HeaderMap) -> Answer {
+async fn list(State(volumes): State<Arc<Volumes>>, headers: HeaderMap) -> Reply {
     let names = volumes.names(engine(&headers)).await;
     let volumes: Vec<Value> = names.into_iter().map(|name| json!({ "Name": name })).collect();
-    answer(Ok(json!({ "Volumes": volumes, "Err": "" })))
+    ok(json!({ "Volumes": volumes, "Err": "" }))
 }
 
 impl Volumes {

@@ -15,40 +15,44 @@ use crate::tasks::servers::{Servers, ShutdownSignal, answer_each};
 
 /// Starts to serve the sockets.
 pub fn serve(servers: &mut Servers, sockets: Vec<UnixListener>, volumes: Arc<Volumes>) {
-    answer(servers, sockets, &plugin::routes(volumes));
+    start_servers(servers, sockets, &plugin::routes(volumes));
 }
 
 /// Answers each request with this error. Without an answer, an engine would wait, also when it starts
 /// containers without secrets.
 pub fn refuse(servers: &mut Servers, sockets: Vec<UnixListener>, why: &'static str) {
-    answer(servers, sockets, &plugin::refusals(why));
+    start_servers(servers, sockets, &plugin::refusals(why));
 }
 
-fn answer(servers: &mut Servers, sockets: Vec<UnixListener>, routes: &Router) {
+fn start_servers(servers: &mut Servers, sockets: Vec<UnixListener>, routes: &Router) {
     for socket in sockets {
         let routes = routes.clone();
-        servers.start(|end| async move {
-            if let Err(error) = answer_on(socket, routes, end).await {
+        servers.start(|shutdown| async move {
+            if let Err(error) = serve_socket(socket, routes, shutdown).await {
                 tracing::error!(%error, "containers get no volumes");
             }
         });
     }
 }
 
-/// Answers one request on each connection. On a second one, the request could arrive just when this worker
-/// ends.
-async fn answer_on(socket: UnixListener, routes: Router, end: ShutdownSignal) -> io::Result<()> {
+/// Serves one request per connection, because a second request could arrive just as this worker
+/// exits.
+async fn serve_socket(
+    socket: UnixListener,
+    routes: Router,
+    shutdown: ShutdownSignal,
+) -> io::Result<()> {
     let mut server = Builder::new(TokioExecutor::new()).http1_only();
     server.http1().keep_alive(false);
-    let answer = |connection| {
+    answer_each(socket, shutdown, |connection| {
         let server = server.clone();
         let routes = TowerToHyperService::new(routes.clone());
         async move {
-            let answered = server.serve_connection(TokioIo::new(connection), routes).await;
-            if let Err(error) = answered {
+            let result = server.serve_connection(TokioIo::new(connection), routes).await;
+            if let Err(error) = result {
                 tracing::debug!(%error, "a container engine was not answered");
             }
         }
-    };
-    answer_each(socket, end, answer).await
+    })
+    .await
 }

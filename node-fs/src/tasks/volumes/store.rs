@@ -1,9 +1,9 @@
 //! The volumes that the engines have created, and where they are mounted. The list is in the file
 //! `volumes.json` (mode 0600) of the data folder.
 //!
-//! Invariant: an engine sees only volumes that it has created here. An engine takes a volume from
-//! every driver that knows its name, so all others would be lost to it. And it removes what it does
-//! not use, although another engine may need it.
+//! Invariant: an engine sees only the volumes that it has created here. An engine accepts a volume
+//! from any driver that knows its name, so it would claim all the others. It also removes volumes
+//! that it does not use, although another engine may need them.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -18,9 +18,9 @@ use crate::memory::registry::replace_file;
 
 const FILE: &str = "volumes.json";
 const FORMAT: u32 = 1;
-/// The mount number that Podman gives to all volumes. Podman does not ask for a volume again before
-/// the next boot, so the node must not end its tasks by itself.
-const PODMAN: &str = "2f73349cfc4630255319c6c8dfc1b46a8996ace9d14d8e07563b165915918ec2";
+/// The mount id that Podman gives to all volumes. Podman does not request a volume again before the
+/// next boot, so the node must not end its tasks by itself.
+const PODMAN_MOUNT_ID: &str = "2f73349cfc4630255319c6c8dfc1b46a8996ace9d14d8e07563b165915918ec2";
 
 /// A program that uses volumes. All engines of one kind share their volumes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -56,7 +56,7 @@ struct VolumeFile {
 pub(super) struct VolumeMount {
     /// The name of the volume.
     pub(super) volume: String,
-    /// The engine's number for this mount. It is unique only together with the volume's name.
+    /// The engine's id for this mount. It is unique only together with the volume's name.
     #[serde(rename = "engine")]
     pub(super) number: String,
     /// The id of the task that has the volume.
@@ -69,7 +69,11 @@ impl VolumeMount {
     }
 
     pub(super) fn engine(&self) -> ContainerEngine {
-        if self.number == PODMAN { ContainerEngine::Podman } else { ContainerEngine::Docker }
+        if self.number == PODMAN_MOUNT_ID {
+            ContainerEngine::Podman
+        } else {
+            ContainerEngine::Docker
+        }
     }
 }
 
@@ -81,9 +85,9 @@ impl VolumeMount {
 pub(super) struct VolumeStore {
     path: PathBuf,
     stored: VolumeFile,
-    /// Whether the file lacks a change.
+    /// Whether the file is missing a change.
     is_behind: bool,
-    /// Told when a change could not be written. Call [`VolumeStore::save`] a little later then.
+    /// Notified when a change could not be written. Call [`VolumeStore::save`] a little later.
     pub(super) behind: Arc<Notify>,
 }
 
@@ -135,14 +139,19 @@ impl VolumeStore {
         engine: ContainerEngine,
         volume: &str,
     ) -> impl Iterator<Item = TaskId> {
-        let mounts = self.stored.mounts.iter();
-        let mounts = mounts.filter(move |it| it.engine() == engine && it.volume == volume);
-        mounts.filter_map(VolumeMount::task)
+        self.stored
+            .mounts
+            .iter()
+            .filter(move |mount| mount.engine() == engine && mount.volume == volume)
+            .filter_map(VolumeMount::task)
     }
 
     pub(super) fn find(&self, volume: &str, number: &str) -> Option<TaskId> {
-        let same = |it: &&VolumeMount| (it.volume.as_str(), it.number.as_str()) == (volume, number);
-        self.stored.mounts.iter().find(same)?.task()
+        self.stored
+            .mounts
+            .iter()
+            .find(|mount| mount.volume == volume && mount.number == number)?
+            .task()
     }
 
     pub(super) fn create(&mut self, engine: ContainerEngine, volume: String, content: String) {
@@ -153,28 +162,26 @@ impl VolumeStore {
     /// Removes a volume, and forgets its mounts. So a later volume of this name gets a new task.
     pub(super) fn remove(&mut self, engine: ContainerEngine, volume: &str) {
         self.stored.engines.entry(engine).or_default().remove(volume);
-        self.stored.mounts.retain(|it| it.engine() != engine || it.volume != volume);
+        self.stored.mounts.retain(|mount| mount.engine() != engine || mount.volume != volume);
         self.save();
     }
 
     /// Adds a mount, in place of an older one with the same names.
     pub(super) fn mount(&mut self, mount: VolumeMount) {
-        let same = |it: &VolumeMount| it.volume == mount.volume && it.number == mount.number;
-        self.stored.mounts.retain(|it| !same(it));
+        self.stored.mounts.retain(|old| old.volume != mount.volume || old.number != mount.number);
         self.stored.mounts.push(mount);
         self.save();
     }
 
     /// Removes the mounts of tasks that have ended.
-    pub(super) fn keep_mounts(&mut self, lives: impl Fn(TaskId) -> bool) {
+    pub(super) fn keep_mounts(&mut self, is_live: impl Fn(TaskId) -> bool) {
         let before = self.stored.mounts.len();
-        self.stored.mounts.retain(|it| it.task().is_some_and(&lives));
+        self.stored.mounts.retain(|mount| mount.task().is_some_and(&is_live));
         if self.stored.mounts.len() < before {
             self.save();
         }
     }
 
-    /// Writes the file.
     pub(super) fn save(&mut self) {
         self.stored.format = FORMAT;
         // If both engines have a volume of this name, the first versions take Docker's.
@@ -203,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn the_list_is_found_again_and_a_newer_one_is_refused() {
+    fn the_list_is_reloaded_and_a_newer_format_is_refused() {
         let folder = tempfile::tempdir().unwrap();
         let mut store = VolumeStore::open(folder.path()).unwrap();
         store.create(Docker, "web".to_owned(), "frontend".to_owned());
@@ -235,7 +242,7 @@ mod tests {
         }
         let task = TaskId::from_entropy([1; 16]);
         store.mount(mount("a", task));
-        store.mount(mount(PODMAN, task));
+        store.mount(mount(PODMAN_MOUNT_ID, task));
         store.remove(Podman, "web");
         let store = VolumeStore::open(folder.path()).unwrap();
         assert_eq!(store.service(Docker, "web").unwrap(), "Docker");
@@ -245,7 +252,7 @@ mod tests {
 
     /// What the first versions read and write.
     #[derive(Deserialize)]
-    struct First {
+    struct LegacyFile {
         volumes: Services,
         mounts: Vec<serde_json::Value>,
     }
@@ -264,7 +271,7 @@ mod tests {
         store.remove(Podman, "db");
         store.remove(Docker, "db");
         store.create(Podman, "api".to_owned(), "api".to_owned());
-        let first: First = serde_json::from_slice(&std::fs::read(&path).unwrap()).unwrap();
+        let first: LegacyFile = serde_json::from_slice(&std::fs::read(&path).unwrap()).unwrap();
         assert_eq!(first.volumes.keys().collect::<Vec<_>>(), ["api", "web"]);
         assert_eq!(first.mounts[0]["engine"], "a");
     }
