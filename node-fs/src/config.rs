@@ -48,14 +48,15 @@ pub struct NodeConfig {
     pub identity: IdentitySource,
     /// The socket for container engines, which is a volume plugin. `None` if there is none.
     pub volume_plugin: Option<PathBuf>,
-    /// The address (`HOST:PORT`) of the pages for metrics and health checks. `None` if there are none.
+    /// The address (`HOST:PORT`) for metrics and health checks, if any.
     pub metrics: Option<String>,
-    /// `None` outside Kubernetes. In it, `token_file` has the token of the node's service account.
+    /// `None` outside Kubernetes. In Kubernetes, `token_file` holds the token of the node's service
+    /// account.
     #[serde(default)]
     pub kubernetes: Option<KubernetesPaths>,
 }
 
-/// Where a node meets Kubernetes.
+/// The paths that a node shares with Kubernetes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KubernetesPaths {
     /// The folder with the files of the cluster's ConfigMap.
@@ -95,7 +96,7 @@ impl Default for NodeConfig {
     }
 }
 
-/// Why a node ended.
+/// Why a node stopped.
 #[derive(Debug, thiserror::Error)]
 pub enum NodeError {
     /// The machine does not meet a requirement.
@@ -154,11 +155,13 @@ pub fn run(
 impl NodeConfig {
     /// Makes all paths absolute, because the supervisor changes its working directory.
     fn absolute(mut self) -> Result<Self, NodeError> {
-        let paths = [&mut self.data_dir, &mut self.mount, &mut self.control_socket];
-        let others = self.token_file.as_mut().into_iter().chain(self.volume_plugin.as_mut());
-        let of_kubernetes =
-            self.kubernetes.iter_mut().flat_map(|it| [&mut it.config_map, &mut it.csi_socket]);
-        for path in paths.into_iter().chain(others).chain(of_kubernetes) {
+        let mut paths = vec![&mut self.data_dir, &mut self.mount, &mut self.control_socket];
+        paths.extend(&mut self.token_file);
+        paths.extend(&mut self.volume_plugin);
+        if let Some(kubernetes) = &mut self.kubernetes {
+            paths.extend([&mut kubernetes.config_map, &mut kubernetes.csi_socket]);
+        }
+        for path in paths {
             let absolute = std::path::absolute(&*path);
             *path = absolute.map_err(|source| NodeError::Path { path: path.clone(), source })?;
         }
@@ -167,8 +170,9 @@ impl NodeConfig {
 
     /// The name of this machine in the cluster.
     pub(crate) fn hostname(&self) -> String {
-        let kernels = || rustix::system::uname().nodename().to_string_lossy().into_owned();
-        self.hostname.clone().unwrap_or_else(kernels)
+        self.hostname
+            .clone()
+            .unwrap_or_else(|| rustix::system::uname().nodename().to_string_lossy().into_owned())
     }
 }
 

@@ -1,5 +1,5 @@
-//! What a node reports for metrics and health checks. The worker serves it. So it is away for a moment
-//! when the worker is replaced, and the counters begin again.
+//! A node's metrics and health checks. The worker serves them, so they are briefly unavailable when
+//! it is replaced, and the counters reset.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -30,14 +30,14 @@ pub(crate) struct WorkerReport {
 impl DaemonReport for WorkerReport {
     fn measure(&self, page: &mut MetricsPage) {
         let AgentStatus { manager, ended, .. } = self.tasks.agent().status();
-        let silent = match &manager {
+        let disconnected_seconds = match &manager {
             Some(_) => 0.0,
             None => ended.unwrap_or(self.since).elapsed().as_secs_f64(),
         };
         let help = "Whether a manager is connected";
         page.gauge("node_connected", help, manager.is_some().into());
         let help = "How long no manager has been connected; 0 while one is";
-        page.gauge("node_last_contact_seconds", help, silent);
+        page.gauge("node_last_contact_seconds", help, disconnected_seconds);
         let help = "Tasks on this node. Pending tasks wait for their files, rejected ones get none";
         page.gauges("node_tasks", help, "state", self.count_tasks());
         let read = |count: &AtomicU64| count.load(Ordering::Relaxed);
@@ -50,17 +50,19 @@ impl DaemonReport for WorkerReport {
         page.counter("node_worker_starts", help, self.worker_starts);
         let help = "Opens of files that have no line in the audit";
         page.counter("node_audit_dropped_lines", help, read(&self.opens.dropped));
-        let end = self.tls.identity().map(|own| ("node", own.subject().not_after as f64));
+        let expiry = self.tls.identity().map(|own| ("node", own.subject().not_after as f64));
         let help = "When certificates expire, in seconds since 1970";
-        page.gauges("certificate_expiry_timestamp_seconds", help, "kind", end);
+        page.gauges("certificate_expiry_timestamp_seconds", help, "kind", expiry);
     }
 
     fn ready(&self) -> BoxFuture<'_, Result<(), String>> {
         let AgentStatus { manager, trouble, .. } = self.tasks.agent().status();
-        let why = || trouble.map_or("still connecting".to_owned(), |why| why.to_string());
         let ready = match manager {
             Some(_) => Ok(()),
-            None => Err(format!("no manager is connected: {}", why())),
+            None => Err(format!(
+                "no manager is connected: {}",
+                trouble.as_deref().unwrap_or("still connecting")
+            )),
         };
         std::future::ready(ready).boxed()
     }

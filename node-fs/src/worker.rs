@@ -25,7 +25,7 @@ use self::ending::FinalWork;
 use self::opens::ReadTracking;
 use self::parts::{AsyncParts, ListeningSockets};
 use self::resume::InheritedMemory;
-use crate::cluster::agent::{self};
+use crate::cluster::agent::{self, AgentHandle};
 use crate::cluster::join::{CertificateRenewal, JoinError, Membership, StoreError};
 use crate::config::NodeConfig;
 use crate::kernel::cgroups::{AdoptError, CgroupError, CgroupRoot, TaskCgroups};
@@ -136,14 +136,14 @@ enum Turn {
 
 fn serve(config_fd: RawFd, mounter: MounterCommand) -> Result<(), WorkerError> {
     let inherited = WorkerInheritance::receive(config_fd)?;
-    protect()?;
+    harden_process()?;
     let config: NodeConfig = serde_json::from_value(inherited.app)?;
     let (state, found) = StateMemory::open(inherited.state, inherited.key.map()?)?;
     let run = run_number(&inherited.key.map()?);
     let turn = if matches!(found, Ok(None)) { Turn::First } else { Turn::Later };
     let store = membership::open_store(&config.data_dir, turn)?;
     let _lock = membership::lock(&config.data_dir)?;
-    let (runtime, pages) = start_runtime(&config)?;
+    let (runtime, metrics) = start_runtime(&config)?;
     let joining =
         membership::load_or_join(&config, &store, turn, &inherited.plugins, &inherited.reporter);
     let membership = runtime.block_on(joining)?;
@@ -178,9 +178,10 @@ fn serve(config_fd: RawFd, mounter: MounterCommand) -> Result<(), WorkerError> {
         waiting.clone(),
         tracking.on_open(audit.clone(), callers),
     );
-    let adopted = handover::adopt(secrets, inherited.device, &inherited.init, service_threads())?;
-    let connected = view.published.connect(adopted.notifier(), mounter.clone());
-    connected.map_err(failed("start the sweeper"))?;
+    let session = handover::adopt(secrets, inherited.device, &inherited.init, service_threads())?;
+    view.published
+        .connect(session.notifier(), mounter.clone())
+        .map_err(failed("start the sweeper"))?;
     view.updater.start().map_err(failed("start the view updater"))?;
 
     let (surveyor, health) = Surveyor::new(tracking.health_sources(root.clone(), &config));
@@ -193,10 +194,7 @@ fn serve(config_fd: RawFd, mounter: MounterCommand) -> Result<(), WorkerError> {
         health,
         &audit,
     );
-    let handle = agent_handle.clone();
-    let started = surveyor
-        .start(Arc::new(move |task| handle.set_restarting(&task.service, Some(task.clone()))));
-    started.map_err(failed("start the thread for health reports"))?;
+    start_health_monitor(surveyor, agent_handle.clone())?;
     runtime.spawn(audit.reads().keep_saved());
     if let Some(paths) = config.kubernetes.clone() {
         let identity = store.path().to_owned();
@@ -213,7 +211,7 @@ fn serve(config_fd: RawFd, mounter: MounterCommand) -> Result<(), WorkerError> {
         agent_handle.managers(),
         agent_handle.ca(),
     );
-    let knocker = (!adopted.resends()).then(|| mounter.clone());
+    let knocker = (!session.resends()).then(|| mounter.clone());
     let reloads = tracking.reloader(root.clone(), agent_handle.clone());
     let tasks = TaskControl::new(root, cgroups, view.handle, agent_handle, mounter, containers);
     let worker_starts = view.worker_starts;
@@ -240,23 +238,32 @@ fn serve(config_fd: RawFd, mounter: MounterCommand) -> Result<(), WorkerError> {
     let parts = AsyncParts { agent, renewal, tasks, reloads, facts, sockets, config, ends };
     runtime.block_on(async { parts.start() }).map_err(failed("start the thread for reloads"))?;
     report_ready(inherited.reporter, meter, waiting)?;
-    pages.report(report);
+    metrics.report(report);
     tracing::info!(worker_starts, "serving");
-    Ok(adopted.run()?)
+    Ok(session.run()?)
 }
 
-/// The runtime comes with the pages for metrics, because they say "starting" while the node joins.
+fn start_health_monitor(surveyor: Surveyor, agent: AgentHandle) -> Result<(), WorkerError> {
+    surveyor
+        .start(Arc::new(move |task| agent.set_restarting(&task.service, Some(task.clone()))))
+        .map_err(failed("start the thread for health reports"))
+}
+
+/// Also starts the metrics server, so that it can report "starting" while the node joins.
 fn start_runtime(
     config: &NodeConfig,
 ) -> Result<(tokio::runtime::Runtime, MetricsServer), WorkerError> {
-    let mut builder = tokio::runtime::Builder::new_multi_thread();
-    let runtime = builder.worker_threads(2).thread_name("agent").enable_all().build();
-    let runtime = runtime.map_err(failed("start the runtime"))?;
-    let pages = {
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(2)
+        .thread_name("agent")
+        .enable_all()
+        .build()
+        .map_err(failed("start the runtime"))?;
+    let metrics = {
         let _entered = runtime.enter();
         MetricsServer::start(config.metrics.clone())
     };
-    Ok((runtime, pages))
+    Ok((runtime, metrics))
 }
 
 fn start_audit(
@@ -264,13 +271,13 @@ fn start_audit(
     membership: &Membership,
     turn: Turn,
 ) -> Result<Audit, AuditError> {
-    let writer = audit::AuditWriter {
+    let node = audit::AuditWriter {
         cluster: membership.cluster.to_string(),
         id: membership.node.to_string(),
     };
     match turn {
-        Turn::First => Audit::start(&config.data_dir, writer),
-        Turn::Later => Audit::resume(&config.data_dir, writer),
+        Turn::First => Audit::start(&config.data_dir, node),
+        Turn::Later => Audit::resume(&config.data_dir, node),
     }
 }
 
@@ -290,7 +297,7 @@ fn service_threads() -> usize {
     std::thread::available_parallelism().map_or(1, |processors| processors.get() / 4).clamp(1, 4)
 }
 
-fn protect() -> Result<(), WorkerError> {
+fn harden_process() -> Result<(), WorkerError> {
     harden::forbid_dumps().map_err(|error| WorkerError::Harden(error.to_string()))?;
     harden::forbid_cores().map_err(|error| WorkerError::Harden(error.to_string()))
 }

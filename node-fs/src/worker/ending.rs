@@ -1,4 +1,4 @@
-//! Ends a worker at a signal, after it has finished what the next worker or run cannot do.
+//! Shuts a worker down on a signal, after finishing what the next worker or run cannot do.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -18,20 +18,20 @@ use crate::tasks::control::TaskControl;
 use crate::tasks::servers::Servers;
 use crate::tasks::volumes::Volumes;
 
-/// How long the worker may take, after it was asked to end, to answer the requests that it has begun.
+/// How long a worker that is shutting down may take to answer the socket requests that it has
+/// begun.
 pub(super) const LAST_REQUESTS_TIMEOUT: Duration = Duration::from_millis(3500);
-/// How long a worker then continues. Often the node's tasks end at the same moment. The worker uses this
-/// time to report their ends to a manager.
+/// How long the worker then lingers. The node's tasks often end at the same moment, and the worker
+/// uses this time to report that to a manager.
 const EXIT_DELAY: Duration = Duration::from_millis(200);
-/// How long the worker of an ending node waits until a manager knows the last line of the audit.
+/// How long a stopping node waits for a manager to confirm the head of the audit log.
 const LAST_REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long the worker may then take to finish the requests that it is answering. Before Linux 6.9, the
 /// kernel cannot send them to the next worker.
 const LAST_ANSWERS_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Waits for SIGTERM or SIGINT, and ends this process a short time later. During this time, running
-/// requests are answered, and the ends of tasks can still be reported. SIGINT means that the whole node
-/// ends.
+/// Waits for SIGTERM or SIGINT, and exits shortly afterwards. Meanwhile, running requests are
+/// answered, and ended tasks can still be reported. SIGINT means that the whole node is stopping.
 pub(super) async fn end_on_signal(
     servers: Servers,
     volumes: Option<Arc<Volumes>>,
@@ -40,47 +40,50 @@ pub(super) async fn end_on_signal(
     ends: FinalWork,
 ) {
     use tokio::signal::unix::{SignalKind, signal};
-    match (signal(SignalKind::terminate()), signal(SignalKind::interrupt())) {
-        (Ok(mut replaced), Ok(mut ended)) => {
-            let node_ends = tokio::select! {
-                _ = replaced.recv() => false,
-                _ = ended.recv() => true,
-            };
-            if tokio::time::timeout(LAST_REQUESTS_TIMEOUT, servers.finish()).await.is_err() {
-                tracing::warn!("a request was not answered in time");
-            }
-            if let (true, Some(volumes)) = (node_ends, volumes) {
-                volumes.withdraw_unused().await;
-            }
-            if node_ends {
-                let agent = tasks.agent();
-                let told = async {
-                    if let Some(last) = ends.audit.report().await {
-                        agent.audit_known(last).await;
-                    }
-                };
-                let _late = tokio::time::timeout(LAST_REPORT_TIMEOUT, told).await;
-            }
-            tokio::time::sleep(EXIT_DELAY).await;
-            let _no_change = tasks.updater().published_view().pause();
-            if node_ends && let Err(error) = leave_old_list(&data_dir, &tasks.updater().tasks()) {
-                tracing::warn!(%error, "running tasks lose their files if an older keyhole starts next");
-            }
-            ends.meter.finish(LAST_ANSWERS_TIMEOUT);
-            if node_ends && let Err(error) = ends.readers.leave(&data_dir, ends.node.as_str()) {
-                tracing::warn!(%error, "after the next start, it is not known what running tasks have read");
-            }
-            ends.audit.reads().save();
-            ends.trials.save(&data_dir);
-            ends.trials.exits.save(&data_dir);
-            ends.readers.save_service_reads();
-            ends.give_back();
-            std::process::exit(0);
-        }
+    let (mut sigterm, mut sigint) = match (
+        signal(SignalKind::terminate()),
+        signal(SignalKind::interrupt()),
+    ) {
+        (Ok(sigterm), Ok(sigint)) => (sigterm, sigint),
         (Err(error), _) | (_, Err(error)) => {
-            tracing::warn!(%error, "cannot wait for signals: they will end this worker at once")
+            tracing::warn!(%error, "cannot wait for signals: they will end this worker at once");
+            return;
         }
+    };
+    let is_node_stopping = tokio::select! {
+        _ = sigterm.recv() => false,
+        _ = sigint.recv() => true,
+    };
+    if tokio::time::timeout(LAST_REQUESTS_TIMEOUT, servers.finish()).await.is_err() {
+        tracing::warn!("a request was not answered in time");
     }
+    if is_node_stopping {
+        if let Some(volumes) = volumes {
+            volumes.withdraw_unused().await;
+        }
+        let agent = tasks.agent();
+        let confirmed = async {
+            if let Some(last) = ends.audit.report().await {
+                agent.audit_known(last).await;
+            }
+        };
+        let _late = tokio::time::timeout(LAST_REPORT_TIMEOUT, confirmed).await;
+    }
+    tokio::time::sleep(EXIT_DELAY).await;
+    let _paused = tasks.updater().published_view().pause();
+    if is_node_stopping && let Err(error) = leave_old_list(&data_dir, &tasks.updater().tasks()) {
+        tracing::warn!(%error, "running tasks lose their files if an older keyhole starts next");
+    }
+    ends.meter.finish(LAST_ANSWERS_TIMEOUT);
+    if is_node_stopping && let Err(error) = ends.readers.leave(&data_dir, ends.node.as_str()) {
+        tracing::warn!(%error, "after the next start, it is not known what running tasks have read");
+    }
+    ends.audit.reads().save();
+    ends.trials.save(&data_dir);
+    ends.trials.exits.save(&data_dir);
+    ends.readers.save_service_reads();
+    ends.give_back();
+    std::process::exit(0);
 }
 
 /// What has to be finished before this worker ends.
@@ -98,12 +101,15 @@ pub(super) struct FinalWork {
 impl FinalWork {
     /// Gives the requests that wait for files back to the kernel, if it would lose them with this worker.
     fn give_back(self) {
-        let Some(mounter) = self.mounter.filter(|_| self.waiting.count() > 0) else { return };
-        // Each idle thread still takes one request, which must not be one of those. So give it another.
-        // When no thread is left, nobody answers, and this worker ends.
+        let Some(mounter) = self.mounter else { return };
+        if self.waiting.count() == 0 {
+            return;
+        }
+        // Each idle thread still reads one request, which must not be a requeued one. So feed it a
+        // ping. When no thread is left, the ping goes unanswered, and this worker exits.
         std::thread::spawn(move || while mounter.knock().is_ok() {});
-        let end = Instant::now() + LAST_ANSWERS_TIMEOUT;
-        while self.meter.stopped() < service_threads() && Instant::now() < end {
+        let deadline = Instant::now() + LAST_ANSWERS_TIMEOUT;
+        while self.meter.stopped() < service_threads() && Instant::now() < deadline {
             std::thread::sleep(Duration::from_millis(1));
         }
         self.waiting.give_back();

@@ -1,6 +1,6 @@
-//! Lets a node in Kubernetes join again by itself, because no person looks after its data folder.
+//! Lets a node in Kubernetes rejoin by itself, because no operator looks after its data directory.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use keyhole_domain::ClusterId;
@@ -16,7 +16,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 const PROBES: u32 = 5;
 
-/// Stops this worker without its identity when that is of no use any more. The next worker then joins.
+/// Deletes an identity that has become useless, and stops this worker. The next worker then joins.
 pub(super) async fn rejoin_when_due(
     paths: KubernetesPaths,
     membership: Membership,
@@ -25,14 +25,17 @@ pub(super) async fn rejoin_when_due(
 ) {
     tokio::select! {
         () = until_excluded(&paths, membership.cluster, &agent) => {}
-        () = until_stranded(&paths, &membership, &agent) => {}
+        () = until_root_ca_differs(&paths, &membership, &agent) => {}
     }
     tracing::warn!("this node is no longer a member of the cluster, and joins again");
-    let end =
-        || rustix::process::kill_process(rustix::process::getpid(), rustix::process::Signal::TERM);
-    if let Err(error) = std::fs::remove_file(&identity).and_then(|()| Ok(end()?)) {
+    if let Err(error) = discard_identity_and_stop(&identity) {
         tracing::error!(%error, file = %identity.display(), "cannot give up the identity: remove it, and delete this pod");
     }
+}
+
+fn discard_identity_and_stop(identity: &Path) -> std::io::Result<()> {
+    std::fs::remove_file(identity)?;
+    Ok(rustix::process::kill_process(rustix::process::getpid(), rustix::process::Signal::TERM)?)
 }
 
 /// Waits until the node was removed, or the ConfigMap names another cluster.
@@ -46,18 +49,23 @@ async fn until_excluded(paths: &KubernetesPaths, cluster: ClusterId, agent: &Age
     }
 }
 
-/// Waits until the managers have a root CA that this node cannot follow, as after a restore from before its own.
-async fn until_stranded(paths: &KubernetesPaths, membership: &Membership, agent: &AgentHandle) {
+/// Waits until the managers have a root CA that this node does not trust, as after restoring a
+/// backup that predates the node's root CA.
+async fn until_root_ca_differs(
+    paths: &KubernetesPaths,
+    membership: &Membership,
+    agent: &AgentHandle,
+) {
     let mut agreeing = 0;
     while agreeing < PROBES {
         sleep(PROBE_INTERVAL).await;
-        let is_stranded = agent.status().manager.is_none()
+        let differs = agent.status().manager.is_none()
             && needs_published_root(paths, membership).await == Some(true);
-        agreeing = if is_stranded { agreeing + 1 } else { 0 };
+        agreeing = if differs { agreeing + 1 } else { 0 };
     }
 }
 
-/// Whether a manager passes with the ConfigMap's root CA, but not with the node's own.
+/// Whether a manager verifies against the ConfigMap's root CA, but not against the node's own.
 async fn needs_published_root(paths: &KubernetesPaths, membership: &Membership) -> Option<bool> {
     let address = membership.join.first()?;
     let roots = keyhole_wire::pem::certificates(&std::fs::read(paths.root_ca()).ok()?).ok()?;

@@ -1,4 +1,5 @@
-//! Takes the data folder, and finds out to which cluster this node belongs. The first worker may have to join one.
+//! Locks the data directory, and loads the node's cluster membership. The first worker may have to
+//! join a cluster.
 
 use std::os::unix::net::UnixListener;
 use std::path::Path;
@@ -8,7 +9,7 @@ use super::ending::LAST_REQUESTS_TIMEOUT;
 use super::{Turn, WorkerError, failed};
 use crate::cluster::join::{IdentityStore, JoinError, Membership, StoreError};
 use crate::config::NodeConfig;
-use crate::memory::registry::{self};
+use crate::memory::registry;
 use crate::process::report::Reporter;
 use crate::tasks::servers::Servers;
 use crate::tasks::volumes::socket;
@@ -27,8 +28,11 @@ pub(super) async fn load_or_join(
     if let Some(membership) = stored_membership(config, store, turn)? {
         return Ok(membership);
     }
-    let copies = plugins.iter().map(UnixListener::try_clone).collect::<Result<_, _>>();
-    let copies = copies.map_err(failed("copy the sockets for container engines"))?;
+    let copies = plugins
+        .iter()
+        .map(UnixListener::try_clone)
+        .collect::<Result<_, _>>()
+        .map_err(failed("copy the sockets for container engines"))?;
     let mut engines = Servers::default();
     socket::refuse(&mut engines, copies, "the node has not joined a cluster yet");
     let membership = join(config, store, reporter).await;
@@ -50,12 +54,15 @@ pub(super) fn open_store(data_dir: &Path, turn: Turn) -> Result<IdentityStore, S
 pub(super) fn lock(data_dir: &Path) -> Result<std::fs::File, WorkerError> {
     use std::os::unix::fs::OpenOptionsExt;
     let path = data_dir.join("lock");
-    let mut options = std::fs::File::options();
-    let file = options.write(true).create(true).truncate(false).mode(0o600).open(&path);
-    // The file may not be writable, for example on a read-only disk. Then open it for reading,
-    // because a file that is open for reading can be locked too.
-    let file = file.or_else(|error| std::fs::File::open(&path).map_err(|_| error));
-    let file = file.map_err(failed("open the lock file of the data folder"))?;
+    let file = std::fs::File::options()
+        .write(true)
+        .create(true)
+        .truncate(false)
+        .mode(0o600)
+        .open(&path)
+        // The disk may be read-only. A file that is open for reading can be locked too.
+        .or_else(|error| std::fs::File::open(&path).map_err(|_| error))
+        .map_err(failed("open the lock file of the data folder"))?;
     match rustix::fs::flock(&file, rustix::fs::FlockOperation::NonBlockingLockExclusive) {
         Ok(()) => Ok(file),
         Err(_) => Err(WorkerError::InUse { path: data_dir.to_owned() }),
@@ -95,34 +102,39 @@ async fn join(
         return Err(JoinError::NotJoined { identity: store.path().to_owned() }.into());
     };
     registry::renumber(&config.data_dir)?;
-    let hostname = config.hostname();
-    let joining = async {
-        let mut said = String::new();
-        for addr in config.join.iter().cycle() {
-            let joined = match &config.kubernetes {
-                Some(paths) => {
-                    Membership::join_as_pod(addr, token, &paths.root_ca(), &hostname, store).await
-                }
-                None => Membership::join(addr, token, &hostname, store).await,
-            };
-            match joined {
-                // Kubernetes replaces the token and the root CA by itself.
-                Err(error) if error.is_transient() || config.kubernetes.is_some() => {
-                    let why = error.to_string();
-                    if why != said {
-                        tracing::warn!(%error, "waiting for a manager, to join the cluster");
-                        said = why;
-                    }
-                }
-                joined => return joined,
-            }
-            tokio::time::sleep(JOIN_RETRY_DELAY).await;
-        }
-        Err(JoinError::NotJoined { identity: store.path().to_owned() })
-    };
-    let membership = reporter.while_alive(joining).await?;
+    let membership = reporter.while_alive(join_with_retries(config, token, store)).await?;
     tracing::info!(node = %membership.node, cluster = %membership.cluster, "joined");
     Ok(membership)
+}
+
+async fn join_with_retries(
+    config: &NodeConfig,
+    token: &Path,
+    store: &IdentityStore,
+) -> Result<Membership, JoinError> {
+    let hostname = config.hostname();
+    let mut last_logged = None;
+    for addr in config.join.iter().cycle() {
+        let joined = match &config.kubernetes {
+            Some(paths) => {
+                Membership::join_as_pod(addr, token, &paths.root_ca(), &hostname, store).await
+            }
+            None => Membership::join(addr, token, &hostname, store).await,
+        };
+        match joined {
+            // Kubernetes replaces the token and the root CA by itself.
+            Err(error) if error.is_transient() || config.kubernetes.is_some() => {
+                let reason = error.to_string();
+                if last_logged.as_ref() != Some(&reason) {
+                    tracing::warn!(%error, "waiting for a manager, to join the cluster");
+                    last_logged = Some(reason);
+                }
+            }
+            joined => return joined,
+        }
+        tokio::time::sleep(JOIN_RETRY_DELAY).await;
+    }
+    Err(JoinError::NotJoined { identity: store.path().to_owned() })
 }
 
 #[cfg(test)]

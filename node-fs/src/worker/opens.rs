@@ -1,4 +1,4 @@
-//! Starts all that follows from an open: the audit's line, the table of readers, and the watch after a reload.
+//! Connects each open to the audit log, the table of readers, and the wait after a reload.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -15,8 +15,7 @@ use crate::memory::reload_history::ReloadHistory;
 use crate::memory::service_reads::ServiceReads;
 use crate::serve::audit::{Audit, OpenAttempt};
 use crate::serve::caller::CallerResolver;
-use crate::serve::fuse::OnOpen;
-use crate::serve::fuse::OpenedFile;
+use crate::serve::fuse::{OnOpen, OpenedFile};
 use crate::serve::health::Sources;
 use crate::serve::readers::{ReaderBook, Workloads};
 use crate::serve::trials::Trials;
@@ -85,50 +84,35 @@ impl ReadTracking {
         }
     }
 
-    /// The function that the filesystem calls for each open.
+    /// The callback for each open. It runs on the threads that answer the kernel, so it only records
+    /// the open in memory and queues it for the audit log.
     pub(super) fn on_open(&self, audit: Audit, callers: Arc<CallerResolver>) -> OnOpen {
-        Box::new(noted(
-            audit,
-            self.updater.clone(),
-            callers,
-            self.readers.clone(),
-            self.reads.clone(),
-        ))
-    }
-}
-
-/// Makes the function that passes each open on to the audit, and to the list of readers. This function
-/// runs on the threads that answer the kernel. So it only fills in a record and puts the record into a
-/// queue.
-fn noted(
-    audit: Audit,
-    updater: UpdaterHandle,
-    callers: Arc<CallerResolver>,
-    readers: ReaderBook,
-    reads: Arc<AwaitedReads>,
-) -> impl Fn(OpenedFile<'_>) + Send + Sync {
-    move |opened| {
-        let file = opened.file;
-        let process = callers.process_of(opened.tid);
-        if opened.refused.is_none() {
-            readers.note(file, process.as_deref(), opened.container, &updater);
-            reads.opened(file.task, file.value);
-        }
-        audit.record(OpenAttempt {
-            at: now(),
-            task: file.task,
-            service: service_of(&updater, file.task),
-            secret: file.secret.to_string(),
-            secret_id: file.value.secret,
-            version: file.value.version.get(),
-            target: file.target.to_string(),
-            uid: opened.uid,
-            pid: opened.tid,
-            process,
-            cgroup: cgroup_of(&updater, &opened),
-            pod: updater.tasks().get(&file.task).and_then(|task| Some(task.pod()?.to_string())),
-            refused: opened.refused.map(|denied| denied.to_string()),
-        });
+        let updater = self.updater.clone();
+        let readers = self.readers.clone();
+        let reads = self.reads.clone();
+        Box::new(move |opened| {
+            let file = opened.file;
+            let process = callers.process_of(opened.tid);
+            if opened.refused.is_none() {
+                readers.note(file, process.as_deref(), opened.container, &updater);
+                reads.opened(file.task, file.value);
+            }
+            audit.record(OpenAttempt {
+                at: now(),
+                task: file.task,
+                service: service_of(&updater, file.task),
+                secret: file.secret.to_string(),
+                secret_id: file.value.secret,
+                version: file.value.version.get(),
+                target: file.target.to_string(),
+                uid: opened.uid,
+                pid: opened.tid,
+                process,
+                cgroup: cgroup_of(&updater, &opened),
+                pod: updater.tasks().get(&file.task).and_then(|task| Some(task.pod()?.to_string())),
+                refused: opened.refused.map(|denied| denied.to_string()),
+            });
+        })
     }
 }
 

@@ -1,4 +1,4 @@
-//! Starts the parts of a worker that run on the tokio runtime.
+//! Starts the components of a worker that run on the tokio runtime.
 
 use std::os::unix::net::UnixListener;
 use std::sync::Arc;
@@ -14,8 +14,7 @@ use crate::tasks::reload::Reloader;
 use crate::tasks::servers::Servers;
 use crate::tasks::volumes::{Volumes, engines, socket};
 
-/// The parts of the worker that run on the tokio runtime. The threads that answer the kernel do not
-/// run there.
+/// Everything except the threads that answer the kernel, which do not run on the runtime.
 pub(super) struct AsyncParts {
     pub(super) agent: Agent,
     pub(super) renewal: CertificateRenewal,
@@ -39,31 +38,31 @@ impl AsyncParts {
         let mut servers = Servers::default();
         let volumes =
             serve_volumes(&mut servers, &self.config, self.sockets.plugins, self.tasks.clone());
-        let started = self.facts.worker_starts == 1;
-        self.tasks.watch_all(started);
-        self.reloads.run(self.tasks.restore_directories(started, &self.config.mount))?;
+        let is_first_worker = self.facts.worker_starts == 1;
+        self.tasks.watch_all(is_first_worker);
+        self.reloads.run(self.tasks.restore_directories(is_first_worker, &self.config.mount))?;
         let updater = self.tasks.updater().clone();
         let tasks = self.tasks.clone();
         tokio::spawn(self.ends.waiting.clone().run(updater, move || tasks.why_pending()));
         let tasks = self.tasks.clone();
         let mount = self.config.mount.clone();
-        servers.start(|end| async move {
-            let served = credentials::serve(self.sockets.credentials, tasks, &mount, end);
+        servers.start(|shutdown| async move {
+            let served = credentials::serve(self.sockets.credentials, tasks, &mount, shutdown);
             if let Err(error) = served.await {
                 tracing::error!(%error, "systemd units get no secrets");
             }
         });
         if let Some(paths) = self.config.kubernetes.clone() {
             let driver = CsiDriver::new(self.tasks.clone(), self.config.hostname());
-            servers.start(|end| async move {
-                if let Err(error) = driver.serve(&paths.csi_socket, end).await {
+            servers.start(|shutdown| async move {
+                if let Err(error) = driver.serve(&paths.csi_socket, shutdown).await {
                     tracing::error!(%error, "pods get no volumes");
                 }
             });
         }
         let control = ControlApi::new(self.tasks.clone(), self.facts);
-        servers.start(|end| async move {
-            if let Err(error) = control.serve(self.sockets.control, end).await {
+        servers.start(|shutdown| async move {
+            if let Err(error) = control.serve(self.sockets.control, shutdown).await {
                 tracing::error!(%error, "`keyhole run` and `keyhole task` do not work");
             }
         });

@@ -19,8 +19,7 @@ use crate::kernel::processes::moment;
 use crate::memory::handles::HandleCounts;
 use crate::memory::reader_journal::{JournaledReaders, WorkerNumber};
 use crate::memory::registry::{RegistryError, TaskRegistry, boot_id};
-use crate::memory::state_memfd::LoadedState;
-use crate::memory::state_memfd::{SavedState, StateMemory};
+use crate::memory::state_memfd::{LoadedState, SavedState, StateMemory};
 use crate::memory::values::SealedValues;
 use crate::serve::caller::CallerResolver;
 use crate::serve::published_view::PublishedView;
@@ -63,13 +62,14 @@ pub(super) fn view(
     // Somebody may have removed the identity, so that the node joins another cluster.
     let found =
         found.filter(|saved| saved.node.is_empty() || saved.node == membership.node.as_str());
-    let left = JournaledReaders::of_previous_run(&config.data_dir, membership.node.as_str());
-    let left = left.filter(|_| turn == Turn::First);
+    // Every worker removes the file, but only the first may trust it.
+    let persisted = JournaledReaders::of_previous_run(&config.data_dir, membership.node.as_str());
+    let persisted = if turn == Turn::First { persisted } else { None };
     let registry = registry(&config.data_dir, found.as_ref(), root)?;
     let mut saved = start_from(found, membership);
-    let readers = resume_readers(memory.readers, left, &saved, &registry);
-    let older_than_mount = registry.iter().filter(|task| task.since <= saved.mounted);
-    let older_than_mount = older_than_mount.map(|task| task.id).collect();
+    let readers = resume_readers(memory.readers, persisted, &saved, &registry);
+    let older_than_mount =
+        registry.iter().filter(|task| task.since <= saved.mounted).map(|task| task.id).collect();
     let worker_starts = saved.worker_starts;
     let held = saved.values.iter().map(|(key, place)| (*key, *place));
     let values = SealedValues::open_in(&memory.key, memory.values, held)?;
@@ -112,22 +112,23 @@ fn start_from(found: Option<SavedState>, membership: &Membership) -> SavedState 
     saved
 }
 
-/// Restores the table of readers. `left` comes from the node's previous run. If no record can be
+/// Restores the table of readers. `persisted` comes from the node's previous run. If no record can be
 /// trusted, each process of a running task may have read anything.
 fn resume_readers(
     memory: File,
-    left: Option<Readers>,
+    persisted: Option<Readers>,
     saved: &SavedState,
     registry: &TaskRegistry,
 ) -> JournaledReaders {
     let worker = WorkerNumber { run: saved.mounted.0, starts: saved.worker_starts };
-    let table = left.or_else(|| JournaledReaders::of_previous_worker(&memory, worker));
-    let table = table.unwrap_or_else(|| {
-        let mut table = Readers::default();
-        for task in registry.ids() {
-            table.apply(&ReadersChange::Lost(*task, moment()));
-        }
-        table
-    });
+    let table = persisted
+        .or_else(|| JournaledReaders::of_previous_worker(&memory, worker))
+        .unwrap_or_else(|| {
+            let mut table = Readers::default();
+            for task in registry.ids() {
+                table.apply(&ReadersChange::Lost(*task, moment()));
+            }
+            table
+        });
     JournaledReaders::new(table, memory, worker)
 }
