@@ -90,7 +90,7 @@ pub enum ClaimError {
 pub struct AgentStatus {
     /// The address of the manager whose stream is open.
     pub manager: Option<String>,
-    /// Why no stream is open. `None` while a stream is open.
+    /// Why no stream is open. `None` while one is.
     pub trouble: Option<Arc<str>>,
     /// When the last stream ended. `None` while a stream is open, and before the first one.
     pub ended: Option<Instant>,
@@ -98,7 +98,7 @@ pub struct AgentStatus {
     pub undecided: Option<String>,
     /// Whether a manager has said that this node was removed.
     pub is_removed: bool,
-    /// Says that the cluster knows this node by another name than its present one.
+    /// A warning that the cluster knows this node by another hostname.
     pub renamed: Option<String>,
 }
 
@@ -107,7 +107,6 @@ pub struct AgentStatus {
 pub struct PodToken(zeroize::Zeroizing<String>);
 
 impl PodToken {
-    /// Takes a token as the kubelet gives it.
     pub fn new(token: &str) -> Self {
         Self(token.to_owned().into())
     }
@@ -166,8 +165,8 @@ impl AgentHandle {
         outcome
     }
 
-    /// Says which task of a service is being restarted for a new version, if any. The next new task with its
-    /// [home](crate::memory::registry::TaskKind::home) is its successor.
+    /// Sets which task of a service is being restarted for a new version, if any. The next new task
+    /// with the same [cgroup](crate::memory::registry::TaskKind::home) is its successor.
     pub fn set_restarting(&self, service: &str, task: Option<Task>) {
         // Sending fails only while this worker ends. The successor then gets the current version.
         let _ending = self.requests.send(Request::Restarting { service: service.to_owned(), task });
@@ -182,8 +181,8 @@ impl AgentHandle {
     /// Claims a task that has its files already, as soon as a manager is in reach. If the managers
     /// refuse the task, it loses them.
     pub fn claim_later(&self, task: Task) {
-        // Sending fails only while this worker ends. The next worker claims the task when the managers'
-        // assignment lacks it.
+        // Sending fails only during shutdown. The next worker claims the task if it is missing from
+        // the assignment.
         let _ending = self.requests.send(Request::Claim { task, reply: None });
     }
 
@@ -201,8 +200,8 @@ impl AgentHandle {
         self.status.borrow().clone()
     }
 
-    /// Waits until a manager knows this line of the node's audit. Returns at once if no manager is in
-    /// reach.
+    /// Waits until a manager has confirmed this head of the audit log. Returns at once if no
+    /// manager is connected.
     pub async fn audit_known(&self, line: ChainHead) {
         if self.status().manager.is_some() {
             let mut known = self.audit_known.clone();
@@ -242,14 +241,13 @@ pub struct Agent {
     suspected: bool,
     hearing: SilenceLimits,
     task_calls: PendingTaskCalls,
-    /// The last line of the node's audit, which a manager has to know.
+    /// The head of the audit log, to be reported to a manager.
     audited: watch::Receiver<ChainHead>,
     reads: Arc<DailyReads>,
-    /// The last line that a manager has.
+    /// The head that a manager has confirmed.
     audit_known: watch::Sender<ChainHead>,
-    /// A change that waits to be shown, and the time when the waiting began. After a restore of the
-    /// cluster, the managers may lack tasks that run on this node. The change waits while the node
-    /// claims these tasks again.
+    /// A change that is held back, and since when. After a restore of the cluster, the managers may
+    /// be missing tasks that run on this node. The change waits while the node claims them again.
     held: Option<(Instant, AssignmentChange)>,
     requests: mpsc::UnboundedReceiver<Request>,
     status: watch::Sender<AgentStatus>,
@@ -326,12 +324,12 @@ impl Agent {
         self.updater.detach();
         loop {
             let known = self.managers.borrow().clone();
-            let begun = Instant::now();
+            let started = Instant::now();
             let (served, error) = match choice::next(&known, last.as_deref()) {
                 Some(addr) => {
-                    let (over, served, error) = self.session(addr).await;
-                    self.hearing.ended(&over, begun.elapsed());
-                    last = Some(over);
+                    let (last_addr, served, error) = self.session(addr).await;
+                    self.hearing.ended(&last_addr, started.elapsed());
+                    last = Some(last_addr);
                     (served, error)
                 }
                 None => (false, AgentError::NoManagers),
@@ -340,7 +338,7 @@ impl Agent {
                 return;
             }
             self.updater.detach();
-            self.say(&error);
+            self.report_disconnect(&error);
             self.suspected |= matches!(error, AgentError::Copy { .. });
             if error.is_removal() {
                 self.status.send_modify(|status| status.is_removed = true);
@@ -356,7 +354,7 @@ impl Agent {
         }
     }
 
-    /// Waits for the time `pause`, and accepts requests during this time.
+    /// Sleeps, but keeps accepting requests.
     async fn pause(&mut self, pause: std::time::Duration) -> Result<(), UpdaterGone> {
         let sleep = tokio::time::sleep(pause);
         tokio::pin!(sleep);
@@ -368,9 +366,9 @@ impl Agent {
         }
     }
 
-    /// Puts into the status why there is no stream. The reason is logged only when it changes.
-    /// Otherwise, a manager that is down for long would add a log line every five seconds.
-    fn say(&self, error: &AgentError) {
+    /// Records in the status why there is no stream. The reason is logged only when it changes, or
+    /// a long outage would add a line every five seconds.
+    fn report_disconnect(&self, error: &AgentError) {
         // If the node's certificate is too old to be renewed, no manager can help. Then this is the
         // reason to report, not the connection error.
         let text: Arc<str> = match self.membership.check_age() {
@@ -381,7 +379,7 @@ impl Agent {
         if before.trouble.as_ref() != Some(&text) {
             tracing::warn!(reason = %text, "cannot receive assignments from a manager");
         }
-        let ended = before.manager.map_or(before.ended, |_| Some(Instant::now()));
+        let ended = if before.manager.is_some() { Some(Instant::now()) } else { before.ended };
         self.status.send_replace(AgentStatus {
             manager: None,
             trouble: Some(text),

@@ -34,8 +34,8 @@ pub enum JoinError {
     NotJoined { identity: PathBuf },
     #[error("cannot read the token file {}: {source}", .path.display())]
     TokenFile { path: PathBuf, source: std::io::Error },
-    #[error("cannot use the root CA in {}: {why}", .path.display())]
-    RootFile { path: PathBuf, why: String },
+    #[error("cannot use the root CA in {}: {reason}", .path.display())]
+    RootFile { path: PathBuf, reason: String },
     #[error("{}: {source}", .path.display())]
     Token { path: PathBuf, source: TokenError },
     #[error(
@@ -97,9 +97,7 @@ impl JoinError {
 /// The node's identity in its cluster.
 #[derive(Debug, Clone)]
 pub struct Membership {
-    /// The node's id.
     pub node: NodeId,
-    /// The cluster's id.
     pub cluster: ClusterId,
     /// The certificate and root CAs that the node uses for connections.
     pub tls: LiveTls,
@@ -155,7 +153,7 @@ impl Membership {
         hostname: &str,
         store: &IdentityStore,
     ) -> Result<Self, JoinError> {
-        let unusable = |why: String| JoinError::RootFile { path: root_file.to_owned(), why };
+        let unusable = |reason: String| JoinError::RootFile { path: root_file.to_owned(), reason };
         let root = std::fs::read(root_file).map_err(|error| unusable(error.to_string()))?;
         let roots =
             keyhole_wire::pem::certificates(&root).map_err(|error| unusable(error.to_string()))?;
@@ -224,15 +222,16 @@ impl IssuedCertificate {
         if now < not_before || now > not_after {
             return Err(JoinError::Clock { not_before, not_after, now });
         }
-        let named: Vec<Vec<u8>> = reply.roots.iter().map(|der| der.to_vec()).collect();
-        let roots = if named.is_empty() { roots } else { named };
+        let offered: Vec<Vec<u8>> = reply.roots.iter().map(|der| der.to_vec()).collect();
+        let roots = if offered.is_empty() { roots } else { offered };
         Ok(Self { identity, roots, managers: reply.managers })
     }
 }
 
 fn read_text(path: &Path) -> Result<Zeroizing<String>, JoinError> {
-    let text = std::fs::read_to_string(path).map(Zeroizing::new);
-    text.map_err(|source| JoinError::TokenFile { path: path.to_owned(), source })
+    std::fs::read_to_string(path)
+        .map(Zeroizing::new)
+        .map_err(|source| JoinError::TokenFile { path: path.to_owned(), source })
 }
 
 fn read_token(path: &Path) -> Result<JoinToken, JoinError> {
@@ -259,9 +258,11 @@ async fn pinned_root(addr: &str, token: &JoinToken) -> Result<Vec<u8>, JoinError
 
 fn subject(identity: &Identity) -> Result<(NodeId, ClusterId), JoinError> {
     let subject = identity.subject();
-    let node = subject.id.parse();
-    let wrong = |_| JoinError::Identity(keyhole_wire::tls::PeerIdentityError::Id.into());
-    Ok((node.map_err(wrong)?, subject.cluster))
+    let node = subject
+        .id
+        .parse()
+        .map_err(|_| JoinError::Identity(keyhole_wire::tls::PeerIdentityError::Id.into()))?;
+    Ok((node, subject.cluster))
 }
 
 fn refused(addr: &str, status: &tonic::Status) -> JoinError {

@@ -1,10 +1,9 @@
-//! Makes complete changes out of the parts that arrive on one stream. Also decrypts the values in
-//! these parts.
+//! Assembles complete changes from the chunks (`AssignmentPart`) of one stream, and decrypts their
+//! values.
 //!
-//! Each decrypted value is encrypted again at once, under the key that the supervisor made when the
-//! node started. Invariant: a change leaves this module only with all its parts and all its new
-//! values. The revision of the change is never older than the newest revision that the node has
-//! seen.
+//! Each value is sealed again at once, under the key that the supervisor generated when the node
+//! started. Invariant: a change leaves this module only with all its chunks and all its new values.
+//! Its revision is never older than the newest one that the node has seen.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,8 +21,7 @@ use crate::serve::view_updater::AssignmentChange;
 /// Why the node cannot use the rest of a stream. The node then opens another stream.
 #[derive(Debug, thiserror::Error)]
 pub enum StreamError {
-    /// The change does not fit the assignment that the node has. It was made for another
-    /// assignment.
+    /// The delta does not apply to the assignment that the node has.
     #[error(transparent)]
     Delta(#[from] DeltaError),
     #[error(
@@ -51,19 +49,19 @@ pub enum StreamError {
     Length { key: ValueKey, found: usize, expected: u32 },
 }
 
-/// Reads `parts` as the parts of one stream. Only tests call this function, to try arbitrary bytes.
+/// Decodes `chunks` as one stream. Only tests call this, to try arbitrary bytes.
 ///
 /// # Errors
 ///
 /// The error of the first part that is not valid.
 pub fn follow(
-    parts: impl IntoIterator<Item = v1::AssignmentPart>,
+    chunks: impl IntoIterator<Item = v1::AssignmentPart>,
     keys: EdgeKeyPair,
     info: SealInfo,
     values: &SealedValues,
 ) -> Result<(), StreamError> {
     let mut assembly = ChangeAssembly::new(keys, info, Revision::default(), Arc::default());
-    parts.into_iter().try_for_each(|part| assembly.take(part, values).map(drop))
+    chunks.into_iter().try_for_each(|chunk| assembly.take(chunk, values).map(drop))
 }
 
 /// Builds complete changes from the parts of one stream.
@@ -77,7 +75,7 @@ pub(super) struct ChangeAssembly {
     /// The assignment that the node had when the stream began. Usually, the stream sends most tasks
     /// again without a change. For these tasks, the new assignment uses the memory of the old
     /// assignment.
-    had: Arc<Assignment>,
+    previous: Arc<Assignment>,
     seen: Revision,
     partial: Option<Partial>,
 }
@@ -91,53 +89,53 @@ struct Partial {
 }
 
 impl ChangeAssembly {
-    /// `seen` is the newest revision that this node has ever seen. `had` is the assignment that the
+    /// `seen` is the newest revision that this node has ever seen. `previous` is the assignment that the
     /// node shows now.
     pub(super) fn new(
         keys: EdgeKeyPair,
         info: SealInfo,
         seen: Revision,
-        had: Arc<Assignment>,
+        previous: Arc<Assignment>,
     ) -> Self {
-        Self { keys, info, opener: None, base: None, had, seen, partial: None }
+        Self { keys, info, opener: None, base: None, previous, seen, partial: None }
     }
 
-    /// Takes in the next part of a change. Returns the change if this part completes it.
+    /// Adds the next chunk. Returns the change if this chunk completes it.
     pub(super) fn take(
         &mut self,
-        part: v1::AssignmentPart,
+        chunk: v1::AssignmentPart,
         values: &SealedValues,
     ) -> Result<Option<AssignmentChange>, StreamError> {
-        self.take_key(&part.enc)?;
-        let mut partial = self.partial_for(&part)?;
-        for record in &part.tasks {
+        self.accept_key(&chunk.enc)?;
+        let mut partial = self.partial_for(&chunk)?;
+        for record in &chunk.tasks {
             partial.delta.tasks.push(records::task(record)?);
         }
-        for record in &part.changed_grants {
+        for record in &chunk.changed_grants {
             partial.delta.grants.push(records::changed_grants(record)?);
         }
-        for id in &part.removed_tasks {
+        for id in &chunk.removed_tasks {
             partial.delta.removed.push(records::parse("task id", id)?);
         }
-        for record in &part.revoked {
+        for record in &chunk.revoked {
             let secrets = record.secrets.iter().map(|id| records::parse("secret id", id));
             let secrets = secrets.collect::<Result<_, _>>()?;
             partial.revoked.push((records::parse("service name", &record.service)?, secrets));
         }
-        for record in &part.values {
+        for record in &chunk.values {
             let key = records::value_key(record.key.as_ref())?;
             let opened = self.open(key, partial.delta.results_in, &record.ciphertext)?;
             let length = opened.len();
             partial.values.insert(key, (values.seal(key, opened)?, length));
         }
-        if part.more {
+        if chunk.more {
             self.partial = Some(partial);
             return Ok(None);
         }
         self.finish(partial).map(Some)
     }
 
-    fn take_key(&mut self, enc: &[u8]) -> Result<(), StreamError> {
+    fn accept_key(&mut self, enc: &[u8]) -> Result<(), StreamError> {
         match (&self.opener, enc.is_empty()) {
             (None, false) => {
                 self.opener = Some(self.keys.stream_opener(enc, &self.info)?);
@@ -165,11 +163,11 @@ impl ChangeAssembly {
         opener.open(&aad, ciphertext).map_err(|source| StreamError::Seal { key, source })
     }
 
-    /// The change to which `part` belongs. This is the incomplete change if there is one, and
+    /// The change to which `chunk` belongs. This is the incomplete change if there is one, and
     /// otherwise a new change.
-    fn partial_for(&mut self, part: &v1::AssignmentPart) -> Result<Partial, StreamError> {
-        let applies_to = part.applies_to.map(|revision| records::revision(Some(revision)));
-        let results_in = records::revision(part.results_in);
+    fn partial_for(&mut self, chunk: &v1::AssignmentPart) -> Result<Partial, StreamError> {
+        let applies_to = chunk.applies_to.map(|revision| records::revision(Some(revision)));
+        let results_in = records::revision(chunk.results_in);
         if let Some(partial) = self.partial.take() {
             let AssignmentDelta { results_in: expected, applies_to: from, .. } = partial.delta;
             return if expected == results_in && from == applies_to {
@@ -187,7 +185,7 @@ impl ChangeAssembly {
 
     fn finish(&mut self, partial: Partial) -> Result<AssignmentChange, StreamError> {
         let Partial { delta, values, revoked } = partial;
-        let base = self.base.as_deref().filter(|_| delta.applies_to.is_some());
+        let base = if delta.applies_to.is_some() { self.base.as_deref() } else { None };
         let mut absent = BTreeMap::new();
         for (task, grant) in delta.grants() {
             match values.get(&grant.value) {
@@ -197,15 +195,15 @@ impl ChangeAssembly {
                 }
             }
         }
-        let mut not_here = absent.keys().copied().collect();
+        let mut missing = absent.keys().copied().collect();
         if let Some(base) = base {
-            not_here = base.without_readers(not_here);
+            missing = base.without_readers(missing);
         }
-        if let Some((key, task)) = absent.into_iter().find(|(key, _)| not_here.contains(key)) {
+        if let Some((key, task)) = absent.into_iter().find(|(key, _)| missing.contains(key)) {
             return Err(StreamError::Missing { task, key });
         }
-        let had = std::mem::take(&mut self.had);
-        let assignment = Arc::new(delta.apply(base)?.sharing(&had));
+        let previous = std::mem::take(&mut self.previous);
+        let assignment = Arc::new(delta.apply(base)?.sharing(&previous));
         self.seen = assignment.revision;
         self.base = Some(Arc::clone(&assignment));
         let values = values.into_iter().map(|(key, (sealed, _))| (key, sealed)).collect();

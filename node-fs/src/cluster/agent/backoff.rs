@@ -1,13 +1,11 @@
-//! The pause before the agent tries to connect again. It is at most 100 ms at first, and later at
-//! most 5 s. A part of the pause is random, so that not all nodes connect at the same moment.
+//! Exponential backoff between connection attempts, from 100 ms to 5 s. Jitter keeps the nodes from
+//! all connecting at once.
 
 use std::time::Duration;
 
 const FIRST_DELAY: Duration = Duration::from_millis(100);
 const MAX_DELAY: Duration = Duration::from_secs(5);
 
-/// The pauses between attempts to connect. The longest possible pause doubles with each attempt, up
-/// to 5 s.
 #[derive(Debug)]
 pub(super) struct Backoff {
     next: Duration,
@@ -20,7 +18,6 @@ impl Default for Backoff {
 }
 
 impl Backoff {
-    /// Goes back to the shortest pause. The agent calls this after a success.
     pub(super) fn reset(&mut self) {
         self.next = FIRST_DELAY;
     }
@@ -29,8 +26,8 @@ impl Backoff {
     pub(super) fn next(&mut self) -> Duration {
         let mut random = [0];
         // If the kernel gives no random bytes, take the longest possible pause.
-        let part = getrandom::fill(&mut random).map_or(255, |()| u32::from(random[0]));
-        let pause = self.next / 2 + self.next * part / 510;
+        let jitter = getrandom::fill(&mut random).map_or(255, |()| u32::from(random[0]));
+        let pause = self.next / 2 + self.next * jitter / 510;
         self.next = (self.next * 2).min(MAX_DELAY);
         pause
     }
@@ -41,7 +38,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pauses_grow_to_five_seconds_and_begin_again_after_a_success() {
+    fn delays_grow_to_five_seconds_and_reset_after_a_success() {
         let mut backoff = Backoff::default();
         let within = |pause: Duration, whole: Duration| pause >= whole / 2 && pause <= whole;
         for whole in [100, 200, 400, 800, 1600, 3200, 5000, 5000] {

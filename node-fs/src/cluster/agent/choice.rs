@@ -43,9 +43,9 @@ pub(super) fn next<'a>(known: &'a [String], last: Option<&str>) -> Option<&'a St
     known.get(at.map_or(0, |at| (at + 1) % known.len()))
 }
 
-/// The managers that the node prefers to the manager at the address `now`, best first.
-pub(super) fn better<'a>(known: &'a [String], now: &str) -> &'a [String] {
-    let at = known.iter().position(|addr| addr == now);
+/// The managers that the node prefers to the manager at the address `current`, best first.
+pub(super) fn better<'a>(known: &'a [String], current: &str) -> &'a [String] {
+    let at = known.iter().position(|addr| addr == current);
     known.get(..at.unwrap_or(known.len())).unwrap_or(known)
 }
 
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_operator_gave_comes_last_and_once() {
+    fn configured_addresses_come_last_without_duplicates() {
         let node = NodeId::from_entropy([7; 16]);
         let known = ["b:1", "a:1"].map(str::to_owned);
         let given = ["a:1", "old:1"].map(str::to_owned);
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_manager_is_left_within_a_second_unless_that_was_too_soon() {
+    fn the_silence_limit_doubles_after_each_short_stream() {
         let mut hearing = SilenceLimits::default();
         let timeouts = hearing.timeouts("a:1", 3);
         assert!(timeouts.ask + timeouts.answer <= Duration::from_millis(800));
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn a_second_manager_is_left_as_soon_as_the_first() {
+    fn each_manager_has_its_own_silence_limit() {
         let mut hearing = SilenceLimits::default();
         hearing.ended("a:1", Duration::from_secs(3));
         assert_eq!(hearing.timeouts("b:1", 3).answer, QUICK_SILENCE_TIMEOUT);

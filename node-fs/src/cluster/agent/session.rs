@@ -34,9 +34,9 @@ use crate::cluster::join::Membership;
 use crate::serve::audit::DailyReads;
 use crate::serve::view_updater::{UpdaterGone, UpdaterHandle};
 
-/// The largest message in bytes that the node accepts. The managers cut changes into parts of about
-/// 1 MiB. A single value has at most 500 KiB.
-const MAX_PART: usize = 8 << 20;
+/// The largest message that the node accepts. The managers split changes into chunks of about 1
+/// MiB, and a single value has at most 500 KiB.
+const MAX_CHUNK_BYTES: usize = 8 << 20;
 /// How long a manager may take to open a stream. The manager may first have to wait until its own
 /// state has the revision that this node has seen.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(20);
@@ -44,23 +44,23 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(20);
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// The pause before the node repeats a call that failed.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// The time between two attempts to return to a manager that the node prefers. The first number is
-/// the fixed part of this time. The second number is the longest random part. Without the random
-/// part, all nodes would return at the same moment.
-const RETURN_TO_PREFERRED: [Duration; 2] = [Duration::from_secs(10), Duration::from_secs(10)];
+/// The time between two attempts to return to a preferred manager.
+const FAILBACK_INTERVAL: Duration = Duration::from_secs(10);
+/// Without jitter, all nodes would return at the same moment.
+const FAILBACK_JITTER: Duration = Duration::from_secs(10);
 /// After a restore from a backup, the cluster may not know a task that runs on this node. The node
 /// then claims this task again. Until a manager has answered, the task keeps its files, but at most
 /// for this time.
 const HOLD_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a manager may take to open another stream. This time is short, because the node already
 /// has a working stream, which has to wait.
-const MOVE_TIMEOUT: Duration = Duration::from_secs(2);
+const SWITCH_TIMEOUT: Duration = Duration::from_secs(2);
 
 type Client = DispatchClient<Channel>;
 
 /// A connection to a manager of this node's cluster.
 #[derive(Debug)]
-struct ReachedManager {
+struct ConnectedManager {
     addr: String,
     connection: ManagerConnection,
     /// The node's certificate with which the connection was made.
@@ -73,9 +73,9 @@ struct ReachedManager {
 struct Link {
     addr: String,
     client: Client,
-    /// Answers to the manager's questions.
+    /// Replies to the manager's polls.
     answers: mpsc::Sender<v1::ReadsAnswer>,
-    parts: Streaming<v1::AssignmentPart>,
+    chunks: Streaming<v1::AssignmentPart>,
     assembly: ChangeAssembly,
     /// The node's certificate with which the stream was opened.
     identity: Option<Arc<Identity>>,
@@ -89,12 +89,12 @@ enum FinishedCall {
     /// A report of the revision that the node shows. The fields are the number of the stream and
     /// the reported revision. The revision is `None` if the report failed.
     Reported(u64, Option<Revision>),
-    /// A report of the audit's last line. `None` if the report failed.
+    /// A report of the audit log's head. `None` if the report failed.
     Audited(Option<ChainHead>),
     /// A report of reads has ended, whatever its result.
     ReadsReported,
     /// The connection for another stream.
-    Reached(Box<Result<ReachedManager, AgentError>>),
+    Connected(Box<Result<ConnectedManager, AgentError>>),
 }
 
 impl Agent {
@@ -103,24 +103,24 @@ impl Agent {
     ///
     /// Returns the address of the last manager, whether any assignment was shown, and the error.
     pub(super) async fn session(&mut self, addr: &str) -> (String, bool, AgentError) {
-        let mut with = addr.to_owned();
+        let mut current_addr = addr.to_owned();
         let mut served = false;
-        let Err(error) = self.follow(&mut with, &mut served).await;
+        let Err(error) = self.run_session(&mut current_addr, &mut served).await;
         self.task_calls.recall();
         self.held = None;
-        (with, served, error)
+        (current_addr, served, error)
     }
 
-    async fn follow(
+    async fn run_session(
         &mut self,
-        with: &mut String,
+        current_addr: &mut String,
         served: &mut bool,
     ) -> Result<Infallible, AgentError> {
-        let reached = self.call(vec![with.clone()]).run().await?;
-        let mut link = self.open(reached, OPEN_TIMEOUT).await?;
-        self.opened(&link.addr);
-        let mut calls_another = false;
-        let mut return_to_preferred = Box::pin(sleep(return_to_preferred()));
+        let connected = self.connector(vec![current_addr.clone()]).run().await?;
+        let mut link = self.open(connected, OPEN_TIMEOUT).await?;
+        self.on_stream_open(&link.addr);
+        let mut is_connecting = false;
+        let mut failback = Box::pin(sleep(failback_delay()));
         let updater = self.updater.clone();
         let mut work = JoinSet::new();
         let mut retry = interval(RETRY_DELAY);
@@ -134,26 +134,26 @@ impl Agent {
         let mut reporting_reads = false;
         let reads = self.reads.clone();
         loop {
-            with.clone_from(&link.addr);
-            self.send_off(&link.client, &mut work);
+            current_addr.clone_from(&link.addr);
+            self.spawn_task_calls(&link.client, &mut work);
             let known = *self.audit_known.borrow();
             tokio::select! {
-                part = link.parts.message() => match part {
+                chunk = link.chunks.message() => match chunk {
                     Ok(Some(v1::AssignmentPart { question: Some(question), .. })) => {
                         if link.answers.is_closed() {
                             link.answers = open_answers(link.client.clone());
                         }
-                        self.answer(link.answers.clone(), question);
+                        self.reply_to_poll(link.answers.clone(), question);
                     }
-                    Ok(Some(part)) => *served |= self.take(&mut link, part)?,
-                    over => return Err(end(&link.addr, over)),
+                    Ok(Some(chunk)) => *served |= self.on_chunk(&mut link, chunk)?,
+                    result => return Err(closed_error(&link.addr, result)),
                 },
                 request = self.requests.recv() => self.task_calls.take(request.ok_or(UpdaterGone)?),
                 shown = updater.shown(reported), if *served && !reporting => {
                     reporting = true;
                     work.spawn(report(link.client.clone(), stream, shown?));
                 }
-                Ok(last) = unknown(&mut self.audited, known), if *served && !reporting_audit => {
+                Ok(last) = unconfirmed_head(&mut self.audited, known), if *served && !reporting_audit => {
                     reporting_audit = true;
                     work.spawn(report_audit(link.client.clone(), updater.revision(), last));
                 }
@@ -163,8 +163,8 @@ impl Agent {
                 }
                 Some(done) = work.join_next(), if !work.is_empty() => match done {
                     Ok(FinishedCall::TaskCall(answer)) => {
-                        self.take_answer(answer);
-                        *served |= self.show()?;
+                        self.on_call_result(answer);
+                        *served |= self.publish_held()?;
                     }
                     Ok(FinishedCall::Reported(to, revision)) => if to == stream {
                         reporting = false;
@@ -172,13 +172,15 @@ impl Agent {
                     },
                     Ok(FinishedCall::Audited(known)) => {
                         reporting_audit = false;
-                        known.map(|known| self.audit_known.send_replace(known));
+                        if let Some(known) = known {
+                            self.audit_known.send_replace(known);
+                        }
                     }
                     Ok(FinishedCall::ReadsReported) => reporting_reads = false,
-                    Ok(FinishedCall::Reached(reached)) => {
-                        calls_another = false;
-                        let next = match *reached {
-                            Ok(reached) => self.open(reached, MOVE_TIMEOUT).await,
+                    Ok(FinishedCall::Connected(connected)) => {
+                        is_connecting = false;
+                        let next = match *connected {
+                            Ok(connected) => self.open(connected, SWITCH_TIMEOUT).await,
                             Err(error) => Err(error),
                         };
                         match next {
@@ -187,29 +189,29 @@ impl Agent {
                                 stream += 1;
                                 reported = None;
                                 reporting = false;
-                                self.opened(&link.addr);
+                                self.on_stream_open(&link.addr);
                             }
                             Err(error) if error.is_removal() => return Err(error),
                             Err(error) => tracing::debug!(%error, "no other stream yet"),
                         }
                     }
-                    Err(panicked) => return Err(status(&link.addr, panicked.to_string())),
+                    Err(panicked) => return Err(stream_error(&link.addr, panicked.to_string())),
                 },
                 _ = retry.tick() => {
-                    *served |= self.show()?;
-                    if !calls_another && !self.uses(link.identity.as_ref()) {
-                        let call = self.call(vec![link.addr.clone()]);
-                        work.spawn(async { FinishedCall::Reached(Box::new(call.run().await)) });
-                        calls_another = true;
+                    *served |= self.publish_held()?;
+                    if !is_connecting && !self.is_current_identity(link.identity.as_ref()) {
+                        let connector = self.connector(vec![link.addr.clone()]);
+                        work.spawn(async { FinishedCall::Connected(Box::new(connector.run().await)) });
+                        is_connecting = true;
                     }
                 }
-                () = &mut return_to_preferred => {
-                    return_to_preferred.set(sleep(self::return_to_preferred()));
+                () = &mut failback => {
+                    failback.set(sleep(failback_delay()));
                     let better = self.better(&link);
-                    if !calls_another && *served && !better.is_empty() {
-                        let call = self.call(better);
-                        work.spawn(async { FinishedCall::Reached(Box::new(call.run().await)) });
-                        calls_another = true;
+                    if !is_connecting && *served && !better.is_empty() {
+                        let connector = self.connector(better);
+                        work.spawn(async { FinishedCall::Connected(Box::new(connector.run().await)) });
+                        is_connecting = true;
                     }
                 }
             }
@@ -217,7 +219,7 @@ impl Agent {
     }
 
     /// Whether `identity` is still the node's current certificate.
-    fn uses(&self, identity: Option<&Arc<Identity>>) -> bool {
+    fn is_current_identity(&self, identity: Option<&Arc<Identity>>) -> bool {
         match (self.membership.tls.identity(), identity) {
             (Some(now), Some(then)) => Arc::ptr_eq(&now, then),
             (now, then) => now.is_none() && then.is_none(),
@@ -236,20 +238,22 @@ impl Agent {
         better
     }
 
-    fn call(&self, addrs: Vec<String>) -> Call {
+    fn connector(&self, addrs: Vec<String>) -> Call {
         let managers = self.managers.borrow().len();
-        let patient = |addr: String| {
-            let timeouts = self.hearing.timeouts(&addr, managers);
-            (addr, timeouts)
-        };
-        let addrs = addrs.into_iter().map(patient).collect();
+        let addrs = addrs
+            .into_iter()
+            .map(|addr| {
+                let timeouts = self.hearing.timeouts(&addr, managers);
+                (addr, timeouts)
+            })
+            .collect();
         Call { addrs, membership: self.membership.clone() }
     }
 
     /// Opens a stream on a connection. After a success, the manager knows which tasks are live on this
     /// node.
-    async fn open(&self, reached: ReachedManager, within: Duration) -> Result<Link, AgentError> {
-        let ReachedManager { addr, connection, identity, timeouts } = reached;
+    async fn open(&self, connected: ConnectedManager, limit: Duration) -> Result<Link, AgentError> {
+        let ConnectedManager { addr, connection, identity, timeouts } = connected;
         let ManagerConnection { channel, exporter, manager } = connection;
         let keys = EdgeKeyPair::generate()?;
         let node = &self.membership.node;
@@ -263,14 +267,14 @@ impl Agent {
             answers: true,
             suspected: self.suspected,
         };
-        let mut client = Client::new(channel).max_decoding_message_size(MAX_PART);
-        let late = || {
-            Status::unavailable(format!("the manager opened no stream in {} s", within.as_secs()))
-        };
-        let opened = timeout(within, client.assignments(request)).await;
-        let parts = opened
-            .map_err(|_elapsed| ended(&addr, &late()))?
-            .map_err(|status| ended(&addr, &status))?
+        let mut client = Client::new(channel).max_decoding_message_size(MAX_CHUNK_BYTES);
+        let chunks = timeout(limit, client.assignments(request))
+            .await
+            .unwrap_or_else(|_elapsed| {
+                let message = format!("the manager opened no stream in {} s", limit.as_secs());
+                Err(Status::unavailable(message))
+            })
+            .map_err(|status| status_error(&addr, &status))?
             .into_inner();
         let assembly = ChangeAssembly::new(
             keys,
@@ -280,42 +284,46 @@ impl Agent {
         );
         let since = Instant::now();
         let answers = open_answers(client.clone());
-        Ok(Link { addr, client, answers, parts, assembly, identity, timeouts, since })
+        Ok(Link { addr, client, answers, chunks, assembly, identity, timeouts, since })
     }
 
-    fn opened(&mut self, addr: &str) {
+    fn on_stream_open(&mut self, addr: &str) {
         self.suspected = false;
         tracing::info!(manager = addr, "stream of assignments open");
         let manager = Some(addr.to_owned());
         self.status.send_replace(AgentStatus { manager, ..AgentStatus::default() });
     }
 
-    /// Takes in one part of a change. Returns whether a complete change is shown now.
-    fn take(&mut self, link: &mut Link, part: v1::AssignmentPart) -> Result<bool, AgentError> {
-        if !part.managers.is_empty() {
-            let known = addresses(&self.membership.node, &part.managers, &self.configured);
-            self.managers.send_if_modified(|now| {
-                *now != known && {
-                    *now = known;
-                    true
-                }
+    /// Applies what a chunk says about the managers, the node's hostname and the root CA.
+    fn update_cluster_info(&self, chunk: &v1::AssignmentPart) {
+        if !chunk.managers.is_empty() {
+            let known = addresses(&self.membership.node, &chunk.managers, &self.configured);
+            self.managers.send_if_modified(|current| {
+                let is_modified = *current != known;
+                *current = known;
+                is_modified
             });
         }
-        if !part.hostname.is_empty() && part.hostname != self.hostname {
+        if !chunk.hostname.is_empty() && chunk.hostname != self.hostname {
             let renamed = format!(
                 "this machine is called {}, but the cluster and its constraints still know it as {}; to change \
                  that, join it again",
-                self.hostname, part.hostname
+                self.hostname, chunk.hostname
             );
             tracing::warn!("{renamed}");
             self.status.send_modify(|status| status.renamed = Some(renamed));
         }
-        if !part.ca.is_empty() {
-            self.ca.send_replace(part.ca.to_vec());
+        if !chunk.ca.is_empty() {
+            self.ca.send_replace(chunk.ca.to_vec());
         }
+    }
+
+    /// Returns whether the chunk completed a change that is now being published.
+    fn on_chunk(&mut self, link: &mut Link, chunk: v1::AssignmentPart) -> Result<bool, AgentError> {
+        self.update_cluster_info(&chunk);
         let change = link
             .assembly
-            .take(part, self.updater.published_view().values())
+            .take(chunk, self.updater.published_view().values())
             .map_err(|source| AgentError::Stream { addr: link.addr.clone(), source })?;
         let Some(change) = change else { return Ok(false) };
         self.seen = change.assignment.revision;
@@ -327,21 +335,21 @@ impl Agent {
             Some((since, older)) => (since, older.followed_by(change)),
             None => (Instant::now(), change),
         });
-        self.show()
+        self.publish_held()
     }
 
-    /// Shows the waiting change in `held`, unless this change has to wait longer. Returns whether
-    /// the change is shown now.
+    /// Passes the change in `held` to the view updater, unless it has to wait. Returns whether it
+    /// did.
     ///
-    /// After a restore of the cluster from a backup, the first change may lack tasks that started
-    /// after the backup. The node claims these tasks again. Until a manager has answered, the
-    /// change waits and the tasks keep their files. But the change waits at most for [`HOLD_TIMEOUT`].
-    fn show(&mut self) -> Result<bool, AgentError> {
+    /// After a restore from a backup, the first change may be missing tasks that started after the
+    /// backup. The node claims them again. The change waits, and the tasks keep their files, until
+    /// a manager has answered or [`HOLD_TIMEOUT`] has passed.
+    fn publish_held(&mut self) -> Result<bool, AgentError> {
         let Some((since, change)) = self.held.take() else { return Ok(false) };
         let shown = self.updater.revision().incarnation;
         let next = change.assignment.revision;
-        let another = shown != 0 && shown != next.incarnation;
-        if another && self.task_calls.misses_some() && since.elapsed() < HOLD_TIMEOUT {
+        let is_restored = shown != 0 && shown != next.incarnation;
+        if is_restored && self.task_calls.misses_some() && since.elapsed() < HOLD_TIMEOUT {
             self.held = Some((since, change));
             return Ok(false);
         }
@@ -349,8 +357,8 @@ impl Agent {
         Ok(true)
     }
 
-    /// Tells a manager what the tasks have read. If this fails, the manager counts it as not known.
-    fn answer(&self, answers: mpsc::Sender<v1::ReadsAnswer>, question: v1::ReadsQuestion) {
+    /// Replies to a manager's poll. If this fails, the manager treats the result as unknown.
+    fn reply_to_poll(&self, answers: mpsc::Sender<v1::ReadsAnswer>, question: v1::ReadsQuestion) {
         let readers = self.readers.clone();
         let updater = self.updater.clone();
         let health = self.health.clone();
@@ -358,36 +366,36 @@ impl Agent {
             if question.secret.is_empty() { self.unknown_services.recent() } else { Vec::new() };
         tokio::spawn(async move {
             let answer = if question.health.is_empty() {
-                let work = move || v1::ReadsAnswer {
+                tokio::task::spawn_blocking(move || v1::ReadsAnswer {
                     unknown_services,
                     ..readers.answer(&question, &updater)
-                };
-                tokio::task::spawn_blocking(work).await
+                })
+                .await
             } else {
                 let health = health.answer(question.health).await;
                 Ok(v1::ReadsAnswer { question: question.number, health, ..Default::default() })
             };
             if let Ok(answer) = answer {
-                let _ended = answers.send(answer).await;
+                let _closed = answers.send(answer).await;
             }
         });
     }
 
-    fn take_answer(&mut self, answer: CallAnswer) {
+    fn on_call_result(&mut self, answer: CallAnswer) {
         if let Some((task, reason)) = self.task_calls.answered(answer) {
             self.drop_task(task, reason);
         }
     }
 
-    /// Takes the secrets from a task that the managers do not want. The task's processes continue, and
-    /// the node goes on listing the task with the reason.
+    /// Revokes the secrets of a task that the managers refuse. Its processes keep running, and it
+    /// stays listed with the reason.
     pub(super) fn drop_task(&self, task: keyhole_domain::TaskId, reason: String) {
         tracing::error!(%task, reason, "the task no longer belongs to the cluster: it sees no secrets now");
         self.updater.refuse(task, reason);
     }
 
     /// Starts all calls in `task_calls` that have to be made now.
-    fn send_off(&mut self, client: &Client, work: &mut JoinSet<FinishedCall>) {
+    fn spawn_task_calls(&mut self, client: &Client, work: &mut JoinSet<FinishedCall>) {
         for task_call in self.task_calls.due() {
             work.spawn(run_task_call(
                 client.clone(),
@@ -405,14 +413,14 @@ fn open_answers(mut client: Client) -> mpsc::Sender<v1::ReadsAnswer> {
     tokio::spawn(async move {
         // The connection may keep the body of an ended request, so the request gets a channel of its own.
         let (body, sent) = mpsc::channel(1);
-        let pass_on = async move {
+        let forward = async move {
             while let Some(answer) = waiting.recv().await
                 && body.send(answer).await.is_ok()
             {}
         };
         tokio::select! {
-            () = pass_on => {}
-            // A manager of an older version asks no questions, and refuses this call.
+            () = forward => {}
+            // An older manager sends no polls, and refuses this call.
             ended = client.tell_reads(ReceiverStream::new(sent)) => {
                 tracing::debug!(?ended, "the stream of answers has ended");
             }
@@ -422,12 +430,11 @@ fn open_answers(mut client: Client) -> mpsc::Sender<v1::ReadsAnswer> {
 }
 
 /// The time until the next attempt to return to a preferred manager.
-fn return_to_preferred() -> Duration {
+fn failback_delay() -> Duration {
     let mut random = [0];
     // If the kernel gives no random bytes, take the longest time.
-    let part = getrandom::fill(&mut random).map_or(255, |()| u32::from(random[0]));
-    let [least, more] = RETURN_TO_PREFERRED;
-    least + more * part / 255
+    let jitter = getrandom::fill(&mut random).map_or(255, |()| u32::from(random[0]));
+    FAILBACK_INTERVAL + FAILBACK_JITTER * jitter / 255
 }
 
 /// An attempt to connect to a manager, with the addresses to try.
@@ -438,18 +445,22 @@ struct Call {
 
 impl Call {
     /// Connects to the first manager that answers.
-    async fn run(self) -> Result<ReachedManager, AgentError> {
-        let mut failed = AgentError::NoManagers;
+    async fn run(self) -> Result<ConnectedManager, AgentError> {
+        let mut last_error = AgentError::NoManagers;
         for (addr, timeouts) in &self.addrs {
-            match self.reach(addr, *timeouts).await {
-                Ok(reached) => return Ok(reached),
-                Err(error) => failed = error,
+            match self.connect(addr, *timeouts).await {
+                Ok(connected) => return Ok(connected),
+                Err(error) => last_error = error,
             }
         }
-        Err(failed)
+        Err(last_error)
     }
 
-    async fn reach(&self, addr: &str, timeouts: Timeouts) -> Result<ReachedManager, AgentError> {
+    async fn connect(
+        &self,
+        addr: &str,
+        timeouts: Timeouts,
+    ) -> Result<ConnectedManager, AgentError> {
         let addr = addr.to_owned();
         let identity = self.membership.tls.identity();
         let connected = connect_manager(&addr, &self.membership.tls, timeouts).await;
@@ -464,25 +475,25 @@ impl Call {
             let found = format!("{} {} of {}", manager.role.word(), manager.id, manager.cluster);
             return Err(AgentError::NotOurs { addr, found });
         }
-        Ok(ReachedManager { addr, connection, identity, timeouts })
+        Ok(ConnectedManager { addr, connection, identity, timeouts })
     }
 }
 
 /// The error to report when a stream gives no further part.
-fn end(addr: &str, over: Result<Option<v1::AssignmentPart>, Status>) -> AgentError {
-    match over {
-        Ok(_) => status(addr, "the manager closed the stream".to_owned()),
-        Err(status) => ended(addr, &status),
+fn closed_error(addr: &str, result: Result<Option<v1::AssignmentPart>, Status>) -> AgentError {
+    match result {
+        Ok(_) => stream_error(addr, "the manager closed the stream".to_owned()),
+        Err(status) => status_error(addr, &status),
     }
 }
 
-fn status(addr: &str, message: String) -> AgentError {
+fn stream_error(addr: &str, message: String) -> AgentError {
     AgentError::Status { addr: addr.to_owned(), message }
 }
 
 /// The error for a stream that a manager refused or ended. PERMISSION_DENIED always means that the
 /// node was removed from its cluster.
-fn ended(addr: &str, status: &Status) -> AgentError {
+fn status_error(addr: &str, status: &Status) -> AgentError {
     let addr = addr.to_owned();
     let message = format!("{} ({})", status.message(), status.code());
     match status.code() {
@@ -506,15 +517,15 @@ async fn report(mut client: Client, stream: u64, revision: Revision) -> Finished
     }
 }
 
-/// Waits until the last line of the node's audit is another one than `known`, which a manager has.
-async fn unknown(
+/// Waits until the head of the audit log differs from `known`, which a manager has confirmed.
+async fn unconfirmed_head(
     audited: &mut watch::Receiver<ChainHead>,
     known: ChainHead,
 ) -> Result<ChainHead, RecvError> {
     audited.wait_for(|last| *last != known).await.map(|last| *last)
 }
 
-/// Tells a manager the last line of the node's audit. Managers of earlier versions ignore it.
+/// Reports the head of the audit log. Older managers ignore it.
 async fn report_audit(mut client: Client, shown: Revision, last: ChainHead) -> FinishedCall {
     let hash = last.hash.to_vec().into();
     let request = v1::ReportRequest {
@@ -554,24 +565,26 @@ async fn run_task_call(
     let answer = match task_call {
         TaskCall::Claim(task, request) => {
             let call = timeout(CALL_TIMEOUT, client.claim_task(request)).await;
-            let failure = call.as_ref().ok().and_then(|answer| answer.as_ref().err());
-            let undecided = failure
-                .filter(|it| it.code() == Code::Unavailable)
-                .map(|it| it.message().to_owned());
+            let undecided = match &call {
+                Ok(Err(error)) if error.code() == Code::Unavailable => {
+                    Some(error.message().to_owned())
+                }
+                _ => None,
+            };
             status.send_if_modified(|status| {
                 std::mem::replace(&mut status.undecided, undecided) != status.undecided
             });
-            let accepted = |reply: v1::ClaimTaskReply| {
+            let outcome = call_outcome(call, |reply| {
                 if let Ok(service) = reply.service_id.parse() {
                     updater.identify(task, service);
                 }
-                judge_claim(&reply)
-            };
-            CallAnswer::Claim(task, judge(call, accepted))
+                claim_outcome(&reply)
+            });
+            CallAnswer::Claim(task, outcome)
         }
         TaskCall::End(task, request) => {
             let call = timeout(CALL_TIMEOUT, client.end_task(request)).await;
-            CallAnswer::End(task, judge(call, |_| CallOutcome::Done(())))
+            CallAnswer::End(task, call_outcome(call, |_| CallOutcome::Done(())))
         }
     };
     if matches!(
@@ -583,7 +596,7 @@ async fn run_task_call(
     FinishedCall::TaskCall(answer)
 }
 
-fn judge_claim(reply: &v1::ClaimTaskReply) -> CallOutcome<Revision> {
+fn claim_outcome(reply: &v1::ClaimTaskReply) -> CallOutcome<Revision> {
     if reply.rejected.is_empty() {
         CallOutcome::Done(claimed_in(reply))
     } else {
@@ -591,7 +604,7 @@ fn judge_claim(reply: &v1::ClaimTaskReply) -> CallOutcome<Revision> {
     }
 }
 
-fn judge<R, T>(
+fn call_outcome<R, T>(
     call: Result<Result<tonic::Response<R>, Status>, tokio::time::error::Elapsed>,
     accepted: impl FnOnce(R) -> CallOutcome<T>,
 ) -> CallOutcome<T> {

@@ -54,13 +54,13 @@ struct Claim {
     /// The caller that waits for the answer. `None` if the node itself claims the task again,
     /// because the managers have lost the task.
     reply: Option<oneshot::Sender<Result<(), ClaimError>>>,
-    on_its_way: bool,
+    in_flight: bool,
 }
 
 #[derive(Debug)]
 struct PendingEnd {
     reason: String,
-    on_its_way: bool,
+    in_flight: bool,
 }
 
 /// The claims and ends without an answer, and what is known about earlier claims and ends.
@@ -74,11 +74,11 @@ pub(super) struct PendingTaskCalls {
     /// The claimed tasks. Each has the revision in which the managers recorded its claim.
     claimed: HashMap<TaskId, Revision>,
     /// Tasks that the managers did not have. The node is claiming these tasks a second time.
-    again: HashSet<TaskId>,
+    reclaiming: HashSet<TaskId>,
     /// Ended tasks whose end was already reported to a manager. Each has the revision in which the
     /// managers recorded its claim. A task stays here as long as an assignment from before its end
     /// can still arrive.
-    over: HashMap<TaskId, Revision>,
+    reported_ends: HashMap<TaskId, Revision>,
     /// The incarnation of the last assignment. A restore of the cluster from a backup begins a new
     /// incarnation.
     incarnation: u64,
@@ -87,11 +87,11 @@ pub(super) struct PendingTaskCalls {
 fn claim_request(task: &Task) -> v1::ClaimTaskRequest {
     v1::ClaimTaskRequest {
         id: task.id.to_string(),
-        // Under the same name, there may be another service now. A pod may have that, if `--pods` says so.
-        service: task
-            .service_id
-            .filter(|_| task.pod().is_none())
-            .map_or_else(|| task.service.clone(), |id| id.to_string()),
+        // Another service may have the same name by now. A pod may use that one, if `--pods` allows it.
+        service: match task.service_id {
+            Some(id) if task.pod().is_none() => id.to_string(),
+            _ => task.service.clone(),
+        },
         cgroup: task.location().to_string_lossy().into_owned(),
         ..v1::ClaimTaskRequest::default()
     }
@@ -115,7 +115,7 @@ impl PendingTaskCalls {
             Request::Claim { task, reply } => {
                 let mut request = claim_request(&task);
                 if reply.is_none() {
-                    self.again.insert(task.id);
+                    self.reclaiming.insert(task.id);
                 } else if let Some(restarted) = self.restarting.get(&task.service)
                     && restarted.kind.home() == task.kind.home()
                 {
@@ -123,21 +123,21 @@ impl PendingTaskCalls {
                     self.restarting.remove(&task.service);
                 }
                 let before = self.claims.get(&task.id);
-                let on_its_way = before.is_some_and(|before| before.on_its_way);
+                let in_flight = before.is_some_and(|before| before.in_flight);
                 self.claims.insert(
                     task.id,
-                    Claim { request, is_pod: task.pod().is_some(), reply, on_its_way },
+                    Claim { request, is_pod: task.pod().is_some(), reply, in_flight },
                 );
             }
             Request::End { task, reason } => {
                 // Remove the claim only if it was not sent. A sent claim may still arrive at the
                 // manager, so the end waits until the claim is answered.
-                if self.claims.get(&task).is_some_and(|claim| !claim.on_its_way) {
+                if self.claims.get(&task).is_some_and(|claim| !claim.in_flight) {
                     self.claims.remove(&task);
                 }
-                self.again.remove(&task);
+                self.reclaiming.remove(&task);
                 self.tokens.remove(&task);
-                self.ends.insert(task, PendingEnd { reason, on_its_way: false });
+                self.ends.insert(task, PendingEnd { reason, in_flight: false });
             }
         }
     }
@@ -145,8 +145,8 @@ impl PendingTaskCalls {
     /// The session that sent the calls has ended. So all calls without an answer have to be sent
     /// again.
     pub(super) fn recall(&mut self) {
-        self.claims.values_mut().for_each(|claim| claim.on_its_way = false);
-        self.ends.values_mut().for_each(|end| end.on_its_way = false);
+        self.claims.values_mut().for_each(|claim| claim.in_flight = false);
+        self.ends.values_mut().for_each(|end| end.in_flight = false);
     }
 
     /// Returns the calls that have to be made now. From this moment on, these calls count as sent.
@@ -154,18 +154,19 @@ impl PendingTaskCalls {
         let mut due = Vec::new();
         // Drop a claim if its caller does not wait for the answer any more. Such a caller also ends
         // the task.
-        let given_up = |claim: &Claim| claim.reply.as_ref().is_some_and(oneshot::Sender::is_closed);
-        // A pod that has ended has no token any more, so its claim can never be repeated.
-        let is_over = |task, claim: &Claim| claim.is_pod && self.ends.contains_key(&task);
-        self.claims
-            .retain(|task, claim| claim.on_its_way || !(given_up(claim) || is_over(*task, claim)));
-        for (task, claim) in self.claims.iter_mut().filter(|(_, claim)| !claim.on_its_way) {
+        self.claims.retain(|task, claim| {
+            let is_abandoned = claim.reply.as_ref().is_some_and(oneshot::Sender::is_closed);
+            // A pod that has ended has no token any more, so its claim can never be repeated.
+            let is_ended_pod = claim.is_pod && self.ends.contains_key(task);
+            claim.in_flight || !(is_abandoned || is_ended_pod)
+        });
+        for (task, claim) in self.claims.iter_mut().filter(|(_, claim)| !claim.in_flight) {
             let pod_token = match self.tokens.get(task) {
                 Some(token) => token.0.to_string(),
                 None if claim.is_pod => continue,
                 None => String::new(),
             };
-            claim.on_its_way = true;
+            claim.in_flight = true;
             due.push(TaskCall::Claim(
                 *task,
                 v1::ClaimTaskRequest {
@@ -176,8 +177,8 @@ impl PendingTaskCalls {
             ));
         }
         for (task, end) in &mut self.ends {
-            if !end.on_its_way && !self.claims.contains_key(task) {
-                end.on_its_way = true;
+            if !end.in_flight && !self.claims.contains_key(task) {
+                end.in_flight = true;
                 let id = task.to_string();
                 let reason = end.reason.clone();
                 due.push(TaskCall::End(*task, v1::EndTaskRequest { id, reason }));
@@ -186,13 +187,13 @@ impl PendingTaskCalls {
         due
     }
 
-    /// Takes in the result of a call. Sometimes the managers have lost a task and refuse to accept
-    /// it again. Such a task has to end, so it is returned with the managers' reason.
+    /// Handles the result of a call. If the managers have lost a task and refuse to accept it
+    /// again, the task has to end, so it is returned with their reason.
     pub(super) fn answered(&mut self, answer: CallAnswer) -> Option<(TaskId, String)> {
         match answer {
             CallAnswer::Claim(task, CallOutcome::Lost) => {
                 if let Some(claim) = self.claims.get_mut(&task) {
-                    claim.on_its_way = false;
+                    claim.in_flight = false;
                 }
                 None
             }
@@ -210,7 +211,7 @@ impl PendingTaskCalls {
                 .then(|| (task, NO_SERVICE.to_owned())),
             CallAnswer::End(task, CallOutcome::Lost) => {
                 if let Some(end) = self.ends.get_mut(&task) {
-                    end.on_its_way = false;
+                    end.in_flight = false;
                 }
                 None
             }
@@ -219,7 +220,7 @@ impl PendingTaskCalls {
                     tracing::warn!(%task, reason, "the managers did not record a task's end");
                 }
                 self.ends.remove(&task);
-                self.over.insert(task, self.claimed.remove(&task).unwrap_or_default());
+                self.reported_ends.insert(task, self.claimed.remove(&task).unwrap_or_default());
                 None
             }
         }
@@ -232,13 +233,13 @@ impl PendingTaskCalls {
         let lost = claim.reply.is_none();
         answer_claim(claim, Err(error));
         self.claimed.remove(&task);
-        self.again.remove(&task);
+        self.reclaiming.remove(&task);
         Some(lost)
     }
 
-    /// Whether the managers lack tasks that the node is claiming again.
+    /// Whether the node is claiming tasks again that the managers are missing.
     pub(super) fn misses_some(&self) -> bool {
-        !self.again.is_empty()
+        !self.reclaiming.is_empty()
     }
 
     /// Compares the managers' assignment with the tasks that are live on this node.
@@ -253,32 +254,20 @@ impl PendingTaskCalls {
         // After a restore from a backup, the managers may again have tasks that have already ended.
         // The ends of these tasks have to be reported again.
         if mem::replace(&mut self.incarnation, revision.incarnation) != revision.incarnation {
-            self.over.clear();
+            self.reported_ends.clear();
         }
-        self.over.retain(|task, claimed| *claimed > revision || assigned(task));
-        self.again.retain(|task| !assigned(task));
-        // Both lists have the order of the ids. Usually, they have the same tasks.
-        let mut unknown = Vec::new();
-        let mut unassigned = Vec::new();
-        let mut running = live.iter().peekable();
-        for task in &assignment.tasks {
-            while let Some((_, other)) = running.next_if(|(id, _)| **id < task.id) {
-                unassigned.push(other);
-            }
-            if running.next_if(|(id, _)| **id == task.id).is_none() {
-                unknown.push(&task.id);
-            }
-        }
-        unassigned.extend(running.map(|(_, task)| task));
+        self.reported_ends.retain(|task, claimed| *claimed > revision || assigned(task));
+        self.reclaiming.retain(|task| !assigned(task));
+        let (unknown, unassigned) = differences(assignment, live);
         for task in unknown {
-            // Skip the tasks that this worker knows. Their ends are reported by separate requests,
-            // with the real reasons.
+            // Skip the tasks that this worker knows. Their ends are reported separately, with the
+            // real reasons.
             let known = self.claimed.contains_key(task)
                 || self.claims.contains_key(task)
-                || self.over.contains_key(task);
+                || self.reported_ends.contains_key(task);
             if !known {
                 let reason = "the node no longer has it".to_owned();
-                self.ends.entry(*task).or_insert(PendingEnd { reason, on_its_way: false });
+                self.ends.entry(*task).or_insert(PendingEnd { reason, in_flight: false });
             }
         }
         let mut lost = Vec::new();
@@ -289,12 +278,12 @@ impl PendingTaskCalls {
             if *claimed > revision || self.claims.contains_key(&task.id) {
                 continue;
             }
-            if self.again.insert(task.id) {
+            if self.reclaiming.insert(task.id) {
                 tracing::warn!(task = %task.id, "the managers do not have the task: claiming it again");
                 let request = claim_request(task);
                 self.claims.insert(
                     task.id,
-                    Claim { request, is_pod: task.pod().is_some(), reply: None, on_its_way: false },
+                    Claim { request, is_pod: task.pod().is_some(), reply: None, in_flight: false },
                 );
             } else {
                 lost.push(task.id);
@@ -302,10 +291,31 @@ impl PendingTaskCalls {
         }
         for task in &lost {
             self.claimed.remove(task);
-            self.again.remove(task);
+            self.reclaiming.remove(task);
         }
         lost
     }
+}
+
+/// The tasks that are only in `assignment`, and those that are only in `live`.
+fn differences<'a>(
+    assignment: &'a Assignment,
+    live: &'a LiveTasks,
+) -> (Vec<&'a TaskId>, Vec<&'a Task>) {
+    // Both are sorted by id, and usually have the same tasks.
+    let mut unknown = Vec::new();
+    let mut unassigned = Vec::new();
+    let mut running = live.iter().peekable();
+    for task in &assignment.tasks {
+        while let Some((_, other)) = running.next_if(|(id, _)| **id < task.id) {
+            unassigned.push(other.as_ref());
+        }
+        if running.next_if(|(id, _)| **id == task.id).is_none() {
+            unknown.push(&task.id);
+        }
+    }
+    unassigned.extend(running.map(|(_, task)| task.as_ref()));
+    (unknown, unassigned)
 }
 
 fn answer_claim(claim: Claim, answer: Result<(), ClaimError>) {
@@ -417,7 +427,7 @@ mod tests {
     }
 
     #[test]
-    fn an_end_is_told_after_the_claim_that_is_on_its_way() {
+    fn an_end_waits_for_the_claim_in_flight() {
         let mut task_calls = PendingTaskCalls::default();
         let _answer = claim(&mut task_calls, 1);
         task_calls.due();
@@ -489,7 +499,7 @@ mod tests {
     /// Older assignments can still arrive after a manager has confirmed a task's end. Some are from
     /// before the end, and some even from before the claim.
     #[test]
-    fn an_end_that_was_taken_is_not_told_again() {
+    fn a_confirmed_end_is_not_reported_again() {
         let mut task_calls = PendingTaskCalls::default();
         let _answer = claim(&mut task_calls, 1);
         task_calls.due();
@@ -502,9 +512,9 @@ mod tests {
             task_calls.compare(&assignment(index, tasks), &live(&[]));
             assert_eq!(task_calls.due(), [], "revision {index}");
         }
-        assert!(task_calls.over.is_empty(), "nothing is kept for ever");
+        assert!(task_calls.reported_ends.is_empty(), "nothing is kept for ever");
         // Now the cluster is restored from a backup that was made before the task's end.
-        task_calls.over.insert(task(1).id, at(5));
+        task_calls.reported_ends.insert(task(1).id, at(5));
         let mut restored = assignment(6, &[1]);
         restored.revision.incarnation += 1;
         task_calls.compare(&restored, &live(&[]));
@@ -512,7 +522,7 @@ mod tests {
     }
 
     #[test]
-    fn a_task_that_is_only_being_claimed_is_not_missed() {
+    fn an_unclaimed_task_does_not_count_as_lost() {
         let mut task_calls = PendingTaskCalls::default();
         assert_eq!(task_calls.compare(&assignment(6, &[]), &live(&[1])), []);
         assert_eq!(task_calls.due(), [], "it is registered, and its claim will come");

@@ -1,4 +1,5 @@
-//! The services that recent starts have asked for in vain. The managers have no row in which to record these.
+//! The nonexistent services that tasks have recently asked for. The managers have no row in which
+//! to record these.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -11,15 +11,14 @@ use tokio::sync::watch;
 
 use super::{IdentityStore, IssuedCertificate, JoinError, Membership, failed, now};
 
-/// The longest sleep between two looks at the clock. Somebody may have set the clock during the
-/// sleep.
+/// The longest sleep between two readings of the clock, which somebody may set meanwhile.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// When the root CA changes, each node renews its certificate at a random moment within this time.
 /// For a certificate with a short life, the time is a tenth of this life.
 const SPREAD_INTERVAL: Duration = Duration::from_secs(60);
-/// The shortest and the longest pause after a failed renewal. Between these limits, the pause is a
-/// tenth of the time until the certificate expires.
-const RETRY: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(300));
+/// The delay after a failed renewal is a tenth of the time until expiry, within these limits.
+const MIN_RETRY_DELAY: Duration = Duration::from_secs(1);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(300);
 
 /// Renews a node's certificate as long as the node's worker runs.
 #[derive(Debug)]
@@ -33,7 +32,6 @@ pub struct CertificateRenewal {
 }
 
 impl CertificateRenewal {
-    /// Creates the renewal for a node that has joined a cluster.
     pub fn new(
         membership: Membership,
         store: IdentityStore,
@@ -47,32 +45,35 @@ impl CertificateRenewal {
     /// identity.
     pub async fn run(mut self) {
         let mut due = None;
-        let mut succeeded = false;
+        let mut was_stale = false;
         loop {
             let Some(subject) = self.membership.tls.identity().map(|id| id.subject().clone())
             else {
                 return;
             };
-            let stale = is_of_another(&subject, &self.ca.borrow_and_update());
-            if stale && !succeeded {
+            let is_stale = is_from_another_ca(&subject, &self.ca.borrow_and_update());
+            if is_stale && !was_stale {
                 // Wait for a random time, so that not all nodes renew their certificates at the
                 // same moment.
                 due = Some(
                     now()
-                        + SPREAD_INTERVAL.min(life(&subject) / 10).mul_f64(random_part()).as_secs(),
+                        + SPREAD_INTERVAL
+                            .min(lifetime(&subject) / 10)
+                            .mul_f64(random_fraction())
+                            .as_secs(),
                 );
             }
-            succeeded = stale;
-            let mut at = *due.get_or_insert_with(|| renew_at(&subject, random_part()));
+            was_stale = is_stale;
+            let mut at = *due.get_or_insert_with(|| renew_at(&subject, random_fraction()));
             if now() < subject.not_before {
                 // By this machine's clock, the certificate is not valid yet. Probably the clock was
                 // ahead when the certificate was issued. So replace the certificate now.
                 at = 0;
             }
-            let left = Duration::from_secs(at.saturating_sub(now()));
-            if !left.is_zero() {
+            let remaining = Duration::from_secs(at.saturating_sub(now()));
+            if !remaining.is_zero() {
                 tokio::select! {
-                    () = tokio::time::sleep(left.min(CHECK_INTERVAL)) => {}
+                    () = tokio::time::sleep(remaining.min(CHECK_INTERVAL)) => {}
                     Ok(()) = self.ca.changed() => {}
                     Ok(()) = self.managers.changed() => self.save_managers(),
                 }
@@ -81,8 +82,8 @@ impl CertificateRenewal {
             match self.renew().await {
                 Ok(()) => {
                     due = None;
-                    succeeded = false;
-                    tokio::time::sleep(RETRY.0).await;
+                    was_stale = false;
+                    tokio::time::sleep(MIN_RETRY_DELAY).await;
                 }
                 Err(error) => {
                     let pause = match self.membership.check_age() {
@@ -155,12 +156,12 @@ async fn renew_once(
 
 /// Whether a certificate comes from another root CA than the managers' current root CA. `ca` is the
 /// id of the current root CA's key. If this id is not known, `ca` is empty, and the answer is no.
-fn is_of_another(subject: &PeerIdentity, ca: &[u8]) -> bool {
+fn is_from_another_ca(subject: &PeerIdentity, ca: &[u8]) -> bool {
     !ca.is_empty() && subject.authority != ca
 }
 
 /// The time from the moment when a certificate was issued until it expires.
-fn life(subject: &PeerIdentity) -> Duration {
+fn lifetime(subject: &PeerIdentity) -> Duration {
     let whole = subject.not_after.saturating_sub(subject.not_before);
     // The validity of a certificate begins before the certificate was issued, because some
     // machines' clocks are behind. Without this correction, a certificate with a short life would
@@ -169,19 +170,19 @@ fn life(subject: &PeerIdentity) -> Duration {
 }
 
 /// The time when the certificate has to be renewed, in Unix seconds. This is after 50 to 80 % of
-/// the certificate's life. `part` is a number from 0 to 1, and chooses the exact time.
-fn renew_at(subject: &PeerIdentity, part: f64) -> u64 {
-    let life = life(subject);
-    let issued = subject.not_after.saturating_sub(life.as_secs());
-    issued + life.mul_f64(0.5 + 0.3 * part.clamp(0.0, 1.0)).as_secs()
+/// the certificate's life. `fraction` is a number from 0 to 1, and chooses the exact time.
+fn renew_at(subject: &PeerIdentity, fraction: f64) -> u64 {
+    let lifetime = lifetime(subject);
+    let issued = subject.not_after.saturating_sub(lifetime.as_secs());
+    issued + lifetime.mul_f64(0.5 + 0.3 * fraction.clamp(0.0, 1.0)).as_secs()
 }
 
 fn retry_after(subject: &PeerIdentity, now: u64) -> Duration {
-    let left = Duration::from_secs(subject.not_after.saturating_sub(now));
-    (left / 10).clamp(RETRY.0, RETRY.1)
+    let remaining = Duration::from_secs(subject.not_after.saturating_sub(now));
+    (remaining / 10).clamp(MIN_RETRY_DELAY, MAX_RETRY_DELAY)
 }
 
-fn random_part() -> f64 {
+fn random_fraction() -> f64 {
     let mut bytes = [0; 2];
     // If the kernel gives no random bytes, take the middle.
     let number = getrandom::fill(&mut bytes).map_or(u16::MAX / 2, |()| u16::from_ne_bytes(bytes));
@@ -216,8 +217,8 @@ mod tests {
         let leaf = subject(issued - 3600, issued + day);
         assert_eq!(renew_at(&leaf, 0.0), issued + day / 2);
         assert_eq!(renew_at(&leaf, 1.0), issued + day * 8 / 10);
-        for part in [0.1, 0.5, 0.9, random_part()] {
-            let at = renew_at(&leaf, part);
+        for fraction in [0.1, 0.5, 0.9, random_fraction()] {
+            let at = renew_at(&leaf, fraction);
             assert!((issued + day / 2..=issued + day * 8 / 10).contains(&at));
         }
         let short = subject(issued - 3600, issued + 10);
@@ -225,11 +226,11 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_renewal_is_tried_more_often_near_the_end() {
+    fn a_failed_renewal_is_retried_more_often_near_expiry() {
         let leaf = subject(0, 100_000);
-        assert_eq!(retry_after(&leaf, 0), RETRY.1);
+        assert_eq!(retry_after(&leaf, 0), MAX_RETRY_DELAY);
         assert_eq!(retry_after(&leaf, 99_900), Duration::from_secs(10));
-        assert_eq!(retry_after(&leaf, 100_000), RETRY.0);
-        assert_eq!(retry_after(&leaf, 200_000), RETRY.0, "expired: still trying");
+        assert_eq!(retry_after(&leaf, 100_000), MIN_RETRY_DELAY);
+        assert_eq!(retry_after(&leaf, 200_000), MIN_RETRY_DELAY, "expired: still trying");
     }
 }

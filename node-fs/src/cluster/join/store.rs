@@ -66,8 +66,9 @@ impl IdentityStore {
             .mode(0o700)
             .create(data_dir)
             .map_err(failed("create the data folder"))?;
-        let folder = std::fs::Permissions::from_mode(0o700);
-        std::fs::set_permissions(data_dir, folder).map_err(failed("protect the data folder"))?;
+        let permissions = std::fs::Permissions::from_mode(0o700);
+        std::fs::set_permissions(data_dir, permissions)
+            .map_err(failed("protect the data folder"))?;
         Ok(Self::at(data_dir))
     }
 
@@ -76,7 +77,6 @@ impl IdentityStore {
         Self { path: data_dir.join("identity") }
     }
 
-    /// The path of the identity file.
     pub fn path(&self) -> &Path {
         &self.path
     }

@@ -51,7 +51,7 @@ fn task(n: u8, values: &[(ValueKey, u32)]) -> v1::AssignedTaskRecord {
     }
 }
 
-fn part(applies_to: u64, results_in: u64) -> v1::AssignmentPart {
+fn chunk(applies_to: u64, results_in: u64) -> v1::AssignmentPart {
     let applies_to = (applies_to > 0).then(|| records::revision_ref(revision(applies_to)));
     v1::AssignmentPart {
         applies_to,
@@ -99,12 +99,12 @@ impl Stream {
         self.mislabelled(key, revision(at), key, bytes)
     }
 
-    fn take(
+    fn push(
         &mut self,
-        mut part: v1::AssignmentPart,
+        mut chunk: v1::AssignmentPart,
     ) -> Result<Option<AssignmentChange>, StreamError> {
-        part.enc = std::mem::take(&mut self.enc).into();
-        self.assembly.take(part, &self.values)
+        chunk.enc = std::mem::take(&mut self.enc).into();
+        self.assembly.take(chunk, &self.values)
     }
 
     fn read(&self, change: AssignmentChange, key: ValueKey) -> Vec<u8> {
@@ -117,18 +117,18 @@ impl Stream {
 }
 
 #[test]
-fn a_change_in_several_parts_counts_when_the_last_is_there() {
+fn a_change_is_complete_with_its_last_chunk() {
     let mut stream = Stream::new(Revision::default());
     let one = key(1, 1);
     let two = key(2, 5);
-    let mut first = part(0, 3);
+    let mut first = chunk(0, 3);
     first.tasks = vec![task(1, &[(one, 3), (two, 4)])];
     first.values = vec![stream.value(one, 3, b"abc")];
     first.more = true;
-    assert_eq!(stream.take(first).unwrap(), None);
-    let mut second = part(0, 3);
+    assert_eq!(stream.push(first).unwrap(), None);
+    let mut second = chunk(0, 3);
     second.values = vec![stream.value(two, 3, b"defg")];
-    let change = stream.take(second).unwrap().unwrap();
+    let change = stream.push(second).unwrap().unwrap();
     assert_eq!(change.assignment.revision, revision(3));
     assert_eq!(change.assignment.values(), [one, two].into());
     assert_eq!(stream.read(change, two), b"defg");
@@ -139,52 +139,52 @@ fn a_delta_changes_what_it_names_and_nothing_else() {
     let mut stream = Stream::new(Revision::default());
     let one = key(1, 1);
     let two = key(1, 2);
-    let mut first = part(0, 3);
+    let mut first = chunk(0, 3);
     first.tasks = vec![task(1, &[(one, 3)]), task(2, &[(one, 3)]), task(3, &[])];
     first.values = vec![stream.value(one, 3, b"abc")];
-    stream.take(first).unwrap().unwrap();
-    let mut delta = part(3, 4);
+    stream.push(first).unwrap().unwrap();
+    let mut delta = chunk(3, 4);
     delta.tasks = vec![task(2, &[(two, 2)])];
     delta.removed_tasks = vec![task_id(3).to_string()];
     delta.values = vec![stream.value(two, 4, b"xy")];
-    let change = stream.take(delta).unwrap().unwrap();
+    let change = stream.push(delta).unwrap().unwrap();
     let tasks: Vec<_> = change.assignment.tasks.iter().map(|task| task.id).collect();
     assert_eq!(tasks, [task_id(1), task_id(2)]);
     assert_eq!(change.assignment.values(), [one, two].into());
     assert_eq!(change.values.len(), 1);
-    let mut rotated = part(4, 5);
+    let mut rotated = chunk(4, 5);
     let three = key(1, 3);
     let grants = task(1, &[(three, 5)]).grants.to_vec();
     rotated.changed_grants = vec![v1::ChangedGrantsRecord { task: task_id(1).to_string(), grants }];
-    let error = stream.take(rotated.clone()).unwrap_err();
+    let error = stream.push(rotated.clone()).unwrap_err();
     assert!(matches!(error, StreamError::Missing { .. }), "{error}");
     rotated.values = vec![stream.value(three, 5, b"later")];
-    let change = stream.take(rotated).unwrap().unwrap();
+    let change = stream.push(rotated).unwrap().unwrap();
     assert_eq!(change.assignment.values(), [three, two].into());
     // When no grant uses a value any more, the node drops the value. For a later grant, the manager
     // has to send the value again.
-    let mut back = part(5, 6);
+    let mut back = chunk(5, 6);
     back.tasks = vec![task(1, &[(one, 3)])];
-    let error = stream.take(back).unwrap_err();
+    let error = stream.push(back).unwrap_err();
     assert!(matches!(error, StreamError::Missing { .. }), "{error}");
 }
 
 #[test]
 fn a_gap_in_the_chain_ends_the_stream() {
     let mut stream = Stream::new(Revision::default());
-    let error = stream.take(part(2, 3)).unwrap_err();
+    let error = stream.push(chunk(2, 3)).unwrap_err();
     let gap = |error: &StreamError| matches!(error, StreamError::Delta(DeltaError::Gap { .. }));
     assert!(gap(&error), "a delta before anything complete: {error}");
     let mut stream = Stream::new(Revision::default());
-    stream.take(part(0, 3)).unwrap().unwrap();
-    stream.take(part(3, 5)).unwrap().unwrap();
-    let error = stream.take(part(6, 7)).unwrap_err();
+    stream.push(chunk(0, 3)).unwrap().unwrap();
+    stream.push(chunk(3, 5)).unwrap().unwrap();
+    let error = stream.push(chunk(6, 7)).unwrap_err();
     let StreamError::Delta(DeltaError::Gap { applies_to, have }) = error else { panic!("{error}") };
     assert_eq!((applies_to, have), (revision(6), revision(5)));
 }
 
 #[test]
-fn going_back_is_refused_within_an_incarnation_and_across() {
+fn an_older_revision_is_refused_within_and_across_incarnations() {
     for (offered, refused) in [
         ((1, 9), true),
         ((1, 10), false),
@@ -195,14 +195,14 @@ fn going_back_is_refused_within_an_incarnation_and_across() {
     ] {
         let mut stream = Stream::new(revision(10));
         let results_in = Revision { incarnation: offered.0, index: offered.1 };
-        let mut part = part(0, 1);
-        part.results_in = Some(records::revision_ref(results_in));
-        let result = stream.take(part);
+        let mut chunk = chunk(0, 1);
+        chunk.results_in = Some(records::revision_ref(results_in));
+        let result = stream.push(chunk);
         assert_eq!(matches!(result, Err(StreamError::WentBack { .. })), refused, "{offered:?}");
     }
     let mut stream = Stream::new(Revision::default());
-    stream.take(part(0, 10)).unwrap();
-    let error = stream.take(part(0, 9)).unwrap_err();
+    stream.push(chunk(0, 10)).unwrap();
+    let error = stream.push(chunk(0, 9)).unwrap_err();
     assert!(matches!(error, StreamError::WentBack { .. }), "{error}");
 }
 
@@ -212,10 +212,10 @@ fn a_value_under_another_name_or_revision_is_refused() {
     let two = key(1, 2);
     for (sealed_as, at) in [(two, 3), (key(2, 1), 3), (one, 2)] {
         let mut stream = Stream::new(Revision::default());
-        let mut first = part(0, 3);
+        let mut first = chunk(0, 3);
         first.tasks = vec![task(1, &[(one, 3)])];
         first.values = vec![stream.mislabelled(sealed_as, revision(at), one, b"abc")];
-        let error = stream.take(first).unwrap_err();
+        let error = stream.push(first).unwrap_err();
         assert!(matches!(error, StreamError::Seal { .. }), "{error}");
     }
 }
@@ -227,35 +227,35 @@ fn values_out_of_order_are_refused() {
     let two = key(2, 1);
     let mut values = vec![stream.value(one, 3, b"abc"), stream.value(two, 3, b"abc")];
     values.reverse();
-    let error = stream.take(v1::AssignmentPart { values, ..part(0, 3) }).unwrap_err();
+    let error = stream.push(v1::AssignmentPart { values, ..chunk(0, 3) }).unwrap_err();
     assert!(matches!(error, StreamError::Seal { .. }), "{error}");
 }
 
 #[test]
 fn a_grant_without_its_value_is_refused_rather_than_missing() {
     let mut stream = Stream::new(Revision::default());
-    let mut first = part(0, 3);
+    let mut first = chunk(0, 3);
     first.tasks = vec![task(1, &[(key(1, 1), 3)])];
-    let error = stream.take(first).unwrap_err();
+    let error = stream.push(first).unwrap_err();
     assert!(matches!(error, StreamError::Missing { .. }), "{error}");
 }
 
 #[test]
 fn a_value_of_another_length_than_its_grant_is_refused() {
     let mut stream = Stream::new(Revision::default());
-    let mut first = part(0, 3);
+    let mut first = chunk(0, 3);
     first.tasks = vec![task(1, &[(key(1, 1), 4)])];
     first.values = vec![stream.value(key(1, 1), 3, b"abc")];
-    let error = stream.take(first).unwrap_err();
+    let error = stream.push(first).unwrap_err();
     assert!(matches!(error, StreamError::Length { found: 3, expected: 4, .. }), "{error}");
 }
 
 #[test]
-fn parts_of_two_changes_are_not_mixed() {
+fn chunks_of_two_changes_are_not_mixed() {
     let mut stream = Stream::new(Revision::default());
-    let first = v1::AssignmentPart { more: true, ..part(0, 3) };
-    stream.take(first).unwrap();
-    let error = stream.take(part(0, 4)).unwrap_err();
+    let first = v1::AssignmentPart { more: true, ..chunk(0, 3) };
+    stream.push(first).unwrap();
+    let error = stream.push(chunk(0, 4)).unwrap_err();
     assert!(matches!(error, StreamError::Mixed { .. }), "{error}");
 }
 
@@ -263,9 +263,9 @@ fn parts_of_two_changes_are_not_mixed() {
 fn the_key_comes_once_and_first() {
     let mut stream = Stream::new(Revision::default());
     let enc = std::mem::take(&mut stream.enc);
-    assert!(matches!(stream.take(part(0, 3)), Err(StreamError::Key(_))));
+    assert!(matches!(stream.push(chunk(0, 3)), Err(StreamError::Key(_))));
     stream.enc = enc.clone();
-    stream.take(part(0, 3)).unwrap();
+    stream.push(chunk(0, 3)).unwrap();
     stream.enc = enc;
-    assert!(matches!(stream.take(part(0, 4)), Err(StreamError::Key(_))));
+    assert!(matches!(stream.push(chunk(0, 4)), Err(StreamError::Key(_))));
 }
