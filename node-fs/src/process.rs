@@ -1,4 +1,4 @@
-//! The supervisor, and how a worker follows another one without losing a request.
+//! The supervisor, and how one worker replaces another without losing a request.
 
 pub mod inheritance;
 pub mod keeper;

@@ -1,5 +1,5 @@
-//! Passes descriptors and settings from the supervisor to a worker. This module has the code of
-//! both sides, so that the two sides always fit together.
+//! Passes descriptors and settings from the supervisor to a worker. Both sides are in this module,
+//! so that they stay in step.
 //!
 //! A list, the manifest, says what each descriptor is for. The manifest is in a memfd, never in
 //! argv or the environment. Invariant: a worker dies when its supervisor dies.
@@ -212,15 +212,16 @@ impl WorkerInheritance {
             return Err(InheritanceError::Format { found: manifest.format });
         }
         let named = |names: &'static [&'static str]| {
-            let all = manifest.descriptors.iter();
-            all.filter(|(name, _)| names.contains(&name.as_str())).map(|(_, fd)| {
-                let taken = sys::inherit_fd(*fd);
-                taken.map_err(unusable(names[0]))
-            })
+            manifest
+                .descriptors
+                .iter()
+                .filter(|(name, _)| names.contains(&name.as_str()))
+                .map(|(_, fd)| sys::inherit_fd(*fd).map_err(unusable(names[0])))
         };
         let take = |names: &'static [&'static str]| {
-            let missing = || Err(unusable(names[0])(io::ErrorKind::NotFound.into()));
-            named(names).next().unwrap_or_else(missing)
+            named(names)
+                .next()
+                .unwrap_or_else(|| Err(unusable(names[0])(io::ErrorKind::NotFound.into())))
         };
         sys::unblock_signals().map_err(no_manifest)?;
         raise_descriptor_limit();
@@ -266,9 +267,9 @@ fn read_whole(fd: OwnedFd) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Ends this process when the supervisor ends. The process learns of this in two ways. The first
-/// way is the parent-death signal. The kernel sends this signal when the thread that started this
-/// process ends. The second way is a pipe, which closes when the whole supervisor is gone.
+/// Kills this process when the supervisor exits, by two mechanisms. The parent-death signal arrives
+/// when the thread that started this process exits. The pipe closes when the whole supervisor is
+/// gone.
 fn die_with(supervisor: u32, life: OwnedFd) -> Result<(), InheritanceError> {
     let orphan = || InheritanceError::Orphan { supervisor };
     rustix::process::set_parent_process_death_signal(Some(Signal::KILL))
@@ -284,7 +285,7 @@ fn die_with(supervisor: u32, life: OwnedFd) -> Result<(), InheritanceError> {
         loop {
             match rustix::io::read(&life, &mut byte) {
                 Err(rustix::io::Errno::INTR) => {}
-                _ => end_now(),
+                _ => kill_self(),
             }
         }
     };
@@ -305,7 +306,7 @@ fn raise_descriptor_limit() {
     }
 }
 
-fn end_now() -> ! {
+fn kill_self() -> ! {
     let _refused = rustix::process::kill_process(rustix::process::getpid(), Signal::KILL);
     std::process::abort()
 }
@@ -319,7 +320,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_worker_started_by_hand_is_told_so() {
+    fn a_worker_started_by_hand_reports_the_missing_manifest() {
         let error = WorkerInheritance::receive(987_654).unwrap_err().to_string();
         assert!(error.contains("keyhole node run"), "{error}");
         let junk = memfd_with("junk", b"{}").unwrap();

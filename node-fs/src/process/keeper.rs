@@ -1,8 +1,9 @@
 //! The keeper: the first process of a node in Kubernetes. It does what systemd does elsewhere.
 //!
-//! It keeps a copy of the supervisor's descriptors, and starts the supervisor again after a crash. During a
-//! rollout, the next pod starts while this one runs, and its keeper asks for the descriptors. The previous
-//! keeper then stands by with its copies, and continues if the new pod ends first.
+//! It keeps a copy of the supervisor's descriptors, and restarts the supervisor after a crash.
+//! During a rollout, the next pod starts while this one runs, and its keeper asks for the
+//! descriptors. The previous keeper then stands by with its copies, and takes over again if the new
+//! pod exits first.
 //!
 //! Invariant: as long as one keeper lives, the FUSE connection does, and readers only wait.
 
@@ -48,10 +49,11 @@ pub fn is_kept() -> bool {
 /// Unlike `LISTEN_PID`, this stays the same when the supervisor executes another program.
 const KEEPER_VARIABLE: &str = "SUPERVISOR_HAS_KEEPER";
 
-/// Runs this program again as the supervisor, until SIGTERM or SIGINT. Keepers meet at `socket`, and a
-/// worker has `lock` locked. Returns false if the supervisor has failed, and has said why.
+/// Runs this program again as the supervisor, until SIGTERM or SIGINT. Keepers connect to each
+/// other at `socket`, and a worker holds `lock`. Returns false if the supervisor has failed and
+/// printed the reason.
 pub fn run(socket: &Path, lock: &Path) -> io::Result<bool> {
-    // The supervisor inherits the mask, so no signal can end it before it is ready for it.
+    // The supervisor inherits the mask, so no signal can kill it before it is ready.
     let signals = sys::signal_fd(&[libc::SIGTERM, libc::SIGINT, LEAVE.as_raw()])?;
     let start = StartCommand::of_this_process()?;
     let mut keeper = Keeper { signals, start, kept: Vec::new(), standing_by: Vec::new() };
@@ -59,20 +61,20 @@ pub fn run(socket: &Path, lock: &Path) -> io::Result<bool> {
     loop {
         let other = match listen(socket) {
             Ok(listener) => match keeper.supervise(listener, lock)? {
-                SupervisionEnd::HandedOver(successor) => {
+                SupervisionOutcome::HandedOver(successor) => {
                     request = STAND_BY;
                     successor
                 }
-                SupervisionEnd::Stopped { is_clean } => return Ok(is_clean),
+                SupervisionOutcome::Stopped { is_clean } => return Ok(is_clean),
             },
-            Err(ListenerError::InUse { .. }) => match ask(socket, request) {
+            Err(ListenerError::InUse { .. }) => match send_request(socket, request) {
                 Ok(other) => other,
-                // It has just ended.
+                // The other keeper has just exited.
                 Err(_) => continue,
             },
             Err(error) => return Err(io::Error::other(error)),
         };
-        // The other keeper sends the descriptors, or closes the connection when it ends.
+        // The other keeper sends the descriptors, or closes the connection when it exits.
         if let [true, _] = readable([keeper.signals.as_fd(), other.as_fd()], None)? {
             return Ok(true);
         }
@@ -84,7 +86,7 @@ pub fn run(socket: &Path, lock: &Path) -> io::Result<bool> {
     }
 }
 
-fn ask(socket: &Path, request: u8) -> io::Result<UnixStream> {
+fn send_request(socket: &Path, request: u8) -> io::Result<UnixStream> {
     let mut other = UnixStream::connect(socket)?;
     other.write_all(&[request])?;
     Ok(other)
@@ -94,11 +96,11 @@ struct Keeper {
     signals: OwnedFd,
     start: StartCommand,
     kept: KeptFds,
-    /// The keepers that continue if this one ends.
+    /// The keepers that take over if this one exits.
     standing_by: Vec<UnixStream>,
 }
 
-enum SupervisionEnd {
+enum SupervisionOutcome {
     HandedOver(UnixStream),
     Stopped { is_clean: bool },
 }
@@ -106,12 +108,12 @@ enum SupervisionEnd {
 struct RunningSupervisor {
     child: Child,
     pidfd: OwnedFd,
-    /// Here it sends its descriptors whenever they change.
+    /// Carries the supervisor's descriptors whenever they change.
     channel: UnixStream,
 }
 
 impl Keeper {
-    fn supervise(&mut self, listener: UnixListener, lock: &Path) -> io::Result<SupervisionEnd> {
+    fn supervise(&mut self, listener: UnixListener, lock: &Path) -> io::Result<SupervisionOutcome> {
         let mut pace = RestartPace::default();
         let mut supervisor = self.start_supervisor(lock)?;
         loop {
@@ -121,51 +123,54 @@ impl Keeper {
                 listener.as_fd(),
                 supervisor.pidfd.as_fd(),
             ];
-            let [is_signalled, has_news, is_asked, has_ended] = readable(sources, None)?;
+            let [is_signalled, has_fds, has_connection, has_exited] = readable(sources, None)?;
             if is_signalled {
                 let is_waiting = |other: &UnixStream| {
                     matches!(readable([other.as_fd()], Some(Duration::ZERO)), Ok([false]))
                 };
                 let signal =
                     if self.standing_by.iter().any(is_waiting) { LEAVE } else { Signal::TERM };
-                return Ok(SupervisionEnd::Stopped { is_clean: self.stop(supervisor, signal)? });
+                return Ok(SupervisionOutcome::Stopped {
+                    is_clean: self.stop(supervisor, signal)?,
+                });
             }
-            let is_closed = has_news && !self.take_news(&supervisor.channel);
-            if has_ended || is_closed {
+            let is_closed = has_fds && !self.receive_fds(&supervisor.channel);
+            if has_exited || is_closed {
                 let status = supervisor.child.wait()?;
-                // It has said why it cannot run. Kubernetes shows that, and tries again later.
+                // It has printed why it cannot run. Kubernetes shows that, and retries later.
                 if status.code().is_some_and(|code| code <= 1) {
-                    return Ok(SupervisionEnd::Stopped { is_clean: status.success() });
+                    return Ok(SupervisionOutcome::Stopped { is_clean: status.success() });
                 }
                 tracing::warn!(%status, "the supervisor died; starting another");
                 std::thread::sleep(pace.after_death(Instant::now()));
                 supervisor = self.start_supervisor(lock)?;
-            } else if is_asked {
+            } else if has_connection {
                 match accept(&listener) {
                     Ok((TAKE_OVER, successor)) => {
                         tracing::info!("handing the mount over to the next pod");
                         self.stop(supervisor, LEAVE)?;
                         drop(listener);
-                        // If the successor has ended meanwhile, this keeper sees that and continues.
-                        let _ended = send(&successor, &self.named());
-                        return Ok(SupervisionEnd::HandedOver(successor));
+                        // If the successor has exited meanwhile, this keeper notices and takes over
+                        // again.
+                        let _exited = send(&successor, &self.named_fds());
+                        return Ok(SupervisionOutcome::HandedOver(successor));
                     }
                     Ok((_, other)) => self.standing_by.push(other),
-                    // Somebody has only looked whether a keeper listens.
+                    // Somebody only probed whether a keeper is listening.
                     Err(_) => {}
                 }
             }
         }
     }
 
-    fn named(&self) -> NamedFds<'_> {
+    fn named_fds(&self) -> NamedFds<'_> {
         self.kept.iter().map(|(name, fd)| (name.clone(), fd.as_fd())).collect()
     }
 
     fn start_supervisor(&self, lock: &Path) -> io::Result<RunningSupervisor> {
-        await_unlocked(lock);
+        wait_until_unlocked(lock);
         let (channel, theirs) = UnixStream::pair()?;
-        let mut fds = self.named();
+        let mut fds = self.named_fds();
         fds.push((KEEPER.to_owned(), theirs.as_fd()));
         let _inheritable = InheritGuard::set(fds.clone())?;
         let child = self.start.command(&fds, KEEPER).env(KEEPER_VARIABLE, "1").spawn()?;
@@ -173,17 +178,19 @@ impl Keeper {
         Ok(RunningSupervisor { child, pidfd, channel })
     }
 
-    /// Returns false if the supervisor has closed the channel, which it does only when it ends.
-    fn take_news(&mut self, channel: &UnixStream) -> bool {
-        receive(channel).ok().flatten().map(|fds| self.kept = fds).is_some()
+    /// Returns false if the supervisor has closed the channel, which it does only on exit.
+    fn receive_fds(&mut self, channel: &UnixStream) -> bool {
+        let Ok(Some(fds)) = receive(channel) else { return false };
+        self.kept = fds;
+        true
     }
 
     fn stop(&mut self, mut supervisor: RunningSupervisor, signal: Signal) -> io::Result<bool> {
-        // It may have ended already.
-        let _ended = rustix::process::pidfd_send_signal(&supervisor.pidfd, signal);
+        // It may have exited already.
+        let _exited = rustix::process::pidfd_send_signal(&supervisor.pidfd, signal);
         let status = supervisor.child.wait()?;
         supervisor.channel.set_nonblocking(true)?;
-        while self.take_news(&supervisor.channel) {}
+        while self.receive_fds(&supervisor.channel) {}
         Ok(status.success())
     }
 }
@@ -196,8 +203,9 @@ fn accept(listener: &UnixListener) -> io::Result<(u8, UnixStream)> {
     Ok((request[0], other))
 }
 
-/// Waits until the previous worker is gone. Otherwise the next one would take it for another node.
-fn await_unlocked(lock: &Path) {
+/// Waits until the previous worker is gone. Otherwise the next one would mistake it for another
+/// node.
+fn wait_until_unlocked(lock: &Path) {
     let Ok(file) = std::fs::File::open(lock) else { return };
     let began = Instant::now();
     while rustix::fs::flock(&file, FlockOperation::NonBlockingLockShared).is_err()
@@ -218,11 +226,12 @@ fn readable<const N: usize>(
     Ok(polled.map(|fd| !fd.revents().is_empty()))
 }
 
-/// Sends descriptors in one message. Each name ends with a colon, and one more makes sure that there are bytes.
-pub(super) fn send(socket: impl AsFd, named: &[(String, BorrowedFd<'_>)]) -> io::Result<()> {
+/// Sends descriptors in one message. Each name ends with a colon, and an extra colon ensures that
+/// the payload is never empty.
+pub(super) fn send(socket: impl AsFd, named_fds: &[(String, BorrowedFd<'_>)]) -> io::Result<()> {
     let names: String =
-        named.iter().map(|(name, _)| format!("{name}:")).chain([":".to_owned()]).collect();
-    let fds: Vec<BorrowedFd<'_>> = named.iter().map(|(_, fd)| *fd).collect();
+        named_fds.iter().map(|(name, _)| format!("{name}:")).chain([":".to_owned()]).collect();
+    let fds: Vec<BorrowedFd<'_>> = named_fds.iter().map(|(_, fd)| *fd).collect();
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_FDS))];
     let mut control = SendAncillaryBuffer::new(&mut space);
     if !control.push(SendAncillaryMessage::ScmRights(&fds)) {

@@ -13,8 +13,8 @@ use parking_lot::Mutex;
 #[derive(Debug, Default)]
 pub struct RequestMeter {
     completed: AtomicU64,
-    in_service: Mutex<Vec<Option<Instant>>>,
-    ending: AtomicBool,
+    in_flight: Mutex<Vec<Option<Instant>>>,
+    draining: AtomicBool,
     stopped: AtomicUsize,
 }
 
@@ -33,13 +33,13 @@ impl RequestMeter {
     /// Must be called when a service thread has taken a request. When the request is answered, drop
     /// the returned guard.
     pub fn serving(&self) -> RequestGuard<'_> {
-        let mut in_service = self.in_service.lock();
-        let free = in_service.iter().position(Option::is_none);
+        let mut in_flight = self.in_flight.lock();
+        let free = in_flight.iter().position(Option::is_none);
         let slot = free.unwrap_or_else(|| {
-            in_service.push(None);
-            in_service.len() - 1
+            in_flight.push(None);
+            in_flight.len() - 1
         });
-        if let Some(entry) = in_service.get_mut(slot) {
+        if let Some(entry) = in_flight.get_mut(slot) {
             *entry = Some(Instant::now());
         }
         RequestGuard { meter: self, slot }
@@ -48,15 +48,12 @@ impl RequestMeter {
     /// From now on, each service thread stops when it has answered its request. Returns when no
     /// request is in service any more, or after the time `limit`.
     pub fn finish(&self, limit: Duration) {
-        self.ending.store(true, Ordering::Relaxed);
-        let end = Instant::now() + limit;
-        let is_busy = || {
-            let in_service = self.in_service.lock();
-            in_service.iter().any(Option::is_some)
-        };
-        // Look only after a short time, because a thread may have just taken a request.
+        self.draining.store(true, Ordering::Relaxed);
+        let deadline = Instant::now() + limit;
+        let is_busy = || self.in_flight.lock().iter().any(Option::is_some);
+        // Sleep first, because a thread may have just read a request.
         std::thread::sleep(Duration::from_millis(1));
-        while is_busy() && Instant::now() < end {
+        while is_busy() && Instant::now() < deadline {
             std::thread::sleep(Duration::from_millis(1));
         }
     }
@@ -67,11 +64,10 @@ impl RequestMeter {
         self.stopped.load(Ordering::Relaxed)
     }
 
-    /// Reads the current numbers.
     pub fn read(&self) -> MeterReading {
         // If the lock is held, a service thread is taking or finishing a request, so there is progress.
         let oldest = self
-            .in_service
+            .in_flight
             .try_lock()
             .and_then(|all| all.iter().flatten().min().map(Instant::elapsed));
         MeterReading {
@@ -91,13 +87,13 @@ pub struct RequestGuard<'a> {
 
 impl Drop for RequestGuard<'_> {
     fn drop(&mut self) {
-        let mut in_service = self.meter.in_service.lock();
-        if let Some(entry) = in_service.get_mut(self.slot) {
+        let mut in_flight = self.meter.in_flight.lock();
+        if let Some(entry) = in_flight.get_mut(self.slot) {
             *entry = None;
         }
-        drop(in_service);
+        drop(in_flight);
         self.meter.completed.fetch_add(1, Ordering::Relaxed);
-        if self.meter.ending.load(Ordering::Relaxed) {
+        if self.meter.draining.load(Ordering::Relaxed) {
             self.meter.stopped.fetch_add(1, Ordering::Relaxed);
             loop {
                 std::thread::park();
@@ -128,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn at_the_end_a_thread_finishes_its_request_and_takes_no_other() {
+    fn a_draining_thread_finishes_its_request_and_takes_no_other() {
         let meter = Arc::new(RequestMeter::default());
         let served = meter.clone();
         let taken = Arc::new(AtomicU64::new(0));

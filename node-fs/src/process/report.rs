@@ -1,4 +1,4 @@
-//! The reports that a worker sends to its supervisor. There are two: "I serve" and "I am alive".
+//! The reports that a worker sends to its supervisor: readiness and heartbeats.
 //!
 //! Each report is a small record of fixed size in a pipe. So the kernel writes a report completely
 //! or not at all (pipe(7)). Invariant: reporting never blocks the worker, whatever the supervisor
@@ -53,8 +53,7 @@ impl Reporter {
         self.send(Report::Ready)
     }
 
-    /// Waits for a work that may take very long before this worker serves. Sends the heartbeat
-    /// meanwhile.
+    /// Sends heartbeats while awaiting startup work that may take very long.
     pub async fn while_alive<T>(&self, work: impl Future<Output = T>) -> T {
         let mut work = std::pin::pin!(work);
         let mut beat = tokio::time::interval(HEARTBEAT_INTERVAL);
@@ -75,7 +74,7 @@ impl Reporter {
         meter: Arc<RequestMeter>,
         held: impl Fn() -> usize + Send + 'static,
     ) -> io::Result<()> {
-        let beat = move || {
+        std::thread::Builder::new().name("heartbeat".to_owned()).spawn(move || {
             loop {
                 // If the pipe is full, the supervisor is not reading. Then this heartbeat is
                 // dropped, and the supervisor will read a later heartbeat.
@@ -83,8 +82,7 @@ impl Reporter {
                 let _unread = self.send(Report::Alive(MeterReading { held, ..meter.read() }));
                 std::thread::sleep(HEARTBEAT_INTERVAL);
             }
-        };
-        std::thread::Builder::new().name("heartbeat".to_owned()).spawn(beat)?;
+        })?;
         Ok(())
     }
 

@@ -48,7 +48,7 @@ pub const EXIT_HOPELESS: u8 = 78;
 /// mount.
 pub const EXIT_CONNECTION_LOST: u8 = 79;
 
-/// The keeper's signal to end, but to leave the mount and the sockets to the next supervisor.
+/// The keeper's signal to exit, but to leave the mount and the sockets to the next supervisor.
 pub(super) const LEAVE: Signal = Signal::USR1;
 
 /// How long systemd may wait for the node when it starts other units. If the node takes longer, it waits
@@ -56,14 +56,14 @@ pub(super) const LEAVE: Signal = Signal::USR1;
 const START_TIMEOUT: Duration = Duration::from_secs(3);
 /// The time between two checks of the worker's health.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a worker may take to end after the supervisor has asked it to. After this time, the
-/// worker is killed. A worker first answers the requests that it has begun, which takes up to 4.2 s.
-const END_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a worker may take to exit before it is killed. It first answers the requests that it
+/// has begun, which takes up to 4.2 s.
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a killed worker may take to end. A busy machine needs some time to free its memory. After
 /// this time, the FUSE connection is aborted, and all open files with it.
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Why the supervisor ended.
+/// Why the supervisor exited.
 #[derive(Debug, thiserror::Error)]
 pub enum SupervisorError {
     /// The mount could not be made or attached.
@@ -93,7 +93,6 @@ pub type WorkerCommand = Box<dyn Fn(RawFd) -> Command>;
 
 /// The settings of a supervisor.
 pub struct SupervisorConfig {
-    /// The mount point.
     pub mount_point: PathBuf,
     /// The control socket, for `keyhole run` and `keyhole task`.
     pub control_socket: PathBuf,
@@ -112,7 +111,7 @@ pub struct SupervisorConfig {
 /// Runs a node until SIGTERM or SIGINT. SIGHUP replaces the whole node by the program that is now at
 /// the path of this one. Must be called on the main thread of a process that has no other threads.
 pub fn run(config: SupervisorConfig) -> Result<(), SupervisorError> {
-    // Block the signals first. Otherwise, a signal could end this process and leave a mount behind.
+    // Block the signals first. Otherwise, one could kill this process and leave a mount behind.
     let signals = sys::signal_fd(&[libc::SIGTERM, libc::SIGINT, libc::SIGHUP, LEAVE.as_raw()])
         .map_err(failed("block signals"))?;
     harden()?;
@@ -120,10 +119,10 @@ pub fn run(config: SupervisorConfig) -> Result<(), SupervisorError> {
     let mut inherited = ReceivedFds::receive();
     let keeper = inherited.take(KEEPER);
     if keeper.is_some() {
-        let ends_with_it = rustix::process::set_parent_process_death_signal(Some(Signal::KILL));
-        ends_with_it.map_err(|error| failed("follow the keeper")(error.into()))?;
+        rustix::process::set_parent_process_death_signal(Some(Signal::KILL))
+            .map_err(|error| failed("follow the keeper")(error.into()))?;
     }
-    let kept = StoredFdNames::new(inherited.names());
+    let fd_store = StoredFdNames::new(inherited.names());
     let start = StartCommand::of_this_process().map_err(failed("find the working directory"))?;
     let mount_point = mount::resolve(&config.mount_point)?;
     let socket =
@@ -153,10 +152,10 @@ pub fn run(config: SupervisorConfig) -> Result<(), SupervisorError> {
         worker: None,
         pace: RestartPace::default(),
         restart_at: None,
-        served: false,
-        kept,
+        has_served: false,
+        fd_store,
         keeper,
-        leaves: false,
+        is_handing_over: false,
         starting: Some(started),
     };
     let result = supervisor.serve();
@@ -166,9 +165,10 @@ pub fn run(config: SupervisorConfig) -> Result<(), SupervisorError> {
 /// Forbids core dumps and debuggers for this process. The supervisor has no secret in plaintext,
 /// but it holds the sealed values and their key.
 fn harden() -> Result<(), SupervisorError> {
-    let refused = failed("harden this process");
-    let hardened = harden::forbid_dumps().map_err(io::Error::other);
-    hardened.and_then(|()| harden::forbid_cores().map_err(io::Error::other)).map_err(refused)
+    harden::forbid_dumps()
+        .map_err(io::Error::other)
+        .and_then(|()| harden::forbid_cores().map_err(io::Error::other))
+        .map_err(failed("harden this process"))
 }
 
 struct Supervisor {
@@ -183,13 +183,13 @@ struct Supervisor {
     pace: RestartPace,
     restart_at: Option<Instant>,
     /// Whether any worker has ever served.
-    served: bool,
-    kept: StoredFdNames,
+    has_served: bool,
+    fd_store: StoredFdNames,
     /// The connection to the [keeper](super::keeper), if there is one.
     keeper: Option<OwnedFd>,
     /// Whether the keeper has asked to leave the mount.
-    leaves: bool,
-    /// When this process started. `None` after systemd has heard that it did.
+    is_handing_over: bool,
+    /// When this process started. `None` once systemd has been notified of readiness.
     starting: Option<Instant>,
 }
 
@@ -204,21 +204,21 @@ impl Supervisor {
                 sys::read_signal(&self.signals).map_err(failed("read signals"))?
             {
                 if signal != libc::SIGHUP {
-                    self.leaves = signal == LEAVE.as_raw() && self.keeper.is_some();
+                    self.is_handing_over = signal == LEAVE.as_raw() && self.keeper.is_some();
                     tracing::info!(signal, "ending");
                     return Ok(());
                 }
-                self.replace();
+                self.upgrade();
             }
             self.read_reports()?;
-            self.bury_worker()?;
+            self.reap_worker()?;
             self.check_health();
             self.restart_when_due();
-            self.announce_when_due();
+            self.notify_systemd_when_due();
         }
     }
 
-    /// Waits for a signal, for news from the worker, or for the next check.
+    /// Waits for a signal, for a report or the exit of the worker, or for the next check.
     fn wait(&self) -> Result<(), SupervisorError> {
         let now = Instant::now();
         let timeout = match self.restart_at {
@@ -242,8 +242,11 @@ impl Supervisor {
     fn start_worker(&mut self) -> io::Result<()> {
         let (reports, reporter) = report::channel()?;
         let descriptors = self.descriptors(reporter.as_fd());
-        let settings = (self.mount_point.path().to_owned(), self.config.app.clone());
-        let outgoing = OutgoingManifest::prepare(descriptors, settings.0, settings.1)?;
+        let outgoing = OutgoingManifest::prepare(
+            descriptors,
+            self.mount_point.path().to_owned(),
+            self.config.app.clone(),
+        )?;
         let worker = Worker::start((self.config.worker)(outgoing.number()), reports)?;
         drop(outgoing);
         tracing::info!(pid = worker.pid(), "worker started");
@@ -271,18 +274,18 @@ impl Supervisor {
     fn read_reports(&mut self) -> Result<(), SupervisorError> {
         let reports = self.worker.as_mut().map(Worker::read_reports).unwrap_or_default();
         if reports.contains(&Report::Ready) {
-            self.worker_is_ready()?;
+            self.on_worker_ready()?;
         }
         Ok(())
     }
 
     /// Attaches the mount, now that a worker is ready. If the mount were attached earlier, callers
     /// could wait for a worker that cannot start.
-    fn worker_is_ready(&mut self) -> Result<(), SupervisorError> {
-        if self.connection.attach(&self.mount_point)? || !self.served {
-            let mut kept = std::mem::take(&mut self.kept);
-            kept.replace(&self.named_fds());
-            self.kept = kept;
+    fn on_worker_ready(&mut self) -> Result<(), SupervisorError> {
+        if self.connection.attach(&self.mount_point)? || !self.has_served {
+            let mut fd_store = std::mem::take(&mut self.fd_store);
+            fd_store.replace(&self.named_fds());
+            self.fd_store = fd_store;
             if let Some(keeper) = &self.keeper {
                 let mut fds = self.named_fds();
                 fds.retain(|(name, _)| name != KEEPER);
@@ -290,18 +293,18 @@ impl Supervisor {
                     .map_err(failed("give the mount to the keeper"))?;
             }
         }
-        if !self.served {
+        if !self.has_served {
             if !self.config.own_namespaces {
                 self.connection.check_seen()?;
             }
-            self.served = true;
+            self.has_served = true;
             eprintln!("ready: serving {}", self.mount_point.path().display());
         }
         Ok(())
     }
 
-    fn announce_when_due(&mut self) {
-        if self.starting.is_some_and(|at| self.served || at.elapsed() >= START_TIMEOUT) {
+    fn notify_systemd_when_due(&mut self) {
+        if self.starting.is_some_and(|at| self.has_served || at.elapsed() >= START_TIMEOUT) {
             systemd::ready();
             self.starting = None;
         }
@@ -319,19 +322,19 @@ impl Supervisor {
         all
     }
 
-    /// Checks whether the worker has ended. If so, plans the start of the next worker.
-    fn bury_worker(&mut self) -> Result<(), SupervisorError> {
+    /// If the worker has exited, schedules the next one.
+    fn reap_worker(&mut self) -> Result<(), SupervisorError> {
         let Some(status) = self.worker.as_mut().and_then(Worker::ended) else {
             return Ok(());
         };
         let pid = self.worker.take().map(|worker| worker.pid());
         let code = status.code();
-        if code == Some(EXIT_HOPELESS.into()) && !self.served {
+        if code == Some(EXIT_HOPELESS.into()) && !self.has_served {
             return Err(SupervisorError::Hopeless);
         }
         if code == Some(EXIT_CONNECTION_LOST.into()) || self.connection.is_aborted() {
             tracing::error!("the FUSE connection was aborted: mounting again");
-            self.mount_afresh()?;
+            self.remount()?;
         }
         let now = Instant::now();
         let pause = self.pace.after_death(now);
@@ -340,7 +343,7 @@ impl Supervisor {
         Ok(())
     }
 
-    fn mount_afresh(&mut self) -> Result<(), SupervisorError> {
+    fn remount(&mut self) -> Result<(), SupervisorError> {
         self.connection.detach()?;
         self.connection = FuseConnection::create(&self.mount_point)?;
         Ok(())
@@ -359,11 +362,11 @@ impl Supervisor {
         }
     }
 
-    /// Ends the worker, if there is one. Returns when it is gone. `signal` is as for
+    /// Stops the worker, if there is one, and waits until it is gone. `signal` is as for
     /// [`Worker::end_within`].
-    fn end_worker(&mut self, signal: Signal) {
+    fn stop_worker(&mut self, signal: Signal) {
         let Some(mut worker) = self.worker.take() else { return };
-        if !worker.end_within(END_TIMEOUT, signal) && !worker.dies_within(KILL_TIMEOUT) {
+        if !worker.end_within(STOP_TIMEOUT, signal) && !worker.dies_within(KILL_TIMEOUT) {
             self.connection.abort(&self.control);
         }
         worker.wait();
@@ -375,46 +378,46 @@ impl Supervisor {
             return;
         }
         if let Err(error) = self.start_worker() {
-            // The machine may lack descriptors, memory or processes for a while. Processes that
-            // read a secret then wait until a later attempt works.
+            // The machine may be out of descriptors, memory or processes for a while. Readers then
+            // wait until a later attempt works.
             let pause = self.pace.after_death(Instant::now()).max(CHECK_INTERVAL);
             tracing::error!(%error, "cannot start a worker; trying again");
             self.restart_at = Some(Instant::now() + pause);
         }
     }
 
-    /// Executes the program that is now at the path of this one. The new program goes on with
-    /// everything that this process holds. If it cannot, the old one goes on.
-    fn replace(&mut self) {
+    /// Executes the program that is now at this one's path. The new program takes over everything
+    /// that this process holds. If it cannot, the old one keeps running.
+    fn upgrade(&mut self) {
         if let Err(error) = self.start.try_out(&self.named_fds()) {
             tracing::error!(%error, "the node goes on with the old program");
             return;
         }
         tracing::info!(program = %self.start.program().display(), "replacing the node's program");
-        self.end_worker(Signal::TERM);
+        self.stop_worker(Signal::TERM);
         let error = self.start.execute(&self.named_fds());
         tracing::error!(%error, "the node goes on with the old program");
         self.restart_at = Some(Instant::now());
     }
 
-    /// Removes the mount and ends the worker. `result` says why the node ends. Returns the first
-    /// error. The file of the control socket is removed when `self` is dropped.
+    /// Removes the mount and stops the worker. `result` says why the node is stopping. Returns the
+    /// first error. The control socket's file is removed when `self` is dropped.
     ///
     /// If systemd will start this service again at once, it keeps the descriptors for the next
     /// process. So the mount and the sockets stay.
     fn shut_down(mut self, result: Result<(), SupervisorError>) -> Result<(), SupervisorError> {
         // Even after a failure, the keeper of the previous pod may continue with what it has handed over.
-        let is_kept = self.leaves || (self.keeper.is_some() && result.is_err());
-        if is_kept || (result.is_ok() && self.served && systemd::restarts()) {
+        let is_kept = self.is_handing_over || (self.keeper.is_some() && result.is_err());
+        if is_kept || (result.is_ok() && self.has_served && systemd::restarts()) {
             tracing::info!("the next node continues: the mount stays");
-            self.end_worker(Signal::TERM);
+            self.stop_worker(Signal::TERM);
             self.inherited_fds.leave();
             return result;
         }
         // Detach the mount first. From then on, no new caller can enter the mount. The worker still
         // answers the callers that are already inside.
         let detached = self.connection.detach();
-        self.end_worker(Signal::INT);
+        self.stop_worker(Signal::INT);
         if let Err(error) = self.inherited_fds.key.erase() {
             tracing::warn!(%error, "the key of the node's memory may stay in free memory");
         }

@@ -14,10 +14,10 @@ use crate::process::inheritance::{ATTEMPTS, HANDLES, INIT, memfd_with};
 
 /// The name of the descriptor that has the mount point locked.
 pub(super) const LOCK: &str = "lock";
-/// The name of the descriptor of `/dev/fuse` begins like this. The connection's number follows. The
-/// kernel answers FUSE_INIT only once, and a mount never changes its options. So if a version needs
-/// another answer or other options, change this name. The new version then mounts again.
-const DEVICE: &str = "fuse-1-";
+/// The name of the `/dev/fuse` descriptor is this prefix and the connection's number. FUSE_INIT is
+/// answered only once, and a mount never changes its options. So if a version needs another answer
+/// or other options, change this prefix. The new version then mounts again.
+const DEVICE_PREFIX: &str = "fuse-1-";
 
 /// A FUSE connection, with everything that is replaced together with it.
 pub(super) struct FuseConnection {
@@ -61,7 +61,9 @@ impl FuseConnection {
         inherited: &mut ReceivedFds,
         path: &Path,
     ) -> Result<Option<(MountPoint, Self)>, SupervisorError> {
-        let Some((number, device)) = inherited.take_numbered(DEVICE) else { return Ok(None) };
+        let Some((number, device)) = inherited.take_numbered(DEVICE_PREFIX) else {
+            return Ok(None);
+        };
         let mut take = |name| inherited.take(name);
         let (Some(init), Some(attempts), Some(handles), Some(lock)) =
             (take(INIT), take(ATTEMPTS), take(HANDLES), take(LOCK))
@@ -91,7 +93,7 @@ impl FuseConnection {
     pub(super) fn named_fds(&self) -> Option<[(String, BorrowedFd<'_>); 4]> {
         let Mount::Attached(mount) = &self.mount else { return None };
         Some([
-            (format!("{DEVICE}{}", mount.connection()?), self.device.as_fd()),
+            (format!("{DEVICE_PREFIX}{}", mount.connection()?), self.device.as_fd()),
             (INIT.to_owned(), self.init.as_fd()),
             (ATTEMPTS.to_owned(), self.attempts.as_fd()),
             (HANDLES.to_owned(), self.handles.as_fd()),
@@ -137,7 +139,7 @@ impl FuseConnection {
         }
     }
 
-    /// Ends the connection. All callers that wait for an answer get an error, and open files are lost.
+    /// Aborts the connection. All waiting callers get an error, and open files are lost.
     pub(super) fn abort(&mut self, control: &FuseControl) {
         let Mount::Attached(mount) = &self.mount else { return };
         let aborted = mount.connection().map(|connection| control.abort(connection));
@@ -148,7 +150,6 @@ impl FuseConnection {
         );
     }
 
-    /// Whether [`FuseConnection::abort`] has ended the connection.
     pub(super) fn is_aborted(&self) -> bool {
         self.aborted
     }

@@ -34,8 +34,7 @@ pub(super) struct InheritedFds {
     /// The sockets for container engines.
     pub(super) plugins: Vec<HeldSocket>,
     pub(super) life: OwnedFd,
-    /// Nothing is written to this pipe. The pipe closes when the supervisor ends. So the worker
-    /// notices the supervisor's end.
+    /// Never written to. The pipe closes when the supervisor exits, which the worker notices.
     _life_write: OwnedFd,
 }
 
@@ -80,10 +79,13 @@ impl InheritedFds {
                 SecretFd::create()?,
             ),
         };
-        let readers =
-            inherited.take(READERS).map_or_else(|| memfd_with("keyhole-readers", b""), Ok);
-        let readers = readers.map_err(failed("make the memory of readers"))?;
-        let listener = control(control_socket, inherited.take(CONTROL))?;
+        let readers = match inherited.take(READERS) {
+            Some(readers) => readers,
+            None => {
+                memfd_with("keyhole-readers", b"").map_err(failed("make the memory of readers"))?
+            }
+        };
+        let listener = open_control(control_socket, inherited.take(CONTROL))?;
         let credentials = match inherited.take(CREDENTIALS) {
             Some(socket) => HeldSocket::FromSystemd(socket),
             None => {
@@ -133,9 +135,9 @@ impl InheritedFds {
     }
 }
 
-/// The control socket. If somebody still listens there, waits a moment: when the last supervisor was
-/// killed, its worker has the sockets until it ends, too.
-fn control(path: &Path, mut own: Option<OwnedFd>) -> Result<ControlListener, ListenerError> {
+/// Opens the control socket. If somebody still listens there, waits a moment: the worker of a
+/// killed supervisor holds the sockets until it exits too.
+fn open_control(path: &Path, mut own: Option<OwnedFd>) -> Result<ControlListener, ListenerError> {
     let begin = Instant::now();
     loop {
         match ControlListener::open(path, own.take()) {
@@ -176,23 +178,24 @@ fn own_credentials(
 fn plugins(inherited: &mut ReceivedFds, path: Option<&Path>) -> Vec<HeldSocket> {
     let from_systemd = inherited.take(PLUGIN).map(UnixListener::from);
     let address = from_systemd.as_ref().and_then(|listener| listener.local_addr().ok());
-    let is_there = |path: &&Path| address.as_ref().and_then(|it| it.as_pathname()) == Some(*path);
-    let own = path.filter(|path| !is_there(path)).and_then(|path| {
+    let systemd_path = address.as_ref().and_then(|address| address.as_pathname());
+    let mut sockets = Vec::new();
+    if let Some(listener) = from_systemd {
+        sockets.push(HeldSocket::FromSystemd(listener.into()));
+    }
+    if let Some(path) = path
+        && Some(path) != systemd_path
+    {
         match ControlListener::open(path, inherited.take(OWN_PLUGIN)) {
-            Ok(listener) => Some(HeldSocket::Own(listener)),
+            Ok(listener) => sockets.push(HeldSocket::Own(listener)),
             // This happens if several nodes run on one machine.
             Err(ListenerError::InUse { path }) => {
                 tracing::warn!(path = %path.display(), "another process serves the socket for container engines");
-                None
             }
-            Err(error) => {
-                tracing::error!(%error, "containers get no volumes");
-                None
-            }
+            Err(error) => tracing::error!(%error, "containers get no volumes"),
         }
-    });
-    let from_systemd = from_systemd.map(|listener| HeldSocket::FromSystemd(listener.into()));
-    from_systemd.into_iter().chain(own).collect()
+    }
+    sockets
 }
 
 #[cfg(test)]
@@ -222,20 +225,20 @@ mod tests {
     fn the_next_node_waits_for_the_worker_of_a_killed_supervisor() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("node.sock");
-        let left = control(&path, None).unwrap();
+        let left = open_control(&path, None).unwrap();
         std::thread::scope(|scope| {
-            let next = scope.spawn(|| control(&path, None));
+            let next = scope.spawn(|| open_control(&path, None));
             std::thread::sleep(10 * CHECK_INTERVAL);
             assert!(!next.is_finished());
             left.leave();
             next.join().unwrap().unwrap();
         });
-        let _serves = control(&path, None).unwrap();
-        assert!(matches!(control(&path, None), Err(ListenerError::InUse { .. })));
+        let _serves = open_control(&path, None).unwrap();
+        assert!(matches!(open_control(&path, None), Err(ListenerError::InUse { .. })));
     }
 
     #[test]
-    fn the_first_node_keeps_the_socket_for_engines_and_removes_it_at_its_end() {
+    fn the_first_node_keeps_the_plugin_socket_and_removes_it_on_exit() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("plugins/keyhole.sock");
         let open = || plugins(&mut ReceivedFds::default(), Some(&path));

@@ -26,11 +26,7 @@ pub enum ListenerError {
     NotASocket { path: PathBuf },
     /// The system refused the socket.
     #[error("cannot listen on {}: {source}", .path.display())]
-    System {
-        path: PathBuf,
-        /// Why it was refused.
-        source: io::Error,
-    },
+    System { path: PathBuf, source: io::Error },
 }
 
 /// The listening socket and its file. The file is removed when this value is dropped.
@@ -45,12 +41,13 @@ impl ControlListener {
     /// The socket of the last supervisor, if it is still at this path. Otherwise a new one.
     pub(super) fn open(path: &Path, inherited: Option<OwnedFd>) -> Result<Self, ListenerError> {
         let listener = inherited.map(UnixListener::from);
-        let same = |listener: &UnixListener| {
-            listener.local_addr().is_ok_and(|address| address.as_pathname() == Some(path))
-        };
-        let file = std::fs::symlink_metadata(path);
-        match (listener.filter(same), file) {
-            (Some(listener), Ok(file)) if file.file_type().is_socket() => {
+        match (listener, std::fs::symlink_metadata(path)) {
+            (Some(listener), Ok(file))
+                if file.file_type().is_socket()
+                    && listener
+                        .local_addr()
+                        .is_ok_and(|address| address.as_pathname() == Some(path)) =>
+            {
                 Ok(Self { listener, path: path.to_owned(), inode: file.ino() })
             }
             _ => Self::bind(path),
@@ -81,17 +78,17 @@ pub fn listen(path: &Path) -> Result<UnixListener, ListenerError> {
         builder.recursive(true).mode(0o755).create(folder).map_err(failed)?;
     }
     remove_stale(path)?;
-    let bound = || -> io::Result<UnixListener> {
-        let stream = SocketType::STREAM;
-        let flags = SocketFlags::CLOEXEC;
-        let socket = net::socket_with(AddressFamily::UNIX, stream, flags, None)?;
-        // The file gets this mode at once. So the socket is never open to other users.
-        rustix::fs::fchmod(&socket, Mode::RUSR | Mode::WUSR)?;
-        net::bind(&socket, &SocketAddrUnix::new(path)?)?;
-        net::listen(&socket, BACKLOG)?;
-        Ok(socket.into())
-    };
-    bound().map_err(failed)
+    bind_private(path).map_err(failed)
+}
+
+fn bind_private(path: &Path) -> io::Result<UnixListener> {
+    let socket =
+        net::socket_with(AddressFamily::UNIX, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
+    // The file gets this mode at once. So the socket is never open to other users.
+    rustix::fs::fchmod(&socket, Mode::RUSR | Mode::WUSR)?;
+    net::bind(&socket, &SocketAddrUnix::new(path)?)?;
+    net::listen(&socket, BACKLOG)?;
+    Ok(socket.into())
 }
 
 impl Drop for ControlListener {
@@ -137,7 +134,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_socket_is_roots_alone_and_goes_away() {
+    fn the_socket_is_private_and_removed_on_drop() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("sub/node.sock");
         let listener = ControlListener::bind(&path).unwrap();

@@ -9,7 +9,7 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-const MANY: usize = 10;
+const CRASH_LOOP_DEATHS: usize = 10;
 const CRASH_LOOP_INTERVAL: Duration = Duration::from_secs(10);
 const RESTART_DELAY: Duration = Duration::from_millis(100);
 
@@ -30,7 +30,7 @@ impl RestartPace {
         {
             self.deaths.pop_front();
         }
-        if self.deaths.len() >= MANY { RESTART_DELAY } else { Duration::ZERO }
+        if self.deaths.len() >= CRASH_LOOP_DEATHS { RESTART_DELAY } else { Duration::ZERO }
     }
 }
 
@@ -39,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_tenth_death_within_ten_seconds_brings_a_pause_until_they_are_past() {
+    fn ten_deaths_within_ten_seconds_delay_restarts() {
         let start = Instant::now();
         let mut pace = RestartPace::default();
         for death in 0..9 {

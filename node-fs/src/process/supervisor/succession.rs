@@ -7,7 +7,8 @@
 //! If you change what is behind a descriptor, give it a new name. A newer program has to read the state
 //! of the previous version, and `tests/golden/node-state` has such a state.
 //!
-//! Invariant: the old program goes on until a trial run of the new program has read the node's state.
+//! Invariant: the old program keeps running until a dry run of the new program has read the node's
+//! state.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -27,15 +28,14 @@ use crate::kernel::sys;
 use crate::memory::state_memfd;
 use crate::process::inheritance::InheritGuard;
 
-/// The last argument of a trial run. The program must then call [`try_state`], and do nothing else.
+/// The last argument of a dry run. The program must then call [`try_state`], and do nothing else.
 pub const TRIAL: &str = "--trial";
 /// The name of the connection to the keeper. It also stands in place of the supervisor's process id, which
 /// the keeper cannot know before the start.
 pub(in crate::process) const KEEPER: &str = "keeper";
-/// How long a trial run may take.
-const TRIAL_TIMEOUT: Duration = Duration::from_secs(10);
+const DRY_RUN_TIMEOUT: Duration = Duration::from_secs(10);
 /// The number of the first descriptor in `LISTEN_FDNAMES`.
-const FIRST: RawFd = 3;
+const LISTEN_FDS_START: RawFd = 3;
 
 /// Descriptors that this process got from the last supervisor or from systemd, by name.
 #[derive(Debug, Default)]
@@ -57,7 +57,7 @@ impl ReceivedFds {
             return Self::default();
         }
         let names = variable("LISTEN_FDNAMES");
-        let named = names.split(':').zip(FIRST..).filter(|(name, _)| !name.is_empty());
+        let named = names.split(':').zip(LISTEN_FDS_START..).filter(|(name, _)| !name.is_empty());
         Self(
             named
                 .filter_map(|(name, fd)| Some((name.to_owned(), sys::inherit_fd(fd).ok()?)))
@@ -116,7 +116,7 @@ impl StartCommand {
         let mut command = self.command(fds, "trial");
         let mut child = command.arg(TRIAL).stdin(Stdio::null()).stdout(Stdio::null()).spawn()?;
         let pidfd = rustix::process::pidfd_open(Pid::from_child(&child), PidfdFlags::empty())?;
-        let limit = Timespec { tv_sec: TRIAL_TIMEOUT.as_secs().cast_signed(), tv_nsec: 0 };
+        let limit = Timespec { tv_sec: DRY_RUN_TIMEOUT.as_secs().cast_signed(), tv_nsec: 0 };
         if rustix::event::poll(&mut [PollFd::new(&pidfd, PollFlags::IN)], Some(&limit))? == 0 {
             child.kill()?;
         }
@@ -148,17 +148,18 @@ impl StartCommand {
         // A descriptor keeps its number. Numbers in between that mean nothing have no name.
         let named: BTreeMap<RawFd, &str> =
             fds.iter().map(|(name, fd)| (fd.as_raw_fd(), name.as_str())).collect();
-        let last = named.keys().next_back().copied().unwrap_or(FIRST);
-        let names = (FIRST..=last).map(|fd| named.get(&fd).copied().unwrap_or_default());
+        let last = named.keys().next_back().copied().unwrap_or(LISTEN_FDS_START);
+        let names = (LISTEN_FDS_START..=last).map(|fd| named.get(&fd).copied().unwrap_or_default());
         let mut command = Command::new(&self.program);
         command.args(&self.arguments).current_dir(&self.folder).env("LISTEN_PID", process);
-        command.env("LISTEN_FDS", (last - FIRST + 1).to_string());
+        command.env("LISTEN_FDS", (last - LISTEN_FDS_START + 1).to_string());
         command.env("LISTEN_FDNAMES", names.collect::<Vec<_>>().join(":"));
         command
     }
 }
 
-/// Whether this program can continue the node that started it for a trial. Changes nothing.
+/// The dry run: checks that this program can take over from the node that started it. Changes
+/// nothing.
 pub fn try_state() -> Result<(), String> {
     super::harden().map_err(|error| error.to_string())?;
     let mut inherited = ReceivedFds::meant_for("trial");

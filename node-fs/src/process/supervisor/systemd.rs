@@ -1,4 +1,5 @@
-//! What the supervisor and systemd tell each other. Without systemd, nothing here has an effect.
+//! Readiness notification and systemd's descriptor store. Without systemd, nothing here has an
+//! effect.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -56,7 +57,8 @@ pub(super) fn ready() {
     }
 }
 
-/// Whether systemd ends this service only to start it again. For both, the signal is the same.
+/// Whether systemd is restarting this service rather than stopping it. The signal is the same for
+/// both.
 pub(super) fn restarts() -> bool {
     let Some(unit) = std::env::var_os("NOTIFY_SOCKET").and_then(|_| own_unit()) else {
         return false;

@@ -102,45 +102,45 @@ mod tests {
     #[test]
     fn a_worker_that_stops_beating_is_stuck_and_a_starting_one_gets_longer() {
         let start = Instant::now();
-        let mut dog = Watchdog::new(start);
-        assert_eq!(dog.judge(BUSY, start + seconds(59)), None);
-        assert_eq!(dog.judge(IDLE, start + seconds(61)), Some(StuckReason::Silent));
-        dog.alive(MeterReading::default(), start + seconds(61));
-        assert_eq!(dog.judge(IDLE, start + seconds(70)), None);
-        assert_eq!(dog.judge(IDLE, start + seconds(72)), Some(StuckReason::NoHeartbeat));
+        let mut watchdog = Watchdog::new(start);
+        assert_eq!(watchdog.judge(BUSY, start + seconds(59)), None);
+        assert_eq!(watchdog.judge(IDLE, start + seconds(61)), Some(StuckReason::Silent));
+        watchdog.alive(MeterReading::default(), start + seconds(61));
+        assert_eq!(watchdog.judge(IDLE, start + seconds(70)), None);
+        assert_eq!(watchdog.judge(IDLE, start + seconds(72)), Some(StuckReason::NoHeartbeat));
     }
 
     #[test]
     fn one_old_request_is_enough_although_others_get_through() {
         let start = Instant::now();
-        let mut dog = Watchdog::new(start);
-        dog.alive(reading(5, 9), start);
-        assert_eq!(dog.judge(BUSY, start), None);
-        dog.alive(reading(50, 11), start + seconds(1));
-        assert_eq!(dog.judge(BUSY, start + seconds(1)), Some(StuckReason::OldRequest));
+        let mut watchdog = Watchdog::new(start);
+        watchdog.alive(reading(5, 9), start);
+        assert_eq!(watchdog.judge(BUSY, start), None);
+        watchdog.alive(reading(50, 11), start + seconds(1));
+        assert_eq!(watchdog.judge(BUSY, start + seconds(1)), Some(StuckReason::OldRequest));
     }
 
     #[test]
     fn waiting_requests_without_any_progress_are_noticed() {
         let start = Instant::now();
-        let mut dog = Watchdog::new(start);
+        let mut watchdog = Watchdog::new(start);
         for second in 0..=10 {
-            dog.alive(reading(5, 0), start + seconds(second));
-            assert_eq!(dog.judge(BUSY, start + seconds(second)), None);
+            watchdog.alive(reading(5, 0), start + seconds(second));
+            assert_eq!(watchdog.judge(BUSY, start + seconds(second)), None);
         }
-        dog.alive(reading(5, 0), start + seconds(11));
-        assert_eq!(dog.judge(BUSY, start + seconds(11)), Some(StuckReason::NoProgress));
+        watchdog.alive(reading(5, 0), start + seconds(11));
+        assert_eq!(watchdog.judge(BUSY, start + seconds(11)), Some(StuckReason::NoProgress));
 
-        let mut dog = Watchdog::new(start);
+        let mut watchdog = Watchdog::new(start);
         for second in 0..60 {
-            dog.alive(reading(second, 0), start + seconds(second));
-            assert_eq!(dog.judge(BUSY, start + seconds(second)), None, "others get through");
+            watchdog.alive(reading(second, 0), start + seconds(second));
+            assert_eq!(watchdog.judge(BUSY, start + seconds(second)), None, "others get through");
         }
 
-        let mut dog = Watchdog::new(start);
+        let mut watchdog = Watchdog::new(start);
         for second in 0..60 {
-            dog.alive(MeterReading { held: BUSY, ..reading(5, 0) }, start + seconds(second));
-            assert_eq!(dog.judge(BUSY, start + seconds(second)), None, "they wait for files");
+            watchdog.alive(MeterReading { held: BUSY, ..reading(5, 0) }, start + seconds(second));
+            assert_eq!(watchdog.judge(BUSY, start + seconds(second)), None, "they wait for files");
         }
     }
 }

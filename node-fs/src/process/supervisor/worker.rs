@@ -1,4 +1,4 @@
-//! A worker process as the supervisor sees it, from its start to its end.
+//! A worker process as the supervisor sees it.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -27,8 +27,8 @@ impl Worker {
     pub(super) fn start(mut command: Command, reports: ReportReader) -> io::Result<Self> {
         let mut child = command
             .stdin(Stdio::null())
-            // Ctrl-C on a terminal must reach only the supervisor. The supervisor first detaches
-            // the mount, and then ends the worker.
+            // Ctrl-C on a terminal must reach only the supervisor, which detaches the mount before
+            // it stops the worker.
             .process_group(0)
             .spawn()?;
         let pidfd = rustix::process::pidfd_open(Pid::from_child(&child), PidfdFlags::empty());
@@ -80,24 +80,24 @@ impl Worker {
         before
     }
 
-    /// Asks the worker to end: with SIGTERM if another worker follows, with SIGINT if the node ends.
-    /// Returns whether it has ended within the time `patience`.
-    pub(super) fn end_within(&mut self, patience: Duration, signal: Signal) -> bool {
+    /// Asks the worker to exit: with SIGTERM if another worker follows, with SIGINT if the node is
+    /// stopping. Returns whether it exited within `limit`.
+    pub(super) fn end_within(&mut self, limit: Duration, signal: Signal) -> bool {
         let _dead = rustix::process::pidfd_send_signal(&self.pidfd, signal);
-        self.ends_within(patience)
+        self.ends_within(limit)
     }
 
-    /// Kills the worker. Returns whether it has ended within the time `patience`.
-    pub(super) fn dies_within(&mut self, patience: Duration) -> bool {
+    /// Kills the worker. Returns whether it exited within `limit`.
+    pub(super) fn dies_within(&mut self, limit: Duration) -> bool {
         tracing::warn!(pid = self.pid(), "the worker does not end: killing it");
         self.kill();
-        self.ends_within(patience)
+        self.ends_within(limit)
     }
 
-    fn ends_within(&self, patience: Duration) -> bool {
+    fn ends_within(&self, limit: Duration) -> bool {
         let timeout = Timespec {
-            tv_sec: patience.as_secs().cast_signed(),
-            tv_nsec: patience.subsec_nanos().into(),
+            tv_sec: limit.as_secs().cast_signed(),
+            tv_nsec: limit.subsec_nanos().into(),
         };
         let mut fds = [PollFd::new(&self.pidfd, PollFlags::IN)];
         matches!(rustix::event::poll(&mut fds, Some(&timeout)), Ok(1))
