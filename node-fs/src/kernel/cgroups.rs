@@ -25,7 +25,7 @@ pub use watch::{CgroupEnd, CgroupWatch, CgroupWatcher};
 pub use keyhole_view::cgroup::{CgroupId, CgroupPath};
 
 use crate::kernel::shortage::{explain, ok_unless_shortage};
-use crate::{kernel::mountinfo, kernel::sys};
+use crate::kernel::{mountinfo, sys};
 
 /// The largest depth of a cgroup below the root cgroup. Deeper cgroups are not supported. In
 /// practice, the kernel's own limit is lower than this number.
@@ -102,12 +102,8 @@ impl CgroupRoot {
     }
 
     fn open(path: PathBuf) -> Result<Self, CgroupError> {
-        let open = || -> io::Result<(File, Metadata)> {
-            let directory = open_directory(&path)?;
-            let metadata = directory.metadata()?;
-            Ok((directory, metadata))
-        };
-        let (directory, metadata) = open().map_err(CgroupError::system("open", &path))?;
+        let (directory, metadata) =
+            open_directory(&path).map_err(CgroupError::system("open", &path))?;
         Ok(Self { path, directory, id: CgroupId(metadata.ino()), device: metadata.dev() })
     }
 
@@ -137,12 +133,8 @@ impl CgroupRoot {
     /// Opens a directory, and checks that it is a cgroup of this hierarchy. It is an error if
     /// `path` is a symbolic link.
     pub(crate) fn open_cgroup(&self, path: &Path) -> Result<(File, CgroupId), CgroupError> {
-        let open = || -> io::Result<(File, Metadata)> {
-            let directory = open_directory(path)?;
-            let metadata = directory.metadata()?;
-            Ok((directory, metadata))
-        };
-        let (directory, metadata) = open().map_err(CgroupError::system("open", path))?;
+        let (directory, metadata) =
+            open_directory(path).map_err(CgroupError::system("open", path))?;
         if metadata.dev() != self.device {
             return Err(CgroupError::NotACgroup { path: path.to_owned(), root: self.path.clone() });
         }
@@ -223,16 +215,18 @@ pub fn kill_processes(cgroup: &Path) -> io::Result<()> {
 }
 
 fn kill_each(cgroup: &Path) -> io::Result<()> {
-    let hold = |pid: u32| -> Option<(u32, OwnedFd)> {
-        let number = Pid::from_raw(i32::try_from(pid).ok()?)?;
-        Some((pid, pidfd_open(number, PidfdFlags::empty()).ok()?))
-    };
-    let held: Vec<_> = processes_below(cgroup)?.into_iter().filter_map(hold).collect();
-    // An id in the first list may have passed to another process before it was held.
+    let held: Vec<(u32, OwnedFd)> = processes_below(cgroup)?
+        .into_iter()
+        .filter_map(|pid| {
+            let number = Pid::from_raw(i32::try_from(pid).ok()?)?;
+            Some((pid, pidfd_open(number, PidfdFlags::empty()).ok()?))
+        })
+        .collect();
+    // A listed pid may have been reused before its pidfd was opened.
     let still = processes_below(cgroup)?;
     for (_, process) in held.iter().filter(|(pid, _)| still.contains(pid)) {
         // This fails only if the process has ended.
-        let _ended = pidfd_send_signal(process, Signal::KILL);
+        let _exited = pidfd_send_signal(process, Signal::KILL);
     }
     Ok(())
 }
@@ -251,8 +245,11 @@ pub(crate) fn processes_below(cgroup: &Path) -> io::Result<Vec<u32>> {
     Ok(processes)
 }
 
-fn open_directory(path: &Path) -> io::Result<File> {
-    File::options().read(true).custom_flags(libc::O_DIRECTORY | libc::O_NOFOLLOW).open(path)
+fn open_directory(path: &Path) -> io::Result<(File, Metadata)> {
+    let directory =
+        File::options().read(true).custom_flags(libc::O_DIRECTORY | libc::O_NOFOLLOW).open(path)?;
+    let metadata = directory.metadata()?;
+    Ok((directory, metadata))
 }
 
 /// The parent of the cgroups that the node makes for `keyhole run`. By default, the parent is
@@ -276,14 +273,14 @@ impl TaskCgroups {
         allow_delegated: bool,
     ) -> Result<Self, AdoptError> {
         let relative = below_root.strip_prefix(&root.path).unwrap_or(below_root);
-        let plain = |part| matches!(part, Component::Normal(_));
+        let plain = |component| matches!(component, Component::Normal(_));
         if relative.as_os_str().is_empty() || !relative.components().all(plain) {
             return Err(CgroupError::BadName { name: below_root.to_owned() }.into());
         }
         let mut parent = root.path.clone();
-        for part in relative {
-            parent.push(part);
-            make_cgroup(&parent)?;
+        for component in relative {
+            parent.push(component);
+            create_if_missing(&parent)?;
         }
         let id = root.id_of(&parent)?;
         let inside = root.cgroup_of(&parent.join("task"))?;
@@ -293,8 +290,8 @@ impl TaskCgroups {
 
     /// Makes an empty cgroup for the task whose id is `name`.
     pub fn create(&self, name: &str) -> Result<OwnedCgroup, CgroupError> {
-        let mut parts = Path::new(name).components();
-        if !matches!((parts.next(), parts.next()), (Some(Component::Normal(_)), None)) {
+        let mut components = Path::new(name).components();
+        if !matches!((components.next(), components.next()), (Some(Component::Normal(_)), None)) {
             return Err(CgroupError::BadName { name: name.into() });
         }
         let path = self.parent.join(name);
@@ -321,7 +318,7 @@ impl TaskCgroups {
     }
 }
 
-fn make_cgroup(path: &Path) -> Result<(), CgroupError> {
+fn create_if_missing(path: &Path) -> Result<(), CgroupError> {
     match std::fs::create_dir(path) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
             Err(CgroupError::system("create", path)(error))
@@ -339,12 +336,10 @@ pub struct OwnedCgroup {
 }
 
 impl OwnedCgroup {
-    /// The directory of the cgroup.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// The id of the cgroup.
     pub fn id(&self) -> CgroupId {
         self.id
     }

@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 use super::processes;
 
 /// The directory in which engines look for sockets of plugins.
-const PLUGINS: &str = "run/docker/plugins";
+const PLUGIN_DIR: &str = "run/docker/plugins";
 /// The flags of a socket that listens, in `/proc/PID/net/unix`.
-const LISTENS: &str = "00010000";
+const LISTENING: &str = "00010000";
 
 /// The pids of the engines that find this plugin, each with the path of its socket. An engine in another
 /// container usually has plugins of its own.
@@ -20,11 +20,14 @@ pub fn using_plugin(plugin: &Path) -> BTreeMap<u32, PathBuf> {
     };
     let engines = processes::all().unwrap_or_default().into_iter().filter_map(|pid| {
         // Every user may call a program `dockerd`. But only root can use the plugin's socket.
-        let is_roots = processes::owner(pid).ok()? == 0;
-        let is_engine = is_roots && processes::read(pid, "comm").ok()? == b"dockerd\n";
+        if processes::owner(pid).ok()? != 0 || processes::read(pid, "comm").ok()? != b"dockerd\n" {
+            return None;
+        }
         let root = processes::root_directory(pid);
-        let finds_it = is_engine && file(&root.join(PLUGINS).join(name)) == Some(ours);
-        let socket = finds_it.then(|| listens_at(pid)).flatten()?;
+        if file(&root.join(PLUGIN_DIR).join(name)) != Some(ours) {
+            return None;
+        }
+        let socket = api_socket(pid)?;
         Some((pid, root.join(socket.strip_prefix('/')?)))
     });
     engines.collect()
@@ -32,21 +35,27 @@ pub fn using_plugin(plugin: &Path) -> BTreeMap<u32, PathBuf> {
 
 /// The path of the unix socket at which an engine serves its API. An engine opens it before its other
 /// sockets, so it has the lowest descriptor of those that listen.
-fn listens_at(pid: u32) -> Option<String> {
+fn api_socket(pid: u32) -> Option<String> {
     let table = processes::read_text(pid, "net/unix").ok()?;
     // The path of each socket that listens, by the target of the links to its descriptors.
-    let listening = table.lines().filter_map(|line| {
-        let fields: Vec<&str> = line.split_ascii_whitespace().collect();
-        match fields[..] {
-            [_, _, _, LISTENS, _, _, inode, path] => Some((format!("socket:[{inode}]"), path)),
-            _ => None,
-        }
-    });
-    let listening: BTreeMap<String, &str> = listening.collect();
-    let descriptors = processes::descriptors(pid).ok()?.flatten();
-    let sockets = descriptors
-        .filter_map(|(number, target)| Some((number, *listening.get(target.to_str()?)?)));
-    sockets.min().map(|(_number, path)| path.to_owned())
+    let listening: BTreeMap<String, &str> = table
+        .lines()
+        .filter_map(|line| {
+            let fields: Vec<&str> = line.split_ascii_whitespace().collect();
+            match fields[..] {
+                [_, _, _, LISTENING, _, _, inode, path] => {
+                    Some((format!("socket:[{inode}]"), path))
+                }
+                _ => None,
+            }
+        })
+        .collect();
+    processes::descriptors(pid)
+        .ok()?
+        .flatten()
+        .filter_map(|(number, target)| Some((number, *listening.get(target.to_str()?)?)))
+        .min()
+        .map(|(_number, path)| path.to_owned())
 }
 
 #[cfg(test)]
@@ -81,7 +90,7 @@ mod tests {
             .spawn()
             .unwrap();
         ours.read_exact(&mut [0]).unwrap();
-        let found = listens_at(child.id());
+        let found = api_socket(child.id());
         child.kill().unwrap();
         child.wait().unwrap();
         found.unwrap().into()

@@ -29,7 +29,6 @@ pub struct Container {
     socket: PathBuf,
     id: String,
     name: String,
-    /// Whether it runs, and how well.
     pub state: ContainerState,
     /// How often its restart policy has started it.
     pub restart_count: u64,
@@ -136,7 +135,8 @@ pub fn was_stopped(
     exited_at: Timestamp,
 ) -> io::Result<bool> {
     let since = started_at.0.max(exited_at.0.saturating_sub(STOP_SECONDS * NANOS_PER_SECOND));
-    // The engine may log the signal just after the exit. It waits for an end that is in the future.
+    // The engine may log the signal just after the exit. If `until` is in the future, the engine
+    // waits for it.
     let until = exited_at.0 + NANOS_PER_SECOND / 10;
     let [since, until] =
         [since, until].map(|at| format!("{}.{:09}", at / NANOS_PER_SECOND, at % NANOS_PER_SECOND));

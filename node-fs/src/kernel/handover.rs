@@ -90,10 +90,10 @@ pub fn adopt<F: Filesystem>(
         .map_err(HandoverError::at("answer FUSE_INIT"))?;
     sys::replace_fd(device.as_fd(), session.as_fd())
         .map_err(HandoverError::at("put the connection into the session"))?;
-    let resends = ask_to_resend(device.as_fd())
+    let resends = request_resend(device.as_fd())
         .map_err(HandoverError::at("ask the kernel to resend requests"))?;
     if !resends {
-        own_descriptor(device.as_fd())
+        clone_device(device.as_fd())
             .and_then(|own| sys::replace_fd(own.as_fd(), session.as_fd()))
             .map_err(HandoverError::at("open the connection again"))?;
     }
@@ -121,8 +121,9 @@ impl<F: Filesystem> FuseSession<F> {
     }
 }
 
-/// Opens the connection a second time. Requests that are read from the new descriptor end with it.
-fn own_descriptor(device: BorrowedFd<'_>) -> io::Result<OwnedFd> {
+/// Clones the connection's descriptor. Requests that were read from the clone fail when it is
+/// closed.
+fn clone_device(device: BorrowedFd<'_>) -> io::Result<OwnedFd> {
     let own = File::options().read(true).write(true).open("/dev/fuse")?;
     sys::clone_fuse_device(device, &own)?;
     Ok(own.into())
@@ -155,7 +156,7 @@ fn header(error: i32, unique: u64) -> [u8; 16] {
     bytes
 }
 
-fn ask_to_resend(device: BorrowedFd<'_>) -> rustix::io::Result<bool> {
+fn request_resend(device: BorrowedFd<'_>) -> rustix::io::Result<bool> {
     // In a notification, `unique` is 0.
     match rustix::io::write(device, &header(NOTIFY_RESEND, 0)) {
         Ok(_) => Ok(true),
@@ -198,9 +199,9 @@ mod tests {
 
     #[test]
     #[ignore = "needs root"]
-    fn requests_that_were_taken_from_an_own_descriptor_end_with_it_and_others_wait() {
+    fn closing_a_cloned_device_fails_only_the_requests_read_from_it() {
         let superblock = adopted();
-        let own = || own_descriptor(superblock.device()).unwrap();
+        let own = || clone_device(superblock.device()).unwrap();
         let dead = own();
         let mut lost = caller(&superblock);
         take_request(dead.as_fd());

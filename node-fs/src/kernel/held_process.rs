@@ -1,4 +1,4 @@
-//! Waits for a process that is no child of the node.
+//! A pidfd-based handle to a process that is not a child of the node.
 
 use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
@@ -16,12 +16,11 @@ use super::sys::pidfd_exit_status;
 /// The precision of [`started_at`].
 pub const TICK_NANOS: u64 = 1_000_000_000 / TICKS_PER_SECOND;
 
-/// A process that can be waited for, although it is no child of the node.
+/// A process that can be signalled and waited for.
 #[derive(Debug)]
 pub struct HeldProcess {
-    /// Stands for this process for ever, also if another process gets its number.
+    /// Always refers to this process, even if its pid is reused.
     pub pidfd: OwnedFd,
-    /// Names the process.
     pub id: ProcessId,
     /// The name of its program.
     pub program: String,
@@ -36,14 +35,14 @@ impl HeldProcess {
         Some(Self { pidfd, id, program: stat.program })
     }
 
-    /// Another hold on the same process, also if it has exited.
+    /// Works even if the process has exited.
     pub fn try_clone(&self) -> std::io::Result<Self> {
         Ok(Self { pidfd: self.pidfd.try_clone()?, id: self.id, program: self.program.clone() })
     }
 
     /// Waits until the process has exited.
     pub async fn exited(&self) -> std::io::Result<()> {
-        // A pidfd is no pipe, but it becomes readable like one when its process exits.
+        // A pidfd is not a pipe, but it becomes readable like one when its process exits.
         Receiver::from_owned_fd_unchecked(self.pidfd.try_clone()?)?.readable().await
     }
 
@@ -51,16 +50,16 @@ impl HeldProcess {
     pub fn exits_within(&self, limit: Duration) -> bool {
         let began = Instant::now();
         loop {
-            let left = Timespec::try_from(limit.saturating_sub(began.elapsed())).ok();
-            match poll(&mut [PollFd::new(&self.pidfd, PollFlags::IN)], left.as_ref()) {
+            let remaining = Timespec::try_from(limit.saturating_sub(began.elapsed())).ok();
+            match poll(&mut [PollFd::new(&self.pidfd, PollFlags::IN)], remaining.as_ref()) {
                 Err(rustix::io::Errno::INTR) => {}
                 ready => return ready == Ok(1),
             }
         }
     }
 
-    /// How the process has ended, as from wait(2). Older kernels tell this only until its parent has
-    /// waited for it.
+    /// The status as from wait(2). Older kernels report it only until the parent has reaped the
+    /// process.
     pub fn exit_status(&self) -> Option<i32> {
         let dead = ProcessStat::read(self.id.pid)
             .ok()

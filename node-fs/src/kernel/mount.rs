@@ -1,4 +1,4 @@
-//! Makes, attaches and removes the node's FUSE mount. Only the supervisor does this.
+//! Creates, attaches and removes the node's FUSE mount. Only the supervisor does this.
 //!
 //! Invariant: the attached mount is always read-only. No path under a FUSE mount is ever looked up,
 //! even to clean up after a crash. Such a lookup could hang.
@@ -106,19 +106,19 @@ impl MountPoint {
         &self.path
     }
 
-    /// Names the directory in the source of the mount. Only one node can have the directory. So from
-    /// this name, a node knows the mounts of earlier nodes wherever they are.
-    fn name(&self) -> Result<String, MountError> {
+    /// Identifies the directory in the mount's source. Only one node can claim the directory, so
+    /// this id lets a node recognise the mounts of earlier nodes wherever they are.
+    fn id(&self) -> Result<String, MountError> {
         let directory =
             rustix::fs::fstat(&self.lock).map_err(failed(describe("stat", &self.path)))?;
         Ok(format!("{:x}.{:x}", directory.st_dev, directory.st_ino))
     }
 }
 
-/// The name of the directory for which a node made this mount, as [`MountPoint::name`] makes it. Version
-/// 0.1.0 had another number here, without a dot.
+/// The [`MountPoint::id`] of the directory for which a node created this mount. Version 0.1.0 had
+/// another number here, without a dot.
 pub(crate) fn place_of(entry: &MountEntry) -> Option<&str> {
-    entry.source.to_str()?.splitn(3, '-').nth(2).filter(|place| place.contains('.'))
+    entry.source.to_str()?.splitn(3, '-').nth(2).filter(|id| id.contains('.'))
 }
 
 impl AsFd for MountPoint {
@@ -188,7 +188,7 @@ impl Superblock {
             .into();
         let context = rustix::mount::fsopen("fuse", FsOpenFlags::FSOPEN_CLOEXEC)
             .map_err(failed("open a FUSE filesystem context"))?;
-        configure(&context, &device, &at.name()?)?;
+        configure(&context, &device, &at.id()?)?;
         let attributes = MountAttrFlags::MOUNT_ATTR_RDONLY
             | MountAttrFlags::MOUNT_ATTR_NOSUID
             | MountAttrFlags::MOUNT_ATTR_NODEV
@@ -286,7 +286,6 @@ impl AttachedMount {
         &self.path
     }
 
-    /// The mount itself.
     pub(crate) fn mount(&self) -> BorrowedFd<'_> {
         self.mount.as_fd()
     }
@@ -359,10 +358,10 @@ impl FuseControl {
     }
 }
 
-fn configure(context: &OwnedFd, device: &OwnedFd, place: &str) -> Result<(), MountError> {
+fn configure(context: &OwnedFd, device: &OwnedFd, id: &str) -> Result<(), MountError> {
     let device = device.as_raw_fd().to_string();
     // The source tells people, `keyhole dev` and later nodes who made the mount.
-    let source = format!("keyhole-{}-{place}", std::process::id());
+    let source = format!("keyhole-{}-{id}", std::process::id());
     let settings = [
         ("source", source.as_str()),
         ("subtype", "keyhole"),
@@ -480,11 +479,11 @@ pub(crate) fn attached(mount: &OwnedFd) -> io::Result<MountEntry> {
         if let Some(own) = mountinfo::read()?.into_iter().find(|entry| entry.id == id) {
             return Ok(own);
         }
-        let left = limit.saturating_duration_since(Instant::now());
-        let left = Timespec { tv_sec: 0, tv_nsec: left.subsec_nanos().into() };
+        let remaining = limit.saturating_duration_since(Instant::now());
+        let remaining = Timespec { tv_sec: 0, tv_nsec: remaining.subsec_nanos().into() };
         // The kernel reports a change of the mounts as POLLPRI.
         let mut events = [PollFd::new(&changes, PollFlags::PRI)];
-        if rustix::event::poll(&mut events, Some(&left))? == 0 {
+        if rustix::event::poll(&mut events, Some(&remaining))? == 0 {
             return Err(io::Error::other("the node's mount is not attached"));
         }
     }

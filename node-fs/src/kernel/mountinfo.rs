@@ -69,7 +69,7 @@ pub struct MountNamespace {
     pub mounts: Vec<MountEntry>,
 }
 
-/// The number of a process's mount namespace. `None` if the process has ended.
+/// The inode number of a process's mount namespace. `None` if the process has exited.
 pub fn number_of(process: impl std::fmt::Display) -> Option<u64> {
     std::fs::metadata(format!("/proc/{process}/ns/mnt")).map(|file| file.ino()).ok()
 }
@@ -80,10 +80,8 @@ pub fn other_namespaces() -> Vec<MountNamespace> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir("/proc").into_iter().flatten().flatten() {
         let name = entry.file_name();
-        let Some((text, process)) = name.to_str().and_then(|it| Some((it, it.parse().ok()?)))
-        else {
-            continue;
-        };
+        let Some(text) = name.to_str() else { continue };
+        let Ok(process) = text.parse() else { continue };
         if let Some(number) = number_of(text).filter(|number| seen.insert(*number)) {
             let table = std::fs::read(entry.path().join("mountinfo")).unwrap_or_default();
             found.push(MountNamespace { number, process, mounts: parse(&table) });
@@ -134,7 +132,7 @@ fn unescape(field: &[u8]) -> OsString {
     let mut out = Vec::with_capacity(field.len());
     let mut rest = field;
     while let Some((&byte, tail)) = rest.split_first() {
-        let octal = (byte == b'\\').then(|| tail.get(..3)).flatten().and_then(parse_octal);
+        let octal = if byte == b'\\' { tail.get(..3).and_then(parse_octal) } else { None };
         match octal {
             Some(value) => {
                 out.push(value);
@@ -185,7 +183,7 @@ garbage\n";
     }
 
     #[test]
-    fn a_descriptor_tells_its_mount() {
+    fn the_mount_id_of_a_descriptor_is_found() {
         let file = std::fs::File::open("/proc/self/mountinfo").unwrap();
         let id = mount_id_of(&file).unwrap();
         let entries = read().unwrap();

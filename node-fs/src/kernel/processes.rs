@@ -18,20 +18,19 @@ pub const TICKS_PER_SECOND: u64 = 100;
 pub struct ProcessStat {
     /// The name of its program, with at most 15 bytes. The program can choose any bytes.
     pub program: String,
-    /// The number of its parent. 0 if the parent is outside the pid namespace of this node.
+    /// The parent's pid, or 0 if the parent is outside the node's pid namespace.
     pub parent: u32,
-    /// The number of its session.
     pub session: u32,
     /// When it was started, in ticks since the boot.
     pub start: u64,
-    /// Whether it has ended, and only its parent has not asked for its exit code yet.
+    /// Whether it is a zombie.
     pub is_dead: bool,
-    /// How it has ended, as from wait(2). It means nothing while the process lives.
+    /// As from wait(2). It is meaningless while the process is alive.
     pub exit_status: Option<i32>,
 }
 
-/// A file of a process, such as `status`. A program's name may be any bytes, and the kernel cuts it
-/// inside a letter, so `read_to_string` would fail.
+/// Reads a file of a process, such as `status`. A program's name may be any bytes, and the kernel
+/// may truncate it inside a character, so `read_to_string` would fail.
 pub fn read_text(pid: u32, file: &str) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&read(pid, file)?).into_owned())
 }
@@ -60,23 +59,23 @@ pub fn root_directory(pid: u32) -> PathBuf {
     path_of(pid, "root")
 }
 
-/// The user whose rights a process has.
+/// The effective uid of a process.
 pub fn owner(pid: u32) -> io::Result<u32> {
     Ok(std::fs::metadata(path_of(pid, ""))?.uid())
 }
 
 /// The descriptors of a process, each with what it has open. Those that are closed meanwhile are left out.
 pub fn descriptors(pid: u32) -> io::Result<impl Iterator<Item = io::Result<(u32, PathBuf)>>> {
-    let descriptor = |entry: io::Result<std::fs::DirEntry>| {
-        let entry = entry?;
-        let number = entry.file_name().to_str().and_then(|name| name.parse().ok());
-        match std::fs::read_link(entry.path()) {
-            Err(error) if is_gone(&error) => Ok(None),
-            target => Ok(number.zip(Some(target?))),
-        }
-    };
-    Ok(std::fs::read_dir(path_of(pid, "fd"))?
-        .filter_map(move |entry| descriptor(entry).transpose()))
+    Ok(std::fs::read_dir(path_of(pid, "fd"))?.filter_map(|entry| descriptor(entry).transpose()))
+}
+
+fn descriptor(entry: io::Result<std::fs::DirEntry>) -> io::Result<Option<(u32, PathBuf)>> {
+    let entry = entry?;
+    let number = entry.file_name().to_str().and_then(|name| name.parse().ok());
+    match std::fs::read_link(entry.path()) {
+        Err(error) if is_gone(&error) => Ok(None),
+        target => Ok(number.zip(Some(target?))),
+    }
 }
 
 /// Opens this process's namespace of a kind, such as `mnt`.
@@ -89,7 +88,7 @@ pub fn own_cgroups() -> io::Result<String> {
     std::fs::read_to_string("/proc/self/cgroup")
 }
 
-/// Whether a path leads through a link of a process, and so means something else to the next one.
+/// Whether a path leads through a per-process link, and so means something else to another process.
 pub fn is_process_link(path: &Path) -> bool {
     path.starts_with("/proc")
 }
@@ -107,7 +106,7 @@ pub fn is_gone(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::NotFound || error.raw_os_error() == Some(libc::ESRCH)
 }
 
-/// The numbers of all processes.
+/// The pids of all processes.
 pub fn all() -> io::Result<Vec<u32>> {
     let mut pids = Vec::new();
     for entry in std::fs::read_dir("/proc")? {
@@ -116,7 +115,7 @@ pub fn all() -> io::Result<Vec<u32>> {
     Ok(pids)
 }
 
-/// The numbers of a process in the pid namespace of this node, and in each one below it.
+/// The pids of a process in the node's pid namespace, and in each one below it.
 pub fn numbers(pid: u32) -> io::Result<Vec<u32>> {
     let status = read_text(pid, "status")?;
     let line = status.lines().find_map(|line| line.strip_prefix("NSpid:")).unwrap_or_default();
@@ -130,16 +129,17 @@ pub fn tick() -> u64 {
         + time.tv_nsec.unsigned_abs() * TICKS_PER_SECOND / 1_000_000_000
 }
 
-/// Now. It costs one read of a file that stays open.
+/// The current tick and the newest pid. This costs one read of a file that stays open.
 pub fn moment() -> KernelMoment {
-    static LOAD: OnceLock<Option<File>> = OnceLock::new();
-    let last_pid = || {
-        let file = LOAD.get_or_init(|| File::open("/proc/loadavg").ok()).as_ref()?;
-        let mut text = [0; 128];
-        let length = file.read_at(&mut text, 0).ok()?;
-        std::str::from_utf8(&text[..length]).ok()?.split_whitespace().nth(4)?.parse().ok()
-    };
     KernelMoment { last_pid: last_pid(), tick: tick() }
+}
+
+fn last_pid() -> Option<u32> {
+    static LOAD: OnceLock<Option<File>> = OnceLock::new();
+    let file = LOAD.get_or_init(|| File::open("/proc/loadavg").ok()).as_ref()?;
+    let mut text = [0; 128];
+    let length = file.read_at(&mut text, 0).ok()?;
+    std::str::from_utf8(&text[..length]).ok()?.split_whitespace().nth(4)?.parse().ok()
 }
 
 impl ProcessStat {
@@ -148,7 +148,7 @@ impl ProcessStat {
         Self::parse(&read_text(pid, "stat")?).ok_or_else(|| io::ErrorKind::InvalidData.into())
     }
 
-    /// Reads the file of a process that has not ended. It is an error if that cannot be told.
+    /// `None` if the process has exited.
     pub fn of_living(pid: u32) -> io::Result<Option<Self>> {
         match Self::read(pid) {
             Ok(stat) => Ok((!stat.is_dead).then_some(stat)),
@@ -157,7 +157,6 @@ impl ProcessStat {
         }
     }
 
-    /// The id of the process, which has this number.
     pub fn id(&self, pid: u32) -> ProcessId {
         ProcessId { pid, start: self.start }
     }

@@ -1,5 +1,5 @@
-//! Recognises errors that say that this process, or the machine, is at a limit. They say nothing about
-//! the thing that was asked for.
+//! Recognises resource exhaustion. Such an error says nothing about whether the requested object
+//! exists.
 
 use std::fmt;
 use std::io;
@@ -9,12 +9,11 @@ pub fn is_shortage(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::EMFILE | libc::ENFILE | libc::ENOMEM))
 }
 
-/// `None` for each error that says something about the thing that was asked for. A shortage stays an
-/// error, because the thing may well exist.
-pub fn ok_unless_shortage<T>(found: io::Result<T>) -> io::Result<Option<T>> {
-    match found {
+/// Like [`Result::ok`], but resource exhaustion stays an error, because the object may well exist.
+pub fn ok_unless_shortage<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
         Err(error) if is_shortage(&error) => Err(error),
-        found => Ok(found.ok()),
+        result => Ok(result.ok()),
     }
 }
 

@@ -46,7 +46,7 @@ pub struct ThreadInfo {
     pub tid: u32,
     /// The id of the thread's process.
     pub pid: u32,
-    /// The user id with which it accesses files.
+    /// The filesystem uid.
     pub uid: u32,
     /// The id of the thread's cgroup2 directory; `None` if the kernel did not say.
     pub cgroup: Option<u64>,
@@ -57,12 +57,13 @@ pub struct ThreadInfo {
 pub fn pidfd_info(pidfd: impl AsFd) -> io::Result<ThreadInfo> {
     let info = get_info(pidfd, PIDFD_INFO_PID | PIDFD_INFO_CGROUP)?;
     let cgroup = (info.mask & PIDFD_INFO_CGROUP != 0).then_some(info.cgroup_id);
-    // The kernel always tells the ids: real, effective, saved, and for files, each of user and group.
+    // The kernel always reports the real, effective, saved and filesystem ids, each for user and
+    // group.
     Ok(ThreadInfo { tid: info.pid, pid: info.tgid, uid: info.credentials[6], cgroup })
 }
 
-/// How the process of a pidfd has ended, as from wait(2). Linux 6.15 and newer tell this once the parent
-/// has waited for the process.
+/// The status as from wait(2). Linux 6.15 and newer report it once the parent has reaped the
+/// process.
 pub fn pidfd_exit_status(pidfd: impl AsFd) -> Option<i32> {
     let info = get_info(pidfd, PIDFD_INFO_EXIT).ok()?;
     (info.mask & PIDFD_INFO_EXIT != 0).then_some(info.exit_code)

@@ -46,7 +46,7 @@ impl Drop for Cgroups {
 }
 
 /// A node with two tasks. Both begin with version 1 of their secret.
-struct Stagehand {
+struct Fixture {
     folder: Folder,
     node: Node,
     show: Show,
@@ -57,7 +57,7 @@ struct Stagehand {
     cgroups: Cgroups,
 }
 
-impl Stagehand {
+impl Fixture {
     fn new(identity: IdentitySource) -> Self {
         let cgroups = Cgroups::new();
         let one = cgroups.create("one");
@@ -103,42 +103,42 @@ fn text(bytes: Vec<u8>) -> String {
 
 pub(crate) fn each_task_sees_its_own_files_and_others_see_nothing() {
     for identity in [IdentitySource::Auto, IdentitySource::Proc] {
-        let hand = Stagehand::new(identity);
-        for cgroup in [&hand.one, &hand.two] {
+        let fixture = Fixture::new(identity);
+        for cgroup in [&fixture.one, &fixture.two] {
             let expected = text(value(cgroup.id().0, 1));
-            assert_eq!(hand.run(Some(cgroup.path()), "cat password"), expected);
-            assert_eq!(hand.run(Some(cgroup.path()), "cat tls/key"), expected);
+            assert_eq!(fixture.run(Some(cgroup.path()), "cat password"), expected);
+            assert_eq!(fixture.run(Some(cgroup.path()), "cat tls/key"), expected);
             assert_eq!(
-                hand.run(Some(cgroup.path()), "ls -A . tls"),
+                fixture.run(Some(cgroup.path()), "ls -A . tls"),
                 ".:\npassword\ntls\n\ntls:\nkey\n"
             );
-            assert_eq!(hand.run(Some(cgroup.path()), "cat .set/password"), expected);
+            assert_eq!(fixture.run(Some(cgroup.path()), "cat .set/password"), expected);
             let stat =
-                hand.run(Some(cgroup.path()), "stat -c '%a %u %g %h %s %Y' password tls/key");
+                fixture.run(Some(cgroup.path()), "stat -c '%a %u %g %h %s %Y' password tls/key");
             let size = expected.len();
             assert_eq!(stat, format!("444 0 0 1 {size} 2\n400 1000 0 1 {size} 2\n"));
         }
-        assert_eq!(hand.run(None, "ls -A"), "");
-        assert!(hand.run(None, "cat password").contains("No such file"));
-        assert!(hand.run(None, "ls -A .set").contains("No such file"));
+        assert_eq!(fixture.run(None, "ls -A"), "");
+        assert!(fixture.run(None, "cat password").contains("No such file"));
+        assert!(fixture.run(None, "ls -A .set").contains("No such file"));
 
-        let nested = hand.one.path().join("nested");
+        let nested = fixture.one.path().join("nested");
         std::fs::create_dir(&nested).unwrap();
-        let inside = hand.run(Some(&nested), "cat password");
-        assert_eq!(inside, text(value(hand.one.id().0, 1)), "a nested container has them too");
-        let alike = hand.cgroups.create("one2");
-        assert_eq!(hand.run(Some(alike.path()), "ls -A"), "", "a like name is not a task");
+        let inside = fixture.run(Some(&nested), "cat password");
+        assert_eq!(inside, text(value(fixture.one.id().0, 1)), "a nested container has them too");
+        let alike = fixture.cgroups.create("one2");
+        assert_eq!(fixture.run(Some(alike.path()), "ls -A"), "", "a like name is not a task");
     }
 }
 
 pub(crate) fn the_kernel_checks_modes_and_nothing_can_be_changed() {
-    let hand = Stagehand::new(IdentitySource::Auto);
-    let one = Some(hand.one.path());
+    let fixture = Fixture::new(IdentitySource::Auto);
+    let one = Some(fixture.one.path());
     let nobody = "setpriv --reuid 1234 --regid 1234 --clear-groups";
-    assert!(hand.run(one, &format!("{nobody} cat tls/key")).contains("Permission denied"));
-    assert_eq!(hand.run(one, &format!("{nobody} cat password | wc -l")), "500\n");
+    assert!(fixture.run(one, &format!("{nobody} cat tls/key")).contains("Permission denied"));
+    assert_eq!(fixture.run(one, &format!("{nobody} cat password | wc -l")), "500\n");
     let owner = "setpriv --reuid 1000 --regid 1000 --clear-groups";
-    assert_eq!(hand.run(one, &format!("{owner} cat tls/key | wc -l")), "500\n");
+    assert_eq!(fixture.run(one, &format!("{owner} cat tls/key | wc -l")), "500\n");
     for change in [
         "echo x > password",
         "echo x >> password",
@@ -151,21 +151,24 @@ pub(crate) fn the_kernel_checks_modes_and_nothing_can_be_changed() {
         "truncate -s 0 password",
         "touch new",
     ] {
-        assert!(hand.run(one, change).contains("Read-only file system"), "{change}");
+        assert!(fixture.run(one, change).contains("Read-only file system"), "{change}");
     }
     let xattrs = "import os; print(sorted(os.listxattr('password')), \
         os.getxattr('password', 'user.keyhole.version').decode(), \
         os.getxattr('password', 'user.keyhole.secret').decode())";
     assert_eq!(
-        hand.run(one, &format!("python3 -c \"{xattrs}\"")),
-        format!("['user.keyhole.secret', 'user.keyhole.version'] 1 secret-{}\n", hand.one.id().0)
+        fixture.run(one, &format!("python3 -c \"{xattrs}\"")),
+        format!(
+            "['user.keyhole.secret', 'user.keyhole.version'] 1 secret-{}\n",
+            fixture.one.id().0
+        )
     );
 }
 
 pub(crate) fn an_open_file_keeps_its_version_until_it_is_revoked() {
-    let mut hand = Stagehand::new(IdentitySource::Auto);
-    let one = hand.one.id().0;
-    let two = hand.two.id().0;
+    let mut fixture = Fixture::new(IdentitySource::Auto);
+    let one = fixture.one.id().0;
+    let two = fixture.two.id().0;
     // The script opens the file before the rotation. Then, for each line of input, it reads the
     // open file again.
     let script = "exec 3< password; read -r line <&3; echo \"$line\"; \
@@ -173,18 +176,18 @@ pub(crate) fn an_open_file_keeps_its_version_until_it_is_revoked() {
             d=os.pread(3,99,5000); print(d.split(b\"\\n\")[1].decode())' 2>&1 | tail -1; \
             stat -L -c %h /dev/fd/3; cat password | head -1; done";
     let mut reader =
-        hand.command(Some(hand.one.path()), script).stdin(Stdio::piped()).spawn().unwrap();
+        fixture.command(Some(fixture.one.path()), script).stdin(Stdio::piped()).spawn().unwrap();
     let mut input = reader.stdin.take().unwrap();
     let mut lines = BufReader::new(reader.stdout.take().unwrap()).lines().map(Result::unwrap);
     assert_eq!(lines.next().unwrap(), format!("task {one} version 1"));
 
-    hand.publish(|show| *show.tasks.get_mut(&one).unwrap() = 2);
+    fixture.publish(|show| *show.tasks.get_mut(&one).unwrap() = 2);
     writeln!(input, "go").unwrap();
     assert_eq!(lines.next().unwrap(), format!("task {one} version 1"), "as it was opened");
     assert_eq!(lines.next().unwrap(), "0", "no name means it any more");
     assert_eq!(lines.next().unwrap(), format!("task {one} version 2"), "the next open");
 
-    hand.publish(|show| {
+    fixture.publish(|show| {
         show.tasks.remove(&one);
     });
     writeln!(input, "go").unwrap();
@@ -192,55 +195,55 @@ pub(crate) fn an_open_file_keeps_its_version_until_it_is_revoked() {
     assert!(refused.contains("Key has been revoked") || refused.contains("128"), "{refused}");
     drop(input);
     reader.wait().unwrap();
-    assert_eq!(hand.run(Some(hand.one.path()), "ls -A"), "");
+    assert_eq!(fixture.run(Some(fixture.one.path()), "ls -A"), "");
     assert_eq!(
-        hand.run(Some(hand.two.path()), "head -1 password"),
+        fixture.run(Some(fixture.two.path()), "head -1 password"),
         format!("task {two} version 1\n")
     );
 }
 
 pub(crate) fn rotation_is_never_seen_torn_mixed_or_late() {
-    let mut hand = Stagehand::new(IdentitySource::Auto);
-    let ids = [hand.one.id().0, hand.two.id().0];
-    let readers: Vec<Child> = [&hand.one, &hand.two, &hand.one, &hand.two]
+    let mut fixture = Fixture::new(IdentitySource::Auto);
+    let ids = [fixture.one.id().0, fixture.two.id().0];
+    let readers: Vec<Child> = [&fixture.one, &fixture.two, &fixture.one, &fixture.two]
         .into_iter()
-        .map(|cgroup| reader(&hand, cgroup))
+        .map(|cgroup| reader(&fixture, cgroup))
         .collect();
-    let end = Instant::now() + Duration::from_secs(3);
+    let deadline = Instant::now() + Duration::from_secs(3);
     let mut version = 1;
-    while Instant::now() < end {
+    while Instant::now() < deadline {
         for _ in 0..20 {
             version += 1;
-            hand.publish(|show| show.tasks.values_mut().for_each(|shown| *shown = version));
+            fixture.publish(|show| show.tasks.values_mut().for_each(|shown| *shown = version));
             std::thread::sleep(Duration::from_millis(2));
         }
         // After `publish` has returned, the next open must give the new version.
-        let first = hand.run(Some(hand.one.path()), "head -1 password");
+        let first = fixture.run(Some(fixture.one.path()), "head -1 password");
         assert_eq!(first, format!("task {} version {version}\n", ids[0]));
     }
     for mut reader in readers {
         drop(reader.stdin.take());
         let output = reader.wait_with_output().unwrap();
-        let said = text(output.stdout);
-        assert!(output.status.success(), "{said}{}", text(output.stderr));
-        println!("{}", said.trim());
+        let stdout = text(output.stdout);
+        assert!(output.status.success(), "{stdout}{}", text(output.stderr));
+        println!("{}", stdout.trim());
     }
     println!("{version} versions");
 }
 
-fn reader(hand: &Stagehand, cgroup: &OwnedCgroup) -> Child {
+fn reader(fixture: &Fixture, cgroup: &OwnedCgroup) -> Child {
     let binary = std::env::current_exe().unwrap();
     let script = format!("exec {} reader {}", binary.display(), cgroup.id().0);
-    hand.command(Some(cgroup.path()), &script).stdin(Stdio::piped()).spawn().unwrap()
+    fixture.command(Some(cgroup.path()), &script).stdin(Stdio::piped()).spawn().unwrap()
 }
 
 /// Reads the file `password` again and again until standard input ends. Then prints how often it
 /// has read the file. This binary calls the function if its first argument is `reader`.
 pub(crate) fn read_until_told(cgroup: u64) -> ExitCode {
-    let told = std::thread::spawn(|| std::io::stdin().read(&mut [0]).unwrap());
+    let stdin_closed = std::thread::spawn(|| std::io::stdin().read(&mut [0]).unwrap());
     let mut cycles = 0_u64;
     let mut last = 0;
-    while !told.is_finished() {
+    while !stdin_closed.is_finished() {
         let read = text(std::fs::read("password").unwrap());
         let first = read.lines().next().unwrap();
         let version = first.strip_prefix(&format!("task {cgroup} version ")).unwrap();
@@ -255,17 +258,17 @@ pub(crate) fn read_until_told(cgroup: u64) -> ExitCode {
 }
 
 pub(crate) fn tasks_keep_their_secrets_through_the_workers_death() {
-    let mut hand = Stagehand::new(IdentitySource::Auto);
-    let one = hand.one.id().0;
-    hand.publish(|show| *show.tasks.get_mut(&one).unwrap() = 5);
-    let mut reader = reader(&hand, &hand.one);
-    let mut worker = hand.node.worker(None);
+    let mut fixture = Fixture::new(IdentitySource::Auto);
+    let one = fixture.one.id().0;
+    fixture.publish(|show| *show.tasks.get_mut(&one).unwrap() = 5);
+    let mut reader = reader(&fixture, &fixture.one);
+    let mut worker = fixture.node.worker(None);
     for _ in 0..5 {
         let expected = format!("task {one} version 5\n");
-        assert_eq!(hand.run(Some(hand.one.path()), "head -1 password"), expected);
+        assert_eq!(fixture.run(Some(fixture.one.path()), "head -1 password"), expected);
         rustix::process::kill_process(worker, Signal::KILL).unwrap();
-        worker = hand.node.worker(Some(worker));
-        assert_eq!(hand.run(Some(hand.one.path()), "head -1 tls/key"), expected);
+        worker = fixture.node.worker(Some(worker));
+        assert_eq!(fixture.run(Some(fixture.one.path()), "head -1 tls/key"), expected);
     }
     drop(reader.stdin.take());
     let output = reader.wait_with_output().unwrap();

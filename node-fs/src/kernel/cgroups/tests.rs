@@ -55,7 +55,7 @@ fn a_cgroup_of_an_earlier_process_is_found_again_only_under_its_id() {
 
 #[test]
 #[ignore = "needs root"]
-fn names_with_more_than_one_plain_part_are_refused() {
+fn names_other_than_one_plain_component_are_refused() {
     let scratch = scratch();
     for name in ["", "..", "a/b", "/a", "."] {
         assert!(scratch.cgroups.create(name).is_err(), "{name:?}");
@@ -136,7 +136,7 @@ fn a_cgroup_below_a_delegated_one_needs_consent() {
 }
 
 #[test]
-fn proc_lines_that_cannot_be_judged_are_no_cgroup() {
+fn untrustworthy_proc_lines_yield_no_cgroup() {
     let path = |text: &[u8]| unified_path(text).map(|path| path.to_string());
     assert_eq!(path(b"4:memory:/\xff\n0::/a/b c\n").as_deref(), Some("/a/b c"));
     assert_eq!(path(b"0::/\n").as_deref(), Some("/"));

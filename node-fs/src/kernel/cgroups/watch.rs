@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use keyhole_view::cgroup::CgroupId;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
@@ -30,7 +30,7 @@ use super::{CgroupError, CgroupRoot};
 /// How long a new cgroup may stay empty before its task ends.
 const UNPOPULATED_TIMEOUT: Duration = Duration::from_secs(30);
 /// The limits for which the kernel refuses an inotify descriptor with the same error.
-const INSTANCES: &str = "fs.inotify.max_user_instances or the node's LimitNOFILE=";
+const INSTANCE_LIMITS: &str = "fs.inotify.max_user_instances or the node's LimitNOFILE=";
 /// The pause before the node tries again to watch a cgroup or to look at it.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -45,13 +45,13 @@ pub enum CgroupEnd {
     Removed,
 }
 
-/// What the kernel said about a cgroup.
+/// What the kernel reported about a cgroup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Signal {
+enum Notification {
     /// Its `cgroup.events` has changed.
     Changed,
     /// It may have changed or be gone.
-    Unclear,
+    MaybeChanged,
 }
 
 /// Watches the cgroups of all tasks.
@@ -61,18 +61,17 @@ pub struct CgroupWatcher {
     watched: Arc<Mutex<WatchTable>>,
 }
 
-/// The inotify descriptor, and who wants to know what it reports. The first watch makes the
-/// descriptor, because the machine may have reached its limit of them.
+/// The inotify descriptor and its subscribers. The descriptor is created by the first watch,
+/// because the machine may have reached its limit.
 #[derive(Debug, Default)]
 struct WatchTable {
     inotify: Option<Arc<OwnedFd>>,
-    /// By the number of the kernel's watch, and the name that it reports. This name is empty for a
-    /// `cgroup.events`, and that of a cgroup for its parent.
-    wanted: HashMap<i32, HashMap<OsString, Vec<UnboundedSender<Signal>>>>,
+    /// By watch descriptor and reported name. The name is empty for a `cgroup.events`, and is the
+    /// cgroup's name for its parent.
+    subscribers: HashMap<i32, HashMap<OsString, Vec<UnboundedSender<Notification>>>>,
 }
 
 impl CgroupWatcher {
-    /// Watches nothing yet.
     pub fn new(root: Arc<CgroupRoot>) -> Self {
         Self { root, watched: Arc::default() }
     }
@@ -80,12 +79,12 @@ impl CgroupWatcher {
     /// Starts watching the cgroup at `path`. It is an error if the cgroup there has another id than
     /// `id`.
     pub fn open(&self, path: &Path, id: CgroupId) -> Result<CgroupWatch, CgroupError> {
-        let (sender, signals) = unbounded_channel();
+        let (sender, notifications) = unbounded_channel();
         let mut watch = CgroupWatch {
             root: self.root.clone(),
             watched: self.watched.clone(),
-            signals,
-            places: Vec::new(),
+            notifications,
+            keys: Vec::new(),
             path: path.to_owned(),
             id,
             seen: Events::default(),
@@ -93,7 +92,7 @@ impl CgroupWatcher {
         };
         let failed = |source| match source {
             Errno::NOSPC => CgroupError::WatchLimit { limit: "fs.inotify.max_user_watches" },
-            Errno::MFILE => CgroupError::WatchLimit { limit: INSTANCES },
+            Errno::MFILE => CgroupError::WatchLimit { limit: INSTANCE_LIMITS },
             source => CgroupError::system("watch", path)(source.into()),
         };
         let parent = path.parent().unwrap_or(path);
@@ -103,12 +102,12 @@ impl CgroupWatcher {
         for (at, flags, name) in
             [(parent, removal, name), (&events, WatchFlags::MODIFY, OsStr::new(""))]
         {
-            let mut watched = lock(&self.watched);
+            let mut watched = self.watched.lock();
             let inotify = watched.inotify(&self.watched).map_err(failed)?;
             let number = inotify::add_watch(inotify, at, flags).map_err(failed)?;
-            let wanted = watched.wanted.entry(number).or_default();
-            wanted.entry(name.to_owned()).or_default().push(sender.clone());
-            watch.places.push((number, name.to_owned()));
+            let subscribers = watched.subscribers.entry(number).or_default();
+            subscribers.entry(name.to_owned()).or_default().push(sender.clone());
+            watch.keys.push((number, name.to_owned()));
         }
         watch.seen = watch.read_events()?;
         watch.populated_once = watch.seen.populated;
@@ -147,42 +146,46 @@ impl WatchTable {
         let this = this.clone();
         std::thread::Builder::new()
             .name("cgroups".to_owned())
-            .spawn(move || pass_on(&reader, &this))
+            .spawn(move || dispatch_events(&reader, &this))
             .map_err(|error| Errno::from_io_error(&error).unwrap_or(Errno::AGAIN))?;
         self.inotify = Some(inotify.clone());
         Ok(inotify)
     }
 
-    fn report(&self, event: &inotify::Event<'_>) {
-        let tell = |wanted: &Vec<UnboundedSender<Signal>>, signal| {
-            for watch in wanted {
+    fn dispatch(&self, event: &inotify::Event<'_>) {
+        let notify = |subscribers: &Vec<UnboundedSender<Notification>>, notification| {
+            for watch in subscribers {
                 // This fails if the watch is just being dropped.
-                let _dropped = watch.send(signal);
+                let _dropped = watch.send(notification);
             }
         };
         if event.events().contains(ReadFlags::QUEUE_OVERFLOW) {
-            self.wanted.values().flat_map(HashMap::values).for_each(|it| tell(it, Signal::Unclear));
+            for senders in self.subscribers.values().flat_map(HashMap::values) {
+                notify(senders, Notification::MaybeChanged);
+            }
         }
-        let signal = if event.events().contains(ReadFlags::MODIFY) {
-            Signal::Changed
+        let notification = if event.events().contains(ReadFlags::MODIFY) {
+            Notification::Changed
         } else {
-            Signal::Unclear
+            Notification::MaybeChanged
         };
         let name = event.file_name().map(|name| OsStr::from_bytes(name.to_bytes()));
-        let wanted = self.wanted.get(&event.wd());
-        if let Some(wanted) = wanted.and_then(|wanted| wanted.get(name.unwrap_or_default())) {
-            tell(wanted, signal);
+        let subscribers = self.subscribers.get(&event.wd());
+        if let Some(subscribers) =
+            subscribers.and_then(|subscribers| subscribers.get(name.unwrap_or_default()))
+        {
+            notify(subscribers, notification);
         }
     }
 }
 
-/// Passes each report of the kernel on to the watches.
-fn pass_on(inotify: &OwnedFd, watched: &Mutex<WatchTable>) {
+/// Dispatches inotify events to the watches.
+fn dispatch_events(inotify: &OwnedFd, watched: &Mutex<WatchTable>) {
     let mut buffer = [MaybeUninit::uninit(); 16 << 10];
-    let mut reports = inotify::Reader::new(inotify, &mut buffer);
+    let mut events = inotify::Reader::new(inotify, &mut buffer);
     loop {
-        match reports.next() {
-            Ok(event) => lock(watched).report(&event),
+        match events.next() {
+            Ok(event) => watched.lock().dispatch(&event),
             Err(Errno::INTR) => {}
             // The descriptor is valid and the buffer is large enough, so there is no other error.
             Err(error) => return tracing::error!(%error, "cannot watch the tasks' cgroups"),
@@ -190,18 +193,14 @@ fn pass_on(inotify: &OwnedFd, watched: &Mutex<WatchTable>) {
     }
 }
 
-fn lock(watched: &Mutex<WatchTable>) -> MutexGuard<'_, WatchTable> {
-    watched.lock()
-}
-
 /// A watch on one cgroup.
 #[derive(Debug)]
 pub struct CgroupWatch {
     root: Arc<CgroupRoot>,
     watched: Arc<Mutex<WatchTable>>,
-    signals: UnboundedReceiver<Signal>,
-    /// Where this watch is in [`WatchTable::wanted`].
-    places: Vec<(i32, OsString)>,
+    notifications: UnboundedReceiver<Notification>,
+    /// Where this watch is in [`WatchTable::subscribers`].
+    keys: Vec<(i32, OsString)>,
     path: PathBuf,
     id: CgroupId,
     seen: Events,
@@ -232,11 +231,11 @@ impl CgroupWatch {
 
     async fn ended_by(&mut self, deadline: Instant) -> CgroupEnd {
         loop {
-            let signal = if self.populated_once {
-                self.signals.recv().await
+            let notification = if self.populated_once {
+                self.notifications.recv().await
             } else {
-                match tokio::time::timeout_at(deadline, self.signals.recv()).await {
-                    Ok(signal) => signal,
+                match tokio::time::timeout_at(deadline, self.notifications.recv()).await {
+                    Ok(notification) => notification,
                     Err(_elapsed) => return CgroupEnd::NeverPopulated,
                 }
             };
@@ -248,13 +247,13 @@ impl CgroupWatch {
                 }
                 tokio::time::sleep(RETRY_DELAY).await;
             };
-            if self.is_over(now, signal == Some(Signal::Changed)) {
+            if self.has_emptied(now, notification == Some(Notification::Changed)) {
                 return CgroupEnd::Emptied;
             }
         }
     }
 
-    fn is_over(&mut self, now: Events, has_changed: bool) -> bool {
+    fn has_emptied(&mut self, now: Events, has_changed: bool) -> bool {
         let before = std::mem::replace(&mut self.seen, now);
         // A change that cannot be seen means that a process entered and left the cgroup very quickly.
         let unseen_visit = has_changed && !now.populated && now == before;
@@ -268,21 +267,23 @@ impl CgroupWatch {
             let root = self.root.path().to_owned();
             return Err(CgroupError::NotACgroup { path: self.path.clone(), root });
         }
-        let read = || -> io::Result<Events> {
-            let flags = OFlags::RDONLY | OFlags::CLOEXEC;
-            let file = rustix::fs::openat(&directory, "cgroup.events", flags, Mode::empty())?;
-            let mut buffer = [0_u8; 256];
-            let read = rustix::io::pread(file, &mut buffer, 0)?;
-            Ok(Events::parse(&String::from_utf8_lossy(buffer.get(..read).unwrap_or_default())))
-        };
-        read().map_err(CgroupError::system("watch", &self.path))
+        Events::read(&directory).map_err(CgroupError::system("watch", &self.path))
     }
 }
 
 impl Events {
+    fn read(directory: &std::fs::File) -> io::Result<Self> {
+        let flags = OFlags::RDONLY | OFlags::CLOEXEC;
+        let file = rustix::fs::openat(directory, "cgroup.events", flags, Mode::empty())?;
+        let mut buffer = [0_u8; 256];
+        let read = rustix::io::pread(file, &mut buffer, 0)?;
+        Ok(Events::parse(&String::from_utf8_lossy(buffer.get(..read).unwrap_or_default())))
+    }
+
     fn parse(text: &str) -> Self {
         let flag = |name: &str| {
-            text.lines().any(|line| line.strip_prefix(name).is_some_and(|it| it.trim() == "1"))
+            text.lines()
+                .any(|line| line.strip_prefix(name).is_some_and(|value| value.trim() == "1"))
         };
         Self { populated: flag("populated "), frozen: flag("frozen ") }
     }
@@ -290,18 +291,18 @@ impl Events {
 
 impl Drop for CgroupWatch {
     fn drop(&mut self) {
-        self.signals.close();
-        let mut watched = lock(&self.watched);
-        for (number, name) in &self.places {
-            let Some(wanted) = watched.wanted.get_mut(number) else { continue };
-            if let Some(watches) = wanted.get_mut(name) {
+        self.notifications.close();
+        let mut watched = self.watched.lock();
+        for (number, name) in &self.keys {
+            let Some(subscribers) = watched.subscribers.get_mut(number) else { continue };
+            if let Some(watches) = subscribers.get_mut(name) {
                 watches.retain(|watch| !watch.is_closed());
                 if watches.is_empty() {
-                    wanted.remove(name);
+                    subscribers.remove(name);
                 }
             }
-            if wanted.is_empty() {
-                watched.wanted.remove(number);
+            if subscribers.is_empty() {
+                watched.subscribers.remove(number);
                 if let Some(inotify) = &watched.inotify {
                     // This fails if the file is gone.
                     let _gone = inotify::remove_watch(inotify, *number);
@@ -371,7 +372,7 @@ mod tests {
 
     #[tokio::test]
     #[ignore = "needs root"]
-    async fn a_task_goes_on_while_its_cgroup_cannot_be_watched() {
+    async fn a_task_survives_while_its_cgroup_cannot_be_watched() {
         let scratch = scratch();
         let cgroup = scratch.create("task");
         let sleeper = Sleeper::inside(cgroup.path());
@@ -425,6 +426,6 @@ mod tests {
         cgroups[0].remove().unwrap();
         assert_eq!(removed.await.unwrap(), CgroupEnd::Removed);
         drop(watches);
-        assert!(lock(&watcher.watched).wanted.is_empty());
+        assert!(watcher.watched.lock().subscribers.is_empty());
     }
 }
